@@ -59,7 +59,7 @@ class InboundLimits(AsyncTestCase):
             conn.writer.write(whole)
             for _ in range(2):
                 await ask(other, whole)
-            self.assertEqual(unacknowledged(conn.writer), 0, "of a subscriber")
+            self.assertEqual(unacknowledged(conn.writer), 0, "a subscriber's message was not ACKed promptly")
             conn.abort()
             other.abort()
 
@@ -75,7 +75,7 @@ class InboundLimits(AsyncTestCase):
             conn[1].write(whole[:-2])
             for _ in range(2):
                 await request(other, whole)
-            self.assertEqual(unacknowledged(conn[1]), 0, "of a request")
+            self.assertEqual(unacknowledged(conn[1]), 0, "an HTTP request was not ACKed promptly")
             await request(conn, whole[-2:])
             conn[1].close()
             other[1].close()
@@ -100,7 +100,7 @@ class InboundLimits(AsyncTestCase):
                         most = max(most, await held())
                         await asyncio.sleep(0.05)
                     await flood
-                self.assertLessEqual(most, 6 * len(rows(0, 10)), "one frame of each publisher")
+                self.assertLessEqual(most, 6 * len(rows(0, 10)), "more than one frame per publisher was queued")
                 while await held():
                     await asyncio.sleep(0.1)
 
@@ -118,19 +118,19 @@ class InboundLimits(AsyncTestCase):
                 async with Broker(stream("r", A, group_commit=False, **bound), **settings) as broker:
                     others = [(await broker.attach("r", "?publish"))[0] for _ in range(2)]
 
-                    async def go_on(peer) -> None:
+                    async def resume(peer) -> None:
                         for _ in range(2_000 if bound else 200):
                             peer.send(short.encode())
                         while True:
                             for _ in await peer.take():
                                 peer.send(short.encode())
 
-                    busy = [asyncio.create_task(go_on(peer)) for peer in others]
+                    busy = [asyncio.create_task(resume(peer)) for peer in others]
                     try:
                         await asyncio.sleep(0.2)
                         async with asyncio.timeout(TIMEOUT_S):
                             self.assertIn("ok", (await broker.publish("r", long))[0])
-                        self.assertFalse(any(task.done() for task in busy), "the others still publish")
+                        self.assertFalse(any(task.done() for task in busy), "a busy publisher finished early")
                     finally:
                         for task, peer in zip(busy, others):
                             task.cancel()
@@ -162,31 +162,31 @@ class InboundLimits(AsyncTestCase):
 
     async def test_max_in_flight_pauses_a_publisher_that_does_not_read_replies(self):
         async with Broker(stream("r", A, max_in_flight=4)) as broker:
-            deaf, _ = await broker.attach("r", "?publish", receive_buffer=4096)
-            deaf.transport.pause_reading()
+            non_reading, _ = await broker.attach("r", "?publish", receive_buffer=4096)
+            non_reading.transport.pause_reading()
             text, sent = rows(0, 50, "x" * 100).encode(), 0
 
             async def blocked() -> bool:
                 """Returns whether the socket stays unwritable while the broker still answers other clients."""
                 for _ in range(2):
                     with contextlib.suppress(TimeoutError):
-                        await asyncio.wait_for(deaf.drained(), 1)
-                    if deaf.writable.is_set():
+                        await asyncio.wait_for(non_reading.drained(), 1)
+                    if non_reading.writable.is_set():
                         return False
                     await broker.metrics()
                 return True
 
             async with asyncio.timeout(4 * TIMEOUT_S):
                 while not await blocked():
-                    deaf.send(text)
+                    non_reading.send(text)
                     sent += 1
             taken = (await broker.metrics())['streamcast_stream_rows_total{stream="r"}'] / 50
-            self.assertLess(taken, sent, "the broker went on reading")
+            self.assertLess(taken, sent, "the broker did not apply backpressure")
             await asyncio.wait_for(broker.publish("r", row(1)), TIMEOUT_S)
-            deaf.transport.resume_reading()
+            non_reading.transport.resume_reading()
             replies = 0
             while replies < sent:
-                replies += len(await asyncio.wait_for(deaf.take(), TIMEOUT_S))
+                replies += len(await asyncio.wait_for(non_reading.take(), TIMEOUT_S))
             self.assertEqual(replies, sent)
 
     async def test_publisher_evicted_from_the_cache_by_4096_others_resumes_at_its_mark(self):

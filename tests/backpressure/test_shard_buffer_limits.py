@@ -81,16 +81,16 @@ class ShardBufferLimit(AsyncTestCase):
 
     async def test_peer_stalled_mid_message_is_closed_when_the_buffer_is_needed(self):
         async with self.broker() as broker:
-            sitters = [(await broker.attach("r", query))[0] for query in ["?publish", "?where=%7B%22id%22:7%7D"] * 6]
-            for sitter in sitters:
-                sitter.transport.write(LARGE[:-1])
+            idle_peers = [(await broker.attach("r", query))[0] for query in ["?publish", "?where=%7B%22id%22:7%7D"] * 6]
+            for idle_peer in idle_peers:
+                idle_peer.transport.write(LARGE[:-1])
                 await shard_metric(broker, "incoming_bytes")
             self.assertGreater(await settled(broker, "incoming_bytes"), BOUND)
             self.assertEqual(await broker.publish("r", rows(0, 2)), [{"ok": [1, 2]}])
             publisher, _ = await broker.attach("r", "?publish")
             publisher.transport.write(LARGE)
             self.assertEqual(json.loads(await asyncio.wait_for(publisher.first(), TIMEOUT_S)), {"ok": [3]})
-            offsets, end = await drain(sitters[0])
+            offsets, end = await drain(idle_peers[0])
             self.assertEqual((offsets, end.code), ([], 1013))
 
     async def test_stalled_replays_buffer_little_and_miss_no_rows(self):
@@ -140,7 +140,7 @@ class ShardFilterLimit(AsyncTestCase):
             self.assertEqual(end.exception.code, 1013)
             self.assertIn("smaller filter", end.exception.reason)
             self.assertGreater(await settled(broker, "filter_bytes"), 29 << 20)
-            self.assertLess(broker.resident_bytes() - before, 48 << 20, "they take much more than is counted")
+            self.assertLess(broker.resident_bytes() - before, 48 << 20, "memory use far exceeds the accounted bytes")
             short, _ = await broker.attach("r", where("c", 50))
             await broker.publish("r", '{"c":7}')
             self.assertEqual(json.loads(await short.first())[2], {"c": 7})

@@ -29,7 +29,7 @@ class SubscriberBacklog(AsyncTestCase):
                 total += 50
                 while len(seen) < total:
                     seen += [json.loads(payload)[0] for payload in await asyncio.wait_for(quick.take(), TIMEOUT_S)]
-            self.assertEqual(seen, list(range(1, total + 1)), "a subscriber that reads was disturbed")
+            self.assertEqual(seen, list(range(1, total + 1)), "the reading subscriber did not get every row in order")
             StalledSubscriber.wake(stalled)
             offsets, end = await drain(stalled)
             self.assertEqual(offsets, list(range(1, len(offsets) + 1)), "not a contiguous prefix")
@@ -93,7 +93,7 @@ class SubscriberBacklog(AsyncTestCase):
             self.addCleanup(stalled.abort)
             console, _ = await broker.attach("_console")
             async with asyncio.timeout(TIMEOUT_S):
-                while not any(told["lag_frames"] for sample in await console.take() for told in json.loads(sample)[2]["streams"]):
+                while not any(stats["lag_frames"] for sample in await console.take() for stats in json.loads(sample)[2]["streams"]):
                     await broker.publish("r", *[row(0, WIDE * 10)] * 100)
 
     async def test_filtered_out_rows_do_not_count_as_backlog(self):
@@ -141,24 +141,24 @@ class SubscriberBacklog(AsyncTestCase):
 
     async def test_slow_replay_continues_from_the_log_when_live_rows_exceed_the_backlog(self):
         """The subscriber reads slowly but steadily while far more than `max_backlog` live rows arrive."""
-        stood_s = []
+        pauses_s = []
         for _ in range(5):
             try:
-                return await self.replay_slowly_under_load(stood_s)
+                return await self.replay_slowly_under_load(pauses_s)
             except Closed:
                 # Retry if the test itself was paused: a subscriber that reads nothing for two seconds counts as stalled.
-                if stood_s.pop() < 1:
+                if pauses_s.pop() < 1:
                     raise
-        self.fail("the machine stands still all the time")
+        self.fail("scheduling pauses invalidated every attempt")
 
-    async def replay_slowly_under_load(self, stood_s: list[float]) -> None:
+    async def replay_slowly_under_load(self, pauses_s: list[float]) -> None:
         """Runs one attempt and appends its longest gap between reads, in seconds, to `stood_s`."""
         async with Broker(stream("r", A, max_backlog=16, max_replay=None)) as broker:
             before = await self.fill(broker, "r", 150)
-            peer, hello = await StalledSubscriber.open(broker, "r?offset=1")
-            self.assertEqual(hello["replay"], [1, before + 1])
+            peer, greeting = await StalledSubscriber.open(broker, "r?offset=1")
+            self.assertEqual(greeting["replay"], [1, before + 1])
             offsets: list[int] = []
-            stood_s.append(0)
+            pauses_s.append(0)
             read = time.monotonic()
 
             async def trickle(count: int, pause: float) -> None:
@@ -168,18 +168,18 @@ class SubscriberBacklog(AsyncTestCase):
                     try:
                         offsets.extend(json.loads(payload)[0] for payload in await asyncio.wait_for(peer.take(), TIMEOUT_S))
                     finally:
-                        stood_s[-1], read = max(stood_s[-1], time.monotonic() - read), time.monotonic()
+                        pauses_s[-1], read = max(pauses_s[-1], time.monotonic() - read), time.monotonic()
                     peer.transport.pause_reading()
                     await asyncio.sleep(pause)
 
             async with asyncio.timeout(4 * TIMEOUT_S):
-                began = time.monotonic()
-                while time.monotonic() - began < 1.5:
+                started_at = time.monotonic()
+                while time.monotonic() - started_at < 1.5:
                     await trickle(len(offsets) + 1, 0.02)
                 live = asyncio.create_task(self.fill(broker, "r", 100))
                 while not live.done():
                     await trickle(len(offsets) + 1, 0.01)
-                self.assertLess(len(offsets), before, "the replay was over too soon to show anything")
+                self.assertLess(len(offsets), before, "inconclusive: the replay finished too early")
                 counts = await broker.metrics()
                 self.assertGreater(sum(v for k, v in counts.items() if k.startswith("streamcast_demoted_subscribers_total")), 0)
                 total = before + await live
@@ -286,7 +286,7 @@ class SubscriberBacklog(AsyncTestCase):
                         # The rows are wide enough for the backlog to exceed the replay read-ahead.
                         while await demoted() == before:
                             want += await publish(next(turns), name="x" * 500_000)
-                            self.assertLess(len(want), 200, "it stays in the feed")
+                            self.assertLess(len(want), 200, "the subscriber did not fall behind the feed")
                         last = want[-1]
                         want += await publish(*[1, 0, 1, 0, 1][:meanwhile])
                         StalledSubscriber.wake(peer)

@@ -27,11 +27,11 @@ class BatchEndpointTests(ApiCase):
 
     async def test_stream_lifecycle_from_creation_to_deletion(self):
         api = self.api
-        made = api.create("events", validator='entry.user_id != ""')
-        self.assertEqual(made.status, 201, made.body)
-        made = made.json
-        self.assertRegex(made["id"], "^str_[0-9a-f]{32}$")
-        self.assertEqual((made["cursor"], made["entryCount"], made["validatorVersion"], made["schema"]), (None, 0, 1, None))
+        created = api.create("events", validator='entry.user_id != ""')
+        self.assertEqual(created.status, 201, created.body)
+        created = created.json
+        self.assertRegex(created["id"], "^str_[0-9a-f]{32}$")
+        self.assertEqual((created["cursor"], created["entryCount"], created["validatorVersion"], created["schema"]), (None, 0, 1, None))
         self.assertIn("events", [one["name"] for one in api.get("/v1/streams").json["streams"]])
         answer = api.insert("events", [{"user_id": "u1", "amount": 100}, {"user_id": "u2", "amount": 200}], idempotencyKey="req-1")
         self.assertEqual(answer.status, 200, answer.body)
@@ -44,7 +44,7 @@ class BatchEndpointTests(ApiCase):
         self.assertEqual(refused.code, (422, "validation_failed"))
         self.assertEqual([one["index"] for one in refused.json["error"]["details"]["failures"]], [1, 2])
         self.assertEqual(api.call("PATCH", "/v1/streams/events", {"validator": None}).json["validatorVersion"], 2)
-        self.assertEqual(api.insert(made["id"], [{"user_id": ""}], returnEntryIds=False).status, 200)
+        self.assertEqual(api.insert(created["id"], [{"user_id": ""}], returnEntryIds=False).status, 200)
         page = api.read("events").json
         self.assertEqual([one["entry"] for one in page["entries"]],
                          [{"user_id": "u1", "amount": 100}, {"user_id": "u2", "amount": 200}, {"user_id": ""}])
@@ -58,19 +58,19 @@ class BatchEndpointTests(ApiCase):
         await self.broker.restart()
         api.close()
         self.assertEqual(api.get("/v1/streams/events").json["validatorVersion"], 2)
-        self.assertEqual(len(api.everything(made["id"])), 4)
+        self.assertEqual(len(api.everything(created["id"])), 4)
         gone = api.call("DELETE", "/v1/streams/events")
         self.assertEqual((gone.status, gone.json["state"]), (202, "deleting"))
         self.assertEqual(api.get("/v1/streams/events").code, (404, "stream_not_found"))
-        for answer in (api.read(made["id"]), api.insert(made["id"], [{}]), api.get(f"/v1/streams/{made['id']}")):
+        for answer in (api.read(created["id"]), api.insert(created["id"], [{}]), api.get(f"/v1/streams/{created['id']}")):
             self.assertEqual(answer.code, (410, "stream_deleted"))
         other = api.create("events").json
-        self.assertNotEqual(other["id"], made["id"])
+        self.assertNotEqual(other["id"], created["id"])
         self.assertEqual(api.read("events").json, {"entries": [], "cursor": None, "head": None})
-        until(lambda: api.get(f"/v1/streams/{made['id']}").json["error"]["details"]["state"] == "deleted")
+        until(lambda: api.get(f"/v1/streams/{created['id']}").json["error"]["details"]["state"] == "deleted")
         await self.broker.restart(kill=True)
         api.close()
-        self.assertEqual(api.get(f"/v1/streams/{made['id']}").code, (410, "stream_deleted"))
+        self.assertEqual(api.get(f"/v1/streams/{created['id']}").code, (410, "stream_deleted"))
         self.assertEqual(api.get("/v1/streams/events").json["id"], other["id"])
         left = sqlite3.connect(self.broker.root / "journal.db")
         tables = [name for (name,) in left.execute("SELECT name FROM sqlite_schema WHERE name LIKE 'batches_%'")]
@@ -90,10 +90,10 @@ class BatchEndpointTests(ApiCase):
         follower = SseClient(self.broker.port, "t", answer["committedCursor"])
         waiting = asyncio.create_task(waiting)
         await asyncio.sleep(0.3)
-        began = time.monotonic()
+        started_at = time.monotonic()
         await self.broker.publish("t", '{"id":3,"price":1}')
         page = (await waiting).json
-        self.assertLess(time.monotonic() - began, 20)
+        self.assertLess(time.monotonic() - started_at, 20)
         self.assertEqual([(one["offset"], one["entry"]["id"]) for one in page["entries"]], [(3, 3)])
         event = await in_thread(follower.event)
         self.assertEqual(event["data"]["offset"], 3)
@@ -133,9 +133,9 @@ class BatchEndpointTests(ApiCase):
         some = api.get("/v1/streams/t/entries", {"Accept": "application/x-ndjson"}, limit=5)
         self.assertEqual(len(some.body.splitlines()), 5)
         self.assertEqual(some.headers["Streamcast-Cursor"], json.loads(some.body.splitlines()[-1])["cursor"])
-        began = time.monotonic()
+        started_at = time.monotonic()
         empty = api.read("t", after="head", wait=0.3).json
-        self.assertGreater(time.monotonic() - began, 0.25)
+        self.assertGreater(time.monotonic() - started_at, 0.25)
         self.assertEqual((empty["entries"], empty["cursor"]), ([], empty["head"]))
         follower = SseClient(self.broker.port, "t", None)
         events = [follower.event() for _ in range(10)]
@@ -149,9 +149,9 @@ class BatchEndpointTests(ApiCase):
         api = self.api
         api.create("any")
         for name in "t", "any":
-            made = api.insert(name, [{"id": i, "price": i % 3, "name": f"é{i}" if i % 2 else None} for i in range(12)]).json["entries"]
-            api.erase(name, entryIds=[made[4]["id"]])
-            for query, count in ({}, 11), ({"limit": 5}, 5), ({"after": made[2]["cursor"], "where": '{"price":1}'}, 2), ({"after": "head"}, 0):
+            created = api.insert(name, [{"id": i, "price": i % 3, "name": f"é{i}" if i % 2 else None} for i in range(12)]).json["entries"]
+            api.erase(name, entryIds=[created[4]["id"]])
+            for query, count in ({}, 11), ({"limit": 5}, 5), ({"after": created[2]["cursor"], "where": '{"price":1}'}, 2), ({"after": "head"}, 0):
                 with self.subTest(name, **query):
                     page = api.read(name, **query).json
                     answer = api.get(f"/v1/streams/{name}/entries", {"Accept": ARROW}, **query)
@@ -188,11 +188,11 @@ class BatchEndpointTests(ApiCase):
         # In the first iteration the stream is empty and has no head.
         for number in range(2):
             follower = SseClient(self.broker.port, "h", "head")
-            told = follower.event()
+            event = follower.event()
             follower.close()
-            self.assertEqual(list(told), ["id"])
+            self.assertEqual(list(event), ["id"])
             self.api.insert("h", [{"n": number}])
-            follower = SseClient(self.broker.port, "h", "head", last_event_id=told["id"])
+            follower = SseClient(self.broker.port, "h", "head", last_event_id=event["id"])
             self.assertEqual(follower.event()["data"]["entry"], {"n": number})
             follower.close()
 
@@ -312,9 +312,9 @@ class BatchEndpointTests(ApiCase):
     async def test_maximum_size_batch_is_accepted(self):
         self.api.create("any")
         entries = [{"n": i, "text": "x" * 50} for i in range(100_000)]
-        began = time.monotonic()
+        started_at = time.monotonic()
         answer = self.api.insert("any", entries, idempotencyKey="big")
-        took = time.monotonic() - began
+        took = time.monotonic() - started_at
         self.assertEqual(answer.status, 200)
         self.assertEqual((answer.json["inserted"], len(answer.json["entries"])), (100_000, 100_000))
         print(f"({100_000 / took:,.0f} entries/s with ids)", end=" ")
@@ -366,21 +366,21 @@ class BatchEndpointTests(ApiCase):
         for _ in range(10):
             self.assertEqual(self.api.insert("other", [{"l": [0]}]).status, 200)
             time.sleep(0.05)
-        self.assertEqual(select.select(slow, [], [], 0)[0], [], "none of them had to end first")
+        self.assertEqual(select.select(slow, [], [], 0)[0], [], "the request waited for a slow request to finish")
 
     async def test_slow_validator_compilation_does_not_block_large_batches(self):
         # The first regex needs the maximum allowed amount of case folding; the second is invalid.
         source = "entry.t.matches(r'(?i)" + r"[\Wa]" * 31 + "') || entry.t.matches('(')"
         slow = self.large_batches_beside(40, b"PATCH /v1/streams/slow", json.dumps({"validator": source}).encode())
         ended = select.select(slow, [], [], 0)[0]
-        self.assertLess(len(ended), 36, "all that were before it had to begin first")
+        self.assertLess(len(ended), 36, "the request waited for the slow requests queued before it")
         self.assertIn(b"invalid_validator", slow[0].recv(4096))
 
     async def test_erasures_with_long_filters_do_not_block_large_batches(self):
         # The unknown field makes each request fail right after its filter is parsed.
         body = b'{"where":{"n":[%s1]},"unknown":1}' % (b"1," * 500_000)
         slow = self.large_batches_beside(20, b"POST /v1/streams/slow/erasures", body)
-        self.assertLess(len(select.select(slow, [], [], 0)[0]), 16, "all that were before it had to begin first")
+        self.assertLess(len(select.select(slow, [], [], 0)[0]), 16, "the request waited for the slow requests queued before it")
 
     async def test_insert_queued_too_long_for_validation_gets_429(self):
         self.api.create("slow", validator="entry.l.all(a, entry.l.all(b, a <= b))")

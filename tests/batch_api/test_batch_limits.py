@@ -181,7 +181,7 @@ class BatchLimitTests(ApiCase):
             self.assertEqual(self.api.create("v", validator=source).code, (400, "invalid_validator"))
         self.assertEqual(self.api.create("v", validator="entry" + ".size()" * 510).status, 201)
         refused = 'streamcast_http_answers_total{route="batches",status="422"}'
-        self.assertEqual((await self.broker.metrics()).get(refused), 0, "the first one would be no increase")
+        self.assertEqual((await self.broker.metrics()).get(refused), 0, "the counter must be exported as 0 before its first increment")
         self.assertEqual(self.api.insert("v", [{}]).code, (422, "validation_failed"))
         self.assertEqual((await self.broker.metrics())[refused], 1)
 

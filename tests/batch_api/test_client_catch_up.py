@@ -27,8 +27,8 @@ class ClientCatchUpTests(ApiCase):
     async def test_schemaless_stream_does_not_advertise_its_table(self):
         self.api.create("any")
         self.assertEqual(self.api.insert("any", [{"a": 1}]).status, 200)
-        _, hello = await self.broker.attach("any")
-        self.assertEqual((hello["durable"], hello["metadata"], hello["metadata_hint"]), (True, None, None))
+        _, greeting = await self.broker.attach("any")
+        self.assertEqual((greeting["durable"], greeting["metadata"], greeting["metadata_hint"]), (True, None, None))
         with self.assertRaisesRegex(Exception, "metadata|published"):
             async with await streamcast.Stream.live(self.broker.uri("any")):
                 pass

@@ -47,7 +47,7 @@ class CursorStabilityTests(ApiCase):
         expired = first.code == (410, "cursor_expired")
         if expired:
             earliest = first.json["error"]["details"]["earliest"]
-            self.assertLess(boundary, floor, "what is kept was refused")
+            self.assertLess(boundary, floor, "a cursor at a retained row was rejected")
             cursor, boundary = earliest, floor
         found = self.api.everything("t", after=cursor, limit=random.choice([7, 1000]))
         self.assertEqual([(one["offset"], one["entry"]["id"]) for one in found], [one for one in self.log if one[0] >= boundary])
@@ -72,14 +72,14 @@ class CursorStabilityTests(ApiCase):
                 elif move != "nothing":
                     await self.offline("flush", "t", *(["--evict"] if move == "evict" else []))
                 for cursor in some(rng, self.cursors, 8):
-                    self.assertFalse(self.check_cursor(cursor, 0), "nothing was given up")
+                    self.assertFalse(self.check_cursor(cursor, 0), "retention dropped no rows")
         # A migration starts a new log. Rows of the previous log can only be read from its table.
         before = dict(self.cursors)
         await self.migrate()
         self.insert(5)
         floor = self.log[-5][0]
-        told = [self.check_cursor(cursor, floor) for cursor in some(rng, before, 12)]
-        print(f"(seed {seed}, {len(before)} cursors, {sum(told)} of {len(told)} are behind the migration)", end=" ")
+        accepted = [self.check_cursor(cursor, floor) for cursor in some(rng, before, 12)]
+        print(f"(seed {seed}, {len(before)} cursors, {sum(accepted)} of {len(accepted)} are behind the migration)", end=" ")
         for cursor in set(self.cursors) - set(before):
             self.check_cursor(cursor, floor)
         self.insert(3)

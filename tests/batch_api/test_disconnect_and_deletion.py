@@ -91,28 +91,28 @@ class DisconnectAndDeletionTests(ApiCase):
             send_and_disconnect(self.broker.port, "DELETE", f"/v1/streams/d{number}", None, after_s)
             time.sleep(0.03)
         # Journal scrubbing is rate limited, so start all deletions before waiting for any.
-        deleted = [until(lambda: self.settled(made)) for made in streams].count("deleted")
+        deleted = [until(lambda: self.settled(created)) for created in streams].count("deleted")
         # On a slow machine, increase the delay until a request is read before the disconnect.
         after_s = DISCONNECT_DELAYS_S[-1]
         while not deleted:
             after_s *= 2
-            self.assertLess(after_s, TIMEOUT_S, "nothing was ever deleted")
-            made = self.api.create("later").json
-            send_and_disconnect(self.broker.port, "DELETE", f"/v1/streams/{made['id']}", None, after_s)
-            deleted += until(lambda: self.settled(made)) == "deleted"
-            self.api.call("DELETE", f"/v1/streams/{made['id']}")
+            self.assertLess(after_s, TIMEOUT_S, "no deletion took effect")
+            created = self.api.create("later").json
+            send_and_disconnect(self.broker.port, "DELETE", f"/v1/streams/{created['id']}", None, after_s)
+            deleted += until(lambda: self.settled(created)) == "deleted"
+            self.api.call("DELETE", f"/v1/streams/{created['id']}")
 
     async def test_deleted_stream_leaves_no_row_data_on_disk(self):
-        made = self.api.create("d").json
+        created = self.api.create("d").json
         for _ in range(5):
             self.assertEqual(self.api.insert("d", [{"n": "GONE" * 100}] * 200).status, 200)
         self.assertTrue(self.files_with(b"GONE"))
         self.assertEqual(self.api.call("DELETE", "/v1/streams/d").status, 202)
-        until(lambda: self.settled(made) == "deleted")
+        until(lambda: self.settled(created) == "deleted")
         self.assertEqual(self.files_with(b"GONE"), [])
 
     async def test_marks_of_deleted_stream_are_removed_in_multiple_transactions(self):
-        made = self.api.create("m").json
+        created = self.api.create("m").json
         async with self.stopped() as journal:
             journal.executemany("INSERT INTO marks SELECT id, ?, 1, 0, 0 FROM streams WHERE name = 'm'", [(f"p{n:05}",) for n in range(20_000)])
             # Abort the transaction that deletes the last mark.
@@ -122,12 +122,12 @@ class DisconnectAndDeletionTests(ApiCase):
         async with self.stopped() as journal:
             self.assertLess(journal.execute("SELECT count(*) FROM marks").fetchone()[0], 5_000)
             journal.execute("DROP TRIGGER last")
-        until(lambda: self.settled(made) == "deleted")
+        until(lambda: self.settled(created) == "deleted")
         async with self.stopped() as journal:
             self.assertEqual(journal.execute("SELECT count(*) FROM marks").fetchone(), (0,))
 
     async def test_holes_and_erasures_of_deleted_stream_are_removed_in_multiple_transactions(self):
-        made = self.api.create("h").json
+        created = self.api.create("h").json
         async with self.stopped() as journal:
             markers = [(marker,) for marker in range(1, 20_001)]
             journal.executemany("INSERT INTO skipped SELECT id, ?1, ?1 + 1, ?1 FROM streams WHERE name = 'h'", markers)
@@ -142,16 +142,16 @@ class DisconnectAndDeletionTests(ApiCase):
             async with self.stopped() as journal:
                 self.assertLess(journal.execute(f"SELECT count(*) FROM {table}").fetchone()[0], 5_000)
                 journal.execute(f"DROP TRIGGER last_{table}")
-        until(lambda: self.settled(made) == "deleted")
+        until(lambda: self.settled(created) == "deleted")
         async with self.stopped() as journal:
             self.assertEqual(journal.execute("SELECT stream FROM erasures UNION SELECT stream FROM skipped").fetchall(), [])
 
     def files_with(self, text: bytes) -> list:
         return [path.name for path in self.broker.root.rglob("*") if path.is_file() and text in path.read_bytes()]
 
-    def settled(self, made: dict):
+    def settled(self, created: dict):
         """Returns "active" if no deletion has begun, "deleted" if it is complete, and None otherwise."""
-        answer = self.api.get(f"/v1/streams/{made['id']}")
+        answer = self.api.get(f"/v1/streams/{created['id']}")
         match answer.status:
             case 200:
                 return "active"
@@ -165,7 +165,7 @@ class DisconnectAndDeletionTests(ApiCase):
             with socket.create_connection(("127.0.0.1", self.broker.port), TIMEOUT_S) as peer:
                 head = f"{method} /v1/streams/{old}{path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n"
                 peer.sendall(head.encode() + b"Expect: 100-continue\r\n\r\n")
-                self.assertIn(b" 100 ", peer.recv(4096), "the stream is looked up")
+                self.assertIn(b" 100 ", peer.recv(4096), "no 100 Continue after the stream lookup")
                 self.api.call("DELETE", f"/v1/streams/{old}")
                 until(lambda: self.api.create("again").status == 201)
                 self.api.insert("again", [{"a": 1}])

@@ -90,9 +90,9 @@ class DocumentedWalkthroughTests(AsyncTestCase):
             printed = await asyncio.to_thread(run, directory, parts)
         finally:
             shutil.rmtree(directory, ignore_errors=True)
-        for (_, text, told), found in zip(parts, printed):
+        for (_, text, expected), found in zip(parts, printed):
             with self.subTest(block=text):
-                self.assertEqual(shape(found), shape(told))
+                self.assertEqual(shape(found), shape(expected))
 
     async def test_walkthrough_covers_every_endpoint(self):
         text = "".join(text for _, text, _ in walk())

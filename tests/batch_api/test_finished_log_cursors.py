@@ -56,8 +56,8 @@ class FinishedLogTests(ApiCase):
         await self.migrate()
         # Rename atomically: the broker would rewrite the version hint of a partly deleted table.
         (self.broker.root / "t/t/published").rename(self.broker.home / "deleted")
-        made = self.api.insert("t", [{"id": 3, "price": 1}]).json
-        self.assertEqual(self.api.erase("t", entryIds=[made["entries"][0]["id"]]).json["erased"], 1)
+        created = self.api.insert("t", [{"id": 3, "price": 1}]).json
+        self.assertEqual(self.api.erase("t", entryIds=[created["entries"][0]["id"]]).json["erased"], 1)
         until(self.purged)
 
     async def test_erasure_is_not_purged_while_dropped_log_still_exists(self):

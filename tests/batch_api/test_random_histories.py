@@ -77,7 +77,7 @@ class CursorAndErasureHistoryTests(ApiCase):
                     cursors.append((one["cursor"], one["offset"] + 1))
                     known = by_offset[one["offset"]]
                     self.assertEqual(known.setdefault("entry", one["id"]), one["id"])
-        self.assertEqual(batches, sorted(set(batches)), "batch ids grow")
+        self.assertEqual(batches, sorted(set(batches)), "batch ids are not strictly increasing")
         answer = api.insert("t", [{"id": next_id, "price": 1}]).json
         log.append({"offset": answer["offset"], "id": next_id})
         self.assertEqual([(offset, row["id"]) for offset, _, row in await self.broker.log_of("t")],
@@ -100,14 +100,14 @@ class CursorAndErasureHistoryTests(ApiCase):
         # Check while the broker runs, so that the WAL is included; shutdown would remove it.
         on_disk = b"".join(path.read_bytes() for path in self.broker.root.glob("*.db*"))
         self.assertEqual(gone & {int(i) for i in re.findall(rb'"secret-(\d+)(?=")', on_disk)}, set())
-        self.assertTrue(b'"secret-2"' in on_disk, "the test would find nothing")
+        self.assertTrue(b'"secret-2"' in on_disk, "precondition failed: the text is not in the stored files")
         again = api.erase("t", **body).json
         self.assertEqual((again["duplicate"], again["batchId"], again["cursor"]),
                          (True, marker.json["batchId"], marker.json["cursor"]))
         listed = api.get("/v1/streams/t/erasures").json["erasures"]
         self.assertEqual([one["erased"] for one in listed], [0, len(gone)])
         # A subscriber that resumes at an erased offset continues with the next live row.
-        peer, hello = await self.broker.attach("t", "?offset=2")
+        peer, greeting = await self.broker.attach("t", "?offset=2")
         self.assertEqual(json.loads((await peer.take())[0])[2]["id"], 2)
         peer.close()
         # Live subscribers get the next row, and its offset is not a reused one.
@@ -135,8 +135,8 @@ class CursorAndErasureHistoryTests(ApiCase):
         peer = await Peer.open(self.broker.port, "/large", receive_buffer=65_536)
         await peer.first()
         peer.transport.pause_reading()
-        made = [self.api.insert("large", [{"text": "x" * 30_000}] * 50).json["entries"] for _ in range(12)]
-        erased = [entry for batch in made[-2:] for entry in batch[::2]]
+        created = [self.api.insert("large", [{"text": "x" * 30_000}] * 50).json["entries"] for _ in range(12)]
+        erased = [entry for batch in created[-2:] for entry in batch[::2]]
         self.assertEqual(self.api.erase("large", entryIds=[entry["id"] for entry in erased]).json["erased"], 50)
         self.assertEqual(self.api.insert("large", [{"text": "last"}]).status, 200)
         peer.transport.resume_reading()
@@ -170,7 +170,7 @@ class CursorAndErasureHistoryTests(ApiCase):
             first = await asyncio.wait_for(peer.take(), TIMEOUT_S)
             self.assertEqual(json.loads(first[0])[0], 1)
             peer.abort()
-        self.assertTrue(ids, "they are still being erased")
+        self.assertTrue(ids, "no rows are left to erase")
         over.set()
         await erasing
 
@@ -210,10 +210,10 @@ class CursorAndErasureHistoryTests(ApiCase):
 
         threads = self.threads(*(partial(producer, number) for number in range(6)))
         self.addCleanup(over.set)
-        kills, began = 0, time.monotonic()
+        kills, started_at = 0, time.monotonic()
         # On a slow machine, keep running until enough batches are acknowledged.
-        while (spent := time.monotonic() - began) < 11 or (len(results) <= 50 and spent < 3 * TIMEOUT_S):
-            await asyncio.sleep(random.uniform(0.2, 0.6) * max(1, spent / 11))
+        while (elapsed := time.monotonic() - started_at) < 11 or (len(results) <= 50 and elapsed < 3 * TIMEOUT_S):
+            await asyncio.sleep(random.uniform(0.2, 0.6) * max(1, elapsed / 11))
             await self.broker.restart(kill=True)
             kills += 1
         await asyncio.sleep(1)

@@ -73,30 +73,30 @@ class RetentionAndOffsetTests(ApiCase):
 
     async def test_cursor_expires_on_stream_restored_without_rows(self):
         api, lost = self.api, self.broker.root
-        made = api.insert("t", [{"id": 1, "price": 1.5}] * 5).json
+        created = api.insert("t", [{"id": 1, "price": 1.5}] * 5).json
         api.close()
         self.assertEqual(await self.broker.stop(), 0)
-        for words in ("retain", "t", "--max-age", "1ms"), ("maintain", "t"), ("retire", "t"):
-            self.broker.tool(*words)
+        for args in ("retain", "t", "--max-age", "1ms"), ("maintain", "t"), ("retire", "t"):
+            self.broker.tool(*args)
         self.broker.root = self.broker.home / "other"
         self.broker.tool("restore", "t", "--published", f"file://{lost}", "--revive")
         await self.broker.start()
-        self.assertEqual(api.read("t", after=made["committedCursor"]).json, {"entries": [], "cursor": None, "head": None})
-        expired = api.read("t", after=made["startCursor"])
+        self.assertEqual(api.read("t", after=created["committedCursor"]).json, {"entries": [], "cursor": None, "head": None})
+        expired = api.read("t", after=created["startCursor"])
         self.assertEqual(expired.code, (410, "cursor_expired"))
-        self.assertEqual(expired.json["error"]["details"]["earliest"], made["committedCursor"])
+        self.assertEqual(expired.json["error"]["details"]["earliest"], created["committedCursor"])
 
     async def test_read_starts_at_given_offset(self):
         api = self.api
         api.create("events")
-        made = api.insert("events", [{"n": number} for number in range(1, 11)]).json
+        created = api.insert("events", [{"n": number} for number in range(1, 11)]).json
         offsets = lambda **query: [entry["offset"] for entry in api.read("events", **query).json["entries"]]
         self.assertEqual(offsets(offset=4), list(range(4, 11)))
         self.assertEqual(offsets(offset=0), list(range(1, 11)))
         self.assertEqual(offsets(offset=4, limit=2), [4, 5])
         self.assertEqual(offsets(offset=11), [])
-        self.assertEqual(api.read("events", offset=4, limit=2).json["cursor"], made["entries"][4]["cursor"])
-        api.erase("events", entryIds=[made["entries"][number - 1]["id"] for number in (4, 5)])
+        self.assertEqual(api.read("events", offset=4, limit=2).json["cursor"], created["entries"][4]["cursor"])
+        api.erase("events", entryIds=[created["entries"][number - 1]["id"] for number in (4, 5)])
         self.assertEqual(offsets(offset=4, limit=2), [6, 7])
         for query in ({"offset": 13}, {"offset": "x"}, {"offset": -1}, {"offset": ""}, {"offset": 2**63}, {"offset": 1, "after": "head"}):
             self.assertEqual(api.read("events", **query).code, (400, "invalid_request"), query)
@@ -204,7 +204,7 @@ class DeclaredStreamTests(ApiCase):
         head = f"POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nExpect: 100-continue\r\nContent-Length: {len(text)}\r\n\r\n"
         with socket.create_connection(("127.0.0.1", self.broker.port), timeout=60) as slow:
             slow.sendall(head.encode())
-            self.assertIn(b" 100 ", slow.recv(4096), "the stream is looked up")
+            self.assertIn(b" 100 ", slow.recv(4096), "no 100 Continue after the stream lookup")
             slow.sendall(text[:5])
             yield answer
             slow.sendall(text[5:])

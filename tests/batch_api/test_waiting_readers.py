@@ -50,17 +50,17 @@ class WaitingReaderCase(ApiCase):
 
     async def assert_readers_get(self, status: int, code: str, ending):
         """Asserts that waiting long-poll and SSE readers promptly get `status` and `code` when `ending` is called."""
-        there = [threading.Event(), threading.Event()]
-        readers = [asyncio.create_task(in_thread(work, reached)) for work, reached in zip((self.poll, self.follow), there)]
-        for reached in there:
-            self.assertTrue(await in_thread(reached.wait, TIMEOUT_S), "not answered")
+        ready = [threading.Event(), threading.Event()]
+        readers = [asyncio.create_task(in_thread(work, reached)) for work, reached in zip((self.poll, self.follow), ready)]
+        for reached in ready:
+            self.assertTrue(await in_thread(reached.wait, TIMEOUT_S), "the request got no response")
         await asyncio.sleep(0.5)
-        began = time.monotonic()
+        started_at = time.monotonic()
         await in_thread(ending)
         polled, followed = await asyncio.gather(*readers)
         # The error must arrive before the 15 s keep-alive comment and before the 30 s wait ends.
         self.assertNotIn("\n:", followed)
-        self.assertLess(time.monotonic() - began, 25)
+        self.assertLess(time.monotonic() - started_at, 25)
         self.assertEqual(polled, (status, code))
         self.assertTrue(followed.startswith(": follows\n"), followed)
         self.assertIn(f'event: error\ndata: {{"error":{{"code":"{code}"', followed)
@@ -106,10 +106,10 @@ class NdjsonLongPollTests(ApiCase):
         cursor = self.api.insert("s", [{"a": 1}]).json["entries"][0]["cursor"]
         reader = Api(self.broker.port)
         self.addCleanup(reader.close)
-        asked = asyncio.create_task(in_thread(reader.get, "/v1/streams/s/entries", {"Accept": "application/x-ndjson"}, after=cursor, wait=30))
+        pending = asyncio.create_task(in_thread(reader.get, "/v1/streams/s/entries", {"Accept": "application/x-ndjson"}, after=cursor, wait=30))
         await asyncio.sleep(0.3)
         self.api.insert("s", [{"a": 2}, {"a": 3}])
-        self.assertEqual([json.loads(line)["entry"]["a"] for line in (await asked).body.splitlines()], [2, 3])
+        self.assertEqual([json.loads(line)["entry"]["a"] for line in (await pending).body.splitlines()], [2, 3])
 
 
 class StreamDeletionReaderTests(WaitingReaderCase):
@@ -118,30 +118,30 @@ class StreamDeletionReaderTests(WaitingReaderCase):
         await self.assert_readers_get(410, "stream_deleted", lambda: self.assertEqual(self.api.call("DELETE", "/v1/streams/s").status, 202))
 
     async def test_stream_id_never_returns_404_during_deletion(self):
-        made = f"/v1/streams/{self.api.create('s').json['id']}"
+        created = f"/v1/streams/{self.api.create('s').json['id']}"
         with contextlib.closing(sqlite3.connect(self.broker.root / "journal.db", isolation_level=None, timeout=30)) as other:
             # Holding the journal's write lock keeps the deletion from being recorded.
             other.execute("BEGIN IMMEDIATE")
             deletion = asyncio.create_task(in_thread(Api(self.broker.port).call, "DELETE", "/v1/streams/s"))
             await in_thread(until, lambda: self.api.get("/v1/streams/s").status == 503)
             # On a slow machine the deletion may have timed out, which puts the stream back in service.
-            self.assertIn(self.api.get(made).code, [(503, "unavailable"), (200, None)])
+            self.assertIn(self.api.get(created).code, [(503, "unavailable"), (200, None)])
             other.execute("ROLLBACK")
         deleted = (await deletion).status == 202
-        self.assertEqual(self.api.get(made).code, (410, "stream_deleted") if deleted else (200, None))
+        self.assertEqual(self.api.get(created).code, (410, "stream_deleted") if deleted else (200, None))
 
     async def test_concurrent_readers_end_with_410(self):
         for number in range(10):
-            made = self.api.create("s").json["id"]
+            created = self.api.create("s").json["id"]
             for _ in range(5):
                 self.api.insert("s", [{"a": "x" * 100_000}] * 10, returnEntryIds=False)
 
             def read():
                 api = Api(self.broker.port)
-                while (answer := api.read(made, limit=20)).status == 200:
+                while (answer := api.read(created, limit=20)).status == 200:
                     pass
                 while answer.code == (503, "unavailable") and "not being served" in answer.json["error"]["message"]:
-                    answer = api.read(made, limit=20)
+                    answer = api.read(created, limit=20)
                 api.close()
                 return answer.code
 
@@ -157,7 +157,7 @@ class BrokerShutdownReaderTests(WaitingReaderCase):
         self.api.create("s")
         await self.assert_readers_get(503, "unavailable", lambda: self.broker.signal(signal.SIGTERM))
         # Only wait here: a second signal would force an immediate exit.
-        await eventually(lambda: not self.broker.alive, "it still runs")
+        await eventually(lambda: not self.broker.alive, "the broker did not exit")
         self.assertEqual(self.broker.process.returncode, 0)
         self.assertNotIn("ERROR", self.broker.log_path.read_text())
 
@@ -187,10 +187,10 @@ class StreamStopAndSlowReaderTests(WaitingReaderCase):
             # A subscriber that ignores the close frame keeps the stop in progress.
             with socket.create_connection(("127.0.0.1", self.broker.port), TIMEOUT_S) as subscriber:
                 subscriber.sendall(upgrade("/s", self.broker.port))
-                heard = subscriber.recv(4096)
+                received = subscriber.recv(4096)
                 stop = asyncio.create_task(in_thread(self.control, "s", {"state": "stopped"}, "desired", If_Match='"2"'))
-                while b"\x03\xe9" not in heard:
-                    heard += await in_thread(subscriber.recv, 4096) or self.fail(heard)
+                while b"\x03\xe9" not in received:
+                    received += await in_thread(subscriber.recv, 4096) or self.fail(received)
                 inserter.sendall(body)
                 self.assertIn(b" 503 ", inserter.recv(4096))
             await stop

@@ -56,8 +56,8 @@ class OperationsMixin(PowerLossFixture):
                 broker.start()
                 return answer and answer.json
 
-            made = cut(api.create("h"))
-            self.assertEqual(api.get("/v1/streams/h").json["id"], made["id"])
+            created = cut(api.create("h"))
+            self.assertEqual(api.get("/v1/streams/h").json["id"], created["id"])
             entries = [{"text": "first-text"}, {"text": "second-text"}]
             inserted = cut(api.insert("h", entries, idempotencyKey="k"))
             self.assertEqual(api.insert("h", entries, idempotencyKey="k").json["entries"], inserted["entries"])
@@ -66,24 +66,24 @@ class OperationsMixin(PowerLossFixture):
             cut(api.call("PUT", "/v1/streams/h/retention", {"maxAgeS": 86_400}))
             self.assertEqual(api.get("/v1/streams/h/retention").json["maxAgeS"], 86_400)
             until(lambda: broker.metrics("h")["streamcast_stream_published_end_offset"] > 2)
-            self.assertTrue(files_containing(b"second-text", read_files(self.root)), "the test would find nothing")
+            self.assertTrue(files_containing(b"second-text", read_files(self.root)), "precondition failed: the text is not in the stored files")
             cut(api.erase("h", entryIds=[inserted["entries"][1]["id"]]))
             self.assertEqual([one["entry"] for one in api.everything("h")], entries[:1])
             until(lambda: api.get("/v1/streams/h/erasures").json["erasures"][0]["purgedAt"])
             broker.kill()
-            self.assertEqual(files_containing(b"second-text", read_files(self.root)), [], "what was purged is back")
+            self.assertEqual(files_containing(b"second-text", read_files(self.root)), [], "purged data reappeared")
             cut()
             cut(api.call("DELETE", "/v1/streams/h"))
             self.assertEqual(api.get("/v1/streams/h").status, 404)
-            until(lambda: api.get(f"/v1/streams/{made['id']}").json["error"]["details"]["state"] == "deleted")
+            until(lambda: api.get(f"/v1/streams/{created['id']}").json["error"]["details"]["state"] == "deleted")
             broker.kill()
-            self.assertEqual(files_containing(b"first-text", read_files(self.root)), [], "what was deleted is back")
+            self.assertEqual(files_containing(b"first-text", read_files(self.root)), [], "deleted data reappeared")
 
     def test_subscriber_cursor_survives_power_loss(self):
         with LakeBroker() as broker:
             asyncio.run(broker.publish(1, 9))
-            words = "subscribe", f"ws://127.0.0.1:{broker.port}/t", "--offset", "1", "--limit", "3", "--cursor", self.disk.path / "cursor"
-            printed = "".join(self.command(*words) for _ in range(3))
+            args = "subscribe", f"ws://127.0.0.1:{broker.port}/t", "--offset", "1", "--limit", "3", "--cursor", self.disk.path / "cursor"
+            printed = "".join(self.command(*args) for _ in range(3))
             self.assertEqual([json.loads(line)[0] for line in printed.splitlines()], list(range(1, 10)))
 
     def test_key_creation_and_revocation_survive_power_loss(self):

@@ -23,10 +23,10 @@ from support.slow_subscribers import StalledSubscriber, until_dropped
 from support.table_fixtures import ids
 
 
-def status_of(broker: Broker, method: str, path: str, body: str, **how) -> int:
+def status_of(broker: Broker, method: str, path: str, body: str, **options) -> int:
     """Makes a blocking HTTP request, which also pauses any proxy running on the event loop. Returns the status."""
     with closing(HTTPConnection("127.0.0.1", broker.port, timeout=TIMEOUT_S)) as api:
-        api.request(method, path, body, **how)
+        api.request(method, path, body, **options)
         return api.getresponse().status
 
 
@@ -77,9 +77,9 @@ class PublishCommand(CliTestCase):
     async def test_failed_commits_are_not_retried_after_the_retry_timeout(self):
         with failing_commits(self.broker):
             # Use a window of 1: further in-flight frames would be stored once the broker recovers.
-            said = await self.command("publish", self.broker.uri("r"), self.input, "--retry", 0, "--window", 1, code=3)
-        self.assertIn("error: the broker failed to commit rows", said)
-        self.assertIn("note: rows in flight may have been stored", said)
+            output = await self.command("publish", self.broker.uri("r"), self.input, "--retry", 0, "--window", 1, code=3)
+        self.assertIn("error: the broker failed to commit rows", output)
+        self.assertIn("note: rows in flight may have been stored", output)
         self.assertEqual(await ids(self.broker), [])
 
     async def test_rerun_after_a_retry_timeout_completes_the_input(self):
@@ -90,22 +90,22 @@ class PublishCommand(CliTestCase):
         self.assertEqual(await ids(self.broker), list(range(1000)))
 
     async def test_rows_whose_replies_are_lost_are_stored_once(self):
-        def meddle(data, is_answer):
+        def intercept(data, is_answer):
             return cuts.pop() if cuts and is_answer and b'{"ok"' in data else data
 
         for runs, more in (1, ()), (2, ("--continue",)):
             cuts = [None] * 3
-            async with proxy(self.broker, meddle) as uri:
+            async with proxy(self.broker, intercept) as uri:
                 process = await self.begin("publish", uri, self.input, "--publisher", "p", "--batch", 10, *more)
                 await wait_for_stderr(process, "1000 rows stored")
                 await self.end(process)
             self.assertEqual((cuts, await ids(self.broker)), ([], list(range(1000)) * runs))
 
     async def test_continue_does_not_mistake_rows_of_another_run_for_its_own(self):
-        how = "--publisher", "p", "--continue", "--linger", 60_000
+        options = "--publisher", "p", "--continue", "--linger", 60_000
         is_greeted = is_over = False
 
-        def meddle(data, is_answer):
+        def intercept(data, is_answer):
             """Drops client traffic from the first greeting until the other run has finished."""
             nonlocal is_greeted
             is_greeted |= b'{"streamcast"' in data
@@ -114,41 +114,41 @@ class PublishCommand(CliTestCase):
 
         # Only the broker's run ids detect another run that stored exactly one batch, including after a restart. Without run ids,
         # a different row count still reveals it.
-        for header, count, why in (b"streamcast-run:", 100, "[publisher_superseded]"), (b"x:", 3, "[publisher_id_in_use]"):
+        for header, count, reason in (b"streamcast-run:", 100, "[publisher_superseded]"), (b"x:", 3, "[publisher_id_in_use]"):
             is_greeted = is_over = False
-            async with proxy(self.broker, meddle) as uri:
-                process = await self.begin("publish", uri, self.input, *how)
+            async with proxy(self.broker, intercept) as uri:
+                process = await self.begin("publish", uri, self.input, *options)
                 await wait_for_stderr(process, "retrying in")
-                await self.command("publish", self.broker.uri("r"), *how, given=lines(count))
+                await self.command("publish", self.broker.uri("r"), *options, given=lines(count))
                 await self.broker.restart(kill=True)
                 is_over = True
-                self.assertRegex(await self.end(process, 3), f"(?s){re.escape(why)}.*after 0 rows of this input")
+                self.assertRegex(await self.end(process, 3), f"(?s){re.escape(reason)}.*after 0 rows of this input")
         # A run that starts at the first row is fenced too, unless the other run also started there.
         header = b"streamcast-run:"
-        for how, more, code in (("--publisher", "q"), ("--continue",), 3), (("--publisher", "s"), (), 0):
+        for options, more, code in (("--publisher", "q"), ("--continue",), 3), (("--publisher", "s"), (), 0):
             is_greeted = is_over = False
-            async with proxy(self.broker, meddle) as uri:
-                process = await self.begin("publish", uri, self.input, *how, "--linger", 60_000)
+            async with proxy(self.broker, intercept) as uri:
+                process = await self.begin("publish", uri, self.input, *options, "--linger", 60_000)
                 await wait_for_stderr(process, "retrying in")
-                await self.command("publish", self.broker.uri("r"), *how, *more, given=lines(3))
+                await self.command("publish", self.broker.uri("r"), *options, *more, given=lines(3))
                 is_over = True
                 self.assertEqual("[publisher_superseded]" in await self.end(process, code), code == 3)
 
     async def test_retry_timeout_resets_whenever_rows_are_stored_or_rejected(self):
         """The timeout is shorter than one backoff, so two consecutive failures would end the run."""
-        hasty = "--window", 1, "--retry", 0.001
+        fast_retry = "--window", 1, "--retry", 0.001
         async with proxy(self.broker, lambda data, is_answer: None if is_answer and b'{"ok"' in data else data) as uri:
-            await self.command("publish", uri, self.input, "--publisher", "p", "--batch", 250, *hasty)
+            await self.command("publish", uri, self.input, "--publisher", "p", "--batch", 250, *fast_retry)
         self.assertEqual(await ids(self.broker), list(range(1000)))
         cuts = [b'{"ok"', b'{"error"']
 
-        def meddle(data, is_answer):
+        def intercept(data, is_answer):
             if not (cuts and is_answer and cuts[-1] in data):
                 return data
             cuts.pop()
 
-        async with proxy(self.broker, meddle) as uri:
-            await self.command("publish", uri, "--batch", 1, *hasty, given=b'{"id":"x"}\n' + lines(1), code=1)
+        async with proxy(self.broker, intercept) as uri:
+            await self.command("publish", uri, "--batch", 1, *fast_retry, given=b'{"id":"x"}\n' + lines(1), code=1)
         self.assertEqual(cuts, [])
 
     async def test_rerun_after_sigint_completes_the_input(self):
@@ -207,23 +207,23 @@ class PublishCommand(CliTestCase):
 class SubscribeCommand(CliTestCase):
     async def test_failed_http_pages_cause_no_gap_or_duplicate(self):
         # Each failure is injected into the second page of an attempt.
-        troubles, is_due = [b"404", b"410", b"503", None], False
+        faults, is_due = [b"404", b"410", b"503", None], False
 
-        def meddle(data, is_answer):
+        def intercept(data, is_answer):
             nonlocal is_due
             if not is_answer:
-                is_due = bool(troubles) and b"&after=" in data
+                is_due = bool(faults) and b"&after=" in data
             elif is_due and data.startswith(b"HTTP/1.1 200"):
-                return (status := troubles.pop()) and data.replace(b"200", status, 1)
+                return (status := faults.pop()) and data.replace(b"200", status, 1)
             return data
 
         count = 60_000
-        async with Broker(stream("r", A, max_replay=10)) as broker, proxy(broker, meddle) as uri:
+        async with Broker(stream("r", A, max_replay=10)) as broker, proxy(broker, intercept) as uri:
             await broker.publish("r", *(rows(start, 1000) for start in range(0, count, 1000)))
             printed = await self.command("subscribe", uri, "--offset", 1, "--limit", count)
             self.assertEqual([json.loads(line)[0] for line in printed.splitlines()], list(range(1, count + 1)))
-            self.assertEqual(troubles, [])
-            troubles.append(b"500")
+            self.assertEqual(faults, [])
+            faults.append(b"500")
             self.assertIn("unexpected HTTP 500 response", await self.command("subscribe", uri, "--offset", 1, code=3))
 
     async def test_filter_yields_each_match_once_across_empty_pages_new_rows_and_reconnects(self):
@@ -231,7 +231,7 @@ class SubscribeCommand(CliTestCase):
             body = '{"entries":[%s]}' % ",".join(row(0, name) for name in names)
             self.assertEqual(status_of(broker, "POST", "/v1/streams/r/entries", body), 200)
 
-        def meddle(data, is_answer):
+        def intercept(data, is_answer):
             if not is_answer and b"/entries?" in data and b"&offset=" in data:
                 # With its one row removed, the response looks like a scan that timed out before finding a match.
                 return re.sub(rb"limit=\d+&where=[^&]*", b"limit=1", data)
@@ -245,7 +245,7 @@ class SubscribeCommand(CliTestCase):
                 self.assertEqual(json.loads(await asyncio.wait_for(process.stdout.readline(), TIMEOUT_S))[0], offset)
 
         cuts = [None]
-        async with Broker(stream("r", A, max_replay=10)) as broker, proxy(broker, meddle) as uri:
+        async with Broker(stream("r", A, max_replay=10)) as broker, proxy(broker, intercept) as uri:
             insert("first", *["yes", "no"] * 10)
             process = await self.begin("subscribe", uri, "--offset", 1, "--where", '{"name":["yes","cut"]}')
             await prints(*range(2, 21, 2), 23)
@@ -352,12 +352,12 @@ class RemoteCommand(CliTestCase):
             body = json.dumps({"schema": A, "storage_profile": "local", "initialization": "create_if_absent"})
             return status_of(broker, "PUT", f"/control/v1/streams/{name}", body, headers=headers)
 
-        def meddle(data, is_answer):
+        def intercept(data, is_answer):
             if late and not is_answer and b"&cursor=" in data:
                 self.assertEqual(declare(late.pop()), 202)
             return data
 
-        async with Broker(**{"registry.max_pending": len(names)}) as broker, proxy(broker, meddle) as uri:
+        async with Broker(**{"registry.max_pending": len(names)}) as broker, proxy(broker, intercept) as uri:
             for name in names[1:]:
                 self.assertEqual(declare(name), 202)
             listed = await self.command("remote", "--broker", uri.replace("ws:", "http:").removesuffix("/r"), "streams")
@@ -379,9 +379,9 @@ class CheckOption(CliTestCase):
         config = Path(self.enterContext(tempfile.TemporaryDirectory())) / "streamcast.toml"
         for line in 'secret_access_key = "hush"', 'endpoint = "https://me:hush@s3.example.org"':
             config.write_text(f"[s3]\n{line}\n")
-            said = await self.command("--check", "--config", config, code=2)
-            self.assertIn("streamcast.toml:2:", said)
-            self.assertNotIn("hush", said)
+            output = await self.command("--check", "--config", config, code=2)
+            self.assertIn("streamcast.toml:2:", output)
+            self.assertNotIn("hush", output)
 
 
 class ServiceManagerStartup(CliTestCase):
@@ -404,8 +404,8 @@ class ServiceManagerStartup(CliTestCase):
         manager.bind(f"\0{home}")
         manager.settimeout(TIMEOUT_S)
         first, second, *_ = os.sched_getaffinity(0)
-        handed = "sh", "-c", f'LISTEN_PID=$$ LISTEN_FDS=1 NOTIFY_SOCKET=@{home} exec "$@" 3<&0 </dev/null', "sh"
-        process = await self.begin("--cores", f"{first},{second}", "--writer-core", second, prefix=handed, stdin=listener, cwd=home)
+        socket_activation = "sh", "-c", f'LISTEN_PID=$$ LISTEN_FDS=1 NOTIFY_SOCKET=@{home} exec "$@" 3<&0 </dev/null', "sh"
+        process = await self.begin("--cores", f"{first},{second}", "--writer-core", second, prefix=socket_activation, stdin=listener, cwd=home)
         self.assertEqual(manager.recv(64), b"READY=1")
         self.assertIn('shard="1"', (await http(listener.getsockname()[1], "GET", "/metrics")).text)
         process.terminate()

@@ -35,9 +35,9 @@ class SignalsAndBlockedOutput(CliTestCase):
             with open(f"/proc/{process.pid}/status") as status:
                 return int(status.read().split("SigCgt:")[1].split()[0], 16) >> (number - 1) & 1
 
-        await eventually(is_listening, "it takes the signal")
+        await eventually(is_listening, "the signal handler was not installed")
         # The handler is installed just before its action is registered. The process first sleeps after both.
-        await eventually(lambda: ") S " in Path(f"/proc/{process.pid}/stat").read_text(), "it never waits")
+        await eventually(lambda: ") S " in Path(f"/proc/{process.pid}/stat").read_text(), "the process did not block")
         process.send_signal(number)
         self.assertEqual(await asyncio.wait_for(process.wait(), 30), code)
 
@@ -51,17 +51,17 @@ class SignalsAndBlockedOutput(CliTestCase):
     async def test_publish_exits_when_its_dead_letter_pipe_is_full_or_closed(self):
         async with Broker(stream("r", A)) as broker:
             (broker.home / "bad").write_text('{"bad":1}\n' * 5000)
-            words = "publish", broker.uri("r"), broker.home / "bad", "--refused", "/dev/stdout"
+            args = "publish", broker.uri("r"), broker.home / "bad", "--refused", "/dev/stdout"
             for has_left in (False, True):
                 out, into = os.pipe()
                 with open(out, "rb", 0) as reader, open(into, "wb"):
-                    publisher = await self.begin(*words, stdout=into)
+                    publisher = await self.begin(*args, stdout=into)
                     await asyncio.to_thread(reader.read, 1)
                     if has_left:
                         reader.close()
                         self.assertIn("[dead_letter_io]", await self.end(publisher, 4))
                     else:
-                        await eventually(lambda: not select.select([], [into], [], 0)[1], "the pipe is full")
+                        await eventually(lambda: not select.select([], [into], [], 0)[1], "the pipe did not fill up")
                         publisher.terminate()
                         # The exit code is 130 if it has not reached the next row yet.
                         self.assertIn(await asyncio.wait_for(publisher.wait(), TIMEOUT_S), (4, 130))
@@ -98,15 +98,15 @@ class SignalsAndBlockedOutput(CliTestCase):
             doctor.terminate()
             if doctor.wait() == -signal.SIGTERM:
                 return self.assertEqual(os.listdir(home), [])
-        self.fail("it was never interrupted")
+        self.fail("the command always finished before the signal")
 
     async def test_ingest_reports_loaded_rows_on_stderr_when_stdout_is_full(self):
         async with Broker(stream("r", A)) as broker:
             await broker.stop()
             (broker.home / "rows.ndjson").write_bytes(lines(2))
             with open("/dev/full", "w") as full:
-                told = await self.command("ingest", "r", broker.home / "rows.ndjson", "--root", broker.root, stdout=full, code=4)
-            self.assertIn("2 rows loaded", told)
+                output = await self.command("ingest", "r", broker.home / "rows.ndjson", "--root", broker.root, stdout=full, code=4)
+            self.assertIn("2 rows loaded", output)
 
 
 @unittest.skipIf(subprocess.run("unshare --mount --pid --fork true", shell=True, capture_output=True).returncode, "needs namespaces")
@@ -126,9 +126,9 @@ class SignalsInNamespaces(CliTestCase):
     async def test_sigint_interrupts_a_command_running_as_pid_1(self):
         with socket.create_server(("127.0.0.1", 0)) as silent:
             silent.settimeout(TIMEOUT_S)
-            words = "remote", "--broker", f"http://127.0.0.1:{silent.getsockname()[1]}", "streams"
+            args = "remote", "--broker", f"http://127.0.0.1:{silent.getsockname()[1]}", "streams"
             # The signal goes to the group; unshare waits for its child and passes the status on.
-            command = await self.begin(*words, prefix=("unshare", "--pid", "--kill-child"), start_new_session=True)
+            command = await self.begin(*args, prefix=("unshare", "--pid", "--kill-child"), start_new_session=True)
             with (await asyncio.to_thread(silent.accept))[0]:
                 os.killpg(command.pid, signal.SIGINT)
                 await self.end(command, 130)

@@ -35,7 +35,7 @@ class SharedDeadLetterFile(CliTestCase):
             fcntl.lockf(other, fcntl.LOCK_EX, 1)
             other.write(OTHER[:20])
             process = await self.begin(*self.words, stdin=asyncio.subprocess.DEVNULL)
-            await eventually(lambda: process.returncode is not None or waits(process), "it neither waits for the file nor ends")
+            await eventually(lambda: process.returncode is not None or waits(process), "the process neither blocked on the file nor exited")
             other.write(OTHER[20:])
         self.assertEqual(await process.wait(), 0)
         self.assertEqual(self.file.read_bytes(), OTHER)
@@ -46,18 +46,18 @@ class SharedDeadLetterFile(CliTestCase):
     async def test_sigterm_interrupts_the_wait_for_the_file_lock(self):
         process = await self.begin(*self.words)
         process.stdin.write(b"no row\n")
-        await eventually(lambda: self.file.exists() and self.file.read_bytes().endswith(b"\n"), "nothing is set aside")
+        await eventually(lambda: self.file.exists() and self.file.read_bytes().endswith(b"\n"), "no row was written to the dead-letter file")
         with open(self.file, "ab") as other:
             fcntl.lockf(other, fcntl.LOCK_EX, 1)
             process.stdin.write(b"nor this\n")
-            await eventually(lambda: waits(process), "it does not wait for the file")
+            await eventually(lambda: waits(process), "the process did not block on the file")
             process.terminate()
             self.assertIn("during shutdown [dead_letter_io]", await self.end(process, 4))
 
     async def test_partial_line_left_by_another_run_does_not_corrupt_the_next_entry(self):
         process = await self.begin(*self.words)
         process.stdin.write(b"no row\n")
-        await eventually(lambda: self.file.exists() and self.file.read_bytes().endswith(b"\n"), "nothing is set aside")
+        await eventually(lambda: self.file.exists() and self.file.read_bytes().endswith(b"\n"), "no row was written to the dead-letter file")
         with open(self.file, "ab") as other:
             other.write(OTHER[:20])
         rest = b'{"no":"column"}\n' + lines(3)
@@ -67,9 +67,9 @@ class SharedDeadLetterFile(CliTestCase):
 
     async def test_run_with_the_wrong_input_does_not_make_a_later_run_skip_rows(self):
         await self.command(*self.words, given=lines(5))
-        said = await self.command(*self.words, code=1, given=b"id\n1\n2\n")
+        output = await self.command(*self.words, code=1, given=b"id\n1\n2\n")
         self.assertEqual(self.file.read_bytes(), b"")
-        self.assertIn("line 1 is not a valid row", said)
+        self.assertIn("line 1 is not a valid row", output)
         await self.command(*self.words, given=lines(10))
         self.assertEqual(await ids(self.broker), list(range(10)))
 
@@ -93,15 +93,15 @@ class SharedDeadLetterFile(CliTestCase):
             first = await self.begin("publish", uri, *self.words[2:], "--batch", 1)
             first.stdin.write(given)
             first.stdin.close()
-            await eventually(lambda: is_stopped, "nothing is refused")
+            await eventually(lambda: is_stopped, "the expected rejection did not occur")
             await restart(2000)
             second = await self.begin(*self.words)
-            _, said = await second.communicate(given)
+            _, output = await second.communicate(given)
             first.send_signal(signal.SIGCONT)
             await first.wait()
         await self.command(*self.words, given=given + f"{row(3)}\n{row(4)}\n".encode())
         self.assertEqual((await ids(self.broker))[-3:], [2, 3, 4])
-        self.assertEqual((second.returncode, b"[dead_letter_in_use]" in said), (4, True), said)
+        self.assertEqual((second.returncode, b"[dead_letter_in_use]" in output), (4, True), output)
 
     async def test_run_waiting_for_the_broker_locks_out_only_its_own_publisher_id(self):
         async with proxy(self.broker, lambda *_: None) as uri:

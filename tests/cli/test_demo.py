@@ -68,9 +68,9 @@ class DemoCommand(unittest.TestCase):
         ).fetchone()
 
     def test_1_table_has_contiguous_offsets_and_bounded_lag(self):
-        looks = 0
-        while (ran := time.monotonic() - self.began) < SECONDS or looks < 2:
-            self.assertLess(ran, SECONDS + 120, "the table does not come")
+        polls = 0
+        while (ran := time.monotonic() - self.began) < SECONDS or polls < 2:
+            self.assertLess(ran, SECONDS + 120, "the table was not created")
             time.sleep(min(10, max(1, SECONDS / 6)))
             frontier = self.end_offset()
             try:
@@ -80,10 +80,10 @@ class DemoCommand(unittest.TestCase):
                 continue
             if not rows:
                 continue
-            looks += 1
+            polls += 1
             trails_s = time.time() - newest_us / 1e6
             say(f"{time.monotonic() - self.began:5.0f} s  next offset {frontier:8,}  DuckDB counts {rows:8,}  offsets {first:,} to {last:,}  trails {trails_s:4.1f} s")
-            self.assertEqual((first, rows), (1, last), "rows and offsets differ")
+            self.assertEqual((first, rows), (1, last), "the row count does not match the offset range")
             self.assertLessEqual(last, self.end_offset() - 1)
             self.assertLess(trails_s, FLUSH_S + SLACK_S)
 
@@ -136,14 +136,14 @@ class DemoCommand(unittest.TestCase):
         async with await Stream.live(broker) as live:
             best = LIVE_S
             # A scheduling pause can make any one result stale, so require only one fresh result.
-            for turn in range(50):
-                if turn >= 5 and best < 1:
+            for iteration in range(50):
+                if iteration >= 5 and best < 1:
                     break
                 frontier = self.end_offset() - 1
-                began = time.monotonic()
+                started_at = time.monotonic()
                 await live.wait_for(frontier)
                 rows, last, newest_us = await counted(live)
-                took = time.monotonic() - began
+                took = time.monotonic() - started_at
                 age = time.time() - newest_us / 1e6
                 self.assertEqual(rows, last)
                 self.assertGreaterEqual(last, frontier)
@@ -151,7 +151,7 @@ class DemoCommand(unittest.TestCase):
                 best = min(best, age)
                 say(f"live                   {rows:8,} rows, the newest {age * 1000:.0f} ms old; answered in {took * 1000:.0f} ms")
                 await asyncio.sleep(0.5)
-            self.assertLess(best, 1, "no answer over data a second old")
+            self.assertLess(best, 1, "no query result was less than a second old")
 
     def test_4_sigterm_exits_with_zero(self):
         self.process.terminate()

@@ -13,13 +13,13 @@ GREETING = {"streamcast": 4, "stream": "r", "end_offset": 9, "stream_id": "one"}
 
 
 @asynccontextmanager
-async def server(talk=None, page: dict | None = None):
+async def server(handler=None, page: dict | None = None):
     """Yields the address of a fake server that handles WebSockets with `talk` and answers other requests with `page`."""
 
     def answer(peer, request):
         return None if "Upgrade" in request.headers else peer.respond(200, json.dumps(page))
 
-    async with serve(talk, "127.0.0.1", 0, process_request=answer) as listener:
+    async with serve(handler, "127.0.0.1", 0, process_request=answer) as listener:
         yield f"127.0.0.1:{listener.sockets[0].getsockname()[1]}"
 
 
@@ -33,10 +33,10 @@ async def too_old(peer):
 class MisbehavingServer(CliTestCase):
     async def test_subscribe_fails_on_pages_that_make_no_progress(self):
         first = [{"offset": 1, "ts": 1, "entry": {}}]
-        for entries, head, why in (first, "z", "got offset 1, expected at least 2"), ([], "z", "does not advance"), ([], "a", "[replay_too_old]"):
-            with self.subTest(why):
+        for entries, head, reason in (first, "z", "got offset 1, expected at least 2"), ([], "z", "does not advance"), ([], "a", "[replay_too_old]"):
+            with self.subTest(reason):
                 async with server(too_old, {"entries": entries, "cursor": "a", "head": head}) as at:
-                    self.assertIn(why, await self.command("subscribe", f"ws://{at}/r", "--offset", 1, "--limit", 2, "-q", code=3))
+                    self.assertIn(reason, await self.command("subscribe", f"ws://{at}/r", "--offset", 1, "--limit", 2, "-q", code=3))
 
     async def test_remote_rejects_malformed_control_api_responses(self):
         async def agree(reader, writer):
@@ -47,11 +47,11 @@ class MisbehavingServer(CliTestCase):
 
         async with await asyncio.start_server(agree, "127.0.0.1") as listener:
             url = f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
-            for page, words, why in ((b"{}", ["streams"], "no list of streams"),
+            for page, args, reason in ((b"{}", ["streams"], "no list of streams"),
                                      (b"{}", ["stop", "r", "--wait", 0], "no operation id"),
                                      (b'{"streams":[],"next_cursor":"a"}', ["streams"], "links to itself")):
-                with self.subTest(why):
-                    self.assertIn(why, await self.command("remote", "--broker", url, *words, code=3))
+                with self.subTest(reason):
+                    self.assertIn(reason, await self.command("remote", "--broker", url, *args, code=3))
 
     async def test_sequence_number_or_offset_at_u64_max_is_rejected(self):
         async def boast(peer):
@@ -64,6 +64,6 @@ class MisbehavingServer(CliTestCase):
 
         async with server(boast) as at:
             with self.subTest("mark"):
-                said = await self.command("publish", f"ws://{at}/r", "--publisher", "p", "--continue", given=b"{}\n", code=3)
-                self.assertIn(f"last_seq {2**64 - 1} is out of range", said)
+                output = await self.command("publish", f"ws://{at}/r", "--publisher", "p", "--continue", given=b"{}\n", code=3)
+                self.assertIn(f"last_seq {2**64 - 1} is out of range", output)
             self.assertIn(f"offset {2**64 - 1} is out of range", await self.command("subscribe", f"ws://{at}/r", "--limit", 1, code=3))

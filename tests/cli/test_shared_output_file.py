@@ -14,11 +14,11 @@ class SharedOutputFile(CliTestCase):
             path, cursor = broker.home / "rows", broker.home / "cursor"
             with open(path, "ab", buffering=0) as shared:
                 process = await self.begin("subscribe", broker.uri("r"), "--offset", 1, "--cursor", cursor, stdout=shared)
-                await eventually(cursor.exists, "no cursor is kept")
+                await eventually(cursor.exists, "the cursor file was not written")
                 # The FIFO blocks the next cursor save until it is read, and then makes the fsync fail.
                 os.mkfifo(cursor.with_suffix(".new"))
                 await broker.publish("r", rows(0, 1))
-                await eventually(path.read_bytes, "nothing is printed")
+                await eventually(path.read_bytes, "no output was written")
                 other = await self.begin("subscribe", broker.uri("r"), "--offset", 1, "--limit", 1, "--rows", stdout=shared)
                 self.assertEqual(await other.wait(), 0)
             printed = path.read_bytes()
@@ -34,7 +34,7 @@ class SharedOutputFile(CliTestCase):
                 with self.subTest(mode), open(path, mode, buffering=0) as output:
                     output.write(b"earlier\n")
                     process = await self.begin("subscribe", broker.uri("r"), "--cursor", cursor, stdout=output)
-                    await eventually(cursor.exists, "no cursor is kept")
+                    await eventually(cursor.exists, "the cursor file was not written")
                     os.truncate(path, 0)
                     cursor.with_suffix(".new").mkdir()
                     await broker.publish("r", rows(0, 1))

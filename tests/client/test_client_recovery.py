@@ -106,15 +106,15 @@ class ClientRecoveryAfterKill(AsyncTestCase):
 
     async def test_outboxes_and_inboxes_deliver_exactly_once(self):
         stores = {name: await self.store_at_earliest(name) for name in ("reader0", "reader1")}
-        writers = [asyncio.create_task(self.outbox(who)) for who in range(3)]
+        writers = [asyncio.create_task(self.outbox(client_id)) for client_id in range(3)]
         readers = [asyncio.create_task(self.inbox(name, store, 3 * ROWS)) for name, store in stores.items()]
         await self.kill_repeatedly()
         await asyncio.gather(*writers)
         log = await self.broker.log_of("x")
         self.assertEqual([offset for offset, _, _ in log], list(range(1, 3 * ROWS + 1)))
-        for who in range(3):
-            ids = [value["id"] for _, _, value in log if value["name"] == f"w{who}"]
-            self.assertEqual(ids, list(range(ROWS)), f"writer {who}")
+        for client_id in range(3):
+            ids = [value["id"] for _, _, value in log if value["name"] == f"w{client_id}"]
+            self.assertEqual(ids, list(range(ROWS)), f"writer {client_id}")
         for got in await asyncio.gather(*readers):
             self.assertEqual(got, [(offset, value) for offset, _, value in log])
 
@@ -125,7 +125,7 @@ class ClientRecoveryAfterKill(AsyncTestCase):
             try:
                 async with sc.publish(self.broker.uri("x"), publisher="hand") as pub:
                     mark = pub.info.publisher.last_seq
-                    self.assertGreaterEqual(mark, done, "the mark went back behind an ack")
+                    self.assertGreaterEqual(mark, done, "the mark is below an acknowledged sequence number")
                     futures = []
                     for seq in range(mark + 1, 5001):
                         futures.append(await pub.submit(row(0, seq), seq=seq))

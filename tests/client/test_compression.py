@@ -51,8 +51,8 @@ class PermessageDeflate(AsyncTestCase):
             for first, wanted, reading in readers:
                 self.assertEqual(await reading, [r for r in everything[first - 1:] if wanted(r[0])])
             counted = await broker.metrics()
-            made, read = (counted[f'streamcast_deflate_{what}_bytes_total{{shard="0"}}'] for what in ("output", "read"))
-            self.assertLess(2 * made, read)
+            created, read = (counted[f'streamcast_deflate_{what}_bytes_total{{shard="0"}}'] for what in ("output", "read"))
+            self.assertLess(2 * created, read)
 
     async def test_slow_compressed_subscriber_catches_up_from_the_log(self):
         slow = {**stream("r", A), "slow": "replay", "max_backlog": 100}
@@ -94,7 +94,7 @@ class PermessageDeflate(AsyncTestCase):
                     if not any((await replay(10))[-5:]):
                         return
                     replays += len(publisher.frames) > answered
-            self.fail("it was compressed to its end")
+            self.fail("the whole message was compressed")
 
     async def test_rows_published_during_a_replay_are_compressed_too(self):
         """Otherwise a link that can carry the stream only in compressed form would never catch up."""

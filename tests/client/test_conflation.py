@@ -143,8 +143,8 @@ class ConflatedSubscriptions(AsyncTestCase):
     async def test_subscribe_command_conflates_rows_beyond_max_replay(self):
         async with Broker(stream("r", A, max_replay=5)) as broker, sc.publish(broker.uri("r")) as pub:
             await pub.send_many([quote(n) for n in range(1, 501)])
-            words = ["subscribe", f"{broker.uri('r')}?conflate=name", "--offset", "earliest", "--limit", str(KEYS)]
-            done = subprocess.run([ADAPTER.program(), *words], capture_output=True, text=True, check=True, timeout=TIMEOUT_S)
+            args = ["subscribe", f"{broker.uri('r')}?conflate=name", "--offset", "earliest", "--limit", str(KEYS)]
+            done = subprocess.run([ADAPTER.program(), *args], capture_output=True, text=True, check=True, timeout=TIMEOUT_S)
             self.assertIn("over HTTP", done.stderr)
             self.assertEqual([json.loads(line)[0] for line in done.stdout.splitlines()], list(range(491, 501)))
 

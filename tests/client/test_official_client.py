@@ -155,8 +155,8 @@ class OfficialClientApi(AsyncTestCase):
     async def test_rejected_row_error_names_the_column(self):
         async with sc.publish(self.uri) as pub:
             bad = {"symbol": "A", "price": "much", "size": 1}
-            strange = {"symbol": "A", "price": 1.5, "size": 1, "colour": "red"}
-            for row, column in ((bad, "price"), (strange, "colour")):
+            unexpected = {"symbol": "A", "price": 1.5, "size": 1, "colour": "red"}
+            for row, column in ((bad, "price"), (unexpected, "colour")):
                 refused = await refusal(pub.send(row))
                 self.assertIsInstance(refused, sc.Rejected)
                 self.assertIn(column, str(refused))

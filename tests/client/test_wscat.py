@@ -43,7 +43,7 @@ class WscatClient(AsyncTestCase):
                     async with asyncio.timeout(TIMEOUT_S):
                         while word not in text:
                             piece = await process.stdout.read(4096)
-                            self.assertTrue(piece, f"wscat ended: {text}")
+                            self.assertTrue(piece, f"wscat exited: {text}")
                             text += piece.decode("utf-8", "replace")
 
                 await until('"id":3')

@@ -23,11 +23,11 @@ class AcceptQueueAtShutdown(PausedThreadTestCase):
                 for caller in callers:
                     caller.sendall(upgrade("/r?publish", broker.port))
                 broker.signal(signal.SIGTERM)
-                await eventually(lambda: call("GET", "/readyz") != 200, "it does not stop")
+                await eventually(lambda: call("GET", "/readyz") != 200, "shutdown did not progress")
             self.assertEqual([caller.recv(12) for caller in callers], [b"HTTP/1.1 101"] * len(callers))
 
-    def fill(self, port: int, places: int) -> None:
-        for _ in range(places):
+    def fill(self, port: int, count: int) -> None:
+        for _ in range(count):
             api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)))
             api.request("GET", "/healthz")
             api.getresponse().read()
@@ -45,8 +45,8 @@ class AcceptQueueAtShutdown(PausedThreadTestCase):
         home = Path(self.enterContext(tempfile.TemporaryDirectory()))
         (home / "streamcast.toml").write_text("max_connections = 20\n")
         listener = self.enterContext(socket.create_server(("127.0.0.1", 0)))
-        handed = "sh", "-c", 'LISTEN_PID=$$ LISTEN_FDS=1 exec "$@" 3<&0 </dev/null >log 2>&1', "sh"
-        process = self.enterContext(subprocess.Popen([*handed, ADAPTER.program(), *TWO_CORES], stdin=listener, cwd=home))
+        socket_activation = "sh", "-c", 'LISTEN_PID=$$ LISTEN_FDS=1 exec "$@" 3<&0 </dev/null >log 2>&1', "sh"
+        process = self.enterContext(subprocess.Popen([*socket_activation, ADAPTER.program(), *TWO_CORES], stdin=listener, cwd=home))
         self.addCleanup(process.kill)
         self.fill(listener.getsockname()[1], 20)
         caller = self.enterContext(socket.create_connection(listener.getsockname(), TIMEOUT_S))

@@ -18,7 +18,7 @@ class CloseCauses(AsyncTestCase):
             stalled, _ = await StalledSubscriber.open(broker, "r")
             await broker.publish("r", *(rows(i * 50, 50, WIDE) for i in range(160)))
             await self.closed(broker, "too_slow", 1)
-            self.assertEqual((await broker.metrics())['streamcast_stream_subscribers{stream="r"}'], 1, "it is not let go yet")
+            self.assertEqual((await broker.metrics())['streamcast_stream_subscribers{stream="r"}'], 1, "the subscriber was removed too early")
             stalled.abort()
             await wait_for_metric(broker, "streamcast_stream_subscribers", lambda found: found == 0)
             await self.closed(broker, "too_slow", 1)
@@ -45,13 +45,13 @@ class CloseCauses(AsyncTestCase):
                 await subscriber.recv()
             await self.closed(broker, "peer", 2)
             self.assertNotIn("closed with 1009", broker.log_path.read_text())
-            began = time.monotonic()
+            started_at = time.monotonic()
             for _ in range(3):
                 with self.assertRaises(ConnectionClosed) as end:
                     async with streamcast.connect(broker.uri("r"), offset=streamcast.EARLIEST) as subscriber:
                         await subscriber.recv()
                 self.assertEqual(end.exception.sent.code, 1009)
             await self.closed(broker, "peer", 5)
-            told = [json.loads(line)["stream"] for line in broker.log_path.read_text().splitlines() if "closed with 1009" in line]
-            self.assertEqual(set(told), {"r"})
-            self.assertLessEqual(len(told), 1 + (time.monotonic() - began) // 60)
+            logged = [json.loads(line)["stream"] for line in broker.log_path.read_text().splitlines() if "closed with 1009" in line]
+            self.assertEqual(set(logged), {"r"})
+            self.assertLessEqual(len(logged), 1 + (time.monotonic() - started_at) // 60)

@@ -48,7 +48,7 @@ class CloseRaces(PausedThreadTestCase):
             await until_replay_stalls(broker)
             await until_dropped(broker, rows(0, 50))
             broker.signal(signal.SIGTERM)
-            await eventually(lambda: "no longer accepting" in broker.log_path.read_text(), "it does not stop")
+            await eventually(lambda: "no longer accepting" in broker.log_path.read_text(), "shutdown did not progress")
             await asyncio.sleep(0.5)
             StalledSubscriber.wake(stalled)
             offsets, end = await drain(stalled)
@@ -57,19 +57,19 @@ class CloseRaces(PausedThreadTestCase):
     async def test_subscriber_dropped_during_replay_is_counted_once_when_its_stream_stops(self):
         async with Broker(registry={}) as broker:
 
-            async def becomes(state: str) -> None:
+            async def wait_for_state(state: str) -> None:
                 revision = json.loads((await http(broker.port, "GET", "/control/v1/streams/r")).text)["revision"]
                 self.assertEqual((await revise(broker, "r/desired", revision, {"state": state})).code, 202)
                 await wait_for_operations(broker, "r")
 
             self.assertEqual((await declare(broker, "r", A, limits={"max_backlog": 64})).code, 202)
             await wait_for_operations(broker, "r")
-            await becomes("serving")
+            await wait_for_state("serving")
             await broker.publish("r", *[rows(0, 200, WIDE)] * 40)
             stalled, _ = await StalledSubscriber.open(broker, "r?offset=1")
             await until_replay_stalls(broker)
             await until_dropped(broker, rows(0, 50))
-            await becomes("stopped")
+            await wait_for_state("stopped")
             StalledSubscriber.wake(stalled)
             self.assertEqual((await drain(stalled))[1].code, 4429)
             stalled.transport.close()
@@ -118,7 +118,7 @@ class CloseRaces(PausedThreadTestCase):
             await former.reader.readuntil(b'"superseded"}')
             former.writer.write(TOO_LONG + GOODBYE)
             self.assertEqual(await asyncio.wait_for(former.reader.read(), TIMEOUT_S), b"")
-            self.assertEqual(await wait_for_metric(broker, "superseded", lambda _: True), 0, "not by a time-out")
+            self.assertEqual(await wait_for_metric(broker, "superseded", lambda _: True), 0, "the connection was ended by the close timeout")
 
     async def test_half_closed_publisher_gets_its_replies_before_an_oversized_frame_error(self):
         async with Broker(stream("r", A, durable=False), transport_max_bytes=200, args=TWO_CORES) as broker:
@@ -127,7 +127,7 @@ class CloseRaces(PausedThreadTestCase):
             with paused_thread(broker, "shard-0"):
                 publisher.writer.write(frame(TEXT, row(1).encode()) * 3 + TOO_LONG + GOODBYE)
                 publisher.writer.get_extra_info("socket").shutdown(socket.SHUT_WR)
-            said = await asyncio.wait_for(publisher.reader.read(), TIMEOUT_S)
-            self.assertEqual((said.count(b'"ok"'), said.count(b"too_big")), (3, 1))
+            received = await asyncio.wait_for(publisher.reader.read(), TIMEOUT_S)
+            self.assertEqual((received.count(b'"ok"'), received.count(b"too_big")), (3, 1))
             async with asyncio.timeout(8):  # the close timeout would end it after 10 s
                 await wait_for_metric(broker, "connections_closed_total", bool)

@@ -31,13 +31,13 @@ from support.broker import (
 
 async def ends(reader, within: float) -> tuple[bytes, float]:
     """Reads until EOF. Returns the bytes received and the elapsed seconds."""
-    began = time.monotonic()
-    said = b""
+    started_at = time.monotonic()
+    received = b""
     with contextlib.suppress(ConnectionError):
         async with asyncio.timeout(within):
             while data := await reader.read(65_536):
-                said += data
-    return said, time.monotonic() - began
+                received += data
+    return received, time.monotonic() - started_at
 
 
 class ConnectionLimits(AsyncTestCase):
@@ -78,7 +78,7 @@ class ConnectionLimits(AsyncTestCase):
             limits = resource.prlimit(broker.process.pid, resource.RLIMIT_NOFILE)
             resource.prlimit(broker.process.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
             late = asyncio.create_task(broker.attach("r"))
-            await eventually(lambda: "shard stopped accepting" in broker.log_path.read_text(), "the warning")
+            await eventually(lambda: "shard stopped accepting" in broker.log_path.read_text(), "the warning was not logged")
             publisher.send(row(1).encode())
             self.assertEqual(json.loads(await subscriber.first())[0], 1)
             resource.prlimit(broker.process.pid, resource.RLIMIT_NOFILE, limits)
@@ -90,9 +90,9 @@ class ConnectionLimits(AsyncTestCase):
             await broker.ready()
             for count in (20, 64, 150):
                 broker.freeze()
-                with contextlib.ExitStack() as crowd:
+                with contextlib.ExitStack() as connections:
                     for _ in range(count):
-                        crowd.enter_context(socket.create_connection(("127.0.0.1", broker.port)))
+                        connections.enter_context(socket.create_connection(("127.0.0.1", broker.port)))
                     broker.signal(signal.SIGCONT)
                     for _ in range(3):
                         await asyncio.sleep(0.05)
@@ -150,10 +150,10 @@ class ConnectionLimits(AsyncTestCase):
                             await writer.drain()
 
                 task = asyncio.create_task(drops())
-                said, seconds = await ends(reader, TIMEOUT_S)
+                received, seconds = await ends(reader, TIMEOUT_S)
                 task.cancel()
                 writer.close()
-                self.assertTrue(said == b"" or b" 408 " in said.split(b"\r\n")[0], said[:80])
+                self.assertTrue(received == b"" or b" 408 " in received.split(b"\r\n")[0], received[:80])
                 return seconds
 
             head = b"GET /r HTTP/1.1\r\nHost: x\r\n"
@@ -164,18 +164,18 @@ class ConnectionLimits(AsyncTestCase):
         """A peer that answers pings stays connected."""
         async with Broker(stream("r", A), keepalive_ping_s=1, keepalive_timeout_s=4) as broker:
             alive = await Conn.open(broker.port, "/r")
-            deaf = await Conn.open(broker.port, "/r")
+            non_reading = await Conn.open(broker.port, "/r")
             publisher = await Conn.open(broker.port, "/r?publish")
-            for peer in (alive, deaf, publisher):
+            for peer in (alive, non_reading, publisher):
                 await peer.recv()
-            deaf.pong_automatically = publisher.pong_automatically = False
+            non_reading.pong_automatically = publisher.pong_automatically = False
             # Wait longer than the pong timeout, which in turn is longer than a typical scheduling pause.
             living = asyncio.create_task(alive.recv(7))
-            for peer in (deaf, publisher):
-                began = time.monotonic()
+            for peer in (non_reading, publisher):
+                started_at = time.monotonic()
                 event = await peer.recv(TIMEOUT_S)
                 self.assertEqual((event.kind, event.code, event.text), ("close", 1011, "keepalive ping timeout"))
-                self.assertLess(time.monotonic() - began, 20)
+                self.assertLess(time.monotonic() - started_at, 20)
                 peer.abort()
             await wait_for_metric(broker, 'cause="keepalive"', lambda closed: closed == 2)
             self.assertEqual((await living).kind, "timeout")
@@ -241,9 +241,9 @@ class ShutdownWithConnections(AsyncTestCase):
         # The peers use half of the timeout. Shutdown fails unless the writer closes the journal in the other half.
         async with Broker(stream("r", A, max_replay=None), stop_timeout_s=12) as broker:
             peers = await self.stalled(broker)
-            began = time.monotonic()
+            started_at = time.monotonic()
             self.assertEqual(await broker.stop(timeout=TIMEOUT_S), 0)
-            self.assertLess(time.monotonic() - began, 12 + 6)
+            self.assertLess(time.monotonic() - started_at, 12 + 6)
             del peers
 
     async def test_second_sigterm_exits_immediately(self):
@@ -251,12 +251,12 @@ class ShutdownWithConnections(AsyncTestCase):
             peers = await self.stalled(broker)
             broker.process.terminate()
             # Wait for the first signal to be handled: pending signals are coalesced.
-            await eventually(lambda: '"stopping"' in broker.log_path.read_text(), "the first is not heard of")
+            await eventually(lambda: '"stopping"' in broker.log_path.read_text(), "the first signal was not logged")
             await asyncio.sleep(0.5)
             if broker.alive:
-                began = time.monotonic()
+                started_at = time.monotonic()
                 await broker.stop(timeout=TIMEOUT_S)
-                self.assertLess(time.monotonic() - began, 30)
+                self.assertLess(time.monotonic() - started_at, 30)
             await broker.start()
             self.assertEqual(len(await broker.log_of("r")), 20_000)
             del peers
@@ -284,9 +284,9 @@ class StalledReplays(AsyncTestCase):
             for peer in peers:
                 peer.transport.pause_reading()
             live, _ = await broker.attach("r")
-            began = time.monotonic()
+            started_at = time.monotonic()
             for i in range(50):
                 await broker.publish("r", row(i))
                 self.assertEqual(json.loads(await asyncio.wait_for(live.first(), TIMEOUT_S))[0], 100_001 + i)
-            self.assertLess(time.monotonic() - began, TIMEOUT_S)
+            self.assertLess(time.monotonic() - started_at, TIMEOUT_S)
             self.assertLess(broker.resident_bytes() - before, 128 << 20)

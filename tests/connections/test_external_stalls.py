@@ -34,7 +34,7 @@ class ExternalStalls(AsyncTestCase):
                 await asyncio.sleep(0.5)
             self.assertEqual(json.loads((await publisher.recv()).text), {"ok": [1]})
             publisher.writer.write(whole[:99])
-            self.assertEqual((await publisher.recv()).code, 1011, "one that has stopped does not")
+            self.assertEqual((await publisher.recv()).code, 1011, "the unresponsive peer was not closed with 1011")
 
     async def test_time_the_broker_was_suspended_does_not_count_toward_the_pong_timeout(self):
         async with Broker(stream("r", A), keepalive_ping_s=1, keepalive_timeout_s=5) as broker:
@@ -68,10 +68,10 @@ class ExternalStalls(AsyncTestCase):
         broker.log_path.symlink_to(os.ttyname(ends[1]))
         async with broker:
             # Shards accept connections before the startup line is logged.
-            said = b""
-            while b"listens on" not in said:
-                self.assertTrue(select.select(ends[:1], [], [], TIMEOUT_S)[0], said)
-                said += os.read(ends[0], 4096)
+            output = b""
+            while b"listens on" not in output:
+                self.assertTrue(select.select(ends[:1], [], [], TIMEOUT_S)[0], output)
+                output += os.read(ends[0], 4096)
             for _ in range(600):
                 self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/" + "n" * 100)).code, 404)
             self.assertGreater((await broker.metrics())["streamcast_lost_log_lines_total"], 0)

@@ -66,8 +66,8 @@ class HttpMemoryBudget(AsyncTestCase):
         async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
             await broker.publish("r", row(0))
             self.assertEqual(await erase("before"), 200)
-            told = [self.stalled(broker, where(values), "text/event-stream") for values in (4_000, 4_000, 4_000, 50)]
-            self.assertEqual(told, [b"200", b"200", b"429", b"200"])
+            sse_readers = [self.stalled(broker, where(values), "text/event-stream") for values in (4_000, 4_000, 4_000, 50)]
+            self.assertEqual(sse_readers, [b"200", b"200", b"429", b"200"])
             self.assertEqual([await erase("now"), await erase("before")], [429, 200])
 
     async def test_pages_shrink_while_stalled_downloads_hold_memory(self):
@@ -215,7 +215,7 @@ class HttpLimits(AsyncTestCase):
 
         def answer(upgrade: bytes) -> bytes:
             for _ in range(5):
-                began = time.monotonic()
+                started_at = time.monotonic()
                 try:
                     with socket.create_connection(("127.0.0.1", self.broker.port), TIMEOUT_S) as peer:
                         peer.sendall(head % upgrade)
@@ -225,9 +225,9 @@ class HttpLimits(AsyncTestCase):
                         return b"".join(iter(lambda: peer.recv(4096), b""))
                 except ConnectionError:
                     # The broker drains the request body for two seconds after its response.
-                    if time.monotonic() - began < 2:
+                    if time.monotonic() - started_at < 2:
                         raise
-            self.fail("the machine stands still all the time")
+            self.fail("scheduling pauses invalidated every attempt")
 
         for upgrade in b"", b"Connection: Upgrade\r\nUpgrade: h2c\r\n":
             self.assertTrue(answer(upgrade).startswith(b"HTTP/1.1 404"))
@@ -236,9 +236,9 @@ class HttpLimits(AsyncTestCase):
         reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
         writer.write(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")
         await reader.readuntil(b"\r\n\r\n")
-        began = time.monotonic()
+        started_at = time.monotonic()
         await asyncio.wait_for(reader.read(), 100)
-        self.assertGreater(time.monotonic() - began, 0.5)
+        self.assertGreater(time.monotonic() - started_at, 0.5)
 
     async def test_many_http_connections_do_not_starve_publishers(self):
         """Under a burst of HTTP connections, excess requests wait, get 503 or are disconnected, and publishing continues."""
@@ -249,12 +249,12 @@ class HttpLimits(AsyncTestCase):
             except (OSError, asyncio.IncompleteReadError, ValueError, IndexError):
                 return 0
 
-        asking = [asyncio.create_task(one()) for _ in range(400)]
-        began = time.monotonic()
+        requests = [asyncio.create_task(one()) for _ in range(400)]
+        started_at = time.monotonic()
         for _ in range(20):
             self.assertIn("ok", (await self.broker.publish("r", row(1)))[0])
-        self.assertLess(time.monotonic() - began, TIMEOUT_S)
-        codes = set(await asyncio.gather(*asking))
+        self.assertLess(time.monotonic() - started_at, TIMEOUT_S)
+        codes = set(await asyncio.gather(*requests))
         self.assertLessEqual(codes, {200, 503, 0})
         self.assertIn(200, codes)
         await self.assert_healthy()

@@ -202,11 +202,11 @@ class Access(Page):
 
     def test_user_without_metrics_access_sees_latest_rows_after_an_erasure(self):
         ops = {"Authorization": "Basic " + base64.b64encode(f"ops:{PASSWORD}".encode()).decode()}
-        made = self.broker.call("POST", "/v1/streams/trades/entries", {"entries": [{"id": 0}] * 200 + [{"id": 1}] * 200}, ops)
+        counts = self.broker.call("POST", "/v1/streams/trades/entries", {"entries": [{"id": 0}] * 200 + [{"id": 1}] * 200}, ops)
         self.broker.call("POST", "/v1/streams/trades/erasures", {"where": {"id": 0}}, ops)
         page = self.open_sign_in()
         self.sign_in(page, "desk", PASSWORD)
-        expect(page.locator("#browse-status")).to_contain_text(f"to {made['entries'][-1]['offset']} (latest)")
+        expect(page.locator("#browse-status")).to_contain_text(f"to {counts['entries'][-1]['offset']} (latest)")
         self.assert_no_console_messages(page)
 
     def test_invalid_credentials_show_an_error(self):

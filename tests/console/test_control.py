@@ -53,8 +53,8 @@ class Control(Page):
             found = self.rows(page)
             self.assertEqual((found[0]["id"], found[0]["note"]), ("7", "by hand"))
             with urllib.request.urlopen(f"http://{self.address}/metrics", timeout=60) as answer:
-                made = re.findall(r"^streamcast_deflate_output_bytes_total\S* (\d+)", answer.read().decode(), re.MULTILINE)
-            self.assertGreater(sum(map(int, made)), 0, "rows sent to the browser must be compressed")
+                counts = re.findall(r"^streamcast_deflate_output_bytes_total\S* (\d+)", answer.read().decode(), re.MULTILINE)
+            self.assertGreater(sum(map(int, counts)), 0, "rows sent to the browser must be compressed")
             self.screenshot(page, "control-light")
             # The retention poll (every 10 s) can run before a sample reports that the stream has stopped.
             samples.paused = True

@@ -70,8 +70,8 @@ class History(Page):
         for batch in range(4):
             cls.broker.insert("orders", [{"id": 100 * batch + number, "kind": "ab"[number % 2]} for number in range(100)])
         cls.broker.call("POST", "/v1/streams", {"name": "events"})
-        made = cls.broker.insert("events", [{"user": number, "exact": 9007199254740993} for number in range(10)])
-        gone = [made["entries"][number]["id"] for number in (3, 4, 7)]
+        counts = cls.broker.insert("events", [{"user": number, "exact": 9007199254740993} for number in range(10)])
+        gone = [counts["entries"][number]["id"] for number in (3, 4, 7)]
         cls.broker.call("POST", "/v1/streams/events/erasures", {"entryIds": gone})
         cls.address = cls.broker.address
         cls.open_browser()

@@ -108,7 +108,7 @@ class Console(Page):
             deadline = time.monotonic() + WAIT_MS / 1_000
             # At least three, because the page discards the broker's first sample.
             while len(samples := page.request.get(f"http://{self.address}/console/history").json()) < 3:
-                self.assertLess(time.monotonic(), deadline, "there is no history")
+                self.assertLess(time.monotonic(), deadline, "the history stayed empty")
                 time.sleep(0.2)
             self.assertEqual([s["at"] for s in samples], sorted(s["at"] for s in samples))
             # A stream that appears only in the history response.

@@ -35,9 +35,9 @@ class RowPublisher:
         while True:
             try:
                 peer = await Conn.open(port, f"/{self.stream.name}?publish&publisher=p", headers=basic("admin"))
-                hello = await peer.recv(5)
-                if hello.kind == "text":
-                    await self.feed(peer, json.loads(hello.text)["publisher"]["last_seq"])
+                greeting = await peer.recv(5)
+                if greeting.kind == "text":
+                    await self.feed(peer, json.loads(greeting.text)["publisher"]["last_seq"])
                 peer.abort()
             except CONNECTION_ERRORS:
                 pass
@@ -60,9 +60,9 @@ class RowPublisher:
     async def verify(self, port: int) -> None:
         """Replays the stream and checks that it has every acknowledged row once, in order."""
         peer = await Conn.open(port, f"/{self.stream.name}?offset=0", headers=basic("admin"))
-        hello = await peer.recv(60)
-        check(hello.kind == "text", f"{self.stream.name}: {hello}")
-        start, end = json.loads(hello.text)["replay"] or (1, 1)
+        greeting = await peer.recv(60)
+        check(greeting.kind == "text", f"{self.stream.name}: {greeting}")
+        start, end = json.loads(greeting.text)["replay"] or (1, 1)
         seen = []
         for _ in range(end - start):
             row = await peer.recv(60)

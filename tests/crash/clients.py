@@ -142,8 +142,8 @@ class Subscriber:
             return
         subscription = None
         try:
-            hello = json.loads(await peer.first())
-            subscription = Subscription(first or hello["end_offset"], self.who, self.label)
+            greeting = json.loads(await peer.first())
+            subscription = Subscription(first or greeting["end_offset"], self.who, self.label)
             self.stream.subscriptions.append(subscription)
             while True:
                 for payload in await peer.take():
@@ -169,8 +169,8 @@ async def audit(stream: StreamLedger, port: int) -> bool:
     """Reads the stream up to its frontier and verifies the ledger. Returns False if the broker died in the meantime."""
     try:
         peer = await asyncio.wait_for(Peer.open(port, f"/{stream.name}?offset={stream.next}"), TIMEOUT_S)
-        hello = json.loads(await asyncio.wait_for(peer.first(), TIMEOUT_S))
-        frontier = hello["end_offset"]
+        greeting = json.loads(await asyncio.wait_for(peer.first(), TIMEOUT_S))
+        frontier = greeting["end_offset"]
         while stream.next < frontier:
             for payload in await asyncio.wait_for(peer.take(), TIMEOUT_S):
                 if int(payload[1 : payload.index(b",")]) < frontier and not stream.append(payload):

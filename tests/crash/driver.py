@@ -219,17 +219,17 @@ class CrashDriver:
         peer.close()
 
     async def run(self) -> None:
-        began = time.monotonic()
+        started_at = time.monotonic()
         for kill in range(self.kills):
             await self.run_and_kill()
             if any(stream.violations for stream in self.streams):
                 break
             if (kill + 1) % 25 == 0:
                 rows = sum(s.next - 1 for s in self.streams)
-                print(f"{kill + 1} kills, {rows} rows in the log, {time.monotonic() - began:.0f} s", flush=True)
+                print(f"{kill + 1} kills, {rows} rows in the log, {time.monotonic() - started_at:.0f} s", flush=True)
         else:
             await self.final_run()
-        self.print_summary(time.monotonic() - began)
+        self.print_summary(time.monotonic() - started_at)
 
     def print_summary(self, seconds: float) -> None:
         """Prints the statistics and the violations, and sets `failed`."""

@@ -52,7 +52,7 @@ class LedgerChecks(unittest.TestCase):
     def test_a_hole_in_the_log_ends_the_audit(self):
         peer, log = mock.create_autospec(Peer, instance=True), stream()
         peer.first.return_value = b'{"end_offset":4}'
-        peer.take.side_effect = [[frame(1, "a", 1), frame(3, "a", 3)], AssertionError("it waits for more")]
+        peer.take.side_effect = [[frame(1, "a", 1), frame(3, "a", 3)], AssertionError("unexpected read after the last frame")]
         with mock.patch.object(Peer, "open", return_value=peer):
             self.assertTrue(asyncio.run(audit(log, 0)))
         self.assert_violation(log, "offsets not dense")

@@ -47,8 +47,8 @@ class FullDisk(AsyncTestCase):
 
     async def until_failed(self, broker: Broker, query: str, name: str) -> tuple[list[int], int]:
         """Publishes until a commit fails. Returns the acknowledged offsets and the first failed sequence number."""
-        peer, hello = await broker.attach(name, query)
-        acked, seq = [], (hello.get("publisher") or {"last_seq": 0})["last_seq"] + 1
+        peer, greeting = await broker.attach(name, query)
+        acked, seq = [], (greeting.get("publisher") or {"last_seq": 0})["last_seq"] + 1
         for _ in range(4000):
             batch = rows(seq, 100, "x" * 200)
             peer.send((f"[{seq},{batch}]" if "publisher" in query else batch).encode())
@@ -64,7 +64,7 @@ class FullDisk(AsyncTestCase):
     async def check(self, broker: Broker, name: str, acked: list[int]) -> None:
         log = await broker.log_of(name)
         self.assertEqual([offset for offset, _, _ in log], list(range(1, len(log) + 1)))
-        self.assertEqual(len(log), len(acked), "more or fewer rows than were acked")
+        self.assertEqual(len(log), len(acked), "the stored and acknowledged row counts differ")
 
     async def test_commits_fail_on_a_full_disk_and_recover_without_a_restart(self):
         with small_disk(64) as disk:
@@ -78,8 +78,8 @@ class FullDisk(AsyncTestCase):
                 # Reads still work and return exactly the acknowledged rows.
                 await self.check(broker, "r", acked)
                 await self.check(broker, "x", marked)
-                _, hello = await broker.attach("x", "?publish&publisher=p")
-                self.assertEqual(hello["publisher"]["last_seq"], failed - 1, "the mark moved without its rows")
+                _, greeting = await broker.attach("x", "?publish&publisher=p")
+                self.assertEqual(greeting["publisher"]["last_seq"], failed - 1, "the mark advanced although its rows were not stored")
                 # After space is freed, the sequence continues without a restart.
                 ballast.unlink()
                 peer, _ = await broker.attach("x", "?publish&publisher=p")
@@ -102,7 +102,7 @@ class FullDisk(AsyncTestCase):
                 seen: list[int] = []
                 while len(seen) < len(acked):
                     seen += [json.loads(payload)[0] for payload in await asyncio.wait_for(watcher.take(), TIMEOUT_S)]
-                self.assertEqual(seen, acked, "a subscriber saw something else than was acked")
+                self.assertEqual(seen, acked, "a subscriber's rows differ from the acknowledged ones")
                 await broker.restart(kill=True)
                 await self.check(broker, "r", acked)
                 await self.check(broker, "x", marked)
@@ -124,7 +124,7 @@ class FullDisk(AsyncTestCase):
     async def test_deleting_a_stream_frees_disk_space(self):
         async with self.full_with_files() as (disk, broker):
             self.assertTrue(await is_deleted(broker))
-            await eventually(lambda: not has_files(disk), "its files")
+            await eventually(lambda: not has_files(disk), "the stream's files were not deleted")
 
     async def test_deletion_frees_files_when_the_journal_accepts_no_other_commit(self):
         async with self.full_with_files() as (disk, broker):
@@ -135,7 +135,7 @@ class FullDisk(AsyncTestCase):
             while not await is_deleted(broker):
                 os.truncate(disk / "ballast", (disk / "ballast").stat().st_size - (128 << 10))
                 os.sync()
-            await eventually(lambda: not has_files(disk), "its files")
+            await eventually(lambda: not has_files(disk), "the stream's files were not deleted")
 
     async def test_wal_is_preallocated_once_space_is_available(self):
         with small_disk(64) as disk:
@@ -146,7 +146,7 @@ class FullDisk(AsyncTestCase):
                 ballast.unlink()
                 os.sync()
                 await broker.publish("r", rows(0, 1))
-                await eventually(is_whole, "the whole log")
+                await eventually(is_whole, "the WAL was not fully preallocated")
 
     async def test_acknowledged_rows_survive_sigkill_on_a_full_disk(self):
         """The next startup serves them whether or not space has been freed."""
@@ -205,9 +205,9 @@ class FullDisk(AsyncTestCase):
                 with keep_full(disk):
                     before = salts()
                     await broker.restart(kill=True)
-                    self.assertNotEqual(salts(), before, "pages that were moved could be recovered once more")
+                    self.assertNotEqual(salts(), before, "WAL salts are unchanged, so recovery could reapply checkpointed pages")
                     acked, _ = await self.until_failed(broker, "?publish", "r")
-                    self.assertGreater(len(acked), 50_000, "the log has lost its room")
+                    self.assertGreater(len(acked), 50_000, "the WAL lost its preallocated space")
                     for _ in range(10):
                         await broker.restart(kill=True)
                     await self.check(broker, "r", acked)
@@ -258,7 +258,7 @@ class FullDisk(AsyncTestCase):
                 log = broker.root / "lake.db-wal"
                 length = log.stat().st_size
                 await http(broker.port, "DELETE", "/v1/streams/h")
-                await eventually(lambda: (found := log.stat()).st_size < length and found.st_blocks * 512 >= 8 << 20, "no room")
+                await eventually(lambda: (found := log.stat()).st_size < length and found.st_blocks * 512 >= 8 << 20, "the WAL was not shrunk and preallocated again")
 
     async def test_failed_commits_are_neither_acknowledged_nor_delivered(self):
         """Frames pipelined onto a full disk each get one reply, and subscribers see only committed rows."""
@@ -271,7 +271,7 @@ class FullDisk(AsyncTestCase):
                 self.assertEqual(len(replies), 3000)
                 acked = [offset for reply in replies if "ok" in reply for offset in reply["ok"]]
                 self.assertEqual({reply.get("error") for reply in replies} - {None}, {"commit_failed"})
-                self.assertEqual(acked, list(range(1, len(acked) + 1)), "a failed frame took an offset")
+                self.assertEqual(acked, list(range(1, len(acked) + 1)), "a failed frame consumed an offset")
                 seen: list[int] = []
                 while len(seen) < len(acked):
                     seen += [json.loads(payload)[0] for payload in await asyncio.wait_for(watcher.take(), TIMEOUT_S)]

@@ -18,8 +18,8 @@ from support.table_fixtures import WIDER, ids, schema_file
 TRUNCATE_WAL = "import os, sqlite3, sys; db = sqlite3.connect(sys.argv[1]); db.execute('PRAGMA wal_checkpoint(TRUNCATE)'); os._exit(0)"
 
 
-def run_with_failpoints(broker: Broker, steps: str, *words) -> subprocess.CompletedProcess:
-    command = [ADAPTER.program(), *words, "--root", broker.root]
+def run_with_failpoints(broker: Broker, steps: str, *args) -> subprocess.CompletedProcess:
+    command = [ADAPTER.program(), *args, "--root", broker.root]
     return subprocess.run(command, env=os.environ | {"STREAMCAST_STEPS": steps}, capture_output=True, text=True, timeout=TIMEOUT_S)
 
 
@@ -30,15 +30,15 @@ async def status(broker: Broker, name: str) -> int:
 class InterruptedLifecycleOnFullDisk(CliTestCase):
     STREAMS = (stream("r", A), stream("x", A, exactly_once=True))
 
-    async def kill_after_metadata_commit(self, broker: Broker, *words) -> None:
+    async def kill_after_metadata_commit(self, broker: Broker, *args) -> None:
         """Kills a command on `x` just after its metadata commit. A run on a second broker finds the failpoint number."""
         async with Broker(*self.STREAMS) as twin:
             for each in (twin, broker):
                 for name in "rx":
                     await each.publish(name, row(0))
                 await each.stop()
-            [step] = re.findall(r"step (\d+): metadata committed", run_with_failpoints(twin, "print", *words).stderr)
-        self.assertEqual(run_with_failpoints(broker, step, *words).returncode, -signal.SIGKILL)
+            [step] = re.findall(r"step (\d+): metadata committed", run_with_failpoints(twin, "print", *args).stderr)
+        self.assertEqual(run_with_failpoints(broker, step, *args).returncode, -signal.SIGKILL)
         subprocess.run([sys.executable, "-c", TRUNCATE_WAL, broker.root / "journal.db"], check=True, timeout=TIMEOUT_S)
 
     async def test_half_retired_stream_is_served(self):

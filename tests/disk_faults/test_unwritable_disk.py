@@ -21,12 +21,12 @@ def without_inodes(disk: Path):
     """Keeps the disk out of inodes, including any that are freed meanwhile."""
     over = threading.Event()
 
-    def go_on() -> None:
+    def resume() -> None:
         while not over.wait(0.001):
             take_inodes(disk)
 
     use_up_inodes(disk)
-    thread = threading.Thread(target=go_on)
+    thread = threading.Thread(target=resume)
     thread.start()
     try:
         yield
@@ -83,13 +83,13 @@ class UnwritableDisk(AsyncTestCase):
 
     async def test_cleanup_failure_of_a_deleted_stream_logs_the_path_and_cause(self):
         async with Broker() as broker:
-            made = await http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')
-            trash = broker.root / ".deleted" / str(uuid.UUID(json.loads(made.text)["id"].removeprefix("str_")))
+            created = await http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')
+            trash = broker.root / ".deleted" / str(uuid.UUID(json.loads(created.text)["id"].removeprefix("str_")))
             trash.mkdir(parents=True)
             # Create a file where the cleanup expects a directory.
             (trash / ".doomed").touch()
             await http(broker.port, "DELETE", "/v1/streams/h")
-            await eventually(lambda: "cannot purge deleted stream" in broker.log_path.read_text(), "no warning")
+            await eventually(lambda: "cannot purge deleted stream" in broker.log_path.read_text(), "the warning was not logged")
             self.assertRegex(broker.log_path.read_text(), f"cannot delete [^ ]*/{trash.name}: Not a directory")
 
     async def test_control_request_that_fails_on_a_full_disk_is_retryable(self):
@@ -116,5 +116,5 @@ class UnwritableDisk(AsyncTestCase):
             async with broker:
                 with without_inodes(disk):
                     await broker.publish("r", rows(0, 3))
-                    await eventually(lambda: "sealing failed" in broker.log_path.read_text(), "no warning")
+                    await eventually(lambda: "sealing failed" in broker.log_path.read_text(), "the warning was not logged")
                     self.assertIn("inode", broker.log_path.read_text().split("sealing failed")[1])

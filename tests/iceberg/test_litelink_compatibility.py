@@ -33,8 +33,8 @@ class LitelinkCompatibilityTests(unittest.TestCase):
     def write(self, rounds: int) -> None:
         """Writes a table with litelink, in `rounds` commits of ten rows each."""
         log = litelink.new(str(self.root), "log", schema=SCHEMA, sort_by=["symbol"])
-        for turn in range(rounds):
-            log.extend([row(number) for number in range(turn * 10 + 1, turn * 10 + 11)])
+        for iteration in range(rounds):
+            log.extend([row(number) for number in range(iteration * 10 + 1, iteration * 10 + 11)])
             while log.seal(flush=True) is not None:
                 pass
             log.publish(flush=True)
@@ -52,8 +52,8 @@ class LitelinkCompatibilityTests(unittest.TestCase):
         state = self.committer.do("open", location=self.location)
         self.assertEqual(([1, 131], 130, 130), (state["extent"], state["rows"], state["issued_through"]))
         self.assertEqual((["symbol"], None), (state["sort_by"], state["retired"]))
-        told = pa.ipc.read_schema(pa.BufferReader(bytes.fromhex(state["arrow_schema"])))
-        self.assertEqual(SCHEMA, told)
+        stored_schema = pa.ipc.read_schema(pa.BufferReader(bytes.fromhex(state["arrow_schema"])))
+        self.assertEqual(SCHEMA, stored_schema)
         files = self.committer.do("files")
         self.assertEqual([(at * 10 + 1, at * 10 + 11) for at in range(13)],
                          [(file["start"], file["end"]) for file in files])

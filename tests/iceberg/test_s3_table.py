@@ -44,9 +44,9 @@ class S3TableTests(unittest.TestCase):
     def file(self, start: int, end: int, kind: str = "sealed") -> dict:
         name = tables.new_name(kind, start, end)
         local = Path(self.directory.name) / name
-        told = tables.parquet(local, f"{self.location}/{name}", tables.rows(start, end))
-        self.assertEqual(told["size_bytes"], self.committer.do("upload", **{"from": str(local), "to": told["uri"]}))
-        return told
+        file_info = tables.parquet(local, f"{self.location}/{name}", tables.rows(start, end))
+        self.assertEqual(file_info["size_bytes"], self.committer.do("upload", **{"from": str(local), "to": file_info["uri"]}))
+        return file_info
 
     def create(self) -> dict:
         return self.committer.do("create", location=self.location, schema=tables.SCHEMA)
@@ -117,7 +117,7 @@ class S3TableTests(unittest.TestCase):
         self.proxy.heal()
         until = time.monotonic() + 60
         while not self.proxy.late:
-            self.assertLess(time.monotonic(), until, "it was not delivered")
+            self.assertLess(time.monotonic(), until, "the delayed request was not delivered")
             time.sleep(0.02)
 
     def test_delayed_hint_write_does_not_roll_table_back(self) -> None:
@@ -156,7 +156,7 @@ class S3TableTests(unittest.TestCase):
             self.assertTrue(self.proxy.struck)
             self.proxy.struck.clear()
             self.committer.do("append", files=[self.file(start + 9, start + 18)])
-            self.assertEqual([], self.proxy.struck, "it is not asked again")
+            self.assertEqual([], self.proxy.struck, "the rejected request was repeated")
             self.check(1, start + 18)
 
     def test_second_writer_appends_only_missing_files(self) -> None:
@@ -218,9 +218,9 @@ class S3TableTests(unittest.TestCase):
         self.assertIsNone(self.committer.do("open", location=self.location))
         missing = self.committer.ask("open", location="s3://no-such-bucket/log")
         self.assertIn("bucket", missing["error"])
-        stranger = tables.Committer(SERVER.environment() | {"AWS_SECRET_ACCESS_KEY": "wrong-secret"})
-        self.addCleanup(stranger.close)
-        refused = stranger.ask("open", location=self.location)
+        unauthorized = tables.Committer(SERVER.environment() | {"AWS_SECRET_ACCESS_KEY": "wrong-secret"})
+        self.addCleanup(unauthorized.close)
+        refused = unauthorized.ask("open", location=self.location)
         self.assertIn("[s3_access_denied]", refused["error"])
         self.assertFalse(refused["transient"])
         for text in ("wrong-secret", s3.ACCESS_KEY):

@@ -72,10 +72,10 @@ class IngestFormats(unittest.TestCase):
         self.assertEqual(done.returncode, 0, done.stderr)
         self.assertEqual(rows, table.to_pylist())
 
-    def assert_rejected(self, properties: dict, source: bytes, words: str, *options: str) -> None:
+    def assert_rejected(self, properties: dict, source: bytes, args: str, *options: str) -> None:
         done, rows = ingest(properties, source, *options)
         self.assertEqual((done.returncode > 0, len(rows)), (True, 0), done.stderr)
-        self.assertIn(words, done.stderr)
+        self.assertIn(args, done.stderr)
 
     def test_page_checksums_are_verified(self):
         out = io.BytesIO()
@@ -111,9 +111,9 @@ class IngestFormats(unittest.TestCase):
     def test_corrupt_dictionary_batch_length_is_rejected(self):
         length = list(pa.ipc.MessageReader.open_stream(as_stream(CATEGORIES)))[-1].body.size
         valid, flipped = (number.to_bytes(8, "little") for number in (length, length | 1 << 50))
-        for new, words in (pa.ipc.new_stream, "truncated Arrow message"), (pa.ipc.new_file, "corrupt Arrow footer"):
-            with self.subTest(words):
-                self.assert_rejected(PLAIN, as_stream(CATEGORIES, new).replace(valid, flipped), words)
+        for new, args in (pa.ipc.new_stream, "truncated Arrow message"), (pa.ipc.new_file, "corrupt Arrow footer"):
+            with self.subTest(args):
+                self.assert_rejected(PLAIN, as_stream(CATEGORIES, new).replace(valid, flipped), args)
 
     def test_huge_null_batch_is_rejected(self):
         properties, table = {"n": {"type": ["integer", "null"]}}, pa.table({"n": pa.nulls(3000)})

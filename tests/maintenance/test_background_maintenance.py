@@ -32,8 +32,8 @@ class MaintenanceDisabledTests(AsyncCase):
     async def test_journal_size_and_unpublished_age_grow_without_maintenance(self):
         with LakeBroker("maintain = false, clean_every_s = 0.1") as broker:
             await broker.publish(1, 200_000, per_frame=5_000)
-            until(lambda: broker.metrics()["streamcast_journal_bytes"] > 1 << 20, "the journal does not grow")
-            until(lambda: broker.metrics()["streamcast_stream_unpublished_seconds"] > 0, "its rows do not age")
+            until(lambda: broker.metrics()["streamcast_journal_bytes"] > 1 << 20, "the journal did not grow")
+            until(lambda: broker.metrics()["streamcast_stream_unpublished_seconds"] > 0, "the age of unpublished rows stayed at zero")
 
 
 class OrphanSweepTests(AsyncCase):
@@ -68,9 +68,9 @@ class OrphanSweepTests(AsyncCase):
             for path in (merged, leftover):
                 os.utime(path, (0, 0))
             broker.start()
-            until(lambda: not leftover.exists(), "nothing is swept")
+            until(lambda: not leftover.exists(), "the orphan file was not swept")
             broker.stop()
-            self.assertTrue(merged.exists(), "the only file with the rows is deleted")
+            self.assertTrue(merged.exists(), "the only file containing the rows was deleted")
             self.assertRegex(broker.log(), f"may hold the rows of a missing file.*{merged.name}")
 
 
@@ -125,15 +125,15 @@ class StaleDataRootTests(AsyncCase):
                 for path, text in versions.items():
                     path.write_bytes(text)
                 await broker.publish(1000, 100)
-                until(lambda: "stale data root" in broker.log(), "the warning")
+                until(lambda: "stale data root" in broker.log(), "the warning was not logged")
                 # The data root stays fenced after its offsets have passed the end of the table.
                 await broker.publish(1100, 900)
                 time.sleep(2)
                 self.assertEqual(offsets_of(table), list(range(1, 601)))
                 broker.kill()
                 # Follow the advice in the warning.
-                away = broker.root.rename(broker.home / "away")
-                command = [served.BINARY, "restore", "t", "--published", f"file://{away}", "--config", broker.config]
+                moved = broker.root.rename(broker.home / "away")
+                command = [served.BINARY, "restore", "t", "--published", f"file://{moved}", "--config", broker.config]
                 done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
                 self.assertEqual(done.returncode, 0, done.stderr)
                 broker.start()
@@ -176,12 +176,12 @@ class MaintenanceCrashTests(AsyncCase):
             broker.kill()
             await flooding
             published = await asyncio.to_thread(published_now)
-            self.assertTrue(is_contiguous(published), "the table has a hole, or an offset twice")
+            self.assertTrue(is_contiguous(published), "the table has a missing or duplicate offset")
             await asyncio.to_thread(broker.start)
             rows = await broker.replay()
-            self.assertTrue(is_contiguous([offset for offset, _ in rows]), "a replay has a hole, or an offset twice")
+            self.assertTrue(is_contiguous([offset for offset, _ in rows]), "the replay has a missing or duplicate offset")
             ids = [each for _, each in rows]
-            self.assertTrue(ids == list(range(len(ids))), "a row is missing, out of order or there twice")
+            self.assertTrue(ids == list(range(len(ids))), "a row is missing, out of order or duplicated")
             # The last frame may have been committed without being acknowledged.
             self.assertIn(len(ids) - acknowledged, (0, 50))
             self.assertLessEqual(len(published), len(rows))
@@ -217,7 +217,7 @@ class ConcurrentTableReadTests(AsyncCase):
             watcher.join()
             self.assertEqual(wrong, [])
             self.assertGreater(len(set(lengths)), 2)
-            until(lambda: broker.metrics()["streamcast_evicted_batches_total"] > 0, "nothing has left the journal")
+            until(lambda: broker.metrics()["streamcast_evicted_batches_total"] > 0, "no batch was evicted from the journal")
             rows = await broker.replay()
             self.assertEqual(rows, [(each + 1, each) for each in range(last)])
             self.assertEqual(await broker.replay(15_001), rows[15_000:])
@@ -227,11 +227,11 @@ class ConcurrentTableReadTests(AsyncCase):
         lake = "flush_every_s = 2, publish_every_s = 1, compact_every_s = 1, clean_every_s = 1, compact_min_files = 4, " \
                "target_seal_rows = 20000"
         with LakeBroker(lake) as broker:
-            began, last, worst, files, journal = time.monotonic(), 0, 0.0, 0, 0
-            while time.monotonic() - began < 12:
+            started_at, last, worst, files, journal = time.monotonic(), 0, 0.0, 0, 0
+            while time.monotonic() - started_at < 12:
                 last = await broker.publish(last, 10_000, 1_000)
                 # Limit the rate to 100,000 rows, or five sealed files, per second.
-                await asyncio.sleep(max(0.0, began + last / 100_000 - time.monotonic()))
+                await asyncio.sleep(max(0.0, started_at + last / 100_000 - time.monotonic()))
                 now = await asyncio.to_thread(broker.metrics)
                 worst = max(worst, now["streamcast_stream_unpublished_seconds"])
                 files = max(files, now["streamcast_stream_sealed_files"])
@@ -257,19 +257,19 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
         its timeout and logs the number of unpublished rows.
         """
         with self.proxied() as proxy:
-            with LakeBroker(head=s3_head(proxy.endpoint, 5), stream=f'published = "s3://tables/{self.place}"', env=s3_env()) as broker:
+            with LakeBroker(head=s3_head(proxy.endpoint, 5), stream=f'published = "s3://tables/{self.bucket_prefix}"', env=s3_env()) as broker:
                 last = await broker.publish(0, 3_000)
                 published = "streamcast_stream_published_end_offset"
                 await asyncio.to_thread(until, lambda: broker.metrics()[published] == last + 1, "nothing is published")
                 proxy.fail("refuse")
                 async with broker.subscriber() as (live, _):
-                    went, began, lag = last, time.monotonic(), 0
-                    while time.monotonic() - began < OUTAGE_S:
+                    went, started_at, lag = last, time.monotonic(), 0
+                    while time.monotonic() - started_at < OUTAGE_S:
                         last = await broker.publish(last, 1_000)
                         now = await asyncio.to_thread(broker.metrics)
                         lag = max(lag, now["streamcast_stream_unpublished_seconds"])
                         # The subscriber shares this thread.
-                        await asyncio.sleep(max(0.0, began + (last - went) / 8_000 - time.monotonic()))
+                        await asyncio.sleep(max(0.0, started_at + (last - went) / 8_000 - time.monotonic()))
                     self.assertEqual(await received(live, last - went), [(each + 1, each) for each in range(went, last)])
                 self.assertGreater(lag, OUTAGE_S / 2)
                 # Rows are still sealed, compacted and evicted from the journal, although the table is unreachable.
@@ -299,7 +299,7 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                 proxy.heal()
                 await asyncio.to_thread(until, lambda: broker.metrics()[published] == last + 1, "it does not catch up", 120)
                 properties = self.store.pyiceberg()
-                offsets = await asyncio.to_thread(offsets_of, f"s3://tables/{self.place}/t/t", properties)
+                offsets = await asyncio.to_thread(offsets_of, f"s3://tables/{self.bucket_prefix}/t/t", properties)
                 self.assertEqual(offsets, list(range(1, last + 1)))
                 self.assertNotIn(broker.env["AWS_SECRET_ACCESS_KEY"], broker.log())
 
@@ -309,7 +309,7 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
         with self.proxied() as proxy, small_disk(64) as disk:
             # No compaction here: it would queue its inputs for deletion.
             lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.2, target_seal_rows = 500, local_max_bytes = 1"
-            with LakeBroker(lake, s3_head(proxy.endpoint), f'published = "s3://tables/{self.place}"', s3_env(), disk / "root") as broker:
+            with LakeBroker(lake, s3_head(proxy.endpoint), f'published = "s3://tables/{self.bucket_prefix}"', s3_env(), disk / "root") as broker:
                 # Send each file's rows in one frame, so that a periodic flush cannot split them.
                 await broker.wait_for_end_offset("published", await broker.publish(0, 500, per_frame=500) + 1)
                 proxy.fail("refuse")
@@ -320,13 +320,13 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                 await broker.wait_for_end_offset("published", 1_001)
                 # Evicted files are deleted a minute later, because replays may still open them.
                 with contextlib.closing(sqlite3.connect(f"file:{broker.root}/lake.db?mode=ro", uri=True)) as catalog:
-                    going = lambda: catalog.execute("SELECT count(*) FROM trash").fetchone()[0]  # noqa: E731
-                    until(lambda: going() == 2, "its files stay")
+                    queued_for_deletion = lambda: catalog.execute("SELECT count(*) FROM trash").fetchone()[0]  # noqa: E731
+                    until(lambda: queued_for_deletion() == 2, "the files were not queued for deletion")
 
     async def test_startup_does_not_wait_for_bucket(self):
         """Local data is served while the bucket stalls or rejects the credentials."""
         with self.proxied() as proxy:
-            with LakeBroker(head=s3_head(proxy.endpoint, 5), stream=f'published = "s3://tables/{self.place}"', env=s3_env()) as broker:
+            with LakeBroker(head=s3_head(proxy.endpoint, 5), stream=f'published = "s3://tables/{self.bucket_prefix}"', env=s3_env()) as broker:
                 last = await broker.publish(0, 100)
                 await asyncio.to_thread(broker.stop)
                 # Stall for longer than the test's startup timeout.
@@ -337,7 +337,7 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                 proxy.heal()
                 broker.env |= {"AWS_SECRET_ACCESS_KEY": "expired"}
                 await asyncio.to_thread(broker.start)
-                await asyncio.to_thread(until, lambda: f"access denied to s3://tables/{self.place}/t" in broker.log(), "nobody is told")
+                await asyncio.to_thread(until, lambda: f"access denied to s3://tables/{self.bucket_prefix}/t" in broker.log(), "nobody is told")
                 await asyncio.to_thread(broker.stop)
                 broker.env |= s3_env()
                 await asyncio.to_thread(broker.start)
@@ -347,7 +347,7 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
     def test_stalled_bucket_does_not_block_local_streams_or_responses(self):
         schema = '{"type":"object","properties":{"id":{"type":"integer"}},"required":["id"]}'
         far = [f"far{number}" for number in range(20)]
-        others = "".join(f"[[stream]]\nname = '{name}'\nschema = '{schema}'\npublished = 's3://tables/{self.place}'\n" for name in far)
+        others = "".join(f"[[stream]]\nname = '{name}'\nschema = '{schema}'\npublished = 's3://tables/{self.bucket_prefix}'\n" for name in far)
         with self.proxied() as proxy:
             with LakeBroker("flush_every_s = 600", s3_head(proxy.endpoint, 5) + others, env=s3_env()) as broker:
 
@@ -369,14 +369,14 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
     async def test_compaction_commit_arriving_after_restart_references_no_deleted_file(self):
         unmerged = served.EAGER.replace("compact_min_files = 3", "compact_min_files = 64")
         with self.proxied() as proxy:
-            with LakeBroker(unmerged, s3_head(proxy.endpoint), f'published = "s3://tables/{self.place}"', s3_env()) as broker:
+            with LakeBroker(unmerged, s3_head(proxy.endpoint), f'published = "s3://tables/{self.bucket_prefix}"', s3_env()) as broker:
                 # Publish one file at a time: pending files are compacted before upload, which would leave too few.
                 for first in range(0, 2_000, 500):
                     last = await broker.publish(first, 500, per_frame=500)
                     await broker.wait_for_end_offset("published", last + 1)
                 await asyncio.to_thread(broker.stop)
                 broker.config.write_text(broker.config.read_text().replace(unmerged, served.EAGER))
-                proxy.fail("hold", method="PUT", path=rf"{self.place}/t/t/metadata/.*metadata\.json$", times=1)
+                proxy.fail("hold", method="PUT", path=rf"{self.bucket_prefix}/t/t/metadata/.*metadata\.json$", times=1)
                 await asyncio.to_thread(broker.start)
                 await asyncio.to_thread(until, lambda: proxy.struck, "nothing is merged")
                 broker.kill()
@@ -388,30 +388,30 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                 await asyncio.to_thread(until, lambda: proxy.late, "the request does not arrive")
                 last = await broker.publish(last, 10)
                 await asyncio.to_thread(broker.stop)
-                offsets = await asyncio.to_thread(offsets_of, f"s3://tables/{self.place}/t/t", self.store.pyiceberg())
+                offsets = await asyncio.to_thread(offsets_of, f"s3://tables/{self.bucket_prefix}/t/t", self.store.pyiceberg())
                 self.assertEqual(offsets, list(range(1, last + 1)))
 
     async def test_objects_missing_from_bucket_are_reuploaded_before_local_eviction(self):
-        for place, doomed in ("no_files", "t/t/data/"), ("no_table", "t/t/"):
-            with self.subTest(doomed):
-                with LakeBroker(head=s3_head(self.store.endpoint), stream=f'published = "s3://tables/{place}"', env=s3_env()) as broker:
+        for prefix, to_delete in ("no_files", "t/t/data/"), ("no_table", "t/t/"):
+            with self.subTest(to_delete):
+                with LakeBroker(head=s3_head(self.store.endpoint), stream=f'published = "s3://tables/{prefix}"', env=s3_env()) as broker:
                     last = await broker.publish(0, 300)
                     await asyncio.to_thread(broker.stop)
-                    for key in self.store.keys("tables", f"{place}/{doomed}"):
+                    for key in self.store.keys("tables", f"{prefix}/{to_delete}"):
                         self.store.client().delete_object(Bucket="tables", Key=key)
                     broker.config.write_text(broker.config.read_text().replace("lake = { ", "lake = { local_retention_s = 1, "))
                     await asyncio.sleep(1)
                     await asyncio.to_thread(broker.start)
                     with contextlib.closing(sqlite3.connect(broker.root / "lake.db", check_same_thread=False)) as catalog:
                         await asyncio.to_thread(until, lambda: not catalog.execute("SELECT 1 FROM files WHERE local").fetchall(), "copies stay")
-                    offsets = await asyncio.to_thread(offsets_of, f"s3://tables/{place}/t/t", self.store.pyiceberg())
+                    offsets = await asyncio.to_thread(offsets_of, f"s3://tables/{prefix}/t/t", self.store.pyiceberg())
                     self.assertEqual(offsets, list(range(1, last + 1)))
 
     async def test_emptied_bucket_is_fully_republished(self):
         """The loss of the table is detected both at startup and while the broker runs."""
         # Disable compaction: one in progress would rewrite the whole table and hide the loss of the stream metadata.
         unmerged = served.EAGER.replace("compact_min_files = 3", "compact_min_files = 64")
-        with LakeBroker(unmerged, s3_head(self.store.endpoint), f'published = "s3://tables/{self.place}"', s3_env()) as broker:
+        with LakeBroker(unmerged, s3_head(self.store.endpoint), f'published = "s3://tables/{self.bucket_prefix}"', s3_env()) as broker:
             last = await broker.publish(0, 1_000)
             for stops in (True, False):
                 if stops:
@@ -422,12 +422,12 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                     await asyncio.to_thread(until, everything, "nothing is published")
                 client = self.store.client()
                 # Delete the stream metadata first: it is rewritten as soon as the broker finds the table missing.
-                for key in sorted(self.store.keys("tables", f"{self.place}/")):
+                for key in sorted(self.store.keys("tables", f"{self.bucket_prefix}/")):
                     client.delete_object(Bucket="tables", Key=key)
                 if stops:
                     await asyncio.to_thread(broker.start)
                 last = await broker.publish(last, 10)
-                there = lambda: offsets_of(f"s3://tables/{self.place}/t/t", self.store.pyiceberg())  # noqa: E731
-                await asyncio.to_thread(until, lambda: there() == list(range(1, last + 1)), "rows are missing")
-            documents = lambda: f"{self.place}/t/t.metadata/version-hint.text" in self.store.keys("tables", f"{self.place}/")  # noqa: E731
-            await asyncio.to_thread(until, documents, "the documents are missing")
+                published_offsets = lambda: offsets_of(f"s3://tables/{self.bucket_prefix}/t/t", self.store.pyiceberg())  # noqa: E731
+                await asyncio.to_thread(until, lambda: published_offsets() == list(range(1, last + 1)), "rows are missing")
+            has_metadata = lambda: f"{self.bucket_prefix}/t/t.metadata/version-hint.text" in self.store.keys("tables", f"{self.bucket_prefix}/")  # noqa: E731
+            await asyncio.to_thread(until, has_metadata, "the documents are missing")

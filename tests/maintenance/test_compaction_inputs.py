@@ -27,7 +27,7 @@ class CompactionInputTests(AsyncCase):
                     part.unlink()
                 broker.start()
                 broker.stop()
-                self.assertTrue(merged.exists(), "the only file with the rows is deleted")
+                self.assertTrue(merged.exists(), "the only file containing the rows was deleted")
                 self.assertRegex(broker.log(), f"may hold the rows of a missing file.*{merged.name}")
 
     async def test_pre_publish_compaction_inputs_are_kept_while_output_is_missing(self):
@@ -35,12 +35,12 @@ class CompactionInputTests(AsyncCase):
             catalog = broker.root / "lake.db"
             rows, deadline = 0, time.monotonic() + TIMEOUT_S
             while not execute(catalog, "SELECT * FROM trash"):
-                self.assertLess(time.monotonic(), deadline, "nothing is gathered")
+                self.assertLess(time.monotonic(), deadline, "no compaction ran")
                 rows = await broker.publish(rows, 1)
             broker.stop()
             parts = [Path(uri.removeprefix("file://")) for (uri,) in execute(catalog, "SELECT uri FROM trash")]
-            gathered = broker.table() / "data/compacted"
-            aside = gathered.rename(broker.home / "aside")
+            compacted = broker.table() / "data/compacted"
+            moved = compacted.rename(broker.home / "aside")
             # Make the inputs due for deletion, followed by an unrelated file.
             other = parts[0].with_name("other")
             other.touch()
@@ -49,12 +49,12 @@ class CompactionInputTests(AsyncCase):
             dry = command(broker, "maintain", "--dry-run")
             self.assertEqual((dry.returncode, dry.stdout), (0, f"file://{other} is unreferenced and would be deleted\n"), dry.stderr)
             broker.start()
-            until(lambda: not other.exists(), "the trash is not emptied")
+            until(lambda: not other.exists(), "the file queued for deletion was not deleted")
             broker.stop()
-            self.assertTrue(all(part.exists() for part in parts), "the only files with the rows are deleted")
+            self.assertTrue(all(part.exists() for part in parts), "the only files containing the rows were deleted")
             self.assertIn("keeping its input files", broker.log())
-            aside.rename(gathered)
+            moved.rename(compacted)
             execute(catalog, "UPDATE trash SET due_us = 1")
             broker.start()
-            until(lambda: not any(part.exists() for part in parts), "the parts stay")
+            until(lambda: not any(part.exists() for part in parts), "the compaction inputs were not deleted")
             self.assertEqual(broker.published(), list(range(1, rows + 1)))

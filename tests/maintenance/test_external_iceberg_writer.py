@@ -82,7 +82,7 @@ class ExternalWriterTests(AsyncCase):
                 with closing(sqlite3.connect(broker.root / "lake.db")) as catalog:
                     before = catalog.execute("SELECT * FROM purges").fetchall()
                     self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": number}}), 200)
-                    until(lambda: catalog.execute("SELECT * FROM purges").fetchall() != before, "it is not purged")
+                    until(lambda: catalog.execute("SELECT * FROM purges").fetchall() != before, "the erasure was not purged")
 
             erase(3)
             with changed(broker) as table:
@@ -118,8 +118,8 @@ class ExternalWriterTests(AsyncCase):
             strays = shutil.copy(file, broker.table() / "data/saved"), shutil.copy(file, broker.table() / "export.parquet")
             broker.start()
             self.assertEqual(api.erase("t", where={"id": 1}).json["erased"], 1)
-            told = '"names":"audit"', f'{strays[0]}","files":2', "open transaction on lake.db"
-            until(lambda: told[0] in broker.log() and told[1] in broker.log(), "the tag and the files are not named")
+            log_fragments = '"names":"audit"', f'{strays[0]}","files":2', "open transaction on lake.db"
+            until(lambda: log_fragments[0] in broker.log() and log_fragments[1] in broker.log(), "the log does not name the tag and the files")
             self.assertFalse(is_purged(broker))
             broker.stop()
             with changed(broker) as table:
@@ -129,9 +129,9 @@ class ExternalWriterTests(AsyncCase):
                 reader.executescript("BEGIN; SELECT * FROM sqlite_schema")
                 for path in strays:
                     os.unlink(path)
-                until(lambda: told[2] in broker.log(), "the reader is not named")
-            until(lambda: is_purged(broker), "it is not purged")
-            self.assertEqual((broker.log().count(told[0]), broker.log().count(told[2])), (1, 1))
+                until(lambda: log_fragments[2] in broker.log(), "the log does not report the open transaction")
+            until(lambda: is_purged(broker), "the erasure was not purged")
+            self.assertEqual((broker.log().count(log_fragments[0]), broker.log().count(log_fragments[2])), (1, 1))
 
     async def test_restore_warns_about_rolled_back_rows(self):
         with LakeBroker(lake=NO_COMPACTION) as broker:

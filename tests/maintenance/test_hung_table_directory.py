@@ -25,7 +25,7 @@ class HungTableDirectoryTests(AsyncCase):
             try:
                 if b"attached" not in tracer.stderr.readline():
                     self.skipTest("the broker cannot be traced")
-                yield lambda: until(lambda: all(str(each) in calls.read_text() for each in directories), "nobody asks the directory")
+                yield lambda: until(lambda: all(str(each) in calls.read_text() for each in directories), "the table directory was not accessed")
             finally:
                 tracer.kill()
 
@@ -35,11 +35,11 @@ class HungTableDirectoryTests(AsyncCase):
         with LakeBroker(stream=f'published = "file://{far}"') as broker:
             await broker.publish(0, 3)
             await broker.wait_for_end_offset("published", 4)
-            with self.hanging(broker, far / "t") as until_asked:
+            with self.hanging(broker, far / "t") as wait_for_access:
                 await broker.publish(3, 3)
-                until_asked()
+                wait_for_access()
                 await broker.publish(6, 3)
-                until(lambda: broker.metrics()["streamcast_stream_unpublished_rows"] == 6, "the rows are not counted")
+                until(lambda: broker.metrics()["streamcast_stream_unpublished_rows"] == 6, "the unpublished rows were not counted")
                 self.assertEqual(broker.metrics()["streamcast_stream_published_end_offset"], 4)
 
     async def test_blocked_deletions_do_not_block_stream_creation(self):
@@ -47,21 +47,21 @@ class HungTableDirectoryTests(AsyncCase):
         with LakeBroker(stream=f'published = "file://{far}"') as broker, closing(Api(broker.port)) as api:
             for name in "abcd":
                 self.assertEqual(api.create(name).status, 201)
-            with self.hanging(broker, far / "t") as until_asked:
+            with self.hanging(broker, far / "t") as wait_for_access:
                 await broker.publish(0, 3)
-                until_asked()
+                wait_for_access()
                 for name in "abcd":
                     self.assertEqual(api.call("DELETE", f"/v1/streams/{name}", None, {}).status, 202)
                 self.assertEqual(api.create("e").status, 201)
 
     async def test_blocked_retention_changes_do_not_block_stream_creation(self):
         far = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        there = f'published = "file://{far}"\n'
-        others = "".join(f'[[stream]]\nname = "{name}"\ndurable = true\n{there}' for name in "uvw")
-        with LakeBroker(stream=there + others) as broker, closing(Api(broker.port)) as api:
-            with self.hanging(broker, *(far / name for name in "tuvw")) as until_asked:
+        published_setting = f'published = "file://{far}"\n'
+        others = "".join(f'[[stream]]\nname = "{name}"\ndurable = true\n{published_setting}' for name in "uvw")
+        with LakeBroker(stream=published_setting + others) as broker, closing(Api(broker.port)) as api:
+            with self.hanging(broker, *(far / name for name in "tuvw")) as wait_for_access:
                 for name in "tuvw":
                     peer = self.enterContext(closing(HTTPConnection("127.0.0.1", broker.port)))
                     peer.request("PUT", f"/v1/streams/{name}/retention", '{"maxAgeS": 9999}')
-                until_asked()
+                wait_for_access()
                 self.assertEqual(api.create("e").status, 201)

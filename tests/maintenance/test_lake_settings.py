@@ -48,8 +48,8 @@ class LakeSettingsTests(AsyncCase):
         with LakeBroker() as broker:
             broker.publish_to("t", 3)
             broker.stop()
-            words = BINARY, "restore", "t", "--published", f"file://{broker.root}", "--root", broker.home / "new"
-            restore = lambda *more: subprocess.run([*words, *more], cwd=broker.home, capture_output=True, text=True, timeout=TIMEOUT_S)  # noqa: E731
+            args = BINARY, "restore", "t", "--published", f"file://{broker.root}", "--root", broker.home / "new"
+            restore = lambda *more: subprocess.run([*args, *more], cwd=broker.home, capture_output=True, text=True, timeout=TIMEOUT_S)  # noqa: E731
             declared = broker.config.read_text()
             broker.config.write_text(declared.replace('"integer"', '"string"'))
             self.assertIn("declared", restore().stderr)

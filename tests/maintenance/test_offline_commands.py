@@ -111,20 +111,20 @@ class OfflineCommandTests(unittest.TestCase):
             broker.stop()
             hint = broker.root / "t/t.metadata/version-hint.text"
             path = hint.with_name(hint.read_text().strip())
-            document = json.loads(path.read_text())
-            ahead = document["pending"] | {"at": document["pending"]["at"] + 10**12}
-            path.write_text(json.dumps(document | {"pending": ahead, "retention": None}))
+            metadata = json.loads(path.read_text())
+            ahead = metadata["pending"] | {"at": metadata["pending"]["at"] + 10**12}
+            path.write_text(json.dumps(metadata | {"pending": ahead, "retention": None}))
             self.assertIn("a clock that ran ahead", command(broker, "maintain").stderr)
-            document["pending"]["at"] -= 2 * 3600 * 10**6
-            path.write_text(json.dumps(document))
+            metadata["pending"]["at"] -= 2 * 3600 * 10**6
+            path.write_text(json.dumps(metadata))
             for number in range(2_500):
                 left = broker.table() / f"metadata/left-{number}.avro"
                 left.touch()
                 os.utime(left, (0, 0))
             self.assertRegex(maintain("--dry-run"), "(?s)since then would be expired.*more orphan files would be deleted")
-            told = maintain()
+            output = maintain()
             for part in ("files below offset 11 are deleted", "rows below offset 16 are expired", "2500 orphan files are deleted"):
-                self.assertIn(part, told)
+                self.assertIn(part, output)
 
     def test_stream_retired_right_after_restore_ends_at_last_row(self):
         async def latest(uri: str, metadata: Path) -> int:
@@ -160,8 +160,8 @@ class OfflineCommandTests(unittest.TestCase):
         with LakeBroker() as broker:
             asyncio.run(broker.publish(0, 3))
             broker.stop()
-            for words in ("retain", "t", "--max-age", "1ms"), ("maintain",), ("retain", "t", "--max-age", "30d"):
-                call(*words, "--config", broker.config)
+            for args in ("retain", "t", "--max-age", "1ms"), ("maintain",), ("retain", "t", "--max-age", "30d"):
+                call(*args, "--config", broker.config)
             broker.config.write_text(broker.config.read_text().replace('"unbounded"', "1"))
             broker.start()
             asyncio.run(broker.publish(3, 3))
@@ -169,7 +169,7 @@ class OfflineCommandTests(unittest.TestCase):
             with self.assertRaisesRegex(streamcast.CatchUpUnavailable, "starts at 4: it keeps rows for its retention"):
                 asyncio.run(caught_up(2))
             self.assertEqual(asyncio.run(caught_up(streamcast.EARLIEST)), [4, 5, 6, 7])
-            self.assertEqual(broker.published()[0], 1, "the table has what is cut off for another hour")
+            self.assertEqual(broker.published()[0], 1, "the table must keep the expired rows during the one-hour grace period")
 
     def test_maintain_dry_run_lists_files_due_for_deletion(self):
         with LakeBroker("maintain = false") as broker:
@@ -202,10 +202,10 @@ class OfflineCommandTests(unittest.TestCase):
 
     def test_keys_password_rejects_unusable_passwords(self):
         refused = {"p" * 1_025: "exceeds 1024 bytes", "secret\t": "control character", "sck_a_b": "form of an API key", "\ufeff\n": "no password"}
-        for password, why in refused.items():
+        for password, reason in refused.items():
             done = subprocess.run([BINARY, "keys", "password"], input=password, capture_output=True, text=True, timeout=60)
             self.assertEqual((done.returncode, done.stdout), (2, ""))
-            self.assertIn(why, done.stderr)
+            self.assertIn(reason, done.stderr)
 
     def test_ingest_failure_names_invalid_row_and_loads_nothing(self):
         with LakeBroker() as broker:
@@ -240,12 +240,12 @@ class OfflineCommandTests(unittest.TestCase):
 
             for place, ids in enumerate([[0, 1], [*range(2, 999), None], [1_000]]):
                 write(place, ids)
-            told = command(broker, "ingest", "t", *files)
-            self.assertEqual(told.returncode, 4, told.stderr)
-            self.assertIn(f"row 998 of {files[1]}", told.stderr)
+            output = command(broker, "ingest", "t", *files)
+            self.assertEqual(output.returncode, 4, output.stderr)
+            self.assertIn(f"row 998 of {files[1]}", output.stderr)
             loaded = json.loads(command(broker, "show", "t", "--json").stdout)["end_offset"] - 1
-            self.assertIn(f"{loaded} rows are loaded, offsets 1 to {loaded}", told.stderr)
-            self.assertIn(f"to resume, load {files[1]} with --skip-rows {loaded - 2}, followed by the remaining files", told.stderr)
+            self.assertIn(f"{loaded} rows are loaded, offsets 1 to {loaded}", output.stderr)
+            self.assertIn(f"to resume, load {files[1]} with --skip-rows {loaded - 2}, followed by the remaining files", output.stderr)
             write(1, list(range(2, 1_000)))
             call("ingest", "t", *files[1:], "--skip-rows", str(loaded - 2), "--config", broker.config)
             rows = StaticTable.from_metadata(str(broker.table())).scan(selected_fields=("litelink_offset", "id")).to_arrow()

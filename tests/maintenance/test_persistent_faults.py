@@ -28,12 +28,12 @@ class PersistentFaultTests(AsyncCase):
             leftover.write_text("no rows")
             for path in later, leftover:
                 os.utime(path, (0, 0))
-            away = (mount / "t").rename(broker.home / "away")
+            moved = (mount / "t").rename(broker.home / "away")
             broker.start()
-            away.rename(mount / "t")
+            moved.rename(mount / "t")
             await asyncio.to_thread(until, lambda: not leftover.exists(), "nothing is swept")
             broker.stop()
-            self.assertTrue(later.exists(), "the only file with the row is deleted")
+            self.assertTrue(later.exists(), "the only file containing the row was deleted")
             self.assertRaisesRegex(AssertionError, r"\[catalog_behind_journal\]", broker.start)
 
     async def test_restore_warns_about_missing_data_file(self):
@@ -69,10 +69,10 @@ class PersistentFaultTests(AsyncCase):
             for lost in broker.root, *mount.glob("t/.documents-*"):
                 shutil.rmtree(lost)
             self.assertEqual(command(broker, "restore", "t", "--published", f"file://{mount}", "--table-only").returncode, 0)
-            away = (mount / "t").rename(broker.home / "away")
+            moved = (mount / "t").rename(broker.home / "away")
             self.assertRaisesRegex(AssertionError, r"\[staleness_unverifiable\]", broker.start)
             self.assertEqual(list(mount.iterdir()), [])
-            away.rename(mount / "t")
+            moved.rename(mount / "t")
             broker.start()
 
     async def test_compaction_inputs_do_not_expire_while_output_is_missing(self):
@@ -85,13 +85,13 @@ class PersistentFaultTests(AsyncCase):
             parts = list(broker.table().glob("data/sealed/*.parquet"))
             self.assertEqual(command(broker, "maintain").returncode, 0)
             (merged,) = broker.table().glob("data/compacted/*.parquet")
-            away = merged.rename(broker.home / "away")
+            moved = merged.rename(broker.home / "away")
             broker.config.write_text(broker.config.read_text().replace("retention_s = 3600", "retention_s = 1"))
             broker.start()
             await asyncio.to_thread(until, lambda: len(list(broker.table().glob("metadata/snap-*"))) == 1, "nothing expires")
             broker.stop()
             self.assertEqual([part.exists() for part in parts], [True] * 3)
-            away.rename(merged)
+            moved.rename(merged)
             for part in parts:
                 os.utime(part, (0, 0))
             broker.start()

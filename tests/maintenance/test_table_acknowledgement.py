@@ -38,7 +38,7 @@ class TableAcknowledgementTests(AsyncCase):
                 status, answer = await asyncio.to_thread(self.insert, broker, last, "last")
                 self.assertEqual((status, answer["duplicate"]), (200, True), answer)
                 found = await asyncio.to_thread(self.restored, broker, "s3://tables/acknowledged")
-                want = {writer * 1_000 + turn * 10 + row for writer in range(WRITERS) for turn in range(TURNS) for row in range(ROWS)}
+                want = {writer * 1_000 + iteration * 10 + row for writer in range(WRITERS) for iteration in range(TURNS) for row in range(ROWS)}
                 self.assertEqual(sorted(found), sorted(want | {1_000_000}))
 
     async def test_acknowledgement_waits_for_stream_metadata_in_bucket(self):
@@ -92,8 +92,8 @@ class TableAcknowledgementTests(AsyncCase):
             self.assertEqual(broker.metrics()["streamcast_stream_unpublished_seconds"], 0)
 
     def write(self, broker: LakeBroker, writer: int):
-        for turn in range(TURNS):
-            rows = [{"id": writer * 1_000 + turn * 10 + row, "note": "x"} for row in range(ROWS)]
+        for iteration in range(TURNS):
+            rows = [{"id": writer * 1_000 + iteration * 10 + row, "note": "x"} for row in range(ROWS)]
             status, answer = self.insert(broker, rows)
             self.assertEqual((status, answer.get("inserted")), (200, ROWS), answer)
 
@@ -127,8 +127,8 @@ class TableAcknowledgementTests(AsyncCase):
                     await asyncio.sleep(0.002)
                 given = [json.loads(answer.partition(b"\r\n\r\n")[2]) for answer in await asyncio.gather(*answers) if b" 200 " in answer[:20]]
                 await stopped
-                there = await asyncio.to_thread(offsets_of, published)
-                self.assertLessEqual({answer["offset"] for answer in given}, set(there))
+                stored = await asyncio.to_thread(offsets_of, published)
+                self.assertLessEqual({answer["offset"] for answer in given}, set(stored))
 
     async def partial_insert(self, broker: LakeBroker, number: int):
         """Sends an insert request except for its last byte."""
@@ -145,10 +145,10 @@ class TableAcknowledgementTests(AsyncCase):
         fields |= {"If-None-Match": "*"} if revision is None else {"If-Match": f'"{revision}"'}
         at = f"http://127.0.0.1:{broker.port}/control/v1"
 
-        def call(address: str, **how) -> dict:
-            with urllib.request.urlopen(urllib.request.Request(address, **how), timeout=TIMEOUT_S) as answer:
+        def call(address: str, **options) -> dict:
+            with urllib.request.urlopen(urllib.request.Request(address, **options), timeout=TIMEOUT_S) as answer:
                 return json.load(answer)
 
-        made = await asyncio.to_thread(call, f"{at}/streams/m{path}", data=json.dumps(body).encode(), headers=fields, method="PUT")
-        while (await asyncio.to_thread(call, f"{at}/operations/{made['operation_id']}"))["status"] != "succeeded":
+        created = await asyncio.to_thread(call, f"{at}/streams/m{path}", data=json.dumps(body).encode(), headers=fields, method="PUT")
+        while (await asyncio.to_thread(call, f"{at}/operations/{created['operation_id']}"))["status"] != "succeeded":
             await asyncio.sleep(0.02)

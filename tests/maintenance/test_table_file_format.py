@@ -38,8 +38,8 @@ class TableFileFormatTests(unittest.TestCase):
             broker.stop()
             source = broker.home / "rows.ndjson"
             source.write_text("".join(json.dumps(row) + "\n" for row in rows))
-            for words in ("maintain",), ("ingest", "s", source):
-                call(*words, "--config", broker.config)
+            for args in ("maintain",), ("ingest", "s", source):
+                call(*args, "--config", broker.config)
             paths = list(broker.root.rglob("*.parquet"))
             self.assertEqual({path.parent for path in paths}, {broker.root / "s/s/published/s/data" / tier for tier in ("sealed", "compacted", "ingested")})
             table = StaticTable.from_metadata(str(broker.root / "s/s/published/s"))

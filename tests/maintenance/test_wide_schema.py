@@ -43,4 +43,4 @@ class WideSchemaTests(AsyncCase):
             # The compaction inputs still exist, so rows may appear twice.
             files = [str(path) for path in (broker.root / "w").rglob("*.parquet")]
             found = duckdb.execute("SELECT * EXCLUDE (litelink_offset, streamcast_ts) FROM read_parquet(?)", [files]).fetchall()
-            self.assertTrue(set(found) == {tuple(row.values()) for row in sent}, "DuckDB finds other rows")
+            self.assertTrue(set(found) == {tuple(row.values()) for row in sent}, "DuckDB returned different rows")

@@ -72,14 +72,14 @@ class ManyShards(AsyncTestCase):
                 held = [(await broker.attach("r"))[0] for _ in range(3 * SHARDS)]
                 for _ in range(SHARDS):
                     late = asyncio.create_task(broker.attach("r"))
-                    self.assertFalse((await asyncio.wait([late], timeout=0.2))[0], "one more was let in")
+                    self.assertFalse((await asyncio.wait([late], timeout=0.2))[0], "a connection beyond the limit was accepted")
                     held.pop(0).abort()
                     held.append((await late)[0])
 
     async def test_connections_leave_descriptors_for_files(self):
         async with multicore_broker(stream("r", A), prefix=["prlimit", "--nofile=256"]) as broker:
             connections = [socket.create_connection(("127.0.0.1", broker.port)) for _ in range(256)]
-            await eventually(lambda: "shard stopped accepting" in broker.log_path.read_text(), "shards still accept")
+            await eventually(lambda: "shard stopped accepting" in broker.log_path.read_text(), "no shard stopped accepting connections")
             # Let the remaining shards reach the limit too.
             await asyncio.sleep(0.5)
             self.assertLessEqual(broker.open_files(), 256 - 24)
@@ -115,10 +115,10 @@ class ManyShards(AsyncTestCase):
                     sender.settimeout(TIMEOUT_S)
                 # Use a blocking, already connected socket, so that the request follows the acknowledgement immediately.
                 with socket.create_connection(("127.0.0.1", broker.port), TIMEOUT_S) as late:
-                    asked = upgrade("/r?offset=0" if i % 2 else "/r", broker.port)
+                    sent_request = upgrade("/r?offset=0" if i % 2 else "/r", broker.port)
                     sender.sendall(frame(TEXT, row(i).encode()))
                     answer = sender.recv(99)
-                    late.sendall(asked)
+                    late.sendall(sent_request)
                     response = b""
                     while not (end := re.search(rb'"end_offset":(\d+),', response)):
                         self.assertTrue(more := late.recv(4096), response)

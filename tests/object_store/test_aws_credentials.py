@@ -49,7 +49,7 @@ class AwsCredentialTests(unittest.TestCase):
         cls.addClassCleanup(cloud.shutdown)
         cls.url = f"http://127.0.0.1:{cloud.server_port}"
 
-    def assert_start_fails(self, said: str, config: str = "", credentials: str = "", env: dict | None = None) -> None:
+    def assert_start_fails(self, expected_error: str, config: str = "", credentials: str = "", env: dict | None = None) -> None:
         """Asserts that starting a broker with a new S3 stream fails with a message that matches `said`."""
         files = {"AWS_CONFIG_FILE": self.home / "config", "AWS_SHARED_CREDENTIALS_FILE": self.home / "credentials"}
         for file, text in zip(files.values(), (config, credentials)):
@@ -58,7 +58,7 @@ class AwsCredentialTests(unittest.TestCase):
         broker = LakeBroker(stream='published = "s3://tables/p"', env=usual | (env or {}))
         self.addCleanup(broker.__exit__, None)
         with self.subTest(config=config, credentials=credentials, env=env):
-            self.assertRaisesRegex(AssertionError, said, broker.start)
+            self.assertRaisesRegex(AssertionError, expected_error, broker.start)
 
     def test_profiles_are_parsed_like_aws_cli(self):
         self.assert_start_fails("machine at tables")

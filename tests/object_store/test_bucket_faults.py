@@ -66,8 +66,8 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
 
     async def test_retention_floor_advances_only_after_bucket_metadata_is_written(self):
         def floors() -> list[int]:
-            there = self.store.client().get_object(Bucket="tables", Key="floor/t/t.metadata.json")["Body"].read()
-            return [json.loads(text)["live_log"]["start_offset"] for text in (there, (broker.root / "t/t.metadata.json").read_text())]
+            stored = self.store.client().get_object(Bucket="tables", Key="floor/t/t.metadata.json")["Body"].read()
+            return [json.loads(text)["live_log"]["start_offset"] for text in (stored, (broker.root / "t/t.metadata.json").read_text())]
 
         with LakeBroker(head=s3_head(self.proxy.endpoint), stream='published = "s3://tables/floor"', env=s3_env()) as broker:
             await broker.publish(0, 3)
@@ -121,18 +121,18 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
                 await console.recv()
                 # Wait for a console sample that includes the error and the age of the unpublished rows.
                 async with asyncio.timeout(TIMEOUT_S):
-                    while not any(told["table_error"] and told["unpublished_s"] for told in json.loads(await console.recv())[2]["streams"]):
+                    while not any(report["table_error"] and report["unpublished_s"] for report in json.loads(await console.recv())[2]["streams"]):
                         pass
-            said = {path: api.get(path).body for path in ("/stats", "/metrics", "/console/history", "/v1/streams/t")}
+            contents = {path: api.get(path).body for path in ("/stats", "/metrics", "/console/history", "/v1/streams/t")}
             async with websockets.connect(f"ws://127.0.0.1:{broker.port}/t") as socket:
-                said["greeting"] = await socket.recv(decode=False)
+                contents["greeting"] = await socket.recv(decode=False)
             self.proxy.heal()
             await broker.wait_for_end_offset("published", 4)
             broker.stop()
-            said["show"] = command(broker, "show", "t").stdout.encode()
-            said |= {path: path.read_bytes() for path in broker.home.rglob("*") if path.is_file()}
-            said |= {key: self.store.client().get_object(Bucket="tables", Key=key)["Body"].read() for key in self.store.keys("tables", "hidden/")}
-            self.assertEqual([where for where, text in said.items() for secret in s3_env().values() if secret.encode() in text], [])
+            contents["show"] = command(broker, "show", "t").stdout.encode()
+            contents |= {path: path.read_bytes() for path in broker.home.rglob("*") if path.is_file()}
+            contents |= {key: self.store.client().get_object(Bucket="tables", Key=key)["Body"].read() for key in self.store.keys("tables", "hidden/")}
+            self.assertEqual([where for where, text in contents.items() for secret in s3_env().values() if secret.encode() in text], [])
 
     async def test_deletion_treats_no_such_key_as_success(self):
         self.proxy.fail("gone", method="POST", path=r"\?delete")
@@ -168,7 +168,7 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
             self.assertEqual(len(self.proxy.struck), 1)
             (key,) = self.store.keys("tables", "flipped/t/t/data/")
             (local,) = broker.root.glob("t/t/data/sealed/*.parquet")
-            self.assertTrue(self.store.client().get_object(Bucket="tables", Key=key)["Body"].read() == local.read_bytes(), "it is damaged")
+            self.assertTrue(self.store.client().get_object(Bucket="tables", Key=key)["Body"].read() == local.read_bytes(), "the uploaded object differs from the local file")
 
     async def test_directory_bucket_upload_omits_content_md5(self):
         bucket = "fast--use1-az4--x-s3"
@@ -199,7 +199,7 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
             self.assertEqual(call(broker, "POST", "/v1/streams/t/entries", {"entries": [beyond]}), 200)
             with closing(sqlite3.connect(broker.root / "lake.db")) as catalog:
                 evicted = lambda: catalog.execute("SELECT start_offset FROM files WHERE NOT local").fetchall()  # noqa: E731
-                until(lambda: evicted() or re.search("corrupt table file [^ ]*-m0.avro", broker.log()), "nothing is told")
+                until(lambda: evicted() or re.search("corrupt table file [^ ]*-m0.avro", broker.log()), "neither eviction nor a corruption report occurred")
                 self.assertEqual(evicted(), [])
 
     async def test_retire_reports_data_file_missing_from_bucket(self):
@@ -209,9 +209,9 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
             self.assertEqual(command(broker, "flush", "t", "--evict").returncode, 0)
             (key,) = self.store.keys("tables", "lost/t/t/data/")
             self.store.client().delete_object(Bucket="tables", Key=key)
-            told = command(broker, "retire", "t")
-            self.assertEqual(told.returncode, 0, told.stderr)
-            self.assertRegex(told.stderr, f"missing or truncated.*{key}.* files=1 rows=3")
+            report = command(broker, "retire", "t")
+            self.assertEqual(report.returncode, 0, report.stderr)
+            self.assertRegex(report.stderr, f"missing or truncated.*{key}.* files=1 rows=3")
             # A new stream must not adopt the table, even if the stream metadata is missing.
             for key in self.store.keys("tables", "lost/t/t."):
                 self.store.client().delete_object(Bucket="tables", Key=key)
@@ -253,7 +253,7 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
             self.proxy.fail("stall", method="GET", path="/00000-", seconds=1)
             self.proxy.fail("deny", method="DELETE", path="/t/t/metadata/")
             self.proxy.fail("deny", method="POST", path=r"\?delete")
-            began = time.monotonic()
+            started_at = time.monotonic()
             # Make two commits, because one previous metadata version is always kept.
             await broker.publish(0, 1)
             await broker.wait_for_end_offset("published", 2)
@@ -262,9 +262,9 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
             await asyncio.to_thread(until, refused, "nothing expires")
             before = len(self.proxy.seen)
             await asyncio.sleep(5)
-            self.assertEqual([path for _, path in self.proxy.seen[before:] if "%2Fdata%2F" in path], [], "it is swept")
+            self.assertEqual([path for _, path in self.proxy.seen[before:] if "%2Fdata%2F" in path], [], "an orphan sweep listed the data directory")
             # Each attempt takes one second and is followed by nine seconds of backoff.
-            self.assertLessEqual(refused(), 1 + (time.monotonic() - began) // 10)
+            self.assertLessEqual(refused(), 1 + (time.monotonic() - started_at) // 10)
             self.assertEqual(broker.metrics()["streamcast_stream_table_failing"], 1)
             self.proxy.heal()
             # The backoff is nine times the attempt's duration, so it amplifies any stall of the machine.

@@ -33,7 +33,7 @@ class BucketTlsTests(SharedBucketMixin, AsyncCase):
     async def publishes(self, broker: LakeBroker) -> None:
         await broker.publish(0, 10)
         table = f"s3://tables/{self._testMethodName}/t/t"
-        until(lambda: len(offsets_of(table, self.store.pyiceberg())) == 10, "nothing is published")
+        until(lambda: len(offsets_of(table, self.store.pyiceberg())) == 10, "the rows were not published")
 
     async def test_publishing_resumes_once_certificate_is_trusted(self):
         nonsense = b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
@@ -43,7 +43,7 @@ class BucketTlsTests(SharedBucketMixin, AsyncCase):
             broker.kill()
             file.write_bytes(b"")
             broker.start()
-            until(lambda: "untrusted TLS certificate" in broker.log(), "the store is not refused")
+            until(lambda: "untrusted TLS certificate" in broker.log(), "the untrusted certificate was not reported")
             file.write_bytes(trusted)
             await self.publishes(broker)
 
@@ -56,11 +56,11 @@ class BucketTlsTests(SharedBucketMixin, AsyncCase):
         with LakeBroker(stream=f'published = "s3://tables/{self._testMethodName}"', env=env) as broker:
             broker.kill()
             # Make the file unreadable, as EMFILE would.
-            aside = first.rename(self.home / "aside")
+            moved = first.rename(self.home / "aside")
             first.symlink_to(first.name)
             broker.start()
-            until(lambda: "cannot read" in broker.log(), "nothing is asked for")
-            aside.replace(first)
+            until(lambda: "cannot read" in broker.log(), "the read failure was not logged")
+            moved.replace(first)
             await self.publishes(broker)
 
     async def test_plain_http_needs_no_ca_certificates_or_readable_profile(self):

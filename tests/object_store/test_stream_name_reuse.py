@@ -12,7 +12,7 @@ class StreamNameReuseTests(SharedBucketMixin, CommandCase):
     async def asyncSetUp(self):
         """Leaves `broker` stopped, with three published rows and no stream configured. `declared` is its original configuration."""
         await super().asyncSetUp()
-        self.published = f"s3://tables/{self.place}"
+        self.published = f"s3://tables/{self.bucket_prefix}"
         self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
         self.broker = self.enterContext(LakeBroker(head=s3_head(self.proxy.endpoint), stream=f'published = "{self.published}"', env=s3_env()))
         await self.broker.publish(0, 3)
@@ -47,40 +47,40 @@ class StreamNameReuseTests(SharedBucketMixin, CommandCase):
         schema.write_text(re.search("schema = '(.*)'", self.declared)[1])
         self.half_deleted()
         broker.config.write_text(self.declared)
-        self.assert_refused(broker, "create", "t", "--schema", schema, why="[deletion_pending]")
+        self.assert_refused(broker, "create", "t", "--schema", schema, reason="[deletion_pending]")
         undeclare(broker)
         broker.start()
-        until(lambda: not any((broker.root / ".deleted").iterdir()), "it is not deleted")
+        until(lambda: not any((broker.root / ".deleted").iterdir()), "the stream was not deleted")
         broker.stop()
         broker.config.write_text(self.declared)
         self.assert_succeeds(broker, "create", "t", "--schema", schema)
         await self.assert_can_publish()
 
     async def test_startup_error_names_leftover_metadata_object(self):
-        client, plain = self.store.client(), {"Bucket": "tables", "Key": f"{self.place}/t/t.metadata.json"}
+        client, plain = self.store.client(), {"Bucket": "tables", "Key": f"{self.bucket_prefix}/t/t.metadata.json"}
         late = client.get_object(**plain)["Body"].read()
         self.deleted()
         client.put_object(**plain, Body=late)
         self.broker.config.write_text(self.declared)
-        self.assert_refused(self.broker, "serve", why=f"{self.published}/t/t.metadata.json [stray_metadata_copy]")
+        self.assert_refused(self.broker, "serve", reason=f"{self.published}/t/t.metadata.json [stray_metadata_copy]")
         client.delete_object(**plain)
         await self.assert_can_publish()
 
     async def test_leftover_metadata_of_unfinished_deletion_blocks_startup(self):
         self.half_deleted()
-        for key in self.store.keys("tables", f"{self.place}/"):
+        for key in self.store.keys("tables", f"{self.bucket_prefix}/"):
             if not key.endswith("/t.metadata.json"):
                 self.store.client().delete_object(Bucket="tables", Key=key)
         self.broker.config.write_text(self.declared)
-        self.assert_refused(self.broker, "serve", why="[deletion_pending]")
+        self.assert_refused(self.broker, "serve", reason="[deletion_pending]")
 
     async def test_deletion_removes_empty_table_left_by_failed_restore(self):
         broker = self.broker
         self.assert_succeeds(broker, "retire", "t")
         # Reject the table version that would record the new owner.
         self.proxy.fail("deny", "PUT", "/t-v2/metadata/00001-")
-        self.assert_refused(broker, "restore", "t", "--revive", "--published", self.published, root=broker.home / "new", why="t-v2")
+        self.assert_refused(broker, "restore", "t", "--revive", "--published", self.published, root=broker.home / "new", reason="t-v2")
         self.proxy.heal()
-        self.assertIn(f"{self.place}/t/t-v2/metadata/version-hint.text", self.store.keys("tables", self.place))
+        self.assertIn(f"{self.bucket_prefix}/t/t-v2/metadata/version-hint.text", self.store.keys("tables", self.bucket_prefix))
         self.deleted()
-        self.assertEqual(self.store.keys("tables", self.place), [])
+        self.assertEqual(self.store.keys("tables", self.bucket_prefix), [])

@@ -54,19 +54,19 @@ async def password_queue_full() -> None:
     """Overflows the password check queue with distinct credentials. Retries, because a slow client may not fill it."""
     async with RecordingBroker() as broker:
         wanted = set(broker.ledger.operations())
-        for turn in range(5):
+        for iteration in range(5):
             full = asyncio.Event()
-            storm = [asyncio.create_task(guess(broker, f"{turn}-{n}", full)) for n in range(WAITING + 200)]
+            storm = [asyncio.create_task(guess(broker, f"{iteration}-{n}", full)) for n in range(WAITING + 200)]
             filling = asyncio.create_task(full.wait())
             await asyncio.wait([filling], timeout=5)
-            asked = {asyncio.create_task(refused(broker, method, target, body, f"u-{turn}-{n}")): broker.ledger.operation(method, target)
+            pending_request = {asyncio.create_task(refused(broker, method, target, body, f"u-{iteration}-{n}")): broker.ledger.operation(method, target)
                      for n, (method, target, body) in enumerate(requests(broker))}
             # Rejections are immediate; a request that was queued waits behind hundreds of password checks.
-            answered, _ = await asyncio.wait(asked, timeout=5)
-            wanted -= {asked[ask] for ask in answered if ask.result()}
-            for task in [filling, *storm, *asked]:
+            answered, _ = await asyncio.wait(pending_request, timeout=5)
+            wanted -= {pending_request[ask] for ask in answered if ask.result()}
+            for task in [filling, *storm, *pending_request]:
                 task.cancel()
-            await asyncio.wait([filling, *storm, *asked])
+            await asyncio.wait([filling, *storm, *pending_request])
             if not wanted:
                 return
 

@@ -36,7 +36,7 @@ async def invalid_requests() -> None:
         await assert_gzip_rejected(broker, "POST", S, {"name": "coded"})
         await broker.wants(409, "stream_is_configured", "DELETE", f"{S}/t")
         await broker.wants(409, "stream_exists", "POST", S, {"name": "t"})
-        made = (await broker.wants(201, None, "POST", S, {"name": "e"})).json
+        created = (await broker.wants(201, None, "POST", S, {"name": "e"})).json
         foreign = (await broker.wants(200, None, "POST", f"{S}/e/entries", {"entries": [{}]})).json
         for body, status, code in [
             (b"{", 400, "invalid_json"), (b"[]", 400, "invalid_request"), (b'{"name":"a b"}', 400, "invalid_name"),
@@ -90,9 +90,9 @@ async def invalid_requests() -> None:
         await broker.wants(200, None, "GET", f"{S}/t/erasures")
         # A deleted stream, addressed by id.
         gone = (await broker.wants(202, None, "DELETE", f"{S}/e")).json
-        assert gone["state"] == "deleting" and gone["id"] == made["id"]
+        assert gone["state"] == "deleting" and gone["id"] == created["id"]
         for method, target, body in CALLS:
-            await broker.wants(410, "stream_deleted", method, target.format(made["id"]), body)
+            await broker.wants(410, "stream_deleted", method, target.format(created["id"]), body)
         # A declared stream, which is retired further down.
         await broker.declare("r")
         await broker.wants(409, "stream_exists", "POST", S, {"name": "r"})
@@ -117,24 +117,24 @@ async def assert_gzip_rejected(broker: RecordingBroker, method: str, target: str
 
 async def taken_over() -> None:
     """A stream whose table was taken over by another data root cannot be deleted until that root deletes it."""
-    async with RecordingBroker() as former, RecordingBroker() as heir:
+    async with RecordingBroker() as former, RecordingBroker() as new_owner:
         await former.wants(201, None, "POST", S, {"name": "e"})
         await former.wants(200, None, "POST", f"{S}/e/entries", {"entries": [ONE_ROW]})
-        await asyncio.gather(former.stop(), heir.stop())
+        await asyncio.gather(former.stop(), new_owner.stop())
         former.tool("flush", "e")
-        heir.tool("restore", "e", "--published", f"file://{former.root}")
-        await asyncio.gather(former.start(), heir.start())
+        new_owner.tool("restore", "e", "--published", f"file://{former.root}")
+        await asyncio.gather(former.start(), new_owner.start())
         await former.wants(409, "stream_is_taken_over", "DELETE", f"{S}/e")
         # Deletion also fails while the table's owner cannot be read.
         [hint] = former.root.glob("e/*/published/*/metadata/version-hint.text")
-        aside = hint.rename(hint.with_name("aside"))
+        moved = hint.rename(hint.with_name("aside"))
         hint.symlink_to(hint.name)
         await former.wants(503, "unavailable", "DELETE", f"{S}/e")
-        aside.rename(hint)
-        assert len((await heir.wants(200, None, "GET", f"{S}/e/entries")).json["entries"]) == 1
-        gone = (await heir.wants(202, None, "DELETE", f"{S}/e")).json["id"]
+        moved.rename(hint)
+        assert len((await new_owner.wants(200, None, "GET", f"{S}/e/entries")).json["entries"]) == 1
+        gone = (await new_owner.wants(202, None, "DELETE", f"{S}/e")).json["id"]
         async with asyncio.timeout(TIMEOUT_S):
-            while (await heir.wants(410, "stream_deleted", "GET", f"{S}/{gone}")).json["error"]["details"]["state"] != "deleted":
+            while (await new_owner.wants(410, "stream_deleted", "GET", f"{S}/{gone}")).json["error"]["details"]["state"] != "deleted":
                 await asyncio.sleep(0.02)
         await former.wants(202, None, "DELETE", f"{S}/e")
 
@@ -176,12 +176,12 @@ async def retention_errors() -> None:
         await broker.wants(409, "history_is_guarded", "POST", f"{S}/t/erasures", {"where": {"id": 1}})
     async with RecordingBroker() as broker:
         [versions] = broker.root.rglob("t.metadata")
-        away = versions.rename(versions.with_name("away"))
+        moved = versions.rename(versions.with_name("away"))
         versions.write_text("not a directory")
         await broker.wants(503, "unavailable", "GET", target)
         await broker.wants(503, "unavailable", "PUT", target, {"maxAgeS": 60})
         versions.unlink()
-        away.rename(versions)
+        moved.rename(versions)
         assert (await broker.wants(200, None, "GET", target)).json == before
 
 
@@ -222,11 +222,11 @@ async def overload() -> None:
         for one in held:
             one.close()
         # Open the maximum number of waiting readers.
-        asked = f"GET {S}/t/entries HTTP/1.1\r\nHost: x\r\nAccept: text/event-stream\r\nAuthorization: {basic('admin')['Authorization']}\r\n\r\n"
+        pending_request = f"GET {S}/t/entries HTTP/1.1\r\nHost: x\r\nAccept: text/event-stream\r\nAuthorization: {basic('admin')['Authorization']}\r\n\r\n"
         followers = []
         for _ in range(WAITERS):
             reader, writer = await asyncio.open_connection("127.0.0.1", broker.port)
-            writer.write(asked.encode())
+            writer.write(pending_request.encode())
             followers.append((reader, writer))
         for reader, _ in followers:
             assert b" 200 " in await asyncio.wait_for(reader.readline(), TIMEOUT_S)

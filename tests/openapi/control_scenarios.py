@@ -29,7 +29,7 @@ async def invalid_requests() -> None:
         await broker.wants(404, "unknown_stream", "GET", "/control/v1/streams/a")
         first = await broker.declare("a")
         for method, target, body in changes("a"):
-            for status, code, how in [
+            for status, code, options in [
                 (428, "idempotency_key_required", {"headers": {"Idempotency-Key": None}}),
                 (400, "invalid_idempotency_key", {"headers": {"Idempotency-Key": "x y"}}),
                 (415, "json_required", {"headers": {"Content-Type": "text/plain"}}),
@@ -39,7 +39,7 @@ async def invalid_requests() -> None:
                 (428, "precondition_required", {"body": body}),
                 (412, "precondition_failed", {"body": body, "headers": {"If-Match": '"9"'}}),
             ]:
-                await broker.wants(status, code, method, target, **how)
+                await broker.wants(status, code, method, target, **options)
             await broker.wants(409, "static_stream", method, target.replace("/a", "/t"), body)
             await broker.wants(422, "invalid_name", method, target.replace("/a", "/.a"), body)
         for method, target, body in changes("nope")[1:]:

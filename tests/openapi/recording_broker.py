@@ -69,9 +69,9 @@ class RecordingBroker(Broker):
             assert answer.headers.get("retry-after"), (method, target, answer.headers)
         return answer
 
-    async def wants(self, status: int, code: str | None, *request, **how) -> ApiResponse:
-        answer = await self.ask(*request, **how)
-        assert (answer.status, answer.code) == (status, code), (request, how, answer.status, answer.body, "wanted", status, code)
+    async def wants(self, status: int, code: str | None, *request, **options) -> ApiResponse:
+        answer = await self.ask(*request, **options)
+        assert (answer.status, answer.code) == (status, code), (request, options, answer.status, answer.body, "wanted", status, code)
         return answer
 
     async def ended(self, answer: ApiResponse) -> str:

@@ -9,13 +9,13 @@ LARGEST_FRAME = 1 << 27
 ARROW = "application/vnd.apache.arrow.stream"
 
 
-def objects(part, place: str = "#"):
+def objects(part, pointer: str = "#"):
     """Yields the JSON pointer and value of every object in a document."""
     if isinstance(part, dict):
-        yield place, part
+        yield pointer, part
     if isinstance(part, (dict, list)):
         for key, inner in part.items() if isinstance(part, dict) else enumerate(part):
-            yield from objects(inner, f"{place}/{key}")
+            yield from objects(inner, f"{pointer}/{key}")
 
 
 class OpenApiSchemas(AsyncTestCase):
@@ -26,12 +26,12 @@ class OpenApiSchemas(AsyncTestCase):
             document = json.loads((await http(broker.port, "GET", "/openapi.json")).text)
             with self.subTest("an object with any members says so, or TypeScript is told that it has none"):
                 silent = [
-                    place for place, shape in objects(document)
+                    pointer for pointer, shape in objects(document)
                     if shape.get("type") == "object" and not shape.keys() & {"properties", "additionalProperties"}
                 ]
                 self.assertEqual(silent, [])
             with self.subTest("a declaration may have frames as large as the host allows"):
-                [bound] = [shape for place, shape in objects(document) if place.endswith("/max_message_bytes")]
+                [bound] = [shape for pointer, shape in objects(document) if pointer.endswith("/max_message_bytes")]
                 self.assertGreaterEqual(bound.get("maximum", LARGEST_FRAME), LARGEST_FRAME)
             read = document["paths"]["/v1/streams/{stream}/entries"]["get"]["responses"]["200"]
             with self.subTest("record batches are bytes, not a list of numbers"):

@@ -21,10 +21,10 @@ class OpenApiResponseCoverage(AsyncTestCase):
 
     async def test_observed_responses_match_the_openapi_document(self):
         for scenario in SCENARIOS:
-            began = time.monotonic()
+            started_at = time.monotonic()
             with self.subTest(scenario=f"{scenario.__module__}.{scenario.__name__}"):
                 await scenario()
-            print(f"{scenario.__module__}.{scenario.__name__} {time.monotonic() - began:.1f} s", flush=True)
+            print(f"{scenario.__module__}.{scenario.__name__} {time.monotonic() - started_at:.1f} s", flush=True)
         ledger = RecordingBroker.ledger
         with self.subTest("everything that is described was had"):
             self.assertEqual(ledger.missing(), [])

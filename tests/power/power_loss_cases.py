@@ -45,9 +45,9 @@ class PowerLossFixture:
     def served(self, lake: str, **more) -> LakeBroker:
         return self.with_power_loss(LakeBroker(lake, root=self.root, **more))
 
-    def command(self, *words) -> str:
+    def command(self, *args) -> str:
         """Runs a command, simulates a power loss right after it exits, and returns its stdout."""
-        done = subprocess.run([BINARY, *words], capture_output=True, text=True, timeout=TIMEOUT_S)
+        done = subprocess.run([BINARY, *args], capture_output=True, text=True, timeout=TIMEOUT_S)
         self.assertEqual(done.returncode, 0, done.stderr)
         self.disk.cut()
         return done.stdout

@@ -81,7 +81,7 @@ class IoErrorTests(unittest.TestCase):
             broker.config.write_text(declared)
             broker.start(failing(tables / "u"))
             self.assertEqual(call(broker, "DELETE", "/v1/streams/u", None), 202)
-            until(lambda: not any(file.exists() for file in files), "its rows are there")
+            until(lambda: not any(file.exists() for file in files), "the data files were not deleted")
 
     def test_stat_error_does_not_delete_table_restored_elsewhere(self):
         with LakeBroker() as broker:
@@ -99,7 +99,7 @@ class IoErrorTests(unittest.TestCase):
             table = broker.root / "t/t/published/t"
             self.assertTrue(table.exists())
             broker.start(failing(broker.root / "t"))
-            self.assertTrue(table.exists(), "the table of the other data root")
+            self.assertTrue(table.exists(), "the other data root's table was deleted")
 
     def test_unreadable_claim_does_not_delete_table_of_another_stream(self):
         with LakeBroker() as broker:
@@ -125,7 +125,7 @@ class IoErrorTests(unittest.TestCase):
             self.assertTrue(theirs.exists())
             broker.config.write_text(declared)
             broker.start(failing(tables / "u/.claim", "read", "EIO:when=1"))
-            until(lambda: ".claim: Input/output" in broker.log() or not theirs.exists(), "nothing comes of it")
+            until(lambda: ".claim: Input/output" in broker.log() or not theirs.exists(), "the deletion neither failed nor completed")
             self.assertTrue(theirs.exists())
 
     def test_stat_error_on_version_hint_does_not_hide_moved_data_root(self):

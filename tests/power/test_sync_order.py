@@ -32,17 +32,17 @@ class SyncTraceCase(unittest.TestCase):
         self.top.mkdir()
         self.root, self.env = self.top / "root", {}
 
-    def faults(self, *command, code: int = 0, **how) -> list[str]:
+    def faults(self, *command, code: int = 0, **options) -> list[str]:
         trace = SyncTrace(self.top, self.home / "trace", in_sequence=True)
-        how = {"stdout": subprocess.PIPE, "env": os.environ | self.env | {"STREAMCAST_STEPS": "print"}} | how
-        done = subprocess.run([*trace.prefix, *map(str, command)], stderr=subprocess.PIPE, text=True, timeout=TIMEOUT_S, **how)
+        options = {"stdout": subprocess.PIPE, "env": os.environ | self.env | {"STREAMCAST_STEPS": "print"}} | options
+        done = subprocess.run([*trace.prefix, *map(str, command)], stderr=subprocess.PIPE, text=True, timeout=TIMEOUT_S, **options)
         self.assertEqual(done.returncode, code, done.stderr)
         self.printed = done.stdout
         return [*(f"the end before {unsynced}" for unsynced in trace.unsynced()), *dict.fromkeys(trace.faults)]
 
-    def command(self, *words, **how) -> None:
-        faults = self.faults(BINARY, *words, **how)
-        with self.subTest(words[0]):
+    def command(self, *args, **options) -> None:
+        faults = self.faults(BINARY, *args, **options)
+        with self.subTest(args[0]):
             self.assertEqual(faults, [])
 
     def file(self, name: str, text: str) -> Path:
@@ -55,8 +55,8 @@ class SyncTraceSelfTests(SyncTraceCase):
         work = ["os.mkdir(d)", "sync(top)", "Path(d, 'a.tmp').write_text('x')", "sync(d + '/a.tmp')", "os.rename(d + '/a.tmp', d + '/a')", "sync(d)"]
         work += ["os.link(d + '/a', d + '/b')", "sync(d)", "os.write(2, b'step ')", "shutil.rmtree(d)", "sync(top)"]
         head = f"import os, shutil; from pathlib import Path; top = '{self.top}'; d = top + '/d'; sync = lambda path: os.fsync(os.open(path, 0))"
-        for without in [None, *(place for place, line in enumerate(work) if line.startswith("sync"))]:
-            script = "\n".join([head, *(line for place, line in enumerate(work) if place != without)])
+        for without in [None, *(index for index, line in enumerate(work) if line.startswith("sync"))]:
+            script = "\n".join([head, *(line for index, line in enumerate(work) if index != without)])
             self.assertEqual(self.faults(sys.executable, "-ISc", script) == [], without is None, without)
 
 
@@ -64,23 +64,23 @@ class CommandSyncTests(SyncTraceCase):
     def run_lifecycle(self, prefix: str) -> None:
         config = self.file("config", f'root = "{self.root}"\n[[stream]]\nname = "r"\ndurable = true\npublished = "{prefix}"\n')
 
-        def on_stream(verb, *words):
-            self.command(verb, "r", *words, "--config", config)
+        def on_stream(verb, *args):
+            self.command(verb, "r", *args, "--config", config)
 
         on_stream("create", "--schema", self.file("a", json.dumps(A)))
         on_stream("ingest", self.file("rows", f"{row(1)}\n{row(2)}\n"))
         if prefix.startswith("s3:"):
             shutil.rmtree(self.root)
             on_stream("restore", "--published", prefix)
-            self.assertTrue(list(self.root.rglob("data/*/*.parquet")), "nothing was fetched")
+            self.assertTrue(list(self.root.rglob("data/*/*.parquet")), "no Parquet file was downloaded")
         on_stream("migrate", "--schema", self.file("b", json.dumps(OTHER)))
         on_stream("retain", "--max-age", "1ms")
         on_stream("maintain")
         hint = self.root / "r/r.metadata/version-hint.text"
-        document = hint.with_name(hint.read_text().strip())
-        found = json.loads(document.read_text())
+        metadata = hint.with_name(hint.read_text().strip())
+        found = json.loads(metadata.read_text())
         found["pending"]["at"] -= 2 * 3600 * 10**6
-        document.write_text(json.dumps(found))
+        metadata.write_text(json.dumps(found))
         on_stream("maintain")
         self.assertEqual(list(self.top.rglob("data/*/*.parquet")), [])
         on_stream("retire")
@@ -107,8 +107,8 @@ class CommandSyncTests(SyncTraceCase):
             self.command("subscribe", uri, "--offset", 1, "--limit", 1, "--cursor", self.top / "cursor", stdout=printed)
             # Some file systems do not support fsync on a directory.
             refusing = [*STRACE, "-o", os.devnull, "-e", "inject=fsync:error=EINVAL", BINARY]
-            for words in ("publish", uri, "--refused", "other"), ("subscribe", uri, "--limit", "1", "--cursor", "cursor"):
-                subprocess.run([*refusing, *words], input=b'{"id":2}\n', cwd=self.top, capture_output=True, timeout=TIMEOUT_S, check=True)
+            for args in ("publish", uri, "--refused", "other"), ("subscribe", uri, "--limit", "1", "--cursor", "cursor"):
+                subprocess.run([*refusing, *args], input=b'{"id":2}\n', cwd=self.top, capture_output=True, timeout=TIMEOUT_S, check=True)
 
     def test_publish_syncs_dead_letter_file_left_by_killed_run(self):
         with LakeBroker(stream="exactly_once = true") as broker:
@@ -137,8 +137,8 @@ class CommandSyncTests(SyncTraceCase):
 class FailedFsyncTests(SyncTraceCase):
     """After a failed fsync a change is visible but not durable, so it must be reported or synced again."""
 
-    def failing(self, directory: Path, turn: int = 1) -> list:
-        return [*STRACE, "-o", os.devnull, "-P", directory, "-e", f"inject=fsync:error=EIO:when={turn}"]
+    def failing(self, directory: Path, iteration: int = 1) -> list:
+        return [*STRACE, "-o", os.devnull, "-P", directory, "-e", f"inject=fsync:error=EIO:when={iteration}"]
 
     def stderr_of(self, *command, code: int = 4) -> str:
         done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
@@ -148,8 +148,8 @@ class FailedFsyncTests(SyncTraceCase):
     def synced(self, *command) -> str:
         return self.stderr_of("strace", "-f", "-y", "-e", "trace=fsync", *command, code=0)
 
-    def on_stream(self, verb: str, *words) -> tuple:
-        return BINARY, verb, "r", *words, "--root", self.root
+    def on_stream(self, verb: str, *args) -> tuple:
+        return BINARY, verb, "r", *args, "--root", self.root
 
     def loaded(self) -> None:
         self.stderr_of(*self.on_stream("create", "--schema", self.file("a", json.dumps(A))), code=0)

@@ -190,15 +190,15 @@ async def run(server: Server) -> None:
 
     async def one(name, case_class):
         async with limiter:
-            began = time.monotonic()
+            started_at = time.monotonic()
             peer = await run_case(case_class, server.port)
-        why = failure_reason(peer)
-        verdicts["FAILED" if why else peer.runCase.behavior] += 1
-        if why:
+        reason = failure_reason(peer)
+        verdicts["FAILED" if reason else peer.runCase.behavior] += 1
+        if reason:
             failed.append(name)
-            print(f"FAIL {name}: {' '.join(case_class.DESCRIPTION.split())[:160]}\n     {why}", flush=True)
+            print(f"FAIL {name}: {' '.join(case_class.DESCRIPTION.split())[:160]}\n     {reason}", flush=True)
         else:
-            print(f"ok   {name} {peer.runCase.behavior} ({time.monotonic() - began:.2f}s)", flush=True)
+            print(f"ok   {name} {peer.runCase.behavior} ({time.monotonic() - started_at:.2f}s)", flush=True)
 
     # The throughput and round-trip cases run one at a time.
     sequential = [name for name in chosen if name.startswith("9.") and not name.startswith(CHOPPED)]

@@ -83,9 +83,9 @@ class EndToEndPurgeTests(AsyncCase):
             victims += [one["id"] for one in answer["entries"][1::5]]
             total += len(entries)
         head = answer["entries"][-1]["offset"] + 1
-        until(lambda: broker.metrics()["streamcast_stream_published_end_offset"] == head, "nothing is published")
-        self.assertTrue(files_containing(secret.encode(), objects(store)), "the test would find nothing")
-        self.assertTrue(files_containing(secret.encode(), read_files(broker.root)), "the test would find nothing")
+        until(lambda: broker.metrics()["streamcast_stream_published_end_offset"] == head, "the rows were not published")
+        self.assertTrue(files_containing(secret.encode(), objects(store)), "precondition failed: the text is not in the stored files")
+        self.assertTrue(files_containing(secret.encode(), read_files(broker.root)), "precondition failed: the text is not in the stored files")
         # Plant an orphan manifest, as a kill during a commit leaves; the kill below does so only sometimes.
         store.client().put_object(Bucket="tables", Key="pre/t/t/metadata/orphan-m0.avro", Body=secret.encode())
         # Erase both published rows and rows that are still only in the journal.
@@ -104,7 +104,7 @@ class EndToEndPurgeTests(AsyncCase):
         api.close()
         broker.start()
         # Local compaction inputs remain for a minute.
-        until(lambda: api.erase("t", **body).json["purgedAt"], "it is not purged", 150)
+        until(lambda: api.erase("t", **body).json["purgedAt"], "the erasure was not purged", 150)
         self.assertTrue(api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"])
         api.close()
         self.assertEqual(files_containing(secret.encode(), objects(store)), [])
@@ -124,7 +124,7 @@ class EndToEndPurgeTests(AsyncCase):
 
     def check_table_readers(self, broker: LakeBroker, store: s3.Server, left: list[int]) -> None:
         properties = store.pyiceberg()
-        until(lambda: offsets_of("s3://tables/pre/t/t", properties) == left, "PyIceberg finds other rows")
+        until(lambda: offsets_of("s3://tables/pre/t/t", properties) == left, "PyIceberg returned different rows")
         db = readers.connect({"endpoint": store.endpoint, "access_key": s3.ACCESS_KEY, "secret_key": s3.SECRET_KEY})
         stem = version_of("s3://tables/pre/t/t", properties)
         rows = readers.by_duckdb(db, f"s3://tables/pre/t/t/metadata/{stem}.metadata.json")
@@ -141,13 +141,13 @@ class EndToEndPurgeTests(AsyncCase):
         self.assertEqual([one["offset"] for one in api.everything("t")], left)
         erasures = api.get("/v1/streams/t/erasures").json["erasures"]
         self.assertEqual(len(erasures), 1, json.dumps(erasures))
-        until(lambda: api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"], "it is not purged again", 150)
+        until(lambda: api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"], "the erasure was not purged again", 150)
         api.close()
 
 
-def offline(broker: LakeBroker, *words: str, status: int = 0) -> str:
+def offline(broker: LakeBroker, *args: str, status: int = 0) -> str:
     """Runs an offline command on the data root of a stopped broker and returns its stderr."""
-    command = [served.BINARY, *words, "--config", str(broker.config)]
+    command = [served.BINARY, *args, "--config", str(broker.config)]
     done = served.subprocess.run(command, capture_output=True, text=True, env=broker.env, timeout=120)
     assert done.returncode == status, (done.returncode, done.stderr)
     return done.stderr
@@ -168,7 +168,7 @@ class MissingMetadataPurgeTests(AsyncCase):
             await broker.publish(0, 3)
             broker.stop()
             migrate(broker, "x")
-            table, documents = broker.root / "t/t/published/t", broker.root / "t/t.metadata"
+            table, metadata_dir = broker.root / "t/t/published/t", broker.root / "t/t.metadata"
             # A file in place of the directory makes every rewrite fail.
             (table / "data/compacted").touch(exist_ok=False)
             broker.start()
@@ -176,19 +176,19 @@ class MissingMetadataPurgeTests(AsyncCase):
                 self.assertEqual(api.erase("t", where={"id": 1}).json["erased"], 1)
             broker.kill()
             (table / "data/compacted").unlink()
-            aside = documents.rename(broker.home / "aside")
+            moved = metadata_dir.rename(broker.home / "aside")
             (broker.root / "t/t.metadata.json").unlink()
             # A table whose stat fails must not be treated as deleted.
             broker.start(served.failing(table))
-            until(lambda: "[log_not_in_metadata]" in broker.log() or is_purged(broker), "nothing comes of the erasure")
+            until(lambda: "[log_not_in_metadata]" in broker.log() or is_purged(broker), "the purge neither completed nor logged an error")
             self.assertFalse(is_purged(broker))
             with contextlib.closing(Api(broker.port)) as api:
-                self.assertIn("error", api.erase("t", where={"id": 2}).json, "it would be said to have found nothing")
+                self.assertIn("error", api.erase("t", where={"id": 2}).json, "the erasure must fail instead of reporting no matches")
             broker.stop()
-            shutil.rmtree(documents)
-            aside.rename(documents)
+            shutil.rmtree(metadata_dir)
+            moved.rename(metadata_dir)
             broker.start()
-            until(lambda: is_purged(broker), "it is not purged")
+            until(lambda: is_purged(broker), "the erasure was not purged")
             self.assertEqual(offsets_of(table), [1, 3])
 
 
@@ -237,18 +237,18 @@ class MultiLogPurgeTests(unittest.TestCase):
         self.insert("first", "kept")
         self.erase("first", 3)
         # The second erasure arrives while the files replaced by the first are still retained for readers.
-        until(lambda: self.purged() or self.in_tables() == [[2, 3, 4, 5], [6, 7]], "the tables keep the rows")
+        until(lambda: self.purged() or self.in_tables() == [[2, 3, 4, 5], [6, 7]], "the erased rows are still in the tables")
         self.erase("second", 1)
-        until(self.purged, "the first is not purged")
+        until(self.purged, "the first erasure was not purged")
         # After the first is purged, the rest arrive concurrently, also for the log that has no files to wait for.
         entries = [self.insert(name, "kept")[0] for name in "cdefgh"]
-        self.assertTrue(all(map(self.files_containing, "abcdefgh")), "the test would find nothing")
+        self.assertTrue(all(map(self.files_containing, "abcdefgh")), "precondition failed: the text is not in the stored files")
         with ThreadPoolExecutor(8) as pool:
             erasing = [pool.submit(self.erase, name, 1, entryIds=[entry["id"]]) for name, entry in zip("cdefgh", entries)]
             erasing += [pool.submit(self.erase, name, 1) for name in "ab"]
         for each in erasing:
             each.result()
-        until(lambda: self.purged() == self.notes.keys() - {"kept"}, "not all are purged")
+        until(lambda: self.purged() == self.notes.keys() - {"kept"}, "some erasures were not purged")
         self.assertEqual(self.in_tables(), [[2, 4], [7]])
         self.assertEqual([one["entry"]["note"] for one in self.api.everything("t")], [self.notes["kept"]] * 7)
         logs = pyarrow.parquet.read_table(self.broker.root / "t/t.manifest.parquet").to_pylist()
@@ -261,7 +261,7 @@ class MultiLogPurgeTests(unittest.TestCase):
             path.touch(exist_ok=False)
         self.erase("first", 2)
         holes = self.broker.root / "t/t.metadata/holes.json"
-        until(lambda: holes.exists() and json.loads(holes.read_text())["erasures"], "the erasure is not published")
+        until(lambda: holes.exists() and json.loads(holes.read_text())["erasures"], "the erasure was not published")
         self.broker.kill()
         self.api.close()
         for path in in_the_way:
@@ -271,7 +271,7 @@ class MultiLogPurgeTests(unittest.TestCase):
         self.broker.config.write_text(self.broker.config.read_text().replace('root = "root"', 'root = "fresh"'))
         offline(self.broker, "restore", "t", "--published", f"file://{lost}")
         self.broker.start()
-        until(self.purged, "it is not purged")
+        until(self.purged, "the erasure was not purged")
         self.assertEqual(self.in_tables(), [[2, 3, 4, 5], [6, 7]])
 
 
@@ -290,7 +290,7 @@ class PurgeTempFileTests(AsyncCase):
             with writes_in(temporary) as events, contextlib.closing(Api(broker.port)) as api:
                 entries = api.insert("t", [{"id": i, "note": "x" * 500} for i in range(2000)]).json["entries"]
                 body = {"entryIds": [entry["id"] for entry in entries], "idempotencyKey": "e"}
-                until(lambda: api.erase("t", **body).json["purgedAt"], "it is not purged", 150)
+                until(lambda: api.erase("t", **body).json["purgedAt"], "the erasure was not purged", 150)
                 self.assertIsNone(events.read(4096))
 
 
@@ -327,7 +327,7 @@ class PurgeCrashTests(AsyncCase):
                 broker.start()
                 with contextlib.closing(Api(broker.port)) as api:
                     body = {"where": {"note": secret}, "idempotencyKey": "e"}
-                    until(lambda: api.erase("t", **body).json["purgedAt"], "it is not purged", 150)
+                    until(lambda: api.erase("t", **body).json["purgedAt"], "the erasure was not purged", 150)
                 self.assertEqual(files_containing(secret.encode(), read_files(broker.root)), [], f"step {step}")
                 if status != -signal.SIGKILL:
                     self.assertEqual((status, step > 3), (0, True))
@@ -340,15 +340,15 @@ class FailingBucketTests(SharedBucketMixin, unittest.TestCase):
     def setUp(self):
         self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
         self.broker = self.enterContext(
-            LakeBroker(lake=LAKE, head=s3_head(self.proxy.endpoint), stream=f'published = "s3://tables/{self.place}"', env=s3_env()))
+            LakeBroker(lake=LAKE, head=s3_head(self.proxy.endpoint), stream=f'published = "s3://tables/{self.bucket_prefix}"', env=s3_env()))
         self.api = Api(self.broker.port)
         self.addCleanup(self.api.close)
         self.entries = self.api.insert("t", [{"id": i, "note": None} for i in range(20)]).json["entries"]
-        until(lambda: self.broker.metrics()["streamcast_stream_published_end_offset"] > 20, "it is not published")
+        until(lambda: self.broker.metrics()["streamcast_stream_published_end_offset"] > 20, "the rows were not published")
 
-    def offline(self, *words: str, status: int = 0) -> str:
+    def offline(self, *args: str, status: int = 0) -> str:
         self.api.close()
-        return offline(self.broker, *words, status=status)
+        return offline(self.broker, *args, status=status)
 
     def erase(self) -> None:
         self.assertEqual(self.api.erase("t", entryIds=[self.entries[3]["id"]]).json["erased"], 1)
@@ -359,12 +359,12 @@ class FailingBucketTests(SharedBucketMixin, unittest.TestCase):
         self.broker.kill()
         self.proxy.heal()
         self.offline("flush", "t")
-        self.assertIn(f"{self.place}/t/t.metadata/holes.json", self.store.keys("tables", f"{self.place}/t/"))
+        self.assertIn(f"{self.bucket_prefix}/t/t.metadata/holes.json", self.store.keys("tables", f"{self.bucket_prefix}/t/"))
 
     def test_failed_purges_do_not_accumulate_files(self):
         self.proxy.fail("deny", method="PUT", path="/data/compacted/")
         self.erase()
-        until(lambda: len(set(self.proxy.struck)) >= 3, "the purge is not tried three times")
+        until(lambda: len(set(self.proxy.struck)) >= 3, "the purge was not attempted three times")
         # The fourth attempt is due after two seconds.
         time.sleep(5)
         self.assertEqual((len(set(self.proxy.struck)), len(list(self.broker.root.rglob("compacted/*.parquet")))), (3, 3))
@@ -376,14 +376,14 @@ class FailingBucketTests(SharedBucketMixin, unittest.TestCase):
         self.broker.start()
         self.proxy.fail("deny", method="PUT", path="/data/compacted/")
         self.erase()
-        until(lambda: "purging failed" in self.broker.log(), "the purge does not fail", 150)
+        until(lambda: "purging failed" in self.broker.log(), "the purge did not fail", 150)
         self.proxy.heal()
-        until(self.is_rewritten, "it is not tried again", 150)
+        until(self.is_rewritten, "the purge was not retried", 150)
         # Restart: the process that wrote a file keeps it for two minutes, in case its commit still lands.
         self.api.close()
         self.broker.stop()
         self.broker.start()
-        until(lambda: self.api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"], "it is not purged", 150)
+        until(lambda: self.api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"], "the erasure was not purged", 150)
 
     def test_restore_is_refused_while_deletion_is_pending(self):
         self.api.close()
@@ -394,7 +394,7 @@ class FailingBucketTests(SharedBucketMixin, unittest.TestCase):
         self.assertEqual(self.api.call("DELETE", "/v1/streams/t").status, 202)
         self.broker.kill()
         self.proxy.heal()
-        self.assertIn("[restore_deletion_pending]", self.offline("restore", "t", "--published", f"s3://tables/{self.place}", status=2))
+        self.assertIn("[restore_deletion_pending]", self.offline("restore", "t", "--published", f"s3://tables/{self.bucket_prefix}", status=2))
 
     def test_table_without_version_hint_is_writable_and_deletable(self):
         hint = "t/metadata/version-hint.text"
@@ -403,10 +403,10 @@ class FailingBucketTests(SharedBucketMixin, unittest.TestCase):
         self.broker.start()
         self.lose(hint)
         self.api.insert("t", [{"id": 20, "note": None}])
-        until(lambda: self.broker.metrics()["streamcast_stream_published_end_offset"] > 21, "it does not go on")
+        until(lambda: self.broker.metrics()["streamcast_stream_published_end_offset"] > 21, "publishing did not continue")
         self.api.close()
         self.broker.stop()
-        self.assertEqual(offsets_of(f"s3://tables/{self.place}/t/t", self.store.pyiceberg()), list(range(1, 22)))
+        self.assertEqual(offsets_of(f"s3://tables/{self.bucket_prefix}/t/t", self.store.pyiceberg()), list(range(1, 22)))
         self.broker.config.write_text(self.broker.config.read_text().split("[[stream]]")[0])
         self.proxy.fail("refuse")
         self.broker.start()
@@ -416,46 +416,46 @@ class FailingBucketTests(SharedBucketMixin, unittest.TestCase):
         self.lose(hint)
         self.proxy.heal()
         self.broker.start()
-        until(lambda: self.api.get(gone).json["error"]["details"]["state"] == "deleted", "it is not deleted")
-        self.assertEqual(self.store.keys("tables", f"{self.place}/t/"), [])
+        until(lambda: self.api.get(gone).json["error"]["details"]["state"] == "deleted", "the stream was not deleted")
+        self.assertEqual(self.store.keys("tables", f"{self.bucket_prefix}/t/"), [])
 
     def test_lost_holes_file_is_reuploaded_while_purge_is_pending(self):
         self.proxy.fail("deny", method="PUT", path="/data/")
         self.erase()
-        is_known = lambda: f"{self.place}/t/t.metadata/holes.json" in self.store.keys("tables", f"{self.place}/t/")  # noqa: E731
-        until(is_known, "it is not told")
+        is_known = lambda: f"{self.bucket_prefix}/t/t.metadata/holes.json" in self.store.keys("tables", f"{self.bucket_prefix}/t/")  # noqa: E731
+        until(is_known, "the erasure was not recorded in the metadata")
         self.lose("t.metadata/holes.json")
         until(is_known, "a restore would bring the row back")
 
     def lose(self, name: str) -> None:
-        self.store.client().delete_object(Bucket="tables", Key=f"{self.place}/t/{name}")
+        self.store.client().delete_object(Bucket="tables", Key=f"{self.bucket_prefix}/t/{name}")
 
     def test_rejected_retention_change_is_reverted_in_bucket(self):
-        until(lambda: f"{self.place}/t/t.metadata.json" in self.store.keys("tables", f"{self.place}/t/"), "the bucket has no document")
+        until(lambda: f"{self.bucket_prefix}/t/t.metadata.json" in self.store.keys("tables", f"{self.bucket_prefix}/t/"), "the stream metadata was not uploaded")
         self.proxy.fail("deny", method="PUT", path=r"t\.metadata\.json")
         self.assertEqual(self.api.call("PUT", "/v1/streams/t/retention", {"maxAgeS": 1}).status, 503)
         self.proxy.heal()
-        until(lambda: self.document().get("retention") is None, "a restore would cut off every row", 150)
+        until(lambda: self.document().get("retention") is None, "a restore would expire every row", 150)
 
     def test_commands_finish_metadata_upload_of_failed_command(self):
         self.broker.stop()
         (self.broker.home / "rows.ndjson").write_text('{"id":1}\n')
-        for words, status in (
+        for args, status in (
             (("revive", "t"), 2), (("flush", "t"), 0), (("maintain",), 0), (("ingest", "t", str(self.broker.home / "rows.ndjson")), 0),
         ):
-            with self.subTest(words[0]):
+            with self.subTest(args[0]):
                 self.offline("retire", "t")
                 self.proxy.fail("deny", method="PUT", path=r"t\.metadata/\d")
                 self.offline("revive", "t", status=4)
                 self.proxy.heal()
                 self.assertTrue(self.document().get("retirement"))
-                self.offline(*words, status=status)
+                self.offline(*args, status=status)
                 self.assertFalse(self.document().get("retirement"))
 
     def document(self) -> dict:
         """Returns the current stream metadata in the bucket."""
         def read(name: str) -> bytes:
-            return self.store.client().get_object(Bucket="tables", Key=f"{self.place}/t/t.metadata/{name}")["Body"].read()
+            return self.store.client().get_object(Bucket="tables", Key=f"{self.bucket_prefix}/t/t.metadata/{name}")["Body"].read()
 
         return json.loads(read(read("version-hint.text").decode().strip()))
 
@@ -473,10 +473,10 @@ class StreamDeletionTests(AsyncCase):
             api.close()
             broker.start()
             api.insert("t", [{"id": 2, "note": secret}])
-            until(lambda: broker.metrics()["streamcast_stream_published_end_offset"] > 2, "it is not published")
-            self.assertIn(str(broker.root / "lake.db-wal"), files_containing(secret.encode(), read_files(broker.root)), "the test would find nothing")
+            until(lambda: broker.metrics()["streamcast_stream_published_end_offset"] > 2, "the rows were not published")
+            self.assertIn(str(broker.root / "lake.db-wal"), files_containing(secret.encode(), read_files(broker.root)), "precondition failed: the text is not in the stored files")
             gone = f"/v1/streams/{api.call('DELETE', '/v1/streams/t').json['id']}"
-            until(lambda: api.get(gone).json["error"]["details"]["state"] == "deleted", "it is not deleted")
+            until(lambda: api.get(gone).json["error"]["details"]["state"] == "deleted", "the stream was not deleted")
             self.assertEqual(files_containing(secret.encode(), read_files(broker.root)), [])
 
     async def test_deletion_removes_only_own_objects_from_bucket(self):
@@ -490,12 +490,12 @@ class StreamDeletionTests(AsyncCase):
         with LakeBroker(lake=EAGER, head=head + declared, env=s3_env()) as broker:
             api = Api(broker.port)
             for name in ("gone", "gone-v2"):
-                until(lambda: api.get(f"/v1/streams/{name}").status == 200, "it is not served")
+                until(lambda: api.get(f"/v1/streams/{name}").status == 200, "the stream is not served")
                 for part in range(3):
                     self.assertEqual(api.insert(name, [{"id": i, "note": None} for i in range(600)]).status, 200)
                 api.erase(name, where={"id": 3})
                 keys = [f"pre/{name}/{name}/metadata/version-hint.text", f"pre/{name}/{name}.metadata/holes.json"]
-                until(lambda: set(keys) <= set(store.keys("tables", f"pre/{name}/")), "it is not published")
+                until(lambda: set(keys) <= set(store.keys("tables", f"pre/{name}/")), "the rows were not published")
             store.client().put_object(Bucket="tables", Key="pre/gone/other.txt", Body=b"mine")
             # A stream removed from the configuration is still served, and can now be deleted.
             api.close()
@@ -509,9 +509,9 @@ class StreamDeletionTests(AsyncCase):
             broker.start()
             gone = f"/v1/streams/{answer.json['id']}"
             self.assertEqual(api.get(gone).code, (410, "stream_deleted"))
-            until(lambda: api.get(gone).json["error"]["details"]["state"] == "deleted", "it is not deleted")
+            until(lambda: api.get(gone).json["error"]["details"]["state"] == "deleted", "the stream was not deleted")
             self.assertEqual(store.keys("tables", "pre/gone/"), ["pre/gone/other.txt"])
-            self.assertFalse(list(broker.root.glob("**/gone")), "its directory is still there")
+            self.assertFalse(list(broker.root.glob("**/gone")), "the stream directory still exists")
             self.assertIn("pre/gone-v2/gone-v2/metadata/version-hint.text", store.keys("tables", "pre/gone-v2/"))
             self.assertEqual(len(api.everything("gone-v2")), 1797)
             api.close()

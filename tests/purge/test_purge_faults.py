@@ -25,7 +25,7 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         """`broker` has published ids 0 to 2 and reaches the bucket through `proxy`."""
         await super().asyncSetUp()
         self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
-        published = f'published = "s3://tables/{self.place}"'
+        published = f'published = "s3://tables/{self.bucket_prefix}"'
         self.broker = self.enterContext(LakeBroker(NO_COMPACTION, s3_head(self.proxy.endpoint), published, s3_env()))
         await self.broker.publish(0, 3)
         await self.broker.wait_for_end_offset("published", 4)
@@ -47,22 +47,22 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         """Yields the current stream metadata and writes it back. The broker must not commit metadata meanwhile."""
         versions = self.broker.root / "t/t.metadata"
         current = versions / (versions / "version-hint.text").read_text()
-        document = json.loads(current.read_text())
-        yield document
+        metadata = json.loads(current.read_text())
+        yield metadata
         changed = self.broker.home / "document"
-        changed.write_text(json.dumps(document))
+        changed.write_text(json.dumps(metadata))
         changed.replace(current)
 
     def table(self, log: str = "t") -> dict[str, bytes]:
         """Returns the objects of a log's table, skipping those deleted during the listing."""
         client, objects = self.store.client(), {}
-        for key in self.store.keys("tables", f"{self.place}/t/{log}/"):
+        for key in self.store.keys("tables", f"{self.bucket_prefix}/t/{log}/"):
             with suppress(client.exceptions.NoSuchKey):
                 objects[key] = client.get_object(Bucket="tables", Key=key)["Body"].read()
         return objects
 
     def set_table(self, objects: dict[str, bytes]) -> None:
-        for key in self.store.keys("tables", f"{self.place}/t/t/"):
+        for key in self.store.keys("tables", f"{self.bucket_prefix}/t/t/"):
             self.store.client().delete_object(Bucket="tables", Key=key)
         for key, body in objects.items():
             self.store.client().put_object(Bucket="tables", Key=key, Body=body)
@@ -73,22 +73,22 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         return sorted(each for body in files for each in pq.ParquetFile(io.BytesIO(body)).read()["id"].to_pylist())
 
     def versions(self) -> list[str]:
-        return [key for key in self.store.keys("tables", f"{self.place}/t/t/metadata/") if key.endswith(".json")]
+        return [key for key in self.store.keys("tables", f"{self.bucket_prefix}/t/t/metadata/") if key.endswith(".json")]
 
     async def test_purge_waits_for_files_partly_deleted_by_retention(self):
         self.broker.stop()
         time.sleep(1)
         self.assert_succeeds(self.broker, "retain", "t", "--max-age", "1s")
         self.assert_succeeds(self.broker, "maintain", "t")
-        with self.document() as document:
-            document["pending"]["at"] -= 3_700_000_000
+        with self.document() as metadata:
+            metadata["pending"]["at"] -= 3_700_000_000
         self.proxy.fail("deny", "PUT", r"-m0\.avro$")
         self.broker.start()
-        until(lambda: self.proxy.struck, "the table is not cut")
+        until(lambda: self.proxy.struck, "the table truncation was not attempted")
         self.assertEqual(self.erase(1), 200)
         time.sleep(2)
         self.proxy.heal()
-        until(lambda: is_purged(self.broker), "it is not purged")
+        until(lambda: is_purged(self.broker), "the erasure was not purged")
         self.assertNotIn(1, self.ids())
 
     async def test_shutdown_with_unreplicated_erasure_reports_no_unpublished_rows(self):
@@ -105,11 +105,11 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.broker.start()
         self.proxy.fail(*fault)
         self.assertEqual(call(self.broker, "DELETE", "/v1/streams/t", None), 202)
-        until(lambda: "cannot purge deleted stream" in self.broker.log(), "it counts as cleared")
+        until(lambda: "cannot purge deleted stream" in self.broker.log(), "the cleanup failure was not logged")
         self.broker.kill()
         self.proxy.heal()
         self.broker.start()
-        until(lambda: not self.table(), "the table stays")
+        until(lambda: not self.table(), "the table was not deleted")
 
     async def test_gateway_404_does_not_count_as_successful_delete(self):
         self.assert_deletion_waits("unrouted", "POST", r"\?delete")
@@ -122,7 +122,7 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.proxy.fail("page")
         before = len(self.broker.log())
         self.broker.start()
-        until(lambda: "purging failed" in self.broker.log()[before:], "nothing fails")
+        until(lambda: "purging failed" in self.broker.log()[before:], "the purge did not fail")
         self.assertNotRegex(self.broker.log(), "was deleted by|corrupt")
         self.assertIn("not an S3 object", self.broker.log())
 
@@ -132,19 +132,19 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.broker.start()
         self.proxy.fail("unrouted", "HEAD", r"/t/t/metadata/.*\.json")
         self.assertEqual(call(self.broker, "DELETE", "/v1/streams/t", None), 202)
-        until(lambda: not self.store.keys("tables", f"{self.place}/t/t.metadata"), "the documents, which go last, stay")
+        until(lambda: not self.store.keys("tables", f"{self.bucket_prefix}/t/t.metadata"), "the stream metadata, which is deleted last, still exists")
         self.assertTrue(self.proxy.struck)
         self.assertEqual(list(self.table()), [])
 
     async def test_file_is_rewritten_even_without_delete_permission(self):
         self.proxy.fail("deny", "PUT", "/data/")
         self.assertEqual(self.erase(1), 200)
-        until(lambda: self.proxy.struck, "no attempt fails")
+        until(lambda: self.proxy.struck, "no request was intercepted")
         self.broker.kill()
         self.proxy.heal()
         self.proxy.fail("deny", "POST", r"\?delete")
         self.broker.start()
-        until(lambda: self.ids().count(0) == 2, "the file is not written anew")
+        until(lambda: self.ids().count(0) == 2, "the file was not rewritten")
         self.assertFalse(is_purged(self.broker))
 
     async def test_purge_waits_for_late_upload_that_cannot_be_deleted(self):
@@ -155,30 +155,30 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.proxy.fail("postpone", "PUT", "/data/compacted/", times=1)
         self.proxy.fail("deny", "PUT", "/data/compacted/", times=1)
         self.broker.start()
-        until(lambda: "merging failed" in self.broker.log(), "no merge fails")
+        until(lambda: "merging failed" in self.broker.log(), "no compaction failed")
         self.assertEqual(self.erase(1), 200)
         condemned = self.broker.root / "lake.db", "SELECT uri FROM condemned"
         late = self.proxy.struck[0][2]
         names = lambda: {uri.split("/")[-1] for (uri,) in query(*condemned)}  # noqa: E731
-        until(lambda: names() == {late.split("/")[-1]}, "the purge does not come to wait for that file alone")
+        until(lambda: names() == {late.split("/")[-1]}, "the purge is not waiting for that file only")
         self.broker.kill()
         self.proxy.heal()
-        until(lambda: self.proxy.late, "the upload does not arrive")
+        until(lambda: self.proxy.late, "the delayed upload was not delivered")
         self.proxy.fail("deny", "POST", r"\?delete")
         self.broker.start()
-        until(lambda: "deleted a leftover file" in self.broker.log(), "the copy stays")
+        until(lambda: "deleted a leftover file" in self.broker.log(), "the leftover file was not deleted")
         self.assertIn((f"s3:/{late}",), query(*condemned))
 
     async def test_gateway_404_during_restore_does_not_resurrect_erased_row(self):
         self.proxy.fail("deny", "PUT", "/data/")  # Keeps the file from being rewritten.
         self.assertEqual(self.erase(1), 200)
-        until(lambda: self.store.keys("tables", f"{self.place}/t/t.metadata/holes.json"), "the bucket is not told")
+        until(lambda: self.store.keys("tables", f"{self.bucket_prefix}/t/t.metadata/holes.json"), "holes.json was not uploaded")
         self.broker.kill()
         self.proxy.heal()
         shutil.rmtree(self.broker.root)
-        restore = "restore", "t", "--published", f"s3://tables/{self.place}"
+        restore = "restore", "t", "--published", f"s3://tables/{self.bucket_prefix}"
         self.proxy.fail("unrouted", "GET", "holes.json", times=1)
-        self.assert_refused(self.broker, *restore, why="404 page not found")
+        self.assert_refused(self.broker, *restore, reason="404 page not found")
         self.assert_succeeds(self.broker, *restore)
         self.broker.start()
         with closing(Api(self.broker.port)) as api:
@@ -189,11 +189,11 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.broker.start()
         self.proxy.fail("refuse", "PUT", "/t/t/metadata/snap-")
         self.assertEqual(self.erase(1), 200)
-        until(lambda: self.proxy.struck, "no commit is under way")
+        until(lambda: self.proxy.struck, "no commit started")
         self.broker.kill()
         self.proxy.heal()
         self.broker.start()
-        until(lambda: is_purged(self.broker), "it is not purged")
+        until(lambda: is_purged(self.broker), "the erasure was not purged")
 
     async def test_compaction_completed_after_eviction_keeps_rows_replayable(self):
         await self.broker.publish(3, 3)
@@ -206,14 +206,14 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.proxy.fail("postpone", "PUT", r"/t/t/metadata/.*\.metadata\.json", times=1)
         self.proxy.fail("deny", "PUT", r"/t/t/metadata/.*\.metadata\.json")
         self.broker.start()
-        until(lambda: "merging failed" in self.broker.log(), "no merge fails")
+        until(lambda: "merging failed" in self.broker.log(), "no compaction failed")
         await self.broker.publish(6, 1)  # Exceeds local_max_bytes, which evicts the first file.
         local = "SELECT local FROM files ORDER BY start_offset"
-        until(lambda: query(self.broker.root / "lake.db", local) == [(0,), (1,), (1,)], "nothing is evicted")
+        until(lambda: query(self.broker.root / "lake.db", local) == [(0,), (1,), (1,)], "the file was not evicted")
         rest = [(4, 3), (5, 4), (6, 5), (7, 6)]
         self.assertEqual(await self.broker.replay(4), rest)
         self.proxy.heal()
-        until(lambda: "completed an interrupted compaction" in self.broker.log(), "it is not completed")
+        until(lambda: "completed an interrupted compaction" in self.broker.log(), "the interrupted compaction was not completed")
         with closing(Api(self.broker.port)) as api:
             self.assertEqual(api.read("t", offset=4).status, 200)
         self.assertEqual(await self.broker.replay(4), rest)
@@ -231,9 +231,9 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.reconfigure("snapshot_retention_s = 3600", "snapshot_retention_s = 2")
         self.broker.start()
         self.assertEqual(self.erase(1), 200)
-        until(lambda: is_purged(self.broker), "it is not purged")
+        until(lambda: is_purged(self.broker), "the erasure was not purged")
         self.assertEqual(self.ids(), [0, 2, 3, 4, 5])
-        until(lambda: not set(before) & set(self.versions()), "old versions stay")
+        until(lambda: not set(before) & set(self.versions()), "old table versions were not deleted")
 
     async def test_idle_table_gets_no_new_versions(self):
         self.broker.stop()
@@ -243,7 +243,7 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
             await self.broker.publish(number, 1)
             await self.broker.wait_for_end_offset("published", number + 2)
             time.sleep(1.4)  # Makes each snapshot expire in a separate pass.
-        until(lambda: len(self.versions()) == 2, "old versions stay")
+        until(lambda: len(self.versions()) == 2, "old table versions were not deleted")
         before = self.versions()
         time.sleep(8)
         self.assertEqual(self.versions(), before)
@@ -255,10 +255,10 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         await self.broker.wait_for_end_offset("published", 7)
         time.sleep(5)  # Wait until snapshot expiry is idle.
         # Simulate a manifest left by an interrupted commit that was never retried.
-        left = f"{self.place}/t/t-v2/metadata/00000000-0000-4000-8000-000000000000-m0.avro"
+        left = f"{self.bucket_prefix}/t/t-v2/metadata/00000000-0000-4000-8000-000000000000-m0.avro"
         self.store.client().put_object(Bucket="tables", Key=left, Body=b"")
         self.assertEqual(self.erase(1), 200)
-        until(lambda: is_purged(self.broker), "it is not purged")
+        until(lambda: is_purged(self.broker), "the erasure was not purged")
         self.assertEqual(self.store.keys("tables", left), [])
 
     async def test_erasure_applies_to_republished_files(self):
@@ -274,7 +274,7 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.proxy.heal()
         self.set_table({})
         self.broker.start()
-        until(lambda: is_purged(self.broker), "it is not purged")
+        until(lambda: is_purged(self.broker), "the erasure was not purged")
         await self.broker.wait_for_end_offset("published", 7)
         self.assertEqual(self.ids(), [3, 5])
 
@@ -284,18 +284,18 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.migrate()
         self.broker.start()
         # Wait for snapshot expiry to finish: it also writes the version hint and would block the erasure.
-        until(lambda: len(self.store.keys("tables", f"{self.place}/t/t/metadata/snap-")) == 1, "the earlier state stays")
+        until(lambda: len(self.store.keys("tables", f"{self.bucket_prefix}/t/t/metadata/snap-")) == 1, "the earlier snapshot was not expired")
         self.proxy.fail("hold", "PUT", "/t/t/metadata/version-hint.text")
         self.assertEqual(self.erase(2), 200)
-        until(lambda: self.proxy.struck, "no commit is under way")
+        until(lambda: self.proxy.struck, "no commit started")
         self.broker.kill()
         self.proxy.heal()
         # Simulate retention having dropped ids 0 and 1, which share a file with the erased row.
-        with self.document() as document:
-            document["pending"] = {"floor": 3, "at": 1, "dropped": []}
-            document["sealed_logs"][0]["start_offset"] = 3
+        with self.document() as metadata:
+            metadata["pending"] = {"floor": 3, "at": 1, "dropped": []}
+            metadata["sealed_logs"][0]["start_offset"] = 3
         self.broker.start()
-        until(lambda: is_purged(self.broker), "it is not purged")
+        until(lambda: is_purged(self.broker), "the erasure was not purged")
         self.assertEqual(self.ids(), [3])
 
     async def test_failed_truncation_after_ambiguous_purge_commit_is_retried(self):
@@ -304,25 +304,25 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.broker.stop()
         self.reconfigure("clean_every_s = 0.2", "clean_every_s = 0.2, compact_every_s = 600")
         # Simulate retention having just dropped ids 0 and 1, which share a file with the erased row.
-        with self.document() as document:
-            document["pending"] = {"floor": 3, "at": int(time.time() * 1e6), "dropped": []}
-            document["live_log"]["start_offset"] = 3
+        with self.document() as metadata:
+            metadata["pending"] = {"floor": 3, "at": int(time.time() * 1e6), "dropped": []}
+            metadata["live_log"]["start_offset"] = 3
         self.broker.start()
         # Match the manifest list: snapshot expiry also writes table versions, but no manifest list.
         self.proxy.fail("hold", "PUT", "/t/t/metadata/snap-", times=1)
         self.assertEqual(self.erase(2), 200)
-        until(lambda: self.proxy.struck, "no commit is under way")
+        until(lambda: self.proxy.struck, "no commit started")
         # End the one-hour grace period only now: a restart would resolve the purge first, and an earlier truncation would find no file.
-        with self.document() as document:
-            document["pending"]["at"] = 1
+        with self.document() as metadata:
+            metadata["pending"]["at"] = 1
         time.sleep(1)  # The next pass begins with retention.
         # Let the purge's table version through and reject the writes that follow.
         self.proxy.fail("deny", "PUT", r"/t/t/metadata/(version-hint|.*\.avro)")
         self.proxy.faults[0]["healed"].set()
-        until(lambda: "retention failed" in self.broker.log(), "the cut does not fail")
+        until(lambda: "retention failed" in self.broker.log(), "the retention pass did not fail")
         self.assertEqual(query(self.broker.root / "lake.db", "SELECT start_offset FROM files"), [(4,)])
         self.proxy.heal()
-        until(lambda: is_purged(self.broker), "it is not purged", 120)  # A local copy may remain for a minute.
+        until(lambda: is_purged(self.broker), "the erasure was not purged", 120)  # A local copy may remain for a minute.
         self.assertEqual(self.ids(), [3])
         self.assertNotIn("completed an interrupted compaction", self.broker.log())
 
@@ -331,11 +331,11 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.reconfigure("snapshot_retention_s = 2", "snapshot_retention_s = 3600")
         self.broker.start()
         self.assertEqual(self.erase(1), 200)
-        until(lambda: query(self.broker.root / "lake.db", "SELECT * FROM condemned"), "nothing is condemned")
+        until(lambda: query(self.broker.root / "lake.db", "SELECT * FROM condemned"), "no file was added to the `condemned` table")
         self.broker.stop()
         self.set_table({})
         self.broker.start()
-        until(lambda: is_purged(self.broker), "it is not purged")
+        until(lambda: is_purged(self.broker), "the erasure was not purged")
 
     async def test_rolled_back_table_does_not_complete_purge(self):
         self.broker.stop()
@@ -352,32 +352,32 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
     async def test_filter_erasure_fails_on_table_without_metadata(self):
         self.migrate()
         shutil.rmtree(self.broker.root)
-        self.assert_succeeds(self.broker, "restore", "t", "--published", f"s3://tables/{self.place}")
+        self.assert_succeeds(self.broker, "restore", "t", "--published", f"s3://tables/{self.bucket_prefix}")
         table = self.table()
         self.set_table({key: body for key, body in table.items() if "/data/" in key})
         self.broker.start()
         self.assertEqual(self.erase(1), 503)
         # Other logs are still purged.
         with closing(Api(self.broker.port)) as api:
-            made = api.insert("t", [{"id": 10}, {"id": 11}]).json["entries"]
-        until(lambda: self.ids("t-v2") == [10, 11], "they are not published")
-        self.assertEqual(call(self.broker, "POST", "/v1/streams/t/erasures", {"entryIds": [made[1]["id"]]}), 200)
-        until(lambda: self.ids("t-v2") == [10], "the row stays")
+            created = api.insert("t", [{"id": 10}, {"id": 11}]).json["entries"]
+        until(lambda: self.ids("t-v2") == [10, 11], "the rows were not published")
+        self.assertEqual(call(self.broker, "POST", "/v1/streams/t/erasures", {"entryIds": [created[1]["id"]]}), 200)
+        until(lambda: self.ids("t-v2") == [10], "the erased row is still in the table")
         self.assertFalse(is_purged(self.broker))
         self.set_table(table)
         self.assertEqual(self.erase(1), 200)
-        until(lambda: is_purged(self.broker), "it is not purged")
+        until(lambda: is_purged(self.broker), "the erasure was not purged")
         self.assertEqual(self.ids(), [0, 2])
 
     async def test_corrupt_statistics_found_by_restore_do_not_block_purge(self):
         self.migrate()
-        with self.document() as document:
-            self.store.client().put_object(Bucket="tables", Key=f"{self.place}/t/t.metadata/{document['manifest']}", Body=b"damaged")
+        with self.document() as metadata:
+            self.store.client().put_object(Bucket="tables", Key=f"{self.bucket_prefix}/t/t.metadata/{metadata['manifest']}", Body=b"damaged")
         shutil.rmtree(self.broker.root)
-        self.assert_succeeds(self.broker, "restore", "t", "--published", f"s3://tables/{self.place}")
+        self.assert_succeeds(self.broker, "restore", "t", "--published", f"s3://tables/{self.bucket_prefix}")
         self.broker.start()
         self.assertEqual(self.erase(1), 200)
-        until(lambda: is_purged(self.broker), "it is not purged")
+        until(lambda: is_purged(self.broker), "the erasure was not purged")
         self.assertEqual(self.ids(), [0, 2])
 
     async def test_purge_deletes_local_copies_after_data_root_is_moved(self):
@@ -390,7 +390,7 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.broker.root = self.broker.root.rename(self.broker.home / "moved")
         self.reconfigure('root = "root"', 'root = "moved"')
         self.broker.start()
-        until(lambda: is_purged(self.broker), "it is not purged")
+        until(lambda: is_purged(self.broker), "the erasure was not purged")
         copies = self.broker.root.glob("t/*/data/*/*.parquet")
         self.assertNotIn(1, [each for path in copies for each in pq.ParquetFile(path).read()["id"].to_pylist()])
 
@@ -402,7 +402,7 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.proxy.fail("hold", "PUT", "/data/compacted/")
         self.addCleanup(self.proxy.heal)
         self.broker.start()
-        until(lambda: self.proxy.struck, "no merge is under way")
+        until(lambda: self.proxy.struck, "no compaction started")
         self.assertEqual(self.erase(1), 200)
 
     async def test_deletion_completes_with_dangling_metadata_hint(self):
@@ -412,14 +412,14 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.proxy.fail("deny")
         self.broker.start()
         # Simulate a delayed hint write that lands after a failed deletion attempt removed its version.
-        hint = f"{self.place}/t/t.metadata/version-hint.text"
+        hint = f"{self.bucket_prefix}/t/t.metadata/version-hint.text"
         self.store.client().put_object(Bucket="tables", Key=hint, Body=f"00002-{32 * '0'}.metadata.json".encode())
         with closing(Api(self.broker.port)) as api:
             gone = f"/v1/streams/{api.call('DELETE', '/v1/streams/t').json['id']}"
-            until(lambda: "cannot purge deleted stream" in self.broker.log(), "the deletion does not fail")
+            until(lambda: "cannot purge deleted stream" in self.broker.log(), "the deletion did not fail")
             self.proxy.heal()
-            until(lambda: api.get(gone).json["error"]["details"]["state"] == "deleted", "it is not deleted")
-        self.assertEqual(self.store.keys("tables", f"{self.place}/"), [])
+            until(lambda: api.get(gone).json["error"]["details"]["state"] == "deleted", "the stream was not deleted")
+        self.assertEqual(self.store.keys("tables", f"{self.bucket_prefix}/"), [])
 
 
 class RetirementPropertyTests(CommandCase):
@@ -432,11 +432,11 @@ class RetirementPropertyTests(CommandCase):
             with self.subTest(way), broker:
                 await broker.publish(0, 3)
                 broker.stop()
-                ways = log_ending_commands(broker)
-                killed_at(broker, "journal updated", *ways["migrate"])
-                wider = json.loads(ways["migrate"][-1].read_text())
+                commands = log_ending_commands(broker)
+                killed_at(broker, "journal updated", *commands["migrate"])
+                wider = json.loads(commands["migrate"][-1].read_text())
                 wider["properties"]["most"] = {"type": ["string", "null"]}
-                ways["migrate"][-1].write_text(json.dumps(wider))
-                self.assert_succeeds(broker, *ways[way])
+                commands["migrate"][-1].write_text(json.dumps(wider))
+                self.assert_succeeds(broker, *commands[way])
                 self.assert_succeeds(broker, "maintain", "t")
                 self.assertIn("litelink.retired", properties(tables / "t/t"))

@@ -24,15 +24,15 @@ class MissingStreamManifestTests(AsyncCase):
             self.assertEqual(command(broker, *log_ending_commands(broker)["migrate"]).returncode, 0)
             broker.config.write_text(broker.config.read_text().replace('"note":', '"note":{"type":["string","null"]},"more":'))
             manifest = max((broker.root / "t/t.metadata").glob("*.manifest.parquet"))
-            away = manifest.rename(broker.home / "away")
+            moved = manifest.rename(broker.home / "away")
             if is_damaged:
                 manifest.touch()
             broker.start()
-            self.assertEqual((broker.root / "t/t.manifest.parquet").read_bytes(), away.read_bytes())
+            self.assertEqual((broker.root / "t/t.manifest.parquet").read_bytes(), moved.read_bytes())
             self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
             await asyncio.to_thread(until, lambda: is_purged(broker), "it is not purged")
             broker.stop()
-            away.rename(manifest)
+            moved.rename(manifest)
             broker.start()
             async with streamcast.connect(f"ws://127.0.0.1:{broker.port}/t", offset=1, catch_up=True) as rows:
                 self.assertEqual([(await asyncio.wait_for(rows.recv(), TIMEOUT_S))[0] for _ in range(2)], [1, 3])

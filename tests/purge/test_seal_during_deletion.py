@@ -22,7 +22,7 @@ class SealDuringDeletionTests(AsyncCase):
             broker.env = env | {"LD_PRELOAD": str(library), "HELD": str(held)}
             broker.start()
             await broker.publish(3, 3)
-            until(held.exists, "nothing is sealed")
+            until(held.exists, "no file was sealed")
             delete(broker, "t")
             self.assertEqual(list(tables.rglob("*.parquet")), [])
             broker.stop()

@@ -23,17 +23,17 @@ class ErasureAfterStreamRestart(CliTestCase):
             def call(method: str, path: str, headers: dict | None = None, **body) -> dict:
                 api.request(method, path, json.dumps(body) if body else None, headers or {})
                 with api.getresponse() as answer:
-                    said = json.loads(answer.read())
-                    self.assertIn(answer.status, (200, 202), said)
-                    return said
+                    response = json.loads(answer.read())
+                    self.assertIn(answer.status, (200, 202), response)
+                    return response
 
-            def becomes(state: str) -> None:
+            def wait_for_state(state: str) -> None:
                 revision = call("GET", "/control/v1/streams/r")["revision"]
                 headers = {"If-Match": f'"{revision}"', "Idempotency-Key": state, "Content-Type": "application/json"}
                 call("PUT", "/control/v1/streams/r/desired", headers, state=state)
                 deadline = time.monotonic() + TIMEOUT_S
                 while call("GET", "/control/v1/streams/r")["pending"]:
-                    self.assertLess(time.monotonic(), deadline, f"it is not {state}")
+                    self.assertLess(time.monotonic(), deadline, f"the stream did not become {state}")
                     time.sleep(0.1)
 
             call("GET", "/v1/streams/r")
@@ -44,8 +44,8 @@ class ErasureAfterStreamRestart(CliTestCase):
                 # More rows than the shard handles in one loop iteration.
                 for _ in range(64):
                     call("POST", "/v1/streams/between/entries", entries=[{"id": 1, "price": 1}] * 5000)
-                becomes("stopped")
-                becomes("serving")
+                wait_for_state("stopped")
+                wait_for_state("serving")
                 self.assertEqual(call("POST", "/v1/streams/r/erasures", where={"id": 2})["erased"], 1)
             offsets, end = await drain(subscriber)
             self.assertIn("1001", str(end))

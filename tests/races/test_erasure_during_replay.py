@@ -52,7 +52,7 @@ def until_pages_are_read(broker: Broker, pages: int) -> Iterator[None]:
             if metrics(api.getresponse().read().decode())["streamcast_replay_pages_total"] >= pages:
                 return
             yield
-    raise AssertionError(f"no {pages} pages in {MOST_STEPS} steps")
+    raise AssertionError(f"{pages} pages were not read in {MOST_STEPS} steps")
 
 
 def calls(io: Path) -> list[str]:
@@ -84,12 +84,12 @@ def replaying(broker: Broker, start: int) -> socket.socket:
 def offsets_at(peer: socket.socket) -> list[int]:
     """Reads the handshake response, the greeting and all rows up to `LAST`. Returns their offsets."""
     offsets = []
-    with peer, peer.makefile("rb") as said:
-        while said.readline().strip():
+    with peer, peer.makefile("rb") as incoming:
+        while incoming.readline().strip():
             pass
         while LAST not in offsets[-1:]:
-            length = said.read(2)[1]
-            frame = json.loads(said.read(length if length < 126 else int.from_bytes(said.read(2))))
+            length = incoming.read(2)[1]
+            frame = json.loads(incoming.read(length if length < 126 else int.from_bytes(incoming.read(2))))
             offsets += frame[:1] if isinstance(frame, list) else []
     return offsets
 
@@ -169,7 +169,7 @@ class ErasureDuringReplay(AsyncTestCase):
             before = unread()
             self.assertGreater(before, 0)
             await erased(broker, entryIds=ids[:1000])
-            await eventually(lambda: unread() < before, "nobody is read again")
+            await eventually(lambda: unread() < before, "the broker did not resume reading")
 
     async def test_queued_compressed_pages_are_reread_after_an_erasure(self):
         broker = await self.filled(compression=True)
@@ -206,7 +206,7 @@ class ErasureDuringReplay(AsyncTestCase):
             with self.subTest(compression):
                 async with Broker(stream("r", A), args=TWO_CORES, prefix=PRESIZED_ARENAS, **settings) as broker:
                     ids = await inserted(broker, [{"id": 1, "price": 1, "name": "x" * 200}] * 100)
-                    left, doomed = list(range(1, 101)), random.sample(range(2, 101), 99)
+                    left, to_erase = list(range(1, 101)), random.sample(range(2, 101), 99)
                     io = Path(f"/proc/{broker.process.pid}/task/{thread_of(broker, 'sc-reader-0')}/io")
                     with paused_thread(broker, "sc-reader-0") as step:
                         peer = await websockets.connect(broker.uri("r", "?offset=1"), compression=compression, ping_interval=None)
@@ -214,12 +214,12 @@ class ErasureDuringReplay(AsyncTestCase):
                         for _ in until_pages_are_read(broker, 1):
                             # At other system calls the reader may hold a lock that the writer needs.
                             if before != (before := calls(io)):
-                                left.remove(offset := doomed.pop())
+                                left.remove(offset := to_erase.pop())
                                 self.assertEqual(await erased(broker, entryIds=[ids[offset - 1]]), 1)
                                 # Once the shard acknowledges this row, it has seen the erasure.
                                 left += (await broker.publish("r", row(0)))[0]["ok"]
                             step()
-                    self.assertLess(len(doomed), 99, "nothing was erased")
+                    self.assertLess(len(to_erase), 99, "nothing was erased")
                     self.assertEqual(await received(peer, left[-1]), left)
 
     async def test_dropped_subscriber_gets_little_of_an_erased_backlog(self):
@@ -228,7 +228,7 @@ class ErasureDuringReplay(AsyncTestCase):
             peer, _ = await StalledSubscriber.open(broker, "r")
             ids: list[str] = []
             while not any(count for name, count in (await broker.metrics()).items() if "too_slow" in name):
-                self.assertLess(len(ids), 20_000, "it stays in the feed")
+                self.assertLess(len(ids), 20_000, "the subscriber did not fall behind the feed")
                 ids += await inserted(broker, [{"id": 1, "price": 1, "name": "x" * ROW_BYTES}] * 100)
             self.assertEqual(await erased(broker, entryIds=ids), len(ids))
             # Once the shard acknowledges this row, it has seen the erasure.

@@ -26,7 +26,7 @@ class OutOfOrderClaims(PausedThreadTestCase):
         self.callers = [self.enterContext(socket.create_connection(("127.0.0.1", self.broker.port), TIMEOUT_S)) for _ in range(16)]
         self.asked = upgrade("/r?publish&publisher=p", self.broker.port)
         self.send_to_all(0)
-        await eventually(lambda: self.read() == self.callers, "they are not read")
+        await eventually(lambda: self.read() == self.callers, "the broker did not read the requests")
         #: One connection on each shard, each with three bytes of its request sent.
         self.at_first, self.at_second = await self.connection_on_other_shard("shard-1", 1), await self.connection_on_other_shard("shard-0", 2)
 
@@ -44,8 +44,8 @@ class OutOfOrderClaims(PausedThreadTestCase):
         """Pauses `shard` and returns a connection that is still being read, which must belong to the other shard."""
         with paused_thread(self.broker, shard):
             self.send_to_all(at)
-            caller, *_ = await eventually(self.read, "the other shard reads nothing")
-        await eventually(lambda: self.read() == self.callers, "they are not read")
+            caller, *_ = await eventually(self.read, "the other shard read no request")
+        await eventually(lambda: self.read() == self.callers, "the broker did not read the requests")
         return caller
 
     def step_until_poll(self, step) -> None:
@@ -61,11 +61,11 @@ class OutOfOrderClaims(PausedThreadTestCase):
 
     async def test_claim_abandoned_after_it_was_read_does_not_supersede_the_publisher(self):
         with paused_thread(self.broker, "shard-0") as step:
-            given_up, again = self.at_first, self.at_second
-            given_up.sendall(self.asked[3:])
+            abandoned, again = self.at_first, self.at_second
+            abandoned.sendall(self.asked[3:])
             self.step_until_poll(step)
             step()
-            given_up.close()
+            abandoned.close()
             publisher = await self.ask(again)
             await publisher.first()
         await asyncio.sleep(1)
@@ -75,10 +75,10 @@ class OutOfOrderClaims(PausedThreadTestCase):
     async def test_abandoned_claim_that_is_read_last_does_not_block_the_publisher_id(self):
         with paused_thread(self.broker, "sc-writer"):
             with paused_thread(self.broker, "shard-0") as step:
-                again, given_up = self.at_first, self.at_second
+                again, abandoned = self.at_first, self.at_second
                 with paused_thread(self.broker, "shard-1"):
-                    given_up.sendall(self.asked[3:])
-                    given_up.close()
+                    abandoned.sendall(self.asked[3:])
+                    abandoned.close()
                     publisher = await self.ask(again)
                     self.step_until_poll(step)
                 await asyncio.sleep(0.5)

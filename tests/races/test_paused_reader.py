@@ -48,10 +48,10 @@ class PausedReader(AsyncTestCase):
                 with paused_thread(broker, "sc-reader-0") as step:
                     answer = await ask(broker)
                     if not stops_after(broker, step, reads):
-                        return self.assertGreater(reads, 1, "it has read nothing")
+                        return self.assertGreater(reads, 1, "the reader performed at most one read")
                     self.assertEqual(await erased(broker, entryIds=ids[:ERASED]), ERASED)
                     await wait_for_metric(broker, SEALED_BYTES, lambda size: size != whole_bytes)
-                self.assertEqual(await answer(), LEFT, f"held after {reads} reads")
+                self.assertEqual(await answer(), LEFT, f"paused after {reads} reads")
 
     async def replay_from(self, offset: int) -> None:
         async def ask(broker: Broker):
@@ -92,7 +92,7 @@ class PausedReader(AsyncTestCase):
             await broker.publish("other", row(1))
             await broker.publish("r", row(1))
             await wait_for_metric(broker, EVICTED_END, lambda end: end > 1)
-            await eventually(lambda: any(tables.rglob("*-m0.avro")), "it is not published")
+            await eventually(lambda: any(tables.rglob("*-m0.avro")), "the rows were not published")
             (file,) = tables.rglob("*.parquet")
             file.unlink()
             os.mkfifo(file)
@@ -108,5 +108,5 @@ class PausedReader(AsyncTestCase):
             await broker.publish("r", row(1))
             with paused_thread(broker, "sc-reader-0"):
                 broker.signal(signal.SIGTERM)
-                await eventually(lambda: has_ended(broker), "it does not end")
+                await eventually(lambda: has_ended(broker), "the broker did not exit")
             self.assertEqual(await broker.stop(), 0)

@@ -75,23 +75,23 @@ class PausedShard(PausedThreadTestCase):
     async def test_shard_inbox_shrinks_with_max_memory_bytes(self):
         async with Broker(stream("r", A), args=TWO_CORES, max_memory_bytes=256 << 20) as broker:
             call = await self.ready_caller(broker)
-            witness, _ = await broker.attach("r", "?where=" + quote('{"id":7}'))
+            observer, _ = await broker.attach("r", "?where=" + quote('{"id":7}'))
             with paused_thread(broker, "shard-0"):
                 for _ in range(40):
                     entries = [{"id": 1, "price": 1, "name": "x" * 65_536}] * 16 + [{"id": 7, "price": 7}]
                     self.assertEqual(call("POST", "/v1/streams/r/entries", entries=entries), 200)
-            self.assertEqual(await drain(witness, 680), (list(range(17, 681, 17)), None))
+            self.assertEqual(await drain(observer, 680), (list(range(17, 681, 17)), None))
             self.assertEqual((await broker.metrics())['streamcast_skipped_blocks_total{shard="0"}'], 8)
 
     async def test_inbox_bytes_are_reported_while_the_shard_is_paused(self):
         async with Broker(stream("r", A), args=TWO_CORES) as broker:
             call, figure = await self.ready_caller(broker), 'streamcast_inbox_bytes{shard="0"}'
-            witness, _ = await broker.attach("r")
+            observer, _ = await broker.attach("r")
             with paused_thread(broker, "shard-0"):
                 self.assertEqual(call("POST", "/v1/streams/r/entries", entries=[{"id": 1, "price": 1, "name": "x" * 5000}]), 200)
                 self.assertEqual(call("GET", "/metrics"), 200)
                 self.assertIn(metrics(self.last_body.decode()).get(figure), range(5000, 5200))
-            self.assertEqual(await drain(witness, 1), ([1], None))
+            self.assertEqual(await drain(observer, 1), ([1], None))
             self.assertEqual((await broker.metrics())[figure], 0)
 
     async def test_row_erased_while_in_the_shard_inbox_is_not_sent(self):
@@ -120,7 +120,7 @@ class PausedShard(PausedThreadTestCase):
                     self.assertEqual(call("POST", "/v1/streams/between/entries", entries=[{"id": 1, "price": 1}] * 5000), 200)
                 self.assertEqual(call("POST", "/v1/streams/r/erasures", where={"id": 2}), 200)
                 self.assertEqual(call("DELETE", "/v1/streams/r"), 202)
-                await eventually(lambda: "stream deleted" in broker.log_path.read_text(), "it is not let go of")
+                await eventually(lambda: "stream deleted" in broker.log_path.read_text(), "the deletion was not logged")
             offsets, end = await drain(subscriber)
             self.assertNotIn(2, offsets)
             self.assertIn("1001", str(end))
@@ -156,8 +156,8 @@ class PausedShard(PausedThreadTestCase):
                     reader.close()
                     # The reader reports the replay's start to the shard before it looks up this row.
                     self.assertEqual(call("POST", "/v1/streams/r/erasures", where={"id": 3}), 200)
-            hello = json.loads(await subscriber.first())
-            self.assertEqual((hello["replay"], await drain(subscriber, 2)), ([1, 3], ([1, 2], None)))
+            greeting = json.loads(await subscriber.first())
+            self.assertEqual((greeting["replay"], await drain(subscriber, 2)), ([1, 3], ([1, 2], None)))
 
     def build_shard_backlog(self, call, commits: int) -> None:
         """Commits batches of 2,000 rows to stream `dear`. The last row of each has id 7."""
@@ -169,31 +169,31 @@ class PausedShard(PausedThreadTestCase):
         async with Broker(stream("dear", A), args=TWO_CORES, prefix=PRESIZED_ARENAS) as broker:
             call = await self.ready_caller(broker)
             await attach_expensive_filters(broker, "dear", 20)
-            witness, _ = await broker.attach("dear", "?where=" + quote('{"id":7}'))
+            observer, _ = await broker.attach("dear", "?where=" + quote('{"id":7}'))
             with paused_thread(broker, "shard-0") as step:
                 self.build_shard_backlog(call, 200)
                 new = self.enterContext(socket.create_connection(("127.0.0.1", broker.port), TIMEOUT_S))
                 new.sendall(upgrade("/dear?publish", broker.port))
-                await eventually(lambda: unread_bytes(broker.port, new.getsockname()[1]) and is_in_syscall(broker, "doorbell", EPOLL_WAITS), "no ring")
+                await eventually(lambda: unread_bytes(broker.port, new.getsockname()[1]) and is_in_syscall(broker, "doorbell", EPOLL_WAITS), "the doorbell thread is not waiting with the request unread")
                 while not select.select([new], [], [], 0)[0]:
                     step()
-                before, _ = await drain(witness, 2000)
+                before, _ = await drain(observer, 2000)
             self.assertLess(len(before), 200)
-            self.assertEqual(before + (await drain(witness, 400_000))[0], list(range(2000, 400_001, 2000)))
+            self.assertEqual(before + (await drain(observer, 400_000))[0], list(range(2000, 400_001, 2000)))
 
     async def test_shutdown_does_not_wait_for_the_shards_row_backlog_past_its_timeout(self):
         """Three eighths of the timeout are reserved for the writer's WAL checkpoint. The shard is paused past its share."""
         async with Broker(stream("dear", A), args=TWO_CORES, stop_timeout_s=16, prefix=PRESIZED_ARENAS) as broker:
             call = await self.ready_caller(broker)
             await attach_expensive_filters(broker, "dear", 1000)
-            witness, _ = await broker.attach("dear", "?where=" + quote('{"id":7}'))
+            observer, _ = await broker.attach("dear", "?where=" + quote('{"id":7}'))
             with paused_thread(broker, "shard-0") as step:
                 self.build_shard_backlog(call, 500)
                 broker.signal(signal.SIGTERM)
                 while "no longer accepting" not in broker.log_path.read_text():
                     step()
-                await eventually(lambda: "sc-writer" not in names_of_threads(broker).values(), "it does not stop")
-            offsets, _ = await drain(witness)
+                await eventually(lambda: "sc-writer" not in names_of_threads(broker).values(), "shutdown did not progress")
+            offsets, _ = await drain(observer)
             self.assertEqual(await asyncio.to_thread(broker.process.wait, TIMEOUT_S), 0)
             self.assertLess(len(offsets), 500)
             self.assertEqual(offsets, list(range(2000, 2000 * len(offsets) + 1, 2000)))
@@ -225,11 +225,11 @@ class PausedShard(PausedThreadTestCase):
                 leave(former)
                 await wait_for_metric(broker, "connections_closed_total", lambda closed: closed > before)
                 with paused_thread(broker, "shard-0"):
-                    hasty = self.enterContext(socket.create_connection(("127.0.0.1", broker.port), TIMEOUT_S))
-                    hasty.sendall(upgrade("/r?publish&publisher=p", broker.port))
-                    hasty.shutdown(socket.SHUT_WR)
-                with hasty.makefile("rb") as said:
-                    self.assertIn(b'"publisher":{"id":"p","last_seq":0', said.read())
+                    early_client = self.enterContext(socket.create_connection(("127.0.0.1", broker.port), TIMEOUT_S))
+                    early_client.sendall(upgrade("/r?publish&publisher=p", broker.port))
+                    early_client.shutdown(socket.SHUT_WR)
+                with early_client.makefile("rb") as incoming:
+                    self.assertIn(b'"publisher":{"id":"p","last_seq":0', incoming.read())
 
 
 class SharedReplayReads(PausedThreadTestCase):
@@ -420,22 +420,22 @@ class PausedWriter(PausedThreadTestCase):
     async def test_publisher_that_has_waited_a_second_longer_is_reserved_half_the_queue(self):
         """This protects a publisher on a slow shard. The reservation ends when it is admitted."""
         async with Broker(stream("r", A, max_inbound=20), args=TWO_CORES) as broker:
-            elder, younger = [(await broker.attach("r", "?publish"))[0] for _ in range(2)]
+            older, newer = [(await broker.attach("r", "?publish"))[0] for _ in range(2)]
             with paused_thread(broker, "sc-writer"):
-                younger.send(rows(0, 5).encode())
+                newer.send(rows(0, 5).encode())
                 await wait_for_metric(broker, QUEUED_ROWS, lambda found: found == 5)
-                elder.send(rows(0, 16).encode())
-                elders = await wait_for_metric(broker, "streamcast_backpressured_bytes", lambda found: found > 0)
+                older.send(rows(0, 16).encode())
+                older_bytes = await wait_for_metric(broker, "streamcast_backpressured_bytes", lambda found: found > 0)
                 await asyncio.sleep(1.1)
-                younger.transport.write(frame(TEXT, row(1).encode()) * 20)
-                await wait_for_metric(broker, "streamcast_backpressured_bytes", lambda found: found > elders)
+                newer.transport.write(frame(TEXT, row(1).encode()) * 20)
+                await wait_for_metric(broker, "streamcast_backpressured_bytes", lambda found: found > older_bytes)
                 self.assertEqual((await broker.metrics())[QUEUED_ROWS], 10)
                 # HTTP inserts are exempt: they get no capacity notifications and could never become the oldest waiter.
                 entries = b'{"entries":%s}' % rows(0, 1).encode()
                 insert = asyncio.create_task(http(broker.port, "POST", "/v1/streams/r/entries", body=entries))
                 await wait_for_metric(broker, QUEUED_ROWS, lambda found: found == 11)
             self.assertEqual((await insert).code, 200)
-            for publisher in [elder] + [younger] * 21:
+            for publisher in [older] + [newer] * 21:
                 self.assertIn("ok", json.loads(await asyncio.wait_for(publisher.first(), TIMEOUT_S)))
             self.assertEqual(await self.queued(broker, QUEUED_ROWS, "r", row(1), 30), 20)
 
@@ -447,7 +447,7 @@ class PausedWriter(PausedThreadTestCase):
                 for publisher in publishers:
                     publisher.send(row(1).encode())
                     ports = broker.port, publisher.transport.get_extra_info("sockname")[1]
-                    await eventually(lambda: not unread_bytes(*ports), "it is not read")
+                    await eventually(lambda: not unread_bytes(*ports), "the broker did not read the request")
                 await broker.metrics()  # After this round trip the shard has queued the last one.
             replies = [json.loads(await asyncio.wait_for(publisher.first(), TIMEOUT_S)) for publisher in publishers]
             self.assertEqual(replies, [{"ok": [offset]} for offset in range(1, 41)])
@@ -458,9 +458,9 @@ class PausedWriter(PausedThreadTestCase):
             publisher, _ = await broker.attach("r", "?publish")
             with paused_thread(broker, "sc-writer"):
                 await self.stop_with_queued_row(broker, publisher)
-                await eventually(lambda: "no longer accepting" in broker.log_path.read_text(), "it does not stop")
+                await eventually(lambda: "no longer accepting" in broker.log_path.read_text(), "shutdown did not progress")
                 self.assertEqual((call("GET", "/readyz"), call("GET", "/healthz")), (503, 200))
-                await eventually(lambda: refuses(broker), "it still listens")
+                await eventually(lambda: refuses(broker), "the broker is still listening")
             self.assertEqual(json.loads(await publisher.first()), {"ok": [1]})
             self.assertEqual(await asyncio.to_thread(broker.process.wait, TIMEOUT_S), 0)
 
@@ -469,7 +469,7 @@ class PausedWriter(PausedThreadTestCase):
             publisher, _ = await broker.attach("r", "?publish")
             with paused_thread(broker, "sc-writer"):
                 await self.stop_with_queued_row(broker, publisher)
-                await eventually(lambda: has_ended(broker), "it does not end")
+                await eventually(lambda: has_ended(broker), "the broker did not exit")
             self.assertEqual(await asyncio.to_thread(broker.process.wait, TIMEOUT_S), 1)
             self.assertIn("journal writer did not drain its queue", broker.log_path.read_text())
             with self.assertRaises(Closed):
@@ -481,7 +481,7 @@ class PausedWriter(PausedThreadTestCase):
             with paused_thread(broker, "sc-writer"):
                 await self.stop_with_queued_row(broker, publisher)
                 # Signals in quick succession count as one, so keep sending.
-                await eventually(lambda: os.kill(broker.process.pid, signal.SIGTERM) or has_ended(broker), "it does not end")
+                await eventually(lambda: os.kill(broker.process.pid, signal.SIGTERM) or has_ended(broker), "the broker did not exit")
             self.assertEqual(await asyncio.to_thread(broker.process.wait, TIMEOUT_S), 128 + signal.SIGTERM)
 
     async def test_queued_frames_are_group_committed_as_configured(self):

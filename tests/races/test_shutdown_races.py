@@ -55,9 +55,9 @@ class ShutdownWithPausedHttpThread(PausedThreadTestCase):
                 for caller in callers:
                     self.enterContext(closing(caller)).request("GET", "/healthz")
                 ports = [caller.sock.getsockname()[1] for caller in callers[1:]]
-                await eventually(lambda: not any(unread_bytes(broker.port, port) for port in ports), "they are not read")
+                await eventually(lambda: not any(unread_bytes(broker.port, port) for port in ports), "the broker did not read the requests")
                 broker.signal(signal.SIGTERM)
-                await eventually(lambda: "sc-writer" not in names_of_threads(broker).values(), "it does not stop")
+                await eventually(lambda: "sc-writer" not in names_of_threads(broker).values(), "shutdown did not progress")
                 await asyncio.sleep(0.7)  # Longer than the shutdown grace period for requests.
             self.assertEqual([caller.getresponse().status for caller in callers], [200] * len(callers))
 
@@ -78,8 +78,8 @@ class ShutdownRaces(PausedThreadTestCase):
                 kept.getresponse().read()
                 kept.request("GET", "/healthz")
                 broker.signal(signal.SIGTERM)
-                await eventually(lambda: "shard-0" not in names_of_threads(broker).values(), "it does not stop")
-                await eventually(lambda: is_in_syscall(broker, main_of(broker), FUTEX), "it does not wait for HTTP")
+                await eventually(lambda: "shard-0" not in names_of_threads(broker).values(), "shutdown did not progress")
+                await eventually(lambda: is_in_syscall(broker, main_of(broker), FUTEX), "shutdown did not wait for the HTTP thread")
             self.assertEqual(kept.getresponse().status, 200)
 
     async def test_unfinished_cleanup_of_a_deleted_stream_is_not_a_shutdown_error(self):
@@ -90,15 +90,15 @@ class ShutdownRaces(PausedThreadTestCase):
             with ExitStack() as http:
                 with paused_thread(broker, "sc-writer"):
                     deleter.request("DELETE", "/v1/streams/s")
-                    await eventually(lambda: call("GET", "/v1/streams/s") != 200, "it is still served")
+                    await eventually(lambda: call("GET", "/v1/streams/s") != 200, "the stream is still served")
                     step_until_syscall(broker, "http", http.enter_context(paused_thread(broker, "http")), EPOLL_WAITS)
-                await eventually(lambda: not (broker.root / "s").exists(), "it is not deleted")
+                await eventually(lambda: not (broker.root / "s").exists(), "the stream was not deleted")
                 with paused_thread(broker, main_of(broker)) as step:
                     broker.signal(signal.SIGTERM)
                     while not is_exiting(writer):
                         step()
                     http.close()
-                    await eventually(lambda: "cannot purge deleted stream" in broker.log_path.read_text(), "nobody clears it")
-            await eventually(lambda: not broker.alive, "it still runs")
+                    await eventually(lambda: "cannot purge deleted stream" in broker.log_path.read_text(), "the cleanup was not attempted")
+            await eventually(lambda: not broker.alive, "the broker did not exit")
             self.assertEqual(broker.process.returncode, 0)
             self.assertNotIn("ERROR", broker.log_path.read_text())

@@ -29,8 +29,8 @@ def cleaning_often(**more) -> Broker:
     return broker
 
 
-def remote(broker: Broker, *words) -> str:
-    command = [ADAPTER.program(), "remote", "--broker", f"http://127.0.0.1:{broker.port}", *words]
+def remote(broker: Broker, *args) -> str:
+    command = [ADAPTER.program(), "remote", "--broker", f"http://127.0.0.1:{broker.port}", *args]
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
@@ -45,7 +45,7 @@ async def purged(broker: Broker, within_s: float) -> bool:
 
 async def erase(broker: Broker, number: int) -> None:
     await http(broker.port, "POST", "/v1/streams/r/erasures", body=json.dumps({"where": {"id": number}}).encode())
-    await eventually(lambda: list(broker.root.glob("r/**/*holes.json")), "the document of holes")
+    await eventually(lambda: list(broker.root.glob("r/**/*holes.json")), "holes.json was not written")
 
 
 async def kept(broker: Broker) -> list:
@@ -62,10 +62,10 @@ class DataLoss(AsyncTestCase):
             self.assertNotIn("which is not in the journal", broker.log_path.read_text())
             await broker.stop()
             shutil.copy(earlier, broker.root)
-            told = subprocess.run([ADAPTER.program(), "accept-loss", "--root", broker.root], capture_output=True, text=True, check=True)
-            self.assertRegex(told.stderr, "notes.* which is not in the journal")
+            output = subprocess.run([ADAPTER.program(), "accept-loss", "--root", broker.root], capture_output=True, text=True, check=True)
+            self.assertRegex(output.stderr, "notes.* which is not in the journal")
             await broker.start()
-            await eventually(lambda: re.search("notes.* which is not in the journal", broker.log_path.read_text()), "the warning")
+            await eventually(lambda: re.search("notes.* which is not in the journal", broker.log_path.read_text()), "the warning was not logged")
 
     async def test_journal_of_an_earlier_stream_with_the_same_name_deletes_no_files(self):
         async with Broker(stream("r", A)) as broker:
@@ -127,12 +127,12 @@ class DataLoss(AsyncTestCase):
             await broker.stop()
             earlier, ends = shutil.copy(broker.root / "journal.db", broker.home), broker.root / "journal.ends"
             # Make the open fail, as it would without disk space or file descriptors.
-            aside = ends.rename(broker.home / "ends")
+            moved = ends.rename(broker.home / "ends")
             ends.mkdir()
             await broker.start()
             await broker.publish("r", row(1))
             ends.rmdir()
-            aside.rename(ends)
+            moved.rename(ends)
             # The broker retries after one second.
             await asyncio.sleep(1.1)
             await broker.publish("r", row(2))
@@ -171,7 +171,7 @@ class DataLoss(AsyncTestCase):
                 async with Broker(stream("r", A), registry={}) as broker:
                     self.assertEqual(await broker.publish("r", rows(1, 3)), [{"ok": [1, 2, 3]}])
                     (broker.root / name).unlink()
-                    await eventually(lambda: broker.process.poll() is not None, "it serves on")
+                    await eventually(lambda: broker.process.poll() is not None, "the broker did not exit")
                     self.assertEqual(broker.process.returncode, 1)
                     self.assertIn(f"{name} was deleted, truncated or replaced", broker.log_path.read_text())
                     await broker.start()
@@ -212,7 +212,7 @@ class DataLoss(AsyncTestCase):
                         with self.assertRaises((OSError, EOFError)):
                             await declare(broker, "n", A)
                             await http(broker.port, "POST", "/v1/streams", body=b'{"name":"o"}')
-                    await eventually(lambda: broker.process.poll() is not None, "it serves on")
+                    await eventually(lambda: broker.process.poll() is not None, "the broker did not exit")
                     self.assertEqual(broker.process.returncode, 1)
                     self.assertIn(f"{name}-wal was truncated while in use", broker.log_path.read_text())
                     with closing(sqlite3.connect(broker.root / name)) as database:
@@ -224,7 +224,7 @@ class DataLoss(AsyncTestCase):
         async with broker:
             await broker.publish("r", rows(1, 3))
             os.truncate(broker.root / "lake.db", 0)
-            await eventually(lambda: broker.process.poll() is not None, "it serves on")
+            await eventually(lambda: broker.process.poll() is not None, "the broker did not exit")
             self.assertEqual(broker.process.returncode, 1)
             self.assertIn("lake.db was deleted, truncated or replaced", broker.log_path.read_text())
             self.assertIn("help: Restart the broker, which reports any loss", broker.log_path.read_text())
@@ -260,16 +260,16 @@ class DataLoss(AsyncTestCase):
                 await broker.start()
             right.replace(broker.root / "lake.db")
             await broker.start()
-            document = json.loads((broker.root / "r/r.metadata.json").read_text())
-            self.assertEqual(document["live_log"]["start_ts"], (await broker.log_of("r"))[0][1])
+            metadata = json.loads((broker.root / "r/r.metadata.json").read_text())
+            self.assertEqual(metadata["live_log"]["start_ts"], (await broker.log_of("r"))[0][1])
 
             # A command that recreates lost stream metadata records the same timestamp.
             await broker.stop()
             shutil.rmtree(versions)
             (broker.root / "r/r.metadata.json").unlink()
             broker.tool("flush", "r")
-            anew = json.loads((broker.root / "r/r.metadata.json").read_text())
-            self.assertEqual(anew["live_log"]["start_ts"], document["live_log"]["start_ts"])
+            recreated = json.loads((broker.root / "r/r.metadata.json").read_text())
+            self.assertEqual(recreated["live_log"]["start_ts"], metadata["live_log"]["start_ts"])
 
     async def test_deleted_wal_is_recovered_despite_an_open_reader_or_an_early_shutdown(self):
         for name, way in itertools.product(("journal.db", "lake.db", "registry.db"), ("read", "stopped")):
@@ -282,11 +282,11 @@ class DataLoss(AsyncTestCase):
                     remote(broker, "create", "m", "--schema", schema_file(broker, A))
                     (broker.root / f"{name}-wal").unlink()
                     if way == "read":
-                        await eventually(lambda: "before checkpointing the deleted WAL" in broker.log_path.read_text(), "it does not wait")
+                        await eventually(lambda: "before checkpointing the deleted WAL" in broker.log_path.read_text(), "the broker did not log that it is waiting")
                     else:
                         broker.signal(signal.SIGTERM)
                     reader.close()
-                    await eventually(lambda: broker.process.poll() is not None, "it serves on")
+                    await eventually(lambda: broker.process.poll() is not None, "the broker did not exit")
                     await broker.start()
                     self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
                     self.assertRegex(remote(broker, "streams"), "^m .*revision 2")
@@ -434,7 +434,7 @@ class DataLoss(AsyncTestCase):
             self.assertNotIn("are missing", broker.log_path.read_text())
             shutil.copy(earlier, broker.root)
             await broker.start()
-            await eventually(lambda: "files listed in lake.db are missing" in broker.log_path.read_text(), "the warning")
+            await eventually(lambda: "files listed in lake.db are missing" in broker.log_path.read_text(), "the warning was not logged")
 
     async def test_failed_startup_records_no_stream(self):
         async with Broker(stream("r", A)) as broker:

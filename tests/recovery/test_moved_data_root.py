@@ -30,8 +30,8 @@ def published(broker: Broker) -> list[int]:
     """Returns the ids in all Iceberg tables of stream `r`, read with PyIceberg."""
     from pyiceberg.table import StaticTable
 
-    document, found = json.loads((broker.root / "r/r.metadata.json").read_text()), []
-    for log in *document["sealed_logs"], document["live_log"]:
+    metadata, found = json.loads((broker.root / "r/r.metadata.json").read_text()), []
+    for log in *metadata["sealed_logs"], metadata["live_log"]:
         hint = Path(log["published"].removeprefix("file://"), log["name"], "metadata/version-hint.text")
         if hint.exists():
             table = StaticTable.from_metadata(f"{hint.parent}/{hint.read_text().strip()}.metadata.json")
@@ -64,7 +64,7 @@ class MovedDataRoot(AsyncTestCase):
         broker.config["maintenance"] = {"flush_every": 0.1, "publish_every": 3600}
         async with broker:
             await broker.publish("r", row(1))
-            await eventually(lambda: execute(broker.root / "lake.db", "SELECT uri FROM files"), "a sealed file")
+            await eventually(lambda: execute(broker.root / "lake.db", "SELECT uri FROM files"), "no file was sealed")
             broker.kill()
             old, broker.root = broker.root, broker.root.rename(broker.home / "disk")
             broker.tool("flush", "r")
@@ -76,10 +76,10 @@ class MovedDataRoot(AsyncTestCase):
                 broker = await self.with_rows()
                 move_and_link(broker)
                 broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
-                with edit_stream_metadata(broker.root) as document:
-                    self.assertEqual(document["live_log"]["published"], f"file://{broker.root}/r/r-v2/published")
+                with edit_stream_metadata(broker.root) as metadata:
+                    self.assertEqual(metadata["live_log"]["published"], f"file://{broker.root}/r/r-v2/published")
                     if is_nested:
-                        document["live_log"]["published"] = document["sealed_logs"][0]["published"]
+                        metadata["live_log"]["published"] = metadata["sealed_logs"][0]["published"]
                 # Simulate mounting the new disk at the old path.
                 broker.root.unlink()
                 (broker.home / "disk").rename(broker.root)
@@ -95,13 +95,13 @@ class MovedDataRoot(AsyncTestCase):
     async def taken_over(self) -> tuple[Broker, Path, Path]:
         """Retires a stream, revives it in a second data root and drops its first log. Returns the broker and both roots."""
         broker = await self.with_rows()
-        former, heir = broker.root, broker.home / "new"
+        former, new_owner = broker.root, broker.home / "new"
         broker.tool("retire", "r")
-        broker.root = heir
+        broker.root = new_owner
         broker.tool("restore", "r", "--published", f"file://{former}", "--revive")
         drop_the_first_log(broker)
         load(broker, 4)
-        return broker, former, heir
+        return broker, former, new_owner
 
     async def test_stream_revived_by_another_data_root_cannot_be_revived_again(self):
         broker, broker.root, _ = await self.taken_over()
@@ -109,15 +109,15 @@ class MovedDataRoot(AsyncTestCase):
             broker.tool("revive", "r")
 
     async def test_dropping_a_log_does_not_delete_a_table_of_another_data_root(self):
-        broker, former, heir = await self.taken_over()
+        broker, former, new_owner = await self.taken_over()
         # Hide the table, as if the other data root had not published anything yet.
         table = former / "r/r/published/r-v2"
-        aside = table.rename(broker.home / "aside")
+        moved = table.rename(broker.home / "aside")
         broker.root = former
         broker.tool("revive", "r")
-        aside.rename(table)
+        moved.rename(table)
         drop_the_first_log(broker)
-        broker.root = heir
+        broker.root = new_owner
         self.assertEqual(published(broker), [4])
 
     async def recreate_in_former_root(self, broker: Broker, former: Path) -> None:
@@ -131,39 +131,39 @@ class MovedDataRoot(AsyncTestCase):
 
     async def test_resumed_deletion_spares_a_stream_recreated_in_the_former_root(self):
         broker = await self.with_rows()
-        former, heir = broker.root, broker.home / "new"
-        broker.root = heir
+        former, new_owner = broker.root, broker.home / "new"
+        broker.root = new_owner
         broker.tool("restore", "r", "--published", f"file://{former}")
-        with edit_stream_metadata(heir) as document:
-            remains = heir / ".deleted" / document["stream_id"]
+        with edit_stream_metadata(new_owner) as metadata:
+            remains = new_owner / ".deleted" / metadata["stream_id"]
         # Block the cleanup so that the stream metadata outlives the table, as after a crash.
         remains.mkdir(parents=True)
         (remains / ".doomed").touch()
         await broker.start()
         self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
-        await eventually(lambda: "cannot purge deleted stream" in broker.log_path.read_text(), "the end of the table")
+        await eventually(lambda: "cannot purge deleted stream" in broker.log_path.read_text(), "the cleanup failure was not logged")
         broker.kill()
         (remains / ".doomed").unlink()
         await self.recreate_in_former_root(broker, former)
-        broker.root = heir
+        broker.root = new_owner
         await broker.start()
-        await eventually(lambda: not remains.exists(), "the end of the deletion")
+        await eventually(lambda: not remains.exists(), "the deletion did not finish")
         broker.root = former
         self.assertEqual(published(broker), [7])
 
     async def test_retried_log_drop_spares_a_stream_recreated_in_the_former_root(self):
         broker = await self.with_rows()
-        former, heir = broker.root, broker.home / "new"
-        broker.root = heir
+        former, new_owner = broker.root, broker.home / "new"
+        broker.root = new_owner
         broker.tool("restore", "r", "--published", f"file://{former}")
         broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
         broker.tool("retain", "r", "--max-age", "1ms")
         broker.tool("maintain", "r")
-        expire_retention_grace(heir)
+        expire_retention_grace(new_owner)
         # Simulate a crash between deleting the table and updating the stream metadata.
         shutil.rmtree(former / "r/r/published/r")
         await self.recreate_in_former_root(broker, former)
-        broker.root = heir
+        broker.root = new_owner
         broker.tool("maintain", "r")
         broker.root = former
         self.assertEqual(published(broker), [7])
@@ -193,8 +193,8 @@ class MovedDataRoot(AsyncTestCase):
 
     async def test_journal_created_in_the_empty_mount_point_is_not_mistaken_for_the_former_root(self):
         broker = await self.with_rows()
-        former, heir = broker.root, broker.home / "new"
-        broker.root = heir
+        former, new_owner = broker.root, broker.home / "new"
+        broker.root = new_owner
         broker.tool("restore", "r", "--published", f"file://{former}")
         await broker.start()
         await broker.stop()
@@ -203,7 +203,7 @@ class MovedDataRoot(AsyncTestCase):
         broker.root = former
         with self.assertRaisesRegex(AssertionError, r"\[restore_metadata_not_found\]"):
             broker.tool("restore", "other", "--published", f"file://{broker.home}/nowhere")
-        broker.root = heir
+        broker.root = new_owner
         await broker.start()
         await broker.publish("r", row(4))
         await broker.stop()
@@ -236,11 +236,11 @@ class MovedDataRoot(AsyncTestCase):
         await broker.start()
         disk = former.rename(broker.home / "disk")
         self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
-        await eventually(lambda: "[table_directory_missing]" in broker.log_path.read_text() or not has_any(broker, "r.metadata"), "an attempt")
+        await eventually(lambda: "[table_directory_missing]" in broker.log_path.read_text() or not has_any(broker, "r.metadata"), "the deletion was not attempted")
         await broker.stop()
         disk.rename(former)
         await broker.start()
-        await eventually(lambda: not has_any(broker, "r.metadata"), "the deletion")
+        await eventually(lambda: not has_any(broker, "r.metadata"), "the deletion did not finish")
         self.assertEqual(list(former.rglob("*.parquet")), [])
 
     async def test_copied_data_root_with_tables_needs_a_symlink_at_the_original_path(self):
@@ -256,55 +256,55 @@ class MovedDataRoot(AsyncTestCase):
 
     async def test_resumed_deletion_spares_a_stream_restored_in_the_meantime(self):
         broker = await self.with_rows()
-        former, heir = broker.root, broker.home / "new"
+        former, new_owner = broker.root, broker.home / "new"
         await broker.start()
         # Block the deletion, as if the broker had crashed before moving any file.
         (former / ".deleted").touch()
         self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
         broker.kill()
         (former / ".deleted").unlink()
-        broker.root = heir
+        broker.root = new_owner
         broker.tool("restore", "r", "--published", f"file://{former}")
         load(broker, 4)
         broker.root = former
         await broker.start()
         await broker.stop()
-        broker.root = heir
+        broker.root = new_owner
         self.assertEqual(published(broker), [1, 2, 3, 4])
         broker.root = former
         with self.assertRaisesRegex(AssertionError, "belongs to"):
             broker.tool("create", "r", "--schema", schema_file(broker, A))
         # The first deletion finishes once the other data root has deleted the stream too.
-        broker.root = heir
+        broker.root = new_owner
         await broker.start()
         self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
-        await eventually(lambda: not has_any(broker, "r.metadata"), "the deletion")
+        await eventually(lambda: not has_any(broker, "r.metadata"), "the deletion did not finish")
         await broker.stop()
         broker.root = former
         await broker.start()
-        await eventually(lambda: not has_any(broker, "r.metadata"), "the first deletion")
+        await eventually(lambda: not has_any(broker, "r.metadata"), "the first deletion did not finish")
 
     async def test_deletion_falls_back_to_the_plain_copy_of_corrupt_stream_metadata(self):
         broker = await self.with_rows()
-        former, heir = broker.root, broker.home / "new"
-        broker.root = heir
+        former, new_owner = broker.root, broker.home / "new"
+        broker.root = new_owner
         broker.tool("restore", "r", "--published", f"file://{former}")
-        for broker.root, code in (former, 409), (heir, 202):
+        for broker.root, code in (former, 409), (new_owner, 202):
             await broker.start()
             versions = broker.root / "r/r.metadata"
             (versions / (versions / "version-hint.text").read_text()).write_text("{")
             self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, code)
             if code == 409:
                 await broker.stop()
-        await eventually(lambda: not has_any(broker, "r.metadata"), "the deletion")
+        await eventually(lambda: not has_any(broker, "r.metadata"), "the deletion did not finish")
         self.assertEqual(list(former.rglob("*.parquet")), [])
 
     async def test_deletion_behind_a_symlink_spares_a_recreated_stream(self):
         broker = await self.with_rows()
         move_and_link(broker)
         shutil.copytree(broker.root / "r", broker.home / "kept")
-        with edit_stream_metadata(broker.root) as document:
-            remains = broker.root / ".deleted" / document["stream_id"]
+        with edit_stream_metadata(broker.root) as metadata:
+            remains = broker.root / ".deleted" / metadata["stream_id"]
         await broker.start()
         self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
         await broker.stop()
@@ -316,7 +316,7 @@ class MovedDataRoot(AsyncTestCase):
         self.assertTrue(remains.exists())
         load(broker, 7)
         await broker.start()
-        await eventually(lambda: not remains.exists(), "the end of the deletion")
+        await eventually(lambda: not remains.exists(), "the deletion did not finish")
         self.assertEqual(published(broker), [7])
 
     async def test_rows_cut_off_by_retention_can_still_be_replayed_and_erased_after_a_restore(self):
@@ -326,9 +326,9 @@ class MovedDataRoot(AsyncTestCase):
         await broker.publish("r", rows(4, 4))
         await broker.stop()
         broker.tool("flush", "r")
-        with edit_stream_metadata(broker.root) as document:
-            document |= {"sealed_logs": [], "manifest": None}
-            document["live_log"]["start_offset"] = 6
+        with edit_stream_metadata(broker.root) as metadata:
+            metadata |= {"sealed_logs": [], "manifest": None}
+            metadata["live_log"]["start_offset"] = 6
         former, broker.root = broker.root, broker.home / "new"
         broker.tool("restore", "r", "--published", f"file://{former}")
         await broker.start()

@@ -36,12 +36,12 @@ class UnmountedTableDirectory(AsyncTestCase):
         broker.config["maintenance"] = FAST_MAINTENANCE
         async with broker:
             await broker.publish("r", rows(1, 3))
-            await eventually(lambda: list(broker.home.glob("tables/r/r/metadata/00001-*")), "the first rows in the table")
+            await eventually(lambda: list(broker.home.glob("tables/r/r/metadata/00001-*")), "the first rows were not published")
             await broker.stop()
             await broker.start()
             with unmounted(broker):
                 await broker.publish("r", rows(4, 2))
-                await eventually(lambda: "tables/r is missing [table_directory_missing]" in broker.log_path.read_text(), "the warning")
+                await eventually(lambda: "tables/r is missing [table_directory_missing]" in broker.log_path.read_text(), "the warning was not logged")
                 await broker.restart(kill=True)
                 await broker.publish("r", row(6))
                 broker.kill()
@@ -94,8 +94,8 @@ class UnmountedTableDirectory(AsyncTestCase):
         async with publishing() as broker:
             await broker.publish("r", row(1))
             await broker.stop()
-            with edit_stream_metadata(broker.root) as document:
-                del document["has_directory"]
+            with edit_stream_metadata(broker.root) as metadata:
+                del metadata["has_directory"]
             shutil.rmtree(broker.home / "tables/r")
             broker.tool("flush", "r")
             await broker.start()
@@ -115,7 +115,7 @@ class TableDirectoryConflicts(AsyncTestCase):
             for _ in "the first", "the next of its name":
                 self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"tables"}')).code, 201)
                 self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/tables")).code, 202)
-                await eventually(lambda: not has_any(broker, "tables.metadata"), "the deletion")
+                await eventually(lambda: not has_any(broker, "tables.metadata"), "the deletion did not finish")
             self.assertTrue(list(broker.root.glob("tables/r/r/data/*/*.parquet")))
             self.assertEqual(await ids(broker), [1, 2, 3])
 
@@ -130,7 +130,7 @@ class TableDirectoryConflicts(AsyncTestCase):
             broker.config["streams"] = []
             await broker.start()
             self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
-            await eventually(lambda: not has_any(broker, "*.parquet"), "no rows")
+            await eventually(lambda: not has_any(broker, "*.parquet"), "the Parquet files were not deleted")
 
     async def test_stream_is_not_created_over_unrelated_files_named_like_its_logs(self):
         async with Broker(stream("r", A)) as broker:
@@ -159,12 +159,12 @@ class TableDirectoryConflicts(AsyncTestCase):
 
     async def test_stream_is_not_created_inside_or_around_another_table(self):
         # The table of stream `data` under `tables/data` is the `data` directory of the table under `tables`.
-        places = {"data": ("tables", "tables/data"), "metadata": ("tables/metadata", "tables")}
-        first = Broker(*(stream(name, A) for name in places))
-        for declared, (at, _) in zip(first.config["streams"], places.values()):
+        locations = {"data": ("tables", "tables/data"), "metadata": ("tables/metadata", "tables")}
+        first = Broker(*(stream(name, A) for name in locations))
+        for declared, (at, _) in zip(first.config["streams"], locations.values()):
             declared["published"] = f"file://{first.home}/{at}"
         async with first:
-            for name, (_, at) in places.items():
+            for name, (_, at) in locations.items():
                 second = Broker(stream(name, A) | {"published": f"file://{first.home}/{at}"})
                 self.addAsyncCleanup(second.__aexit__)
                 with self.subTest(name), self.assertRaisesRegex(StartFailed, r"\[directory_claimed\]"):
@@ -185,7 +185,7 @@ class TableDirectoryConflicts(AsyncTestCase):
                     if is_replaced:
                         old.mkdir()
                     await broker.publish("r", rows(4, 2))
-                    await eventually(lambda: warning in broker.log_path.read_text() or (old / "r").exists(), "a seal")
+                    await eventually(lambda: warning in broker.log_path.read_text() or (old / "r").exists(), "sealing was not attempted")
                     await broker.stop()
                     if is_replaced:
                         old.rmdir()
@@ -239,7 +239,7 @@ class TableDirectoryConflicts(AsyncTestCase):
                     if is_mount_point:
                         mount.mkdir()
                     await broker.publish("r", row(4))
-                    await eventually(lambda: "[stream_directory_missing]" in broker.log_path.read_text() or (mount / "r").exists(), "a seal")
+                    await eventually(lambda: "[stream_directory_missing]" in broker.log_path.read_text() or (mount / "r").exists(), "sealing was not attempted")
                     await broker.stop()
                     self.assertEqual(list(mount.rglob("*.parquet")), [])
                     disk.rename(mount)
@@ -251,14 +251,14 @@ class TableDirectoryConflicts(AsyncTestCase):
         broker.config["maintenance"] = FAST_MAINTENANCE
         async with broker:
             await broker.publish("r", row(1))
-            await eventually(lambda: list(broker.root.glob("**/metadata/00001-*")), "the row in its table")
+            await eventually(lambda: list(broker.root.glob("**/metadata/00001-*")), "the row was not published")
             broker.root.chmod(0)
             try:
                 await broker.publish("r", row(2))
-                [said, *_] = await eventually(lambda: re.findall("sealing failed.*", broker.log_path.read_text()), "a seal")
+                [log_line, *_] = await eventually(lambda: re.findall("sealing failed.*", broker.log_path.read_text()), "sealing was not attempted")
             finally:
                 broker.root.chmod(0o700)
-            self.assertIn("Permission denied", said)
+            self.assertIn("Permission denied", log_line)
 
 
 class TableTakeover(AsyncTestCase):
@@ -291,7 +291,7 @@ class TableTakeover(AsyncTestCase):
             broker.config["maintenance"] = {"flush_every": 0.1, "publish_every": 3600}
             await broker.start()
             await broker.publish("r", row(4))
-            await eventually(lambda: len(list((broker.home / "tables").rglob("*.parquet"))) == 2, "a sealed file")
+            await eventually(lambda: len(list((broker.home / "tables").rglob("*.parquet"))) == 2, "no file was sealed")
             broker.kill()
             before = files(broker)
             for path in before:
@@ -314,52 +314,52 @@ class TableTakeover(AsyncTestCase):
             broker.tool("retain", "r", "--max-age", "1ms")
             broker.config |= {"streams": [], "maintenance": FAST_MAINTENANCE}
             await broker.start()
-            await eventually(lambda: '"pending"' in (broker.root / "r/r.metadata.json").read_text(), "the cut")
+            await eventually(lambda: '"pending"' in (broker.root / "r/r.metadata.json").read_text(), "no pending retention floor was recorded")
             await broker.stop()
             expire_retention_grace(broker.root)
             await broker.start()
-            await eventually(lambda: "retention failed" in broker.log_path.read_text(), "the refusal")
+            await eventually(lambda: "retention failed" in broker.log_path.read_text(), "the retention failure was not logged")
             self.assertEqual(files(broker), before)
 
     async def test_retention_in_the_former_root_spares_a_recreated_stream(self):
-        async with publishing() as former, Broker() as heir:
+        async with publishing() as former, Broker() as new_owner:
             await former.publish("r", rows(1, 3))
-            await asyncio.gather(former.stop(), heir.stop())
+            await asyncio.gather(former.stop(), new_owner.stop())
             former.tool("migrate", "r", "--schema", schema_file(former, WIDER))
             former.tool("retain", "r", "--max-age", "1ms")
             former.tool("maintain", "r")
-            heir.tool("restore", "r", "--published", f"file://{former.home}/tables")
+            new_owner.tool("restore", "r", "--published", f"file://{former.home}/tables")
             declared, former.config["streams"] = former.config["streams"], []
             former.config["maintenance"] = FAST_MAINTENANCE | {"snapshot_retention": 1}
-            await asyncio.gather(former.start(), heir.start())
-            self.assertEqual((await http(heir.port, "DELETE", "/v1/streams/r")).code, 202)
-            await eventually(lambda: not (former.home / "tables/r/.claim").exists() and not has_any(heir, "r.metadata"), "the deletion")
-            await heir.stop()
-            heir.config["streams"] = declared
-            await heir.start()
-            await heir.publish("r", row(7))
-            await heir.stop()
-            heir.tool("flush", "r")
-            before, told = files(former), former.log_path.read_text().count("retention failed")
+            await asyncio.gather(former.start(), new_owner.start())
+            self.assertEqual((await http(new_owner.port, "DELETE", "/v1/streams/r")).code, 202)
+            await eventually(lambda: not (former.home / "tables/r/.claim").exists() and not has_any(new_owner, "r.metadata"), "the deletion did not finish")
+            await new_owner.stop()
+            new_owner.config["streams"] = declared
+            await new_owner.start()
+            await new_owner.publish("r", row(7))
+            await new_owner.stop()
+            new_owner.tool("flush", "r")
+            before, failures_before = files(former), former.log_path.read_text().count("retention failed")
             expire_retention_grace(former.root)
-            await eventually(lambda: former.log_path.read_text().count("retention failed") > told + 1, "the refusal")
+            await eventually(lambda: former.log_path.read_text().count("retention failed") > failures_before + 1, "the retention failure was not logged")
             self.assertEqual(files(former), before)
 
     async def test_running_former_broker_writes_nothing_into_a_recreated_stream(self):
-        async with publishing() as former, Broker() as heir:
+        async with publishing() as former, Broker() as new_owner:
             former.config["maintenance"] = FAST_MAINTENANCE
-            await asyncio.gather(former.restart(), heir.stop())
+            await asyncio.gather(former.restart(), new_owner.stop())
             # Simulate a network partition of the former broker's machine.
             former.freeze()
-            away = former.root.rename(former.home / "away")
-            heir.tool("restore", "r", "--published", f"file://{former.home}/tables")
-            await heir.start()
-            self.assertEqual((await http(heir.port, "DELETE", "/v1/streams/r")).code, 202)
-            await eventually(lambda: not (former.home / "tables/r/.claim").exists() and not has_any(heir, "r.metadata"), "the deletion")
-            heir.config["streams"] = former.config["streams"]
-            await heir.restart()
-            await heir.stop()
-            away.rename(former.root)
+            moved = former.root.rename(former.home / "away")
+            new_owner.tool("restore", "r", "--published", f"file://{former.home}/tables")
+            await new_owner.start()
+            self.assertEqual((await http(new_owner.port, "DELETE", "/v1/streams/r")).code, 202)
+            await eventually(lambda: not (former.home / "tables/r/.claim").exists() and not has_any(new_owner, "r.metadata"), "the deletion did not finish")
+            new_owner.config["streams"] = former.config["streams"]
+            await new_owner.restart()
+            await new_owner.stop()
+            moved.rename(former.root)
             former.signal(signal.SIGCONT)
             await former.publish("r", rows(1, 3))
             await former.stop()
@@ -386,7 +386,7 @@ class TableLocationClaim(AsyncTestCase):
         declared, broker.config["streams"] = broker.config["streams"], []
         await broker.start()
         self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
-        await eventually(lambda: not has_any(broker, "r.metadata"), "the deletion")
+        await eventually(lambda: not has_any(broker, "r.metadata"), "the deletion did not finish")
         await broker.stop()
         broker.config["streams"] = declared
 
@@ -429,7 +429,7 @@ class TableLocationClaim(AsyncTestCase):
                 await broker.start()
             broker.config["streams"] = []
             await broker.start()
-            await eventually(lambda: not has_any(broker, "r.metadata"), "the deletion")
+            await eventually(lambda: not has_any(broker, "r.metadata"), "the deletion did not finish")
             broker.config["streams"] = declared
             await broker.restart()
 
@@ -440,12 +440,12 @@ class TableLocationClaim(AsyncTestCase):
                     await broker.publish("r", row(1))
                     await broker.stop()
                     broker.tool("flush", "r")
-                    place = broker.root if source == "data" else broker.home / source
+                    location = broker.root if source == "data" else broker.home / source
                     broker.root = broker.home / "new"
-                    broker.tool("restore", "r", "--published", f"file://{place}", *options)
+                    broker.tool("restore", "r", "--published", f"file://{location}", *options)
                     self.assertIn(str(broker.root), (broker.home / "tables/r/.claim").read_text())
                     await self.deleted(broker)
-                    self.assertEqual([path.name[:9] for path in files(broker)], [".deleted-"], "its tombstone, and no more")
+                    self.assertEqual([path.name[:9] for path in files(broker)], [".deleted-"], "only the tombstone should remain")
 
 
 class IgnoredRegistry(AsyncTestCase):
@@ -455,7 +455,7 @@ class IgnoredRegistry(AsyncTestCase):
             self.assertNotIn("ignoring registry.db", broker.log_path.read_text())
             del broker.adapter.settings["registry"]
             await broker.start()
-            await eventually(lambda: "ignoring registry.db" in broker.log_path.read_text(), "the warning")
+            await eventually(lambda: "ignoring registry.db" in broker.log_path.read_text(), "the warning was not logged")
 
 
 async def stale_backup(broker):

@@ -15,18 +15,18 @@ GUARD = {f"registry.history_guards.r.{key}": value for key, value in (("stream_i
 
 
 class DeclaredStreams(CliTestCase):
-    def offline(self, broker: Broker, *words, **how):
-        return self.command(*words, "--config", broker.home / "streamcast.toml", "--root", broker.root, **how)
+    def offline(self, broker: Broker, *args, **options):
+        return self.command(*args, "--config", broker.home / "streamcast.toml", "--root", broker.root, **options)
 
     async def test_read_only_or_rejected_commands_do_not_fix_the_table_location(self):
         broker = publishing()
         self.addAsyncCleanup(broker.__aexit__)
         await self.command("create", "r", "--schema", schema_file(broker, A), "--root", broker.root)
-        for words in ("show", "r"), ("maintain", "--dry-run"), ("retain", "r", "--dry-run", "--max-age", "1d"):
-            await self.command(*words, "--root", broker.root)
+        for args in ("show", "r"), ("maintain", "--dry-run"), ("retain", "r", "--dry-run", "--max-age", "1d"):
+            await self.command(*args, "--root", broker.root)
         retyped = {**A, "properties": A["properties"] | {"id": {"type": "string"}}}
-        for words, code in (("revive",), 2), (("migrate", "--schema", schema_file(broker, retyped)), 2), (("ingest", "no.csv"), 4):
-            await self.command(words[0], "r", *words[1:], "--root", broker.root, code=code)
+        for args, code in (("revive",), 2), (("migrate", "--schema", schema_file(broker, retyped)), 2), (("ingest", "no.csv"), 4):
+            await self.command(args[0], "r", *args[1:], "--root", broker.root, code=code)
         await broker.start()
         self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
 
@@ -43,7 +43,7 @@ class DeclaredStreams(CliTestCase):
             execute(journal, "CREATE TRIGGER last BEFORE DELETE ON marks WHEN old.publisher = 'z' BEGIN SELECT raise(ABORT, 'kept'); END")
             await broker.start()
             await self.begin(*remote, "retire", "r")
-            await eventually(lambda: "cannot clear publisher marks" in broker.log_path.read_text(), "the last mark is not reached")
+            await eventually(lambda: "cannot clear publisher marks" in broker.log_path.read_text(), "the deletion of the last mark was not attempted")
             broker.kill()
             self.assertIn(execute(journal, "SELECT count(*) FROM marks")[0][0], range(1, 5_000))
             execute(journal, "DROP TRIGGER last")
@@ -115,8 +115,8 @@ class DeclaredStreams(CliTestCase):
         async with publishing() as old:
             await old.publish("r", row(0))
             await old.stop()
-            told = await self.command("restore", "r", "--published", f"file://{old.home}/tables", "--root", old.home / "a%20b", code=4)
-            self.assertIn("percent sign", told)
+            output = await self.command("restore", "r", "--published", f"file://{old.home}/tables", "--root", old.home / "a%20b", code=4)
+            self.assertIn("percent sign", output)
             await self.offline(old, "flush", "r")
 
     async def test_corrupt_declaration_is_an_error_not_a_missing_one(self):
@@ -141,15 +141,15 @@ class DeclaredStreams(CliTestCase):
             self.assertEqual(await ids(broker), [0, 1])
             # The control API must not reveal the profile's location.
             for path in "/control/v1", "/control/v1/streams", "/control/v1/streams/r":
-                told = (await http(broker.port, "GET", path)).text
-                self.assertEqual(('"far"' in told, broker.home.name in told), (True, False), told)
+                output = (await http(broker.port, "GET", path)).text
+                self.assertEqual(('"far"' in output, broker.home.name in output), (True, False), output)
 
     async def test_create_rejects_a_stream_that_conflicts_with_its_declaration(self):
         async with Broker(stream("live", A, durable=False), registry={}) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), "--sort-by", "id", "--stopped")
             await broker.stop()
-            for name, schema, why in ("r", WIDER, "with other columns"), ("r", A, "with --sort-by id"), ("live", A, "[stream_configured_live_only]"):
-                self.assertIn(why, await self.offline(broker, "create", name, "--schema", schema_file(broker, schema), code=2))
+            for name, schema, reason in ("r", WIDER, "with other columns"), ("r", A, "with --sort-by id"), ("live", A, "[stream_configured_live_only]"):
+                self.assertIn(reason, await self.offline(broker, "create", name, "--schema", schema_file(broker, schema), code=2))
             await broker.start()
             await self.remote(broker, "serve", "r")
 
@@ -159,13 +159,13 @@ class DeclaredStreams(CliTestCase):
             await self.offline(broker, "create", "g", "--schema", schema_file(broker, A))
             guard = '[registry.history_guards.g]\nstream_id = "x"\nknown_offset = 1\nknown_row = { id = 0 }\n'
             (broker.home / "streamcast.toml").write_text(guard)
-            for words in ("migrate", "g", "--schema", schema_file(broker, WIDER)), ("retire", "g"), ("undeclare", "g"):
-                self.assertIn("[stream_has_history_guard]", await self.offline(broker, *words, code=2))
+            for args in ("migrate", "g", "--schema", schema_file(broker, WIDER)), ("retire", "g"), ("undeclare", "g"):
+                self.assertIn("[stream_has_history_guard]", await self.offline(broker, *args, code=2))
 
     async def test_remote_create_can_declare_the_settings_a_history_guard_requires(self):
         async with Broker(registry={}) as broker:
-            made = await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": "r", "schema": A}).encode())
-            self.assertEqual(made.code, 201)
+            created = await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": "r", "schema": A}).encode())
+            self.assertEqual(created.code, 201)
             self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
             await broker.stop()
             stream_id = json.loads((broker.root / "r/r.metadata.json").read_text())["stream_id"]
@@ -202,8 +202,8 @@ class DeclaredStreams(CliTestCase):
             self.assertEqual(states, dict.fromkeys(options, "recovery_failed") | {"right": "serving"})
             reasons = {"other": "has a different stream_id", "changed": "does not have the known row", "short": "does not have the known row"}
             reasons["erased"] = "has holes"
-            for name, why in (reasons | {"migrated": "does not begin at offset 1"} | dict.fromkeys(lacking, "needs exactly_once")).items():
-                self.assertIn(f'\\"{name}\\" {why}', broker.log_path.read_text())
+            for name, reason in (reasons | {"migrated": "does not begin at offset 1"} | dict.fromkeys(lacking, "needs exactly_once")).items():
+                self.assertIn(f'\\"{name}\\" {reason}', broker.log_path.read_text())
                 self.assertEqual((await http(broker.port, "GET", f"/v1/streams/{name}/entries")).code, 404)
 
     async def test_guarded_stream_is_not_served_after_a_restore_that_skipped_offsets(self):
@@ -223,7 +223,7 @@ class DeclaredStreams(CliTestCase):
             broker.adapter.settings = unguarded | GUARD | known
             await broker.start()
             await self.remote(broker, "create", "r", "--open-existing", *whole, code=3)
-            await eventually(lambda: "has holes" in broker.log_path.read_text(), "the reason is not told")
+            await eventually(lambda: "has holes" in broker.log_path.read_text(), "the reason was not logged")
             broker.adapter.settings = unguarded
             await broker.restart()
             await broker.publish("r", row(1))
@@ -298,26 +298,26 @@ class DeclaredStreams(CliTestCase):
             self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"s"}')).code, 409)
             self.assertRegex((await http(broker.port, "DELETE", "/v1/streams/r")).text, "stream_is_declared.*`undeclare`")
             registry = broker.root / "registry.db"
-            sound = registry.read_bytes()
-            registry.write_bytes(b"x" * len(sound))
+            intact = registry.read_bytes()
+            registry.write_bytes(b"x" * len(intact))
             self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 503)
             self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"u"}')).code, 201)
             await broker.stop()
             broker.config["streams"] = [stream("r", WIDER, migrate=True)]
             with self.assertRaisesRegex(StartFailed, r"\[registry_not_a_database\]"):
                 await broker.start()
-            registry.write_bytes(sound)
+            registry.write_bytes(intact)
             with self.assertRaisesRegex(StartFailed, "remote migrate"):
                 await broker.start()
 
     async def test_only_one_of_a_concurrent_create_and_conflicting_declaration_succeeds(self):
-        async def made(name: str, after_s: float):
+        async def created(name: str, after_s: float):
             await asyncio.sleep(after_s)
             return await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": name, "schema": A}).encode())
 
         async with Broker(registry={}) as broker:
-            for turn in range(24):
-                answers = await asyncio.gather(made(f"s{turn}", turn % 8 * 0.0003), declare(broker, f"s{turn}", WIDER))
+            for iteration in range(24):
+                answers = await asyncio.gather(created(f"s{iteration}", iteration % 8 * 0.0003), declare(broker, f"s{iteration}", WIDER))
                 self.assertIn([answer.code for answer in answers], ([201, 409], [409, 202]))
 
     async def test_redeclaration_is_rejected_after_the_profile_location_changes(self):
@@ -370,8 +370,8 @@ class DeclaredStreams(CliTestCase):
 
     async def test_stream_restored_from_a_backup_is_not_reported_as_deleted(self):
         async with Broker(registry={}) as broker:
-            made = await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": "r", "schema": A}).encode())
-            by_id = f"/v1/streams/{json.loads(made.text)['id']}"
+            created = await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": "r", "schema": A}).encode())
+            by_id = f"/v1/streams/{json.loads(created.text)['id']}"
             await broker.publish("r", row(0))
             await broker.stop()
             await self.offline(broker, "flush", "r")
@@ -407,8 +407,8 @@ class DeclaredStreams(CliTestCase):
             await old.stop()
             await self.remote(new, "create", "r", "--schema", schema_file(new, WIDER), "--stopped")
             await new.stop()
-            told = await self.offline(new, "restore", "r", "--published", f"file://{old.home}/tables", code=2)
-            self.assertIn("with other columns", told)
+            output = await self.offline(new, "restore", "r", "--published", f"file://{old.home}/tables", code=2)
+            self.assertIn("with other columns", output)
             await self.offline(old, "flush", "r")
 
     async def test_restore_rejects_a_location_that_differs_from_the_storage_profile(self):
@@ -425,16 +425,16 @@ class DeclaredStreams(CliTestCase):
             await old.publish("r", row(0))
             await old.stop()
             config, tables = old.home / "other.toml", f"file://{old.home}/tables"
-            place = "--config", config, "--root", old.home / "new"
-            for keys, code, why in ((f"schema = {json.dumps(json.dumps(WIDER))}", 2, "with other columns"), ("durable = false", 2, "[stream_configured_live_only]"),
+            root_args = "--config", config, "--root", old.home / "new"
+            for keys, code, reason in ((f"schema = {json.dumps(json.dumps(WIDER))}", 2, "with other columns"), ("durable = false", 2, "[stream_configured_live_only]"),
                                     (f'durable = true\npublished = "{tables}-2"', 4, "tables-2")):
                 config.write_text(f'[[stream]]\nname = "r"\n{keys}\n')
-                self.assertIn(why, await self.command("restore", "r", "--published", tables, *place, code=code))
+                self.assertIn(reason, await self.command("restore", "r", "--published", tables, *root_args, code=code))
                 self.assertFalse((old.home / "new").exists())
             config.write_text(f'[[stream]]\nname = "r"\ndurable = true\npublished = "{tables}"\n')
-            self.assertIn("[directory_claimed]", await self.command("create", "r", "--schema", schema_file(old, A), *place, code=4))
+            self.assertIn("[directory_claimed]", await self.command("create", "r", "--schema", schema_file(old, A), *root_args, code=4))
             await self.offline(old, "flush", "r")
-            await self.command("restore", "r", "--published", tables, *place)
+            await self.command("restore", "r", "--published", tables, *root_args)
 
     async def test_migration_succeeds_after_transport_max_bytes_is_lowered(self):
         async with Broker(registry={}) as broker:

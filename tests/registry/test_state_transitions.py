@@ -42,7 +42,7 @@ class StreamStateTransitions(CliTestCase):
     def wait_for_state(self, state: str, is_pending: bool = False) -> None:
         deadline = time.monotonic() + TIMEOUT_S
         while ((view := self.view())["observed"]["state"], bool(view["pending"])) != (state, is_pending):
-            self.assertLess(time.monotonic(), deadline, f"it is not {state}: {view}")
+            self.assertLess(time.monotonic(), deadline, f"the stream did not become {state}: {view}")
             time.sleep(0.01)
 
     async def test_each_transition_is_reported_and_clients_are_closed_with_1001(self):
@@ -100,5 +100,5 @@ class StreamStateTransitions(CliTestCase):
                 self.ask({"state": "serving"})
                 self.wait_for_state("starting", is_pending=True)
                 second = asyncio.create_task(passes(2))
-                await eventually(lambda: min(connections.values()) >= 3, "they have not come a third time")
+                await eventually(lambda: min(connections.values()) >= 3, "not every client connected three times")
             await second

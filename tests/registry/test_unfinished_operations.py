@@ -55,7 +55,7 @@ class UnfinishedOperations(CliTestCase):
             # Hold the stream metadata lock so that the response arrives before the failpoint kills the broker.
             with locked(broker.root / "r/r.metadata"):
                 await self.put(broker, "r/desired", revision, {"state": "retired"})
-            await eventually(lambda: broker.process.poll() is not None, "the kill")
+            await eventually(lambda: broker.process.poll() is not None, "the failpoint did not kill the broker")
             broker.prefix = []
             await self.assert_startup_marks_table(broker)
             await self.remote(broker, "retire", "r")
@@ -65,9 +65,9 @@ class UnfinishedOperations(CliTestCase):
             await broker.publish("r", row(0))
             await broker.stop()
             process = await self.begin("retire", "--root", broker.root, "r", prefix=["env", f"STREAMCAST_STEPS={steps}"])
-            _, told = await process.communicate()
-            self.assertEqual(process.returncode, code, told)
-            return told.decode()
+            _, stderr = await process.communicate()
+            self.assertEqual(process.returncode, code, stderr)
+            return stderr.decode()
 
         async with Broker(stream("r", A)) as twin, Broker(stream("r", A)) as broker:
             [step] = re.findall(r"step (\d+): journal updated", await retire(twin, "print", 0))
@@ -78,7 +78,7 @@ class UnfinishedOperations(CliTestCase):
         is_marked = lambda: "litelink.retired" in properties(broker.root / "r/r/published/r")  # noqa: E731
         self.assertFalse(is_marked())
         await broker.start()
-        await eventually(is_marked, "no mark")
+        await eventually(is_marked, "the mark was not recorded")
 
     async def test_operation_result_that_startup_could_not_persist_is_persisted_later(self):
         async with Broker(registry={}) as broker:

@@ -51,7 +51,7 @@ class AllocationsPerRow(AsyncTestCase):
             self.assertIn(b'"ok"', await with_timeout(publisher.first()))
             frames += [await with_timeout(peer.first()) for peer in peers]
             found.append(self.allocations_of(shard) - before)
-        self.assertGreater(sum(found), 0, "nothing is counted")
+        self.assertGreater(sum(found), 0, "no allocations were counted")
         self.assertEqual(any(not frame.endswith(b'"x"}]') for frame in frames), headers is COMPRESSED)
         for peer in publisher, *peers:
             peer.abort()

@@ -54,11 +54,11 @@ class AmplificationLimits(AsyncTestCase):
 
     async def test_backpressured_sparse_frames_are_stored_complete_and_in_order(self):
         async with Broker(stream("r", many(50, NUMBER), max_inbound=2, max_in_flight=3)) as broker:
-            frames = [[json.dumps({"column0": who, "column1": n}) for n in range(100)] for who in range(4)]
+            frames = [[json.dumps({"column0": client_id, "column1": n}) for n in range(100)] for client_id in range(4)]
             replies = await asyncio.gather(*(broker.publish("r", *texts) for texts in frames))
             log = await broker.log_of("r")
-            for who, answers in enumerate(replies):
-                stored = [(offset, row["column1"], len(row)) for offset, _, row in log if row["column0"] == who]
+            for client_id, answers in enumerate(replies):
+                stored = [(offset, row["column1"], len(row)) for offset, _, row in log if row["column0"] == client_id]
                 self.assertEqual(stored, [(answer["ok"][0], n, 50) for n, answer in enumerate(answers)])
 
     async def test_oversized_filter_is_rejected(self):
@@ -72,9 +72,9 @@ class AmplificationLimits(AsyncTestCase):
         nested = of(**{"n" * 50_000: many(100, NUMBER) | {"type": ["object", "null"]}})
         async with Broker() as broker:
             cut = of(s={"type": ["array", "null"], "items": {"type": "object", "properties": {"a\0": {"type": ["integer", "null"]}}}})
-            for schema, words in (many(65, MEBIBYTE), "total column width"), (nested, "length of the field paths"), (cut, "contains NUL"):
+            for schema, args in (many(65, MEBIBYTE), "total column width"), (nested, "length of the field paths"), (cut, "contains NUL"):
                 answer = await post(broker, "", name="r", schema=schema)
-                self.assertEqual((answer.code, words in answer.text), (422, True), answer.text[:300])
+                self.assertEqual((answer.code, args in answer.text), (422, True), answer.text[:300])
 
     async def test_regular_expression_taken_from_an_entry_has_a_length_limit(self):
         async with Broker() as broker:

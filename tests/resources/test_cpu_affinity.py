@@ -23,9 +23,9 @@ class CpuAffinityAndShardMetrics(CliTestCase):
         core = ALLOWED[0]
         self.assertIn("unavailable: 8000", await self.command("--check", "--cores", f"{core},8000"))
         async with Broker(stream("r", A), args=["--cores", f"{core},8000"]) as broker:
-            told = [json.loads(line) for line in broker.log_path.read_text().splitlines() if line.startswith("{")]
-            self.assertEqual([line["unavailable"] for line in told if "unavailable" in line], ["8000"])
-            self.assertEqual([(line["shards"], line["writer"]) for line in told if line["message"] == "cores"], [(str(core), core)])
+            log_records = [json.loads(line) for line in broker.log_path.read_text().splitlines() if line.startswith("{")]
+            self.assertEqual([line["unavailable"] for line in log_records if "unavailable" in line], ["8000"])
+            self.assertEqual([(line["shards"], line["writer"]) for line in log_records if line["message"] == "cores"], [(str(core), core)])
 
     async def test_option_with_no_available_core_is_rejected_by_name(self):
         for option in "--cores", "--writer-core", "--background-cores":
@@ -34,19 +34,19 @@ class CpuAffinityAndShardMetrics(CliTestCase):
     @unittest.skipIf(len(ALLOWED) < 2, "needs two cores")
     async def test_threads_are_pinned_to_the_configured_cores(self):
         first, second = ALLOWED[:2]
-        for words, wanted in (
+        for args, wanted in (
             (["--cores", f"{first},{second}"], (first, second, second)),
             (["--cores", second, "--writer-core", first, "--background-cores", second], (second, first, second)),
         ):
-            async with Broker(stream("r", A), args=words) as broker:
+            async with Broker(stream("r", A), args=args) as broker:
                 # Make sure that the shard, writer and HTTP threads have all run.
                 await broker.publish("r", rows(0, 1))
                 await broker.metrics()
                 found = [os.sched_getaffinity(thread_of(broker, name)) for name in ("shard-0", "sc-writer", "http")]
-                self.assertEqual(found, [{core} for core in wanted], words)
+                self.assertEqual(found, [{core} for core in wanted], args)
                 lake = thread_of(broker, "sc-lake")
                 # Startup does not wait for the maintenance thread to set its affinity.
-                await eventually(lambda: os.sched_getaffinity(lake) == {wanted[2]}, "rows are moved on other cores")  # noqa: B023
+                await eventually(lambda: os.sched_getaffinity(lake) == {wanted[2]}, "the maintenance thread has the wrong affinity")  # noqa: B023
 
     @unittest.skipIf(len(ALLOWED) < 2, "needs two cores")
     async def test_adapter_pins_the_broker_regardless_of_the_callers_affinity(self):
@@ -74,14 +74,14 @@ class CpuAffinityAndShardMetrics(CliTestCase):
             await broker.publish("r", rows(0, 1))
             writer, deadline = thread_of(broker, "sc-writer"), time.monotonic() + TIMEOUT_S
             while os.getpriority(os.PRIO_PROCESS, writer) != -10:
-                self.assertLess(time.monotonic(), deadline, "it stays where it is")
+                self.assertLess(time.monotonic(), deadline, "the thread's affinity did not change")
                 await broker.publish("r", rows(0, 1))
 
     async def test_io_uring_setup_failure_is_reported_with_a_remedy(self):
-        for error, way_out in ("EPERM", "io_uring_disabled=0"), ("ENOSYS", "seccomp profile"), ("ENOMEM", "LimitMEMLOCK"):
+        for error, remedy in ("EPERM", "io_uring_disabled=0"), ("ENOSYS", "seccomp profile"), ("ENOMEM", "LimitMEMLOCK"):
             broker = Broker(stream("r", A), prefix=injecting("io_uring_setup", f"error={error}"))
             self.addAsyncCleanup(broker.__aexit__)
-            with self.assertRaisesRegex(StartFailed, f"(?s)^exited 1: .*{way_out}"):
+            with self.assertRaisesRegex(StartFailed, f"(?s)^exited 1: .*{remedy}"):
                 await broker.start()
             self.assertFalse(broker.root.exists(), error)
 

@@ -90,8 +90,8 @@ class ParquetReplayCache(AsyncTestCase):
     async def test_interleaved_readers_each_keep_their_file_open(self):
         async with Broker(stream("r", A), max_memory_bytes=0) as broker:
             await in_files(broker, 4_000)
-            for turn in range(3):
-                for first in range(1 + 10 * turn, 3_000, 100):
+            for iteration in range(3):
+                for first in range(1 + 10 * iteration, 3_000, 100):
                     self.assertEqual(await page(broker, first, 10), list(range(first, first + 10)))
             self.assertEqual(open_parquet(broker), 30)
 
@@ -109,8 +109,8 @@ class ParquetReplayCache(AsyncTestCase):
         broker.config["maintenance"] = {"clean_every": 0.05}
         async with broker:
             await in_files(broker, 12_000)
-            for turn in range(3):
-                for first in range(1 + 40 * turn, 12_000, 120):
+            for iteration in range(3):
+                for first in range(1 + 40 * iteration, 12_000, 120):
                     self.assertEqual(await page(broker, first, 40), list(range(first, first + 40)))
                 await asyncio.sleep(0.3)
                 self.assertLessEqual(open_parquet(broker), 2)

@@ -54,10 +54,10 @@ class MallocArenas(AsyncTestCase):
         async with Broker(stream("r", A), prefix=prefix, args=TWO_CORES, reader_threads=64) as broker:
             await broker.publish("r", rows(1, 3))
             # A thread gets its name and arena when it first runs, and startup does not wait for that.
-            await eventually(lambda: sum(name.startswith("sc-reader") for name in names_of_threads(broker).values()) == 64, "no readers")
+            await eventually(lambda: sum(name.startswith("sc-reader") for name in names_of_threads(broker).values()) == 64, "the reader threads did not start")
             # Exclude short-lived pool threads and io_uring kernel workers.
-            lasting = [name for name in names_of_threads(broker).values() if not name.startswith(("sc-lake", "http", "iou-"))]
-            return len(lasting), arenas(broker)
+            long_lived = [name for name in names_of_threads(broker).values() if not name.startswith(("sc-lake", "http", "iou-"))]
+            return len(long_lived), arenas(broker)
 
     async def test_each_thread_has_its_own_arena(self):
         threads, found = await self.counted()
@@ -88,35 +88,35 @@ class ThreadLimit(AsyncTestCase):
             except StartFailed as refusal:
                 self.assertRegex(str(refusal), r"(?s)^exited 1: .*\[thread_limit\]")
                 self.assertFalse(broker.root.exists(), f"with {most} threads")
-        self.fail("it never starts")
+        self.fail("the broker never started")
 
     async def test_broker_either_refuses_to_start_or_works_fully(self):
         if os.getuid() != 0 or subprocess.run([*ALONE, "true"], capture_output=True).returncode != 0:
             raise unittest.SkipTest("needs root, to be another user")
         broker = await self.start_with_fewest_threads()
         await broker.publish("r", rows(1, 3))
-        await eventually(lambda: list(broker.root.glob("**/metadata/00001-*")), "the rows in their table")
+        await eventually(lambda: list(broker.root.glob("**/metadata/00001-*")), "the rows were not published")
         self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"other"}')).code, 201)
         await broker.stop()
         self.assertNotIn("panick", broker.log_path.read_text())
         # CLI commands report the same error. Resolving a host name needs a thread.
-        for most, *words in (
+        for most, *args in (
             (1, "publish", "ws://localhost:1/r"),
             (2, "subscribe", "ws://localhost:1/r"),
             (1, "remote", "--broker", "http://localhost:1", "streams"),
             (1, "show", "r", "--root", broker.root),
             (2, "flush", "r", "--root", broker.root),
         ):
-            with self.subTest(words[0]):
-                line = ["prlimit", f"--nproc={most}", *ALONE, ADAPTER.program(), *words]
+            with self.subTest(args[0]):
+                line = ["prlimit", f"--nproc={most}", *ALONE, ADAPTER.program(), *args]
                 ended = subprocess.run(line, input="", capture_output=True, text=True, timeout=TIMEOUT_S)
                 self.assertRegex(ended.stderr, r"\Aerror: cannot spawn a thread: .*\[thread_limit\]\nhelp: Raise the process limit.*\n\Z")
                 self.assertEqual(ended.returncode, 1)
 
     async def test_request_rejected_for_lack_of_a_thread_has_no_effect_and_blocks_nothing(self):
         async with bound(registry={}) as broker:
-            await eventually(lambda: "serving" in broker.log_path.read_text(), "the end of its start")
-            await eventually(lambda: not any(name.startswith("tokio") for name in names_of_threads(broker).values()), "no helper of HTTP")
+            await eventually(lambda: "serving" in broker.log_path.read_text(), "startup did not finish")
+            await eventually(lambda: not any(name.startswith("tokio") for name in names_of_threads(broker).values()), "the HTTP worker threads did not exit")
             limit(broker, 1)
             # More requests than may be in progress at once.
             for _ in range(5):
@@ -132,66 +132,66 @@ class ThreadLimit(AsyncTestCase):
         policy.write_text('[[issuer]]\nissuer = "i"\naudience = "a"\njwks_url = "https://localhost:1/"\ngrants = "*"\n')
         broker.adapter.args += ["--policy", str(policy)]
         async with broker:
-            said = broker.log_path.read_text
-            await eventually(lambda: "serving" in said(), "the end of its start")
+            read_log = broker.log_path.read_text
+            await eventually(lambda: "serving" in read_log(), "startup did not finish")
             limit(broker, 1)
             broker.signal(signal.SIGHUP)
-            await eventually(lambda: "policy reloaded" in said() or broker.process.poll() is not None, "no reload")
-            self.assertIsNone(broker.process.poll(), said())
+            await eventually(lambda: "policy reloaded" in read_log() or broker.process.poll() is not None, "the policy was not reloaded")
+            self.assertIsNone(broker.process.poll(), read_log())
 
-    async def serving(self, room: int, before=None, **settings) -> tuple[Broker, str]:
+    async def serving(self, spare_threads: int, before=None, **settings) -> tuple[Broker, str]:
         """Asks a broker to serve `x` with only `room` spare threads. Returns the broker and its log output afterwards."""
         broker = bound(**{"registry.profiles.local.revision": "1"}, **settings)
         broker.config["maintenance"] = FAST_MAINTENANCE
         await self.enterAsyncContext(broker)
-        said = broker.log_path.read_text
-        await eventually(lambda: "serving" in said(), "the end of its start")
+        read_log = broker.log_path.read_text
+        await eventually(lambda: "serving" in read_log(), "startup did not finish")
         if before:
             await before(broker)
-        earlier = len(said())
+        earlier = len(read_log())
         self.assertEqual((await declare(broker, "x", A)).code, 202)
         serve = [ADAPTER.program(), "remote", "--broker", f"http://127.0.0.1:{broker.port}", "--wait", "0", "serve", "x"]
         # Retry: the HTTP worker thread may have exited in between, or the declaration may still be pending.
         deadline = time.monotonic() + TIMEOUT_S
         while True:
             await http(broker.port, "GET", "/control/v1/streams/x")
-            limit(broker, len(names_of_threads(broker)) + room)
+            limit(broker, len(names_of_threads(broker)) + spare_threads)
             if subprocess.run(serve, capture_output=True, timeout=TIMEOUT_S).returncode == 0:
                 break
-            self.assertLess(time.monotonic(), deadline, said())
+            self.assertLess(time.monotonic(), deadline, read_log())
             limit(broker)
 
         def has_registry() -> bool:
             return "registry" in names_of_threads(broker).values()
 
-        await eventually(lambda: "stream started" in said()[earlier:] or "control operation failed" in said() or not has_registry(), "no end")
-        self.assertTrue(has_registry(), said())
-        return broker, said()
+        await eventually(lambda: "stream started" in read_log()[earlier:] or "control operation failed" in read_log() or not has_registry(), "the operation neither succeeded nor failed")
+        self.assertTrue(has_registry(), read_log())
+        return broker, read_log()
 
     async def test_maintenance_works_without_spawning_a_thread(self):
-        broker, said = await self.serving(room=0)
-        self.assertIn("stream started", said)
+        broker, read_log = await self.serving(spare_threads=0)
+        self.assertIn("stream started", read_log)
         limit(broker, 1)
         await broker.publish("x", rows(1, 3))
         self.assertEqual(await broker.stop(), 0)
-        self.assertTrue(list(broker.root.glob("**/metadata/00001-*")), "the rows are not in their table")
+        self.assertTrue(list(broker.root.glob("**/metadata/00001-*")), "the rows were not published")
 
     async def test_cleanup_without_a_thread_fails_only_the_recreation_of_that_stream(self):
         async def delete(broker: Broker) -> None:
             self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": "x", "schema": A}).encode())).code, 201)
             await broker.publish("x", rows(1, 3))
-            await eventually(lambda: list(broker.root.glob("x/**/metadata/00001-*")), "the rows in their table")
+            await eventually(lambda: list(broker.root.glob("x/**/metadata/00001-*")), "the rows were not published")
             # A file blocks the directory for deleted streams.
             (broker.root / ".deleted").touch()
             self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/x")).code, 202)
-            await eventually(lambda: "cannot purge deleted stream" in broker.log_path.read_text(), "no attempt to clear it")
+            await eventually(lambda: "cannot purge deleted stream" in broker.log_path.read_text(), "the cleanup was not attempted")
 
-        broker, said = await self.serving(room=0, before=delete)
-        self.assertIn("control operation failed", said)
+        broker, read_log = await self.serving(spare_threads=0, before=delete)
+        self.assertIn("control operation failed", read_log)
         self.assertEqual((await http(broker.port, "GET", "/healthz")).code, 200)
 
     async def test_bucket_dns_lookup_without_a_thread_fails_only_the_operation(self):
         self.enterContext(mock.patch.dict(os.environ, AWS_ACCESS_KEY_ID="a", AWS_SECRET_ACCESS_KEY="b"))
         # Leave one spare thread for the object store client.
-        _, said = await self.serving(room=1, **{"registry.profiles.local.published": "s3://bucket/p", "s3.endpoint": "http://localhost:1"})
-        self.assertIn("control operation failed", said)
+        _, read_log = await self.serving(spare_threads=1, **{"registry.profiles.local.published": "s3://bucket/p", "s3.endpoint": "http://localhost:1"})
+        self.assertIn("control operation failed", read_log)

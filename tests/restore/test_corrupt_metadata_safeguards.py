@@ -44,12 +44,12 @@ def remove_stream_metadata(broker: LakeBroker) -> None:
 
 
 class TwoBrokerCase(CommandCase):
-    def other(self, like: LakeBroker) -> LakeBroker:
+    def other(self, template: LakeBroker) -> LakeBroker:
         """Returns a broker, not yet started, with the same configuration and its own data root."""
         other = LakeBroker()
         self.addCleanup(other.__exit__, None)
-        other.env = like.env
-        other.config.write_text(like.config.read_text().replace(f':{like.port}"', f':{other.port}"', 1))
+        other.env = template.env
+        other.config.write_text(template.config.read_text().replace(f':{template.port}"', f':{other.port}"', 1))
         return other
 
 
@@ -150,8 +150,8 @@ class ExternalTableSafeguardMixin:
     """Subclasses provide `served()`, a broker publishing to `self.published`, and `put()`, which writes a metadata replica file."""
 
     async def test_former_owner_keeps_table_of_recreated_stream_despite_corrupt_claim(self):
-        for is_damaged in False, True:
-            with self.subTest(is_damaged=is_damaged), self.served() as former:
+        for is_corrupt in False, True:
+            with self.subTest(is_damaged=is_corrupt), self.served() as former:
                 await former.publish(0, 3)
                 former.stop()
                 new_owner, successor = self.other(former), self.other(former)
@@ -166,7 +166,7 @@ class ExternalTableSafeguardMixin:
                     successor.start()
                     await successor.publish(100, 2)
                     successor.stop()
-                    if is_damaged:
+                    if is_corrupt:
                         self.corrupt_claim(former)
                     before = self.files()
                 delete(former, "t")
@@ -238,9 +238,9 @@ class DiskSafeguardTests(ExternalTableSafeguardMixin, TwoBrokerCase):
             self.assertEqual(request_deletion(broker), 503)
             broker.kill()
             (broker.root / "t/any").touch()
-            away = (self.tables / "t").rename(self.tables / "away")
-            self.assert_refused(broker, "retain", "t", "--max-age", "none", why="[table_directory_missing]")
-            away.rename(self.tables / "t")
+            moved = (self.tables / "t").rename(self.tables / "away")
+            self.assert_refused(broker, "retain", "t", "--max-age", "none", reason="[table_directory_missing]")
+            moved.rename(self.tables / "t")
             broker.start()
             delete(broker, "t")
             self.assertEqual(self.files(), [])
@@ -250,9 +250,9 @@ class DiskSafeguardTests(ExternalTableSafeguardMixin, TwoBrokerCase):
             await publish_and_back_up(broker)
             self.put("t.metadata/holes.json", "")
             shutil.rmtree(broker.root)
-            words = "restore", "t", "--published", f"file://{broker.home}/backup"
-            self.assertRegex(command(broker, *words).stderr, "error: .*holes.json")
-            self.assert_succeeds(broker, *words, "--table-only")
+            args = "restore", "t", "--published", f"file://{broker.home}/backup"
+            self.assertRegex(command(broker, *args).stderr, "error: .*holes.json")
+            self.assert_succeeds(broker, *args, "--table-only")
 
     async def test_restore_refuses_truncated_or_malformed_manifests(self):
         with self.served() as broker:
@@ -263,34 +263,34 @@ class DiskSafeguardTests(ExternalTableSafeguardMixin, TwoBrokerCase):
             whole = listed.read_bytes()
             # The Avro header and every block end with the same 16-byte sync marker.
             listed.write_bytes(whole[: whole.index(whole[-16:]) + 16])
-            words = "restore", "t", "--published", self.published
-            self.assert_refused(broker, *words, why=f"corrupt table file file://{listed}: ")
+            args = "restore", "t", "--published", self.published
+            self.assert_refused(broker, *args, reason=f"corrupt table file file://{listed}: ")
             # This single bit flip makes the Avro library panic.
             listed.write_bytes(whole.replace(b'"manifest_file"', b'"manifest_fi,e"'))
-            self.assert_refused(broker, *words, why=f"corrupt table file file://{listed}: ")
+            self.assert_refused(broker, *args, reason=f"corrupt table file file://{listed}: ")
             listed.write_bytes(whole)
             for path in listed, *self.tables.glob("t/t/metadata/*-m0.avro"):
-                sound = path.read_bytes()
-                for why, content in crafted.avro_files():
-                    with self.subTest(why, file=path.name):
+                intact = path.read_bytes()
+                for reason, content in crafted.avro_files():
+                    with self.subTest(reason, file=path.name):
                         path.write_bytes(content)
-                        self.assert_refused(broker, *words, why=f"{path.name}: {why}")
+                        self.assert_refused(broker, *args, reason=f"{path.name}: {reason}")
                 # Other Iceberg writers compress their manifests; that must be accepted.
-                path.write_bytes(crafted.deflated(sound))
-            self.assertIn("has 3 rows", command(broker, *words).stdout)
+                path.write_bytes(crafted.deflated(intact))
+            self.assertIn("has 3 rows", command(broker, *args).stdout)
 
     async def test_ingest_refuses_malformed_parquet_footer(self):
         with self.served() as broker:
             await broker.publish(0, 3)
             broker.stop()
-            source, why = broker.home / "rows.parquet", "the footer is malformed or nested too deeply"
+            source, reason = broker.home / "rows.parquet", "the footer is malformed or nested too deeply"
             for content in crafted.parquet_files():
                 with self.subTest(bytes=len(content)):
                     source.write_bytes(content)
-                    self.assert_refused(broker, "ingest", "t", source, why=why)
+                    self.assert_refused(broker, "ingest", "t", source, reason=reason)
             # An encrypted file gets its own error, because it need not be corrupt.
             source.write_bytes(b"PARE" + b"\xff" * 8 + (8).to_bytes(4, "little") + b"PARE")
-            self.assert_refused(broker, "ingest", "t", source, "--format", "parquet", why="encrypted files are not supported")
+            self.assert_refused(broker, "ingest", "t", source, "--format", "parquet", reason="encrypted files are not supported")
 
 
 class BucketSafeguardTests(BucketPrefixMixin, ExternalTableSafeguardMixin, TwoBrokerCase):
@@ -331,7 +331,7 @@ class BucketSafeguardTests(BucketPrefixMixin, ExternalTableSafeguardMixin, TwoBr
                 else:
                     await former.publish(3, 1)
                     former.stop()
-                    self.assert_refused(former, "flush", "t", why="was deleted by the data root")
+                    self.assert_refused(former, "flush", "t", reason="was deleted by the data root")
                 self.assertEqual(self.files(), before)
 
     async def test_purge_does_not_stage_files_on_unmounted_disk(self):
@@ -343,8 +343,8 @@ class BucketSafeguardTests(BucketPrefixMixin, ExternalTableSafeguardMixin, TwoBr
             mount = broker.root / "t"
             with unmounted(broker, mount, mount / "t.metadata"):
                 self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
-                until(lambda: "[stream_directory_missing]" in broker.log() or any(mount.iterdir()), "nothing comes of the erasure")
-            until(lambda: offsets_of(f"{self.published}/t/t", self.store.pyiceberg()) == [1, 3], "the row stays in the table")
+                until(lambda: "[stream_directory_missing]" in broker.log() or any(mount.iterdir()), "the purge neither completed nor logged an error")
+            until(lambda: offsets_of(f"{self.published}/t/t", self.store.pyiceberg()) == [1, 3], "the erased row is still in the table")
 
     async def test_restore_fails_on_broken_listing_pagination(self):
         with self.served() as former, s3.FaultProxy(self.store.endpoint) as proxy:
@@ -352,11 +352,11 @@ class BucketSafeguardTests(BucketPrefixMixin, ExternalTableSafeguardMixin, TwoBr
             former.stop()
             new_owner = self.other(former)
             new_owner.config.write_text(new_owner.config.read_text().replace(self.store.endpoint, proxy.endpoint))
-            for fault, why in [("circle", "repeats a continuation token"), ("dead_end", "without a ListObjectsV2 continuation token")]:
+            for fault, reason in [("circle", "repeats a continuation token"), ("dead_end", "without a ListObjectsV2 continuation token")]:
                 with self.subTest(fault):
                     proxy.heal()
                     proxy.fail(fault, path="list-type=2")
-                    self.assert_refused(new_owner, "restore", "t", "--published", self.published, why=why)
+                    self.assert_refused(new_owner, "restore", "t", "--published", self.published, reason=reason)
 
 
 class OversizedResponseTests(TwoBrokerCase):
@@ -365,4 +365,4 @@ class OversizedResponseTests(TwoBrokerCase):
             proxy.fail("boast")
             broker = LakeBroker(head=s3_head(proxy.endpoint), env=s3_env())
             self.addCleanup(broker.__exit__, None)
-            self.assert_refused(broker, "restore", "t", "--published", "s3://tables/p", why="the response exceeds 8 MiB")
+            self.assert_refused(broker, "restore", "t", "--published", "s3://tables/p", reason="the response exceeds 8 MiB")

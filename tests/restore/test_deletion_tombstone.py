@@ -83,10 +83,10 @@ class TombstoneTests(CommandCase):
             deleted = pool.submit(delete, owner, "t")
             with writing_to(pipe):
                 pipe.unlink()
-                words = BINARY, "restore", "t", "--published", f"file://{self.tables}", "--config", new_owner.config
-                restore = self.enterContext(subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
-                until(lambda: restore.poll() is not None or waits_for(restore, claim), "the restore neither ends nor waits")
+                args = BINARY, "restore", "t", "--published", f"file://{self.tables}", "--config", new_owner.config
+                restore = self.enterContext(subprocess.Popen(args, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
+                until(lambda: restore.poll() is not None or waits_for(restore, claim), "the restore neither exited nor blocked")
             deleted.result()
         is_restored = restore.wait(TIMEOUT_S) == 0
-        there = [any(claim.parent.glob(name)) for name in (".claim", ".documents-*", "t/metadata")]
-        self.assertEqual(there, [is_restored] * 3)
+        exists = [any(claim.parent.glob(name)) for name in (".claim", ".documents-*", "t/metadata")]
+        self.assertEqual(exists, [is_restored] * 3)

@@ -45,8 +45,8 @@ class MetadataReplicaMixin:
             restore_backup(broker)
             with self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR):
                 broker.start()
-            away = broker.root.rename(broker.home / "away")
-            self.assertIn("t-v2 has 2 rows", command(broker, "restore", "t", "--published", f"file://{away}").stdout)
+            moved = broker.root.rename(broker.home / "away")
+            self.assertIn("t-v2 has 2 rows", command(broker, "restore", "t", "--published", f"file://{moved}").stdout)
 
     async def test_backup_from_before_restore_is_refused_but_original_starts(self):
         with self.served() as broker:
@@ -96,7 +96,7 @@ class MetadataReplicaMixin:
             await publish_and_back_up(broker)
             self.put_holes({"streamcast_holes": 2, "ranges": []})
             broker.start()
-            until(lambda: "holes.json has format 2, newest supported is 1 [metadata_unsupported_format]" in broker.log(), "nothing is said")
+            until(lambda: "holes.json has format 2, newest supported is 1 [metadata_unsupported_format]" in broker.log(), "the error was not logged")
 
     async def test_backup_adopts_retention_changed_since(self):
         for was, now in (3600, None), (None, 3600):
@@ -190,9 +190,9 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
             await publish_and_back_up(broker)
             (broker.home / "backup/t/t.metadata/holes.json").write_text("{")
             shutil.rmtree(broker.root)
-            told = command(broker, "restore", "t", "--published", f"file://{broker.home}/backup", "--table-only")
-            self.assertRegex(told.stderr, "error: .*holes.json")
-            self.assertNotEqual(told.returncode, 0)
+            output = command(broker, "restore", "t", "--published", f"file://{broker.home}/backup", "--table-only")
+            self.assertRegex(output.stderr, "error: .*holes.json")
+            self.assertNotEqual(output.returncode, 0)
 
     def copy(self) -> Path:
         (copy,) = self.tables.glob("t/.documents-*")
@@ -205,7 +205,7 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
                 broker.stop()
                 corrupt()
                 broker.start()
-                until(lambda: hint.exists() and hint.read_text(), "there is no copy")
+                until(lambda: hint.exists() and hint.read_text(), "the metadata replica was not written")
 
     async def test_replica_of_newer_format_is_not_overwritten(self):
         with self.served() as broker:
@@ -214,7 +214,7 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
             version = hint.read_text()
             hint.with_name(version.strip()).write_text('{"streamcast_metadata": 4}')
             broker.start()
-            until(lambda: "has format 4, newest supported is 3 [metadata_unsupported_format]" in broker.log(), "nothing is said")
+            until(lambda: "has format 4, newest supported is 3 [metadata_unsupported_format]" in broker.log(), "the error was not logged")
             broker.stop()
             self.assertEqual(hint.read_text(), version)
 
@@ -229,9 +229,9 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
             broker.start()
             self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 3600}), 200)
             self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
-            until(lambda: offsets_of(self.tables / "t/t") == [1, 3], "the row is not purged")
+            until(lambda: offsets_of(self.tables / "t/t") == [1, 3], "the row was not purged")
             copy.unlink()
-            until((copy / "t.metadata/holes.json").exists, "the copy does not follow")
+            until((copy / "t.metadata/holes.json").exists, "the metadata replica was not updated")
             self.assertEqual(json.loads((copy / "t.metadata.json").read_text())["retention"], 3600 * 10**6)
 
     async def test_revive_refuses_to_adopt_nonempty_table(self):
@@ -239,9 +239,9 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
             await broker.publish(0, 1)
             broker.stop()
             self.assert_succeeds(broker, "retire", "t")
-            with tempfile.TemporaryDirectory() as aside:
+            with tempfile.TemporaryDirectory() as scratch_dir:
                 for kept in broker.root, self.copy():
-                    shutil.copytree(kept, Path(aside, kept.name))
+                    shutil.copytree(kept, Path(scratch_dir, kept.name))
                 self.assert_succeeds(broker, "revive", "t")
                 broker.start()
                 await broker.publish(1, 1)
@@ -250,8 +250,8 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
                 # Roll back everything except the tables.
                 for kept in broker.root, self.copy():
                     shutil.rmtree(kept)
-                    shutil.move(Path(aside, kept.name), kept)
-            self.assert_refused(broker, "revive", "t", why="t-v2 has rows of a log that the stream does not list [next_log_table_exists]")
+                    shutil.move(Path(scratch_dir, kept.name), kept)
+            self.assert_refused(broker, "revive", "t", reason="t-v2 has rows of a log that the stream does not list [next_log_table_exists]")
             restore = "restore", "t", "--revive", "--published", f"file://{self.tables}"
             self.assertIn("t-v2 has 1 row", command(broker, *restore, root=broker.home / "new").stdout)
 
@@ -262,11 +262,11 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
             shutil.rmtree(copy)
             copy.write_text("in the way")
             # This includes retiring an empty log: the log stays live after the failure and would publish to that table.
-            self.assert_refused(broker, "retire", "t", why=copy.name)
+            self.assert_refused(broker, "retire", "t", reason=copy.name)
             broker.start()
             await broker.publish(0, 1)
             broker.kill()
-            self.assert_refused(broker, "flush", "t", why=copy.name)
+            self.assert_refused(broker, "flush", "t", reason=copy.name)
             self.assertEqual(list(self.tables.glob("t/t/metadata/*")), [])
             copy.unlink()
             self.assert_succeeds(broker, "flush", "t")
@@ -282,10 +282,10 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
             hint.write_text("99999-nothing")
             broker.start()
             self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
-            until((self.copy() / "t.metadata/holes.json").exists, "the copy does not follow")
+            until((self.copy() / "t.metadata/holes.json").exists, "the metadata replica was not updated")
             hint.write_text(intact)
             await broker.publish(3, 1)
-            until(lambda: offsets_of(self.tables / "t/t") == [1, 3, 5], "nothing is published")
+            until(lambda: offsets_of(self.tables / "t/t") == [1, 3, 5], "the rows were not published")
 
     async def test_stale_replica_does_not_override_retention(self):
         with self.served() as broker:
@@ -311,7 +311,7 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
         with self.served() as broker:
             await broker.publish(0, 3)
             restore, new = ("restore", "t", "--published"), broker.home / "new"
-            self.assert_refused(broker, *restore, f"file://{self.tables}", root=new, why=str(broker.root))
+            self.assert_refused(broker, *restore, f"file://{self.tables}", root=new, reason=str(broker.root))
             broker.stop()
             shutil.copytree(self.tables, broker.home / "copy")
-            self.assert_refused(broker, *restore, f"file://{broker.home}/copy", root=new, why=f"{self.tables}/t/t")
+            self.assert_refused(broker, *restore, f"file://{broker.home}/copy", root=new, reason=f"{self.tables}/t/t")

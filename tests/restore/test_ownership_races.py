@@ -18,7 +18,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
     async def asyncSetUp(self):
         """`former` has published three rows. `former` and `rival` reach the bucket through `proxy`; `new_owner` reaches it directly."""
         await super().asyncSetUp()
-        self.restore = "restore", "t", "--published", f"s3://tables/{self.place}"
+        self.restore = "restore", "t", "--published", f"s3://tables/{self.bucket_prefix}"
         self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
         self.former = self.enterContext(LakeBroker(head=s3_head(self.proxy.endpoint), stream=f'published = "{self.restore[-1]}"', env=s3_env()))
         await self.former.publish(0, 3)
@@ -39,7 +39,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
             self.proxy.fail("hold", method, path, times=1)
             future = pool.submit(work)
             try:
-                until(lambda: self.proxy.struck, "no request is held")
+                until(lambda: self.proxy.struck, "no request was intercepted")
                 yield future
             finally:
                 self.proxy.heal()
@@ -51,7 +51,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
 
     def objects(self, below: str = "") -> dict[str, bytes]:
         read = lambda key: self.store.client().get_object(Bucket="tables", Key=key)["Body"].read()
-        return {key: read(key) for key in self.store.keys("tables", f"{self.place}/t/{below}")}
+        return {key: read(key) for key in self.store.keys("tables", f"{self.bucket_prefix}/t/{below}")}
 
     async def assert_can_publish(self, broker: LakeBroker) -> None:
         """Asserts that `broker` owns the table and the stream metadata, and can write to both."""
@@ -86,7 +86,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
             self.new_owner.stop()
             holes = self.objects("t.metadata/holes.json")
         self.assertTrue(holes)
-        until(lambda: self.proxy.late, "the request is not delivered")
+        until(lambda: self.proxy.late, "the delayed request was not delivered")
         self.former.stop()
         self.assertEqual(self.objects("t.metadata/holes.json"), holes)
 
@@ -102,7 +102,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
             self.new_owner.stop()
             self.assert_succeeds(self.new_owner, "flush", "t")
             files = list(self.objects("t/data/"))
-            self.assert_refused(self.former, "maintain", why="(restored at ")
+            self.assert_refused(self.former, "maintain", reason="(restored at ")
             self.assertEqual(list(self.objects("t/data/")), files)
 
     async def test_restore_is_refused_after_concurrent_migration(self):
@@ -129,9 +129,9 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         self.assert_succeeds(self.former, *log_ending_commands(self.former)["migrate"])
         for path in "/t/t" + TABLE_VERSION, HINT:
             self.proxy.struck.clear()
-            rival, new_owner = self.without_streams(self.proxy.endpoint), self.without_streams(self.store.endpoint)
+            competitor, new_owner = self.without_streams(self.proxy.endpoint), self.without_streams(self.store.endpoint)
             with self.subTest(path):
-                with self.delayed_request(path, lambda: command(rival, *self.restore)) as restored:
+                with self.delayed_request(path, lambda: command(competitor, *self.restore)) as restored:
                     self.assert_succeeds(new_owner, *self.restore)
                 self.assertIn("belongs to", restored.result().stderr)
                 await self.assert_can_publish(new_owner)
@@ -163,18 +163,18 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         self.assert_succeeds(former, "retire", "t")
         # Reject the table version that would record the new owner.
         self.proxy.fail("deny", "PUT", "/t-v2/metadata/00001-")
-        self.assert_refused(self.rival, *self.restore, why="t-v2")
+        self.assert_refused(self.rival, *self.restore, reason="t-v2")
         self.proxy.heal()
         self.proxy.struck.clear()
         former.start()
         with self.delayed_request("/t-v2" + TABLE_VERSION, lambda: call(former, "DELETE", "/v1/streams/t", None)):
             self.assertEqual(self.restored().returncode, 0)
             restored = self.objects()
-        until(lambda: "cannot purge deleted stream" in former.log(), "the mark is not refused")
+        until(lambda: "cannot purge deleted stream" in former.log(), "the cleanup failure was not logged")
         # Restart instead of waiting 30 s for the retry.
         former.stop()
         former.start()
-        until(lambda: not any((former.root / ".deleted").iterdir()), "it is not deleted")
+        until(lambda: not any((former.root / ".deleted").iterdir()), "the stream was not deleted")
         self.assertLessEqual(restored.items(), self.objects().items())
         await self.assert_can_publish(self.new_owner)
 
@@ -189,14 +189,14 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
 
     def migrate_locally_only(self) -> None:
         self.proxy.fail("deny", "PUT", r"t\.metadata/\d")
-        self.assert_refused(self.former, *log_ending_commands(self.former)["migrate"], why="[change_partially_applied]")
+        self.assert_refused(self.former, *log_ending_commands(self.former)["migrate"], reason="[change_partially_applied]")
 
     async def test_log_missing_from_bucket_metadata_is_not_published(self):
         self.migrate_locally_only()
         self.former.start()
         await self.former.publish(3, 1)
         self.former.kill()
-        self.assert_refused(self.former, "flush", "t", why="access denied to")
+        self.assert_refused(self.former, "flush", "t", reason="access denied to")
         self.assertEqual(list(self.objects("t-v2/")), [])
         self.proxy.heal()
         self.assert_succeeds(self.former, "flush", "t")
@@ -204,7 +204,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
 
     async def test_table_is_not_marked_retired_before_bucket_metadata_is_updated(self):
         self.migrate_locally_only()
-        self.assert_refused(self.former, "retire", "t", why="access denied to")
+        self.assert_refused(self.former, "retire", "t", reason="access denied to")
         done = self.restored_after_loss()
         self.assertIn("t has 3 rows", done.stdout, done)
         self.assertEqual(list(self.objects("t-v2/")), [])
@@ -220,7 +220,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         self.former.kill()
         (self.former.root / "journal.db-wal").unlink()
         shutil.copy(earlier, self.former.root)
-        self.assert_refused(self.former, "accept-loss", why="access denied to")
+        self.assert_refused(self.former, "accept-loss", reason="access denied to")
         self.proxy.heal()
 
     async def test_accept_loss_adds_its_log_to_bucket_metadata(self):
@@ -239,28 +239,28 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         new = LakeBroker(head=s3_head(self.proxy.endpoint), stream=f'published = "{self.restore[-1]}/new"', env=s3_env())
         self.addCleanup(new.__exit__, None)
         self.proxy.fail("deny", "PUT", r"t\.metadata")
-        self.assert_refused(new, "serve", why="access denied to")
+        self.assert_refused(new, "serve", reason="access denied to")
         # The stream now exists locally, so startup does not wait for the bucket.
         new.start()
         await new.publish(0, 1)
         new.kill()
-        self.assert_refused(new, "flush", "t", why="access denied to")
-        self.assertEqual(self.store.keys("tables", f"{self.place}/new/"), [])
+        self.assert_refused(new, "flush", "t", reason="access denied to")
+        self.assertEqual(self.store.keys("tables", f"{self.bucket_prefix}/new/"), [])
 
     async def test_ending_empty_log_creates_no_table_before_metadata_upload(self):
-        place = f"{self.restore[-1]}/new"
-        new = LakeBroker(head=s3_head(self.proxy.endpoint), stream=f'published = "{place}"', env=s3_env())
+        location = f"{self.restore[-1]}/new"
+        new = LakeBroker(head=s3_head(self.proxy.endpoint), stream=f'published = "{location}"', env=s3_env())
         self.addCleanup(new.__exit__, None)
         self.proxy.fail("deny", "PUT", r"t\.metadata")
-        self.assert_refused(new, "serve", why="access denied to")
+        self.assert_refused(new, "serve", reason="access denied to")
         undeclare(new)
-        for words in log_ending_commands(new).values():
-            self.assert_refused(new, *words, why="access denied to")
+        for args in log_ending_commands(new).values():
+            self.assert_refused(new, *args, reason="access denied to")
             # After a crash the log would stay live, and an existing table lets rows be published without the metadata.
-            self.assertEqual(self.store.keys("tables", f"{self.place}/new/"), [])
+            self.assertEqual(self.store.keys("tables", f"{self.bucket_prefix}/new/"), [])
         self.proxy.heal()
         self.assert_succeeds(new, "retire", "t")
-        self.assert_succeeds(self.new_owner, "restore", "t", "--published", place, "--revive")
+        self.assert_succeeds(self.new_owner, "restore", "t", "--published", location, "--revive")
 
     async def test_migration_refuses_to_adopt_nonempty_table(self):
         client, before = self.store.client(), self.objects()
@@ -274,19 +274,19 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         for key, body in before.items():
             client.put_object(Bucket="tables", Key=key, Body=body)
         self.assertIn("t has 3 rows", self.restored_after_loss().stdout)
-        self.assert_refused(self.new_owner, *log_ending_commands(self.new_owner)["migrate"], why="t-v2 has rows of a log that the stream does not list [next_log_table_exists]")
+        self.assert_refused(self.new_owner, *log_ending_commands(self.new_owner)["migrate"], reason="t-v2 has rows of a log that the stream does not list [next_log_table_exists]")
 
     async def test_retiring_empty_log_does_not_recreate_table_deleted_by_new_owner(self):
-        place = f"{self.restore[-1]}/new"
-        empty = self.enterContext(LakeBroker(head=s3_head(self.store.endpoint), stream=f'published = "{place}"', env=s3_env()))
+        location = f"{self.restore[-1]}/new"
+        empty = self.enterContext(LakeBroker(head=s3_head(self.store.endpoint), stream=f'published = "{location}"', env=s3_env()))
         empty.stop()
-        self.assert_succeeds(self.new_owner, "restore", "t", "--published", place)
+        self.assert_succeeds(self.new_owner, "restore", "t", "--published", location)
         self.assert_succeeds(self.new_owner, *log_ending_commands(self.new_owner)["migrate"])
-        table = lambda: self.store.keys("tables", f"{self.place}/new/t/t/")
+        table = lambda: self.store.keys("tables", f"{self.bucket_prefix}/new/t/t/")
         # Delete the table as the new owner's retention would.
         for key in table():
             self.store.client().delete_object(Bucket="tables", Key=key)
-        self.assert_refused(empty, "retire", "t", why="(restored at ")
+        self.assert_refused(empty, "retire", "t", reason="(restored at ")
         self.assertEqual(table(), [])
 
     def restored_after_loss(self) -> subprocess.CompletedProcess:
@@ -303,7 +303,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
 
     async def test_overtaken_revive_keeps_files_uploaded_by_next_stream(self):
         self.assert_succeeds(self.former, "retire", "t")
-        waiting = f"{self.place}/t/t-v2/data/sealed/4-5-00000000.parquet"
+        waiting = f"{self.bucket_prefix}/t/t-v2/data/sealed/4-5-00000000.parquet"
         with self.delayed_request("/t-v2" + TABLE_VERSION, lambda: command(self.rival, *self.restore, "--revive")) as restored:
             self.former.start()
             delete(self.former, "t")

@@ -97,8 +97,8 @@ class DiskBackupTests(CommandCase):
                 restore_backup(broker)
                 with self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR):
                     broker.start()
-                away = broker.root.rename(broker.home / "away")
-                self.assert_succeeds(broker, "restore", "t", "--published", f"file://{away}", *["--revive"] * (way == "retire"))
+                moved = broker.root.rename(broker.home / "away")
+                self.assert_succeeds(broker, "restore", "t", "--published", f"file://{moved}", *["--revive"] * (way == "retire"))
                 broker.start()
                 await broker.publish(3 + later, 1)
                 broker.stop()
@@ -112,8 +112,8 @@ class DiskBackupTests(CommandCase):
             await recreate_stream_and_restore_backup(broker)
             with self.assertRaisesRegex(AssertionError, "another stream of the same name"):
                 broker.start()
-            away = broker.root.rename(broker.home / "away")
-            self.assert_refused(broker, "restore", "t", "--published", f"file://{away}", why=f'file://{tables}/t now belongs to another stream named "t" [restore_stream_replaced]')
+            moved = broker.root.rename(broker.home / "away")
+            self.assert_refused(broker, "restore", "t", "--published", f"file://{moved}", reason=f'file://{tables}/t now belongs to another stream named "t" [restore_stream_replaced]')
             self.assert_succeeds(broker, "restore", "t", "--published", f"file://{tables}/t")
             self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3])
 
@@ -144,7 +144,7 @@ class DiskBackupTests(CommandCase):
             await broker.publish(0, 3)
             broker.stop()
             self.assert_succeeds(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "new")
-            self.assert_refused(broker, "retain", "t", "--max-age", "1s", why="belongs to")
+            self.assert_refused(broker, "retain", "t", "--max-age", "1s", reason="belongs to")
             broker.start()
             self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 1}), 503)
             self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
@@ -154,7 +154,7 @@ class DiskBackupTests(CommandCase):
             broker.start()
             broker.stop()
             self.assert_succeeds(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "third")
-            self.assert_refused(broker, "retain", "t", "--max-age", "1s", root=broker.home / "new", why="belongs to")
+            self.assert_refused(broker, "retain", "t", "--max-age", "1s", root=broker.home / "new", reason="belongs to")
 
     async def test_restore_creates_no_second_table_for_log(self):
         with LakeBroker() as broker:
@@ -165,8 +165,8 @@ class DiskBackupTests(CommandCase):
             self.assert_succeeds(broker, "revive", "t")
             (broker.home / "rows.ndjson").write_text('{"id":9}\n')
             restore = "restore", "t", "--revive", "--published", f"file://{broker.home}/backup"
-            for words in restore, ("ingest", "t", broker.home / "rows.ndjson"), ("flush", "t"):
-                self.assert_succeeds(broker, *words, root=broker.home / "new")
+            for args in restore, ("ingest", "t", broker.home / "rows.ndjson"), ("flush", "t"):
+                self.assert_succeeds(broker, *args, root=broker.home / "new")
             done = command(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "third")
             self.assertIn("t-v2 has 1 row", done.stdout, done)
 
@@ -177,11 +177,11 @@ class DiskBackupTests(CommandCase):
             broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
             (broker.home / "rows.ndjson").write_text('{"id":9}\n')
             restore = "restore", "t", "--published", f"file://{broker.root}"
-            for words in restore, log_ending_commands(broker)["migrate"], ("ingest", "t", broker.home / "rows.ndjson"), ("flush", "t"):
-                self.assert_succeeds(broker, *words, root=broker.home / "new")
+            for args in restore, log_ending_commands(broker)["migrate"], ("ingest", "t", broker.home / "rows.ndjson"), ("flush", "t"):
+                self.assert_succeeds(broker, *args, root=broker.home / "new")
             done = command(broker, *restore, root=broker.home / "third")
             self.assertIn("t-v2 has 1 row", done.stdout, done)
-            self.assert_refused(broker, "flush", "t", root=broker.home / "new", why="belongs to")
+            self.assert_refused(broker, "flush", "t", root=broker.home / "new", reason="belongs to")
 
     async def test_revive_from_backup_keeps_rows_of_earlier_revival(self):
         with LakeBroker() as broker:
@@ -195,7 +195,7 @@ class DiskBackupTests(CommandCase):
             broker.stop()
             done = command(broker, "restore", "t", "--revive", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
             self.assertIn("t-v2 has 2 rows", done.stdout, done)
-            self.assert_refused(broker, "flush", "t", why="belongs to")
+            self.assert_refused(broker, "flush", "t", reason="belongs to")
 
     async def test_revive_is_refused_after_restore_took_over_next_table(self):
         broker = LakeBroker()
@@ -206,7 +206,7 @@ class DiskBackupTests(CommandCase):
             broker.stop()
             self.assert_succeeds(broker, "retire", "t")
             killed_at(broker, "table taken over", "restore", "t", "--revive", "--published", f"file://{tables}", root=broker.home / "new")
-            self.assert_refused(broker, "revive", "t", why="belongs to")
+            self.assert_refused(broker, "revive", "t", reason="belongs to")
 
     async def test_restore_from_backup_continues_log_without_table(self):
         with LakeBroker() as broker:
@@ -226,7 +226,7 @@ class DiskBackupTests(CommandCase):
             broker.start()
             await publish_and_back_up(broker)
             shutil.rmtree(broker.root / "t/t-v2")
-            self.assert_refused(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new", why="[restore_table_not_found]")
+            self.assert_refused(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new", reason="[restore_table_not_found]")
 
     async def test_revive_from_backup_does_not_reuse_erasure_offset(self):
         with LakeBroker() as broker:
@@ -252,13 +252,13 @@ class DiskBackupTests(CommandCase):
             restore_backup(broker)
             broker.start()
             self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
-            until(lambda: STALE_ROOT_ERROR in broker.log() or is_purged(broker), "nothing comes of the erasure")
+            until(lambda: STALE_ROOT_ERROR in broker.log() or is_purged(broker), "the purge neither completed nor logged an error")
             self.assertFalse(is_purged(broker), f"the table has {offsets_of(f'{tables}/t/t')}")
             broker.stop()
             broker.root.rename(broker.home / "away")
             self.assert_succeeds(broker, "restore", "t", "--published", f"file://{tables}/t")
             broker.start()
-            until(lambda: is_purged(broker), "it is not purged")
+            until(lambda: is_purged(broker), "the erasure was not purged")
             self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 3])
 
     async def test_backup_without_metadata_does_not_adopt_that_of_restored_stream(self):
@@ -290,11 +290,11 @@ class DiskBackupTests(CommandCase):
             disk = Path(home) / "disk"
             with LakeBroker(root=disk / "root", stream=f'published = "file://{disk}/tables"') as broker:
                 await publish_and_back_up(broker)
-                away = disk.rename(Path(home) / "away")
-                for words in ("flush", "t"), ():
-                    self.assert_refused(broker, *words, root=broker.home / "backup", why="[staleness_unverifiable]")
-                away.rename(disk)
-                self.assert_refused(broker, "flush", "t", root=broker.home / "backup", why="[data_root_copied]")
+                moved = disk.rename(Path(home) / "away")
+                for args in ("flush", "t"), ():
+                    self.assert_refused(broker, *args, root=broker.home / "backup", reason="[staleness_unverifiable]")
+                moved.rename(disk)
+                self.assert_refused(broker, "flush", "t", root=broker.home / "backup", reason="[data_root_copied]")
 
     async def test_start_with_missing_database_preserves_its_wal(self):
         with LakeBroker("flush_every_s = 0", "[registry]") as broker:
@@ -303,10 +303,10 @@ class DiskBackupTests(CommandCase):
                 self.assertEqual(broker.remote("create", f"s{number}", "--schema", broker.id_schema()), 0)
                 await broker.publish(number, 1)
                 broker.kill()
-                aside = (broker.root / name).rename(broker.home / name)
+                moved = (broker.root / name).rename(broker.home / name)
                 with self.assertRaisesRegex(AssertionError, f"only if it is lost, delete .*/{name}-wal"):
                     broker.start()
-                aside.rename(broker.root / name)
+                moved.rename(broker.root / name)
                 broker.start()
             self.assertEqual(broker.remote("stop", "s2"), 0)
             broker.stop()
@@ -325,7 +325,7 @@ class DiskBackupTests(CommandCase):
                 restore_backup(broker)
                 disk.rename(Path(home) / "away")
                 broker.start()
-                until(lambda: "this possibly copied data root" in broker.log(), "it is not refused")
+                until(lambda: "this possibly copied data root" in broker.log(), "the copied data root was not rejected")
                 self.assertNotEqual(call(broker, "POST", "/v1/streams/s/entries", {"entries": [{"id": 1}]}), 200)
 
     async def test_stale_journal_does_not_drop_files_of_recreated_stream(self):
@@ -355,10 +355,10 @@ class DiskBackupTests(CommandCase):
             with self.subTest(is_declared=is_declared), broker:
                 await publish_and_back_up(broker)
                 self.assert_succeeds(broker, "flush", "t")
-                away = (broker.root / "t").rename(broker.home / "away")
+                moved = (broker.root / "t").rename(broker.home / "away")
                 with self.assertRaisesRegex(AssertionError, r"\[stream_directory_missing\]"):
                     broker.start()
-                away.rename(broker.root / "t")
+                moved.rename(broker.root / "t")
                 broker.start()
 
     async def test_retired_stream_with_lost_metadata_can_be_retired_again(self):
@@ -381,10 +381,10 @@ class BucketBackupTests(SharedBucketMixin, CommandCase):
         return self.body(f"{prefix}/t/t.metadata/{name}")
 
     async def test_former_owner_does_not_write_to_location_of_deleted_stream(self):
-        for place, is_recreated in ("vacant", False), ("retaken", True):
-            with self.subTest(place), self.served(place) as former, LakeBroker(head=s3_head(self.store.endpoint), env=s3_env()) as new_owner:
-                listed = lambda: self.store.keys("tables", f"{place}/")
-                await self.assert_former_owner_is_fenced(former, f"s3://tables/{place}", listed, new_owner, is_recreated)
+        for prefix, is_recreated in ("vacant", False), ("retaken", True):
+            with self.subTest(prefix), self.served(prefix) as former, LakeBroker(head=s3_head(self.store.endpoint), env=s3_env()) as new_owner:
+                listed = lambda: self.store.keys("tables", f"{prefix}/")
+                await self.assert_former_owner_is_fenced(former, f"s3://tables/{prefix}", listed, new_owner, is_recreated)
 
     async def test_deletion_keeps_objects_claimed_by_interrupted_restore(self):
         with self.served("halfway") as broker:
@@ -415,8 +415,8 @@ class BucketBackupTests(SharedBucketMixin, CommandCase):
                 restore_backup(broker)
                 with self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR):
                     broker.start()
-                for words in *log_ending_commands(broker).values(), ("flush", "t"), ("retain", "t", "--max-age", "1d"):
-                    self.assert_refused(broker, *words)
+                for args in *log_ending_commands(broker).values(), ("flush", "t"), ("retain", "t", "--max-age", "1d"):
+                    self.assert_refused(broker, *args)
                 self.assertEqual(self.hint(way), hint)
 
     async def test_backup_changes_no_metadata_when_bucket_recovers_after_start(self):
@@ -429,7 +429,7 @@ class BucketBackupTests(SharedBucketMixin, CommandCase):
             broker.start()
             proxy.heal()
             await broker.publish(3, 1)
-            until(lambda: broker.metrics()["streamcast_stream_sealed_end_offset"] == 5, "the row is not sealed")
+            until(lambda: broker.metrics()["streamcast_stream_sealed_end_offset"] == 5, "the row was not sealed")
             broker.process.terminate()
             broker.process.wait(2 * TIMEOUT_S)
             self.assertIn(STALE_ROOT_ERROR, broker.log())
@@ -460,8 +460,8 @@ class BucketBackupTests(SharedBucketMixin, CommandCase):
             broker.stop()
             before = self.hint("erased"), self.hint("erased", "holes.json"), self.store.keys("tables", "erased/")
             restore_backup(broker)
-            for words in ("flush", "t"), ("retain", "t", "--max-age", "1s"):
-                self.assert_refused(broker, *words)
+            for args in ("flush", "t"), ("retain", "t", "--max-age", "1s"):
+                self.assert_refused(broker, *args)
             proxy.fail("deny")
             broker.start()
             await broker.publish(3, 10)
@@ -480,8 +480,8 @@ class BucketBackupTests(SharedBucketMixin, CommandCase):
             broker.stop()
             restore_backup(broker)
             (broker.home / "rows.ndjson").write_text('{"id":9}\n')
-            for words in *log_ending_commands(broker).values(), ("ingest", "t", broker.home / "rows.ndjson"):
-                self.assert_refused(broker, *words)
+            for args in *log_ending_commands(broker).values(), ("ingest", "t", broker.home / "rows.ndjson"):
+                self.assert_refused(broker, *args)
             self.assertEqual(json.loads(command(broker, "show", "t", "--json").stdout)["end_offset"], 4)
 
     async def test_restore_does_not_overwrite_unrelated_files(self):
@@ -493,9 +493,9 @@ class BucketBackupTests(SharedBucketMixin, CommandCase):
             theirs = broker.home / "new/t/t/data/sealed/theirs.parquet"
             theirs.parent.mkdir(parents=True)
             theirs.write_text("rows")
-            self.assert_refused(broker, *restore, root=broker.home / "new", why="theirs.parquet already exists")
+            self.assert_refused(broker, *restore, root=broker.home / "new", reason="theirs.parquet already exists")
             for lost in *other.root.glob("journal.*"), *other.root.glob("lake.db*"):
                 lost.unlink()
-            self.assert_refused(broker, *restore, root=other.root, why="[metadata_not_in_journal]")
+            self.assert_refused(broker, *restore, root=other.root, reason="[metadata_not_in_journal]")
             theirs.unlink()
             self.assert_succeeds(broker, *restore, root=broker.home / "new")

@@ -79,10 +79,10 @@ class StaleRootBucketTests(SharedBucketMixin, AsyncCase):
                 proxy.heal()
                 end(broker)
                 self.assertIn(STALE_ROOT_ERROR, broker.log())
-                told = broker.log().count(STALE_ROOT_ERROR)
+                errors_before = broker.log().count(STALE_ROOT_ERROR)
                 with self.assertRaises(AssertionError):
                     broker.start()
-                self.assertGreater(broker.log().count(STALE_ROOT_ERROR), told)
+                self.assertGreater(broker.log().count(STALE_ROOT_ERROR), errors_before)
                 # Startup also fails if the staleness marker is unreadable, as it would be with EMFILE.
                 note = broker.root / "t/t.behind"
                 note.unlink()
@@ -165,13 +165,13 @@ class StaleRootBucketTests(SharedBucketMixin, AsyncCase):
                 proxy.fail("deny")
                 broker.start()
                 proxy.heal()
-                until((broker.root / "t/t.behind").exists, "it is not found out")
+                until((broker.root / "t/t.behind").exists, "the stale data root was not detected")
                 # The marker must not be rewritten while the stream's disk is unmounted.
                 with unmounted(broker, broker.root / "t"):
                     failures = lambda: broker.metrics()["streamcast_stream_table_errors_total"]
                     before = failures()
                     # Two failures may come from tasks that were already running.
-                    until(lambda: failures() >= before + 3, "it is not found out again")
+                    until(lambda: failures() >= before + 3, "the stale data root was not detected again")
                 end(broker)
                 self.assertEqual(command(broker, "restore", "t", "--published", "s3://tables/empty").returncode, 0)
                 broker.start()
@@ -273,10 +273,10 @@ class InterruptedIngestTests(AsyncCase):
             self.assertEqual(command(broker, "ingest", "t", broker.home / "rows.ndjson").returncode, -9)
             broker.env = env
             (left,) = Path(mount).glob("t/t/data/ingested/4-*.parquet")
-            away = Path(mount, "t").rename(broker.home / "away")
+            moved = Path(mount, "t").rename(broker.home / "away")
             broker.start()
             broker.kill()
-            away.rename(Path(mount, "t"))
+            moved.rename(Path(mount, "t"))
             broker.start()
             self.assertFalse(left.exists())
 
@@ -290,7 +290,7 @@ class FilesystemSnapshotTests(AsyncCase):
             with unmounted(broker, Path(tables)):
                 broker.start()
                 await broker.publish(5, 3)
-            until((broker.root / "t/t.behind").exists, "it is not found out")
+            until((broker.root / "t/t.behind").exists, "the stale data root was not detected")
             broker.kill()
             self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR, broker.start)
             self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3, 4, 5])
@@ -304,7 +304,7 @@ class FilesystemSnapshotTests(AsyncCase):
             with unmounted(broker, Path(tables)):
                 broker.start()
                 await broker.publish(4, 3)
-            until((broker.root / "t/t.behind").exists, "it is not found out")
+            until((broker.root / "t/t.behind").exists, "the stale data root was not detected")
             broker.kill()
             (broker.home / "log").unlink()
             self.assertRaisesRegex(AssertionError, f"{STALE_ROOT_ERROR}: .*{later.name} has offsets up to 4", broker.start)
@@ -333,7 +333,7 @@ class FilesystemSnapshotTests(AsyncCase):
             for first in 3, 4:
                 await broker.publish(first, 1)
                 await broker.wait_for_end_offset("sealed", first + 2)
-            until(lambda: broker.metrics()["streamcast_stream_merged_files_total"], "nothing is gathered")
+            until(lambda: broker.metrics()["streamcast_stream_merged_files_total"], "no compaction ran")
             for path, whole in versions.items():
                 path.write_bytes(whole)
             broker.stop()
@@ -388,7 +388,7 @@ class ReplacedDatabaseTests(AsyncCase):
                 self.assertTrue(commits)
                 (broker.root / name).write_bytes(b"junk" * 10)
                 self.assertRaisesRegex(AssertionError, f"{name}.* not (a|an SQLite) database", broker.start)
-                self.assertTrue(log.read_bytes() == commits, "the log is not as the crash has left it")
+                self.assertTrue(log.read_bytes() == commits, "the WAL changed after the crash")
 
 
 class FormerOwnerTests(AsyncCase):
@@ -405,6 +405,6 @@ class FormerOwnerTests(AsyncCase):
                 catalog.execute("INSERT INTO trash VALUES (?, 1, 0)", (due.as_uri(),))
             broker.start()
             # For a retired stream only the purge pass deletes this file, and shutdown waits for that pass.
-            until(lambda: not due.exists(), "no pass has begun")
+            until(lambda: not due.exists(), "no purge pass started")
             broker.stop()
             self.assertNotIn("purging failed", broker.log())

@@ -31,14 +31,14 @@ class ConnectionLoad:
 
     async def attach(self, broker: Broker, name: str, count: int) -> list:
         """Opens `count` subscribers, 64 at a time."""
-        limiter, began = asyncio.Semaphore(64), time.monotonic()
+        limiter, started_at = asyncio.Semaphore(64), time.monotonic()
 
         async def one():
             async with limiter:
                 return (await broker.attach(name))[0]
 
         peers = await asyncio.gather(*(one() for _ in range(count)))
-        print(f"     {count} connections in {time.monotonic() - began:.1f} s")
+        print(f"     {count} connections in {time.monotonic() - started_at:.1f} s")
         return peers
 
     async def check_balance(self, broker: Broker, want: int) -> None:
@@ -57,7 +57,7 @@ class ConnectionLoad:
 
     async def deliver(self, broker: Broker, peers: list) -> None:
         """Publishes 50 rows a second and checks that every active subscriber receives them."""
-        rows, began = ROWS, time.monotonic()
+        rows, started_at = ROWS, time.monotonic()
 
         async def read(peer) -> bool:
             seen: list[int] = []
@@ -75,7 +75,7 @@ class ConnectionLoad:
         for task in late:
             task.cancel()
         self.check(whole == len(peers), f"{whole} of {len(peers)} subscribers got {rows} rows in order")
-        print(f"     {rows * len(peers)} frames in {time.monotonic() - began:.1f} s")
+        print(f"     {rows * len(peers)} frames in {time.monotonic() - started_at:.1f} s")
         publisher.close()
 
     async def run(self) -> None:

@@ -23,8 +23,8 @@ GREETING = b'{"streamcast"'
 REGISTRY = {"registry.profiles.local.revision": "1"}
 
 
-def tool(*args, **how) -> str:
-    done = subprocess.run([str(ADAPTER.program()), *map(str, args)], capture_output=True, text=True, timeout=60, **how)
+def tool(*args, **options) -> str:
+    done = subprocess.run([str(ADAPTER.program()), *map(str, args)], capture_output=True, text=True, timeout=60, **options)
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()
 
@@ -53,18 +53,18 @@ def request(method: str, target: str, fields: dict | list = (), body: bytes = b"
 
 def upgrade(target: str, fields: dict | list = (), body: bytes = b"") -> bytes:
     fields = list(fields.items()) if isinstance(fields, dict) else list(fields)
-    asked = [("Connection", "Upgrade"), ("Upgrade", "websocket"), ("Sec-WebSocket-Version", "13"), ("Sec-WebSocket-Key", KEY)]
-    return request("GET", target, [*asked, *fields], body)
+    upgrade_headers = [("Connection", "Upgrade"), ("Upgrade", "websocket"), ("Sec-WebSocket-Version", "13"), ("Sec-WebSocket-Key", KEY)]
+    return request("GET", target, [*upgrade_headers, *fields], body)
 
 
 async def answers(
-    port: int, sent: bytes, within: float = TIMEOUT_S, quiet: float = 0.3, until: bytes = b"", reached: asyncio.Event | None = None, **how
+    port: int, sent: bytes, within: float = TIMEOUT_S, quiet: float = 0.3, until: bytes = b"", reached: asyncio.Event | None = None, **options
 ) -> bytes:
     """Sends raw bytes and returns the response, read until EOF or until `until` has arrived and the peer is quiet.
 
     Sets `reached` on the first bytes.
     """
-    reader, writer = await asyncio.open_connection("127.0.0.1", port, **how)
+    reader, writer = await asyncio.open_connection("127.0.0.1", port, **options)
     found = b""
     try:
         writer.write(sent)
@@ -127,10 +127,10 @@ class AuthTestCase(AsyncTestCase):
     async def codes(self, sent: bytes) -> list[int]:
         return codes(await answers(self.port, sent))
 
-    async def reload(self, says: str):
-        before = self.log().count(says)
+    async def reload(self, expected_text: str):
+        before = self.log().count(expected_text)
         self.broker.signal(signal.SIGHUP)
-        await eventually(lambda: self.log().count(says) > before, f"no {says!r} in the log")
+        await eventually(lambda: self.log().count(expected_text) > before, f"no {expected_text!r} in the log")
 
     async def hold_a_reload(self):
         """Starts a reload that blocks forever on reading the issuer's JWKS file."""
@@ -144,7 +144,7 @@ class AuthTestCase(AsyncTestCase):
             with contextlib.suppress(OSError):
                 return os.open(keys, os.O_WRONLY | os.O_NONBLOCK)
 
-        self.addCleanup(os.close, await eventually(opened, "the keys are not read again"))
+        self.addCleanup(os.close, await eventually(opened, "the keys were not reloaded"))
 
     async def metric(self, name: str) -> float:
         return metrics((await http(self.port, "GET", "/metrics", headers=basic("ops"))).text)[name]

@@ -51,8 +51,8 @@ class AuthBypass(AuthTestCase):
         self.assertEqual(await self.codes(upgrade("/")), [401])
         self.assertEqual(await self.codes(upgrade("/v1/access")), [401])
         self.assertEqual(await self.codes(request("GET", "/v1/access", basic("ann", WRONG))), [401])
-        told = (await answers(self.port, request("GET", "/v1/access"))).split(b"\r\n\r\n", 1)[1]
-        self.assertEqual(json.loads(told), {"policy": True, "principal": None, "anonymous": False, "expires": None, "grants": {}})
+        reported = (await answers(self.port, request("GET", "/v1/access"))).split(b"\r\n\r\n", 1)[1]
+        self.assertEqual(json.loads(reported), {"policy": True, "principal": None, "anonymous": False, "expires": None, "grants": {}})
         for target in ("/stats", "/metrics", "/console/history", "/control/v1", "/control/v1/streams", "/control/v1/principals", "/control/v1/keys"):
             self.assertEqual(await self.codes(request("GET", target, basic())), [403], target)
         self.assertEqual(await self.codes(request("GET", "/metrics", basic("ops"))), [200])
@@ -106,8 +106,8 @@ class AuthBypass(AuthTestCase):
             self.assertFalse({101, 200} & set(await self.codes(raw)), raw)
 
     async def test_cross_origin_requests_are_rejected(self):
-        strange = {"Origin": "https://evil.example"}
-        for sent in (upgrade("/r", basic() | strange), request("GET", "/metrics", basic("ops") | strange), request("POST", "/v1/tickets", basic() | strange)):
+        foreign_origin = {"Origin": "https://evil.example"}
+        for sent in (upgrade("/r", basic() | foreign_origin), request("GET", "/metrics", basic("ops") | foreign_origin), request("POST", "/v1/tickets", basic() | foreign_origin)):
             self.assertEqual(await self.codes(sent), [403])
         self.assertEqual(await self.codes(upgrade("/r", basic() | {"Origin": "http://localhost"})), [101])
 
@@ -123,22 +123,22 @@ class AuthBypass(AuthTestCase):
         self.assertTrue([line for line in self.log().splitlines() if "audit" in line and "fresh" in line])
 
     async def test_audit_log_records_peer_principal_request_and_status(self):
-        asked = [
+        cases = [
             (basic("ops"), "ops", "PATCH", "/v1/streams/r", 200), (basic(), "ann", "PUT", "/control/v1/streams/x", 403),
             ({"Authorization": f"Bearer {self.key}"}, "etl", "DELETE", "/v1/streams/r", 403), (basic("ops", WRONG), "-", "POST", "/v1/streams", 401),
         ]
-        for fields, _, method, path, status in asked:
+        for fields, _, method, path, status in cases:
             self.assertEqual((await http(self.port, method, path, headers=fields, body=b'{"validator":null}')).code, status)
         lines = [json.loads(line) for line in self.log().splitlines() if '"audit"' in line and '"method"' in line]
         self.assertEqual([[line[key] for key in ("peer", "principal", "method", "path", "status")] for line in lines],
-                         [["127.0.0.1", *told] for _, *told in asked])
+                         [["127.0.0.1", *reported] for _, *reported in cases])
 
     async def test_ticket_is_single_use_and_valid_only_for_websockets(self):
         answer = await http(self.port, "POST", "/v1/tickets", headers=basic(), body=b"")
         self.assertEqual(answer.code, 201)
         ticket = json.loads(answer.text)["ticket"]
         self.assertEqual(await self.codes(upgrade(f"/secret?ticket={ticket}")), [403])
-        self.assertEqual(await self.codes(upgrade(f"/r?ticket={ticket}")), [401], "it was used")
+        self.assertEqual(await self.codes(upgrade(f"/r?ticket={ticket}")), [401], "a used ticket was accepted")
         ticket = json.loads((await http(self.port, "POST", "/v1/tickets", headers=basic(), body=b"")).text)["ticket"]
         found = greeting(await answers(self.port, upgrade(f"/r?offset=0&ticket={ticket}"), until=GREETING))
         self.assertEqual(found["replay"], [1, 1])
@@ -152,17 +152,17 @@ class AuthBypass(AuthTestCase):
     async def test_secrets_appear_in_no_log_line_or_response(self):
         """Runs at the trace log level."""
         ticket = json.loads((await http(self.port, "POST", "/v1/tickets", headers=basic(), body=b"")).text)["ticket"]
-        said = b""
+        received = b""
         for fields in (basic(), basic("ops"), basic("ann", WRONG), {"Authorization": f"Bearer {self.key}"}, {"Authorization": "Bearer " + WRONG}, basic("etl", self.key)):
             for sent in (upgrade("/r", fields), upgrade("/secret", fields), upgrade("/r?publish", fields), request("GET", "/stats", fields),
                          request("GET", "/metrics", fields), request("GET", "/console/history", fields), request("PUT", "/control/v1/streams/x", fields)):
-                said += await answers(self.port, sent, quiet=0.05)
-        said += await answers(self.port, upgrade(f"/r?ticket={ticket}&bogus=1"))
-        said += await answers(self.port, request("DELETE", f"/v1/streams/x?ticket={ticket}", basic("ops")))
-        said += await answers(self.port, upgrade("/r", [*basic().items(), ("X", "y" * 70_000)]))
+                received += await answers(self.port, sent, quiet=0.05)
+        received += await answers(self.port, upgrade(f"/r?ticket={ticket}&bogus=1"))
+        received += await answers(self.port, request("DELETE", f"/v1/streams/x?ticket={ticket}", basic("ops")))
+        received += await answers(self.port, upgrade("/r", [*basic().items(), ("X", "y" * 70_000)]))
         log = self.log()
         self.assertIn("audit", log)
         encoded = [basic()["Authorization"][6:], basic("ops")["Authorization"][6:], basic("ann", WRONG)["Authorization"][6:], basic("etl", self.key)["Authorization"][6:]]
         for secret in (PASSWORD, WRONG, self.key, self.key.split("_", 2)[2], ticket, self.hash, *encoded):
             self.assertNotIn(secret, log)
-            self.assertNotIn(secret.encode(), said)
+            self.assertNotIn(secret.encode(), received)

@@ -35,10 +35,10 @@ class AuthThreadAffinity(AuthTestCase):
 
     async def test_only_the_shard_runs_on_the_shard_core(self):
         await self.broker.ready()
-        how = {"ssl": ssl.create_default_context(cafile=self.cert), "server_hostname": "localhost"}
-        self.assertEqual(codes(await answers(self.port, upgrade("/r", basic()), **how)), [101])
+        options = {"ssl": ssl.create_default_context(cafile=self.cert), "server_hostname": "localhost"}
+        self.assertEqual(codes(await answers(self.port, upgrade("/r", basic()), **options)), [101])
         # Wait for the initial JWKS read, which could otherwise open the FIFO before the reload thread does.
-        await eventually(lambda: "cannot load a token issuer's JWKS" in self.log(), "the keys are not looked for")
+        await eventually(lambda: "cannot load a token issuer's JWKS" in self.log(), "the JWKS load was not attempted")
         await self.hold_a_reload()
 
         def beside_the_shard() -> set[str]:

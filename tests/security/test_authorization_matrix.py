@@ -115,10 +115,10 @@ class AuthorizationMatrix(AuthTestCase):
         self.numbers = itertools.count()
         self.broker.adapter.settings["log"] = "info"
         if not hasattr(AuthorizationMatrix, "shown"):
-            shown = {who: {} for who in CALLERS}
-            for number, who in enumerate(who for who in CALLERS if who.shows_a_key):
-                grants = [f"--grant={action}={resource}" for action in who.actions for resource in who.resources]
-                shown[who] = {"Authorization": "Bearer " + tool("keys", "add", f"key{number}", *grants, "--file", self.keys)}
+            shown = {principal: {} for principal in CALLERS}
+            for number, principal in enumerate(principal for principal in CALLERS if principal.shows_a_key):
+                grants = [f"--grant={action}={resource}" for action in principal.actions for resource in principal.resources]
+                shown[principal] = {"Authorization": "Bearer " + tool("keys", "add", f"key{number}", *grants, "--file", self.keys)}
             AuthorizationMatrix.shown, AuthorizationMatrix.hashes = shown, self.keys.read_text()
         self.keys.write_text(self.hashes)
         return []
@@ -184,7 +184,7 @@ class AuthorizationMatrix(AuthTestCase):
             # An operation's stream is known only after the operation has been looked up.
             if "{" in call.path and not ("{id}" in call.path and who.has("control.read", "/")):
                 same = text.replace(stream["stream"], absent["stream"]) if is_unknown else text
-                self.assertEqual(await self.ask(call, who, absent), (status, same), "it learns whether it is there")
+                self.assertEqual(await self.ask(call, who, absent), (status, same), "the response reveals whether the stream exists")
 
         before = await self.state(stream)
         failures = await asyncio.gather(*map(refused, callers), return_exceptions=True)
@@ -197,23 +197,23 @@ class AuthorizationMatrix(AuthTestCase):
         self.assertEqual(status, call.status, (who, text))
         if call.changes:
             await self.ended(json.loads(text or "{}"))
-            self.assertNotEqual(await self.state(stream), before, "then it would not be seen after a refusal either")
+            self.assertNotEqual(await self.state(stream), before, "the call has no visible effect, so the check after a rejection proves nothing")
 
     async def test_every_call_requires_its_grant_and_has_no_effect_when_denied(self):
         await self.broker.ready()
-        self.assertEqual(set(await self.described()) - OVER_HTTP, set(), "say in CALLS what these need")
+        self.assertEqual(set(await self.described()) - OVER_HTTP, set(), "add these operations and their required grants to CALLS")
         for by, calls in ("name", CALLS), ("stream_id", BY_ID):
             streams = {state: await self.stream(state, by) for state in {"absent", *(call.stream for call in calls)}}
             # Creating streams is slow, so each principal that may modify one reuses it for all calls.
-            own = {who: await self.stream("created", by) for who in CALLERS if any(call.changes and call.is_for(who) for call in BY_ID)}
+            own = {principal: await self.stream("created", by) for principal in CALLERS if any(call.changes and call.is_for(principal) for call in BY_ID)}
             for call in calls:
                 with self.subTest(f"{call.method} {call.path} by {by}"):
-                    await self.assert_denied(call, [who for who in CALLERS if not call.is_for(who)], streams[call.stream], streams["absent"])
-                    for who in filter(call.is_for, CALLERS):
+                    await self.assert_denied(call, [principal for principal in CALLERS if not call.is_for(principal)], streams[call.stream], streams["absent"])
+                    for principal in filter(call.is_for, CALLERS):
                         if call.changes:
-                            await self.assert_allowed(call, who, own[who] if call.stream == "created" else await self.stream(call.stream, by))
+                            await self.assert_allowed(call, principal, own[principal] if call.stream == "created" else await self.stream(call.stream, by))
                         else:
-                            await self.assert_allowed(call, who, streams[call.stream])
+                            await self.assert_allowed(call, principal, streams[call.stream])
 
     async def test_other_methods_get_405_and_listings_show_only_permitted_streams(self):
         stream = await self.stream("declared")
@@ -225,6 +225,6 @@ class AuthorizationMatrix(AuthTestCase):
         served, declared = {"r", "secret", stream["name"]}, {"theirs", stream["name"]}
         for path, action, names in [("/v1/streams", "data.read", served), ("/stats", "stats.read", served), ("/control/v1/streams", "control.read", declared)]:
             [call] = [call for call in CALLS if (call.method, call.path) == ("GET", path)]
-            for who in filter(call.is_for, CALLERS):
-                listed = {each["name"] for each in json.loads((await self.ask(call, who, stream))[1])["streams"]}
-                self.assertEqual(listed, {name for name in names if who.has(action, OURS if name == stream["name"] else name)}, (path, who))
+            for principal in filter(call.is_for, CALLERS):
+                listed = {each["name"] for each in json.loads((await self.ask(call, principal, stream))[1])["streams"]}
+                self.assertEqual(listed, {name for name in names if principal.has(action, OURS if name == stream["name"] else name)}, (path, principal))

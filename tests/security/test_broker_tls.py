@@ -107,14 +107,14 @@ class TlsService(TlsTestCase):
                     return operation()
                 except ssl.SSLWantReadError:
                     writer.write(outgoing.read())
-                    self.assertTrue(incoming.write(await asyncio.wait_for(reader.read(65_536), TIMEOUT_S)), "it has ended")
+                    self.assertTrue(incoming.write(await asyncio.wait_for(reader.read(65_536), TIMEOUT_S)), "the connection closed unexpectedly")
 
         async def until(end: bytes) -> bytes:
-            said = b""
-            while end not in said:
-                said += (more := await step(records.read))
-                self.assertTrue(more, said)
-            return said
+            received = b""
+            while end not in received:
+                received += (more := await step(records.read))
+                self.assertTrue(more, received)
+            return received
 
         await step(records.do_handshake)
         records.write(upgrade("/r?publish", basic("ops")))
@@ -142,13 +142,13 @@ class TlsService(TlsTestCase):
             async with self.connect("r") as socket:
                 await socket.recv()
         # The startup probe made one more connection.
-        made, counted = 21, 0
+        created, counted = 21, 0
         while counted < 21:
-            self.assertLess(made, 21 + 2 * TIMEOUT_S, "they are not counted")
+            self.assertLess(created, 21 + 2 * TIMEOUT_S, "the connections were not counted")
             await asyncio.sleep(0.5)
             found = metrics((await self.secret(request("GET", "/metrics", basic("ops")), until=b"streamcast_loop_iterations_total")).decode())
-            made, counted = made + 1, sum(v for k, v in found.items() if k.startswith("streamcast_connections_accepted_total{"))
-        self.assertLessEqual(counted, made)
+            created, counted = created + 1, sum(v for k, v in found.items() if k.startswith("streamcast_connections_accepted_total{"))
+        self.assertLessEqual(counted, created)
 
     async def test_websocket_close_frames_are_delivered_over_tls(self):
         async with self.connect("nope") as socket:
@@ -177,7 +177,7 @@ class TlsService(TlsTestCase):
             shutil.copy(key, self.key_file)
             shutil.copy(cert, self.cert)
             self.broker.signal(signal.SIGHUP)
-            await eventually(lambda: "certificates reloaded" in self.log(), "they are not read")
+            await eventually(lambda: "certificates reloaded" in self.log(), "the certificates were not reloaded")
             with self.assertRaises(ssl.SSLError):
                 await self.secret(request("GET", "/healthz"))
             await (await before.ping())
@@ -186,7 +186,7 @@ class TlsService(TlsTestCase):
         self.assertEqual(await is_unfinished(), 0)
         self.cert.write_text("rubbish")
         self.broker.signal(signal.SIGHUP)
-        await eventually(lambda: "cannot reload the certificates" in self.log(), "nothing is said of it")
+        await eventually(lambda: "cannot reload the certificates" in self.log(), "the reload failure was not logged")
         self.assertEqual(await is_unfinished(), 1)
         self.assertEqual(codes(await self.secret(request("GET", "/healthz"))), [200])
 
@@ -254,7 +254,7 @@ class IdleTlsConnections(TlsTestCase):
         await self.broker.restart()
         held = await self.open_tls_connections(20)
         late = asyncio.create_task(self.open_tls_connections(1))
-        self.assertFalse((await asyncio.wait([late], timeout=1))[0], "one more than max_connections was let in")
+        self.assertFalse((await asyncio.wait([late], timeout=1))[0], "a connection beyond max_connections was accepted")
         for _, writer in held:
             writer.transport.abort()
         await asyncio.wait_for(late, TIMEOUT_S)
@@ -272,14 +272,14 @@ class IdleTlsConnections(TlsTestCase):
         for _ in range(5):  # the grace period is one second, which a busy machine may miss
             [(reader, writer)] = await self.open_tls_connections(1)
             self.broker.signal(signal.SIGTERM)
-            await eventually(lambda: self.log().count("no longer accepting") == self.log().count("listens on"), "the stop")
+            await eventually(lambda: self.log().count("no longer accepting") == self.log().count("listens on"), "shutdown did not start")
             await asyncio.sleep(0.1)
             writer.write(upgrade("/r?publish", {"Authorization": f"Bearer {self.key}"}))
             with contextlib.suppress(EOFError, OSError):
                 await asyncio.wait_for(reader.readuntil(b"\x03\xe9stream stopping"), TIMEOUT_S)
                 return
             await self.broker.restart(kill=True)
-        self.fail("it was never told")
+        self.fail("the client was never notified")
 
 
 @unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
@@ -308,13 +308,13 @@ class CliOverTls(TlsTestCase):
 
     settings = REGISTRY
 
-    async def command(self, *args, token: str = "", **how) -> subprocess.CompletedProcess:
+    async def command(self, *args, token: str = "", **options) -> subprocess.CompletedProcess:
         env = os.environ | {"STREAMCAST_TOKEN": token}
         command = [str(ADAPTER.program()), *map(str, args)]
-        return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=60, env=env, **how)
+        return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=60, env=env, **options)
 
-    async def done(self, *args, **how) -> str:
-        done = await self.command(*args, **how)
+    async def done(self, *args, **options) -> str:
+        done = await self.command(*args, **options)
         self.assertEqual(done.returncode, 0, (args, done.stderr))
         return done.stdout
 
@@ -323,8 +323,8 @@ class CliOverTls(TlsTestCase):
         await self.done("publish", f"wss://{user}localhost:{self.port}/r", "--ca", self.cert, input=row(1))
         # Certificates may name an IP address, and an API key works like a password.
         await self.done("publish", f"wss://127.0.0.1:{self.port}/r", "--ca", self.cert, token=self.key, input=row(2))
-        told = await self.done("subscribe", f"wss://{user}localhost:{self.port}/r?offset=0", "--ca", self.cert, "--rows", "--limit", 2)
-        self.assertEqual([json.loads(line)["id"] for line in told.splitlines()], [1, 2])
+        output = await self.done("subscribe", f"wss://{user}localhost:{self.port}/r?offset=0", "--ca", self.cert, "--rows", "--limit", 2)
+        self.assertEqual([json.loads(line)["id"] for line in output.splitlines()], [1, 2])
 
     async def test_remote_manages_streams_over_tls(self):
         schema = self.broker.home / "schema.json"
@@ -337,7 +337,7 @@ class CliOverTls(TlsTestCase):
     async def test_tls_and_credential_errors_are_explained_without_leaking_the_password(self):
         uri = f"wss://ops:{PASSWORD}@localhost:{self.port}/r"
         other, _ = certificate(self.broker.home, "other")
-        for args, status, says in [
+        for args, status, expected_text in [
             (("subscribe", uri, "--wait", 30), 3, "--ca FILE"),
             (("subscribe", uri, "--ca", other), 3, "--ca FILE"),
             (("subscribe", uri, "--ca", self.key_file), 4, "no certificate"),
@@ -348,7 +348,7 @@ class CliOverTls(TlsTestCase):
         ]:
             done = await self.command(*args, input=row(9))
             self.assertEqual(done.returncode, status, (args, done.stderr))
-            self.assertIn(says, done.stderr)
+            self.assertIn(expected_text, done.stderr)
             self.assertNotIn(PASSWORD, done.stderr)
         # A broker without TLS.
         async with Broker(stream("r", A)) as clear:
@@ -362,8 +362,8 @@ class ShardLimitsOverTls(TlsTestCase):
 
     settings = dict(max_shard_backlog_bytes=8 << 20, max_shard_buffer_bytes=2 << 20, compression=True, keepalive_ping_s=600)
 
-    async def greeted(self, name: str, **how):
-        socket = await self.connect(name, **how)
+    async def greeted(self, name: str, **options):
+        socket = await self.connect(name, **options)
         self.addCleanup(socket.transport.abort)
         await socket.recv()
         return socket
@@ -386,7 +386,7 @@ class ShardLimitsOverTls(TlsTestCase):
         self.assertEqual(sorted(sum(offsets, [])), list(range(1, 41)))
 
     async def test_shed_subscriber_gets_whole_frames_with_or_without_compression(self):
-        stalled = [await self.greeted("r", compression=how) for how in (None, "deflate")]
+        stalled = [await self.greeted("r", compression=options) for options in (None, "deflate")]
         for socket in stalled:
             socket.transport.pause_reading()
         publisher = await self.greeted("r?publish")
@@ -443,8 +443,8 @@ class ClientCertificates(TlsTestCase):
     async def test_client_certificate_is_required_in_addition_to_credentials(self):
         self.assertEqual(codes(await self.secret(upgrade("/r", basic()))), [101])
         self.assertEqual(codes(await self.secret(upgrade("/r"))), [401])
-        stranger = certificate(self.broker.home, "stranger")
-        for own in (None, stranger):
+        untrusted = certificate(self.broker.home, "stranger")
+        for own in (None, untrusted):
             self.assertEqual(await self.response_with_certificate(own), b"")
 
     async def test_revoked_certificate_is_rejected(self):
@@ -462,13 +462,13 @@ class ClientCertificates(TlsTestCase):
         for own in (kept, without_list):
             self.assertEqual(codes(await self.response_with_certificate(own)), [101])
         earlier = revocation(authority, kept[0])
-        for lists, says in [
+        for lists, expected_text in [
             ("-----BEGIN X509 CRL-----\nMAA=\n-----END X509 CRL-----\n", "invalid certificate revocation list"),
             (earlier + revocation(authority, revoked[0]), "two certificate revocation lists from one CA"),
             (earlier + revocation(authority, revoked[0], "http://ca.example/crl"), "two certificate revocation lists from one CA"),
         ]:
             signers.write_text(before + lists)
-            await self.reload(says)
+            await self.reload(expected_text)
             self.assertEqual(await self.response_with_certificate(revoked), b"")
 
 
@@ -480,9 +480,9 @@ class UntrustedClientHello(TlsTestCase):
         self.broker.adapter.settings["log"] = "info"
         await self.broker.restart()
         name = b"\0\0" + sized(sized(b"\0" + sized(b"\x7f" * 16_000)))
-        hello = b"\1" + sized(b"\3\3" + bytes(32) + b"\0" + sized(b"\x13\x01") + b"\1\0" + sized(name), 3)
+        greeting = b"\1" + sized(b"\3\3" + bytes(32) + b"\0" + sized(b"\x13\x01") + b"\1\0" + sized(name), 3)
         before = self.broker.log_path.stat().st_size
         with socket.create_connection(("127.0.0.1", self.port), TIMEOUT_S) as peer:
-            peer.sendall(b"\x16\3\1" + sized(hello))
+            peer.sendall(b"\x16\3\1" + sized(greeting))
             self.assertEqual(peer.recv(1), b"\x15")
         self.assertLess(self.broker.log_path.stat().st_size - before, 10_000)

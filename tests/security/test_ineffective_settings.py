@@ -17,21 +17,21 @@ class IneffectiveSettingWarnings(unittest.TestCase):
         """Runs a command that must succeed and returns its stderr."""
         for name, text in (files or {}).items():
             (self.home / name).write_text(text)
-        how = {"cwd": self.home, "env": os.environ | (env or {}), "capture_output": True, "text": True, "timeout": 60}
-        done = subprocess.run([str(ADAPTER.program()), *map(str, args)], **how)
+        options = {"cwd": self.home, "env": os.environ | (env or {}), "capture_output": True, "text": True, "timeout": 60}
+        done = subprocess.run([str(ADAPTER.program()), *map(str, args)], **options)
         self.assertEqual(done.returncode, 0, done.stderr)
         return done.stderr
 
-    def check_policy(self, text: str, *more, **how) -> str:
+    def check_policy(self, text: str, *more, **options) -> str:
         (self.home / "policy.toml").write_text(text)
-        return self.stderr_of("--check", "--policy", "policy.toml", *more, **how)
+        return self.stderr_of("--check", "--policy", "policy.toml", *more, **options)
 
     def test_only_an_explicit_log_level_suppresses_warnings(self):
         issuer = '[[issuer]]\nissuer = "i"\naudience = "a"\njwks_file = "none"\ngrants = "*"\n'
-        heard = ["warn", "warning", "info ", "streamcast_journal=debug", "off, streamcast_auth=warn"]
-        for value in [*heard, "off", "error", "streamcast=error"]:
+        enabled_levels = ["warn", "warning", "info ", "streamcast_journal=debug", "off, streamcast_auth=warn"]
+        for value in [*enabled_levels, "off", "error", "streamcast=error"]:
             with self.subTest(value):
-                self.assertEqual("cannot load a token issuer's JWKS" in self.check_policy(issuer, env={"STREAMCAST_LOG": value}), value in heard)
+                self.assertEqual("cannot load a token issuer's JWKS" in self.check_policy(issuer, env={"STREAMCAST_LOG": value}), value in enabled_levels)
 
     def test_config_keys_misplaced_in_a_schema_table_cause_a_warning(self):
         schema = '[[stream]]\nname = "r"\n[stream.schema]\n"$schema" = "x"\nrequired = ["a"]\n'
@@ -47,19 +47,19 @@ class IneffectiveSettingWarnings(unittest.TestCase):
 
         self.assertNotIn("warning", self.stderr_of("keys", "add", "etl"))
         self.assertEqual(self.check_policy(policy(), "--keys", "keys.json"), "")
-        for text, says in [
+        for text, expected_text in [
             (policy(origin="https://app.example:443"), "default port :443"),
             (policy(streams="*.eu"), "*.eu"),
             (policy(streams="a,b"), "a,b"),
             (policy(name="ETL"), "grants nothing"),
         ]:
-            with self.subTest(says):
-                self.assertIn(says, self.check_policy(text, "--keys", "keys.json"))
+            with self.subTest(expected_text):
+                self.assertIn(expected_text, self.check_policy(text, "--keys", "keys.json"))
         self.assertIn('warning: " b"', self.stderr_of("keys", "add", "other", "--grant", "data.read=a, b"))
 
     def test_issuer_without_a_usable_signing_key_causes_a_warning(self):
         issuer = '[[issuer]]\nissuer = "i"\naudience = "a"\njwks_file = "jwks.json"\ngrants = "*"\n'
         rsa = '{"kty": "RSA", "alg": "%s", "n": "AQAB", "e": "AQAB"}'
-        for keys, is_told in [(rsa % "RS256", False), (rsa % "PS256", True), ('{"kty": "oct", "k": "AQAB"}', True), ("", True)]:
+        for keys, expect_warning in [(rsa % "RS256", False), (rsa % "PS256", True), ('{"kty": "oct", "k": "AQAB"}', True), ("", True)]:
             with self.subTest(keys):
-                self.assertEqual("has no key" in self.check_policy(issuer, files={"jwks.json": '{"keys": [%s]}' % keys}), is_told)
+                self.assertEqual("has no key" in self.check_policy(issuer, files={"jwks.json": '{"keys": [%s]}' % keys}), expect_warning)

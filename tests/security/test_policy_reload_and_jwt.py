@@ -60,16 +60,16 @@ class PolicyReload(AuthTestCase):
 
     async def test_revocation_ends_waiting_http_reads(self):
         target = "/v1/streams/r/entries?after=head"
-        asked = [
+        cases = [
             request("GET", target, basic() | {"Accept": "text/event-stream"}), request("GET", f"{target}&wait=30", basic()),
             request("GET", f"{target}&wait=30&limit=5", basic() | {"Accept": "application/x-ndjson"}),
         ]
         # Authenticate each connection with another request first, so that no password check races with the reload.
         known = request("GET", "/v1/access", basic())
-        there = [asyncio.Event() for _ in asked]
+        stored = [asyncio.Event() for _ in cases]
         readers = [asyncio.create_task(answers(self.port, known + sent, until=b"authentication_required", reached=reached))
-                   for sent, reached in zip(asked, there)]
-        await asyncio.wait_for(asyncio.gather(*(reached.wait() for reached in there)), TIMEOUT_S)
+                   for sent, reached in zip(cases, stored)]
+        await asyncio.wait_for(asyncio.gather(*(reached.wait() for reached in stored)), TIMEOUT_S)
         # HTTP is single-threaded, so the reads have been admitted once this later request is answered.
         self.assertEqual((await http(self.port, "GET", "/healthz")).code, 200)
         self.rules.write_text(self.rules.read_text().replace('"data.read" = "r"', '"data.read" = "q"'))
@@ -87,8 +87,8 @@ class PolicyReload(AuthTestCase):
 
     async def test_revocation_aborts_a_running_download(self):
         """The download exceeds the socket buffers, and the client pauses after its first bytes."""
-        made = await http(self.port, "POST", "/v1/streams", headers=basic("ops"), body=b'{"name":"big"}')
-        self.assertEqual(made.code, 201, made.text)
+        created = await http(self.port, "POST", "/v1/streams", headers=basic("ops"), body=b'{"name":"big"}')
+        self.assertEqual(created.code, 201, created.text)
         entries, times = json.dumps({"entries": [{"s": "x" * 7000}] * 1000}).encode(), 5
         for _ in range(times):
             inserted = await http(self.port, "POST", "/v1/streams/big/entries", headers=basic("ops"), body=entries)
@@ -144,8 +144,8 @@ class PolicyReload(AuthTestCase):
         self.assertEqual(json.loads(declared.text)["streams"], [])
 
     async def test_insert_is_reauthorized_after_waiting_for_a_slow_validator(self):
-        made = {"name": "slow", "validator": "entry.l.all(a, entry.l.all(b, a <= b))"}
-        self.assertEqual((await http(self.port, "POST", "/v1/streams", headers=basic("ops"), body=json.dumps(made).encode())).code, 201)
+        created = {"name": "slow", "validator": "entry.l.all(a, entry.l.all(b, a <= b))"}
+        self.assertEqual((await http(self.port, "POST", "/v1/streams", headers=basic("ops"), body=json.dumps(created).encode())).code, 201)
         body = json.dumps({"entries": [{"l": [0] * 500}] * 4}).encode()
         waiting = [await asyncio.open_connection("127.0.0.1", self.port) for _ in range(60)]
         for _, writer in waiting:
@@ -194,10 +194,10 @@ class PolicyReload(AuthTestCase):
         await self.check_reset_guesses_are_counted(lambda fields: request("GET", "/stats", fields))
 
     async def test_concurrent_logins_share_one_password_check(self):
-        began = time.monotonic()
+        started_at = time.monotonic()
         found = await asyncio.gather(*(self.codes(upgrade("/r", basic())) for _ in range(200)))
         self.assertEqual(found, [[101]] * 200)
-        self.assertLess(time.monotonic() - began, TIMEOUT_S)
+        self.assertLess(time.monotonic() - started_at, TIMEOUT_S)
 
 
 class JwtAuthentication(AuthTestCase):
@@ -240,7 +240,7 @@ class JwtAuthentication(AuthTestCase):
             url = f"https://127.0.0.1:{issuer.sockets[0].getsockname()[1]}/keys"
             self.rules.write_text(self.rules.read_text().replace('jwks_file = "jwks.json"', f'jwks_url = "{url}"'))
             await self.broker.restart()
-            await eventually(lambda: "invalid peer certificate" in self.log(), "the log says why there are no keys")
+            await eventually(lambda: "invalid peer certificate" in self.log(), "the certificate error was not logged")
             self.assertEqual(await self.metric("streamcast_failing_issuers"), 1)
             self.assertEqual(await self.codes(upgrade("/r", self.token())), [1013])
             with mock.patch.dict(os.environ, SSL_CERT_FILE=str(cert)):
@@ -249,15 +249,15 @@ class JwtAuthentication(AuthTestCase):
             self.assertEqual(await self.metric("streamcast_failing_issuers"), 0)
 
     async def test_outbox_retries_while_the_issuer_is_unavailable_at_startup(self):
-        keys, away = self.broker.home / "jwks.json", self.broker.home / "away.json"
-        keys.rename(away)
+        keys, moved = self.broker.home / "jwks.json", self.broker.home / "away.json"
+        keys.rename(moved)
         self.broker.config["streams"][0]["exactly_once"] = True
         await self.broker.restart()
         token = self.token(exp=time.time() + 3600)
         async with retrying_outbox(self.broker, token) as (out, _):
             self.assertEqual(await self.codes(request("GET", "/v1/streams", token)), [503])
             self.assertEqual(await self.codes(upgrade("/r", self.token(iss="x"))), [401])
-            away.rename(keys)
+            moved.rename(keys)
             await out.flush(TIMEOUT_S)
             self.assertEqual(await out.landed(1), 1)
 
@@ -267,15 +267,15 @@ class JwtAuthentication(AuthTestCase):
         self.assertEqual(await self.broker.stop(), 0)
 
     async def test_tokens_appear_in_no_log_line_or_response(self):
-        tokens, said = [self.token(), self.token(aud="x"), self.token(iss="x"), self.token(exp=1), self.token({"kid": "x"})], b""
+        tokens, received = [self.token(), self.token(aud="x"), self.token(iss="x"), self.token(exp=1), self.token({"kid": "x"})], b""
         for token in tokens:
             for sent in upgrade("/r", token), request("GET", "/v1/access", token), request("DELETE", "/v1/streams/r", token):
-                said += await answers(self.port, sent, quiet=0.02)
-        self.assertEqual(set(codes(said)), {101, 200, 401, 403})
-        said = said.decode(errors="replace") + (await http(self.port, "GET", "/metrics", headers=basic("ops"))).text + self.log()
+                received += await answers(self.port, sent, quiet=0.02)
+        self.assertEqual(set(codes(received)), {101, 200, 401, 403})
+        received = received.decode(errors="replace") + (await http(self.port, "GET", "/metrics", headers=basic("ops"))).text + self.log()
         for token in tokens:
             for part in token["Authorization"].split(".")[1:]:
-                self.assertNotIn(part, said)
+                self.assertNotIn(part, received)
 
     async def test_token_is_accepted_until_it_expires(self):
         self.assertEqual(await self.codes(upgrade("/r", self.token())), [101])
@@ -302,6 +302,6 @@ class JwtAuthentication(AuthTestCase):
         self.assertEqual((end.exception.rcvd.code, end.exception.rcvd.reason), (4401, '{"error":"credentials_expired"}'))
         self.assertGreaterEqual(time.time(), until - 0.1)
         # The earlier successful validation is still cached.
-        await eventually(lambda: time.time() > until, "its end")
+        await eventually(lambda: time.time() > until, "the token did not expire")
         self.assertEqual((await http(self.port, "GET", "/v1/streams/r/entries", headers=token)).code, 401)
         self.assertEqual(await self.codes(upgrade("/r", token)), [401])

@@ -31,25 +31,25 @@ class RemoteWithStreamScopedKey(AuthTestCase):
         await self.reload("policy reloaded")
         schema = self.broker.home / "schema.json"
         schema.write_text(json.dumps(A))
-        has_asked = is_repeated = False
+        request_seen = is_repeated = False
 
-        def meddle(data, is_answer):
+        def intercept(data, is_answer):
             """After the serve request, drops the command's GET requests until the operation has failed and been retried."""
-            nonlocal has_asked
-            has_asked |= b"/desired" in data
-            return None if has_asked and not is_repeated and data.startswith(b"GET") else data
+            nonlocal request_seen
+            request_seen |= b"/desired" in data
+            return None if request_seen and not is_repeated and data.startswith(b"GET") else data
 
-        async with proxy(self.broker, meddle) as uri:
-            words = "remote", "--broker", f"http://{urlsplit(uri).netloc}", "create", "absent", "--schema", schema, "--open-existing"
-            how = {"env": os.environ | {"STREAMCAST_TOKEN": key}, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-            command = await asyncio.create_subprocess_exec(ADAPTER.program(), *words, **how)
+        async with proxy(self.broker, intercept) as uri:
+            args = "remote", "--broker", f"http://{urlsplit(uri).netloc}", "create", "absent", "--schema", schema, "--open-existing"
+            options = {"env": os.environ | {"STREAMCAST_TOKEN": key}, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+            command = await asyncio.create_subprocess_exec(ADAPTER.program(), *args, **options)
             headers = basic("ops") | conditions(STREAM, await self.failed_revision())
             again = await http(self.port, "PUT", f"{STREAM}/desired", headers=headers, body=b'{"state":"serving"}')
             self.assertEqual((again.code, command.returncode), (202, None))
             is_repeated = True
-            told, _ = await asyncio.wait_for(command.communicate(), 2 * TIMEOUT_S)
+            output, _ = await asyncio.wait_for(command.communicate(), 2 * TIMEOUT_S)
         self.assertNotEqual((await self.get(STREAM))["observed"]["state"], "serving")
-        self.assertEqual(command.returncode, 3, told)
+        self.assertEqual(command.returncode, 3, output)
 
     async def test_retried_operation_is_not_reported_as_failed_while_queued(self):
         key = tool("keys", "add", "own", "--grant", "control.*=absent", "--file", self.keys)
@@ -59,8 +59,8 @@ class RemoteWithStreamScopedKey(AuthTestCase):
         ops = "remote", "--broker", f"http://ops:{PASSWORD}@127.0.0.1:{self.port}"
         tool(*ops, "create", "absent", "--schema", schema, "--open-existing", "--stopped")
         # Use HTTP directly: the command's exit code would depend on whether the operation has failed yet.
-        asked = await http(self.port, "PUT", f"{STREAM}/desired", headers=basic("ops") | conditions(STREAM, 1), body=b'{"state":"serving"}')
-        self.assertEqual(asked.code, 202)
+        sent_request = await http(self.port, "PUT", f"{STREAM}/desired", headers=basic("ops") | conditions(STREAM, 1), body=b'{"state":"serving"}')
+        self.assertEqual(sent_request.code, 202)
         await self.failed_revision()
         tool(*ops, "create", "ahead", "--schema", schema, "--stopped")
         # The FIFO has no writer, so the operation that reads it blocks forever.

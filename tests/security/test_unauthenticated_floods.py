@@ -17,10 +17,10 @@ class UnauthenticatedFloods(AuthTestCase):
 
     async def assert_responsive(self):
         """Asserts that clients are served sooner than the ten-second timeout of the idle connections."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         self.assertEqual(await self.codes(upgrade("/r", basic())), [101])
         self.assertEqual((await http(self.port, "GET", "/healthz")).code, 200)
-        self.assertLess(time.monotonic() - began, 9)
+        self.assertLess(time.monotonic() - started_at, 9)
 
     async def test_slow_request_heads_time_out(self):
         """200 peers send one byte per second. Other clients are served meanwhile, and the slow peers are disconnected."""
@@ -77,11 +77,11 @@ class UnauthenticatedFloods(AuthTestCase):
         """Password hashing runs on its own threads, so it does not block the shards."""
         await self.assert_responsive()
         took = []
-        for turn in range(5):
-            guesses = [asyncio.create_task(self.codes(upgrade("/r", basic("ann", f"guess {turn}-{number}")))) for number in range(100)]
-            began = time.monotonic()
+        for iteration in range(5):
+            guesses = [asyncio.create_task(self.codes(upgrade("/r", basic("ann", f"guess {iteration}-{number}")))) for number in range(100)]
+            started_at = time.monotonic()
             self.assertEqual(await self.codes(upgrade("/r?publish", {"Authorization": f"Bearer {self.key}"})), [101])
-            took.append(time.monotonic() - began)
+            took.append(time.monotonic() - started_at)
             before = sum(guess.done() for guess in guesses)
             # A check that times out in the queue gets close 1013.
             found = await asyncio.gather(*guesses)
@@ -89,7 +89,7 @@ class UnauthenticatedFloods(AuthTestCase):
             # The key must be accepted quickly, or at least well ahead of the queue. Retry in case the machine stalled.
             if took[-1] < 2 or before < len(guesses) // 2:
                 return
-        self.fail(f"let in after {took} s")
+        self.fail(f"accepted only after {took} s")
 
 
 class SlowPasswordChecks(AuthTestCase):
@@ -112,9 +112,9 @@ class SlowPasswordChecks(AuthTestCase):
 
     async def test_password_check_timeout_gives_503_or_1013(self):
         first = asyncio.create_task(answers(self.port, request("GET", "/v1/streams", basic("slow"))))
-        await eventually(lambda: self.cpu_seconds("auth-0") > 0.1, "the thread does nothing")
-        asked = [request("GET", "/v1/streams", basic()), upgrade("/r", basic()), upgrade("/r?publish", basic())]
-        found = await asyncio.gather(first, *(answers(self.port, sent) for sent in asked))
+        await eventually(lambda: self.cpu_seconds("auth-0") > 0.1, "the authentication thread is idle")
+        sent_request = [request("GET", "/v1/streams", basic()), upgrade("/r", basic()), upgrade("/r?publish", basic())]
+        found = await asyncio.gather(first, *(answers(self.port, sent) for sent in sent_request))
         self.assertEqual([codes(answer) for answer in found], [[503], [503], [1013], [1013]], found)
         self.assertFalse(any(GREETING in answer for answer in found))
         for answer in found[:2]:
@@ -123,7 +123,7 @@ class SlowPasswordChecks(AuthTestCase):
 
     async def test_pending_password_check_gets_1013_at_shutdown(self):
         waiting = asyncio.create_task(self.codes(upgrade("/r", basic("slow"))))
-        await eventually(lambda: self.cpu_seconds("auth-0") > 0.1, "the thread does nothing")
+        await eventually(lambda: self.cpu_seconds("auth-0") > 0.1, "the authentication thread is idle")
         self.broker.signal(signal.SIGTERM)
         self.assertEqual(await waiting, [1013])
 
@@ -131,7 +131,7 @@ class SlowPasswordChecks(AuthTestCase):
         allow_many_sockets()
         first = asyncio.create_task(answers(self.port, request("GET", "/v1/streams", basic("slow"))))
         self.addCleanup(first.cancel)
-        await eventually(lambda: self.cpu_seconds("auth-0") > 0.1, "the thread does nothing")
+        await eventually(lambda: self.cpu_seconds("auth-0") > 0.1, "the authentication thread is idle")
         # One more than the queue holds.
         others = [asyncio.create_task(self.codes(upgrade("/r", basic("ann", f"guess {number}")))) for number in range(513)]
         self.addCleanup(lambda: [other.cancel() for other in others])

@@ -44,14 +44,14 @@ class TlsTestCase(AuthTestCase):
     def uri(self, name: str) -> str:
         return f"wss://localhost:{self.port}/{name}"
 
-    def connect(self, name: str, user: str = "ops", **how):
+    def connect(self, name: str, user: str = "ops", **options):
         # Relax the client's timeouts so that a stalled machine does not fail the test.
-        patient = {"open_timeout": TIMEOUT_S, "ping_interval": None}
-        how = {"ssl": self.context, "additional_headers": basic(user), "max_size": None, "compression": None} | patient | how
-        return websockets.connect(self.uri(name), **how)
+        relaxed_timeouts = {"open_timeout": TIMEOUT_S, "ping_interval": None}
+        options = {"ssl": self.context, "additional_headers": basic(user), "max_size": None, "compression": None} | relaxed_timeouts | options
+        return websockets.connect(self.uri(name), **options)
 
-    async def secret(self, sent: bytes, **how) -> bytes:
-        return await answers(self.port, sent, ssl=self.context, server_hostname="localhost", **how)
+    async def secret(self, sent: bytes, **options) -> bytes:
+        return await answers(self.port, sent, ssl=self.context, server_hostname="localhost", **options)
 
     async def makers(self) -> tuple[int, int]:
         """Returns the number of connections encrypted by the kernel and by shards."""

@@ -31,11 +31,11 @@ class SteadyLoad:
         self.failures: list[str] = []
 
     async def publisher(self, broker: Broker, name: str, query: str, batch: int) -> None:
-        peer, hello = await broker.attach(name, query)
+        peer, greeting = await broker.attach(name, query)
         seq, pause = 1, batch / ROWS_PER_SECOND
         while not self.stop.is_set():
             text = rows(seq, batch, "x" * 400) if batch > 1 else row(seq, "y")
-            peer.send((f"[{seq},{text}]" if "publisher" in hello else text).encode())
+            peer.send((f"[{seq},{text}]" if "publisher" in greeting else text).encode())
             reply = json.loads(await peer.first())
             if len(reply.get("ok", ())) != batch:
                 self.failures.append(f"reply {reply}")
@@ -45,8 +45,8 @@ class SteadyLoad:
             await asyncio.sleep(pause)
 
     async def subscriber(self, broker: Broker, name: str, query: str = "", gaps: bool = False) -> None:
-        peer, hello = await broker.attach(name, query)
-        last = hello["end_offset"] - 1
+        peer, greeting = await broker.attach(name, query)
+        last = greeting["end_offset"] - 1
         while not self.stop.is_set():
             try:
                 taken = await asyncio.wait_for(peer.take(), 5)
@@ -64,12 +64,12 @@ class SteadyLoad:
         """Repeatedly replays the last 3,000 rows and disconnects, alternating between a close frame and a reset."""
         back = 0
         while not self.stop.is_set():
-            first, hello = await broker.attach(name)
+            first, greeting = await broker.attach(name)
             first.close()
-            start = max(1, hello["end_offset"] - 3000)
-            peer, hello = await broker.attach(name, f"?offset={start}")
+            start = max(1, greeting["end_offset"] - 3000)
+            peer, greeting = await broker.attach(name, f"?offset={start}")
             got = 0
-            while got < hello["replay"][1] - start:
+            while got < greeting["replay"][1] - start:
                 got += len(await peer.take())
             self.replays += 1
             back += 1
@@ -102,9 +102,9 @@ class SteadyLoad:
             peer.abort()
 
     async def sampler(self, broker: Broker) -> None:
-        began = time.monotonic()
+        started_at = time.monotonic()
         while not self.stop.is_set():
-            self.memory.append((time.monotonic() - began, broker.resident_bytes()))
+            self.memory.append((time.monotonic() - started_at, broker.resident_bytes()))
             self.files.append(broker.open_files())
             self.feeds.append(int(sum(count for name, count in (await broker.metrics()).items() if name.startswith("streamcast_feeds{"))))
             if len(self.memory) % 12 == 1:

@@ -87,7 +87,7 @@ class Api:
                 return found
             if page["cursor"] != after:
                 after, moved = page["cursor"], time.monotonic()
-            assert time.monotonic() - moved < self.timeout, f"the cursor stays at {after}, before the head {page['head']}"
+            assert time.monotonic() - moved < self.timeout, f"the cursor is stuck at {after}, before the head {page['head']}"
 
 
 def until(condition, timeout: float = 60):
@@ -97,7 +97,7 @@ def until(condition, timeout: float = 60):
         value = condition()
         if value:
             return value
-        assert time.monotonic() < deadline, "it did not happen in time"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.02)
 
 

@@ -156,8 +156,8 @@ class Broker(Server):
 
     async def log_of(self, name: str) -> list[list]:
         """Replays the stream and returns every row as `[offset, ts, row]`."""
-        peer, hello = await self.attach(name, "?offset=0")
-        start, end = hello["replay"]
+        peer, greeting = await self.attach(name, "?offset=0")
+        start, end = greeting["replay"]
         found: list[list] = []
         while (found[-1][0] + 1 if found else start) < end:
             found += parsed(await peer.take())
@@ -185,7 +185,7 @@ class Broker(Server):
 
     async def ready(self) -> None:
         """Waits until the first startup is complete. One shard can answer before the others have started."""
-        await eventually(lambda: "streamcast-uring listens on" in self.log_path.read_text(), "it is not ready")
+        await eventually(lambda: "streamcast-uring listens on" in self.log_path.read_text(), "the broker did not become ready")
 
 
 @asynccontextmanager
@@ -245,5 +245,5 @@ async def wait_for_metric(broker: Broker, name: str, is_it) -> float:
             while not is_it(found := sum(value for key, value in (await broker.metrics()).items() if name in key)):
                 await asyncio.sleep(0.05)
     except TimeoutError:
-        raise AssertionError(f"{name} stays at {found}") from None
+        raise AssertionError(f"{name} is stuck at {found}") from None
     return found

@@ -8,24 +8,24 @@ from support.broker import ADAPTER, TIMEOUT_S, AsyncTestCase, Broker, http, row
 
 
 class CliTestCase(AsyncTestCase):
-    async def begin(self, *args, prefix=(), **how) -> asyncio.subprocess.Process:
-        how = {"stdin": PIPE, "stdout": PIPE, "stderr": PIPE} | how
-        process = await asyncio.create_subprocess_exec(*prefix, ADAPTER.program(), *map(str, args), **how)
+    async def begin(self, *args, prefix=(), **options) -> asyncio.subprocess.Process:
+        options = {"stdin": PIPE, "stdout": PIPE, "stderr": PIPE} | options
+        process = await asyncio.create_subprocess_exec(*prefix, ADAPTER.program(), *map(str, args), **options)
         self.addAsyncCleanup(process.wait)
         self.addCleanup(lambda: process.returncode is None and process.kill())
         return process
 
     async def end(self, process, code: int = 0, given: bytes = b"") -> str:
         """Waits for the process and checks its exit code. Returns stdout on success, otherwise stderr."""
-        out, told = await asyncio.wait_for(process.communicate(given), TIMEOUT_S)
-        self.assertEqual(process.returncode, code, told)
-        return (told if code else out).decode()
+        out, stderr = await asyncio.wait_for(process.communicate(given), TIMEOUT_S)
+        self.assertEqual(process.returncode, code, stderr)
+        return (stderr if code else out).decode()
 
-    async def command(self, *args, code: int = 0, given: bytes = b"", **how) -> str:
-        return await self.end(await self.begin(*args, **how), code, given)
+    async def command(self, *args, code: int = 0, given: bytes = b"", **options) -> str:
+        return await self.end(await self.begin(*args, **options), code, given)
 
-    def remote(self, broker: Broker, *words, **how):
-        return self.command("remote", "--broker", f"http://127.0.0.1:{broker.port}", *words, **how)
+    def remote(self, broker: Broker, *args, **options):
+        return self.command("remote", "--broker", f"http://127.0.0.1:{broker.port}", *args, **options)
 
 
 async def wait_for_stderr(process, text: str) -> None:

@@ -12,7 +12,7 @@ from support.disks import fill
 
 async def fill_all(disk: Path, broker: Broker, leave: int = 0) -> None:
     """Fills the disk, leaving only the preallocated WAL and `leave` bytes."""
-    await eventually(lambda: (broker.root / "journal.db-wal").stat().st_size >= 20 << 20, "the whole log")
+    await eventually(lambda: (broker.root / "journal.db-wal").stat().st_size >= 20 << 20, "the WAL was not fully preallocated")
     fill(disk, leave)
 
 
@@ -35,4 +35,4 @@ def use_up_inodes(disk: Path) -> None:
     if subprocess.run(["stat", "-f", "-c", "%T", disk], capture_output=True, text=True).stdout.strip() == "tmpfs":
         subprocess.run(["mount", "-o", "remount,nr_inodes=4096", disk], check=True)
     take_inodes(disk)
-    assert os.statvfs(disk).f_bavail * os.statvfs(disk).f_frsize > 8 << 20, "it lacks bytes as well"
+    assert os.statvfs(disk).f_bavail * os.statvfs(disk).f_frsize > 8 << 20, "the disk is out of bytes as well as inodes"

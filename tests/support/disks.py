@@ -51,7 +51,7 @@ def fill(disk: Path, leave: int) -> Path:
         with contextlib.suppress(OSError):
             while remaining > 0:
                 remaining -= out.write(b"\0" * min(remaining, 65_536))
-    assert ballast.stat().st_size > 4 << 20, "nothing to free later"
+    assert ballast.stat().st_size > 4 << 20, "the ballast file is too small"
     return ballast
 
 
@@ -99,5 +99,5 @@ def unmounted(broker, mount: Path | None = None, *idle: Path):
         disk = mount.rename(broker.home / "disk")
     mount.mkdir()
     yield
-    assert not (made := list(mount.iterdir())), f"created in the mount point: {made}"
+    assert not (created := list(mount.iterdir())), f"created in the mount point: {created}"
     disk.rename(mount)

@@ -27,10 +27,10 @@ EAGER = "flush_every_s = 0.4, seal_every_s = 0.05, publish_every_s = 0.1, compac
         "target_seal_rows = 500, compact_min_files = 3"
 
 
-def until(condition, what: str, patience: float = TIMEOUT_S) -> None:
-    began = time.monotonic()
+def until(condition, what: str, timeout_s: float = TIMEOUT_S) -> None:
+    started_at = time.monotonic()
     while not condition():
-        assert time.monotonic() - began < patience, f"{what} after {patience} s"
+        assert time.monotonic() - started_at < timeout_s, f"{what} after {timeout_s} s"
         time.sleep(0.1)
 
 
@@ -78,7 +78,7 @@ max_replay = "unbounded"
             if self.process.poll() is not None:
                 break
             time.sleep(0.05)
-        raise AssertionError(f"it does not serve: {self.log()[-2000:]}")
+        raise AssertionError(f"the broker did not start: {self.log()[-2000:]}")
 
     def kill(self) -> None:
         if self.process and self.process.poll() is None:
@@ -88,7 +88,7 @@ max_replay = "unbounded"
     def stop(self) -> None:
         self.process.send_signal(signal.SIGTERM)
         status = self.process.wait(TIMEOUT_S)
-        assert status == 0, f"ended with {status}: {self.log()[-2000:]}"
+        assert status == 0, f"exited with {status}: {self.log()[-2000:]}"
 
     @contextmanager
     def unreachable(self, *idle: Path):
@@ -101,9 +101,9 @@ max_replay = "unbounded"
             if self.process.poll() is None:
                 self.process.send_signal(signal.SIGSTOP)
                 os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
-        away = self.root.rename(self.home / "away")
+        moved = self.root.rename(self.home / "away")
         yield
-        away.rename(self.root)
+        moved.rename(self.root)
         self.process.send_signal(signal.SIGCONT)
 
     def log(self) -> str:
@@ -130,9 +130,9 @@ max_replay = "unbounded"
         """Waits until the end offset of `tier` ("sealed", "published" or "evicted") equals `end`."""
         await asyncio.to_thread(until, lambda: self.metrics()[f"streamcast_stream_{tier}_end_offset"] == end, tier)
 
-    def remote(self, *words) -> int:
+    def remote(self, *args) -> int:
         """Runs a `remote` command against the control API and returns its exit status."""
-        command = [BINARY, "remote", "--broker", f"http://127.0.0.1:{self.port}", *words]
+        command = [BINARY, "remote", "--broker", f"http://127.0.0.1:{self.port}", *args]
         return subprocess.run(command, capture_output=True, timeout=2 * TIMEOUT_S).returncode
 
     def id_schema(self) -> Path:
@@ -141,9 +141,9 @@ max_replay = "unbounded"
         path.write_text('{"properties":{"id":{"type":"integer"}},"required":["id"]}')
         return path
 
-    def publish_to(self, name: str, count: int, *words) -> None:
+    def publish_to(self, name: str, count: int, *args) -> None:
         """Publishes `count` rows to stream `name` with the `publish` command, one per frame."""
-        command = [BINARY, "publish", f"ws://127.0.0.1:{self.port}/{name}", "--batch", "1", *words]
+        command = [BINARY, "publish", f"ws://127.0.0.1:{self.port}/{name}", "--batch", "1", *args]
         subprocess.run(command, input=b'{"id":1}\n' * count, capture_output=True, timeout=TIMEOUT_S, check=True)
 
     async def publish(self, first: int, count: int, per_frame: int = 100) -> int:

@@ -33,5 +33,5 @@ class SharedBucketMixin:
         cls.store = s3.shared()
 
     @property
-    def place(self) -> str:
+    def bucket_prefix(self) -> str:
         return f"{self._testMethodName[5:31]}-{zlib.crc32(self.id().encode()):08x}"

@@ -18,22 +18,22 @@ from support.settings import BINARY
 STALE_ROOT_ERROR = "stale data root"
 
 
-def command(broker: LakeBroker, *words, root=None) -> subprocess.CompletedProcess:
-    words = BINARY, *words, "--config", broker.config, "--root", root or broker.root
-    return subprocess.run(words, capture_output=True, text=True, env=broker.env, timeout=TIMEOUT_S)
+def command(broker: LakeBroker, *args, root=None) -> subprocess.CompletedProcess:
+    args = BINARY, *args, "--config", broker.config, "--root", root or broker.root
+    return subprocess.run(args, capture_output=True, text=True, env=broker.env, timeout=TIMEOUT_S)
 
 
-def killed_at(broker: LakeBroker, step: str, *words, root=None) -> None:
+def killed_at(broker: LakeBroker, step: str, *args, root=None) -> None:
     """Runs a command and kills it at the failpoint `step`. A trial run, which is rolled back, finds the failpoint's number."""
     env = broker.env
     with tempfile.TemporaryDirectory() as before:
         shutil.copytree(broker.home, before, dirs_exist_ok=True)
         broker.env = env | {"STREAMCAST_STEPS": "print"}
-        number = re.search(rf"step (\d+): {step}", command(broker, *words, root=root).stderr)[1]
+        number = re.search(rf"step (\d+): {step}", command(broker, *args, root=root).stderr)[1]
         shutil.rmtree(broker.home)
         shutil.copytree(before, broker.home)
     broker.env = env | {"STREAMCAST_STEPS": number}
-    assert command(broker, *words, root=root).returncode == -9
+    assert command(broker, *args, root=root).returncode == -9
     broker.env = env
 
 
@@ -63,7 +63,7 @@ def delete(broker: LakeBroker, stream: str) -> None:
     """Deletes a stream and waits until the deletion is complete."""
     with closing(Api(broker.port)) as api:
         gone = api.call("DELETE", f"/v1/streams/{stream}", None, {}).json["id"]
-        until(lambda: api.get(f"/v1/streams/{gone}").json["error"].get("details", {}).get("state") == "deleted", "it is not deleted")
+        until(lambda: api.get(f"/v1/streams/{gone}").json["error"].get("details", {}).get("state") == "deleted", "the stream was not deleted")
 
 
 def call(broker: LakeBroker, method: str, path: str, body: dict | None) -> int:
@@ -79,13 +79,13 @@ def is_purged(broker: LakeBroker) -> bool:
 class CommandCase(AsyncCase):
     """Base class with assertions on the outcome of offline commands."""
 
-    def assert_succeeds(self, broker: LakeBroker, *words, **how) -> None:
-        done = command(broker, *words, **how)
+    def assert_succeeds(self, broker: LakeBroker, *args, **options) -> None:
+        done = command(broker, *args, **options)
         self.assertEqual(done.returncode, 0, done.stderr)
 
-    def assert_refused(self, broker: LakeBroker, *words, why: str = STALE_ROOT_ERROR, **how) -> None:
-        done = command(broker, *words, **how)
-        self.assertTrue(done.returncode != 0 and why in done.stderr, (words, done))
+    def assert_refused(self, broker: LakeBroker, *args, reason: str = STALE_ROOT_ERROR, **options) -> None:
+        done = command(broker, *args, **options)
+        self.assertTrue(done.returncode != 0 and reason in done.stderr, (args, done))
 
     async def assert_former_owner_is_fenced(self, former: LakeBroker, published: str, listed, new_owner: LakeBroker, is_recreated: bool) -> None:
         """Has `new_owner` restore and delete the stream while `former` is unreachable, then asserts that `former` does not change the files
@@ -106,9 +106,9 @@ class CommandCase(AsyncCase):
                 await new_owner.publish(100, 1)
                 new_owner.stop()
             left = listed()
-        why = "another stream of the same name" if is_recreated else "was deleted by the data root"
+        reason = "another stream of the same name" if is_recreated else "was deleted by the data root"
         await former.publish(0, 3)
-        until(lambda: why in former.log(), "nothing is refused")
+        until(lambda: reason in former.log(), "the expected rejection did not occur")
         former.stop()
         if not is_recreated:
             # Give journal.ends a new inode, so that the data root looks copied and startup checks the table location.
@@ -118,7 +118,7 @@ class CommandCase(AsyncCase):
             self.assertNotIn("cannot check whether the table is ahead", former.log())
             await former.publish(3, 3)
             former.stop()
-            self.assert_refused(former, "flush", "t", why=why)
+            self.assert_refused(former, "flush", "t", reason=reason)
         self.assertEqual(listed(), left)
 
 
@@ -131,7 +131,7 @@ def writing_to(pipe: Path):
             opened.append(os.open(pipe, os.O_WRONLY | os.O_NONBLOCK))
         return bool(opened)
 
-    until(is_read, f"nobody reads {pipe}")
+    until(is_read, f"no process opened {pipe} for reading")
     return os.fdopen(opened[0], "w")
 
 

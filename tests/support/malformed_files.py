@@ -59,8 +59,8 @@ def deflated(file: bytes) -> bytes:
 
     def number() -> int:
         nonlocal at
-        start, at = at, next(place for place in range(at, len(file)) if file[place] < 0x80) + 1
-        return sum((byte & 0x7F) << 7 * place for place, byte in enumerate(file[start:at])) // 2
+        start, at = at, next(position for position in range(at, len(file)) if file[position] < 0x80) + 1
+        return sum((byte & 0x7F) << 7 * position for position, byte in enumerate(file[start:at])) // 2
 
     def content() -> bytes:
         nonlocal at

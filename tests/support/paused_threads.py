@@ -45,7 +45,7 @@ def thread_of(broker: Broker, name: str) -> int:
     """Returns the id of the oldest thread with this name, waiting until one has named itself. /proc lists threads by age; ids can wrap."""
     deadline = time.monotonic() + TIMEOUT_S
     while not (threads := [thread for thread, found in names_of_threads(broker).items() if found == name]):
-        assert time.monotonic() < deadline, f"there is no {name}"
+        assert time.monotonic() < deadline, f"no thread named {name}"
         time.sleep(0.01)
     return threads[0]
 
@@ -103,5 +103,5 @@ class PausedThreadTestCase(AsyncTestCase):
     async def ready_caller(self, broker: Broker):
         """Like `caller`, but connects and waits for `/readyz`. A shard starts answering slightly before readiness."""
         call = self.caller(broker)
-        await eventually(lambda: call("GET", "/readyz") == 200, "it is not ready")
+        await eventually(lambda: call("GET", "/readyz") == 200, "the broker did not become ready")
         return call

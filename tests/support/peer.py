@@ -114,8 +114,8 @@ class Peer(asyncio.Protocol):
         self._frames()
         self.wake.set()
 
-    def _end(self, why: Exception) -> None:
-        self.ended = self.ended or why
+    def _end(self, reason: Exception) -> None:
+        self.ended = self.ended or reason
         self.writable.set()
         self.wake.set()
 
@@ -164,5 +164,5 @@ def parsed(payloads: list[bytes]) -> list:
     """Parses all payloads with one `json.loads` call. Sentinels between them verify that each is exactly one JSON value."""
     sentinel = -918_273_645
     values = json.loads(b"[%b]" % (b",%d," % sentinel).join(payloads))
-    assert len(values) == 2 * len(payloads) - 1 and values[1::2] == [sentinel] * (len(payloads) - 1), "a payload is not one value"
+    assert len(values) == 2 * len(payloads) - 1 and values[1::2] == [sentinel] * (len(payloads) - 1), "a payload is not exactly one JSON value"
     return values[::2]

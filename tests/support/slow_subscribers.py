@@ -39,11 +39,11 @@ async def until_replay_stalls(broker: Broker) -> None:
     sent, since = 0, time.monotonic()
     async with asyncio.timeout(TIMEOUT_S):
         while True:
-            asked = time.monotonic()
+            sent_request = time.monotonic()
             now = sum(count for name, count in (await broker.metrics()).items() if "sent_bytes_total" in name)
             if now != sent:
                 sent, since = now, time.monotonic()
-            elif sent > 200_000 and asked - since > 3:
+            elif sent > 200_000 and sent_request - since > 3:
                 return
             await asyncio.sleep(0.1)
 
@@ -53,9 +53,9 @@ class StalledSubscriber:
 
     @classmethod
     async def open(cls, broker: Broker, target: str):
-        peer, hello = await broker.attach(target, receive_buffer=TINY)
+        peer, greeting = await broker.attach(target, receive_buffer=TINY)
         peer.transport.pause_reading()
-        return peer, hello
+        return peer, greeting
 
     @staticmethod
     def wake(peer) -> None:

@@ -29,14 +29,14 @@ def edit_stream_metadata(root: Path):
     """Yields the current stream metadata of `r` and writes any changes back."""
     versions = root / "r/r.metadata"
     current = versions / (versions / "version-hint.text").read_text()
-    document = json.loads(current.read_text())
-    yield document
-    current.write_text(json.dumps(document))
+    metadata = json.loads(current.read_text())
+    yield metadata
+    current.write_text(json.dumps(metadata))
 
 
 def expire_retention_grace(root: Path) -> None:
-    with edit_stream_metadata(root) as document:
-        document["pending"]["at"] -= 3_700_000_000
+    with edit_stream_metadata(root) as metadata:
+        metadata["pending"]["at"] -= 3_700_000_000
 
 
 def has_any(broker: Broker, pattern: str) -> bool:

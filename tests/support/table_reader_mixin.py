@@ -51,9 +51,9 @@ class TableReaderMixin:
         db, properties = self.enterContext(readers.connect(keys)), self.store.pyiceberg() if self.store else {}
 
         async def assert_readers_find(wanted: list[tuple]) -> None:
-            document = json.loads((broker.root / "t/t.metadata.json").read_text())
+            metadata = json.loads((broker.root / "t/t.metadata.json").read_text())
             found = []
-            for log in *document["sealed_logs"], document["live_log"]:
+            for log in *metadata["sealed_logs"], metadata["live_log"]:
                 table = f"{log['published'].removeprefix('file://')}/{log['name']}"
                 file = f"{table}/metadata/{version_of(table, properties)}.metadata.json"
                 rows = plain(readers.by_pyiceberg(file, properties))
@@ -86,8 +86,8 @@ class TableReaderMixin:
             self.assert_succeeds(broker, *log_ending_commands(broker)["migrate"])
             await takes(3)
             await assert_readers_find(expected_rows(range(1, 7), 0))
-            for words in ("retain", "t", "--max-age", "1ms"), ("maintain",), ("retain", "t", "--max-age", "none"):
-                self.assert_succeeds(broker, *words)
+            for args in ("retain", "t", "--max-age", "1ms"), ("maintain",), ("retain", "t", "--max-age", "none"):
+                self.assert_succeeds(broker, *args)
             await takes(6)
             await assert_readers_find(expected_rows(range(7, 10), 6))
             broker.root.rename(broker.home / "lost")
