@@ -104,7 +104,7 @@ class BatchEndpointTests(ApiCase):
 
     async def test_official_client_receives_inserted_rows(self):
         if not sc:
-            self.skipTest("the Python package is not here")
+            self.skipTest("the streamcast package is not installed")
         self.api.create("any")
         for name, entry in (("t", {"id": 7, "price": 1.5, "name": None}), ("any", {"deep": {"list": [1, 2.5, "x"]}})):
             async with sc.connect(self.broker.uri(name)) as live:

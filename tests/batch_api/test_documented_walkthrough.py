@@ -81,7 +81,7 @@ def alone() -> bool:
         return False
 
 
-@unittest.skipUnless(shutil.which("curl") and alone(), "needs curl, and a network of its own")
+@unittest.skipUnless(shutil.which("curl") and alone(), "needs curl and a private network namespace")
 class DocumentedWalkthroughTests(AsyncTestCase):
     async def test_walkthrough_output_matches_documentation(self):
         parts = walk()

@@ -385,7 +385,7 @@ class CheckOption(CliTestCase):
 
 
 class ServiceManagerStartup(CliTestCase):
-    @unittest.skipIf(os.geteuid() != 0, "only root gives files away")
+    @unittest.skipIf(os.geteuid() != 0, "only root can change a file's owner")
     async def test_files_created_as_root_belong_to_the_data_root_owner(self):
         root = Path(self.enterContext(tempfile.TemporaryDirectory()))
         os.chown(root, 12_345, 54_321)

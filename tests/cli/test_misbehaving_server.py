@@ -14,7 +14,7 @@ GREETING = {"streamcast": 4, "stream": "r", "end_offset": 9, "stream_id": "one"}
 
 @asynccontextmanager
 async def server(handler=None, page: dict | None = None):
-    """Yields the address of a fake server that handles WebSockets with `talk` and answers other requests with `page`."""
+    """Yields the address of a fake server that handles WebSockets with `handler` and answers other requests with `page`."""
 
     def answer(peer, request):
         return None if "Upgrade" in request.headers else peer.respond(200, json.dumps(page))

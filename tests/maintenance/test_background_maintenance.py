@@ -46,7 +46,7 @@ class OrphanSweepTests(AsyncCase):
                 path.touch()
                 os.utime(path, (0, 0))
             await asyncio.to_thread(broker.start)
-            await asyncio.to_thread(until, lambda: not any(path.exists() for path in left), "orphans stay")
+            await asyncio.to_thread(until, lambda: not any(path.exists() for path in left), "the orphan files were not deleted")
             self.assertEqual(broker.published(), [1])
 
     async def test_sweep_keeps_compacted_file_unknown_to_stale_catalog_and_table(self):
@@ -208,11 +208,11 @@ class ConcurrentTableReadTests(AsyncCase):
             watcher = threading.Thread(target=watch)
             watcher.start()
             # Synchronize so that the reader sees an empty, a partial and a complete table at any speed.
-            await asyncio.to_thread(until, lambda: lengths, "nothing is read")
+            await asyncio.to_thread(until, lambda: lengths, "the table was not read")
             half = await broker.publish(0, 10_000)
-            await asyncio.to_thread(until, lambda: lengths[-1], "no row is in the table")
+            await asyncio.to_thread(until, lambda: lengths[-1], "no row was published")
             last = await broker.publish(half, 10_000)
-            await asyncio.to_thread(until, lambda: lengths and lengths[-1] == last, "rows are not in the table")
+            await asyncio.to_thread(until, lambda: lengths and lengths[-1] == last, "some rows were not published")
             done.set()
             watcher.join()
             self.assertEqual(wrong, [])
@@ -260,7 +260,7 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
             with LakeBroker(head=s3_head(proxy.endpoint, 5), stream=f'published = "s3://tables/{self.bucket_prefix}"', env=s3_env()) as broker:
                 last = await broker.publish(0, 3_000)
                 published = "streamcast_stream_published_end_offset"
-                await asyncio.to_thread(until, lambda: broker.metrics()[published] == last + 1, "nothing is published")
+                await asyncio.to_thread(until, lambda: broker.metrics()[published] == last + 1, "the rows were not published")
                 proxy.fail("refuse")
                 async with broker.subscriber() as (live, _):
                     went, started_at, lag = last, time.monotonic(), 0
@@ -274,9 +274,9 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                 self.assertGreater(lag, OUTAGE_S / 2)
                 # Rows are still sealed, compacted and evicted from the journal, although the table is unreachable.
                 few = lambda now: now["streamcast_stream_sealed_files"] < 60 and now["streamcast_journal_bytes"] < 64 << 20  # noqa: E731
-                await asyncio.to_thread(until, lambda: few(broker.metrics()), "files or journal pile up")
+                await asyncio.to_thread(until, lambda: few(broker.metrics()), "local files or the journal keep growing")
                 failing = lambda: broker.metrics()["streamcast_stream_table_failing"] == 1  # noqa: E731
-                await asyncio.to_thread(until, failing, "the outage does not show", 120)
+                await asyncio.to_thread(until, failing, "the outage was not reported", 120)
                 self.assertEqual(await broker.replay(), [(each + 1, each) for each in range(last)])
                 stopping = time.monotonic()
                 await asyncio.to_thread(broker.stop)
@@ -295,9 +295,9 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                         os.utime(path, (0, 0))
                 proxy.heal()
                 proxy.fail("deny", method="PUT", path="/data/")
-                await asyncio.to_thread(until, lambda: not stray.exists(), "nothing is swept", 120)
+                await asyncio.to_thread(until, lambda: not stray.exists(), "the orphan file was not swept", 120)
                 proxy.heal()
-                await asyncio.to_thread(until, lambda: broker.metrics()[published] == last + 1, "it does not catch up", 120)
+                await asyncio.to_thread(until, lambda: broker.metrics()[published] == last + 1, "publishing did not catch up", 120)
                 properties = self.store.pyiceberg()
                 offsets = await asyncio.to_thread(offsets_of, f"s3://tables/{self.bucket_prefix}/t/t", properties)
                 self.assertEqual(offsets, list(range(1, last + 1)))
@@ -314,7 +314,7 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                 await broker.wait_for_end_offset("published", await broker.publish(0, 500, per_frame=500) + 1)
                 proxy.fail("refuse")
                 await broker.wait_for_end_offset("sealed", await broker.publish(500, 500, per_frame=500) + 1)
-                await asyncio.to_thread(until, lambda: (broker.root / "journal.db-wal").stat().st_size >= 20 << 20, "no whole log")
+                await asyncio.to_thread(until, lambda: (broker.root / "journal.db-wal").stat().st_size >= 20 << 20, "the WAL was not fully preallocated")
                 fill(disk, leave=0)
                 proxy.heal()
                 await broker.wait_for_end_offset("published", 1_001)
@@ -337,12 +337,12 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                 proxy.heal()
                 broker.env |= {"AWS_SECRET_ACCESS_KEY": "expired"}
                 await asyncio.to_thread(broker.start)
-                await asyncio.to_thread(until, lambda: f"access denied to s3://tables/{self.bucket_prefix}/t" in broker.log(), "nobody is told")
+                await asyncio.to_thread(until, lambda: f"access denied to s3://tables/{self.bucket_prefix}/t" in broker.log(), "the error was not logged")
                 await asyncio.to_thread(broker.stop)
                 broker.env |= s3_env()
                 await asyncio.to_thread(broker.start)
                 published = "streamcast_stream_published_end_offset"
-                await asyncio.to_thread(until, lambda: broker.metrics()[published] == last + 1, "it does not catch up")
+                await asyncio.to_thread(until, lambda: broker.metrics()[published] == last + 1, "publishing did not catch up")
 
     def test_stalled_bucket_does_not_block_local_streams_or_responses(self):
         schema = '{"type":"object","properties":{"id":{"type":"integer"}},"required":["id"]}'
@@ -378,14 +378,14 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                 broker.config.write_text(broker.config.read_text().replace(unmerged, served.EAGER))
                 proxy.fail("hold", method="PUT", path=rf"{self.bucket_prefix}/t/t/metadata/.*metadata\.json$", times=1)
                 await asyncio.to_thread(broker.start)
-                await asyncio.to_thread(until, lambda: proxy.struck, "nothing is merged")
+                await asyncio.to_thread(until, lambda: proxy.struck, "no compaction started")
                 broker.kill()
                 # Prevent a new compaction from replacing the interrupted one.
                 broker.config.write_text(broker.config.read_text().replace(served.EAGER, unmerged))
                 await asyncio.to_thread(broker.start)
-                await asyncio.to_thread(until, lambda: "deleted a leftover file" in broker.log(), "the merged file stays")
+                await asyncio.to_thread(until, lambda: "deleted a leftover file" in broker.log(), "the leftover file was not deleted")
                 proxy.heal()
-                await asyncio.to_thread(until, lambda: proxy.late, "the request does not arrive")
+                await asyncio.to_thread(until, lambda: proxy.late, "the delayed request was not delivered")
                 last = await broker.publish(last, 10)
                 await asyncio.to_thread(broker.stop)
                 offsets = await asyncio.to_thread(offsets_of, f"s3://tables/{self.bucket_prefix}/t/t", self.store.pyiceberg())
@@ -403,7 +403,7 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                     await asyncio.sleep(1)
                     await asyncio.to_thread(broker.start)
                     with contextlib.closing(sqlite3.connect(broker.root / "lake.db", check_same_thread=False)) as catalog:
-                        await asyncio.to_thread(until, lambda: not catalog.execute("SELECT 1 FROM files WHERE local").fetchall(), "copies stay")
+                        await asyncio.to_thread(until, lambda: not catalog.execute("SELECT 1 FROM files WHERE local").fetchall(), "the local copies were not evicted")
                     offsets = await asyncio.to_thread(offsets_of, f"s3://tables/{prefix}/t/t", self.store.pyiceberg())
                     self.assertEqual(offsets, list(range(1, last + 1)))
 
@@ -419,7 +419,7 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                 else:
                     published = "streamcast_stream_published_end_offset"
                     everything = lambda: broker.metrics()[published] == last + 1  # noqa: E731
-                    await asyncio.to_thread(until, everything, "nothing is published")
+                    await asyncio.to_thread(until, everything, "the rows were not published")
                 client = self.store.client()
                 # Delete the stream metadata first: it is rewritten as soon as the broker finds the table missing.
                 for key in sorted(self.store.keys("tables", f"{self.bucket_prefix}/")):
@@ -430,4 +430,4 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                 published_offsets = lambda: offsets_of(f"s3://tables/{self.bucket_prefix}/t/t", self.store.pyiceberg())  # noqa: E731
                 await asyncio.to_thread(until, lambda: published_offsets() == list(range(1, last + 1)), "rows are missing")
             has_metadata = lambda: f"{self.bucket_prefix}/t/t.metadata/version-hint.text" in self.store.keys("tables", f"{self.bucket_prefix}/")  # noqa: E731
-            await asyncio.to_thread(until, has_metadata, "the documents are missing")
+            await asyncio.to_thread(until, has_metadata, "the stream metadata is missing")

@@ -50,7 +50,7 @@ class ExternalWriterTests(AsyncCase):
             broker.config.write_text(broker.config.read_text().replace("retention_s = 3600", "retention_s = 1"))
             broker.start()
             await commits(broker, 5)
-            await asyncio.to_thread(until, lambda: len(list(broker.table().glob("metadata/snap-*"))) == 1, "states are left")
+            await asyncio.to_thread(until, lambda: len(list(broker.table().glob("metadata/snap-*"))) == 1, "old snapshots were not expired")
             broker.stop()
             self.assertEqual(broker.published(), [1, 2, 3, 4, 5, 6])
 

@@ -233,13 +233,13 @@ class OfflineCommandTests(unittest.TestCase):
             broker.stop()
             files = [broker.home / f"{name}.arrow" for name in "abc"]
 
-            def write(place: int, ids: list) -> None:
+            def write(position: int, ids: list) -> None:
                 rows = pa.table({"id": ids, "note": [os.urandom(8).hex().ljust(20_000) for _ in ids]})
-                with pa.ipc.new_file(files[place], rows.schema) as file:
+                with pa.ipc.new_file(files[position], rows.schema) as file:
                     file.write_table(rows)
 
-            for place, ids in enumerate([[0, 1], [*range(2, 999), None], [1_000]]):
-                write(place, ids)
+            for position, ids in enumerate([[0, 1], [*range(2, 999), None], [1_000]]):
+                write(position, ids)
             output = command(broker, "ingest", "t", *files)
             self.assertEqual(output.returncode, 4, output.stderr)
             self.assertIn(f"row 998 of {files[1]}", output.stderr)

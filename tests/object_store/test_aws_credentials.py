@@ -50,7 +50,7 @@ class AwsCredentialTests(unittest.TestCase):
         cls.url = f"http://127.0.0.1:{cloud.server_port}"
 
     def assert_start_fails(self, expected_error: str, config: str = "", credentials: str = "", env: dict | None = None) -> None:
-        """Asserts that starting a broker with a new S3 stream fails with a message that matches `said`."""
+        """Asserts that starting a broker with a new S3 stream fails with a message that matches `expected_error`."""
         files = {"AWS_CONFIG_FILE": self.home / "config", "AWS_SHARED_CREDENTIALS_FILE": self.home / "credentials"}
         for file, text in zip(files.values(), (config, credentials)):
             file.write_text(text)

@@ -58,7 +58,7 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
             self.addCleanup(self.proxy.heal)
             broker.start()
             await broker.publish(0, 1)
-            await asyncio.to_thread(until, lambda: self.proxy.struck, "nothing is uploaded")
+            await asyncio.to_thread(until, lambda: self.proxy.struck, "no upload was attempted")
             with closing(Api(broker.port)) as api:
                 self.assertEqual(api.call("DELETE", "/v1/streams/t").status, 202)
                 self.assertEqual(api.get("/stats").json["streams"], [])
@@ -116,7 +116,7 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
         with LakeBroker(EAGER, head, 'published = "s3://tables/hidden"', s3_env()) as broker, closing(Api(broker.port)) as api:
             self.proxy.fail("deny", method="PUT", path="/data/")
             await broker.publish(0, 3)
-            await asyncio.to_thread(until, lambda: broker.metrics()["streamcast_stream_table_failing"], "nothing fails")
+            await asyncio.to_thread(until, lambda: broker.metrics()["streamcast_stream_table_failing"], "the table failure was not reported")
             async with websockets.connect(f"ws://127.0.0.1:{broker.port}/_console") as console:
                 await console.recv()
                 # Wait for a console sample that includes the error and the age of the unpublished rows.
@@ -259,7 +259,7 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
             await broker.wait_for_end_offset("published", 2)
             await broker.publish(1, 1)
             refused = lambda: sum(kind == "deny" for kind, *_ in self.proxy.struck)  # noqa: E731
-            await asyncio.to_thread(until, refused, "nothing expires")
+            await asyncio.to_thread(until, refused, "no snapshot expired")
             before = len(self.proxy.seen)
             await asyncio.sleep(5)
             self.assertEqual([path for _, path in self.proxy.seen[before:] if "%2Fdata%2F" in path], [], "an orphan sweep listed the data directory")
@@ -269,6 +269,6 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
             self.proxy.heal()
             # The backoff is nine times the attempt's duration, so it amplifies any stall of the machine.
             is_gone = lambda: not self.store.keys("tables", "kept/t/t/metadata/00000-")  # noqa: E731
-            await asyncio.to_thread(until, is_gone, "old states stay", 5 * TIMEOUT_S)
+            await asyncio.to_thread(until, is_gone, "old snapshots were not expired", 5 * TIMEOUT_S)
             is_swept = lambda: any("%2Fdata%2F" in path for _, path in self.proxy.seen[before:])  # noqa: E731
-            await asyncio.to_thread(until, is_swept, "the sweep is not made up for")
+            await asyncio.to_thread(until, is_swept, "the missed sweep did not run")

@@ -12,7 +12,7 @@ from support.lake_broker import LakeBroker, offsets_of, until
 from support.lake_case import AsyncCase, SharedBucketMixin, s3_env, s3_head
 
 
-@unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
+@unittest.skipUnless(shutil.which("openssl"), "needs openssl")
 class BucketTlsTests(SharedBucketMixin, AsyncCase):
     @classmethod
     def setUpClass(cls):

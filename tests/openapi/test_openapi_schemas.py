@@ -24,13 +24,13 @@ class OpenApiSchemas(AsyncTestCase):
     async def test_schemas_match_the_brokers_behaviour(self):
         async with Broker(stream("t", A), transport_max_bytes=LARGEST_FRAME) as broker:
             document = json.loads((await http(broker.port, "GET", "/openapi.json")).text)
-            with self.subTest("an object with any members says so, or TypeScript is told that it has none"):
+            with self.subTest("free-form objects are marked as such, or TypeScript generators type them as empty"):
                 silent = [
                     pointer for pointer, shape in objects(document)
                     if shape.get("type") == "object" and not shape.keys() & {"properties", "additionalProperties"}
                 ]
                 self.assertEqual(silent, [])
-            with self.subTest("a declaration may have frames as large as the host allows"):
+            with self.subTest("max_message_bytes can be as large as the transport limit"):
                 [bound] = [shape for pointer, shape in objects(document) if pointer.endswith("/max_message_bytes")]
                 self.assertGreaterEqual(bound.get("maximum", LARGEST_FRAME), LARGEST_FRAME)
             read = document["paths"]["/v1/streams/{stream}/entries"]["get"]["responses"]["200"]
@@ -38,5 +38,5 @@ class OpenApiSchemas(AsyncTestCase):
                 shape = read["content"][ARROW]["schema"]
                 shape = dict(objects(document)).get(shape.get("$ref"), shape)
                 self.assertEqual((shape["type"], shape.get("format")), ("string", "binary"))
-            with self.subTest("the field that says where to go on after them is named"):
+            with self.subTest("the continuation field for record batches is documented"):
                 self.assertIn("Streamcast-Cursor", read.get("headers", {}))

@@ -26,8 +26,8 @@ class OpenApiResponseCoverage(AsyncTestCase):
                 await scenario()
             print(f"{scenario.__module__}.{scenario.__name__} {time.monotonic() - started_at:.1f} s", flush=True)
         ledger = RecordingBroker.ledger
-        with self.subTest("everything that is described was had"):
+        with self.subTest("every documented response was observed"):
             self.assertEqual(ledger.missing(), [])
-        with self.subTest("everything in the contracts is described"):
+        with self.subTest("every response in the API contracts is documented"):
             self.assertEqual(ledger.undescribed(), [])
         print(f"{sum(map(len, ledger.had.values()))} answers of {len(ledger.had)} operations", flush=True)

@@ -30,7 +30,7 @@ class MissingStreamManifestTests(AsyncCase):
             broker.start()
             self.assertEqual((broker.root / "t/t.manifest.parquet").read_bytes(), moved.read_bytes())
             self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
-            await asyncio.to_thread(until, lambda: is_purged(broker), "it is not purged")
+            await asyncio.to_thread(until, lambda: is_purged(broker), "the erasure was not purged")
             broker.stop()
             moved.rename(manifest)
             broker.start()

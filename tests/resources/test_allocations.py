@@ -73,7 +73,7 @@ class AllocationsPerRow(AsyncTestCase):
     async def test_compressed_subscribers_with_distinct_filters_add_no_allocations(self):
         await self.check(lambda number: where("x", str(number)), COMPRESSED)
 
-    @unittest.skipUnless(shutil.which("openssl"), "makes its certificate with openssl")
+    @unittest.skipUnless(shutil.which("openssl"), "needs openssl")
     async def test_tls_adds_one_allocation_per_record(self):
         cert, key = certificate(self.home, "server")
         await self.check(tls=ssl.create_default_context(cafile=cert), args=["--tls-cert", cert, "--tls-key", key], for_each=1)

@@ -66,7 +66,7 @@ class CpuAffinityAndShardMetrics(CliTestCase):
     @unittest.skipIf(len(ALLOWED) < 2, "needs two cores")
     async def test_writer_raises_its_priority_when_a_process_competes_for_its_core(self):
         if os.nice(0) != 0 or subprocess.run(["nice", "-n", "-10", "nice"], capture_output=True).stdout != b"-10\n":
-            self.skipTest("needs the right to a niceness of -10")
+            self.skipTest("needs permission to set a niceness of -10")
         first, second = ALLOWED[:2]
         # Run the busy loop in the broker's session: niceness applies only within a scheduler autogroup.
         beside = ["sh", "-c", f'taskset -c {second} sh -c "while kill -0 $$; do :; done" & exec "$@"', "sh"]

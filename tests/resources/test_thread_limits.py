@@ -140,7 +140,7 @@ class ThreadLimit(AsyncTestCase):
             self.assertIsNone(broker.process.poll(), read_log())
 
     async def serving(self, spare_threads: int, before=None, **settings) -> tuple[Broker, str]:
-        """Asks a broker to serve `x` with only `room` spare threads. Returns the broker and its log output afterwards."""
+        """Asks a broker to serve `x` with capacity for only `spare_threads` more threads. Returns the broker and its log output afterwards."""
         broker = bound(**{"registry.profiles.local.revision": "1"}, **settings)
         broker.config["maintenance"] = FAST_MAINTENANCE
         await self.enterAsyncContext(broker)

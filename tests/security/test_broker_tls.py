@@ -34,7 +34,7 @@ from support.certificates import certificate, revocation
 ROWS = 30_000
 
 
-@unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
+@unittest.skipUnless(shutil.which("openssl"), "needs openssl")
 class TlsService(TlsTestCase):
     async def test_http_and_websockets_are_served(self):
         self.assertEqual(codes(await self.secret(request("GET", "/healthz"))), [200])
@@ -215,7 +215,7 @@ class TlsService(TlsTestCase):
         self.assertEqual(len(ends), 100)
 
 
-@unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
+@unittest.skipUnless(shutil.which("openssl"), "needs openssl")
 class IdleTlsConnections(TlsTestCase):
     """Connections that have completed the TLS handshake but have not sent a request."""
 
@@ -225,7 +225,7 @@ class IdleTlsConnections(TlsTestCase):
         self.addCleanup(lambda: [writer.transport.abort() for _, writer in peers])
         return peers
 
-    @unittest.skipIf(TlsTestCase.kernel, "an emulated machine takes longer for them all than the first may be idle")
+    @unittest.skipIf(TlsTestCase.kernel, "under emulation, the first connection times out before all are open")
     async def test_websocket_upgrades_do_not_need_an_http_slot(self):
         found = []
         for number in range(920):
@@ -282,7 +282,7 @@ class IdleTlsConnections(TlsTestCase):
         self.fail("the client was never notified")
 
 
-@unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
+@unittest.skipUnless(shutil.which("openssl"), "needs openssl")
 class KernelTls(TlsTestCase):
     """Kernel TLS in `auto` mode, which falls back to user space transparently."""
 
@@ -302,7 +302,7 @@ class KernelTls(TlsTestCase):
         await self.settled((0, 0))
 
 
-@unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
+@unittest.skipUnless(shutil.which("openssl"), "needs openssl")
 class CliOverTls(TlsTestCase):
     """CLI commands that connect to a broker over TLS."""
 
@@ -356,7 +356,7 @@ class CliOverTls(TlsTestCase):
             self.assertEqual((done.returncode, "does not speak TLS" in done.stderr), (3, True), done.stderr)
 
 
-@unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
+@unittest.skipUnless(shutil.which("openssl"), "needs openssl")
 class ShardLimitsOverTls(TlsTestCase):
     """Shard memory limits under TLS, which count plaintext bytes."""
 
@@ -404,7 +404,7 @@ class ShardLimitsOverTls(TlsTestCase):
             self.assertTrue(got and got == names[: len(got)], len(got))
 
 
-@unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
+@unittest.skipUnless(shutil.which("openssl"), "needs openssl")
 class ClientCertificates(TlsTestCase):
     """Mutual TLS: a client without a valid certificate is rejected regardless of its other credentials."""
 

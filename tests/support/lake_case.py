@@ -24,7 +24,7 @@ class AsyncCase(unittest.IsolatedAsyncioTestCase):
 
 
 class SharedBucketMixin:
-    """Mixin that provides the shared S3 server as `store`, and a per-test key prefix in the bucket `tables` as `place`."""
+    """Mixin that provides the shared S3 server as `store`, and a per-test key prefix in the bucket `tables` as `bucket_prefix`."""
 
     @classmethod
     def setUpClass(cls):
