@@ -8,7 +8,7 @@ use arrow::array::{ArrayData, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::{DataType, Schema};
 use arrow::error::ArrowError;
-use arrow::ipc::reader::{FileReader, StreamReader};
+use arrow::ipc::reader::StreamReader;
 use bytes::Bytes;
 use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use parquet::basic::ConvertedType;
@@ -17,13 +17,13 @@ use parquet::file::reader::{ChunkReader, Length};
 use streamcast_sys::cgroup_memory_limit;
 
 use super::error::InputFileError;
-use super::ipc_check::IpcLengthCheck;
-use super::legacy_types;
+use super::expanded_size::expanded_bytes;
+use super::ipc_check::{IpcLengthCheck, fits_in_memory};
 use super::source::{CHUNK_BYTES, CHUNK_ROWS, ChunkError, ChunkResult, CountingFile, FormatReader};
 use super::validate::BatchValidator;
+use super::{ipc_file, legacy_types};
 use crate::codec::integrity::footer;
 use crate::codec::layout::TableLayout;
-use crate::codec::merge::batch_bytes;
 use crate::codec::reader::plan;
 use crate::codec::reader::source::{ParquetSource, SequentialReader};
 
@@ -32,6 +32,12 @@ const UNKNOWN_SIZE_BATCH_ROWS: u64 = 1024;
 
 /// Maximum row count of an input batch. Null-typed columns take no bytes, so the file size does not bound the count.
 const MAX_BATCH_ROWS: usize = u32::MAX as usize;
+
+/// Maximum expanded size of one row. The column types of a table have 32-bit offsets.
+const MAX_ROW_BYTES: u64 = i32::MAX as u64;
+
+/// Estimated number of copies of a row that are in memory while it is cast, encoded and compressed.
+const ROW_COPIES: u64 = 4;
 
 type OpenResult = Result<Box<dyn FormatReader>, InputFileError>;
 
@@ -82,10 +88,10 @@ fn validate_utf8(array: &ArrayData) -> Result<(), ArrowError> {
 
 /// Opens an Arrow IPC file. One record batch at a time is held in memory.
 pub(super) fn open_arrow_file(file: CountingFile, layout: &TableLayout) -> OpenResult {
-    IpcLengthCheck::new(&file.file, memory_limit())?.check_file()?;
-    let reader = FileReader::try_new_buffered(file, None).map_err(InputFileError::unreadable)?;
-    let validator = BatchValidator::new(layout, &column_names(&reader.schema()))?;
-    Ok(Box::new(RecordBatchChunker::new(reader, validator)))
+    let footer = IpcLengthCheck::new(&file.file, memory_limit())?.check_file()?;
+    let (schema, batches) = ipc_file::read_batches(file, &footer).map_err(InputFileError::unreadable)?;
+    let validator = BatchValidator::new(layout, &column_names(&schema))?;
+    Ok(Box::new(RecordBatchChunker::new(batches, validator)))
 }
 
 /// Opens an Arrow IPC stream. One record batch at a time is held in memory.
@@ -109,8 +115,8 @@ fn column_names(schema: &Schema) -> Vec<String> {
 struct RecordBatchChunker<R> {
     batches: R,
     validator: BatchValidator,
-    /// The part of the current batch that has not been returned yet, and the number of rows per chunk.
-    remainder: Option<(RecordBatch, usize)>,
+    /// The part of the current batch that has not been returned yet.
+    remainder: Option<RecordBatch>,
 }
 
 impl<R> RecordBatchChunker<R> {
@@ -126,32 +132,47 @@ impl<R> RecordBatchChunker<R> {
 impl<R: Iterator<Item = Result<RecordBatch, ArrowError>> + Send> FormatReader for RecordBatchChunker<R> {
     fn next_chunk(&mut self) -> ChunkResult {
         let unreadable = |error: ArrowError| ChunkError::Unreadable(error.to_string());
-        let (batch, chunk_rows) = match self.remainder.take() {
+        let is_remainder = self.remainder.is_some();
+        let batch = match self.remainder.take() {
             Some(remainder) => remainder,
             None => loop {
                 let Some(batch) = self.batches.next().transpose().map_err(unreadable)? else { return Ok(None) };
                 if batch.num_rows() > MAX_BATCH_ROWS {
                     return Err(ChunkError::Unreadable(format!("a batch has over {MAX_BATCH_ROWS} rows")));
                 }
-                if batch.num_rows() == 0 {
-                    continue;
+                if batch.num_rows() > 0 {
+                    break batch;
                 }
-                let row_bytes = (batch_bytes(&batch) / batch.num_rows() as u64).max(1);
-                let chunk_rows = (CHUNK_BYTES / row_bytes).clamp(1, CHUNK_ROWS as u64) as usize;
-                if batch.num_rows() <= chunk_rows {
-                    return self.validate(&batch);
-                }
-                break (batch, chunk_rows);
             },
         };
-        let rows = chunk_rows.min(batch.num_rows());
+        let rows = next_chunk_rows(&batch)?;
+        if rows == batch.num_rows() && !is_remainder {
+            return self.validate(&batch);
+        }
         // Copy instead of slicing. A slice would keep the whole batch in memory while the next one is decoded, and its
         // 64-bit string offsets could be too large to cast to 32 bits.
         let chunk = take_record_batch(&batch, &UInt32Array::from_iter_values(0..rows as u32)).map_err(unreadable)?;
         if rows < batch.num_rows() {
-            self.remainder = Some((batch.slice(rows, batch.num_rows() - rows), chunk_rows));
+            self.remainder = Some(batch.slice(rows, batch.num_rows() - rows));
         }
         self.validate(&chunk)
+    }
+}
+
+/// Returns how many leading rows of a non-empty batch expand to at most [`CHUNK_BYTES`]. A larger row forms its own
+/// chunk if it fits in memory.
+fn next_chunk_rows(batch: &RecordBatch) -> Result<usize, ChunkError> {
+    let mut rows = batch.num_rows().min(CHUNK_ROWS);
+    while rows > 0 {
+        if expanded_bytes(batch, rows, CHUNK_BYTES).is_some() {
+            return Ok(rows);
+        }
+        rows /= 2;
+    }
+    match expanded_bytes(batch, 1, MAX_ROW_BYTES) {
+        Some(bytes) if fits_in_memory(bytes * ROW_COPIES, memory_limit()) => Ok(1),
+        Some(bytes) => Err(ChunkError::InvalidRow(0, format!("too large for the available memory ({bytes} bytes)"))),
+        None => Err(ChunkError::InvalidRow(0, format!("too large (over {MAX_ROW_BYTES} bytes)"))),
     }
 }
 

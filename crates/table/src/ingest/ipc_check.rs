@@ -42,14 +42,14 @@ impl<'a> IpcLengthCheck<'a> {
         Ok(Self { file, file_bytes, memory_limit, dictionary_bytes: HashMap::new() })
     }
 
-    /// Checks the IPC file format: the footer and every block that it lists.
-    pub(super) fn check_file(mut self) -> Result<(), InputFileError> {
+    /// Checks the IPC file format: the footer and every block that it lists. Returns the footer's bytes.
+    pub(super) fn check_file(mut self) -> Result<Vec<u8>, InputFileError> {
         let corrupt = || InputFileError::unreadable("corrupt Arrow footer");
         let footer_end = self.file_bytes.checked_sub(TRAILER_BYTES).ok_or_else(corrupt)?;
         let footer_bytes = read_footer_length(self.read_array(footer_end)?).map_err(InputFileError::unreadable)? as u64;
-        let footer = self.read_metadata(footer_end.checked_sub(footer_bytes).ok_or_else(corrupt)?, footer_bytes)?;
+        let encoded = self.read_metadata(footer_end.checked_sub(footer_bytes).ok_or_else(corrupt)?, footer_bytes)?;
         let footer =
-            root_as_footer_with_opts(&verifier_options(&footer), &footer).map_err(InputFileError::unreadable)?;
+            root_as_footer_with_opts(&verifier_options(&encoded), &encoded).map_err(InputFileError::unreadable)?;
         for block in footer.dictionaries().into_iter().chain(footer.recordBatches()).flatten() {
             // The decoder takes the lengths from the block and ignores those in the message.
             let (start, body_bytes) = (block.offset().cast_unsigned(), block.bodyLength().cast_unsigned());
@@ -60,7 +60,7 @@ impl<'a> IpcLengthCheck<'a> {
             let metadata = self.read_message(start)?.ok_or_else(corrupt)?;
             self.check_body(&parse_message(&metadata)?, start + header_bytes, body_bytes)?;
         }
-        Ok(())
+        Ok(encoded)
     }
 
     /// Checks the IPC streaming format: every message, and that nothing follows the end-of-stream marker.
@@ -98,7 +98,7 @@ impl<'a> IpcLengthCheck<'a> {
             return Err(InputFileError::unreadable(format!("unexpected Arrow message before byte {start}")));
         }
         let bytes = self.dictionary_bytes.values().fold(needed, |sum, bytes| sum.saturating_add(*bytes));
-        if !self.fits_in_memory(bytes) {
+        if !fits_in_memory(bytes, self.memory_limit) {
             return Err(InputFileError::BatchTooLarge { bytes });
         }
         Ok(())
@@ -132,7 +132,9 @@ impl<'a> IpcLengthCheck<'a> {
         // A negative size marks a buffer that is stored uncompressed.
         let Ok(declared) = u64::try_from(i64::from_le_bytes(self.read_array(start)?)) else { return Ok(length) };
         // The decoder limits zstd output to the declared size, but decompresses LZ4 to the end before comparing.
-        if codec == CompressionType::LZ4_FRAME && !self.fits_in_memory(length.saturating_mul(MAX_LZ4_RATIO)) {
+        if codec == CompressionType::LZ4_FRAME
+            && !fits_in_memory(length.saturating_mul(MAX_LZ4_RATIO), self.memory_limit)
+        {
             let input = PositionedReader { file: self.file, position: start + PREFIX_BYTES };
             let mut output = lz4_flex::frame::FrameDecoder::new(input.take(length - PREFIX_BYTES)).take(declared + 1);
             if io::copy(&mut output, &mut io::sink()).map_err(InputFileError::unreadable)? != declared {
@@ -140,15 +142,6 @@ impl<'a> IpcLengthCheck<'a> {
             }
         }
         Ok(declared)
-    }
-
-    /// Whether `bytes` is within the memory limit and the allocator grants that much. No page is touched.
-    fn fits_in_memory(&self, bytes: u64) -> bool {
-        let mut probe = Vec::<u8>::new();
-        let fits = bytes <= self.memory_limit && probe.try_reserve_exact(bytes as usize).is_ok();
-        // The optimizer would otherwise remove the unused allocation and assume that it succeeds.
-        std::hint::black_box(probe);
-        fits
     }
 
     /// Reads the metadata of the message at byte `start`; `None` for the end-of-stream marker.
@@ -187,6 +180,15 @@ impl<'a> IpcLengthCheck<'a> {
         }
         Ok(())
     }
+}
+
+/// Whether `bytes` is within `memory_limit` and the allocator grants that much. No page is touched.
+pub(super) fn fits_in_memory(bytes: u64, memory_limit: u64) -> bool {
+    let mut probe = Vec::<u8>::new();
+    let fits = bytes <= memory_limit && probe.try_reserve_exact(bytes as usize).is_ok();
+    // The optimizer would otherwise remove the unused allocation and assume that it succeeds.
+    std::hint::black_box(probe);
+    fits
 }
 
 fn parse_message(metadata: &[u8]) -> Result<Message<'_>, InputFileError> {

@@ -4,7 +4,9 @@
 pub(crate) mod columnar;
 pub(crate) mod csv;
 pub(crate) mod error;
+pub(crate) mod expanded_size;
 pub(crate) mod ipc_check;
+pub(crate) mod ipc_file;
 pub(crate) mod legacy_types;
 pub(crate) mod ndjson;
 pub(crate) mod read_ahead;

@@ -6,17 +6,21 @@ use std::sync::Arc;
 
 use arrow::array::{
     ArrayRef, BinaryArray, Decimal128Array, DictionaryArray, Float64Array, Int8Array, Int32Array, Int64Array,
-    LargeStringArray, ListArray, MapBuilder, RecordBatch, StringArray, StringBuilder,
+    LargeStringArray, ListArray, ListViewArray, MapBuilder, RecordBatch, RunArray, StringArray, StringBuilder,
+    StringViewArray,
 };
+use arrow::buffer::OffsetBuffer;
 use arrow::datatypes::{DataType, Field, Int32Type, Schema as ArrowSchema};
 use arrow::ipc::writer::{FileWriter, StreamWriter};
 use parquet::arrow::ArrowWriter;
 use proptest::prelude::*;
 use streamcast_proto::Schema;
 
+use crate::codec::merge::batch_bytes;
 use crate::codec::tests::compatibility::fixture;
 use crate::codec::tests::support::{assert_same, read_file, schema, test_rows};
 use crate::codec::{ParquetWriteOptions, TableLayout};
+use crate::ingest::source::CHUNK_BYTES;
 use crate::ingest::{IngestError, IngestFormat, IngestReadAhead, IngestSource, IngestWriter};
 
 const SPECS: &str = r#"{"id":{"type":"integer"},"px":{"type":"number"},"n":{"type":["integer","null"],"format":"int32"},
@@ -417,6 +421,92 @@ fn compressed_batches_are_loaded() {
         let file = load(&layout, &path, directory.path()).unwrap_or_else(|error| panic!("{name}: {error}"));
         assert_same(&read_file(&layout, &file, i64::MIN, i64::MAX), &rows);
     }
+}
+
+/// pyarrow wrote `fixtures/metadata_v4.arrow` with version 4 messages and a version 5 footer.
+#[test]
+fn arrow_file_with_mixed_metadata_versions_is_loaded() {
+    let layout = layout(
+        r#"{"s":{"type":["string","null"]},"i":{"type":["integer","null"]},
+        "l":{"type":["array","null"],"items":{"type":"integer"}}}"#,
+    );
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = load(&layout, &fixture("metadata_v4.arrow"), directory.path()).expect("loaded");
+    let lines = [
+        r#"{"s":"aa","i":1,"l":[1]}"#,
+        r#"{"s":null,"i":2,"l":[]}"#,
+        r#"{"s":"ccc","i":null,"l":null}"#,
+        r#"{"s":"dddddddddddddddddddddddddddddd","i":4,"l":[2,3]}"#,
+    ];
+    let rows: Vec<_> = (101..).zip(lines).map(|(offset, line)| (offset, 77, line.to_owned())).collect();
+    assert_same(&read_file(&layout, &file, i64::MIN, i64::MAX), &rows);
+}
+
+const STRING_LIST: &str = r#"{"type":"array","items":{"type":"string"}}"#;
+
+/// Opens an Arrow IPC file with the single column `c`.
+fn open_arrow_column(spec: &str, column: ArrayRef) -> IngestSource {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let batch = RecordBatch::try_from_iter([("c", column)]).expect("a batch");
+    let mut writer = FileWriter::try_new(file.as_file(), &batch.schema()).expect("a writer");
+    writer.write(&batch).expect("written");
+    writer.finish().expect("finished");
+    IngestSource::open(file.path(), None, &layout(&format!("{{\"c\":{spec}}}"))).expect("opens")
+}
+
+/// Returns a dictionary array that repeats one string of `bytes` bytes `count` times.
+fn repeated_string(bytes: usize, count: usize) -> ArrayRef {
+    Arc::new(DictionaryArray::new(
+        Int32Array::from(vec![0; count]),
+        Arc::new(StringArray::from(vec!["x".repeat(bytes)])),
+    ))
+}
+
+fn lists_of(items: ArrayRef, length: usize) -> ArrayRef {
+    let offsets = OffsetBuffer::from_lengths(vec![length; items.len() / length]);
+    Arc::new(ListArray::new(Field::new("item", items.data_type().clone(), true).into(), offsets, items, None))
+}
+
+#[test]
+fn chunks_are_bounded_by_the_expanded_size_of_shared_values() {
+    const ROWS: usize = 80;
+    const VALUE_BYTES: usize = 500_000;
+    let value = "x".repeat(VALUE_BYTES);
+    let text: ArrayRef = Arc::new(StringArray::from(vec![value.as_str()]));
+    let views = StringViewArray::from(vec![value.as_str()]);
+    let views = StringViewArray::new(vec![views.views()[0]; ROWS].into(), views.data_buffers().to_vec(), None);
+    let runs = RunArray::try_new(&Int32Array::from(vec![ROWS as i32]), &text).expect("one run");
+    let item = Field::new("item", DataType::Utf8, true).into();
+    let list_views = ListViewArray::new(item, vec![0; ROWS].into(), vec![1; ROWS].into(), text, None);
+    let string = r#"{"type":"string"}"#;
+    let cases: [(&str, ArrayRef); 5] = [
+        (string, repeated_string(VALUE_BYTES, ROWS)),
+        (string, Arc::new(views)),
+        (string, Arc::new(runs)),
+        (STRING_LIST, lists_of(repeated_string(VALUE_BYTES, ROWS), 1)),
+        (STRING_LIST, Arc::new(list_views)),
+    ];
+    for (spec, column) in cases {
+        let kind = column.data_type().clone();
+        let (mut rows, mut total_bytes) = (0, 0);
+        for chunk in open_arrow_column(spec, column) {
+            let chunk = chunk.unwrap_or_else(|error| panic!("{kind}: {error}"));
+            let bytes = batch_bytes(&RecordBatch::try_from_iter([("c", chunk.columns[0].clone())]).expect("a batch"));
+            assert!(bytes <= CHUNK_BYTES, "{kind}: {bytes}");
+            rows += chunk.rows;
+            total_bytes += bytes as usize;
+        }
+        assert_eq!((rows, total_bytes / VALUE_BYTES), (ROWS, ROWS), "{kind}");
+    }
+}
+
+#[test]
+fn row_larger_than_a_chunk_is_loaded_unless_it_exceeds_the_row_limit() {
+    let chunks = open_arrow_column(STRING_LIST, lists_of(repeated_string(500_000, 80), 40));
+    assert_eq!(chunks.map(|chunk| chunk.expect("a chunk").rows).collect::<Vec<_>>(), [1, 1]);
+    let mut chunks = open_arrow_column(STRING_LIST, lists_of(repeated_string(500_000, 5_000), 5_000));
+    let error = chunks.next().expect("a result").expect_err("rejected").to_string();
+    assert!(error.contains("row 1 of ") && error.contains("too large"), "{error}");
 }
 
 proptest! {
