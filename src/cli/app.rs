@@ -9,7 +9,7 @@ use super::commands::{
     retire, schema, serve, show, streams, subscribe, undeclare,
 };
 use super::help::{examples_and_exit_codes, with_grouped_commands};
-use super::runtime::{exit_on_signals_as_pid_1, exit_on_thread_spawn_panic};
+use super::runtime::{exit_on_signals_as_pid_1, exit_on_thread_spawn_panic, silence_caught_decode_panics};
 
 /// A durable fan-out server: rows are fsynced, then sent to every WebSocket subscriber. Without a command, runs
 /// `serve`.
@@ -71,6 +71,7 @@ pub fn command() -> clap::Command {
 pub fn main() -> ExitCode {
     let app = CommandLine::from_arg_matches(&command().get_matches()).unwrap_or_else(|error| error.exit());
     crate::broker::ignore_sigxfsz();
+    silence_caught_decode_panics();
     let handles_signals = |command: &CliCommand| {
         matches!(
             command,

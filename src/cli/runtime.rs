@@ -85,6 +85,16 @@ pub(crate) fn exit_on_signals_as_pid_1() {
     }
 }
 
+/// Stops the panic hook from printing decoder panics on corrupt files, which are caught and reported as errors.
+pub(crate) fn silence_caught_decode_panics() {
+    let default_hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if !streamcast_table::is_catching_decode_panics() {
+            default_hook(panic);
+        }
+    }));
+}
+
 /// Turns Tokio's panic at the thread limit into an error message and exit code 1. The broker does not use this hook,
 /// because it keeps running.
 pub(crate) fn exit_on_thread_spawn_panic() {

@@ -71,6 +71,7 @@ pub use iceberg_table::{
 };
 pub use ingest::{IngestChunk, IngestError, IngestFormat, IngestReadAhead, IngestSource, IngestWriter, InputFileError};
 pub use owner::{StreamOwner, host_name};
+pub use panic_guard::is_catching_decode_panics;
 pub use store::{
     ObjectInfo, ObjectListing, ObjectStoreClient, PreconditionSupport, PutOutcome, S3Config, S3Secret, StoreConfig,
     StoreError, StoreLock, check_mounted, is_missing_path, is_same_directory, local_uri, put_file_if_absent,
