@@ -51,7 +51,7 @@ fn invalid_arguments_exit_2() {
         (&["--log", "loud"], "unknown log level"),
         (&["subscribe", "http://127.0.0.1/r"], "[stream_url_scheme]"),
         (&["subscribe", "ws://127.0.0.1/r", "--ca", "ca.pem"], "--ca needs a wss:// or https:// URL [invalid_option]"),
-        (&["subscribe", "ws://127.0.0.1/r", "--where", "x=1"], "invalid JSON"),
+        (&["subscribe", "ws://127.0.0.1/r", "--where", "x=1"], ": invalid JSON at byte 0"),
         (&["subscribe", "ws://127.0.0.1/r?where=[1]"], "a filter must be a JSON object"),
         (&["subscribe", "ws://127.0.0.1/r", "--where", &"9".repeat(400)], "a filter must be a JSON object"),
         (&["subscribe", "ws://127.0.0.1/r", "--offset", "first"], "or `earliest`"),
@@ -245,6 +245,38 @@ fn streams_are_created_and_listed() {
     assert_eq!(listed.iter().map(|stream| &stream["name"]).collect::<Vec<_>>(), ["a", "b"]);
     assert_eq!(listed[0]["sort_by"], serde_json::json!(["note", "id"]));
     assert_eq!((&listed[0]["exactly_once"], &listed[1]["exactly_once"]), (&Value::Bool(true), &Value::Bool(false)));
+}
+
+#[test]
+fn token_with_a_newline_is_rejected_without_being_printed() {
+    for arguments in [
+        &["publish", "ws://127.0.0.1:1/r"][..],
+        &["subscribe", "ws://127.0.0.1:1/r"],
+        &["remote", "--broker", "http://127.0.0.1:1", "streams"],
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_streamcast-uring"));
+        let output = command.args(arguments).env("STREAMCAST_TOKEN", "s3cret\n").output().expect("the program runs");
+        let err = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {err}");
+        assert!(err.contains("[token_invalid]") && !err.contains("s3cret"), "{arguments:?}: {err}");
+    }
+}
+
+/// The first file makes the Arrow decoder panic. For the second, the decoder returns a multi-line error message.
+#[test]
+fn corrupt_arrow_file_is_reported_on_one_line() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let schema = r#"{"properties": {"s": {"type": ["string", "null"]}, "i": {"type": ["integer", "null"]},
+        "l": {"type": ["array", "null"], "items": {"type": "integer"}}}}"#;
+    std::fs::write(directory.path().join("s.json"), schema).expect("a file");
+    assert!(run(directory.path(), &["create", "a", "--schema", "s.json"]).status.success());
+    for (name, reason) in [("short_null_bitmap", "decoder panicked"), ("corrupt_schema", "while verifying")] {
+        let path = format!("{}/tests/fixtures/{name}.arrow", env!("CARGO_MANIFEST_DIR"));
+        let err = text(&run(directory.path(), &["ingest", "a", &path]).stderr);
+        let ["nothing was loaded", error, help] = err.lines().collect::<Vec<_>>()[..] else { panic!("{err}") };
+        assert!(error.contains(reason) && error.ends_with(" [ingest_file_corrupt]"), "{err}");
+        assert!(help.starts_with("help: "), "{err}");
+    }
 }
 
 /// Whether the signal or the end of the load comes first, the printed summary matches the stored rows.

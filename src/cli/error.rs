@@ -39,6 +39,10 @@ pub(crate) enum CliError {
     #[diagnostic(code(invalid_option))]
     CaWithoutTls,
 
+    #[error("invalid credential: STREAMCAST_TOKEN contains a line break or another control character")]
+    #[diagnostic(code(token_invalid), help("Set STREAMCAST_TOKEN to the token alone, without a trailing newline."))]
+    InvalidToken,
+
     #[error("both the URL and the command line set `{0}`")]
     #[diagnostic(code(invalid_option))]
     DuplicateUrlParameter(&'static str),

@@ -79,7 +79,7 @@ impl CliExit {
     fn report_with_excerpt(self, error: &dyn Diagnostic, excerpt: Option<&str>) -> Self {
         let excerpt = excerpt.map(|excerpt| format!("\n{excerpt}")).unwrap_or_default();
         let help = error.help().map(|help| format!("\nhelp: {help}")).unwrap_or_default();
-        print_stderr(format_args!("error: {}{excerpt}{help}", error.coded()));
+        print_stderr(format_args!("error: {}{excerpt}{help}", join_lines(&error.coded().to_string())));
         self
     }
 
@@ -137,6 +137,11 @@ impl CliExit {
             _ => Self::Broker.report(&error),
         }
     }
+}
+
+/// Joins the lines of `message` with single spaces. Some libraries' error messages span several lines.
+fn join_lines(message: &str) -> String {
+    message.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ")
 }
 
 impl From<CliExit> for ExitCode {

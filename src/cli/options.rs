@@ -103,8 +103,15 @@ pub(crate) struct ClientTlsArgs {
 
 impl ClientTlsArgs {
     /// The bearer token in `STREAMCAST_TOKEN`, unless the variable is unset or empty.
-    pub(crate) fn token() -> Option<String> {
-        std::env::var("STREAMCAST_TOKEN").ok().filter(|token| !token.is_empty())
+    ///
+    /// # Errors
+    /// Prints the error, without the token, and returns the exit code if the token cannot be sent in an HTTP header.
+    pub(crate) fn token() -> CliResult<Option<String>> {
+        let token = std::env::var("STREAMCAST_TOKEN").ok().filter(|token| !token.is_empty());
+        if token.as_ref().is_some_and(|token| token.contains(char::is_control)) {
+            return Err(CliExit::Usage.report(&CliError::InvalidToken));
+        }
+        Ok(token)
     }
 
     /// Loads the trusted CA certificates. `secure` says whether the broker URL uses TLS.

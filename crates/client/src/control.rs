@@ -73,10 +73,10 @@ impl RawResponse {
 }
 
 impl ControlResponse {
-    /// Returns the error code in the body of an error response.
+    /// Returns the error code in the body of an error response, if it has one.
     #[must_use]
-    pub fn code(&self) -> &str {
-        self.body["error"]["code"].as_str().unwrap_or("no code given")
+    pub fn code(&self) -> Option<&str> {
+        self.body["error"]["code"].as_str()
     }
 }
 

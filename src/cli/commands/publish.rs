@@ -82,7 +82,7 @@ pub(crate) struct PublishArgs {
 
 /// Runs `publish` until the input is acknowledged, an error is fatal, or a signal arrives.
 pub(crate) fn run(args: PublishArgs) -> CliResult {
-    let mut address = StreamAddress::parse(&args.uri).map_err(CliExit::client)?.with_token(ClientTlsArgs::token());
+    let mut address = StreamAddress::parse(&args.uri).map_err(CliExit::client)?.with_token(ClientTlsArgs::token()?);
     let connection = args.tls.options(address.is_secure())?;
     let publisher = validate_options(&args, &mut address).or_exit(CliExit::Usage)?;
     let mut dead_letters =

@@ -149,7 +149,7 @@ impl From<RemoteError> for RemoteFailure {
 /// Runs a `remote` subcommand.
 pub(crate) fn run(args: RemoteArgs) -> CliResult {
     let trust = args.tls.trust(args.broker.starts_with("https://"))?;
-    let control = ControlClient::new(&args.broker, ClientTlsArgs::token(), trust).map_err(CliExit::client)?;
+    let control = ControlClient::new(&args.broker, ClientTlsArgs::token()?, trust).map_err(CliExit::client)?;
     let session = RemoteSession { control, wait: Duration::from_secs(args.wait) };
     block_on_and_shut_down(client_runtime()?, session.run(args.subcommand)).map_err(|failure| match failure {
         RemoteFailure::Client(error) => CliExit::client(error),
@@ -226,7 +226,7 @@ impl RemoteSession {
         let (mut lines, mut next, mut attempt) = (Vec::new(), String::new(), 1);
         loop {
             let response = self.control.get(&format!("/control/v1/streams?limit={LIST_PAGE_SIZE}{next}")).await?;
-            if response.code() == "collection_changed" && attempt < MAX_LIST_ATTEMPTS {
+            if response.code() == Some("collection_changed") && attempt < MAX_LIST_ATTEMPTS {
                 (lines, next, attempt) = (Vec::new(), String::new(), attempt + 1);
                 continue;
             }
@@ -265,7 +265,7 @@ impl RemoteSession {
         done: &str,
     ) -> Result<(), RemoteFailure> {
         let response = self.control.change(method, &format!("{}{suffix}", path(name)), precondition, body).await?;
-        if response.code() == "invalid_declaration" {
+        if response.code() == Some("invalid_declaration") {
             return Err(RemoteFailure::Rejected(invalid_declaration(body)));
         }
         let response = accepted(response)?;

@@ -72,7 +72,7 @@ pub(crate) struct SubscribeArgs {
 
 /// Runs `subscribe` until the row limit, a signal, a closed stdout or a fatal error.
 pub(crate) fn run(args: SubscribeArgs) -> CliResult {
-    let mut address = StreamAddress::parse(&args.uri).map_err(CliExit::client)?.with_token(ClientTlsArgs::token());
+    let mut address = StreamAddress::parse(&args.uri).map_err(CliExit::client)?.with_token(ClientTlsArgs::token()?);
     let connection = args.tls.options(address.is_secure())?;
     let offset = merge_url_parameter("offset", args.offset, address.offset.take(), parse_offset)?;
     let filter = merge_url_parameter("where", args.filter, address.filter.take(), parse_filter)?;
@@ -281,6 +281,6 @@ fn parse_filter(text: &str) -> Result<String, String> {
     match json::parse(text.as_bytes()) {
         Ok(json::JsonValue::Object(_)) => Ok(text.to_owned()),
         Ok(_) => Err("a filter must be a JSON object, such as {\"symbol\": \"ES\"}".to_owned()),
-        Err(error) => Err(format!("invalid JSON ({error}); quote it for the shell, such as '{{\"symbol\": \"ES\"}}'")),
+        Err(error) => Err(format!("{error}; quote it for the shell, such as '{{\"symbol\": \"ES\"}}'")),
     }
 }

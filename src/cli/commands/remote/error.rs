@@ -14,9 +14,9 @@ pub(super) enum RemoteError {
     #[diagnostic(code(remote_no_control_api), help("Pass the broker's `control_listen` address to --broker."))]
     NoControlApi,
 
-    #[error("the broker responded with {status} {api_code}")]
+    #[error("the broker responded with {status}{}", api_code.as_ref().map(|code| format!(" {code}")).unwrap_or_default())]
     #[diagnostic(code(remote_rejected), help("The HTTP API reference explains the control API's error codes."))]
-    Rejected { status: u16, api_code: String },
+    Rejected { status: u16, api_code: Option<String> },
 
     #[error("the broker rejected the declaration{}", reason.as_ref().map(|it| format!(": {it}")).unwrap_or_default())]
     #[diagnostic(
@@ -44,9 +44,9 @@ pub(super) enum RemoteError {
 }
 
 /// Reports an error response of the control API, with advice for its code.
-pub(super) fn rejection(status: u16, api_code: &str) -> ErrorReport {
-    let report = ErrorReport::new(&RemoteError::Rejected { status, api_code: api_code.to_owned() });
-    match advice(api_code) {
+pub(super) fn rejection(status: u16, api_code: Option<&str>) -> ErrorReport {
+    let report = ErrorReport::new(&RemoteError::Rejected { status, api_code: api_code.map(str::to_owned) });
+    match api_code.and_then(advice) {
         Some(help) => report.suggest(help),
         None => report,
     }
@@ -119,4 +119,15 @@ fn advice(api_code: &str) -> Option<&'static str> {
         "unbound_stream" => "The stream was never served, so there is nothing to retire.",
         _ => return None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejection_names_the_api_code_only_if_there_is_one() {
+        assert_eq!(rejection(403, Some("forbidden")).to_string(), "the broker responded with 403 forbidden");
+        assert_eq!(rejection(307, None).to_string(), "the broker responded with 307");
+    }
 }
