@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use streamcast_proto::{PublishFrameParser, PublishMode, Schema};
 use streamcast_table::{
-    DataFile, FileNameFormat, IngestError, IngestReadAhead, IngestSource, IngestWriter, ParquetRowReader,
-    ParquetSource, ParquetWriteOptions, SealWriter, TableLayout, merge_files,
+    DataFile, FileNameFormat, IngestError, IngestReadAhead, IngestSource, IngestWriter, JsonToParquetWriter,
+    ParquetRowReader, ParquetSource, ParquetWriteOptions, TableLayout, merge_files,
 };
 
 const TRADES: &str = r#"{"type":"object","properties":{"event_ts":{"type":"integer"},"symbol":{"type":"string"},
@@ -100,7 +100,7 @@ fn seal(
     first: i64,
 ) -> DataFile {
     let run = || {
-        let mut sealer = SealWriter::create(layout, directory, options)?;
+        let mut sealer = JsonToParquetWriter::create(layout, directory, options)?;
         for (offset, line) in (first..).zip(lines) {
             sealer.push(offset, 1_700_000_000_000_000 + offset / 100, line)?;
         }

@@ -10,8 +10,8 @@ use std::time::Instant;
 
 use spread::{PERCENTILE_HEADERS, format_percentiles};
 use streamcast_proto::{
-    CompiledFilter, PublishFrameParser, PublishMode, RowBatch, RowFilter, RowFramer, RowIndex, Schema, build_block,
-    push_ok_reply,
+    CompiledFilter, PublishFrameParser, PublishMode, RowBatch, RowFieldIndex, RowFilter, RowFramer, Schema,
+    build_block, push_ok_reply,
 };
 
 #[path = "../shards/benches/common/spread.rs"]
@@ -116,7 +116,7 @@ fn main() {
             CompiledFilter::compile(&filter, Some(&schema)).unwrap_or_else(|error| panic!("{error}"))
         })
         .collect();
-    let mut index = RowIndex::new();
+    let mut index = RowFieldIndex::new();
     measure("RowIndex::scan, per row", 100, || {
         for row in rows.iter() {
             index.scan(Some(&schema), black_box(row));

@@ -15,8 +15,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use streamcast_proto::ErrorExt as _;
 use streamcast_table::{
-    CommitOptions, DataFile, ExpiryOptions, IcebergTable, ObjectStoreClient, OrphanScanOptions, RetirementMarker,
-    StoreConfig, TableCommitResult, TableError, TableSpec, delete_table,
+    CommitOptions, DataFile, IcebergTable, LogRetirementMarker, ObjectStoreClient, OrphanScanOptions,
+    SnapshotExpiryOptions, StoreConfig, TableCommitResult, TableError, TableSpec, delete_table,
 };
 
 #[derive(Deserialize)]
@@ -131,8 +131,11 @@ impl TableDriver {
                 Ok(committed(&self.table()?.truncate(floor, &now(now_ms)).await?))
             }
             TableRequest::Expire { retention_s, now_ms } => {
-                let expire =
-                    ExpiryOptions { retention: Duration::from_secs(retention_s), now_ms, ..ExpiryOptions::default() };
+                let expire = SnapshotExpiryOptions {
+                    retention: Duration::from_secs(retention_s),
+                    now_ms,
+                    ..SnapshotExpiryOptions::default()
+                };
                 let expired = self.table()?.expire(&expire).await?;
                 Ok(
                     json!({"snapshots": expired.snapshots, "data_files": expired.data_files, "metadata_files": expired.metadata_files}),
@@ -149,7 +152,7 @@ impl TableDriver {
                 Ok(json!({"orphans": orphans, "seen": scan.scanned, "more": scan.is_truncated}))
             }
             TableRequest::Retire { through, at } => {
-                self.table()?.retire(&RetirementMarker { through, at }, None).await?;
+                self.table()?.retire(&LogRetirementMarker { through, at }, None).await?;
                 self.state().await
             }
             TableRequest::Set { properties } => {

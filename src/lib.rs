@@ -38,9 +38,9 @@ mod error_report;
 mod logging;
 
 pub use broker::{Broker, BrokerError};
-pub use cli::{COMMAND_GROUPS, CliExit, EXIT_CODES, command as cli_command, main as run_cli};
+pub use cli::{COMMAND_GROUPS, CliExitCode, EXIT_CODES, command as cli_command, main as run_cli};
 pub use config::{
-    AuthConfig, BrokerConfig, ConfigError, ConfigFile, ConfigKey, CoreOptions, EXAMPLE_CONFIG, HistoryGuard,
+    AuthConfig, BrokerConfig, ConfigError, ConfigFile, ConfigKey, CoreOptions, EXAMPLE_CONFIG, HistoryCheckConfig,
     KeepaliveConfig, KernelTlsMode, LakeMaintenanceConfig, LogLevel, LoggingConfig, MemoryConfig, RegistryConfig,
     S3AccessConfig, SettingError, SlowSubscriberMode, StatsEndpoint, StorageProfile, StreamConfig, StreamLimitsConfig,
     TlsFilesConfig,

@@ -43,7 +43,7 @@ pub(crate) fn stays_blocked(output: &impl AsRawFd, for_ms: i32) -> bool {
 
 /// Standard error writer that drops lines instead of blocking when the reader stalls. It is unbuffered, so logged lines
 /// survive a kill.
-struct TimeoutStderr {
+struct StderrWriterWithTimeout {
     /// Non-blocking handle to standard error if that is a terminal. A terminal may poll as writable, accept one byte
     /// and then block.
     terminal: Option<File>,
@@ -52,7 +52,7 @@ struct TimeoutStderr {
     has_partial_line: bool,
 }
 
-impl TimeoutStderr {
+impl StderrWriterWithTimeout {
     fn new() -> Self {
         Self { terminal: reopen_terminal(), is_stalled: false, has_partial_line: false }
     }
@@ -79,7 +79,8 @@ impl TimeoutStderr {
             };
             match written {
                 Ok(0) => break,
-                // Another process is writing to the terminal, or its buffer cannot take a line ending.
+                // A terminal can poll as writable and still block, if another process is writing to it or a line ending
+                // does not fit. Retry until the timeout.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && self.terminal.is_some() => {
                     if began.elapsed().as_millis() >= timeout_ms as u128 {
                         break;
@@ -108,7 +109,7 @@ fn reopen_terminal() -> Option<File> {
     open("/proc/self/fd/2").or_else(|| open("/dev/tty").filter(|_| is_controlling()))
 }
 
-impl Write for TimeoutStderr {
+impl Write for StderrWriterWithTimeout {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if self.write_line(line).is_err() {
             LOST_LOG_LINES_TOTAL.fetch_add(1, Relaxed);
@@ -139,9 +140,9 @@ pub(crate) fn printable(text: &str) -> String {
 }
 
 /// Field formatter that applies [`printable`], because error messages may quote client input.
-struct PrintableFields;
+struct EscapingLogFieldFormatter;
 
-impl<'w> FormatFields<'w> for PrintableFields {
+impl<'w> FormatFields<'w> for EscapingLogFieldFormatter {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
@@ -183,17 +184,18 @@ pub(crate) enum LoggingError {
 /// Fails if a filter directive is invalid or a logger is already installed.
 pub(crate) fn init_logging(level: &str, format: LogFormat) -> Result<(), LoggingError> {
     let directives = std::env::var(LOG_FILTER_ENV).unwrap_or_default();
-    // Directives are added to the level. On its own, a module directive, or a typo such as `warning` that parses as
-    // one, would silence all other modules.
+    // Append the environment's filter directives to the log level instead of replacing it. Otherwise a module
+    // directive, or a typo such as `warning` that parses as one, would silence all other modules.
     let directives = directives.split(',').map(str::trim).collect::<Vec<_>>().join(",");
     // glommio warns that it cannot lock buffers that the broker never uses. rustls logs client input of unbounded
     // length.
     let filter = EnvFilter::try_new(format!("{level},glommio=off,rustls=error,{directives}"))?;
     let terminal = std::io::stderr().is_terminal();
-    // The subscriber's internal errors would bypass the writer, and could block or panic on standard error.
+    // Disable `tracing_subscriber`'s own error output: it writes directly to standard error, where it could block or
+    // panic.
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(Mutex::new(TimeoutStderr::new()))
+        .with_writer(Mutex::new(StderrWriterWithTimeout::new()))
         .log_internal_errors(false);
     let json = match format {
         LogFormat::Auto => !terminal,
@@ -203,7 +205,7 @@ pub(crate) fn init_logging(level: &str, format: LogFormat) -> Result<(), Logging
     if json {
         builder.json().flatten_event(true).with_current_span(false).with_span_list(false).try_init()
     } else {
-        builder.fmt_fields(PrintableFields).with_ansi(terminal).with_target(false).try_init()
+        builder.fmt_fields(EscapingLogFieldFormatter).with_ansi(terminal).with_target(false).try_init()
     }
     .map_err(|_| LoggingError::AlreadyInitialized)
 }
@@ -240,7 +242,7 @@ mod tests {
         let builder = tracing_subscriber::fmt().with_writer(file.try_clone().unwrap()).with_ansi(false);
         let error = "a\nINFO forged\x1b[2J";
         tracing::subscriber::with_default(
-            builder.fmt_fields(PrintableFields).finish(),
+            builder.fmt_fields(EscapingLogFieldFormatter).finish(),
             || tracing::warn!(%error, "no"),
         );
         io::Seek::rewind(&mut file).unwrap();

@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use streamcast_proto::{CompiledFilter, PublishFrameParser, PublishMode, RowFilter, RowIndex, Schema};
+use streamcast_proto::{CompiledFilter, PublishFrameParser, PublishMode, RowFieldIndex, RowFilter, Schema};
 use streamcast_uring_fuzz::schemas;
 
 thread_local! {
@@ -11,7 +11,7 @@ thread_local! {
 }
 
 fn matches_indexed(predicate: &CompiledFilter, schema: Option<&Schema>, row: &[u8]) -> bool {
-    let mut index = RowIndex::new();
+    let mut index = RowFieldIndex::new();
     index.scan(schema, row);
     predicate.matches_indexed(row, &index)
 }

@@ -3,7 +3,9 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use streamcast_shards::{DecodeControl, ParsedRequestHead, WebSocketDecoder, WebSocketMessage, parse_request_head};
+use streamcast_shards::{
+    DecoderControlFlow, ParsedRequestHead, WebSocketDecoder, WebSocketMessage, parse_request_head,
+};
 
 const LIMIT_BYTES: usize = 4096;
 
@@ -24,10 +26,10 @@ fn decode(reads: impl Iterator<Item = Vec<u8>>) -> (Vec<(u8, Vec<u8>)>, bool) {
                 WebSocketMessage::Close(None) => (8, Vec::new()),
                 WebSocketMessage::Close(Some((code, reason))) => (8, [&code.to_be_bytes(), reason.as_bytes()].concat()),
             });
-            DecodeControl::Continue
+            DecoderControlFlow::Continue
         };
         let mut outcome = decoder.decode(&mut read, LIMIT_BYTES, &mut on_message);
-        while matches!(outcome, Ok(DecodeControl::Stop)) {
+        while matches!(outcome, Ok(DecoderControlFlow::Stop)) {
             outcome = decoder.decode(&mut [], LIMIT_BYTES, &mut on_message);
         }
         if outcome.is_err() {

@@ -14,12 +14,12 @@ use crate::server::{
     AgentFailure, AgentRequest, ServerStartRequest, ServerUnderTest, StartedServer, remove_stale_roots,
 };
 
-/// Listen address and directories for the server that an agent starts.
+/// Listen address and directories that the remote benchmark agent uses when it starts a server under test.
 #[derive(Debug, Clone)]
 pub(crate) struct AgentConfig {
     /// Address that the server listens on and the generator connects to.
     pub address: IpAddr,
-    /// Directory of peer scripts.
+    /// Directory of the scripts that configure each server under test.
     pub scripts: PathBuf,
     /// Parent directory of the servers' data roots.
     pub data: PathBuf,

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use crate::agent::{self, AgentConfig};
-use crate::cases::{FigureComparison, FloorSenderArguments, RunnerOptions, run_sender};
+use crate::cases::{BaselineSenderArguments, BenchmarkRunnerOptions, MetricComparison, run_sender};
 use crate::host::HostInfo;
 use crate::report;
-use crate::results::{RunResult, RunSettings};
-use crate::run::{self, RunError, RunRequest};
-use crate::scenario::{BenchmarkCase, Scenario};
+use crate::results::{BenchmarkRunResult, BenchmarkRunSettings};
+use crate::run::{self, BenchmarkRunRequest, RunError};
+use crate::scenario::{BenchmarkCase, BenchmarkScenario};
 use clap::{Args, Parser, Subcommand};
 
 /// Open-loop load generator for streamcast and comparable servers.
@@ -46,7 +46,7 @@ enum CliCommand {
         #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(2..=100))]
         repeats: u32,
         #[command(flatten)]
-        machine: MachineArguments,
+        machine: BenchmarkSetupArguments,
     },
     /// Measure the baseline cost of socket sends and fdatasync on this machine.
     Floor {
@@ -83,7 +83,7 @@ enum CliCommand {
     },
     /// Sender process of `floor` cases (internal).
     #[command(hide = true)]
-    FloorSender(FloorSenderArguments),
+    FloorSender(BaselineSenderArguments),
 }
 
 #[derive(Args)]
@@ -102,7 +102,7 @@ struct RunArguments {
     #[arg(long, default_value = "perf/results/local")]
     out: PathBuf,
     #[command(flatten)]
-    machine: MachineArguments,
+    machine: BenchmarkSetupArguments,
     /// Run the servers on another machine. The value is a shell command that starts the agent there, such as `ssh rig
     /// 'cd streamcast-uring && target/release/streamcast-perf agent --address 10.0.0.2'`.
     #[arg(long, value_name = "COMMAND")]
@@ -110,7 +110,7 @@ struct RunArguments {
 }
 
 #[derive(Args)]
-struct MachineArguments {
+struct BenchmarkSetupArguments {
     #[command(flatten)]
     directories: DirectoryArguments,
     /// Comma-separated cores to pin the server to.
@@ -130,14 +130,14 @@ struct MachineArguments {
     time_scale: f64,
 }
 
-impl MachineArguments {
+impl BenchmarkSetupArguments {
     /// Creates the data directory, removes stale data roots from it and builds the runner options.
-    fn prepare(self, agent: Option<String>) -> std::io::Result<RunnerOptions> {
+    fn prepare(self, agent: Option<String>) -> std::io::Result<BenchmarkRunnerOptions> {
         let Self { directories, server_cores, generator_cores, sleep, read_bytes, time_scale } = self;
         std::fs::create_dir_all(&directories.data)?;
         crate::server::remove_stale_roots(&directories.data);
-        let run = RunSettings { server_cores, generator_cores, spin: !sleep, read_bytes, time_scale };
-        Ok(RunnerOptions { scripts: directories.peers, data: directories.data, agent, run })
+        let run = BenchmarkRunSettings { server_cores, generator_cores, spin: !sleep, read_bytes, time_scale };
+        Ok(BenchmarkRunnerOptions { scripts: directories.peers, data: directories.data, agent, run })
     }
 }
 
@@ -192,25 +192,25 @@ pub fn run_cli() -> ExitCode {
 fn execute(command: CliCommand) -> Result<bool, Box<dyn std::error::Error>> {
     match command {
         CliCommand::Run { scenarios, arguments } => {
-            let scenarios: Vec<Scenario> =
-                scenarios.iter().map(|path| Scenario::load(path)).collect::<Result<_, _>>()?;
+            let scenarios: Vec<BenchmarkScenario> =
+                scenarios.iter().map(|path| BenchmarkScenario::load(path)).collect::<Result<_, _>>()?;
             run_all(scenarios, arguments)
         }
         CliCommand::Compare { scenario, base, peer, case, repeats, machine } => {
-            let print = |case: &BenchmarkCase, FigureComparison { figure, values, ratio, min_ratio, max_ratio }| {
+            let print = |case: &BenchmarkCase, MetricComparison { figure, values, ratio, min_ratio, max_ratio }| {
                 let [of_base, of_peer] = values.map(report::number);
                 let what = format!("{}: {}", case.name(), report::label(case, figure));
                 println!(
                     "{what}: {base} {of_base}, {peer} {of_peer}; {ratio:.3} times ({min_ratio:.3} to {max_ratio:.3})"
                 );
             };
-            let scenario = Scenario::load(&scenario)?;
+            let scenario = BenchmarkScenario::load(&scenario)?;
             run::compare(&scenario, case.as_deref(), [&base, &peer], repeats, &machine.prepare(None)?, print)?;
             Ok(true)
         }
-        CliCommand::Floor { arguments } => run_all(vec![Scenario::parse(FLOOR, "floor".into())?], arguments),
+        CliCommand::Floor { arguments } => run_all(vec![BenchmarkScenario::parse(FLOOR, "floor".into())?], arguments),
         CliCommand::Report { results, markdown, into, html, pictures } => {
-            let runs = RunResult::load_directory(&results)?;
+            let runs = BenchmarkRunResult::load_directory(&results)?;
             let images =
                 pictures.as_deref().map(|directory| write_images(&runs, directory)).transpose()?.unwrap_or_default();
             // Image links are relative to the output document, or to the working directory when printing.
@@ -254,7 +254,7 @@ fn execute(command: CliCommand) -> Result<bool, Box<dyn std::error::Error>> {
             Ok(true)
         }
         CliCommand::FloorSender(arguments) => {
-            // The sender ends with a socket error when the generator disconnects, which is expected.
+            // The baseline sender process normally ends with a socket error, when the load generator disconnects.
             let _ = run_sender(&arguments);
             Ok(true)
         }
@@ -262,7 +262,7 @@ fn execute(command: CliCommand) -> Result<bool, Box<dyn std::error::Error>> {
 }
 
 /// Writes an SVG for each scenario that has plots, and `overview.svg`. Returns the paths written.
-fn write_images(runs: &[RunResult], directory: &Path) -> std::io::Result<Vec<PathBuf>> {
+fn write_images(runs: &[BenchmarkRunResult], directory: &Path) -> std::io::Result<Vec<PathBuf>> {
     std::fs::create_dir_all(directory)?;
     let sheets = runs.iter().map(|run| (run.scenario.name.as_str(), report::scenario_image(run)));
     let mut images = Vec::new();
@@ -275,8 +275,8 @@ fn write_images(runs: &[RunResult], directory: &Path) -> std::io::Result<Vec<Pat
     Ok(images)
 }
 
-fn run_all(scenarios: Vec<Scenario>, arguments: RunArguments) -> Result<bool, Box<dyn std::error::Error>> {
-    let request = RunRequest {
+fn run_all(scenarios: Vec<BenchmarkScenario>, arguments: RunArguments) -> Result<bool, Box<dyn std::error::Error>> {
+    let request = BenchmarkRunRequest {
         peers: arguments.peer,
         cases: arguments.case,
         repeats: arguments.repeats,
@@ -292,7 +292,8 @@ fn run_all(scenarios: Vec<Scenario>, arguments: RunArguments) -> Result<bool, Bo
                 eprintln!("wrote {}", path.display());
                 (all_valid, is_any_measured) = (all_valid && is_valid, true);
             }
-            // Continue: the selected peers may still apply to the remaining scenarios.
+            // None of the selected servers could run this scenario. Continue, because they may be able to run the
+            // remaining ones.
             Err(error @ RunError::NothingMeasured(_)) => {
                 eprintln!("{error}");
                 all_valid = false;

@@ -7,8 +7,8 @@
 //! The library exports:
 //!
 //! - [`run_cli`], the entry point of the `streamcast-perf` binary;
-//! - [`Scenario`] and its case types, which define the keys of a scenario file;
-//! - [`RunResult`] and its parts, which define the result file format;
+//! - [`BenchmarkScenario`] and its case types, which define the keys of a scenario file;
+//! - [`BenchmarkRunResult`] and its parts, which define the result file format;
 //! - [`ServerUnderTest`] and [`AgentClient`], which start and monitor a server on another machine.
 //!
 //! ```
@@ -57,15 +57,19 @@ pub use latency::LatencyDistribution;
 pub use net::http::HttpError;
 pub use net::tls::TlsError;
 pub use net::websocket::FrameError;
-pub use results::{CaseOutcome, LadderStep, ResultFileError, RunResult, RunSettings, SkippedCase};
+pub use results::{
+    BenchmarkCaseResult, BenchmarkRunResult, BenchmarkRunSettings, RateStepMeasurement, ResultFileError,
+    SkippedBenchmarkCase,
+};
 pub use row::{ColumnSpec, RowError};
 pub use scenario::{
-    BenchmarkCase, DisturbanceCase, FanoutCase, FilterSpec, FsyncCase, IdleCase, IngestCase, LakeOptions,
-    MaintenanceCase, OpenTableCase, OverviewChart, PerformanceTarget, PublishCase, RateLadderCase, ReplayCase,
-    Scenario, ScenarioError, SendBaselineCase, SourceFormat, SteadyStateCase, StreamOptions, TargetBaseline,
+    BenchmarkCase, BenchmarkScenario, FanoutBenchmark, FilterSpec, FsyncBenchmark, IdleServerBenchmark,
+    IngestBenchmark, InterferenceBenchmark, MaintenanceBenchmark, MaintenanceOverrides, MaxRateBenchmark,
+    OverviewChart, PerformanceBaseline, PerformanceTarget, PublishBenchmark, ReplayBenchmark, ScenarioError,
+    SocketSendBenchmark, SourceFormat, SteadyStateBenchmark, StreamOptions, TableStartupBenchmark,
 };
 pub use server::{
-    AgentClient, AgentError, AgentFailure, CpuUsage, MemoryUsage, OfflineCommandError, PeerError, ServerError,
+    AgentClient, AgentError, AgentFailure, CpuUsage, MemoryUsage, OfflineCommandError, ServerError, ServerScriptError,
     ServerStartRequest, ServerUnderTest,
 };
 pub use wire::WireError;

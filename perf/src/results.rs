@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::host::HostInfo;
 use crate::latency::LatencyDistribution;
-use crate::scenario::{BenchmarkCase, Scenario};
+use crate::scenario::{BenchmarkCase, BenchmarkScenario};
 
 /// Version of the result file format.
 pub(crate) const FORMAT: u32 = 1;
 
-/// Name of the CPU steal figure: the percentage of a case's duration, setup included, for which the hypervisor withheld
-/// the server's and generator's cores.
+/// Name of the CPU steal metric: the percentage of a benchmark case's duration, setup included, for which the
+/// hypervisor withheld the cores of the server and the load generator.
 pub(crate) const STOLEN: &str = "stolen_pct";
 
 /// Minimum fraction of the offered deliveries that must arrive within the window for a rate to count as sustained.
@@ -21,31 +21,31 @@ pub(crate) const MIN_DELIVERED_FRACTION: f64 = 0.97;
 
 /// Contents of a result file: one run of one scenario.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct RunResult {
+pub struct BenchmarkRunResult {
     /// Version of the result file format.
     pub format: u32,
     /// Unix time in seconds at which the result was written.
     pub started_s: u64,
     /// Command line that produced the result.
     pub command: String,
-    /// Core assignment and generator options.
-    pub settings: RunSettings,
+    /// CPU core assignment and load generator options of the benchmark run.
+    pub settings: BenchmarkRunSettings,
     /// Machine that ran the server.
     pub host: HostInfo,
     /// Machine that ran the generator, if different from the server's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub generator_host: Option<HostInfo>,
     /// The scenario as it was run, including command-line overrides.
-    pub scenario: Scenario,
-    /// One entry per measured case, peer and repeat.
-    pub outcomes: Vec<CaseOutcome>,
+    pub scenario: BenchmarkScenario,
+    /// One result per benchmark case, server and repeat.
+    pub outcomes: Vec<BenchmarkCaseResult>,
     /// Cases that could not be measured, with the reasons.
-    pub skipped: Vec<SkippedCase>,
+    pub skipped: Vec<SkippedBenchmarkCase>,
 }
 
 /// Core assignment and generator options of a run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct RunSettings {
+pub struct BenchmarkRunSettings {
     /// Cores that the server is pinned to.
     pub server_cores: Vec<usize>,
     /// Cores that the generator is pinned to.
@@ -58,25 +58,25 @@ pub struct RunSettings {
     pub time_scale: f64,
 }
 
-/// A case that produced no result for a peer, because it is unsupported or failed.
+/// A benchmark case that produced no result for a server, because it is unsupported or failed.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct SkippedCase {
+pub struct SkippedBenchmarkCase {
     /// Name of the skipped case.
     pub case: String,
-    /// Name of the peer it was skipped for.
+    /// Name of the server for which the benchmark case was skipped.
     pub peer: String,
     /// Error message explaining why the case was skipped.
     pub why: String,
 }
 
-/// Measurements of one repeat of one case on one peer.
+/// Measurements from one repeat of one benchmark case on one server.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-pub struct CaseOutcome {
+pub struct BenchmarkCaseResult {
     /// Name of the measured case.
     pub case: String,
-    /// Name of the measured peer.
+    /// Name of the benchmarked server, such as `redis`.
     pub peer: String,
-    /// Server version reported by the peer script.
+    /// Version of the benchmarked server, as reported by its setup script.
     pub version: String,
     /// Repeat number, starting at 1.
     pub repeat: u32,
@@ -85,18 +85,18 @@ pub struct CaseOutcome {
     /// Latency distributions, used for plots.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub distributions: Vec<LatencyDistribution>,
-    /// The steps of a `ladder` case, in the order they ran.
+    /// For a search for the highest sustained rate (a `ladder` case), the measurement at each rate tried, in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub steps: Vec<LadderStep>,
-    /// Problems that make the figures unreliable, such as lost or reordered messages, dropped connections or rejected
-    /// requests.
+    pub steps: Vec<RateStepMeasurement>,
+    /// Problems that make the measurements unreliable, such as lost or reordered messages, dropped connections or
+    /// rejected requests.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
 }
 
-/// Measurements at one offered rate of a `ladder` case.
+/// Measurements at one offered delivery rate, during the search for the highest rate that a server sustains.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct LadderStep {
+pub struct RateStepMeasurement {
     /// Deliveries per second that the publish rate should produce.
     pub offered_per_s: f64,
     /// Deliveries per second received within the window.
@@ -121,14 +121,14 @@ pub struct LadderStep {
     pub why: Option<String>,
 }
 
-impl CaseOutcome {
-    /// Creates an outcome without figures for the first repeat.
+impl BenchmarkCaseResult {
+    /// Creates an empty result for a benchmark case on the server named `peer`, with the repeat number set to 1.
     #[must_use]
     pub fn new(case: &str, peer: &str) -> Self {
         Self { case: case.to_owned(), peer: peer.to_owned(), repeat: 1, ..Self::default() }
     }
 
-    /// Sets a figure. NaN and infinite values are ignored.
+    /// Records a named benchmark metric. NaN and infinite values are ignored.
     pub fn set(&mut self, name: &str, value: f64) {
         if value.is_finite() {
             self.figures.insert(name.to_owned(), value);
@@ -150,7 +150,7 @@ impl CaseOutcome {
         let Some(best) = sustained.max_by(|a, b| a.offered_per_s.total_cmp(&b.offered_per_s)) else {
             return bottleneck_warnings;
         };
-        let failed: Vec<&LadderStep> =
+        let failed: Vec<&RateStepMeasurement> =
             self.steps.iter().filter(|step| step.offered_per_s > best.offered_per_s).collect();
         if best.generator_busy_pct > BUSY_PCT
             || (!failed.is_empty() && failed.iter().all(|step| step.generator_busy_pct > BUSY_PCT))
@@ -167,7 +167,7 @@ impl CaseOutcome {
         bottleneck_warnings
     }
 
-    /// Stores the distribution and sets the figures `{prefix}p50_ms`, `p99_ms`, `p999_ms` and `max_ms`.
+    /// Stores the latency distribution and records the metrics `{prefix}p50_ms`, `p99_ms`, `p999_ms` and `max_ms`.
     pub fn set_distribution(&mut self, prefix: &str, distribution: LatencyDistribution) {
         if distribution.count > 0 {
             for (name, us) in [
@@ -203,7 +203,7 @@ pub enum ResultFileError {
     Empty(PathBuf),
 }
 
-impl RunResult {
+impl BenchmarkRunResult {
     /// Writes the result to `<directory>/<scenario name>.json` and returns that path.
     ///
     /// # Errors
@@ -246,15 +246,16 @@ impl RunResult {
         paths.iter().map(|path| Self::load(path)).collect()
     }
 
-    /// Returns the median of a figure over all repeats.
+    /// Returns the median of a benchmark metric over all repeats of a case on one server.
     #[must_use]
     pub fn figure(&self, case: &str, peer: &str, figure: &str) -> Option<f64> {
-        let of = |outcome: &&CaseOutcome| outcome.case == case && outcome.peer == peer;
+        let of = |outcome: &&BenchmarkCaseResult| outcome.case == case && outcome.peer == peer;
         median(self.outcomes.iter().filter(of).filter_map(|outcome| outcome.figures.get(figure).copied()).collect())
     }
 
-    /// Returns an outcome's problems, plus one if it is a `floor` case that did not sustain its configured rate.
-    pub fn problems_of<'r>(&self, outcome: &'r CaseOutcome) -> impl Iterator<Item = &'r str> {
+    /// Returns the problems that make a benchmark result unreliable. For the socket-send baseline (a `floor` case),
+    /// this includes falling short of the configured rate.
+    pub fn problems_of<'r>(&self, outcome: &'r BenchmarkCaseResult) -> impl Iterator<Item = &'r str> {
         let is_behind = |case: &BenchmarkCase| match (case, outcome.figures.get("deliveries_per_s")) {
             (BenchmarkCase::Floor(floor), Some(delivered)) if floor.name == outcome.case => {
                 *delivered
@@ -271,7 +272,8 @@ impl RunResult {
         outcome.problems.iter().map(String::as_str).chain(behind)
     }
 
-    /// Whether any repeat of a case on a peer had a problem or was skipped.
+    /// Whether any repeat of a benchmark case on the server `peer` was skipped or had a problem that makes it
+    /// unreliable.
     #[must_use]
     pub fn is_in_doubt(&self, case: &str, peer: &str) -> bool {
         let mut outcomes = self.outcomes.iter().filter(|outcome| outcome.case == case && outcome.peer == peer);
@@ -279,7 +281,8 @@ impl RunResult {
             || self.skipped.iter().any(|skipped| skipped.case == case && skipped.peer == peer)
     }
 
-    /// Returns `figure / to` for each repeat that has both. Each is given as (case, peer, figure name).
+    /// Returns the ratio of the metric `figure` to the metric `to` for each benchmark repeat that measured both. Each
+    /// metric is identified by (case, server, metric name).
     #[must_use]
     pub fn ratios(&self, figure: (&str, &str, &str), to: (&str, &str, &str)) -> Vec<f64> {
         let of = |(case, peer, figure): (&str, &str, &str), repeat: u32| {
@@ -316,7 +319,7 @@ mod tests {
 
     #[test]
     fn nan_figures_are_ignored() {
-        let mut outcome = CaseOutcome::new("c", "p");
+        let mut outcome = BenchmarkCaseResult::new("c", "p");
         outcome.set("x", f64::NAN);
         outcome.set("y", 1.0);
         assert_eq!(outcome.figures.len(), 1);

@@ -13,18 +13,18 @@ pub enum ColumnSpec {
         /// Column name, made of letters, digits and `_`.
         name: String,
     },
-    /// The row's sequence number within the run.
+    /// A counter column that holds the index of each generated row.
     Index {
         /// Column name, made of letters, digits and `_`.
         name: String,
     },
-    /// A cycling integer: `(index * step / every) % of`.
+    /// An integer column whose value cycles with the row index: `(index * step / every) % of`.
     Cycle {
         /// Column name, made of letters, digits and `_`.
         name: String,
-        /// Number of distinct values.
+        /// Number of distinct integers that the generated column cycles through.
         of: u64,
-        /// Divisor that slows the cycle. Default 1.
+        /// Divisor applied to the row index, so that the generated value changes more slowly. Default 1.
         #[serde(default = "one")]
         every: u64,
         /// Multiplier applied to the row index. Default 1.
@@ -35,9 +35,9 @@ pub enum ColumnSpec {
     Label {
         /// Column name, made of letters, digits and `_`.
         name: String,
-        /// Text in front of the zero-padded number.
+        /// Text that precedes the zero-padded number in each generated string.
         prefix: String,
-        /// Number of distinct values.
+        /// Number of distinct strings that the generated column cycles through.
         of: u64,
     },
     /// A price between 50 and 150 with two decimal places.
@@ -95,13 +95,13 @@ pub(crate) fn trade() -> Vec<ColumnSpec> {
 /// Error in a scenario's column list.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum RowError {
-    /// The number of `stamp` columns is not one.
+    /// The generated rows must have exactly one send-timestamp (`stamp`) column. Holds the number found.
     #[error("a row needs exactly one column with fill = \"stamp\", not {0}")]
     StampCount(usize),
     /// Two columns have the same name.
     #[error("duplicate column `{0}`")]
     DuplicateName(String),
-    /// A column's `of` or `every` is zero.
+    /// A generated column has zero as its number of distinct values (`of`) or its divisor (`every`).
     #[error("column `{0}`: `of` and `every` must be at least 1")]
     Zero(String),
     /// A column name is empty or has an invalid character.

@@ -1,19 +1,22 @@
-//! Runs a scenario's cases on its peers and writes the result file.
+//! Runs a scenario's benchmark cases on each of its servers and writes the result file.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use crate::cases::{CaseError, CaseRunner, ComparableCase, FigureComparison, RunnerOptions};
+use crate::cases::{BenchmarkCaseRunner, BenchmarkRunnerOptions, CaseError, ComparisonBenchmarkCase, MetricComparison};
 use crate::host::HostInfo;
-use crate::results::{CaseOutcome, FORMAT, ResultFileError, RunResult, RunSettings, STOLEN, SkippedCase};
-use crate::scenario::{BenchmarkCase, Scenario, ScenarioError};
+use crate::results::{
+    BenchmarkCaseResult, BenchmarkRunResult, BenchmarkRunSettings, FORMAT, ResultFileError, STOLEN,
+    SkippedBenchmarkCase,
+};
+use crate::scenario::{BenchmarkCase, BenchmarkScenario, ScenarioError};
 use crate::server::{self, AgentClient, AgentError, AgentRequest};
 
 /// Command-line overrides and output location for a run.
 #[derive(Debug, Clone)]
-pub(crate) struct RunRequest {
-    /// Overrides the scenario's peer list.
+pub(crate) struct BenchmarkRunRequest {
+    /// Overrides the scenario's list of servers to benchmark.
     pub peers: Option<Vec<String>>,
     /// Names of the cases to run; all if `None`.
     pub cases: Option<Vec<String>>,
@@ -21,7 +24,7 @@ pub(crate) struct RunRequest {
     pub repeats: Option<u32>,
     /// Output directory for result files.
     pub out: PathBuf,
-    pub options: RunnerOptions,
+    pub options: BenchmarkRunnerOptions,
     /// Command line to record in the result file.
     pub command: String,
 }
@@ -49,15 +52,16 @@ pub(crate) enum RunError {
     Pin(Vec<usize>, std::io::Error),
 }
 
-/// Measures each case on each peer and writes the result file. Returns its path and whether the run was free of
+/// Runs each benchmark case on each server and writes the result file. Returns its path and whether the run was free of
 /// problems.
 ///
 /// # Errors
 ///
 /// Fails if nothing could be measured or the file cannot be written.
-pub(crate) fn run(mut scenario: Scenario, request: &RunRequest) -> Result<(PathBuf, bool), RunError> {
+pub(crate) fn run(mut scenario: BenchmarkScenario, request: &BenchmarkRunRequest) -> Result<(PathBuf, bool), RunError> {
     if let Some(peers) = &request.peers {
-        // `floor` and `disk` are built-in pseudo-peers without a script; their cases run regardless of the selection.
+        // `floor` and `disk` name the machine baselines (socket sends and fsync), not servers. Their benchmark cases
+        // run whichever servers are selected.
         scenario
             .choose_peers(peers.iter().filter(|peer| !["floor", "disk"].contains(&peer.as_str())).cloned().collect());
     }
@@ -68,7 +72,7 @@ pub(crate) fn run(mut scenario: Scenario, request: &RunRequest) -> Result<(PathB
     let (host, generator_host) = pin_and_detect_hosts(&request.options)?;
     std::fs::create_dir_all(&request.out).map_err(|error| ResultFileError::Write(request.out.clone(), error))?;
 
-    let runner = CaseRunner::new(&scenario, &request.options)?;
+    let runner = BenchmarkCaseRunner::new(&scenario, &request.options)?;
     let (mut outcomes, mut skipped) = (Vec::new(), Vec::new());
     let mut failed = false;
     for repeat in 1..=scenario.repeats {
@@ -91,7 +95,7 @@ pub(crate) fn run(mut scenario: Scenario, request: &RunRequest) -> Result<(PathB
                         failed |= !error.is_unavailable();
                         eprintln!("{} on {peer}: {error}", case.name());
                         let (case, peer, why) = (case.name().to_owned(), peer.to_owned(), error.to_string());
-                        skipped.push(SkippedCase { case, peer, why });
+                        skipped.push(SkippedBenchmarkCase { case, peer, why });
                     }
                 }
             }
@@ -100,7 +104,7 @@ pub(crate) fn run(mut scenario: Scenario, request: &RunRequest) -> Result<(PathB
     if outcomes.is_empty() {
         return Err(RunError::NothingMeasured(scenario.name));
     }
-    let run = RunResult {
+    let run = BenchmarkRunResult {
         format: FORMAT,
         started_s: SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()),
         command: request.command.clone(),
@@ -115,42 +119,43 @@ pub(crate) fn run(mut scenario: Scenario, request: &RunRequest) -> Result<(PathB
     Ok((run.save(&request.out)?, !failed))
 }
 
-/// Compares two peers in alternating time slices on the selected `publish` and `fanout` cases, passing each figure to
-/// the callback.
+/// Compares two servers in alternating time slices on the selected `publish` and `fanout` benchmark cases, passing each
+/// compared metric to the callback.
 ///
 /// # Errors
 ///
 /// Fails if no selected case is comparable or a measurement fails.
 pub(crate) fn compare(
-    scenario: &Scenario,
+    scenario: &BenchmarkScenario,
     cases: Option<&[String]>,
     peers: [&str; 2],
     repeats: u32,
-    options: &RunnerOptions,
-    mut print_outcome: impl FnMut(&BenchmarkCase, FigureComparison),
+    options: &BenchmarkRunnerOptions,
+    mut print_outcome: impl FnMut(&BenchmarkCase, MetricComparison),
 ) -> Result<(), RunError> {
     if peers[0] == peers[1] {
         return Err(RunError::SamePeer);
     }
     let chosen = chosen_cases(scenario, cases)?.into_iter();
-    let chosen: Vec<_> = chosen.filter_map(|case_spec| Some((case_spec, ComparableCase::of(case_spec)?))).collect();
+    let chosen: Vec<_> =
+        chosen.filter_map(|case_spec| Some((case_spec, ComparisonBenchmarkCase::of(case_spec)?))).collect();
     if chosen.is_empty() {
         return Err(RunError::NotComparable(scenario.name.clone()));
     }
     pin_and_detect_hosts(options)?;
-    let runner = CaseRunner::new(scenario, options)?;
+    let runner = BenchmarkCaseRunner::new(scenario, options)?;
     for (case_spec, case) in chosen {
         case.compare(&runner, peers, repeats)?.into_iter().for_each(|comparison| print_outcome(case_spec, comparison));
     }
     Ok(())
 }
 
-/// Checks that the server's cores exist and pins this thread to the generator's cores. Returns the server's host and,
-/// when an agent is used, the generator's.
-fn pin_and_detect_hosts(options: &RunnerOptions) -> Result<(HostInfo, Option<HostInfo>), RunError> {
+/// Checks that the server's CPU cores exist and pins this thread to the load generator's cores. Returns a description
+/// of the server's machine and, if the server is remote, of the load generator's.
+fn pin_and_detect_hosts(options: &BenchmarkRunnerOptions) -> Result<(HostInfo, Option<HostInfo>), RunError> {
     crate::affinity::raise_open_files();
     crate::affinity::disable_timer_slack();
-    let RunSettings { server_cores, generator_cores, .. } = &options.run;
+    let BenchmarkRunSettings { server_cores, generator_cores, .. } = &options.run;
     let pin = |cores: &[usize]| crate::affinity::pin(cores).map_err(|error| RunError::Pin(cores.to_vec(), error));
     let here = HostInfo::detect(&options.data);
     let hosts = match &options.agent {
@@ -169,9 +174,9 @@ fn pin_and_detect_hosts(options: &RunnerOptions) -> Result<(HostInfo, Option<Hos
     Ok(hosts)
 }
 
-/// Returns a warning for each figure that a target refers to but its case did not produce, which usually indicates a
-/// typo.
-fn unknown_figures(run: &RunResult) -> impl Iterator<Item = String> {
+/// Returns a warning for each metric that a performance target names but its benchmark case did not produce, which
+/// usually indicates a typo.
+fn unknown_figures(run: &BenchmarkRunResult) -> impl Iterator<Item = String> {
     let asked = run.scenario.targets.iter().flat_map(|target| {
         let reference = target.reference().map(|(case, _, figure)| (case, figure));
         std::iter::once((&target.case, &target.figure)).chain(reference)
@@ -190,10 +195,10 @@ fn unknown_figures(run: &RunResult) -> impl Iterator<Item = String> {
 
 /// Measures a case and, if the server is local, adds the CPU steal time of the cores in use.
 fn measure_with_steal_time(
-    runner: &CaseRunner<'_>,
+    runner: &BenchmarkCaseRunner<'_>,
     case: &BenchmarkCase,
     peer: &str,
-) -> Result<CaseOutcome, CaseError> {
+) -> Result<BenchmarkCaseResult, CaseError> {
     if runner.options.agent.is_some() {
         return runner.measure(case, peer);
     }
@@ -207,7 +212,10 @@ fn measure_with_steal_time(
     Ok(outcome)
 }
 
-fn chosen_cases<'s>(scenario: &'s Scenario, names: Option<&[String]>) -> Result<Vec<&'s BenchmarkCase>, RunError> {
+fn chosen_cases<'s>(
+    scenario: &'s BenchmarkScenario,
+    names: Option<&[String]>,
+) -> Result<Vec<&'s BenchmarkCase>, RunError> {
     let Some(names) = names else { return Ok(scenario.cases.iter().collect()) };
     let find = |name: &String| {
         let case = scenario.cases.iter().find(|case| case.name() == name);
@@ -216,7 +224,8 @@ fn chosen_cases<'s>(scenario: &'s Scenario, names: Option<&[String]>) -> Result<
     names.iter().map(find).collect()
 }
 
-/// Returns the peers to run a case on. Baseline cases use the pseudo-peers `floor` and `disk`.
+/// Returns the names of the servers to run a benchmark case on. The machine baselines need no server and use the names
+/// `floor` (socket sends) and `disk` (fsync).
 fn peers_for<'s>(case: &'s BenchmarkCase, peers: &'s [String], asked_for: bool) -> Vec<&'s str> {
     match case {
         BenchmarkCase::Floor(_) => vec!["floor"],
@@ -228,8 +237,9 @@ fn peers_for<'s>(case: &'s BenchmarkCase, peers: &'s [String], asked_for: bool) 
     }
 }
 
-/// Prints an outcome's figures, ladder steps and problems to standard error.
-fn print_outcome(outcome: &CaseOutcome) {
+/// Prints a benchmark result to standard error: its metrics, the measurement at each rate of a rate search, and any
+/// problems.
+fn print_outcome(outcome: &BenchmarkCaseResult) {
     let figures: Vec<String> =
         outcome.figures.iter().map(|(name, value)| format!("{name}={}", crate::report::number(*value))).collect();
     eprintln!("{} on {}: {}", outcome.case, outcome.peer, figures.join(" "));

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use streamcast_perf::{AgentClient, RunResult, ServerStartRequest, ServerUnderTest};
+use streamcast_perf::{AgentClient, BenchmarkRunResult, ServerStartRequest, ServerUnderTest};
 
 const SCENARIO: &str = r#"
 name = "small"
@@ -110,7 +110,7 @@ fn run_writes_a_result_file_and_report_renders_it() {
         "{message}"
     );
 
-    let result = RunResult::load(&here.join("out/small.json")).unwrap();
+    let result = BenchmarkRunResult::load(&here.join("out/small.json")).unwrap();
     assert_eq!(result.outcomes.len(), 3, "peers without a target run once");
     assert_eq!(result.skipped.len(), 2);
     let rate = result.figure("floor", "floor", "deliveries_per_s").unwrap();
@@ -164,7 +164,7 @@ fn agent_run_uses_the_remote_scripts_and_disk() {
     let output = perf(here, &["run", "small.toml", "--generator-cores", "0", "--agent", &agent(there, "127.0.0.2")]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 
-    let result = RunResult::load(&here.join("perf/results/local/small.json")).unwrap();
+    let result = BenchmarkRunResult::load(&here.join("perf/results/local/small.json")).unwrap();
     assert!(result.figure("disk", "disk", "p50_ms").unwrap() > 0.0);
     let [floor, publish] = &result.skipped[..] else { panic!("{:?}", result.skipped) };
     assert!(floor.why.contains("on one machine"), "{floor:?}");

@@ -24,7 +24,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{CipherSuite, ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection};
 use sockets::{drain, init_bench, socket_pairs, thread_cpu_ns};
 use spread::{PERCENTILE_HEADERS, format_percentiles};
-use streamcast_shards::{BatchSender, MAX_BATCH_SENDS, SendOutcome};
+use streamcast_shards::{BatchedSocketSender, MAX_BATCH_SENDS, SendOutcome};
 
 #[path = "common/sockets.rs"]
 mod sockets;
@@ -94,7 +94,7 @@ fn enable_ktls(socket: &TcpStream) -> io::Result<()> {
 }
 
 /// Sends to every socket in the batch, retrying short writes.
-fn send(sender: &mut BatchSender, batch: &[(&TcpStream, &[u8])]) {
+fn send(sender: &mut BatchedSocketSender, batch: &[(&TcpStream, &[u8])]) {
     let mut taken = [0; MAX_BATCH_SENDS];
     loop {
         let mut more = false;
@@ -121,7 +121,7 @@ fn send(sender: &mut BatchSender, batch: &[(&TcpStream, &[u8])]) {
     }
 }
 
-fn send_plaintext(sender: &mut BatchSender, writers: &[TcpStream], bytes: &[u8]) {
+fn send_plaintext(sender: &mut BatchedSocketSender, writers: &[TcpStream], bytes: &[u8]) {
     for writers in writers.chunks(MAX_BATCH_SENDS) {
         let batch: Vec<_> = writers.iter().map(|writer| (writer, bytes)).collect();
         send(sender, &batch);
@@ -129,7 +129,7 @@ fn send_plaintext(sender: &mut BatchSender, writers: &[TcpStream], bytes: &[u8])
 }
 
 fn send_encrypted(
-    sender: &mut BatchSender,
+    sender: &mut BatchedSocketSender,
     writers: &[TcpStream],
     connections: &mut [ServerConnection],
     bytes: &[u8],
@@ -173,7 +173,7 @@ fn main() {
         let stop = Arc::new(AtomicBool::new(false));
         let stop_flag = Arc::clone(&stop);
         let thread = std::thread::spawn(move || drain(readers, reading, &stop_flag));
-        let mut sender = BatchSender::new().expect("a ring");
+        let mut sender = BatchedSocketSender::new().expect("a ring");
         let mut batch_bytes = Vec::new();
         let results = PAYLOADS.map(|(_, length)| {
             let bytes = vec![b'x'; length];

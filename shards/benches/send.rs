@@ -21,7 +21,7 @@ use futures_lite::AsyncWriteExt;
 use glommio::{LocalExecutorBuilder, Placement};
 use sockets::{drain, init_bench, socket_pairs, thread_cpu_ns};
 use spread::{PERCENTILE_HEADERS, format_percentiles};
-use streamcast_shards::{BatchSender, MAX_BATCH_SENDS, SendfileBuffer};
+use streamcast_shards::{BatchedSocketSender, MAX_BATCH_SENDS, SendfileBuffer};
 
 #[path = "common/sockets.rs"]
 mod sockets;
@@ -52,7 +52,7 @@ fn plain(writers: &[TcpStream], bytes: &[u8]) {
     }
 }
 
-fn batched(sender: &mut BatchSender, writers: &[TcpStream], bytes: &[u8]) {
+fn batched(sender: &mut BatchedSocketSender, writers: &[TcpStream], bytes: &[u8]) {
     for batch in writers.chunks(MAX_BATCH_SENDS) {
         for (index, writer) in batch.iter().enumerate() {
             // SAFETY: `bytes` outlives the `submit` call below.
@@ -105,7 +105,7 @@ fn main() {
             1 => executor_writes(writers, rounds, sending),
             _ => {
                 let (mut sender, mut sendfile_buffer, mut source) =
-                    (BatchSender::new().expect("a ring"), SendfileBuffer::default(), 0);
+                    (BatchedSocketSender::new().expect("a ring"), SendfileBuffer::default(), 0);
                 PAYLOADS.map(|(_, length)| {
                     let bytes = vec![b'x'; length];
                     let mut took = Vec::with_capacity(rounds);

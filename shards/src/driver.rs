@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicIsize, Ordering};
 use std::time::{Duration, Instant};
 
 use streamcast_proto::OPCODE_PONG;
-use streamcast_sys::SharedCoreSignals;
+use streamcast_sys::SharedCpuCoreSignals;
 
 use crate::connection::state::{ConnId, ConnectionPhase, DisconnectCause};
 use crate::engine::ShardEngine;
 use crate::inbox::{ShardInbox, ShardInboxSender};
 use crate::tls::cipher::TlsMode;
-use crate::websocket::decoder::{DecodeControl, WebSocketDecoder, WebSocketMessage, WebSocketViolation};
+use crate::websocket::decoder::{DecoderControlFlow, WebSocketDecoder, WebSocketMessage, WebSocketViolation};
 use crate::websocket::handshake;
 use crate::websocket::handshake::{ParsedRequestHead, UpgradeRequest};
 
@@ -157,7 +157,7 @@ pub(crate) struct ShardDriver<A: App> {
     pub(crate) peers: Vec<ShardHandle<A::Remote>>,
     pub(crate) index: usize,
     pub(crate) handoff: HttpHandoff,
-    pub(crate) shared: Option<Arc<SharedCoreSignals>>,
+    pub(crate) shared: Option<Arc<SharedCpuCoreSignals>>,
     /// Read buffer shared by all connections of the shard.
     pub(crate) read_buffer: Vec<u8>,
     /// Buffer for decrypted input, shared by all connections of the shard.
@@ -304,7 +304,7 @@ impl<A: App> ShardDriver<A> {
         conn.decoder = decoder;
         match decoded {
             Ok(flow) => {
-                conn.decode_pending = flow == DecodeControl::Stop && conn.decoder.has_pending();
+                conn.decode_pending = flow == DecoderControlFlow::Stop && conn.decoder.has_pending();
                 conn.output_full = conn.backpressure_bytes() > high_bytes;
             }
             Err(violation) => self.on_violation(id, violation),
@@ -319,16 +319,16 @@ impl<A: App> ShardDriver<A> {
             conn.paused = true;
             self.app.violation(&mut self.engine, id, violation);
         } else {
-            // The close frame may be sent already, and the peer's reply can no longer be parsed, so check whether to
-            // shut down.
+            // After a protocol violation, the peer's close frame can no longer be parsed. Ours may be sent already, so
+            // check now whether to shut the socket down.
             self.engine.after_private_output(id);
         }
         self.engine.on_message_complete(id, 0);
         self.engine.update_read_accounting(id);
     }
 
-    fn on_message(&mut self, id: ConnId, message: WebSocketMessage<'_>) -> DecodeControl {
-        let Some(conn) = self.engine.conn_mut(id) else { return DecodeControl::Stop };
+    fn on_message(&mut self, id: ConnId, message: WebSocketMessage<'_>) -> DecoderControlFlow {
+        let Some(conn) = self.engine.conn_mut(id) else { return DecoderControlFlow::Stop };
         conn.needs_ack &= match message {
             WebSocketMessage::Pong(_) => true,
             WebSocketMessage::Text(_) | WebSocketMessage::Binary(_) => conn.subscription.is_some(),
@@ -336,14 +336,14 @@ impl<A: App> ShardDriver<A> {
         };
         if let WebSocketMessage::Close(close) = message {
             self.on_close(id, close);
-            return DecodeControl::Stop;
+            return DecoderControlFlow::Stop;
         }
         // Answer pings while closing: a dropped subscriber may need longer for its final frames than its own pong
         // timeout.
         if conn.peer_close.is_some()
             || (conn.phase == ConnectionPhase::Closing && !matches!(message, WebSocketMessage::Ping(_)))
         {
-            return DecodeControl::Continue;
+            return DecoderControlFlow::Continue;
         }
         match message {
             WebSocketMessage::Text(payload) => self.on_data(id, payload, true),
@@ -357,7 +357,7 @@ impl<A: App> ShardDriver<A> {
             .engine
             .conn(id)
             .is_none_or(|conn| conn.paused || conn.yields || conn.backpressure_bytes() > high_bytes);
-        if stop { DecodeControl::Stop } else { DecodeControl::Continue }
+        if stop { DecoderControlFlow::Stop } else { DecoderControlFlow::Continue }
     }
 
     fn on_data(&mut self, id: ConnId, payload: &mut [u8], text: bool) {
@@ -375,7 +375,8 @@ impl<A: App> ShardDriver<A> {
         match conn.phase {
             // The peer answered our close frame, which is fully sent.
             ConnectionPhase::Closing if conn.is_idle() => self.engine.remove_closed(id),
-            // The close frames crossed. The peer no longer wants the rows queued ahead of ours.
+            // Both sides started the close handshake at once. The peer no longer wants the rows queued ahead of our
+            // close frame.
             ConnectionPhase::Closing => conn.discard_queued(true),
             ConnectionPhase::Head | ConnectionPhase::Open => {
                 conn.peer_reason = reason.into();
@@ -414,7 +415,8 @@ impl<A: App> ShardDriver<A> {
         self.engine.iteration_requested = false;
         self.app.input_processed();
         if let Some(shared) = &self.shared {
-            // Clear the commit flag: the commit that set it is in the inbox.
+            // Clear the writer's "new commit" signal, because that commit's message is already in the inbox, which is
+            // processed next.
             let _ = shared.take_commit();
         }
         let mut processed = 0u32;
@@ -489,7 +491,8 @@ impl<S> ShardEngine<S> {
 
     /// Shortens the request head timeout of pending connections to between one and two seconds. Used at shutdown.
     pub fn shorten_head_timeouts(&mut self) {
-        // Add two, because the current second may be almost over.
+        // The timer wheel counts whole seconds and the current one may be almost over, so add two to allow at least
+        // one.
         let soon_s = self.now_s() + 2;
         for (index, conn) in self.conns.iter_mut().filter(|(_, conn)| conn.phase == ConnectionPhase::Head) {
             conn.deadline_s = conn.deadline_s.min(soon_s);

@@ -12,7 +12,7 @@ use slab::Slab;
 use streamcast_proto::{push_close_frame, push_frame};
 
 use crate::connection::buffers::ConnectionBufferBudget;
-use crate::connection::chunk::OutputChunk;
+use crate::connection::chunk::OutputQueueEntry;
 use crate::connection::linger::LingerQueue;
 use crate::connection::state::{ConnId, Connection, ConnectionPhase, DisconnectCause, MAX_GENERATION};
 use crate::connection::timer_wheel::TimerWheel;
@@ -21,7 +21,7 @@ use crate::fanout::flush::FeedSubscriberSend;
 use crate::fanout::pace::{BroadcastFeed, FanoutPacer};
 use crate::fanout::ring::FrameRing;
 use crate::meter::MemoryMeter;
-use crate::net::batch_sender::BatchSender;
+use crate::net::batch_sender::BatchedSocketSender;
 use crate::net::sendfile::SendfileBuffer;
 
 /// Limits and timeouts of a shard.
@@ -85,22 +85,23 @@ pub struct FeedLimits {
 pub struct LaggingSubscriber {
     /// The subscriber's connection.
     pub conn: ConnId,
-    /// Whether the subscriber's live frames are held back for a replay.
+    /// Whether the subscriber's live rows are being buffered rather than sent, because its replay is in progress.
     pub held: bool,
-    /// Maximum number of frames still to send before the close. A count rather than a position, because the subscriber
-    /// may switch feeds before it is dropped.
+    /// Maximum number of backlog frames to send before the close frame if this subscriber is dropped. A count rather
+    /// than a position, because the subscriber may switch feeds before then.
     pub(crate) final_frames: usize,
 }
 
-/// Slot flags. The fan-out pass skips a subscriber that has any of the first three.
+/// Flags of a feed's subscriber. Fan-out skips a subscriber that is still replaying (`HELD`), has a full socket
+/// (`BLOCKED`) or has output of its own to send first (`PRIVATE_OUTPUT`).
 pub(crate) const HELD: u8 = 1;
 pub(crate) const BLOCKED: u8 = 2;
 pub(crate) const PRIVATE_OUTPUT: u8 = 4;
-/// Slot flag: the shard encrypts frames for this subscriber.
+/// Subscriber flag: the shard encrypts frames for this subscriber in userspace.
 pub(crate) const USERSPACE_TLS: u8 = 8;
-/// Slot flag: kTLS. Frames are sent as plaintext, and key usage is counted.
+/// Subscriber flag: the socket uses kTLS. Frames are written as plaintext, and count against the key usage limit.
 pub(crate) const KERNEL_TLS: u8 = 16;
-/// Slot flag: the subscriber negotiated permessage-deflate.
+/// Subscriber flag: the peer negotiated permessage-deflate.
 pub(crate) const ACCEPTS_DEFLATE: u8 = 32;
 
 /// A subscriber's entry in a feed, with everything the fan-out pass needs to send to it.
@@ -115,15 +116,16 @@ pub(crate) struct SubscriberSlot {
 }
 
 impl SubscriberSlot {
-    /// Returns the number of frames at least partly sent since the last call. Saturation detection uses this count, so
-    /// it must advance even while the subscriber is behind.
+    /// Returns the number of frames at least partly sent to this subscriber since the last call. The shard detects CPU
+    /// saturation from this count, so it must advance even while the subscriber is behind.
     pub(crate) fn count_delivered(&mut self, ring: &FrameRing) -> u64 {
         let new = (ring.frames_total() - ring.lag_frames(self.position) as u64).saturating_sub(self.counted_frames);
         self.counted_frames += new;
         new
     }
 
-    /// Reports this subscriber as lagging, with `final_frames` still to be sent.
+    /// Builds the report that this subscriber is lagging. If it is dropped, up to `final_frames` frames of its backlog
+    /// are sent before the close.
     pub(crate) fn lagging(&self, final_frames: usize) -> LaggingSubscriber {
         LaggingSubscriber { conn: self.conn, held: self.flags & HELD != 0, final_frames }
     }
@@ -146,7 +148,7 @@ pub struct EngineCounters {
     pub sends_total: u64,
     /// Bytes read from sockets.
     pub received_bytes_total: u64,
-    /// Times that a connection had to wait for a read permit in the middle of a message.
+    /// Number of times that a connection had to wait for buffer memory in the middle of an incoming message.
     pub read_waits_total: u64,
     /// Uncompressed bytes appended to compressed feeds.
     pub deflate_read_bytes_total: u64,
@@ -169,10 +171,10 @@ pub struct ShardEngine<S> {
     pub(crate) feeds: Slab<BroadcastFeed>,
     /// Memory retained by all feeds.
     pub(crate) meter: MemoryMeter,
-    /// Lowest backlog size since the last shedding attempt that found nothing to drop.
+    /// The shard's lowest total backlog, in bytes, since load shedding last found no subscriber to drop.
     pub(crate) unsheddable_bytes: u64,
     pub(crate) buffers: ConnectionBufferBudget,
-    pub(crate) sender: BatchSender,
+    pub(crate) sender: BatchedSocketSender,
     pub(crate) sendfile_buffer: SendfileBuffer,
     /// Ciphertext of the send batch being built.
     pub(crate) ciphertext: Vec<u8>,
@@ -217,7 +219,7 @@ impl<S> ShardEngine<S> {
             meter: MemoryMeter::default(),
             unsheddable_bytes: 0,
             buffers: ConnectionBufferBudget::default(),
-            sender: BatchSender::new()?,
+            sender: BatchedSocketSender::new()?,
             sendfile_buffer: SendfileBuffer::default(),
             ciphertext: Vec::new(),
             feed_sends: Vec::new(),
@@ -246,7 +248,8 @@ impl<S> ShardEngine<S> {
         let deadline_s = self.wheel.now_s() + self.settings.head_timeout_s;
         let index = self.conns.insert(Connection::new(socket, self.generation, deadline_s, &self.buffers)) as u32;
         let id = ConnId { index, generation: self.generation };
-        // The same timer entry later triggers the first ping, which may be due before the head timeout.
+        // A connection's single timer entry also triggers its first keepalive ping, which may be due before the request
+        // head timeout.
         self.wheel.set(id, self.wheel.now_s() + self.settings.head_timeout_s.min(self.settings.ping_s));
         id
     }
@@ -306,12 +309,12 @@ impl<S> ShardEngine<S> {
 
     /// Appends whole frames to the connection's private output queue.
     pub fn queue(&mut self, id: ConnId, frames: Vec<u8>) {
-        self.push(id, OutputChunk::Private(frames));
+        self.push(id, OutputQueueEntry::Private(frames));
     }
 
     /// Queues one text frame made of three parts. A long `shared_text` is referenced rather than copied.
     pub fn queue_text(&mut self, id: ConnId, before: &[u8], shared_text: &Arc<str>, after: &[u8]) {
-        self.push(id, OutputChunk::text(before, shared_text, after));
+        self.push(id, OutputQueueEntry::text(before, shared_text, after));
     }
 
     /// Appends a replay page to the connection's private output queue.
@@ -320,10 +323,10 @@ impl<S> ShardEngine<S> {
         if frames.capacity() > 2 * frames.len() {
             frames.shrink_to_fit();
         }
-        self.push(id, OutputChunk::Page(frames));
+        self.push(id, OutputQueueEntry::Page(frames));
     }
 
-    fn push(&mut self, id: ConnId, chunk: OutputChunk) {
+    fn push(&mut self, id: ConnId, chunk: OutputQueueEntry) {
         self.finish_partial_frame(id);
         if let Some(conn) = self.conn_mut(id)
             && conn.phase != ConnectionPhase::Closing
@@ -360,7 +363,7 @@ impl<S> ShardEngine<S> {
         if boundary > slot.position {
             debug_assert!(conn.out.is_empty(), "private output is queued only at a frame boundary");
             for run in feed.ring.ranges(slot.position, boundary) {
-                conn.push(OutputChunk::Feed(run));
+                conn.push(OutputQueueEntry::Feed(run));
             }
             conn.partial_frame_chunks = conn.out.len();
             slot.position = boundary;
@@ -373,7 +376,8 @@ impl<S> ShardEngine<S> {
         let Some(conn) = self.conns.get_mut(id.index as usize).filter(|conn| conn.generation == id.generation) else {
             return;
         };
-        // With nothing to send (after an empty page, for example), no send would ever clear the `PRIVATE_OUTPUT` flag.
+        // Return early if nothing is queued. Otherwise the `PRIVATE_OUTPUT` flag, which only a send clears, would
+        // exclude this subscriber from fan-out forever.
         if conn.is_idle() {
             return;
         }
@@ -449,7 +453,8 @@ impl<S> ShardEngine<S> {
         self.begin_close(id, code, reason);
     }
 
-    /// Like [`ShardEngine::close`], but first sends the subscriber's feed backlog, unless it is held for a replay.
+    /// Like [`ShardEngine::close`], but first sends the subscriber's backlog of live rows, unless it is still
+    /// replaying.
     pub fn close_after_feed(&mut self, id: ConnId, code: u16, reason: &str) {
         match self.conn(id).and_then(|conn| conn.subscription).map(|(feed, slot)| (&self.feeds[feed as usize], slot)) {
             Some((found, slot)) if found.slots[slot as usize].flags & HELD == 0 => {
@@ -460,9 +465,11 @@ impl<S> ShardEngine<S> {
         }
     }
 
-    /// Closes a lagging subscriber after sending its final frames, the part of its backlog that is within the limit.
+    /// Closes a lagging subscriber after sending its final frames: the part of its backlog that is within the backlog
+    /// limit.
     ///
-    /// For a held subscriber, the final frames and the close follow the replay; see [`ShardEngine::release`].
+    /// If the subscriber is still replaying, those frames and the close follow the replay; see
+    /// [`ShardEngine::release`].
     pub fn drop_lagging(&mut self, lagging: LaggingSubscriber, code: u16, reason: &str) {
         let id = lagging.conn;
         self.finish_partial_frame(id);
@@ -473,15 +480,15 @@ impl<S> ShardEngine<S> {
         self.unsubscribe(id);
         let Some(conn) = self.conn_mut(id) else { return };
         if lagging.held {
-            let mut final_chunks: Vec<OutputChunk> = runs.into_iter().map(OutputChunk::Feed).collect();
+            let mut final_chunks: Vec<OutputQueueEntry> = runs.into_iter().map(OutputQueueEntry::Feed).collect();
             let mut close = Vec::new();
             push_close_frame(&mut close, code, reason);
-            final_chunks.push(OutputChunk::Private(close));
+            final_chunks.push(OutputQueueEntry::Private(close));
             conn.final_chunks = Some(final_chunks.into_boxed_slice());
             conn.sent_close = Some(code);
         } else {
             for run in runs {
-                conn.push(OutputChunk::Feed(run));
+                conn.push(OutputQueueEntry::Feed(run));
             }
             self.begin_close(id, code, reason);
         }
@@ -496,7 +503,7 @@ impl<S> ShardEngine<S> {
         }
         let mut close = Vec::new();
         push_close_frame(&mut close, code, reason);
-        conn.push(OutputChunk::Private(close));
+        conn.push(OutputQueueEntry::Private(close));
         conn.final_chunks = None;
         conn.phase = ConnectionPhase::Closing;
         conn.sent_close = Some(code);

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use glommio::{LocalExecutorBuilder, Placement, PoolPlacement};
 use streamcast_proto::ErrorExt as _;
-use streamcast_sys::{SharedCoreSignals, pin_current_thread, request_time_slice};
+use streamcast_sys::{SharedCpuCoreSignals, pin_current_thread, request_time_slice};
 
 use crate::connection::state::{ConnId, DisconnectCause};
 use crate::driver::{App, HttpHandoff, NewConnection, ShardCommand, ShardDriver, ShardHandle, choose_shard};
@@ -80,7 +80,7 @@ pub struct ShardSetup<R> {
     /// Returns the number of open connections on the HTTP server, which count towards `max_connections`.
     pub http_connections: Box<dyn Fn() -> usize + Send>,
     /// Coordination state, if the journal writer runs on the same core.
-    pub shared: Option<Arc<SharedCoreSignals>>,
+    pub shared: Option<Arc<SharedCpuCoreSignals>>,
 }
 
 /// Starts a shard on a new thread, where `make_app` builds its application.
@@ -171,7 +171,7 @@ impl<A: App> ShardEventLoop<A> {
         for listener in &setup.listeners {
             setup.accept_notifier.watch(listener, setup.index)?;
         }
-        // The receiver may have been dropped.
+        // Signal that the shard is ready. Ignore the error if the starting thread is no longer waiting.
         let _ = setup.ready.send(());
         Ok(Self {
             driver,
@@ -363,7 +363,8 @@ impl<A: App> ShardEventLoop<A> {
     fn accept_from(&mut self, index: usize) -> io::Result<()> {
         for _ in 0..MAX_CONSECUTIVE_ACCEPTS {
             let Some(listener) = self.listeners.get(index) else { return Ok(()) };
-            // The limit is global, because the kernel picks a listener regardless of shard load.
+            // `max_connections` applies to all shards together, because the kernel picks a listener regardless of shard
+            // load.
             let at_shards: isize = self.driver.peers.iter().map(|peer| peer.connections.load(Relaxed)).sum();
             let open = (self.http_connections)().saturating_add_signed(at_shards);
             let Some(remaining) = self.driver.engine.settings.max_connections.checked_sub(open + 1) else {

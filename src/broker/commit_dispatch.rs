@@ -9,14 +9,16 @@ use streamcast_api::CommitWaiters;
 use streamcast_journal::{AppendOutcome, CommitSink, GroupCommitResult};
 use streamcast_proto::FrameBlock;
 use streamcast_session::{
-    ConnectionToken, SessionMessage, SharedStreamTable, StreamTable, load_end_offset, send_commit,
+    GlobalConnectionId, ServedStreamTable, SessionMessage, SharedServedStreamTable, load_end_offset, send_commit,
 };
 use streamcast_shards::{ConnId, ShardCommand, ShardInboxSender};
 
-/// Backpressured streams that may be woken per answered frame while the writer's queue is nearly full.
+/// Wake-up pacing while the writer's queue is over half full: backpressured streams are woken only once the writer has
+/// completed one publish frame for every this many waiting streams.
 const WAKEUPS_PER_FRAME: usize = 16;
 
-/// The row blocks and publish outcomes of one transaction for one shard.
+/// The results of one journal transaction for one shard: encoded rows for its subscribers, and append outcomes for its
+/// publishers.
 #[derive(Default)]
 struct ShardCommitBatch {
     blocks: Vec<(u32, Arc<FrameBlock>)>,
@@ -25,24 +27,25 @@ struct ShardCommitBatch {
 
 /// The journal writer's [`CommitSink`]; runs on the writer thread.
 pub(crate) struct CommitDispatcher {
-    shared_table: Arc<SharedStreamTable>,
-    /// Cached snapshot of the stream table; `version` identifies it.
-    table: Arc<StreamTable>,
+    shared_table: Arc<SharedServedStreamTable>,
+    /// Cached snapshot of the table of served streams, refreshed when the shared table no longer has `version`.
+    table: Arc<ServedStreamTable>,
     version: u64,
     inboxes: Vec<ShardInboxSender<ShardCommand<SessionMessage>>>,
     max_inbox_bytes: u64,
-    /// Per stream index: the end offset, and the shards that receive the stream's blocks.
+    /// Fan-out state of each served stream, by stream index: its end offset, and the shards that are sent its committed
+    /// rows.
     streams: Vec<(Option<i64>, Vec<usize>)>,
     batches: Vec<ShardCommitBatch>,
     /// HTTP requests that wait for a commit.
     waiters: CommitWaiters,
-    /// Frames answered since backpressured streams were last woken.
+    /// Number of publish frames that the writer has completed since backpressured streams were last woken.
     frames_since_wakeup: usize,
 }
 
 impl CommitDispatcher {
     pub(crate) fn new(
-        shared_table: Arc<SharedStreamTable>,
+        shared_table: Arc<SharedServedStreamTable>,
         inboxes: Vec<ShardInboxSender<ShardCommand<SessionMessage>>>,
         max_inbox_bytes: u64,
         waiters: CommitWaiters,
@@ -62,7 +65,8 @@ impl CommitDispatcher {
         }
     }
 
-    /// Picks up newly added streams. A stream is always added to the table before the writer sees a job for it.
+    /// Refreshes the cached table of served streams. A new stream is always added to the shared table before the writer
+    /// gets a job for it.
     fn refresh_table(&mut self) {
         if self.shared_table.refresh(&mut self.version, &mut self.table) {
             let new = &self.table.entries()[self.streams.len()..];
@@ -87,7 +91,7 @@ impl CommitDispatcher {
         }
         self.frames_since_wakeup = 0;
         for stream in self.table.take_capacity_requests() {
-            // The stream may have been added since the last refresh.
+            // The backpressured stream may be newer than the cached table of served streams.
             self.refresh_table();
             for shard in self.table.entries()[stream as usize].waiting_shards.take() {
                 self.send(shard, SessionMessage::CapacityAvailable { stream }, 0);
@@ -96,14 +100,14 @@ impl CommitDispatcher {
     }
 
     fn send_to_connection(&self, token: u64, message: impl FnOnce(ConnId) -> SessionMessage) {
-        let token = ConnectionToken::from_word(token);
+        let token = GlobalConnectionId::from_word(token);
         self.send(token.shard, message(token.conn), 0);
     }
 }
 
 impl CommitSink for CommitDispatcher {
     fn wants_frames(&self, stream: u32) -> bool {
-        // A stream that is not in the cached table yet has no interested shard.
+        // A stream that is missing from the cached stream table is new, so no shard has asked for its rows yet.
         let served = self.table.find_by_journal_id(stream).and_then(|served| self.streams.get(served.index as usize));
         served.is_some_and(|(_, shards)| !shards.is_empty())
     }
@@ -111,11 +115,11 @@ impl CommitSink for CommitDispatcher {
     fn deliver(&mut self, mut commit: GroupCommitResult) {
         self.refresh_table();
         self.frames_since_wakeup += commit.outcomes.len();
-        // HTTP outcomes are extracted now and delivered last, so rows reach the shards before their insert is
-        // acknowledged.
+        // Set aside the results of HTTP inserts and deliver them last, so that rows reach the shards before their
+        // insert is acknowledged.
         let mut event = self.waiters.extract(&mut commit);
-        // The new end offsets are already stored. With this fence, a long-polling reader either sees them or is counted
-        // in `long_polls` below.
+        // Prevents a lost wake-up: with this memory fence, a long-polling HTTP reader either sees the stream's new end
+        // offset or is counted in `long_polls` and gets woken.
         fence(SeqCst);
         for (journal_id, block, _, _) in commit.blocks {
             let Some(served) = self.table.find_by_journal_id(journal_id) else { continue };
@@ -132,7 +136,7 @@ impl CommitSink for CommitDispatcher {
             }
         }
         for (token, _, outcome) in commit.outcomes {
-            let token = ConnectionToken::from_word(token);
+            let token = GlobalConnectionId::from_word(token);
             if let Some(batch) = self.batches.get_mut(token.shard) {
                 batch.outcomes.push((token.conn, outcome));
             }
@@ -159,7 +163,7 @@ impl CommitSink for CommitDispatcher {
         self.send_to_connection(token, |conn| SessionMessage::Superseded { conn });
     }
 
-    /// Starts or stops sending a stream's blocks to a shard.
+    /// Starts or stops forwarding a stream's committed rows to a shard.
     fn set_interest(&mut self, stream: u32, shard: usize, on: bool) {
         self.refresh_table();
         let Some((end, shards)) = self.streams.get_mut(stream as usize) else { return };

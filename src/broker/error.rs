@@ -45,7 +45,7 @@ pub enum BrokerError {
         help("Give a --policy, bind the socket to 127.0.0.1 or [::1], or pass --insecure.")
     )]
     NotLoopback {
-        /// The offending address.
+        /// The listen address that is not a loopback address.
         address: SocketAddr,
     },
     /// The policy or key file cannot be loaded.
@@ -99,7 +99,7 @@ pub enum BrokerError {
     AddressConflict {
         /// Value of `control_listen`.
         address: SocketAddr,
-        /// The conflicting main listen address.
+        /// Value of `listen`, the broker's main address.
         listen: SocketAddr,
     },
     /// The HTTP server failed to start or stop.
@@ -112,7 +112,7 @@ pub enum BrokerError {
     Schema {
         /// Name of the stream.
         name: String,
-        /// The schema compiler's error.
+        /// The reason that the stream's JSON Schema did not compile.
         source: SchemaError,
     },
     /// A durable stream's schema or sort order cannot be mapped to a Parquet table.
@@ -121,7 +121,7 @@ pub enum BrokerError {
     Table {
         /// Name of the stream.
         name: String,
-        /// The layout error.
+        /// The reason that the schema or sort order cannot be mapped to Parquet.
         source: ParquetCodecError,
     },
     /// A stream that has a log is configured as live-only.
@@ -137,14 +137,14 @@ pub enum BrokerError {
     InvalidStoredSchema {
         /// Name of the stream.
         name: String,
-        /// The JSON parser's message.
+        /// The error from parsing the stored schema as JSON.
         detail: String,
     },
     /// Two configured streams have the same name.
     #[error("stream {name:?} is declared twice")]
     #[diagnostic(code(stream_declared_twice))]
     DuplicateStream {
-        /// The duplicated name.
+        /// The stream name that is configured twice.
         name: String,
     },
     /// A stream uses a name that is reserved for the broker.
@@ -154,7 +154,7 @@ pub enum BrokerError {
         help("The broker uses this name for a file in the data root or for an internal stream. Choose another name.")
     )]
     ReservedName {
-        /// The reserved name.
+        /// The stream name, which is reserved for the broker's own use.
         name: String,
     },
     /// A stream of that name is already being served.
@@ -183,7 +183,7 @@ pub enum BrokerError {
     #[error("cannot read the log: {detail}")]
     #[diagnostic(code(log_read_failed))]
     LogUnreadable {
-        /// The reader's error message.
+        /// The error message from the replay reader thread.
         detail: String,
     },
     /// More shards were requested than a connection token can address.
@@ -199,9 +199,9 @@ pub enum BrokerError {
     #[error("locked memory is limited to {limit_bytes} bytes, but {needed_bytes} are needed")]
     #[diagnostic(code(memlock_limit), help("Set `LimitMEMLOCK=64M` in the systemd unit, or run `ulimit -l 65536`."))]
     LockedMemory {
-        /// The current limit, in bytes.
+        /// The current `RLIMIT_MEMLOCK`, in bytes.
         limit_bytes: u64,
-        /// The limit that the shards need, in bytes.
+        /// The `RLIMIT_MEMLOCK` that the shards need, in bytes.
         needed_bytes: u64,
     },
     /// The data root was deleted, moved or replaced while the broker ran.
@@ -221,7 +221,7 @@ pub enum BrokerError {
         help("Restart the broker, which reports any loss; never delete files in a data root, including -wal files.")
     )]
     FileGone {
-        /// Path of the affected file.
+        /// Path of the database or WAL file that was deleted, truncated or replaced.
         file: PathBuf,
     },
     /// An `fsync` of the journal's database file failed.
@@ -251,7 +251,7 @@ pub enum BrokerError {
         help("This is a bug; report the panic message from standard error, and restart the broker.")
     )]
     ComponentPanicked {
-        /// Name of the thread or task.
+        /// Name of the thread or task that panicked.
         component: &'static str,
     },
     /// A shard thread exited unexpectedly.

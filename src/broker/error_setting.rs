@@ -6,7 +6,7 @@ use streamcast_auth::AuthError;
 use streamcast_journal::JournalError;
 use streamcast_lake::{MetadataError, file_uri_to_path};
 use streamcast_shards::ListenError;
-use streamcast_sys::{CorePlanError, CoreRole, TlsConfigError};
+use streamcast_sys::{CorePlanError, CpuAffinityRole, TlsConfigError};
 
 use super::error::BrokerError;
 use crate::config::{BrokerConfig, ConfigKey, SettingError};
@@ -19,9 +19,9 @@ impl BrokerError {
         let key = match self {
             Self::Setting(error) => error.key.clone(),
             Self::Cores(CorePlanError::NoneAvailable { role, .. }) => match role {
-                CoreRole::Shards => ConfigKey::Cores,
-                CoreRole::Writer => ConfigKey::WriterCore,
-                CoreRole::Background => ConfigKey::BackgroundCores,
+                CpuAffinityRole::Shards => ConfigKey::Cores,
+                CpuAffinityRole::Writer => ConfigKey::WriterCore,
+                CpuAffinityRole::Background => ConfigKey::BackgroundCores,
             },
             Self::TooManyShards { .. } => ConfigKey::Cores,
             Self::Listen(ListenError::Io { .. }) => ConfigKey::Listen,
@@ -32,7 +32,8 @@ impl BrokerError {
             | Self::Lake(MetadataError::Io { path, .. }) => key_with_path(path, config)?,
             Self::Lake(MetadataError::InvalidDataRoot { .. }) => ConfigKey::Root,
             Self::Lake(MetadataError::InvalidPrefix { prefix, .. }) => {
-                // `published` cannot contain `#` or `?`, so the character comes from the stream name or the data root.
+                // The table URI contains a `#` or `?`. The `published` setting cannot, so the stream name or the data
+                // root's path is at fault.
                 let part = prefix.split('/').find(|part| part.contains(['#', '?']))?;
                 let is_stream = config.streams.iter().any(|stream| stream.name == part);
                 if is_stream { ConfigKey::stream(part, "name") } else { ConfigKey::Root }

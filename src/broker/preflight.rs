@@ -86,8 +86,9 @@ fn unavailable_addresses(config: &BrokerConfig) -> impl Iterator<Item = SettingE
     })
 }
 
-/// `published` locations that are unusable: an object store with an invalid configuration, or a directory already in
-/// use. Whether the same stream is using that directory can be decided only with the journal.
+/// Reports unusable table locations (`published`) of the configured streams: an invalid S3 configuration, or a local
+/// directory that is already in use. Without opening the journal, this check cannot know whether the directory belongs
+/// to the same stream.
 fn unusable_table_locations(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
     let root = resolve_root(&config.root);
     config.streams.iter().filter_map(move |StreamConfig { name, published, .. }| {
@@ -104,8 +105,8 @@ fn unusable_table_locations(config: &BrokerConfig) -> impl Iterator<Item = Setti
     })
 }
 
-/// Storage profiles under which no stream could be created. They do not prevent a start, because existing streams may
-/// use other profiles.
+/// Reports storage profiles whose table location is unusable for new streams. They do not prevent the broker from
+/// starting, because existing streams may use other profiles.
 fn unusable_profiles(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
     config.registry.iter().flat_map(|registry| &registry.profiles).filter_map(|profile| {
         let key = ConfigKey::Profile(profile.name.clone());

@@ -18,7 +18,7 @@ pub(crate) struct DataRootWatchdog {
 }
 
 impl DataRootWatchdog {
-    /// `databases` are the file names of the other open databases in the journal's directory.
+    /// Starts watching the journal, the SQLite files named in `databases` (in the same directory), and all their WALs.
     pub(crate) fn new(journal: &Path, databases: &[&str]) -> Self {
         let databases: Vec<PathBuf> = databases.iter().map(|name| journal.with_file_name(name)).collect();
         let wals = databases.iter().map(PathBuf::as_path).chain([journal]).map(wal_path);
@@ -36,7 +36,8 @@ impl DataRootWatchdog {
         }
     }
 
-    /// Fails if another database or a WAL is gone. Only this process can still read that file's contents.
+    /// Fails if a WAL, or a database other than the journal, was deleted, emptied or replaced. A deleted file is then
+    /// readable only through this process's open descriptor.
     pub(crate) fn check_other_files(&self) -> Result<(), BrokerError> {
         let gone = self.others.iter().find(|watched| watched.is_gone());
         gone.map_or(Ok(()), |gone| Err(BrokerError::FileGone { file: gone.path.clone() }))

@@ -110,7 +110,8 @@ pub(crate) fn spawn_reload(
     let spawned = std::thread::Builder::new().name("reload".to_owned()).spawn(move || {
         init_thread();
         reload(&handles.0, &handles.1, &handles.2);
-        // The configuration file is checked last, because reading it may hang.
+        // Look for edits of the configuration file only after reloading the credentials, because reading that file may
+        // hang.
         if let Some(file) = &file {
             warn_if_config_changed(file);
         }
@@ -130,7 +131,7 @@ fn warn_if_config_changed(file: &ConfigFile) {
 
 /// Reloads the policy and the certificates. A file that fails to load leaves its previous version in effect.
 fn reload(authenticator: &Authenticator, certificates: &Option<ReloadableTlsConfig>, telemetry: &BrokerTelemetry) {
-    // Set the flag first, so that a reload that hangs is visible too.
+    // Report the reload as unfinished before it begins, so that a reload that hangs shows up in the broker's telemetry.
     telemetry.is_reload_unfinished.store(true, Relaxed);
     let policy = authenticator.reload();
     match &policy {

@@ -21,18 +21,19 @@ use streamcast_api::{
     is_internal_stream,
 };
 use streamcast_auth::Authenticator;
-use streamcast_journal::{JournalSettings, JournalWriter, ReaderPool, RecordedStreamState, open_journal};
+use streamcast_journal::{HttpApiStartupState, JournalSettings, JournalWriter, ReaderPool, open_journal};
 use streamcast_lake::{CATALOG_FILE, LakeService, reconcile_journal_for_serving, reconcile_with_catalog};
 use streamcast_proto::{ErrorExt as _, RowBatch};
 use streamcast_session::{
-    LIVE_ORIGIN_NONE, LiveOnlyRows, ReloadableTlsConfig, SessionApp, SessionContext, SessionMessage, SharedStreamTable,
+    LIVE_ORIGIN_NONE, LiveOnlyRows, ReloadableTlsConfig, SessionApp, SessionContext, SessionMessage,
+    SharedServedStreamTable,
 };
 use streamcast_shards::{
     AcceptNotifier, ListenError, ShardCommand, ShardHandle, ShardInbox, ShardSettings, ShardSetup, probe_io_uring,
     shard_inbox, spawn_shard,
 };
 use streamcast_sys::{
-    BackgroundClass, BrokerTelemetry, CorePlan, allowed_cores, enable_throttle, format_core_list,
+    BackgroundNiceLevel, BrokerTelemetry, CorePlan, allowed_cores, enable_throttle, format_core_list,
     lower_thread_priority, now_us, plan_cores, try_pin_current_thread,
 };
 
@@ -43,7 +44,7 @@ use super::error::BrokerError;
 use super::host::sockets::BoundSockets;
 use super::host::{clock, directories, limits, memory};
 use super::root_watchdog::DataRootWatchdog;
-use super::stream::build::InitialStreams;
+use super::stream::build::StartupStreams;
 use super::stream::manager::StreamManager;
 use super::stream::{build, cleanup, lake_setup, registry_runtime};
 use super::{preflight, security};
@@ -104,7 +105,7 @@ impl Broker {
         let auth_plan = plan.clone();
         let authenticator = security::open_authenticator(
             config,
-            move || enter_background(&auth_plan, BackgroundClass::Maintenance),
+            move || enter_background(&auth_plan, BackgroundNiceLevel::Maintenance),
             &telemetry.panic_monitor,
         )?;
         let ktls = security::probe_kernel_tls(config);
@@ -152,14 +153,14 @@ impl Broker {
             reader_threads,
             {
                 let plan = plan.clone();
-                move || enter_background(&plan, BackgroundClass::Replay)
+                move || enter_background(&plan, BackgroundNiceLevel::Replay)
             },
             Arc::clone(&telemetry),
         )?;
         let (peers, inboxes) = create_inboxes(shards).map_err(BrokerError::ThreadSpawn)?;
         let senders: Vec<_> = peers.iter().map(|peer| peer.inbox.clone()).collect();
-        let InitialStreams { table, console_index: console, unserved } = built;
-        let table = Arc::new(SharedStreamTable::new(table));
+        let StartupStreams { table, console_index: console, unserved } = built;
+        let table = Arc::new(SharedServedStreamTable::new(table));
         let waiters = CommitWaiters::default();
         let dispatcher = CommitDispatcher::new(
             Arc::clone(&table),
@@ -186,7 +187,7 @@ impl Broker {
             readers.handle(),
             waiters,
             Arc::clone(&telemetry),
-            RecordedStreamState { unserved, ..recorded },
+            HttpApiStartupState { unserved, ..recorded },
             config.memory.max_http_bytes() as usize,
         ));
         let http =
@@ -235,12 +236,13 @@ impl Broker {
         config: &BrokerConfig,
         sockets: BoundSockets,
         inboxes: ShardInboxes,
-        table: &Arc<SharedStreamTable>,
+        table: &Arc<SharedServedStreamTable>,
     ) -> Result<(), BrokerError> {
-        // Recover before accepting connections: clients treat "unknown stream" as permanent and would not reconnect.
+        // Start the streams declared through the control API before accepting connections: clients treat "unknown
+        // stream" as permanent and would not reconnect.
         let (plan, panic_guard) = (self.plan.clone(), self.telemetry.panic_monitor.guard("the registry"));
         registry_runtime::recover_registry(&self.registry, &self.streams, move || {
-            enter_background(&plan, BackgroundClass::Lowest);
+            enter_background(&plan, BackgroundNiceLevel::Lowest);
             panic_guard
         })?;
         let listening = sockets.listen(self.plan.shards.len())?;
@@ -264,10 +266,11 @@ impl Broker {
             self.start_shard(config, index, accept, receiver, table)?;
         }
         drop(started);
-        // Each shard either reports that it has started or drops its sender.
+        // The count ends when the channel closes: each shard thread either reports a successful start or drops its
+        // sender.
         let running = all_started.iter().count();
         if running < self.threads.len() {
-            // A placeholder: joining the shard's thread yields the real error.
+            // This error is a placeholder; the real one is obtained when the failed shard's thread is joined.
             return Err(BrokerError::ShardFailed { shard: running, detail: "did not start".to_owned() });
         }
         Ok(())
@@ -287,7 +290,7 @@ impl Broker {
         index: usize,
         accept: ShardListeners,
         receiver: ShardInbox<ShardCommand<SessionMessage>>,
-        table: &Arc<SharedStreamTable>,
+        table: &Arc<SharedServedStreamTable>,
     ) -> Result<(), BrokerError> {
         let shares_core = self.plan.shards[index] == self.plan.writer;
         let context = SessionContext {
@@ -375,12 +378,11 @@ impl Broker {
     /// once. If only a WAL, the catalog or the registry is gone, the broker has been stopped gracefully.
     pub fn check_data_root(self) -> Result<Self, BrokerError> {
         let sync_failed = || self.writer.has_sync_failed().then_some(BrokerError::SyncFailed);
-        // Check the other files first, so that a data root removed between the two checks is not mistaken for a single
-        // missing file.
+        // Check the WALs and the other databases before the journal, so that a data root removed between the two checks
+        // is not mistaken for a single missing file.
         let others = self.watchdog.check_other_files();
         if let Some(error) = self.watchdog.check_journal().err().or_else(sync_failed) {
-            // A graceful stop, or dropping the threads' state, would write into whatever is now at the data root's
-            // path.
+            // Leak the broker: stopping or dropping it would write to whatever is now at the data root's path.
             std::mem::forget(self);
             return Err(error);
         }
@@ -424,7 +426,7 @@ fn create_inboxes(shards: usize) -> std::io::Result<(Vec<ShardHandle<SessionMess
 
 /// Pins the calling thread, and threads it spawns, to the background cores. Lowers its priority and
 /// throttles it if a shard or the writer shares one of them.
-fn enter_background(plan: &CorePlan, class: BackgroundClass) {
+fn enter_background(plan: &CorePlan, class: BackgroundNiceLevel) {
     try_pin_current_thread(&plan.background);
     if plan.shares_background() {
         lower_thread_priority(class);

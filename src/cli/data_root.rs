@@ -6,7 +6,7 @@ use streamcast_journal::JOURNAL_FILE;
 use streamcast_sys::may_exist;
 
 use super::error::CliError;
-use super::exit::{CliExit, CliResult};
+use super::exit::{CliExitCode, CliResult};
 use crate::config::BrokerConfig;
 
 /// The configuration file that is read if `--config` is not given.
@@ -27,7 +27,7 @@ impl DataRootArgs {
     /// Loads the configuration and applies `--root` to it.
     pub(crate) fn config(&self) -> CliResult<BrokerConfig> {
         let mut config = match config_path(self.config.clone()) {
-            Some(path) => BrokerConfig::load(&path).map_err(CliExit::config)?,
+            Some(path) => BrokerConfig::load(&path).map_err(CliExitCode::config)?,
             None => BrokerConfig::default(),
         };
         if let Some(root) = &self.root {
@@ -61,5 +61,5 @@ pub(crate) fn ensure_data_root_exists(root: &Path) -> CliResult {
     if root.join(JOURNAL_FILE).exists() {
         return Ok(());
     }
-    Err(CliExit::File.report(&CliError::DataRootNotFound(root.to_owned())))
+    Err(CliExitCode::File.report(&CliError::DataRootNotFound(root.to_owned())))
 }

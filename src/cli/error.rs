@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// A failure detected by a command. The command chooses the exit code when it reports the error.
+/// An error that a CLI command detects itself. The exit code is chosen where the error is reported.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub(crate) enum CliError {
     #[error("cannot start the async runtime: {0}")]

@@ -16,7 +16,7 @@ use crate::config::ConfigError;
 
 /// Exit status of a command. [`EXIT_CODES`] lists the same codes for `--help`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CliExit {
+pub enum CliExitCode {
     /// Code 0: the command succeeded.
     Done,
     /// Code 1: the command ran but failed, for example because rows were rejected or a check failed.
@@ -32,31 +32,31 @@ pub enum CliExit {
 }
 
 /// Every exit status with its meaning, as `--help` lists them.
-pub const EXIT_CODES: [(CliExit, &str); 6] = [
-    (CliExit::Done, "Success"),
-    (CliExit::Failed, "The command ran but failed, for example because rows were rejected"),
-    (CliExit::Usage, "Invalid arguments or configuration"),
-    (CliExit::Broker, "The broker is unreachable or rejected the request"),
-    (CliExit::File, "I/O error on a local file"),
-    (CliExit::Interrupted, "Interrupted by a signal"),
+pub const EXIT_CODES: [(CliExitCode, &str); 6] = [
+    (CliExitCode::Done, "Success"),
+    (CliExitCode::Failed, "The command ran but failed, for example because rows were rejected"),
+    (CliExitCode::Usage, "Invalid arguments or configuration"),
+    (CliExitCode::Broker, "The broker is unreachable or rejected the request"),
+    (CliExitCode::File, "I/O error on a local file"),
+    (CliExitCode::Interrupted, "Interrupted by a signal"),
 ];
 
 /// Result of a command or of one of its steps. An `Err` has already been printed and only carries the exit status.
-pub(crate) type CliResult<T = ()> = Result<T, CliExit>;
+pub(crate) type CliResult<T = ()> = Result<T, CliExitCode>;
 
 /// Extension trait that turns a library error into a printed message and an exit status.
-pub(crate) trait OrExit<T> {
+pub(crate) trait ResultOrExitExt<T> {
     /// Prints the error, if there is one, and replaces it with `exit`.
-    fn or_exit(self, exit: CliExit) -> CliResult<T>;
+    fn or_exit(self, exit: CliExitCode) -> CliResult<T>;
 }
 
-impl<T, E: Diagnostic> OrExit<T> for Result<T, E> {
-    fn or_exit(self, exit: CliExit) -> CliResult<T> {
+impl<T, E: Diagnostic> ResultOrExitExt<T> for Result<T, E> {
+    fn or_exit(self, exit: CliExitCode) -> CliResult<T> {
         self.map_err(|error| exit.report(&error))
     }
 }
 
-impl CliExit {
+impl CliExitCode {
     /// The numeric exit code of the process.
     #[must_use]
     pub fn code(self) -> u8 {
@@ -144,8 +144,8 @@ fn join_lines(message: &str) -> String {
     message.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ")
 }
 
-impl From<CliExit> for ExitCode {
-    fn from(exit: CliExit) -> Self {
+impl From<CliExitCode> for ExitCode {
+    fn from(exit: CliExitCode) -> Self {
         Self::from(exit.code())
     }
 }

@@ -14,5 +14,5 @@ mod runtime;
 mod time_format;
 
 pub use app::{command, main};
-pub use exit::{CliExit, EXIT_CODES};
+pub use exit::{CliExitCode, EXIT_CODES};
 pub use help::COMMAND_GROUPS;

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use streamcast_api::{DesiredStreamState, RegistryRecord, read_declaration};
 use streamcast_journal::JournalError;
-use streamcast_lake::{DeclaredLayout, LifecycleError, OfflineDataRoot};
+use streamcast_lake::{DeclaredTableLayout, LifecycleError, OfflineDataRoot};
 use streamcast_proto::Schema;
 
 use super::data_root::{DataRootArgs, ensure_data_root_exists};
 use super::error::CliError;
-use super::exit::{CliExit, CliResult, OrExit as _};
+use super::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use super::options::{LoggingArgs, start_logging};
 use crate::broker::open_data_root;
 use crate::config::{BrokerConfig, LogLevel, LoggingConfig, StreamConfig, load_schema};
@@ -33,7 +33,7 @@ impl OfflineArgs {
 
     /// The stream's registry record, if the stream was declared through the control API.
     pub(crate) fn declared(&self, stream: &str) -> CliResult<Option<RegistryRecord>> {
-        read_declaration(&self.path()?, stream).or_exit(CliExit::File)
+        read_declaration(&self.path()?, stream).or_exit(CliExitCode::File)
     }
 
     /// The stream's entry in the configuration file, if it has one.
@@ -52,14 +52,15 @@ impl OfflineArgs {
         if self.declared(stream)?.is_none_or(|record| record.desired != DesiredStreamState::Retired) {
             return Ok(());
         }
-        Err(CliExit::Usage.report(&CliError::RetiredPermanently(stream.to_owned())))
+        Err(CliExitCode::Usage.report(&CliError::RetiredPermanently(stream.to_owned())))
     }
 
-    /// Fails if the stream has a history guard or is managed through the control API.
+    /// Fails if the stream is declared through the control API, or if `[registry.history_guards]` requires it to keep
+    /// its complete history.
     pub(crate) fn ensure_not_managed(&self, stream: &str) -> CliResult {
         match self.declared(stream)? {
             None => ensure_not_guarded(&self.location.config()?, stream),
-            Some(_) => Err(CliExit::Usage.report(&CliError::ManagedRemotely(stream.to_owned()))),
+            Some(_) => Err(CliExitCode::Usage.report(&CliError::ManagedRemotely(stream.to_owned()))),
         }
     }
 
@@ -76,7 +77,7 @@ impl OfflineArgs {
         open_offline_root(&self.load_config()?)
     }
 
-    /// Opens the data root, creating it if it is missing. The flag is true if it was created.
+    /// Opens the data root, creating it if it is missing. Also returns whether it was created.
     pub(crate) fn open_or_create(&self) -> CliResult<(OfflineDataRoot, bool)> {
         let config = self.location.config()?;
         let is_new = !config.root.exists();
@@ -91,33 +92,34 @@ impl OfflineArgs {
     }
 }
 
-/// Fails if the stream has a history guard, which requires it to remain a single log with all its rows.
+/// Fails if the stream is listed in `[registry.history_guards]`, which requires it to remain a single log with all its
+/// rows.
 pub(crate) fn ensure_not_guarded(config: &BrokerConfig, stream: &str) -> CliResult {
     if !config.has_history_guard(stream) {
         return Ok(());
     }
-    Err(CliExit::Usage.report(&CliError::HistoryGuarded(stream.to_owned())))
+    Err(CliExitCode::Usage.report(&CliError::HistoryGuarded(stream.to_owned())))
 }
 
 /// The schema, sort order and table location that the configuration requires of a new or restored stream. Fails if the
 /// stream is configured as not durable.
-pub(crate) fn configured_layout(declared: StreamConfig) -> CliResult<DeclaredLayout> {
+pub(crate) fn configured_layout(declared: StreamConfig) -> CliResult<DeclaredTableLayout> {
     if !declared.durable && !declared.durable_unspecified {
-        return Err(CliExit::Usage.report(&CliError::ConfiguredLiveOnly(declared.name)));
+        return Err(CliExitCode::Usage.report(&CliError::ConfiguredLiveOnly(declared.name)));
     }
     Ok(if declared.may_migrate() {
-        DeclaredLayout::new(None, Vec::new(), declared.published)
+        DeclaredTableLayout::new(None, Vec::new(), declared.published)
     } else {
-        DeclaredLayout::new(declared.schema.as_ref(), declared.sort_by, declared.published)
+        DeclaredTableLayout::new(declared.schema.as_ref(), declared.sort_by, declared.published)
     })
 }
 
 /// Reads and compiles the JSON Schema of a durable stream. An invalid file fails with exit code 2.
 pub(crate) fn compile_schema_file(path: &Path) -> CliResult<Schema> {
-    let document = load_schema(path).map_err(CliExit::config)?;
+    let document = load_schema(path).map_err(CliExitCode::config)?;
     Schema::compile(&document, true)
         .map_err(|error| ErrorReport::new(&error).context(path.display()))
-        .or_exit(CliExit::Usage)
+        .or_exit(CliExitCode::Usage)
 }
 
 /// Opens and locks the data root that `config` names.
@@ -126,11 +128,11 @@ pub(crate) fn open_offline_root(config: &BrokerConfig) -> CliResult<OfflineDataR
 }
 
 /// Prints a lifecycle error and returns the matching exit status.
-pub(crate) fn lifecycle_failure(error: LifecycleError) -> CliExit {
+pub(crate) fn lifecycle_failure(error: LifecycleError) -> CliExitCode {
     let exit = match &error {
         LifecycleError::StreamNotFound { .. }
         | LifecycleError::RowCountMismatch { .. }
-        | LifecycleError::TaskFailed { .. } => CliExit::Failed,
+        | LifecycleError::TaskFailed { .. } => CliExitCode::Failed,
         LifecycleError::Retired { .. }
         | LifecycleError::NothingToFlush { .. }
         | LifecycleError::NotRetired { .. }
@@ -145,9 +147,9 @@ pub(crate) fn lifecycle_failure(error: LifecycleError) -> CliExit {
         | LifecycleError::UnpublishedBuffer { .. }
         | LifecycleError::SkipExceedsInput { .. }
         | LifecycleError::Journal(JournalError::InvalidName(_) | JournalError::DeclarationMismatch { .. }) => {
-            CliExit::Usage
+            CliExitCode::Usage
         }
-        _ => CliExit::File,
+        _ => CliExitCode::File,
     };
     exit.report(&error)
 }

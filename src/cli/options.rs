@@ -7,7 +7,7 @@ use std::time::Duration;
 use streamcast_client::{ConnectionOptions, TrustStore};
 
 use super::error::CliError;
-use super::exit::{CliExit, CliResult, OrExit as _};
+use super::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::config::{self, BrokerConfig, LogLevel, LoggingConfig};
 use crate::logging::{LogFormat, init_logging};
 
@@ -109,7 +109,7 @@ impl ClientTlsArgs {
     pub(crate) fn token() -> CliResult<Option<String>> {
         let token = std::env::var("STREAMCAST_TOKEN").ok().filter(|token| !token.is_empty());
         if token.as_ref().is_some_and(|token| token.contains(char::is_control)) {
-            return Err(CliExit::Usage.report(&CliError::InvalidToken));
+            return Err(CliExitCode::Usage.report(&CliError::InvalidToken));
         }
         Ok(token)
     }
@@ -122,10 +122,10 @@ impl ClientTlsArgs {
     pub(crate) fn trust(&self, secure: bool) -> CliResult<TrustStore> {
         let Some(ca) = &self.ca else { return Ok(TrustStore::default()) };
         if !secure {
-            return Err(CliExit::Usage.report(&CliError::CaWithoutTls));
+            return Err(CliExitCode::Usage.report(&CliError::CaWithoutTls));
         }
         let trust = TrustStore::with_ca_file(ca);
-        trust.load().or_exit(CliExit::File)?;
+        trust.load().or_exit(CliExitCode::File)?;
         Ok(trust)
     }
 
@@ -139,7 +139,7 @@ impl ClientTlsArgs {
 }
 
 impl CpuCoreArgs {
-    /// Overrides the configured cores with the options that were given.
+    /// Overrides the configured CPU core assignment with the command-line options that were given.
     pub(crate) fn apply(self, cores: &mut config::CoreOptions) {
         cores.cores = self.cores.or(cores.cores.take());
         cores.writer_core = self.writer_core.or(cores.writer_core);
@@ -181,7 +181,7 @@ pub(crate) fn start_logging(log: LoggingConfig) -> CliResult {
         Some(false) => LogFormat::Text,
         Some(true) => LogFormat::Json,
     };
-    init_logging(log.level.as_str(), format).or_exit(CliExit::Usage)
+    init_logging(log.level.as_str(), format).or_exit(CliExitCode::Usage)
 }
 
 /// Parses a duration in seconds, such as `5` or `0.5`.

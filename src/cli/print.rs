@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::error::CliError;
-use super::exit::{CliExit, CliResult};
+use super::exit::{CliExitCode, CliResult};
 use crate::logging::{WRITE_TIMEOUT_MS, printable, stays_blocked};
 
 /// Set by the signal handler once a shutdown signal has arrived.
@@ -32,7 +32,9 @@ pub(crate) fn is_shutdown_requested() -> bool {
 pub(crate) fn print_stdout(text: impl Display) -> CliResult {
     let mut out = io::stdout().lock();
     match out.write_all(escape_lines(text).as_bytes()).and_then(|()| out.flush()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(CliExit::File.report(&CliError::Stdout(error))),
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            Err(CliExitCode::File.report(&CliError::Stdout(error)))
+        }
         _ => Ok(()),
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::exit::{CliExit, CliResult};
+use super::exit::{CliExitCode, CliResult};
 use crate::broker::BrokerError;
 
 /// Builds the single-threaded Tokio runtime that client commands use.
@@ -14,7 +14,7 @@ use crate::broker::BrokerError;
 /// # Errors
 /// Fails if the I/O driver cannot be created.
 pub(crate) fn client_runtime() -> CliResult<Runtime> {
-    Builder::new_current_thread().enable_all().build().map_err(CliExit::startup_failed)
+    Builder::new_current_thread().enable_all().build().map_err(CliExitCode::startup_failed)
 }
 
 /// Runs `work`, then shuts the runtime down without waiting. Dropping the runtime would block on an abandoned DNS
@@ -102,7 +102,7 @@ pub(crate) fn exit_on_thread_spawn_panic() {
     std::panic::set_hook(Box::new(move |panic| {
         match panic.payload_as_str().and_then(|text| text.strip_prefix("OS can't spawn worker thread: ")) {
             Some(cause) => {
-                let exit = CliExit::Failed.report(&BrokerError::ThreadSpawn(io::Error::other(cause)));
+                let exit = CliExitCode::Failed.report(&BrokerError::ThreadSpawn(io::Error::other(cause)));
                 std::process::exit(exit.code().into());
             }
             None => default_hook(panic),

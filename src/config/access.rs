@@ -94,8 +94,8 @@ impl TlsSection {
             client_ca: document.optional_path(self.client_ca)?,
             kernel: self.kernel.unwrap_or_default(),
         };
-        // `client_ca` and `kernel` may stand alone, to complement --tls-cert and --tls-key. `BrokerConfig::check`
-        // verifies that those options were given.
+        // A `[tls]` section may have only `client_ca` or `kernel`, if the certificate and key come from --tls-cert and
+        // --tls-key. `BrokerConfig::check` verifies that those options were given.
         let is_empty = self.kernel.is_none() && tls == TlsFilesConfig::default();
         if is_empty || tls.cert.is_some() != tls.key.is_some() {
             let problem = ConfigProblem::IncompleteSection { section: "[tls]", needs: "both `cert` and `key`" };

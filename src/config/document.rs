@@ -22,7 +22,7 @@ pub(super) struct ConfigDocument<'a> {
 }
 
 /// A value in the TOML tree, with the keys that lead to it.
-struct DocumentEntry<'d, 'a> {
+struct TomlValueWithKeyPath<'d, 'a> {
     keys: Vec<&'d str>,
     value: &'d DeValue<'a>,
 }
@@ -41,17 +41,17 @@ impl<'a> ConfigDocument<'a> {
         Ok(Self { source, root })
     }
 
-    /// Deserializes the whole document into the struct of its top-level keys.
+    /// Deserializes the whole TOML file into `T`, whose fields are the top-level keys.
     pub(super) fn deserialize<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
         T::deserialize(self.root.clone().into_deserializer()).map_err(|error| self.explain::<T>(&error))
     }
 
-    /// An error at a byte range of the file.
+    /// Creates a configuration error that points at a byte range of the TOML file.
     pub(super) fn error(&self, span: Range<usize>, error: &dyn Diagnostic) -> ConfigError {
         self.source.error(span, error)
     }
 
-    /// Attaches a byte range of the file to the error in `result`.
+    /// Converts the error in `result`, if any, to a configuration error that points at `span` in the TOML file.
     pub(super) fn check<T>(&self, span: Range<usize>, result: Result<T, impl Diagnostic>) -> Result<T, ConfigError> {
         result.map_err(|error| self.error(span, &error))
     }
@@ -89,7 +89,7 @@ impl<'a> ConfigDocument<'a> {
     fn explain<T: DeserializeOwned>(&self, error: &toml::de::Error) -> ConfigError {
         let (message, span) = (error.message(), error.span().unwrap_or_default());
         if message.starts_with("unknown field")
-            && let Some(DocumentEntry { keys, .. }) = find_in_table(self.root.get_ref(), &|key, _| key == span)
+            && let Some(TomlValueWithKeyPath { keys, .. }) = find_in_table(self.root.get_ref(), &|key, _| key == span)
             && let Some((key, section)) = keys.split_last()
         {
             return self.unknown_key(span, key, section, &quoted_alternatives(message), &field_names::<T>());
@@ -135,10 +135,13 @@ impl<'a> ConfigDocument<'a> {
 }
 
 /// Predicate on the byte ranges of a key and of its value.
-type SpanPredicate<'p> = &'p dyn Fn(Range<usize>, Range<usize>) -> bool;
+type TomlSpanPredicate<'p> = &'p dyn Fn(Range<usize>, Range<usize>) -> bool;
 
 /// Depth-first search for the first entry whose key and value spans satisfy `matches`.
-fn find_in_table<'d, 'a>(table: &'d DeTable<'a>, matches: SpanPredicate<'_>) -> Option<DocumentEntry<'d, 'a>> {
+fn find_in_table<'d, 'a>(
+    table: &'d DeTable<'a>,
+    matches: TomlSpanPredicate<'_>,
+) -> Option<TomlValueWithKeyPath<'d, 'a>> {
     table.iter().find_map(|(key, value)| {
         let mut entry = find_in_value(key.span(), value, matches)?;
         entry.keys.insert(0, key.get_ref());
@@ -149,10 +152,10 @@ fn find_in_table<'d, 'a>(table: &'d DeTable<'a>, matches: SpanPredicate<'_>) -> 
 fn find_in_value<'d, 'a>(
     key: Range<usize>,
     value: &'d Spanned<DeValue<'a>>,
-    matches: SpanPredicate<'_>,
-) -> Option<DocumentEntry<'d, 'a>> {
+    matches: TomlSpanPredicate<'_>,
+) -> Option<TomlValueWithKeyPath<'d, 'a>> {
     match value.get_ref() {
-        found if matches(key.clone(), value.span()) => Some(DocumentEntry { keys: Vec::new(), value: found }),
+        found if matches(key.clone(), value.span()) => Some(TomlValueWithKeyPath { keys: Vec::new(), value: found }),
         DeValue::Table(table) => find_in_table(table, matches),
         DeValue::Array(items) => items.iter().find_map(|item| find_in_value(key.clone(), item, matches)),
         _ => None,
@@ -171,7 +174,7 @@ fn field_names<T: DeserializeOwned>() -> Vec<String> {
     T::deserialize(unknown).err().map(|error| quoted_alternatives(&error.to_string())).unwrap_or_default()
 }
 
-/// The header of the table that `keys` lead to, for messages.
+/// Formats the TOML section header for a key path, such as `[tls]` or `[[stream]]`, for error messages.
 fn section_name(keys: &[&str]) -> String {
     match keys {
         [] => "the top level".to_owned(),

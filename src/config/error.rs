@@ -22,7 +22,7 @@ pub struct ConfigError {
 /// The file and position that a configuration error refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ConfigErrorLocation {
-    /// The error concerns the merged configuration, not a position in a file.
+    /// The error has no position in a file: it was found after command-line options were merged into the configuration.
     Unknown,
     /// A file, with the 1-based line and column if known. Columns count characters.
     File { path: PathBuf, at: Option<(usize, usize)> },

@@ -21,7 +21,7 @@ use super::model::{BrokerConfig, KeepaliveConfig, LogLevel, LoggingConfig, Stats
 use super::problem::{ConfigProblem, abbreviate, did_you_mean};
 use super::registry::RegistrySection;
 use super::stream::StreamSection;
-use super::values::{BoundedInt, SpannedTable, TomlTable, convert_value, read_section};
+use super::values::{BoundedInt, SpannedTomlTable, TomlTable, convert_value, read_section};
 
 /// Maximum size of a configuration or schema file.
 const MAX_FILE_BYTES: u64 = 4 << 20;
@@ -39,15 +39,15 @@ pub(crate) const MAX_CORE: usize = 8_191;
 struct TopLevelSection {
     listen: Option<Spanned<String>>,
     root: Option<Spanned<String>>,
-    cores: Option<Spanned<CoreListValue>>,
+    cores: Option<Spanned<CpuListSetting>>,
     writer_core: Option<BoundedInt<0, { MAX_CORE as u64 }>>,
-    background_cores: Option<Spanned<CoreListValue>>,
+    background_cores: Option<Spanned<CpuListSetting>>,
     control_listen: Option<Spanned<String>>,
     insecure: Option<bool>,
     transport_max_bytes: Option<BoundedInt<1, MAX_TRANSPORT_BYTES>>,
     keepalive_ping_s: Option<BoundedInt<1, 86_400>>,
     keepalive_timeout_s: Option<BoundedInt<1, 86_400>>,
-    stats: Option<StatsValue>,
+    stats: Option<StatsEndpointSetting>,
     group_rows: Option<BoundedInt<1, 1_000_000>>,
     compression: Option<bool>,
     max_connections: Option<BoundedInt<1, { 1 << 24 }>>,
@@ -59,12 +59,12 @@ struct TopLevelSection {
     max_inbound_bytes: Option<BoundedInt<{ 1 << 20 }, { 1 << 40 }>>,
     reader_threads: Option<BoundedInt<1, 64>>,
     stop_timeout_s: Option<BoundedInt<1, 3_600>>,
-    log: Option<Spanned<LogValue>>,
-    auth: Option<SpannedTable<AuthSection>>,
-    tls: Option<SpannedTable<TlsSection>>,
-    registry: Option<SpannedTable<RegistrySection>>,
+    log: Option<Spanned<LogSetting>>,
+    auth: Option<SpannedTomlTable<AuthSection>>,
+    tls: Option<SpannedTomlTable<TlsSection>>,
+    registry: Option<SpannedTomlTable<RegistrySection>>,
     s3: Option<TomlTable<S3Section>>,
-    lake: Option<SpannedTable<LakeSection>>,
+    lake: Option<SpannedTomlTable<LakeSection>>,
     #[serde(default)]
     stream: Vec<TomlTable<StreamSection>>,
 }
@@ -90,7 +90,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
     let top: TopLevelSection = document.deserialize()?;
     let default = BrokerConfig::default();
     let address = |text: Spanned<String>| document.check(text.span(), parse_listen(text.get_ref()));
-    let cores = |list: Spanned<CoreListValue>| document.check(list.span(), parse_cores(&list.get_ref().0));
+    let cores = |list: Spanned<CpuListSetting>| document.check(list.span(), parse_cores(&list.get_ref().0));
 
     let mut config = BrokerConfig {
         listen: top.listen.map_or(Ok(default.listen), address)?,
@@ -145,9 +145,9 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
 }
 
 /// Value of `cores` or `background_cores`: a CPU list in a string, or a single core number.
-struct CoreListValue(String);
+struct CpuListSetting(String);
 
-impl<'de> Deserialize<'de> for CoreListValue {
+impl<'de> Deserialize<'de> for CpuListSetting {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         convert_value(deserializer, "a core list such as \"0-3,6\", or \"all\"", |value| match value {
             Value::String(list) => Some(Self(list)),
@@ -158,9 +158,9 @@ impl<'de> Deserialize<'de> for CoreListValue {
 }
 
 /// Value of the `stats` key: a boolean, or the endpoint's path.
-struct StatsValue(StatsEndpoint);
+struct StatsEndpointSetting(StatsEndpoint);
 
-impl<'de> Deserialize<'de> for StatsValue {
+impl<'de> Deserialize<'de> for StatsEndpointSetting {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         convert_value(deserializer, "true, false, or an absolute path other than \"/\"", |value| match value {
             Value::Boolean(true) => Some(Self(StatsEndpoint::At("/stats".to_owned()))),
@@ -177,7 +177,7 @@ fn is_http_path(path: &str) -> bool {
 }
 
 /// Value of the `log` key: a level name, or a `[log]` table.
-enum LogValue {
+enum LogSetting {
     Level(String),
     Section(LogSection),
 }
@@ -191,34 +191,34 @@ struct LogSection {
 }
 
 // Not `#[serde(untagged)]`, which buffers the input and so loses the positions and the unknown-key error.
-impl<'de> Deserialize<'de> for LogValue {
+impl<'de> Deserialize<'de> for LogSetting {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct LogValueVisitor;
+        struct LogSettingVisitor;
 
-        impl<'de> Visitor<'de> for LogValueVisitor {
-            type Value = LogValue;
+        impl<'de> Visitor<'de> for LogSettingVisitor {
+            type Value = LogSetting;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a level or a table")
             }
 
-            fn visit_str<E>(self, level: &str) -> Result<LogValue, E> {
-                Ok(LogValue::Level(level.to_owned()))
+            fn visit_str<E>(self, level: &str) -> Result<LogSetting, E> {
+                Ok(LogSetting::Level(level.to_owned()))
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<LogValue, A::Error> {
-                LogSection::deserialize(MapAccessDeserializer::new(entries)).map(LogValue::Section)
+            fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<LogSetting, A::Error> {
+                LogSection::deserialize(MapAccessDeserializer::new(entries)).map(LogSetting::Section)
             }
         }
 
-        deserializer.deserialize_any(LogValueVisitor)
+        deserializer.deserialize_any(LogSettingVisitor)
     }
 }
 
-fn resolve_log(document: &ConfigDocument<'_>, log: Spanned<LogValue>) -> Result<LoggingConfig, ConfigError> {
+fn resolve_log(document: &ConfigDocument<'_>, log: Spanned<LogSetting>) -> Result<LoggingConfig, ConfigError> {
     let (level, json) = match (log.span(), log.into_inner()) {
-        (span, LogValue::Level(level)) => (Some(Spanned::new(span, level)), None),
-        (_, LogValue::Section(LogSection { level, json })) => (level, json),
+        (span, LogSetting::Level(level)) => (Some(Spanned::new(span, level)), None),
+        (_, LogSetting::Section(LogSection { level, json })) => (level, json),
     };
     let level = level.map(|level| document.check(level.span(), parse_level(level.get_ref()))).transpose()?;
     Ok(LoggingConfig { level: level.unwrap_or_default(), json })

@@ -110,11 +110,12 @@ pub(super) struct LakeSection {
     local_max_bytes: Option<BoundedInt<0, { 1 << 50 }>>,
     local_retention_s: Option<BoundedSeconds<0, 36_500>>,
     snapshot_retention_s: Option<BoundedSeconds<1_000, 3_650>>,
-    acknowledge: Option<Spanned<AcknowledgeValue>>,
+    acknowledge: Option<Spanned<InsertAckModeSetting>>,
 }
 
 impl LakeSection {
-    /// Overrides the `inherited` settings with the keys of this section.
+    /// Builds the maintenance settings from this `[lake]` or `[stream.lake]` section, taking omitted keys from
+    /// `inherited`.
     pub(super) fn resolve(
         self,
         document: &ConfigDocument<'_>,
@@ -138,7 +139,8 @@ impl LakeSection {
             snapshot_retention: self.snapshot_retention_s.map_or(inherited.snapshot_retention, BoundedSeconds::get),
             acknowledge_after_publish: after_publish.unwrap_or(inherited.acknowledge_after_publish),
         };
-        // Without maintenance in the broker, nothing would ever publish the rows that an insert waits for.
+        // `acknowledge = "table"` makes an insert wait until its rows are in the Iceberg table, which would never
+        // happen with `maintain = false`.
         if lake.acknowledge_after_publish && !lake.maintain {
             let span = self.acknowledge.map_or(span, |value| value.span());
             return Err(document.error(span, &ConfigProblem::AcknowledgeWithoutMaintenance));
@@ -148,11 +150,11 @@ impl LakeSection {
 }
 
 /// Value of the `acknowledge` key: `"journal"` or `"table"`.
-struct AcknowledgeValue {
+struct InsertAckModeSetting {
     after_publish: bool,
 }
 
-impl<'de> Deserialize<'de> for AcknowledgeValue {
+impl<'de> Deserialize<'de> for InsertAckModeSetting {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Ok(Self { after_publish: keyword(deserializer, [("journal", false), ("table", true)])? })
     }
@@ -197,7 +199,7 @@ pub(super) fn resolve_location(
     const EXPECTED: &str = "an s3://bucket/prefix or file:///path URI without %, ?, #, @ or quotes";
     let Some(published) = published else { return Ok(None) };
     let (span, location) = (published.span(), published.get_ref().trim_end_matches('/'));
-    // These characters introduce credentials in a URL, so the value must not be quoted.
+    // A URL with `@` or `?` may contain credentials, so the error must not include the value.
     if location.contains(['@', '?']) {
         let problem = ConfigProblem::InvalidUrl { key: "published", expected: EXPECTED };
         return Err(document.error(span, &problem).without_excerpt());

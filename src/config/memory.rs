@@ -9,9 +9,10 @@ const MIN_MEMORY_BYTES: u64 = 256 << 20;
 pub struct MemoryConfig {
     /// Total memory limit of the broker; 0 means unlimited, and `None` uses the cgroup limit.
     pub max_memory_bytes: Option<u64>,
-    /// Budget of one feed for frames that slow subscribers have not received yet.
+    /// Budget for encoded rows that slow subscribers have not received yet, per feed (a shard's buffer for the
+    /// subscribers of one stream and filter).
     pub max_backlog_bytes: Option<u64>,
-    /// Budget for the backlogs of all feeds on one shard.
+    /// Budget for encoded rows that slow subscribers have not received yet, summed over all streams on one shard.
     pub max_shard_backlog_bytes: Option<u64>,
     /// Budget of one shard for inbound connection buffers; replays and replies get the same amount again.
     pub max_shard_buffer_bytes: Option<u64>,
@@ -19,7 +20,7 @@ pub struct MemoryConfig {
     pub max_shard_filter_bytes: Option<u64>,
     /// Budget for rows queued for the writer, across all streams. Once it is used up, publisher sockets are not read.
     pub max_inbound_bytes: Option<u64>,
-    /// Number of shards that divide the memory limit; 0 until the cores are assigned.
+    /// Number of shards among which the memory limit is divided; 0 until the CPU cores are assigned.
     pub shards: usize,
 }
 
@@ -36,8 +37,9 @@ impl MemoryConfig {
         self.max_memory_bytes.filter(|bytes| *bytes > 0)
     }
 
-    /// Backlog budget of one feed. Defaults to 1/16 of the memory limit divided among the shards, within 16 to 256 MiB;
-    /// the minimum holds two of the largest inserts.
+    /// Budget for the unsent rows of one feed (a shard's buffer for the subscribers of one stream and filter). Defaults
+    /// to 1/16 of the memory limit divided among the shards, within 16 to 256 MiB; the minimum holds two of the largest
+    /// inserts.
     #[must_use]
     pub fn max_backlog_bytes(&self) -> u64 {
         self.max_backlog_bytes.unwrap_or_else(|| self.share(16 * self.shards, 16, 256))

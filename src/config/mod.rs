@@ -30,7 +30,7 @@ pub use model::{
     StreamLimitsConfig,
 };
 pub(crate) use problem::ConfigProblem;
-pub use registry::{HistoryGuard, RegistryConfig, StorageProfile};
+pub use registry::{HistoryCheckConfig, RegistryConfig, StorageProfile};
 pub use setting::{ConfigFile, ConfigKey, SettingError};
 pub use streamcast_sys::CoreOptions;
 pub use validate::EXAMPLE_CONFIG;

@@ -113,7 +113,7 @@ pub enum StatsEndpoint {
 }
 
 impl StatsEndpoint {
-    /// The endpoint's path, or `None` if it is disabled.
+    /// The HTTP path of the statistics endpoint, or `None` if it is disabled.
     #[must_use]
     pub fn path(&self) -> Option<&str> {
         match self {
@@ -135,16 +135,16 @@ pub struct LoggingConfig {
 /// Minimum severity of logged events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LogLevel {
-    /// Failures that need an operator.
+    /// Log only failures that need an operator's attention.
     Error,
-    /// Problems that the broker works around or retries.
+    /// Also log problems that the broker works around or retries.
     Warn,
     /// Startup, shutdown and changes to streams.
     #[default]
     Info,
-    /// Details for diagnosing a problem.
+    /// Also log details for diagnosing a problem.
     Debug,
-    /// Every event, including those of libraries.
+    /// Log every event, including those of libraries.
     Trace,
 }
 
@@ -186,7 +186,7 @@ pub struct StreamConfig {
     /// Whether publishers may use ids and sequence numbers (docs/reference/protocol.md, "Exactly once"). Requires
     /// `durable`. `None` keeps the stored setting if no schema is declared, and otherwise means false.
     pub exactly_once: Option<bool>,
-    /// Whether the stream's frames may share a transaction with other frames.
+    /// Whether group commit is enabled: the stream's publish frames may share a journal transaction with other frames.
     pub group_commit: bool,
     /// Sort columns of the stream's tables. They are distinct columns of the schema.
     pub sort_by: Vec<String>,

@@ -15,7 +15,7 @@ use super::error::ConfigError;
 use super::lake::resolve_location;
 use super::problem::ConfigProblem;
 use super::schema::object_from_toml;
-use super::values::{BoundedInt, SpannedTable};
+use super::values::{BoundedInt, SpannedTomlTable};
 
 /// Settings of the control API, through which streams are declared at run time.
 #[derive(Debug, Clone, PartialEq)]
@@ -28,8 +28,8 @@ pub struct RegistryConfig {
     pub max_pending: u32,
     /// Storage profiles that declarations can refer to; never empty.
     pub profiles: Vec<StorageProfile>,
-    /// Streams that may be served only with their complete history.
-    pub history_guards: Vec<HistoryGuard>,
+    /// Streams that the broker serves only after verifying that none of their rows are missing.
+    pub history_guards: Vec<HistoryCheckConfig>,
 }
 
 impl RegistryConfig {
@@ -57,7 +57,7 @@ impl Default for RegistryConfig {
 pub struct StorageProfile {
     /// Name by which declarations refer to the profile.
     pub name: String,
-    /// Version label of the profile. Streams declared under a different revision are rejected.
+    /// Version label of the storage profile. Streams that were declared under a different label are rejected.
     pub revision: String,
     /// URI prefix of the published tables; `None` keeps them in the data root.
     pub published: Option<String>,
@@ -69,15 +69,15 @@ impl Default for StorageProfile {
     }
 }
 
-/// Requires a stream to keep its complete history. The broker verifies the stream id and one known row before serving
-/// the stream.
+/// A `[registry.history_guards]` entry, which requires a stream to keep all its rows. Before serving the stream, the
+/// broker verifies its id and the content of one row.
 #[derive(Debug, Clone, PartialEq)]
-pub struct HistoryGuard {
+pub struct HistoryCheckConfig {
     /// Name of the guarded stream.
     pub name: String,
-    /// Expected UUID of the stream.
+    /// The UUID that the stream must have in order to be served.
     pub stream_id: String,
-    /// Offset of the known row, at least 1.
+    /// Offset, at least 1, of the row that is compared with `known_row` before the stream is served.
     pub known_offset: i64,
     /// Expected content of the row at `known_offset`.
     pub known_row: Value,
@@ -90,9 +90,9 @@ pub(super) struct RegistrySection {
     broker_id: Option<Spanned<String>>,
     control_max_bytes: Option<BoundedInt<1_024, { 16 << 20 }>>,
     max_pending: Option<BoundedInt<1, 10_000>>,
-    profiles: Option<BTreeMap<String, SpannedTable<StorageProfileSection>>>,
+    profiles: Option<BTreeMap<String, SpannedTomlTable<StorageProfileSection>>>,
     #[serde(default)]
-    history_guards: BTreeMap<String, SpannedTable<HistoryGuardSection>>,
+    history_guards: BTreeMap<String, SpannedTomlTable<HistoryCheckSection>>,
 }
 
 impl RegistrySection {
@@ -126,7 +126,7 @@ impl RegistrySection {
 
 /// Calls `resolve` for each named section, in the order of the configuration file.
 fn resolve_in_file_order<S, T>(
-    sections: BTreeMap<String, SpannedTable<S>>,
+    sections: BTreeMap<String, SpannedTomlTable<S>>,
     resolve: impl Fn(String, S) -> Result<T, ConfigError>,
 ) -> Result<Vec<T>, ConfigError> {
     let mut sections = Vec::from_iter(sections);
@@ -151,19 +151,20 @@ impl StorageProfileSection {
 /// A `[registry.history_guards.NAME]` section of the configuration file, as written.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct HistoryGuardSection {
+struct HistoryCheckSection {
     stream_id: String,
     known_offset: BoundedInt<1, { i64::MAX as u64 }>,
-    /// Only the position: the value is converted to JSON from the TOML tree, which has the positions of nested values.
+    /// Position of the `known_row` value in the file. The value itself is converted to JSON from the TOML tree, which
+    /// keeps the positions of nested values for errors.
     known_row: Spanned<IgnoredAny>,
 }
 
-impl HistoryGuardSection {
-    fn resolve(self, document: &ConfigDocument<'_>, name: String) -> Result<HistoryGuard, ConfigError> {
+impl HistoryCheckSection {
+    fn resolve(self, document: &ConfigDocument<'_>, name: String) -> Result<HistoryCheckConfig, ConfigError> {
         let Some(DeValue::Table(row)) = document.value_at(&self.known_row.span()) else {
             return Err(document.invalid_value(self.known_row.span(), "known_row", "a table of column values"));
         };
-        Ok(HistoryGuard {
+        Ok(HistoryCheckConfig {
             name,
             stream_id: self.stream_id,
             known_offset: self.known_offset.get().cast_signed(),

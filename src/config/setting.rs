@@ -43,7 +43,7 @@ pub enum ConfigKey {
     Stream {
         /// Name of the stream.
         name: String,
-        /// Name of the key in the stream's section.
+        /// Name of the configuration key within the `[[stream]]` section.
         key: &'static str,
     },
     /// The `published` key of the named storage profile.
@@ -51,7 +51,7 @@ pub enum ConfigKey {
 }
 
 impl ConfigKey {
-    /// Identifies `key` in the `[[stream]]` called `name`.
+    /// Refers to the configuration key `key` in the `[[stream]]` section of the stream `name`.
     #[must_use]
     pub fn stream(name: &str, key: &'static str) -> Self {
         Self::Stream { name: name.to_owned(), key }
@@ -78,7 +78,7 @@ impl ConfigKey {
         }
     }
 
-    /// Whether the merged configuration still has the file's value, rather than one from the command line.
+    /// Whether this key's effective value comes from the configuration file rather than from a command-line option.
     fn is_from_file(&self, from_file: &BrokerConfig, merged: &BrokerConfig) -> bool {
         match self {
             Self::Listen => from_file.listen == merged.listen,
@@ -169,8 +169,8 @@ impl ConfigFile {
         self.path.is_file() && file::read_text(&self.path).is_ok_and(|text| text != self.text)
     }
 
-    /// Attaches the line and column of its key to `error`. Returns `None` if the value in `merged` does not come from
-    /// this file.
+    /// Adds to `error` the line and column of the offending key in this configuration file. Returns `None` if the key's
+    /// value in `merged` does not come from the file.
     #[must_use]
     pub fn locate(&self, error: &SettingError, merged: &BrokerConfig) -> Option<ConfigError> {
         let document = DeTable::parse(&self.text).ok().filter(|_| error.key.is_from_file(&self.from_file, merged))?;

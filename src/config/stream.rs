@@ -15,7 +15,7 @@ use super::lake::{LakeSection, resolve_location};
 use super::model::{BrokerConfig, SlowSubscriberMode, StreamConfig, StreamLimitsConfig};
 use super::problem::{ConfigProblem, abbreviate};
 use super::schema::{object_from_toml, parse_json, parse_json_file};
-use super::values::{BoundedInt, SpannedTable, TomlTable, convert_value, keyword, read_section};
+use super::values::{BoundedInt, SpannedTomlTable, TomlTable, convert_value, keyword, read_section};
 use crate::error_report::ErrorReport;
 
 /// Maximum length of a stream name, in bytes. Names of durable streams have stricter rules.
@@ -28,7 +28,8 @@ type PositiveU32 = BoundedInt<1, { u32::MAX as u64 }>;
 #[serde(deny_unknown_fields)]
 pub(super) struct StreamSection {
     pub(super) name: Spanned<String>,
-    /// Only the position: the value is converted to JSON from the TOML tree, which has the positions of nested values.
+    /// Position of the `schema` value in the file. The value itself is converted to JSON from the TOML tree, which
+    /// keeps the positions of nested values for errors.
     schema: Option<Spanned<IgnoredAny>>,
     schema_file: Option<Spanned<String>>,
     durable: Option<bool>,
@@ -36,12 +37,12 @@ pub(super) struct StreamSection {
     group_commit: Option<bool>,
     sort_by: Option<Spanned<Vec<Spanned<String>>>>,
     migrate: Option<Spanned<bool>>,
-    max_replay: Option<MaxReplayValue>,
-    slow: Option<Spanned<SlowSubscriberValue>>,
+    max_replay: Option<MaxReplayRowsSetting>,
+    slow: Option<Spanned<SlowSubscriberSetting>>,
     published: Option<Spanned<String>>,
     replay_published: Option<Spanned<bool>>,
     limits: Option<TomlTable<StreamLimitsSection>>,
-    lake: Option<SpannedTable<LakeSection>>,
+    lake: Option<SpannedTomlTable<LakeSection>>,
 }
 
 impl StreamSection {
@@ -170,9 +171,9 @@ impl DeclaredSchema {
 }
 
 /// Value of the `max_replay` key: a row count, or `None` for `"unbounded"` and `false`.
-struct MaxReplayValue(Option<u64>);
+struct MaxReplayRowsSetting(Option<u64>);
 
-impl<'de> Deserialize<'de> for MaxReplayValue {
+impl<'de> Deserialize<'de> for MaxReplayRowsSetting {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         convert_value(deserializer, "a number of rows, or \"unbounded\"", |value| match value {
             Value::Boolean(false) => Some(Self(None)),
@@ -184,9 +185,9 @@ impl<'de> Deserialize<'de> for MaxReplayValue {
 }
 
 /// Value of a stream's `slow` key: `"drop"` or `"replay"`.
-struct SlowSubscriberValue(SlowSubscriberMode);
+struct SlowSubscriberSetting(SlowSubscriberMode);
 
-impl<'de> Deserialize<'de> for SlowSubscriberValue {
+impl<'de> Deserialize<'de> for SlowSubscriberSetting {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         keyword(deserializer, [("drop", SlowSubscriberMode::Drop), ("replay", SlowSubscriberMode::Replay)]).map(Self)
     }

@@ -31,7 +31,7 @@ impl BrokerConfig {
         file::parse(path, &file::read_text(path)?)
     }
 
-    /// Whether `[registry.history_guards]` has an entry for the stream.
+    /// Whether the stream is listed in `[registry.history_guards]`, and so must keep all its rows.
     #[must_use]
     pub fn has_history_guard(&self, stream: &str) -> bool {
         self.registry.iter().flat_map(|registry| &registry.history_guards).any(|guard| guard.name == stream)
@@ -73,7 +73,7 @@ impl BrokerConfig {
     /// Fails on the first file that is missing.
     pub fn check_files(&self) -> Result<(), SettingError> {
         for (key, path) in self.files().filter(|(key, _)| *key != ConfigKey::Keys) {
-            // Only stat the file: it may be a pipe, which can be read once.
+            // Stat the policy or TLS file without reading it: it may be a pipe, which can be read only once.
             if let Err(source) = path.metadata() {
                 let problem = ConfigProblem::MissingFile { path: path.to_owned(), key: key.name(), source };
                 return Err(SettingError::new(key, &problem));

@@ -96,9 +96,9 @@ pub(super) struct TomlTable<T>(pub(super) T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for TomlTable<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct TableVisitor<T>(PhantomData<T>);
+        struct TomlTableVisitor<T>(PhantomData<T>);
 
-        impl<'de, T: Deserialize<'de>> Visitor<'de> for TableVisitor<T> {
+        impl<'de, T: Deserialize<'de>> Visitor<'de> for TomlTableVisitor<T> {
             type Value = T;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -110,16 +110,17 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for TomlTable<T> {
             }
         }
 
-        deserializer.deserialize_map(TableVisitor(PhantomData)).map(Self)
+        deserializer.deserialize_map(TomlTableVisitor(PhantomData)).map(Self)
     }
 }
 
 /// A section of the configuration file, with the position of its header.
-pub(super) type SpannedTable<T> = Spanned<TomlTable<T>>;
+pub(super) type SpannedTomlTable<T> = Spanned<TomlTable<T>>;
 
-/// Calls `resolve` with an optional section and the position of its header.
+/// Converts a section of the configuration file, if it is present, by calling `resolve` with the section and the
+/// position of its header.
 pub(super) fn read_section<S, T>(
-    section: Option<SpannedTable<S>>,
+    section: Option<SpannedTomlTable<S>>,
     resolve: impl FnOnce(S, Range<usize>) -> Result<T, ConfigError>,
 ) -> Result<Option<T>, ConfigError> {
     let Some(section) = section else { return Ok(None) };

@@ -4,11 +4,11 @@ use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
 use super::options::DemoOptions;
-use super::root::DemoRoot;
+use super::root::DemoDataRoot;
 use super::streams::{HOST, TRADES, table as table_of};
 
 /// Renders the banner for a broker that listens on `address`.
-pub(crate) fn banner(options: &DemoOptions, address: SocketAddr, root: &DemoRoot) -> String {
+pub(crate) fn banner(options: &DemoOptions, address: SocketAddr, root: &DemoDataRoot) -> String {
     let at = reachable(address);
     let rate = options.rate_rows_per_s;
     let kept = if root.is_temporary() { "removed on exit" } else { "kept" };
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn banner_shows_reachable_addresses() {
-        let root = DemoRoot::new(None).expect("a directory");
+        let root = DemoDataRoot::new(None).expect("a directory");
         let text = banner(&DemoOptions::default(), SocketAddr::from(([0, 0, 0, 0], 8_765)), &root);
         assert!(!text.contains("0.0.0.0"));
         for line in [

@@ -5,32 +5,33 @@ mod sample;
 
 use std::time::Instant;
 
-use self::sample::HostSample;
-use super::publisher::RowSource;
+use self::sample::KernelCountersSample;
+use super::publisher::DemoRowGenerator;
 
 /// Interval between rows, in microseconds.
 const PERIOD_US: i64 = 250_000;
 
 /// Generates rows from successive samples of the kernel's counters.
-pub(crate) struct HostSource {
+pub(crate) struct HostMetricsGenerator {
     due_us: i64,
-    before: (Instant, HostSample),
+    before: (Instant, KernelCountersSample),
 }
 
-impl HostSource {
-    /// Takes the baseline sample for the first row.
+impl HostMetricsGenerator {
+    /// Creates the generator and takes a first sample of the kernel's counters, against which the first row's rates are
+    /// computed.
     pub(crate) fn new(now_us: i64) -> Self {
-        Self { due_us: now_us.saturating_add(PERIOD_US), before: (Instant::now(), HostSample::take()) }
+        Self { due_us: now_us.saturating_add(PERIOD_US), before: (Instant::now(), KernelCountersSample::take()) }
     }
 }
 
-impl RowSource for HostSource {
+impl DemoRowGenerator for HostMetricsGenerator {
     fn due_us(&self) -> i64 {
         self.due_us
     }
 
     fn write_row(&mut self, out: &mut String) {
-        let (at, sample) = (Instant::now(), HostSample::take());
+        let (at, sample) = (Instant::now(), KernelCountersSample::take());
         let elapsed_s = at.saturating_duration_since(self.before.0).as_secs_f64();
         out.push_str(&row::row(self.due_us, elapsed_s, &self.before.1, &sample).to_string());
         self.before = (at, sample);

@@ -11,10 +11,10 @@ mod random;
 use std::fmt::Write as _;
 
 use self::arrivals::TradeArrivalProcess;
-use self::instruments::{INSTRUMENTS, Instrument, VENUES};
-use self::price::PricePath;
+use self::instruments::{INSTRUMENTS, TradedInstrument, VENUES};
+use self::price::SimulatedPrice;
 use self::random::MarketRng;
-use super::publisher::RowSource;
+use super::publisher::DemoRowGenerator;
 
 /// Probability that a trade repeats the side of the instrument's previous trade; otherwise the side is random.
 const SIGN_PERSISTENCE: f64 = 0.72;
@@ -44,7 +44,7 @@ pub(crate) struct SimulatedTrade {
 pub(crate) struct MarketSimulator {
     random: MarketRng,
     arrivals: TradeArrivalProcess,
-    books: Vec<InstrumentState>,
+    books: Vec<InstrumentMarketState>,
     /// Market-wide Brownian factor with which all instruments correlate.
     common: f64,
     common_at_s: f64,
@@ -53,9 +53,9 @@ pub(crate) struct MarketSimulator {
 }
 
 /// Price path and last trade side of one instrument.
-struct InstrumentState {
-    instrument: &'static Instrument,
-    path: PricePath,
+struct InstrumentMarketState {
+    instrument: &'static TradedInstrument,
+    path: SimulatedPrice,
     common_before: f64,
     last_side: i32,
 }
@@ -65,7 +65,7 @@ impl MarketSimulator {
     #[must_use]
     pub(crate) fn new(seed: u64, start_us: i64, rate_rows_per_s: f64) -> Self {
         let mut random = MarketRng::new(seed ^ start_us.unsigned_abs());
-        let books = INSTRUMENTS.iter().map(|instrument| InstrumentState::new(instrument, &mut random)).collect();
+        let books = INSTRUMENTS.iter().map(|instrument| InstrumentMarketState::new(instrument, &mut random)).collect();
         let mut arrivals = TradeArrivalProcess::new(rate_rows_per_s);
         let next_at_s = arrivals.next(&mut random);
         Self { random, arrivals, books, common: 0.0, common_at_s: 0.0, start_us, next_at_s }
@@ -90,9 +90,9 @@ impl MarketSimulator {
     }
 }
 
-impl InstrumentState {
-    fn new(instrument: &'static Instrument, random: &mut MarketRng) -> Self {
-        let path = PricePath::new(instrument.price, instrument.daily_volatility, random);
+impl InstrumentMarketState {
+    fn new(instrument: &'static TradedInstrument, random: &mut MarketRng) -> Self {
+        let path = SimulatedPrice::new(instrument.price, instrument.daily_volatility, random);
         Self { instrument, path, common_before: 0.0, last_side: random.sign() }
     }
 
@@ -131,7 +131,7 @@ impl InstrumentState {
     }
 }
 
-impl RowSource for MarketSimulator {
+impl DemoRowGenerator for MarketSimulator {
     fn due_us(&self) -> i64 {
         self.next_at_us()
     }

@@ -11,5 +11,5 @@ mod run;
 mod streams;
 
 pub(crate) use options::{DEFAULT_RATE_ROWS_PER_S, DemoOptions};
-pub(crate) use root::DemoRoot;
+pub(crate) use root::DemoDataRoot;
 pub(crate) use run::{DemoError, RunningBrokerInfo, run};

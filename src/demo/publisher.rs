@@ -15,8 +15,8 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(4);
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// A generator of rows, each with a scheduled time.
-pub(crate) trait RowSource: Send {
+/// A generator of rows for one demo stream; each row has a time at which it is to be published.
+pub(crate) trait DemoRowGenerator: Send {
     /// Scheduled time of the next row, in Unix microseconds.
     fn due_us(&self) -> i64;
     /// Appends the next row to `out` as a JSON object and advances.
@@ -46,7 +46,7 @@ impl DemoClock {
 }
 
 /// Publishes `source` to a stream forever, reconnecting with exponential backoff.
-pub(crate) async fn publish(address: StreamAddress, mut source: impl RowSource, clock: DemoClock) {
+pub(crate) async fn publish(address: StreamAddress, mut source: impl DemoRowGenerator, clock: DemoClock) {
     let mut backoff = MIN_BACKOFF;
     loop {
         match PublisherConnection::open(&address, &ConnectionOptions::default(), None).await {
@@ -62,10 +62,10 @@ pub(crate) async fn publish(address: StreamAddress, mut source: impl RowSource, 
     }
 }
 
-/// Publishes over one connection and returns the error that ended it.
+/// Publishes generated rows over one WebSocket connection until it fails, and returns the error.
 async fn publish_until_closed(
     mut publisher: PublisherConnection,
-    source: &mut impl RowSource,
+    source: &mut impl DemoRowGenerator,
     clock: DemoClock,
 ) -> ClientError {
     let mut in_flight = 0;
@@ -97,7 +97,7 @@ async fn publish_until_closed(
 }
 
 /// Builds a frame from the rows that are due: a JSON array, or a bare object for a single row.
-fn next_frame(source: &mut impl RowSource, now_us: i64) -> Option<String> {
+fn next_frame(source: &mut impl DemoRowGenerator, now_us: i64) -> Option<String> {
     if source.due_us() > now_us {
         return None;
     }
@@ -125,7 +125,7 @@ mod tests {
     /// Yields one numbered row every 10 µs.
     struct CountingSource(i64);
 
-    impl RowSource for CountingSource {
+    impl DemoRowGenerator for CountingSource {
         fn due_us(&self) -> i64 {
             self.0 * 10
         }

@@ -13,13 +13,13 @@ const MAX_TRIES: u32 = 16;
 const MARKER_FILE: &str = ".demo";
 
 /// The demo's data root. A temporary one is removed recursively on drop.
-pub(crate) struct DemoRoot {
+pub(crate) struct DemoDataRoot {
     path: PathBuf,
     /// The temporary directory, kept open so that its inode number cannot be reused.
     temporary: Option<File>,
 }
 
-impl DemoRoot {
+impl DemoDataRoot {
     /// Uses the `given` path, or creates a private directory (mode 0700) in the system's temporary directory.
     ///
     /// # Errors
@@ -46,7 +46,7 @@ impl DemoRoot {
         &self.path
     }
 
-    /// Whether the directory is removed on drop.
+    /// Whether the demo's data root is temporary, and so is removed on drop.
     pub(crate) fn is_temporary(&self) -> bool {
         self.temporary.is_some()
     }
@@ -65,14 +65,16 @@ impl DemoRoot {
         }
     }
 
-    /// Removes the directory now if it is temporary.
+    /// Removes the demo's data root now if it is temporary.
     pub(crate) fn remove(&self) {
-        // Compare inodes: the directory may have been moved and replaced by another.
+        // Remove the directory only if it still has the inode that the demo created: it may have been moved and
+        // replaced by another.
         let inode = |found: io::Result<std::fs::Metadata>| found.ok().map(|found| (found.dev(), found.ino()));
         let made = self.temporary.as_ref().and_then(|made| inode(made.metadata()));
         if made.is_some()
             && made == inode(self.path.symlink_metadata())
-            // Retry once: a broker that is being killed may still be creating a file.
+            // Retry the removal once, because a broker that is being killed may still be creating a file in the
+            // directory.
             && let Err(error) = std::fs::remove_dir_all(&self.path).or_else(|_| std::fs::remove_dir_all(&self.path))
         {
             tracing::warn!(%error, root = %self.path.display(), "cannot remove the demo's temporary directory");
@@ -80,7 +82,7 @@ impl DemoRoot {
     }
 }
 
-impl Drop for DemoRoot {
+impl Drop for DemoDataRoot {
     fn drop(&mut self) {
         self.remove();
     }
@@ -92,13 +94,13 @@ mod tests {
 
     #[test]
     fn only_a_temporary_directory_is_removed() {
-        let own = DemoRoot::new(None).expect("a directory");
-        let (path, other) = (own.path().to_owned(), DemoRoot::new(None).expect("another directory"));
+        let own = DemoDataRoot::new(None).expect("a directory");
+        let (path, other) = (own.path().to_owned(), DemoDataRoot::new(None).expect("another directory"));
         assert!(own.is_temporary() && path.is_dir() && other.path() != path);
         std::fs::write(path.join("journal"), "rows").expect("written");
         drop(own);
         assert!(!path.exists());
-        let given = DemoRoot::new(Some(other.path().to_owned())).expect("given");
+        let given = DemoDataRoot::new(Some(other.path().to_owned())).expect("given");
         assert!(!given.is_temporary());
         drop(given);
         assert!(other.path().is_dir());
@@ -106,7 +108,7 @@ mod tests {
 
     #[test]
     fn replaced_directory_is_not_removed() {
-        let own = DemoRoot::new(None).expect("a directory");
+        let own = DemoDataRoot::new(None).expect("a directory");
         let path = own.path().to_owned();
         std::fs::remove_dir(&path).expect("removed");
         std::fs::create_dir(&path).expect("another");

@@ -9,11 +9,11 @@ use streamcast_proto::ErrorExt as _;
 use tokio::runtime::Handle;
 
 use super::banner::{banner, reachable};
-use super::host::HostSource;
+use super::host::HostMetricsGenerator;
 use super::market::MarketSimulator;
 use super::options::{DemoOptions, MAX_RATE_ROWS_PER_S, MIN_RATE_ROWS_PER_S};
 use super::publisher::{DemoClock, publish};
-use super::root::DemoRoot;
+use super::root::DemoDataRoot;
 use super::streams::{HOST, TRADES, config};
 use crate::config::BrokerConfig;
 
@@ -59,19 +59,20 @@ pub(crate) enum DemoError<E: miette::Diagnostic + 'static> {
 pub(crate) fn run<E, S>(options: &DemoOptions, serve: S) -> Result<(), DemoError<E>>
 where
     E: miette::Diagnostic + 'static,
-    S: FnOnce(BrokerConfig, Arc<DemoRoot>, Box<dyn FnOnce(RunningBrokerInfo) + Send>) -> Result<(), E>,
+    S: FnOnce(BrokerConfig, Arc<DemoDataRoot>, Box<dyn FnOnce(RunningBrokerInfo) + Send>) -> Result<(), E>,
 {
     if !(MIN_RATE_ROWS_PER_S..=MAX_RATE_ROWS_PER_S).contains(&options.rate_rows_per_s) {
         return Err(DemoError::InvalidRate(options.rate_rows_per_s));
     }
-    let root = Arc::new(DemoRoot::new(options.root.clone()).map_err(DemoError::TempDir)?);
+    let root = Arc::new(DemoDataRoot::new(options.root.clone()).map_err(DemoError::TempDir)?);
     if !root.is_empty_or_demo() {
         return Err(DemoError::RootInUse(root.path().to_owned()));
     }
     let config = config(options, root.path().to_owned());
     let (demo_options, render_banner, used) = (options.clone(), banner_for(options, &root), Arc::clone(&root));
     let ready = move |serving: RunningBrokerInfo| {
-        // Mark the directory only now: if the demo fails to start, the directory may later be used by a real broker.
+        // Mark the data root as a demo's only once the broker is serving. After a failed start, a real broker may later
+        // use the directory.
         used.mark();
         crate::broker::announce(&render_banner(serving.address));
         if let Err(error) = start_publishers(&demo_options, &serving) {
@@ -83,8 +84,8 @@ where
     served.map_err(DemoError::Broker)
 }
 
-/// Renders the banner now and returns a closure that fills in the address later.
-fn banner_for(options: &DemoOptions, root: &DemoRoot) -> impl FnOnce(SocketAddr) -> String + Send + 'static {
+/// Renders the demo's startup banner now, and returns a closure that fills in the listen address once it is known.
+fn banner_for(options: &DemoOptions, root: &DemoDataRoot) -> impl FnOnce(SocketAddr) -> String + Send + 'static {
     const PLACEHOLDER: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)), 9);
     let text = banner(options, PLACEHOLDER, root);
     move |address| text.replace(&PLACEHOLDER.to_string(), &reachable(address).to_string())
@@ -96,7 +97,7 @@ fn start_publishers(options: &DemoOptions, serving: &RunningBrokerInfo) -> Resul
     let seed = options.seed.unwrap_or_else(|| fastrand::u64(..));
     let market = MarketSimulator::new(seed, clock.now_us(), options.rate_rows_per_s);
     serving.runtime.spawn(publish(address(TRADES)?, market, clock));
-    serving.runtime.spawn(publish(address(HOST)?, HostSource::new(clock.now_us()), clock));
+    serving.runtime.spawn(publish(address(HOST)?, HostMetricsGenerator::new(clock.now_us()), clock));
     Ok(())
 }
 
@@ -125,7 +126,7 @@ mod tests {
         assert!(matches!(outcome(), Err(DemoError::Broker(NoBroker))));
         std::fs::write(directory.path().join("journal.db"), "rows").expect("written");
         assert!(matches!(outcome(), Err(DemoError::RootInUse(_))));
-        DemoRoot::new(options.root.clone()).expect("given").mark();
+        DemoDataRoot::new(options.root.clone()).expect("given").mark();
         assert!(matches!(outcome(), Err(DemoError::Broker(NoBroker))));
     }
 

@@ -2,48 +2,48 @@
 
 use std::collections::BTreeSet;
 
-use crate::job::{Job, Result, TaskError, output};
+use crate::job::{Result, SubprocessJob, TaskError, output};
 use crate::{cargo, setup};
 
-/// When a [`Check`] runs without being named on the command line.
+/// When a [`CargoCheck`] runs without being named on the command line.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum CheckGroup {
-    /// In `cargo xtask lint` and `cargo xtask test`.
+pub(crate) enum CargoCheckGroup {
+    /// The check runs in both `cargo xtask lint` and `cargo xtask test`.
     Lint,
-    /// In `cargo xtask test`.
+    /// The check runs in `cargo xtask test`, but not in `cargo xtask lint`.
     Test,
-    /// Never.
+    /// The check runs only when it is named on the command line.
     OptIn,
 }
 
 /// A lint check or test suite that runs through cargo.
-pub(crate) struct Check {
+pub(crate) struct CargoCheck {
     pub(crate) name: &'static str,
-    pub(crate) group: CheckGroup,
+    pub(crate) group: CargoCheckGroup,
     pub(crate) timeout_minutes: u64,
-    pub(crate) run: fn(&Job) -> Result,
+    pub(crate) run: fn(&SubprocessJob) -> Result,
     pub(crate) about: &'static str,
 }
 
 #[rustfmt::skip]
-pub(crate) const CHECKS: &[Check] = {
-    use CheckGroup::{Lint, OptIn, Test};
+pub(crate) const CHECKS: &[CargoCheck] = {
+    use CargoCheckGroup::{Lint, OptIn, Test};
     &[
-        Check { name: "format", group: Lint, timeout_minutes: 2, run: format,
+        CargoCheck { name: "format", group: Lint, timeout_minutes: 2, run: format,
                 about: "rustfmt." },
-        Check { name: "features", group: Lint, timeout_minutes: 10, run: features,
+        CargoCheck { name: "features", group: Lint, timeout_minutes: 10, run: features,
                 about: "The broker and the tests enable the same dependency features, so they share one build." },
-        Check { name: "client-deps", group: Lint, timeout_minutes: 10, run: client_dependencies,
+        CargoCheck { name: "client-deps", group: Lint, timeout_minutes: 10, run: client_dependencies,
                 about: "The client crate depends on neither glommio, SQLite nor Parquet." },
-        Check { name: "clippy", group: Lint, timeout_minutes: 60, run: clippy,
+        CargoCheck { name: "clippy", group: Lint, timeout_minutes: 60, run: clippy,
                 about: "Clippy; warnings are errors on the workspace's rust-version." },
-        Check { name: "rustdoc", group: Lint, timeout_minutes: 30, run: rustdoc,
+        CargoCheck { name: "rustdoc", group: Lint, timeout_minutes: 30, run: rustdoc,
                 about: "The API documentation builds without warnings." },
-        Check { name: "unit", group: Test, timeout_minutes: 60, run: unit,
+        CargoCheck { name: "unit", group: Test, timeout_minutes: 60, run: unit,
                 about: "Unit, property, integration and documentation tests of the workspace." },
-        Check { name: "miri", group: OptIn, timeout_minutes: 30, run: miri,
+        CargoCheck { name: "miri", group: OptIn, timeout_minutes: 30, run: miri,
                 about: "The unsafe code of shards/ under Miri (needs nightly with miri and rust-src)." },
-        Check { name: "asan", group: OptIn, timeout_minutes: 60, run: asan,
+        CargoCheck { name: "asan", group: OptIn, timeout_minutes: 60, run: asan,
                 about: "shards/ and the SQLite VFS shims under AddressSanitizer (needs nightly)." },
     ]
 };
@@ -55,7 +55,7 @@ const SERVER_ONLY_PACKAGES: [&str; 4] = ["glommio", "rusqlite", "libsqlite3-sys"
 const MIRI_FILTERS: &str = "ring:: connection::state:: timer_wheel:: frame:: decoder:: handshake:: inbox::";
 
 /// Regenerates the generated reference pages (or, without `update`, checks them) and builds the API documentation.
-pub(crate) fn docs(job: &Job, update: bool) -> Result {
+pub(crate) fn docs(job: &SubprocessJob, update: bool) -> Result {
     let mut test = cargo::checked("test --test reference_docs --test error_reference")?;
     if update {
         test.env("UPDATE_DOCS", "1");
@@ -64,7 +64,7 @@ pub(crate) fn docs(job: &Job, update: bool) -> Result {
     rustdoc(job)
 }
 
-fn format(job: &Job) -> Result {
+fn format(job: &SubprocessJob) -> Result {
     job.run(&mut cargo::command("fmt --all --check"))
 }
 
@@ -74,14 +74,14 @@ fn dependency_tree(args: &str) -> Result<BTreeSet<String>> {
     Ok(tree.lines().map(|line| line.trim_end_matches("(*)").trim_end().to_owned()).collect())
 }
 
-fn features(_: &Job) -> Result {
+fn features(_: &SubprocessJob) -> Result {
     let (broker, workspace) = (dependency_tree("--edges no-dev")?, dependency_tree("--workspace")?);
-    // The workspace's own crates are built separately for the tests anyway.
+    // Compare the features of third-party crates only; the workspace's own crates are rebuilt for the tests anyway.
     let differing = broker.difference(&workspace).map(String::as_str).filter(|line| !line.starts_with("streamcast-"));
     fail_if_any("the workspace and its tests enable more features than the broker for", differing)
 }
 
-fn client_dependencies(_: &Job) -> Result {
+fn client_dependencies(_: &SubprocessJob) -> Result {
     let tree = dependency_tree("--package streamcast-client")?;
     let packages = tree.iter().filter_map(|line| line.split(' ').next());
     fail_if_any("streamcast-client depends on", packages.filter(|name| SERVER_ONLY_PACKAGES.contains(name)))
@@ -92,19 +92,21 @@ fn fail_if_any<'a>(message: &str, findings: impl Iterator<Item = &'a str>) -> Re
     if findings.is_empty() { Ok(()) } else { Err(TaskError::Failed(format!("{message}:\n{}", findings.join("\n")))) }
 }
 
-// Not `test --no-run`, which would compile the examples as tests; other suites run them as programs.
-fn clippy(job: &Job) -> Result {
+// Use `cargo build --all-targets`: `cargo test --no-run` would compile the examples as tests, but other suites run them
+// as programs.
+fn clippy(job: &SubprocessJob) -> Result {
     job.run(&mut cargo::checked("build --all-targets")?)
 }
 
-fn rustdoc(job: &Job) -> Result {
+fn rustdoc(job: &SubprocessJob) -> Result {
     job.run(cargo::command("doc --release --locked --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings"))
 }
 
-fn unit(job: &Job) -> Result {
+fn unit(job: &SubprocessJob) -> Result {
     let run = |args| {
         let mut command = cargo::checked(args)?;
-        // Many tests wait, so two cores can run three. With little lockable memory, three is also the upper limit.
+        // Use three test threads on small machines, because many tests mostly wait. With a low `RLIMIT_MEMLOCK`, more
+        // than three at once could run out of locked memory.
         if setup::memlock_is_low() || std::thread::available_parallelism()?.get() < 3 {
             command.env("NEXTEST_TEST_THREADS", "3").env("RUST_TEST_THREADS", "3");
         }
@@ -118,7 +120,7 @@ fn unit(job: &Job) -> Result {
     run("test --doc --no-fail-fast").and(tests)
 }
 
-fn miri(job: &Job) -> Result {
+fn miri(job: &SubprocessJob) -> Result {
     if output(&mut cargo::nightly("miri --version")?).is_err() {
         return Err(TaskError::Skipped("no Miri (rustup component add --toolchain nightly miri rust-src)".into()));
     }
@@ -126,7 +128,7 @@ fn miri(job: &Job) -> Result {
     job.run(&mut cargo::nightly(&format!("miri test --locked --lib {packages} -- {MIRI_FILTERS}"))?)
 }
 
-fn asan(job: &Job) -> Result {
+fn asan(job: &SubprocessJob) -> Result {
     for selection in ["-p streamcast-shards", "-p streamcast-journal -- vfs::"] {
         let mut test = cargo::nightly(&format!("test --locked --lib --target {} {selection}", cargo::host()?))?;
         job.run(

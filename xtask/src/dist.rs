@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::job::{Job, Result, output};
+use crate::job::{Result, SubprocessJob, output};
 use crate::{cargo, setup};
 
 const NAME: &str = "streamcast-uring";
@@ -15,7 +15,7 @@ const STATIC_FILES: [(&str, &str); 7] = [
     ("deploy/streamcast-uring.service", "lib/systemd/system/streamcast-uring.service"),
     ("deploy/streamcast-uring.socket", "lib/systemd/system/streamcast-uring.socket"),
     ("deploy/streamcast-uring.sysusers", "lib/sysusers.d/streamcast-uring.conf"),
-    // An example only: installing the package must not change the host's kernel settings.
+    // The sysctl file is installed only as an example, because the package must not change the host's kernel settings.
     ("deploy/90-streamcast-uring.conf", "share/doc/streamcast-uring/examples/90-streamcast-uring.conf"),
     ("LICENSE", "share/doc/streamcast-uring/copyright"),
     ("README.md", "share/doc/streamcast-uring/README.md"),
@@ -47,7 +47,8 @@ fi
 
 /// Builds the broker with the given cargo profile and packages it.
 pub(crate) fn run(profile: &str) -> Result {
-    // Cargo also builds the `dist` profile in this directory.
+    // `target/dist` is also Cargo's output directory for the `dist` profile, so only the staging subdirectory is
+    // cleared.
     let out = cargo::target_dir().join("dist");
     let staging = out.join("staging");
     if staging.exists() {
@@ -56,7 +57,7 @@ pub(crate) fn run(profile: &str) -> Result {
     let (assets, root) = (staging.join("assets"), staging.join("root"));
     fs::create_dir_all(&assets)?;
 
-    let job = Job::interactive();
+    let job = SubprocessJob::interactive();
     let overrides = if profile == "dist" { full_optimisation(&fs::read_to_string("Cargo.toml")?) } else { Vec::new() };
     let cargo = |args: &str| {
         let mut command = cargo::command(args);
@@ -88,7 +89,7 @@ fn full_optimisation(manifest: &str) -> Vec<String> {
     packages.map(|package| format!("--config=profile.dist.package.{package}.opt-level=3")).collect()
 }
 
-fn install_files(job: &Job, binary: &Path, assets: &Path, prefix: &Path) -> Result {
+fn install_files(job: &SubprocessJob, binary: &Path, assets: &Path, prefix: &Path) -> Result {
     let install = |from: &Path, to: &str| -> Result<PathBuf> {
         let to = prefix.join(to);
         fs::create_dir_all(to.parent().unwrap_or(prefix))?;
@@ -110,7 +111,7 @@ fn install_files(job: &Job, binary: &Path, assets: &Path, prefix: &Path) -> Resu
 }
 
 /// Archives `root/usr` under a top-level directory named after the version and target.
-fn tarball(job: &Job, root: &Path, out: &Path) -> Result<PathBuf> {
+fn tarball(job: &SubprocessJob, root: &Path, out: &Path) -> Result<PathBuf> {
     let stem = format!("{NAME}-{VERSION}-{}", cargo::host()?);
     let path = out.join(format!("{stem}.tar.gz"));
     let mut tar = setup::command("tar");
@@ -119,7 +120,7 @@ fn tarball(job: &Job, root: &Path, out: &Path) -> Result<PathBuf> {
     Ok(path)
 }
 
-fn debian_package(job: &Job, root: &Path, out: &Path) -> Result<PathBuf> {
+fn debian_package(job: &SubprocessJob, root: &Path, out: &Path) -> Result<PathBuf> {
     let architecture = output(setup::command("dpkg").arg("--print-architecture"))?;
     // The binary may use any symbol version of the glibc that it was linked against.
     let glibc = output(setup::command("getconf").arg("GNU_LIBC_VERSION"))?.replace("glibc ", "");

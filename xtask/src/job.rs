@@ -44,7 +44,7 @@ impl From<io::Error> for TaskError {
     }
 }
 
-/// Records termination signals, so that [`Job::run`] can stop its process group before xtask exits.
+/// Records termination signals, so that [`SubprocessJob::run`] can stop its process group before xtask exits.
 pub(crate) fn catch_interrupts() {
     extern "C" fn record(_: libc::c_int) {
         INTERRUPTED.store(true, Ordering::Relaxed);
@@ -64,14 +64,14 @@ pub(crate) fn catch_interrupts() {
 }
 
 /// A sequence of commands that share one log file and one timeout.
-pub(crate) struct Job {
+pub(crate) struct SubprocessJob {
     log: Option<File>,
     timeout: Duration,
     started: Instant,
 }
 
-impl Job {
-    /// A job that writes to the terminal and has no timeout.
+impl SubprocessJob {
+    /// Creates a job whose child processes write to the terminal and have no timeout.
     pub(crate) fn interactive() -> Self {
         Self { log: None, timeout: Duration::MAX, started: Instant::now() }
     }
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn timeout_stops_the_command() {
-        let job = Job { timeout: Duration::from_millis(100), ..Job::interactive() };
+        let job = SubprocessJob { timeout: Duration::from_millis(100), ..SubprocessJob::interactive() };
         let error = job.run(Command::new("sleep").arg("600")).unwrap_err();
         assert!(error.to_string().starts_with("timed out"), "{error}");
         assert!(job.elapsed() < Duration::from_secs(300));
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn nonzero_exit_status_is_a_failure() {
-        assert!(Job::interactive().run(&mut Command::new("true")).is_ok());
-        assert!(matches!(Job::interactive().run(&mut Command::new("false")), Err(TaskError::Failed(_))));
+        assert!(SubprocessJob::interactive().run(&mut Command::new("true")).is_ok());
+        assert!(matches!(SubprocessJob::interactive().run(&mut Command::new("false")), Err(TaskError::Failed(_))));
     }
 }

@@ -15,7 +15,7 @@ mod test;
 
 use std::process::ExitCode;
 
-use job::{Job, Result, TaskError};
+use job::{Result, SubprocessJob, TaskError};
 
 const USAGE: &str = "\
 Usage: cargo xtask COMMAND
@@ -50,8 +50,8 @@ fn run(args: &[&str]) -> Result<ExitCode> {
             return test::run(&names, rest.contains(&"--full"));
         }
         ["lint"] => return test::run(&["lint"], false),
-        ["docs"] => checks::docs(&Job::interactive(), true)?,
-        ["docs", "--check"] => checks::docs(&Job::interactive(), false)?,
+        ["docs"] => checks::docs(&SubprocessJob::interactive(), true)?,
+        ["docs", "--check"] => checks::docs(&SubprocessJob::interactive(), false)?,
         ["dist"] => dist::run("dist")?,
         ["dist", "--profile", profile] => dist::run(profile)?,
         ["help" | "--help" | "-h"] => println!("{USAGE}"),

@@ -7,8 +7,8 @@ use std::process::Command;
 use std::time::Duration;
 use std::{env, fs};
 
-use crate::job::{Job, Result, TaskError, log_path};
-use crate::report::{Report, read_log};
+use crate::job::{Result, SubprocessJob, TaskError, log_path};
+use crate::report::{TestRunReport, read_log};
 use crate::{cargo, setup};
 
 /// Suites that run only when named. `norecursedirs` in tests/pytest.ini lists the same names.
@@ -51,8 +51,8 @@ pub(crate) fn discover() -> Result<Vec<PythonSuite>> {
 }
 
 /// Builds the broker, sets up the tools and runs `suites`: first in one worker pool, then the `exclusive` tests alone.
-pub(crate) fn run(suites: &[PythonSuite], full: bool, report: &mut Report) -> Result {
-    let job = Job::logged("build", BUILD_TIMEOUT_MINUTES)?;
+pub(crate) fn run(suites: &[PythonSuite], full: bool, report: &mut TestRunReport) -> Result {
+    let job = SubprocessJob::logged("build", BUILD_TIMEOUT_MINUTES)?;
     // Without the broker or the virtual environment no suite can run, so a missing tool is a failure here.
     let built = build(&job).map_err(|error| match error {
         TaskError::Skipped(reason) => TaskError::Failed(reason),
@@ -66,7 +66,7 @@ pub(crate) fn run(suites: &[PythonSuite], full: bool, report: &mut Report) -> Re
 
     let mut ready = Vec::new();
     for suite in suites {
-        let job = Job::logged(&suite.name, BUILD_TIMEOUT_MINUTES)?;
+        let job = SubprocessJob::logged(&suite.name, BUILD_TIMEOUT_MINUTES)?;
         match prepare(&job, &suite.name) {
             Ok(()) => {
                 // pytest appends its results to the same file.
@@ -83,7 +83,7 @@ pub(crate) fn run(suites: &[PythonSuite], full: bool, report: &mut Report) -> Re
     println!("     running pytest; progress is in {}", setup::LOGS);
     let mut failed_runs = Vec::new();
     for (name, marker, workers) in [("pytest", "not exclusive", WORKERS), ("pytest-exclusive", "exclusive", "0")] {
-        let job = Job::logged(name, PYTEST_TIMEOUT_MINUTES)?;
+        let job = SubprocessJob::logged(name, PYTEST_TIMEOUT_MINUTES)?;
         match job.run(pytest(&ready, full).args(["-m", marker, "--numprocesses", workers])) {
             Ok(()) => {}
             Err(TaskError::Interrupted) => return Err(TaskError::Interrupted),
@@ -105,7 +105,7 @@ fn broker_binary() -> PathBuf {
     env::var_os("STREAMCAST_BIN").map_or_else(default, |path| setup::repository().join(path))
 }
 
-fn build(job: &Job) -> Result {
+fn build(job: &SubprocessJob) -> Result {
     if env::var_os("STREAMCAST_BIN").is_none() {
         job.run(&mut cargo::command("build --release --locked"))?;
     }
@@ -120,7 +120,7 @@ fn build(job: &Job) -> Result {
 }
 
 /// Builds or installs the extra programs that one suite needs.
-fn prepare(job: &Job, suite: &str) -> Result {
+fn prepare(job: &SubprocessJob, suite: &str) -> Result {
     match suite {
         "blackout" => setup::ensure_program(job, "mkfs.xfs", "xfsprogs"),
         "console" if env::var_os("CHROMIUM").is_none() => {

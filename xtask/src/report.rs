@@ -23,7 +23,8 @@ impl TestCounts {
     fn parse(log: &str) -> Self {
         let mut counts = Self::default();
         for line in log.lines() {
-            // nextest indents the libtest output of a failed test, so that test is not counted twice.
+            // Match only unindented libtest summaries. nextest reprints a failed test's libtest output indented, which
+            // would count that test twice.
             if line.starts_with("test result:") || line.trim_start().starts_with("Summary [") {
                 let words: Vec<&str> = line.split([' ', ',', ';']).collect();
                 for pair in words.windows(2) {
@@ -54,11 +55,11 @@ impl fmt::Display for TestCounts {
 
 /// The running total of a test run.
 #[derive(Default)]
-pub(crate) struct Report {
+pub(crate) struct TestRunReport {
     pub(crate) total: TestCounts,
 }
 
-impl Report {
+impl TestRunReport {
     /// Prints the result of a suite and adds it to the total. A suite whose log has no counts is one test.
     ///
     /// Returns an error only if the run was interrupted.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-use crate::job::{Job, Result, TaskError, output};
+use crate::job::{Result, SubprocessJob, TaskError, output};
 
 pub(crate) const LOGS: &str = "tests/.cache/logs";
 const REQUIREMENTS: &str = "tests/requirements.txt";
@@ -71,12 +71,12 @@ pub(crate) fn is_installed(program: &str) -> bool {
 }
 
 /// Installs the Debian package that provides `program` if the program is missing.
-pub(crate) fn ensure_program(job: &Job, program: &str, package: &str) -> Result {
+pub(crate) fn ensure_program(job: &SubprocessJob, program: &str, package: &str) -> Result {
     if is_installed(program) { Ok(()) } else { install_package(job, package) }
 }
 
 /// Installs a Debian package. Returns [`TaskError::Skipped`] unless we are root on a system with apt.
-fn install_package(job: &Job, package: &str) -> Result {
+fn install_package(job: &SubprocessJob, package: &str) -> Result {
     if !is_root() || !is_installed("apt-get") {
         return Err(TaskError::Skipped(format!("{package} is missing (install it, or run as root on Debian)")));
     }
@@ -91,7 +91,7 @@ pub(crate) fn venv() -> PathBuf {
 }
 
 /// Creates the virtual environment, or recreates it if the requirements have changed.
-pub(crate) fn ensure_venv(job: &Job) -> Result {
+pub(crate) fn ensure_venv(job: &SubprocessJob) -> Result {
     let requirements = fs::read_to_string(REQUIREMENTS)?;
     let stamp = venv().join("installed-requirements.txt");
     if fs::read_to_string(&stamp).is_ok_and(|installed| installed == requirements) {
@@ -102,7 +102,7 @@ pub(crate) fn ensure_venv(job: &Job) -> Result {
 }
 
 /// Finds a supported Python interpreter, or fetches one from conda-forge.
-fn supported_python(job: &Job, requirements: &str) -> Result<String> {
+fn supported_python(job: &SubprocessJob, requirements: &str) -> Result<String> {
     ensure_program(job, "python3", "python3")?;
     // Prefer the distribution's build: version managers build without profile-guided optimisation.
     for (python, prelude) in [("/usr/bin/python3", "import ensurepip; "), ("python3", "")] {
@@ -117,7 +117,7 @@ fn supported_python(job: &Job, requirements: &str) -> Result<String> {
     Ok(format!("{bin}/python3"))
 }
 
-fn create_venv(job: &Job, python: &str, dir: &Path, pip_args: &[&str]) -> Result {
+fn create_venv(job: &SubprocessJob, python: &str, dir: &Path, pip_args: &[&str]) -> Result {
     let create = || job.run(command(python).args(["-m", "venv", "--clear"]).arg(dir));
     create().or_else(|_| install_package(job, "python3-venv").and_then(|()| create()))?;
     job.run(command(dir.join("bin/pip")).args(["install", "--quiet", "--disable-pip-version-check"]).args(pip_args))

@@ -3,15 +3,15 @@
 use std::process::ExitCode;
 use std::time::Instant;
 
-use crate::checks::{CHECKS, CheckGroup};
-use crate::job::{Job, Result, TaskError};
-use crate::report::Report;
+use crate::checks::{CHECKS, CargoCheckGroup};
+use crate::job::{Result, SubprocessJob, TaskError};
+use crate::report::TestRunReport;
 use crate::{pytest, setup};
 
 /// Prints all suites with their descriptions.
 pub(crate) fn list() -> Result {
     let python = pytest::discover()?;
-    let checks = CHECKS.iter().map(|check| (check.name, check.about, check.group == CheckGroup::OptIn));
+    let checks = CHECKS.iter().map(|check| (check.name, check.about, check.group == CargoCheckGroup::OptIn));
     let suites = checks.chain(python.iter().map(|suite| (suite.name.as_str(), suite.about.as_str(), suite.opt_in)));
     let (opt_in, default): (Vec<_>, Vec<_>) = suites.partition(|&(_, _, opt_in)| opt_in);
     for (heading, suites) in [("Default suites:", default), ("\nRun only when named:", opt_in)] {
@@ -34,11 +34,11 @@ pub(crate) fn run(names: &[&str], full: bool) -> Result<ExitCode> {
 
     setup::raise_open_file_limit();
     let started = Instant::now();
-    let mut report = Report::default();
+    let mut report = TestRunReport::default();
     for check in CHECKS {
-        let in_lint = check.group == CheckGroup::Lint && names.contains(&"lint");
-        if in_lint || is_selected(check.name, check.group == CheckGroup::OptIn) {
-            let job = Job::logged(check.name, check.timeout_minutes)?;
+        let in_lint = check.group == CargoCheckGroup::Lint && names.contains(&"lint");
+        if in_lint || is_selected(check.name, check.group == CargoCheckGroup::OptIn) {
+            let job = SubprocessJob::logged(check.name, check.timeout_minutes)?;
             let result = (check.run)(&job);
             report.record(check.name, job.elapsed(), result)?;
         }

@@ -61,15 +61,15 @@ mod registry;
 
 pub use batches::{
     BatchApiError, BatchService, CommitEvent, CommitWaiters, HTTP_SHARD_ID, InitialValidator, RetentionStatus,
-    StreamCreation, StreamDirectory,
+    StreamCreationOutcome, StreamDirectory,
 };
 pub use http::{
     AdoptError, CONSOLE_STREAM, HttpLimits, HttpServerError, HttpServerHandle, HttpSettings, HttpUpgradeRequest,
     UpgradeCallback, is_internal_stream, is_reserved_path, start_http_server,
 };
 pub use registry::{
-    ControlApiError, DeclaredStreamSpec, DefinitionRules, DesiredStreamState, HistoryGuard, InitializationMode,
-    REGISTRY_FILE, RegistryError, RegistryRecord, RegistrySettings, StartedStream, StorageProfile, StreamAdmission,
-    StreamDefinition, StreamDefinitionLimits, StreamRegistry, StreamRuntime, TransitionError, read_declaration,
-    read_declarations, rebind_stream, undeclare_stream,
+    ControlApiError, DeclaredStreamSpec, DesiredStreamState, FullHistoryRequirement, REGISTRY_FILE, RegistryError,
+    RegistryRecord, RegistrySettings, StartedStream, StorageProfile, StreamDeclarationConstraints, StreamDefinition,
+    StreamDefinitionLimits, StreamInitializationMode, StreamReadWriteAccess, StreamRegistry, StreamRuntime,
+    TransitionError, read_declaration, read_declarations, rebind_stream, undeclare_stream,
 };

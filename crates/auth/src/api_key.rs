@@ -181,7 +181,8 @@ impl ApiKeyFile {
             // Preserve the owner, so that the broker can still read the file. A new file belongs to the directory's
             // owner.
             let owner = before.or_else(|_| std::fs::metadata(directory))?;
-            // An existing temporary file is left over from a crash, or is a symlink planted to redirect root's write.
+            // Remove any file already at the temporary path. It is left over from a crash, or is a symlink that an
+            // attacker planted to redirect a write made as root.
             let _ = std::fs::remove_file(&temporary);
             let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
             let created = file.metadata()?;

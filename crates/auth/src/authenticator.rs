@@ -50,7 +50,7 @@ pub enum AuthRejection {
 }
 
 /// Result of a non-blocking authentication attempt, as made on a shard thread.
-pub enum FastAuthResult {
+pub enum NonBlockingAuthResult {
     /// The request is authenticated as this principal.
     Authenticated(Principal),
     /// The credential is not cached and must be verified with [`Authenticator::verify`].
@@ -69,7 +69,7 @@ pub struct VerificationRequest {
 
 /// The authorization under which a WebSocket was opened, kept for revalidation after a policy reload.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SessionGrant {
+pub struct WebSocketAuthorization {
     /// Principal that opened the connection.
     pub principal: Principal,
     /// Action that the connection performs: reading or publishing.
@@ -197,7 +197,7 @@ impl Authenticator {
     /// Revalidates a connection's grant against the current policy. Returns the updated principal, or `None` if access
     /// has been revoked.
     #[must_use]
-    pub fn revalidate(&self, grant: &SessionGrant) -> Option<Principal> {
+    pub fn revalidate(&self, grant: &WebSocketAuthorization) -> Option<Principal> {
         let Some(policy) = self.0.policy() else { return Some(grant.principal.clone()) };
         let updated = policy.revalidate(&grant.principal, SystemTime::now());
         updated.filter(|updated| updated.allows(grant.action, AuthResource::Stream(&grant.stream)))
@@ -221,13 +221,15 @@ impl Authenticator {
 
     /// Authenticates a request if that is possible without blocking. Redeems no ticket and counts no failure.
     #[must_use]
-    pub fn try_authenticate(&self, head: &AuthRequestHead<'_>) -> FastAuthResult {
+    pub fn try_authenticate(&self, head: &AuthRequestHead<'_>) -> NonBlockingAuthResult {
         match self.0.lookup(head) {
-            CredentialLookup::Done(AuthOutcome::Principal(principal)) => FastAuthResult::Authenticated(principal),
-            CredentialLookup::NeedsVerification(request) => FastAuthResult::NeedsVerification(request),
+            CredentialLookup::Done(AuthOutcome::Principal(principal)) => {
+                NonBlockingAuthResult::Authenticated(principal)
+            }
+            CredentialLookup::NeedsVerification(request) => NonBlockingAuthResult::NeedsVerification(request),
             CredentialLookup::Done(AuthOutcome::Anonymous | AuthOutcome::Refused(_))
             | CredentialLookup::Malformed
-            | CredentialLookup::Ticket(_) => FastAuthResult::NeedsSlowPath,
+            | CredentialLookup::Ticket(_) => NonBlockingAuthResult::NeedsSlowPath,
         }
     }
 
@@ -353,14 +355,17 @@ impl AuthenticatorState {
             Some(Err(error)) if error.is_undecided() => {
                 return CredentialLookup::Done(AuthOutcome::Refused(AuthRejection::Busy));
             }
-            // The failure was counted at verification; repeating the same credential is not a new guess.
+            // A cached rejection does not count against the client's rate limit again: it was counted when the
+            // credential was verified, and repeating a credential is not a new guess.
             Some(_) => return CredentialLookup::Done(AuthOutcome::Refused(AuthRejection::Credentials)),
             None => None,
         };
-        // Passwords can be guessed, so a blocked address must not learn that a cached password is correct.
+        // Passwords can be guessed, so a client that is blocked for failed logins is rejected even if its password is
+        // cached as valid.
         let is_password = matches!(credential, Credential::Password { .. });
-        // A cached password must also queue behind pending attempts that could block the address. Read the pending
-        // count before the failure count: an attempt is counted as a failure before it stops being pending.
+        // If the client's password attempts that still await verification could get it blocked, even a cached password
+        // must queue behind them. Read the number of those attempts before the failure count: an attempt is counted as
+        // a failure before it leaves the queue.
         let pool = self.pool.as_ref().filter(|_| is_password && !head.is_reattempt);
         let pending_attempts =
             peer.zip(pool).map_or(0.0, |(peer, pool)| pool.pending_attempts(peer, policy.failure_rate(), now));

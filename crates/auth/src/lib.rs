@@ -18,11 +18,11 @@
 //! Without a policy, every client may read and publish, but not manage streams:
 //!
 //! ```
-//! use streamcast_auth::{AuthAction, AuthRequestHead, AuthResource, Authenticator, FastAuthResult};
+//! use streamcast_auth::{AuthAction, AuthRequestHead, AuthResource, Authenticator, NonBlockingAuthResult};
 //!
 //! let headers = [("host", "broker:8765".as_bytes())];
 //! let head = AuthRequestHead::new("GET", b"/trades", headers.into_iter(), None);
-//! let FastAuthResult::Authenticated(principal) = Authenticator::public().try_authenticate(&head) else {
+//! let NonBlockingAuthResult::Authenticated(principal) = Authenticator::public().try_authenticate(&head) else {
 //!     unreachable!("no credentials are required");
 //! };
 //! assert!(principal.allows(AuthAction::DataRead, AuthResource::Stream("trades")));
@@ -42,7 +42,9 @@ mod verify;
 
 pub use action::{AuthAction, AuthResource};
 pub use api_key::{ApiKeyFile, ApiKeyRecord, api_key_id, unix_seconds};
-pub use authenticator::{AuthOutcome, AuthRejection, Authenticator, FastAuthResult, SessionGrant, VerificationRequest};
+pub use authenticator::{
+    AuthOutcome, AuthRejection, Authenticator, NonBlockingAuthResult, VerificationRequest, WebSocketAuthorization,
+};
 pub use error::{AuthError, AuthFileProblem};
 pub use policy::file::{
     AnonymousConfig, AuthLimits, GrantError, GrantsConfig, IpRange, IssuerConfig, PolicyFile, PrincipalConfig,

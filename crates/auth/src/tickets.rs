@@ -15,7 +15,7 @@ use super::principal::Principal;
 pub const TICKET_LIFETIME: Duration = Duration::from_secs(30);
 /// Maximum number of tickets issued within one [`TICKET_LIFETIME`].
 const MAX_TICKETS: usize = 4_096;
-/// Maximum number of tickets issued to one principal within one [`TICKET_LIFETIME`].
+/// Maximum number of single-use WebSocket tickets issued to one principal within one [`TICKET_LIFETIME`].
 const MAX_TICKETS_PER_PRINCIPAL: usize = 256;
 
 /// In-memory store of unexpired tickets.
@@ -30,7 +30,7 @@ struct IssuedTickets {
     /// Expiry queue of tickets, in issue order. Redeemed tickets stay until they expire, so they still count towards
     /// the limits.
     order: VecDeque<(Instant, TicketHash, String)>,
-    /// Number of entries in `order` per principal name.
+    /// Number of unexpired WebSocket tickets issued to each principal, including redeemed ones.
     per_principal: HashMap<String, usize>,
 }
 

@@ -231,7 +231,8 @@ impl fmt::Display for StreamAddress {
 
 /// Parses `host[:port]` into the URL of a broker.
 fn parse_origin(scheme: &str, server: &str) -> Result<Url, url::ParseError> {
-    // `Url` would repair these inputs: it drops whitespace, ends the host at a backslash and allows an empty port.
+    // Reject input that the `url` crate would silently repair: it drops whitespace, ends the host at a backslash and
+    // allows an empty port.
     if !server.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\') {
         return Err(url::ParseError::InvalidDomainCharacter);
     }

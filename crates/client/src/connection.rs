@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::{Sink, Stream};
-use streamcast_proto::{Greeting, PublisherRun, RUN_HEADER, ReceivedClose};
+use streamcast_proto::{Greeting, PublisherIncarnation, RUN_HEADER, ReceivedClose};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::error::{CapacityError, ProtocolError};
@@ -38,7 +38,7 @@ pub struct ConnectionOptions {
     /// Root certificates for `wss://` connections.
     pub trust: TrustStore,
     /// Publisher run to announce in the `streamcast-run` header (docs/reference/protocol.md#runs).
-    pub run: Option<PublisherRun>,
+    pub run: Option<PublisherIncarnation>,
 }
 
 impl Default for ConnectionOptions {

@@ -51,17 +51,17 @@ pub struct ControlResponse {
 }
 
 /// An HTTP response with its body not yet parsed.
-pub(crate) struct RawResponse {
+pub(crate) struct RawHttpResponse {
     pub(crate) status: u16,
     revision: Option<u64>,
     pub(crate) body: Vec<u8>,
 }
 
-impl RawResponse {
+impl RawHttpResponse {
     fn parse(self) -> Result<ControlResponse, ClientError> {
         let Self { status, revision, body } = self;
-        // Schemas are echoed as submitted and may be accepted only by the broker's strict parser. That parser is the
-        // fallback, because converting its output loses digits of large integers.
+        // A response can contain a user-submitted schema that only the broker's own JSON parser accepts. Use that
+        // parser only as a fallback, because converting its output to a `Value` loses digits of large integers.
         let parse_strict = |_| json::parse(&body).map(|body| body.to_value()).unwrap_or_default();
         let body: Value = json::deserialize(&body).unwrap_or_else(parse_strict);
         if (200..300).contains(&status) && !body.is_object() {
@@ -120,7 +120,7 @@ impl ControlClient {
             .pool_max_idle_per_host(1)
             .pool_idle_timeout(None)
             .read_timeout(READ_TIMEOUT)
-            // The read timeout already detects a dead peer.
+            // Disable TCP keepalive, because the HTTP read timeout already detects a dead peer.
             .tcp_keepalive(None)
             .tcp_keepalive_interval(None)
             .tcp_keepalive_retries(None)
@@ -171,7 +171,7 @@ impl ControlClient {
 
     /// Sends a GET request and returns the unparsed response. Retries only on a reused connection, since the broker may
     /// have closed it; other retries are up to the caller.
-    pub(crate) async fn fetch(&self, path: &str) -> Result<RawResponse, ClientError> {
+    pub(crate) async fn fetch(&self, path: &str) -> Result<RawHttpResponse, ClientError> {
         let retries = usize::from(self.has_idle_connection.load(Ordering::Relaxed));
         self.send_with_retries(retries, || self.request(Method::GET, path)).await
     }
@@ -188,13 +188,13 @@ impl ControlClient {
         &self,
         retries: usize,
         request: impl Fn() -> Result<RequestBuilder, ClientError>,
-    ) -> Result<RawResponse, ClientError> {
+    ) -> Result<RawHttpResponse, ClientError> {
         let backoff = ConstantBuilder::new().with_delay(RETRY_DELAY).with_max_times(retries);
         let attempt = || async { self.send(request()?).await };
         attempt.retry(backoff).sleep(tokio::time::sleep).when(ClientError::is_retryable).await
     }
 
-    async fn send(&self, request: RequestBuilder) -> Result<RawResponse, ClientError> {
+    async fn send(&self, request: RequestBuilder) -> Result<RawHttpResponse, ClientError> {
         self.has_idle_connection.store(false, Ordering::Relaxed);
         let mut response = request.send().await.map_err(|error| self.classify(&error))?;
         let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok());
@@ -207,7 +207,7 @@ impl ControlClient {
             body.extend_from_slice(&chunk);
         }
         self.has_idle_connection.store(true, Ordering::Relaxed);
-        Ok(RawResponse { status: response.status().as_u16(), revision, body })
+        Ok(RawHttpResponse { status: response.status().as_u16(), revision, body })
     }
 
     /// Maps a reqwest error to the error that a WebSocket connection reports for the same cause.
@@ -309,7 +309,7 @@ mod tests {
     }
 
     /// Fetches `/` over `scheme` from a server that accepts one connection, sends `response` and closes.
-    async fn fetch_from(scheme: &str, response: Vec<u8>) -> Result<RawResponse, ClientError> {
+    async fn fetch_from(scheme: &str, response: Vec<u8>) -> Result<RawHttpResponse, ClientError> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("{scheme}://{}", listener.local_addr().expect("an address"));
         tokio::spawn(async move {

@@ -108,7 +108,7 @@ pub enum ClientError {
     /// The broker's mark for an exactly-once publisher is inconsistent with the rows that were sent.
     #[error(transparent)]
     #[diagnostic(transparent)]
-    MarkMismatch(#[from] MarkMismatch),
+    PublisherMarkMismatch(#[from] PublisherMarkMismatch),
 }
 
 impl ClientError {
@@ -132,7 +132,7 @@ impl ClientError {
             | Self::Protocol(_)
             | Self::CatchUpStalled(_)
             | Self::StreamIdMismatch { .. }
-            | Self::MarkMismatch(_) => false,
+            | Self::PublisherMarkMismatch(_) => false,
         }
     }
 
@@ -180,7 +180,7 @@ pub enum HttpStatusError {
         )
     )]
     RequestTooLarge(u16),
-    /// Any other status.
+    /// An HTTP status code that has no variant of its own.
     #[error("unexpected HTTP {0} response")]
     #[diagnostic(code(http_unexpected_status))]
     Other(u16),
@@ -211,8 +211,9 @@ impl HttpStatusError {
 
 /// Inconsistency between the broker's mark for an exactly-once publisher and the rows that the publisher sent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
-pub enum MarkMismatch {
-    /// The mark belongs to a different stream of the same name.
+pub enum PublisherMarkMismatch {
+    /// The broker's mark (last stored sequence number) for this publisher belongs to a different stream of the same
+    /// name.
     #[error("the rows were numbered for stream {expected}, but the broker serves stream {found}")]
     #[diagnostic(
         code(publisher_stream_mismatch),
@@ -222,7 +223,7 @@ pub enum MarkMismatch {
         )
     )]
     DifferentStream {
-        /// Stream id that the sequence numbers belong to.
+        /// Id of the stream for which the publisher numbered its rows.
         expected: String,
         /// Stream id in the broker's greeting.
         found: String,
@@ -234,7 +235,7 @@ pub enum MarkMismatch {
         help("The broker has lost rows, for example through a restore from backup. Publish the missing rows again.")
     )]
     RowsLost {
-        /// Sequence number of the broker's mark.
+        /// Last sequence number that the broker has stored for this publisher.
         last_seq: u64,
         /// Last sequence number that the broker had acknowledged.
         acknowledged: u64,
@@ -243,7 +244,7 @@ pub enum MarkMismatch {
     #[error("the broker has {last_seq} rows from this publisher, but at most {sent} were sent")]
     #[diagnostic(code(publisher_id_in_use), help("Another client publishes under the same id. Give each its own."))]
     AheadOfSent {
-        /// Sequence number of the broker's mark.
+        /// Last sequence number that the broker has stored for this publisher.
         last_seq: u64,
         /// Highest sequence number that may have reached the broker.
         sent: u64,
@@ -252,7 +253,7 @@ pub enum MarkMismatch {
     #[error("the broker has {last_seq} rows from this publisher, but no batch of this run ends there")]
     #[diagnostic(code(publisher_id_in_use), help("Another client publishes under the same id. Give each its own."))]
     InsideBatch {
-        /// Sequence number of the broker's mark.
+        /// Last sequence number that the broker has stored for this publisher.
         last_seq: u64,
     },
 }

@@ -72,15 +72,15 @@ mod transport;
 pub use address::{StreamAddress, UrlError, percent_encode};
 pub use connection::ConnectionOptions;
 pub use control::{ControlClient, ControlResponse, RevisionPrecondition};
-pub use error::{ClientError, HttpStatusError, MarkMismatch};
-pub use publish::batch::{BatchEvent, BatchLimits, DeadLetterLines, InputBatcher};
+pub use error::{ClientError, HttpStatusError, PublisherMarkMismatch};
+pub use publish::batch::{DeadLetterLines, InputBatcher, InputBatcherEvent, PublishBatchLimits};
 pub use publish::connection::PublisherConnection;
-pub use publish::input::{InputItem, MAX_LINE_BYTES, read_lines};
+pub use publish::input::{JsonLinesItem, MAX_LINE_BYTES, read_lines};
 pub use publish::reconnecting::{PublishError, PublishEvent, PublishOptions, publish_input};
-pub use publish::window::{InputLine, PublishWindow, RejectedLine, ReplyOutcome};
+pub use publish::window::{InputLine, PublishReplyOutcome, PublishWindow, RejectedLine};
 pub use reqwest::Method;
 pub use streamcast_proto::{
-    CloseKind, FrameDecodeError, Greeting, NotReplayableReason, PublishReply, PublisherMark, PublisherRun,
+    CloseKind, FrameDecodeError, Greeting, NotReplayableReason, PublishReply, PublisherIncarnation, PublisherMark,
     ReceivedClose,
 };
 pub use subscribe::connection::{RowFrame, SubscriberConnection};

@@ -130,7 +130,7 @@ pub enum JournalError {
     UnsupportedFormat {
         /// Path of the journal.
         path: PathBuf,
-        /// Format version of the file.
+        /// Format version found in the journal file.
         found: i32,
         /// Newest format version that this build supports.
         known: i32,
@@ -177,7 +177,7 @@ pub enum JournalError {
         name: String,
         /// The differing setting: `schema`, `sort_by` or `exactly_once`.
         field: &'static str,
-        /// Value in the declaration.
+        /// Value of the mismatched setting in the stream's declaration.
         declared: String,
         /// Value recorded in the journal.
         recorded: String,
@@ -195,7 +195,7 @@ pub enum JournalError {
     #[error("journal has no stream with id {stream}")]
     #[diagnostic(code(journal_unknown_stream))]
     UnknownStream {
-        /// The requested stream id.
+        /// The stream id that was not found.
         stream: u32,
     },
     /// One of the data root's own files is a symbolic link.
@@ -227,7 +227,7 @@ pub enum JournalError {
         help("Check whether the disk is slow or hung. Acknowledged rows are already durable.")
     )]
     StopTimeout {
-        /// The timeout, in seconds.
+        /// The shutdown timeout that expired, in seconds.
         seconds: f64,
     },
     /// The writer thread panicked, and queued jobs were not committed.
@@ -245,7 +245,8 @@ impl JournalError {
             Some(ffi::SQLITE_FULL | ffi::SQLITE_IOERR_SHMOPEN | ffi::SQLITE_IOERR_SHMSIZE) => {
                 Self::DiskFull { action, path, source }
             }
-            // `check_not_missing` uses the same result code for a different cause.
+            // Match the message too: our check for a missing database file (`check_not_missing`) also returns
+            // `SQLITE_CANTOPEN`.
             Some(ffi::SQLITE_CANTOPEN) if source.to_string().starts_with("unable to open") => {
                 Self::CannotOpen { action, path, source }
             }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, TransactionBehavior};
 use streamcast_proto::{StreamRecord, StreamSpec, check_durable_name};
-use streamcast_sys::{BrokerTelemetry, SharedCoreSignals, StreamCounters};
+use streamcast_sys::{BrokerTelemetry, SharedCpuCoreSignals, StreamCounters};
 
 use super::error::JournalError;
 use super::settings::JournalSettings;
@@ -17,7 +17,7 @@ use crate::admin::deletion::DeletedStream;
 use crate::admin::transaction::in_transaction;
 use crate::admin::{deletion, log_rollover, purge};
 use crate::storage::database::JOURNAL_FILE;
-use crate::storage::eviction::StreamEnd;
+use crate::storage::eviction::StreamEndPosition;
 use crate::storage::root_lock::DataRootLock;
 use crate::storage::{database, eviction, holes, receipts, stream_records};
 use crate::wal::file::chown_database_to_parent;
@@ -41,7 +41,7 @@ pub struct Journal {
     /// Ids of the streams declared without group commit.
     ungrouped_streams: Vec<u32>,
     counters: HashMap<u32, Arc<StreamCounters>>,
-    core: Arc<SharedCoreSignals>,
+    core: Arc<SharedCpuCoreSignals>,
 }
 
 impl std::fmt::Debug for Journal {
@@ -52,7 +52,7 @@ impl std::fmt::Debug for Journal {
 
 /// Per-stream state that the HTTP API loads from the journal at startup.
 #[derive(Debug, Default)]
-pub struct RecordedStreamState {
+pub struct HttpApiStartupState {
     /// Version and expression of each validator, by stream id.
     pub validators: HashMap<u32, (u64, Option<String>)>,
     /// Number of offsets in holes, by stream id.
@@ -125,7 +125,7 @@ impl Journal {
 
     /// State through which the writer coordinates with a shard on the same CPU core.
     #[must_use]
-    pub fn core(&self) -> Arc<SharedCoreSignals> {
+    pub fn core(&self) -> Arc<SharedCpuCoreSignals> {
         Arc::clone(&self.core)
     }
 
@@ -156,7 +156,7 @@ impl Journal {
             .map_err(|_| JournalError::UnknownStream { stream })
     }
 
-    /// Inserts or replaces a record in the in-memory list.
+    /// Inserts or replaces a stream's record in the in-memory copy of the `streams` table.
     pub(super) fn cache_record(&mut self, record: StreamRecord) {
         self.ids.insert(record.name.clone(), record.id);
         match self.streams.binary_search_by_key(&record.id, |stream| stream.id) {
@@ -223,7 +223,7 @@ impl Journal {
     /// Fails if the stream is unknown or SQLite fails. Completed steps are not rolled back.
     pub fn evict(&mut self, stream: u32, below: i64) -> Result<(), JournalError> {
         let record = &self.streams[self.position_of(stream)?];
-        let end = StreamEnd { offset: record.end_offset, last_ts_us: self.last_ts_us.get(&stream).copied() };
+        let end = StreamEndPosition { offset: record.end_offset, last_ts_us: self.last_ts_us.get(&stream).copied() };
         let path = self.path.clone();
         let fail = |source| JournalError::sql("evict sealed rows", &path, source);
         let mut batches = 0;
@@ -238,8 +238,8 @@ impl Journal {
                 break;
             }
         }
-        // Skip the checkpoint if nothing was deleted: this runs for every retired stream on every start, even on a full
-        // disk.
+        // Skip the WAL checkpoint if no batch was deleted: every start evicts each retired stream, even when the disk
+        // is full.
         if batches == 0 {
             return Ok(());
         }
@@ -333,9 +333,9 @@ impl Journal {
     ///
     /// # Errors
     /// Fails if SQLite fails.
-    pub fn recorded(&self) -> Result<RecordedStreamState, JournalError> {
+    pub fn recorded(&self) -> Result<HttpApiStartupState, JournalError> {
         let fail = |source| JournalError::sql("load stream state", &self.path, source);
-        Ok(RecordedStreamState {
+        Ok(HttpApiStartupState {
             unserved: Vec::new(),
             names: self.streams.iter().map(|record| (record.stream_id.clone(), record.name.clone())).collect(),
             validators: self.validators()?,
@@ -356,7 +356,7 @@ impl Journal {
     }
 }
 
-/// Initialises a stream's counters with the offset range of its rows in the journal.
+/// Initialises a stream's metrics with the offset range of its rows in the journal.
 pub(super) fn init_row_counters(
     connection: &Connection,
     record: &StreamRecord,

@@ -6,7 +6,7 @@ use std::hash::Hash;
 /// FIFO queues, one per key, served in round-robin order.
 pub(crate) struct RoundRobinQueues<K, T> {
     queues: HashMap<K, VecDeque<T>>,
-    /// Keys of the non-empty queues, in service order.
+    /// Keys of the non-empty queues, in round-robin order.
     order: VecDeque<K>,
 }
 
@@ -41,7 +41,8 @@ impl<K: Copy + Eq + Hash, T> RoundRobinQueues<K, T> {
         waiting.push_back(item);
     }
 
-    /// Inserts `item` after the last item in its queue for which `precedes` holds. Returns `item` if there is none.
+    /// Inserts `item` into the queue for `key`, after the last queued item that satisfies `precedes`. Returns `item`
+    /// back if none does.
     pub(crate) fn insert_after(&mut self, key: K, item: T, precedes: impl Fn(&T) -> bool) -> Option<T> {
         let Some(waiting) = self.queues.get_mut(&key) else { return Some(item) };
         let Some(last) = waiting.iter().rposition(precedes) else { return Some(item) };
@@ -58,7 +59,8 @@ impl<K: Copy + Eq + Hash, T> RoundRobinQueues<K, T> {
         first
     }
 
-    /// Pops items from the next queue and passes them to `consume` until it returns false or the queue is empty.
+    /// Pops items from the next queue in round-robin order and passes them to `consume`, until it returns false or that
+    /// queue is empty.
     pub(crate) fn pop_while(&mut self, mut consume: impl FnMut(T) -> bool) {
         let Some((key, mut waiting)) = self.order.pop_front().and_then(|key| self.queues.remove_entry(&key)) else {
             return;

@@ -8,16 +8,16 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
-use streamcast_proto::{CommitProof, FrameBlock, PublisherRun, SequenceMark, StreamRecord};
-use streamcast_sys::{BrokerTelemetry, SharedCoreSignals, now_us, request_time_slice, try_pin_current_thread};
+use streamcast_proto::{CommitProof, FrameBlock, PublisherIncarnation, PublisherSequenceMark, StreamRecord};
+use streamcast_sys::{BrokerTelemetry, SharedCpuCoreSignals, now_us, request_time_slice, try_pin_current_thread};
 
-use self::collect::QueueItem;
+use self::collect::WriterJobOrStop;
 use self::commit_delay::GroupCommitDelay;
-use self::group::{BackfillQueue, CommitGroup, QueueCredit, UngroupedQueue};
+use self::group::{BackfillQueue, CommitGroup, PerFrameCommitQueue, QueueGaugeIncrement};
 use self::job::{AppendRequest, CommitSink, GroupCommitResult, SharedPublisherId, WriterJob};
-use self::plan::insert::InsertContext;
-use self::plan::{ClaimHolder, PlannedBatch, STREAM_STOPPED_MESSAGE, TransactionPlan, WriterStreamState};
-use self::queue_waiter::QueueWaiter;
+use self::plan::insert::HttpInsertPlanningContext;
+use self::plan::{PlannedBatch, PublisherIdHolder, STREAM_STOPPED_MESSAGE, TransactionPlan, WriterStreamState};
+use self::queue_waiter::YieldingQueueReceiver;
 use self::sender::{JobSender, WriterMessage};
 use self::store::JournalStore;
 use super::error::JournalError;
@@ -46,7 +46,7 @@ const IDLE_CHECKPOINT_DELAY: Duration = Duration::from_millis(200);
 /// [`JournalWriter::stop`] to wait for it.
 pub struct JournalWriter {
     commands: Sender<WriterMessage>,
-    core: Arc<SharedCoreSignals>,
+    core: Arc<SharedCpuCoreSignals>,
     health: CheckpointerHealth,
     done: Receiver<()>,
     thread: JoinHandle<()>,
@@ -66,7 +66,7 @@ impl JournalWriter {
         sink: Box<dyn CommitSink>,
         telemetry: Arc<BrokerTelemetry>,
         core: Option<usize>,
-        shared_core: Arc<SharedCoreSignals>,
+        shared_core: Arc<SharedCpuCoreSignals>,
     ) -> Result<Self, JournalError> {
         let (commands, queue) = unbounded();
         let (finished, done) = bounded(1);
@@ -78,7 +78,7 @@ impl JournalWriter {
         let index = streams.iter().enumerate().map(|(index, state)| (state.id, index)).collect();
         let backlog = VecDeque::new();
         let (evictions, commit_delay) = (EvictionScheduler::default(), GroupCommitDelay::default());
-        let waiter = QueueWaiter::new(store.settings.has_own_core);
+        let waiter = YieldingQueueReceiver::new(store.settings.has_own_core);
         telemetry.writer.receipts.store(store.receipt_count(), Relaxed);
         let worker = WriterThread {
             store,
@@ -91,7 +91,7 @@ impl JournalWriter {
             telemetry,
             queue,
             backlog,
-            ungrouped: UngroupedQueue::new(),
+            ungrouped: PerFrameCommitQueue::new(),
             backfill: BackfillQueue::new(),
             is_closed: false,
             evictions,
@@ -122,7 +122,7 @@ impl JournalWriter {
 
     /// State through which a shard on the same CPU core coordinates with the writer.
     #[must_use]
-    pub fn core(&self) -> Arc<SharedCoreSignals> {
+    pub fn core(&self) -> Arc<SharedCpuCoreSignals> {
         Arc::clone(&self.core)
     }
 
@@ -145,7 +145,7 @@ impl JournalWriter {
     /// # Errors
     /// [`JournalError::StopTimeout`] after `timeout`, or [`JournalError::WriterPanicked`].
     pub fn stop(self, timeout: Duration) -> Result<(), JournalError> {
-        // The send fails only if the thread has exited; the join below reports why.
+        // Sending fails only if the writer thread has already exited; joining the thread reports why.
         let _ = self.commands.send(WriterMessage::Stop);
         match self.done.recv_timeout(timeout) {
             Err(RecvTimeoutError::Timeout) => Err(JournalError::StopTimeout { seconds: timeout.as_secs_f64() }),
@@ -179,19 +179,19 @@ struct WriterThread {
     queue: Receiver<WriterMessage>,
     /// Received jobs that have not been collected into a group yet.
     backlog: VecDeque<WriterJob>,
-    ungrouped: UngroupedQueue,
+    ungrouped: PerFrameCommitQueue,
     backfill: BackfillQueue,
     is_closed: bool,
     evictions: EvictionScheduler,
     commit_delay: GroupCommitDelay,
-    waiter: QueueWaiter,
+    waiter: YieldingQueueReceiver,
     /// Coordination with a shard that may run on the same CPU core.
-    shared_core: Arc<SharedCoreSignals>,
+    shared_core: Arc<SharedCpuCoreSignals>,
 }
 
-/// Whether another run has committed rows under the publisher id, which the reconnecting `run` would mistake for its
-/// own unacknowledged rows.
-fn is_superseded_run(run: PublisherRun, mark: SequenceMark) -> bool {
+/// Whether another run (incarnation) of an exactly-once publisher has committed rows under the same publisher id. The
+/// reconnecting `run` would mistake those rows for its own unacknowledged rows.
+fn is_superseded_run(run: PublisherIncarnation, mark: PublisherSequenceMark) -> bool {
     mark.run != run.id && run.after.is_some_and(|after| after < mark.last_seq)
 }
 
@@ -231,7 +231,7 @@ impl WriterThread {
     }
 
     /// Blocks for the next job. Idle time is used for WAL preallocation, eviction and checkpoints.
-    fn wait(&mut self) -> Option<QueueItem> {
+    fn wait(&mut self) -> Option<WriterJobOrStop> {
         loop {
             if let Some(next) = self.try_next() {
                 return Some(next);
@@ -278,13 +278,16 @@ impl WriterThread {
                         append.insert.is_some() || self.streams[*index].is_generation(append.generation)
                     };
                     let Some(index) = self.index.get(&append.stream).copied().filter(is_accepted) else {
-                        // The stream's own gauges were dropped with the stream, so only the global gauge is adjusted.
+                        // The stream's queue gauges were dropped when it stopped, so only the broker-wide gauge is
+                        // decremented.
                         self.telemetry.writer.queued_bytes.fetch_sub(append.rows.body.len() as i64, Relaxed);
                         shared_plan.reject(append.token, append.stream, STREAM_STOPPED_MESSAGE.to_owned());
                         continue;
                     };
-                    let credit = QueueCredit::new(index, &append, self.streams[index].is_generation(append.generation));
-                    // Check the claim now, because fencing depends on the frame's position in the queue.
+                    let credit =
+                        QueueGaugeIncrement::new(index, &append, self.streams[index].is_generation(append.generation));
+                    // Check now that the connection still holds its publisher id, because fencing depends on the
+                    // frame's position in the writer's queue.
                     let admitted = self.streams[index].check_claim(&append);
                     if self.streams[index].group_commit || self.streams[index].is_draining {
                         credits.push(credit);
@@ -299,8 +302,8 @@ impl WriterThread {
                         self.sink.claim_failed(stream, token, STREAM_STOPPED_MESSAGE.to_owned());
                         continue;
                     };
-                    // Reject early: until it is answered, this claim would hold the id and lock out the run that owns
-                    // the rows.
+                    // Reject a superseded publisher before registering its claim. Otherwise it would hold the publisher
+                    // id until the claim is answered, and lock out the publisher that wrote the latest rows.
                     if run.after.is_some()
                         && self.mark(index, &publisher).is_ok_and(|mark| is_superseded_run(run, mark))
                     {
@@ -308,8 +311,9 @@ impl WriterThread {
                         continue;
                     }
                     let holders = &mut self.streams[index].claims;
-                    // A reconnecting run that finds another run holding the id has missed its 4409 close.
-                    let is_other_run = |it: &ClaimHolder| run.after.is_some() && it.run != run.id;
+                    // A publisher that reconnects while another instance holds its id was already fenced, and missed
+                    // the close frame (code 4409).
+                    let is_other_run = |it: &PublisherIdHolder| run.after.is_some() && it.run != run.id;
                     if holders
                         .get(&publisher)
                         .is_some_and(|it| is_other_run(it) || is_disconnected || it.claimed_at > Some(read_at))
@@ -318,7 +322,8 @@ impl WriterThread {
                         continue;
                     }
                     // A claim from a closed connection never blocks a later claim on this publisher id.
-                    let holder = ClaimHolder { token, claimed_at: (!is_disconnected).then_some(read_at), run: run.id };
+                    let holder =
+                        PublisherIdHolder { token, claimed_at: (!is_disconnected).then_some(read_at), run: run.id };
                     let previous = holders.insert(Arc::clone(&publisher), holder).map(|previous| previous.token);
                     claims.push((index, publisher, token, run, previous.filter(|previous| *previous != token)));
                 }
@@ -384,7 +389,12 @@ impl WriterThread {
             let find_receipt = |key: &_| store.find_receipt(stream, key, now_us);
             let has_receipt_capacity =
                 insert.idempotency_key.is_none() || store.has_receipt_capacity(plan.receipts.len(), now_us);
-            plan.insert(index, state, (append, *insert), InsertContext { now_us, has_receipt_capacity, find_receipt });
+            plan.insert(
+                index,
+                state,
+                (append, *insert),
+                HttpInsertPlanningContext { now_us, has_receipt_capacity, find_receipt },
+            );
         } else if let Some(run) = admitted {
             let (store, stream) = (&self.store, state.id);
             plan.add(index, state, append, run, |publisher| store.read_mark(stream, publisher));
@@ -394,9 +404,10 @@ impl WriterThread {
     }
 
     /// Commits one transaction, then updates the metrics and delivers the blocks and outcomes.
-    fn commit(&mut self, plan: TransactionPlan, credits: &[QueueCredit]) {
+    fn commit(&mut self, plan: TransactionPlan, credits: &[QueueGaugeIncrement]) {
         if plan.is_empty() {
-            // The plan has only duplicates, gaps and rejections, decided against durable state.
+            // Nothing to write: every append was a duplicate, had a sequence gap or was rejected, judged only against
+            // committed state.
             self.commit_delay.on_abort();
             self.release_queue_credit(credits);
             self.deliver_uncommitted(plan, None);
@@ -429,7 +440,7 @@ impl WriterThread {
     }
 
     /// Subtracts finished appends from the queue gauges that drive backpressure.
-    fn release_queue_credit(&self, credits: &[QueueCredit]) {
+    fn release_queue_credit(&self, credits: &[QueueGaugeIncrement]) {
         for credit in credits {
             self.telemetry.writer.queued_bytes.fetch_sub(credit.bytes as i64, Relaxed);
             if let Some(counters) = &self.streams[credit.stream].counters {
@@ -438,7 +449,8 @@ impl WriterThread {
         }
     }
 
-    /// Delivers the outcomes of a transaction that failed with `failure` or had nothing to write.
+    /// Reports the outcome of each append in a transaction that was not committed, because it failed with `failure` or
+    /// had nothing to write.
     fn deliver_uncommitted(&mut self, plan: TransactionPlan, failure: Option<&str>) {
         let outcomes = match failure {
             Some(detail) => plan.abandon(&mut self.streams, detail),
@@ -449,7 +461,8 @@ impl WriterThread {
         }
     }
 
-    /// Advances the end offsets and high watermarks, encodes the rows and passes the result to the sink.
+    /// After a commit, advances the streams' end offsets and high watermarks, encodes the rows as frames, and passes
+    /// them with the append outcomes to the [`CommitSink`].
     fn deliver(&mut self, plan: TransactionPlan, proof: &CommitProof) {
         let (batches, outcomes) = plan.settle(&mut self.streams, proof);
         for state in batches.iter().map(|batch| &self.streams[batch.stream]) {
@@ -481,7 +494,7 @@ impl WriterThread {
     }
 
     /// Returns a publisher's committed mark, loading and caching it if needed.
-    fn mark(&mut self, index: usize, publisher: &SharedPublisherId) -> rusqlite::Result<SequenceMark> {
+    fn mark(&mut self, index: usize, publisher: &SharedPublisherId) -> rusqlite::Result<PublisherSequenceMark> {
         let state = &mut self.streams[index];
         if let Some(mark) = state.marks.committed(publisher) {
             return Ok(mark);
@@ -496,7 +509,7 @@ impl WriterThread {
         index: usize,
         publisher: SharedPublisherId,
         token: u64,
-        run: PublisherRun,
+        run: PublisherIncarnation,
         previous: Option<u64>,
     ) {
         let mark = self.mark(index, &publisher);
@@ -512,7 +525,8 @@ impl WriterThread {
                 return;
             }
         };
-        // Check again, because only now does the mark cover all frames queued before the claim.
+        // Check again whether the publisher was superseded: only now does its mark (last committed sequence number)
+        // include all frames queued before its claim.
         if is_superseded_run(run, mark) {
             state.release(&publisher, token);
             return self.sink.superseded(state.id, token);
@@ -523,8 +537,8 @@ impl WriterThread {
     /// Runs one step of the next pending eviction.
     fn evict(&mut self) {
         let Some((stream, below)) = self.evictions.next() else { return };
-        // Drop the request if the stream was detached or a sync has failed. The rows stay until eviction is requested
-        // again.
+        // Drop the eviction request if the stream was detached or an fsync has failed. The rows stay in the journal
+        // until eviction is requested again.
         let index = self.index.get(&stream).copied().filter(|_| !self.checkpointer.has_sync_failed());
         let Some(index) = index else { return self.evictions.record_step(EvictionProgress::default()) };
         let counters = &self.telemetry.writer;

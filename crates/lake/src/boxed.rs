@@ -10,7 +10,7 @@ pub(super) fn boxed<'a, F: Future + Send + 'a>(future: F) -> BoxFuture<'a, F::Ou
     Box::pin(future)
 }
 
-/// Variant of [`boxed`] for futures that are not `SendMutation`.
+/// Variant of [`boxed`] for futures that are not `Send`.
 #[inline(never)]
 pub(super) fn boxed_local<'a, F: Future + 'a>(future: F) -> LocalBoxFuture<'a, F::Output> {
     Box::pin(future)

@@ -70,12 +70,12 @@ mod maintenance;
 mod metadata;
 mod object_reader;
 
-pub use catalog::{CATALOG_FILE, CatalogError, CatalogFile, FileCatalog, FileOrigin, LogId, LogView};
+pub use catalog::{CATALOG_FILE, CatalogError, CatalogFile, FileCatalog, LogId, LogView, ParquetFileOrigin};
 pub use lifecycle::{
-    BulkLoadError, BulkLoadProgress, BulkLoadRequest, CommittedLoadRange, DataLossReport, DeclaredLayout,
-    DeletionTarget, JournalAdmin, LakeFlusher, LakeStorage, LifecycleContext, LifecycleError, LogFilesReport,
-    LogReport, MigrationOutcome, OfflineDataRoot, OfflineStreamSettings, PendingMigration, PublishedTableSummary,
-    RestoreOptions, RestoreOutcome, RetentionOutcome, StreamFlusher, StreamReport, check_migration,
+    BulkLoadError, BulkLoadProgress, BulkLoadRequest, CommittedBulkLoadRange, DataLossReport, DeclaredTableLayout,
+    JournalAdmin, LakeFlusher, LakeStorage, LifecycleContext, LifecycleError, LogFilesReport, LogReport,
+    MigrationOutcome, OfflineDataRoot, OfflineStreamSettings, PendingMigration, PublishedTableSummary, RestoreOptions,
+    RestoreOutcome, RetentionOutcome, StreamDeletionRequest, StreamFlusher, StreamReport, check_migration,
     check_stream_deletable, check_stream_directory_owner, delete_published_data, evict_finished_logs,
     is_journal_behind, migrate_stream, reconcile_journal_for_serving, reconcile_stream, reconcile_with_catalog,
     register_unserved_stream, retire_stream, set_retention,

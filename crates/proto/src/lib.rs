@@ -6,7 +6,7 @@
 //! | Subject | Entry points |
 //! |---|---|
 //! | Schemas | [`Schema`], compiled from JSON Schema |
-//! | Publishing | [`PublishFrameParser`], [`RowBatch`], [`push_ok_reply`], [`MarkCache`] for exactly-once |
+//! | Publishing | [`PublishFrameParser`], [`RowBatch`], [`push_ok_reply`], [`PublisherMarkCache`] for exactly-once |
 //! | Subscribing | [`parse_target`], [`CompiledFilter`], [`resolve_replay`], [`RowFramer`], [`FrameBlock`] |
 //! | Connection setup and close | [`GreetingRef`], [`CloseReason`] |
 //! | Decoding, for clients | [`Greeting`], [`DecodedRow`], [`PublishReply`], [`ReceivedClose`] |
@@ -66,23 +66,23 @@ pub use filter::compile::CompiledFilter;
 pub use filter::conflation_key::{ConflationKey, UnknownKeyColumn};
 pub use filter::filter_index::FilterIndex;
 pub use filter::parse::{FilterError, RowFilter};
-pub use filter::value_index::{CandidateRows, RowValueIndex};
+pub use filter::value_index::{FilterCandidateRows, RowValueIndex};
 pub use loopback::is_loopback_authority;
 pub use row::encode::{RowEncodeError, push_canonical_row};
-pub use row::index::RowIndex;
-pub use row::node::{BigInteger, JsonNode, JsonView, TreeEntries};
+pub use row::index::RowFieldIndex;
+pub use row::node::{BigInteger, JsonNode, JsonObjectIter, JsonView};
 pub use s3_uri::{InvalidS3Location, check_bucket_name, check_object_key, is_s3_uri, split_s3_uri};
 pub use schema::{
     BinaryEncoding, Column, ColumnKind, ColumnSet, ElementType, MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING, Schema,
     SchemaError,
 };
 pub use stream::holes::{ErasureRecord, OffsetHole};
-pub use stream::marks::{DedupDecision, MarkCache, SequenceMark};
+pub use stream::marks::{DedupDecision, PublisherMarkCache, PublisherSequenceMark};
 pub use stream::name::{DATA_ROOT_FILES, MAX_STREAM_NAME_BYTES, StreamNameError, TRASH_DIRECTORY, check_durable_name};
 pub use stream::offsets::{AssignedOffset, CommitProof, DurableOffset, FIRST_OFFSET, OffsetAllocator};
 pub use stream::record::{StreamRecord, StreamSpec};
 pub use stream::replay::{
-    LogOffsets, ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset, resolve_replay,
+    LogOffsetLookup, ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset, resolve_replay,
 };
 pub use websocket::block::FrameBlock;
 pub use websocket::frame::{
@@ -102,8 +102,8 @@ pub use wire::reply::{
 pub use wire::row::{
     DecodedRow, RowFramer, build_block, frame_bytes_below, offset_of_frame, row_frame_bytes, row_of_frame,
 };
-pub use wire::run::{PublisherRun, RUN_HEADER};
+pub use wire::run::{PublisherIncarnation, RUN_HEADER};
 pub use wire::target::{
-    ConflationParams, InvalidTarget, MAX_PUBLISHER_ID_BYTES, OffsetParam, RequestTarget, is_managed_name, parse_target,
-    percent_decode, target_access,
+    ConflationParams, InvalidRequestTarget, MAX_PUBLISHER_ID_BYTES, OffsetParam, RequestTarget, is_managed_name,
+    parse_target, percent_decode, target_access,
 };

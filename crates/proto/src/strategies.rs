@@ -50,7 +50,7 @@ fn typed(type_name: &str, more: &str, nullable: bool) -> String {
     }
 }
 
-/// Generates the fragment `"properties":{…},"required":[…]`.
+/// Generates the `"properties":{…},"required":[…]` part of a random JSON Schema object for property tests.
 fn properties(inner: impl Strategy<Value = String>) -> impl Strategy<Value = String> {
     (proptest::sample::subsequence(&NAMES[..], 1..4), proptest::collection::vec(inner, 4)).prop_map(|(names, specs)| {
         let quoted: Vec<String> = names.iter().map(|name| JsonValue::String((*name).to_owned()).to_text()).collect();

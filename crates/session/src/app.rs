@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use streamcast_auth::Authenticator;
 use streamcast_journal::{AppendRequest, JobSender, ReaderPoolHandle, WriterJob};
 use streamcast_proto::{
-    CloseReason, InvalidTarget, MAX_CLOSE_REASON_BYTES, OPCODE_TEXT, PublishFrameParser, PublisherRun, RUN_HEADER,
-    RequestTarget, RowIndex, is_managed_name, parse_target, push_frame, target_access,
+    CloseReason, InvalidRequestTarget, MAX_CLOSE_REASON_BYTES, OPCODE_TEXT, PublishFrameParser, PublisherIncarnation,
+    RUN_HEADER, RequestTarget, RowFieldIndex, is_managed_name, parse_target, push_frame, target_access,
 };
 use streamcast_shards::{
     App, ConnId, DisconnectCause, LaggingSubscriber, ShardCommand, ShardEngine, ShardInboxSender, UpgradeDecision,
@@ -20,15 +20,15 @@ use streamcast_sys::{BrokerTelemetry, CloseCause, LogRateLimiter, ShardCounters}
 
 use crate::filter_budget::FilterMemoryBudget;
 use crate::grants::ConnectionGrants;
-use crate::hub::{BlockSubscriptionState, StreamHub};
+use crate::hub::{ShardSubscriptionState, StreamFanoutHub};
 use crate::job_batch::WriterJobBatch;
-use crate::message::{ConnectionToken, LIVE_ORIGIN_NONE, SessionMessage};
+use crate::message::{GlobalConnectionId, LIVE_ORIGIN_NONE, SessionMessage};
 use crate::publisher::PublisherSession;
-use crate::stream_table::{ServedStream, SharedStreamTable, StreamTable};
+use crate::stream_table::{ServedStream, ServedStreamTable, SharedServedStreamTable};
 use crate::subscriber::{STALL_TIMEOUT, SubscriberSession};
 
-/// Largest backlog still sent to a subscriber when its stream stops: one full transaction. More would delay the close
-/// frame too long.
+/// Largest backlog, in bytes, that is still sent to a subscriber when its stream stops: the size of one full
+/// transaction. More would delay the close frame too long.
 const MAX_FINAL_BACKLOG_BYTES: u64 = 8 << 20;
 
 /// The shard engine, instantiated for broker sessions.
@@ -39,7 +39,7 @@ pub struct SessionContext {
     /// Index of this shard.
     pub shard: usize,
     /// The table of served streams.
-    pub streams: Arc<SharedStreamTable>,
+    pub streams: Arc<SharedServedStreamTable>,
     /// Job queue of the journal writer.
     pub jobs: JobSender,
     /// Whether the writer runs on this shard's core.
@@ -61,14 +61,15 @@ pub struct SessionContext {
 /// Application state of one WebSocket connection.
 pub enum ConnectionSession {
     /// Upgraded, but not yet routed to a stream.
-    Opening(Box<(Result<RequestTarget, InvalidTarget>, PublisherRun)>),
+    Opening(Box<(Result<RequestTarget, InvalidRequestTarget>, PublisherIncarnation)>),
     /// A connection that publishes rows.
     Publisher(Box<PublisherSession>),
     /// A connection that receives rows.
     Subscriber(Box<SubscriberSession>),
     /// The session has ended and only the close frame remains to be sent.
     Refused,
-    /// Like `Refused`, for a subscriber that was already dropped and counted as closed.
+    /// A subscriber that was dropped as too slow and is already counted as closed in the metrics. Only its queued
+    /// output remains to be sent.
     Dropped,
 }
 
@@ -81,28 +82,29 @@ impl ConnectionSession {
 /// The publisher and subscriber sessions of one shard.
 pub struct SessionApp {
     pub(super) context: SessionContext,
-    /// This shard's snapshot of the stream table. Each entry has a hub at the same index.
-    pub(super) streams: Arc<StreamTable>,
+    /// This shard's snapshot of the served streams. `hubs` holds each stream's fan-out state at the same index.
+    pub(super) streams: Arc<ServedStreamTable>,
     streams_version: u64,
-    /// Broker-wide erasure count when the shard last checked.
+    /// Value of the broker-wide counter of row erasures when this shard last checked for new ones.
     pub(super) erasures_seen: u64,
-    /// The broker is shutting down, so queued blocks of durable streams are discarded.
+    /// Set at broker shutdown: committed rows of durable streams that are still in the shard's inbox are discarded
+    /// instead of sent.
     pub(super) skips_blocks: bool,
-    pub(super) hubs: Vec<StreamHub>,
-    /// Streams whose hubs may have [timed work](StreamHub::has_timed_work).
+    pub(super) hubs: Vec<StreamFanoutHub>,
+    /// Indexes of the streams that may have [conflation timers or filter cleanup](StreamFanoutHub::has_timed_work) pending.
     pub(super) timed_streams: BTreeSet<u32>,
     pub(super) filter_budget: FilterMemoryBudget,
     pub(super) parser: PublishFrameParser,
-    pub(super) index: RowIndex,
+    pub(super) index: RowFieldIndex,
     /// Scratch buffer for encoding replies.
     pub(super) scratch: Vec<u8>,
     pub(super) stopping: bool,
     pub(super) grants: ConnectionGrants,
     /// Live-only streams on which this shard currently applies [backpressure](super::backpressure).
     pub(super) backpressured_streams: Vec<u32>,
-    /// Bytes of pending conflated rows at the last tick.
+    /// Memory used by conflated rows awaiting their send, as of the last once-per-second tick.
     pub(super) conflated_bytes: u64,
-    /// Rate limiter for warnings about subscribers that close with 1009.
+    /// Rate limiter for the warning that a subscriber closed with WebSocket code 1009 (message too big).
     too_large_log: LogRateLimiter,
     job_batch: WriterJobBatch,
 }
@@ -123,7 +125,7 @@ impl SessionApp {
             hubs: Vec::new(),
             timed_streams: BTreeSet::new(),
             parser: PublishFrameParser::new(),
-            index: RowIndex::new(),
+            index: RowFieldIndex::new(),
             scratch: Vec::new(),
             stopping: false,
             grants: ConnectionGrants::default(),
@@ -135,19 +137,19 @@ impl SessionApp {
         app
     }
 
-    /// Picks up changes to the stream table and creates hubs for new streams.
+    /// Refreshes this shard's snapshot of the served streams, and creates the fan-out state of any new stream.
     fn refresh_streams(&mut self) {
         if self.context.streams.refresh(&mut self.streams_version, &mut self.streams) {
             let (known, new) = self.streams.entries().split_at(self.hubs.len());
             for (hub, stream) in self.hubs.iter_mut().zip(known).filter(|(hub, it)| !Arc::ptr_eq(&hub.stream, it)) {
                 hub.stream = Arc::clone(stream);
             }
-            self.hubs.extend(new.iter().map(|stream| StreamHub::new(Arc::clone(stream))));
+            self.hubs.extend(new.iter().map(|stream| StreamFanoutHub::new(Arc::clone(stream))));
         }
     }
 
     pub(super) fn token(&self, conn: ConnId) -> u64 {
-        ConnectionToken { shard: self.context.shard, conn }.to_word()
+        GlobalConnectionId { shard: self.context.shard, conn }.to_word()
     }
 
     /// Queues a job for the writer. It is submitted in the next loop iteration, or immediately if the batch is full.
@@ -159,7 +161,8 @@ impl SessionApp {
         }
     }
 
-    /// Merges an append into the previous job; see [`WriterJobBatch::merge`].
+    /// Tries to merge an append request into the last job batched for the journal writer; see
+    /// [`WriterJobBatch::merge`].
     #[expect(
         clippy::result_large_err,
         reason = "the error returns the request unchanged; boxing it would allocate per frame"
@@ -202,7 +205,8 @@ impl SessionApp {
         self.close(engine, id, reason);
     }
 
-    /// Ends a connection's session, leaving only the close to send. Returns the session if it was a subscriber.
+    /// Ends a connection's publisher or subscriber session, so that only its close frame remains to be sent. Returns
+    /// the session if it was a subscriber.
     fn end_session(&mut self, engine: &mut SessionEngine, id: ConnId) -> Option<Box<SubscriberSession>> {
         let session = engine.session(id)?;
         let ended = if session.is_dropped() { ConnectionSession::Dropped } else { ConnectionSession::Refused };
@@ -226,7 +230,7 @@ impl SessionApp {
             return Err(CloseReason::BadRequest { detail: detail.to_owned() });
         }
         let names = self.streams.listed_names.iter().filter(|name| self.grants.allows_stream(id, name));
-        // More names than this can never fit in a close reason.
+        // Every stream name takes at least a byte, so a close reason can never list more names than it has bytes.
         let serves = self.streams.limits.lists_names.then(|| names.take(MAX_CLOSE_REASON_BYTES).cloned().collect());
         Err(CloseReason::NoSuchStream { serves })
     }
@@ -235,7 +239,7 @@ impl SessionApp {
         &mut self,
         engine: &mut SessionEngine,
         id: ConnId,
-        (parsed, run): (Result<RequestTarget, InvalidTarget>, PublisherRun),
+        (parsed, run): (Result<RequestTarget, InvalidRequestTarget>, PublisherIncarnation),
     ) -> Result<(), CloseReason> {
         if self.stopping {
             return Err(CloseReason::StreamStopping);
@@ -252,14 +256,14 @@ impl SessionApp {
         }
     }
 
-    /// Subscribes this shard to a stream's blocks, unless it has done so already.
+    /// Requests that a stream's new rows be delivered to this shard, unless that is already requested.
     pub(super) fn request_blocks(&mut self, engine: &mut SessionEngine, stream: u32) {
         let shard = self.context.shard;
         let hub = &mut self.hubs[stream as usize];
-        if hub.interest != BlockSubscriptionState::Off {
+        if hub.interest != ShardSubscriptionState::Off {
             return;
         }
-        hub.interest = BlockSubscriptionState::Requested;
+        hub.interest = ShardSubscriptionState::Requested;
         if hub.stream.durable() {
             self.submit_job(engine, WriterJob::SetInterest { stream, shard, on: true });
         } else if hub.stream.home_shard == shard {
@@ -279,7 +283,7 @@ impl SessionApp {
 
     fn on_interest_confirmed(&mut self, engine: &mut SessionEngine, stream: u32, end_offset: Option<i64>) {
         let hub = &mut self.hubs[stream as usize];
-        hub.interest = BlockSubscriptionState::On;
+        hub.interest = ShardSubscriptionState::On;
         hub.frontier = end_offset;
         self.attach_waiting(engine, stream);
     }
@@ -327,22 +331,23 @@ impl SessionApp {
         let retracts = stream.and_then(|stream| self.hubs.get(stream as usize)).is_some_and(|it| it.stream.durable());
         for id in subscribers {
             if retracts {
-                // A dropped subscriber may take minutes to read its final frames, and later erasures would no longer
-                // reach it.
+                // Discard the rows still queued for a subscriber that was dropped as too slow. It may take minutes to
+                // read them, and rows erased after the stream stops could no longer be withdrawn.
                 engine.retract_final_frames(id);
             }
             if engine.is_closing(id) {
                 continue;
             }
             let reads = !engine.is_stalled(id, STALL_TIMEOUT);
-            // A remote peer's socket is still full with the last batch, however fast the peer reads.
+            // A high-latency subscriber's socket is still full with the latest rows however fast it reads, so measure
+            // its lag even then.
             let behind = engine.sendable_bytes(id).or_else(|| engine.remote_lag_bytes(id).filter(|_| reads));
             let keeps_up = behind.is_some_and(|bytes| bytes <= MAX_FINAL_BACKLOG_BYTES);
             if let Some(mut subscriber) = self.end_session(engine, id) {
-                // A subscriber dropped during its replay has not received that close reason yet.
+                // A subscriber that was dropped during its replay has not been sent its "too slow" close reason yet.
                 let reason = if subscriber.is_dropped { subscriber.too_slow() } else { CloseReason::StreamStopping };
-                // Also flush the feed for conflated rows, which were only just appended, and for live-only streams,
-                // which cannot be replayed.
+                // Send the backlog before closing if the subscriber keeps up, if it is conflated (its pending rows were
+                // only just queued), or if it is still reading a live-only stream, which cannot be replayed.
                 if keeps_up || subscriber.conflates() || (reads && !subscriber.stream().durable()) {
                     engine.close_after_feed(id, reason.code(), &reason.reason());
                 } else {
@@ -394,7 +399,7 @@ impl App for SessionApp {
 
     fn opened(&mut self, _: &mut SessionEngine, id: ConnId, head: &UpgradeRequest) -> ConnectionSession {
         self.grants.insert(id, head);
-        let run = head.values(RUN_HEADER).find_map(PublisherRun::parse).unwrap_or_default();
+        let run = head.values(RUN_HEADER).find_map(PublisherIncarnation::parse).unwrap_or_default();
         ConnectionSession::Opening(Box::new((parse_target(&head.target), run)))
     }
 
@@ -435,7 +440,8 @@ impl App for SessionApp {
     }
 
     fn peer_closed(&mut self, engine: &mut SessionEngine, id: ConnId) {
-        // Warn, because a client inbox would silently reconnect and fail on the same row forever.
+        // Warn about close code 1009 (message too big): a client that reconnects automatically would silently fail on
+        // the same row forever.
         if engine.peer_close_code(id) == Some(1009)
             && let Some(ConnectionSession::Subscriber(subscriber)) = engine.session(id)
             && self.too_large_log.is_due(Instant::now())
@@ -562,7 +568,7 @@ impl App for SessionApp {
         self.measure_backpressured(engine);
         self.measure_lag(engine);
         self.close_expired_sessions(engine);
-        self.conflated_bytes = self.hubs.iter().map(StreamHub::conflated_bytes).sum::<usize>() as u64;
+        self.conflated_bytes = self.hubs.iter().map(StreamFanoutHub::conflated_bytes).sum::<usize>() as u64;
     }
 
     fn iteration_finished(&mut self, engine: &mut SessionEngine, busy_time: Duration) {

@@ -1,4 +1,5 @@
-//! Appends blocks to a stream's feeds within the shard's backlog limit (docs/reference/protocol.md, "Backpressure").
+//! Appends blocks (batches of encoded rows) to a stream's feeds, within the shard's backlog memory limit
+//! (docs/reference/protocol.md, "Backpressure").
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -8,7 +9,8 @@ use streamcast_shards::{LaggingSubscriber, LoadSheddingState};
 use crate::app::{ConnectionSession, SessionApp, SessionEngine};
 
 impl SessionApp {
-    /// Sheds backlog if necessary, appends the block to the stream's feeds, and advances the frontier.
+    /// Appends a batch of encoded rows to the stream's feeds and advances its frontier. If the shard is over its
+    /// backlog memory limit, first sheds the slowest subscribers.
     pub(super) fn append(&mut self, engine: &mut SessionEngine, stream: u32, block: &FrameBlock) {
         self.shed_backlog(engine);
         let hub = &mut self.hubs[stream as usize];
@@ -16,7 +18,8 @@ impl SessionApp {
         let outcome = hub.append(engine, block, &mut self.index);
         self.track_timed_work(stream);
         self.count_shed(&outcome.overrun);
-        // Handle overruns before the frontier advances, because those subscribers resume from it.
+        // Subscribers whose feeds skipped rows for lack of memory resume from the stream's frontier, so handle them
+        // before it advances.
         if is_durable {
             outcome.overrun.iter().for_each(|overrun| self.demote(engine, overrun.conn, None));
         } else {
@@ -29,8 +32,8 @@ impl SessionApp {
     fn shed_backlog(&mut self, engine: &mut SessionEngine) {
         let mut shedding = LoadSheddingState::default();
         while let Some(mut lagging) = engine.shed(&mut shedding) {
-            // Never shed a writable subscriber of a live-only stream. Publisher backpressure already keeps its backlog
-            // small.
+            // Load shedding spares subscribers of a live-only stream whose sockets are writable. Backpressure on
+            // publishers already keeps their backlog small.
             lagging.retain(|lagging| {
                 let is_writable = engine.sendable_bytes(lagging.conn).is_some();
                 matches!(engine.session(lagging.conn), Some(ConnectionSession::Subscriber(it)) if !is_writable || it.stream().durable())

@@ -8,7 +8,7 @@
 use std::sync::atomic::Ordering::SeqCst;
 
 use crate::app::{SessionApp, SessionEngine};
-use crate::hub::StreamHub;
+use crate::hub::StreamFanoutHub;
 use crate::message::SessionMessage;
 use crate::stream_table::ServedStream;
 
@@ -16,7 +16,7 @@ use crate::stream_table::ServedStream;
 /// for small rows.
 const BACKPRESSURE_BYTES: usize = 256 << 10;
 
-/// Number of subscriber scans per `BACKPRESSURE_BYTES` appended.
+/// Number of times that subscriber backlogs are checked for every `BACKPRESSURE_BYTES` appended to a live-only stream.
 const CHECKS_PER_THRESHOLD: usize = 4;
 
 impl ServedStream {
@@ -25,13 +25,14 @@ impl ServedStream {
         self.fanout_bytes.load(SeqCst) >= BACKPRESSURE_BYTES
     }
 
-    /// Counts bytes towards backpressure until they are [released](SessionApp::release_fanout_bytes).
+    /// Adds `bytes` to the stream's fan-out backlog, which pauses its publishers above a threshold, until they are
+    /// [released](SessionApp::release_fanout_bytes).
     pub(super) fn add_fanout_bytes(&self, bytes: usize) {
         self.fanout_bytes.fetch_add(bytes, SeqCst);
     }
 }
 
-impl StreamHub {
+impl StreamFanoutHub {
     fn has_send_backlog(&self, engine: &SessionEngine) -> bool {
         self.feeds().any(|feed| engine.has_sendable_over(feed, BACKPRESSURE_BYTES as u64))
     }

@@ -6,22 +6,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use streamcast_journal::RowMatcher;
-use streamcast_proto::{CompiledFilter, ConflationKey, RowIndex, Schema, iter_frames, row_of_frame};
+use streamcast_proto::{CompiledFilter, ConflationKey, RowFieldIndex, Schema, iter_frames, row_of_frame};
 use streamcast_sys::throttle;
 
 /// Pending bytes per feed above which conflated rows are flushed early.
 const MAX_PENDING_BYTES: usize = 2 << 20;
 
-/// The buffer is compacted when superseded rows exceed the live rows by this many bytes.
+/// A conflation buffer is compacted when its superseded rows take this many bytes more than its current rows.
 const COMPACTION_SLACK_BYTES: usize = 16 * 1024;
 
-/// Estimated overhead per key: one allocation and a slot in a half-full hash table.
+/// Estimated memory overhead per conflation key: one allocation and a slot in a half-full hash table.
 const ENTRY_BYTES: usize = 80;
 
 /// Capacity of the key scratch buffer that is retained between rows.
 const MAX_KEY_BUFFER_BYTES: usize = 1024;
 
-/// Rows processed between two calls of the background throttle.
+/// Number of rows that a background thread conflates between two calls of its CPU throttle.
 const THROTTLE_INTERVAL_ROWS: usize = 64;
 
 /// A subscriber's conflation parameters: key columns and minimum interval between sends.
@@ -54,7 +54,7 @@ pub(super) struct ConflationBuffer {
     frames: Vec<u8>,
     /// Range of each frame in `frames`, in arrival order; empty if the row was superseded.
     spans: Vec<Range<usize>>,
-    /// Index in `spans` of each key's latest frame.
+    /// For each conflation key, the index in `spans` of its latest row frame.
     span_by_key: HashMap<Vec<u8>, usize>,
     /// Estimated memory of the entries in `span_by_key`.
     key_bytes: usize,
@@ -83,7 +83,7 @@ impl ConflationBuffer {
     }
 
     /// Adds a frame, superseding the previous row with the same key. `index` must be the scan of `row`.
-    pub(super) fn insert(&mut self, frame: &[u8], row: &[u8], index: &RowIndex) {
+    pub(super) fn insert(&mut self, frame: &[u8], row: &[u8], index: &RowFieldIndex) {
         self.conflation.key.push(row, index, &mut self.key);
         let span_index = self.spans.len();
         if let Some(before) = self.span_by_key.get_mut(&self.key) {
@@ -141,7 +141,7 @@ impl ConflationBuffer {
 /// Reduces a replay page to the latest row of each key.
 #[expect(clippy::disallowed_methods, reason = "runs on a reader thread")]
 pub(super) fn conflate_page(frames: &[u8], schema: Option<&Schema>, conflation: &Arc<ConflationSpec>) -> Vec<u8> {
-    let (mut latest, mut index) = (ConflationBuffer::new(Arc::clone(conflation)), RowIndex::new());
+    let (mut latest, mut index) = (ConflationBuffer::new(Arc::clone(conflation)), RowFieldIndex::new());
     for (number, frame) in iter_frames(frames).enumerate() {
         let row = row_of_frame(frame);
         index.scan(schema, row);
@@ -184,7 +184,7 @@ mod tests {
     }
 
     fn take(latest: &mut ConflationBuffer, frame: &[u8]) {
-        let mut index = RowIndex::new();
+        let mut index = RowFieldIndex::new();
         index.scan(None, row_of_frame(frame));
         latest.insert(frame, row_of_frame(frame), &index);
     }

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use streamcast_proto::FrameBlock;
 
 use crate::app::{SessionApp, SessionEngine};
-use crate::stream_table::{ServedStream, SharedStreamTable};
+use crate::stream_table::{ServedStream, SharedServedStreamTable};
 
 /// Summary of a stream's erasures in this process. Both fields are 0 before the first erasure.
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ pub struct ErasureWatermark {
     end: AtomicI64,
 }
 
-impl SharedStreamTable {
+impl SharedServedStreamTable {
     /// If `block` is an erasure, makes it visible to all shards immediately, ahead of their inboxes.
     pub fn announce_erasure(&self, stream: &ServedStream, block: &FrameBlock) {
         if let Some((&highest, end)) = block.erased_offsets.last().zip(block.end_offset) {
@@ -32,7 +32,8 @@ impl SharedStreamTable {
 }
 
 impl SessionApp {
-    /// Retracts unsent rows of streams with an announced erasure whose block this shard has not processed yet.
+    /// Withdraws queued rows that may have been erased. The writer signals erasures through atomics, so this takes
+    /// effect before the shard reaches the erasure's message in its inbox.
     pub(super) fn apply_announced_erasures(&mut self, engine: &mut SessionEngine) {
         let erasures = self.context.streams.erasures.load(Acquire);
         if std::mem::replace(&mut self.erasures_seen, erasures) == erasures {
@@ -58,16 +59,19 @@ impl SessionApp {
         if !block.erased_offsets.is_empty() {
             self.retract_erased(engine, stream, &block.erased_offsets);
         } else if erased > 0 && block.end_offset.is_some_and(|end| erased >= end - block.count() as i64) {
-            // The block may contain rows of an acknowledged erasure that is still queued behind it.
+            // The rows just appended may include some that were already erased, by an erasure whose message is still
+            // later in this shard's inbox.
             self.retract_erased(engine, stream, &[erased]);
         }
     }
 
-    /// Handles a skipped block, after which the stream ends at `end_offset`.
+    /// Handles a batch of committed rows that was not delivered because this shard's inbox was full. The stream now
+    /// ends at `end_offset`.
     pub(super) fn skip_block(&mut self, engine: &mut SessionEngine, stream: u32, end_offset: Option<i64>) {
         self.counters().skipped_blocks_total.fetch_add(1, Relaxed);
         self.send_conflated(engine, stream);
-        // Handle the subscribers first, so that their replays start at the frontier before the gap.
+        // Switch subscribers to replay before advancing the frontier, so that their replays include the rows that this
+        // shard missed.
         let lagging = self.hubs[stream as usize].overrun(engine);
         self.handle_lagging(engine, lagging);
         self.hubs[stream as usize].frontier = end_offset;

@@ -29,7 +29,8 @@ impl FilterMemoryBudget {
         predicate: &CompiledFilter,
         reusable: Option<&Rc<MemoryCharge>>,
     ) -> Result<Rc<MemoryCharge>, CloseReason> {
-        // Count the text too: a filter that repeats one value is long but compiles to little.
+        // Charge the filter's source text as well as its compiled form: a filter that repeats one value is long but
+        // compiles to little.
         let bytes = filter.text().len() + predicate.memory_bytes();
         if let Some(reusable) = reusable.filter(|reusable| reusable.bytes() >= bytes) {
             return Ok(Rc::clone(reusable));

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use streamcast_auth::{
-    AuthAction, AuthRequestHead, AuthResource, Authenticator, FastAuthResult, SessionGrant, without_ticket,
+    AuthAction, AuthRequestHead, AuthResource, Authenticator, NonBlockingAuthResult, WebSocketAuthorization,
+    without_ticket,
 };
 use streamcast_proto::{CloseReason, target_access};
 use streamcast_shards::{ConnId, ShardCommand, UpgradeAuthContext as Attached, UpgradeDecision, UpgradeRequest};
@@ -17,8 +18,9 @@ use crate::message::SessionMessage;
 /// Access grants of a shard's open connections. Empty if no policy is configured.
 #[derive(Default)]
 pub(super) struct ConnectionGrants {
-    by_conn: HashMap<ConnId, TrackedGrant>,
-    /// Connections added since the last check. The policy may have changed between authorization and the upgrade.
+    by_conn: HashMap<ConnId, ConnectionAccessGrant>,
+    /// Connections whose access grants have not been revalidated yet. The policy may have changed between their
+    /// authorization and the WebSocket upgrade.
     unchecked: Vec<ConnId>,
     /// Connections whose asynchronous credential check has finished and whose admission is being retried.
     pub(super) checked: HashSet<ConnId>,
@@ -28,8 +30,8 @@ pub(super) struct ConnectionGrants {
     generation: u64,
 }
 
-struct TrackedGrant {
-    grant: Arc<SessionGrant>,
+struct ConnectionAccessGrant {
+    grant: Arc<WebSocketAuthorization>,
     /// Expiry time under which the grant is stored in `expiring`.
     expires_at: Option<SystemTime>,
 }
@@ -37,17 +39,18 @@ struct TrackedGrant {
 impl ConnectionGrants {
     /// Stores the grant attached to an upgrade request.
     pub(super) fn insert(&mut self, id: ConnId, head: &UpgradeRequest) {
-        let attached = head.auth.as_ref().and_then(|grant| Arc::clone(&grant.0).downcast::<SessionGrant>().ok());
+        let attached =
+            head.auth.as_ref().and_then(|grant| Arc::clone(&grant.0).downcast::<WebSocketAuthorization>().ok());
         let Some(grant) = attached else { return };
-        self.by_conn.insert(id, TrackedGrant { grant, expires_at: None });
+        self.by_conn.insert(id, ConnectionAccessGrant { grant, expires_at: None });
         self.unchecked.push(id);
     }
 
     /// Whether the connection's principal may also access `stream`, and so may be shown its name.
     pub(super) fn allows_stream(&self, id: ConnId, stream: &str) -> bool {
-        self.by_conn
-            .get(&id)
-            .is_none_or(|TrackedGrant { grant, .. }| grant.principal.allows(grant.action, AuthResource::Stream(stream)))
+        self.by_conn.get(&id).is_none_or(|ConnectionAccessGrant { grant, .. }| {
+            grant.principal.allows(grant.action, AuthResource::Stream(stream))
+        })
     }
 
     /// Removes the grant of a closed connection.
@@ -98,7 +101,7 @@ impl ConnectionGrants {
 
 /// Wraps a grant so that it can be attached to an upgrade request.
 #[must_use]
-pub fn attach_grant(grant: SessionGrant) -> Attached {
+pub fn attach_grant(grant: WebSocketAuthorization) -> Attached {
     let grant: Arc<dyn Any + Send + Sync> = Arc::new(grant);
     Attached(grant)
 }
@@ -126,28 +129,29 @@ impl SessionApp {
             is_reattempt,
             ..AuthRequestHead::new("GET", &head.target, fields, peer)
         }) {
-            FastAuthResult::Authenticated(principal) => {
+            NonBlockingAuthResult::Authenticated(principal) => {
                 let (stream, publish) = target_access(&head.target);
                 let action = if publish { AuthAction::DataPublish } else { AuthAction::DataRead };
                 if !principal.allows(action, AuthResource::Stream(&stream)) {
                     return UpgradeDecision::HandOff;
                 }
                 head.target = without_ticket(&head.target);
-                head.auth = Some(attach_grant(SessionGrant { principal, action, stream }));
+                head.auth = Some(attach_grant(WebSocketAuthorization { principal, action, stream }));
                 UpgradeDecision::Accept
             }
-            FastAuthResult::NeedsVerification(check) => {
+            NonBlockingAuthResult::NeedsVerification(check) => {
                 let inbox = self.context.inboxes[self.context.shard].clone();
                 let on_done = move || inbox.send(ShardCommand::App(SessionMessage::CredentialChecked { conn: id }), 0);
                 if authenticator.verify(check, on_done) { UpgradeDecision::Wait } else { UpgradeDecision::HandOff }
             }
-            FastAuthResult::NeedsSlowPath => UpgradeDecision::HandOff,
+            NonBlockingAuthResult::NeedsSlowPath => UpgradeDecision::HandOff,
         }
     }
 
     /// Closes the connections whose grants have expired.
     pub(super) fn close_expired_sessions(&mut self, engine: &mut SessionEngine) {
-        // Remaining entries belong to closed connections; at worst a credential is checked again.
+        // Any finished credential checks still recorded belong to closed connections. Forgetting one at worst repeats
+        // the check.
         self.grants.checked.clear();
         for id in self.grants.take_expired(&self.context.authenticator, SystemTime::now()) {
             match engine.session(id) {
@@ -171,7 +175,8 @@ mod tests {
 
     fn head(expires: Option<SystemTime>) -> UpgradeRequest {
         let principal = Principal::new("p", GrantSet::all(), expires);
-        let grant = attach_grant(SessionGrant { principal, action: AuthAction::DataRead, stream: "r".to_owned() });
+        let grant =
+            attach_grant(WebSocketAuthorization { principal, action: AuthAction::DataRead, stream: "r".to_owned() });
         UpgradeRequest { target: b"/r".to_vec(), headers: Vec::new(), auth: Some(grant), extension: None }
     }
 
@@ -206,14 +211,17 @@ mod tests {
             &PanicMonitor::default(),
         )
         .expect("a policy");
-        let FastAuthResult::Authenticated(principal) =
+        let NonBlockingAuthResult::Authenticated(principal) =
             authenticator.try_authenticate(&AuthRequestHead::new("GET", b"/r", [].into_iter(), None))
         else {
             panic!("anonymous access is denied")
         };
         let request = || {
-            let grant =
-                SessionGrant { principal: principal.clone(), action: AuthAction::DataRead, stream: "r".to_owned() };
+            let grant = WebSocketAuthorization {
+                principal: principal.clone(),
+                action: AuthAction::DataRead,
+                stream: "r".to_owned(),
+            };
             UpgradeRequest { auth: Some(attach_grant(grant)), ..head(None) }
         };
         let (mut grants, now) = (ConnectionGrants::default(), SystemTime::now());

@@ -7,27 +7,27 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use streamcast_proto::{CompiledFilter, FilterIndex, FrameBlock, RowIndex, row_of_frame};
+use streamcast_proto::{CompiledFilter, FilterIndex, FrameBlock, RowFieldIndex, row_of_frame};
 use streamcast_shards::{ConnId, FeedId, FeedLimits, LaggingSubscriber, MemoryCharge};
 
 use crate::app::{ConnectionSession, SessionEngine};
 use crate::conflation::{ConflationBuffer, ConflationSpec};
 use crate::stream_table::ServedStream;
 
-/// Seconds for which a shard keeps receiving a stream's blocks after its last subscriber has left.
+/// Seconds for which a shard keeps receiving a stream's new rows after its last subscriber has left.
 const INTEREST_LINGER_S: u8 = 5;
 
 /// Memory limit for pending conflated rows, per stream and shard. A feed that exceeds its equal share is flushed early.
 const MAX_CONFLATION_BYTES: usize = 128 << 20;
 
-/// Whether a shard receives the committed blocks of a stream.
+/// State of a shard's subscription to the newly committed rows of one stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum BlockSubscriptionState {
-    /// The shard does not receive blocks.
+pub(super) enum ShardSubscriptionState {
+    /// The shard does not receive the stream's new rows.
     Off,
-    /// The shard has requested blocks and is waiting for confirmation.
+    /// The shard has asked to receive the stream's new rows and is waiting for confirmation.
     Requested,
-    /// The shard receives all blocks from the frontier on.
+    /// The shard receives all of the stream's rows from its frontier on.
     On,
 }
 
@@ -35,27 +35,28 @@ pub(super) enum BlockSubscriptionState {
 type FilteredFeedKey = (String, Option<Arc<ConflationSpec>>);
 
 /// Memory reservation for a filter. A feed keeps that of its first subscriber until the filter is removed.
-type FilterReservation = Option<Rc<MemoryCharge>>;
+type FilterMemoryReservation = Option<Rc<MemoryCharge>>;
 
 struct FilteredFeed {
     feed: FeedId,
     predicate: Arc<CompiledFilter>,
-    reservation: FilterReservation,
+    reservation: FilterMemoryReservation,
     /// Pending rows, if the feed is conflated.
     conflation_buffer: Option<ConflationBuffer>,
-    /// Deadline of this feed's entry in the hub's `timers`.
+    /// Deadline under which this conflated feed is scheduled in its stream's timer heap.
     timer: Option<Instant>,
-    /// Matching frames of the block being appended.
+    /// Scratch buffer for the row frames that match this feed's filter, in the batch of rows being appended.
     bytes: Vec<u8>,
     ends: Vec<u32>,
-    /// Memory used for the block being appended; `None` if no row has matched.
-    usage: Option<FilteredBlockUsage>,
+    /// Memory that this feed uses for the batch of rows being appended; `None` if no row has matched its filter.
+    usage: Option<FilteredFeedMemoryUsage>,
 }
 
-/// Memory that one filtered feed uses for the block being appended.
+/// Memory that one filtered feed uses for its copy of the batch of rows being appended.
 #[derive(Default)]
-struct FilteredBlockUsage {
-    /// Net growth in bytes. A conflated row that supersedes another adds nothing once the buffer is compacted.
+struct FilteredFeedMemoryUsage {
+    /// Net growth of the feed's memory in bytes. A conflated row that supersedes another adds nothing once the
+    /// conflation buffer is compacted.
     bytes: isize,
     /// Whether a matching frame was skipped for lack of memory.
     is_overrun: bool,
@@ -63,10 +64,10 @@ struct FilteredBlockUsage {
 
 /// Subscribers that cannot stay on their feeds after a block was appended.
 #[derive(Default)]
-pub(super) struct LaggingAfterAppend {
-    /// Subscribers that exceed a backlog limit; their feeds contain the block.
+pub(super) struct LaggingSubscriberLists {
+    /// Subscribers that exceed a backlog limit, although their feeds received all of the new rows.
     pub(super) lagging: Vec<LaggingSubscriber>,
-    /// Subscribers whose feeds skipped the block for lack of memory.
+    /// Subscribers whose feeds skipped some of the new rows for lack of memory.
     pub(super) overrun: Vec<LaggingSubscriber>,
 }
 
@@ -78,7 +79,7 @@ pub(super) struct FeedSelector {
     /// Conflation parameters. If set, `predicate` is set too.
     pub(super) conflation: Option<Arc<ConflationSpec>>,
     /// Memory reservation for the compiled filter.
-    pub(super) reservation: FilterReservation,
+    pub(super) reservation: FilterMemoryReservation,
 }
 
 impl FeedSelector {
@@ -116,7 +117,7 @@ impl FilteredFeed {
         else {
             return self.send_conflated(engine, now);
         };
-        // An existing timer is never later than `due`, and is rescheduled when it fires.
+        // If this feed already has a conflation timer, it fires no later than `due` and is rescheduled then.
         if self.timer.is_none() {
             self.timer = Some(due);
             timers.push(Reverse((due, slot_index)));
@@ -127,48 +128,49 @@ impl FilteredFeed {
 }
 
 /// One stream's state on one shard.
-pub(super) struct StreamHub {
+pub(super) struct StreamFanoutHub {
     pub(super) stream: Arc<ServedStream>,
-    pub(super) interest: BlockSubscriptionState,
+    pub(super) interest: ShardSubscriptionState,
     /// Offset after the last row appended to the feeds; `None` for a live-only stream.
     pub(super) frontier: Option<i64>,
-    /// Subscribers waiting for the shard to receive the stream's blocks.
+    /// New subscribers that cannot start until this shard receives the stream's committed rows.
     pub(super) waiting: Vec<ConnId>,
-    /// All subscribers, including those in no feed. While any exist the shard keeps receiving blocks: replaying
-    /// subscribers need the frontier, and closing ones need erasures.
+    /// All of the stream's subscribers on this shard, including those in no feed. While any exist the shard keeps
+    /// receiving the stream's commits: replaying subscribers need the frontier, and closing ones must learn of erased
+    /// rows.
     pub(super) subscribers: BTreeSet<ConnId>,
     /// Subscribers that were switched back to replay. Entries may be up to a second stale.
     pub(super) demoted: BTreeSet<ConnId>,
     /// Publishers waiting for writer queue capacity, or for fan-out backpressure to lift.
     pub(super) waiting_publishers: VecDeque<ConnId>,
-    /// Bytes appended since the last [backpressure](super::backpressure) check.
+    /// Bytes appended to the stream's feeds since the last [backpressure](super::backpressure) check.
     pub(super) unchecked_bytes: usize,
     feed: Option<FeedId>,
     /// Filtered feeds. Vacant slots are reused.
     filtered: Vec<Option<FilteredFeed>>,
     /// Indexes of reusable slots in `filtered`.
     free_slots: Vec<u32>,
-    /// Vacant slots whose filters are still in `dispatch`. Removal is incremental, since a thousand long value lists
-    /// take seconds.
-    unused_filters: Vec<(u32, Arc<CompiledFilter>, FilterReservation)>,
+    /// Filters of removed feeds that are still in the `dispatch` filter index. They are removed incrementally, since
+    /// removing a thousand filters with long value lists takes seconds.
+    unused_filters: Vec<(u32, Arc<CompiledFilter>, FilterMemoryReservation)>,
     /// Index in `filtered` of each filter's feed.
     by_key: HashMap<FilteredFeedKey, u32>,
     /// Number of conflated feeds.
     conflated: usize,
     timers: ConflationTimerHeap,
     dispatch: FilterIndex,
-    /// Filtered feeds that match a row of the block being appended.
+    /// Indexes of the filtered feeds that match at least one row of the batch being appended.
     touched: Vec<u32>,
-    /// For a live-only stream whose home is this shard, the other shards that receive its blocks.
+    /// If this shard sequences the rows of a live-only stream, the other shards to which it forwards them.
     pub(super) interested_shards: Vec<usize>,
     idle_s: u8,
 }
 
-impl StreamHub {
+impl StreamFanoutHub {
     pub(super) fn new(stream: Arc<ServedStream>) -> Self {
         Self {
             stream,
-            interest: BlockSubscriptionState::Off,
+            interest: ShardSubscriptionState::Off,
             frontier: None,
             waiting: Vec::new(),
             subscribers: BTreeSet::new(),
@@ -197,7 +199,7 @@ impl StreamHub {
     }
 
     /// Returns the feed for `selector`, creating it if necessary. Subscribers with equal selectors share a feed.
-    /// Pending conflated rows must be [flushed](StreamHub::flush_conflated_feed) before a subscriber joins.
+    /// Pending conflated rows must be [flushed](StreamFanoutHub::flush_conflated_feed) before a subscriber joins.
     pub(super) fn feed(&mut self, engine: &mut SessionEngine, selector: &FeedSelector) -> FeedId {
         let limits = self.limits();
         let FeedSelector { predicate, conflation, reservation } = selector;
@@ -210,8 +212,8 @@ impl StreamHub {
                 let feed = engine.create_feed(limits);
                 let conflation_buffer = conflation.clone().map(ConflationBuffer::new);
                 self.conflated += usize::from(conflation_buffer.is_some());
-                // Remove one unused filter for each new one, so that churn cannot grow the dispatch index beyond the
-                // peak feed count.
+                // Remove one unused filter for each new one, so that subscriber churn cannot grow the filter index
+                // beyond the peak number of feeds.
                 self.remove_unused_filter();
                 let at = self.free_slots.pop().map_or(self.filtered.len(), |slot_index| slot_index as usize);
                 if at == self.filtered.len() {
@@ -236,7 +238,8 @@ impl StreamHub {
         }
     }
 
-    /// Returns the filter reservation of the feed for `selector`, if the subscriber that made it has left.
+    /// Returns the memory reserved for the filter of `selector`'s feed, for reuse if the subscriber that reserved it
+    /// has left.
     pub(super) fn reusable_reservation(&self, selector: &FeedSelector) -> Option<&Rc<MemoryCharge>> {
         self.filtered_feed(*self.by_key.get(&selector.key()?)?)?
             .reservation
@@ -262,7 +265,8 @@ impl StreamHub {
         self.filtered.iter_mut().flatten().filter(is_over).flat_map(|it| it.send_conflated(engine, now)).collect()
     }
 
-    /// Whether there are conflation timers or unused filters for an alarm to handle.
+    /// Whether the stream has work for the shard's timer callback: conflated rows to flush, or unused filters to
+    /// remove.
     pub(super) fn has_timed_work(&self) -> bool {
         !self.timers.is_empty() || !self.unused_filters.is_empty()
     }
@@ -276,7 +280,7 @@ impl StreamHub {
                 break;
             }
             self.timers.pop();
-            // The slot may have been reused by another feed.
+            // Ignore a stale timer: its feed may have been removed and the feed's index reused.
             if let Some(filtered) = self.filtered[slot_index as usize].as_mut().filter(|it| it.timer == Some(due)) {
                 filtered.timer = None;
                 lagging.append(&mut filtered.send_or_schedule(engine, (&mut self.timers, slot_index), max_bytes));
@@ -313,17 +317,17 @@ impl StreamHub {
         self.filtered.get(slot_index as usize)?.as_ref()
     }
 
-    /// Appends a block to every feed. The caller advances the frontier.
+    /// Appends a batch of encoded rows to every feed of the stream. The caller advances the frontier.
     ///
     /// Each filtered feed copies its matching rows. Once the copies reach half of the shard's backlog limit, feeds
-    /// above their equal share skip the rest of the block.
+    /// above their equal share skip the rest of the batch.
     pub(super) fn append(
         &mut self,
         engine: &mut SessionEngine,
         block: &FrameBlock,
-        index: &mut RowIndex,
-    ) -> LaggingAfterAppend {
-        let mut outcome = LaggingAfterAppend::default();
+        index: &mut RowFieldIndex,
+    ) -> LaggingSubscriberLists {
+        let mut outcome = LaggingSubscriberLists::default();
         if let Some(feed) = self.feed {
             self.stream.counters.peak_lag_frames.fetch_max(engine.lag_frames(feed) as i64, Relaxed);
             outcome.lagging = engine.append(feed, &block.frames, &block.ends);
@@ -347,7 +351,7 @@ impl StreamHub {
                 }
                 let usage = filtered.usage.get_or_insert_with(|| {
                     touched.push(slot_index);
-                    FilteredBlockUsage::default()
+                    FilteredFeedMemoryUsage::default()
                 });
                 usage.is_overrun |= budget_bytes <= 0 && usage.bytes + frame.len() as isize > share_bytes;
                 if usage.is_overrun {
@@ -371,8 +375,8 @@ impl StreamHub {
             let Some(Some(filtered)) = filtered.get_mut(slot_index as usize) else { continue };
             lag_frames = lag_frames.max(engine.lag_frames(filtered.feed));
             if filtered.usage.take().is_some_and(|usage| usage.is_overrun) {
-                // Flush first, because subscribers resume from the feed's contents. Any that lag as a result are
-                // reported as overrun anyway.
+                // This feed skipped rows for lack of memory, so all its subscribers must leave it. Flush its conflated
+                // rows first, because their resume offsets are computed from the feed's contents.
                 filtered.send_conflated(engine, Instant::now());
                 outcome.overrun.append(&mut engine.overrun(filtered.feed));
             } else if filtered.conflation_buffer.is_some() {
@@ -382,7 +386,7 @@ impl StreamHub {
             }
             filtered.bytes.clear();
             filtered.ends.clear();
-            // Release the scratch memory that a large block needed.
+            // Shrink the scratch buffers, which a large batch of rows may have grown.
             filtered.bytes.shrink_to(64 * 1024);
             filtered.ends.shrink_to(4 * 1024);
         }
@@ -401,7 +405,7 @@ impl StreamHub {
         lag
     }
 
-    /// Reports all subscribers as lagging, after the shard has skipped a block.
+    /// Reports all subscribers of the stream as lagging, after this shard has missed a batch of committed rows.
     pub(super) fn overrun(&self, engine: &SessionEngine) -> Vec<LaggingSubscriber> {
         self.feeds().flat_map(|feed| engine.overrun(feed)).collect()
     }
@@ -419,8 +423,8 @@ impl StreamHub {
         true
     }
 
-    /// Removes feeds without subscribers. Returns `true` if the stream has been idle long enough to stop receiving its
-    /// blocks.
+    /// Removes feeds without subscribers. Returns `true` if the stream has had no subscribers for long enough that the
+    /// shard should stop receiving its rows.
     pub(super) fn remove_unused_feeds(&mut self, engine: &mut SessionEngine) -> bool {
         let unused_before = self.unused_filters.len();
         for (slot_index, slot) in self.filtered.iter_mut().enumerate() {
@@ -433,7 +437,8 @@ impl StreamHub {
             self.by_key.retain(|_, slot_index| self.filtered[*slot_index as usize].is_some());
         }
         if !self.filtered.is_empty() && self.free_slots.len() == self.filtered.len() {
-            // Free the allocations, because a hub is never dropped, even after its stream is deleted.
+            // Free the allocations, because a stream's per-shard state is never dropped, even after the stream is
+            // deleted.
             (self.filtered, self.free_slots, self.unused_filters, self.touched) = Default::default();
             (self.by_key, self.timers, self.dispatch) = Default::default();
         }
@@ -442,6 +447,6 @@ impl StreamHub {
         }
         let idle = self.feeds().next().is_none() && self.waiting.is_empty() && self.subscribers.is_empty();
         self.idle_s = if idle { self.idle_s.saturating_add(1) } else { 0 };
-        self.interest == BlockSubscriptionState::On && self.idle_s > INTEREST_LINGER_S
+        self.interest == ShardSubscriptionState::On && self.idle_s > INTEREST_LINGER_S
     }
 }

@@ -5,8 +5,9 @@ use streamcast_journal::{AppendRequest, WriterJob};
 /// Row bytes at which a batch is submitted early, so that the writer commits while the shard keeps reading.
 const FLUSH_BYTES: usize = 32 << 10;
 
-/// Flush threshold when the writer shares the shard's core. Only its disk waits then overlap with reading, which saves
-/// less than an extra transaction costs.
+/// Row bytes at which batched jobs are submitted early if the journal writer shares the shard's core. It is higher
+/// there, because only the writer's disk waits can overlap with socket reads, which saves less than an extra
+/// transaction costs.
 const SHARED_CORE_FLUSH_BYTES: usize = 256 << 10;
 
 /// Jobs collected in one loop iteration and submitted together, so that they share a transaction.
@@ -46,7 +47,7 @@ impl WriterJobBatch {
         self.bytes += append.rows.body.len();
         last.rows.append(&append.rows, 0);
         last.frames += append.frames;
-        // Use the later timestamp, so that no row is stamped before it arrived.
+        // A merged append takes the later of the two timestamps, so that no row is stamped before it arrived.
         last.ts_us = append.ts_us;
         Ok(self.bytes >= self.flush_bytes)
     }

@@ -7,7 +7,7 @@
 //!
 //! A shard reaches the rest of the broker through its [`SessionContext`]: it sends jobs to the journal writer and page
 //! requests to the replay readers, and gets their results as [`SessionMessage`]s. All shards find streams in one
-//! [`SharedStreamTable`].
+//! [`SharedServedStreamTable`].
 //!
 //! # Invariants
 //!
@@ -21,10 +21,10 @@
 //! Each thread caches a snapshot of the stream table and refreshes it after a change:
 //!
 //! ```
-//! use streamcast_session::{SharedStreamTable, StreamTable, StreamTableLimits};
+//! use streamcast_session::{SharedServedStreamTable, ServedStreamTable, BrokerPublishLimits};
 //!
-//! let limits = StreamTableLimits::new(1 << 20, 64 << 20, Box::new(|| 0), |_| false);
-//! let shared = SharedStreamTable::new(StreamTable::new(limits));
+//! let limits = BrokerPublishLimits::new(1 << 20, 64 << 20, Box::new(|| 0), |_| false);
+//! let shared = SharedServedStreamTable::new(ServedStreamTable::new(limits));
 //! let (mut version, mut snapshot) = (0, shared.current());
 //!
 //! shared.change(|table| table.with_reserved(&["trades".to_owned()]));
@@ -56,10 +56,11 @@ mod tls;
 pub use app::{ConnectionSession, SessionApp, SessionContext};
 pub use erasure::ErasureWatermark;
 pub use grants::attach_grant;
-pub use message::{ConnectionToken, LIVE_ORIGIN_NONE, LiveOnlyRows, SessionMessage, send_commit};
+pub use message::{GlobalConnectionId, LIVE_ORIGIN_NONE, LiveOnlyRows, SessionMessage, send_commit};
 pub use publisher::PublisherSession;
 pub use stream_table::{
-    CapacityWaiters, ServedStream, SharedStreamTable, StreamSettings, StreamTable, StreamTableLimits, load_end_offset,
+    BrokerPublishLimits, QueueCapacityWaiters, ServedStream, ServedStreamTable, SharedServedStreamTable,
+    StreamSettings, load_end_offset,
 };
 pub use subscriber::SubscriberSession;
 pub use tls::{

@@ -8,14 +8,14 @@ use streamcast_shards::{ConnId, ShardCommand, ShardInboxSender};
 
 /// Identifies a connection across all shards of the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ConnectionToken {
+pub struct GlobalConnectionId {
     /// Index of the shard that owns the connection.
     pub shard: usize,
     /// Id of the connection within that shard.
     pub conn: ConnId,
 }
 
-impl ConnectionToken {
+impl GlobalConnectionId {
     /// Packs the token into a `u64`, with the shard index in the high eight bits.
     #[must_use]
     pub(crate) fn to_word(self) -> u64 {
@@ -29,12 +29,12 @@ impl ConnectionToken {
     }
 }
 
-/// Rows published to a live-only stream, in transit to the home shard that sequences them.
+/// Rows published to a live-only stream, in transit to the one shard that orders that stream's rows.
 #[derive(Debug)]
 pub struct LiveOnlyRows {
     /// Index of the stream in the stream table.
     pub stream: u32,
-    /// Packed [`ConnectionToken`] of the publisher, or [`LIVE_ORIGIN_NONE`].
+    /// Packed [`GlobalConnectionId`] of the publisher, or [`LIVE_ORIGIN_NONE`].
     pub origin: u64,
     /// Validated rows in canonical encoding.
     pub rows: RowBatch,
@@ -48,21 +48,22 @@ pub const LIVE_ORIGIN_NONE: u64 = u64::MAX;
 /// A message to the sessions of a shard.
 #[derive(Debug)]
 pub enum SessionMessage {
-    /// Rows were committed, or sequenced for a live-only stream. Blocks are processed before outcomes.
+    /// New rows were committed (or, for a live-only stream, ordered). The shard fans out the rows before it replies to
+    /// their publishers.
     Commit {
-        /// Stream index and encoded frames of each block.
+        /// The new rows, in batches of encoded WebSocket frames, each with the index of its stream.
         blocks: Vec<(u32, Arc<FrameBlock>)>,
         /// For each connection on this shard, the outcome of its oldest unanswered job.
         outcomes: Vec<(ConnId, AppendOutcome)>,
     },
-    /// A block was omitted because this shard's inbox is full.
+    /// A batch of committed rows was not delivered to this shard, because its inbox is full.
     Skipped {
         /// Index of the stream in the stream table.
         stream: u32,
-        /// Offset after the last row of the omitted block.
+        /// End offset of the stream after the rows that were not delivered.
         end_offset: Option<i64>,
     },
-    /// The shard receives the stream's blocks from now on. All rows below `end_offset` can be replayed.
+    /// Confirms that the shard receives the stream's new rows from now on. All rows below `end_offset` can be replayed.
     InterestConfirmed {
         /// Index of the stream in the stream table.
         stream: u32,
@@ -75,35 +76,36 @@ pub enum SessionMessage {
         stream: u32,
         /// Index of the requesting shard.
         shard: usize,
-        /// `true` to start receiving blocks, `false` to stop.
+        /// `true` if the requesting shard wants to start receiving the stream's rows, `false` to stop.
         on: bool,
     },
     /// Rows of a live-only stream for this shard to sequence.
     Live(LiveOnlyRows),
     /// The connection's claim on a publisher id succeeded. Carries the publisher's mark.
     Claimed {
-        /// Connection that made the claim.
+        /// Connection that now owns the publisher id.
         conn: ConnId,
         /// Sequence number of the publisher's last committed row.
         last_seq: u64,
         /// Offset of the publisher's last committed row, if any.
         last_offset: Option<i64>,
     },
-    /// A claim failed because the publisher's mark could not be read.
+    /// A connection could not take ownership of a publisher id, because the id's last committed sequence number could
+    /// not be read.
     ClaimFailed {
-        /// Connection that made the claim.
+        /// Connection that requested the publisher id.
         conn: ConnId,
         /// Error message to log.
         detail: String,
     },
     /// A newer connection has claimed the publisher id.
     Superseded {
-        /// Connection that lost the id.
+        /// Connection that was fenced by a newer one with the same publisher id.
         conn: ConnId,
     },
     /// An asynchronous credential check has finished.
     CredentialChecked {
-        /// Connection whose upgrade is waiting for the check.
+        /// Connection whose WebSocket upgrade is waiting for its credentials to be verified.
         conn: ConnId,
     },
     /// The writer's queue has drained, or fan-out backpressure has lifted; waiting publishers should retry.
@@ -129,7 +131,8 @@ pub enum SessionMessage {
     StopPublishers {
         /// Index of the stream, or `None` for all streams.
         stream: Option<u32>,
-        /// Dropped once all accepted rows have been submitted to the writer.
+        /// Completion signal: the shard drops this sender once it has submitted all accepted rows to the journal
+        /// writer.
         done: mpsc::Sender<()>,
     },
     /// Close subscribers because their stream or the broker is stopping.
@@ -152,7 +155,7 @@ pub fn send_commit(
     outcomes: Vec<(ConnId, AppendOutcome)>,
 ) {
     if !blocks.is_empty() && inbox.queued_bytes() > max_inbox_bytes {
-        // Keep blocks without frames: they use no memory and carry erasures.
+        // Still deliver commits that have no row frames: they use almost no memory, and they report erased offsets.
         blocks.retain(|(stream, block)| {
             if !block.frames.is_empty() {
                 inbox.send(
@@ -178,8 +181,8 @@ mod tests {
     #[test]
     fn token_round_trips_through_u64() {
         for (shard, index, generation) in [(0, 0, 1), (255, (1 << 28) - 1, (1 << 28) - 1), (3, 70_000, 5)] {
-            let token = ConnectionToken { shard, conn: ConnId { index, generation } };
-            assert_eq!(ConnectionToken::from_word(token.to_word()), token);
+            let token = GlobalConnectionId { shard, conn: ConnId { index, generation } };
+            assert_eq!(GlobalConnectionId::from_word(token.to_word()), token);
         }
     }
 

@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 use streamcast_journal::WriterJob;
 
 use crate::app::{SessionApp, SessionEngine};
-use crate::hub::BlockSubscriptionState;
+use crate::hub::ShardSubscriptionState;
 use crate::message::SessionMessage;
 
 /// Time budget for removing unused filters in one loop iteration.
 const FILTER_CLEANUP_BUDGET: Duration = Duration::from_micros(200);
 
 impl SessionApp {
-    /// Adds a stream to the set that alarms visit, if it has timed work. Alarms can fire every millisecond, so they
-    /// must not scan thousands of streams.
+    /// Registers a stream with the shard's timer callback if it has conflation timers or unused filters. The callback
+    /// can run every millisecond, so it must not scan thousands of streams.
     pub(super) fn track_timed_work(&mut self, stream: u32) {
         if self.hubs[stream as usize].has_timed_work() {
             self.timed_streams.insert(stream);
@@ -44,7 +44,7 @@ impl SessionApp {
                 continue;
             }
             let hub = &mut self.hubs[index];
-            hub.interest = BlockSubscriptionState::Off;
+            hub.interest = ShardSubscriptionState::Off;
             let stream = index as u32;
             if hub.stream.durable() {
                 self.submit_job(engine, WriterJob::SetInterest { stream, shard, on: false });

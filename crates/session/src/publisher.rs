@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use streamcast_journal::{AppendOutcome, AppendRequest, WriterJob};
 use streamcast_proto::{
-    CloseReason, GreetingRef, OPCODE_TEXT, PublishFrame, PublishFrameError, PublishMode, PublisherMarkRef,
-    PublisherRun, build_block, push_bad_frame_reply, push_commit_failed_reply, push_frame, push_gap_reply,
+    CloseReason, GreetingRef, OPCODE_TEXT, PublishFrame, PublishFrameError, PublishMode, PublisherIncarnation,
+    PublisherMarkRef, build_block, push_bad_frame_reply, push_commit_failed_reply, push_frame, push_gap_reply,
     push_ok_reply, push_rejected_reply,
 };
 use streamcast_shards::ConnId;
@@ -17,11 +17,12 @@ use streamcast_sys::now_us;
 
 use crate::app::{ConnectionSession, SessionApp, SessionEngine, text_frame};
 use crate::greeting::EncodedGreeting;
-use crate::hub::BlockSubscriptionState;
-use crate::message::{ConnectionToken, LIVE_ORIGIN_NONE, LiveOnlyRows, SessionMessage};
+use crate::hub::ShardSubscriptionState;
+use crate::message::{GlobalConnectionId, LIVE_ORIGIN_NONE, LiveOnlyRows, SessionMessage};
 use crate::stream_table::{ServedStream, load_end_offset};
 
-/// A publisher yields to other connections after its short frames have expanded to this many bytes of canonical rows.
+/// Small publish frames can expand greatly when their rows are re-encoded in canonical form. After this many bytes of
+/// such rows, the shard reads other connections first.
 const MAX_EXPANDED_BYTES: usize = 256 * 1024;
 
 /// Retrying waiting publishers stops after this many failures, because there may be thousands at every commit.
@@ -62,7 +63,7 @@ struct PublishFrameSize {
 
 enum BufferedPublishFrame {
     Parsed(PublishFrame),
-    /// The original text, kept when it is much smaller than the canonical rows.
+    /// The publish frame's unparsed text, kept instead of the parsed rows when it is much smaller.
     Text(Box<[u8]>),
 }
 
@@ -77,20 +78,22 @@ pub struct PublisherSession {
     pending_replies: VecDeque<PendingReply>,
     /// Encoded reply frames that are ready to be queued on the connection.
     replies: Vec<u8>,
-    /// The frame on which reading is paused.
+    /// A publish frame that is waiting for capacity. The connection is not read until it has been submitted.
     backpressured: Option<BackpressuredFrame>,
-    /// Whether the connection is in its hub's `waiting_publishers`.
+    /// Whether this connection is in its stream's list of publishers waiting for capacity.
     waits_for_capacity: bool,
     /// Time at which the backpressured frame first failed to get capacity.
     waits_since: Option<Instant>,
-    /// Canonical bytes produced from short frames since the connection last yielded.
+    /// Bytes of rows from publish frames that more than quadrupled when parsed, since this connection last yielded to
+    /// others.
     expanded_bytes: usize,
     ending: Option<PublisherCloseAction>,
     counted: bool,
 }
 
 impl PublisherSession {
-    /// Removes the publisher from the stream's count, so that stopping the stream need not wait for the peer to close.
+    /// Decrements the stream's count of connected publishers, so that stopping the stream need not wait for this peer
+    /// to close.
     pub(super) fn detach_from_stream(&mut self) {
         if std::mem::take(&mut self.counted) {
             self.stream.counters.publishers.fetch_sub(1, Relaxed);
@@ -154,7 +157,7 @@ impl SessionApp {
         id: ConnId,
         stream: Arc<ServedStream>,
         publisher: Option<String>,
-        run: PublisherRun,
+        run: PublisherIncarnation,
     ) -> Result<(), CloseReason> {
         if publisher.is_some() && !(stream.settings.exactly_once && stream.durable()) {
             return Err(CloseReason::ExactlyOnceUnavailable);
@@ -179,7 +182,8 @@ impl SessionApp {
         }
         match (publisher, stream.journal_id) {
             (Some(publisher), Some(journal_id)) => {
-                // Pause until the claim is resolved and the greeting with the publisher's mark is queued.
+                // Stop reading until the writer has assigned the publisher id to this connection and the greeting is
+                // queued.
                 engine.pause_reading(id);
                 let read_at = Instant::now();
                 let (generation, token, is_disconnected) =
@@ -238,12 +242,14 @@ impl SessionApp {
         if session.ending.is_some() {
             return;
         }
-        // The stream's limit applies to the reassembled message. Until then, the transport limit bounds buffering.
+        // The stream's message size limit is checked only on the reassembled message. The broker-wide limit bounds the
+        // fragments buffered before that.
         if payload.len() > session.stream.settings.max_message_bytes as usize {
             let reason = self.too_big(&session.stream, payload.len() as u64);
             return self.end_publisher(engine, id, reason);
         }
-        // Check the flag directly: a lagging shard reads sockets long before it reaches the stop message in its inbox.
+        // Check the stream's atomic stop flag, because a lagging shard reads sockets long before it reaches the stop
+        // message in its inbox.
         if session.stream.counters.is_stopping.load(Relaxed) {
             return self.end_publisher(engine, id, CloseReason::StreamStopping);
         }
@@ -275,11 +281,13 @@ impl SessionApp {
                     PublishFrameError::Rejected(detail) => push_rejected_reply(&mut self.scratch, &detail),
                 }
                 session.reply(&self.scratch);
-                // The reply may be queued behind others and overflow the window.
+                // An error reply may have to wait behind earlier replies, and so can fill the publisher's window of
+                // unanswered frames.
                 if !session.may_read() {
                     engine.pause_reading(id);
                 }
-                // Parsing may have produced megabytes, and no queue limit slows a publisher of rejected frames.
+                // Read other connections first: parsing the rejected frame may have produced megabytes, and no queue
+                // limit throttles a publisher whose frames are all rejected.
                 engine.yield_reading(id);
                 self.after_replies(engine, id);
             }
@@ -305,7 +313,7 @@ impl SessionApp {
             false => !stream.is_backpressured(),
         };
         if !try_reserve() {
-            // Register before checking again, so that capacity freed in between is not missed.
+            // Request a wakeup before retrying the reservation, so that queue capacity freed in between is not missed.
             self.streams.request_capacity(stream, self.context.shard);
             if !try_reserve() {
                 session.waits_for_capacity = true;
@@ -427,7 +435,7 @@ impl SessionApp {
         };
         match frame {
             Ok(frame) => self.submit(engine, id, frame),
-            // Not expected: the same text parsed successfully before.
+            // Should not happen: this publish frame was parsed successfully before it was buffered.
             Err(_) => self.end_publisher(engine, id, CloseReason::InternalError),
         }
     }
@@ -473,7 +481,7 @@ impl SessionApp {
                     session.pending_replies.clear();
                     session.ending = Some(PublisherCloseAction::Close(CloseReason::Superseded));
                 }
-                // These outcomes occur only for HTTP inserts.
+                // The writer returns these outcomes only for HTTP inserts, never for WebSocket publishers.
                 AppendOutcome::Inserted { .. }
                 | AppendOutcome::KeyReused
                 | AppendOutcome::ReceiptsFull
@@ -551,10 +559,10 @@ impl SessionApp {
         counters.last_send_us.store(ts_us, Relaxed);
         counters.last_send_after_us.store(counters.started.1.elapsed().as_micros() as i64, Relaxed);
         let block = Arc::new(block);
-        if hub.interest == BlockSubscriptionState::On {
+        if hub.interest == ShardSubscriptionState::On {
             self.append(engine, live.stream, &block);
         }
-        let origin = (live.origin != LIVE_ORIGIN_NONE).then(|| ConnectionToken::from_word(live.origin));
+        let origin = (live.origin != LIVE_ORIGIN_NONE).then(|| GlobalConnectionId::from_word(live.origin));
         let mut shards = self.hubs[live.stream as usize].interested_shards.clone();
         if let Some(origin) = origin
             && origin.shard != self.context.shard
@@ -569,7 +577,8 @@ impl SessionApp {
                 Some(origin) if origin.shard == shard => vec![(origin.conn, live_outcome(count))],
                 _ => Vec::new(),
             };
-            // Send regardless of inbox size: backpressure bounds these blocks, and they cannot be replayed.
+            // Forward live-only rows even if the other shard's inbox is full: publisher backpressure bounds them, and
+            // they cannot be replayed.
             let bytes = if wants { block.frames.len() } else { 0 };
             self.hubs[live.stream as usize].stream.add_fanout_bytes(bytes);
             self.send_to_shard(shard, SessionMessage::Commit { blocks, outcomes }, bytes);

@@ -15,7 +15,8 @@ use crate::erasure::ErasureWatermark;
 /// it indefinitely.
 const STARVATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// One part in this many of the writer's queue is reserved for streams with no queued rows.
+/// The fraction 1/N of the writer's queue is reserved for streams that have no rows in it, so that busy streams cannot
+/// starve them.
 const IDLE_STREAM_RESERVE_DIVISOR: u64 = 8;
 
 /// Per-stream publishing, replay and backpressure settings.
@@ -45,7 +46,7 @@ pub struct StreamSettings {
 
 /// Configuration and shared runtime state of a stream that the broker serves.
 pub struct ServedStream {
-    /// Index in the [`StreamTable`].
+    /// Index in the [`ServedStreamTable`].
     pub index: u32,
     /// Name under which the stream is served.
     pub name: String,
@@ -61,24 +62,25 @@ pub struct ServedStream {
     pub created_us: i64,
     /// First offset of the current log, if the stream has been migrated.
     pub floor: Option<i64>,
-    /// URIs of the stream metadata: the plain copy and the version hint.
+    /// URIs of the stream's metadata file (the unversioned copy) and of its `version-hint.text`.
     pub metadata: Option<(String, String)>,
     /// Publishing, replay and backpressure settings.
     pub settings: StreamSettings,
     /// For a retired stream, which accepts no rows: the retirement time in microseconds and the end offset.
     pub retired: Option<(i64, i64)>,
-    /// Shard that sequences the rows of a live-only stream.
+    /// Index of the shard that orders all rows of this stream, if it is live-only.
     pub home_shard: usize,
     /// Metrics of the stream.
     pub counters: Arc<StreamCounters>,
     /// Shards to notify when queue capacity becomes available.
-    pub waiting_shards: CapacityWaiters,
+    pub waiting_shards: QueueCapacityWaiters,
     /// Fan-out backlog of a live-only stream: bytes in transit between shards, plus a fixed amount for each shard that
     /// is behind.
     pub fanout_bytes: AtomicUsize,
     /// Number of long-poll requests waiting for a new row. Commit notifications are skipped while it is zero.
     pub long_polls: AtomicUsize,
-    /// Erasures announced ahead of the shards' inboxes. Shared by all table entries that the stream has had.
+    /// The stream's latest row erasure, which shards can read here before its message reaches them through their
+    /// inboxes. Shared with the stream's earlier entries in the table.
     pub erased: Arc<ErasureWatermark>,
     /// Whether the stream has stopped, which wakes long polls. For a deleted stream it is set only after the deletion
     /// is recorded, so that woken requests see it.
@@ -99,13 +101,15 @@ impl ServedStream {
         _ = self.waiting_shards.oldest_us.fetch_update(Ordering::Relaxed, Ordering::Relaxed, older);
     }
 
-    /// Records that the frame waiting since `since` no longer waits.
+    /// Records that the publish frame which has been waiting for writer queue capacity since `since` has stopped
+    /// waiting.
     pub(super) fn clear_waiter(&self, since: Instant) {
         let oldest_us = &self.waiting_shards.oldest_us;
         _ = oldest_us.compare_exchange(self.clock_us(since), 0, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Whether another frame has waited at least [`STARVATION_TIMEOUT`] longer than `waited`.
+    /// Whether another publish frame of this stream has waited for queue capacity at least [`STARVATION_TIMEOUT`]
+    /// longer than `waited`.
     fn has_starving_waiter(&self, waited: Duration) -> bool {
         let oldest_us = self.waiting_shards.oldest_us.load(Ordering::Relaxed);
         oldest_us != 0 && self.clock_us(Instant::now()) > oldest_us + (waited + STARVATION_TIMEOUT).as_micros() as u64
@@ -118,17 +122,17 @@ impl ServedStream {
 
 /// The set of shards with publishers waiting for queue capacity on one stream.
 #[derive(Default)]
-pub struct CapacityWaiters {
+pub struct QueueCapacityWaiters {
     /// Bitset of shard indexes.
     words: [AtomicU64; 4],
     /// Counter that rotates the wakeup order.
     rounds: AtomicUsize,
-    /// Start of the longest current wait, in microseconds since the stream started plus one; 0 if unknown. After that
-    /// frame leaves, the next refused frame sets it.
+    /// Time since which the oldest blocked publish frame has waited for queue capacity, in microseconds since the
+    /// stream started, plus one. It is 0 from when that frame stops waiting until another frame is refused.
     oldest_us: AtomicU64,
 }
 
-impl CapacityWaiters {
+impl QueueCapacityWaiters {
     /// Adds a shard. Returns `false` if it was already in the set.
     fn add(&self, shard: usize) -> bool {
         let bit = 1 << (shard % 64);
@@ -149,8 +153,8 @@ impl CapacityWaiters {
     }
 }
 
-/// Broker-wide limits and queue state, shared by all versions of the [`StreamTable`].
-pub struct StreamTableLimits {
+/// Broker-wide limits and queue state, shared by all versions of the [`ServedStreamTable`].
+pub struct BrokerPublishLimits {
     /// Maximum size of any WebSocket message, in bytes.
     pub transport_max_bytes: u32,
     /// Capacity of the writer's queue across all streams, in bytes of rows.
@@ -163,12 +167,14 @@ pub struct StreamTableLimits {
     pub lists_names: bool,
     /// Indexes of the streams waiting for writer queue capacity. A shard sends one request until it is notified.
     capacity_requests: (Sender<u32>, Receiver<u32>),
-    /// Index after that of the stream which most recently obtained capacity after waiting.
+    /// Round-robin cursor over the streams waiting for writer queue capacity: one past the index of the stream served
+    /// last.
     next_stream: AtomicU32,
 }
 
-impl StreamTableLimits {
-    /// Creates the limits, with name listing enabled and no waiting streams.
+impl BrokerPublishLimits {
+    /// Creates the broker-wide publish limits. Initially no stream is waiting for capacity, and "no such stream" close
+    /// reasons list the served streams.
     #[must_use]
     pub fn new(
         transport_max_bytes: u32,
@@ -188,9 +194,9 @@ impl StreamTableLimits {
     }
 }
 
-/// Immutable snapshot of the served streams. Each change creates a new table, published through [`SharedStreamTable`].
+/// Immutable snapshot of the served streams. Each change creates a new table, published through [`SharedServedStreamTable`].
 #[derive(Clone)]
-pub struct StreamTable {
+pub struct ServedStreamTable {
     /// Streams by index. A removed stream keeps its entry, so that in-flight messages can still resolve it.
     streams: Vec<Arc<ServedStream>>,
     by_name: HashMap<String, u32>,
@@ -200,13 +206,13 @@ pub struct StreamTable {
     /// Sorted stream names listed in a 4404 close reason.
     pub listed_names: Vec<String>,
     /// Broker-wide limits, shared by all versions of the table.
-    pub limits: Arc<StreamTableLimits>,
+    pub limits: Arc<BrokerPublishLimits>,
 }
 
-impl StreamTable {
+impl ServedStreamTable {
     /// Creates an empty table.
     #[must_use]
-    pub fn new(limits: StreamTableLimits) -> Self {
+    pub fn new(limits: BrokerPublishLimits) -> Self {
         Self {
             streams: Vec::new(),
             by_name: HashMap::new(),
@@ -224,7 +230,7 @@ impl StreamTable {
     }
 
     /// Returns a copy with `streams` added, each replacing any stream of the same name. Their indexes must be
-    /// consecutive from [`StreamTable::next_index`].
+    /// consecutive from [`ServedStreamTable::next_index`].
     #[must_use]
     pub fn with(&self, streams: impl IntoIterator<Item = Arc<ServedStream>>) -> Self {
         let mut next = self.clone();
@@ -265,7 +271,8 @@ impl StreamTable {
             waiting_shards: Default::default(),
             fanout_bytes: AtomicUsize::new(0),
             long_polls: AtomicUsize::new(0),
-            // A lagging shard may still have blocks of this stream in its inbox.
+            // Keep the record of erased offsets, because a lagging shard may still have rows of the stopped stream in
+            // its inbox.
             erased: Arc::clone(&stopped.erased),
             is_stopped: AtomicBool::new(true),
             ..*stopped
@@ -333,7 +340,7 @@ impl StreamTable {
     /// queue drains or fan-out backpressure lifts.
     pub(crate) fn request_capacity(&self, stream: &ServedStream, shard: usize) {
         if stream.waiting_shards.add(shard) && stream.durable() {
-            // panics: never, because the limits own both ends of the channel.
+            // panics: never, because `self.limits` owns the channel's receiver as well as its sender.
             self.limits.capacity_requests.0.send(stream.index).expect("the limits own the receiver");
         }
         // Pairs with the writer's fence before `take_capacity_requests`: either the caller's next check sees the
@@ -362,7 +369,8 @@ impl StreamTable {
             && (self.limits.queued_bytes)() > (self.limits.max_inbound_bytes / 2) as i64
     }
 
-    /// Records that a stream obtained capacity after waiting, which moves it to the end of the round-robin order.
+    /// Records that a stream obtained writer queue capacity after waiting, which moves it to the end of the round-robin
+    /// order of waiting streams.
     pub(crate) fn record_served(&self, stream: &ServedStream) {
         self.limits.next_stream.store(stream.index + 1, Ordering::Relaxed);
     }
@@ -377,13 +385,13 @@ impl StreamTable {
         self.reserve_fraction(1, stream, rows, bytes, waited)
     }
 
-    /// Like [`StreamTable::reserve`], but leaves half of the capacity to a frame of the stream that has waited a second
-    /// longer. A faster shard would otherwise always win.
+    /// Like [`ServedStreamTable::reserve`], but halves the queue limits if another publish frame of the stream has
+    /// waited a second longer. Publishers on a faster shard would otherwise always take the freed capacity.
     pub(super) fn reserve_fairly(&self, stream: &ServedStream, rows: i64, bytes: usize, waited: Duration) -> bool {
         self.reserve_fraction(if stream.has_starving_waiter(waited) { 2 } else { 1 }, stream, rows, bytes, waited)
     }
 
-    /// Reserves against the limits divided by `parts`.
+    /// Reserves capacity in the writer's queue, with its row and byte limits divided by `parts`.
     fn reserve_fraction(&self, parts: u64, stream: &ServedStream, rows: i64, bytes: usize, waited: Duration) -> bool {
         let fits = |queued: i64, more: u64, limit: u64| {
             queued <= 0 || queued as u64 + if waited < STARVATION_TIMEOUT { more } else { 0 } <= limit / parts
@@ -398,21 +406,21 @@ impl StreamTable {
     }
 }
 
-/// Publishes the current [`StreamTable`] to all threads. Readers cache a snapshot and check a version number, so the
+/// Publishes the current [`ServedStreamTable`] to all threads. Readers cache a snapshot and check a version number, so the
 /// lock is taken only after a change.
 #[expect(clippy::disallowed_types, reason = "a shard takes this lock only after the stream table has changed")]
-pub struct SharedStreamTable {
+pub struct SharedServedStreamTable {
     version: AtomicU64,
-    current: std::sync::Mutex<Arc<StreamTable>>,
+    current: std::sync::Mutex<Arc<ServedStreamTable>>,
     /// Number of erasures across all streams.
     pub(super) erasures: AtomicU64,
 }
 
-impl SharedStreamTable {
+impl SharedServedStreamTable {
     /// Creates the shared table with its initial contents.
     #[must_use]
     #[expect(clippy::disallowed_types, reason = "creates the lock without taking it")]
-    pub fn new(table: StreamTable) -> Self {
+    pub fn new(table: ServedStreamTable) -> Self {
         Self {
             version: AtomicU64::new(1),
             current: std::sync::Mutex::new(Arc::new(table)),
@@ -422,13 +430,13 @@ impl SharedStreamTable {
 
     /// Returns the current snapshot.
     #[must_use]
-    pub fn current(&self) -> Arc<StreamTable> {
+    pub fn current(&self) -> Arc<ServedStreamTable> {
         Arc::clone(&self.current.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Replaces the table with the result of `change` and returns it. A thread that later receives a message about a
-    /// new stream finds it after [`SharedStreamTable::refresh`].
-    pub fn change(&self, change: impl FnOnce(&StreamTable) -> StreamTable) -> Arc<StreamTable> {
+    /// new stream finds it after [`SharedServedStreamTable::refresh`].
+    pub fn change(&self, change: impl FnOnce(&ServedStreamTable) -> ServedStreamTable) -> Arc<ServedStreamTable> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         *current = Arc::new(change(&current));
         self.version.fetch_add(1, Ordering::Release);
@@ -436,7 +444,7 @@ impl SharedStreamTable {
     }
 
     /// Updates the cached snapshot `seen` and its `version` if the table has changed. Returns whether it had.
-    pub fn refresh(&self, version: &mut u64, seen: &mut Arc<StreamTable>) -> bool {
+    pub fn refresh(&self, version: &mut u64, seen: &mut Arc<ServedStreamTable>) -> bool {
         let latest = self.version.load(Ordering::Acquire);
         if latest == *version {
             return false;
@@ -460,7 +468,8 @@ mod tests {
     #[test]
     fn congestion_needs_many_requests_and_half_full_queue() {
         for (queued_bytes, max_requests, is_crowded) in [(51, 2, true), (51, 3, false), (50, 2, false)] {
-            let table = StreamTable::new(StreamTableLimits::new(1, 100, Box::new(move || queued_bytes), |_| false));
+            let table =
+                ServedStreamTable::new(BrokerPublishLimits::new(1, 100, Box::new(move || queued_bytes), |_| false));
             (0..3).for_each(|index| table.limits.capacity_requests.0.send(index).unwrap());
             assert_eq!(table.is_congested(max_requests), is_crowded);
         }
@@ -468,7 +477,7 @@ mod tests {
 
     #[test]
     fn waiting_shards_are_woken_in_rotating_order() {
-        let waiting = CapacityWaiters::default();
+        let waiting = QueueCapacityWaiters::default();
         let round = |shards: &[usize]| {
             shards.iter().for_each(|shard| _ = waiting.add(*shard));
             waiting.take().collect::<Vec<_>>()

@@ -17,7 +17,7 @@ use streamcast_sys::CloseCause;
 use crate::app::{ConnectionSession, SessionApp, SessionEngine};
 use crate::conflation::{ConflatingRowFilter, ConflationSpec, conflate_page};
 use crate::greeting::EncodedGreeting;
-use crate::hub::{BlockSubscriptionState, FeedSelector};
+use crate::hub::{FeedSelector, ShardSubscriptionState};
 use crate::message::SessionMessage;
 use crate::stream_table::{ServedStream, load_end_offset};
 
@@ -25,9 +25,9 @@ use crate::stream_table::{ServedStream, load_end_offset};
 /// otherwise be stuck behind megabytes of rows.
 const LONG_REPLAY_BYTES: i64 = 4 << 20;
 
-/// A replaying subscriber whose live backlog overflows normally just keeps replaying. A `max_backlog` up to this value
-/// asks for early drops instead: it also applies to a stalled replay, and to a requested replay during its first
-/// [`STRICT_REPLAY_PERIOD`].
+/// Largest `max_backlog` setting that is enforced during replays. With a larger one, a replaying subscriber whose live
+/// backlog overflows just keeps replaying. Otherwise it can be dropped if its replay has stalled, or was requested less
+/// than [`STRICT_REPLAY_PERIOD`] ago.
 const STRICT_BACKLOG_FRAMES: u32 = 256;
 const STRICT_REPLAY_PERIOD: Duration = Duration::from_secs(1);
 
@@ -56,7 +56,7 @@ pub struct SubscriberSession {
 }
 
 enum SubscriberPhase {
-    /// Waiting until the shard has received the stream's blocks up to `end`, the end offset when the subscriber
+    /// Waiting until this shard has received the stream's rows up to `end`, the end offset when the subscriber
     /// connected. The client may already know of those rows through another shard.
     Waiting { end: Option<i64> },
     /// A reader is resolving the replay's start offset. Dropping the handle cancels the request.
@@ -72,7 +72,8 @@ struct ReplayCursor {
     next: i64,
     /// Exclusive end offset of the replay.
     until: i64,
-    /// Whether a feed is holding the rows from `until` on for this subscriber.
+    /// Whether the subscriber has already joined a live feed, which buffers the rows from offset `until` on until the
+    /// replay ends.
     attached: bool,
     /// While a page is being read: its memory reservation, and a handle whose drop cancels the read.
     reading: Option<(MemoryCharge, Arc<()>)>,
@@ -82,10 +83,11 @@ struct ReplayCursor {
     erased: i64,
     /// Disables page compression, so that pages can be truncated at an erased offset.
     uncompressed: bool,
-    /// Whether a peer with permessage-deflate had almost no undelivered data when the last page arrived.
+    /// Whether the subscriber uses permessage-deflate and had received almost all its output when the last replay page
+    /// was ready. If so, its link is not the bottleneck.
     peer_is_waiting: bool,
-    /// Lag in rows when the replay was last extended to keep rows compressed. For a peer that is waiting for pages, it
-    /// is extended again only if the lag has shrunk.
+    /// The subscriber's lag in rows when its replay was last prolonged so that it keeps getting compressed rows. Unless
+    /// its link is the bottleneck, the replay is prolonged again only if the lag has shrunk.
     previous_lag: i64,
     /// Time at which the client requested the replay; `None` for a fallback from a live feed.
     requested_at: Option<Instant>,
@@ -195,7 +197,7 @@ impl SessionApp {
             *session = ConnectionSession::Subscriber(Box::new(subscriber));
             self.hubs[index as usize].subscribers.insert(id);
         }
-        if self.hubs[index as usize].interest == BlockSubscriptionState::On {
+        if self.hubs[index as usize].interest == ShardSubscriptionState::On {
             self.attach(engine, id);
         } else {
             self.hubs[index as usize].waiting.push(id);
@@ -204,7 +206,8 @@ impl SessionApp {
         Ok(())
     }
 
-    /// Joins the feed, or first resolves the replay's start offset. The shard must be receiving the stream's blocks.
+    /// Starts delivery to a new subscriber: joins it to the live feed or, if it requested a replay, first resolves the
+    /// start offset. The shard must already be receiving the stream's new rows.
     pub(super) fn attach(&mut self, engine: &mut SessionEngine, id: ConnId) {
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
         let stream = Arc::clone(&session.stream);
@@ -236,7 +239,7 @@ impl SessionApp {
     /// Retries attaching the waiting subscribers after the frontier has been set or advanced.
     pub(super) fn attach_waiting(&mut self, engine: &mut SessionEngine, stream: u32) {
         let hub = &mut self.hubs[stream as usize];
-        if hub.interest == BlockSubscriptionState::On && !hub.waiting.is_empty() {
+        if hub.interest == ShardSubscriptionState::On && !hub.waiting.is_empty() {
             for id in std::mem::take(&mut hub.waiting) {
                 self.attach(engine, id);
             }
@@ -266,8 +269,8 @@ impl SessionApp {
         let hub = &mut self.hubs[session.stream.index as usize];
         let frontier = hub.frontier;
         let replay = start.zip(frontier);
-        // Clients may wait for the row just before the reported end. Exclude trailing holes, where no row will arrive:
-        // erased rows, or an offset gap at the end of a retired stream.
+        // Clients may wait for the row just before the end offset in the greeting. So exclude trailing holes, where no
+        // row will arrive: erased rows, or an offset gap at the end of a retired stream.
         let counters = &session.stream.counters;
         let gap_end = session.stream.retired.is_none().then(|| counters.gap_end.load(Relaxed));
         let reported_end = |end: i64| match start {
@@ -319,8 +322,8 @@ impl SessionApp {
         let SubscriberPhase::Replay(replay) = &mut session.phase else { return };
         let (_, request) = replay.reading.insert((reservation, Arc::new(())));
         let request = Some(Arc::downgrade(request));
-        // Compression costs several times as much as reading. If the replay is far behind or the readers are busy, it
-        // pays off only on a slow link.
+        // Compressing a replay page costs several times as much as reading it. If the replay is far behind or the
+        // reader threads are busy, compression pays off only on a slow link.
         let has_time = replay.attached && !self.context.readers.is_busy();
         let deflates = accepts_deflate && !replay.uncompressed && (has_time || !replay.peer_is_waiting);
         let conflates = session.selector.conflation.clone().map(|conflation| (conflation, Arc::clone(&session.stream)));
@@ -366,8 +369,8 @@ impl SessionApp {
             }
             ReplayPage::Rows { mut frames, next, done, .. } => {
                 let read_to = if done { replay.until } else { next };
-                // Keep the page up to the first offset erased meanwhile. Discarding all of it would let frequent
-                // erasures starve a replay.
+                // If rows were erased while this replay page was being read, keep the rows before the first erased
+                // offset. Discarding the whole page would let frequent erasures starve a replay.
                 let valid_to = read_to.min(erased.max(replay.next));
                 if valid_to < read_to {
                     if accepts_deflate && !std::mem::replace(&mut replay.uncompressed, true) {
@@ -407,7 +410,8 @@ impl SessionApp {
         let behind = frontier - replay.next;
         let is_near = behind <= i64::from(session.stream.settings.max_backlog_frames);
         if replay.attached {
-            // Never extend a conflated replay, which yields far more rows than its feed.
+            // Never prolong the replay of a conflated subscription, because it sends far more rows than the live
+            // conflated feed.
             let keeps_replaying = is_late && is_near && session.conflate.is_none();
             if !keeps_replaying || replay.peer_is_waiting && behind >= replay.previous_lag {
                 session.phase = SubscriberPhase::Live;
@@ -432,7 +436,7 @@ impl SessionApp {
     pub(super) fn on_subscriber_lagging(&mut self, engine: &mut SessionEngine, lagging: LaggingSubscriber) {
         let id = lagging.conn;
         let stuck = engine.is_stalled(id, STALL_TIMEOUT);
-        // If the socket is writable, the shard is at fault rather than the subscriber.
+        // If a lagging subscriber's socket is writable, the lag is caused by the shard rather than by the subscriber.
         let is_writable = engine.sendable_bytes(id).is_some();
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
         let settings = &session.stream.settings;
@@ -453,7 +457,8 @@ impl SessionApp {
         self.send_conflated(engine, stream);
         let first_from = |offset: i64| erased.get(erased.partition_point(|erased| *erased < offset)).copied();
         let is_before = |frame: &[u8]| offset_of_frame(frame).is_some_and(|offset| first_from(offset).is_some());
-        // A page being read may contain erased rows at or above its start offset.
+        // A replay page that is still being read may contain erased rows, so record the first erased offset that it
+        // could include.
         let subscribers: Vec<ConnId> = self.hubs[stream as usize].subscribers.iter().copied().collect();
         for &id in &subscribers {
             if let Some(ConnectionSession::Subscriber(session)) = engine.session(id)
@@ -471,14 +476,15 @@ impl SessionApp {
             self.demote(engine, id, None);
         }
         for id in subscribers {
-            // A dropped subscriber loses its final frames and resumes from an earlier offset when it reconnects.
+            // Discard the rows still queued for a subscriber that was dropped as too slow. It resumes from an earlier
+            // offset when it reconnects.
             engine.retract_final_frames(id);
             if engine.is_closing(id) {
                 continue;
             }
-            // Also retract queued replay pages.
+            // Replay pages that are queued but unsent may also contain erased rows, so withdraw them too.
             let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { continue };
-            // Queued pages contain only rows below this offset.
+            // The subscriber's queued replay pages contain only rows below `read_to`.
             let read_to = match &session.phase {
                 SubscriberPhase::Replay(replay) => replay.next,
                 _ => i64::MAX,
@@ -533,7 +539,8 @@ impl SessionApp {
             return;
         }
         let next = from.or_else(|| frame.as_deref().and_then(offset_of_frame)).unwrap_or(frontier);
-        // `next` can exceed the frontier, because an overrun conflated feed contains part of the current block.
+        // The resume offset `next` can exceed the frontier: a conflated feed that ran out of memory contains some of
+        // the rows that are still being appended.
         session.phase = SubscriberPhase::Replay(ReplayCursor::new(next, frontier.max(next)));
         self.hubs[session.stream.index as usize].demoted.insert(id);
         self.next_page(engine, id);

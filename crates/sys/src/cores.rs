@@ -40,7 +40,7 @@ impl CorePlan {
 
 /// The kind of thread that a core option applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CoreRole {
+pub enum CpuAffinityRole {
     /// Shard threads (`--cores`).
     Shards,
     /// The journal writer (`--writer-core`).
@@ -49,7 +49,7 @@ pub enum CoreRole {
     Background,
 }
 
-impl CoreRole {
+impl CpuAffinityRole {
     /// The configuration key and command-line flag, for error messages.
     const fn names(self) -> &'static str {
         match self {
@@ -67,7 +67,7 @@ pub enum CorePlanError {
     #[error("invalid core list `{list}`: {reason}")]
     #[diagnostic(code(invalid_core_list), help("Use core numbers and ranges such as `0-3,6`, or `all`."))]
     InvalidList {
-        /// The list as given.
+        /// The core list as the user wrote it.
         list: String,
         /// Description of the syntax error.
         reason: String,
@@ -79,8 +79,8 @@ pub enum CorePlanError {
         help("The cores are outside the process's cpuset. Choose others, or widen the cpuset (taskset, cgroup).")
     )]
     NoneAvailable {
-        /// The option that cannot be satisfied.
-        role: CoreRole,
+        /// The kind of thread for which no requested core is available.
+        role: CpuAffinityRole,
         /// Requested cores, as a core list.
         requested: String,
         /// The process's cpuset, as a core list.
@@ -212,10 +212,12 @@ pub fn plan_cores(request: &CoreOptions, allowed: &[usize]) -> Result<CorePlan, 
         allowed: format_core_list(allowed),
     };
     let usable = keep(requested.clone());
-    let Some(&last) = usable.last() else { return Err(none(CoreRole::Shards, &requested)) };
+    let Some(&last) = usable.last() else { return Err(none(CpuAffinityRole::Shards, &requested)) };
     let (writer, mut shards) = match request.writer_core {
         // An explicit writer core is not removed from the shard cores. To dedicate it, leave it out of `--cores`.
-        Some(core) => (*keep(vec![core]).first().ok_or_else(|| none(CoreRole::Writer, &[core]))?, usable.clone()),
+        Some(core) => {
+            (*keep(vec![core]).first().ok_or_else(|| none(CpuAffinityRole::Writer, &[core]))?, usable.clone())
+        }
         None if usable.len() == 1 => (last, usable.clone()),
         None => (last, usable.iter().copied().filter(|core| *core != last).collect()),
     };
@@ -224,7 +226,7 @@ pub fn plan_cores(request: &CoreOptions, allowed: &[usize]) -> Result<CorePlan, 
             let requested = parse_core_list(list, allowed)?;
             let kept = keep(requested.clone());
             if kept.is_empty() {
-                return Err(none(CoreRole::Background, &requested));
+                return Err(none(CpuAffinityRole::Background, &requested));
             }
             kept
         }
@@ -280,7 +282,7 @@ pub fn try_pin_current_thread(cores: &[usize]) {
 
 /// Scheduling class of a background thread, which sets its weight on a core shared with a shard or the writer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BackgroundClass {
+pub enum BackgroundNiceLevel {
     /// Nice +10, a tenth of a shard's weight. For work such as sealing that must keep up under sustained load.
     Maintenance,
     /// Nice +14, a twentieth of a shard's weight. Replays keep making progress with little effect on live subscribers.
@@ -289,7 +291,7 @@ pub enum BackgroundClass {
     Lowest,
 }
 
-impl BackgroundClass {
+impl BackgroundNiceLevel {
     /// Niceness increment. Each step changes the scheduler weight by a factor of 1.25.
     const fn niceness(self) -> libc::c_int {
         match self {
@@ -302,7 +304,7 @@ impl BackgroundClass {
 
 /// Makes the calling thread a background thread: `SCHED_BATCH`, a short time slice, and a niceness relative
 /// to that of the process. Failure is only logged.
-pub fn lower_thread_priority(class: BackgroundClass) {
+pub fn lower_thread_priority(class: BackgroundNiceLevel) {
     // Threads inherit niceness, so record the process's value on the first call, before it is lowered.
     static PROCESS_NICENESS: OnceLock<libc::c_int> = OnceLock::new();
     let base = *PROCESS_NICENESS.get_or_init(niceness);
@@ -346,15 +348,15 @@ impl PriorityBoost {
 
 impl Drop for PriorityBoost {
     fn drop(&mut self) {
-        // Preserve a value that an operator has set with `renice` since.
+        // Restore the original niceness only if an operator has not changed it with `renice` in the meantime.
         if niceness() == self.boosted {
             set_niceness(self.original);
         }
     }
 }
 
-/// Size of the priority boost. With five steps, synchronous publishers were 3 to 8 % slower next to a CPU-bound
-/// process.
+/// Number of nice levels by which [`PriorityBoost`] raises a thread's priority. With five, synchronous publishers were
+/// 3 to 8 % slower next to a CPU-bound process.
 const BOOST_NICE_STEPS: libc::c_int = 10;
 
 /// Niceness of the calling thread.
@@ -424,7 +426,7 @@ mod tests {
         // SAFETY: the call takes no pointers; 0 is the calling thread.
         let niceness = || unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) };
         let base = niceness();
-        for class in [BackgroundClass::Maintenance, BackgroundClass::Replay, BackgroundClass::Lowest] {
+        for class in [BackgroundNiceLevel::Maintenance, BackgroundNiceLevel::Replay, BackgroundNiceLevel::Lowest] {
             let lowered = move || {
                 lower_thread_priority(class);
                 // A child thread inherits the niceness and must not add the increment again.
@@ -525,7 +527,7 @@ mod tests {
     #[test]
     fn background_thread_uses_sched_batch_with_short_slice() {
         std::thread::spawn(|| {
-            lower_thread_priority(BackgroundClass::Maintenance);
+            lower_thread_priority(BackgroundNiceLevel::Maintenance);
             let attributes = sched_attributes().unwrap();
             assert_eq!(attributes.sched_policy, libc::SCHED_BATCH as u32);
             // Kernels before 6.12 have no per-thread time slice and report 0.

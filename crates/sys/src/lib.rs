@@ -1,7 +1,7 @@
 //! Linux primitives shared by the broker's crates. Depends on no other crate of the workspace.
 //!
 //! - CPU placement and priority: [`plan_cores`], [`pin_current_thread`], [`lower_thread_priority`].
-//! - Sharing a core: [`throttle`] for background work, [`SharedCoreSignals`] between a shard and the writer.
+//! - Sharing a core: [`throttle`] for background work, [`SharedCpuCoreSignals`] between a shard and the writer.
 //! - Resource limits: [`cgroup_cpu_quota`], [`cgroup_memory_limit`].
 //! - Files: [`create_dir_durable`], [`remove_durable`], [`WritebackWriter`], and [`failpoint`] for crash tests.
 //! - Metrics: [`BrokerTelemetry`], whose counters are atomics that any thread can read.
@@ -24,7 +24,7 @@ mod writeback;
 
 pub use cgroup::{CgroupCpuQuota, CgroupMemoryLimit, cgroup_cpu_quota, cgroup_memory_limit};
 pub use cores::{
-    BackgroundClass, CoreOptions, CorePlan, CorePlanError, CoreRole, PriorityBoost, allowed_cores,
+    BackgroundNiceLevel, CoreOptions, CorePlan, CorePlanError, CpuAffinityRole, PriorityBoost, allowed_cores,
     confine_current_thread, format_core_list, lower_thread_priority, parse_core_list, pin_current_thread, plan_cores,
     request_time_slice, try_pin_current_thread,
 };
@@ -37,13 +37,13 @@ pub use failpoints::failpoint;
 pub use pem::{
     KeyPairError, PemFileError, TlsConfigError, add_trust_anchors, load_certificates, parse_certificates, read_pem_file,
 };
-pub use runtime::{ErasedBlockingTask, ErasedResult, block_on, spawn_blocking};
-pub use shared_core::SharedCoreSignals;
+pub use runtime::{TypeErasedBlockingTask, TypeErasedResult, block_on, spawn_blocking};
+pub use shared_core::SharedCpuCoreSignals;
 pub use telemetry::{
-    BrokerTelemetry, CloseCause, FineHistogramBuckets, LOST_LOG_LINES_TOTAL, LakeCounters, LakeFileStats,
+    BrokerTelemetry, CloseCause, FineHistogramBuckets, LOST_LOG_LINES_TOTAL, LakeFileStats, LakeStorageMetrics,
     Log2Histogram, LogRateLimiter, PanicGuard, PanicMonitor, ShardCounters, StreamCounters, WriterCounters, now_us,
     should_log_blocker,
 };
-pub use throttling::{Priority, enable_throttle, throttle, with_priority};
+pub use throttling::{ThrottlePriority, enable_throttle, throttle, with_priority};
 pub use tls_roots::{install_crypto_provider, system_root_certificates, tls_client_config};
 pub use writeback::{IncrementalWriteback, WritebackWriter, copy_with_writeback};

@@ -16,7 +16,7 @@ pub enum TlsConfigError {
     File {
         /// Path of the PEM file.
         path: PathBuf,
-        /// The defect found in the file.
+        /// Reason why the PEM file is unusable.
         problem: PemFileError,
     },
     /// The certificate and private key cannot be used together.
@@ -27,7 +27,7 @@ pub enum TlsConfigError {
         cert: PathBuf,
         /// Path of the private key.
         key: PathBuf,
-        /// Reason why rustls rejected the pair.
+        /// Reason why rustls rejected the certificate and private key.
         problem: KeyPairError,
     },
     /// rustls rejected the configuration for outgoing connections.
@@ -136,7 +136,7 @@ impl From<pem::Error> for PemFileError {
 }
 
 impl PemFileError {
-    /// Attaches the path of the file in which the defect was found.
+    /// Converts the error into a [`TlsConfigError`] that names the PEM file at `path`.
     #[must_use]
     pub fn at(self, path: &Path) -> TlsConfigError {
         TlsConfigError::File { path: path.to_owned(), problem: self }

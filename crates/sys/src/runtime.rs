@@ -9,15 +9,15 @@ use tokio::task::{JoinError, JoinHandle};
 
 /// A type-erased result passed between threads. Tasks and channels add about 10 KB of code per payload type, so using
 /// one type reduces build time and binary size.
-pub struct ErasedResult(Box<dyn Any + Send>);
+pub struct TypeErasedResult(Box<dyn Any + Send>);
 
-impl ErasedResult {
+impl TypeErasedResult {
     /// Erases the type of `result`.
     pub fn new<T: Send + 'static>(result: T) -> Self {
         Self(Box::new(result))
     }
 
-    /// Recovers the value passed to [`ErasedResult::new`].
+    /// Recovers the value passed to [`TypeErasedResult::new`].
     ///
     /// # Panics
     /// If `T` is not the type of that value.
@@ -28,16 +28,16 @@ impl ErasedResult {
 }
 
 /// A blocking closure with a type-erased result.
-pub type ErasedBlockingTask = Box<dyn FnOnce() -> ErasedResult + Send>;
+pub type TypeErasedBlockingTask = Box<dyn FnOnce() -> TypeErasedResult + Send>;
 
 /// Like [`tokio::task::spawn_blocking`], with less generated code per result type. The task starts immediately.
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, JoinError>> {
-    spawn(Box::new(move || ErasedResult::new(work()))).map_ok(ErasedResult::downcast)
+    spawn(Box::new(move || TypeErasedResult::new(work()))).map_ok(TypeErasedResult::downcast)
 }
 
-fn spawn(work: ErasedBlockingTask) -> JoinHandle<ErasedResult> {
+fn spawn(work: TypeErasedBlockingTask) -> JoinHandle<TypeErasedResult> {
     tokio::task::spawn_blocking(work)
 }
 

@@ -10,18 +10,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 /// Flags through which a shard and the journal writer on the same core coordinate.
 #[derive(Debug, Default)]
-pub struct SharedCoreSignals {
+pub struct SharedCpuCoreSignals {
     writer_busy: AtomicBool,
     commit_pending: AtomicBool,
-    /// Written only by the shard.
+    /// Number of send batches that the shard has completed. Only the shard thread updates it.
     batches: AtomicU64,
 }
 
-impl SharedCoreSignals {
+impl SharedCpuCoreSignals {
     /// Marks the writer as having work, even if it is still asleep.
     #[inline]
     pub fn set_writer_busy(&self) {
-        // The flag is usually set already; skipping the store keeps the cache line shared.
+        // The busy flag is usually set already; skipping the redundant store avoids invalidating the cache line on
+        // other cores.
         if !self.writer_busy.load(Relaxed) {
             self.writer_busy.store(true, Relaxed);
         }
@@ -33,8 +34,8 @@ impl SharedCoreSignals {
         self.writer_busy.store(false, Relaxed);
     }
 
-    /// Signals that the writer has sent the shard a commit. The shard interrupts its fan-out pass, so that the new rows
-    /// go out with the rest of that pass.
+    /// Signals that the writer has sent newly committed rows to the shard. The shard then interrupts its loop over the
+    /// subscribers, so that those not yet served get the new rows in the same send.
     #[inline]
     pub fn signal_commit(&self) {
         self.commit_pending.store(true, Relaxed);
@@ -87,7 +88,7 @@ mod tests {
 
     #[test]
     fn signals_are_visible_to_the_other_side() {
-        let core = SharedCoreSignals::default();
+        let core = SharedCpuCoreSignals::default();
         assert!(!core.is_writer_busy() && core.batches() == 0);
         core.set_writer_busy();
         core.set_writer_busy();
@@ -102,7 +103,7 @@ mod tests {
 
     #[test]
     fn shard_yields_only_while_writer_is_busy() {
-        let core = std::sync::Arc::new(SharedCoreSignals::default());
+        let core = std::sync::Arc::new(SharedCpuCoreSignals::default());
         let cpu = crate::cores::allowed_cores()[0];
         let ends = std::sync::Arc::new(AtomicBool::new(false));
         let barrier = std::sync::Arc::new(std::sync::Barrier::new(2));
@@ -119,7 +120,7 @@ mod tests {
         let shard = std::thread::spawn(move || {
             crate::cores::try_pin_current_thread(&[cpu]);
             barrier.wait();
-            let count_switches = |core: &SharedCoreSignals| {
+            let count_switches = |core: &SharedCpuCoreSignals| {
                 let before = switches();
                 (0..1000).for_each(|_| core.yield_to_writer());
                 switches() - before

@@ -26,7 +26,7 @@ pub struct LogRateLimiter(Option<Instant>);
 impl LogRateLimiter {
     const INTERVAL: Duration = Duration::from_secs(60);
 
-    /// Returns whether to log at `now`. If so, starts a new interval.
+    /// Returns whether the rate-limited message may be logged at `now`. If so, suppresses it for the next minute.
     pub fn is_due(&mut self, now: Instant) -> bool {
         let is_due = self.0.is_none_or(|logged| now.duration_since(logged) >= Self::INTERVAL);
         if is_due {
@@ -92,7 +92,7 @@ pub struct PanicGuard {
 impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            // Keep the first name, since later panics may be consequences.
+            // Record only the first component that panicked, since later panics may be consequences of it.
             let _ = self.panic_monitor.0.set(self.component);
         }
     }
@@ -152,7 +152,7 @@ pub struct StreamCounters {
     pub name: String,
     /// Whether the stream is durable, as opposed to live-only.
     pub durable: bool,
-    /// Process-wide unique number of this period of service. A stream that is stopped and served again gets a new one.
+    /// Process-wide unique generation number, assigned each time the broker starts serving the stream.
     pub generation: u64,
     /// Whether the stream is stopping. No more rows are accepted, and subscribers are about to be closed.
     pub is_stopping: AtomicBool,
@@ -162,7 +162,8 @@ pub struct StreamCounters {
     pub end_offset: AtomicI64,
     /// Bounds of a trailing run of holes: the offset after the last existing row, and the end of the holes.
     erased_tail: (AtomicI64, AtomicI64),
-    /// End of the last hole when serving started, if that hole is an offset gap such as a restore leaves; otherwise 0.
+    /// End offset of the stream's last hole at the time the broker started serving it, if that hole is a range of
+    /// skipped offsets, as a restore leaves; otherwise 0.
     pub gap_end: AtomicI64,
     /// Maximum number of rows that a replay may reach back; `u64::MAX` if unlimited.
     pub max_replay: AtomicU64,
@@ -185,16 +186,16 @@ pub struct StreamCounters {
     /// Largest subscriber lag in frames since the console last sampled it. Shards raise it with `fetch_max`; the
     /// console resets it with `swap(0)`.
     pub peak_lag_frames: AtomicI64,
-    /// Largest lag from the shards' once-per-second samples, in the current and the previous console period. The clocks
-    /// are not aligned, so a period may have no sample.
+    /// Largest subscriber lag that the shards sampled (once per second) in the console's current and previous refresh
+    /// interval. Two are kept because the timers are not aligned, so an interval may have no sample.
     sampled_lag: [AtomicI64; 2],
     /// Metrics of the stream's Parquet files and Iceberg table.
-    pub lake: LakeCounters,
+    pub lake: LakeStorageMetrics,
 }
 
 /// Metrics of one stream's Parquet files, Iceberg table and maintenance.
 #[derive(Default)]
-pub struct LakeCounters {
+pub struct LakeStorageMetrics {
     /// End offset of the sealed rows, plus one; 0 if unknown.
     sealed_end_plus_one: AtomicI64,
     /// End offset of the rows in the Iceberg table, plus one; 0 if unknown.
@@ -232,8 +233,8 @@ pub struct LakeFileStats {
     pub unpublished_since_us: Option<i64>,
 }
 
-impl LakeCounters {
-    /// Updates the gauges from a file summary.
+impl LakeStorageMetrics {
+    /// Updates the stream's Parquet and Iceberg gauges from `stats`.
     pub fn update(&self, stats: &LakeFileStats) {
         self.sealed_end_plus_one.store(stats.sealed_end.saturating_add(1), Relaxed);
         self.published_end_plus_one.store(stats.published_end.saturating_add(1), Relaxed);
@@ -326,7 +327,7 @@ impl StreamCounters {
             queued_rows: AtomicI64::new(0),
             peak_lag_frames: AtomicI64::new(0),
             sampled_lag: Default::default(),
-            lake: LakeCounters::default(),
+            lake: LakeStorageMetrics::default(),
         }
     }
 
@@ -353,7 +354,8 @@ impl StreamCounters {
     #[must_use]
     #[inline]
     pub fn rows_end(&self, end: i64) -> i64 {
-        // A later erasure may have been recorded, either before a lagging shard calls this or between the two loads.
+        // The recorded range of trailing holes may already belong to a later erasure, if the calling shard lags or the
+        // writer updates it between the two loads. So compare with `>=` and clamp to `end`.
         if self.erased_tail.1.load(Acquire) >= end { self.erased_tail.0.load(Acquire).min(end) } else { end }
     }
 }
@@ -512,9 +514,9 @@ pub struct WriterCounters {
 pub struct Log2Histogram {
     /// Counts per bucket, not cumulative.
     pub buckets: [AtomicU64; 32],
-    /// Sum of all values.
+    /// Sum of all values recorded in the histogram.
     pub sum: AtomicU64,
-    /// The same observations at four times the resolution.
+    /// A second histogram of the recorded values, with four buckets per power of two.
     pub fine: FineHistogramBuckets,
 }
 

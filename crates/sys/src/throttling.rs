@@ -13,7 +13,7 @@ const WORK_QUANTUM: Duration = Duration::from_micros(100);
 
 /// Priority of a thread's background work, which sets how much [`throttle`] slows it down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Priority {
+pub enum ThrottlePriority {
     /// Sleeps 20 µs after each 100 µs of work. For work that a client or a shutdown is waiting for.
     #[default]
     Normal,
@@ -23,7 +23,7 @@ pub enum Priority {
     Unthrottled,
 }
 
-impl Priority {
+impl ThrottlePriority {
     const fn sleep_time(self) -> Option<Duration> {
         match self {
             Self::Normal => Some(Duration::from_micros(20)),
@@ -36,7 +36,7 @@ impl Priority {
 thread_local! {
     /// Start of the thread's current work quantum; `None` unless the throttle is enabled on this thread.
     static QUANTUM_START: Cell<Option<Instant>> = const { Cell::new(None) };
-    static PRIORITY: Cell<Priority> = const { Cell::new(Priority::Normal) };
+    static PRIORITY: Cell<ThrottlePriority> = const { Cell::new(ThrottlePriority::Normal) };
 }
 
 /// Enables [`throttle`] on the calling thread. Threads that it spawns do not inherit this.
@@ -48,14 +48,14 @@ pub fn enable_throttle() {
 }
 
 /// Runs `work` at the given throttle priority, and restores the previous one afterwards, also on a panic.
-pub fn with_priority<T>(priority: Priority, work: impl FnOnce() -> T) -> T {
-    struct RestorePriority(Priority);
-    impl Drop for RestorePriority {
+pub fn with_priority<T>(priority: ThrottlePriority, work: impl FnOnce() -> T) -> T {
+    struct ThrottlePriorityGuard(ThrottlePriority);
+    impl Drop for ThrottlePriorityGuard {
         fn drop(&mut self) {
             PRIORITY.set(self.0);
         }
     }
-    let _restore = RestorePriority(PRIORITY.replace(priority));
+    let _restore = ThrottlePriorityGuard(PRIORITY.replace(priority));
     work()
 }
 
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     /// Calls the throttle after a full work quantum on a new thread. Returns how long it slept, if it did.
-    fn sleep_after_quantum(is_enabled: bool, priority: Priority) -> Option<Duration> {
+    fn sleep_after_quantum(is_enabled: bool, priority: ThrottlePriority) -> Option<Duration> {
         let run = move || {
             if is_enabled {
                 enable_throttle();
@@ -99,7 +99,7 @@ mod tests {
             std::thread::sleep(WORK_QUANTUM);
             let called_at = Instant::now();
             with_priority(priority, throttle);
-            assert_eq!(PRIORITY.get(), Priority::Normal, "the priority is restored");
+            assert_eq!(PRIORITY.get(), ThrottlePriority::Normal, "the priority is restored");
             (QUANTUM_START.get() != before).then(|| called_at.elapsed())
         };
         std::thread::spawn(run).join().expect("no panic")
@@ -107,23 +107,25 @@ mod tests {
 
     #[test]
     fn only_enabled_threads_sleep_and_only_below_unthrottled() {
-        assert!(sleep_after_quantum(true, Priority::Normal) >= Some(Duration::from_micros(20)));
-        assert!(sleep_after_quantum(true, Priority::Low) >= Some(WORK_QUANTUM));
-        assert_eq!(sleep_after_quantum(true, Priority::Unthrottled), None);
-        assert_eq!(sleep_after_quantum(false, Priority::Low), None);
+        assert!(sleep_after_quantum(true, ThrottlePriority::Normal) >= Some(Duration::from_micros(20)));
+        assert!(sleep_after_quantum(true, ThrottlePriority::Low) >= Some(WORK_QUANTUM));
+        assert_eq!(sleep_after_quantum(true, ThrottlePriority::Unthrottled), None);
+        assert_eq!(sleep_after_quantum(false, ThrottlePriority::Low), None);
     }
 
     #[test]
     fn short_work_is_not_interrupted() {
         let start = Instant::now() + Duration::from_secs(3600);
         QUANTUM_START.set(Some(start));
-        with_priority(Priority::Low, throttle);
+        with_priority(ThrottlePriority::Low, throttle);
         assert_eq!(QUANTUM_START.take(), Some(start));
     }
 
     #[test]
     fn priority_is_restored_after_a_panic() {
-        assert!(std::panic::catch_unwind(|| with_priority(Priority::Unthrottled, || panic!("on purpose"))).is_err());
-        assert_eq!(PRIORITY.get(), Priority::Normal);
+        assert!(
+            std::panic::catch_unwind(|| with_priority(ThrottlePriority::Unthrottled, || panic!("on purpose"))).is_err()
+        );
+        assert_eq!(PRIORITY.get(), ThrottlePriority::Normal);
     }
 }

@@ -19,7 +19,7 @@ pub fn system_root_certificates() -> Vec<CertificateDer<'static>> {
 
 /// Installs `ring` as the process-wide rustls provider. Libraries that build their own TLS clients panic without one.
 pub fn install_crypto_provider() {
-    // Fails only if a provider is already installed.
+    // Ignore the error, which only means that a rustls crypto provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
 }
 

@@ -32,7 +32,8 @@ impl IncrementalWriteback {
             return Ok(());
         }
         self.dirty_bytes = 0;
-        // Probe once with no flags, so that later errors can be attributed to the disk.
+        // Call `sync_file_range` once without flags to test whether the file supports it, so that later errors can be
+        // treated as disk errors.
         if !*self.supported.get_or_insert_with(|| sync_file_range(file, 0).is_ok()) {
             return Ok(());
         }
@@ -62,7 +63,7 @@ pub struct WritebackWriter<F> {
 }
 
 impl<F> WritebackWriter<F> {
-    /// Wraps `file`. Only data written through the wrapper is counted.
+    /// Wraps `file`. Only bytes written through the wrapper count toward the next writeback.
     pub fn new(file: F) -> Self {
         Self { file, writeback: IncrementalWriteback::default() }
     }

@@ -6,7 +6,7 @@
 //! | Task | Entry points |
 //! |---|---|
 //! | Map a stream schema to columns | [`TableLayout`] |
-//! | Write, read and compact Parquet files | [`SealWriter`], [`ParquetRowReader`], [`merge_files`] |
+//! | Write, read and compact Parquet files | [`JsonToParquetWriter`], [`ParquetRowReader`], [`merge_files`] |
 //! | Load CSV, NDJSON, Parquet and Arrow files | [`IngestSource`], [`IngestWriter`] |
 //! | Commit files and expire snapshots | [`IcebergTable`] |
 //! | Access local files and S3 by URI | [`ObjectStoreClient`] |
@@ -18,7 +18,7 @@
 //! - A row read from a Parquet file has the same canonical JSON bytes as the row that was sealed.
 //! - A Parquet file gets its final name only after it is complete and synced.
 //! - A table commit is one put-if-absent of the next metadata version, so no catalog service is needed. A commit can be
-//!   retried after a crash or a lost response, and is rejected if its [`StreamOwner`] or writer epoch is outdated.
+//!   retried after a crash or a lost response, and is rejected if its [`OwnerFencingToken`] or writer epoch is outdated.
 //! - Corrupt files produce errors: declared lengths are checked before decoding, and decoder panics are caught.
 //!
 //! Within the workspace, this crate depends only on `streamcast-proto` and `streamcast-sys`.
@@ -29,13 +29,13 @@
 //!
 //! ```
 //! use streamcast_proto::Schema;
-//! use streamcast_table::{FileNameFormat, ParquetRowReader, ParquetSource, ParquetWriteOptions, SealWriter, TableLayout};
+//! use streamcast_table::{FileNameFormat, ParquetRowReader, ParquetSource, ParquetWriteOptions, JsonToParquetWriter, TableLayout};
 //!
 //! let directory = tempfile::tempdir()?;
 //! let schema = r#"{"type": "object", "properties": {"id": {"type": "integer"}}, "required": ["id"]}"#;
 //! let layout = TableLayout::new(&Schema::compile_text(schema, true)?)?;
 //!
-//! let mut writer = SealWriter::create(&layout, directory.path(), &ParquetWriteOptions::new(&[]))?;
+//! let mut writer = JsonToParquetWriter::create(&layout, directory.path(), &ParquetWriteOptions::new(&[]))?;
 //! writer.push(1, 1_700_000_000_000_000, br#"{"id":7}"#)?;
 //! let file = writer.finish_named(FileNameFormat::StartAndEnd)?;
 //! assert_eq!((file.start, file.end), (1, 2));
@@ -57,20 +57,20 @@ mod panic_guard;
 mod store;
 
 pub use codec::{
-    ArrowStreamEncoder, FileNameFormat, LogColumnStats, LogStatistics, MAX_TABLE_NESTING, ParquetCodecError,
-    ParquetRow, ParquetRowReader, ParquetSource, ParquetWriteOptions, RangeReader, RewrittenFile, SealWriter,
+    ArrowStreamEncoder, FileNameFormat, JsonToParquetWriter, LogColumnStats, LogStatistics, MAX_TABLE_NESTING,
+    ParquetCodecError, ParquetRow, ParquetRowReader, ParquetSource, ParquetWriteOptions, RangeReader, RewrittenFile,
     SequentialReader, StagedFile, StatisticValue, TEMP_FILE_SUFFIX, TableLayout, first_offset_after, log_statistics,
     merge_files, read_data_file, read_manifest_parquet, read_offset_ranges, rewrite_without_rows,
     write_manifest_parquet,
 };
 pub use data_file::{ColumnStats, DataFile, UNKNOWN_TIMESTAMPS};
 pub use iceberg_table::{
-    CommitOptions, ExpiryOptions, ExpiryResult, IcebergTable, OrphanScanOptions, OrphanScanResult, RetirementMarker,
-    TableCommitResult, TableDeletionStats, TableError, TableSpec, delete_stray_data_files, delete_table,
-    finish_table_deletion,
+    CommitOptions, IcebergTable, LogRetirementMarker, OrphanScanOptions, OrphanScanResult, SnapshotExpiryOptions,
+    SnapshotExpiryResult, TableCommitResult, TableDeletionStats, TableError, TableSpec, delete_stray_data_files,
+    delete_table, finish_table_deletion,
 };
 pub use ingest::{IngestChunk, IngestError, IngestFormat, IngestReadAhead, IngestSource, IngestWriter, InputFileError};
-pub use owner::{StreamOwner, host_name};
+pub use owner::{OwnerFencingToken, host_name};
 pub use panic_guard::is_catching_decode_panics;
 pub use store::{
     ObjectInfo, ObjectListing, ObjectStoreClient, PreconditionSupport, PutOutcome, S3Config, S3Secret, StoreConfig,

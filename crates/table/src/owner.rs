@@ -12,10 +12,10 @@ use super::store::is_same_directory;
 /// The previous data root does not know the `id`, so its commits are rejected. A stream that was never restored has no
 /// owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StreamOwner {
+pub struct OwnerFencingToken {
     /// Random token of 32 hex digits.
     pub id: String,
-    /// Time of the takeover in ISO 8601.
+    /// Time at which the stream was restored into its new data root, in ISO 8601.
     pub at: String,
     /// Host name of the machine that restored the stream.
     pub host: String,
@@ -23,8 +23,8 @@ pub struct StreamOwner {
     pub data_root: String,
 }
 
-impl StreamOwner {
-    /// Creates a new token for `data_root` on this host, with the takeover time `at`.
+impl OwnerFencingToken {
+    /// Creates a fencing token for a stream that is restored into `data_root` on this host at the time `at`.
     #[must_use]
     pub fn new(data_root: &Path, at: String) -> Self {
         Self {
@@ -35,13 +35,13 @@ impl StreamOwner {
         }
     }
 
-    /// Whether the token was created on this host for the directory `data_root`.
+    /// Whether the fencing token was created on this host for the directory `data_root`.
     pub fn was_at(&self, data_root: &Path) -> bool {
         is_same_directory(Path::new(&self.data_root), data_root) && self.host == host_name()
     }
 
-    /// Whether a writer with the token `ours` may modify something owned by `found`. Anything without an owner is
-    /// writable.
+    /// Whether a writer with the fencing token `ours` may modify a table or stream metadata that records the token
+    /// `found`. If no token is recorded, any writer may.
     pub fn permits_write(found: Option<&Self>, ours: Option<&Self>) -> bool {
         found.is_none_or(|found| ours.is_some_and(|ours| ours.id == found.id))
     }
@@ -52,7 +52,7 @@ pub fn host_name() -> String {
     std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }
 
-impl fmt::Display for StreamOwner {
+impl fmt::Display for OwnerFencingToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the data root {} on host {:?} (restored at {})", self.data_root, self.host, self.at)
     }

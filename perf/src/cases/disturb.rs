@@ -2,42 +2,51 @@
 //! readers or stream churn.
 
 use super::replay::{replay_plan, store};
-use super::runner::{CONNECT_TIMEOUT_S, CaseError, CaseRunner, check_server_alive, collect_problems, open_subscribers};
-use super::window_pairs::WindowPairs;
+use super::runner::{
+    BenchmarkCaseRunner, CONNECT_TIMEOUT_S, CaseError, check_server_alive, collect_problems, open_subscribers,
+};
+use super::window_pairs::PairedLatencyHistograms;
 use crate::clock;
 use crate::latency::LatencyRecorder;
 use crate::load::{
-    BackgroundHttpClients, ConnectionPlan, ConnectionRole, HttpClientCounters, HttpClientScript, LoadDriver,
-    OffsetOrder, PublishPacing, SubscriberGroup,
+    BackgroundHttpClients, ConnectionRole, ExpectedOffsetOrder, HttpClientCounters, HttpClientScript, LoadDriver,
+    PendingConnection, PublishPacing, SubscriberGroup,
 };
-use crate::results::{CaseOutcome, median};
-use crate::scenario::{DisturbanceCase, STREAM};
+use crate::results::{BenchmarkCaseResult, median};
+use crate::scenario::{InterferenceBenchmark, STREAM};
 use crate::schedule::RateSchedule;
 use crate::server::{MemoryUsage, ServerUnderTest};
 use crate::wire::ConnectRequest;
 
-/// Subscriber group indexes: measured live subscribers, the stalled subscriber, the replaying subscriber.
+/// Indexes into the load driver's subscriber groups: the live subscribers being measured, the subscriber that stops
+/// reading, and the one that replays.
 const LIVE: usize = 0;
 const STALLED: usize = 1;
 const REPLAYING: usize = 2;
 
-/// Figure name prefixes for the baseline and the disturbed windows.
+/// Prefixes of the result names for measurement windows without and with interfering clients.
 const KINDS: [&str; 2] = ["quiet", "disturbed"];
 
 /// Seconds to wait after a window for late messages.
 const GAP_S: f64 = 0.5;
 
-/// Seconds to wait before a window, so that HTTP clients can connect and earlier work can finish.
+/// Seconds to wait before each measurement window, so that HTTP clients can connect and earlier work can finish.
 const SETTLE_S: f64 = 0.5;
 
-/// Backlog in rows that the stalled subscriber has at the start of its window.
+/// Number of rows published to build up a backlog for the subscriber that has stopped reading, before latency is
+/// measured.
 const STALLED_ROWS: u64 = 100_000;
 
 /// Timeout in seconds for a replay or a backlog to be delivered.
 const TIMEOUT_S: f64 = 120.0;
 
-/// Alternates quiet and disturbed windows on one server at a constant publish rate.
-pub(super) fn measure(runner: &CaseRunner<'_>, case: &DisturbanceCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+/// Runs a `disturb` benchmark case: publishes at a constant rate and measures latency in alternating windows without
+/// and with interfering clients.
+pub(super) fn measure(
+    runner: &BenchmarkCaseRunner<'_>,
+    case: &InterferenceBenchmark,
+    peer: &str,
+) -> Result<BenchmarkCaseResult, CaseError> {
     let mut server = runner.start(peer, true)?;
     let mut load = runner.load(&server)?;
     runner.open_publishers(&mut load, STREAM, 1)?;
@@ -47,23 +56,24 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &DisturbanceCase, peer: &st
         }
         store(&mut load, case.stored_rows)?;
     }
-    // Creates the publish schedule. It is restarted after each backlog burst.
+    // Builds the constant-rate publish schedule, which is restarted after each burst of rows that creates a backlog.
     let schedule_of = |at| RateSchedule::new(at, case.rate).ok_or_else(|| CaseError::Failed("invalid rate".into()));
     open_subscribers(&mut load, STREAM, case.subscribers, 1)?;
-    load.groups.push(SubscriberGroup::new(1_000_003, OffsetOrder::Contiguous));
-    load.groups.push(SubscriberGroup::new(1_000_003, OffsetOrder::Contiguous));
+    load.groups.push(SubscriberGroup::new(1_000_003, ExpectedOffsetOrder::Contiguous));
+    load.groups.push(SubscriberGroup::new(1_000_003, ExpectedOffsetOrder::Contiguous));
     let begin = clock::now_ns() + 20_000_000;
     load.set_pace(PublishPacing::Rate(schedule_of(begin)?))?;
     load.run_until(begin + clock::seconds_ns(1.0), |_| false)?;
 
-    let mut pairs = WindowPairs::default();
+    let mut pairs = PairedLatencyHistograms::default();
     let window_ns = clock::seconds_ns(runner.seconds(case.window_s));
     let mut replays = BackgroundReplays { rows: case.stored_rows, ..BackgroundReplays::default() };
     let mut http = HttpLoadTotals::default();
     let mut replayed = 0;
     for _ in 0..case.pairs {
         if case.stall {
-            // Publish the burst before quiet windows too, since the server's follow-up work on it affects latency.
+            // Publish the same burst of rows before the baseline window too, because the server's background work after
+            // a burst affects latency.
             publish_backlog(&mut load, case.subscribers, schedule_of)?;
         }
         let quiet = measure_window(&mut load, window_ns, None)?;
@@ -81,7 +91,7 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &DisturbanceCase, peer: &st
     }
     load.publishing.pace = PublishPacing::Stopped;
 
-    let mut outcome = CaseOutcome::new(&case.name, peer);
+    let mut outcome = BenchmarkCaseResult::new(&case.name, peer);
     outcome.version.clone_from(&server.peer.version);
     let sums = pairs.report(KINDS, &mut outcome);
     outcome.set("memory_mib", MemoryUsage::mib(server.memory().resident_bytes));
@@ -91,7 +101,8 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &DisturbanceCase, peer: &st
     if case.replay {
         let rows_per_s = replayed as f64 / seconds;
         outcome.set("replayed_rows_per_s", rows_per_s);
-        // A replay that the server starves causes no load, which would make the comparison meaningless.
+        // If the server barely serves the replays, they add no load, and comparing latency with and without them is
+        // meaningless.
         if rows_per_s <= case.rate {
             outcome.problems.push(format!("replays received {rows_per_s:.0} rows/s, no more than the publish rate"));
         }
@@ -99,8 +110,8 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &DisturbanceCase, peer: &st
     let expected = case.rate * seconds * case.subscribers as f64;
     for (name, recorder) in KINDS.iter().zip(&sums) {
         let late = 1.0 - recorder.count() as f64 / expected;
-        // Missing samples are the latency tail under test, so tolerate only 0.1 % plus one row per window, and at most
-        // 1 %.
+        // Messages too late to be recorded belong to the latency tail being measured, so tolerate only 0.1 % of them
+        // plus one row per window, and at most 1 %.
         if late > (0.001 + 1.0 / (case.rate * runner.seconds(case.window_s))).min(0.01) {
             outcome.problems.push(format!("{:.1} % of the {name} messages were over {GAP_S} s late", late * 100.0));
         }
@@ -136,12 +147,13 @@ struct BackgroundReplays {
     rows: u64,
     /// Duration of each completed replay, in seconds.
     seconds: Vec<f64>,
-    /// Start time of the running replay, and the group's message count at which it is complete.
+    /// Start time of the running replay, and the count of received messages at which that replay is complete.
     in_progress: Option<(u64, u64)>,
 }
 
 impl BackgroundReplays {
-    /// Drives the load until `until_ns`. If `more` is set, starts a new replay whenever none is running.
+    /// Runs the load generator's event loop until `until_ns`. If `more` is set, starts a new background replay whenever
+    /// none is running.
     fn until(&mut self, until_ns: u64, more: bool, load: &mut LoadDriver) -> Result<(), CaseError> {
         loop {
             if self.in_progress.is_none() {
@@ -168,7 +180,8 @@ impl BackgroundReplays {
         Err(CaseError::Failed(format!("a replay had {left} rows left {TIMEOUT_S} s after a window")))
     }
 
-    /// Drives the load until the running replay completes (`true`) or `until_ns` is reached (`false`).
+    /// Runs the load generator's event loop until the background replay completes (`true`) or `until_ns` is reached
+    /// (`false`).
     fn wait_for_completion(&mut self, until_ns: u64, load: &mut LoadDriver) -> Result<bool, CaseError> {
         let Some((begun_ns, expected)) = self.in_progress else { return Ok(false) };
         if !load.run_until(until_ns, |load| load.groups[REPLAYING].messages >= expected)? {
@@ -200,7 +213,8 @@ fn publish_backlog(
 
 /// A subscriber that has stopped reading from its socket.
 struct StalledSubscriber {
-    /// The group's message count when the subscriber stalled; `rows` is the number of rows published by then.
+    /// Messages that stalled subscribers had received before this one connected; `rows` is the number of rows published
+    /// by then.
     messages: u64,
     rows: u64,
 }
@@ -209,13 +223,13 @@ impl StalledSubscriber {
     fn begin(load: &mut LoadDriver) -> Result<Self, CaseError> {
         let messages = load.groups[STALLED].messages;
         let request = ConnectRequest::Subscribe { stream: STREAM.to_owned(), offset: None, filter: None };
-        load.open([ConnectionPlan { request, role: ConnectionRole::Subscribe(STALLED) }], CONNECT_TIMEOUT_S)?;
+        load.open([PendingConnection { request, role: ConnectionRole::Subscribe(STALLED) }], CONNECT_TIMEOUT_S)?;
         load.set_stalled(STALLED, true)?;
         Ok(Self { messages, rows: load.publishing.next_index })
     }
 
-    /// Resumes reading and waits for the backlog. Only this reveals whether the server dropped the subscriber, because
-    /// a close frame queues behind the unread data.
+    /// Resumes reading on the stalled subscriber and waits for its backlog. A disconnect by the server only becomes
+    /// visible now, because the close frame queues behind the unread data.
     fn end(self, load: &mut LoadDriver) -> Result<(), CaseError> {
         let expected = self.messages + load.publishing.acked_rows.saturating_sub(self.rows);
         load.set_stalled(STALLED, false)?;
@@ -230,7 +244,7 @@ impl StalledSubscriber {
     }
 }
 
-/// Counters of the background HTTP clients, summed over all disturbed windows.
+/// Counters of the background HTTP clients, summed over all measurement windows in which they ran.
 #[derive(Default)]
 struct HttpLoadTotals {
     windows: usize,
@@ -244,8 +258,8 @@ struct HttpLoadTotals {
 impl HttpLoadTotals {
     fn start(
         &mut self,
-        runner: &CaseRunner<'_>,
-        case: &DisturbanceCase,
+        runner: &BenchmarkCaseRunner<'_>,
+        case: &InterferenceBenchmark,
         server: &ServerUnderTest,
         load: &mut LoadDriver,
     ) -> Result<(), CaseError> {
@@ -257,7 +271,8 @@ impl HttpLoadTotals {
             0 => HttpClientScript::Events { host: host(), stream: STREAM.to_owned() },
             _ => HttpClientScript::Pages { host: host(), stream: STREAM.to_owned(), after: "head".to_owned() },
         };
-        // Number the churn clients across windows so that their stream names stay unique.
+        // Give each client that creates and deletes streams a number that is unique across measurement windows, so that
+        // stream names never collide.
         let first = self.windows * case.storms;
         self.windows += 1;
         let churn = |number: usize| HttpClientScript::churn(host(), first + number, runner.writer.schema());
@@ -283,7 +298,7 @@ impl HttpLoadTotals {
         }
     }
 
-    fn report(&self, outcome: &mut CaseOutcome) {
+    fn report(&self, outcome: &mut BenchmarkCaseResult) {
         if self.windows == 0 {
             return;
         }

@@ -1,26 +1,32 @@
 //! The `fanout` case: publishes at a fixed rate to many subscribers and measures delivery latency and server CPU per
 //! delivery.
 
-use super::runner::{CONNECT_TIMEOUT_S, CaseError, CaseRunner, check_server_alive, collect_problems, open_subscribers};
-use super::window::{WindowUsage, observe};
+use super::runner::{
+    BenchmarkCaseRunner, CONNECT_TIMEOUT_S, CaseError, check_server_alive, collect_problems, open_subscribers,
+};
+use super::window::{MeasuredCpuUsage, observe};
 use crate::clock;
 use crate::load::{
-    ConnectionPlan, ConnectionRole, LoadDriver, OffsetOrder, PublishPacing, RowPredicate, SubscriberGroup,
+    ConnectionRole, ExpectedOffsetOrder, LoadDriver, PendingConnection, PublishPacing, RowPredicate, SubscriberGroup,
 };
-use crate::results::CaseOutcome;
+use crate::results::BenchmarkCaseResult;
 use crate::row::{ColumnSpec, IntegerColumnReader};
-use crate::scenario::{FanoutCase, FilterSpec, STREAM};
+use crate::scenario::{FanoutBenchmark, FilterSpec, STREAM};
 use crate::schedule::RateSchedule;
 use crate::server::{CpuUsage, MemoryUsage, ServerUnderTest};
 use crate::wire::ConnectRequest;
 
 /// Runs a `fanout` case on a fresh server.
-pub(super) fn measure(runner: &CaseRunner<'_>, case: &FanoutCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+pub(super) fn measure(
+    runner: &BenchmarkCaseRunner<'_>,
+    case: &FanoutBenchmark,
+    peer: &str,
+) -> Result<BenchmarkCaseResult, CaseError> {
     let (mut server, mut load) = connect(runner, case, peer)?;
     let times_s = (runner.seconds(case.warm_s), runner.seconds(case.measure_s));
     let measured = run_case(runner, case, &server, &mut load, times_s)?;
 
-    let mut outcome = CaseOutcome::new(&case.name, peer);
+    let mut outcome = BenchmarkCaseResult::new(&case.name, peer);
     outcome.version.clone_from(&server.peer.version);
     measured.report(&load, &mut outcome);
     let memory = server.memory();
@@ -33,8 +39,8 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &FanoutCase, peer: &str) ->
 
 /// Starts a server and opens the case's subscribers and publishers.
 pub(super) fn connect(
-    runner: &CaseRunner<'_>,
-    case: &FanoutCase,
+    runner: &BenchmarkCaseRunner<'_>,
+    case: &FanoutBenchmark,
     peer: &str,
 ) -> Result<(ServerUnderTest, LoadDriver), CaseError> {
     let server = runner.start_with_lake(peer, true, case.lake.as_ref())?;
@@ -52,10 +58,11 @@ pub(super) fn connect(
     Ok((server, load))
 }
 
-/// Calls [`run`] with the case's rate and expected message count, accounting for rows published earlier.
+/// Runs one publishing phase of a `fanout` benchmark case through [`run`], expecting deliveries only for the rows
+/// published in this phase.
 pub(super) fn run_case(
-    runner: &CaseRunner<'_>,
-    case: &FanoutCase,
+    runner: &BenchmarkCaseRunner<'_>,
+    case: &FanoutBenchmark,
     server: &ServerUnderTest,
     load: &mut LoadDriver,
     (warm_s, measure_s): (f64, f64),
@@ -88,7 +95,7 @@ pub(super) struct PublishTiming {
 #[derive(Debug)]
 pub(super) struct FanoutMeasurement {
     group: usize,
-    pub observed: WindowUsage,
+    pub observed: MeasuredCpuUsage,
     pub delivered: u64,
     pub missing: u64,
     /// Messages received beyond the expected number, such as duplicates.
@@ -96,8 +103,8 @@ pub(super) struct FanoutMeasurement {
     pub in_window: u64,
 }
 
-/// Publishes on schedule through the warm-up and the window, then drains and counts deliveries. Stops early if the
-/// server drops a connection.
+/// Publishes at a fixed rate during the warm-up and the measurement window, then waits for outstanding messages and
+/// counts deliveries. Stops early if the server drops a connection.
 pub(super) fn run(
     load: &mut LoadDriver,
     timing: &PublishTiming,
@@ -143,8 +150,8 @@ pub(super) fn run(
 }
 
 impl FanoutMeasurement {
-    /// Adds the throughput, CPU and latency figures to `outcome`.
-    pub(crate) fn report(&self, load: &LoadDriver, outcome: &mut CaseOutcome) {
+    /// Adds the measured throughput, CPU cost and latency to the benchmark result `outcome`.
+    pub(crate) fn report(&self, load: &LoadDriver, outcome: &mut BenchmarkCaseResult) {
         let observed = &self.observed;
         let group = &load.groups[self.group];
         let acked = load.publishing.acked_rows_in_window;
@@ -165,7 +172,7 @@ impl FanoutMeasurement {
         self.collect_problems(&mut outcome.problems);
     }
 
-    /// Appends a problem for surplus or missing messages.
+    /// Appends an error message to `problems` if subscribers received more or fewer messages than expected.
     pub(crate) fn collect_problems(&self, problems: &mut Vec<String>) {
         if self.surplus > 0 {
             problems.push(format!("{} frames arrived that were never published", self.surplus));
@@ -177,16 +184,16 @@ impl FanoutMeasurement {
 }
 
 /// Opens the subscribers, assigning the filter's predicates round-robin.
-fn open_filtered(load: &mut LoadDriver, case: &FanoutCase, filter: &FilterSpec) -> Result<(), CaseError> {
+fn open_filtered(load: &mut LoadDriver, case: &FanoutBenchmark, filter: &FilterSpec) -> Result<(), CaseError> {
     let distinct = filter.distinct().min(case.subscribers as u64);
     let predicate = |number| {
         let (column, values) = filter.subscriber_predicate(number);
         RowPredicate { column: IntegerColumnReader::of(column), values }
     };
-    let mut group = SubscriberGroup::new(case.sample_every, OffsetOrder::Increasing);
+    let mut group = SubscriberGroup::new(case.sample_every, ExpectedOffsetOrder::Increasing);
     group.predicates = (0..distinct).map(predicate).collect();
     load.groups.push(group);
-    let plan = |number: usize| ConnectionPlan {
+    let plan = |number: usize| PendingConnection {
         request: ConnectRequest::Subscribe {
             stream: STREAM.to_owned(),
             offset: None,
@@ -199,7 +206,8 @@ fn open_filtered(load: &mut LoadDriver, case: &FanoutCase, filter: &FilterSpec) 
 
 /// Returns the total number of deliveries expected when the first `rows` rows go to `subscribers` filtered subscribers.
 fn matching(filter: &FilterSpec, columns: &[ColumnSpec], subscribers: u64, rows: u64) -> u64 {
-    // Count the occurrences of each value per column, then sum the values that each predicate matches.
+    // Count how many rows have each value of each filtered column, then add up the counts of the values that each
+    // subscriber's filter accepts.
     let counts: Vec<Vec<u64>> =
         filter.columns.iter().map(|name| value_counts(name, filter.of, columns, rows)).collect();
     (0..subscribers)

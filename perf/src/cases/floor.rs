@@ -7,18 +7,18 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 
 use socket2::SockRef;
 
-use super::runner::{CaseError, CaseRunner, open_subscribers};
+use super::runner::{BenchmarkCaseRunner, CaseError, open_subscribers};
 use super::window::observe;
 use crate::clock;
 use crate::load::LoadDriver;
-use crate::results::CaseOutcome;
-use crate::scenario::{STREAM, SendBaselineCase};
-use crate::server::{PeerDescription, ServerUnderTest};
+use crate::results::BenchmarkCaseResult;
+use crate::scenario::{STREAM, SocketSendBenchmark};
+use crate::server::{ServerLaunchSpec, ServerUnderTest};
 use crate::wire::ProtocolKind;
 
 /// Command-line arguments of the `floor` sender process.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct FloorSenderArguments {
+pub(crate) struct BaselineSenderArguments {
     #[arg(long)]
     pub port: u16,
     #[arg(long)]
@@ -34,7 +34,11 @@ pub(crate) struct FloorSenderArguments {
 }
 
 /// Starts the sender process and measures it like a server.
-pub(super) fn measure(runner: &CaseRunner<'_>, case: &SendBaselineCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+pub(super) fn measure(
+    runner: &BenchmarkCaseRunner<'_>,
+    case: &SocketSendBenchmark,
+    peer: &str,
+) -> Result<BenchmarkCaseResult, CaseError> {
     let program =
         std::env::current_exe().map_err(|error| CaseError::Io("cannot locate the current executable", error))?;
     let argv = |port: u16| {
@@ -54,7 +58,7 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &SendBaselineCase, peer: &s
         argv
     };
     let root = runner.options.data.join(format!("{}-floor", std::process::id()));
-    let describe = |port| PeerDescription {
+    let describe = |port| ServerLaunchSpec {
         wire: ProtocolKind::Streamcast,
         version: "send()".into(),
         argv: argv(port),
@@ -71,7 +75,7 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &SendBaselineCase, peer: &s
     let observed = observe(&mut load, || server.usage(), (start, end), LoadDriver::is_broken)?;
     load.run_until(end + clock::seconds_ns(0.5), |_| false)?;
 
-    let mut outcome = CaseOutcome::new(&case.name, peer);
+    let mut outcome = BenchmarkCaseResult::new(&case.name, peer);
     outcome.version.clone_from(&server.peer.version);
     let group = &load.groups[0];
     let frames = group.messages_in_window;
@@ -95,7 +99,7 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &SendBaselineCase, peer: &s
 /// # Errors
 ///
 /// Returns when a socket fails, which is how a measurement normally ends.
-pub(crate) fn run_sender(arguments: &FloorSenderArguments) -> io::Result<()> {
+pub(crate) fn run_sender(arguments: &BaselineSenderArguments) -> io::Result<()> {
     crate::affinity::disable_timer_slack();
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, arguments.port))?;
     if let Some(congestion) = &arguments.congestion {
@@ -164,7 +168,8 @@ fn is_open(socket: &TcpStream) -> bool {
 /// Appends a WebSocket frame with one row, padded to `bytes` including the header.
 fn push_frame(out: &mut Vec<u8>, bytes: usize, offset: u64, stamp_ns: u64) {
     let start = out.len();
-    // Totals of 128 and 129 bytes have no minimal length encoding; the generator accepts the 16-bit form for them.
+    // A WebSocket frame of 128 or 129 bytes in total cannot use the minimal length encoding. The load generator accepts
+    // the 16-bit length form for these sizes.
     if bytes <= 127 {
         out.extend([0x81, bytes.saturating_sub(2) as u8]);
     } else {

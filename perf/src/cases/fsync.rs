@@ -4,10 +4,10 @@ use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use super::runner::{CaseError, CaseRunner};
+use super::runner::{BenchmarkCaseRunner, CaseError};
 use crate::latency::LatencyRecorder;
-use crate::results::CaseOutcome;
-use crate::scenario::FsyncCase;
+use crate::results::BenchmarkCaseResult;
+use crate::scenario::FsyncBenchmark;
 use crate::server::{AgentClient, AgentRequest};
 use crate::{affinity, clock};
 
@@ -15,14 +15,18 @@ use crate::{affinity, clock};
 const RING_BYTES: u64 = 4 << 20;
 
 /// Runs the case on the server's machine, through the agent if there is one.
-pub(super) fn measure(runner: &CaseRunner<'_>, case: &FsyncCase, peer: &str) -> Result<CaseOutcome, CaseError> {
-    let case = FsyncCase { measure_s: runner.seconds(case.measure_s), ..case.clone() };
+pub(super) fn measure(
+    runner: &BenchmarkCaseRunner<'_>,
+    case: &FsyncBenchmark,
+    peer: &str,
+) -> Result<BenchmarkCaseResult, CaseError> {
+    let case = FsyncBenchmark { measure_s: runner.seconds(case.measure_s), ..case.clone() };
     let cores = runner.options.run.server_cores.clone();
     let outcome = match &runner.options.agent {
         None => measure_fsync(&case, &runner.options.data, &cores)?,
         Some(command) => AgentClient::run(command)?.send_request(&AgentRequest::Fsync { case, cores })?,
     };
-    Ok(CaseOutcome { peer: peer.to_owned(), ..outcome })
+    Ok(BenchmarkCaseResult { peer: peer.to_owned(), ..outcome })
 }
 
 /// Repeats write and fdatasync on a temporary file in `data`, on a thread pinned to `cores`.
@@ -30,7 +34,11 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &FsyncCase, peer: &str) -> 
 /// # Errors
 ///
 /// Fails if pinning fails or the file cannot be written.
-pub(crate) fn measure_fsync(case: &FsyncCase, data: &Path, cores: &[usize]) -> Result<CaseOutcome, CaseError> {
+pub(crate) fn measure_fsync(
+    case: &FsyncBenchmark,
+    data: &Path,
+    cores: &[usize],
+) -> Result<BenchmarkCaseResult, CaseError> {
     let path = data.join(format!("{}-fdatasync", std::process::id()));
     let length_ns = clock::seconds_ns(case.measure_s);
     fs::create_dir_all(data).map_err(|error| CaseError::Io("cannot create the data directory", error))?;
@@ -65,7 +73,7 @@ pub(crate) fn measure_fsync(case: &FsyncCase, data: &Path, cores: &[usize]) -> R
     let _ = fs::remove_file(&path);
     let result = result.map_err(|_| CaseError::Failed("the fsync thread panicked".into()))?;
     let (recorder, seconds) = result.map_err(|error| CaseError::Io("cannot write to the data directory", error))?;
-    let mut outcome = CaseOutcome::new(&case.name, "");
+    let mut outcome = BenchmarkCaseResult::new(&case.name, "");
     outcome.set("syncs_per_s", recorder.count() as f64 / seconds);
     outcome.set_distribution("", recorder.distribution("fdatasync"));
     Ok(outcome)

@@ -1,11 +1,13 @@
 //! The `idle` case: measures startup time, memory per idle subscriber and connection rate.
 
 use super::fanout::{self, PublishTiming};
-use super::runner::{CaseError, CaseRunner, IDLE_STREAM, check_server_alive, collect_problems, open_subscribers};
+use super::runner::{
+    BenchmarkCaseRunner, CaseError, IDLE_STREAM, check_server_alive, collect_problems, open_subscribers,
+};
 use crate::clock;
 use crate::load::LoadDriver;
-use crate::results::{CaseOutcome, median};
-use crate::scenario::{IdleCase, STREAM};
+use crate::results::{BenchmarkCaseResult, median};
+use crate::scenario::{IdleServerBenchmark, STREAM};
 use crate::server::MemoryUsage;
 use crate::wire::ConnectRequest;
 
@@ -13,8 +15,12 @@ use crate::wire::ConnectRequest;
 const SETTLE_S: f64 = 1.0;
 
 /// Measures startup, then memory with idle and active subscribers, then the connection rate.
-pub(super) fn measure(runner: &CaseRunner<'_>, case: &IdleCase, peer: &str) -> Result<CaseOutcome, CaseError> {
-    let mut outcome = CaseOutcome::new(&case.name, peer);
+pub(super) fn measure(
+    runner: &BenchmarkCaseRunner<'_>,
+    case: &IdleServerBenchmark,
+    peer: &str,
+) -> Result<BenchmarkCaseResult, CaseError> {
+    let mut outcome = BenchmarkCaseResult::new(&case.name, peer);
     let mut greetings = Vec::new();
     for _ in 1..case.starts {
         greetings.push(runner.start(peer, true)?.greeting_ms);

@@ -3,26 +3,30 @@
 use std::fs;
 use std::path::PathBuf;
 
-use super::runner::{CaseError, CaseRunner};
-use crate::results::{CaseOutcome, median};
-use crate::scenario::{IngestCase, STREAM};
+use super::runner::{BenchmarkCaseRunner, CaseError};
+use crate::results::{BenchmarkCaseResult, median};
+use crate::scenario::{IngestBenchmark, STREAM};
 use crate::server::{MemoryUsage, OfflineCommand, TempDataRoot};
 
 /// Timeout in seconds for generating or loading the input file.
 const TIMEOUT_S: f64 = 900.0;
 
-/// Name of the script in the peers directory that generates input files.
+/// Name of the script that generates input files for the bulk-load benchmark. It is kept with the server setup scripts.
 const SOURCE_SCRIPT: &str = "source";
 
-/// Loads the file into a new data root in each round. The load also gets the generator's cores, which are otherwise
-/// idle.
-pub(super) fn measure(runner: &CaseRunner<'_>, case: &IngestCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+/// Runs an `ingest` benchmark case: bulk-loads the input file into a new data root in each round. The loader may also
+/// use the load generator's cores, which are otherwise idle.
+pub(super) fn measure(
+    runner: &BenchmarkCaseRunner<'_>,
+    case: &IngestBenchmark,
+    peer: &str,
+) -> Result<BenchmarkCaseResult, CaseError> {
     let source = source(runner, case)?;
     let run = &runner.options.run;
     let mut cores: Vec<usize> = run.server_cores.iter().chain(&run.generator_cores).copied().collect();
     cores.sort_unstable();
     cores.dedup();
-    let mut outcome = CaseOutcome::new(&case.name, peer);
+    let mut outcome = BenchmarkCaseResult::new(&case.name, peer);
     let (mut times, mut costs, mut peak) = (Vec::new(), Vec::new(), 0);
     for _ in 0..case.rounds {
         let root = TempDataRoot::empty(runner.root(peer), &runner.streams(None))?;
@@ -43,8 +47,9 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &IngestCase, peer: &str) ->
     Ok(outcome)
 }
 
-/// Returns the path of the input file, generating it on first use. It is cached across peers and runs.
-fn source(runner: &CaseRunner<'_>, case: &IngestCase) -> Result<PathBuf, CaseError> {
+/// Returns the path of the bulk-load input file, generating it on first use. The file is reused across servers and
+/// benchmark runs.
+fn source(runner: &BenchmarkCaseRunner<'_>, case: &IngestBenchmark) -> Result<PathBuf, CaseError> {
     let path = runner.options.data.join(format!("{STREAM}-{}.{}", case.rows, case.format.as_str()));
     let path = std::path::absolute(path).map_err(|error| CaseError::Io("cannot resolve the input file path", error))?;
     if path.exists() {

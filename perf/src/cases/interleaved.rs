@@ -3,13 +3,13 @@
 //! A shared machine's speed can drift by tens of percent between consecutive runs, but changes little between adjacent
 //! slices.
 
-use super::runner::{CaseError, CaseRunner, collect_problems};
+use super::runner::{BenchmarkCaseRunner, CaseError, collect_problems};
 use super::{fanout, publish};
 use crate::clock;
 use crate::latency::LatencyRecorder;
 use crate::load::{LoadDriver, PublishPacing};
 use crate::results::median;
-use crate::scenario::{BenchmarkCase, FanoutCase, PublishCase};
+use crate::scenario::{BenchmarkCase, FanoutBenchmark, PublishBenchmark};
 use crate::server::{PausedProcesses, ServerUnderTest};
 
 /// Length of a publish time slice in seconds. It equals a typical CPU quota period (100 ms), so that throttling affects
@@ -20,34 +20,34 @@ const SLICE_S: f64 = 0.1;
 /// server's queues.
 const FANOUT_SLICE_S: f64 = 4.0 * SLICE_S;
 
-/// One figure compared between a baseline peer and another peer.
+/// One benchmark metric, compared between a baseline server and a second server.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct FigureComparison {
-    /// Name of the figure, as used in result files.
+pub(crate) struct MetricComparison {
+    /// Name of the benchmark metric, as used in result files.
     pub figure: &'static str,
-    /// Median over the repeats, for the baseline and for the other peer.
+    /// Median value over the benchmark repeats, for the baseline server and for the second server.
     pub values: [f64; 2],
-    /// Median over the repeats of the other peer's value divided by the baseline's.
+    /// Median over the benchmark repeats of the second server's value divided by the baseline server's.
     pub ratio: f64,
-    /// Smallest ratio of any repeat.
+    /// Smallest ratio between the two servers' values in any benchmark repeat.
     pub min_ratio: f64,
-    /// Largest ratio of any repeat.
+    /// Largest ratio between the two servers' values in any benchmark repeat.
     pub max_ratio: f64,
 }
 
-/// A case kind that `compare` supports.
+/// A benchmark case that the `compare` command can run on two servers.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum ComparableCase<'c> {
-    Publish(&'c PublishCase),
-    Fanout(&'c FanoutCase),
+pub(crate) enum ComparisonBenchmarkCase<'c> {
+    Publish(&'c PublishBenchmark),
+    Fanout(&'c FanoutBenchmark),
 }
 
-/// A figure's name and the function that computes it from a peer's totals.
-type FigureExtractor = (&'static str, fn(&TimeSliceTotals) -> f64);
+/// A benchmark metric's name and the function that computes it from one server's accumulated measurements.
+type MetricExtractor = (&'static str, fn(&ServerBenchmarkTotals) -> f64);
 
-/// Totals over all time slices of one peer.
+/// One server's measurements, summed over all its time slices in a two-server comparison.
 #[derive(Default)]
-struct TimeSliceTotals {
+struct ServerBenchmarkTotals {
     /// Rows acknowledged; `took_ns` is the time taken, including the wait for the last acknowledgement.
     rows: u64,
     took_ns: u64,
@@ -57,7 +57,7 @@ struct TimeSliceTotals {
     latency: LatencyRecorder,
 }
 
-impl<'c> ComparableCase<'c> {
+impl<'c> ComparisonBenchmarkCase<'c> {
     /// Returns the case if it is a `publish` or `fanout` case.
     #[must_use]
     pub(crate) fn of(case_spec: &'c BenchmarkCase) -> Option<Self> {
@@ -68,17 +68,17 @@ impl<'c> ComparableCase<'c> {
         }
     }
 
-    /// Measures the case on two peers, starting fresh servers for each repeat.
+    /// Runs the benchmark case on two servers and compares their metrics, restarting both for each repeat.
     ///
     /// # Errors
     ///
     /// Fails if a server does not start, or does not acknowledge and deliver every row.
     pub(crate) fn compare(
         self,
-        runner: &CaseRunner<'_>,
+        runner: &BenchmarkCaseRunner<'_>,
         peers: [&str; 2],
         repeats: u32,
-    ) -> Result<Vec<FigureComparison>, CaseError> {
+    ) -> Result<Vec<MetricComparison>, CaseError> {
         let (warm_s, measure_s, slice_s) = match self {
             Self::Publish(case) => (case.warm_s, case.measure_s, SLICE_S),
             Self::Fanout(case) => (case.warm_s, case.measure_s, FANOUT_SLICE_S),
@@ -86,7 +86,7 @@ impl<'c> ComparableCase<'c> {
         let slices = |seconds: f64| (runner.seconds(seconds) / 2.0 / slice_s).ceil() as u64;
         let mut pairs = Vec::new();
         for repeat in 0..repeats as usize {
-            // Alternate which peer goes first, to avoid order bias.
+            // Alternate which of the two servers runs first, to avoid order bias.
             let first = repeat % 2;
             let mut sides = [self.start(runner, peers[first])?, self.start(runner, peers[1 - first])?];
             self.run_slices(runner, &mut sides, slices(warm_s))?;
@@ -97,7 +97,7 @@ impl<'c> ComparableCase<'c> {
         Ok(self.figures().iter().map(|figure| compare_figure(*figure, &pairs)).collect())
     }
 
-    fn figures(self) -> &'static [FigureExtractor] {
+    fn figures(self) -> &'static [MetricExtractor] {
         match self {
             Self::Publish(_) => &[("rows_per_s", |sums| sums.rows as f64 * 1e9 / sums.took_ns as f64)],
             Self::Fanout(_) => &[
@@ -108,7 +108,7 @@ impl<'c> ComparableCase<'c> {
         }
     }
 
-    fn start(self, runner: &CaseRunner<'_>, peer: &str) -> Result<PausedServer, CaseError> {
+    fn start(self, runner: &BenchmarkCaseRunner<'_>, peer: &str) -> Result<PausedServer, CaseError> {
         let (server, load) = match self {
             Self::Publish(case) => publish::connect(runner, case, peer)?,
             Self::Fanout(case) => fanout::connect(runner, case, peer)?,
@@ -121,11 +121,11 @@ impl<'c> ComparableCase<'c> {
     /// Runs the given number of time slices on each server, alternating between them.
     fn run_slices(
         self,
-        runner: &CaseRunner<'_>,
+        runner: &BenchmarkCaseRunner<'_>,
         sides: &mut [PausedServer; 2],
         slices: u64,
-    ) -> Result<[TimeSliceTotals; 2], CaseError> {
-        let mut pair = <[TimeSliceTotals; 2]>::default();
+    ) -> Result<[ServerBenchmarkTotals; 2], CaseError> {
+        let mut pair = <[ServerBenchmarkTotals; 2]>::default();
         for _ in 0..slices {
             for (PausedServer { paused, load, server }, sums) in sides.iter_mut().zip(&mut pair) {
                 let problems = paused.resume_during(|| self.run_slice(runner, server, load, sums))?;
@@ -137,13 +137,14 @@ impl<'c> ComparableCase<'c> {
         Ok(pair)
     }
 
-    /// Runs one time slice, adds its measurements to `sums` and returns any problems.
+    /// Benchmarks one server for one time slice and adds the measurements to `sums`. Returns a message for each problem
+    /// that makes them unreliable.
     fn run_slice(
         self,
-        runner: &CaseRunner<'_>,
+        runner: &BenchmarkCaseRunner<'_>,
         server: &ServerUnderTest,
         load: &mut LoadDriver,
-        sums: &mut TimeSliceTotals,
+        sums: &mut ServerBenchmarkTotals,
     ) -> Result<Vec<String>, CaseError> {
         let mut problems = Vec::new();
         match self {
@@ -176,12 +177,12 @@ struct PausedServer {
     server: ServerUnderTest,
 }
 
-fn compare_figure((figure, of): FigureExtractor, pairs: &[[TimeSliceTotals; 2]]) -> FigureComparison {
+fn compare_figure((figure, of): MetricExtractor, pairs: &[[ServerBenchmarkTotals; 2]]) -> MetricComparison {
     let of_side = |side: usize| median(pairs.iter().map(|pair| of(&pair[side])).collect()).unwrap_or(f64::NAN);
     let ratios: Vec<f64> = pairs.iter().map(|[base, peer]| of(peer) / of(base)).collect();
     let min_ratio = ratios.iter().copied().fold(f64::NAN, f64::min);
     let max_ratio = ratios.iter().copied().fold(f64::NAN, f64::max);
-    FigureComparison {
+    MetricComparison {
         figure,
         values: [0, 1].map(of_side),
         ratio: median(ratios).unwrap_or(f64::NAN),

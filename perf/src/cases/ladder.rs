@@ -1,26 +1,32 @@
 //! The `ladder` case: searches for the highest delivery rate that is sustained within a p99 latency limit.
 
 use super::fanout::{self, PublishTiming};
-use super::runner::{CaseError, CaseRunner, check_server_alive, collect_problems, open_subscribers};
+use super::runner::{BenchmarkCaseRunner, CaseError, check_server_alive, collect_problems, open_subscribers};
 use crate::load::LoadDriver;
-use crate::results::{CaseOutcome, LadderStep, MIN_DELIVERED_FRACTION};
-use crate::scenario::{RateLadderCase, STREAM};
+use crate::results::{BenchmarkCaseResult, MIN_DELIVERED_FRACTION, RateStepMeasurement};
+use crate::scenario::{MaxRateBenchmark, STREAM};
 use crate::server::ServerUnderTest;
 
-/// Minimum publish frames per second; a slower step has too few samples.
+/// Lowest publish rate that the rate search tries, in frames per second. A lower rate yields too few latency samples.
 const MIN_REQUESTS_PER_S: f64 = 10.0;
 
-/// Raises the rate until a step fails, then bisects between the last sustained and the first failed rate.
-pub(super) fn measure(runner: &CaseRunner<'_>, case: &RateLadderCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+/// Raises the delivery rate until the server fails to sustain it, then bisects between the last sustained and the first
+/// failed rate.
+pub(super) fn measure(
+    runner: &BenchmarkCaseRunner<'_>,
+    case: &MaxRateBenchmark,
+    peer: &str,
+) -> Result<BenchmarkCaseResult, CaseError> {
     let mut server = runner.start(peer, true)?;
-    let mut outcome = CaseOutcome::new(&case.name, peer);
+    let mut outcome = BenchmarkCaseResult::new(&case.name, peer);
     outcome.version.clone_from(&server.peer.version);
     let mut load = None;
-    let mut search = RateSearch::new(case);
+    let mut search = MaxRateSearch::new(case);
     let mut next = Some(search.from);
     while let Some(offered) = next {
         let step = measure_step(runner, case, &server, &mut load, offered, &mut outcome)?;
-        // A failure while both server and generator were mostly idle points to an external stall.
+        // If a rate was not sustained although the server and the load generator were mostly idle, the likely cause is
+        // a stall of the machine.
         let is_idle = !step.sustained && step.server_busy_pct < IDLE_PCT && step.generator_busy_pct < IDLE_PCT;
         next = search.next(offered, step.sustained, is_idle);
         outcome.steps.push(step);
@@ -47,30 +53,32 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &RateLadderCase, peer: &str
 /// CPU utilization in percent below which the server or generator is not considered the bottleneck.
 const IDLE_PCT: f64 = 50.0;
 
-/// Maximum number of extra retries, per ladder, for steps that fail while server and generator are mostly idle.
+/// Maximum extra retries in one search for the highest rate, for rates that fail while the server and the load
+/// generator are mostly idle.
 const MAX_IDLE_FAILURES: u32 = 6;
 
-/// Search state that chooses the next rate of a `ladder` case.
-struct RateSearch {
+/// State of the search for the highest delivery rate that a server sustains (the `ladder` benchmark case).
+struct MaxRateSearch {
     from: f64,
     to: f64,
     growth: f64,
-    /// Lowest rate that still yields enough samples.
+    /// Lowest delivery rate that still yields enough latency samples.
     floor: f64,
     refinements: u32,
-    /// Last sustained rate; `bad` is the last failed rate.
+    /// Last delivery rate that the server sustained; `bad` is the last one that it failed to sustain.
     good: Option<f64>,
     bad: Option<f64>,
-    /// A higher rate to try if no lower one is sustained, since one batch can take close to the latency limit at any
-    /// rate.
+    /// A rate above the starting rate, tried if the server sustains no lower one. It may still pass, because delivering
+    /// one batch can take close to the latency limit at any rate.
     fallback_rate: Option<f64>,
-    /// Consecutive failures at the current rate; `idle_failures` is the remaining retry budget for idle failures.
+    /// Consecutive failed measurements at the current rate. `idle_failures` is the number of retries left for failures
+    /// on a mostly idle machine.
     failures: u32,
     idle_failures: u32,
 }
 
-impl RateSearch {
-    fn new(case: &RateLadderCase) -> Self {
+impl MaxRateSearch {
+    fn new(case: &MaxRateBenchmark) -> Self {
         let floor = MIN_REQUESTS_PER_S * case.subscribers as f64 * f64::from(case.batch);
         let from = case.from.max(floor).min(case.to);
         Self {
@@ -87,7 +95,8 @@ impl RateSearch {
         }
     }
 
-    /// Returns the next rate to try given the result at `offered`, or `None` when the search is finished.
+    /// Returns the next delivery rate to measure, given whether the server sustained the rate `offered`. Returns `None`
+    /// when the search is finished.
     fn next(&mut self, offered: f64, sustained: bool, is_idle: bool) -> Option<f64> {
         // Retry a failed rate once, because a single machine stall can exceed the latency limit.
         self.failures = if sustained { 0 } else { self.failures + 1 };
@@ -125,15 +134,16 @@ impl RateSearch {
     }
 }
 
-/// Measures one rate. Reuses the previous step's connections if that step was sustained.
+/// Measures whether the server sustains the delivery rate `offered`. Reuses the connections of the previous measurement
+/// if its rate was sustained.
 fn measure_step(
-    runner: &CaseRunner<'_>,
-    case: &RateLadderCase,
+    runner: &BenchmarkCaseRunner<'_>,
+    case: &MaxRateBenchmark,
     server: &ServerUnderTest,
     reusable_load: &mut Option<LoadDriver>,
     offered: f64,
-    outcome: &mut CaseOutcome,
-) -> Result<LadderStep, CaseError> {
+    outcome: &mut BenchmarkCaseResult,
+) -> Result<RateStepMeasurement, CaseError> {
     let mut load = match reusable_load.take() {
         Some(load) => load,
         None => {
@@ -169,18 +179,18 @@ fn measure_step(
     if p99_ms > case.p99_limit_ms {
         why.push(format!("p99 {p99_ms:.1} ms"));
     }
-    // Allow for two publish requests falling just outside the window.
+    // Tolerate a shortfall of two publish requests, whose deliveries may fall just outside the measurement window.
     let slack = 2.0 * frames_per_request / measured.observed.seconds;
     if delivered + slack < offered * MIN_DELIVERED_FRACTION {
         why.push(format!("{delivered:.0} deliveries/s of {offered:.0}"));
     }
-    // Overload does not explain invalid messages, rejections or duplicates. Surplus rows after a failed step may be
-    // left over from that step.
+    // Invalid messages, rejections and duplicates are errors even under overload. Extra rows are excused only after an
+    // overloaded measurement, whose rows may still be arriving.
     let has_surplus = measured.surplus > 0 && outcome.steps.last().is_none_or(|before| before.sustained);
     if group.faults > 0 || load.publishing.refused > 0 || has_surplus {
         outcome.problems.push(format!("at {offered:.0} deliveries/s: {}", why.join("; ")));
     }
-    let step = LadderStep {
+    let step = RateStepMeasurement {
         offered_per_s: offered,
         delivered_per_s: delivered,
         p50_ms: group.latency.quantile_us(0.5) / 1e3,
@@ -203,8 +213,8 @@ fn measure_step(
 mod tests {
     use super::*;
 
-    fn search(refinements: u32) -> RateSearch {
-        RateSearch {
+    fn search(refinements: u32) -> MaxRateSearch {
+        MaxRateSearch {
             from: 1.0,
             to: 8.0,
             growth: 2.0,
@@ -219,7 +229,7 @@ mod tests {
     }
 
     /// Returns the rates that the search tries, starting at 1, when `holds` decides which are sustained.
-    fn tried(mut search: RateSearch, mut holds: impl FnMut(f64) -> bool) -> Vec<f64> {
+    fn tried(mut search: MaxRateSearch, mut holds: impl FnMut(f64) -> bool) -> Vec<f64> {
         let (mut tried, mut next) = (Vec::new(), Some(1.0));
         while let Some(offered) = next {
             tried.push(offered);

@@ -8,14 +8,14 @@ use std::cell::RefCell;
 
 use super::fanout::{self, PublishTiming};
 use super::runner::{
-    CaseError, CaseRunner, UNMAINTAINED_STREAM, check_server_alive, collect_problems, open_subscribers,
+    BenchmarkCaseRunner, CaseError, UNMAINTAINED_STREAM, check_server_alive, collect_problems, open_subscribers,
 };
-use super::window_pairs::WindowPairs;
+use super::window_pairs::PairedLatencyHistograms;
 use crate::clock;
 use crate::latency::LatencyRecorder;
 use crate::load::LoadDriver;
-use crate::results::{CaseOutcome, median};
-use crate::scenario::{MaintenanceCase, STREAM};
+use crate::results::{BenchmarkCaseResult, median};
+use crate::scenario::{MaintenanceBenchmark, STREAM};
 use crate::server::{CpuUsage, IcebergTableState, MemoryUsage, MetricsError, MetricsSnapshot, ServerUnderTest};
 
 /// Polling interval in seconds while waiting for the server to become idle.
@@ -28,12 +28,17 @@ const IDLE_CPU_FRACTION: f64 = 0.09;
 /// Timeout in seconds for the server to become idle.
 const TIMEOUT_S: f64 = 30.0;
 
-/// The two window kinds, as figure name prefix, stream name and subscriber group index.
+/// Result name prefix, stream name and subscriber group index for the measurement windows without and with maintenance.
 const KINDS: [(&str, &str, usize); 2] = [("still", UNMAINTAINED_STREAM, 0), ("moved", STREAM, 1)];
 const MAINTAINED: usize = 1;
 
-/// Measures pairs of windows with and without maintenance, swapping their order in every other pair.
-pub(super) fn measure(runner: &CaseRunner<'_>, case: &MaintenanceCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+/// Measures fan-out latency in pairs of time windows, one with and one without background maintenance. Every other pair
+/// runs in reverse order.
+pub(super) fn measure(
+    runner: &BenchmarkCaseRunner<'_>,
+    case: &MaintenanceBenchmark,
+    peer: &str,
+) -> Result<BenchmarkCaseResult, CaseError> {
     let mut server = runner.start_with_lake(peer, true, Some(&case.lake))?;
     if server.peer.table.is_none() {
         return Err(CaseError::Unsupported(format!("{peer} reports no table location")));
@@ -46,15 +51,15 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &MaintenanceCase, peer: &st
     }
     let lead_s = runner.seconds(case.lead_s);
     let warm = PublishTiming { measure_s: lead_s, ..timing(runner, case, 0) };
-    let mut outcome = CaseOutcome::new(&case.name, peer);
+    let mut outcome = BenchmarkCaseResult::new(&case.name, peer);
     outcome.version.clone_from(&server.peer.version);
     let mut idle_waits = Vec::new();
     for (kind, (_, _, group)) in KINDS.into_iter().enumerate() {
         window(case, &server, &mut load, kind, &PublishTiming { group, ..warm })?;
         wait_until_idle(case, &server, &mut load)?;
     }
-    let mut pairs = WindowPairs::default();
-    let mut sums = [WindowTotals::default(), WindowTotals::default()];
+    let mut pairs = PairedLatencyHistograms::default();
+    let mut sums = [BenchmarkWindowTotals::default(), BenchmarkWindowTotals::default()];
     for pair in 0..case.pairs {
         let mut latencies = [LatencyRecorder::default(), LatencyRecorder::default()];
         for kind in if pair % 2 == 0 { [0, 1] } else { [1, 0] } {
@@ -99,33 +104,35 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &MaintenanceCase, peer: &st
     Ok(outcome)
 }
 
-fn timing(runner: &CaseRunner<'_>, case: &MaintenanceCase, group: usize) -> PublishTiming {
+fn timing(runner: &BenchmarkCaseRunner<'_>, case: &MaintenanceBenchmark, group: usize) -> PublishTiming {
     let (warm_s, measure_s) = (runner.seconds(case.lead_s), runner.seconds(case.window_s));
     PublishTiming { rate: case.rate, batch: case.batch, group, warm_s, measure_s, drain_s: case.drain_s }
 }
 
 /// Latency, CPU usage and maintenance work measured in one window.
-struct WindowMeasurement {
+struct BenchmarkWindowResult {
     latency: LatencyRecorder,
     usage: CpuUsage,
     generator_busy: f64,
     rows: u64,
     missing: u64,
-    maintained: MaintenanceWork,
+    maintained: MaintenanceCounters,
 }
 
-/// Publishes to one of the two streams for the lead time and the window, then waits for delivery.
+/// Runs one measurement window on the stream with or without maintenance, as selected by `kind`: warms up, measures,
+/// then waits for outstanding deliveries.
 fn window(
-    case: &MaintenanceCase,
+    case: &MaintenanceBenchmark,
     server: &ServerUnderTest,
     load: &mut LoadDriver,
     kind: usize,
     timing: &PublishTiming,
-) -> Result<WindowMeasurement, CaseError> {
+) -> Result<BenchmarkWindowResult, CaseError> {
     let (_, stream, group) = KINDS[kind];
     load.publishing.publish_to(Some(stream));
     let subscribers = case.subscribers as u64;
-    // Read the metrics in both window kinds, so that the cost of reading them does not bias the comparison.
+    // Scrape the server's metrics in windows both with and without maintenance, so that the cost of scraping does not
+    // bias the comparison.
     let samples = RefCell::new(Vec::new());
     let usage = || {
         samples.borrow_mut().push(MaintenanceProgress::sample(server));
@@ -136,7 +143,7 @@ fn window(
     let (Some(before), Some(after)) = (samples.next(), samples.next()) else {
         return Err(CaseError::Failed("missing metrics sample at the start or end of a window".into()));
     };
-    Ok(WindowMeasurement {
+    Ok(BenchmarkWindowResult {
         latency: load.groups[group].latency.clone(),
         usage: measured.observed.usage,
         generator_busy: measured.observed.generator_busy,
@@ -149,7 +156,7 @@ fn window(
 /// Waits until all rows are in the Iceberg table and evicted from the journal, and the server has been idle for
 /// `rest_s`. Returns the seconds waited, or `None` on timeout.
 fn wait_until_idle(
-    case: &MaintenanceCase,
+    case: &MaintenanceBenchmark,
     server: &ServerUnderTest,
     load: &mut LoadDriver,
 ) -> Result<Option<f64>, CaseError> {
@@ -204,9 +211,9 @@ impl MaintenanceProgress {
         self.published_end == self.end && self.evicted_end == self.end
     }
 
-    fn since(&self, before: &Self) -> MaintenanceWork {
+    fn since(&self, before: &Self) -> MaintenanceCounters {
         let replaces = self.table.replaced.iter().filter(|number| **number > before.table.commits).count() as u64;
-        MaintenanceWork {
+        MaintenanceCounters {
             sealed_rows: self.sealed_rows.saturating_sub(before.sealed_rows),
             merged_files: self.merged_files.saturating_sub(before.merged_files),
             commits: self.table.commits.saturating_sub(before.table.commits),
@@ -215,9 +222,9 @@ impl MaintenanceProgress {
     }
 }
 
-/// Maintenance work completed during a window.
+/// Counts of the sealing, compaction and Iceberg commits that the server completed during a measurement window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct MaintenanceWork {
+struct MaintenanceCounters {
     sealed_rows: u64,
     merged_files: u64,
     /// Iceberg snapshots committed; `replaces` counts those that were compactions.
@@ -225,21 +232,21 @@ struct MaintenanceWork {
     replaces: u64,
 }
 
-/// Totals over all windows of one kind.
+/// Measurements summed over all windows with maintenance, or over all windows without it.
 #[derive(Debug, Default)]
-struct WindowTotals {
+struct BenchmarkWindowTotals {
     windows: u32,
-    /// Number of windows in which rows were both sealed and published to the table.
+    /// Number of measurement windows in which the server both sealed rows and committed them to the Iceberg table.
     busy_windows: u32,
     cpu_ns: u64,
     generator_busy: f64,
     rows: u64,
     missing: u64,
-    maintained: MaintenanceWork,
+    maintained: MaintenanceCounters,
 }
 
-impl WindowTotals {
-    fn add(&mut self, measured: &WindowMeasurement) {
+impl BenchmarkWindowTotals {
+    fn add(&mut self, measured: &BenchmarkWindowResult) {
         self.windows += 1;
         self.busy_windows += u32::from(
             measured.maintained.sealed_rows > 0 && measured.maintained.commits > measured.maintained.replaces,
@@ -255,9 +262,9 @@ impl WindowTotals {
         sum.replaces += maintained.replaces;
     }
 
-    /// Adds the maintenance figures to `outcome`, and a problem if a window did no maintenance or nothing was
-    /// compacted.
-    fn report_maintenance(&self, outcome: &mut CaseOutcome) {
+    /// Adds the sealing, compaction and commit counts to the benchmark result. Flags the result as unreliable if a
+    /// measurement window had no maintenance or nothing was compacted.
+    fn report_maintenance(&self, outcome: &mut BenchmarkCaseResult) {
         let maintained = self.maintained;
         outcome.set("sealed_pct", maintained.sealed_rows as f64 / self.rows as f64 * 100.0);
         outcome.set("published_snapshots", maintained.commits.saturating_sub(maintained.replaces) as f64);
@@ -277,9 +284,9 @@ impl WindowTotals {
 mod tests {
     use super::*;
 
-    fn measured(maintained: MaintenanceWork) -> WindowMeasurement {
+    fn measured(maintained: MaintenanceCounters) -> BenchmarkWindowResult {
         let usage = CpuUsage { process_ns: 5_000, cores_ns: 0 };
-        WindowMeasurement {
+        BenchmarkWindowResult {
             latency: LatencyRecorder::default(),
             usage,
             generator_busy: 0.5,
@@ -291,11 +298,11 @@ mod tests {
 
     #[test]
     fn windows_without_maintenance_are_reported() {
-        let busy = MaintenanceWork { sealed_rows: 90, merged_files: 6, commits: 3, replaces: 1 };
-        let mut sum = WindowTotals::default();
+        let busy = MaintenanceCounters { sealed_rows: 90, merged_files: 6, commits: 3, replaces: 1 };
+        let mut sum = BenchmarkWindowTotals::default();
         sum.add(&measured(busy));
         sum.add(&measured(busy));
-        let mut outcome = CaseOutcome::new("c", "p");
+        let mut outcome = BenchmarkCaseResult::new("c", "p");
         sum.report_maintenance(&mut outcome);
         assert_eq!(outcome.problems, Vec::<String>::new());
         let figure = |name: &str| outcome.figures[name] as u64;
@@ -303,18 +310,18 @@ mod tests {
 
         // A window with only a compaction commit, or with no sealed rows, must be reported.
         for (maintained, message) in [
-            (MaintenanceWork { commits: 1, ..busy }, "in 1 of 3 windows nothing was sealed and published"),
-            (MaintenanceWork { sealed_rows: 0, ..busy }, "in 1 of 3 windows nothing was sealed and published"),
+            (MaintenanceCounters { commits: 1, ..busy }, "in 1 of 3 windows nothing was sealed and published"),
+            (MaintenanceCounters { sealed_rows: 0, ..busy }, "in 1 of 3 windows nothing was sealed and published"),
         ] {
-            let mut sum = WindowTotals::default();
+            let mut sum = BenchmarkWindowTotals::default();
             [busy, busy, maintained].iter().for_each(|maintained| sum.add(&measured(*maintained)));
-            let mut outcome = CaseOutcome::new("c", "p");
+            let mut outcome = BenchmarkCaseResult::new("c", "p");
             sum.report_maintenance(&mut outcome);
             assert_eq!(outcome.problems, [message]);
         }
-        let mut sum = WindowTotals::default();
-        sum.add(&measured(MaintenanceWork { replaces: 0, ..busy }));
-        let mut outcome = CaseOutcome::new("c", "p");
+        let mut sum = BenchmarkWindowTotals::default();
+        sum.add(&measured(MaintenanceCounters { replaces: 0, ..busy }));
+        let mut outcome = BenchmarkCaseResult::new("c", "p");
         sum.report_maintenance(&mut outcome);
         assert_eq!(outcome.problems, ["nothing was merged in any window"]);
     }
@@ -336,7 +343,7 @@ mod tests {
             table,
         };
         let maintained = after.since(&before);
-        assert_eq!(maintained, MaintenanceWork { sealed_rows: 20, merged_files: 6, commits: 4, replaces: 2 });
+        assert_eq!(maintained, MaintenanceCounters { sealed_rows: 20, merged_files: 6, commits: 4, replaces: 2 });
         assert!(!after.is_settled(), "rows are not evicted yet");
         assert!(MaintenanceProgress { evicted_end: 40, ..after }.is_settled());
     }

@@ -1,15 +1,20 @@
 //! The `open` case: measures startup, replay and restore of a table with many files.
 
 use super::replay::{TIMEOUT_S, replay_plan, store};
-use super::runner::{CONNECT_TIMEOUT_S, CaseError, CaseRunner, check_server_alive, collect_problems};
+use super::runner::{BenchmarkCaseRunner, CONNECT_TIMEOUT_S, CaseError, check_server_alive, collect_problems};
 use crate::clock;
-use crate::load::{LoadDriver, OffsetOrder, SubscriberGroup};
-use crate::results::{CaseOutcome, median};
-use crate::scenario::{OpenTableCase, STREAM};
+use crate::load::{ExpectedOffsetOrder, LoadDriver, SubscriberGroup};
+use crate::results::{BenchmarkCaseResult, median};
+use crate::scenario::{STREAM, TableStartupBenchmark};
 use crate::server::{IcebergTableState, MemoryUsage, OfflineCommand, ServerUnderTest, TempDataRoot};
 
-/// Creates the files, then measures restarts, replays and restores.
-pub(super) fn measure(runner: &CaseRunner<'_>, case: &OpenTableCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+/// Runs an `open` benchmark case: publishes rows to build an Iceberg table with many files, then measures server
+/// restarts, replays and restores.
+pub(super) fn measure(
+    runner: &BenchmarkCaseRunner<'_>,
+    case: &TableStartupBenchmark,
+    peer: &str,
+) -> Result<BenchmarkCaseResult, CaseError> {
     let lake = Some(&case.lake);
     let server = runner.start_with_lake(peer, false, lake)?;
     if !server.wire().replays() {
@@ -21,7 +26,7 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &OpenTableCase, peer: &str)
     drop(load);
     let mut server = runner.restart_flushed(server, lake)?;
 
-    let mut outcome = CaseOutcome::new(&case.name, peer);
+    let mut outcome = BenchmarkCaseResult::new(&case.name, peer);
     outcome.version.clone_from(&server.peer.version);
     let files = server.peer.table.as_deref().and_then(IcebergTableState::read).map_or(0, |table| table.files);
     outcome.set("files", files as f64);
@@ -47,7 +52,7 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &OpenTableCase, peer: &str)
     outcome.set("rows_per_s", median(rates).unwrap_or(f64::NAN));
     outcome.set("memory_mib", median(resident).unwrap_or(f64::NAN));
     check_server_alive(&mut server, &mut outcome);
-    // Restore refuses a table whose broker is still running.
+    // Stop the server first: the `restore` command refuses an Iceberg table whose broker is still running.
     server.stop();
     restore(runner, case, &server, peer, &mut outcome)?;
     Ok(outcome)
@@ -55,7 +60,7 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &OpenTableCase, peer: &str)
 
 /// Replays all rows once. Returns the milliseconds to the first row and the rows per second.
 fn replay(load: &mut LoadDriver, rows: u64) -> Result<(f64, f64), CaseError> {
-    load.groups.push(SubscriberGroup::new(1_000_003, OffsetOrder::Contiguous));
+    load.groups.push(SubscriberGroup::new(1_000_003, ExpectedOffsetOrder::Contiguous));
     let group = load.groups.len() - 1;
     let begin = clock::now_ns();
     let until = begin + clock::seconds_ns(TIMEOUT_S);
@@ -74,8 +79,12 @@ fn replay(load: &mut LoadDriver, rows: u64) -> Result<(f64, f64), CaseError> {
     Ok(((first_ns - begin) as f64 / 1e6, rows as f64 / seconds))
 }
 
-/// Returns the growth of resident memory in MiB over further replays on a server that has already served one.
-fn growth(runner: &CaseRunner<'_>, server: &ServerUnderTest, case: &OpenTableCase) -> Result<f64, CaseError> {
+/// Replays the stream several more times on a warmed-up server and returns how much its resident memory grew, in MiB.
+fn growth(
+    runner: &BenchmarkCaseRunner<'_>,
+    server: &ServerUnderTest,
+    case: &TableStartupBenchmark,
+) -> Result<f64, CaseError> {
     let mut load = runner.load(server)?;
     let before = MemoryUsage::mib(server.memory().resident_bytes);
     for _ in 0..case.rounds {
@@ -85,11 +94,11 @@ fn growth(runner: &CaseRunner<'_>, server: &ServerUnderTest, case: &OpenTableCas
 }
 
 fn restore(
-    runner: &CaseRunner<'_>,
-    case: &OpenTableCase,
+    runner: &BenchmarkCaseRunner<'_>,
+    case: &TableStartupBenchmark,
     server: &ServerUnderTest,
     peer: &str,
-    outcome: &mut CaseOutcome,
+    outcome: &mut BenchmarkCaseResult,
 ) -> Result<(), CaseError> {
     let data = server
         .root()

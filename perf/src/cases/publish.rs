@@ -1,15 +1,19 @@
 //! The `publish` case: measures durable publish throughput and acknowledgement latency without subscribers.
 
-use super::runner::{CaseError, CaseRunner, check_server_alive, collect_problems};
+use super::runner::{BenchmarkCaseRunner, CaseError, check_server_alive, collect_problems};
 use super::window::observe;
 use crate::clock;
 use crate::load::{LoadDriver, LoadError, PublishPacing};
-use crate::results::CaseOutcome;
-use crate::scenario::{PublishCase, STREAM};
+use crate::results::BenchmarkCaseResult;
+use crate::scenario::{PublishBenchmark, STREAM};
 use crate::server::ServerUnderTest;
 
 /// Runs a closed loop in which each publisher keeps `window` frames in flight.
-pub(super) fn measure(runner: &CaseRunner<'_>, case: &PublishCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+pub(super) fn measure(
+    runner: &BenchmarkCaseRunner<'_>,
+    case: &PublishBenchmark,
+    peer: &str,
+) -> Result<BenchmarkCaseResult, CaseError> {
     let (mut server, mut load) = connect(runner, case, peer)?;
     let start = clock::now_ns() + clock::seconds_ns(runner.seconds(case.warm_s));
     let end = start + clock::seconds_ns(runner.seconds(case.measure_s));
@@ -17,7 +21,7 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &PublishCase, peer: &str) -
     load.set_pace(PublishPacing::Window(case.window))?;
     let observed = observe(&mut load, || server.usage(), (start, end), LoadDriver::is_broken)?;
 
-    let mut outcome = CaseOutcome::new(&case.name, peer);
+    let mut outcome = BenchmarkCaseResult::new(&case.name, peer);
     drain(&mut load, &mut outcome.problems)?;
     outcome.version.clone_from(&server.peer.version);
     let rows = load.publishing.acked_rows_in_window;
@@ -33,8 +37,8 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &PublishCase, peer: &str) -
 
 /// Starts a server and opens the case's publishers.
 pub(super) fn connect(
-    runner: &CaseRunner<'_>,
-    case: &PublishCase,
+    runner: &BenchmarkCaseRunner<'_>,
+    case: &PublishBenchmark,
     peer: &str,
 ) -> Result<(ServerUnderTest, LoadDriver), CaseError> {
     let server = runner.start(peer, false)?;

@@ -1,18 +1,23 @@
 //! The `replay` case: measures rows per second when subscribers read a stream from the beginning.
 
-use super::runner::{CONNECT_TIMEOUT_S, CaseError, CaseRunner, check_server_alive, collect_problems};
+use super::runner::{BenchmarkCaseRunner, CONNECT_TIMEOUT_S, CaseError, check_server_alive, collect_problems};
 use crate::clock;
-use crate::load::{ConnectionPlan, ConnectionRole, LoadDriver, OffsetOrder, PublishPacing, SubscriberGroup};
-use crate::results::{CaseOutcome, median};
-use crate::scenario::{ReplayCase, STREAM};
+use crate::load::{ConnectionRole, ExpectedOffsetOrder, LoadDriver, PendingConnection, PublishPacing, SubscriberGroup};
+use crate::results::{BenchmarkCaseResult, median};
+use crate::scenario::{ReplayBenchmark, STREAM};
 use crate::server::MemoryUsage;
 use crate::wire::ConnectRequest;
 
 /// Timeout in seconds for storing the rows, and for each round of replays.
 pub(super) const TIMEOUT_S: f64 = 120.0;
 
-/// Publishes the rows, then replays them `rounds` times.
-pub(super) fn measure(runner: &CaseRunner<'_>, case: &ReplayCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+/// Runs a `replay` benchmark case: fills a stream with rows, then measures reading it from the beginning `rounds`
+/// times.
+pub(super) fn measure(
+    runner: &BenchmarkCaseRunner<'_>,
+    case: &ReplayBenchmark,
+    peer: &str,
+) -> Result<BenchmarkCaseResult, CaseError> {
     let mut server = runner.start(peer, false)?;
     if !server.wire().replays() {
         return Err(CaseError::Unsupported(format!("the generator does not support replay for {peer}")));
@@ -27,7 +32,7 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &ReplayCase, peer: &str) ->
 
     let expected = case.rows * case.subscribers as u64;
     let (mut rates, mut costs, mut firsts) = (Vec::new(), Vec::new(), Vec::new());
-    load.groups.push(SubscriberGroup::new(1_000_003, OffsetOrder::Contiguous));
+    load.groups.push(SubscriberGroup::new(1_000_003, ExpectedOffsetOrder::Contiguous));
     for round in 0..case.rounds {
         if round > 0 {
             std::thread::sleep(std::time::Duration::from_secs_f64(case.rest_s));
@@ -49,7 +54,7 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &ReplayCase, peer: &str) ->
         costs.push(server.usage().since(usage).process_ns as f64 / expected as f64);
         load.close_group(0);
     }
-    let mut outcome = CaseOutcome::new(&case.name, peer);
+    let mut outcome = BenchmarkCaseResult::new(&case.name, peer);
     outcome.version.clone_from(&server.peer.version);
     outcome.set("best_rows_per_s", rates.iter().copied().fold(0.0, f64::max));
     outcome.set("rows_per_s", median(rates).unwrap_or(f64::NAN));
@@ -62,8 +67,8 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &ReplayCase, peer: &str) ->
 }
 
 /// Returns a connection plan for a subscriber in `group` that starts at the earliest row.
-pub(super) fn replay_plan(group: usize) -> ConnectionPlan {
-    ConnectionPlan {
+pub(super) fn replay_plan(group: usize) -> PendingConnection {
+    PendingConnection {
         request: ConnectRequest::Subscribe { stream: STREAM.to_owned(), offset: Some(0), filter: None },
         role: ConnectionRole::Subscribe(group),
     }

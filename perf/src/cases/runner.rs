@@ -6,26 +6,28 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use super::{disturb, fanout, floor, fsync, idle, ingest, ladder, maintenance, open, publish, replay, steady};
-use crate::load::{ConnectionPlan, ConnectionRole, LoadDriver, LoadError, LoadSettings, OffsetOrder, SubscriberGroup};
-use crate::results::{CaseOutcome, RunSettings};
+use crate::load::{
+    ConnectionRole, ExpectedOffsetOrder, LoadDriver, LoadError, LoadSettings, PendingConnection, SubscriberGroup,
+};
+use crate::results::{BenchmarkCaseResult, BenchmarkRunSettings};
 use crate::row::RowWriter;
-use crate::scenario::{BenchmarkCase, LakeOptions, STREAM, Scenario};
+use crate::scenario::{BenchmarkCase, BenchmarkScenario, MaintenanceOverrides, STREAM};
 use crate::server::{
-    AgentClient, AgentError, MetricsError, OfflineCommand, OfflineCommandError, PeerError, ServerError,
+    AgentClient, AgentError, MetricsError, OfflineCommand, OfflineCommandError, ServerError, ServerScriptError,
     ServerStartRequest, ServerUnderTest,
 };
 use crate::wire::{ConnectRequest, WireError};
 
 /// Directories, remote agent and core assignment used to run cases.
 #[derive(Debug, Clone)]
-pub(crate) struct RunnerOptions {
-    /// Directory of peer scripts.
+pub(crate) struct BenchmarkRunnerOptions {
+    /// Directory of the scripts that configure each server under test.
     pub scripts: PathBuf,
     /// Parent directory of the data roots, on the filesystem under test.
     pub data: PathBuf,
     /// Shell command that starts a remote agent; servers run locally if `None`.
     pub agent: Option<String>,
-    pub run: RunSettings,
+    pub run: BenchmarkRunSettings,
 }
 
 /// Error that prevented a case from being measured.
@@ -43,7 +45,7 @@ pub(crate) enum CaseError {
     Metrics(#[from] MetricsError),
     #[error(transparent)]
     Agent(#[from] AgentError),
-    /// The peer or the setup does not support this case.
+    /// The server under test or the benchmark setup does not support this benchmark case.
     #[error("{0}")]
     Unsupported(String),
     #[error("{0}")]
@@ -53,7 +55,8 @@ pub(crate) enum CaseError {
 }
 
 impl CaseError {
-    /// Whether the peer is not installed or does not support the case, as opposed to having failed.
+    /// Whether the server under test is not installed or does not support the benchmark case, as opposed to having
+    /// failed.
     #[must_use]
     pub(crate) fn is_unavailable(&self) -> bool {
         if let Self::Server(ServerError::Agent(AgentError::Refused(refusal))) = self {
@@ -63,25 +66,26 @@ impl CaseError {
             self,
             Self::Unsupported(_)
                 | Self::Server(
-                    ServerError::Peer(PeerError::Unavailable(_))
-                        | ServerError::OfflineCommand(OfflineCommandError::Peer(PeerError::Unavailable(_)))
+                    ServerError::Peer(ServerScriptError::Unavailable(_))
+                        | ServerError::OfflineCommand(OfflineCommandError::Peer(ServerScriptError::Unavailable(_)))
                 )
-                | Self::OfflineCommand(OfflineCommandError::Peer(PeerError::Unavailable(_)))
+                | Self::OfflineCommand(OfflineCommandError::Peer(ServerScriptError::Unavailable(_)))
         )
     }
 }
 
 /// Runs the cases of one scenario.
-pub(crate) struct CaseRunner<'b> {
-    pub scenario: &'b Scenario,
-    pub options: &'b RunnerOptions,
+pub(crate) struct BenchmarkCaseRunner<'b> {
+    pub scenario: &'b BenchmarkScenario,
+    pub options: &'b BenchmarkRunnerOptions,
     pub(super) writer: RowWriter,
 }
 
 /// Name of the stream that the idle subscribers of an `idle` case connect to. It receives no rows.
 pub(super) const IDLE_STREAM: &str = "quiet";
 
-/// Name of the control stream of a `moving` case, which has maintenance disabled.
+/// Name of the stream with maintenance disabled, which is the baseline when measuring the effect of maintenance on
+/// latency.
 pub(super) const UNMAINTAINED_STREAM: &str = "still";
 
 /// Timeout for opening a batch of connections, in seconds.
@@ -90,23 +94,23 @@ pub(super) const CONNECT_TIMEOUT_S: f64 = 60.0;
 /// Timeout from starting a server to its first greeting, in seconds.
 const START_TIMEOUT_S: f64 = 60.0;
 
-impl<'b> CaseRunner<'b> {
+impl<'b> BenchmarkCaseRunner<'b> {
     /// Creates a runner for a validated scenario.
     ///
     /// # Errors
     ///
     /// Fails if the scenario's columns are invalid.
-    pub(crate) fn new(scenario: &'b Scenario, options: &'b RunnerOptions) -> Result<Self, CaseError> {
+    pub(crate) fn new(scenario: &'b BenchmarkScenario, options: &'b BenchmarkRunnerOptions) -> Result<Self, CaseError> {
         let writer = RowWriter::new(&scenario.columns).map_err(|error| CaseError::Failed(error.to_string()))?;
         Ok(Self { scenario, options, writer })
     }
 
-    /// Measures one case on one peer.
+    /// Runs one benchmark case on the server named `peer`.
     ///
     /// # Errors
     ///
-    /// Fails if no measurement was possible. Non-fatal issues are returned in the outcome's `problems`.
-    pub(crate) fn measure(&self, case_spec: &BenchmarkCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+    /// Fails if no measurement was possible. Non-fatal issues are returned in the result's `problems`.
+    pub(crate) fn measure(&self, case_spec: &BenchmarkCase, peer: &str) -> Result<BenchmarkCaseResult, CaseError> {
         if self.options.agent.is_some() && needs_one_machine(case_spec) {
             return Err(CaseError::Unsupported("this case needs server and generator on one machine".to_owned()));
         }
@@ -131,13 +135,14 @@ impl<'b> CaseRunner<'b> {
         seconds * self.options.run.time_scale
     }
 
-    /// Returns the working directory for a peer's server, prefixed with this process's id.
+    /// Returns the working directory for the server under test named `peer`. The directory's name starts with the load
+    /// generator's pid.
     pub(super) fn root(&self, peer: &str) -> PathBuf {
         self.options.data.join(format!("{}-{peer}", std::process::id()))
     }
 
-    /// Builds the stream declarations (`streams.json`) passed to peer scripts.
-    pub(super) fn streams(&self, lake: Option<&LakeOptions>) -> Value {
+    /// Builds the stream declarations (`streams.json`) for the scripts that configure the servers under test.
+    pub(super) fn streams(&self, lake: Option<&MaintenanceOverrides>) -> Value {
         let mut streams = self.scenario.stream_file(&self.writer.schema(), lake);
         let has = |kind: fn(&BenchmarkCase) -> bool| self.scenario.cases.iter().any(kind);
         if let Some(list) = streams["streams"].as_array_mut() {
@@ -176,17 +181,17 @@ impl<'b> CaseRunner<'b> {
         }
     }
 
-    /// Starts a peer's server on an empty data root.
+    /// Starts the server under test named `peer` on an empty data root.
     pub(super) fn start(&self, peer: &str, fanout: bool) -> Result<ServerUnderTest, CaseError> {
         self.start_with_lake(peer, fanout, None)
     }
 
-    /// Like [`CaseRunner::start`], but overrides the stream's maintenance settings with `lake`.
+    /// Like [`BenchmarkCaseRunner::start`], but overrides the stream's maintenance settings with `lake`.
     pub(super) fn start_with_lake(
         &self,
         peer: &str,
         fanout: bool,
-        lake: Option<&LakeOptions>,
+        lake: Option<&MaintenanceOverrides>,
     ) -> Result<ServerUnderTest, CaseError> {
         let (root, streams) = (self.root(peer), self.streams(lake));
         let request = self.request(peer, fanout, &root, &streams);
@@ -200,7 +205,7 @@ impl<'b> CaseRunner<'b> {
     pub(super) fn restart_flushed(
         &self,
         server: ServerUnderTest,
-        lake: Option<&LakeOptions>,
+        lake: Option<&MaintenanceOverrides>,
     ) -> Result<ServerUnderTest, CaseError> {
         self.restart_with(server, lake, |command| command.run("flush", &[]).map(drop))
     }
@@ -209,7 +214,7 @@ impl<'b> CaseRunner<'b> {
     pub(super) fn restart(
         &self,
         server: ServerUnderTest,
-        lake: Option<&LakeOptions>,
+        lake: Option<&MaintenanceOverrides>,
     ) -> Result<ServerUnderTest, CaseError> {
         self.restart_with(server, lake, |_| Ok(()))
     }
@@ -217,7 +222,7 @@ impl<'b> CaseRunner<'b> {
     fn restart_with(
         &self,
         server: ServerUnderTest,
-        lake: Option<&LakeOptions>,
+        lake: Option<&MaintenanceOverrides>,
         between: impl FnOnce(&OfflineCommand<'_>) -> Result<(), OfflineCommandError>,
     ) -> Result<ServerUnderTest, CaseError> {
         let (name, root, streams) = (server.name().to_owned(), server.root().to_owned(), self.streams(lake));
@@ -239,7 +244,7 @@ impl<'b> CaseRunner<'b> {
 
     /// Opens `count` publisher connections to `stream`.
     pub(super) fn open_publishers(&self, load: &mut LoadDriver, stream: &str, count: usize) -> Result<(), CaseError> {
-        let plan = |number: usize| ConnectionPlan {
+        let plan = |number: usize| PendingConnection {
             request: ConnectRequest::Publish {
                 stream: stream.to_owned(),
                 publisher: self.scenario.stream.exactly_once.then(|| format!("perf-{number}")),
@@ -276,17 +281,17 @@ pub(super) fn open_subscribers(
     sample_every: u64,
 ) -> Result<usize, CaseError> {
     let group = load.groups.len();
-    load.groups.push(SubscriberGroup::new(sample_every, OffsetOrder::Contiguous));
+    load.groups.push(SubscriberGroup::new(sample_every, ExpectedOffsetOrder::Contiguous));
     let request = ConnectRequest::Subscribe { stream: stream.to_owned(), offset: None, filter: None };
     load.open(
-        std::iter::repeat_n(ConnectionPlan { request, role: ConnectionRole::Subscribe(group) }, count),
+        std::iter::repeat_n(PendingConnection { request, role: ConnectionRole::Subscribe(group) }, count),
         CONNECT_TIMEOUT_S,
     )?;
     Ok(group)
 }
 
-/// Adds a problem to `outcome` if the server process has exited.
-pub(super) fn check_server_alive(server: &mut ServerUnderTest, outcome: &mut CaseOutcome) {
+/// Flags the benchmark result `outcome` as unreliable if the server process has exited.
+pub(super) fn check_server_alive(server: &mut ServerUnderTest, outcome: &mut BenchmarkCaseResult) {
     if !server.is_running() {
         outcome.problems.push(format!("the server ended unexpectedly; log tail: {}", server.log_tail()));
     }

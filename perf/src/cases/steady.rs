@@ -1,10 +1,10 @@
 //! The `steady` case: publishes at a fixed rate for a long time and samples disk usage, memory and table lag.
 
-use super::runner::{CaseError, CaseRunner, check_server_alive, collect_problems};
+use super::runner::{BenchmarkCaseRunner, CaseError, check_server_alive, collect_problems};
 use crate::clock;
 use crate::load::{LoadDriver, PublishPacing};
-use crate::results::{CaseOutcome, median};
-use crate::scenario::{STREAM, SteadyStateCase};
+use crate::results::{BenchmarkCaseResult, median};
+use crate::scenario::{STREAM, SteadyStateBenchmark};
 use crate::schedule::RateSchedule;
 use crate::server::{DiskUsage, IcebergTableState, MemoryUsage, ServerUnderTest};
 
@@ -13,7 +13,7 @@ const DRAIN_S: f64 = 10.0;
 
 /// One sample of the server's disk usage, memory and table lag.
 #[derive(Debug, Clone, Copy)]
-struct SteadySample {
+struct ResourceUsageSample {
     disk: DiskUsage,
     /// Number of data files in the table's current snapshot.
     live_files: u64,
@@ -23,7 +23,11 @@ struct SteadySample {
 }
 
 /// Publishes on schedule and samples the data root every `look_every_s` seconds.
-pub(super) fn measure(runner: &CaseRunner<'_>, case: &SteadyStateCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+pub(super) fn measure(
+    runner: &BenchmarkCaseRunner<'_>,
+    case: &SteadyStateBenchmark,
+    peer: &str,
+) -> Result<BenchmarkCaseResult, CaseError> {
     let mut server = runner.start_with_lake(peer, false, case.lake.as_ref())?;
     let mut load = runner.load(&server)?;
     runner.open_publishers(&mut load, STREAM, 1)?;
@@ -49,7 +53,7 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &SteadyStateCase, peer: &st
     })?;
     load.publishing.pace = PublishPacing::Stopped;
 
-    let mut outcome = CaseOutcome::new(&case.name, peer);
+    let mut outcome = BenchmarkCaseResult::new(&case.name, peer);
     outcome.version.clone_from(&server.peer.version);
     outcome.set("rows_per_s", load.publishing.acked_rows_in_window as f64 / seconds);
     outcome.set("seconds", seconds);
@@ -69,10 +73,10 @@ pub(super) fn measure(runner: &CaseRunner<'_>, case: &SteadyStateCase, peer: &st
     Ok(outcome)
 }
 
-fn sample(server: &ServerUnderTest, case: &SteadyStateCase, begin_ns: u64, now_ns: u64) -> SteadySample {
+fn sample(server: &ServerUnderTest, case: &SteadyStateBenchmark, begin_ns: u64, now_ns: u64) -> ResourceUsageSample {
     let table = server.peer.table.as_deref().and_then(IcebergTableState::read).unwrap_or_default();
     let due_s = (table.rows / u64::from(case.batch)) as f64 / case.rate;
-    SteadySample {
+    ResourceUsageSample {
         live_files: table.files,
         disk: server.disk(),
         resident_bytes: server.memory().resident_bytes,
@@ -80,8 +84,8 @@ fn sample(server: &ServerUnderTest, case: &SteadyStateCase, begin_ns: u64, now_n
     }
 }
 
-fn report(samples: &[SteadySample], outcome: &mut CaseOutcome) {
-    let max_of = |of: fn(&SteadySample) -> u64| samples.iter().map(of).max().unwrap_or(0);
+fn report(samples: &[ResourceUsageSample], outcome: &mut BenchmarkCaseResult) {
+    let max_of = |of: fn(&ResourceUsageSample) -> u64| samples.iter().map(of).max().unwrap_or(0);
     outcome.set("trail_max_s", samples.iter().map(|sample| sample.lag_s).fold(0.0, f64::max));
     outcome.set("trail_p50_s", median(samples.iter().map(|sample| sample.lag_s).collect()).unwrap_or(f64::NAN));
     outcome.set("journal_max_mib", MemoryUsage::mib(max_of(|sample| sample.disk.journal_bytes)));
@@ -99,9 +103,9 @@ fn report(samples: &[SteadySample], outcome: &mut CaseOutcome) {
 }
 
 /// Ratio of the maximum in the second half of the samples to the maximum in the first half; 1 means no growth.
-fn late_growth(samples: &[SteadySample], of: fn(&SteadySample) -> u64) -> f64 {
+fn late_growth(samples: &[ResourceUsageSample], of: fn(&ResourceUsageSample) -> u64) -> f64 {
     let (first, second) = samples.split_at(samples.len() / 2);
-    let max_of = |samples: &[SteadySample]| samples.iter().map(of).max().unwrap_or(0) as f64;
+    let max_of = |samples: &[ResourceUsageSample]| samples.iter().map(of).max().unwrap_or(0) as f64;
     max_of(second) / max_of(first)
 }
 
@@ -111,7 +115,7 @@ mod tests {
 
     #[test]
     fn late_growth_compares_the_second_half_with_the_first() {
-        let at = |journal_bytes| SteadySample {
+        let at = |journal_bytes| ResourceUsageSample {
             disk: DiskUsage { journal_bytes, data_files: journal_bytes, ..DiskUsage::default() },
             live_files: 8,
             resident_bytes: 9,
@@ -119,7 +123,7 @@ mod tests {
         };
         let samples = [at(10), at(40), at(20), at(60)];
         assert!((late_growth(&samples, |sample| sample.disk.journal_bytes) - 1.5).abs() < 1e-9);
-        let mut outcome = CaseOutcome::new("c", "p");
+        let mut outcome = BenchmarkCaseResult::new("c", "p");
         report(&samples, &mut outcome);
         assert!((outcome.figures["late_growth"] - 1.5).abs() < 1e-9);
         assert!((outcome.figures["trail_max_s"] - 0.5).abs() < 1e-9);

@@ -6,13 +6,13 @@ use crate::server::CpuUsage;
 
 /// Duration, server CPU usage and generator utilization (0 to 1) of a measurement window.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct WindowUsage {
+pub(super) struct MeasuredCpuUsage {
     pub seconds: f64,
     pub usage: CpuUsage,
     pub generator_busy: f64,
 }
 
-impl WindowUsage {
+impl MeasuredCpuUsage {
     /// Server CPU time per event, in nanoseconds.
     pub(crate) fn cpu_ns_per(&self, events: u64) -> f64 {
         self.usage.process_ns as f64 / events as f64
@@ -31,19 +31,20 @@ impl WindowUsage {
     }
 }
 
-/// Drives `load` until `end_ns` and measures usage from `start_ns` on. Ends early when `stop` returns true.
+/// Runs the load generator's event loop until `end_ns` and measures CPU usage from `start_ns` on. Ends early when
+/// `stop` returns true.
 pub(super) fn observe(
     load: &mut LoadDriver,
     usage: impl Fn() -> CpuUsage,
     (start_ns, end_ns): (u64, u64),
     stop: impl Fn(&LoadDriver) -> bool,
-) -> Result<WindowUsage, LoadError> {
+) -> Result<MeasuredCpuUsage, LoadError> {
     load.run_until(start_ns, &stop)?;
     let (before, idle, began) = (usage(), load.idle_ns, clock::now_ns());
     load.run_until(end_ns, &stop)?;
     let (after, ended) = (usage(), clock::now_ns());
     let length = ended.saturating_sub(began).max(1) as f64;
-    Ok(WindowUsage {
+    Ok(MeasuredCpuUsage {
         seconds: length / 1e9,
         usage: after.since(before),
         generator_busy: 1.0 - ((load.idle_ns - idle) as f64 / length).min(1.0),

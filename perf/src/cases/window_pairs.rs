@@ -1,24 +1,26 @@
-//! Latency statistics over pairs of a baseline window and a treatment window.
+//! Latency statistics for A/B benchmarks, which alternate baseline measurement windows with windows under extra load.
 
 use crate::latency::LatencyRecorder;
-use crate::results::{CaseOutcome, median};
+use crate::results::{BenchmarkCaseResult, median};
 
-/// Quantiles to compare, with their figure name prefixes.
+/// Latency quantiles that are compared with the baseline, each with the prefix of its result names.
 const QUANTILES: [(&str, f64); 3] = [("p50", 0.5), ("p99", 0.99), ("p999", 0.999)];
 
-/// Latency histograms of adjacent windows, as (baseline, treatment) pairs.
+/// Latency histograms of adjacent measurement windows, as (baseline, under extra load) pairs.
 #[derive(Default)]
-pub(super) struct WindowPairs(Vec<(LatencyRecorder, LatencyRecorder)>);
+pub(super) struct PairedLatencyHistograms(Vec<(LatencyRecorder, LatencyRecorder)>);
 
-impl WindowPairs {
-    /// Adds a pair. `base` is the baseline window, regardless of which was measured first.
+impl PairedLatencyHistograms {
+    /// Adds the latency histograms of two adjacent measurement windows. `base` is the baseline, regardless of which was
+    /// measured first.
     pub(crate) fn push(&mut self, base: LatencyRecorder, other: LatencyRecorder) {
         self.0.push((base, other));
     }
 
-    /// Adds to `outcome` the pooled latency of each window kind (prefixed with `names`), the pooled ratios, and the
-    /// median and interquartile range of the per-pair ratios. Returns the pooled histograms.
-    pub(crate) fn report(&self, names: [&str; 2], outcome: &mut CaseOutcome) -> [LatencyRecorder; 2] {
+    /// Adds to the benchmark result the overall latency without and with the extra load (prefixed with `names`), the
+    /// ratios between the two, and the median and interquartile range of those ratios per pair of windows. Returns the
+    /// two merged histograms.
+    pub(crate) fn report(&self, names: [&str; 2], outcome: &mut BenchmarkCaseResult) -> [LatencyRecorder; 2] {
         let sums = self.sums();
         for (name, sum) in names.iter().zip(&sums) {
             outcome.set_distribution(&format!("{name}_"), sum.distribution(name));
@@ -39,7 +41,8 @@ impl WindowPairs {
         sums
     }
 
-    /// Merges the baseline windows into one histogram and the treatment windows into another.
+    /// Merges the latency histograms of all baseline windows into one, and those of all windows under extra load into
+    /// another.
     fn sums(&self) -> [LatencyRecorder; 2] {
         let mut sums = [LatencyRecorder::default(), LatencyRecorder::default()];
         for (base, other) in &self.0 {
@@ -79,11 +82,11 @@ mod tests {
             (0..100).for_each(|_| recorder.record(0, us * 1_000));
             recorder
         };
-        let mut pairs = WindowPairs::default();
+        let mut pairs = PairedLatencyHistograms::default();
         for (base, other) in [(100, 110), (200, 220), (100, 90_000)] {
             pairs.push(of(base), of(other));
         }
-        let mut outcome = CaseOutcome::new("c", "p");
+        let mut outcome = BenchmarkCaseResult::new("c", "p");
         let [base, other] = pairs.report(["still", "moved"], &mut outcome);
         assert_eq!((base.count(), other.count()), (300, 300));
         assert!((outcome.figures["p99_ratio"] - 1.1).abs() < 0.01, "{:?}", outcome.figures);

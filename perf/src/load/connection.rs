@@ -9,7 +9,7 @@ use crate::wire::ConnectRequest;
 
 /// The request and role of a connection to be opened.
 #[derive(Debug, Clone)]
-pub(crate) struct ConnectionPlan {
+pub(crate) struct PendingConnection {
     pub request: ConnectRequest,
     pub role: ConnectionRole,
 }
@@ -17,30 +17,30 @@ pub(crate) struct ConnectionPlan {
 /// The role a connection takes after its handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ConnectionRole {
-    /// A subscriber in the group with this index.
+    /// A subscriber connection. Holds the index of the subscriber group whose statistics it contributes to.
     Subscribe(usize),
     /// A filtered subscriber, with the indexes of its group and of its predicate within that group.
     Filter { group: usize, predicate: usize },
     /// A publisher in the driver's publisher pool.
     Publish,
-    /// Closed right after the handshake and replaced by a new connection, to measure the connection rate.
+    /// A connection that is closed right after its handshake and replaced by a new one, to measure the connection rate.
     ConnectOnly,
 }
 
 /// Lifecycle state of a connection, from TCP connect to subscriber or publisher.
 pub(super) enum ConnectionState {
-    Connecting(ConnectionPlan),
+    Connecting(PendingConnection),
     TlsHandshake {
-        plan: ConnectionPlan,
+        plan: PendingConnection,
         handshake: Box<TlsHandshake>,
     },
     Opening {
-        plan: ConnectionPlan,
+        plan: PendingConnection,
         step: u32,
     },
     Subscriber(SubscriberState),
     Publisher(usize),
-    /// Placeholder while the previous state is moved out.
+    /// Temporary placeholder while the connection's previous state is moved out during a state transition.
     Transitioning,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct SubscriberState {
     pub group: usize,
     /// Expected offset of the next message (a lower bound for filtered subscribers), if known.
     pub next_offset: Option<u64>,
-    /// Index into the group's predicates, for a filtered subscriber.
+    /// Index of this subscriber's row filter in its subscriber group's list of filters; `None` if unfiltered.
     pub predicate: Option<usize>,
 }
 

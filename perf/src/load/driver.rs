@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustls::ClientConfig;
 
-use super::connection::{ConnectionPlan, ConnectionRole, ConnectionState, LoadConnection, SubscriberState};
+use super::connection::{ConnectionRole, ConnectionState, LoadConnection, PendingConnection, SubscriberState};
 use super::http_clients::BackgroundHttpClients;
 use super::publisher::{PublishPacing, PublisherPool};
 use super::subscriber::SubscriberGroup;
@@ -58,7 +58,7 @@ pub(crate) struct LoadDriver {
     buffer: ReadBuffer,
     slots: Vec<Option<LoadConnection>>,
     free: Vec<usize>,
-    waiting: VecDeque<ConnectionPlan>,
+    waiting: VecDeque<PendingConnection>,
     opening: usize,
     failures: Vec<String>,
     /// Connections completed by [`LoadDriver::connect_repeatedly`], which opens new ones until `connect_until_ns`.
@@ -68,7 +68,7 @@ pub(crate) struct LoadDriver {
     pub publishing: PublisherPool,
     /// Cached time of the most recent clock read.
     pub now_ns: u64,
-    /// Total nanoseconds spent waiting or polling without finding an event.
+    /// Total nanoseconds that the event loop spent waiting in epoll or polling without finding an event.
     pub idle_ns: u64,
     control_reply: Vec<u8>,
     touched: Vec<usize>,
@@ -136,7 +136,7 @@ impl LoadDriver {
     /// Fails if any connection fails or they are not all open within `seconds`.
     pub(crate) fn open(
         &mut self,
-        plans: impl IntoIterator<Item = ConnectionPlan>,
+        plans: impl IntoIterator<Item = PendingConnection>,
         seconds: f64,
     ) -> Result<(), LoadError> {
         self.waiting.extend(plans);
@@ -163,7 +163,7 @@ impl LoadDriver {
         self.connects = 0;
         self.failures.clear();
         self.connect_until_ns = clock::now_ns() + clock::seconds_ns(seconds);
-        let plan = ConnectionPlan { request: request.clone(), role: ConnectionRole::ConnectOnly };
+        let plan = PendingConnection { request: request.clone(), role: ConnectionRole::ConnectOnly };
         self.waiting.extend(std::iter::repeat_n(plan, self.settings.parallel));
         let until = self.connect_until_ns;
         self.run_until(until, |_| false)?;
@@ -223,7 +223,7 @@ impl LoadDriver {
     }
 
     /// Queues a connection to be opened by the event loop, without waiting for it.
-    pub(crate) fn start_opening(&mut self, plan: ConnectionPlan) {
+    pub(crate) fn start_opening(&mut self, plan: PendingConnection) {
         self.waiting.push_back(plan);
     }
 

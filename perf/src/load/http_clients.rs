@@ -26,10 +26,11 @@ const MAX_RESPONSE_BYTES: usize = 16 << 20;
 /// Counters of the work completed by the background HTTP clients.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct HttpClientCounters {
-    /// Long-poll pages received; `events` counts server-sent events.
+    /// Number of long-poll responses received; `events` counts server-sent events.
     pub pages: u64,
     pub events: u64,
-    /// Stream changes accepted; `rounds` counts complete cycles from declaration to deletion.
+    /// Number of stream lifecycle requests that the server accepted; `rounds` counts complete cycles from creating a
+    /// stream to deleting one.
     pub changes: u64,
     pub rounds: u64,
     pub received_bytes: u64,

@@ -19,7 +19,7 @@ const WAIT_S: u32 = 30;
 pub(crate) enum HttpClientScript {
     /// Tails a stream with server-sent events.
     Events { host: String, stream: String },
-    /// Tails a stream by long-polling pages.
+    /// Follows a stream by long-polling the HTTP batch API for each next page of rows.
     Pages { host: String, stream: String, after: String },
     /// Loops: declares, serves and stops one stream through the control API, then creates and deletes another through
     /// the batch API.
@@ -32,7 +32,7 @@ pub(crate) enum HttpClientScript {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NextRequestTime {
     Now,
-    /// After a delay in nanoseconds.
+    /// Send the next request after this many nanoseconds.
     After(u64),
 }
 
@@ -43,7 +43,7 @@ pub(crate) struct StreamChurnClient {
     number: usize,
     schema: Value,
     round: u64,
-    step: ChurnStep,
+    step: StreamLifecycleStep,
     /// Request counter that makes idempotency keys unique.
     requests: u64,
     revision: String,
@@ -51,7 +51,7 @@ pub(crate) struct StreamChurnClient {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ChurnStep {
+enum StreamLifecycleStep {
     Declare,
     Serve,
     Serving,
@@ -65,7 +65,7 @@ impl HttpClientScript {
     /// Creates a churn client for streams with `schema`. `number` makes its stream names unique.
     #[must_use]
     pub(crate) fn churn(host: String, number: usize, schema: Value) -> Self {
-        let step = ChurnStep::Declare;
+        let step = StreamLifecycleStep::Declare;
         let (round, requests, revision, operation) = (0, 0, String::new(), String::new());
         Self::Churn(Box::new(StreamChurnClient { host, number, schema, round, step, requests, revision, operation }))
     }
@@ -133,12 +133,14 @@ impl StreamChurnClient {
     fn request(&mut self) -> Vec<u8> {
         let (host, name) = (&self.host, self.name());
         let change = |body: &Value| match self.step {
-            ChurnStep::Declare => ("", "If-None-Match: *".to_owned(), body.to_string()),
+            StreamLifecycleStep::Declare => ("", "If-None-Match: *".to_owned(), body.to_string()),
             _ => ("/desired", format!("If-Match: {}", self.revision), body.to_string()),
         };
         let (path, condition, body) = match self.step {
-            ChurnStep::Serving | ChurnStep::Stopping => return get(host, &self.operation, "application/json"),
-            ChurnStep::Create => {
+            StreamLifecycleStep::Serving | StreamLifecycleStep::Stopping => {
+                return get(host, &self.operation, "application/json");
+            }
+            StreamLifecycleStep::Create => {
                 let body = json!({ "name": format!("made-{name}"), "schema": self.schema }).to_string();
                 let length = body.len();
                 return format!(
@@ -147,14 +149,14 @@ impl StreamChurnClient {
                 )
                 .into_bytes();
             }
-            ChurnStep::Delete => {
+            StreamLifecycleStep::Delete => {
                 return format!("DELETE /v1/streams/made-{name} HTTP/1.1\r\nHost: {host}\r\n\r\n").into_bytes();
             }
-            ChurnStep::Declare => change(&json!({
+            StreamLifecycleStep::Declare => change(&json!({
                 "schema": self.schema, "storage_profile": "local", "initialization": "create_if_absent",
             })),
-            ChurnStep::Serve => change(&json!({ "state": "serving" })),
-            ChurnStep::Stop => change(&json!({ "state": "stopped" })),
+            StreamLifecycleStep::Serve => change(&json!({ "state": "serving" })),
+            StreamLifecycleStep::Stop => change(&json!({ "state": "stopped" })),
         };
         self.requests += 1;
         let mut out = Vec::new();
@@ -181,41 +183,49 @@ impl StreamChurnClient {
             return Ok(NextRequestTime::After(POLL_INTERVAL_NS));
         }
         match self.step {
-            ChurnStep::Declare | ChurnStep::Serve | ChurnStep::Stop => {
+            StreamLifecycleStep::Declare | StreamLifecycleStep::Serve | StreamLifecycleStep::Stop => {
                 let etag = response.head.field("etag").filter(|_| status == 200 || status == 202);
                 self.revision = etag.ok_or_else(|| unexpected(response))?.to_owned();
                 counts.changes += 1;
                 self.step = match self.step {
-                    ChurnStep::Declare => ChurnStep::Serve,
+                    StreamLifecycleStep::Declare => StreamLifecycleStep::Serve,
                     step => {
                         let id = body["operation_id"].as_str().ok_or_else(|| unexpected(response))?;
                         self.operation = format!("/control/v1/operations/{id}");
-                        if step == ChurnStep::Serve { ChurnStep::Serving } else { ChurnStep::Stopping }
+                        if step == StreamLifecycleStep::Serve {
+                            StreamLifecycleStep::Serving
+                        } else {
+                            StreamLifecycleStep::Stopping
+                        }
                     }
                 };
                 Ok(NextRequestTime::Now)
             }
-            ChurnStep::Serving | ChurnStep::Stopping => match body["status"].as_str() {
+            StreamLifecycleStep::Serving | StreamLifecycleStep::Stopping => match body["status"].as_str() {
                 Some("succeeded") => {
-                    self.step = if self.step == ChurnStep::Serving { ChurnStep::Stop } else { ChurnStep::Create };
+                    self.step = if self.step == StreamLifecycleStep::Serving {
+                        StreamLifecycleStep::Stop
+                    } else {
+                        StreamLifecycleStep::Create
+                    };
                     Ok(NextRequestTime::Now)
                 }
                 Some("accepted" | "running") => Ok(NextRequestTime::After(POLL_INTERVAL_NS)),
                 _ => Err(unexpected(response)),
             },
-            ChurnStep::Create if status == 201 => {
+            StreamLifecycleStep::Create if status == 201 => {
                 counts.changes += 1;
-                self.step = ChurnStep::Delete;
+                self.step = StreamLifecycleStep::Delete;
                 Ok(NextRequestTime::Now)
             }
-            ChurnStep::Delete if status == 202 => {
+            StreamLifecycleStep::Delete if status == 202 => {
                 counts.changes += 1;
                 counts.rounds += 1;
                 self.round += 1;
-                self.step = ChurnStep::Declare;
+                self.step = StreamLifecycleStep::Declare;
                 Ok(NextRequestTime::Now)
             }
-            ChurnStep::Create | ChurnStep::Delete => Err(unexpected(response)),
+            StreamLifecycleStep::Create | StreamLifecycleStep::Delete => Err(unexpected(response)),
         }
     }
 }

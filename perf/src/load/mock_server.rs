@@ -16,7 +16,7 @@ pub(super) enum InjectedFault {
     Lose(u64),
     /// All subscribers are closed with code 4429 after the row with this offset.
     DropAfter(u64),
-    /// Every publish frame is rejected.
+    /// The mock server rejects every publish frame.
     Refuse,
 }
 

@@ -12,9 +12,9 @@ mod subscriber;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use connection::{ConnectionPlan, ConnectionRole};
+pub(crate) use connection::{ConnectionRole, PendingConnection};
 pub(crate) use driver::{LoadDriver, LoadError, LoadSettings};
 pub(crate) use http_clients::{BackgroundHttpClients, HttpClientCounters};
 pub(crate) use http_script::HttpClientScript;
 pub(crate) use publisher::PublishPacing;
-pub(crate) use subscriber::{OffsetOrder, RowPredicate, SubscriberGroup};
+pub(crate) use subscriber::{ExpectedOffsetOrder, RowPredicate, SubscriberGroup};

@@ -19,13 +19,13 @@ const MAX_WAITING_BYTES: usize = 64 << 20;
 /// Maximum bytes of scheduled frames serialized before returning to the event loop.
 const BYTES_PER_ITERATION: usize = 256 << 10;
 
-/// Number of rows after which prebuilding returns to the event loop.
+/// Number of rows serialized ahead of time before control returns to the event loop.
 const PREBUILT_ROWS_PER_ITERATION: u32 = 32;
 
 /// Determines when publishers send frames.
 #[derive(Debug)]
 pub(crate) enum PublishPacing {
-    /// No frames are sent.
+    /// The publishers are paused and send no frames.
     Stopped,
     /// Open loop: frames are sent at their scheduled times, round-robin over the publishers.
     Rate(RateSchedule),
@@ -58,9 +58,9 @@ pub(crate) struct PublisherPool {
     pub send_buffer_overflowed: bool,
     /// If set, only the publishers of this stream send.
     selected_stream: Option<String>,
-    /// Indexes into `members` of the publishers that currently send.
+    /// Indexes into `members` of the publishers that are currently allowed to send.
     selected: Vec<usize>,
-    /// Publishers that may have fewer prebuilt frames than their window size.
+    /// Publishers whose supply of pre-serialized frames may be smaller than their in-flight limit and needs refilling.
     prebuild_queue: VecDeque<usize>,
     pub(super) writer: RowWriter,
     pub(super) keys: MaskKeyGenerator,
@@ -120,7 +120,7 @@ impl PublisherPool {
         self.acked_rows_in_window = 0;
     }
 
-    /// Records the window's still unacknowledged frames with the maximum latency.
+    /// Records the maximum latency for each publish frame of the measurement window that is still unacknowledged.
     pub(crate) fn record_unacknowledged(&mut self) {
         for oldest in self.members.iter().flat_map(|member| &member.pending) {
             self.acks.record(oldest.due_ns, u64::MAX);

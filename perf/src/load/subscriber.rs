@@ -5,14 +5,14 @@ use std::ops::Range;
 use super::connection::SubscriberState;
 use crate::latency::LatencyRecorder;
 use crate::row::IntegerColumnReader;
-use crate::wire::{MessageSink, WireError, WireProtocol};
+use crate::wire::{MessageScanContext, WireError, WireProtocol};
 
 /// Maximum bytes of an invalid message quoted in a problem report.
 const SHOWN_BYTES: usize = 200;
 
 /// The ordering that offsets must follow on each connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OffsetOrder {
+pub(crate) enum ExpectedOffsetOrder {
     /// Offsets increase by exactly one: no gaps and no duplicates.
     Contiguous,
     /// Offsets increase strictly; gaps are allowed, as with a filter.
@@ -29,7 +29,7 @@ pub(crate) struct RowPredicate {
 /// A set of subscribers whose message counts and latencies are aggregated.
 #[derive(Debug)]
 pub(crate) struct SubscriberGroup {
-    pub order: OffsetOrder,
+    pub order: ExpectedOffsetOrder,
     /// Filters of the group's subscribers. The first message of each read is checked against the subscriber's filter.
     pub predicates: Vec<RowPredicate>,
     /// Latency of every n-th message; quantiles are computed from this sample.
@@ -57,14 +57,15 @@ pub(crate) struct SubscriberGroup {
 }
 
 impl SubscriberGroup {
-    /// Records `count` lost messages, scaled down by the sampling interval.
+    /// Adds `count` lost messages to the latency histogram at the maximum latency. The count is divided by the sampling
+    /// interval, because received messages are sampled too.
     pub(crate) fn record_lost(&mut self, count: u64) {
         self.latency.record_lost(count.div_ceil(self.every));
     }
 
     /// Creates a group that samples the latency of one in `every` messages.
     #[must_use]
-    pub(crate) fn new(every: u64, order: OffsetOrder) -> Self {
+    pub(crate) fn new(every: u64, order: ExpectedOffsetOrder) -> Self {
         Self {
             order,
             predicates: Vec::new(),
@@ -112,7 +113,7 @@ impl SubscriberGroup {
                 latency.record(stamp, now_ns);
             }
         };
-        let mut sink = MessageSink { left: &mut self.left, every: self.every, sampled: &mut sampled, response };
+        let mut sink = MessageScanContext { left: &mut self.left, every: self.every, sampled: &mut sampled, response };
         let found = wire.messages(bytes, &mut sink)?;
         if found.messages == 0 {
             return Ok(found.used);
@@ -124,7 +125,8 @@ impl SubscriberGroup {
             self.bytes_in_window += found.used as u64;
             self.reads_in_window += 1;
         }
-        // `first` is empty when the protocol counted messages without decoding them (compressed frames).
+        // Compressed frames are counted without being decoded, in which case `found.first` is empty and there is no row
+        // to check.
         if !found.first.is_empty() {
             self.check_first(reader, found.first, stamps, now_ns);
         }
@@ -165,10 +167,10 @@ impl SubscriberGroup {
     fn check_order(&mut self, reader: &mut SubscriberState, first: u64, last: u64, messages: u64) {
         let expected = reader.next_offset;
         let is_valid = match self.order {
-            OffsetOrder::Contiguous => {
+            ExpectedOffsetOrder::Contiguous => {
                 expected.is_none_or(|next| first == next) && last.wrapping_sub(first) == messages - 1
             }
-            OffsetOrder::Increasing => {
+            ExpectedOffsetOrder::Increasing => {
                 expected.is_none_or(|next| first >= next) && last.wrapping_sub(first) >= messages - 1
             }
         };
@@ -206,7 +208,7 @@ mod tests {
 
     #[test]
     fn counts_and_times_messages_of_the_window() {
-        let mut group = SubscriberGroup::new(2, OffsetOrder::Contiguous);
+        let mut group = SubscriberGroup::new(2, ExpectedOffsetOrder::Contiguous);
         let mut reader = SubscriberState { group: 0, next_offset: Some(1), predicate: None };
         group.open_window(100..200);
         let bytes = frames(&[1, 2, 3], 150);
@@ -228,7 +230,7 @@ mod tests {
             (r#"{"event_ts":1}"#, Some("does not match")),
             (r#"{"c":4}"#, Some("without a timestamp column")),
         ] {
-            let mut group = SubscriberGroup::new(1_000, OffsetOrder::Increasing);
+            let mut group = SubscriberGroup::new(1_000, ExpectedOffsetOrder::Increasing);
             group.predicates =
                 [1, 3].map(|c| RowPredicate { column: IntegerColumnReader::of("c"), values: vec![c, c + 1] }).into();
             let text = format!("[1,1,{row}]");
@@ -242,13 +244,13 @@ mod tests {
     #[test]
     fn gaps_and_duplicates_are_faults() {
         for (reads, order, faults) in [
-            (vec![vec![1, 2], vec![3]], OffsetOrder::Contiguous, 0),
-            (vec![vec![1, 2], vec![4]], OffsetOrder::Contiguous, 1),
-            (vec![vec![1, 3]], OffsetOrder::Contiguous, 1),
-            (vec![vec![1, 2], vec![2]], OffsetOrder::Contiguous, 1),
-            (vec![vec![2]], OffsetOrder::Contiguous, 1),
-            (vec![vec![1, 30], vec![40]], OffsetOrder::Increasing, 0),
-            (vec![vec![1, 30], vec![30]], OffsetOrder::Increasing, 1),
+            (vec![vec![1, 2], vec![3]], ExpectedOffsetOrder::Contiguous, 0),
+            (vec![vec![1, 2], vec![4]], ExpectedOffsetOrder::Contiguous, 1),
+            (vec![vec![1, 3]], ExpectedOffsetOrder::Contiguous, 1),
+            (vec![vec![1, 2], vec![2]], ExpectedOffsetOrder::Contiguous, 1),
+            (vec![vec![2]], ExpectedOffsetOrder::Contiguous, 1),
+            (vec![vec![1, 30], vec![40]], ExpectedOffsetOrder::Increasing, 0),
+            (vec![vec![1, 30], vec![30]], ExpectedOffsetOrder::Increasing, 1),
         ] {
             let mut group = SubscriberGroup::new(1, order);
             let mut reader = SubscriberState { group: 0, next_offset: Some(1), predicate: None };

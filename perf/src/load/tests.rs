@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use super::mock_server::{self, InjectedFault};
 use crate::clock;
 use crate::load::{
-    ConnectionPlan, ConnectionRole, LoadDriver, LoadSettings, OffsetOrder, PublishPacing, SubscriberGroup,
+    ConnectionRole, ExpectedOffsetOrder, LoadDriver, LoadSettings, PendingConnection, PublishPacing, SubscriberGroup,
 };
 use crate::row::{RowWriter, trade};
 use crate::schedule::RateSchedule;
@@ -19,16 +19,16 @@ fn load(address: SocketAddr, spin: bool) -> LoadDriver {
 
 fn subscribe(load: &mut LoadDriver, count: usize, offset: Option<u64>) -> usize {
     let group = load.groups.len();
-    load.groups.push(SubscriberGroup::new(1, OffsetOrder::Contiguous));
+    load.groups.push(SubscriberGroup::new(1, ExpectedOffsetOrder::Contiguous));
     let request = ConnectRequest::Subscribe { stream: "trades".into(), offset, filter: None };
-    load.open(std::iter::repeat_n(ConnectionPlan { request, role: ConnectionRole::Subscribe(group) }, count), 10.0)
+    load.open(std::iter::repeat_n(PendingConnection { request, role: ConnectionRole::Subscribe(group) }, count), 10.0)
         .unwrap();
     group
 }
 
 fn publisher(load: &mut LoadDriver, identity: Option<&str>) {
     let request = ConnectRequest::Publish { stream: "trades".into(), publisher: identity.map(Into::into) };
-    load.open([ConnectionPlan { request, role: ConnectionRole::Publish }], 10.0).unwrap();
+    load.open([PendingConnection { request, role: ConnectionRole::Publish }], 10.0).unwrap();
 }
 
 fn after(seconds: f64) -> u64 {
@@ -164,8 +164,8 @@ fn connect_repeatedly_counts_completed_handshakes() {
 fn connecting_to_a_closed_port_is_an_error() {
     let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let mut load = load(address, false);
-    load.groups.push(SubscriberGroup::new(1, OffsetOrder::Contiguous));
+    load.groups.push(SubscriberGroup::new(1, ExpectedOffsetOrder::Contiguous));
     let request = ConnectRequest::Subscribe { stream: "trades".into(), offset: None, filter: None };
-    let error = load.open([ConnectionPlan { request, role: ConnectionRole::Subscribe(0) }], 5.0).unwrap_err();
+    let error = load.open([PendingConnection { request, role: ConnectionRole::Subscribe(0) }], 5.0).unwrap_err();
     assert!(error.to_string().starts_with("1 of 1 connections did not open"), "{error}");
 }

@@ -75,7 +75,8 @@ pub(crate) fn scan<'b>(
     let mut scanned = ScannedFrames { size: 0, frames: 0, first: &[], last: &[] };
     let mut at = 0;
     let mut countdown = *left;
-    // Fragments and control frames have a different first byte, so one comparison excludes both.
+    // Only an unfragmented text frame starts with the byte FIN | TEXT, so one comparison excludes both fragments and
+    // control frames.
     while let Some(&[head, length]) = bytes.get(at..at + 2).and_then(|two| <&[u8; 2]>::try_from(two).ok()) {
         if head != 0x80 | opcode::TEXT {
             break;
@@ -108,7 +109,7 @@ pub(crate) fn scan<'b>(
 /// Summary of the frames consumed by [`scan`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ScannedFrames<'b> {
-    /// Bytes consumed.
+    /// Total size of the scanned WebSocket frames, in bytes.
     pub size: usize,
     pub frames: u64,
     /// Payload of the first frame; `first` and `last` are empty if no frame was consumed.

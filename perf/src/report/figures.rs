@@ -1,8 +1,8 @@
-//! The figures that reports show for each case kind, and their labels.
+//! The metrics that reports show for each kind of benchmark case, and their labels.
 
 use crate::scenario::BenchmarkCase;
 
-/// Returns the (figure name, label) pairs for a case, in table order.
+/// Returns the (metric name, display label) pairs for a benchmark case, in the order of the report table.
 pub(super) fn labels_for(case_spec: &BenchmarkCase) -> &'static [(&'static str, &'static str)] {
     match case_spec {
         BenchmarkCase::Fanout(_) => FANOUT,
@@ -20,15 +20,15 @@ pub(super) fn labels_for(case_spec: &BenchmarkCase) -> &'static [(&'static str, 
     }
 }
 
-/// Returns the label of a figure, falling back to its name.
+/// Returns the display label of a benchmark metric, falling back to its name.
 #[must_use]
 pub(crate) fn label<'n>(case_spec: &BenchmarkCase, figure: &'n str) -> &'n str {
     labels_for(case_spec).iter().find(|(name, _)| *name == figure).map_or(figure, |(_, label)| label)
 }
 
-type FigureLabels = &'static [(&'static str, &'static str)];
+type ReportMetricLabels = &'static [(&'static str, &'static str)];
 
-const FANOUT: FigureLabels = &[
+const FANOUT: ReportMetricLabels = &[
     ("p50_ms", "latency p50, ms"),
     ("p99_ms", "latency p99, ms"),
     ("p999_ms", "latency p99.9, ms"),
@@ -47,7 +47,7 @@ const FANOUT: FigureLabels = &[
     ("peak_mib", "peak RSS, MiB"),
 ];
 
-const LADDER: FigureLabels = &[
+const LADDER: ReportMetricLabels = &[
     ("deliveries_per_s", "max sustained deliveries/s"),
     ("cpu_ns_per_frame", "server CPU per delivery at that rate, ns"),
     ("p50_ms", "latency p50 at that rate, ms"),
@@ -58,7 +58,7 @@ const LADDER: FigureLabels = &[
     ("generator_busy_pct", "generator busy at that rate, %"),
 ];
 
-const PUBLISH: FigureLabels = &[
+const PUBLISH: ReportMetricLabels = &[
     ("rows_per_s", "rows/s"),
     ("ack_p50_ms", "acknowledged p50, ms"),
     ("ack_p99_ms", "acknowledged p99, ms"),
@@ -68,14 +68,14 @@ const PUBLISH: FigureLabels = &[
     ("server_busy_pct", "server CPU, %"),
 ];
 
-const REPLAY: FigureLabels = &[
+const REPLAY: ReportMetricLabels = &[
     ("rows_per_s", "total rows/s"),
     ("cpu_ns_per_row", "server CPU per row, ns"),
     ("greeting_ms", "time to open all connections, ms"),
     ("peak_mib", "peak RSS, MiB"),
 ];
 
-const IDLE: FigureLabels = &[
+const IDLE: ReportMetricLabels = &[
     ("greeting_ms", "from exec to first greeting, ms"),
     ("memory_mib", "RSS after start, MiB"),
     ("memory_idle_mib", "RSS with idle subscribers, MiB"),
@@ -91,7 +91,7 @@ const IDLE: FigureLabels = &[
     ("memory_after_connects_mib", "RSS after connects, MiB"),
 ];
 
-const DISTURB: FigureLabels = &[
+const DISTURB: ReportMetricLabels = &[
     ("quiet_p50_ms", "quiet p50, ms"),
     ("disturbed_p50_ms", "disturbed p50, ms"),
     ("quiet_p99_ms", "quiet p99, ms"),
@@ -115,7 +115,7 @@ const DISTURB: FigureLabels = &[
     ("memory_mib", "RSS at the end, MiB"),
 ];
 
-const FLOOR: FigureLabels = &[
+const FLOOR: ReportMetricLabels = &[
     ("cpu_us_per_send", "CPU per send, µs"),
     ("cpu_ns_per_frame", "CPU per frame, ns"),
     ("deliveries_per_s", "frames/s"),
@@ -127,7 +127,7 @@ const FLOOR: FigureLabels = &[
     ("generator_busy_pct", "generator busy, %"),
 ];
 
-const FSYNC: FigureLabels = &[
+const FSYNC: ReportMetricLabels = &[
     ("p50_ms", "p50, ms"),
     ("p99_ms", "p99, ms"),
     ("p999_ms", "p99.9, ms"),
@@ -135,14 +135,14 @@ const FSYNC: FigureLabels = &[
     ("syncs_per_s", "syncs/s"),
 ];
 
-const INGEST: FigureLabels = &[
+const INGEST: ReportMetricLabels = &[
     ("rows_per_s", "rows/s"),
     ("seconds", "seconds"),
     ("cpu_ns_per_row", "CPU per row, ns"),
     ("peak_mib", "peak RSS, MiB"),
 ];
 
-const STEADY: FigureLabels = &[
+const STEADY: ReportMetricLabels = &[
     ("rows_per_s", "rows/s"),
     ("seconds", "seconds"),
     ("ack_p50_ms", "acknowledged p50, ms"),
@@ -163,7 +163,7 @@ const STEADY: FigureLabels = &[
     ("peak_mib", "peak RSS, MiB"),
 ];
 
-const MOVING: FigureLabels = &[
+const MOVING: ReportMetricLabels = &[
     ("still_p50_ms", "p50 without maintenance, ms"),
     ("moved_p50_ms", "p50 with maintenance, ms"),
     ("p50_ratio", "p50 with / without maintenance"),
@@ -189,7 +189,7 @@ const MOVING: FigureLabels = &[
     ("peak_mib", "peak RSS, MiB"),
 ];
 
-const OPEN: FigureLabels = &[
+const OPEN: ReportMetricLabels = &[
     ("files", "files"),
     ("greeting_ms", "from exec to first greeting, ms"),
     ("first_row_ms", "from connecting to the first row, ms"),

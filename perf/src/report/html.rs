@@ -7,8 +7,8 @@ use super::format::number;
 use super::markdown::{peers_for, remarks};
 use super::plots;
 use super::svg::{colour, escape};
-use super::targets::{TargetStatus, verdicts};
-use crate::results::RunResult;
+use super::targets::{PerformanceTargetStatus, verdicts};
+use crate::results::BenchmarkRunResult;
 use crate::scenario::BenchmarkCase;
 
 const STYLE: &str = "
@@ -27,7 +27,7 @@ code{font-size:13px}
 
 /// Renders all runs as one HTML page.
 #[must_use]
-pub(crate) fn page(runs: &[RunResult]) -> String {
+pub(crate) fn page(runs: &[BenchmarkRunResult]) -> String {
     let mut out = format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width\">\
          <title>Benchmark results</title><style>{STYLE}</style><h1>Benchmark results</h1>"
@@ -54,7 +54,7 @@ pub(crate) fn page(runs: &[RunResult]) -> String {
     out
 }
 
-fn scenario(out: &mut String, run: &RunResult) {
+fn scenario(out: &mut String, run: &BenchmarkRunResult) {
     let _ = write!(
         out,
         "<h2 id=\"{0}\">{0}: {1}</h2><p><code>{2}</code></p>",
@@ -75,7 +75,7 @@ fn scenario(out: &mut String, run: &RunResult) {
     }
 }
 
-fn case(out: &mut String, run: &RunResult, case_spec: &BenchmarkCase) {
+fn case(out: &mut String, run: &BenchmarkRunResult, case_spec: &BenchmarkCase) {
     let peers = peers_for(run, case_spec.name());
     if peers.is_empty() {
         return;
@@ -100,7 +100,7 @@ fn case(out: &mut String, run: &RunResult, case_spec: &BenchmarkCase) {
     let _ = write!(out, "</table><div class=\"plots\">{plots}</div>");
 }
 
-fn targets(out: &mut String, run: &RunResult) {
+fn targets(out: &mut String, run: &BenchmarkRunResult) {
     let verdicts = verdicts(run);
     if verdicts.is_empty() {
         return;
@@ -110,7 +110,11 @@ fn targets(out: &mut String, run: &RunResult) {
         let case_spec = run.scenario.cases.iter().find(|case_spec| case_spec.name() == verdict.case);
         let label = case_spec.map_or(verdict.figure.as_str(), |case_spec| label(case_spec, &verdict.figure));
         let word = verdict.status.word();
-        let class = if matches!(verdict.status, TargetStatus::Met | TargetStatus::Missed) { word } else { "" };
+        let class = if matches!(verdict.status, PerformanceTargetStatus::Met | PerformanceTargetStatus::Missed) {
+            word
+        } else {
+            ""
+        };
         let _ = write!(
             out,
             "<tr><td>{}: {}</td><td>{}</td><td>{}</td><td class=\"{class}\">{word}</td></tr>",

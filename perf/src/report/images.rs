@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use super::plots;
 use super::svg::{SvgPlot, WIDTH, escape};
-use crate::results::RunResult;
+use crate::results::BenchmarkRunResult;
 
 const STYLE: &str = "<style>text{font:12px system-ui,sans-serif;fill:#1f2328}.title{font-weight:600;font-size:13px}\
 .grid{stroke:#8884}@media (prefers-color-scheme:dark){text{fill:#e6edf3}}</style>";
@@ -14,7 +14,7 @@ const GAP: f64 = 24.0;
 
 /// Renders the `[[highlight]]` bar charts of all runs as one image; `None` if there are none.
 #[must_use]
-pub(crate) fn overview(runs: &[RunResult]) -> Option<String> {
+pub(crate) fn overview(runs: &[BenchmarkRunResult]) -> Option<String> {
     let plots = runs.iter().flat_map(|run| {
         let highlights = run.scenario.highlights.iter();
         highlights.filter_map(|one| plots::figure_bars(run, &one.case, &one.figure, &one.title))
@@ -24,7 +24,7 @@ pub(crate) fn overview(runs: &[RunResult]) -> Option<String> {
 
 /// Renders all plots of a run as one image; `None` if it has no plots.
 #[must_use]
-pub(crate) fn scenario_image(run: &RunResult) -> Option<String> {
+pub(crate) fn scenario_image(run: &BenchmarkRunResult) -> Option<String> {
     let plots: Vec<SvgPlot> =
         run.scenario.cases.iter().flat_map(|case_spec| plots::case_plots(run, case_spec)).collect();
     picture(&run.scenario.title, &plots)

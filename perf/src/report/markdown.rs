@@ -4,13 +4,13 @@ use std::fmt::Write;
 
 use super::figures::{label, labels_for};
 use super::format::number;
-use super::targets::{TargetStatus, TargetVerdict, verdicts};
-use crate::results::{RunResult, STOLEN};
+use super::targets::{PerformanceTargetResult, PerformanceTargetStatus, verdicts};
+use crate::results::{BenchmarkRunResult, STOLEN};
 use crate::scenario::BenchmarkCase;
 
 /// Renders all runs as Markdown without a top-level heading. `picture` returns the link to a run's plot image, if any.
 #[must_use]
-pub(crate) fn document(runs: &[RunResult], picture: impl Fn(&RunResult) -> Option<String>) -> String {
+pub(crate) fn document(runs: &[BenchmarkRunResult], picture: impl Fn(&BenchmarkRunResult) -> Option<String>) -> String {
     let mut out = String::new();
     summary(&mut out, runs);
     machine(&mut out, runs);
@@ -22,14 +22,14 @@ pub(crate) fn document(runs: &[RunResult], picture: impl Fn(&RunResult) -> Optio
     out
 }
 
-/// Writes a summary table with one row per target of every run.
-fn summary(out: &mut String, runs: &[RunResult]) {
-    let all: Vec<(&RunResult, TargetVerdict)> =
+/// Writes a summary table with one row per performance target of every benchmark run.
+fn summary(out: &mut String, runs: &[BenchmarkRunResult]) {
+    let all: Vec<(&BenchmarkRunResult, PerformanceTargetResult)> =
         runs.iter().flat_map(|run| verdicts(run).into_iter().map(move |verdict| (run, verdict))).collect();
     if all.is_empty() {
         return;
     }
-    let met = all.iter().filter(|(_, verdict)| verdict.status == TargetStatus::Met).count();
+    let met = all.iter().filter(|(_, verdict)| verdict.status == PerformanceTargetStatus::Met).count();
     let _ = writeln!(out, "{met} of {} targets are met.\n", all.len());
     let _ = writeln!(out, "| | target | bound | measured | |\n|---|---|---|---|---|");
     for (run, verdict) in &all {
@@ -38,7 +38,7 @@ fn summary(out: &mut String, runs: &[RunResult]) {
     out.push('\n');
 }
 
-fn machine(out: &mut String, runs: &[RunResult]) {
+fn machine(out: &mut String, runs: &[BenchmarkRunResult]) {
     let Some(run) = runs.first() else { return };
     let host = &run.host;
     let virtual_machine = if host.hypervisor { ", a virtual machine" } else { "" };
@@ -67,8 +67,9 @@ fn machine(out: &mut String, runs: &[RunResult]) {
     );
 }
 
-/// Writes one scenario's section. `other_processor` is set if it ran on a different processor than the first run.
-fn scenario(out: &mut String, run: &RunResult, other_processor: Option<&str>, picture: Option<String>) {
+/// Writes the report section for one benchmark scenario. `other_processor` is set if it ran on a different CPU model
+/// than the report's first scenario.
+fn scenario(out: &mut String, run: &BenchmarkRunResult, other_processor: Option<&str>, picture: Option<String>) {
     let _ = writeln!(out, "### {}: {}\n", run.scenario.name, run.scenario.title);
     let _ = writeln!(out, "`{}`\n", run.command);
     if let Some(processor) = other_processor {
@@ -93,7 +94,7 @@ fn scenario(out: &mut String, run: &RunResult, other_processor: Option<&str>, pi
     }
 }
 
-fn case(out: &mut String, run: &RunResult, case_spec: &BenchmarkCase) {
+fn case(out: &mut String, run: &BenchmarkRunResult, case_spec: &BenchmarkCase) {
     let peers = peers_for(run, case_spec.name());
     if peers.is_empty() {
         return;
@@ -111,8 +112,8 @@ fn case(out: &mut String, run: &RunResult, case_spec: &BenchmarkCase) {
     out.push('\n');
 }
 
-/// Returns the peers that have results for a case, in measurement order.
-pub(super) fn peers_for<'r>(run: &'r RunResult, case: &str) -> Vec<&'r str> {
+/// Returns the names of the servers that have results for a benchmark case, in measurement order.
+pub(super) fn peers_for<'r>(run: &'r BenchmarkRunResult, case: &str) -> Vec<&'r str> {
     let mut peers: Vec<&str> = Vec::new();
     for outcome in run.outcomes.iter().filter(|outcome| outcome.case == case) {
         if !peers.contains(&outcome.peer.as_str()) {
@@ -122,7 +123,7 @@ pub(super) fn peers_for<'r>(run: &'r RunResult, case: &str) -> Vec<&'r str> {
     peers
 }
 
-fn targets(out: &mut String, run: &RunResult) {
+fn targets(out: &mut String, run: &BenchmarkRunResult) {
     let verdicts = verdicts(run);
     if verdicts.is_empty() {
         return;
@@ -134,12 +135,13 @@ fn targets(out: &mut String, run: &RunResult) {
     out.push('\n');
 }
 
-/// Formats the table cells for a target: label, bound, measured value and status.
-fn line(run: &RunResult, verdict: &TargetVerdict) -> String {
+/// Formats the report table cells for a performance target: label, required bound, measured value and whether it was
+/// met.
+fn line(run: &BenchmarkRunResult, verdict: &PerformanceTargetResult) -> String {
     let case_spec = run.scenario.cases.iter().find(|case_spec| case_spec.name() == verdict.case);
     let label = case_spec.map_or(verdict.figure.as_str(), |case_spec| label(case_spec, &verdict.figure));
     let met = match verdict.status {
-        TargetStatus::Missed => "**missed**",
+        PerformanceTargetStatus::Missed => "**missed**",
         other => other.word(),
     };
     let reached = verdict.reached.map_or("–".to_owned(), number);
@@ -147,7 +149,7 @@ fn line(run: &RunResult, verdict: &TargetVerdict) -> String {
 }
 
 /// Returns a run's problems, bottleneck warnings and skipped cases, one line each.
-pub(super) fn remarks(run: &RunResult) -> Vec<String> {
+pub(super) fn remarks(run: &BenchmarkRunResult) -> Vec<String> {
     let problems_of = run.outcomes.iter().flat_map(|outcome| {
         let problems = run.problems_of(outcome).map(str::to_owned).chain(outcome.bottleneck_warnings());
         problems.map(move |problem| format!("{}, {}: {problem}", outcome.case, outcome.peer))

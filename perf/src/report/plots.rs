@@ -2,11 +2,11 @@
 
 use super::markdown::peers_for;
 use super::svg::{self, PlotAxis, PlotSeries, SvgPlot};
-use crate::results::{CaseOutcome, RunResult};
+use crate::results::{BenchmarkCaseResult, BenchmarkRunResult};
 use crate::scenario::BenchmarkCase;
 
-/// Returns the plots for a case; empty for kinds that only have a table.
-pub(super) fn case_plots(run: &RunResult, case_spec: &BenchmarkCase) -> Vec<SvgPlot> {
+/// Returns the plots for a benchmark case; empty for kinds of case that are reported only as a table.
+pub(super) fn case_plots(run: &BenchmarkRunResult, case_spec: &BenchmarkCase) -> Vec<SvgPlot> {
     match case_spec {
         BenchmarkCase::Fanout(_) | BenchmarkCase::Idle(_) => {
             let curves =
@@ -22,7 +22,7 @@ pub(super) fn case_plots(run: &RunResult, case_spec: &BenchmarkCase) -> Vec<SvgP
         }
         BenchmarkCase::Disturb(_) | BenchmarkCase::Moving(_) => {
             let alone = peers_for(run, case_spec.name()).len() == 1;
-            let named = |outcome: &CaseOutcome, name: &str| {
+            let named = |outcome: &BenchmarkCaseResult, name: &str| {
                 Some(if alone { name.to_owned() } else { format!("{}, {name}", outcome.peer) })
             };
             vec![latency(&format!("{}: live subscribers", case_spec.name()), curves(run, case_spec.name(), named))]
@@ -39,8 +39,13 @@ pub(super) fn case_plots(run: &RunResult, case_spec: &BenchmarkCase) -> Vec<SvgP
     .collect()
 }
 
-/// Returns the latency curves of the first repeat. `name` labels a curve, or returns `None` to omit it.
-fn curves(run: &RunResult, case: &str, name: impl Fn(&CaseOutcome, &str) -> Option<String>) -> Vec<PlotSeries> {
+/// Returns the latency percentile curves from the first repeat of a benchmark case. `name` labels a curve, or returns
+/// `None` to omit it.
+fn curves(
+    run: &BenchmarkRunResult,
+    case: &str,
+    name: impl Fn(&BenchmarkCaseResult, &str) -> Option<String>,
+) -> Vec<PlotSeries> {
     let outcomes = run.outcomes.iter().filter(|outcome| outcome.case == case && outcome.repeat == 1);
     outcomes
         .flat_map(|outcome| {
@@ -68,12 +73,12 @@ fn latency(title: &str, series: Vec<PlotSeries>) -> Option<SvgPlot> {
     Some(svg::lines(title, &x, &y, &series))
 }
 
-fn bars(run: &RunResult, case: &str, figure: &str, unit: &str) -> Option<SvgPlot> {
+fn bars(run: &BenchmarkRunResult, case: &str, figure: &str, unit: &str) -> Option<SvgPlot> {
     figure_bars(run, case, figure, &format!("{case}: {unit}"))
 }
 
-/// Builds a bar chart of one figure with a bar per peer.
-pub(super) fn figure_bars(run: &RunResult, case: &str, figure: &str, title: &str) -> Option<SvgPlot> {
+/// Builds a bar chart of one benchmark metric, with a bar per server.
+pub(super) fn figure_bars(run: &BenchmarkRunResult, case: &str, figure: &str, title: &str) -> Option<SvgPlot> {
     let values: Vec<(String, f64)> = peers_for(run, case)
         .into_iter()
         .filter_map(|peer| Some((peer.to_owned(), run.figure(case, peer, figure)?)))
@@ -81,11 +86,11 @@ pub(super) fn figure_bars(run: &RunResult, case: &str, figure: &str, title: &str
     (!values.is_empty()).then(|| svg::bars(title, &values))
 }
 
-/// Plots p99 latency and CPU cost against the delivery rate, for the sustained steps only.
-fn ladder(run: &RunResult, case: &str) -> Vec<Option<SvgPlot>> {
-    let outcomes: Vec<&CaseOutcome> =
+/// Plots p99 latency and CPU cost against the delivery rate, for the rates that the server sustained.
+fn ladder(run: &BenchmarkRunResult, case: &str) -> Vec<Option<SvgPlot>> {
+    let outcomes: Vec<&BenchmarkCaseResult> =
         run.outcomes.iter().filter(|outcome| outcome.case == case && outcome.repeat == 1).collect();
-    let plot = |title: &str, label: &str, value: fn(&crate::results::LadderStep) -> f64| {
+    let plot = |title: &str, label: &str, value: fn(&crate::results::RateStepMeasurement) -> f64| {
         let series: Vec<PlotSeries> = outcomes
             .iter()
             .map(|outcome| {

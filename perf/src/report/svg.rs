@@ -49,11 +49,11 @@ const BOTTOM: f64 = 46.0;
 /// Series colours, chosen to be distinguishable on light and dark backgrounds.
 const COLOURS: [&str; 8] = ["#2a6fdb", "#e0652b", "#2f9e62", "#9456c9", "#c8951a", "#d0417e", "#3aa3a3", "#7a7a7a"];
 
-/// Peers that get the same colour in every plot.
+/// Benchmarked servers that get the same colour in every plot.
 const FIXED_COLOUR_PEERS: [&str; 6] =
     ["streamcast-uring", "redis", "jetstream", "jetstream-republish", "nchan", "reference"];
 
-/// Returns a series' colour: fixed for known peers, otherwise chosen by its index `at`.
+/// Returns the colour of a plot series: fixed for known servers, otherwise chosen by its index `at`.
 pub(super) fn colour(name: &str, at: usize) -> &'static str {
     COLOURS[FIXED_COLOUR_PEERS.iter().position(|known| *known == name).unwrap_or(at) % COLOURS.len()]
 }

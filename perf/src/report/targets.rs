@@ -1,34 +1,35 @@
 //! Evaluates a scenario's performance targets against its results.
 
 use crate::report::number;
-use crate::results::{RunResult, median};
+use crate::results::{BenchmarkRunResult, median};
 use crate::scenario::PerformanceTarget;
 
 /// The result of evaluating one performance target.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct TargetVerdict {
+pub(crate) struct PerformanceTargetResult {
     pub case: String,
     pub peer: String,
     pub figure: String,
-    /// The target's bound, formatted for display.
+    /// The bound that the performance target requires, formatted for display.
     pub wanted: String,
-    /// The measured value or median ratio, if available.
+    /// The measured value, or its median ratio to the baseline, that was checked against the performance target; `None`
+    /// if not measured.
     pub reached: Option<f64>,
-    pub status: TargetStatus,
+    pub status: PerformanceTargetStatus,
 }
 
 /// Whether a performance target was met.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TargetStatus {
+pub(crate) enum PerformanceTargetStatus {
     Met,
     Missed,
-    /// The bound holds, but the measurement or its baseline reported a problem.
+    /// The performance target was met, but the measurement or its baseline had a problem that makes it unreliable.
     InDoubt,
-    /// The figure or its baseline is missing from the results.
+    /// The metric that the performance target checks, or its baseline, is missing from the results.
     NotMeasured,
 }
 
-impl TargetStatus {
+impl PerformanceTargetStatus {
     /// Returns the label used in reports.
     #[must_use]
     pub(crate) fn word(self) -> &'static str {
@@ -41,17 +42,18 @@ impl TargetStatus {
     }
 }
 
-/// Evaluates every target of a run on the median over repeats. Relative targets use the median of the per-repeat
-/// ratios, because machine speed drifts between repeats.
+/// Checks every performance target of a benchmark run against the median over its repeats. A target relative to a
+/// baseline uses the median of the per-repeat ratios, because machine speed drifts between repeats.
 #[must_use]
-pub(crate) fn verdicts(run: &RunResult) -> Vec<TargetVerdict> {
+pub(crate) fn verdicts(run: &BenchmarkRunResult) -> Vec<PerformanceTargetResult> {
     run.scenario.targets.iter().filter_map(|target| evaluate(run, target)).collect()
 }
 
-fn evaluate(run: &RunResult, target: &PerformanceTarget) -> Option<TargetVerdict> {
+fn evaluate(run: &BenchmarkRunResult, target: &PerformanceTarget) -> Option<PerformanceTargetResult> {
     let peer = target.peer.clone().or_else(|| run.scenario.peers.first().cloned())?;
     let mut reached = run.figure(&target.case, &peer, &target.figure);
-    // `unit` is the multiplier for the bounds; `compared` describes the baseline of a relative target.
+    // The performance target's bounds are multiplied by `unit`. If the target is relative to a baseline, `compared`
+    // describes that baseline for the report.
     let mut unit = Some(1.0);
     let mut compared = None;
     let mut is_in_doubt = run.is_in_doubt(&target.case, &peer);
@@ -83,12 +85,12 @@ fn evaluate(run: &RunResult, target: &PerformanceTarget) -> Option<TargetVerdict
         }
     }
     let status = match met {
-        None => TargetStatus::NotMeasured,
-        Some(false) => TargetStatus::Missed,
-        Some(true) if is_in_doubt => TargetStatus::InDoubt,
-        Some(true) => TargetStatus::Met,
+        None => PerformanceTargetStatus::NotMeasured,
+        Some(false) => PerformanceTargetStatus::Missed,
+        Some(true) if is_in_doubt => PerformanceTargetStatus::InDoubt,
+        Some(true) => PerformanceTargetStatus::Met,
     };
-    Some(TargetVerdict {
+    Some(PerformanceTargetResult {
         case: target.case.clone(),
         peer,
         figure: target.figure.clone(),
@@ -102,28 +104,28 @@ fn evaluate(run: &RunResult, target: &PerformanceTarget) -> Option<TargetVerdict
 mod tests {
     use super::*;
     use crate::host::HostInfo;
-    use crate::results::{CaseOutcome, RunSettings};
-    use crate::scenario::Scenario;
+    use crate::results::{BenchmarkCaseResult, BenchmarkRunSettings};
+    use crate::scenario::BenchmarkScenario;
 
     /// Builds a run from one (our p50, other peer's p50) pair per repeat.
-    fn run(figures: &[(f64, f64)]) -> RunResult {
+    fn run(figures: &[(f64, f64)]) -> BenchmarkRunResult {
         let text = "name = \"x\"\ntitle = \"x\"\npeers = [\"ours\", \"other\"]\n
             [[case]]\nkind = \"fanout\"\nname = \"c\"\nsubscribers = 1\nrate = 1.0\n
             [[target]]\ncase = \"c\"\nfigure = \"p50_ms\"\nat_most = 0.75\nrelative_to = { peer = \"other\" }";
         let mut outcomes = Vec::new();
         for (index, (ours, other)) in figures.iter().enumerate() {
             for (peer, figure) in [("ours", ours), ("other", other)] {
-                let mut outcome = CaseOutcome::new("c", peer);
+                let mut outcome = BenchmarkCaseResult::new("c", peer);
                 outcome.repeat = index as u32 + 1;
                 outcome.set("p50_ms", *figure);
                 outcomes.push(outcome);
             }
         }
-        RunResult {
+        BenchmarkRunResult {
             format: 1,
             started_s: 0,
             command: String::new(),
-            settings: RunSettings {
+            settings: BenchmarkRunSettings {
                 server_cores: vec![0],
                 generator_cores: vec![1],
                 spin: true,
@@ -132,32 +134,43 @@ mod tests {
             },
             host: HostInfo::detect(std::path::Path::new(".")),
             generator_host: None,
-            scenario: Scenario::parse(text, "x".to_owned()).unwrap(),
+            scenario: BenchmarkScenario::parse(text, "x".to_owned()).unwrap(),
             outcomes,
             skipped: Vec::new(),
         }
     }
 
-    fn verdict(figures: &[(f64, f64)]) -> (String, Option<f64>, TargetStatus) {
+    fn verdict(figures: &[(f64, f64)]) -> (String, Option<f64>, PerformanceTargetStatus) {
         let verdict = verdicts(&run(figures)).remove(0);
         (verdict.wanted, verdict.reached, verdict.status)
     }
 
     #[test]
     fn relative_targets_use_per_repeat_ratios() {
-        assert_eq!(verdict(&[]), ("≤ 0.75 × other (not measured)".to_owned(), None, TargetStatus::NotMeasured));
-        assert_eq!(verdict(&[(3.0, 4.0)]), ("≤ 0.75 × other = 3.00".to_owned(), Some(3.0), TargetStatus::Met));
+        assert_eq!(
+            verdict(&[]),
+            ("≤ 0.75 × other (not measured)".to_owned(), None, PerformanceTargetStatus::NotMeasured)
+        );
+        assert_eq!(
+            verdict(&[(3.0, 4.0)]),
+            ("≤ 0.75 × other = 3.00".to_owned(), Some(3.0), PerformanceTargetStatus::Met)
+        );
         // Simulates a machine that is three times slower in the second repeat and in half of the third.
         let repeats = [(2.0, 4.0), (6.0, 12.0), (2.0, 12.0)];
-        assert_eq!(verdict(&repeats), ("≤ 0.75 × other, median of 3 ratios".to_owned(), Some(0.5), TargetStatus::Met));
-        assert_eq!(verdict(&[(4.0, 4.0), (1.0, 9.0), (9.0, 9.0)]).2, TargetStatus::Missed);
+        assert_eq!(
+            verdict(&repeats),
+            ("≤ 0.75 × other, median of 3 ratios".to_owned(), Some(0.5), PerformanceTargetStatus::Met)
+        );
+        assert_eq!(verdict(&[(4.0, 4.0), (1.0, 9.0), (9.0, 9.0)]).2, PerformanceTargetStatus::Missed);
     }
 
     #[test]
     fn target_is_not_met_if_either_peer_had_a_problem() {
-        for (ours, side, status) in
-            [(1.0, 0, TargetStatus::InDoubt), (1.0, 1, TargetStatus::InDoubt), (9.0, 1, TargetStatus::Missed)]
-        {
+        for (ours, side, status) in [
+            (1.0, 0, PerformanceTargetStatus::InDoubt),
+            (1.0, 1, PerformanceTargetStatus::InDoubt),
+            (9.0, 1, PerformanceTargetStatus::Missed),
+        ] {
             let mut run = run(&[(ours, 4.0)]);
             run.outcomes[side].problems.push("the server ended".to_owned());
             assert_eq!(verdicts(&run)[0].status, status);
@@ -168,17 +181,20 @@ mod tests {
     fn target_is_not_met_if_a_repeat_was_skipped() {
         let mut run = run(&[(1.0, 4.0)]);
         let (case, peer) = (run.outcomes[0].case.clone(), run.outcomes[0].peer.clone());
-        run.skipped.push(crate::results::SkippedCase { case, peer, why: "it did not greet".to_owned() });
-        assert_eq!(verdicts(&run)[0].status, TargetStatus::InDoubt);
+        run.skipped.push(crate::results::SkippedBenchmarkCase { case, peer, why: "it did not greet".to_owned() });
+        assert_eq!(verdicts(&run)[0].status, PerformanceTargetStatus::InDoubt);
     }
 
     #[test]
     fn overloaded_send_baseline_puts_the_target_in_doubt() {
         let mut run = run(&[]);
-        run.scenario = Scenario::parse(include_str!("../../scenarios/a.toml"), "a".to_owned()).unwrap();
-        run.outcomes = vec![CaseOutcome::new("floor", "floor"), CaseOutcome::new("fanout", "streamcast-uring")];
+        run.scenario = BenchmarkScenario::parse(include_str!("../../scenarios/a.toml"), "a".to_owned()).unwrap();
+        run.outcomes =
+            vec![BenchmarkCaseResult::new("floor", "floor"), BenchmarkCaseResult::new("fanout", "streamcast-uring")];
         run.outcomes.iter_mut().for_each(|outcome| outcome.set("cpu_us_per_frame", 3.0));
-        for (deliveries_per_s, status) in [(199e3, TargetStatus::Met), (140e3, TargetStatus::InDoubt)] {
+        for (deliveries_per_s, status) in
+            [(199e3, PerformanceTargetStatus::Met), (140e3, PerformanceTargetStatus::InDoubt)]
+        {
             run.outcomes[0].set("deliveries_per_s", deliveries_per_s);
             assert_eq!(verdicts(&run)[0].status, status);
         }

@@ -2,36 +2,38 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::lake::{IngestCase, LakeOptions, MaintenanceCase, OpenTableCase, SteadyStateCase};
+use super::lake::{
+    IngestBenchmark, MaintenanceBenchmark, MaintenanceOverrides, SteadyStateBenchmark, TableStartupBenchmark,
+};
 
 /// One `[[case]]` of a scenario file, selected by its `kind` key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum BenchmarkCase {
     /// Delivery latency and CPU cost at a fixed publish rate.
-    Fanout(FanoutCase),
+    Fanout(FanoutBenchmark),
     /// Highest delivery rate within a p99 latency limit.
-    Ladder(RateLadderCase),
+    Ladder(MaxRateBenchmark),
     /// Closed-loop publish throughput without subscribers.
-    Publish(PublishCase),
+    Publish(PublishBenchmark),
     /// Throughput of replaying a stream from the beginning.
-    Replay(ReplayCase),
+    Replay(ReplayBenchmark),
     /// Startup time, idle memory and connection rate.
-    Idle(IdleCase),
+    Idle(IdleServerBenchmark),
     /// Fan-out latency with and without interfering clients.
-    Disturb(DisturbanceCase),
+    Disturb(InterferenceBenchmark),
     /// Baseline cost of socket sends on this machine.
-    Floor(SendBaselineCase),
+    Floor(SocketSendBenchmark),
     /// Baseline cost of fdatasync on the data root's filesystem.
-    Fsync(FsyncCase),
+    Fsync(FsyncBenchmark),
     /// Bulk load of a file into a stopped stream.
-    Ingest(IngestCase),
+    Ingest(IngestBenchmark),
     /// Disk usage, memory and table lag during a long run.
-    Steady(SteadyStateCase),
+    Steady(SteadyStateBenchmark),
     /// Fan-out latency with and without maintenance.
-    Moving(MaintenanceCase),
+    Moving(MaintenanceBenchmark),
     /// Startup, replay and restore of a table with many files.
-    Open(OpenTableCase),
+    Open(TableStartupBenchmark),
 }
 
 macro_rules! defaults {
@@ -59,7 +61,7 @@ defaults! {
 /// Parameters of a `fanout` case: a fixed publish rate to many subscribers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct FanoutCase {
+pub struct FanoutBenchmark {
     /// Case name, unique within the scenario.
     pub name: String,
     /// Number of subscriber connections.
@@ -75,7 +77,7 @@ pub struct FanoutCase {
     /// Server-side filters for the subscribers. Unfiltered if absent.
     pub filter: Option<FilterSpec>,
     /// Maintenance settings that override those in `[stream]`.
-    pub lake: Option<LakeOptions>,
+    pub lake: Option<MaintenanceOverrides>,
     /// Warm-up before the measurement, in seconds. Default 2.
     #[serde(default = "warm")]
     pub warm_s: f64,
@@ -97,21 +99,21 @@ pub struct FanoutCase {
 pub struct FilterSpec {
     /// Names of the `cycle` columns to filter on.
     pub columns: Vec<String>,
-    /// Number of distinct values per column.
+    /// Number of distinct values in each column that the subscribers filter on.
     pub of: u64,
-    /// Number of values that each predicate matches. Default 1.
+    /// Number of column values that each subscriber's filter accepts. Default 1.
     #[serde(default = "every")]
     pub members: u64,
 }
 
 impl FilterSpec {
-    /// Number of distinct predicates.
+    /// Number of distinct subscriber filters that this specification generates.
     #[must_use]
     pub fn distinct(&self) -> u64 {
         self.columns.len() as u64 * self.of
     }
 
-    /// Returns the column and the accepted values for subscriber `number`.
+    /// Returns the filter of subscriber `number`: a column name and the values it accepts.
     #[must_use]
     pub fn subscriber_predicate(&self, number: u64) -> (&str, Vec<u64>) {
         let predicate = number % self.distinct();
@@ -134,7 +136,7 @@ impl FilterSpec {
 /// Parameters of a `ladder` case: a search for the highest sustained delivery rate.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct RateLadderCase {
+pub struct MaxRateBenchmark {
     /// Case name, unique within the scenario.
     pub name: String,
     /// Number of subscriber connections.
@@ -142,26 +144,27 @@ pub struct RateLadderCase {
     /// Rows per frame. Default 1.
     #[serde(default = "one_row")]
     pub batch: u32,
-    /// Offered deliveries per second in the first step.
+    /// Delivery rate, in messages per second, at which the search for the highest sustained rate starts.
     pub from: f64,
     /// Maximum offered deliveries per second.
     pub to: f64,
-    /// Rate multiplier between steps, until one fails. Default 1.5.
+    /// Factor by which the offered rate grows after each measurement, until the server fails to sustain it. Default
+    /// 1.5.
     #[serde(default = "growth")]
     pub growth: f64,
     /// Number of bisection steps between the last sustained and the first failed rate. Default 2.
     #[serde(default = "refinements")]
     pub refinements: u32,
-    /// Highest p99 latency in milliseconds at which a step counts as sustained. Default 50.
+    /// Highest p99 latency in milliseconds at which a delivery rate counts as sustained. Default 50.
     #[serde(default = "p99_limit")]
     pub p99_limit_ms: f64,
-    /// Warm-up per step, in seconds. Default 0.7.
+    /// Warm-up before each rate is measured, in seconds. Default 0.7.
     #[serde(default = "short_warm")]
     pub warm_s: f64,
-    /// Measurement window per step, in seconds. Default 2.5.
+    /// Duration of the measurement at each rate, in seconds. Default 2.5.
     #[serde(default = "short_measure")]
     pub measure_s: f64,
-    /// Seconds to wait for outstanding messages after each step. Default 2.
+    /// Seconds to wait for outstanding messages after measuring each rate. Default 2.
     #[serde(default = "short_drain")]
     pub drain_s: f64,
     /// Latency is sampled from one in this many messages. Default 101, a prime, to avoid aliasing with batch sizes.
@@ -172,10 +175,10 @@ pub struct RateLadderCase {
 /// Parameters of a `publish` case: closed-loop publishing without subscribers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct PublishCase {
+pub struct PublishBenchmark {
     /// Case name, unique within the scenario.
     pub name: String,
-    /// Peers for this case; the scenario's peers if empty.
+    /// Servers to run this benchmark case on. If empty, the scenario's server list applies.
     #[serde(default)]
     pub peers: Vec<String>,
     /// Number of publisher connections. Default 1.
@@ -197,7 +200,7 @@ pub struct PublishCase {
 /// Parameters of a `replay` case: subscribers read a stream from the beginning.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ReplayCase {
+pub struct ReplayBenchmark {
     /// Case name, unique within the scenario.
     pub name: String,
     /// Number of rows to publish and then replay.
@@ -218,7 +221,7 @@ pub struct ReplayCase {
 /// Parameters of an `idle` case: startup time, idle memory and connection rate.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct IdleCase {
+pub struct IdleServerBenchmark {
     /// Case name, unique within the scenario.
     pub name: String,
     /// Number of server starts for measuring the time to the first greeting. Default 5.
@@ -226,7 +229,7 @@ pub struct IdleCase {
     pub starts: u32,
     /// Number of subscribers that receive no rows.
     pub idle: usize,
-    /// Number of additional subscribers that do receive rows.
+    /// Number of subscribers that receive rows, in addition to the idle ones.
     #[serde(default)]
     pub active: usize,
     /// Rows per second published to the active subscribers' stream. Default 100.
@@ -247,32 +250,32 @@ fn hundred() -> f64 {
 /// Parameters of a `disturb` case: fan-out latency in alternating windows with and without interfering clients.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct DisturbanceCase {
+pub struct InterferenceBenchmark {
     /// Case name, unique within the scenario.
     pub name: String,
-    /// Peers for this case; the scenario's peers if empty.
+    /// Servers to run this benchmark case on. If empty, the scenario's server list applies.
     #[serde(default)]
     pub peers: Vec<String>,
     /// Number of subscriber connections.
     pub subscribers: usize,
     /// Rows published per second.
     pub rate: f64,
-    /// Number of rows published beforehand for the replay to read.
+    /// Number of rows published before the measurement, for the interfering replay to read.
     pub stored_rows: u64,
-    /// Whether disturbed windows have a subscriber that stops reading.
+    /// Whether the interfering load includes a subscriber that stops reading.
     pub stall: bool,
-    /// Whether disturbed windows have a concurrent replay of the stored rows.
+    /// Whether the interfering load includes a concurrent replay of the stored rows.
     pub replay: bool,
-    /// Number of HTTP readers in disturbed windows; half use server-sent events and half long polling.
+    /// Number of HTTP readers in the interfering load; half use server-sent events and half long polling.
     #[serde(default)]
     pub http_readers: usize,
     /// Number of clients that continuously create, start, stop and delete streams in disturbed windows.
     #[serde(default)]
     pub storms: usize,
-    /// Number of pairs of a quiet and a disturbed window. Default 3.
+    /// Number of pairs of measurement windows, one without and one with the interfering load. Default 3.
     #[serde(default = "pairs")]
     pub pairs: u32,
-    /// Length of each window in seconds. Default 5.
+    /// Length of each measurement window in seconds. Default 5.
     #[serde(default = "five_seconds")]
     pub window_s: f64,
 }
@@ -285,10 +288,11 @@ fn five_seconds() -> f64 {
     5.0
 }
 
-/// Parameters of a `floor` case: the cost of sending prebuilt frames to sockets.
+/// Parameters of a `floor` benchmark case, which measures the machine's baseline cost of sending prebuilt frames to
+/// sockets.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct SendBaselineCase {
+pub struct SocketSendBenchmark {
     /// Case name, unique within the scenario.
     pub name: String,
     /// Number of subscriber connections.
@@ -320,7 +324,7 @@ fn frame_bytes() -> u32 {
 /// Parameters of an `fsync` case: the latency of a write plus fdatasync.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct FsyncCase {
+pub struct FsyncBenchmark {
     /// Case name, unique within the scenario.
     pub name: String,
     /// Bytes per write.
@@ -353,11 +357,12 @@ impl BenchmarkCase {
         }
     }
 
-    /// Returns the case's own peer list if it has one, otherwise `scenario`.
+    /// Returns the servers to run this benchmark case on: its own list if it has one, otherwise the default list
+    /// `scenario`.
     #[must_use]
     pub fn peers<'s>(&'s self, scenario: &'s [String]) -> &'s [String] {
         match self {
-            Self::Publish(PublishCase { peers, .. }) | Self::Disturb(DisturbanceCase { peers, .. })
+            Self::Publish(PublishBenchmark { peers, .. }) | Self::Disturb(InterferenceBenchmark { peers, .. })
                 if !peers.is_empty() =>
             {
                 peers
@@ -366,7 +371,7 @@ impl BenchmarkCase {
         }
     }
 
-    /// Whether the case measures a server, as opposed to a machine baseline.
+    /// Whether the benchmark case measures a server, as opposed to the machine's raw socket or fsync cost.
     #[must_use]
     pub fn needs_peer(&self) -> bool {
         !matches!(self, Self::Floor(_) | Self::Fsync(_))

@@ -5,17 +5,17 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::case::{BenchmarkCase, FanoutCase};
-use super::lake::LakeOptions;
+use super::case::{BenchmarkCase, FanoutBenchmark};
+use super::lake::MaintenanceOverrides;
 use crate::row::{self, ColumnSpec, RowError, RowWriter};
 
 /// Name of the stream that cases publish to.
 pub(crate) const STREAM: &str = "trades";
 
-/// A parsed scenario file (TOML): peers, cases and performance targets.
+/// A parsed benchmark scenario file (TOML): the servers to measure, the benchmark cases and the performance targets.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Scenario {
+pub struct BenchmarkScenario {
     /// Short name, also used as the result file's name.
     pub name: String,
     /// One-line description shown in reports.
@@ -23,8 +23,8 @@ pub struct Scenario {
     /// Servers to measure, in order. Each is the name of a script in the peers directory.
     #[serde(default)]
     pub peers: Vec<String>,
-    /// Number of repeats, 1 to 100; reports show medians. If there are targets, peers that none refers to run only
-    /// once.
+    /// Number of times each benchmark case is repeated, 1 to 100; reports show medians. If the scenario has performance
+    /// targets, a server that no target mentions runs only once.
     #[serde(default = "once")]
     pub repeats: u32,
     /// Settings of the stream under test (`[stream]`).
@@ -48,7 +48,7 @@ fn once() -> u32 {
     1
 }
 
-/// Stream settings passed to the peer scripts (`[stream]` in a scenario file).
+/// Stream settings applied to each server under test (`[stream]` in a scenario file).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct StreamOptions {
@@ -65,7 +65,7 @@ pub struct StreamOptions {
     /// The stream's `max_in_flight` limit, or the server's default if absent.
     pub max_in_flight: Option<u64>,
     /// Maintenance settings; the server's defaults if absent.
-    pub lake: Option<LakeOptions>,
+    pub lake: Option<MaintenanceOverrides>,
 }
 
 impl Default for StreamOptions {
@@ -82,26 +82,27 @@ impl Default for StreamOptions {
     }
 }
 
-/// A bound that a measured figure must satisfy (`[[target]]` in a scenario file).
+/// A bound that a benchmark metric must satisfy (`[[target]]` in a scenario file).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PerformanceTarget {
-    /// Name of the case that produces the figure.
+    /// Name of the benchmark case whose result is checked.
     pub case: String,
-    /// Name of the figure to check, such as `p99_ms`.
+    /// Name of the metric to check, such as `p99_ms`.
     pub figure: String,
-    /// Peer that the target applies to; defaults to the scenario's first peer.
+    /// Server that the performance target applies to; defaults to the scenario's first server.
     pub peer: Option<String>,
-    /// Upper bound; a multiple of the baseline if `relative_to` is set.
+    /// Upper bound on the measured value; a multiple of the baseline measurement if `relative_to` is set.
     pub at_most: Option<f64>,
     /// Lower bound, a multiple of the baseline if `relative_to` is set.
     pub at_least: Option<f64>,
-    /// Baseline from the same run that the bounds are multiples of.
-    pub relative_to: Option<TargetBaseline>,
+    /// Another measurement from the same benchmark run. If set, `at_most` and `at_least` are multiples of it.
+    pub relative_to: Option<PerformanceBaseline>,
 }
 
 impl PerformanceTarget {
-    /// Returns the (case, peer, figure) of the baseline, if the target is relative.
+    /// Returns the (case, server, metric name) of the baseline measurement, if this performance target is relative to
+    /// one.
     #[must_use]
     pub fn reference(&self) -> Option<(&String, &String, &String)> {
         let to = self.relative_to.as_ref()?;
@@ -109,25 +110,26 @@ impl PerformanceTarget {
     }
 }
 
-/// The figure that a relative target is compared with.
+/// Identifies the baseline measurement for a relative performance target, such as "at most twice the p99 latency of
+/// Redis".
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TargetBaseline {
-    /// Peer that provides the baseline.
+pub struct PerformanceBaseline {
+    /// Name of the server whose measurement is the baseline.
     pub peer: String,
-    /// Case that provides the baseline. Defaults to the target's case.
+    /// Benchmark case whose measurement is the baseline. Defaults to the case that the performance target checks.
     pub case: Option<String>,
-    /// Name of the baseline figure. Defaults to the target's figure.
+    /// Name of the baseline metric. Defaults to the metric that the performance target checks.
     pub figure: Option<String>,
 }
 
-/// A figure shown in `overview.svg` as a bar chart with one bar per peer.
+/// A benchmark metric shown in `overview.svg` as a bar chart with one bar per server.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OverviewChart {
     /// Name of the case to plot.
     pub case: String,
-    /// Name of the figure to plot.
+    /// Name of the benchmark metric to plot.
     pub figure: String,
     /// Chart title, including the unit.
     pub title: String,
@@ -155,7 +157,7 @@ pub enum ScenarioError {
     },
 }
 
-impl Scenario {
+impl BenchmarkScenario {
     /// Reads and validates a scenario file.
     ///
     /// # Errors
@@ -208,7 +210,7 @@ impl Scenario {
             let is_cycle = |name: &String| {
                 self.columns.iter().any(|column| matches!(column, ColumnSpec::Cycle { name: has, .. } if has == name))
             };
-            if let BenchmarkCase::Fanout(FanoutCase { name, filter: Some(filter), .. }) = case
+            if let BenchmarkCase::Fanout(FanoutBenchmark { name, filter: Some(filter), .. }) = case
                 && let Some(column) = filter.columns.iter().find(|column| !is_cycle(column))
             {
                 return Some(format!("case `{name}`: its filter needs a column `{column}` with fill = \"cycle\""));
@@ -229,7 +231,8 @@ impl Scenario {
         })
     }
 
-    /// Replaces the peer list. Targets keep referring to their original peer, even if it is no longer in the list.
+    /// Replaces the list of servers to benchmark. Performance targets keep applying to their original server, even if
+    /// it is no longer in the list.
     pub fn choose_peers(&mut self, peers: Vec<String>) {
         for target in &mut self.targets {
             target.peer = target.peer.take().or_else(|| self.peers.first().cloned());
@@ -237,7 +240,8 @@ impl Scenario {
         self.peers = peers;
     }
 
-    /// Whether a target refers to `peer`, as subject or baseline. Always true if there are no targets.
+    /// Whether any performance target checks the server `peer` or uses it as a baseline. Always true if the scenario
+    /// has no targets.
     #[must_use]
     pub fn is_in_any_target(&self, peer: &str) -> bool {
         let names = |target: &PerformanceTarget| {
@@ -248,9 +252,10 @@ impl Scenario {
         self.targets.is_empty() || self.targets.iter().any(names)
     }
 
-    /// Builds the stream declaration for peer scripts. `lake` overrides the stream's maintenance settings.
+    /// Builds the JSON stream declaration for the scripts that configure the servers under test. `lake` overrides the
+    /// stream's maintenance settings.
     #[must_use]
-    pub fn stream_file(&self, schema: &Value, lake: Option<&LakeOptions>) -> Value {
+    pub fn stream_file(&self, schema: &Value, lake: Option<&MaintenanceOverrides>) -> Value {
         let limits: serde_json::Map<String, Value> = [
             ("max_backlog", self.stream.max_backlog),
             ("max_inbound", self.stream.max_inbound),
@@ -275,8 +280,8 @@ impl Scenario {
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Result<Scenario, String> {
-        Scenario::parse(text, "x.toml".into()).map_err(|error| error.to_string())
+    fn parse(text: &str) -> Result<BenchmarkScenario, String> {
+        BenchmarkScenario::parse(text, "x.toml".into()).map_err(|error| error.to_string())
     }
 
     const HEAD: &str = "name = \"x\"\ntitle = \"X\"\npeers = [\"a\"]\n";
@@ -287,7 +292,7 @@ mod tests {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
-            let scenario = Scenario::load(&path).unwrap();
+            let scenario = BenchmarkScenario::load(&path).unwrap();
             assert_eq!(path.file_stem().unwrap().to_str(), Some(scenario.name.as_str()), "named after its file");
             names.push(scenario.name);
         }

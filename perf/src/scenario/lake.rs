@@ -3,12 +3,12 @@
 use serde::{Deserialize, Serialize};
 
 /// Maintenance settings passed through to the server, with the keys of streamcast-uring's `[lake]` table.
-pub type LakeOptions = serde_json::Map<String, serde_json::Value>;
+pub type MaintenanceOverrides = serde_json::Map<String, serde_json::Value>;
 
 /// Parameters of an `ingest` case: a bulk load of a file into a stopped stream.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct IngestCase {
+pub struct IngestBenchmark {
     /// Case name, unique within the scenario.
     pub name: String,
     /// Number of rows in the generated input file.
@@ -44,7 +44,7 @@ impl SourceFormat {
 /// Parameters of a `steady` case: a long run at a fixed rate that samples disk usage, memory and table lag.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct SteadyStateCase {
+pub struct SteadyStateBenchmark {
     /// Case name, unique within the scenario.
     pub name: String,
     /// Publish frames per second.
@@ -58,16 +58,17 @@ pub struct SteadyStateCase {
     #[serde(default = "one_second")]
     pub look_every_s: f64,
     /// Maintenance settings that override those in `[stream]`.
-    pub lake: Option<LakeOptions>,
+    pub lake: Option<MaintenanceOverrides>,
 }
 
-/// Parameters of a `moving` case: fan-out latency in alternating windows with and without maintenance.
+/// Parameters of a `moving` benchmark case, which compares fan-out latency with and without background maintenance
+/// (sealing, compaction and Iceberg commits).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct MaintenanceCase {
+pub struct MaintenanceBenchmark {
     /// Case name, unique within the scenario.
     pub name: String,
-    /// Number of subscribers on each of the two streams.
+    /// Number of subscribers on each of the benchmark's two streams, one with and one without maintenance.
     pub subscribers: usize,
     /// Publish frames per second, sent to one stream at a time.
     pub rate: f64,
@@ -77,26 +78,26 @@ pub struct MaintenanceCase {
     /// Latency is sampled from one in this many messages. Default 1.
     #[serde(default = "super::case::every")]
     pub sample_every: u64,
-    /// Number of window pairs, each with one window with and one without maintenance.
+    /// Number of pairs of measurement windows, one with and one without background maintenance.
     pub pairs: u32,
-    /// Seconds of publishing before each window, to let maintenance reach a steady state.
+    /// Seconds of publishing before each measurement window, to let background maintenance reach a steady state.
     pub lead_s: f64,
     /// Window length in seconds; should cover sealing, compaction and a table commit.
     pub window_s: f64,
     /// Seconds to wait for outstanding messages after a window. Default 5.
     #[serde(default = "super::case::drain")]
     pub drain_s: f64,
-    /// Seconds the server must be idle before the next window. Not affected by `--time-scale`, since the server's
-    /// timers are not.
+    /// Seconds for which the server must be idle before the next measurement window. `--time-scale` does not apply,
+    /// because it does not scale the server's own timers.
     pub rest_s: f64,
-    /// Maintenance settings of the maintained stream.
-    pub lake: LakeOptions,
+    /// Maintenance settings for the one of the benchmark's two streams that has maintenance enabled.
+    pub lake: MaintenanceOverrides,
 }
 
 /// Parameters of an `open` case: startup, replay and restore of a table with many files.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct OpenTableCase {
+pub struct TableStartupBenchmark {
     /// Case name, unique within the scenario.
     pub name: String,
     /// Number of rows to publish before the measurement.
@@ -106,8 +107,8 @@ pub struct OpenTableCase {
     /// Number of restarts, replays and restores. Default 3.
     #[serde(default = "three")]
     pub rounds: u32,
-    /// Maintenance settings that produce the required number of files.
-    pub lake: LakeOptions,
+    /// Maintenance settings, chosen so that the Iceberg table ends up with at least `files` data files.
+    pub lake: MaintenanceOverrides,
 }
 
 fn three() -> u32 {

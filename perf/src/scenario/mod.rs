@@ -1,13 +1,18 @@
-//! Scenario files, which define benchmark cases, peers and performance targets.
+//! Scenario files, which define benchmark cases, the servers to run them on, and performance targets.
 
 mod case;
 mod file;
 mod lake;
 
 pub use case::{
-    BenchmarkCase, DisturbanceCase, FanoutCase, FilterSpec, FsyncCase, IdleCase, PublishCase, RateLadderCase,
-    ReplayCase, SendBaselineCase,
+    BenchmarkCase, FanoutBenchmark, FilterSpec, FsyncBenchmark, IdleServerBenchmark, InterferenceBenchmark,
+    MaxRateBenchmark, PublishBenchmark, ReplayBenchmark, SocketSendBenchmark,
 };
 pub(crate) use file::STREAM;
-pub use file::{OverviewChart, PerformanceTarget, Scenario, ScenarioError, StreamOptions, TargetBaseline};
-pub use lake::{IngestCase, LakeOptions, MaintenanceCase, OpenTableCase, SourceFormat, SteadyStateCase};
+pub use file::{
+    BenchmarkScenario, OverviewChart, PerformanceBaseline, PerformanceTarget, ScenarioError, StreamOptions,
+};
+pub use lake::{
+    IngestBenchmark, MaintenanceBenchmark, MaintenanceOverrides, SourceFormat, SteadyStateBenchmark,
+    TableStartupBenchmark,
+};

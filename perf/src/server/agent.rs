@@ -12,8 +12,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::peer::PeerDescription;
-use crate::scenario::FsyncCase;
+use super::peer::ServerLaunchSpec;
+use crate::scenario::FsyncBenchmark;
 
 /// A request from the generator to the agent. An agent runs at most one server and stops it at end of input.
 #[derive(Debug, Serialize, Deserialize)]
@@ -21,8 +21,8 @@ use crate::scenario::FsyncCase;
 pub(crate) enum AgentRequest {
     /// Checks that `cores` exist and returns the agent's [`HostInfo`](crate::host::HostInfo).
     Host { cores: Vec<usize> },
-    /// Runs an `fsync` case and returns its [`CaseOutcome`](crate::results::CaseOutcome).
-    Fsync { case: FsyncCase, cores: Vec<usize> },
+    /// Runs an `fsync` case and returns its [`BenchmarkCaseResult`](crate::results::BenchmarkCaseResult).
+    Fsync { case: FsyncBenchmark, cores: Vec<usize> },
     /// Starts a server and returns a [`StartedServer`]. The fields match
     /// [`ServerStartRequest`](super::ServerStartRequest).
     Start { name: String, cores: Vec<usize>, streams: Value, stream: String, fanout: bool, timeout_s: f64 },
@@ -36,14 +36,14 @@ pub(crate) enum AgentRequest {
     LogTail,
 }
 
-/// The agent's response to a start request.
+/// The remote benchmark agent's response after it has started a server under test.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StartedServer {
-    pub peer: PeerDescription,
+    pub peer: ServerLaunchSpec,
     pub address: SocketAddr,
     /// Milliseconds from exec to the first greeting, measured by the agent.
     pub greeting_ms: f64,
-    /// Contents of the PEM certificate file at `peer.tls`.
+    /// Contents of the server's PEM certificate file, if it uses TLS.
     pub certificate: Option<String>,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct StartedServer {
 pub struct AgentFailure {
     /// The agent's error message.
     pub why: String,
-    /// Whether the peer is not installed on the agent's machine or does not support the request.
+    /// Whether the server under test is not installed on the remote machine or does not support the request.
     pub is_unavailable: bool,
 }
 

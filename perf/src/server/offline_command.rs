@@ -9,13 +9,14 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::peer::{CommandDescription, PeerError};
+use super::peer::{OfflineCommandSpec, ServerScriptError};
 use crate::{affinity, clock};
 
-/// Runs a peer's offline commands on `root/data`, with the stream declarations in `root/streams.json`.
+/// Runs offline commands of a server under test, such as a bulk load, on the data root `root/data` with the stream
+/// declarations in `root/streams.json`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct OfflineCommand<'t> {
-    /// Directory of peer scripts; `name` selects the script.
+    /// Directory of the setup scripts of the servers under test; `name` selects the script.
     pub scripts: &'t Path,
     pub name: &'t str,
     /// Working directory that contains the data root.
@@ -27,7 +28,7 @@ pub(crate) struct OfflineCommand<'t> {
 
 /// Elapsed time, CPU time and peak memory of an offline command.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct CommandUsage {
+pub(crate) struct CommandResourceUsage {
     /// Program version, recorded in the results.
     pub version: String,
     /// Seconds from exec to exit, or the duration that the command reported itself.
@@ -41,9 +42,9 @@ pub(crate) struct CommandUsage {
 /// Error running an offline command such as `ingest` or `restore`.
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineCommandError {
-    /// The peer script failed or reported the server as unavailable.
+    /// The server's setup script failed or reported the server as unavailable.
     #[error(transparent)]
-    Peer(#[from] PeerError),
+    Peer(#[from] ServerScriptError),
     /// The working directory could not be used, or waiting for the process failed.
     #[error("cannot use {0}: {1}")]
     Root(PathBuf, io::Error),
@@ -53,7 +54,7 @@ pub enum OfflineCommandError {
     /// The command exited unsuccessfully.
     #[error("{name} failed ({status}); log tail: {log}")]
     Failed {
-        /// Peer name and command verb.
+        /// Name of the server under test and of the command, such as `ingest`.
         name: String,
         /// Wait status of the process.
         status: String,
@@ -70,7 +71,8 @@ pub enum OfflineCommandError {
 pub(crate) struct TempDataRoot(PathBuf);
 
 impl TempDataRoot {
-    /// Recreates `root` and writes `streams.json` into it.
+    /// Recreates the working directory `root` with an empty data root, and writes the stream declarations to
+    /// `streams.json` in it.
     ///
     /// # Errors
     ///
@@ -99,23 +101,28 @@ impl Drop for TempDataRoot {
 
 /// Timing that a command may print as its last line, to exclude its startup from the measurement.
 #[derive(Deserialize)]
-struct ReportedTimes {
+struct SelfReportedCommandTiming {
     seconds: f64,
     /// CPU time in seconds, excluding startup.
     cpu_seconds: Option<f64>,
 }
 
 impl OfflineCommand<'_> {
-    /// Runs the peer's `verb` command to completion, passing `options` to the peer script.
+    /// Runs the offline command `verb`, such as `ingest`, to completion and returns its resource usage. `options` go to
+    /// the script that supplies the server's command line.
     ///
     /// # Errors
     ///
-    /// Fails if the peer does not support the command, or the command fails or times out.
-    pub(crate) fn run(&self, verb: &str, options: &[(&str, &Path)]) -> Result<CommandUsage, OfflineCommandError> {
+    /// Fails if the server does not support the command, or the command fails or times out.
+    pub(crate) fn run(
+        &self,
+        verb: &str,
+        options: &[(&str, &Path)],
+    ) -> Result<CommandResourceUsage, OfflineCommandError> {
         let fail = |error| OfflineCommandError::Root(self.root.to_owned(), error);
         let data = self.root.join("data").canonicalize().map_err(fail)?;
         let described =
-            CommandDescription::query(self.scripts, self.name, verb, &data, &self.root.join("streams.json"), options)?;
+            OfflineCommandSpec::query(self.scripts, self.name, verb, &data, &self.root.join("streams.json"), options)?;
         let (out, log) = (self.root.join("task.out"), self.root.join("task.log"));
         let Some((program, arguments)) = described.argv.split_first() else {
             return Err(OfflineCommandError::Start(self.name.to_owned(), io::Error::other("empty command line")));
@@ -142,9 +149,10 @@ impl OfflineCommand<'_> {
             });
         }
         let printed = fs::read_to_string(&out).unwrap_or_default();
-        let reported = printed.lines().last().and_then(|line| serde_json::from_str::<ReportedTimes>(line).ok());
+        let reported =
+            printed.lines().last().and_then(|line| serde_json::from_str::<SelfReportedCommandTiming>(line).ok());
         let time_ns = |time: libc::timeval| time.tv_sec as u64 * 1_000_000_000 + time.tv_usec as u64 * 1_000;
-        Ok(CommandUsage {
+        Ok(CommandResourceUsage {
             version: described.version,
             seconds: reported.as_ref().map_or(seconds, |reported| reported.seconds),
             cpu_ns: match reported.and_then(|reported| reported.cpu_seconds) {
@@ -186,7 +194,7 @@ mod tests {
 
     use super::*;
 
-    fn task(script: &str, timeout_s: f64) -> Result<CommandUsage, OfflineCommandError> {
+    fn task(script: &str, timeout_s: f64) -> Result<CommandResourceUsage, OfflineCommandError> {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("peer");
         fs::write(&path, format!("#!/bin/sh\n{script}")).unwrap();

@@ -7,8 +7,8 @@ use std::process::{Child, Command, Stdio};
 /// Guard that keeps processes stopped with SIGSTOP and resumes them on drop.
 pub(crate) struct PausedProcesses {
     processes: Vec<u32>,
-    /// Shell that sends SIGCONT when its standard input closes, even if the generator is killed. A stopped process
-    /// cannot handle SIGTERM.
+    /// Watchdog shell that resumes the paused processes with SIGCONT when its standard input closes, even if the load
+    /// generator is killed. Otherwise they would stay stopped and could not handle SIGTERM.
     watchdog: Child,
 }
 

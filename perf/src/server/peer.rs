@@ -1,5 +1,5 @@
-//! Interface to peer scripts. `peers/NAME prepare ...` writes a server's configuration and prints the command that
-//! starts it.
+//! Interface to peer scripts, one per server under test. `peers/NAME prepare ...` writes the server's configuration and
+//! prints the command that starts it.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::ProtocolKind;
 
-/// The JSON object that a peer script prints for `prepare`: how to start the server and talk to it.
+/// The JSON object that a server's setup script prints for `prepare`: how to start the server and connect to it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct PeerDescription {
+pub(crate) struct ServerLaunchSpec {
     /// Protocol that the server speaks.
     pub wire: ProtocolKind,
     /// Server version, recorded in the results.
@@ -31,10 +31,10 @@ pub(crate) struct PeerDescription {
     pub table: Option<PathBuf>,
 }
 
-/// The JSON object that a peer script prints for an offline command such as `ingest`.
+/// The JSON object in which a server's setup script prints the command line for an offline command such as `ingest`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct CommandDescription {
+pub(crate) struct OfflineCommandSpec {
     /// Program version, recorded in the results.
     pub version: String,
     /// Program and arguments. The program may report its own timing as a last output line `{"seconds": ...,
@@ -44,13 +44,13 @@ pub(crate) struct CommandDescription {
     pub env: BTreeMap<String, String>,
 }
 
-/// Exit status (`EX_UNAVAILABLE`) of a peer script whose server is not installed or does not support the request.
+/// Exit status (`EX_UNAVAILABLE`) of a setup script whose server is not installed or does not support the request.
 const UNAVAILABLE: i32 = 69;
 
-/// Error running a peer script.
+/// Error running a peer script, which sets up one server under test.
 #[derive(Debug, thiserror::Error)]
-pub enum PeerError {
-    /// There is no peer script at this path.
+pub enum ServerScriptError {
+    /// There is no server setup script at this path.
     #[error("there is no peer script {0}")]
     Missing(PathBuf),
     /// The server is not installed or does not support the request (exit status 69).
@@ -67,8 +67,8 @@ pub enum PeerError {
     Output(PathBuf, serde_json::Error),
 }
 
-impl PeerDescription {
-    /// Runs the peer script's `prepare` verb and parses its output.
+impl ServerLaunchSpec {
+    /// Runs a server's setup script with `prepare`, which writes the server's configuration, and parses its output.
     ///
     /// # Errors
     ///
@@ -80,7 +80,7 @@ impl PeerDescription {
         address: SocketAddr,
         cores: &str,
         streams: &Path,
-    ) -> Result<Self, PeerError> {
+    ) -> Result<Self, ServerScriptError> {
         let (host, port) = (address.ip().to_string(), address.port().to_string());
         let mut options: Vec<(&str, &OsStr)> = vec![
             ("root", root.as_ref()),
@@ -96,12 +96,13 @@ impl PeerDescription {
     }
 }
 
-impl CommandDescription {
-    /// Runs the peer script to get the command line for `verb` on `root`.
+impl OfflineCommandSpec {
+    /// Asks the server's setup script for the command line that runs the offline command `verb`, such as `ingest`, on
+    /// the data root `root`.
     ///
     /// # Errors
     ///
-    /// Same as [`PeerDescription::prepare`]. An unsupported verb is reported as unavailable.
+    /// Same as [`ServerLaunchSpec::prepare`]. An unsupported verb is reported as unavailable.
     pub(crate) fn query(
         scripts: &Path,
         name: &str,
@@ -109,34 +110,34 @@ impl CommandDescription {
         root: &Path,
         streams: &Path,
         options: &[(&str, &Path)],
-    ) -> Result<Self, PeerError> {
+    ) -> Result<Self, ServerScriptError> {
         let mut all: Vec<(&str, &OsStr)> = vec![("root", root.as_ref()), ("streams", streams.as_ref())];
         all.extend(options.iter().map(|(option, value)| (*option, value.as_os_str())));
         run_script(scripts, name, verb, &all)
     }
 }
 
-/// Runs a peer script and parses its standard output as JSON.
+/// Runs the setup script of the server under test `name` and parses its standard output as JSON.
 fn run_script<T: DeserializeOwned>(
     scripts: &Path,
     name: &str,
     verb: &str,
     options: &[(&str, &OsStr)],
-) -> Result<T, PeerError> {
+) -> Result<T, ServerScriptError> {
     let script = scripts.join(name);
     if name.contains('/') || !script.is_file() {
-        return Err(PeerError::Missing(script));
+        return Err(ServerScriptError::Missing(script));
     }
     let mut command = process::Command::new(&script);
     command.arg(verb);
     for (option, value) in options {
         command.arg(format!("--{option}")).arg(value);
     }
-    let output = command.output().map_err(|error| PeerError::Run(script.clone(), error))?;
+    let output = command.output().map_err(|error| ServerScriptError::Run(script.clone(), error))?;
     let message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     match output.status.code() {
-        Some(0) => serde_json::from_slice(&output.stdout).map_err(|error| PeerError::Output(script, error)),
-        Some(UNAVAILABLE) => Err(PeerError::Unavailable(message)),
-        _ => Err(PeerError::Failed(script, message)),
+        Some(0) => serde_json::from_slice(&output.stdout).map_err(|error| ServerScriptError::Output(script, error)),
+        Some(UNAVAILABLE) => Err(ServerScriptError::Unavailable(message)),
+        _ => Err(ServerScriptError::Failed(script, message)),
     }
 }

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::agent::{AgentClient, AgentError, AgentRequest, StartedServer};
 use super::offline_command::{OfflineCommand, OfflineCommandError};
-use super::peer::{PeerDescription, PeerError};
+use super::peer::{ServerLaunchSpec, ServerScriptError};
 use super::probe;
 use super::table::DiskUsage;
 use super::usage::{self, CpuUsage, MemoryUsage};
@@ -24,9 +24,9 @@ use crate::{affinity, clock};
 /// Parameters for starting a server under test.
 #[derive(Debug, Clone)]
 pub struct ServerStartRequest<'r> {
-    /// Directory of peer scripts.
+    /// Directory of the scripts that configure each server under test.
     pub scripts: &'r Path,
-    /// Name of the peer script.
+    /// Name of the server under test, which is also the name of its setup script.
     pub name: &'r str,
     /// Working directory of this server. It is emptied on start and removed on drop.
     pub root: &'r Path,
@@ -34,7 +34,7 @@ pub struct ServerStartRequest<'r> {
     pub address: IpAddr,
     /// Cores to pin the server to.
     pub cores: &'r [usize],
-    /// Stream declarations, written to `streams.json` for the peer script.
+    /// Stream declarations, written to `streams.json` for the script that configures the server.
     pub streams: &'r Value,
     /// Name of the stream that the readiness probe connects to.
     pub stream: &'r str,
@@ -47,9 +47,9 @@ pub struct ServerStartRequest<'r> {
 /// Error starting a server under test.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// The peer script failed or reported the server as unavailable.
+    /// The server's setup script failed or reported the server as unavailable.
     #[error(transparent)]
-    Peer(#[from] PeerError),
+    Peer(#[from] ServerScriptError),
     /// The server's working directory could not be set up.
     #[error("cannot use {0}: {1}")]
     Root(PathBuf, io::Error),
@@ -62,7 +62,7 @@ pub enum ServerError {
     /// The server exited before its first greeting.
     #[error("{name} exited during startup ({status}); log tail: {log}")]
     Ended {
-        /// Name of the peer.
+        /// Name of the server under test.
         name: String,
         /// Exit status of the server process.
         status: String,
@@ -72,7 +72,7 @@ pub enum ServerError {
     /// The server sent no greeting within the timeout.
     #[error("{name} sent no greeting: {error}; log tail: {log}")]
     NoGreeting {
-        /// Name of the peer.
+        /// Name of the server under test.
         name: String,
         /// Error from the last readiness probe.
         error: String,
@@ -98,7 +98,7 @@ const COMMAND_TIMEOUT_S: f64 = 600.0;
 
 /// A running server being benchmarked. Dropping it stops the server and deletes its data.
 pub struct ServerUnderTest {
-    pub(crate) peer: PeerDescription,
+    pub(crate) peer: ServerLaunchSpec,
     /// Address that the server listens on.
     pub address: SocketAddr,
     /// Milliseconds from exec to the first greeting.
@@ -182,11 +182,11 @@ impl ServerUnderTest {
         fs::write(&streams, request.streams.to_string()).map_err(fail)?;
         let address = free_port(request.address)?;
         let cores = request.cores.iter().map(usize::to_string).collect::<Vec<_>>().join(",");
-        let peer = PeerDescription::prepare(request.scripts, request.name, &data, address, &cores, &streams)?;
+        let peer = ServerLaunchSpec::prepare(request.scripts, request.name, &data, address, &cores, &streams)?;
         Self::launch(peer, address, request)
     }
 
-    /// Like [`ServerUnderTest::start`], for a built-in program that has no peer script.
+    /// Like [`ServerUnderTest::start`], for a built-in program that has no setup script.
     ///
     /// # Errors
     ///
@@ -196,7 +196,7 @@ impl ServerUnderTest {
         root: &Path,
         cores: &[usize],
         stream: &str,
-        describe: impl FnOnce(u16) -> PeerDescription,
+        describe: impl FnOnce(u16) -> ServerLaunchSpec,
     ) -> Result<Self, ServerError> {
         let fail = |error| ServerError::Root(root.to_owned(), error);
         empty_root(root).map_err(fail)?;
@@ -208,7 +208,7 @@ impl ServerUnderTest {
     }
 
     fn launch(
-        peer: PeerDescription,
+        peer: ServerLaunchSpec,
         address: SocketAddr,
         request: &ServerStartRequest<'_>,
     ) -> Result<Self, ServerError> {
@@ -246,7 +246,7 @@ impl ServerUnderTest {
         Ok(server)
     }
 
-    /// Returns the peer's name.
+    /// Returns the name of the server under test.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name

@@ -25,7 +25,7 @@ impl CpuUsage {
         Self { process_ns, cores_ns: core_busy_ns(cores) }
     }
 
-    /// Returns the usage between `before` and this reading.
+    /// Returns the CPU time consumed between the earlier reading `before` and this one.
     #[must_use]
     pub fn since(self, before: Self) -> Self {
         Self {

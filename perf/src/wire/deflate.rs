@@ -7,7 +7,8 @@ use std::net::SocketAddr;
 
 use super::streamcast::{StreamcastProtocol, scan_messages};
 use super::{
-    ConnectRequest, HandshakeStep, MessageSink, PublishReply, PublishRequest, ScannedMessages, WireError, WireProtocol,
+    ConnectRequest, HandshakeStep, MessageScanContext, PublishReply, PublishRequest, ScannedMessages, WireError,
+    WireProtocol,
 };
 use crate::net::mask::MaskKeyGenerator;
 
@@ -49,7 +50,11 @@ impl WireProtocol for StreamcastDeflateProtocol {
         self.0.probe(stream)
     }
 
-    fn messages<'b>(&self, bytes: &'b [u8], sink: &mut MessageSink<'_>) -> Result<ScannedMessages<'b>, WireError> {
+    fn messages<'b>(
+        &self,
+        bytes: &'b [u8],
+        sink: &mut MessageScanContext<'_>,
+    ) -> Result<ScannedMessages<'b>, WireError> {
         let (mut used, mut messages) = (0, 0);
         loop {
             let (size, compressed) = scan_compressed(&bytes[used..]);
@@ -116,7 +121,7 @@ mod tests {
         let wire = StreamcastDeflateProtocol::new("127.0.0.1:1".parse().expect("an address"));
         let bytes = frames.concat();
         let (mut left, mut response) = (1, Vec::new());
-        let mut sink = MessageSink { left: &mut left, every: 1, sampled: &mut |_| {}, response: &mut response };
+        let mut sink = MessageScanContext { left: &mut left, every: 1, sampled: &mut |_| {}, response: &mut response };
         let found = wire.messages(&bytes, &mut sink).expect("frames");
         (found.used, found.messages, found.last.to_vec())
     }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use super::error::excerpt;
 use super::{
-    ConnectRequest, HandshakeInfo, HandshakeStep, MessageSink, PublishReply, PublishRequest, ScannedMessages,
+    ConnectRequest, HandshakeInfo, HandshakeStep, MessageScanContext, PublishReply, PublishRequest, ScannedMessages,
     WireError, WireProtocol,
 };
 use crate::net::http::{self, HttpResponse};
@@ -53,7 +53,7 @@ impl WireProtocol for BatchApiProtocol {
         }
     }
 
-    fn messages<'b>(&self, bytes: &'b [u8], _: &mut MessageSink<'_>) -> Result<ScannedMessages<'b>, WireError> {
+    fn messages<'b>(&self, bytes: &'b [u8], _: &mut MessageScanContext<'_>) -> Result<ScannedMessages<'b>, WireError> {
         if bytes.is_empty() {
             return Ok(ScannedMessages::default());
         }

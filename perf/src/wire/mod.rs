@@ -12,6 +12,6 @@ mod streamcast;
 
 pub use error::WireError;
 pub(crate) use protocol::{
-    ConnectRequest, HandshakeInfo, HandshakeStep, MessageSink, ProtocolKind, PublishReply, PublishRequest,
+    ConnectRequest, HandshakeInfo, HandshakeStep, MessageScanContext, ProtocolKind, PublishReply, PublishRequest,
     ScannedMessages, WireProtocol, protocol_for,
 };

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::error::excerpt;
 use super::{
-    ConnectRequest, HandshakeInfo, HandshakeStep, MessageSink, PublishReply, PublishRequest, ScannedMessages,
+    ConnectRequest, HandshakeInfo, HandshakeStep, MessageScanContext, PublishReply, PublishRequest, ScannedMessages,
     WireError, WireProtocol,
 };
 use crate::net::mask::MaskKeyGenerator;
@@ -137,7 +137,11 @@ impl WireProtocol for NatsProtocol {
         }
     }
 
-    fn messages<'b>(&self, bytes: &'b [u8], sink: &mut MessageSink<'_>) -> Result<ScannedMessages<'b>, WireError> {
+    fn messages<'b>(
+        &self,
+        bytes: &'b [u8],
+        sink: &mut MessageScanContext<'_>,
+    ) -> Result<ScannedMessages<'b>, WireError> {
         let mut found = ScannedMessages::default();
         while let Some(parse_operation) = parse_operation(&bytes[found.used..])? {
             found.used += parse_operation.used;
@@ -241,7 +245,8 @@ impl WireProtocol for NatsProtocol {
         Ok(())
     }
 
-    /// Probes as a publisher, because a consumer needs the JetStream stream, which is created after the probe.
+    /// The readiness probe connects as a publisher, because subscribing needs the JetStream stream, which is only
+    /// created once the server is ready.
     fn probe(&self, stream: &str) -> ConnectRequest {
         ConnectRequest::Publish { stream: stream.to_owned(), publisher: None }
     }
@@ -339,7 +344,7 @@ mod tests {
         let mut sampled = |_: &[u8]| {};
         let mut left = 1;
         NatsProtocol::core()
-            .messages(bytes, &mut MessageSink { left: &mut left, every: 1, sampled: &mut sampled, response })
+            .messages(bytes, &mut MessageScanContext { left: &mut left, every: 1, sampled: &mut sampled, response })
     }
 
     #[test]

@@ -7,7 +7,7 @@ use super::error::excerpt;
 use super::http::reply;
 use super::streamcast::scan_messages;
 use super::{
-    ConnectRequest, HandshakeInfo, HandshakeStep, MessageSink, PublishReply, PublishRequest, ScannedMessages,
+    ConnectRequest, HandshakeInfo, HandshakeStep, MessageScanContext, PublishReply, PublishRequest, ScannedMessages,
     WireError, WireProtocol,
 };
 use crate::net::http;
@@ -54,7 +54,11 @@ impl WireProtocol for NchanProtocol {
         }
     }
 
-    fn messages<'b>(&self, bytes: &'b [u8], sink: &mut MessageSink<'_>) -> Result<ScannedMessages<'b>, WireError> {
+    fn messages<'b>(
+        &self,
+        bytes: &'b [u8],
+        sink: &mut MessageScanContext<'_>,
+    ) -> Result<ScannedMessages<'b>, WireError> {
         scan_messages(bytes, sink)
     }
 

@@ -9,7 +9,7 @@ use super::{deflate, http, nats, nchan, redis, streamcast};
 use crate::net::mask::MaskKeyGenerator;
 use crate::row::RowWriter;
 
-/// The protocol a server speaks, given by the `wire` field of its peer description.
+/// The protocol that a server under test speaks, given by the `wire` field in the output of its setup script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ProtocolKind {
@@ -61,9 +61,9 @@ impl ConnectRequest {
 /// The next action in a protocol handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum HandshakeStep {
-    /// Wait for more bytes.
+    /// The handshake needs more bytes from the server.
     Wait,
-    /// Consume `used` bytes, transmit `send` and advance to the next step.
+    /// Consume `used` received bytes, transmit `send` and advance to the next handshake step.
     Next { used: usize, send: Vec<u8> },
     /// The handshake is complete; messages start after `used` bytes.
     Ready { used: usize, opened: HandshakeInfo },
@@ -78,8 +78,8 @@ pub(crate) struct HandshakeInfo {
     pub last_seq: u64,
 }
 
-/// Sampling state and output buffers used while scanning received messages.
-pub(crate) struct MessageSink<'s> {
+/// Latency sampling state and the reply buffer used while scanning a subscriber's received messages.
+pub(crate) struct MessageScanContext<'s> {
     /// Messages remaining until the next latency sample; reset to `every` at zero.
     pub left: &'s mut u64,
     pub every: u64,
@@ -141,7 +141,11 @@ pub(crate) trait WireProtocol {
     /// # Errors
     ///
     /// Fails if the server closes the connection or violates the protocol.
-    fn messages<'b>(&self, bytes: &'b [u8], sink: &mut MessageSink<'_>) -> Result<ScannedMessages<'b>, WireError>;
+    fn messages<'b>(
+        &self,
+        bytes: &'b [u8],
+        sink: &mut MessageScanContext<'_>,
+    ) -> Result<ScannedMessages<'b>, WireError>;
 
     /// Returns a message's stream offset, if the protocol includes one.
     fn offset(&self, message: &[u8]) -> Option<u64> {

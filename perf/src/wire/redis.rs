@@ -5,7 +5,7 @@
 
 use super::error::excerpt;
 use super::{
-    ConnectRequest, HandshakeInfo, HandshakeStep, MessageSink, PublishReply, PublishRequest, ScannedMessages,
+    ConnectRequest, HandshakeInfo, HandshakeStep, MessageScanContext, PublishReply, PublishRequest, ScannedMessages,
     WireError, WireProtocol,
 };
 use crate::net::mask::MaskKeyGenerator;
@@ -54,7 +54,11 @@ impl WireProtocol for RedisProtocol {
         }
     }
 
-    fn messages<'b>(&self, bytes: &'b [u8], sink: &mut MessageSink<'_>) -> Result<ScannedMessages<'b>, WireError> {
+    fn messages<'b>(
+        &self,
+        bytes: &'b [u8],
+        sink: &mut MessageScanContext<'_>,
+    ) -> Result<ScannedMessages<'b>, WireError> {
         let mut found = ScannedMessages::default();
         while let Some((message, used)) = message(&bytes[found.used..])? {
             found.used += used;
@@ -209,7 +213,7 @@ mod tests {
         let mut seen = Vec::new();
         let mut sampled = |message: &[u8]| seen.push(message.to_vec());
         let (mut left, mut response) = (1, Vec::new());
-        let mut sink = MessageSink { left: &mut left, every: 1, sampled: &mut sampled, response: &mut response };
+        let mut sink = MessageScanContext { left: &mut left, every: 1, sampled: &mut sampled, response: &mut response };
         let found = RedisProtocol::new(true).messages(&bytes, &mut sink).unwrap();
         assert_eq!(found.messages, 2);
         assert_eq!((found.first, found.last), (&b"{\"a\":1}"[..], &b""[..]));

@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use super::error::excerpt;
 use super::{
-    ConnectRequest, HandshakeInfo, HandshakeStep, MessageSink, PublishReply, PublishRequest, ScannedMessages,
+    ConnectRequest, HandshakeInfo, HandshakeStep, MessageScanContext, PublishReply, PublishRequest, ScannedMessages,
     WireError, WireProtocol,
 };
 use crate::net::mask::{self, MaskKeyGenerator};
@@ -51,7 +51,11 @@ impl WireProtocol for StreamcastProtocol {
         ConnectRequest::Publish { stream: stream.to_owned(), publisher: None }
     }
 
-    fn messages<'b>(&self, bytes: &'b [u8], sink: &mut MessageSink<'_>) -> Result<ScannedMessages<'b>, WireError> {
+    fn messages<'b>(
+        &self,
+        bytes: &'b [u8],
+        sink: &mut MessageScanContext<'_>,
+    ) -> Result<ScannedMessages<'b>, WireError> {
         scan_messages(bytes, sink)
     }
 
@@ -106,7 +110,10 @@ impl WireProtocol for StreamcastProtocol {
 }
 
 /// Scans WebSocket messages, using the fast path for row frames and the general parser for all others.
-pub(super) fn scan_messages<'b>(bytes: &'b [u8], sink: &mut MessageSink<'_>) -> Result<ScannedMessages<'b>, WireError> {
+pub(super) fn scan_messages<'b>(
+    bytes: &'b [u8],
+    sink: &mut MessageScanContext<'_>,
+) -> Result<ScannedMessages<'b>, WireError> {
     let mut found = ScannedMessages::default();
     loop {
         let scanned = websocket::scan(&bytes[found.used..], sink.left, sink.every, &mut *sink.sampled);
@@ -306,7 +313,7 @@ mod tests {
         bytes.extend(frame(0x81, b"cut")[..3].to_vec());
         let (mut left, mut response, mut seen) = (1, Vec::new(), 0);
         let mut sampled = |_: &[u8]| seen += 1;
-        let mut sink = MessageSink { left: &mut left, every: 1, sampled: &mut sampled, response: &mut response };
+        let mut sink = MessageScanContext { left: &mut left, every: 1, sampled: &mut sampled, response: &mut response };
         let found = wire().messages(&bytes, &mut sink).unwrap();
         assert_eq!((found.messages, found.used), (3, bytes.len() - 3));
         assert_eq!((wire().offset(found.first), wire().offset(found.last)), (Some(5), Some(7)));

@@ -15,7 +15,8 @@ use super::state::{ConnId, Connection, ConnectionPhase};
 use crate::engine::ShardEngine;
 use crate::meter::{MemoryCharge, MemoryMeter};
 
-/// Read and page size under memory pressure. Messages up to this size never need a read permit.
+/// Size of socket reads and replay pages while the shard is over its buffer memory limit. Messages up to this size
+/// never have to wait for memory.
 pub(crate) const SMALL_IO_BYTES: usize = 16 * 1024;
 
 /// Maximum size of a replay page in bytes, when the shard is not under memory pressure.
@@ -28,19 +29,23 @@ pub(crate) struct ConnectionBufferBudget {
     pub(crate) incoming: MemoryMeter,
     /// Bytes in private output queues, plus reservations for replay pages being read.
     pub(crate) outgoing: MemoryMeter,
-    /// Sum of the message size limits of the connections that hold a read permit.
+    /// Memory promised to the connections that hold a read permit (permission to finish reading a large message under
+    /// memory pressure): the sum of their message size limits.
     read_permits: MemoryMeter,
-    /// FIFO of connections waiting for a read permit. Entries may be stale.
+    /// FIFO of connections waiting for permission to finish reading a large message under memory pressure. Entries may
+    /// be stale.
     waiting: VecDeque<ConnId>,
 }
 
-/// One connection's share of [`ConnectionBufferBudget::incoming`], and its read permit.
+/// Input memory accounting of one connection: its share of [`ConnectionBufferBudget::incoming`], and its permit to read
+/// a large message under memory pressure.
 #[derive(Debug)]
 pub(crate) struct ReadBufferState {
     buffered: MemoryCharge,
-    /// Charge against the read permit budget; zero without a permit.
+    /// Memory reserved so that this connection can finish reading a large message under memory pressure; zero if it has
+    /// no such permit.
     permit: MemoryCharge,
-    /// Whether the message for which the read permit was granted is complete.
+    /// Whether the large message for which this connection reserved memory has been received in full.
     message_complete: bool,
     pub(crate) awaits_permit: bool,
     /// Size of the last message, which the application may retain while reading is paused.
@@ -158,11 +163,12 @@ impl<S> ShardEngine<S> {
         }
     }
 
-    /// Updates the connection's input memory charge. Releases its read permit once the message is complete or little is
-    /// buffered.
+    /// Updates the accounting of a connection's buffered input. Releases the memory reserved for a large message once
+    /// that message is complete or little is buffered.
     pub(crate) fn update_read_accounting(&mut self, id: ConnId) {
         let (is_over_read_budget, now_s) = (self.is_over_read_budget(), self.now_s());
-        // Request heads are small, and unauthenticated peers must not be able to delay other connections.
+        // Connections still sending their HTTP request head are exempt from input memory accounting: heads are small,
+        // and unauthenticated peers must not be able to delay other connections.
         let Some(conn) = self.conn_mut(id).filter(|conn| conn.phase != ConnectionPhase::Head) else { return };
         let Connection { decoder, read_state, paused, .. } = conn;
         if is_over_read_budget {
@@ -175,14 +181,15 @@ impl<S> ShardEngine<S> {
         }
         read_state.buffered.set(buffered_bytes);
         read_state.awaits_permit &= buffered_bytes > SMALL_IO_BYTES;
-        // With TLS, one read can also return a large part of the next message.
+        // Release the memory reservation once its message is complete, even if much is still buffered: with TLS, one
+        // read can also return a large part of the next message.
         if buffered_bytes <= SMALL_IO_BYTES || (read_state.message_complete && !*paused) {
             read_state.permit.set(0);
         }
     }
 
-    /// Returns how many bytes, at most `max_bytes`, may be read from a connection now. Returns `None` if it needs a
-    /// read permit; the connection is woken when one is granted.
+    /// Returns how many bytes, at most `max_bytes`, may be read from a connection now. Returns `None` if it must wait
+    /// for memory to finish a large message; it is woken when that memory is granted.
     pub(crate) fn read_allowance(&mut self, id: ConnId, max_bytes: usize) -> Option<usize> {
         if !self.is_over_read_budget() && self.buffers.waiting.is_empty() {
             return Some(max_bytes);
@@ -199,8 +206,8 @@ impl<S> ShardEngine<S> {
         None
     }
 
-    /// Wakes connections that wait for a read permit: all of them if memory use is below the limit, otherwise as many
-    /// as fit in a quarter of the limit, and at least one.
+    /// Wakes connections that are waiting for memory to finish reading a large message: all of them if memory use is
+    /// below the limit, otherwise as many as fit in a quarter of the limit, and at least one.
     pub(crate) fn grant_read_permits(&mut self) {
         while let Some(&id) = self.buffers.waiting.front() {
             let (is_over_read_budget, now_s, granted_bytes) =

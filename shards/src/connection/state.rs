@@ -6,8 +6,8 @@ use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 use super::buffers::{ConnectionBufferBudget, ReadBufferState};
-use super::chunk::{MAX_COALESCED_BYTES, OutputChunk};
-use crate::fanout::slow_start::SlowStartGrace;
+use super::chunk::{MAX_COALESCED_BYTES, OutputQueueEntry};
+use crate::fanout::slow_start::TcpSlowStartGracePeriod;
 use crate::meter::MemoryCharge;
 use crate::tls::cipher::UserspaceTlsState;
 use crate::tls::ktls::KtlsKeyUsage;
@@ -101,7 +101,8 @@ pub(crate) struct Connection<S> {
     pub(crate) decode_pending: bool,
     /// Further input is discarded, after a protocol violation or a kTLS key update.
     pub(crate) discards_input: bool,
-    /// The connection is in the engine's list of connections with private output.
+    /// The connection is in the shard's queue of connections that have output of their own (replies, control frames,
+    /// replay pages) to send.
     pub(crate) in_send_queue: bool,
     /// The connection is in the replay page queue. It may also be in the send queue, for a pong or close that precedes
     /// the page.
@@ -110,14 +111,15 @@ pub(crate) struct Connection<S> {
     pub(crate) want_drained: bool,
     /// A keepalive ping is unanswered.
     pub(crate) awaiting_pong: bool,
-    /// The connection is closing because of a pong timeout. The close code cannot show this, since the application also
-    /// uses 1011.
+    /// The connection is closing because of a pong timeout. Close code 1011 alone cannot show that, since the
+    /// application also uses it.
     pub(crate) missed_pong: bool,
     /// Bytes read since the last timer deadline.
     pub(crate) recent_read_bytes: u32,
     /// The ping had not reached the peer at the last deadline.
     pub(crate) ping_in_transit: bool,
-    /// TCP acknowledged-byte count at which the peer has the ping, and that count at the last check.
+    /// Value that the socket's count of TCP-acknowledged bytes will have once the peer has received the keepalive ping,
+    /// and that count at the last check.
     pub(crate) ping_end: u64,
     pub(crate) last_acked_bytes: u64,
     /// Close code received from the peer; 1005 if its close frame had none.
@@ -143,20 +145,21 @@ pub(crate) struct Connection<S> {
     pub(crate) tls: Option<Box<UserspaceTlsState>>,
     /// Key usage tracking, if the kernel encrypts this connection.
     pub(crate) ktls: Option<KtlsKeyUsage>,
-    pub(crate) out: VecDeque<OutputChunk>,
+    pub(crate) out: VecDeque<OutputQueueEntry>,
     /// Bytes of the first output chunk that have been sent.
     pub(crate) out_sent: usize,
     pub(crate) out_bytes: usize,
     /// This connection's share of [`ConnectionBufferBudget::outgoing`].
     output_charge: MemoryCharge,
-    /// Number of chunks at the front of the output queue that complete a partially sent frame.
+    /// Number of entries at the front of the output queue that hold the rest of a partially sent WebSocket frame.
     pub(crate) partial_frame_chunks: usize,
-    /// Final frames and close to queue after the replay, if the subscriber was dropped while replaying.
-    pub(crate) final_chunks: Option<Box<[OutputChunk]>>,
+    /// For a subscriber dropped as too slow during its replay: the last live rows and the close frame, to be queued
+    /// after the replay.
+    pub(crate) final_chunks: Option<Box<[OutputQueueEntry]>>,
     /// Index of the subscribed feed, and of this connection's slot in it.
     pub(crate) subscription: Option<(u32, u32)>,
     /// Slow-start grace period for catching up with the feed.
-    pub(crate) grace: Option<SlowStartGrace>,
+    pub(crate) grace: Option<TcpSlowStartGracePeriod>,
     /// The peer negotiated permessage-deflate.
     pub(crate) accepts_deflate: bool,
 }
@@ -242,8 +245,8 @@ impl<S> Connection<S> {
         self.queued_bytes() + self.unacked_bytes()
     }
 
-    /// Bytes that count towards [`Connection::output_full`]. A dropped subscriber's final frames are excluded: they can
-    /// be large, and input cannot add to them.
+    /// Queued output bytes that count towards pausing reads ([`Connection::output_full`]). The last rows queued for a
+    /// subscriber dropped as too slow are excluded: they can be large, and its input cannot add to them.
     pub(crate) fn backpressure_bytes(&self) -> usize {
         if self.phase == ConnectionPhase::Closing { self.output_charge.bytes() } else { self.out_bytes }
     }
@@ -279,7 +282,7 @@ impl<S> Connection<S> {
     /// Sends a TCP ACK now. A delayed ACK takes 40 ms, during which a peer with Nagle's algorithm enabled withholds the
     /// rest of its message.
     pub(crate) fn send_quickack(&self) {
-        // The socket may not be TCP.
+        // Ignore a failure to set `TCP_QUICKACK`, since the socket may not be TCP.
         let _ = socket2::SockRef::from(&self.socket).set_tcp_quickack(true);
     }
 
@@ -318,7 +321,7 @@ impl<S> Connection<S> {
         (answer == 0).then_some(info)
     }
 
-    pub(crate) fn push(&mut self, chunk: OutputChunk) {
+    pub(crate) fn push(&mut self, chunk: OutputQueueEntry) {
         let length = chunk.len();
         if length == 0 {
             return;
@@ -328,7 +331,7 @@ impl<S> Connection<S> {
         let started = self.out_sent > 0 && self.out.len() == 1;
         match (self.out.back_mut(), chunk) {
             // Coalesce small frames, such as the upgrade response and the greeting, into one send.
-            (Some(OutputChunk::Private(last)), OutputChunk::Private(bytes))
+            (Some(OutputQueueEntry::Private(last)), OutputQueueEntry::Private(bytes))
                 if !started && last.len() + length <= MAX_COALESCED_BYTES =>
             {
                 last.extend_from_slice(&bytes);
@@ -348,33 +351,35 @@ impl<S> Connection<S> {
         let index = self.first_unstarted_rows().unwrap_or(self.out.len());
         let before = index.checked_sub(1).filter(|before| *before >= started);
         match before.and_then(|before| self.out.get_mut(before)) {
-            Some(OutputChunk::Private(last)) if last.len() + bytes.len() <= MAX_COALESCED_BYTES => {
+            Some(OutputQueueEntry::Private(last)) if last.len() + bytes.len() <= MAX_COALESCED_BYTES => {
                 last.extend_from_slice(&bytes)
             }
-            _ => self.out.insert(index, OutputChunk::Private(bytes)),
+            _ => self.out.insert(index, OutputQueueEntry::Private(bytes)),
         }
     }
 
-    /// Queue index of the first unstarted row chunk. That position is a frame boundary and precedes any close frame.
+    /// Index of the first output queue entry that holds rows and has not begun to be sent. It starts at a frame
+    /// boundary and precedes any close frame.
     pub(crate) fn first_unstarted_rows(&self) -> Option<usize> {
         let started = self.started_chunks();
-        self.out.iter().skip(started).position(OutputChunk::has_rows).map(|index| started + index)
+        self.out.iter().skip(started).position(OutputQueueEntry::has_rows).map(|index| started + index)
     }
 
-    /// Discards unstarted output. With `keep_private`, discards only row chunks.
+    /// Discards queued output that has not begun to be sent. With `keep_private`, discards only rows, and keeps replies
+    /// and control frames.
     pub(crate) fn discard_queued(&mut self, keep_private: bool) {
         self.retain_unstarted(|chunk| keep_private && !chunk.has_rows());
         self.final_chunks = None;
     }
 
-    /// Unstarted feed bytes still queued for a dropped subscriber.
+    /// Bytes of rows that are queued for a subscriber dropped as too slow and have not begun to be sent.
     pub(crate) fn final_frame_bytes(&self) -> u64 {
         let queued = (self.phase == ConnectionPhase::Closing).then(|| self.out.iter().skip(self.started_chunks()));
         let chunks = queued.into_iter().flatten().chain(self.final_chunks.iter().flatten());
-        chunks.filter(|chunk| matches!(chunk, OutputChunk::Feed(_))).map(|chunk| chunk.len() as u64).sum()
+        chunks.filter(|chunk| matches!(chunk, OutputQueueEntry::Feed(_))).map(|chunk| chunk.len() as u64).sum()
     }
 
-    /// Discards a dropped subscriber's unstarted final frames, keeping the close frame.
+    /// Discards the unsent rows queued for a subscriber that was dropped as too slow, keeping its close frame.
     pub(crate) fn retract_final_frames(&mut self) {
         if let Some(final_chunks) = self.final_chunks.take() {
             self.final_chunks = Some(final_chunks.into_iter().filter(|chunk| !chunk.has_rows()).collect());
@@ -383,8 +388,8 @@ impl<S> Connection<S> {
         }
     }
 
-    /// Removes all unstarted row chunks (replay pages or frames of a previous feed) if `matches_frame` accepts the
-    /// prefix of the first one. Returns that prefix.
+    /// Removes all queued rows that have not begun to be sent (replay pages or frames of a previous feed), if
+    /// `matches_frame` accepts their first bytes. Returns those bytes.
     pub(crate) fn retract_pages(&mut self, matches_frame: impl FnOnce(&[u8]) -> bool) -> Option<Vec<u8>> {
         let page = &self.out[self.first_unstarted_rows()?];
         let first = page.with_bytes(0, PAGE_PREFIX_BYTES, <[u8]>::to_vec);
@@ -400,15 +405,16 @@ impl<S> Connection<S> {
         self.partial_frame_chunks.max(usize::from(self.out_sent > 0))
     }
 
-    /// Removes the unstarted chunks for which `keep` returns false.
-    fn retain_unstarted(&mut self, keep: impl Fn(&OutputChunk) -> bool) {
+    /// Removes the output queue entries for which `keep` returns false, except those needed to complete a partially
+    /// sent frame.
+    fn retain_unstarted(&mut self, keep: impl Fn(&OutputQueueEntry) -> bool) {
         let (started, mut index) = (self.started_chunks(), 0);
         self.out.retain(|chunk| {
             index += 1;
             index <= started || keep(chunk)
         });
-        self.out_bytes = self.out.iter().map(OutputChunk::len).sum::<usize>() - self.out_sent;
-        self.output_charge.set(self.out.iter().map(OutputChunk::private_bytes).sum());
+        self.out_bytes = self.out.iter().map(OutputQueueEntry::len).sum::<usize>() - self.out_sent;
+        self.output_charge.set(self.out.iter().map(OutputQueueEntry::private_bytes).sum());
     }
 
     /// Removes `sent` bytes from the front of the output queue.
@@ -463,9 +469,9 @@ mod tests {
     #[test]
     fn control_frames_overtake_unstarted_pages() {
         let mut conn = conn();
-        conn.push(OutputChunk::Private(b"greeting ".to_vec()));
-        conn.push(OutputChunk::Page(b"page1 ".to_vec()));
-        conn.push(OutputChunk::Page(b"page2 ".to_vec()));
+        conn.push(OutputQueueEntry::Private(b"greeting ".to_vec()));
+        conn.push(OutputQueueEntry::Page(b"page1 ".to_vec()));
+        conn.push(OutputQueueEntry::Page(b"page2 ".to_vec()));
         conn.push_control(b"pong ".to_vec());
         assert_eq!(queued(&conn), b"greeting pong page1 page2 ");
         conn.advance_out(16); // "greeting pong pa"
@@ -476,8 +482,8 @@ mod tests {
     #[test]
     fn unread_control_frames_are_coalesced() {
         let mut conn = conn();
-        conn.push(OutputChunk::Page(b"begun".to_vec()));
-        conn.push(OutputChunk::Page(b"page".to_vec()));
+        conn.push(OutputQueueEntry::Page(b"begun".to_vec()));
+        conn.push(OutputQueueEntry::Page(b"page".to_vec()));
         conn.advance_out(1);
         for _ in 0..100_000 {
             conn.push_control(vec![0x8a, 0]);
@@ -491,9 +497,9 @@ mod tests {
     #[test]
     fn advancing_crosses_chunks_and_counts() {
         let mut conn = conn();
-        conn.push(OutputChunk::Private(b"abc".to_vec()));
-        conn.push(OutputChunk::Private(Vec::new()));
-        conn.push(OutputChunk::Page(b"defg".to_vec()));
+        conn.push(OutputQueueEntry::Private(b"abc".to_vec()));
+        conn.push(OutputQueueEntry::Private(Vec::new()));
+        conn.push(OutputQueueEntry::Page(b"defg".to_vec()));
         conn.advance_out(5);
         assert_eq!((queued(&conn), conn.out_bytes), (b"fg".to_vec(), 2));
         conn.advance_out(2);
@@ -503,13 +509,13 @@ mod tests {
     #[test]
     fn small_frames_are_coalesced_into_unstarted_chunk() {
         let mut conn = conn();
-        conn.push(OutputChunk::Private(b"101 ".to_vec()));
-        conn.push(OutputChunk::Private(b"greeting ".to_vec()));
+        conn.push(OutputQueueEntry::Private(b"101 ".to_vec()));
+        conn.push(OutputQueueEntry::Private(b"greeting ".to_vec()));
         assert_eq!((conn.out.len(), conn.out_bytes), (1, 13));
         conn.advance_out(1);
-        conn.push(OutputChunk::Private(b"reply ".to_vec()));
-        conn.push(OutputChunk::Private(b"reply ".to_vec()));
-        conn.push(OutputChunk::Private(vec![b'x'; MAX_COALESCED_BYTES]));
+        conn.push(OutputQueueEntry::Private(b"reply ".to_vec()));
+        conn.push(OutputQueueEntry::Private(b"reply ".to_vec()));
+        conn.push(OutputQueueEntry::Private(vec![b'x'; MAX_COALESCED_BYTES]));
         assert_eq!((conn.out.len(), conn.out_bytes), (3, 24 + MAX_COALESCED_BYTES));
         assert!(queued(&conn).starts_with(b"01 greeting reply reply xxx"));
     }
@@ -521,8 +527,8 @@ mod tests {
         push_frame(&mut whole, OPCODE_TEXT, format!("<<{common}>").as_bytes());
         for (sent, keep_private) in [(0, true), (1, false), (6, false), (100, false), (whole.len() - 1, false)] {
             let mut conn = conn();
-            conn.push(OutputChunk::text(b"<<", &common, b">"));
-            conn.push(OutputChunk::Page(b"page".to_vec()));
+            conn.push(OutputQueueEntry::text(b"<<", &common, b">"));
+            conn.push(OutputQueueEntry::Page(b"page".to_vec()));
             conn.advance_out(sent);
             assert_eq!(conn.retract_pages(|_| true).as_deref(), Some(&b"page"[..]));
             conn.discard_queued(keep_private);
@@ -541,9 +547,9 @@ mod tests {
     #[test]
     fn discarding_keeps_partially_sent_chunk() {
         let mut conn = conn();
-        conn.push(OutputChunk::Page(b"begun".to_vec()));
-        conn.push(OutputChunk::Private(b"own".to_vec()));
-        conn.push(OutputChunk::Page(b"page".to_vec()));
+        conn.push(OutputQueueEntry::Page(b"begun".to_vec()));
+        conn.push(OutputQueueEntry::Private(b"own".to_vec()));
+        conn.push(OutputQueueEntry::Page(b"page".to_vec()));
         conn.advance_out(1);
         conn.discard_queued(true);
         assert_eq!((queued(&conn), conn.out_bytes), (b"egunown".to_vec(), 7));
@@ -554,14 +560,14 @@ mod tests {
     #[test]
     fn discarding_keeps_the_rest_of_a_frame() {
         let mut conn = conn();
-        conn.push(OutputChunk::Page(b"rest of ".to_vec()));
-        conn.push(OutputChunk::Page(b"one ".to_vec()));
+        conn.push(OutputQueueEntry::Page(b"rest of ".to_vec()));
+        conn.push(OutputQueueEntry::Page(b"one ".to_vec()));
         conn.partial_frame_chunks = 2;
-        conn.push(OutputChunk::Page(b"another".to_vec()));
+        conn.push(OutputQueueEntry::Page(b"another".to_vec()));
         conn.discard_queued(true);
         assert_eq!(queued(&conn), b"rest of one ");
         conn.advance_out(9);
-        conn.push(OutputChunk::Page(b"another".to_vec()));
+        conn.push(OutputQueueEntry::Page(b"another".to_vec()));
         conn.discard_queued(false);
         assert_eq!((queued(&conn), conn.partial_frame_chunks), (b"ne ".to_vec(), 1));
         conn.advance_out(3);

@@ -37,7 +37,8 @@ impl<S> ShardEngine<S> {
         let ShardSettings { ping_s, pong_timeout_s: timeout_s, close_timeout_s, head_timeout_s, .. } = self.settings;
         let Some(conn) = self.conn_mut(id) else { return };
         if now_s < conn.deadline_s {
-            // Check again within one ping interval, because an early pong moves the deadline forward.
+            // The connection's deadline has not passed. Check again within one ping interval, because a pong can make
+            // the deadline earlier.
             let deadline_s = conn.deadline_s.min(now_s + ping_s);
             return self.wheel.set(id, deadline_s);
         }
@@ -69,8 +70,8 @@ impl<S> ShardEngine<S> {
             }
             ConnectionPhase::Closing => self.abort(id),
             ConnectionPhase::Open if conn.awaiting_pong && conn.is_read_suspended() => {
-                // Reading is suspended, so the pong may be in the socket. Grant a full timeout after reading resumes,
-                // which could be just before the next check.
+                // The shard is not reading this connection, so its pong may be unread in the socket. Allow a full pong
+                // timeout after reading resumes, which could be just before the next check.
                 conn.ping_in_transit = true;
                 conn.deadline_s = now_s + timeout_s;
                 self.wheel.set(id, now_s + timeout_s);
@@ -110,7 +111,8 @@ impl<S> ShardEngine<S> {
 
     /// Schedules the next ping one interval from now, after an upgrade or a pong.
     pub(crate) fn start_keepalive(&mut self, id: ConnId) {
-        // No new wheel entry is needed: the existing one reschedules itself for this deadline.
+        // The connection's existing timer wheel entry reschedules itself for the new ping deadline, so no new entry is
+        // needed.
         let next_s = self.wheel.now_s() + self.settings.ping_s;
         if let Some(conn) = self.conn_mut(id)
             && conn.phase == ConnectionPhase::Open

@@ -15,12 +15,14 @@ use super::pace::BroadcastFeed;
 use crate::connection::state::ConnId;
 use crate::engine::{BLOCKED, FeedId, HELD, LaggingSubscriber, PRIVATE_OUTPUT, ShardEngine, SubscriberSlot};
 
-/// Feed position ranges, in order, of batches with more frames than `max_backlog_frames`.
+/// Byte ranges of a feed, in order, that were each appended at once and alone exceed a subscriber's
+/// `max_backlog_frames`.
 #[derive(Debug, Default)]
-pub(crate) struct OversizedBatches(VecDeque<(u64, u64)>);
+pub(crate) struct OversizedBatchRanges(VecDeque<(u64, u64)>);
 
-impl OversizedBatches {
-    /// Returns the part at or after `position` of the current or next oversized batch.
+impl OversizedBatchRanges {
+    /// Returns the unsent byte range, for a subscriber at `position`, of the first append that alone exceeded the
+    /// backlog frame limit.
     fn next_remaining_range(&self, position: u64) -> Option<(u64, u64)> {
         let next = self.0.partition_point(|(_, end)| *end <= position);
         self.0.get(next).map(|(start, end)| (position.max(*start), *end))
@@ -81,7 +83,8 @@ impl BroadcastFeed {
         frames > self.limits.max_backlog_frames || self.backlog_bytes_at(slot.position) > self.limits.max_backlog_bytes
     }
 
-    /// Feed bytes that could be sent to the subscriber now; `None` if it is held or its socket is full.
+    /// Bytes of the feed that could be sent to the subscriber now; `None` if it is still replaying or its socket is
+    /// full.
     fn sendable_bytes(&self, slot: &SubscriberSlot) -> Option<u64> {
         (slot.flags & (HELD | BLOCKED) == 0).then(|| self.ring.end() - slot.position)
     }
@@ -122,8 +125,8 @@ impl<S> ShardEngine<S> {
         followed.map(|feed| feed.ring.retained_frames()).max().unwrap_or(0)
     }
 
-    /// Returns the feed bytes that the shard could send to a subscriber now; `None` if the connection is not
-    /// subscribed, is held, or has a full socket.
+    /// Returns the bytes of its feed that the shard could send to a subscriber now; `None` if the connection is not
+    /// subscribed, is still replaying, or has a full socket.
     #[must_use]
     pub fn sendable_bytes(&self, id: ConnId) -> Option<u64> {
         let (feed, slot) = self.conn(id)?.subscription?;
@@ -144,15 +147,15 @@ impl<S> ShardEngine<S> {
         })
     }
 
-    /// Removes the unstarted row chunks from a connection's output queue if `matches_frame` accepts the prefix of the
-    /// first one. Returns that prefix.
+    /// Removes the rows in a connection's output queue that have not begun to be sent, if `matches_frame` accepts their
+    /// first bytes. Returns those bytes.
     pub fn retract_pages(&mut self, id: ConnId, matches_frame: impl FnOnce(&[u8]) -> bool) -> Option<Vec<u8>> {
         let first = self.conn_mut(id)?.retract_pages(matches_frame)?;
         self.after_private_output(id);
         Some(first)
     }
 
-    /// Discards the unstarted final frames of a dropped subscriber. The close frame is still sent.
+    /// Discards the unsent rows queued for a subscriber that was dropped as too slow. Its close frame is still sent.
     pub fn retract_final_frames(&mut self, id: ConnId) {
         if let Some(conn) = self.conn_mut(id) {
             conn.retract_final_frames();
@@ -179,7 +182,7 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use streamcast_proto::OPCODE_PONG;
-    use streamcast_sys::SharedCoreSignals;
+    use streamcast_sys::SharedCpuCoreSignals;
 
     use crate::connection::state::{ConnId, ConnectionPhase};
     use crate::engine::{FeedId, FeedLimits, ShardEngine, ShardSettings};
@@ -259,7 +262,7 @@ mod tests {
         let feed = engine.create_feed(LIMITS);
         let mut peers: Vec<_> = (0..40).map(|_| TestSubscriber::subscribed(&mut engine, feed)).collect();
         // Interrupt the fan-out pass after one batch of sends.
-        let shared = SharedCoreSignals::default();
+        let shared = SharedCpuCoreSignals::default();
         assert_eq!(append(&mut engine, feed, 1, 10), []);
         shared.signal_commit();
         engine.flush(Instant::now() + Duration::from_secs(60), Some(&shared)).unwrap();

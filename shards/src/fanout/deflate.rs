@@ -13,7 +13,7 @@ use streamcast_proto::{OPCODE_TEXT, frame_payload, iter_frames, push_frame_heade
 use streamcast_sys::throttle;
 
 use super::pace::BroadcastFeed;
-use crate::connection::chunk::OutputChunk;
+use crate::connection::chunk::OutputQueueEntry;
 use crate::connection::state::ConnId;
 use crate::engine::{ACCEPTS_DEFLATE, FeedId, HELD, LaggingSubscriber, ShardEngine, SubscriberSlot};
 use crate::meter::MemoryCharge;
@@ -26,8 +26,8 @@ const RESET_INTERVAL_FRAMES: u32 = 256;
 /// Maximum number of compressors per shard, at about 200 KiB each. Further feeds are sent uncompressed.
 const MAX_DEFLATED_FEEDS: usize = 64;
 
-/// Compression earns one part in this many of the shard's other time, up to `MAX_BURST_NS`. Beyond that, frames are
-/// sent uncompressed.
+/// A shard's compression time budget grows by 1/N of the time it spends not compressing, up to `MAX_BURST_NS`. When the
+/// budget is spent, frames are sent uncompressed.
 const CPU_SHARE_DIVISOR: i64 = 4;
 const MAX_BURST_NS: i64 = 5_000_000;
 
@@ -71,8 +71,8 @@ struct FrameCompressor {
     bytes: usize,
     since: Instant,
     is_high_level: bool,
-    /// Whether frames bypassed compression since the last reset. The feed then only appears slow, and must not get the
-    /// more expensive level.
+    /// Whether any frames bypassed compression since the compressor's last reset. The feed's measured rate is then too
+    /// low, so it must not get the higher compression level meant for slow feeds.
     skipped_frames: bool,
 }
 
@@ -101,7 +101,8 @@ impl FrameCompressor {
     fn reset_with_level(&mut self, high_level: bool) {
         let level = if high_level { Compression::default() } else { Compression::fast() };
         self.compress.reset();
-        // The level can be changed here because the reset left no pending input.
+        // The compression level can be changed here, because the compressor has just been reset and has no pending
+        // input.
         if self.is_high_level != high_level && self.compress.set_level(level).is_err() {
             self.compress = Compress::new_with_window_bits(level, false, WINDOW_BITS);
         }
@@ -128,7 +129,8 @@ impl FrameCompressor {
                 push_frame_header(out, RSV1_COMPRESSED | OPCODE_TEXT, packed.len());
                 out.extend_from_slice(packed);
             }
-            // The peer never sees this compressed data, so later frames must not refer to it.
+            // Compression failed, so send the frame uncompressed. Reset the compressor, because later frames must not
+            // refer to data missing from the peer's deflate window.
             _ => {
                 self.compress.reset();
                 out.extend_from_slice(plain);
@@ -171,25 +173,29 @@ impl BroadcastFeed {
 /// Additional state of a feed that holds compressed frames.
 pub(crate) struct DeflateFeedState {
     compressor: FrameCompressor,
-    /// Uncompressed prefix of each retained frame, from which its row offset can be read.
+    /// The first uncompressed bytes of each frame in the compressed feed, kept so that its row offset can be read
+    /// without inflating it.
     prefixes: VecDeque<[u8; FRAME_PREFIX_BYTES]>,
-    /// Memory charge for `prefixes`, which can be several times the size of the compressed frames.
+    /// Memory accounting for the uncompressed first bytes kept of each frame, which can total several times the size of
+    /// the compressed frames.
     charge: MemoryCharge,
 }
 
 impl DeflateFeedState {
-    /// Memory used by the prefixes of `frames` frames.
+    /// Memory needed to keep the first uncompressed bytes, which contain the row offset, of `frames` compressed frames.
     pub(crate) fn overhead_bytes(frames: usize) -> u64 {
         (frames * FRAME_PREFIX_BYTES) as u64
     }
 
-    /// Calls `read` with the uncompressed prefix of the frame that is `behind` frames from the end.
+    /// Calls `read` with the first uncompressed bytes, which contain the row offset, of the frame that is `behind`
+    /// frames from the end of the compressed feed.
     pub(crate) fn with_prefix<R>(&self, behind: usize, read: impl FnOnce(&[u8]) -> R) -> Option<R> {
         let at = self.prefixes.len().checked_sub(behind)?;
         self.prefixes.get(at).map(|prefix| read(prefix))
     }
 
-    /// Drops all prefixes except those of the last `frames` frames.
+    /// Frees the uncompressed first bytes kept for frames that have been trimmed from the compressed feed, which now
+    /// holds `frames` frames.
     pub(crate) fn retain_last(&mut self, frames: usize) {
         self.prefixes.drain(..self.prefixes.len().saturating_sub(frames));
         self.charge.set(self.prefixes.len() * FRAME_PREFIX_BYTES);
@@ -208,13 +214,14 @@ struct CompressionTimeBudget {
 }
 
 impl CompressionTimeBudget {
-    /// Charges the time since the last update if it was spent compressing, and otherwise credits a share of it. Returns
-    /// whether budget remains.
+    /// Updates the compression time budget: subtracts the time since the last update if it was spent compressing, and
+    /// otherwise adds a fraction of it. Returns whether any budget remains.
     fn update(&mut self, now: Instant, compressed: bool) -> bool {
         let passed = now.saturating_duration_since(std::mem::replace(&mut self.updated_at, now));
         let passed_ns = i64::try_from(passed.as_nanos()).unwrap_or(i64::MAX);
         self.left_ns = match compressed {
-            // Cap the debt: a longer interval was a thread stall, not compression work.
+            // Limit how far the compression time budget can go negative: a longer interval means that the thread was
+            // stalled, not compressing.
             true => self.left_ns.saturating_sub(passed_ns).max(-MAX_BURST_NS),
             false => self.left_ns.saturating_add(passed_ns / CPU_SHARE_DIVISOR).min(MAX_BURST_NS),
         };
@@ -245,8 +252,9 @@ impl<S> ShardEngine<S> {
         self.conn(id).is_some_and(|conn| conn.accepts_deflate)
     }
 
-    /// Returns whether a held subscriber with permessage-deflate is so far behind its feed that it might never switch
-    /// to compressed frames. On a link that can carry the stream only compressed, it would then never catch up.
+    /// Returns whether a replaying subscriber with permessage-deflate is so far behind its live feed that it might
+    /// never switch to the compressed copy of that feed. On a link that can carry the stream only compressed, it would
+    /// then never catch up.
     #[must_use]
     pub fn lags_too_far_for_deflate(&self, id: ConnId) -> bool {
         self.conn(id).filter(|conn| conn.accepts_deflate).and_then(|conn| conn.subscription).is_some_and(
@@ -317,7 +325,7 @@ impl<S> ShardEngine<S> {
         let found = &mut self.feeds[from as usize];
         let end = found.ring.end();
         let position = std::mem::replace(&mut found.slots[slot as usize].position, end);
-        found.ring.ranges(position, end).into_iter().for_each(|run| conn.push(OutputChunk::Feed(run)));
+        found.ring.ranges(position, end).into_iter().for_each(|run| conn.push(OutputQueueEntry::Feed(run)));
         self.subscribe(id, FeedId(to), false);
         self.schedule_send(id);
     }
@@ -358,14 +366,14 @@ impl<S> ShardEngine<S> {
         let lagging = self.append_to(deflate_feed, &frames, &ends);
         frames.clear();
         ends.clear();
-        // Release the scratch memory that a large block needed.
+        // Shrink the scratch buffers, which a large batch of frames may have grown.
         frames.shrink_to(64 * 1024);
         ends.shrink_to(1024);
         (self.deflate.frames, self.deflate.ends) = (frames, ends);
         lagging
     }
 
-    /// Removes the compressed companion of `feed` if no subscriber uses it or is waiting to switch to it.
+    /// Removes the compressed copy of `feed` if no subscriber uses it or is waiting to switch to it.
     pub(crate) fn remove_unused_deflate_feed(&mut self, feed: u32) {
         let Some(deflate_feed) = self.feeds.get(feed as usize).and_then(|found| found.deflate_feed) else { return };
         self.refresh_deflate_interest(feed);

@@ -6,9 +6,9 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use streamcast_sys::SharedCoreSignals;
+use streamcast_sys::SharedCpuCoreSignals;
 
-use crate::connection::chunk::OutputChunk;
+use crate::connection::chunk::OutputQueueEntry;
 use crate::connection::state::{ConnId, ConnectionPhase, DisconnectCause};
 use crate::driver::ITERATION_BUDGET;
 use crate::engine::{BLOCKED, HELD, KERNEL_TLS, PRIVATE_OUTPUT, ShardEngine, SubscriberSlot, USERSPACE_TLS};
@@ -31,7 +31,7 @@ const PAGE_SEND_BYTES: usize = 32 * 1024;
 
 /// One send from a connection's private output queue. `ciphertext` is its range in the batch buffer, if it was
 /// encrypted there.
-struct PrivateOutputSend {
+struct OutputQueueSend {
     id: ConnId,
     offered: usize,
     ciphertext: Option<Range<usize>>,
@@ -47,7 +47,8 @@ pub(crate) struct FeedSubscriberSend {
     sent: SendOutcome,
 }
 
-/// Whether enough plaintext subscribers in the next batch are at the position of `slots[0]` to justify `sendfile`.
+/// Whether enough non-TLS subscribers in the next batch of sends need the same bytes as `slots[0]` to justify
+/// `sendfile`.
 fn has_enough_same_position(slots: &[SubscriberSlot]) -> bool {
     let is_same = |slot: &&SubscriberSlot| {
         slot.position == slots[0].position
@@ -64,7 +65,7 @@ impl<S> ShardEngine<S> {
 
     /// Sends for a loop iteration that started at `since`. Feeds get at least as much time as the iteration has used so
     /// far; otherwise they would fill faster than they drain.
-    pub(crate) fn send_phase(&mut self, since: Instant, shared: Option<&SharedCoreSignals>) -> std::io::Result<()> {
+    pub(crate) fn send_phase(&mut self, since: Instant, shared: Option<&SharedCpuCoreSignals>) -> std::io::Result<()> {
         self.flush_replies()?;
         let (now, min_time) =
             (Instant::now(), if self.pacer.is_saturated() { ITERATION_BUDGET } else { MIN_SEND_TIME });
@@ -72,7 +73,7 @@ impl<S> ShardEngine<S> {
     }
 
     /// Sends until no output is ready, `deadline` passes, or the writer on the `shared` core reports a commit.
-    pub(crate) fn flush(&mut self, deadline: Instant, shared: Option<&SharedCoreSignals>) -> std::io::Result<()> {
+    pub(crate) fn flush(&mut self, deadline: Instant, shared: Option<&SharedCpuCoreSignals>) -> std::io::Result<()> {
         self.resume_delayed_feeds(Instant::now());
         let mut pages = PAGES_PER_ITERATION;
         while self.has_output() {
@@ -117,7 +118,7 @@ impl<S> ShardEngine<S> {
 
     /// Earliest time at which a delayed feed becomes ready.
     pub(crate) fn next_feed_deadline(&self) -> Option<Instant> {
-        // A feed that no longer needs a delay is due now.
+        // A feed whose pacing delay no longer applies is ready to send now.
         let until = |feed: &u32| self.feeds[*feed as usize].delayed_until(&self.pacer).unwrap_or_else(Instant::now);
         self.delayed_feeds.iter().map(until).min()
     }
@@ -129,7 +130,7 @@ impl<S> ShardEngine<S> {
         ready.retain(|&id| {
             let Some(conn) = self.conn_mut(id) else { return false };
             conn.in_send_queue = false;
-            let has_page = matches!(conn.out.front(), Some(OutputChunk::Page(_)));
+            let has_page = matches!(conn.out.front(), Some(OutputQueueEntry::Page(_)));
             if has_page && !std::mem::replace(&mut conn.in_page_queue, true) {
                 self.page_queue.push_back(id);
             }
@@ -161,7 +162,7 @@ impl<S> ShardEngine<S> {
     /// duplicates.
     fn send_private(&mut self, ready: Vec<ConnId>, limit_bytes: usize) -> std::io::Result<()> {
         let mut ready = ready.into_iter();
-        let mut results: Vec<PrivateOutputSend> = Vec::with_capacity(ready.len().min(MAX_BATCH_SENDS));
+        let mut results: Vec<OutputQueueSend> = Vec::with_capacity(ready.len().min(MAX_BATCH_SENDS));
         while ready.len() > 0 {
             results.clear();
             self.ciphertext.clear();
@@ -177,7 +178,7 @@ impl<S> ShardEngine<S> {
                     continue;
                 }
                 if let Some(ciphertext) = conn.encrypt_next_into(limit_bytes, &mut self.ciphertext) {
-                    results.push(PrivateOutputSend {
+                    results.push(OutputQueueSend {
                         id,
                         offered: ciphertext.len(),
                         ciphertext: Some(ciphertext),
@@ -197,7 +198,7 @@ impl<S> ShardEngine<S> {
                     (None, Some(chunk)) => chunk.with_bytes(conn.out_sent, limit_bytes, push),
                     (None, None) => continue,
                 };
-                results.push(PrivateOutputSend { id, offered, ciphertext: None, sent: SendOutcome::Full });
+                results.push(OutputQueueSend { id, offered, ciphertext: None, sent: SendOutcome::Full });
             }
             for (tag, send) in results.iter().enumerate() {
                 if let Some(ciphertext) = &send.ciphertext
@@ -236,7 +237,8 @@ impl<S> ShardEngine<S> {
         self.after_private_output(id);
     }
 
-    /// Applies the result of a send of private output that was encrypted into the batch buffer.
+    /// Handles the result of a send from a TLS connection's output queue, and buffers any ciphertext that the socket
+    /// did not accept.
     fn on_ciphertext_sent(&mut self, id: ConnId, ciphertext: Range<usize>, sent: SendOutcome) {
         let Some(written) = self.count_send(id, sent) else { return };
         let left = &self.ciphertext[ciphertext.start + written..ciphertext.end];
@@ -267,8 +269,8 @@ impl<S> ShardEngine<S> {
         Some(written)
     }
 
-    /// Handles the consequences of progress on a private output queue: drain notification, resuming reads, finishing a
-    /// close, or rejoining the fan-out.
+    /// Runs after a connection's output queue has shrunk. As needed, it notifies the application, resumes reading,
+    /// finishes a close, or resumes sending the connection's feed.
     pub(crate) fn after_private_output(&mut self, id: ConnId) {
         let low_bytes = self.watermarks().low_bytes;
         let Some(conn) = self.conn_mut(id) else { return };
@@ -329,12 +331,13 @@ impl<S> ShardEngine<S> {
         &mut self,
         feed: u32,
         deadline: Instant,
-        shared: Option<&SharedCoreSignals>,
+        shared: Option<&SharedCpuCoreSignals>,
     ) -> std::io::Result<bool> {
         let found = &self.feeds[feed as usize];
-        // A pass of a single batch is too short to be worth yielding the core.
+        // If one io_uring submission covers all of the feed's subscribers, the fan-out is too short to be worth
+        // yielding the core to the writer.
         let shared = shared.filter(|_| found.slots.len() > MAX_BATCH_SENDS);
-        // A new commit interrupts the pass only while the shard is not saturated.
+        // A new commit by the writer interrupts the fan-out only while the shard is not CPU-saturated.
         let preemptible = shared.filter(|_| !self.pacer.is_saturated());
         let mut index = if found.cursor < found.slots.len() { found.cursor } else { 0 };
         let first = index;
@@ -380,7 +383,7 @@ impl<S> ShardEngine<S> {
             if index >= self.feeds[feed as usize].slots.len() {
                 break true;
             }
-            let has_commit = preemptible.is_some_and(SharedCoreSignals::take_commit);
+            let has_commit = preemptible.is_some_and(SharedCpuCoreSignals::take_commit);
             if has_commit || Instant::now() >= deadline {
                 more = true;
                 break false;
@@ -427,7 +430,8 @@ impl<S> ShardEngine<S> {
         self.sender.submit(|tag, sent| sends[tag as usize].sent = sent)
     }
 
-    /// Applies the results of a batch. Returns `true` if the feed needs another pass.
+    /// Applies the results of a batch of sends to a feed's subscribers. Returns `true` if the feed needs another round
+    /// of sends.
     fn on_feed_sent(&mut self, feed: u32, results: &[FeedSubscriberSend]) -> bool {
         let mut more = false;
         let mut full = Vec::new();
@@ -448,8 +452,8 @@ impl<S> ShardEngine<S> {
                 }
             };
             self.counters.sent_bytes_total += written as u64;
-            // Encrypted bytes advance the feed position even if the socket did not accept them; the connection buffers
-            // the rest.
+            // With userspace TLS, the subscriber's position advances past everything that was encrypted. The connection
+            // buffers any ciphertext that the socket did not accept.
             let (written, whole) = match &send.ciphertext {
                 None => (written, written == send.offered),
                 Some(ciphertext) => {
@@ -484,7 +488,8 @@ impl<S> ShardEngine<S> {
         for id in exhausted {
             self.charge_key_usage(id, 0);
         }
-        // Removing a subscriber swaps the last slot into its index, which this pass may then skip.
+        // Removing a subscriber moves the feed's last subscriber to its index, where this round of sends may miss it,
+        // so request another round.
         more |= !failed.is_empty();
         for id in failed {
             self.remove(id, DisconnectCause::Peer);

@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::backlog::OversizedBatches;
+use super::backlog::OversizedBatchRanges;
 use super::deflate::DeflateFeedState;
 use super::ring::FrameRing;
 use crate::engine::{FeedLimits, SubscriberSlot};
@@ -17,29 +17,30 @@ use crate::meter::MemoryMeter;
 /// this, roughly equals the time of the passes saved.
 const PASS_INTERVAL: Duration = Duration::from_millis(6);
 
-/// At least `PASS_INTERVAL` divided by this separates the end of a pass from the next. Long passes would otherwise use
-/// the whole core at any row rate.
+/// On a saturated shard, the gap between two fan-out passes over a feed's subscribers is at least `PASS_INTERVAL`
+/// divided by this. Long passes would otherwise use the whole core at any row rate.
 const MIN_GAP_DIVISOR: u32 = 6;
 
-/// A pass is not delayed once this many new bytes are pending; larger sends save little more.
+/// Sending a feed to its subscribers is not delayed once this many new bytes are pending, because larger sends save
+/// little more CPU time.
 const FULL_SEND_BYTES: u64 = 48 * 1024;
 
 /// Minimum average frames per send at which pacing is worthwhile.
 const MIN_FRAMES_PER_SEND: u64 = 3;
 
-/// Minimum frames per send that must arrive during passes. Frames that arrive during the delay are no evidence that the
-/// delay is needed.
+/// Fan-out pacing is used only if at least this many frames per send arrive while the shard is sending. Frames that
+/// arrive during the pacing delay do not show that the delay is needed.
 const MIN_FRAMES_DURING_PASS: u64 = 2;
 
 /// Length of the sampling window for saturation detection.
 const SAMPLE_WINDOW: Duration = Duration::from_millis(20);
 
-/// Consecutive busy windows after which a shard is saturated. One machine stall can cause two: the stall and the
-/// catch-up.
+/// Number of consecutive busy sampling windows after which a shard counts as CPU-saturated. A single stall of the
+/// machine can cause two: the stall and the catch-up.
 const BUSY_WINDOWS: u32 = 3;
 
-/// A window counts as busy if the shard was idle for at most this percentage of it. On a shared core, the writer uses
-/// that idle time.
+/// A sampling window counts as busy if the shard was idle for at most this percentage of it. On a shared core, the
+/// journal writer uses that idle time.
 const ENTER_IDLE_PERCENT: u32 = 25;
 
 /// Hysteresis: a saturated shard stays saturated while idle for at most this percentage, since pacing itself frees
@@ -51,7 +52,8 @@ const EXIT_IDLE_PERCENT: u32 = 60;
 pub(crate) struct FanoutPacer {
     busy_windows: u32,
     interval: Duration,
-    /// Current window: start time, idle time, time in passes, and the send and frame totals at its start.
+    /// The current sampling window for saturation detection: its start time, idle time, fan-out time, and the send and
+    /// frame totals at its start.
     since: Instant,
     waited: Duration,
     pub(crate) in_passes: Duration,
@@ -104,13 +106,13 @@ impl FanoutPacer {
 pub(crate) struct BroadcastFeed {
     pub(crate) ring: FrameRing,
     pub(crate) slots: Vec<SubscriberSlot>,
-    pub(crate) oversized: OversizedBatches,
+    pub(crate) oversized: OversizedBatchRanges,
     pub(crate) limits: FeedLimits,
     /// The feed is in the engine's ready or delayed list.
     pub(crate) scheduled: bool,
-    /// Slot index at which an interrupted fan-out pass resumes.
+    /// Index of the subscriber at which an interrupted fan-out pass over this feed resumes.
     pub(crate) cursor: usize,
-    pass: FanoutPass,
+    pass: FanoutPassStats,
     /// Index of the compressed companion feed, and whether any subscriber is waiting to switch to it.
     pub(crate) deflate_feed: Option<u32>,
     pub(crate) has_deflate_subscribers: bool,
@@ -118,24 +120,25 @@ pub(crate) struct BroadcastFeed {
     pub(crate) deflated: Option<Box<DeflateFeedState>>,
 }
 
-/// Timing and extent of a feed's most recent fan-out pass.
+/// Timing and size of a feed's most recent fan-out pass, which makes one send to each subscriber.
 #[derive(Debug, Default)]
-struct FanoutPass {
+struct FanoutPassStats {
     started: Option<Instant>,
-    /// Time at which the pass had visited every subscriber.
+    /// Time at which the fan-out pass had visited every subscriber of the feed.
     ended: Option<Instant>,
-    /// End of the feed when the pass started, as a position and as a frame count.
+    /// End of the feed when the fan-out pass started, as a byte position and as a frame count.
     end: u64,
     end_frames: u64,
-    /// Frames appended between the previous pass and this one.
+    /// Number of frames appended to the feed between the previous fan-out pass and this one.
     frames: u64,
-    /// Whether the pass left a subscriber at least `FULL_SEND_BYTES` behind.
+    /// Whether any subscriber was still at least `FULL_SEND_BYTES` behind after its send in this fan-out pass.
     left_backlog: bool,
 }
 
 impl BroadcastFeed {
     pub(crate) fn new(limits: FeedLimits, meter: MemoryMeter) -> Self {
-        let (ring, oversized, pass) = (FrameRing::new(meter), OversizedBatches::default(), FanoutPass::default());
+        let (ring, oversized, pass) =
+            (FrameRing::new(meter), OversizedBatchRanges::default(), FanoutPassStats::default());
         Self {
             ring,
             slots: Vec::new(),
@@ -161,12 +164,14 @@ impl BroadcastFeed {
         Some((started + pacer.interval).max(self.pass.ended.unwrap_or(started) + pacer.interval / MIN_GAP_DIVISOR))
     }
 
-    /// Feed position that a subscriber which keeps up could have reached by now.
+    /// Returns the byte position in the feed that a fast subscriber could have reached by now. It excludes frames that
+    /// the shard itself is delaying for pacing.
     pub(crate) fn offered(&self, pacer: &FanoutPacer) -> u64 {
         if self.delayed_until(pacer).is_some() { self.pass.end } else { self.ring.end() }
     }
 
-    /// Whether enough data is pending for a full send, or half of a backlog limit is reached.
+    /// Whether the feed has accumulated enough to skip the pacing delay: a full-size send, or half of a subscriber's
+    /// backlog limit.
     fn is_full(&self) -> bool {
         let bytes = self.ring.end() - self.pass.end;
         let frames = self.ring.frames_total() - self.pass.end_frames;
@@ -174,7 +179,7 @@ impl BroadcastFeed {
             || frames >= (self.limits.max_backlog_frames as u64).div_ceil(2)
     }
 
-    /// Records the start of a pass. Does nothing when an interrupted pass resumes.
+    /// Records the start of a fan-out pass over the feed's subscribers. Does nothing when an interrupted pass resumes.
     pub(crate) fn begin_pass(&mut self, now: Instant) {
         if self.cursor > 0 {
             return;
@@ -182,19 +187,21 @@ impl BroadcastFeed {
         self.pass.left_backlog = false;
         let (end, end_frames) = (self.ring.end(), self.ring.frames_total());
         if end == self.pass.end {
-            // This pass only sends leftovers of the previous one.
+            // The feed has no new frames, so this fan-out pass only sends what the previous one left unsent.
             return;
         }
         let frames = end_frames - self.pass.end_frames;
-        self.pass = FanoutPass { started: Some(now), ended: None, end, end_frames, frames, left_backlog: false };
+        self.pass = FanoutPassStats { started: Some(now), ended: None, end, end_frames, frames, left_backlog: false };
     }
 
-    /// Records the end of a pass. A pass that only sent leftovers does not delay the next.
+    /// Records the end of a fan-out pass over the feed's subscribers. A pass without new frames does not delay the next
+    /// one.
     pub(crate) fn end_pass(&mut self, now: Instant) {
         self.pass.ended.get_or_insert(now);
     }
 
-    /// Records a subscriber's position after its send in the current pass.
+    /// Records whether a subscriber, now at `position`, is still far behind after its send. If so, the next fan-out
+    /// pass is not delayed.
     pub(crate) fn note_position(&mut self, position: u64) {
         self.pass.left_backlog |= self.pass.end.saturating_sub(position) >= FULL_SEND_BYTES;
     }

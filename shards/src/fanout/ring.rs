@@ -17,10 +17,11 @@ pub(crate) const SEGMENT_BYTES: usize = 256 * 1024;
 /// A contiguous buffer of whole frames in a [`FrameRing`].
 #[derive(Debug)]
 pub(crate) struct FrameSegment {
-    /// The feed position of the first byte.
+    /// Byte position in the feed at which this segment starts.
     start: u64,
     bytes: RefCell<Vec<u8>>,
-    /// Memory charge, held as long as a ring or a [`SegmentRange`] references the segment.
+    /// Counts this buffer against the shard's backlog limit for as long as a feed or a [`FrameSegmentSlice`] references
+    /// it.
     charge: MemoryCharge,
 }
 
@@ -49,8 +50,8 @@ impl FrameSegment {
 
 /// A byte range of a segment. Keeps the segment alive after the ring has trimmed it.
 #[derive(Debug, Clone)]
-pub(crate) struct SegmentRange {
-    /// Segment that contains the range.
+pub(crate) struct FrameSegmentSlice {
+    /// Reference-counted frame buffer that contains the byte range.
     pub segment: Rc<FrameSegment>,
     /// Feed position of the first byte.
     pub start: u64,
@@ -64,7 +65,7 @@ pub(crate) struct FrameRing {
     segments: VecDeque<Rc<FrameSegment>>,
     /// End position of each retained frame, ascending.
     ends: VecDeque<u64>,
-    /// Number of frames trimmed so far.
+    /// Number of frames freed from the front of the ring since it was created.
     dropped_frames: u64,
     start: u64,
     end: u64,
@@ -133,7 +134,8 @@ impl FrameRing {
         let mut ends = ends.peekable();
         while done < bytes.len() {
             let available = self.free_bytes();
-            // Take as many whole frames as fit, but at least one, which may need a new segment.
+            // Copy as many whole frames as fit in the ring's last buffer segment, but at least one, which may need a
+            // new segment.
             let mut take = 0usize;
             while let Some(&end) = ends.peek() {
                 let length = end as usize - done;
@@ -164,8 +166,8 @@ impl FrameRing {
         }
     }
 
-    /// Frees the consumed prefix of the last segment, if it is large enough to justify the copy. A send never crosses a
-    /// segment boundary, so data in a new segment would have to wait for another fan-out pass.
+    /// Frees the already sent bytes at the start of the ring's last buffer segment, if there are enough to justify the
+    /// copy. That avoids starting a new segment, whose data would need a separate send.
     fn compact_last_segment(&mut self) {
         let Some(last) = self.segments.back_mut().and_then(Rc::get_mut) else { return };
         let consumed = self.start.saturating_sub(last.start) as usize;
@@ -184,7 +186,7 @@ impl FrameRing {
 
     /// Number of retained frames that end at or before `position`.
     fn frames_before(&self, position: u64) -> usize {
-        // Fast paths: most subscribers are at the start or the end.
+        // Skip the binary search in the common cases: most subscribers are at the start or the end of the ring.
         if position >= self.end {
             return self.ends.len();
         }
@@ -240,13 +242,13 @@ impl FrameRing {
 
     /// Returns the bytes in `from..to` as ranges that stay valid after the ring is trimmed.
     #[must_use]
-    pub(crate) fn ranges(&self, from: u64, to: u64) -> Vec<SegmentRange> {
+    pub(crate) fn ranges(&self, from: u64, to: u64) -> Vec<FrameSegmentSlice> {
         let mut ranges = Vec::new();
         let mut position = from;
         while position < to {
             let Some(segment) = self.segment_at(position) else { break };
             let end = segment.end().min(to);
-            ranges.push(SegmentRange { segment: Rc::clone(segment), start: position, end });
+            ranges.push(FrameSegmentSlice { segment: Rc::clone(segment), start: position, end });
             position = end;
         }
         ranges
@@ -263,7 +265,7 @@ impl FrameRing {
             }
             self.ends.pop_front();
             self.dropped_frames += 1;
-            // Keep `start` on a frame boundary, so a partially sent frame is retained whole.
+            // Keep the ring's start on a frame boundary, so that a partially sent frame is retained whole.
             self.start = end;
         }
         while self.segments.len() > 1 && self.segments[0].end() <= position {

@@ -7,8 +7,8 @@ use super::ring::SEGMENT_BYTES;
 use crate::connection::state::Connection;
 use crate::engine::{LaggingSubscriber, ShardEngine};
 
-/// Subscribers with at most this backlog are never shed, since the segment of a partially sent frame stays allocated
-/// anyway.
+/// Load shedding never drops a subscriber with at most this backlog, since the buffer holding its partially sent frame
+/// would stay allocated anyway.
 const MIN_SHED_BACKLOG_BYTES: u64 = 2 * SEGMENT_BYTES as u64;
 
 /// Backlog threshold carried between successive calls of [`ShardEngine::shed`].
@@ -38,12 +38,13 @@ impl<S> ShardEngine<S> {
 
     /// Performs one step of load shedding.
     ///
-    /// Returns the subscribers whose backlog is more than half of the largest one; they get no final frames. Also
-    /// retracts the final frames of such subscribers that were dropped earlier. Handle the result as for
-    /// [`ShardEngine::append`] and call again until it is `None`: the backlog is then within the limit, or no
+    /// Returns the subscribers whose backlog is more than half of the largest one; if dropped, they are sent none of
+    /// it. Also discards equally large backlogs of subscribers that were dropped earlier. Handle the result as for
+    /// [`ShardEngine::append`] and call again until it is `None`: the shard's backlog is then within the limit, or no
     /// subscriber is far behind.
     pub fn shed(&mut self, shedding: &mut LoadSheddingState) -> Option<Vec<LaggingSubscriber>> {
-        // If many subscribers are slightly behind, avoid repeating a futile scan for every row.
+        // If the last scan found no subscriber far enough behind to shed, do not scan again until the shard's backlog
+        // has grown.
         self.unsheddable_bytes = self.unsheddable_bytes.min(self.backlog_bytes());
         if self.backlog_bytes() <= self.max_shard_backlog_bytes().max(self.unsheddable_bytes + MIN_SHED_BACKLOG_BYTES) {
             return None;

@@ -17,15 +17,15 @@ const MAX_GRACE: Duration = Duration::from_secs(10);
 
 /// Deadline given to a remote subscriber when it exceeded the backlog frame limit.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct SlowStartGrace {
+pub(crate) struct TcpSlowStartGracePeriod {
     /// End position of the feed when the grace period began.
     end: u64,
     until: Instant,
 }
 
-impl SlowStartGrace {
-    /// Keeps the current grace period until the subscriber reaches its target position; after that, a new period may
-    /// start.
+impl TcpSlowStartGracePeriod {
+    /// Keeps a subscriber's TCP slow-start grace period until it has been sent everything that its feed held when the
+    /// period began. After that, a new period may start.
     fn keep_or_renew(before: Option<Self>, position: u64, new: impl FnOnce() -> Option<Self>) -> Option<Self> {
         before.filter(|grace| position < grace.end).or_else(new)
     }
@@ -58,8 +58,10 @@ impl<S> ShardEngine<S> {
             return false;
         }
         let Some(conn) = self.conn_mut(lagging.conn) else { return false };
-        let new = || Some(SlowStartGrace { end, until: now + (conn.remote_rtt()? * GRACE_ROUND_TRIPS).min(MAX_GRACE) });
-        conn.grace = SlowStartGrace::keep_or_renew(conn.grace, position, new);
+        let new = || {
+            Some(TcpSlowStartGracePeriod { end, until: now + (conn.remote_rtt()? * GRACE_ROUND_TRIPS).min(MAX_GRACE) })
+        };
+        conn.grace = TcpSlowStartGracePeriod::keep_or_renew(conn.grace, position, new);
         conn.grace.is_some_and(|grace| now < grace.until)
     }
 }
@@ -70,9 +72,10 @@ mod tests {
 
     #[test]
     fn grace_is_renewed_only_after_reaching_its_target() {
-        let grace = |end| Some(SlowStartGrace { end, until: Instant::now() });
-        let end =
-            |before, position| SlowStartGrace::keep_or_renew(before, position, || grace(900)).map(|grace| grace.end);
+        let grace = |end| Some(TcpSlowStartGracePeriod { end, until: Instant::now() });
+        let end = |before, position| {
+            TcpSlowStartGracePeriod::keep_or_renew(before, position, || grace(900)).map(|grace| grace.end)
+        };
         assert_eq!([end(None, 0), end(grace(500), 499), end(grace(500), 500)], [Some(900), Some(500), Some(900)]);
     }
 }

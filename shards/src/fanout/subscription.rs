@@ -45,7 +45,7 @@ impl<S> ShardEngine<S> {
         found.into_iter().chain(deflate_feed)
     }
 
-    /// Number of subscribers of a feed, including those of its compressed companion.
+    /// Number of subscribers of a feed, including those that receive its compressed copy.
     #[cfg(test)]
     pub(crate) fn subscribers(&self, feed: FeedId) -> usize {
         self.with_deflate_feed(feed).map(|feed| feed.slots.len()).sum()
@@ -123,7 +123,7 @@ impl<S> ShardEngine<S> {
         if let Some(conn) = self.conn_mut(id)
             && std::mem::replace(&mut conn.limits_unsent, enabled) != enabled
         {
-            // Zero restores the system default. Failure is harmless.
+            // Setting `TCP_NOTSENT_LOWAT` to zero restores the system default. A failure to set it is harmless.
             let _ = socket2::SockRef::from(&conn.socket).set_tcp_notsent_lowat(if enabled {
                 UNSENT_LIMIT_BYTES
             } else {
@@ -155,8 +155,8 @@ impl<S> ShardEngine<S> {
         {
             conn.subscription = Some((feed, slot));
         }
-        // Schedule a pass to free frames retained only for this subscriber. A pass visits every subscriber, so skip it
-        // if nothing is retained.
+        // Schedule a fan-out pass, which frees the frames retained only for the departed subscriber. It visits every
+        // subscriber, so skip it if the feed retains nothing.
         if self.feeds[feed as usize].ring.retained_bytes() > 0 {
             self.schedule_feed(feed);
         }

@@ -6,15 +6,16 @@
 
 use std::time::Duration;
 
-/// Connections that one poll must accept to count as a burst. Polling would slow down a client with fewer concurrent
-/// connects.
+/// Number of connections accepted in one go that counts as a burst and switches the listener to polling. Polling would
+/// slow down a client with fewer concurrent connects.
 const MIN_BURST_CONNECTIONS: u32 = 5;
 
-/// Number of polls that follow a burst even if they find nothing, because bursts come in waves.
+/// Number of times that a listener is polled after a burst of connections, even if none is pending, because bursts come
+/// in waves.
 const POLLS_PER_BURST: u32 = 8;
 
-/// Delay before the next poll, per connection just accepted. A client that waits for each batch can still connect
-/// 33,000 times per second.
+/// Delay before a listener is polled again, per connection just accepted. A client that connects in batches and waits
+/// for each can still connect 33,000 times per second.
 const DELAY_PER_CONNECTION: Duration = Duration::from_micros(30);
 const MIN_POLL_DELAY: Duration = Duration::from_micros(100);
 const MAX_POLL_DELAY: Duration = Duration::from_micros(400);

@@ -1,7 +1,7 @@
 //! Batched socket sends: many io_uring `SEND` entries per system call.
 //!
 //! Every entry has `MSG_DONTWAIT`, so the kernel completes it during submission and its buffer is free when
-//! [`BatchSender::submit`] returns. `benches/send.rs` compares this with one `send()` per socket.
+//! [`BatchedSocketSender::submit`] returns. `benches/send.rs` compares this with one `send()` per socket.
 
 use std::io;
 use std::os::fd::RawFd;
@@ -19,8 +19,8 @@ pub const MAX_BATCH_SENDS: usize = 32;
 /// microseconds, and waits half a submission each time.
 pub(crate) const SHARED_BATCH_SENDS: usize = 8;
 
-/// Feed sends per submission on a saturated shared core. A send can then take 10 to 15 µs, and commit latency caps the
-/// throughput of each publisher's window.
+/// Socket sends per io_uring submission when the shard is saturated and shares its core with the writer. A send can
+/// then take 10 to 15 µs, and larger batches would delay commits, which limits publisher throughput.
 pub(crate) const SATURATED_BATCH_SENDS: usize = 16;
 
 /// Result of one non-blocking send.
@@ -35,12 +35,12 @@ pub enum SendOutcome {
 }
 
 /// An io_uring that submits a batch of socket sends with one system call.
-pub struct BatchSender {
+pub struct BatchedSocketSender {
     ring: IoUring,
     queued: usize,
 }
 
-impl BatchSender {
+impl BatchedSocketSender {
     /// Creates a sender for batches of up to [`MAX_BATCH_SENDS`].
     ///
     /// # Errors
@@ -70,7 +70,7 @@ impl BatchSender {
     ///
     /// # Safety
     ///
-    /// `bytes` must remain valid and unmodified until [`BatchSender::submit`] returns.
+    /// `bytes` must remain valid and unmodified until [`BatchedSocketSender::submit`] returns.
     pub unsafe fn push(&mut self, fd: RawFd, bytes: &[u8], tag: u64) {
         debug_assert!(!self.is_full(), "submit a full batch before pushing more");
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn a_batch_reaches_every_socket() {
-        let mut sender = BatchSender::new().unwrap();
+        let mut sender = BatchedSocketSender::new().unwrap();
         let pairs: Vec<_> = (0..MAX_BATCH_SENDS).map(|_| pair()).collect();
         for (index, (server, _)) in pairs.iter().enumerate() {
             // SAFETY: the buffer is a static literal.
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn full_socket_does_not_block_and_closed_socket_fails() {
-        let mut sender = BatchSender::new().unwrap();
+        let mut sender = BatchedSocketSender::new().unwrap();
         let (full, _reader) = pair();
         let (dead, _) = pair();
         dead.shutdown(std::net::Shutdown::Both).unwrap();

@@ -81,7 +81,8 @@ impl BoundListeners {
     /// [`ListenError::InUse`] if another process started listening on the address after it was bound.
     pub fn listen(self) -> Result<Vec<TcpListener>, ListenError> {
         let start = || -> io::Result<()> {
-            // Check again: two bound sockets do not conflict until one of them listens.
+            // Check again that the address is free: another process may have bound it too, which causes no conflict
+            // until one of the sockets listens.
             check_address_free(self.address)?;
             for socket in &self.sockets {
                 socket.listen(LISTEN_BACKLOG)?;

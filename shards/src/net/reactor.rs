@@ -38,7 +38,7 @@ pub(crate) enum ReactorEvent {
         id: ConnId,
         /// The peer has shut down its sending side, or the socket failed.
         hung_up: bool,
-        /// Whether the poll remains registered.
+        /// Whether the io_uring read poll stays registered after this event.
         still_armed: bool,
     },
     /// A full socket may accept data again.
@@ -48,12 +48,12 @@ pub(crate) enum ReactorEvent {
         /// The peer has shut down its sending side. This completes any one-shot poll immediately, even if the socket is
         /// still full.
         hung_up: bool,
-        /// Whether the poll remains registered.
+        /// Whether the io_uring write poll stays registered after this event.
         still_armed: bool,
     },
     /// The inbox eventfd was signalled.
     Wakeup {
-        /// Whether the poll remains registered.
+        /// Whether the io_uring poll on the eventfd stays registered after this event.
         still_armed: bool,
     },
 }
@@ -119,7 +119,8 @@ impl IoUringReactor {
             if unsafe { self.ring.submission().push(entry) }.is_ok() {
                 self.overflow.pop_front();
             } else if self.ring.submit().is_err() {
-                // The queue is full and the kernel is out of memory or completion space. The next wait retries.
+                // The submission queue is full, and the kernel is out of memory or completion queue space. The
+                // reactor's next wait submits the remaining entries.
                 return;
             }
         }
@@ -127,8 +128,8 @@ impl IoUringReactor {
 
     /// Waits up to `timeout` for an event and appends all available events. A zero timeout does not block.
     pub(crate) fn wait(&mut self, timeout: Duration, events: &mut Vec<ReactorEvent>) -> io::Result<()> {
-        // Before Linux 6.1, completions arrive asynchronously, so a busy shard always has some. Pending entries must be
-        // submitted anyway.
+        // Enter the kernel even if completions are ready, so that pending entries are submitted. Before Linux 6.1,
+        // completions arrive asynchronously, so a busy shard always has some.
         let has_events = !self.ring.completion().is_empty();
         self.enter(if has_events { Duration::ZERO } else { timeout })?;
         for entry in self.ring.completion() {

@@ -31,10 +31,10 @@ const MAX_PAGE_BYTES: u64 = 64 * 1024;
 /// A memfd that holds one contiguous byte range of a source, such as a feed, for `sendfile`.
 #[derive(Debug)]
 pub struct SendfileBuffer {
-    /// `None` if the system does not support this path; all sends then copy.
+    /// The memfd; `None` if the system does not support `sendfile` from it, in which case all sends copy.
     file: Option<File>,
     source: u64,
-    /// Source positions of the bytes in the file.
+    /// Byte range of the source feed that the memfd currently holds.
     range: Range<u64>,
     /// Whether the buffer was used since the last tick.
     is_used: bool,
@@ -129,7 +129,8 @@ impl SendfileBuffer {
         Ok(())
     }
 
-    /// Appends the part of `bytes` that the file lacks. `position` must be within the file's range or at its end.
+    /// Appends to the memfd the part of `bytes` that it does not hold yet. `position`, the source position of `bytes`,
+    /// must be within the memfd's range or at its end.
     fn extend(&mut self, position: u64, bytes: &[u8]) -> io::Result<()> {
         let missing = bytes.get((self.range.end - position) as usize..).unwrap_or_default();
         if let Some(file) = &self.file {

@@ -37,7 +37,7 @@ pub trait TlsRecordLayer: Send {
 pub enum TlsMode {
     /// The connection does not use TLS.
     Plaintext,
-    /// On the shard thread, by the given record layer.
+    /// TLS records are encrypted and decrypted on the shard thread, by the given record layer.
     Userspace(Box<dyn TlsRecordLayer>),
     /// In the kernel (kTLS); the keys are already installed on the socket.
     Kernel {
@@ -95,7 +95,7 @@ impl UserspaceTlsState {
         begin..batch.len()
     }
 
-    /// Stores the part of a batch's ciphertext that the socket did not accept.
+    /// Buffers ciphertext that the socket did not accept, to be sent once it is writable again.
     pub(crate) fn buffer_unsent(&mut self, unsent: &[u8]) {
         self.ciphertext.extend_from_slice(unsent);
     }

@@ -51,7 +51,8 @@ impl KtlsKeyUsage {
 }
 
 impl<S> ShardEngine<S> {
-    /// Charges a send to a kTLS connection's key usage, and closes any TLS connection whose keys are exhausted.
+    /// Counts `bytes` sent against a kTLS connection's key usage limit. Closes a TLS connection of either kind whose
+    /// keys have reached their limit.
     pub(crate) fn charge_key_usage(&mut self, id: ConnId, bytes: usize) {
         let Some(conn) = self.conn_mut(id) else { return };
         if conn.ktls.as_mut().is_some_and(|keys| keys.spend(bytes))

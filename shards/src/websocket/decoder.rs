@@ -62,10 +62,10 @@ pub struct WebSocketDecoder {
 
 /// Whether the decoder should continue after a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DecodeControl {
+pub enum DecoderControlFlow {
     /// Decode the next message.
     Continue,
-    /// Buffer the remaining input for a later call.
+    /// Stop decoding, and buffer the remaining input for a later call.
     Stop,
 }
 
@@ -73,7 +73,7 @@ pub enum DecodeControl {
 const MAX_HEADER_BYTES: usize = 14;
 
 impl WebSocketDecoder {
-    /// Returns whether undecoded input is buffered. After [`DecodeControl::Stop`], it may contain whole messages.
+    /// Returns whether undecoded input is buffered. After [`DecoderControlFlow::Stop`], it may contain whole messages.
     #[must_use]
     pub(crate) fn has_pending(&self) -> bool {
         !self.pending.is_empty()
@@ -138,8 +138,8 @@ impl WebSocketDecoder {
         &mut self,
         bytes: &mut [u8],
         limit_bytes: usize,
-        mut on_message: impl FnMut(WebSocketMessage<'_>) -> DecodeControl,
-    ) -> Result<DecodeControl, WebSocketViolation> {
+        mut on_message: impl FnMut(WebSocketMessage<'_>) -> DecoderControlFlow,
+    ) -> Result<DecoderControlFlow, WebSocketViolation> {
         if self.pending.is_empty() {
             let (used, flow) = self.decode_frames(bytes, limit_bytes, &mut on_message)?;
             self.pending.extend_from_slice(&bytes[used..]);
@@ -151,7 +151,7 @@ impl WebSocketDecoder {
             let (first, rest) = bytes.split_at_mut(missing);
             pending.extend_from_slice(first);
             let (_, flow) = self.decode_frames(&mut pending, limit_bytes, &mut on_message)?;
-            let (used, flow) = if flow == DecodeControl::Stop {
+            let (used, flow) = if flow == DecoderControlFlow::Stop {
                 (0, flow)
             } else {
                 self.decode_frames(rest, limit_bytes, &mut on_message)?
@@ -176,8 +176,8 @@ impl WebSocketDecoder {
         &mut self,
         bytes: &mut [u8],
         limit_bytes: usize,
-        on_message: &mut impl FnMut(WebSocketMessage<'_>) -> DecodeControl,
-    ) -> Result<(usize, DecodeControl), WebSocketViolation> {
+        on_message: &mut impl FnMut(WebSocketMessage<'_>) -> DecoderControlFlow,
+    ) -> Result<(usize, DecoderControlFlow), WebSocketViolation> {
         let (mut used, mut frames) = (0, 0);
         while let Some((header, header_bytes, length)) = read_header(&bytes[used..])? {
             self.validate_header(&header, length, limit_bytes)?;
@@ -192,11 +192,12 @@ impl WebSocketDecoder {
             unmask(payload, header.mask.unwrap_or_default());
             used = end;
             frames += 1;
-            if self.on_frame(&header, payload, on_message)? == DecodeControl::Stop || frames == MAX_FRAMES_PER_CALL {
-                return Ok((used, DecodeControl::Stop));
+            if self.on_frame(&header, payload, on_message)? == DecoderControlFlow::Stop || frames == MAX_FRAMES_PER_CALL
+            {
+                return Ok((used, DecoderControlFlow::Stop));
             }
         }
-        Ok((used, DecodeControl::Continue))
+        Ok((used, DecoderControlFlow::Continue))
     }
 
     /// Validates a frame header before its payload is buffered.
@@ -237,8 +238,8 @@ impl WebSocketDecoder {
         &mut self,
         header: &FrameHeader,
         payload: &mut [u8],
-        on_message: &mut impl FnMut(WebSocketMessage<'_>) -> DecodeControl,
-    ) -> Result<DecodeControl, WebSocketViolation> {
+        on_message: &mut impl FnMut(WebSocketMessage<'_>) -> DecoderControlFlow,
+    ) -> Result<DecoderControlFlow, WebSocketViolation> {
         match header.opcode {
             OpCode::Control(Control::Ping) => Ok(on_message(WebSocketMessage::Ping(payload))),
             OpCode::Control(Control::Pong) => Ok(on_message(WebSocketMessage::Pong(payload))),
@@ -251,7 +252,7 @@ impl WebSocketDecoder {
                 if !header.is_final {
                     self.fragmented_text = Some(text);
                     self.fragments.extend_from_slice(payload);
-                    return Ok(DecodeControl::Continue);
+                    return Ok(DecoderControlFlow::Continue);
                 }
                 if self.fragmented_text.take().is_none() {
                     return emit_message(text, payload, on_message);
@@ -267,8 +268,8 @@ impl WebSocketDecoder {
 fn emit_message(
     text: bool,
     payload: &mut [u8],
-    on_message: &mut impl FnMut(WebSocketMessage<'_>) -> DecodeControl,
-) -> Result<DecodeControl, WebSocketViolation> {
+    on_message: &mut impl FnMut(WebSocketMessage<'_>) -> DecoderControlFlow,
+) -> Result<DecoderControlFlow, WebSocketViolation> {
     if !text {
         return Ok(on_message(WebSocketMessage::Binary(payload)));
     }

@@ -16,7 +16,7 @@ const SYSFS_MAGIC: rustix::fs::FsWord = 0x6265_6572;
 struct ConfiguredDirectory {
     key: ConfigKey,
     path: PathBuf,
-    /// Name of the directory's role in error messages.
+    /// Description of the directory for error messages, such as "the data root".
     role: &'static str,
 }
 

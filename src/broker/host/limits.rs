@@ -93,8 +93,8 @@ pub(crate) fn possible_connections(shards: usize) -> usize {
 
 fn connections_within(descriptors: u64, shards: usize) -> usize {
     let left = descriptors.saturating_sub((shards as u64 - 1) * SHARD_DESCRIPTORS);
-    // Allow an eighth of the descriptors even under a tiny limit, so that a publisher and a subscriber can both
-    // connect.
+    // Even under a tiny open-file limit, leave an eighth of the descriptors for connections, so that a publisher and a
+    // subscriber can both connect.
     left.saturating_sub((left / 8).clamp(64, 1_024)).max(left / 8).max(1) as usize
 }
 

@@ -50,7 +50,7 @@ pub(crate) fn listen(is_serving: &Arc<AtomicBool>) -> std::io::Result<mpsc::Rece
             let _ = sender.send(name);
             if !is_serving.load(SeqCst) {
                 let is_serving = Arc::clone(&is_serving);
-                // If the spawn fails, a second signal still ends the process.
+                // If the thread that aborts a slow startup cannot be spawned, a second signal still ends the process.
                 let _ = std::thread::Builder::new()
                     .name("startup-abort".to_owned())
                     .spawn(move || exit_if_still_starting(&is_serving, name));

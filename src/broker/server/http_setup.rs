@@ -11,7 +11,7 @@ use streamcast_api::{
 use streamcast_auth::{AuthAction, Authenticator};
 use streamcast_session::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, SessionMessage, attach_grant};
 use streamcast_shards::{HttpHandoff, ShardCommand, ShardHandle, UpgradeRequest, choose_shard};
-use streamcast_sys::{BackgroundClass, BrokerTelemetry, CorePlan};
+use streamcast_sys::{BackgroundNiceLevel, BrokerTelemetry, CorePlan};
 
 use super::enter_background;
 use crate::broker::error::BrokerError;
@@ -74,7 +74,9 @@ pub(super) fn start_http(
         ..HttpSettings::new(Arc::new(on_upgrade))
     };
     let plan = plan.clone();
-    Ok(start_http_server(settings, Arc::clone(telemetry), move || enter_background(&plan, BackgroundClass::Lowest))?)
+    Ok(start_http_server(settings, Arc::clone(telemetry), move || {
+        enter_background(&plan, BackgroundNiceLevel::Lowest)
+    })?)
 }
 
 /// The callback with which a shard passes a non-WebSocket connection to the HTTP server.

@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use sd_notify::NotifyState;
-use streamcast_sys::BackgroundClass;
+use streamcast_sys::BackgroundNiceLevel;
 
 use super::{Broker, enter_background};
 use crate::broker::error::BrokerError;
@@ -50,7 +50,7 @@ pub(crate) fn serve(config: &BrokerConfig, file: Option<&ConfigFile>) -> Result<
         // for none.
         if is_reload_due && reloading.as_ref().is_none_or(JoinHandle::is_finished) {
             let plan = broker.plan.clone();
-            let init_thread = move || enter_background(&plan, BackgroundClass::Maintenance);
+            let init_thread = move || enter_background(&plan, BackgroundNiceLevel::Maintenance);
             let file = file.cloned();
             (is_reload_due, reloading) = (
                 false,

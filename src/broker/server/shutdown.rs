@@ -35,7 +35,7 @@ impl Broker {
         self.registry.begin_close();
         let closed: Vec<_> = self.peers.iter().map(close_listener).collect();
         for done in closed {
-            // The shard drops its sender once its listener is closed.
+            // Wait until the shard has closed its listening socket, which it signals by dropping the channel's sender.
             let _ = done.recv_timeout(deadline.saturating_duration_since(Instant::now()));
         }
         tracing::info!("no longer accepting; closing connections");
@@ -46,9 +46,11 @@ impl Broker {
             peer.inbox.send(ShardCommand::App(SessionMessage::StopSubscribers { stream: None }), 0);
         }
         self.streams.end_watches();
-        // Clients get half of the remaining time; the writer needs the rest.
+        // Clients get half of the remaining shutdown time to disconnect; the rest is kept for the writer's final
+        // commit.
         let limit = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
-        // A TLS connection moves from a shard to the HTTP server and back before it can be sent a close frame.
+        // Wait for open connections, then for TLS handshakes, then for connections again: a TLS connection moves from a
+        // shard to the HTTP server and back before it can be sent a close frame.
         self.wait_while(limit, || self.connections() > 0);
         self.wait_while(limit.min(Instant::now() + HANDSHAKE_DRAIN_TIMEOUT), || self.http.handshakes() > 0);
         self.wait_while(limit, || self.connections() > 0);
@@ -56,14 +58,16 @@ impl Broker {
         if left > 0 {
             tracing::warn!(connections = left, "dropping connections that did not close in time");
         }
-        // Finish the registry's current operation if time allows; otherwise it resumes at the next start.
+        // Let the control API operation in progress finish if time allows; otherwise it resumes at the next broker
+        // start.
         if !self.registry.close(deadline.saturating_duration_since(Instant::now()) / 2) {
             tracing::warn!("a registry operation is unfinished and will resume at the next start");
         }
         self.flush_tables(deadline);
         // An open read connection would block the final WAL checkpoint.
         drop(self.readers);
-        // The catalog and the registry are shared too widely to be closed, so their WALs are checkpointed explicitly.
+        // The file catalog and the stream registry have too many shared handles to be closed here, so their SQLite WALs
+        // are checkpointed explicitly.
         let committed = if self.watchdog.check_other_files().is_ok() {
             let limit = deadline.saturating_duration_since(Instant::now()) / 2;
             checkpoint_databases(Arc::clone(&self.lake), self.registry.clone(), limit);
@@ -90,8 +94,8 @@ impl Broker {
 
     /// Seals and publishes all committed rows before `deadline`.
     fn flush_tables(&self, deadline: Instant) {
-        // Queued rows are committed before the command runs. Streams are closed because HTTP connections are still
-        // served and could insert more.
+        // Close all streams in the writer, because HTTP connections are still open and could insert more rows. Rows
+        // that are already queued are committed first.
         let timeout = deadline.saturating_duration_since(Instant::now());
         if let Err(error) = self.streams.on_writer_within(timeout, |writer| writer.close_all()) {
             tracing::warn!(error = %error.coded(), "the last rows may not be published before the next start");

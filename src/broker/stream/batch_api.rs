@@ -7,20 +7,20 @@ use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use miette::Diagnostic;
 use serde_json::Value;
 use streamcast_api::{
-    BatchApiError, InitialValidator, RegistryRecord, RetentionStatus, StreamCreation, StreamDirectory,
+    BatchApiError, InitialValidator, RegistryRecord, RetentionStatus, StreamCreationOutcome, StreamDirectory,
 };
 use streamcast_journal::{DeletedStream, JournalError};
 use streamcast_lake::{
-    DeletionTarget, LifecycleError, MaintenanceError, MetadataError, check_stream_deletable, delete_published_data,
-    set_retention,
+    LifecycleError, MaintenanceError, MetadataError, StreamDeletionRequest, check_stream_deletable,
+    delete_published_data, set_retention,
 };
 use streamcast_proto::{CompiledFilter, ErrorExt as _, StreamRecord};
-use streamcast_session::{ServedStream, StreamTable};
+use streamcast_session::{ServedStream, ServedStreamTable};
 use streamcast_sys::now_us;
 use streamcast_table::TableError;
 
 use super::manager::{StreamManager, wait_for_disconnect};
-use super::name_locks::StreamNameGuard;
+use super::name_locks::StreamNameLockGuard;
 use super::validate::with_stored_schema;
 use super::{build, cleanup, lake_setup};
 use crate::broker::error::BrokerError;
@@ -46,7 +46,7 @@ impl StreamDirectory for StreamManager {
         !self.config().auth.is_enabled() && self.config().listen.ip().to_canonical().is_loopback()
     }
 
-    fn catalog(&self) -> Arc<StreamTable> {
+    fn catalog(&self) -> Arc<ServedStreamTable> {
         self.table()
     }
 
@@ -55,12 +55,12 @@ impl StreamDirectory for StreamManager {
         name: &str,
         schema: Option<&Value>,
         validator: Option<InitialValidator>,
-    ) -> Result<StreamCreation, BatchApiError> {
+    ) -> Result<StreamCreationOutcome, BatchApiError> {
         let taken = || BatchApiError::new(409, "stream_exists", format!("stream {name:?} already exists"));
         // Wait for a concurrent deletion of a stream with this name to finish.
         let _name_lock = self.lock_name_for_request(name)?;
-        // A name declared in the registry is taken even while its stream is not served. An unreadable registry blocks
-        // only irreversible operations, so errors are ignored here.
+        // A name declared through the control API is taken even while its stream is not served. Errors from reading the
+        // declarations are ignored: they block only irreversible operations, and creating a stream is reversible.
         let is_declared =
             self.is_managed(name) || matches!(lake_setup::ignored_declaration(self.config(), name), Ok(Some(_)));
         let is_held = self.table().is_reserved(name) && !self.unfinished().contains_key(name);
@@ -74,9 +74,10 @@ impl StreamDirectory for StreamManager {
             let first = self.unfinished().get(name).cloned().ok_or_else(taken)?;
             let served = self.start_locked(&first.declared, None).map_err(|error| change_failed(&error))?;
             self.unfinished().remove(name);
-            return if first == request { Ok(StreamCreation::Served(served)) } else { Err(taken()) };
+            return if first == request { Ok(StreamCreationOutcome::Served(served)) } else { Err(taken()) };
         }
-        // A new stream must not take the name of a stream whose history is guarded.
+        // A name listed in `[registry.history_guards]` is reserved for an existing stream with its full history, so a
+        // new stream must not take it.
         self.check_unguarded(name)?;
         let started = self.start_locked(&request.declared, validator).map_err(|error| match error {
             BrokerError::AlreadyServed { .. } => taken(),
@@ -101,11 +102,11 @@ impl StreamDirectory for StreamManager {
             Err(error) if !matches!(self.record(name), Ok(None)) => {
                 self.unfinished().insert(name.to_owned(), request);
                 self.hold(&[name.to_owned()]);
-                Ok(StreamCreation::NotServed(error))
+                Ok(StreamCreationOutcome::NotServed(error))
             }
             started => {
                 self.unfinished().remove(name);
-                started.map(StreamCreation::Served)
+                started.map(StreamCreationOutcome::Served)
             }
         }
     }
@@ -140,7 +141,8 @@ impl StreamDirectory for StreamManager {
         let ignored_declaration = lake_setup::ignored_declaration(self.config(), name)
             .map_err(|error| change_failed(&BrokerError::from(error)))?;
         if self.is_managed(name) || ignored_declaration.is_some_and(is_bound) {
-            // Deleting the stream would leave its declaration bound to a missing stream and block the name.
+            // Deleting the stream would leave its control API declaration pointing at a missing stream, which would
+            // block the name.
             return Err(BatchApiError::new(
                 409,
                 "stream_is_declared",
@@ -163,10 +165,11 @@ impl StreamDirectory for StreamManager {
             );
             BatchApiError::new(409, "stream_is_taken_over", message)
         })?;
-        // Hold the name so that clients see "unavailable" instead of "unknown" until the deletion is committed or the
-        // stream is served again.
+        // Reserve the stream's name, so that clients see "unavailable" instead of "unknown stream" until the deletion
+        // is committed or the stream is served again.
         self.hold(std::slice::from_ref(name));
-        // The caller wakes long-polling readers once the outcome of the deletion is committed.
+        // This closes only WebSocket clients. The caller wakes long-polling HTTP readers once the deletion's outcome is
+        // committed.
         self.disconnect_clients(stream);
         wait_for_disconnect(stream, DELETE_DRAIN_TIMEOUT);
         let deleted =
@@ -180,7 +183,8 @@ impl StreamDirectory for StreamManager {
         drop(permit);
         let outcome = outcome.and_then(|outcome| outcome.map_err(BrokerError::from));
         if outcome.is_ok() {
-            // Update statistics and release the name first: stopping file maintenance below may take seconds.
+            // Remove the deleted stream from the statistics and free its name first, because stopping its file
+            // maintenance may take seconds.
             self.remove_from_telemetry(stream);
             self.release(name);
             recorded(&deleted);
@@ -198,8 +202,8 @@ impl StreamDirectory for StreamManager {
 
     fn reopen(&self, name: &str) -> Result<(), BatchApiError> {
         let _name_lock = self.lock_name_for_request(name)?;
-        // The registry starts and stops its own streams, and may have declared this one while the name lock was
-        // awaited.
+        // Skip a stream that the control API manages. It may have been declared while this call waited for the lock on
+        // its name.
         if self.is_managed(name) {
             return Ok(());
         }
@@ -207,7 +211,8 @@ impl StreamDirectory for StreamManager {
             self.release(name);
             return Ok(());
         };
-        // A rejected deletion leaves the stream in service. The caller logs a failure to start it.
+        // After a rejected deletion the stream may still be served; otherwise restart it. The caller logs a failed
+        // restart.
         if self.find(name).is_none() {
             self.start_recorded(record).map_err(|error| unavailable(&error))?;
         }
@@ -300,7 +305,7 @@ impl StreamDirectory for StreamManager {
         cleanup::move_to_trash(self.root(), &deletions, is_recorded).map_err(|error| change_failed(&error))?;
         drop(name_lock);
         let trash = cleanup::trash(self.root(), deleted);
-        let target = DeletionTarget {
+        let target = StreamDeletionRequest {
             stream: &deleted.name,
             stream_id: &deleted.stream_id,
             trash_dir: &trash,
@@ -336,14 +341,15 @@ impl StreamManager {
         self.start_locked(&declared, None)
     }
 
-    fn lock_name_for_request(&self, name: &str) -> Result<StreamNameGuard<'_>, BatchApiError> {
+    fn lock_name_for_request(&self, name: &str) -> Result<StreamNameLockGuard<'_>, BatchApiError> {
         let busy =
             || BatchApiError::unavailable(format!("another operation on stream {name:?} is in progress; retry later"));
         self.lock_name_within(name, NAME_LOCK_TIMEOUT).ok_or_else(busy)
     }
 
-    /// Locks the name of `stream` and verifies that the name still refers to that stream.
-    fn lock_served_stream(&self, stream: &ServedStream) -> Result<StreamNameGuard<'_>, BatchApiError> {
+    /// Takes the admin lock on the name of `stream`, and verifies that the stream was not stopped, deleted or replaced
+    /// in the meantime.
+    fn lock_served_stream(&self, stream: &ServedStream) -> Result<StreamNameLockGuard<'_>, BatchApiError> {
         let name_lock = self.lock_name_for_request(&stream.name)?;
         let is_same_stream = self.find(&stream.name).is_some_and(|served| std::ptr::eq(Arc::as_ptr(&served), stream));
         if is_same_stream {
@@ -357,8 +363,8 @@ impl StreamManager {
 }
 
 fn change_failed(error: &BrokerError) -> BatchApiError {
-    // The HTTP server outlives the writer during every shutdown, so this is not logged. A writer crash is reported
-    // elsewhere.
+    // A stopped writer is not logged: it is normal during shutdown, when the HTTP server outlives the writer, and a
+    // writer crash is reported elsewhere.
     if matches!(error, BrokerError::WriterStopped) {
         return BatchApiError::unavailable("the broker is shutting down");
     }

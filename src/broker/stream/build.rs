@@ -11,12 +11,12 @@ use streamcast_api::{CONSOLE_STREAM, is_internal_stream};
 use streamcast_journal::Journal;
 use streamcast_lake::LakeService;
 use streamcast_proto::{ErrorExt as _, FIRST_OFFSET, Schema, StreamRecord, StreamSpec, check_durable_name, json};
-use streamcast_session::{ServedStream, StreamSettings, StreamTable, StreamTableLimits};
+use streamcast_session::{BrokerPublishLimits, ServedStream, ServedStreamTable, StreamSettings};
 use streamcast_sys::{BrokerTelemetry, StreamCounters};
 use streamcast_table::TableLayout;
 
-use super::lake_setup::{StreamLakeSetup, StreamMetadataSummary, has_metadata};
-use super::validate::{MigrationPhase, ValidatedStream, validate_stream, validate_streams};
+use super::lake_setup::{StreamMaintenanceSetup, StreamMetadataSummary, has_metadata};
+use super::validate::{StartupMigrationPhase, ValidatedStream, validate_stream, validate_streams};
 use crate::broker::error::BrokerError;
 use crate::config::{BrokerConfig, SlowSubscriberMode, StreamConfig};
 
@@ -24,17 +24,18 @@ use crate::config::{BrokerConfig, SlowSubscriberMode, StreamConfig};
 const CONSOLE_BACKLOG_BYTES: u64 = 4 << 20;
 
 /// The streams that a broker serves at startup.
-pub(crate) struct InitialStreams {
-    pub(crate) table: StreamTable,
+pub(crate) struct StartupStreams {
+    pub(crate) table: ServedStreamTable,
     pub(crate) console_index: u32,
     /// Streams whose creation or migration cannot be completed because the disk is full.
     pub(crate) unserved: Vec<String>,
 }
 
-/// Declares all configured streams, the streams that exist only in the journal, and the console stream.
+/// Builds the table of streams to serve at startup: the configured streams, those that exist only in the journal, and
+/// the web console's internal stream.
 ///
-/// `managed` names the registry's streams, which the registry starts itself. `behind` names streams whose journal
-/// record lags their metadata; they are served later.
+/// `managed` names the streams declared through the control API, which the registry starts itself. `behind` names
+/// streams whose journal record is older than their stream metadata; they are served later.
 pub(crate) fn build_initial_streams(
     config: &BrokerConfig,
     managed: Option<&[String]>,
@@ -43,10 +44,10 @@ pub(crate) fn build_initial_streams(
     lake: &LakeService,
     telemetry: &Arc<BrokerTelemetry>,
     shards: usize,
-) -> Result<InitialStreams, BrokerError> {
+) -> Result<StartupStreams, BrokerError> {
     let counters = Arc::clone(telemetry);
     let queued_bytes = move || counters.writer.queued_bytes.load(Relaxed);
-    let mut limits = StreamTableLimits::new(
+    let mut limits = BrokerPublishLimits::new(
         config.transport_max_bytes,
         config.memory.max_inbound_bytes(),
         Box::new(queued_bytes),
@@ -55,14 +56,14 @@ pub(crate) fn build_initial_streams(
     limits.lists_names = managed.is_none();
     let (mut streams, managed) = (Vec::new(), managed.unwrap_or_default());
     let mut unserved: Vec<String> = behind.iter().filter(|name| !managed.contains(name)).cloned().collect();
-    let mut validated = validate_streams(config, behind, journal, lake.store(), MigrationPhase::Done)?;
+    let mut validated = validate_streams(config, behind, journal, lake.store(), StartupMigrationPhase::Done)?;
     for recorded in undeclared(config, managed, journal)? {
         if !behind.contains(&recorded.name) {
             validated.push(validate_stream(Cow::Owned(recorded), journal, lake.store(), false)?);
         }
     }
-    // Open existing streams first. Opening one may reveal that the data root is a stale copy, and a rejected start must
-    // not have claimed a table location for a new stream.
+    // Open existing streams before new ones. Opening one may reveal that the data root is a stale copy, and a start
+    // that fails for this reason must not have reserved a table location for a new stream.
     let mut ordered: Vec<_> = validated.into_iter().enumerate().collect();
     ordered.sort_by_cached_key(|(_, validated)| has_no_table_location(journal, &validated.declared.name));
     let mut ready = Vec::new();
@@ -81,7 +82,7 @@ pub(crate) fn build_initial_streams(
         let counters = new_counters(declared, record.as_ref());
         let metadata = match (&record, &schema) {
             (Some(record), Some(schema)) => {
-                let setup = StreamLakeSetup { config, declared, root: journal.root() };
+                let setup = StreamMaintenanceSetup { config, declared, root: journal.root() };
                 match setup.attach(lake, record, schema, &counters) {
                     Err(error) if error.is_disk_full() && may_be_incomplete(config, record) => {
                         tracing::warn!(error = %error.coded(), stream = declared.name, "disk full; this stream will be served once space is available");
@@ -106,8 +107,8 @@ pub(crate) fn build_initial_streams(
     }
     let console = streams.len() as u32;
     streams.push(Arc::new(console_stream(console, config)));
-    Ok(InitialStreams {
-        table: StreamTable::new(limits).with(streams).with_reserved(&unserved),
+    Ok(StartupStreams {
+        table: ServedStreamTable::new(limits).with(streams).with_reserved(&unserved),
         console_index: console,
         unserved,
     })
@@ -127,7 +128,7 @@ pub(crate) fn check_existing_streams(
     {
         let Some(record) = journal.record(&declared.name) else { continue };
         let Some(schema) = compile_schema(&config_from_record(record.clone())?, false)? else { continue };
-        let setup = StreamLakeSetup { config, declared, root: journal.root() };
+        let setup = StreamMaintenanceSetup { config, declared, root: journal.root() };
         if let Err(error) = setup.attach(lake, record, &schema, &new_counters(declared, Some(record)))
             && !error.is_disk_full()
         {
@@ -137,7 +138,8 @@ pub(crate) fn check_existing_streams(
     Ok(())
 }
 
-/// Whether a stream has neither rows nor metadata yet, so that opening it claims a table location.
+/// Whether a stream has neither rows nor stream metadata yet. Opening such a stream reserves a location for its Iceberg
+/// table.
 fn has_no_table_location(journal: &Journal, name: &str) -> bool {
     journal
         .record(name)
@@ -245,7 +247,7 @@ pub(crate) struct ServedStreamParts {
     pub(crate) counters: Arc<StreamCounters>,
 }
 
-/// Assembles the [`ServedStream`] for slot `index` of the stream table.
+/// Builds the runtime state ([`ServedStream`]) of a stream, for position `index` in the table of served streams.
 pub(crate) fn served(
     declared: &StreamConfig,
     settings: StreamSettings,
@@ -298,7 +300,7 @@ fn console_stream(index: u32, config: &BrokerConfig) -> ServedStream {
     let declared = StreamConfig::new(CONSOLE_STREAM, None);
     let settings = StreamSettings {
         max_backlog_bytes: CONSOLE_BACKLOG_BYTES,
-        // Only the broker publishes to the console stream: any client frame exceeds this limit.
+        // Only the broker may publish to the web console's stream, so a size limit of 0 rejects every client message.
         max_message_bytes: 0,
         ..settings(config, &declared)
     };

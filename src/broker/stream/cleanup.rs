@@ -26,8 +26,8 @@ pub(crate) fn trash(root: &Path, deleted: &DeletedStream) -> PathBuf {
     root.join(TRASH_DIRECTORY).join(&deleted.stream_id)
 }
 
-/// Frees a name from what its deleted streams left in the catalog and the data root. `is_recorded` says whether the
-/// journal already has a new stream of that name.
+/// Makes a stream name reusable: removes deleted streams of that name from the file catalog and moves their directory
+/// to the trash. If the journal already has a new stream of that name (`is_recorded`), the catalog is left alone.
 pub(crate) fn vacate_name<'a>(
     root: &Path,
     catalog: &FileCatalog,
@@ -41,8 +41,8 @@ pub(crate) fn vacate_name<'a>(
     move_to_trash(root, deletions, is_recorded)
 }
 
-/// Removes a deleted stream's logs from the catalog. Logs are matched by stream id, so those of a later stream, unknown
-/// to a restored older journal, are kept.
+/// Removes a deleted stream's logs from the file catalog. They are matched by stream id, because after a restore of an
+/// older journal the catalog may also hold logs of a newer stream with the same name.
 pub(crate) fn remove_from_catalog(catalog: &FileCatalog, deleted: &DeletedStream) -> Result<(), BrokerError> {
     for log in catalog.logs_of(&deleted.name, &deleted.stream_id) {
         catalog.remove_log(log.id).map_err(MaintenanceError::from)?;
@@ -61,7 +61,8 @@ pub(crate) fn vacate_name_offline(journal: &Journal, name: &str, published: Opti
     check_location_free(root, &deletions, name, published)
 }
 
-/// Rejects a new stream called `name` while one of `deletions` may still have tables under `published`.
+/// Fails if a deleted stream called `name` may still have Iceberg tables under the URI prefix `published`, where a new
+/// stream would put its own.
 pub(crate) fn check_location_free(
     root: &Path,
     deletions: &[DeletedStream],
@@ -80,7 +81,7 @@ pub(crate) fn unfinished(journal: &Journal, name: &str) -> Result<Vec<DeletedStr
     Ok(deletions.filter(|deleted| deleted.name == name && deleted.purged_us.is_none()).collect())
 }
 
-/// Whether a trashed stream may still have tables under `published`. Tables are deleted first and the
+/// Whether a deleted stream may still have Iceberg tables under the URI prefix `published`. Cleanup deletes the stream
 /// metadata last, so the metadata lists every table that may remain.
 fn may_have_tables_at(root: &Path, deleted: &DeletedStream, published: &str) -> bool {
     let (trash, location) = (trash(root, deleted), join_uri(published, &deleted.name));
@@ -94,8 +95,9 @@ fn may_have_tables_at(root: &Path, deleted: &DeletedStream, published: &str) -> 
         }
 }
 
-/// Whether a pending deletion conflicts with a new stream of the same name under `published`, even if that location
-/// looks empty: the purge would delete the new table, or is waiting for that location to be mounted.
+/// Whether the unfinished cleanup of a deleted stream prevents a new stream of the same name from using the URI prefix
+/// `published`, even if it looks empty. Cleanup would delete the new table, or is waiting for that location to be
+/// mounted.
 pub(crate) fn blocks_location(root: &Path, deleted: &DeletedStream, published: &str) -> bool {
     let Ok(Some(metadata)) = MetadataStore::read_local_if_valid(&trash(root, deleted), &deleted.name) else {
         return false;
@@ -107,16 +109,16 @@ pub(crate) fn blocks_location(root: &Path, deleted: &DeletedStream, published: &
         || same_location && file_uri_to_path(&location).is_some_and(|directory| !may_exist(&directory))
 }
 
-/// Whether a new table under `published` would lie inside a directory that is deleted with one of the old tables. This
-/// happens for a stream called `data` with the locations `PREFIX` and `PREFIX/data`.
+/// Whether a new stream's table under the URI prefix `published` would lie inside a table of a deleted stream, and so
+/// be deleted with it. This happens for a stream called `data` with the locations `PREFIX` and `PREFIX/data`.
 fn contains_new_table(metadata: &StreamMetadata, published: &str) -> bool {
     let next = Path::new(published).join(&metadata.stream).join(&metadata.stream);
     let is_in = |table: PathBuf| TABLE_SUBDIRS.iter().any(|part| next.starts_with(table.join(part)));
     metadata.tables().any(|(prefix, log)| is_in(Path::new(prefix).join(log)))
 }
 
-/// Runs [`vacate_name`] for every deleted name at startup. A failure is fatal only for names that `config` declares;
-/// others are logged.
+/// At startup, makes the names of all deleted streams reusable (see [`vacate_name`]). A failure is fatal only for names
+/// that `config` declares; others are logged.
 pub(crate) fn vacate_all_names(
     config: &BrokerConfig,
     lake: &LakeService,
@@ -168,8 +170,8 @@ pub(crate) fn move_to_trash<'a>(
     let Some(&DeletedStream { name, .. }) = unfinished.peek() else { return Ok(()) };
     let owner = match MetadataStore::read_local_if_valid(root, name) {
         Ok(Some(metadata)) => unfinished.find(|deleted| deleted.stream_id == metadata.stream_id),
-        // Without metadata, assume the latest deletion: each earlier directory was moved before the next stream was
-        // created.
+        // Without stream metadata, attribute the directory to the most recently deleted stream of this name: the
+        // directories of earlier ones were moved to the trash before the name was reused.
         _ => unfinished.max_by_key(|deleted| deleted.stream).filter(|_| !is_recorded),
     };
     let Some(trash) = owner.map(|deleted| trash(root, deleted)).filter(|trash| !trash.join(name).exists()) else {
@@ -177,15 +179,15 @@ pub(crate) fn move_to_trash<'a>(
     };
     let failed = |source| MetadataError::Io { action: "move", path: root.join(name), source };
     if may_exist(&root.join(name)) && !root.join(name).is_file() {
-        // Another data root may have restored the stream since the deletion began. The check reads only local files, so
-        // a default store suffices.
+        // Do not trash tables that another data root has taken over by restoring the stream. The ownership check reads
+        // only local files, so it needs no S3 settings.
         block_on(check_stream_directory_owner(&ObjectStoreClient::new(StoreConfig::default()), root, name))
             .map_err(failed)??;
     }
     Ok(vacate_stream_directory(root, name, &trash).map_err(failed)?)
 }
 
-/// Durably deletes the directory that [`move_to_trash`] moved.
+/// Durably removes a deleted stream's directory from the trash, where [`move_to_trash`] put it.
 pub(crate) fn remove_trash(trash: &Path, name: &str) -> io::Result<()> {
     // Rename first so that the metadata disappears atomically. Partly deleted metadata would look corrupt to every
     // retry.

@@ -14,7 +14,7 @@ use streamcast_proto::{ErrorExt as _, Schema, StreamRecord};
 use streamcast_sys::{CorePlan, StreamCounters};
 use streamcast_table::{S3Config, StoreConfig};
 
-use super::validate::{MigrationPhase, validate_streams};
+use super::validate::{StartupMigrationPhase, validate_streams};
 use super::{build, cleanup, registry_runtime};
 use crate::broker::error::{BrokerError, UnusableSettingError};
 use crate::config::{self, BrokerConfig, ConfigKey, StreamConfig};
@@ -27,14 +27,14 @@ pub(crate) struct StreamMetadataSummary {
     pub(crate) retired: Option<(i64, i64)>,
 }
 
-/// The configuration needed to attach one stream to the lake.
-pub(crate) struct StreamLakeSetup<'a> {
+/// The configuration needed to write one stream's metadata and register the stream for Parquet and Iceberg maintenance.
+pub(crate) struct StreamMaintenanceSetup<'a> {
     pub(crate) config: &'a BrokerConfig,
     pub(crate) declared: &'a StreamConfig,
     pub(crate) root: &'a Path,
 }
 
-impl StreamLakeSetup<'_> {
+impl StreamMaintenanceSetup<'_> {
     /// Creates or verifies the stream's metadata and registers the stream for maintenance.
     pub(crate) fn attach(
         &self,
@@ -76,7 +76,7 @@ impl StreamLakeSetup<'_> {
 /// Whether the data root has metadata for this stream id. Unreadable metadata counts as present.
 pub(crate) fn has_metadata(root: &Path, record: &StreamRecord) -> bool {
     if root.join(&record.name).is_file() {
-        // An unrelated file has the stream's name.
+        // A regular file is at the path of the stream's directory, so the stream cannot have metadata.
         return false;
     }
     MetadataStore::read_local(root, &record.name)
@@ -90,8 +90,8 @@ pub(crate) fn migrate_declared(config: &BrokerConfig) -> Result<(), BrokerError>
         return Ok(());
     }
     let mut root = match open_data_root(&config.root, config) {
-        // On a full disk, streams that already match can be served. A mismatch then fails the start, as without
-        // `migrate`.
+        // On a full disk, skip the startup migrations, so that streams that need none can still be served. A stream
+        // whose schema differs then fails the start, as it does without `migrate = true`.
         Err(LifecycleError::Journal(error)) if error.is_disk_full() => {
             tracing::warn!(error = %error.coded(), "disk full; skipping migrations at this start");
             return Ok(());
@@ -120,13 +120,14 @@ pub(crate) fn migrate_declared(config: &BrokerConfig) -> Result<(), BrokerError>
     if begins_log {
         let (journal, lake) = (root.journal(), root.lake());
         let has_registry = config.registry.is_some() && journal.root().join(REGISTRY_FILE).exists();
-        // Open the registry now, because it too may fail the start.
+        // Open the control API's registry before migrating, so that a start that fails on the registry has not changed
+        // any stream.
         let names =
             if has_registry { registry_runtime::open_registry(config, journal.root())?.names() } else { Vec::new() };
         cleanup::vacate_all_names(config, lake, journal, &journal.recorded()?.deleted)?;
-        validate_streams(config, &[], journal, lake.store(), MigrationPhase::Pending)?;
-        // Any stream may reveal that the data root is a stale copy. Migrating it would end a log before rows that only
-        // the newer copy has.
+        validate_streams(config, &[], journal, lake.store(), StartupMigrationPhase::Pending)?;
+        // Check all streams before migrating any, because any of them may reveal that the data root is a stale copy.
+        // Migrating a stale copy would close a log without the rows that only the newer copy has.
         build::check_existing_streams(config, &names, journal, lake)?;
     }
     for (declared, schema, pending) in due {
@@ -146,7 +147,8 @@ pub(crate) fn migrate_declared(config: &BrokerConfig) -> Result<(), BrokerError>
     Ok(())
 }
 
-/// A stream's declaration in a registry file that is ignored because the configuration has no `[registry]`.
+/// Reads a stream's control API declaration from the data root if the control API is disabled (no `[registry]`
+/// section), in which case the declaration has no effect.
 pub(crate) fn ignored_declaration(
     config: &BrokerConfig,
     stream: &str,
@@ -173,7 +175,8 @@ pub(crate) fn accept_loss(
 ) -> Result<(), LifecycleError> {
     let root =
         with_stream_settings(OfflineDataRoot::open_for_repair(&config.root, &lake_settings(config, None))?, config);
-    // Streams unknown to the journal cannot be repaired here, but the operator must learn of them.
+    // `accept-loss` cannot repair a stream that has a directory but is missing from the journal, so warn the operator
+    // about it.
     if let Ok(recorded) = root.journal().recorded() {
         cleanup::warn_of_orphaned_streams(root.journal(), &recorded.deleted);
     }
@@ -213,7 +216,7 @@ fn profile_settings(root: &Path, config: &BrokerConfig) -> Vec<(String, OfflineS
 pub(crate) fn maintenance_settings(lake: &config::LakeMaintenanceConfig) -> MaintenanceSettings {
     MaintenanceSettings {
         maintain: lake.maintain,
-        // Purging erased rows stays automatic even if other maintenance is manual.
+        // Physical removal of erased rows stays automatic even with `maintain = false`.
         purge: true,
         flush_every: lake.flush_every,
         seal_every: lake.seal_every,
@@ -238,11 +241,12 @@ pub(crate) fn s3_config(config: &BrokerConfig) -> S3Config {
     S3Config { endpoint, region, profile, path_style, allow_http, conditional_put, ..S3Config::default() }
 }
 
-/// Lake-wide settings. Offline commands pass no core `plan` and may use all cores.
+/// Builds the Parquet and Iceberg maintenance settings that all streams share. Offline commands pass no CPU core `plan`
+/// and may use all cores.
 pub(crate) fn lake_settings(config: &BrokerConfig, plan: Option<&CorePlan>) -> LakeSettings {
     let (cores, shares_cores) =
         plan.map_or_else(Default::default, |plan| (plan.background.clone(), plan.shares_background()));
-    // A broker has already fitted the memory limits to its cgroup.
+    // A running broker has already scaled its memory budgets to the cgroup limit; an offline command does that here.
     let memory =
         plan.map_or_else(|| crate::broker::host::memory::effective_limits(config, 1), |_| config.memory.clone());
     LakeSettings {

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use streamcast_journal::{AdoptedStream, JournalError, WriterContext};
+use streamcast_journal::{JournalError, RestoredStreamDescriptor, WriterContext};
 use streamcast_lake::{
     JournalAdmin, LakeFlusher, LifecycleContext, LifecycleError, LiveLog, MetadataStore, MetadataVersion,
     evict_finished_logs, is_journal_behind, migrate_stream, reconcile_stream, register_unserved_stream, retire_stream,
@@ -15,9 +15,9 @@ use super::manager::StreamManager;
 use crate::broker::error::BrokerError;
 
 /// Gives lifecycle operations access to the journal of a running broker, through its writer thread.
-struct OnlineJournalAdmin<'a>(&'a StreamManager);
+struct RunningBrokerJournalAdmin<'a>(&'a StreamManager);
 
-impl OnlineJournalAdmin<'_> {
+impl RunningBrokerJournalAdmin<'_> {
     /// Runs `work` on the writer thread between two transactions.
     fn on_writer<T: Send + 'static>(
         &self,
@@ -32,7 +32,7 @@ impl OnlineJournalAdmin<'_> {
     }
 }
 
-impl JournalAdmin for OnlineJournalAdmin<'_> {
+impl JournalAdmin for RunningBrokerJournalAdmin<'_> {
     fn record(&mut self, stream: &str) -> Result<Option<StreamRecord>, JournalError> {
         let stream = stream.to_owned();
         self.on_writer(move |writer| writer.record(&stream))
@@ -42,7 +42,8 @@ impl JournalAdmin for OnlineJournalAdmin<'_> {
         let name = self.name(stream)?;
         loop {
             let name = name.clone();
-            // Evict in small steps, so that other streams' commits are not delayed.
+            // Delete the rows from the journal in small batches, so that the writer can commit other streams' rows in
+            // between.
             if !self.on_writer(move |writer| writer.evict(&name, below))? {
                 return Ok(());
             }
@@ -67,15 +68,15 @@ impl JournalAdmin for OnlineJournalAdmin<'_> {
         Ok(())
     }
 
-    fn adopt(&mut self, adopted: &AdoptedStream) -> Result<(), JournalError> {
+    fn adopt(&mut self, adopted: &RestoredStreamDescriptor) -> Result<(), JournalError> {
         Err(JournalError::Unavailable {
             reason: format!("stream {:?} can be adopted only while the broker is stopped", adopted.name),
         })
     }
 }
 
-/// Returns the record of a stream about to be served, first completing a log rollover that its metadata shows but the
-/// journal missed, for example on a full disk.
+/// Returns the up-to-date journal record of a stream about to be served. If the stream metadata shows a new log that
+/// the journal failed to record, for example on a full disk, the journal is updated first.
 pub(crate) fn current_record(streams: &StreamManager, record: StreamRecord) -> Result<StreamRecord, BrokerError> {
     match MetadataStore::read_local(streams.root(), &record.name)? {
         Some(current) if is_journal_behind(&record, &current.metadata) => Ok(catch_up(streams, &record, current)?.0),
@@ -90,7 +91,7 @@ fn catch_up(
     record: &StreamRecord,
     current: MetadataVersion,
 ) -> Result<(StreamRecord, MetadataVersion), BrokerError> {
-    let current = reconcile_stream(streams.root(), &mut OnlineJournalAdmin(streams), record, current)?;
+    let current = reconcile_stream(streams.root(), &mut RunningBrokerJournalAdmin(streams), record, current)?;
     let record =
         streams.record(&record.name)?.ok_or_else(|| LifecycleError::StreamNotFound { stream: record.name.clone() })?;
     evict_finished_logs(streams.root(), streams.lake().catalog(), &record)?;
@@ -128,8 +129,8 @@ pub(crate) fn row(
     row
 }
 
-/// Runs `work` on a stopped stream. If `work` returns `true`, the current log has ended and its rows are evicted
-/// locally, leaving them only in the Iceberg table.
+/// Runs the lifecycle operation `work`, such as a migration or retirement, on a stopped stream. If `work` returns
+/// `true`, the stream's current log has ended, and its rows are evicted locally and remain only in the Iceberg table.
 fn run_lifecycle_operation(
     streams: &Arc<StreamManager>,
     name: &str,
@@ -148,8 +149,11 @@ fn run_lifecycle_operation(
         false,
     )?;
     let flusher = LakeFlusher(Arc::clone(&lake));
-    let mut context =
-        LifecycleContext { storage: lake.storage(), journal: &mut OnlineJournalAdmin(streams), flusher: &flusher };
+    let mut context = LifecycleContext {
+        storage: lake.storage(),
+        journal: &mut RunningBrokerJournalAdmin(streams),
+        flusher: &flusher,
+    };
     let outcome = lake
         .check_before_metadata_write(name)
         .map_err(LifecycleError::from)

@@ -17,15 +17,15 @@ use streamcast_journal::{
 };
 use streamcast_lake::{LakeService, check_new_stream_location, may_own_directory_claim};
 use streamcast_proto::{ErrorExt as _, StreamRecord, row_of_frame};
-use streamcast_session::{ServedStream, SessionMessage, SharedStreamTable, StreamTable};
+use streamcast_session::{ServedStream, ServedStreamTable, SessionMessage, SharedServedStreamTable};
 use streamcast_shards::{ShardCommand, ShardInboxSender};
-use streamcast_sys::{BrokerTelemetry, ErasedResult};
+use streamcast_sys::{BrokerTelemetry, TypeErasedResult};
 
 use super::batch_api::CreateStreamRequest;
 use super::build::{self, ServedStreamParts};
-use super::lake_setup::StreamLakeSetup;
-use super::name_locks::{StreamNameGuard, StreamNameLocks};
-use super::throttle::{AdminPermit, AdminThrottle};
+use super::lake_setup::StreamMaintenanceSetup;
+use super::name_locks::{StreamNameLockGuard, StreamNameLocks};
+use super::throttle::{AdminOperationPermit, AdminOperationThrottle};
 use super::{cleanup, lake_setup};
 use crate::broker::error::BrokerError;
 use crate::config::{BrokerConfig, StreamConfig};
@@ -44,7 +44,7 @@ const STOP_POLL: Duration = Duration::from_millis(2);
 pub(crate) struct StreamManager {
     config: BrokerConfig,
     root: PathBuf,
-    table: Arc<SharedStreamTable>,
+    table: Arc<SharedServedStreamTable>,
     jobs: JobSender,
     inboxes: Vec<ShardInboxSender<ShardCommand<SessionMessage>>>,
     telemetry: Arc<BrokerTelemetry>,
@@ -52,13 +52,13 @@ pub(crate) struct StreamManager {
     lake: Arc<LakeService>,
     /// Number of streams started in this process.
     started: AtomicU64,
-    /// The control API's registry; set when its streams are recovered.
+    /// The registry of streams declared through the control API; set at startup, before those streams are started.
     registry: OnceLock<StreamRegistry>,
     /// HTTP requests that wait for new rows or for a commit.
     waiters: OnceLock<CommitWaiters>,
     /// Serialises operations per stream name.
     name_locks: StreamNameLocks,
-    throttle: AdminThrottle,
+    throttle: AdminOperationThrottle,
     unfinished: Mutex<HashMap<String, CreateStreamRequest>>,
 }
 
@@ -71,7 +71,7 @@ impl std::fmt::Debug for StreamManager {
 impl StreamManager {
     pub(crate) fn new(
         config: BrokerConfig,
-        table: Arc<SharedStreamTable>,
+        table: Arc<SharedServedStreamTable>,
         jobs: JobSender,
         inboxes: Vec<ShardInboxSender<ShardCommand<SessionMessage>>>,
         telemetry: Arc<BrokerTelemetry>,
@@ -80,7 +80,7 @@ impl StreamManager {
     ) -> Self {
         let started = AtomicU64::new(config.streams.len() as u64);
         let root = lake.root().to_owned();
-        let throttle = AdminThrottle::new(Arc::clone(&telemetry));
+        let throttle = AdminOperationThrottle::new(Arc::clone(&telemetry));
         let (registry, waiters, name_locks) = (OnceLock::new(), OnceLock::new(), StreamNameLocks::default());
         Self {
             config,
@@ -106,15 +106,17 @@ impl StreamManager {
         self.unfinished.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers the registry. The batch API can no longer create or delete the streams that it declares.
+    /// Attaches the control API's stream registry. From then on, the HTTP batch API cannot create or delete the streams
+    /// declared there.
     pub(crate) fn set_registry(&self, registry: &StreamRegistry) {
         // A broker has one registry, so this is set only once.
         let _already_set = self.registry.set(registry.clone());
     }
 
-    /// Registers the waiting HTTP requests, so that they are woken when their stream stops.
+    /// Attaches the set of HTTP requests that wait for rows or commits, so that they can be woken when their stream
+    /// stops.
     pub(crate) fn set_waiters(&self, waiters: &CommitWaiters) {
-        // A broker has one set of waiters, so this is set only once.
+        // A broker has a single `CommitWaiters`, so the `OnceLock` cannot be set already.
         let _already_set = self.waiters.set(waiters.clone());
     }
 
@@ -145,7 +147,8 @@ impl StreamManager {
         self.table.change(|table| table.with_reserved(names));
     }
 
-    /// Undoes [`Self::hold`]: unless it is served, the name is reported as unknown again.
+    /// Ends the reservation of a stream name made by [`Self::hold`]. Unless the stream is served, clients get "unknown
+    /// stream" again.
     pub(crate) fn release(&self, name: &str) {
         self.table.change(|table| table.without_reserved(name));
     }
@@ -174,7 +177,7 @@ impl StreamManager {
             filter: None,
             requester: None,
             reply: Box::new(move |page| {
-                // The receiver is gone if the read timed out.
+                // The send fails only if the caller has timed out waiting for the row.
                 let _ = reply_tx.send(page);
             }),
         });
@@ -189,7 +192,7 @@ impl StreamManager {
 
     /// A snapshot of the streams in service.
     #[must_use]
-    pub(crate) fn table(&self) -> Arc<StreamTable> {
+    pub(crate) fn table(&self) -> Arc<ServedStreamTable> {
         self.table.current()
     }
 
@@ -199,7 +202,7 @@ impl StreamManager {
         self.table.current().find(name).cloned()
     }
 
-    /// The lake that maintains the streams' Parquet files and Iceberg tables.
+    /// The service that maintains the streams' Parquet files and Iceberg tables.
     #[must_use]
     pub(crate) fn lake(&self) -> &Arc<LakeService> {
         &self.lake
@@ -223,21 +226,21 @@ impl StreamManager {
     }
 
     /// Locks a stream name, waiting for any other operation on it.
-    pub(crate) fn lock_name(&self, name: &str) -> StreamNameGuard<'_> {
+    pub(crate) fn lock_name(&self, name: &str) -> StreamNameLockGuard<'_> {
         self.name_locks.lock(name)
     }
 
     /// Locks a stream name, or returns `None` after `timeout`.
-    pub(crate) fn lock_name_within(&self, name: &str, timeout: Duration) -> Option<StreamNameGuard<'_>> {
+    pub(crate) fn lock_name_within(&self, name: &str, timeout: Duration) -> Option<StreamNameLockGuard<'_>> {
         self.name_locks.lock_within(name, timeout)
     }
 
     /// Waits until the throttle admits another admin operation.
-    pub(crate) fn admin_permit(&self) -> AdminPermit<'_> {
+    pub(crate) fn admin_permit(&self) -> AdminOperationPermit<'_> {
         self.throttle.begin()
     }
 
-    /// Locks the name, then calls [`Self::start_locked`].
+    /// Starts serving a stream: takes the lock on its name, then calls [`Self::start_locked`].
     #[cfg(test)]
     pub(crate) fn start(&self, declared: &StreamConfig) -> Result<Arc<ServedStream>, BrokerError> {
         let _name_lock = self.lock_name(&declared.name);
@@ -288,15 +291,15 @@ impl StreamManager {
             }
         };
         let opened = record.as_ref().zip(schema.as_ref()).map(|(record, schema)| {
-            let setup = StreamLakeSetup { config: &self.config, declared, root: &self.root };
+            let setup = StreamMaintenanceSetup { config: &self.config, declared, root: &self.root };
             setup.attach(&self.lake, record, schema, &counters)
         });
         let metadata = match opened.transpose() {
             Ok(metadata) => metadata,
             Err(error) => {
                 if let Some(record) = record {
-                    // Roll back a new stream that has neither metadata nor a claimed table location, so that its name
-                    // stays free.
+                    // Undo the creation of a stream that failed to start, so that its name stays free, unless it has
+                    // already written metadata or reserved a table location.
                     let has_claim = declared
                         .published
                         .as_deref()
@@ -320,7 +323,8 @@ impl StreamManager {
             let mut served = build::served(declared, settings, index, self.inboxes.len(), parts);
             let before = served.journal_id.and_then(|id| table.find_by_journal_id(id));
             if let Some(before) = before.filter(|before| before.stream_id == served.stream_id) {
-                // Share the erasure watermark: a slow shard may still hold blocks from before the restart.
+                // A restarted stream keeps its record of erased rows, because a slow shard's inbox may still hold such
+                // rows from before the restart.
                 served.erased = Arc::clone(&before.erased);
             }
             table.with([Arc::new(served)])
@@ -340,8 +344,8 @@ impl StreamManager {
         Ok(())
     }
 
-    /// Moves the leftovers of deleted streams called `name` to the trash. Returns those deletions, and whether the name
-    /// is free.
+    /// Moves the files of deleted streams called `name` to the trash. Returns those streams, and whether the name is
+    /// free for a new stream.
     pub(crate) fn vacate_name(&self, name: &str) -> Result<(Vec<DeletedStream>, bool), BrokerError> {
         let (deletions, is_recorded) = self.name_history(name)?;
         cleanup::vacate_name(&self.root, self.lake.catalog(), &deletions, is_recorded)?;
@@ -376,9 +380,10 @@ impl StreamManager {
         }
         let _permit = self.admin_permit();
         if let Some(id) = stream.journal_id {
-            // An empty command acts as a barrier: all earlier jobs are committed before it runs.
+            // An empty writer command acts as a barrier: all rows queued before it are committed when it returns.
             self.on_writer(|_| ())?;
-            // Rows that cannot be published now stay in the journal; the stream stops regardless.
+            // Publish the stream's remaining rows to its Iceberg table. If that fails, the rows stay in the journal and
+            // the stream still stops.
             let flushed = self.lake.flush_and_unregister(id, timeout);
             self.release_resources(&stream);
             self.on_writer(move |writer| writer.detach(id))?;
@@ -390,14 +395,15 @@ impl StreamManager {
         Ok(())
     }
 
-    /// Removes a stream from the stream table and closes its connections.
+    /// Removes a stream from the set of served streams and closes its connections.
     pub(crate) fn disconnect_clients(&self, stream: &ServedStream) {
         self.table.change(|table| table.without(&stream.name));
-        // HTTP inserts may have looked the stream up already and still be reading their bodies.
+        // Flag the stream as stopping for HTTP inserts that looked it up earlier and are still reading their request
+        // bodies.
         stream.counters.is_stopping.store(true, SeqCst);
         if !self.stop_publishers(Some(stream), LAST_ROWS_TIMEOUT) && stream.durable() {
-            // Wait for the writer: with a slow disk the stream cannot stop sooner anyway. A stopped writer acknowledges
-            // nothing, so the error is ignored.
+            // The publishers' last rows were not delivered in time, so wait for the writer: with a slow disk the stream
+            // cannot stop sooner anyway. A stopped writer acknowledges nothing, so its error is ignored.
             let _ = self.on_writer(|_| ());
         }
         for inbox in &self.inboxes {
@@ -413,12 +419,13 @@ impl StreamManager {
     pub(crate) fn stop_publishers(&self, stream: Option<&ServedStream>, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         if stream.is_none_or(ServedStream::durable) {
-            // Send errors are ignored here and below: a stopped writer has no rows to deliver.
+            // Failed sends to the writer are ignored in this function, because a stopped writer has no rows left to
+            // deliver.
             let _ = self.jobs.send(WriterJob::Drain { stream: stream.and_then(|stream| stream.journal_id) });
         }
         let stream = stream.map(|stream| stream.index);
-        // Two barriers: after the first, rows have reached the writer or their home shard; after the second, they have
-        // been forwarded to all shards.
+        // Run a barrier across the shards and the writer twice. After the first, published rows have reached the writer
+        // or the shard that owns their live-only stream; after the second, they have been forwarded to all shards.
         let round = || {
             let (done, all_done) = mpsc::channel();
             for inbox in &self.inboxes {
@@ -458,7 +465,8 @@ impl StreamManager {
         self.on_writer_within(Duration::MAX, work)
     }
 
-    /// Like [`Self::on_writer`], but stops waiting after `timeout`. The work may still run afterwards.
+    /// Runs `work` on the writer thread like [`Self::on_writer`], but stops waiting after `timeout`. The work may still
+    /// run afterwards.
     pub(crate) fn on_writer_within<T: Send + 'static>(
         &self,
         timeout: Duration,
@@ -466,11 +474,11 @@ impl StreamManager {
     ) -> Result<T, BrokerError> {
         let (reply_tx, reply_rx) = mpsc::sync_channel(1);
         let command = AdminCommand::new(move |writer| {
-            // The receiver is gone if the caller timed out.
-            let _ = reply_tx.send(ErasedResult::new(work(writer)));
+            // The send fails only if the caller has timed out waiting for the writer.
+            let _ = reply_tx.send(TypeErasedResult::new(work(writer)));
         });
         self.jobs.send(WriterJob::Admin(command)).map_err(|_| BrokerError::WriterStopped)?;
-        reply_rx.recv_timeout(timeout).map(ErasedResult::downcast).map_err(|_| BrokerError::WriterStopped)
+        reply_rx.recv_timeout(timeout).map(TypeErasedResult::downcast).map_err(|_| BrokerError::WriterStopped)
     }
 }
 

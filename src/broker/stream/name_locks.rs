@@ -13,30 +13,30 @@ pub(crate) struct StreamNameLocks {
 }
 
 /// Exclusive lock on one stream name, released on drop.
-pub(crate) struct StreamNameGuard<'a> {
+pub(crate) struct StreamNameLockGuard<'a> {
     locks: &'a StreamNameLocks,
     name: String,
 }
 
 impl StreamNameLocks {
     /// Blocks until `name` is free, then locks it.
-    pub(crate) fn lock(&self, name: &str) -> StreamNameGuard<'_> {
+    pub(crate) fn lock(&self, name: &str) -> StreamNameLockGuard<'_> {
         let locked = self.locked.lock().unwrap_or_else(PoisonError::into_inner);
         let free = self.unlocked.wait_while(locked, |locked| locked.contains(name));
         free.unwrap_or_else(PoisonError::into_inner).insert(name.to_owned());
-        StreamNameGuard { locks: self, name: name.to_owned() }
+        StreamNameLockGuard { locks: self, name: name.to_owned() }
     }
 
     /// Locks `name`, or returns `None` if it is still locked after `timeout`.
-    pub(crate) fn lock_within(&self, name: &str, timeout: Duration) -> Option<StreamNameGuard<'_>> {
+    pub(crate) fn lock_within(&self, name: &str, timeout: Duration) -> Option<StreamNameLockGuard<'_>> {
         let locked = self.locked.lock().unwrap_or_else(PoisonError::into_inner);
         let waited = self.unlocked.wait_timeout_while(locked, timeout, |locked| locked.contains(name));
         let is_free = waited.unwrap_or_else(PoisonError::into_inner).0.insert(name.to_owned());
-        is_free.then(|| StreamNameGuard { locks: self, name: name.to_owned() })
+        is_free.then(|| StreamNameLockGuard { locks: self, name: name.to_owned() })
     }
 }
 
-impl Drop for StreamNameGuard<'_> {
+impl Drop for StreamNameLockGuard<'_> {
     fn drop(&mut self) {
         self.locks.locked.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.name);
         self.locks.unlocked.notify_all();

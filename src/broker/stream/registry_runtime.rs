@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use miette::Diagnostic;
 use streamcast_api::{
-    ControlApiError, DeclaredStreamSpec, HistoryGuard, REGISTRY_FILE, RegistrySettings, StartedStream, StorageProfile,
-    StreamAdmission, StreamDefinition, StreamRegistry, StreamRuntime, TransitionError,
+    ControlApiError, DeclaredStreamSpec, FullHistoryRequirement, REGISTRY_FILE, RegistrySettings, StartedStream,
+    StorageProfile, StreamDefinition, StreamReadWriteAccess, StreamRegistry, StreamRuntime, TransitionError,
 };
 use streamcast_journal::{JOURNAL_FILE, JournalRowReader};
 use streamcast_lake::{MetadataStore, StreamMetadata, check_migration, check_published_prefix, is_journal_behind};
@@ -18,7 +18,7 @@ use streamcast_sys::StreamCounters;
 use streamcast_table::TableLayout;
 
 use super::batch_api::NAME_LOCK_TIMEOUT;
-use super::lake_setup::StreamLakeSetup;
+use super::lake_setup::StreamMaintenanceSetup;
 use super::lifecycle;
 use super::manager::StreamManager;
 use crate::broker::error::BrokerError;
@@ -53,7 +53,8 @@ pub(crate) fn open_registry(config: &BrokerConfig, root: &Path) -> Result<Stream
     Ok(StreamRegistry::open(root, settings)?)
 }
 
-/// Warns of history guards without effect: only streams `declared` through the control API are checked against a guard.
+/// Warns of `[registry.history_guards]` entries whose stream is not `declared` through the control API, because only
+/// declared streams have their history verified.
 pub(crate) fn warn_of_unused_guards(config: &BrokerConfig, declared: &[String]) {
     let guards = config.registry.iter().flat_map(|registry| &registry.history_guards);
     for guard in guards.filter(|guard| !declared.contains(&guard.name)) {
@@ -64,14 +65,15 @@ pub(crate) fn warn_of_unused_guards(config: &BrokerConfig, declared: &[String]) 
     }
 }
 
-fn history_guard(guard: &config::HistoryGuard) -> HistoryGuard {
-    // serde_json output always parses; the `Null` fallback would match no row.
+fn history_guard(guard: &config::HistoryCheckConfig) -> FullHistoryRequirement {
+    // Re-parsing serde_json output cannot fail. If it did, `Null` would match no stored row, so the history check would
+    // fail safely.
     let known_row = json::parse(guard.known_row.to_string().as_bytes()).unwrap_or(JsonValue::Null);
-    HistoryGuard { stream_id: guard.stream_id.clone(), known_offset: guard.known_offset, known_row }
+    FullHistoryRequirement { stream_id: guard.stream_id.clone(), known_offset: guard.known_offset, known_row }
 }
 
-/// Starts the registry's streams and its worker thread. The worker calls `init_thread` first and keeps the returned
-/// guard alive.
+/// Starts the streams declared through the control API, and the registry's worker thread. The worker first calls
+/// `init_thread` and holds its result until it exits.
 pub(crate) fn recover_registry<ThreadGuard>(
     registry: &StreamRegistry,
     streams: &Arc<StreamManager>,
@@ -79,7 +81,7 @@ pub(crate) fn recover_registry<ThreadGuard>(
 ) -> Result<(), BrokerError> {
     if registry.is_managed() {
         streams.set_registry(registry);
-        registry.recover(Arc::new(RegistryRuntime { streams: Arc::clone(streams) }), init_thread)?;
+        registry.recover(Arc::new(ControlApiStreamRuntime { streams: Arc::clone(streams) }), init_thread)?;
     }
     Ok(())
 }
@@ -113,18 +115,18 @@ enum DeclaredStreamError {
     NotDurable { name: String },
 }
 
-/// Converts an error for the registry, which logs it.
+/// Wraps an error as a failed stream state transition, which the control API's registry logs.
 fn transition_error(error: impl Diagnostic) -> TransitionError {
     TransitionError::new(error.with_help())
 }
 
-/// Applies the registry's state transitions through the [`StreamManager`].
-struct RegistryRuntime {
+/// Carries out the control API's stream operations (start, stop, retire, migrate) through the [`StreamManager`].
+struct ControlApiStreamRuntime {
     streams: Arc<StreamManager>,
 }
 
-impl RegistryRuntime {
-    /// Reads a stream's journal record and checks that it has the stream id to which the declaration is bound.
+impl ControlApiStreamRuntime {
+    /// Reads a stream's journal record and checks that its stream id is the one stored in the control API declaration.
     fn record(&self, stream: &DeclaredStreamSpec) -> Result<Option<StreamRecord>, TransitionError> {
         let record = self.streams.record(&stream.name).map_err(transition_error)?;
         let Some(bound) = stream.stream_id.clone() else { return Ok(record) };
@@ -143,13 +145,13 @@ impl RegistryRuntime {
         MetadataStore::read_local(self.streams.root(), name).ok()?.map(|current| current.metadata)
     }
 
-    /// Verifies a history guard: the stream has the expected id and known row, is complete from offset 1, and is
-    /// configured to stay complete.
+    /// Verifies a stream against its `[registry.history_guards]` entry: it has the expected stream id and sample row,
+    /// has every row from offset 1, and is configured to keep them all.
     fn check_history(
         &self,
         stream: &DeclaredStreamSpec,
         record: &StreamRecord,
-        guard: &HistoryGuard,
+        guard: &FullHistoryRequirement,
     ) -> Result<(), TransitionError> {
         let fail = |problem| Err(guard_violated(stream, problem));
         if record.stream_id != guard.stream_id {
@@ -178,7 +180,8 @@ impl RegistryRuntime {
             return fail("has holes from an erasure, `restore` or `accept-loss`");
         }
         let row = match lifecycle::row(&self.streams, record, &metadata.live_log, guard.known_offset) {
-            // The log ends before the known row, as it does after restoring an old backup.
+            // The stream ends before the offset of the row that the history check expects, for example after an old
+            // backup was restored.
             Err(_) if guard.known_offset >= record.end_offset => None,
             read => read.map_err(transition_error)?,
         };
@@ -189,7 +192,7 @@ impl RegistryRuntime {
     }
 }
 
-impl StreamRuntime for RegistryRuntime {
+impl StreamRuntime for ControlApiStreamRuntime {
     fn hold(&self, names: &[String]) {
         self.streams.hold(names);
     }
@@ -211,8 +214,8 @@ impl StreamRuntime for RegistryRuntime {
         let wanted =
             Schema::compile(&definition.schema_value(), true).map_err(|_| ControlApiError::InvalidDeclaration)?;
         let metadata = self.metadata(name);
-        // The canonical schema of an existing stream with this name. A declared but stopped stream is found only in the
-        // journal.
+        // Look up the canonical schema of an existing stream with this name. A stopped stream is not served, so its
+        // schema is read from the journal.
         let existing = match self.streams.find(name) {
             Some(served) => Some(served.schema.as_ref().map(|existing| existing.canonical().to_owned())),
             None => {
@@ -266,7 +269,7 @@ impl StreamRuntime for RegistryRuntime {
     }
 
     fn start(&self, stream: &DeclaredStreamSpec) -> Result<StartedStream, TransitionError> {
-        // The name lock keeps the checks below valid until the stream is served.
+        // Lock the stream's name, so that no other admin operation changes the stream between checking and starting it.
         let _name_lock = self.streams.lock_name(&stream.name);
         let record = self.record(stream)?.map(|record| lifecycle::current_record(&self.streams, record));
         let record = record.transpose().map_err(transition_error)?;
@@ -297,12 +300,13 @@ impl StreamRuntime for RegistryRuntime {
     fn finish_stop(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
         let (Some(record), Some(metadata)) = (self.record(stream)?, self.metadata(&stream.name)) else { return Ok(()) };
         if is_journal_behind(&record, &metadata) {
-            // A migration has already published the whole log.
+            // The stream metadata is ahead of the journal, so a migration has already published all rows of this log
+            // and there is nothing to flush.
             return Ok(());
         }
         let schema = Schema::compile(&metadata.live_log.schema, true).map_err(transition_error)?;
         let counters = Arc::new(StreamCounters::new(&record.name, true, Some(record.end_offset)));
-        let setup = StreamLakeSetup {
+        let setup = StreamMaintenanceSetup {
             config: self.streams.config(),
             declared: &stream_config(stream),
             root: self.streams.root(),
@@ -326,7 +330,8 @@ impl StreamRuntime for RegistryRuntime {
 
     fn migrate(&self, stream: &DeclaredStreamSpec, target: &StreamDefinition) -> Result<(), TransitionError> {
         self.record(stream)?;
-        // A migration that has already created its new log is completed despite the guard.
+        // A stream listed in `[registry.history_guards]` must not be migrated, but a migration that has already created
+        // its new log is allowed to finish.
         if stream.guard.is_some() && self.metadata(&stream.name).is_none_or(|it| it.sealed_logs.is_empty()) {
             return Err(guarded_error(stream, "migrate"));
         }
@@ -335,8 +340,8 @@ impl StreamRuntime for RegistryRuntime {
         lifecycle::migrate(&self.streams, &stream.name, &schema, sort_by).map_err(transition_error)
     }
 
-    fn admission(&self, name: &str) -> Option<StreamAdmission> {
-        self.streams.find(name).map(|stream| StreamAdmission { read: true, write: stream.retired.is_none() })
+    fn admission(&self, name: &str) -> Option<StreamReadWriteAccess> {
+        self.streams.find(name).map(|stream| StreamReadWriteAccess { read: true, write: stream.retired.is_none() })
     }
 
     fn maintenance_ready(&self) -> bool {
@@ -344,7 +349,8 @@ impl StreamRuntime for RegistryRuntime {
     }
 }
 
-/// The error for an operation that was accepted before the stream got its history guard.
+/// The error for a pending retirement or migration of a stream that was added to `[registry.history_guards]` after the
+/// operation was accepted.
 fn guarded_error(stream: &DeclaredStreamSpec, operation: &'static str) -> TransitionError {
     transition_error(DeclaredStreamError::OperationGuarded { name: stream.name.clone(), operation })
 }
@@ -361,7 +367,7 @@ fn changed_order<'t>(present: &StreamDefinition, target: &'t StreamDefinition) -
 /// Converts a registry declaration to the broker's stream configuration.
 fn stream_config(stream: &DeclaredStreamSpec) -> StreamConfig {
     let definition = &stream.definition;
-    // Clamping is harmless: byte limits are reached long before `u32::MAX` items.
+    // Clamping row and frame limits to `u32::MAX` is harmless, because the byte limits are reached long before.
     let count = |limit: i64| u32::try_from(limit).unwrap_or(u32::MAX);
     StreamConfig {
         exactly_once: Some(definition.exactly_once),
@@ -380,8 +386,8 @@ fn stream_config(stream: &DeclaredStreamSpec) -> StreamConfig {
     }
 }
 
-/// The canonical schema with which a stream will be served. The metadata takes precedence if the journal has not caught
-/// up with a migration.
+/// The canonical schema with which a stream will be served: the journal's, or the stream metadata's if that records a
+/// migration that the journal does not have yet.
 fn effective_schema(record: StreamRecord, metadata: Option<&StreamMetadata>) -> Option<String> {
     match metadata.filter(|metadata| is_journal_behind(&record, metadata)) {
         Some(later) => Some(Schema::compile(&later.live_log.schema, true).ok()?.canonical().to_owned()),
@@ -409,7 +415,7 @@ fn same_row(a: &JsonValue, b: &JsonValue) -> bool {
         (JsonValue::Array(a), JsonValue::Array(b)) => {
             a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same_row(a, b))
         }
-        // A `number` column stores 2 as 2.0.
+        // Compare integers and floats by value, because a `number` column stores 2 as 2.0.
         (JsonValue::Int(integer), JsonValue::Float(float)) | (JsonValue::Float(float), JsonValue::Int(integer)) => {
             float.fract() == 0.0 && *float as i128 == i128::from(*integer)
         }

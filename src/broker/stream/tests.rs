@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use streamcast_api::{BatchApiError, StreamCreation, StreamDirectory};
+use streamcast_api::{BatchApiError, StreamCreationOutcome, StreamDirectory};
 use streamcast_client::{
     ClientError, ConnectionOptions, PublishReply, PublisherConnection, StreamAddress, SubscriberConnection,
 };
@@ -134,7 +134,7 @@ fn writer_panic_is_detected_and_fails_the_stop() {
 fn deletion_waits_for_a_stalled_writer() {
     let running = TestBroker::start();
     let streams = running.streams();
-    let Ok(StreamCreation::Served(served)) = StreamDirectory::create(streams, "h", None, None) else {
+    let Ok(StreamCreationOutcome::Served(served)) = StreamDirectory::create(streams, "h", None, None) else {
         panic!("not created")
     };
     let stall = AdminCommand::new(|_| std::thread::sleep(Duration::from_secs(31)));
@@ -243,8 +243,8 @@ fn retry_completes_an_interrupted_creation() {
     let running = TestBroker::start();
     let schema = declared("a").schema;
     let create = |name, schema| match running.streams().create(name, schema, None) {
-        Ok(StreamCreation::Served(_)) => Ok(()),
-        Ok(StreamCreation::NotServed(error)) | Err(error) => Err(error.status),
+        Ok(StreamCreationOutcome::Served(_)) => Ok(()),
+        Ok(StreamCreationOutcome::NotServed(error)) | Err(error) => Err(error.status),
     };
     for (name, asked_again, answer) in [("a", schema.as_ref(), Ok(())), ("b", None, Err(409))] {
         let fault = streamcast_faults::inject_fault(

@@ -7,21 +7,23 @@ use std::time::{Duration, Instant};
 
 use streamcast_sys::BrokerTelemetry;
 
-/// Length of the pause as a multiple of the operation's duration; limits admin operations to a quarter of the time.
+/// Under write load, each admin operation is followed by a pause of this multiple of its duration, which limits admin
+/// operations to a quarter of the time.
 const PAUSE_FACTOR: u32 = 3;
 
-/// Upper bound of the pause. A long operation has mostly waited for clients, which does not load the writer.
+/// Longest pause between admin operations. A long operation has mostly waited for clients, which does not load the
+/// writer.
 const MAX_PAUSE: Duration = Duration::from_millis(200);
 
-/// Maximum time that one operation blocks the next. A slower one is waiting for an object store or for file
-/// maintenance.
+/// Maximum time that one admin operation blocks the next. One that takes longer is waiting for an object store or for
+/// file maintenance.
 const MAX_EXCLUSIVE_TIME: Duration = Duration::from_millis(200);
 
 /// Commit rate from which the writer counts as busy.
 const BUSY_COMMITS_PER_S: f64 = 100.0;
 
 /// Decides when the next admin operation may begin.
-pub(crate) struct AdminThrottle {
+pub(crate) struct AdminOperationThrottle {
     telemetry: Arc<BrokerTelemetry>,
     state: Mutex<AdminThrottleState>,
     finished: Condvar,
@@ -29,32 +31,33 @@ pub(crate) struct AdminThrottle {
 
 struct AdminThrottleState {
     paused_until: Instant,
-    /// Start time of the most recent operation that is still running.
+    /// Start time of the most recent admin operation that is still running.
     running_since: Option<Instant>,
 }
 
-/// Permit for one admin operation. Dropping it starts the pause.
-pub(crate) struct AdminPermit<'a> {
-    throttle: &'a AdminThrottle,
+/// Permit to run one admin operation. Dropping it starts the pause that the throttle imposes before the next one.
+pub(crate) struct AdminOperationPermit<'a> {
+    throttle: &'a AdminOperationThrottle,
     began: Instant,
     commits: u64,
 }
 
-impl AdminThrottle {
+impl AdminOperationThrottle {
     pub(crate) fn new(telemetry: Arc<BrokerTelemetry>) -> Self {
         let state = Mutex::new(AdminThrottleState { paused_until: Instant::now(), running_since: None });
         Self { telemetry, state, finished: Condvar::new() }
     }
 
-    /// Waits for the previous operation and its pause. Returns at once if there is neither.
-    pub(crate) fn begin(&self) -> AdminPermit<'_> {
+    /// Blocks until the previous admin operation and the throttling pause after it are over, then returns a permit for
+    /// the next.
+    pub(crate) fn begin(&self) -> AdminOperationPermit<'_> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             let now = Instant::now();
             let free = state.running_since.map_or(now, |began| began + MAX_EXCLUSIVE_TIME).max(state.paused_until);
             if free <= now {
                 state.running_since = Some(now);
-                return AdminPermit { throttle: self, began: now, commits: self.commits() };
+                return AdminOperationPermit { throttle: self, began: now, commits: self.commits() };
             }
             state = self.finished.wait_timeout(state, free - now).unwrap_or_else(PoisonError::into_inner).0;
         }
@@ -65,7 +68,7 @@ impl AdminThrottle {
     }
 }
 
-impl Drop for AdminPermit<'_> {
+impl Drop for AdminOperationPermit<'_> {
     fn drop(&mut self) {
         let commits = self.throttle.commits().saturating_sub(self.commits);
         let mut state = self.throttle.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -75,7 +78,8 @@ impl Drop for AdminPermit<'_> {
     }
 }
 
-/// The pause after an operation that lasted `took`, during which the writer committed `commits` transactions.
+/// The throttling pause after an admin operation that lasted `took`, during which the writer committed `commits`
+/// transactions. Zero unless the writer was busy.
 fn pause_after(took: Duration, commits: u64) -> Duration {
     let is_busy = commits as f64 >= BUSY_COMMITS_PER_S * took.as_secs_f64() && commits > 1;
     if is_busy { (took * PAUSE_FACTOR).min(MAX_PAUSE) } else { Duration::ZERO }
@@ -101,7 +105,7 @@ mod tests {
     #[test]
     fn next_operation_waits_for_the_pause() {
         let telemetry = Arc::new(BrokerTelemetry::new(1));
-        let throttle = AdminThrottle::new(Arc::clone(&telemetry));
+        let throttle = AdminOperationThrottle::new(Arc::clone(&telemetry));
         let permit = throttle.begin();
         std::thread::sleep(Duration::from_millis(10));
         telemetry.writer.commits_total.fetch_add(1_000_000, Relaxed);
@@ -116,7 +120,7 @@ mod tests {
 
     #[test]
     fn hung_operation_does_not_block_others() {
-        let throttle = AdminThrottle::new(Arc::new(BrokerTelemetry::new(1)));
+        let throttle = AdminOperationThrottle::new(Arc::new(BrokerTelemetry::new(1)));
         let hangs = throttle.begin();
         let next = throttle.begin();
         assert!(next.began - hangs.began >= MAX_EXCLUSIVE_TIME);

@@ -26,27 +26,28 @@ pub(crate) struct ValidatedStream<'c> {
 
 /// Whether the streams configured with `migrate = true` have been migrated yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MigrationPhase {
-    /// Migrations have yet to run, so a compatible schema change is allowed.
+pub(crate) enum StartupMigrationPhase {
+    /// Startup migrations have yet to run, so a configured schema may differ compatibly from the stored one.
     Pending,
-    /// Migrations have run, so schemas must match the journal.
+    /// Startup migrations have run, so each configured schema must match the one in the journal.
     Done,
 }
 
-/// Validates every configured stream except those in `behind`, whose journal record lags their metadata.
+/// Validates the configured streams against the data root. Skips those named in `behind`, whose journal record is older
+/// than their stream metadata.
 pub(crate) fn validate_streams<'c>(
     config: &'c BrokerConfig,
     behind: &[String],
     journal: &Journal,
     store: &ObjectStoreClient,
-    migrations: MigrationPhase,
+    migrations: StartupMigrationPhase,
 ) -> Result<Vec<ValidatedStream<'c>>, BrokerError> {
     let mut names = HashSet::new();
     let each = |declared: &'c StreamConfig| {
         if !names.insert(declared.name.as_str()) {
             return Err(BrokerError::DuplicateStream { name: declared.name.clone() });
         }
-        let migrates = migrations == MigrationPhase::Pending && declared.may_migrate();
+        let migrates = migrations == StartupMigrationPhase::Pending && declared.may_migrate();
         validate_stream(with_stored_schema(declared, journal.record(&declared.name))?, journal, store, migrates)
     };
     config.streams.iter().filter(|declared| !behind.contains(&declared.name)).map(each).collect()
@@ -66,7 +67,7 @@ pub(crate) fn validate_stream<'c>(
     if let (Some(spec), Some(schema)) = (spec(&declared, schema.as_ref()), &schema) {
         match record {
             Some(_) if migrates => check_migration(root, name, schema, declared.sort_order())?,
-            // `exactly_once` may change at every start, so it is not compared.
+            // The `exactly_once` setting may change at every broker start, so it is not compared with the stored value.
             Some(record) => journal.check(&StreamSpec { exactly_once: record.exactly_once, ..spec })?,
             None => {
                 journal.check(&spec)?;
@@ -94,7 +95,8 @@ pub(crate) fn validate_stream<'c>(
         }
         if published.is_some()
             && let Some(current) = MetadataStore::read_local(root, name)?
-            // Metadata in the oldest format has no table location; it is checked once the location is filled in.
+            // Stream metadata in the oldest format does not record a table location, so there is nothing to compare
+            // `published` with until one is filled in.
             && current.metadata.live_log.published.is_some()
         {
             check_published_prefix(&current.metadata, published)?;

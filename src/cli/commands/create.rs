@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 
 use streamcast_api::{RegistryRecord, read_declaration};
 use streamcast_journal::{Journal, JournalError, JournalSettings, open_journal};
-use streamcast_lake::{DeclaredLayout, MetadataInitOptions, check_directory_unused, prepare_new_stream_location};
+use streamcast_lake::{DeclaredTableLayout, MetadataInitOptions, check_directory_unused, prepare_new_stream_location};
 use streamcast_proto::{StreamSpec, check_durable_name};
 use streamcast_table::TableLayout;
 
 use crate::broker::vacate_name_offline;
 use crate::cli::data_root::DataRootArgs;
 use crate::cli::error::CliError;
-use crate::cli::exit::{CliExit, CliResult, OrExit as _};
+use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::help::examples;
 use crate::cli::offline::{compile_schema_file, configured_layout, ensure_not_guarded};
 use crate::cli::print::print_stdout;
@@ -43,13 +43,13 @@ pub(crate) struct CreateArgs {
 pub(crate) fn run(args: CreateArgs) -> CliResult {
     let schema = compile_schema_file(&args.schema)?;
     let layout = TableLayout::for_new_log(&schema);
-    layout.map_err(|error| ErrorReport::new(&error).context(args.schema.display())).or_exit(CliExit::Usage)?;
+    layout.map_err(|error| ErrorReport::new(&error).context(args.schema.display())).or_exit(CliExitCode::Usage)?;
     if let Some((column, reason)) = schema.invalid_sort_column(&args.sort_by) {
         let (column, reason) = (column.to_owned(), reason.to_string());
-        return Err(CliExit::Usage.report(&CliError::InvalidSortColumn { column, reason }));
+        return Err(CliExitCode::Usage.report(&CliError::InvalidSortColumn { column, reason }));
     }
     // Validate the name first, so that an invalid name does not leave an empty data root behind.
-    check_durable_name(&args.name).or_exit(CliExit::Usage)?;
+    check_durable_name(&args.name).or_exit(CliExitCode::Usage)?;
     let spec = StreamSpec {
         name: args.name,
         schema_canonical: schema.canonical().to_owned(),
@@ -58,14 +58,14 @@ pub(crate) fn run(args: CreateArgs) -> CliResult {
         group_commit: true,
     };
     let root = args.location.root()?;
-    let mut journal = open_journal(&root, JournalSettings::default()).or_exit(CliExit::File)?;
+    let mut journal = open_journal(&root, JournalSettings::default()).or_exit(CliExitCode::File)?;
     let exists = journal.record(&spec.name).is_some();
     if !exists {
         prepare(&args.location, &root, &journal, &spec)?;
     }
     let record = journal.declare(&spec).map_err(|error| match error {
-        JournalError::InvalidName(_) | JournalError::DeclarationMismatch { .. } => CliExit::Usage.report(&error),
-        _ => CliExit::File.report(&error),
+        JournalError::InvalidName(_) | JournalError::DeclarationMismatch { .. } => CliExitCode::Usage.report(&error),
+        _ => CliExitCode::File.report(&error),
     })?;
     let outcome = if exists { "already exists" } else { "created" };
     print_stdout(format_args!(
@@ -77,25 +77,25 @@ pub(crate) fn run(args: CreateArgs) -> CliResult {
 /// Checks that the new stream's name and table location are unused, and prepares its metadata directory.
 fn prepare(location: &DataRootArgs, root: &Path, journal: &Journal, spec: &StreamSpec) -> CliResult {
     let published = check_declared(location, root, spec)?;
-    vacate_name_offline(journal, &spec.name, published.as_deref()).or_exit(CliExit::File)?;
+    vacate_name_offline(journal, &spec.name, published.as_deref()).or_exit(CliExitCode::File)?;
     if let Some(published) = &published {
-        check_directory_unused(root, &spec.name, published).or_exit(CliExit::File)?;
+        check_directory_unused(root, &spec.name, published).or_exit(CliExitCode::File)?;
     }
-    prepare_new_stream_location(journal.root(), &spec.name, &MetadataInitOptions::default()).or_exit(CliExit::File)
+    prepare_new_stream_location(journal.root(), &spec.name, &MetadataInitOptions::default()).or_exit(CliExitCode::File)
 }
 
 /// Fails if the new stream conflicts with its declaration in the configuration or the control API. Returns the
 /// configured table location, if any.
 fn check_declared(location: &DataRootArgs, root: &Path, spec: &StreamSpec) -> CliResult<Option<String>> {
     let name = &spec.name;
-    let check = |source_name, layout: &DeclaredLayout| {
+    let check = |source_name, layout: &DeclaredTableLayout| {
         let Some(difference) = layout.describe_mismatch(&spec.schema_canonical, &spec.sort_by) else { return Ok(()) };
-        Err(CliExit::Usage.report(&CliError::DeclaredDifferently { stream: name.clone(), source_name, difference }))
+        Err(CliExitCode::Usage.report(&CliError::DeclaredDifferently { stream: name.clone(), source_name, difference }))
     };
-    if let Some(RegistryRecord { definition, .. }) = read_declaration(root, name).or_exit(CliExit::File)? {
+    if let Some(RegistryRecord { definition, .. }) = read_declaration(root, name).or_exit(CliExitCode::File)? {
         check(
             "through the control API",
-            &DeclaredLayout::new(Some(&definition.schema_value()), definition.sort_by, None),
+            &DeclaredTableLayout::new(Some(&definition.schema_value()), definition.sort_by, None),
         )?;
     }
     let Some(config) = location.config_unless_root_only()? else { return Ok(None) };

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::cli::error::CliError;
-use crate::cli::exit::{CliExit, CliResult};
+use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
 use crate::cli::options::{CpuCoreArgs, LogFormatArg, start_logging};
 use crate::cli::runtime::{ShutdownSignals, client_runtime};
 use crate::config::{self, BrokerConfig, LogLevel, LoggingConfig};
-use crate::demo::{self, DEFAULT_RATE_ROWS_PER_S, DemoError, DemoOptions, DemoRoot, RunningBrokerInfo};
+use crate::demo::{self, DEFAULT_RATE_ROWS_PER_S, DemoDataRoot, DemoError, DemoOptions, RunningBrokerInfo};
 
 /// Interval at which the demo checks for a shutdown signal or a failed broker thread.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -62,13 +62,13 @@ pub(crate) fn run(args: DemoArgs) -> CliResult {
     };
     args.cores.apply(&mut options.cores);
     if !options.listen.ip().to_canonical().is_loopback() && !options.insecure {
-        return Err(CliExit::Usage.report(&CliError::InsecureDemo(options.listen)));
+        return Err(CliExitCode::Usage.report(&CliError::InsecureDemo(options.listen)));
     }
     start_logging(log)?;
     // Install the signal handlers before the temporary data root exists, so that a signal cannot leave it behind. The
     // broker's runtime delivers signals that arrive in between.
     let signals = client_runtime()?.block_on(async { ShutdownSignals::listen().with_hangup() });
-    let serve = |config: BrokerConfig, root: Arc<DemoRoot>, ready: Box<dyn FnOnce(RunningBrokerInfo) + Send>| {
+    let serve = |config: BrokerConfig, root: Arc<DemoDataRoot>, ready: Box<dyn FnOnce(RunningBrokerInfo) + Send>| {
         let mut broker = Broker::start(&config)?;
         let runtime = broker.runtime().clone();
         ready(RunningBrokerInfo { address: broker.address(), runtime: runtime.clone() });
@@ -80,18 +80,18 @@ pub(crate) fn run(args: DemoArgs) -> CliResult {
         broker.stop()
     };
     demo::run(&options, serve).map_err(|error| match &error {
-        DemoError::InvalidRate(_) | DemoError::RootInUse(_) => CliExit::Usage.report(&error),
-        DemoError::TempDir(_) => CliExit::File.report(&error),
-        DemoError::Broker(error) => CliExit::broker(error, None),
+        DemoError::InvalidRate(_) | DemoError::RootInUse(_) => CliExitCode::Usage.report(&error),
+        DemoError::TempDir(_) => CliExitCode::File.report(&error),
+        DemoError::Broker(error) => CliExitCode::broker(error, None),
     })
 }
 
 /// Waits for SIGTERM, SIGINT or SIGHUP. A second signal removes the temporary data root and exits immediately.
-async fn wait_for_shutdown(mut signals: ShutdownSignals, root: Arc<DemoRoot>) {
+async fn wait_for_shutdown(mut signals: ShutdownSignals, root: Arc<DemoDataRoot>) {
     signals.next().await;
     tokio::spawn(async move {
         signals.next().await;
         root.remove();
-        std::process::exit(CliExit::Interrupted.code().into());
+        std::process::exit(CliExitCode::Interrupted.code().into());
     });
 }

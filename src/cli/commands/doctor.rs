@@ -11,10 +11,10 @@ mod report;
 
 use streamcast_sys::{allowed_cores, plan_cores};
 
-use self::host::HostFiles;
-use self::report::{DoctorFinding, FindingSeverity};
+use self::host::ProcSysfsReader;
+use self::report::{DoctorFinding, DoctorFindingSeverity};
 use crate::cli::data_root::DataRootArgs;
-use crate::cli::exit::{CliExit, CliResult};
+use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
 use crate::cli::options::CpuCoreArgs;
 use crate::cli::print::print_stdout;
@@ -41,19 +41,19 @@ pub(crate) struct DoctorArgs {
 pub(crate) fn run(args: DoctorArgs) -> CliResult {
     let mut config = args.location.config()?;
     args.cores.apply(&mut config.cores);
-    let findings = run_checks(&HostFiles::new("/"), &config);
+    let findings = run_checks(&ProcSysfsReader::new("/"), &config);
     let printed =
         if args.json { print_stdout(report::as_json(&findings)) } else { print_stdout(report::as_text(&findings)) };
     match report::worst(&findings) {
-        FindingSeverity::Fail => Err(CliExit::Failed),
-        FindingSeverity::Ok | FindingSeverity::Warn => printed,
+        DoctorFindingSeverity::Fail => Err(CliExitCode::Failed),
+        DoctorFindingSeverity::Ok | DoctorFindingSeverity::Warn => printed,
     }
 }
 
-fn run_checks(host: &HostFiles, config: &BrokerConfig) -> Vec<DoctorFinding> {
+fn run_checks(host: &ProcSysfsReader, config: &BrokerConfig) -> Vec<DoctorFinding> {
     let allowed = allowed_cores();
     let mut findings = kernel::check(host);
-    // An invalid core list is reported by the CPU checks below.
+    // Ignore an invalid core list here; the CPU checks of `doctor` report it.
     findings.extend(limits::check(host, config, plan_cores(&config.cores, &allowed).ok().as_ref()));
     findings.extend(cpu::check(host, &config.cores, &allowed));
     findings.extend(network::check(host));

@@ -7,11 +7,11 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use streamcast_lake::{BulkLoadProgress, BulkLoadRequest, CatalogError, CommittedLoadRange, LifecycleError};
+use streamcast_lake::{BulkLoadProgress, BulkLoadRequest, CatalogError, CommittedBulkLoadRange, LifecycleError};
 use streamcast_table::IngestFormat;
 
 use crate::cli::error::CliError;
-use crate::cli::exit::{CliExit, CliResult};
+use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
 use crate::cli::offline::{OfflineArgs, lifecycle_failure};
 use crate::cli::print::{print_stderr, print_stdout};
@@ -89,8 +89,8 @@ pub(crate) fn run(args: IngestArgs) -> CliResult {
         }
         loaded = loading.loaded;
         if interrupted.load(Relaxed) {
-            // The load has no cancellation API, so unwind out of it. This leaves the same state as an error and skips
-            // the panic hook.
+            // The bulk load has no cancellation API, so cancel it by unwinding from its progress callback.
+            // `resume_unwind` skips the panic hook, and the stream is left as after an error.
             resume_unwind(Box::new(IngestInterrupted));
         }
     };
@@ -109,7 +109,7 @@ pub(crate) fn run(args: IngestArgs) -> CliResult {
             match (&*error.cause, error.loaded) {
                 (
                     LifecycleError::Catalog(CatalogError::CommitInDoubt { .. }),
-                    Some(CommittedLoadRange { start, .. }),
+                    Some(CommittedBulkLoadRange { start, .. }),
                 ) => print_stderr(format_args!(
                     "the outcome of the load is unknown; once the disk is healthy, run `show {}`: the number of \
                      loaded rows is its next offset minus {start}",
@@ -121,7 +121,7 @@ pub(crate) fn run(args: IngestArgs) -> CliResult {
         }
         Err(cause) if cause.is::<IngestInterrupted>() => {
             report_partial_load(&args, loaded);
-            Err(CliExit::Interrupted.report(&CliError::Interrupted))
+            Err(CliExitCode::Interrupted.report(&CliError::Interrupted))
         }
         Err(cause) => resume_unwind(cause),
     }
@@ -144,10 +144,10 @@ fn watch_for_interrupt() -> CliResult<Arc<AtomicBool>> {
                 setter.store(true, Relaxed);
                 signals.next().await;
             });
-            let exit = CliExit::Interrupted.report(&CliError::IngestAborted);
+            let exit = CliExitCode::Interrupted.report(&CliError::IngestAborted);
             std::process::exit(exit.code().into());
         })
-        .map_err(CliExit::startup_failed)?;
+        .map_err(CliExitCode::startup_failed)?;
     Ok(flag)
 }
 
@@ -161,7 +161,7 @@ fn loaded_text(start: i64, end: i64, seconds: f64) -> String {
 }
 
 /// Prints which rows an incomplete load has stored, and the options that resume it.
-fn report_partial_load(args: &IngestArgs, loaded: Option<CommittedLoadRange>) {
+fn report_partial_load(args: &IngestArgs, loaded: Option<CommittedBulkLoadRange>) {
     let Some(loaded) = loaded.filter(|loaded| loaded.end > loaded.start) else {
         print_stderr("nothing was loaded");
         return;

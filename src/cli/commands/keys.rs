@@ -12,7 +12,7 @@ use streamcast_proto::ErrorExt as _;
 
 use crate::cli::data_root::config_path;
 use crate::cli::error::CliError;
-use crate::cli::exit::{CliExit, CliResult, OrExit as _};
+use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::help::examples;
 use crate::cli::print::{print_stderr, print_stdout, write_stderr};
 use crate::config::BrokerConfig;
@@ -46,7 +46,7 @@ struct AddKeyArgs {
     /// Grant an action (data.read, data.publish, stats.read, control.read, control.mutate, control.migrate, data.*) on
     /// comma-separated streams (trades, trades.*, *); repeatable [default: the principal's grants in the policy]
     #[arg(long = "grant", value_name = "ACTION=STREAM", value_parser = parse_grant)]
-    grants: Vec<GrantArg>,
+    grants: Vec<PermissionGrantArg>,
     /// Lifetime with unit s, m, h or d, such as 90d [default: unlimited]
     #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
     expires: Option<Duration>,
@@ -97,7 +97,7 @@ impl KeyFileArgs {
             return Ok(path);
         }
         let config = config_path(self.config).map(|path| BrokerConfig::load(&path)).transpose();
-        let keys = config.map_err(CliExit::config)?.and_then(|config| config.auth.keys);
+        let keys = config.map_err(CliExitCode::config)?.and_then(|config| config.auth.keys);
         Ok(keys.unwrap_or_else(|| PathBuf::from("keys.json")))
     }
 }
@@ -112,29 +112,30 @@ pub(crate) fn run(args: KeysArgs) -> CliResult {
     }
 }
 
-fn add(name: &str, grants: Vec<GrantArg>, expires: Option<Duration>, path: &Path) -> CliResult {
+fn add(name: &str, grants: Vec<PermissionGrantArg>, expires: Option<Duration>, path: &Path) -> CliResult {
     let grants = (!grants.is_empty()).then(|| {
         let mut table = BTreeMap::<String, Vec<String>>::new();
         grants.into_iter().for_each(|(action, mut streams)| table.entry(action).or_default().append(&mut streams));
         GrantsConfig::Some(table.into_iter().map(|(action, streams)| (action, StringOrList::More(streams))).collect())
     });
     if name.is_empty() || name.contains(':') || name.chars().any(char::is_control) {
-        return Err(CliExit::Usage.report(&CliError::InvalidPrincipalName));
+        return Err(CliExitCode::Usage.report(&CliError::InvalidPrincipalName));
     }
     if let Some(warning) = grants.as_ref().and_then(GrantsConfig::lint) {
         print_stderr(format_args!("warning: {warning}"));
     }
-    let _lock = ApiKeyFile::lock(path).or_exit(CliExit::File)?;
-    let mut file = ApiKeyFile::load_or_new(path).or_exit(CliExit::File)?;
+    let _lock = ApiKeyFile::lock(path).or_exit(CliExitCode::File)?;
+    let mut file = ApiKeyFile::load_or_new(path).or_exit(CliExitCode::File)?;
     let (record, key) = ApiKeyRecord::generate(name, expires, grants);
     let id = record.id.clone();
     file.keys.push(record);
-    file.save(path).or_exit(CliExit::File)?;
-    // A broken pipe is an error here, because the key can never be printed again.
+    file.save(path).or_exit(CliExitCode::File)?;
+    // Unlike other output, a broken pipe is an error here: only a hash of the new API key is stored, so it can never be
+    // printed again.
     if let Err(error) = writeln!(std::io::stdout(), "{key}") {
         file.keys.pop();
-        file.save(path).or_exit(CliExit::File)?;
-        return Err(CliExit::File.report(&CliError::KeyNotPrinted(error)));
+        file.save(path).or_exit(CliExitCode::File)?;
+        return Err(CliExitCode::File.report(&CliError::KeyNotPrinted(error)));
     }
     print_stderr(format_args!(
         "added key {id} for {name} to {}; it cannot be shown again\n{RELOAD_HINT}",
@@ -144,7 +145,7 @@ fn add(name: &str, grants: Vec<GrantArg>, expires: Option<Duration>, path: &Path
 }
 
 fn list(path: &Path, json: bool) -> CliResult {
-    let file = ApiKeyFile::load(path).or_exit(CliExit::File)?;
+    let file = ApiKeyFile::load(path).or_exit(CliExitCode::File)?;
     let now = unix_seconds(SystemTime::now());
     let line = |key: &ApiKeyRecord| {
         if json {
@@ -177,14 +178,14 @@ fn describe_grants(grants: Option<&GrantsConfig>) -> String {
 }
 
 fn revoke(id: &str, path: &Path) -> CliResult {
-    let _lock = ApiKeyFile::lock(path).or_exit(CliExit::File)?;
-    let mut file = ApiKeyFile::load(path).or_exit(CliExit::File)?;
+    let _lock = ApiKeyFile::lock(path).or_exit(CliExitCode::File)?;
+    let mut file = ApiKeyFile::load(path).or_exit(CliExitCode::File)?;
     let before = file.keys.len();
     file.keys.retain(|key| key.id != id);
     if file.keys.len() == before {
-        return Err(CliExit::Failed.report(&CliError::KeyNotFound(id.to_owned())));
+        return Err(CliExitCode::Failed.report(&CliError::KeyNotFound(id.to_owned())));
     }
-    file.save(path).or_exit(CliExit::File)?;
+    file.save(path).or_exit(CliExitCode::File)?;
     let printed = print_stdout(format_args!("revoked {id}"));
     print_stderr(RELOAD_HINT);
     printed
@@ -196,20 +197,20 @@ fn password() -> CliResult {
     }
     let mut line = String::new();
     let read = std::io::stdin().lock().read_line(&mut line);
-    read.map_err(|source| CliError::Input { path: "stdin".into(), source }).or_exit(CliExit::File)?;
+    read.map_err(|source| CliError::Input { path: "stdin".into(), source }).or_exit(CliExitCode::File)?;
     // Strip the byte order mark that some editors write at the start of a file.
     let password = line.trim_start_matches('\u{feff}').trim_end_matches(['\n', '\r']);
     if password.is_empty() {
-        return Err(CliExit::Usage.report(&CliError::EmptyPassword));
+        return Err(CliExitCode::Usage.report(&CliError::EmptyPassword));
     }
-    check_password(password).or_exit(CliExit::Usage)?;
-    print_stdout(hash_password(password).or_exit(CliExit::Failed)?)
+    check_password(password).or_exit(CliExitCode::Usage)?;
+    print_stdout(hash_password(password).or_exit(CliExitCode::Failed)?)
 }
 
 /// Value of `--grant`: an action and the stream patterns that it is granted on.
-type GrantArg = (String, Vec<String>);
+type PermissionGrantArg = (String, Vec<String>);
 
-fn parse_grant(text: &str) -> Result<GrantArg, String> {
+fn parse_grant(text: &str) -> Result<PermissionGrantArg, String> {
     let (action, streams) = text.split_once('=').ok_or("expected ACTION=STREAM, such as data.read=trades.*")?;
     let streams: Vec<String> = streams.split(',').map(str::to_owned).collect();
     let table = [(action.to_owned(), StringOrList::More(streams.clone()))];

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use streamcast_lake::{DeclaredLayout, OfflineDataRoot};
+use streamcast_lake::{DeclaredTableLayout, OfflineDataRoot};
 
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
@@ -51,7 +51,7 @@ pub(crate) fn run(args: MigrateArgs) -> CliResult {
 fn stale_config_warning(declared: StreamConfig, root: &OfflineDataRoot) -> Option<String> {
     let record = root.journal().record(&declared.name)?;
     let start = if declared.may_migrate() { "migrates the stream back" } else { "fails" };
-    let layout = DeclaredLayout::new(declared.schema.as_ref(), declared.sort_by, None);
+    let layout = DeclaredTableLayout::new(declared.schema.as_ref(), declared.sort_by, None);
     let difference = layout.describe_mismatch(&record.schema_canonical, &record.sort_by)?;
     Some(format!(
         "warning: the configuration still declares stream {:?} {difference}; update it, or the next start {start}",

@@ -11,13 +11,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use streamcast_client::{
-    BatchLimits, InputBatcher, PublishError, PublishEvent, PublishOptions, StreamAddress, publish_input, read_lines,
+    InputBatcher, PublishBatchLimits, PublishError, PublishEvent, PublishOptions, StreamAddress, publish_input,
+    read_lines,
 };
 
 use self::dead_letter::{DeadLetterFile, is_device};
 use self::progress::PublishProgress;
 use crate::cli::error::CliError;
-use crate::cli::exit::{CliExit, CliResult, OrExit as _};
+use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::help::examples_and_exit_codes;
 use crate::cli::options::{ClientTlsArgs, parse_seconds};
 use crate::cli::print::{pluralize, print_stderr};
@@ -82,15 +83,15 @@ pub(crate) struct PublishArgs {
 
 /// Runs `publish` until the input is acknowledged, an error is fatal, or a signal arrives.
 pub(crate) fn run(args: PublishArgs) -> CliResult {
-    let mut address = StreamAddress::parse(&args.uri).map_err(CliExit::client)?.with_token(ClientTlsArgs::token()?);
+    let mut address = StreamAddress::parse(&args.uri).map_err(CliExitCode::client)?.with_token(ClientTlsArgs::token()?);
     let connection = args.tls.options(address.is_secure())?;
-    let publisher = validate_options(&args, &mut address).or_exit(CliExit::Usage)?;
+    let publisher = validate_options(&args, &mut address).or_exit(CliExitCode::Usage)?;
     let mut dead_letters =
         DeadLetterFile::open(args.refused.as_deref(), &address.stream(), publisher.as_deref(), args.continued)
-            .or_exit(CliExit::File)?;
+            .or_exit(CliExitCode::File)?;
     let input =
-        open(&args.file).map_err(|source| CliError::Input { path: args.file, source }).or_exit(CliExit::File)?;
-    let limits = BatchLimits {
+        open(&args.file).map_err(|source| CliError::Input { path: args.file, source }).or_exit(CliExitCode::File)?;
+    let limits = PublishBatchLimits {
         rows: args.batch as usize,
         bytes: args.batch_bytes as usize,
         linger: Duration::from_millis(args.linger.into()),
@@ -106,7 +107,7 @@ pub(crate) fn run(args: PublishArgs) -> CliResult {
         connection,
     };
     let runtime = client_runtime()?;
-    let lines = read_lines(input).map_err(CliExit::startup_failed)?;
+    let lines = read_lines(input).map_err(CliExitCode::startup_failed)?;
     let mut batches = InputBatcher::new(lines, limits, std::mem::take(&mut dead_letters.rejected_earlier));
     let mut progress = PublishProgress::new(args.quiet);
     let mut write_error = None;
@@ -121,7 +122,9 @@ pub(crate) fn run(args: PublishArgs) -> CliResult {
         print_stderr(warning);
     }
     if let Some(source) = write_error.or_else(|| dead_letters.sync().err()) {
-        return Err(CliExit::File.report(&CliError::DeadLetterIo { path: args.refused.unwrap_or_default(), source }));
+        return Err(
+            CliExitCode::File.report(&CliError::DeadLetterIo { path: args.refused.unwrap_or_default(), source })
+        );
     }
     exit_status(result, &options, &progress, batches.remaining_skip())
 }
@@ -141,7 +144,8 @@ fn validate_options(args: &PublishArgs, address: &mut StreamAddress) -> Result<O
     if publisher.as_ref().is_some_and(|id| id.is_empty() || id.len() > 128) {
         return Err(CliError::InvalidPublisherId);
     }
-    // Rejected rows would be appended to the input and read again, without end.
+    // The dead-letter file must not be the input file, or rejected rows would be appended to the input and read again
+    // forever.
     if args.refused.as_deref().is_some_and(|refused| is_same_file(refused, &args.file)) {
         return Err(CliError::DeadLetterIsInput);
     }
@@ -167,7 +171,8 @@ fn handle_event(
         }
         PublishEvent::AlreadyStored(rows) => {
             progress.skipped += rows;
-            // Printed even with --quiet: if the input differs from the earlier one, new rows are being skipped.
+            // Report skipped rows even with --quiet: if this publisher id was used with a different input before, new
+            // rows are being dropped as duplicates.
             progress.always_note(&format!(
                 "the broker already has {} from this publisher; skipping as many at the start of the input",
                 pluralize(rows, "row")
@@ -200,8 +205,8 @@ fn handle_event(
     ControlFlow::Continue(())
 }
 
-/// Reports how the run ended. `result` is `None` after a signal, and `remaining_skip` counts the stored rows of this
-/// publisher that the input did not contain.
+/// Prints how `publish` ended and returns its exit status. `result` is `None` after a signal. `remaining_skip` is the
+/// number of rows that the broker already has from this publisher beyond the end of the input.
 fn exit_status(
     result: Option<Result<(), PublishError>>,
     options: &PublishOptions,
@@ -213,7 +218,7 @@ fn exit_status(
         exit
     };
     Err(match result {
-        None => with_unacknowledged_note(CliExit::Interrupted.report(&CliError::Interrupted)),
+        None => with_unacknowledged_note(CliExitCode::Interrupted.report(&CliError::Interrupted)),
         Some(Err(error @ PublishError::Stopped { .. })) => {
             let rerun = if options.continued {
                 "resume from that line, because --continue would store earlier lines twice"
@@ -221,18 +226,18 @@ fn exit_status(
                 "run the same input again"
             };
             let help = format!("Fix the row and {rerun}. To skip rejected rows instead, pass --refused FILE.");
-            CliExit::Failed.report(&ErrorReport::new(&error).suggest(help))
+            CliExitCode::Failed.report(&ErrorReport::new(&error).suggest(help))
         }
-        Some(Err(error @ PublishError::Unlisted { .. })) => CliExit::Failed.report(&error),
+        Some(Err(error @ PublishError::Unlisted { .. })) => CliExitCode::Failed.report(&error),
         Some(Err(PublishError::Client(error)))
             if progress.connected && (options.continued || error.is_retryable_after_connect()) =>
         {
-            with_unacknowledged_note(CliExit::client(error))
+            with_unacknowledged_note(CliExitCode::client(error))
         }
-        Some(Err(PublishError::Client(error))) => CliExit::client(error),
-        Some(Err(error @ PublishError::Input(_))) => CliExit::File.report(&error),
-        Some(Ok(())) if remaining_skip > 0 => CliExit::Failed.report(&CliError::InputTooShort(remaining_skip)),
-        Some(Ok(())) if progress.rejected > 0 => CliExit::Failed,
+        Some(Err(PublishError::Client(error))) => CliExitCode::client(error),
+        Some(Err(error @ PublishError::Input(_))) => CliExitCode::File.report(&error),
+        Some(Ok(())) if remaining_skip > 0 => CliExitCode::Failed.report(&CliError::InputTooShort(remaining_skip)),
+        Some(Ok(())) if progress.rejected > 0 => CliExitCode::Failed,
         Some(Ok(())) => return Ok(()),
     })
 }

@@ -11,7 +11,7 @@ use streamcast_client::{ClientError, ControlClient, ControlResponse, Method, Rev
 use tokio::time::Instant;
 
 use self::error::{RemoteError, invalid_declaration, rejection};
-use crate::cli::exit::{CliExit, CliResult};
+use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
 use crate::cli::options::{ClientTlsArgs, SortOrderArgs};
 use crate::cli::print::print_stdout;
@@ -22,7 +22,8 @@ use crate::error_report::ErrorReport;
 /// Interval between two status requests for a pending operation.
 const OPERATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Time after which an accepted operation is assumed to have started, unless others are queued before it.
+/// Time after which an operation that the control API has accepted is assumed to have started, unless others are queued
+/// before it.
 const OPERATION_START_GRACE: Duration = Duration::from_secs(3);
 
 /// Streams requested per page of the listing.
@@ -82,7 +83,7 @@ enum RemoteSubcommand {
         /// Let replays read evicted rows from the published table
         #[arg(long)]
         replay_published: bool,
-        /// Maximum rows that a replay may tls back, or `unbounded` [default: 100000]
+        /// Maximum rows that a replay may reach back, or `unbounded` [default: 100000]
         #[arg(long, value_name = "ROWS", value_parser = parse_max_replay)]
         max_replay: Option<Value>,
         /// Adopt an existing stream only. If there is none, the name stays blocked until an offline `create` or
@@ -125,22 +126,22 @@ enum RemoteSubcommand {
 }
 
 /// Reason that a `remote` subcommand failed.
-enum RemoteFailure {
+enum RemoteCommandFailure {
     /// The request did not reach the broker, or the response was malformed.
     Client(ClientError),
     /// The broker rejected the request, or the operation failed or timed out.
     Rejected(ErrorReport),
-    /// A local error that has already been printed.
-    Reported(CliExit),
+    /// A client-side error that has already been printed; only its exit status remains.
+    Reported(CliExitCode),
 }
 
-impl From<ClientError> for RemoteFailure {
+impl From<ClientError> for RemoteCommandFailure {
     fn from(error: ClientError) -> Self {
         Self::Client(error)
     }
 }
 
-impl From<RemoteError> for RemoteFailure {
+impl From<RemoteError> for RemoteCommandFailure {
     fn from(error: RemoteError) -> Self {
         Self::Rejected(ErrorReport::new(&error))
     }
@@ -149,23 +150,23 @@ impl From<RemoteError> for RemoteFailure {
 /// Runs a `remote` subcommand.
 pub(crate) fn run(args: RemoteArgs) -> CliResult {
     let trust = args.tls.trust(args.broker.starts_with("https://"))?;
-    let control = ControlClient::new(&args.broker, ClientTlsArgs::token()?, trust).map_err(CliExit::client)?;
-    let session = RemoteSession { control, wait: Duration::from_secs(args.wait) };
+    let control = ControlClient::new(&args.broker, ClientTlsArgs::token()?, trust).map_err(CliExitCode::client)?;
+    let session = ControlApiSession { control, wait: Duration::from_secs(args.wait) };
     block_on_and_shut_down(client_runtime()?, session.run(args.subcommand)).map_err(|failure| match failure {
-        RemoteFailure::Client(error) => CliExit::client(error),
-        RemoteFailure::Rejected(report) => CliExit::Broker.report(&report),
-        RemoteFailure::Reported(exit) => exit,
+        RemoteCommandFailure::Client(error) => CliExitCode::client(error),
+        RemoteCommandFailure::Rejected(report) => CliExitCode::Broker.report(&report),
+        RemoteCommandFailure::Reported(exit) => exit,
     })
 }
 
 /// A control API client together with the time to wait for each operation.
-struct RemoteSession {
+struct ControlApiSession {
     control: ControlClient,
     wait: Duration,
 }
 
-impl RemoteSession {
-    async fn run(&self, subcommand: RemoteSubcommand) -> Result<(), RemoteFailure> {
+impl ControlApiSession {
+    async fn run(&self, subcommand: RemoteSubcommand) -> Result<(), RemoteCommandFailure> {
         match subcommand {
             RemoteSubcommand::Streams { name: None } => self.list().await,
             RemoteSubcommand::Streams { name: Some(name) } => {
@@ -194,7 +195,8 @@ impl RemoteSession {
                 if let Some(rows) = max_replay {
                     declaration["max_replay"] = rows;
                 }
-                // The stream cannot be served until its declaration has completed, so wait even with `--wait 0`.
+                // The request to serve the stream can be sent only after its declaration has completed, so wait for the
+                // declaration even with `--wait 0`.
                 let wait = if self.wait.is_zero() && !stopped { DECLARATION_TIMEOUT } else { self.wait };
                 let declaring = Self { control: self.control.clone(), wait };
                 declaring.change(Method::PUT, &name, "", RevisionPrecondition::New, &declaration, "declared").await?;
@@ -202,9 +204,11 @@ impl RemoteSession {
                     return Ok(());
                 }
                 self.set_desired_state(&name, "serving", "served").await.map_err(|failure| match failure {
-                    RemoteFailure::Rejected(report) if open_existing => RemoteFailure::Rejected(report.also_suggest(
-                        &format!("If stream {name} does not exist, stop the broker and run `create` first."),
-                    )),
+                    RemoteCommandFailure::Rejected(report) if open_existing => {
+                        RemoteCommandFailure::Rejected(report.also_suggest(&format!(
+                            "If stream {name} does not exist, stop the broker and run `create` first."
+                        )))
+                    }
                     other => other,
                 })
             }
@@ -222,7 +226,7 @@ impl RemoteSession {
         }
     }
 
-    async fn list(&self) -> Result<(), RemoteFailure> {
+    async fn list(&self) -> Result<(), RemoteCommandFailure> {
         let (mut lines, mut next, mut attempt) = (Vec::new(), String::new(), 1);
         loop {
             let response = self.control.get(&format!("/control/v1/streams?limit={LIST_PAGE_SIZE}{next}")).await?;
@@ -244,13 +248,13 @@ impl RemoteSession {
         }
     }
 
-    async fn set_desired_state(&self, name: &str, state: &str, done: &str) -> Result<(), RemoteFailure> {
+    async fn set_desired_state(&self, name: &str, state: &str, done: &str) -> Result<(), RemoteCommandFailure> {
         let view = self.read(&path(name)).await?;
         let precondition = RevisionPrecondition::Revision(view.revision.unwrap_or_default());
         self.change(Method::PUT, name, "/desired", precondition, &json!({"state": state}), done).await
     }
 
-    async fn read(&self, path: &str) -> Result<ControlResponse, RemoteFailure> {
+    async fn read(&self, path: &str) -> Result<ControlResponse, RemoteCommandFailure> {
         accepted(self.control.get(path).await?)
     }
 
@@ -263,10 +267,10 @@ impl RemoteSession {
         precondition: RevisionPrecondition,
         body: &Value,
         done: &str,
-    ) -> Result<(), RemoteFailure> {
+    ) -> Result<(), RemoteCommandFailure> {
         let response = self.control.change(method, &format!("{}{suffix}", path(name)), precondition, body).await?;
         if response.code() == Some("invalid_declaration") {
-            return Err(RemoteFailure::Rejected(invalid_declaration(body)));
+            return Err(RemoteCommandFailure::Rejected(invalid_declaration(body)));
         }
         let response = accepted(response)?;
         let id = response.body["operation_id"]
@@ -282,13 +286,14 @@ impl RemoteSession {
                 Some("failed") => {
                     let mut report = ErrorReport::new(&RemoteError::OperationFailed { id });
                     if body["state"] == "serving" {
-                        // This includes `remote create`, which cannot be repeated once the stream is declared.
+                        // Suggest `remote serve` as the retry. This also applies to a failed `remote create`, which
+                        // cannot be repeated once the stream is declared.
                         report = report.suggest(
                             "The broker's log has the cause. Retry with `remote serve NAME`, or stop the broker and \
                              run `undeclare NAME` to abandon the operation.",
                         );
                     }
-                    return Err(RemoteFailure::Rejected(report));
+                    return Err(RemoteCommandFailure::Rejected(report));
                 }
                 _ if self.wait.is_zero() => {
                     return print_line(&format!("accepted, revision {revision}; operation {id} is running"));
@@ -302,21 +307,24 @@ impl RemoteSession {
         }
     }
 
-    /// The final status of an accepted operation; `None` if it is still pending or the status request failed.
+    /// Queries whether a control API operation has succeeded or failed; `None` if it is still pending or the query
+    /// failed.
     async fn status_of(&self, id: &str, name: &str, revision: Option<u64>, since: Duration) -> Option<&'static str> {
         let response = self.control.get(&format!("/control/v1/operations/{id}")).await.ok()?;
         match (response.status, response.body["status"].as_str()) {
             (200, Some("succeeded")) => Some("succeeded"),
             (200, Some("failed")) => Some("failed"),
-            // Reading operations needs a grant on all streams, so infer the status from the stream instead.
+            // Reading an operation's status needs permission on all streams. Without it, infer the status from the
+            // state of this one stream.
             (403, _) => {
                 let view = self.control.get(&path(name)).await.ok().filter(|view| view.status == 200)?.body;
-                // Until the operation starts, the stream shows the previous operation's result; other server
-                // implementations show it under the new revision.
+                // Until our operation starts, the stream's state still shows the result of the previous one. Other
+                // server implementations show that result under the new revision, so a grace period must pass too.
                 let has_begun = view["observed"]["revision"].as_u64() >= revision && since >= OPERATION_START_GRACE;
                 match (view["pending"].as_str(), view["observed"]["state"].as_str()) {
                     (Some(_), Some("error")) if has_begun => Some("failed"),
-                    // A different pending operation does not imply success: it may be a retry of this one.
+                    // While any operation is pending on the stream, ours has not necessarily succeeded: the pending one
+                    // may be its retry.
                     (Some(_), _) => None,
                     (None, _) => Some("succeeded"),
                 }
@@ -326,17 +334,17 @@ impl RemoteSession {
     }
 }
 
-fn accepted(response: ControlResponse) -> Result<ControlResponse, RemoteFailure> {
+fn accepted(response: ControlResponse) -> Result<ControlResponse, RemoteCommandFailure> {
     match response.status {
         200 | 202 => Ok(response),
         404 if response.body["error"].is_null() => Err(RemoteError::NoControlApi.into()),
-        status => Err(RemoteFailure::Rejected(rejection(status, response.code()))),
+        status => Err(RemoteCommandFailure::Rejected(rejection(status, response.code()))),
     }
 }
 
 /// Error for a successful response whose body does not follow the control API.
-fn protocol_error(detail: &str) -> RemoteFailure {
-    RemoteFailure::Client(ClientError::Protocol(detail.to_owned()))
+fn protocol_error(detail: &str) -> RemoteCommandFailure {
+    RemoteCommandFailure::Client(ClientError::Protocol(detail.to_owned()))
 }
 
 /// Parses `--max-replay` into its JSON form: a number, or `null` for unbounded.
@@ -347,8 +355,8 @@ fn parse_max_replay(text: &str) -> Result<Value, &'static str> {
     }
 }
 
-fn read_schema(path: &Path) -> Result<Value, RemoteFailure> {
-    load_schema(path).map_err(|error| RemoteFailure::Reported(CliExit::config(error)))
+fn read_schema(path: &Path) -> Result<Value, RemoteCommandFailure> {
+    load_schema(path).map_err(|error| RemoteCommandFailure::Reported(CliExitCode::config(error)))
 }
 
 /// The control API path of a stream.
@@ -371,6 +379,6 @@ fn as_text(view: &Value) -> String {
     )
 }
 
-fn print_line(line: &str) -> Result<(), RemoteFailure> {
-    print_stdout(line).map_err(RemoteFailure::Reported)
+fn print_line(line: &str) -> Result<(), RemoteCommandFailure> {
+    print_stdout(line).map_err(RemoteCommandFailure::Reported)
 }

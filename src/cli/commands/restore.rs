@@ -1,9 +1,9 @@
 //! The `restore` command: rebuilds a stream from its published tables and metadata.
 
 use streamcast_api::{RegistryRecord, rebind_stream};
-use streamcast_lake::{DeclaredLayout, OfflineDataRoot, RestoreOptions, RestoreOutcome};
+use streamcast_lake::{DeclaredTableLayout, OfflineDataRoot, RestoreOptions, RestoreOutcome};
 
-use crate::cli::exit::{CliExit, CliResult, OrExit as _};
+use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::help::examples;
 use crate::cli::offline::{OfflineArgs, configured_layout, lifecycle_failure};
 use crate::cli::print::{pluralize, print_stderr, print_stdout};
@@ -38,20 +38,22 @@ pub(crate) struct RestoreArgs {
     root: OfflineArgs,
 }
 
-/// The schema, sort order and location that the stream is declared with. Checked before restoring, so that a data root
-/// that cannot serve the stream does not fence off its owner.
-fn declared(args: &RestoreArgs) -> CliResult<DeclaredLayout> {
+/// The schema, sort order and table location that the configuration or the control API declares for the stream. They
+/// are checked before restoring, so that a restore that could not be served does not fence off the broker that owns the
+/// tables.
+fn declared(args: &RestoreArgs) -> CliResult<DeclaredTableLayout> {
     if args.revive {
         args.root.ensure_not_retired(&args.name)?;
     }
-    // Ignore a declaration with a pending operation: that may be a migration that has already changed the tables.
+    // Ignore a control API declaration with a pending operation: it may be out of date, because an unfinished migration
+    // may already have changed the tables.
     let record =
         args.root.declared(&args.name)?.filter(|record| record.stream_id.is_none() || record.pending.is_none());
     if let Some(RegistryRecord { definition, .. }) = record {
         let published = args.root.profile_location(&definition.storage_profile)?;
-        return Ok(DeclaredLayout::new(Some(&definition.schema_value()), definition.sort_by, published));
+        return Ok(DeclaredTableLayout::new(Some(&definition.schema_value()), definition.sort_by, published));
     }
-    args.root.stream_config(&args.name)?.map_or(Ok(DeclaredLayout::default()), configured_layout)
+    args.root.stream_config(&args.name)?.map_or(Ok(DeclaredTableLayout::default()), configured_layout)
 }
 
 /// Runs `restore`. If the restore fails, a data root that it created is removed again.
@@ -65,8 +67,8 @@ pub(crate) fn run(args: RestoreArgs) -> CliResult {
     rebound.and(print_summary(&args, &restored))
 }
 
-/// Restores the stream and binds its control API declaration, if any, to the restored stream id. The second value is
-/// the result of that binding, which does not undo a successful restore.
+/// Restores the stream and stores the restored stream id in its control API declaration, if it has one. The second
+/// value is the result of that update; its failure does not undo the restore.
 fn restore(args: &RestoreArgs, root: &mut OfflineDataRoot) -> CliResult<(RestoreOutcome, CliResult)> {
     let declared = declared(args)?;
     let options = RestoreOptions {
@@ -79,9 +81,10 @@ fn restore(args: &RestoreArgs, root: &mut OfflineDataRoot) -> CliResult<(Restore
         declared: &declared,
     };
     let outcome = root.restore(&options).map_err(lifecycle_failure);
-    // Rebind even after an error: an earlier, interrupted restore may have completed everything else.
+    // Update the stream id in the control API declaration even if the restore failed: an earlier, interrupted restore
+    // may have completed every other step.
     let rebound = match (args.root.path(), root.restored_id(&args.name)) {
-        (Ok(path), Some(stream_id)) => rebind_stream(&path, &args.name, &stream_id).or_exit(CliExit::File),
+        (Ok(path), Some(stream_id)) => rebind_stream(&path, &args.name, &stream_id).or_exit(CliExitCode::File),
         _ => Ok(()),
     };
     Ok((outcome?, rebound))

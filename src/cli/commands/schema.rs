@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde_json::Value;
 use streamcast_proto::Schema;
 
-use crate::cli::exit::{CliExit, CliResult};
+use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
 use crate::cli::print::print_stdout;
 use crate::config::load_schema;
@@ -22,7 +22,7 @@ pub(crate) struct SchemaArgs {
 
 /// Runs `schema`.
 pub(crate) fn run(args: SchemaArgs) -> CliResult {
-    let document = load_schema(&args.source).map_err(CliExit::config)?;
+    let document = load_schema(&args.source).map_err(CliExitCode::config)?;
     if let Value::Array(schemas) = &document {
         let forms = schemas.iter().map(|schema| match Schema::compile_types(schema) {
             Ok(schema) => schema.canonical().to_owned(),
@@ -32,6 +32,6 @@ pub(crate) fn run(args: SchemaArgs) -> CliResult {
     }
     match Schema::compile(&document, true) {
         Ok(schema) => print_stdout(schema.canonical()),
-        Err(error) => Err(CliExit::Failed.report(&ErrorReport::new(&error).context(args.source.display()))),
+        Err(error) => Err(CliExitCode::Failed.report(&ErrorReport::new(&error).context(args.source.display()))),
     }
 }

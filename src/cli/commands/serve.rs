@@ -8,7 +8,7 @@ use streamcast_sys::{CorePlanError, allowed_cores, format_core_list, plan_cores}
 
 use crate::broker::{self, BrokerError};
 use crate::cli::data_root::config_path;
-use crate::cli::exit::{CliExit, CliResult};
+use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
 use crate::cli::options::{ConfigOverrideArgs, start_logging};
 use crate::cli::print::{pluralize, print_stderr, print_stdout};
@@ -45,21 +45,21 @@ pub(crate) fn run(args: ServeArgs) -> CliResult {
     if args.print_config {
         return print_stdout(EXAMPLE_CONFIG);
     }
-    let file = config_path(args.config).map(|path| ConfigFile::read(&path)).transpose().map_err(CliExit::config)?;
+    let file = config_path(args.config).map(|path| ConfigFile::read(&path)).transpose().map_err(CliExitCode::config)?;
     let mut config = file.as_ref().map(ConfigFile::config).cloned().unwrap_or_default();
     args.overrides.apply(&mut config);
     let locate = |error: SettingError| {
         file.as_ref().and_then(|file| file.locate(&error, &config)).unwrap_or_else(|| ConfigError::new(&error))
     };
-    check_settings(&config).map_err(locate).map_err(CliExit::config)?;
+    check_settings(&config).map_err(locate).map_err(CliExitCode::config)?;
     // Start logging before `--check` too, so that it prints the same warnings as a real start.
     start_logging(config.log)?;
     if !args.check {
         let served = broker::serve(&config, file.as_ref());
-        return served.map_err(|error| CliExit::broker(&error, error.setting_error(&config).map(locate).as_ref()));
+        return served.map_err(|error| CliExitCode::broker(&error, error.setting_error(&config).map(locate).as_ref()));
     }
     let cores = broker::check_config(&config).and_then(|()| Ok(describe_cores(&config)?)).map_err(|error| {
-        CliExit::config(error.setting_error(&config).map_or_else(|| ConfigError::new(&error), locate))
+        CliExitCode::config(error.setting_error(&config).map_or_else(|| ConfigError::new(&error), locate))
     })?;
     for warning in broker::config_warnings(&config) {
         print_stderr(format_args!("warning: {}", locate(warning).with_help()));

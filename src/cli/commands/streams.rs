@@ -8,7 +8,7 @@ use streamcast_lake::{LifecycleError, MetadataStore};
 use streamcast_proto::{StreamRecord, json};
 
 use crate::cli::data_root::{DataRootArgs, ensure_data_root_exists};
-use crate::cli::exit::{CliExit, CliResult, OrExit as _};
+use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::help::examples;
 use crate::cli::print::print_stdout;
 
@@ -31,12 +31,12 @@ pub(crate) struct StreamsArgs {
 pub(crate) fn run(args: StreamsArgs) -> CliResult {
     let root = args.location.root()?;
     ensure_data_root_exists(&root)?;
-    let journal = open_journal(&root, JournalSettings::default()).or_exit(CliExit::File)?;
+    let journal = open_journal(&root, JournalSettings::default()).or_exit(CliExitCode::File)?;
     let mut streams = journal.streams();
     if let Some(name) = &args.name {
         streams.retain(|stream| stream.name == *name);
         if streams.is_empty() {
-            return Err(CliExit::Failed.report(&LifecycleError::StreamNotFound { stream: name.clone() }));
+            return Err(CliExitCode::Failed.report(&LifecycleError::StreamNotFound { stream: name.clone() }));
         }
     }
     let lines = streams.iter().map(|stream| {

@@ -14,9 +14,9 @@ use streamcast_client::{
 use streamcast_proto::{ErrorExt as _, json};
 use tokio::sync::watch;
 
-use self::row_output::{OutputBatch, RowOutput, RowOutputError};
+use self::row_output::{RowOutput, RowOutputError, StdoutRowBatch};
 use crate::cli::error::CliError;
-use crate::cli::exit::{CliExit, CliResult, OrExit as _};
+use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::help::examples_and_exit_codes;
 use crate::cli::options::{ClientTlsArgs, parse_seconds};
 use crate::cli::print::print_stderr;
@@ -72,13 +72,13 @@ pub(crate) struct SubscribeArgs {
 
 /// Runs `subscribe` until the row limit, a signal, a closed stdout or a fatal error.
 pub(crate) fn run(args: SubscribeArgs) -> CliResult {
-    let mut address = StreamAddress::parse(&args.uri).map_err(CliExit::client)?.with_token(ClientTlsArgs::token()?);
+    let mut address = StreamAddress::parse(&args.uri).map_err(CliExitCode::client)?.with_token(ClientTlsArgs::token()?);
     let connection = args.tls.options(address.is_secure())?;
     let offset = merge_url_parameter("offset", args.offset, address.offset.take(), parse_offset)?;
     let filter = merge_url_parameter("where", args.filter, address.filter.take(), parse_filter)?;
     let cursor = args.cursor.as_deref().map(CursorFile::new);
-    let _lock = cursor.as_ref().map(CursorFile::lock).transpose().or_exit(CliExit::File)?;
-    let saved = cursor.as_ref().map(CursorFile::load).transpose().or_exit(CliExit::File)?.flatten();
+    let _lock = cursor.as_ref().map(CursorFile::lock).transpose().or_exit(CliExitCode::File)?;
+    let saved = cursor.as_ref().map(CursorFile::load).transpose().or_exit(CliExitCode::File)?.flatten();
     let saved_offset = saved.as_ref().map(|position| position.offset.saturating_add(1));
     let options = SubscribeOptions {
         address,
@@ -99,7 +99,7 @@ pub(crate) fn run(args: SubscribeArgs) -> CliResult {
         printed: 0,
     };
     let runtime = client_runtime()?;
-    let output = RowOutput::start(cursor).map_err(CliExit::startup_failed)?;
+    let output = RowOutput::start(cursor).map_err(CliExitCode::startup_failed)?;
     let (result, written) = block_on_and_shut_down(runtime, async {
         let mut signals = ShutdownSignals::listen();
         let mut subscriber = ResumingSubscriber::new(options);
@@ -108,19 +108,19 @@ pub(crate) fn run(args: SubscribeArgs) -> CliResult {
         let rest = async { tokio::join!(subscriber.close(), async { written = Some(output.finish().await) }) };
         tokio::select! {
             _ = rest => {}
-            () = drain_abandoned(&mut signals, progress, matches!(result, Ok(StopReason::Signal))) => {}
+            () = drain_abandoned(&mut signals, progress, matches!(result, Ok(SubscribeStopReason::Signal))) => {}
         }
         (result, written)
     });
     match (written, result) {
-        (None, _) => Err(CliExit::Interrupted.report(&CliError::InterruptedOutput)),
+        (None, _) => Err(CliExitCode::Interrupted.report(&CliError::InterruptedOutput)),
         (Some(Err(RowOutputError::Closed)), _) => Ok(()),
-        (Some(Err(error)), _) => Err(CliExit::File.report(&error)),
-        (Some(Ok(())), Err(error)) => Err(CliExit::client(error)),
-        (Some(Ok(())), Ok(StopReason::Signal)) => args.limit.map_or(Ok(()), |limit| {
-            Err(CliExit::Interrupted.report(&CliError::InterruptedBeforeLimit { printed: printer.printed, limit }))
+        (Some(Err(error)), _) => Err(CliExitCode::File.report(&error)),
+        (Some(Ok(())), Err(error)) => Err(CliExitCode::client(error)),
+        (Some(Ok(())), Ok(SubscribeStopReason::Signal)) => args.limit.map_or(Ok(()), |limit| {
+            Err(CliExitCode::Interrupted.report(&CliError::InterruptedBeforeLimit { printed: printer.printed, limit }))
         }),
-        (Some(Ok(())), Ok(StopReason::Limit | StopReason::Output)) => Ok(()),
+        (Some(Ok(())), Ok(SubscribeStopReason::Limit | SubscribeStopReason::Output)) => Ok(()),
     }
 }
 
@@ -132,9 +132,9 @@ fn merge_url_parameter<T>(
     parse: fn(&str) -> Result<T, String>,
 ) -> CliResult<Option<T>> {
     let Some(parameter) = parameter else { return Ok(option) };
-    let value = parse(&parameter).map_err(CliError::InvalidUrlParameter).or_exit(CliExit::Usage)?;
+    let value = parse(&parameter).map_err(CliError::InvalidUrlParameter).or_exit(CliExitCode::Usage)?;
     if option.is_some() {
-        return Err(CliExit::Usage.report(&CliError::DuplicateUrlParameter(name)));
+        return Err(CliExitCode::Usage.report(&CliError::DuplicateUrlParameter(name)));
     }
     Ok(Some(value))
 }
@@ -156,7 +156,7 @@ async fn drain_abandoned(signals: &mut ShutdownSignals, mut progress: watch::Rec
 
 /// Reason that `subscribe` stopped printing rows without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum StopReason {
+enum SubscribeStopReason {
     Limit,
     Signal,
     Output,
@@ -169,8 +169,8 @@ struct RowPrinter {
     at_terminal: bool,
     quiet: bool,
     with_cursor: bool,
-    /// Whether the warning that a live-only stream has no cursor was printed. The stream may be durable after a
-    /// reconnect.
+    /// Whether the user has been warned that `--cursor` has no effect on a live-only stream. Cursor handling stays on,
+    /// because the stream may be durable after a reconnect.
     warned_not_durable: bool,
     printed: u64,
 }
@@ -182,20 +182,20 @@ impl RowPrinter {
         subscriber: &mut ResumingSubscriber,
         output: &RowOutput,
         signals: &mut ShutdownSignals,
-    ) -> Result<StopReason, ClientError> {
+    ) -> Result<SubscribeStopReason, ClientError> {
         let mut output_ended = std::pin::pin!(output.finished());
         loop {
             // Backpressure: while stdout is slow, rows wait in the socket instead of in memory.
             tokio::select! {
-                ready = output.ready() => if !ready { return Ok(StopReason::Output) },
-                () = signals.next() => return Ok(StopReason::Signal),
+                ready = output.ready() => if !ready { return Ok(SubscribeStopReason::Output) },
+                () = signals.next() => return Ok(SubscribeStopReason::Signal),
             }
             let event = tokio::select! {
                 event = subscriber.next() => event?,
-                () = &mut output_ended => return Ok(StopReason::Output),
-                () = signals.next() => return Ok(StopReason::Signal),
+                () = &mut output_ended => return Ok(SubscribeStopReason::Output),
+                () = signals.next() => return Ok(SubscribeStopReason::Signal),
             };
-            let mut lines = OutputBatch::default();
+            let mut lines = StdoutRowBatch::default();
             let mut event = Some(event);
             // Batch all rows that have already arrived into one write.
             let ended = loop {
@@ -203,7 +203,7 @@ impl RowPrinter {
                     Some(SubscriberEvent::Row(row)) => {
                         self.print(&row, &mut lines.bytes);
                         if self.limit.is_some_and(|limit| self.printed >= limit) {
-                            break Some(Ok(StopReason::Limit));
+                            break Some(Ok(SubscribeStopReason::Limit));
                         }
                     }
                     Some(SubscriberEvent::Connected(greeting)) => self.connected(&greeting),
@@ -232,7 +232,7 @@ impl RowPrinter {
             let is_open = output.send(lines).await;
             match ended {
                 Some(result) => return result,
-                None if !is_open => return Ok(StopReason::Output),
+                None if !is_open => return Ok(SubscribeStopReason::Output),
                 None => {}
             }
         }

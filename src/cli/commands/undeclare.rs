@@ -3,7 +3,7 @@
 use streamcast_api::undeclare_stream;
 
 use crate::cli::error::CliError;
-use crate::cli::exit::{CliExit, CliResult, OrExit as _};
+use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::help::examples;
 use crate::cli::offline::{OfflineArgs, ensure_not_guarded, open_offline_root};
 use crate::cli::print::print_stdout;
@@ -24,12 +24,13 @@ pub(crate) struct UndeclareArgs {
 /// Runs `undeclare`.
 pub(crate) fn run(UndeclareArgs { name, root }: UndeclareArgs) -> CliResult {
     let config = root.load_config()?;
-    // Without its declaration, the stream would be served without its history guard being checked.
+    // A stream listed in `[registry.history_guards]` must stay declared, because only declared streams have their
+    // history verified before they are served.
     ensure_not_guarded(&config, &name)?;
     // Holding the data root's lock keeps a broker from starting while the registry changes.
     let locked_root = open_offline_root(&config)?;
-    if !undeclare_stream(&config.root, &name).or_exit(CliExit::File)? {
-        return Err(CliExit::Failed.report(&CliError::NotDeclared(name)));
+    if !undeclare_stream(&config.root, &name).or_exit(CliExitCode::File)? {
+        return Err(CliExitCode::Failed.report(&CliError::NotDeclared(name)));
     }
     let effect = match locked_root.journal().record(&name) {
         Some(_) => {

@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use super::sample::{CpuTicks, HostSample, RunQueueStats};
+use super::sample::{CpuTicks, KernelCountersSample, RunQueueStats};
 
 /// The `host` row for the interval between two samples taken `elapsed_s` seconds apart.
-pub(super) fn row(event_us: i64, elapsed_s: f64, before: &HostSample, after: &HostSample) -> Value {
+pub(super) fn row(event_us: i64, elapsed_s: f64, before: &KernelCountersSample, after: &KernelCountersSample) -> Value {
     let elapsed_s = elapsed_s.max(1e-3);
     let per_s = |before: u64, after: u64| rounded(after.saturating_sub(before) as f64 / elapsed_s, 1);
     let (run_queue_us, waiting_tasks) = waits(elapsed_s, before.run_queue, after.run_queue);
@@ -68,13 +68,13 @@ mod tests {
 
     #[test]
     fn counters_become_rates_and_shares() {
-        let before = HostSample {
+        let before = KernelCountersSample {
             cores: vec![CpuTicks { idle: 0, total: 0 }, CpuTicks { idle: 50, total: 100 }],
             run_queue: Some(RunQueueStats { waited_ns: 0, timeslices: 0 }),
             pressure_us: [Some(0), None, Some(10)],
-            ..HostSample::default()
+            ..KernelCountersSample::default()
         };
-        let after = HostSample {
+        let after = KernelCountersSample {
             cores: vec![CpuTicks { idle: 25, total: 100 }, CpuTicks { idle: 49, total: 200 }],
             switches: 1_000,
             run_queue: Some(RunQueueStats { waited_ns: 1_000_000_000, timeslices: 4_000 }),
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn missing_counters_become_null() {
-        let nothing = row(1, 0.0, &HostSample::default(), &HostSample::default());
+        let nothing = row(1, 0.0, &KernelCountersSample::default(), &KernelCountersSample::default());
         assert_eq!((&nothing["run_queue_us"], &nothing["busy"]), (&Value::Null, &json!(0.0)));
         assert_eq!(nothing["pressure_cpu"], Value::Null);
     }

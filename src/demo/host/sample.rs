@@ -31,7 +31,7 @@ pub(super) struct NetworkCounters {
 
 /// The kernel's counters at one instant.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct HostSample {
+pub(super) struct KernelCountersSample {
     pub cores: Vec<CpuTicks>,
     pub switches: u64,
     pub run_queue: Option<RunQueueStats>,
@@ -43,8 +43,8 @@ pub(super) struct HostSample {
     pub pressure_us: [Option<u64>; 3],
 }
 
-impl HostSample {
-    /// Samples all counters.
+impl KernelCountersSample {
+    /// Reads the current CPU, scheduler, network, memory and pressure counters from /proc.
     pub(super) fn take() -> Self {
         let text = |path: &str| fs::read_to_string(path).unwrap_or_default();
         let (cores, switches) = parse_stat(&text("/proc/stat"));
@@ -165,11 +165,11 @@ mod tests {
 
     #[test]
     fn this_machine_can_be_read() {
-        let sample = HostSample::take();
+        let sample = KernelCountersSample::take();
         assert!(!sample.cores.is_empty() && sample.memory_used_bytes > 0);
         assert!(sample.run_queue.is_some() || fs::metadata("/proc/self/schedstat").is_err());
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a port");
         socket.send_to(&[0; 100], socket.local_addr().expect("an address")).expect("sent");
-        assert!(HostSample::take().loopback.tx_bytes >= sample.loopback.tx_bytes + 100);
+        assert!(KernelCountersSample::take().loopback.tx_bytes >= sample.loopback.tx_bytes + 100);
     }
 }

@@ -6,9 +6,10 @@
 
 use super::random::MarketRng;
 
-/// Time step, in seconds, within which activity and news are constant.
+/// Time step of the trade arrival simulation, in seconds. The market's activity level and news intensity are constant
+/// within a step.
 const STEP_S: f64 = 0.05;
-/// Standard deviation of the logarithm of the activity level.
+/// Standard deviation of the logarithm of the simulated market's activity level, which scales the trade rate.
 const ACTIVITY_STDDEV: f64 = 0.45;
 const ACTIVITY_DECAY_S: f64 = 30.0;
 /// Mean number of news events per second.
@@ -40,7 +41,8 @@ impl TradeArrivalProcess {
             log_activity: 0.0,
             news: 0.0,
             excitement_per_s: 0.0,
-            // Triggered trades follow within about three mean gaps, clamped so that bursts are visible on a chart.
+            // A trade triggers further trades within about three mean inter-trade intervals. The decay rate is clamped
+            // so that bursts are visible on a chart.
             decay_per_s: (rate_per_s / 3.0).clamp(0.5, 50.0),
         }
     }
@@ -48,7 +50,8 @@ impl TradeArrivalProcess {
     /// Advances to the next trade and returns its time, in seconds since the start.
     pub(super) fn next(&mut self, random: &mut MarketRng) -> f64 {
         loop {
-            // Sample by thinning: the rate only decays within a step, so the current rate is an upper bound.
+            // Draw the next trade time by thinning (rejection sampling). The trade rate only decays within a time step,
+            // so the current rate is an upper bound.
             let bound_per_s = self.steady_per_s() + self.excitement_per_s;
             let wait_s = random.exponential() / bound_per_s;
             if self.now_s + wait_s >= self.step_ends_s {
@@ -64,7 +67,7 @@ impl TradeArrivalProcess {
         }
     }
 
-    /// Current intensity of news events; near 0 in a quiet market.
+    /// Current intensity of simulated news events, which raise the trade rate and volatility; near 0 in a quiet market.
     pub(super) fn stress(&self) -> f64 {
         self.news
     }

@@ -4,7 +4,7 @@
 pub(super) const VENUES: [&str; 4] = ["NORTH", "HARBOR", "MERIDIAN", "DELTA"];
 
 /// Simulation parameters of one traded instrument.
-pub(super) struct Instrument {
+pub(super) struct TradedInstrument {
     pub symbol: &'static str,
     /// Opening price.
     pub price: f64,
@@ -22,7 +22,7 @@ pub(super) struct Instrument {
     pub venue_weights: [f64; VENUES.len()],
 }
 
-impl Instrument {
+impl TradedInstrument {
     /// The tick size: the smallest price increment.
     pub(super) fn tick(&self) -> f64 {
         self.tick_units as f64 / 10f64.powi(self.price_decimals)
@@ -42,9 +42,9 @@ impl Instrument {
     }
 }
 
-/// The simulated instruments. Arguments follow the order of the fields of [`Instrument`].
+/// The simulated instruments. Arguments follow the order of the fields of [`TradedInstrument`].
 #[rustfmt::skip]
-pub(super) const INSTRUMENTS: [Instrument; 8] = [
+pub(super) const INSTRUMENTS: [TradedInstrument; 8] = [
     instrument("BTC-USD", 64_250.0,  (5, 1), (4, 0.05),     0.030,  0.75, 30.0, [5.0, 3.0, 2.0, 1.0]),
     instrument("ETH-USD", 3_180.0,   (1, 2), (3, 0.6),      0.036,  0.75, 22.0, [3.0, 4.0, 2.0, 1.0]),
     instrument("SOL-USD", 148.0,     (1, 2), (2, 8.0),      0.050,  0.65, 14.0, [2.0, 4.0, 1.0, 2.0]),
@@ -65,8 +65,8 @@ const fn instrument(
     common_share: f64,
     weight: f64,
     venue_weights: [f64; VENUES.len()],
-) -> Instrument {
-    Instrument {
+) -> TradedInstrument {
+    TradedInstrument {
         symbol,
         price,
         tick_units,

@@ -17,7 +17,7 @@ const PRICE_REVERSION_PER_S: f64 = 1.0 / (8.0 * 3_600.0);
 const MAX_STEP_S: f64 = 30.0;
 
 /// State of one instrument's price at the time of its last trade.
-pub(super) struct PricePath {
+pub(super) struct SimulatedPrice {
     opening_log: f64,
     log_price: f64,
     at_s: f64,
@@ -26,8 +26,8 @@ pub(super) struct PricePath {
     variance: f64,
 }
 
-impl PricePath {
-    /// Creates a path that starts at `price`, with a random initial variance.
+impl SimulatedPrice {
+    /// Creates a simulated price that opens at `price`, with a random initial variance.
     pub(super) fn new(price: f64, daily_volatility: f64, random: &mut MarketRng) -> Self {
         let baseline_variance = daily_volatility * daily_volatility / DAY_S;
         let variance = baseline_variance * (0.5 * random.normal()).exp();
@@ -50,7 +50,8 @@ impl PricePath {
             self.log_price += deviations * (60.0 * self.baseline_variance).sqrt();
             self.variance += 4.0 * self.baseline_variance;
         }
-        // A return larger than expected raises the variance, a smaller one lowers it.
+        // Volatility clustering, as in GARCH: a price move larger than expected raises the variance, and a smaller one
+        // lowers it.
         let surprise = if seconds > 0.0 { (shock * shock / seconds).min(16.0) - 1.0 } else { 0.0 };
         self.variance += VARIANCE_REVERSION_PER_S * (self.baseline_variance - self.variance) * seconds
             + VARIANCE_OF_VARIANCE * self.variance * surprise * seconds.sqrt();
@@ -68,7 +69,7 @@ impl PricePath {
         (tick / 2.0).max(0.25 * self.price() * self.variance.sqrt())
     }
 
-    /// Applies the market impact of a trade of `medians` times the median size.
+    /// Moves the simulated price in the direction of a trade whose size is `medians` times the median trade size.
     pub(super) fn apply_impact(&mut self, side: f64, medians: f64) {
         self.log_price += side * 0.02 * self.baseline_variance.sqrt() * medians.min(100.0).sqrt();
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 
 use futures_util::TryFutureExt as _;
-use streamcast_sys::{ErasedBlockingTask, ErasedResult};
+use streamcast_sys::{TypeErasedBlockingTask, TypeErasedResult};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 
@@ -50,13 +50,14 @@ pub(crate) fn panic_error(error: &JoinError) -> BatchApiError {
 pub(crate) fn try_spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<impl Future<Output = Result<T, JoinError>>> {
-    Some(spawn_erased(Box::new(move || ErasedResult::new(work())))?.map_ok(ErasedResult::downcast))
+    Some(spawn_erased(Box::new(move || TypeErasedResult::new(work())))?.map_ok(TypeErasedResult::downcast))
 }
 
-fn spawn_erased(work: ErasedBlockingTask) -> Option<JoinHandle<ErasedResult>> {
-    let (sender, receiver) = sync_channel::<ErasedBlockingTask>(1);
+fn spawn_erased(work: TypeErasedBlockingTask) -> Option<JoinHandle<TypeErasedResult>> {
+    let (sender, receiver) = sync_channel::<TypeErasedBlockingTask>(1);
     let task = move || {
-        // No work arrives if the spawn failed, and then no caller awaits this task.
+        // If `spawn_blocking` failed, this queued task gets no closure to run. Its join handle was never returned, so
+        // it can simply unwind.
         let Ok(work) = receiver.recv() else { resume_unwind(Box::new(())) };
         work()
     };
@@ -64,7 +65,7 @@ fn spawn_erased(work: ErasedBlockingTask) -> Option<JoinHandle<ErasedResult>> {
         tracing::error!("request rejected: cannot start a thread; raise the process limit (TasksMax, ulimit -u)");
         return None;
     };
-    // The send fails only if the runtime is shutting down, which the join handle reports.
+    // Sending the closure fails only if the tokio runtime is shutting down, which the join handle reports.
     let _ = sender.send(work);
     Some(handle)
 }

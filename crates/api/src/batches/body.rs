@@ -13,7 +13,7 @@ use super::error::BatchApiError;
 use super::limits::{MAX_ENTRIES, MAX_ENTRY_BYTES, MAX_ENTRY_LEVELS, MAX_FAILURES, MAX_KEY_CHARS, MAX_STORED_BYTES};
 use super::scan::{JsonScanner, JsonSpan, JsonSyntaxError};
 
-/// Approximate size of the run of entries that is parsed in one call.
+/// Approximate number of bytes of an insert's JSON entries that are parsed in one call.
 const CHUNK_BYTES: usize = 48 << 10;
 
 /// A parsed and schema-checked insert request.
@@ -152,7 +152,8 @@ struct EntryParser<'a> {
     schema: Option<&'a Schema>,
     parser: &'a mut PublishFrameParser,
     rows: RowBatch,
-    /// Entries located but not yet parsed. `first` is the batch index of the first one.
+    /// Byte ranges of the JSON entries that were located but not yet parsed. `first` is the first one's index in the
+    /// batch.
     pending: Vec<JsonSpan>,
     first: usize,
     chunk: Vec<u8>,
@@ -202,7 +203,8 @@ impl<'a> EntryParser<'a> {
         self.parse_chunk()
     }
 
-    /// Parses the pending entries as one publish frame, falling back to one entry at a time if that fails.
+    /// Parses the buffered JSON entries together, as if they were one WebSocket publish frame. If that fails, parses
+    /// them one at a time to find the invalid ones.
     fn parse_chunk(&mut self) -> Result<(), BatchApiError> {
         let (Some(first), Some(last)) = (self.pending.first(), self.pending.last()) else { return Ok(()) };
         let deep = self.pending.iter().any(|span| span.depth > MAX_ENTRY_LEVELS);
@@ -278,7 +280,8 @@ fn append(rows: &mut RowBatch, more: &RowBatch) {
 pub(crate) fn parse_json_object(body: &[u8]) -> Result<serde_json::Map<String, Value>, BatchApiError> {
     let parsed = json::parse(body).map_err(|error| BatchApiError::invalid_json(error.to_string()))?;
     for_each_member(body, &mut JsonScanner::new(body), |_, scanner| scanner.value().map(|_| ()).map_err(syntax_error))?;
-    // Parsed twice: the strict parser decides what is valid JSON, and serde builds the tree that callers need.
+    // The body is parsed twice: the broker's strict parser decides what is valid JSON, and serde builds the tree that
+    // callers need.
     match (parsed, json::deserialize(body)) {
         (JsonValue::Object(_), Ok(Value::Object(members))) => Ok(members),
         (JsonValue::Object(_), Err(error)) => Err(BatchApiError::invalid(error.to_string())),

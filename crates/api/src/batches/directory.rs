@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use serde_json::Value;
 use streamcast_journal::DeletedStream;
 use streamcast_proto::CompiledFilter;
-use streamcast_session::{ServedStream, StreamTable};
+use streamcast_session::{ServedStream, ServedStreamTable};
 
 use super::error::BatchApiError;
 use super::write::retention::RetentionStatus;
@@ -16,13 +16,13 @@ use super::write::retention::RetentionStatus;
 pub struct InitialValidator {
     /// CEL source of the validator, already known to compile.
     pub source: String,
-    /// Called with the stream's journal id once stream and validator are durable, before the stream becomes visible.
-    /// The validator has version 1.
+    /// Called with the new stream's journal id once the stream and its validator (as version 1) are durable, before
+    /// clients can see the stream.
     pub on_recorded: Box<dyn FnOnce(u32) + Send>,
 }
 
 /// Result of a stream creation that reached the journal.
-pub enum StreamCreation {
+pub enum StreamCreationOutcome {
     /// The stream was created and is being served.
     Served(Arc<ServedStream>),
     /// The stream is in the journal but could not be opened. Repeating the request or calling
@@ -37,7 +37,7 @@ pub trait StreamDirectory: Send + Sync {
     fn allows_local_admin(&self) -> bool;
 
     /// Returns a snapshot of the streams being served.
-    fn catalog(&self) -> Arc<StreamTable>;
+    fn catalog(&self) -> Arc<ServedStreamTable>;
 
     /// Creates a stream and serves it, with its validator in force from the first insert. Without a schema the stream
     /// accepts any JSON object. Blocks on disk I/O.
@@ -49,7 +49,7 @@ pub trait StreamDirectory: Send + Sync {
         name: &str,
         schema: Option<&Value>,
         validator: Option<InitialValidator>,
-    ) -> Result<StreamCreation, BatchApiError>;
+    ) -> Result<StreamCreationOutcome, BatchApiError>;
 
     /// Deletes a stream and calls `on_recorded` as soon as the deletion is durable. Then waits for running work on the
     /// stream's files and frees its name.
@@ -97,7 +97,8 @@ pub trait StreamDirectory: Send + Sync {
     /// Asks maintenance to purge erased rows from the stream's Parquet files and Iceberg table.
     fn request_purge(&self, stream: u32);
 
-    /// Returns the marker offset of the latest erasure up to which all erased rows are gone from the stream's files.
+    /// Returns how far erased rows have been purged from the stream's Parquet files: the offset of the latest erasure
+    /// that is complete along with all earlier ones.
     fn purged_through(&self, stream: u32) -> Option<i64>;
 
     /// Reads the retention settings of a durable stream. Blocks on I/O.

@@ -25,7 +25,7 @@ pub(crate) struct MemoryBudget {
 pub(crate) type MemoryReservation = Option<Arc<OwnedSemaphorePermit>>;
 
 /// Memory reservation that grows while a response is being read.
-pub(crate) struct GrowingReservation<'a> {
+pub(crate) struct GrowableMemoryReservation<'a> {
     budget: &'a MemoryBudget,
     permit: Option<OwnedSemaphorePermit>,
 }
@@ -57,19 +57,19 @@ impl MemoryBudget {
     }
 
     /// Starts an empty reservation for a response.
-    pub(crate) fn begin(&self) -> GrowingReservation<'_> {
-        GrowingReservation { budget: self, permit: None }
+    pub(crate) fn begin(&self) -> GrowableMemoryReservation<'_> {
+        GrowableMemoryReservation { budget: self, permit: None }
     }
 }
 
-impl GrowingReservation<'_> {
-    /// Size in bytes that the reservation could grow to right now.
+impl GrowableMemoryReservation<'_> {
+    /// Size in bytes that this memory reservation could grow to without waiting.
     pub(crate) fn available_bytes(&self) -> usize {
         UNMETERED_RESPONSE_BYTES.max((self.units_held() + self.budget.free.available_permits()) * UNIT_BYTES)
     }
 
-    /// Tries to grow the reservation to `bytes` and returns the size the response may have. On failure that is the
-    /// current size, or [`UNMETERED_RESPONSE_BYTES`] if larger.
+    /// Tries to grow this memory reservation to `bytes`, and returns the number of bytes that the response may use. If
+    /// the budget is exhausted, that is the amount already reserved, but at least [`UNMETERED_RESPONSE_BYTES`].
     pub(crate) fn grow_to(&mut self, bytes: usize) -> usize {
         let held = self.units_held();
         let missing = self.budget.units(bytes).saturating_sub(held);

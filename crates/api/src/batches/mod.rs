@@ -21,10 +21,10 @@ pub(crate) mod waiters;
 pub(crate) mod write;
 
 pub(crate) use blocking::try_spawn_blocking;
-pub use directory::{InitialValidator, StreamCreation, StreamDirectory};
+pub use directory::{InitialValidator, StreamCreationOutcome, StreamDirectory};
 pub use error::BatchApiError;
+pub(crate) use service::BatchApiStreamHandle;
 pub use service::BatchService;
-pub(crate) use service::BatchStream;
 pub use waiters::{CommitEvent, CommitWaiters, HTTP_SHARD_ID};
 pub(crate) use write::erase::erasure_view;
 pub use write::retention::RetentionStatus;

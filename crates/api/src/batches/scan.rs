@@ -56,7 +56,7 @@ impl<'a> JsonScanner<'a> {
         if self.eat(byte) { Ok(()) } else { self.fail(message) }
     }
 
-    /// Fails unless only whitespace is left.
+    /// Fails unless the rest of the JSON input is whitespace.
     pub(super) fn end(&mut self) -> Result<(), JsonSyntaxError> {
         if self.peek().is_none() { Ok(()) } else { self.fail("trailing characters after the value") }
     }

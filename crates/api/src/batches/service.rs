@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use bytes::Bytes;
 use serde_json::json;
 use streamcast_journal::{
-    AdminCommand, IdempotentOperation, JobSender, JournalError, ReaderPoolHandle, RecordedStreamState, WriterContext,
+    AdminCommand, HttpApiStartupState, IdempotentOperation, JobSender, JournalError, ReaderPoolHandle, WriterContext,
     WriterJob,
 };
 use streamcast_proto::{ErrorExt as _, json};
@@ -26,7 +26,7 @@ use super::limits::{
 };
 use super::memory_budget::MemoryBudget;
 use super::name;
-use super::read::coalesce::{CommitRateTracker, ReadCache, ReadTicker};
+use super::read::coalesce::{CommitRateTracker, ReadCache, ReaderWakeupTimer};
 use super::token::CursorCodec;
 use super::validator::CelValidator;
 use super::waiters::CommitWaiters;
@@ -34,7 +34,7 @@ use super::write::fingerprint::RequestFingerprint;
 use super::write::purge::PurgeTasks;
 
 /// A served durable stream together with its batch API state (ids, validator, concurrency limits).
-pub(crate) struct BatchStream {
+pub(crate) struct BatchApiStreamHandle {
     /// The broker's handle to the stream.
     pub served: Arc<ServedStream>,
     /// Numeric id of the stream in the journal.
@@ -43,7 +43,7 @@ pub(crate) struct BatchStream {
     pub id: String,
     /// Encodes and decodes the stream's cursors, entry ids and batch ids.
     pub codec: CursorCodec,
-    retained: Arc<RetainedStreamState>,
+    retained: Arc<StreamValidatorAndHoleCount>,
     pub(super) commit_rate: CommitRateTracker,
     /// Arrow layout of the stream's columns. Computed on first use, because that is slow for deeply nested schemas.
     pub(super) layout: OnceLock<Result<TableLayout, ParquetCodecError>>,
@@ -55,9 +55,9 @@ pub(crate) struct BatchStream {
     pub(super) search_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// Per-stream state that survives a stop and restart of the stream, so that updates by requests holding the old handle
-/// stay visible.
-struct RetainedStreamState {
+/// A stream's validator and its count of offsets without an entry. Shared by the handles from before and after the
+/// stream is restarted, so that an update through an old handle is not lost.
+struct StreamValidatorAndHoleCount {
     validator: RwLock<Arc<VersionedValidator>>,
     /// Number of offsets below the end offset that hold no entry, such as erased rows and erasure markers.
     skipped_offsets: AtomicI64,
@@ -81,7 +81,7 @@ impl VersionedValidator {
     }
 }
 
-impl BatchStream {
+impl BatchApiStreamHandle {
     /// Returns true if the stream's tables and metadata are on a local file system.
     pub(super) fn is_local(&self) -> bool {
         self.served.metadata.as_ref().is_none_or(|(uri, _)| uri.starts_with("file://"))
@@ -118,7 +118,7 @@ impl BatchStream {
         self.retained.skipped_offsets.load(Acquire)
     }
 
-    /// Records that `offsets` more offsets hold no entry.
+    /// Adds `offsets` to the stream's count of offsets that hold no entry, after an erasure.
     pub(super) fn add_skipped_offsets(&self, offsets: i64) {
         self.retained.skipped_offsets.fetch_add(offsets, Release);
     }
@@ -129,7 +129,7 @@ impl BatchStream {
         self.served.schema.as_ref().and_then(|schema| json::deserialize(schema.canonical()).ok())
     }
 
-    /// End offset as a cursor position; `None` if the stream has never had a row.
+    /// Returns the stream's end offset, or `None` if the stream has never had a row.
     #[must_use]
     pub(crate) fn head(&self) -> Option<i64> {
         Some(self.end()).filter(|end| *end > self.served.first_offset)
@@ -143,8 +143,8 @@ pub struct BatchService {
     pub(super) readers: ReaderPoolHandle,
     pub(super) waiters: CommitWaiters,
     pub(super) telemetry: Arc<BrokerTelemetry>,
-    streams: RwLock<HashMap<u32, Arc<BatchStream>>>,
-    pub(super) recorded: Mutex<RecordedStreamState>,
+    streams: RwLock<HashMap<u32, Arc<BatchApiStreamHandle>>>,
+    pub(super) recorded: Mutex<HttpApiStartupState>,
     pub(super) purges: PurgeTasks,
     /// Memory budget for request bodies.
     body_budget: MemoryBudget,
@@ -156,7 +156,7 @@ pub struct BatchService {
     pub(super) filter_budget: MemoryBudget,
     pub(super) waiting_inserts: Arc<Semaphore>,
     parse_pool: BlockingPool,
-    /// Limits slow validators of all streams together, leaving one parsing thread for other requests.
+    /// Limits the number of slow CEL validator runs across all streams, leaving one parsing thread for other requests.
     pub(super) validation_slots: Arc<Semaphore>,
     /// Parses large erasure bodies. A filter with millions of values takes seconds.
     pub(super) erasure_pool: BlockingPool,
@@ -164,17 +164,19 @@ pub struct BatchService {
     pub(super) compile_pool: BlockingPool,
     /// Creates and reopens streams, which waits for the disk and must not queue behind body parsing.
     pub(super) create_pool: BlockingPool,
-    /// Runs deletions, which go on waiting for maintenance after the response and must not delay creations.
+    /// Thread pool for stream deletions. They can wait a long time for background maintenance, so they do not share the
+    /// pool for creations.
     pub(super) delete_pool: BlockingPool,
     /// Runs table and metadata I/O on local disks. An erasure can search for minutes, and a mount can hang.
     disk_pool: BlockingPool,
     bucket_pool: BlockingPool,
     /// Removes the storage of deleted streams, whose bucket may be unreachable.
     pub(super) removal_pool: BlockingPool,
-    /// Allows only one admin command that syncs to be in the writer's queue at a time.
+    /// Admits one fsyncing admin command at a time to the writer's queue, so that appends never wait behind many of
+    /// them.
     write_permit: Arc<Semaphore>,
     pub(super) read_cache: ReadCache,
-    pub(super) ticker: ReadTicker,
+    pub(super) ticker: ReaderWakeupTimer,
 }
 
 impl BatchService {
@@ -187,7 +189,7 @@ impl BatchService {
         readers: ReaderPoolHandle,
         waiters: CommitWaiters,
         telemetry: Arc<BrokerTelemetry>,
-        recorded: RecordedStreamState,
+        recorded: HttpApiStartupState,
         budget_bytes: usize,
     ) -> Self {
         Self {
@@ -215,7 +217,7 @@ impl BatchService {
             removal_pool: BlockingPool::new(MAX_REMOVING),
             write_permit: Arc::new(Semaphore::new(1)),
             read_cache: ReadCache::default(),
-            ticker: ReadTicker::default(),
+            ticker: ReaderWakeupTimer::default(),
         }
     }
 
@@ -236,7 +238,7 @@ impl BatchService {
     /// # Errors
     /// 404 if it does not exist, 409 if it is not durable, 410 for the id of a deleted stream, 503 if it is not being
     /// served.
-    pub(crate) fn find(&self, name: &str) -> Result<Arc<BatchStream>, BatchApiError> {
+    pub(crate) fn find(&self, name: &str) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
         let catalog = self.directory.catalog();
         if let Some(uuid) = name::uuid_from_id(name) {
             let has_id = |stream: &&Arc<ServedStream>| stream.stream_id.as_ref() == Some(&uuid);
@@ -246,7 +248,8 @@ impl BatchService {
             if let Some(gone) = self.deleted_error(name) {
                 return Err(gone);
             }
-            // A stream that was just stopped may be about to be recorded as deleted, or may be served again.
+            // A stopped stream whose name is still reserved may yet be deleted or reopened, so report it as unavailable
+            // rather than unknown.
             let is_held = || {
                 let recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
                 recorded.names.get(&uuid).is_some_and(|name| catalog.is_reserved(name))
@@ -283,7 +286,7 @@ impl BatchService {
     ///
     /// # Errors
     /// 410 if it was deleted, 503 if it was stopped.
-    pub(super) fn check_served(&self, stream: &BatchStream) -> Result<(), BatchApiError> {
+    pub(super) fn check_served(&self, stream: &BatchApiStreamHandle) -> Result<(), BatchApiError> {
         let catalog = self.directory.catalog();
         if catalog.find(&stream.served.name).is_some_and(|served| Arc::ptr_eq(served, &stream.served)) {
             return Ok(());
@@ -292,7 +295,7 @@ impl BatchService {
     }
 
     /// Drops the cached state of a deleted stream.
-    pub(super) fn forget(&self, stream: &BatchStream) {
+    pub(super) fn forget(&self, stream: &BatchApiStreamHandle) {
         self.streams.write().unwrap_or_else(PoisonError::into_inner).remove(&stream.journal_id);
         self.recorded.lock().unwrap_or_else(PoisonError::into_inner).validators.remove(&stream.journal_id);
     }
@@ -301,7 +304,7 @@ impl BatchService {
     pub(super) fn deleted_error(&self, id: &str) -> Option<BatchApiError> {
         let uuid = name::uuid_from_id(id)?;
         let recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
-        // Use the latest record: the stream may have been deleted, restored from a backup and deleted again.
+        // Use the latest deletion record: the stream may have been deleted, restored from a backup and deleted again.
         let deleted = recorded.deleted.iter().rfind(|deleted| deleted.stream_id == uuid)?;
         let state = if deleted.purged_us.is_some() { "deleted" } else { "deleting" };
         Some(BatchApiError::deleted(id).with_details(json!({"id": id, "name": deleted.name, "state": state})))
@@ -309,13 +312,13 @@ impl BatchService {
 
     /// Returns all served durable streams, sorted by name.
     #[must_use]
-    pub(crate) fn list(&self) -> Vec<Arc<BatchStream>> {
+    pub(crate) fn list(&self) -> Vec<Arc<BatchApiStreamHandle>> {
         let catalog = self.directory.catalog();
         let names = catalog.listed_names.iter().filter_map(|name| catalog.find(name));
         names.filter_map(|served| self.stream(served).ok()).collect()
     }
 
-    pub(super) fn stream(&self, served: &Arc<ServedStream>) -> Result<Arc<BatchStream>, BatchApiError> {
+    pub(super) fn stream(&self, served: &Arc<ServedStream>) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
         let (Some(journal_id), Some(stream_id)) = (served.journal_id, &served.stream_id) else {
             let message = format!("stream {:?} is not durable; the batch API needs a durable stream", served.name);
             return Err(BatchApiError::new(409, "stream_not_durable", message));
@@ -327,9 +330,10 @@ impl BatchService {
             None => self.load_retained_state(journal_id),
         };
         let mut known = self.streams.write().unwrap_or_else(PoisonError::into_inner);
-        // Another thread may have inserted the stream while the lock was released.
+        // Another thread may have added this stream to the map while the lock was released; if so, share its validator
+        // state.
         let retained = known.get(&journal_id).map_or(retained, |stream| Arc::clone(&stream.retained));
-        let stream = Arc::new(BatchStream {
+        let stream = Arc::new(BatchApiStreamHandle {
             served: Arc::clone(served),
             journal_id,
             id: name::id_from_uuid(stream_id),
@@ -345,15 +349,16 @@ impl BatchService {
         Ok(stream)
     }
 
-    /// Builds the state of a stream on its first use, from what the journal held at startup.
-    fn load_retained_state(&self, journal_id: u32) -> Arc<RetainedStreamState> {
+    /// Builds a stream's validator and its count of offsets without an entry from the values loaded from the journal at
+    /// startup.
+    fn load_retained_state(&self, journal_id: u32) -> Arc<StreamValidatorAndHoleCount> {
         let (version, source, skipped_offsets) = {
             let recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
             let (version, source) = recorded.validators.get(&journal_id).cloned().unwrap_or_default();
             (version, source, recorded.hole_counts.get(&journal_id).copied().unwrap_or_default())
         };
         let validator = VersionedValidator::new(version, source, None);
-        Arc::new(RetainedStreamState {
+        Arc::new(StreamValidatorAndHoleCount {
             validator: RwLock::new(Arc::new(validator)),
             skipped_offsets: AtomicI64::new(skipped_offsets),
         })
@@ -394,7 +399,7 @@ impl BatchService {
     /// unresponsive bucket does not delay local streams.
     pub(super) async fn run_store_io<T: Send + 'static>(
         &self,
-        stream: &BatchStream,
+        stream: &BatchApiStreamHandle,
         work: impl FnOnce() -> Result<T, BatchApiError> + Send + 'static,
     ) -> Result<T, BatchApiError> {
         let pool = if stream.is_local() { &self.disk_pool } else { &self.bucket_pool };
@@ -416,7 +421,7 @@ impl BatchService {
     ) -> Result<T, BatchApiError> {
         let (sender, receiver) = oneshot::channel();
         let command = AdminCommand::with_completion(work, move |done| {
-            // The request may have been cancelled.
+            // The HTTP request may have been cancelled, so ignore a closed reply channel.
             let _ = sender.send(done);
         });
         self.jobs
@@ -432,8 +437,8 @@ impl BatchService {
         }
     }
 
-    /// Like [`BatchService::run_command`], for `work` that syncs. Such commands queue here one at a time; in the
-    /// writer's queue an append would wait behind all of them.
+    /// Like [`BatchService::run_command`], for `work` that fsyncs. Only one such command enters the writer's queue at a
+    /// time, so that an append never waits behind many fsyncs.
     pub(super) async fn run_write_command<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut WriterContext<'_>) -> Result<T, JournalError> + Send + 'static,

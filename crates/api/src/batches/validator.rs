@@ -36,7 +36,8 @@ const MAX_STEPS_PER_ENTRY: u64 = 20_000_000;
 /// Maximum estimated memory for evaluating one entry, in bytes.
 const MAX_MEMORY_BYTES: u64 = 64 << 20;
 
-/// A row up to this many bytes stays within the memory limit even if every node of the expression copies it.
+/// A row of up to this many bytes stays within the validator's memory limit even if every node of the CEL expression
+/// copies it.
 const SHORT_ROW_BYTES: usize = 2048;
 
 /// Name of the only variable that a validator can use.
@@ -199,10 +200,11 @@ impl CelValidator {
     fn merge_failures(&self, rows: &RowBatch, invalid: InvalidEntries, deadline: Instant) -> BatchApiError {
         let (failing, mut more) = match self.find_failures(rows, deadline) {
             Ok(found) => found,
-            // On a timeout, report just the schema violations.
+            // If the CEL validator times out, report only the schema violations found earlier.
             Err(_) => return BatchApiError::validation_failed(&invalid, true),
         };
-        // Convert each row index to its index in the batch by counting the invalid entries before it.
+        // The validator saw only the entries that passed the schema check. Map its row indexes back to batch indexes by
+        // counting the rejected entries before each.
         let mut before = 0;
         let mut failures = invalid;
         let indexes: Vec<usize> = failures.iter().map(|(index, _)| *index).collect();
@@ -228,7 +230,8 @@ impl CelValidator {
         let mut failures = Vec::new();
         for (index, row) in rows.iter().enumerate() {
             let checked = self.check_row(&context, row);
-            // Check the deadline first: an entry also fails when time runs out during its evaluation.
+            // Check the deadline before the result, so that an evaluation that ran out of time is not reported as an
+            // invalid entry.
             if Instant::now() > deadline {
                 return Err(BatchApiError::unavailable("validation timed out; send smaller batches"));
             }
@@ -245,8 +248,8 @@ impl CelValidator {
 
     fn check_row(&self, context: &Context<'_, '_>, row: &[u8]) -> Result<(), String> {
         let entry = json::parse(row).map_err(|error| error.to_string())?;
-        // Skip the estimate for a short row and a simple expression, which traverses or copies the entry at most once
-        // per node.
+        // Skip cost estimation if the row is short and the CEL expression has no loops and builds no large values: it
+        // cannot exceed the limits.
         if self.complexity.allocates || self.complexity.loop_depth > 0 || row.len() > SHORT_ROW_BYTES {
             let cost = cost::estimate_cost(self.program.expression(), VARIABLE, &entry);
             if cost.memory_bytes > MAX_MEMORY_BYTES {
@@ -310,7 +313,7 @@ struct ExpressionAnalyzer {
     complexity: ExpressionComplexity,
     /// Sources of the regex literals in the expression.
     patterns: Vec<String>,
-    /// Variables in scope.
+    /// Names of the CEL variables in scope at the node being visited.
     scope: Vec<String>,
     problem: Option<String>,
 }
@@ -339,20 +342,23 @@ impl ExpressionAnalyzer {
                     self.patterns.extend(text.map(str::to_owned));
                 }
                 if name == duration::CHECK_DURATION {
-                    // The duration check is inserted by a macro and does not count against the author's node limit.
+                    // A macro inserts this call to validate `duration()` arguments, so it does not count against the
+                    // expression's node limit.
                     self.complexity.nodes -= 1;
                     if let Some(text) = text.filter(|text| !duration::is_valid_duration(text)) {
                         self.reject(format!("has an invalid duration {text:?}; {}", duration::SYNTAX_HINT));
                     }
                 }
-                // A leading dot would let a call bypass these checks and the macros, so it is rejected too.
+                // Reject calls to unknown CEL functions. A name with a leading dot (`.duration`) is rejected too,
+                // because it would bypass the checks and macros that match on the plain name.
                 if name.starts_with(|first: char| first == '.' || first.is_ascii_alphabetic())
                     && !FUNCTIONS.contains(&name)
                 {
                     self.reject(format!("calls the unknown function {name:?}"));
                 }
                 if let Some(target) = &call.target {
-                    // `optional` is a namespace, not a variable.
+                    // In a CEL call such as `optional.of(x)`, `optional` is a namespace and must not be reported as an
+                    // unknown variable.
                     if !matches!(&target.expr, Expr::Ident(name) if name == "optional") {
                         self.visit(target, depth);
                     }

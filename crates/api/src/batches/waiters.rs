@@ -88,7 +88,8 @@ impl CommitWaiters {
     /// Sends a commit event to the HTTP thread. Called on the writer thread; never blocks.
     pub fn deliver(&self, event: CommitEvent) {
         if !(event.outcomes.is_empty() && event.advanced_streams.is_empty()) {
-            // A send fails only after the HTTP runtime has shut down, when no request is waiting.
+            // Sending the commit event fails only after the HTTP runtime has shut down, when no request is waiting for
+            // it.
             let _ = self.0.sender.send(event);
         }
     }
@@ -107,7 +108,7 @@ impl CommitWaiters {
                 let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
                 for (token, outcome) in event.outcomes {
                     if let Some(waiter) = waiting.remove(&token) {
-                        // The request may have been cancelled.
+                        // The HTTP request may have been cancelled, so ignore a closed reply channel.
                         let _ = waiter.send(outcome);
                     }
                 }
@@ -148,7 +149,7 @@ impl CommitWaiters {
         (token, outcome)
     }
 
-    /// Releases a token whose append was never queued.
+    /// Stops waiting for the outcome of the append identified by `token`, because it never reached the writer's queue.
     pub(crate) fn unregister(&self, token: u64) {
         self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&token);
     }

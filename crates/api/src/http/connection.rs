@@ -28,9 +28,9 @@ use tokio_rustls::TlsAcceptor;
 use self::activity::ConnectionActivity;
 use self::chunked_body::limit_chunk_size;
 use self::drain::track_body;
-use self::escape::TargetEscapingStream;
+use self::escape::QueryEscapingSocket;
 use self::limiter::ConnectionPermit;
-use self::socket::PrefixedSocket;
+use self::socket::SocketWithPrereadBytes;
 use self::upgrade::is_websocket_upgrade;
 use super::auth::caller::PeerAddress;
 use super::routes::HttpApp;
@@ -51,8 +51,8 @@ enum ConnectionPermitKind {
 }
 
 impl ConnectionPermitKind {
-    /// Returns false if the request needs an HTTP connection permit and none is free. A WebSocket upgrade as the first
-    /// request keeps the handshake permit instead.
+    /// Counts the connection against the HTTP connection limit, and returns false if that limit is reached. A TLS
+    /// connection whose first request is a WebSocket upgrade stays under the handshake limit instead.
     fn admit<B>(&mut self, app: &HttpApp, peer: Option<IpAddr>, request: &mut Request<B>) -> bool {
         if let Self::Handshake(permit) = self
             && is_websocket_upgrade(request)
@@ -63,7 +63,8 @@ impl ConnectionPermitKind {
         self.ensure_http_permit(app, peer)
     }
 
-    /// Exchanges a handshake permit for an HTTP connection permit if necessary. Returns false if none is free.
+    /// Moves the connection from the TLS handshake limit to the HTTP connection limit, if not yet done. Returns false
+    /// if the HTTP limit is reached.
     fn ensure_http_permit(&mut self, app: &HttpApp, peer: Option<IpAddr>) -> bool {
         if matches!(self, Self::Handshake(_)) {
             let Some(permit) = app.connection_limiter.try_acquire(peer) else { return false };
@@ -75,7 +76,7 @@ impl ConnectionPermitKind {
 
 /// Request extension that marks requests received on the control API's separate listener.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct FromControlListener;
+pub(crate) struct ControlListenerRequestMarker;
 
 /// Response extension that marks a response that continues until the client disconnects.
 #[derive(Debug, Clone, Copy)]
@@ -92,7 +93,7 @@ pub(crate) async fn serve(app: Arc<HttpApp>, adopted: AdoptedConnection, stoppin
     }
     let origin = (peer, adopted.is_control_listener);
     let activity = Arc::new(ConnectionActivity::new(!adopted.already_read.is_empty(), Instant::now()));
-    let socket = match PrefixedSocket::new(adopted.socket, adopted.already_read, activity.clone(), &limits) {
+    let socket = match SocketWithPrereadBytes::new(adopted.socket, adopted.already_read, activity.clone(), &limits) {
         Ok(socket) => socket,
         Err(error) => {
             tracing::debug!(%error, "cannot adopt HTTP connection");
@@ -143,10 +144,10 @@ pub(crate) async fn serve(app: Arc<HttpApp>, adopted: AdoptedConnection, stoppin
 /// Resolves at shutdown, after the runtime has polled the sockets once more. Otherwise a connection whose request has
 /// just arrived would be closed as idle.
 async fn shutdown_requested(stopping: &mut watch::Receiver<Option<Duration>>) {
-    // A dropped sender also means shutdown.
+    // A closed shutdown channel also means shutdown, so ignore the error.
     let _ = stopping.wait_for(Option::is_some).await;
-    // A yielding task resumes after the I/O poll only if nothing else wakes it. This task may just have been woken, so
-    // yield in a new one.
+    // Let tokio poll the sockets once. `yield_now` waits for that poll only if nothing else wakes the task, and this
+    // task may have a wake-up pending, so yield in a fresh task.
     let _ = tokio::spawn(tokio::task::yield_now()).await;
 }
 
@@ -169,7 +170,7 @@ async fn serve_requests<S>(
             request.extensions_mut().insert(PeerAddress(peer));
         }
         if is_control_listener {
-            request.extensions_mut().insert(FromControlListener);
+            request.extensions_mut().insert(ControlListenerRequestMarker);
         }
         let (app, activity) = (app.clone(), activity.clone());
         let supports_chunked = request.version() > Version::HTTP_10;
@@ -206,7 +207,8 @@ async fn serve_requests<S>(
         respond.map(move |mut response| {
             let says_close = || response.headers().get(CONNECTION).is_some_and(|value| value == "close");
             if !supports_chunked && (says_close() || response.body().size_hint().exact().is_none()) {
-                // Unless the response is HTTP/1.0, hyper adds the `keep-alive` that the client asked for.
+                // Downgrade the response to HTTP/1.0, or hyper would add the `keep-alive` header that the client asked
+                // for although the connection will close.
                 *response.version_mut() = Version::HTTP_10;
             }
             Ok::<_, Infallible>(response)
@@ -218,7 +220,7 @@ async fn serve_requests<S>(
         .header_read_timeout(None)
         // Many clients shut down their write side after the request and still expect the response.
         .half_close(true)
-        .serve_connection(TokioIo::new(TargetEscapingStream::new(socket, Arc::clone(&activity))), service)
+        .serve_connection(TokioIo::new(QueryEscapingSocket::new(socket, Arc::clone(&activity))), service)
         .with_upgrades();
     let mut connection = pin!(connection);
     let mut is_shutting_down = false;

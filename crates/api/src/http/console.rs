@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use tokio::time::MissedTickBehavior;
 
 pub(crate) use self::history::{HISTORY_PATH, SampleHistory};
-pub(crate) use self::sample::{PreviousSample, sample};
+pub(crate) use self::sample::{PreviousTelemetrySample, sample};
 
 /// Name of the built-in stream that carries the console's telemetry samples. It is not durable and appears in no
 /// listing.
@@ -38,7 +38,7 @@ pub(crate) fn spawn_sampler(
     publish: impl Fn(Vec<u8>) + Send + 'static,
 ) {
     runtime.spawn(async move {
-        let mut previous = PreviousSample::default();
+        let mut previous = PreviousTelemetrySample::default();
         let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

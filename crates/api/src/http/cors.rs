@@ -52,7 +52,8 @@ where
         .vary([header::ORIGIN]);
     let Ok(mut response) = layer.layer(inner).oneshot(request).await;
     if is_preflight {
-        // `CorsLayer` would respond with 200 and omit this header.
+        // Answer a CORS preflight with 204 and `Access-Control-Expose-Headers`; `CorsLayer` alone would send 200
+        // without that header.
         *response.status_mut() = StatusCode::NO_CONTENT;
         response.headers_mut().insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
     }

@@ -24,7 +24,7 @@ use super::auth::{access, audit};
 use super::connection::activity::ConnectionActivity;
 use super::connection::drain::DrainableBody;
 use super::connection::limiter::ConnectionLimiter;
-use super::connection::{FromControlListener, upgrade};
+use super::connection::{ControlListenerRequestMarker, upgrade};
 use super::monitoring::health::{BrokerReadiness, ReadinessState};
 use super::monitoring::{metrics, stats};
 use super::response::{
@@ -46,7 +46,8 @@ pub(crate) struct HttpApp {
     pub settings: HttpSettings,
     pub telemetry: Arc<BrokerTelemetry>,
     pub health: ReadinessState,
-    /// Limits the HTTP connections that do not hold a handshake permit.
+    /// Limits open HTTP connections. TLS connections count against `handshake_limiter` instead until their first plain
+    /// HTTP request.
     pub connection_limiter: ConnectionLimiter,
     /// Limits TLS connections until they move to a shard or send a plain HTTP request.
     pub handshake_limiter: ConnectionLimiter,
@@ -111,7 +112,7 @@ impl HttpApp {
     pub(crate) async fn respond(&self, mut request: Request<DrainableBody>) -> Response<Body> {
         normalize::normalize_path(request.uri_mut());
         let route = self.route_label(&request);
-        let deferred = upgrade::DeferredUpgradeReject::of(&request);
+        let deferred = upgrade::WebSocketUpgradeRejection::of(&request);
         let response = if cors::is_allowed_origin(&request, &self.settings.authenticator) {
             // Boxed, so that this rare path does not enlarge the future of every request.
             Box::pin(cors::serve(request, |request| self.authenticate_and_serve(request))).await
@@ -183,7 +184,7 @@ impl HttpApp {
         if upgrade::is_websocket_upgrade(&request) {
             return upgrade::respond(request, &caller, &self.settings);
         }
-        if self.settings.has_control_listener && request.extensions().get::<FromControlListener>().is_none() {
+        if self.settings.has_control_listener && request.extensions().get::<ControlListenerRequestMarker>().is_none() {
             let path = request.uri().path();
             if path.starts_with(control::CONTROL_API_PREFIX) || path == openapi::OPENAPI_PATH {
                 return not_found();

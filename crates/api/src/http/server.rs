@@ -52,7 +52,7 @@ pub enum AdoptError {
         help("Reuse connections, or retry later. One address may hold seven eighths of the limit.")
     )]
     Full {
-        /// The total limit that applied to the connection.
+        /// The maximum number of connections that was in force when this one was rejected.
         max_http_connections: usize,
     },
     /// The HTTP server has stopped.
@@ -113,8 +113,8 @@ impl HttpServerHandle {
         let limiter = if is_encrypted { &inner.app.handshake_limiter } else { &inner.app.connection_limiter };
         let Some(permit) = limiter.try_acquire(peer) else {
             inner.app.count_refused();
-            // Best effort and never blocking. A TLS client cannot read a plain response, so it only sees the connection
-            // close.
+            // Try to send the over-limit response without blocking. A TLS client cannot read a plaintext response, so
+            // its connection is just closed.
             if !is_encrypted && socket.set_nonblocking(true).is_ok() {
                 let _ = socket.write(immediate_upgrade_reject(&already_read).as_deref().unwrap_or(BUSY_RESPONSE));
             }
@@ -248,8 +248,8 @@ async fn run(
             _ = stopping.wait_for(Option::is_some) => break,
         }
     }
-    // This thread may have been descheduled for a while. Serve the connections queued meanwhile, and start the timeout
-    // only now.
+    // Shutdown has begun. Serve the connections that are still queued, and start the shutdown timeout only now, as this
+    // thread may have been descheduled for a while.
     incoming.close();
     while let Some(adopted) = incoming.recv().await {
         connections.spawn(serve(app.clone(), adopted, stop_signal.clone()));

@@ -4,7 +4,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamcast_auth::{Authenticator, SessionGrant};
+use streamcast_auth::{Authenticator, WebSocketAuthorization};
 use streamcast_session::{EstablishedTlsSession, ReloadableTlsConfig};
 
 use crate::batches::BatchService;
@@ -25,7 +25,7 @@ pub struct HttpUpgradeRequest {
     /// Lower-case header names and their values. Invalid UTF-8 is replaced.
     pub headers: Vec<(String, String)>,
     /// The principal, action and stream that were authorized.
-    pub grant: SessionGrant,
+    pub grant: WebSocketAuthorization,
     /// The `Sec-WebSocket-Extensions` response value, if compression was negotiated.
     pub extension: Option<&'static str>,
 }

@@ -80,7 +80,7 @@ pub enum ControlApiError {
 }
 
 impl ControlApiError {
-    /// All variants, for checking that each is documented.
+    /// All control API errors, for the test that checks that each is documented.
     #[cfg(test)]
     pub(crate) const ALL: [Self; 37] = [
         Self::AuthenticationRequired,

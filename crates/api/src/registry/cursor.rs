@@ -8,14 +8,14 @@ use super::definition::text;
 
 /// Position in the list of declared streams, valid for one revision of the collection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ListCursor {
-    /// Revision of the collection for which the cursor was issued.
+pub(crate) struct StreamListCursor {
+    /// Version of the list of declared streams when this pagination cursor was issued.
     pub collection: u64,
     /// Last stream name on the previous page.
     pub after: String,
 }
 
-impl ListCursor {
+impl StreamListCursor {
     /// Encodes the cursor as URL-safe base64 of a JSON array such as `[8, "a"]`, including the space.
     #[must_use]
     pub(crate) fn to_text(&self) -> String {
@@ -29,7 +29,8 @@ impl ListCursor {
         let bytes = BASE64URL.decode(cursor.as_bytes().get(..padded)?).ok()?;
         match json::parse(&bytes).ok()? {
             JsonValue::Array(parts) => match parts.as_slice() {
-                // A negative revision becomes `u64::MAX`, which matches no collection.
+                // A negative version in the cursor becomes `u64::MAX`, which never matches the stream list's current
+                // version.
                 [JsonValue::Int(collection), JsonValue::String(after)] => {
                     Some(Self { collection: u64::try_from(*collection).unwrap_or(u64::MAX), after: after.clone() })
                 }
@@ -46,16 +47,16 @@ mod tests {
 
     #[test]
     fn cursor_round_trips() {
-        let cursor = ListCursor { collection: 7, after: "a-1".to_owned() };
+        let cursor = StreamListCursor { collection: 7, after: "a-1".to_owned() };
         assert_eq!(BASE64URL.decode(cursor.to_text().as_bytes()).expect("base64"), br#"[7, "a-1"]"#);
-        assert_eq!(ListCursor::parse(&cursor.to_text()), Some(cursor));
+        assert_eq!(StreamListCursor::parse(&cursor.to_text()), Some(cursor));
         // Other encoders omit the space or add excess padding.
         for fine in ["WzcsImIiXQ==", "WzcsImIiXQ===", "WzcsICJiIl0=", "WzcsICJiIl0=="] {
-            assert_eq!(ListCursor::parse(fine).map(|cursor| cursor.after).as_deref(), Some("b"), "{fine}");
+            assert_eq!(StreamListCursor::parse(fine).map(|cursor| cursor.after).as_deref(), Some("b"), "{fine}");
         }
-        assert_eq!(ListCursor::parse("Wy0xLCJhIl0=").map(|cursor| cursor.collection), Some(u64::MAX));
+        assert_eq!(StreamListCursor::parse("Wy0xLCJhIl0=").map(|cursor| cursor.collection), Some(u64::MAX));
         for bad in ["", "zz", "!", "WzFd", "WzEsMl0=", "WzcsImIiXQ", "WzcsImIiXQ=", "eyJhIjoxfQ=="] {
-            assert_eq!(ListCursor::parse(bad), None, "{bad}");
+            assert_eq!(StreamListCursor::parse(bad), None, "{bad}");
         }
     }
 
@@ -67,12 +68,12 @@ mod tests {
             kept in 0..60_usize,
             end in "[A-Za-z0-9_=é-]{0,6}",
         ) {
-            let cursor = ListCursor { collection, after };
+            let cursor = StreamListCursor { collection, after };
             let mut written = cursor.to_text();
-            assert_eq!(ListCursor::parse(&written), Some(cursor));
+            assert_eq!(StreamListCursor::parse(&written), Some(cursor));
             written.truncate(kept);
             written.push_str(&end);
-            let _ = ListCursor::parse(&written);
+            let _ = StreamListCursor::parse(&written);
         }
     }
 }

@@ -13,14 +13,14 @@ const DEFAULT_MAX_REPLAY_ROWS: u64 = 100_000;
 
 /// Whether serving a declared stream may create it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum InitializationMode {
+pub enum StreamInitializationMode {
     /// The stream must already exist in the data root.
     OpenExisting,
     /// The stream is created the first time it is served, and never recreated.
     CreateIfAbsent,
 }
 
-impl InitializationMode {
+impl StreamInitializationMode {
     fn as_str(self) -> &'static str {
         match self {
             Self::OpenExisting => "open_existing",
@@ -51,8 +51,8 @@ pub struct StreamDefinition {
     pub sort_by: Vec<String>,
     /// Name of a storage profile in the broker's configuration.
     pub storage_profile: String,
-    /// Whether serving the stream may create it.
-    pub initialization: InitializationMode,
+    /// Whether the stream must already exist or is created when it is first started.
+    pub initialization: StreamInitializationMode,
     /// Whether publishers may use ids and sequence numbers (`docs/reference/protocol.md`, "Exactly once").
     pub exactly_once: bool,
     /// Whether replays may read from the Iceberg table.
@@ -67,7 +67,7 @@ pub struct StreamDefinition {
 
 /// The broker settings against which stream declarations are validated.
 #[derive(Debug, Clone)]
-pub struct DefinitionRules {
+pub struct StreamDeclarationConstraints {
     /// Configured storage profiles by name.
     pub profiles: BTreeMap<String, StorageProfile>,
     /// Maximum size of a WebSocket message in bytes, which caps `max_message_bytes`.
@@ -79,15 +79,15 @@ impl StreamDefinition {
     ///
     /// # Errors
     /// [`ControlApiError::InvalidDeclaration`] for an unknown key or an invalid value.
-    pub(crate) fn parse(body: &JsonValue, rules: &DefinitionRules) -> Result<Self, ControlApiError> {
-        DefinitionParser { body, rules: Some(rules) }.parse().ok_or(ControlApiError::InvalidDeclaration)
+    pub(crate) fn parse(body: &JsonValue, rules: &StreamDeclarationConstraints) -> Result<Self, ControlApiError> {
+        StreamDefinitionParser { body, rules: Some(rules) }.parse().ok_or(ControlApiError::InvalidDeclaration)
     }
 
     /// Parses a stored declaration without checking it against the current configuration. Returns `None` if it is
     /// malformed.
     #[must_use]
     pub(crate) fn parse_stored(body: &JsonValue) -> Option<Self> {
-        DefinitionParser { body, rules: None }.parse()
+        StreamDefinitionParser { body, rules: None }.parse()
     }
 
     /// Returns the schema as a serde value, preserving key order.
@@ -130,7 +130,7 @@ impl StreamDefinition {
         &self,
         schema: &JsonValue,
         sort_by: &JsonValue,
-        rules: &DefinitionRules,
+        rules: &StreamDeclarationConstraints,
     ) -> Result<Self, ControlApiError> {
         let JsonValue::Object(mut members) = self.to_json() else { return Err(ControlApiError::InternalError) };
         for (key, value) in &mut members {
@@ -140,8 +140,12 @@ impl StreamDefinition {
                 _ => {}
             }
         }
-        // Keep the limits even if `transport_max_bytes` has been lowered since; connections use the smaller of the two.
-        Self::parse(&JsonValue::Object(members), &DefinitionRules { transport_max_bytes: u32::MAX, ..rules.clone() })
+        // Keep the stream's message size limit even if `transport_max_bytes` has been lowered since it was declared;
+        // connections use the smaller of the two.
+        Self::parse(
+            &JsonValue::Object(members),
+            &StreamDeclarationConstraints { transport_max_bytes: u32::MAX, ..rules.clone() },
+        )
     }
 }
 
@@ -159,13 +163,14 @@ const KEYS: [&str; 9] = [
     "limits",
 ];
 
-struct DefinitionParser<'a> {
+struct StreamDefinitionParser<'a> {
     body: &'a JsonValue,
-    /// `None` for a stored declaration, which was validated when it was accepted.
-    rules: Option<&'a DefinitionRules>,
+    /// Broker settings to validate the declaration against; `None` for a stored declaration, which was validated when
+    /// it was accepted.
+    rules: Option<&'a StreamDeclarationConstraints>,
 }
 
-impl DefinitionParser<'_> {
+impl StreamDefinitionParser<'_> {
     fn parse(&self) -> Option<StreamDefinition> {
         let JsonValue::Object(members) = self.body else { return None };
         if members.iter().any(|(key, _)| !KEYS.contains(&key.as_str())) {
@@ -208,12 +213,14 @@ impl DefinitionParser<'_> {
         Some(columns).filter(|columns| schema.is_none_or(|schema| schema.invalid_sort_column(columns).is_none()))
     }
 
-    fn initialization(&self) -> Option<InitializationMode> {
+    fn initialization(&self) -> Option<StreamInitializationMode> {
         match self.get("initialization") {
-            None => Some(InitializationMode::OpenExisting),
-            Some(JsonValue::String(word)) => [InitializationMode::OpenExisting, InitializationMode::CreateIfAbsent]
-                .into_iter()
-                .find(|candidate| candidate.as_str() == word),
+            None => Some(StreamInitializationMode::OpenExisting),
+            Some(JsonValue::String(word)) => {
+                [StreamInitializationMode::OpenExisting, StreamInitializationMode::CreateIfAbsent]
+                    .into_iter()
+                    .find(|candidate| candidate.as_str() == word)
+            }
             Some(_) => None,
         }
     }

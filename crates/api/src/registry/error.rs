@@ -12,7 +12,7 @@ pub enum RegistryError {
         help("Check free space and permissions in the data root, and that no other process has locked registry.db.")
     )]
     Sql {
-        /// The action that failed, as a verb phrase.
+        /// The database operation that failed, such as "open the database", for the error message.
         action: &'static str,
         /// Path of the registry database.
         path: PathBuf,
@@ -30,14 +30,14 @@ pub enum RegistryError {
         help("Restore registry.db from a backup, or move it and its -wal file aside and declare the streams again.")
     )]
     NotADatabase {
-        /// Path of the file.
+        /// Path of the registry database.
         path: PathBuf,
     },
     /// The registry file is an SQLite database of another application.
     #[error("registry {} is a database of another program", .path.display())]
     #[diagnostic(code(registry_foreign_database), help("Check the data root path, or move the file aside."))]
     ForeignDatabase {
-        /// Path of the file.
+        /// Path of the registry database.
         path: PathBuf,
     },
     /// The registry was written by a newer version of the broker.
@@ -98,7 +98,7 @@ pub enum RegistryError {
     ProfileMissing {
         /// Name of the profile in the stream's declaration.
         profile: String,
-        /// Revision of the profile when the declaration was accepted.
+        /// Revision of the storage profile when the stream's declaration was accepted.
         revision: String,
         /// Current entity tag of the stream, for the `If-Match` header of a new declaration.
         etag: String,

@@ -22,7 +22,7 @@ use super::runtime::StreamRuntime;
 use super::settings::RegistrySettings;
 use super::state::RegistryState;
 use super::store::{MutationReceipt, ReceiptKey, RegistryStore};
-use super::validate::{AcceptedMutation, MutationContext, StreamMutation, validate_mutation};
+use super::validate::{AcceptedMutation, MutationValidationContext, StreamMutation, validate_mutation};
 
 /// Delay before an accepted operation starts, so that an immediate GET sees it pending, as with the Python server.
 const OPERATION_START_DELAY: Duration = Duration::from_millis(20);
@@ -43,15 +43,15 @@ pub(crate) struct MutationRequest<'a> {
     pub key: &'a str,
     /// HTTP method of the request.
     pub method: &'a str,
-    /// The requested change.
+    /// The requested change to the stream.
     pub mutation: StreamMutation<'a>,
 }
 
 /// Handle to the registry of streams declared through the control API. Clones share the same state.
 #[derive(Clone)]
-pub struct StreamRegistry(pub(super) Arc<RegistryShared>);
+pub struct StreamRegistry(pub(super) Arc<StreamRegistryInner>);
 
-pub(super) struct RegistryShared {
+pub(super) struct StreamRegistryInner {
     pub(super) settings: RegistrySettings,
     pub(super) boot_id: String,
     /// Locked while a mutation is validated and stored, which serializes mutations. `None` if the registry is disabled.
@@ -73,7 +73,8 @@ pub(super) struct OperationQueue {
     /// True once recovery has finished and requests are accepted.
     pub(super) open: bool,
     pub(super) closing: bool,
-    /// True if a failed commit may still be in the WAL and reappear after a restart. The worker overwrites it.
+    /// True if a failed commit may still be in the registry database's WAL and reappear after a restart. The worker
+    /// thread then overwrites those WAL frames.
     pub(super) needs_wal_overwrite: bool,
     /// Operations that finished during startup but could not be written to the database. The worker retries the write.
     pub(super) unpersisted: Vec<ControlOperation>,
@@ -109,7 +110,7 @@ impl StreamRegistry {
 
     fn new(settings: RegistrySettings, store: Option<RegistryStore>, state: RegistryState) -> Self {
         let queue = OperationQueue { open: store.is_none(), idle: true, ..OperationQueue::default() };
-        Self(Arc::new(RegistryShared {
+        Self(Arc::new(StreamRegistryInner {
             settings,
             boot_id: uuid::Uuid::new_v4().simple().to_string(),
             store: store.map(Mutex::new),
@@ -166,7 +167,7 @@ impl StreamRegistry {
         init_thread: impl FnOnce() -> Guard + Send + 'static,
     ) -> Result<(), RegistryError> {
         super::worker::recover(&self.0, &runtime);
-        // `recover` is called only once, so the cell is empty.
+        // `recover` is called only once, so the `runtime` cell cannot already be set.
         let _already_set = self.0.runtime.set(Arc::clone(&runtime));
         super::worker::start(self.0.clone(), runtime, init_thread)
     }
@@ -253,7 +254,7 @@ impl StreamRegistry {
     pub(crate) fn list(
         &self,
         limit: usize,
-        cursor: Option<&super::cursor::ListCursor>,
+        cursor: Option<&super::cursor::StreamListCursor>,
         visible: impl Fn(&str) -> bool,
     ) -> Result<JsonValue, ControlApiError> {
         use std::ops::Bound::{Excluded, Unbounded};
@@ -272,9 +273,9 @@ impl StreamRegistry {
             page.push(record);
         }
         let next = match (listed.next(), page.last()) {
-            (Some(_), Some(last)) => {
-                text(&super::cursor::ListCursor { collection: state.collection, after: last.name.clone() }.to_text())
-            }
+            (Some(_), Some(last)) => text(
+                &super::cursor::StreamListCursor { collection: state.collection, after: last.name.clone() }.to_text(),
+            ),
             _ => JsonValue::Null,
         };
         let streams: Result<Vec<JsonValue>, ControlApiError> =
@@ -329,8 +330,8 @@ impl StreamRegistry {
         if inner.queue().closing {
             return Err(ControlApiError::ControlEnded);
         }
-        let _in_flight =
-            InFlightGuard::new(&inner.in_flight, inner.settings.max_pending).ok_or(ControlApiError::ControlBusy)?;
+        let _in_flight = InFlightMutationGuard::new(&inner.in_flight, inner.settings.max_pending)
+            .ok_or(ControlApiError::ControlBusy)?;
         let name = request.mutation.name;
         if inner.settings.static_names.contains(name) {
             return Err(ControlApiError::StaticStream);
@@ -348,7 +349,7 @@ impl StreamRegistry {
         let (accepted, is_first) = {
             let state = inner.state();
             let record = state.records.get(name);
-            let context = MutationContext {
+            let context = MutationValidationContext {
                 rules: &inner.settings.rules,
                 has_history_guard: inner.settings.history_guards.contains_key(name),
                 record,
@@ -360,8 +361,8 @@ impl StreamRegistry {
             };
             (validate_mutation(request.mutation, context, id)?, record.is_none())
         };
-        // Reserve a new name until it is recorded, so that the stream checked below cannot be created or deleted
-        // meanwhile.
+        // On a stream's first declaration, reserve its name until the declaration is stored, so that the batch API
+        // cannot create or delete that stream after the check below.
         let _reserved = inner.runtime.get().filter(|_| is_first).map(|runtime| runtime.reserve(name)).transpose()?;
         inner.check(&accepted)?;
         let key = ReceiptKey { principal: request.principal, key: request.key, digest };
@@ -388,12 +389,14 @@ impl StreamRegistry {
     }
 }
 
-impl RegistryShared {
-    /// Rejects a valid mutation that could never succeed, given what is in the data root. May read the disk.
+impl StreamRegistryInner {
+    /// Rejects a well-formed mutation that could never succeed given the stream's existing data on disk. May block on
+    /// I/O.
     fn check(&self, accepted: &AcceptedMutation) -> Result<(), ControlApiError> {
         let AcceptedMutation { record, operation, .. } = accepted;
         if operation.kind != OperationKind::Definition {
-            // If its profile has changed, the stream must be declared again first.
+            // If the stream's storage profile has changed in the configuration, the stream must be declared again
+            // before any other change.
             self.profile(record)?;
         }
         let Some(runtime) = self.runtime.get() else { return Ok(()) };
@@ -464,16 +467,16 @@ impl RegistryShared {
 }
 
 /// Counts one mutation against the concurrency limit until dropped.
-pub(super) struct InFlightGuard<'a>(&'a AtomicUsize);
+pub(super) struct InFlightMutationGuard<'a>(&'a AtomicUsize);
 
-impl<'a> InFlightGuard<'a> {
+impl<'a> InFlightMutationGuard<'a> {
     pub(super) fn new(in_flight: &'a AtomicUsize, limit: usize) -> Option<Self> {
         let entered = in_flight.fetch_update(SeqCst, SeqCst, |in_flight| (in_flight < limit).then_some(in_flight + 1));
         entered.ok().map(|_| Self(in_flight))
     }
 }
 
-impl Drop for InFlightGuard<'_> {
+impl Drop for InFlightMutationGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, SeqCst);
     }

@@ -20,15 +20,17 @@ pub(crate) mod validate;
 pub(crate) mod worker;
 
 pub use api_error::ControlApiError;
-pub(crate) use cursor::ListCursor;
-pub use definition::{DefinitionRules, InitializationMode, StreamDefinition, StreamDefinitionLimits};
+pub(crate) use cursor::StreamListCursor;
+pub use definition::{
+    StreamDeclarationConstraints, StreamDefinition, StreamDefinitionLimits, StreamInitializationMode,
+};
 pub use error::RegistryError;
 pub(crate) use handle::MutationRequest;
 pub use handle::StreamRegistry;
-pub use profile::{HistoryGuard, StorageProfile};
+pub use profile::{FullHistoryRequirement, StorageProfile};
 pub(crate) use record::OperationKind;
 pub use record::{DesiredStreamState, RegistryRecord};
-pub use runtime::{DeclaredStreamSpec, StartedStream, StreamAdmission, StreamRuntime, TransitionError};
+pub use runtime::{DeclaredStreamSpec, StartedStream, StreamReadWriteAccess, StreamRuntime, TransitionError};
 pub use settings::RegistrySettings;
 pub(crate) use store::MutationReceipt;
 pub use store::{REGISTRY_FILE, read_declaration, read_declarations, rebind_stream, undeclare_stream};

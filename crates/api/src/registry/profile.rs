@@ -40,13 +40,14 @@ impl std::fmt::Debug for StorageProfile {
     }
 }
 
-/// Requires a stream to keep its complete history, and names a known row that proves the history is the right one.
+/// A history guard: configuration that requires a stream to keep all its rows. It names one expected row, which is
+/// checked before the stream is served to detect lost or replaced data.
 #[derive(Debug, Clone, PartialEq)]
-pub struct HistoryGuard {
+pub struct FullHistoryRequirement {
     /// Expected UUID of the stream.
     pub stream_id: String,
-    /// Offset of the known row, at least 1.
+    /// Offset (at least 1) of a row that the stream must contain, as a check that its history is intact.
     pub known_offset: i64,
-    /// The known row as a replay returns it.
+    /// Expected content of the stream's row at `known_offset`, as a subscriber would receive it.
     pub known_row: JsonValue,
 }

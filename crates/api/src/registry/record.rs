@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use streamcast_proto::json::JsonValue;
 
 use super::api_error::ControlApiError;
-use super::definition::{DefinitionRules, StreamDefinition, json_member, object, text};
+use super::definition::{StreamDeclarationConstraints, StreamDefinition, json_member, object, text};
 use super::profile::StorageProfile;
 
 /// The state that a client has requested for a declared stream.
@@ -13,7 +13,7 @@ use super::profile::StorageProfile;
 pub enum DesiredStreamState {
     /// Open to publishers and subscribers.
     Serving,
-    /// Not served.
+    /// The stream is closed to publishers and subscribers.
     Stopped,
     /// Open to subscribers and permanently closed to publishers.
     Retired,
@@ -64,7 +64,7 @@ impl RegistryRecord {
     pub(crate) fn migrated(
         &self,
         target: &JsonValue,
-        rules: &DefinitionRules,
+        rules: &StreamDeclarationConstraints,
     ) -> Result<StreamDefinition, ControlApiError> {
         let parts = ["schema", "sort_by"].map(|key| json_member(target, key));
         let [Some(schema), Some(sort_by)] = parts else { return Err(ControlApiError::InvalidMigration) };
@@ -79,7 +79,7 @@ pub(crate) enum OperationKind {
     Definition,
     /// Sets the desired state.
     DesiredStreamState,
-    /// Starts a new log with another schema or sort order.
+    /// Migrates the stream to another schema or sort order by starting a new log with its own Iceberg table.
     Migration,
 }
 
@@ -102,11 +102,11 @@ impl OperationKind {
 /// Progress of a control operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OperationStatus {
-    /// Stored but not yet started.
+    /// The operation is stored but has not started.
     Accepted,
-    /// Being carried out by the worker.
+    /// The registry's worker thread is executing the operation.
     Running,
-    /// Completed successfully.
+    /// The operation completed successfully.
     Succeeded,
     /// Failed. The stream stays pending until the same request is retried.
     Failed,
@@ -169,17 +169,17 @@ impl ControlOperation {
 pub(crate) enum ObservedStreamState {
     /// Not yet examined since the broker started or the stream was declared.
     Unknown,
-    /// Not served.
+    /// The stream is closed to publishers and subscribers.
     Stopped,
-    /// Being opened.
+    /// The stream is being opened.
     Starting,
     /// Open to publishers and subscribers.
     Serving,
-    /// Being closed.
+    /// The stream is being closed.
     Stopping,
-    /// Switching to a new log.
+    /// The stream is being migrated to a new schema or sort order.
     Migrating,
-    /// Being retired.
+    /// The stream is being retired, which makes it permanently read-only.
     Retiring,
     /// Retired, and open to subscribers only.
     Retired,
@@ -221,24 +221,25 @@ impl ObservedStreamState {
 
 /// The observed state of a declared stream at one point in time.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct StreamObservation {
+pub(crate) struct StreamStatusSnapshot {
     /// The state that was observed.
     pub state: ObservedStreamState,
-    /// Number of stream starts in this process up to and including this one; `None` while the stream is not served.
+    /// Sequence number that this process assigned when it started the stream, counted across all streams; `None` while
+    /// the stream is not served.
     pub generation: Option<u64>,
     /// Revision of the stream's record at the time of the observation.
     pub revision: u64,
     /// Time of the observation in seconds since the Unix epoch.
     pub at_s: f64,
-    /// Whether subscribers were admitted.
+    /// Whether the stream accepted subscribers at the time of this snapshot.
     pub read_admission: bool,
     /// Whether publishers were admitted.
     pub write_admission: bool,
-    /// Whether maintenance was running.
+    /// Whether background maintenance was running at the time of this snapshot.
     pub children_ready: bool,
 }
 
-impl StreamObservation {
+impl StreamStatusSnapshot {
     fn to_json(&self, boot_id: &str) -> JsonValue {
         let (state, error) = self.state.state_and_error();
         let mut json = object([
@@ -263,7 +264,7 @@ impl StreamObservation {
 pub(super) fn view(
     record: &RegistryRecord,
     profile: &StorageProfile,
-    observed: &StreamObservation,
+    observed: &StreamStatusSnapshot,
     boot_id: &str,
 ) -> JsonValue {
     object([

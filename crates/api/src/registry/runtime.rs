@@ -2,7 +2,7 @@
 
 use super::api_error::ControlApiError;
 use super::definition::StreamDefinition;
-use super::profile::{HistoryGuard, StorageProfile};
+use super::profile::{FullHistoryRequirement, StorageProfile};
 
 /// Everything the broker needs to open a declared stream.
 #[derive(Debug, Clone, PartialEq)]
@@ -21,7 +21,7 @@ pub struct DeclaredStreamSpec {
     pub retired: bool,
     /// History guard to verify before admitting clients: the stream must be complete from offset 1, never migrated,
     /// retained forever and contain the known row.
-    pub guard: Option<HistoryGuard>,
+    pub guard: Option<FullHistoryRequirement>,
 }
 
 /// Identity of a stream that the broker has started serving.
@@ -29,13 +29,14 @@ pub struct DeclaredStreamSpec {
 pub struct StartedStream {
     /// UUID of the stream.
     pub stream_id: String,
-    /// Number of stream starts in this process up to and including this one, counting configured streams.
+    /// Sequence number that this process assigned when it started the stream, counted across all streams, including
+    /// those in the configuration file.
     pub generation: u64,
 }
 
 /// The kinds of client that a served stream admits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StreamAdmission {
+pub struct StreamReadWriteAccess {
     /// True if subscribers are admitted.
     pub read: bool,
     /// True if publishers are admitted.
@@ -49,7 +50,7 @@ pub struct StreamAdmission {
 pub struct TransitionError(pub String);
 
 impl TransitionError {
-    /// Wraps the text of any error.
+    /// Creates a transition error from the message of any other error.
     pub fn new(error: impl std::fmt::Display) -> Self {
         Self(error.to_string())
     }
@@ -60,15 +61,16 @@ impl TransitionError {
 /// Checks such as [`StreamRuntime::check_adoptable`] and [`StreamRuntime::can_migrate`] may be called from any thread.
 /// Transitions are called one at a time and must be idempotent, because the last one is repeated after a crash.
 pub trait StreamRuntime: Send + Sync {
-    /// Closes connections to these names with 1001 (`stream stopping`) until they are started or released, because 4404
-    /// would stop clients from reconnecting. Called at startup for the streams to be served, and at the start of every
-    /// transition.
+    /// Marks these streams as temporarily unavailable until they are started or released: their connections are closed
+    /// with code 1001 (`stream stopping`) instead of 4404 (unknown stream), so that clients keep reconnecting. Called
+    /// at startup and before every state change.
     fn hold(&self, names: &[String]);
 
-    /// Ends the hold on a name that is not served, so that connections to it are closed with 4404.
+    /// Undoes [`StreamRuntime::hold`] for a stream that is not served, so that connections to it are closed with code
+    /// 4404 (unknown stream).
     fn release(&self, name: &str);
 
-    /// Ends the hold on a name after a transition, unless the stream is now served.
+    /// Calls [`StreamRuntime::release`] after a state change, unless the stream is now served.
     fn release_unless_served(&self, name: &str) {
         if self.admission(name).is_none() {
             self.release(name);
@@ -116,8 +118,8 @@ pub trait StreamRuntime: Send + Sync {
         false
     }
 
-    /// Returns true if the stream's tables are in a bucket. An adopted stream can have them there even if its profile
-    /// names none.
+    /// Returns true if the stream's Iceberg tables are in an object store. A stream that existed before it was declared
+    /// can have them there even if its storage profile names no bucket.
     fn has_bucket(&self, _name: &str) -> bool {
         false
     }
@@ -136,7 +138,8 @@ pub trait StreamRuntime: Send + Sync {
     /// Fails if the rows cannot be committed or published. The stream is stopped regardless.
     fn stop(&self, name: &str) -> Result<(), TransitionError>;
 
-    /// Completes the publishing and purging left over from a failed or interrupted stop.
+    /// Completes a failed or interrupted stop of the stream: writes its remaining rows to the Iceberg table and purges
+    /// its erased rows.
     ///
     /// # Errors
     /// Fails if that work still cannot be done.
@@ -144,7 +147,7 @@ pub trait StreamRuntime: Send + Sync {
         Ok(())
     }
 
-    /// Checks that a stopped stream exists and has the UUID to which it is bound.
+    /// Checks that a stopped stream exists and has the UUID recorded in the registry.
     ///
     /// # Errors
     /// Fails if the stream is missing or has another UUID.
@@ -164,7 +167,7 @@ pub trait StreamRuntime: Send + Sync {
     fn migrate(&self, stream: &DeclaredStreamSpec, target: &StreamDefinition) -> Result<(), TransitionError>;
 
     /// Returns the kinds of client that the stream admits, or `None` if it is not served.
-    fn admission(&self, name: &str) -> Option<StreamAdmission>;
+    fn admission(&self, name: &str) -> Option<StreamReadWriteAccess>;
 
     /// Returns true if maintenance is running.
     fn maintenance_ready(&self) -> bool;

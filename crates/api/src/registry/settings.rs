@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::definition::DefinitionRules;
-use super::profile::HistoryGuard;
+use super::definition::StreamDeclarationConstraints;
+use super::profile::FullHistoryRequirement;
 
 /// Identity, limits and storage profiles of the control API.
 #[derive(Debug, Clone)]
@@ -15,9 +15,9 @@ pub struct RegistrySettings {
     /// Limit on concurrent mutations, and on the number of streams with a pending operation.
     pub max_pending: usize,
     /// Storage profiles and message size limit against which declarations are validated.
-    pub rules: DefinitionRules,
+    pub rules: StreamDeclarationConstraints,
     /// History guards by stream name.
-    pub history_guards: BTreeMap<String, HistoryGuard>,
+    pub history_guards: BTreeMap<String, FullHistoryRequirement>,
     /// Names of the streams in the configuration file, which cannot be declared.
     pub static_names: BTreeSet<String>,
 }
@@ -30,7 +30,7 @@ impl RegistrySettings {
             broker_id: "static".to_owned(),
             control_max_bytes: 262_144,
             max_pending: 32,
-            rules: DefinitionRules { profiles: BTreeMap::new(), transport_max_bytes },
+            rules: StreamDeclarationConstraints { profiles: BTreeMap::new(), transport_max_bytes },
             history_guards: BTreeMap::new(),
             static_names: BTreeSet::new(),
         }

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
-use super::record::{ControlOperation, ObservedStreamState, OperationStatus, RegistryRecord, StreamObservation, now_s};
-use super::runtime::StreamAdmission;
+use super::record::{
+    ControlOperation, ObservedStreamState, OperationStatus, RegistryRecord, StreamStatusSnapshot, now_s,
+};
+use super::runtime::StreamReadWriteAccess;
 use super::store::RegistryContents;
 use super::validate::AcceptedMutation;
 
@@ -16,12 +18,12 @@ pub(super) const FAILURE_PENDING_PERIOD: Duration = Duration::from_mins(1);
 #[derive(Default)]
 pub(super) struct RegistryState {
     pub(super) records: BTreeMap<String, RegistryRecord>,
-    pub(super) observed: HashMap<String, StreamObservation>,
+    pub(super) observed: HashMap<String, StreamStatusSnapshot>,
     /// Pending operations by id.
     pub(super) pending: HashMap<String, ControlOperation>,
     /// Time of each stream's last failed operation, by stream name.
     pub(super) failed_at: HashMap<String, Instant>,
-    /// Revision of the collection, incremented by every accepted change to any stream.
+    /// Version of the list of declared streams, incremented by every accepted change to any of them.
     pub(super) collection: u64,
 }
 
@@ -58,7 +60,8 @@ impl RegistryState {
         self.pending.values().filter(|operation| operation.name != name).filter(counts).count()
     }
 
-    /// Applies an accepted mutation. `children_ready` is the initial value for a newly declared stream.
+    /// Applies an accepted mutation to the in-memory registry state. `children_ready` (whether background maintenance
+    /// is running) is used for the initial status of a newly declared stream.
     pub(super) fn accept(&mut self, accepted: AcceptedMutation, children_ready: bool) {
         let AcceptedMutation { record, operation, no_op } = accepted;
         let name = record.name.clone();
@@ -71,22 +74,24 @@ impl RegistryState {
         }
         self.pending.insert(operation.id.clone(), operation);
         self.collection += 1;
-        // Refresh the observation so that it carries the new revision.
+        // Record the stream's observed state again, so that it carries the declaration's new revision.
         match self.observed.get(&name).cloned() {
-            // A failed state keeps its old revision, or it would look like a failure of the new operation.
-            Some(StreamObservation {
+            // A failed stream's status keeps its old revision number, or clients would take it for a failure of the new
+            // operation.
+            Some(StreamStatusSnapshot {
                 state: ObservedStreamState::TransitionFailed | ObservedStreamState::RecoveryFailed,
                 ..
             }) => {}
             Some(previous) => {
-                let admission = StreamAdmission { read: previous.read_admission, write: previous.write_admission };
+                let admission =
+                    StreamReadWriteAccess { read: previous.read_admission, write: previous.write_admission };
                 self.observe(&name, previous.state, previous.generation, Some(admission), previous.children_ready);
             }
             None => self.observe(&name, ObservedStreamState::Unknown, None, None, children_ready),
         }
     }
 
-    /// Stores an updated record and the new status of its operation.
+    /// Updates a stream's registry record in memory, and the status of its control operation if one is given.
     pub(super) fn update(&mut self, record: RegistryRecord, operation: Option<ControlOperation>) {
         self.records.insert(record.name.clone(), record);
         if let Some(operation) = operation {
@@ -110,12 +115,12 @@ impl RegistryState {
         name: &str,
         state: ObservedStreamState,
         generation: Option<u64>,
-        admission: Option<StreamAdmission>,
+        admission: Option<StreamReadWriteAccess>,
         children_ready: bool,
     ) {
         let revision = self.records.get(name).map_or(0, |record| record.revision);
-        let admission = admission.unwrap_or(StreamAdmission { read: false, write: false });
-        let observed = StreamObservation {
+        let admission = admission.unwrap_or(StreamReadWriteAccess { read: false, write: false });
+        let observed = StreamStatusSnapshot {
             state,
             generation,
             revision,

@@ -87,7 +87,7 @@ pub(crate) struct RegistryContents {
     pub records: Vec<RegistryRecord>,
     /// Pending operations in acceptance order.
     pub pending: Vec<ControlOperation>,
-    /// Revision of the collection, incremented by every accepted change to any stream.
+    /// Version of the list of declared streams, incremented by every accepted change to any of them.
     pub collection: u64,
 }
 
@@ -268,7 +268,7 @@ impl RegistryStore {
         self.transact(write).map_err(|source| RegistryError::Sql { action: "store a mutation", path, source })
     }
 
-    /// Stores an updated record and the new status of its operation.
+    /// Writes a stream's registry record to the database, with the new status of its control operation if one is given.
     ///
     /// # Errors
     /// Fails on an SQLite error, and the transaction is rolled back.
@@ -300,7 +300,8 @@ impl RegistryStore {
     /// Overwrites the WAL frames of a failed commit, which the next start could otherwise recover as committed. Returns
     /// true on success.
     pub(crate) fn overwrite_failed_commit(&mut self) -> bool {
-        // This pragma writes its page even if the value is unchanged.
+        // `PRAGMA user_version` writes a page to the WAL even if the value is unchanged, which overwrites the failed
+        // commit's frames.
         self.connection.pragma_update(None, "user_version", FORMAT_VERSION).is_ok()
     }
 
@@ -317,8 +318,8 @@ fn connect(path: &Path, open: fn(&Path) -> rusqlite::Result<Connection>) -> Resu
     let fail = |source| RegistryError::Sql { action: "open the database", path: path.to_owned(), source };
     let connection = open(path).map_err(fail)?;
     connection.busy_timeout(Duration::from_secs(2)).map_err(fail)?;
-    // No checkpoint on close until `enable_durable_writes`: if the file is rejected, its WAL belongs to the database
-    // that will be restored.
+    // Disable SQLite's checkpoint on close until the file has been validated. If it is rejected, its WAL must stay
+    // intact for the database that the operator will restore.
     keep_wal_on_close(&connection, true).map_err(fail)?;
     Ok(connection)
 }
@@ -361,7 +362,7 @@ fn open_offline(path: &Path) -> Result<Option<Connection>, RegistryError> {
     if read_format_version(&connection, path)? == 0 {
         return Ok(None);
     }
-    // Needed even for reads, because the last connection to close checkpoints the WAL.
+    // Enable synced writes even for read-only use, because SQLite checkpoints the WAL when the last connection closes.
     enable_durable_writes(&connection, path)?;
     Ok(Some(connection))
 }
@@ -423,8 +424,8 @@ pub fn undeclare_stream(root: &Path, stream: &str) -> Result<bool, RegistryError
     let outcome = store.transact(|transaction| {
         existed = transaction.execute("DELETE FROM streams WHERE name = ?1", [stream])? > 0;
         if existed {
-            // Drop the receipts too, or repeating the declaration with the same key would be acknowledged without
-            // effect.
+            // Delete the stream's idempotency receipts too, or declaring it again with the same key would be
+            // acknowledged without effect.
             transaction.execute("DELETE FROM operations WHERE name = ?1", [stream])?;
             transaction.execute("UPDATE broker SET collection = collection + 1", [])?;
         }

@@ -5,7 +5,7 @@ use streamcast_proto::check_durable_name;
 use streamcast_proto::json::JsonValue;
 
 use super::api_error::ControlApiError;
-use super::definition::{DefinitionRules, StreamDefinition, json_member};
+use super::definition::{StreamDeclarationConstraints, StreamDefinition, json_member};
 use super::record::{
     ControlOperation, DesiredStreamState, ObservedStreamState, OperationKind, OperationStatus, RegistryRecord,
 };
@@ -31,9 +31,9 @@ pub(crate) struct StreamMutation<'a> {
 
 /// Snapshot of the registry state against which a mutation is validated.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct MutationContext<'a> {
+pub(crate) struct MutationValidationContext<'a> {
     /// Storage profiles and size limit from the configuration.
-    pub rules: &'a DefinitionRules,
+    pub rules: &'a StreamDeclarationConstraints,
     /// True if the stream may not be recreated, migrated or retired.
     pub has_history_guard: bool,
     /// The stream's record, if it is declared.
@@ -42,7 +42,7 @@ pub(crate) struct MutationContext<'a> {
     pub pending: Option<&'a ControlOperation>,
     /// The stream's last observed state.
     pub state: ObservedStreamState,
-    /// Number of other streams with a pending operation, excluding old failures.
+    /// Number of other streams with a pending control operation, not counting operations that failed long ago.
     pub others_pending: usize,
     /// Maximum number of streams with a pending operation.
     pub max_pending: usize,
@@ -67,7 +67,7 @@ pub(crate) struct AcceptedMutation {
 /// The error of the first check that fails.
 pub(crate) fn validate_mutation(
     mutation: StreamMutation<'_>,
-    context: MutationContext<'_>,
+    context: MutationValidationContext<'_>,
     operation_id: String,
 ) -> Result<AcceptedMutation, ControlApiError> {
     if context.closing {
@@ -104,7 +104,10 @@ pub(crate) fn validate_mutation(
     Ok(AcceptedMutation { record, operation, no_op })
 }
 
-fn create(mutation: StreamMutation<'_>, context: MutationContext<'_>) -> Result<RegistryRecord, ControlApiError> {
+fn create(
+    mutation: StreamMutation<'_>,
+    context: MutationValidationContext<'_>,
+) -> Result<RegistryRecord, ControlApiError> {
     if mutation.kind != OperationKind::Definition {
         return Err(ControlApiError::UnknownStream);
     }
@@ -127,7 +130,7 @@ fn create(mutation: StreamMutation<'_>, context: MutationContext<'_>) -> Result<
 
 fn update(
     mutation: StreamMutation<'_>,
-    context: MutationContext<'_>,
+    context: MutationValidationContext<'_>,
     mut record: RegistryRecord,
 ) -> Result<RegistryRecord, ControlApiError> {
     match (mutation.if_match, mutation.if_none_match) {
@@ -140,7 +143,8 @@ fn update(
         let is_retry = pending.status == OperationStatus::Failed
             && pending.kind == mutation.kind
             && same_text(&pending.target, mutation.body);
-        // Exception: after its profile has changed no retry can succeed, so the stream may be declared again.
+        // If the stream's storage profile has changed, retrying the failed operation cannot succeed, so a new
+        // declaration is allowed too.
         let redeclares = pending.status == OperationStatus::Failed
             && pending.kind == OperationKind::DesiredStreamState
             && mutation.kind == OperationKind::Definition
@@ -149,7 +153,7 @@ fn update(
             return Err(ControlApiError::TransitionPending);
         }
         if is_retry {
-            // A retry adopts the current revision of the profile.
+            // A retried operation uses the current revision of the stream's storage profile.
             record.profile_revision = profile_revision(&record.definition, context)?;
         }
     }
@@ -164,7 +168,7 @@ fn update(
 
 fn define(
     mutation: StreamMutation<'_>,
-    context: MutationContext<'_>,
+    context: MutationValidationContext<'_>,
     record: &mut RegistryRecord,
 ) -> Result<(), ControlApiError> {
     let definition = read_definition(mutation, context)?;
@@ -187,7 +191,7 @@ fn define(
 
 fn parse_desired(
     mutation: StreamMutation<'_>,
-    context: MutationContext<'_>,
+    context: MutationValidationContext<'_>,
     record: &RegistryRecord,
 ) -> Result<DesiredStreamState, ControlApiError> {
     let desired = match mutation.body {
@@ -212,7 +216,7 @@ fn parse_desired(
 
 fn migrate(
     mutation: StreamMutation<'_>,
-    context: MutationContext<'_>,
+    context: MutationValidationContext<'_>,
     record: &RegistryRecord,
 ) -> Result<(), ControlApiError> {
     if context.has_history_guard {
@@ -239,12 +243,16 @@ fn migrate(
     record.definition.migrated(schema, sort_by, context.rules).map(drop)
 }
 
-fn check_schema_depth(mutation: StreamMutation<'_>, context: MutationContext<'_>) -> Result<(), ControlApiError> {
-    // Check only new schemas: a redeclaration keeps its schema, and a failed migration must stay retryable.
+fn check_schema_depth(
+    mutation: StreamMutation<'_>,
+    context: MutationValidationContext<'_>,
+) -> Result<(), ControlApiError> {
+    // Apply the nesting limit only to new schemas: a redeclaration keeps its schema, and a failed migration must stay
+    // retryable.
     let is_new = context.record.is_none() || (mutation.kind == OperationKind::Migration && context.pending.is_none());
     let levels = json_member(mutation.body, "schema").filter(|_| is_new).map_or(0, JsonValue::depth);
     if levels > MAX_SCHEMA_DEPTH {
-        // Log the reason, because the error response cannot carry one.
+        // Log why the schema was rejected, because the error response carries only a code.
         tracing::warn!(
             stream = mutation.name,
             levels,
@@ -257,16 +265,21 @@ fn check_schema_depth(mutation: StreamMutation<'_>, context: MutationContext<'_>
 
 fn read_definition(
     mutation: StreamMutation<'_>,
-    context: MutationContext<'_>,
+    context: MutationValidationContext<'_>,
 ) -> Result<StreamDefinition, ControlApiError> {
     let definition = StreamDefinition::parse(mutation.body, context.rules)?;
-    if context.has_history_guard && definition.initialization != super::definition::InitializationMode::OpenExisting {
+    if context.has_history_guard
+        && definition.initialization != super::definition::StreamInitializationMode::OpenExisting
+    {
         return Err(ControlApiError::HistoryPrefixProtected);
     }
     Ok(definition)
 }
 
-fn profile_revision(definition: &StreamDefinition, context: MutationContext<'_>) -> Result<String, ControlApiError> {
+fn profile_revision(
+    definition: &StreamDefinition,
+    context: MutationValidationContext<'_>,
+) -> Result<String, ControlApiError> {
     let profile = context.rules.profiles.get(&definition.storage_profile).ok_or(ControlApiError::InvalidDeclaration)?;
     Ok(profile.revision.clone())
 }

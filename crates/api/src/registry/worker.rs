@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use streamcast_proto::{ErrorExt as _, is_s3_uri};
 
 use super::error::RegistryError;
-use super::handle::RegistryShared;
+use super::handle::StreamRegistryInner;
 use super::record::{
     ControlOperation, DesiredStreamState, ObservedStreamState, OperationKind, OperationStatus, RegistryRecord,
 };
@@ -21,7 +21,7 @@ use super::validate::revision_etag;
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Startup recovery: runs the pending operations, then brings all other streams to their desired state.
-pub(super) fn recover(shared: &Arc<RegistryShared>, runtime: &Arc<dyn StreamRuntime>) {
+pub(super) fn recover(shared: &Arc<StreamRegistryInner>, runtime: &Arc<dyn StreamRuntime>) {
     let runner = OperationRunner { shared, runtime: &**runtime, booting: true };
     let pending: Vec<_> = shared.queue().waiting.drain(..).collect();
     let mut deferred = HashSet::new();
@@ -30,8 +30,8 @@ pub(super) fn recover(shared: &Arc<RegistryShared>, runtime: &Arc<dyn StreamRunt
             runner.run(&id);
             continue;
         };
-        // The bucket may be unreachable and no client is admitted until recovery ends, so leave this operation to the
-        // worker.
+        // This operation needs the object store, which may be unreachable. No client is admitted until startup recovery
+        // ends, so defer the operation to the worker thread.
         runtime.hold(std::slice::from_ref(&operation.name));
         if operation.status == OperationStatus::Failed {
             runner.observe(&operation.name, ObservedStreamState::TransitionFailed, None);
@@ -57,7 +57,7 @@ pub(super) fn recover(shared: &Arc<RegistryShared>, runtime: &Arc<dyn StreamRunt
 
 /// Starts the worker thread, which calls `init_thread` first and holds the result until it exits.
 pub(super) fn start<Guard>(
-    shared: Arc<RegistryShared>,
+    shared: Arc<StreamRegistryInner>,
     runtime: Arc<dyn StreamRuntime>,
     init_thread: impl FnOnce() -> Guard + Send + 'static,
 ) -> Result<(), RegistryError> {
@@ -79,7 +79,7 @@ pub(super) fn start<Guard>(
 
 /// Runs all queued operations on the current thread.
 #[cfg(test)]
-pub(super) fn run_queued(shared: &RegistryShared, runtime: &dyn StreamRuntime) {
+pub(super) fn run_queued(shared: &StreamRegistryInner, runtime: &dyn StreamRuntime) {
     loop {
         let Some((id, _)) = shared.queue().waiting.pop_front() else { return };
         OperationRunner { shared, runtime, booting: false }.run(&id);
@@ -87,7 +87,7 @@ pub(super) fn run_queued(shared: &RegistryShared, runtime: &dyn StreamRuntime) {
 }
 
 /// Marks the worker as exited on drop, including after a panic.
-struct WorkerExitGuard<'a>(&'a RegistryShared);
+struct WorkerExitGuard<'a>(&'a StreamRegistryInner);
 
 impl Drop for WorkerExitGuard<'_> {
     fn drop(&mut self) {
@@ -99,7 +99,7 @@ impl Drop for WorkerExitGuard<'_> {
 }
 
 /// Blocks until an operation is due and returns its id, retrying deferred writes meanwhile. Returns `None` at shutdown.
-fn next(shared: &RegistryShared) -> Option<String> {
+fn next(shared: &StreamRegistryInner) -> Option<String> {
     let mut queue = shared.queue();
     loop {
         if std::mem::take(&mut queue.needs_wal_overwrite) {
@@ -111,7 +111,7 @@ fn next(shared: &RegistryShared) -> Option<String> {
         if !queue.unpersisted.is_empty() {
             let mut unpersisted = std::mem::take(&mut queue.unpersisted);
             drop(queue);
-            // Stop at the first write that fails.
+            // Retry the registry writes that failed during startup, stopping at the first one that fails again.
             while unpersisted.pop_if(|operation| persist_deferred(shared, operation)).is_some() {}
             queue = shared.queue();
             queue.unpersisted = unpersisted;
@@ -131,7 +131,7 @@ fn next(shared: &RegistryShared) -> Option<String> {
 
 /// Stores the result of an operation that could not be written during startup, with the stream's current record.
 /// Returns false if the write fails.
-fn persist_deferred(shared: &RegistryShared, operation: &ControlOperation) -> bool {
+fn persist_deferred(shared: &StreamRegistryInner, operation: &ControlOperation) -> bool {
     let Some(mut store) = shared.store() else { return true };
     let record = shared.state().records.get(&operation.name).cloned();
     record.is_none_or(|record| store.update(&record, Some(operation)).is_ok())
@@ -139,7 +139,7 @@ fn persist_deferred(shared: &RegistryShared, operation: &ControlOperation) -> bo
 
 /// Carries out control operations by calling the broker's [`StreamRuntime`].
 struct OperationRunner<'a> {
-    shared: &'a RegistryShared,
+    shared: &'a StreamRegistryInner,
     runtime: &'a dyn StreamRuntime,
     /// True during startup recovery, when maintenance may not be running yet.
     booting: bool,
@@ -153,7 +153,7 @@ impl OperationRunner<'_> {
         Some((operation.clone(), state.records.get(&operation.name)?.clone()))
     }
 
-    /// Returns the pending operation `id` if running it could block on a bucket.
+    /// Returns the pending control operation `id` if running it could block on the object store.
     fn needing_bucket(&self, id: &str) -> Option<ControlOperation> {
         let (operation, record) = self.pending(id)?;
         let published = self.shared.profile(&record).ok()?.published.as_deref();
@@ -163,15 +163,17 @@ impl OperationRunner<'_> {
     }
 
     fn run(&self, id: &str) {
-        // Take the store lock, because a concurrent mutation may be replacing a failed operation.
+        // Lock the registry database, because a concurrent request may be replacing this stream's failed operation.
         let store_lock = self.shared.store();
         let Some((mut operation, mut record)) = self.pending(id) else { return };
-        // `Running` is not persisted: after a crash, started and queued operations are both run from the beginning.
+        // The `Running` status is kept only in memory: after a crash, started and queued operations are both run from
+        // the beginning.
         operation.status = OperationStatus::Running;
         self.shared.state().update(record.clone(), Some(operation.clone()));
         drop(store_lock);
         self.runtime.hold(std::slice::from_ref(&record.name));
-        // A redeclaration may have replaced a failed stop, which then has to be completed.
+        // If a new declaration replaced a failed stop operation, the stream is not fully stopped yet and the stop has
+        // to be completed.
         let was_stopped = self.shared.state().observed_state(&record.name) == ObservedStreamState::Stopped;
         let outcome = match operation.kind {
             OperationKind::Migration => self.migrate(&mut record, &operation),
@@ -201,8 +203,8 @@ impl OperationRunner<'_> {
         self.persist(&record, Some(&operation));
     }
 
-    /// Releases the name of an unserved stream, so that its clients get 4404 and stop reconnecting. The name stays held
-    /// if the stream only lacks its storage profile.
+    /// Decides how connections to an unserved stream are closed: with code 4404, which stops clients from reconnecting,
+    /// or with the retryable 1001 if only its storage profile is missing.
     fn update_hold(&self, record: &RegistryRecord) {
         if record.desired != DesiredStreamState::Stopped && self.shared.profile(record).is_err() {
             self.runtime.hold(std::slice::from_ref(&record.name));
@@ -214,8 +216,8 @@ impl OperationRunner<'_> {
     fn stop(&self, record: &mut RegistryRecord) -> Result<(), TransitionError> {
         if record.stream_id.is_some() && self.runtime.admission(&record.name).is_none() {
             self.observe(&record.name, ObservedStreamState::Stopping, None);
-            // Do not fail the operation: a stream must be stoppable even without its bucket, since only a stopped
-            // stream can be redeclared.
+            // Only log a failure to write the last rows to the Iceberg table. A stream must be stoppable while its
+            // bucket is unreachable, since only a stopped stream can be redeclared.
             if let Err(error) = self.stream_spec(record).and_then(|stream| self.runtime.finish_stop(&stream)) {
                 tracing::warn!(stream = record.name, %error, "cannot publish the last rows of a stopped stream; they are published when it is \
                      served again");
@@ -238,7 +240,8 @@ impl OperationRunner<'_> {
         self.ensure_stopped(record)?;
         match record.desired {
             DesiredStreamState::Stopped => {
-                // A bound stream must exist even while stopped, because a lost stream is never recreated.
+                // If the registry has recorded a UUID for the stream, check that the stream still exists even while
+                // stopped, because a lost stream is never recreated.
                 match self.stream_spec(record) {
                     stream if record.stream_id.is_some() => self.runtime.verify(&stream?)?,
                     Err(error) => tracing::warn!(stream = record.name, %error, "declared stream is unavailable"),
@@ -250,7 +253,8 @@ impl OperationRunner<'_> {
             DesiredStreamState::Serving => self.observe(&record.name, ObservedStreamState::Starting, None),
             DesiredStreamState::Retired => {
                 self.observe(&record.name, ObservedStreamState::Retiring, None);
-                // Startup must not wait for a bucket. Whatever the bucket lacks is written later.
+                // At startup, skip retiring a stream that is already retired locally, to avoid waiting for the object
+                // store. Any missing upload happens later.
                 if !(self.booting && self.runtime.is_retired(&record.name)) {
                     self.runtime.retire(&self.stream_spec(record)?)?;
                 }
@@ -295,7 +299,7 @@ impl OperationRunner<'_> {
             profile: profile.clone(),
             stream_id: record.stream_id.clone(),
             create: record.stream_id.is_none()
-                && record.definition.initialization == super::definition::InitializationMode::CreateIfAbsent,
+                && record.definition.initialization == super::definition::StreamInitializationMode::CreateIfAbsent,
             retired: record.desired == DesiredStreamState::Retired,
             guard: self.shared.settings.history_guards.get(&record.name).cloned(),
         })
@@ -308,20 +312,20 @@ impl OperationRunner<'_> {
         self.shared.state().observe(name, state, generation, admission, children_ready);
     }
 
-    /// Writes the record and operation to the database, retrying until that succeeds. Returns false if the broker shuts
-    /// down first.
+    /// Writes a stream's record and its operation's status to the registry database, retrying until that succeeds.
+    /// Returns false if the broker shuts down first.
     fn persist(&self, record: &RegistryRecord, operation: Option<&ControlOperation>) -> bool {
         let mut is_logged = false;
         loop {
-            // The worker runs only if the registry has a store.
+            // The database is always present here, because a disabled registry has no worker thread.
             let Some(mut store) = self.shared.store() else { return false };
             match store.update(record, operation) {
                 Ok(()) => {
                     self.shared.state().update(record.clone(), operation.cloned());
                     return true;
                 }
-                // Do not delay startup for a failing disk. The worker retries the write, or the next start repeats the
-                // operation.
+                // Do not delay startup for a failing disk. The worker thread retries this registry write, or the next
+                // start repeats the operation.
                 Err(error) if self.booting => {
                     tracing::error!(error = %error.coded(), "cannot store operation progress, will retry after startup");
                     drop(store);

@@ -71,7 +71,7 @@ impl AuthFixture {
     }
 
     /// Makes a non-blocking authentication attempt as user `ann` from `peer`.
-    fn guess(&self, password: &str, peer: &str) -> FastAuthResult {
+    fn guess(&self, password: &str, peer: &str) -> NonBlockingAuthResult {
         let header = basic("ann", password);
         let fields = [("authorization", header.as_bytes())];
         self.authenticator.try_authenticate(&AuthRequestHead::new("GET", b"/r", fields.into_iter(), peer.parse().ok()))
@@ -91,7 +91,7 @@ impl AuthFixture {
             .map(|number| {
                 let other = [("authorization", basic("ann", &format!("guess {number}")))];
                 let head = AuthRequestHead::new("GET", b"/r", other.iter().map(|(n, v)| (*n, v.as_bytes())), None);
-                let FastAuthResult::NeedsVerification(check) = self.authenticator.try_authenticate(&head) else {
+                let NonBlockingAuthResult::NeedsVerification(check) = self.authenticator.try_authenticate(&head) else {
                     panic!("already cached")
                 };
                 let (release, held) = std::sync::mpsc::channel::<()>();
@@ -133,13 +133,13 @@ fn verified_passwords_are_cached() {
     let fixture = fixture("");
     let head_fields = [("authorization", basic("ann", "pw"))];
     let head = || AuthRequestHead::new("GET", b"/r", head_fields.iter().map(|(n, v)| (*n, v.as_bytes())), None);
-    let FastAuthResult::NeedsVerification(check) = fixture.authenticator.try_authenticate(&head()) else {
+    let NonBlockingAuthResult::NeedsVerification(check) = fixture.authenticator.try_authenticate(&head()) else {
         panic!("already cached")
     };
     let (sender, receiver) = std::sync::mpsc::channel();
     assert!(fixture.authenticator.verify(check, move || sender.send(()).unwrap()));
     receiver.recv_timeout(Duration::from_secs(60)).unwrap();
-    let FastAuthResult::Authenticated(ann) = fixture.authenticator.try_authenticate(&head()) else {
+    let NonBlockingAuthResult::Authenticated(ann) = fixture.authenticator.try_authenticate(&head()) else {
         panic!("not cached")
     };
     assert_eq!(ann.name(), "ann");
@@ -213,7 +213,7 @@ fn failures_count_even_if_the_client_does_not_wait() {
         let fields = [("authorization", basic("ann", &format!("guess {number}")))];
         let peer = "10.0.0.1".parse().ok();
         let head = AuthRequestHead::new("GET", b"/r", fields.iter().map(|(n, v)| (*n, v.as_bytes())), peer);
-        let FastAuthResult::NeedsVerification(check) = fixture.authenticator.try_authenticate(&head) else {
+        let NonBlockingAuthResult::NeedsVerification(check) = fixture.authenticator.try_authenticate(&head) else {
             panic!("already cached")
         };
         let (sender, receiver) = std::sync::mpsc::channel();
@@ -267,7 +267,7 @@ fn api_keys_work_as_bearer_and_basic_until_revoked() {
         panic!("refused")
     };
     assert_eq!(ops.grants(), &GrantSet::all());
-    let grant = SessionGrant { principal: ops, action: AuthAction::DataRead, stream: "r".to_owned() };
+    let grant = WebSocketAuthorization { principal: ops, action: AuthAction::DataRead, stream: "r".to_owned() };
     assert!(fixture.authenticator.revalidate(&grant).is_some());
     let mut file = ApiKeyFile::load(&path).unwrap();
     let in_an_hour = crate::api_key::unix_seconds(SystemTime::now()) + 3600;
@@ -289,7 +289,7 @@ fn failed_reload_keeps_the_old_policy() {
     let fixture = fixture("");
     let generation = fixture.authenticator.generation();
     let AuthOutcome::Principal(ann) = fixture.authenticate(&basic("ann", "pw"), "") else { panic!("refused") };
-    let grant = SessionGrant { principal: ann, action: AuthAction::DataRead, stream: "r".to_owned() };
+    let grant = WebSocketAuthorization { principal: ann, action: AuthAction::DataRead, stream: "r".to_owned() };
     let path = fixture.directory.path().join("policy.toml");
     std::fs::write(&path, "[[principal]]\nname = 7").unwrap();
     assert!(fixture.authenticator.reload().unwrap_err().to_string().contains("policy.toml: line 2"));
@@ -314,7 +314,7 @@ fn ticket_authenticates_as_its_principal_once() {
     let ticket = fixture.authenticator.issue_ticket(&ann).unwrap();
     let target = format!("/r?ticket={ticket}");
     let head = AuthRequestHead::new("GET", target.as_bytes(), [].into_iter(), None);
-    assert!(matches!(fixture.authenticator.try_authenticate(&head), FastAuthResult::NeedsSlowPath));
+    assert!(matches!(fixture.authenticator.try_authenticate(&head), NonBlockingAuthResult::NeedsSlowPath));
     assert_eq!(fixture.redeem(&ticket, false), BAD_CREDENTIALS, "tickets are only for WebSockets");
     assert_eq!(fixture.name(fixture.redeem(&ticket, true)), "ann");
     assert_eq!(fixture.redeem(&ticket, true), BAD_CREDENTIALS);
@@ -367,7 +367,7 @@ fn jwks_fetch_delays_tokens_but_not_passwords() {
     let tokens: Vec<String> = (0..12).map(|number| token(&number.to_string())).collect();
     for token in &tokens {
         let fields = [("authorization", token.as_bytes())];
-        let FastAuthResult::NeedsVerification(check) =
+        let NonBlockingAuthResult::NeedsVerification(check) =
             fixture.authenticator.try_authenticate(&AuthRequestHead::new("GET", b"/r", fields.into_iter(), None))
         else {
             panic!("already cached")
@@ -393,15 +393,18 @@ fn cached_password_queues_behind_pending_guesses() {
         assert_eq!(fixture.name(fixture.authenticate(&basic("ann", "pw"), "10.0.0.1")), "ann");
         let busy = fixture.block_workers();
         for number in 0..guesses {
-            if let FastAuthResult::NeedsVerification(check) = fixture.guess(&number.to_string(), "10.0.0.9") {
+            if let NonBlockingAuthResult::NeedsVerification(check) = fixture.guess(&number.to_string(), "10.0.0.9") {
                 let _ = fixture.authenticator.verify(check, || ());
             }
         }
         assert!(
-            matches!(fixture.guess("pw", "10.0.0.1"), FastAuthResult::Authenticated(_)),
+            matches!(fixture.guess("pw", "10.0.0.1"), NonBlockingAuthResult::Authenticated(_)),
             "other addresses are not queued"
         );
-        assert_eq!(matches!(fixture.guess("pw", "10.0.0.9"), FastAuthResult::Authenticated(_)), expected == "ann");
+        assert_eq!(
+            matches!(fixture.guess("pw", "10.0.0.9"), NonBlockingAuthResult::Authenticated(_)),
+            expected == "ann"
+        );
         drop(busy);
         let found = match fixture.authenticate(&basic("ann", "pw"), "10.0.0.9") {
             AuthOutcome::Refused(AuthRejection::TooManyFailures) => "blocked".to_owned(),
@@ -418,7 +421,7 @@ fn shared_verifications_count_against_each_address() {
     let (busy, (sender, receiver)) = (fixture.block_workers(), std::sync::mpsc::channel());
     for (peer, guesses) in [("10.0.0.8", 0..30), ("10.0.0.9", 10..30)] {
         for number in guesses {
-            let (FastAuthResult::NeedsVerification(check), sender) =
+            let (NonBlockingAuthResult::NeedsVerification(check), sender) =
                 (fixture.guess(&number.to_string(), peer), sender.clone())
             else {
                 panic!("known")
@@ -427,7 +430,7 @@ fn shared_verifications_count_against_each_address() {
         }
     }
     assert!(
-        matches!(fixture.guess("pw", "10.0.0.9"), FastAuthResult::NeedsVerification(_)),
+        matches!(fixture.guess("pw", "10.0.0.9"), NonBlockingAuthResult::NeedsVerification(_)),
         "the correct password overtook pending guesses"
     );
     drop((busy, sender));
@@ -440,7 +443,8 @@ fn correct_guess_cannot_join_another_clients_verification() {
     let fixture = fixture("");
     let (busy, (sender, receiver)) = (fixture.block_workers(), std::sync::mpsc::channel());
     let request = |password: &str, peer: &'static str| {
-        let (FastAuthResult::NeedsVerification(check), sender) = (fixture.guess(password, peer), sender.clone()) else {
+        let (NonBlockingAuthResult::NeedsVerification(check), sender) = (fixture.guess(password, peer), sender.clone())
+        else {
             panic!("known")
         };
         let done: VerificationCallback =
@@ -466,14 +470,14 @@ fn pending_attempts_do_not_block_and_verified_requests_do_not_requeue() {
     assert_eq!(fixture.name(fixture.authenticate(&basic("ann", "pw"), "10.0.0.9")), "ann");
     let _busy = fixture.block_workers();
     for number in 0..600 {
-        let FastAuthResult::NeedsVerification(check) = attempt(&number.to_string(), false) else {
+        let NonBlockingAuthResult::NeedsVerification(check) = attempt(&number.to_string(), false) else {
             panic!("blocked before any verification")
         };
         let _ = fixture.authenticator.verify(check, || ());
     }
     assert!(matches!(
         (attempt("pw", false), attempt("pw", true)),
-        (FastAuthResult::NeedsVerification(_), FastAuthResult::Authenticated(_))
+        (NonBlockingAuthResult::NeedsVerification(_), NonBlockingAuthResult::Authenticated(_))
     ));
 }
 
@@ -512,7 +516,8 @@ fn token_grants_follow_policy_reloads() {
     fixture.reload_with(&with_issuer(&format!("grants = {{ \"data.read\" = \"r\" }}\n{}", role("desk", "q"))));
     let AuthOutcome::Principal(ann) = fixture.authenticate(&token("ann"), "") else { panic!("refused") };
     let holds = |stream: &str| {
-        let grant = SessionGrant { principal: ann.clone(), action: AuthAction::DataRead, stream: stream.to_owned() };
+        let grant =
+            WebSocketAuthorization { principal: ann.clone(), action: AuthAction::DataRead, stream: stream.to_owned() };
         fixture.authenticator.revalidate(&grant).is_some()
     };
     assert_eq!(["r", "q", "p"].map(holds), [true, true, false]);
@@ -553,7 +558,7 @@ fn control_without_a_policy_is_loopback_only_and_opt_in() {
     let host = [("host", &b"localhost:8765"[..])];
     let head = |peer: &str| AuthRequestHead::new("PUT", b"/control/v1", host.into_iter(), peer.parse().ok());
     let allowed = |authenticator: &Authenticator, peer: &str| match authenticator.try_authenticate(&head(peer)) {
-        FastAuthResult::Authenticated(principal) => {
+        NonBlockingAuthResult::Authenticated(principal) => {
             principal.allows(AuthAction::ControlMutate, AuthResource::Collection)
         }
         _ => panic!("unexpected request for credentials"),

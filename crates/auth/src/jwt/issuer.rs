@@ -6,7 +6,7 @@ use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Validation, decode};
 use serde_json::{Map, Value};
 
-use super::jwks::{ALGORITHMS, JwksCache, VerificationKey};
+use super::jwks::{ALGORITHMS, JwksCache, JwtVerificationKey};
 use super::unverified::{self, JwtHeader};
 use crate::policy::file::{GrantError, IssuerConfig};
 use crate::policy::grants::GrantSet;
@@ -80,7 +80,7 @@ impl JwtIssuer {
         if header.crit.is_some() {
             return Err(CredentialError::Invalid);
         }
-        let is_candidate = |key: &VerificationKey| {
+        let is_candidate = |key: &JwtVerificationKey| {
             header.kid.as_ref().is_none_or(|id| key.id.as_ref() == Some(id)) && key.supports(name, algorithm)
         };
         let mut keys = self.jwks.keys();
@@ -106,7 +106,8 @@ impl JwtIssuer {
         for key in keys.iter().filter(|key| is_candidate(key)) {
             match decode::<Map<String, Value>>(token, &key.key, &validation) {
                 Ok(found) => return self.principal(&found.claims).ok_or(CredentialError::Invalid),
-                // jsonwebtoken validates claims only after the signature, so this token is authentic.
+                // jsonwebtoken checks expiry and audience only after the signature, so a JWT with one of these errors
+                // is authentic.
                 Err(error) if matches!(error.kind(), ErrorKind::ExpiredSignature | ErrorKind::InvalidAudience) => {
                     return Err(CredentialError::Expired);
                 }

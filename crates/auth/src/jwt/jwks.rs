@@ -46,7 +46,7 @@ pub(crate) struct JwksCache {
 
 #[derive(Default)]
 struct JwksState {
-    keys: Arc<Vec<VerificationKey>>,
+    keys: Arc<Vec<JwtVerificationKey>>,
     last_refresh: Option<Instant>,
     /// Duration of the last JWKS refresh.
     last_duration: Duration,
@@ -55,7 +55,7 @@ struct JwksState {
 }
 
 /// A public key from a JWKS that can verify JWT signatures.
-pub(crate) struct VerificationKey {
+pub(crate) struct JwtVerificationKey {
     /// Key id (`kid`).
     pub id: Option<String>,
     /// Algorithm that the JWK restricts the key to (`alg`), if any.
@@ -64,7 +64,7 @@ pub(crate) struct VerificationKey {
     pub key: DecodingKey,
 }
 
-impl VerificationKey {
+impl JwtVerificationKey {
     /// Returns whether the key may verify signatures made with `algorithm`, whose `alg` name is `name`.
     pub(crate) fn supports(&self, name: &str, algorithm: Algorithm) -> bool {
         self.algorithm.as_deref().is_none_or(|only| only == name) && self.key.family() == algorithm.family()
@@ -87,11 +87,12 @@ impl JwksCache {
     }
 
     /// Returns the currently cached keys.
-    pub(crate) fn keys(&self) -> Arc<Vec<VerificationKey>> {
+    pub(crate) fn keys(&self) -> Arc<Vec<JwtVerificationKey>> {
         Arc::clone(&self.state.lock().unwrap_or_else(PoisonError::into_inner).keys)
     }
 
-    /// Copies the keys of `other`, the previous policy's cache, if both have the same source.
+    /// Copies the JWT signing keys that `other` cached before a policy reload, if both caches use the same JWKS file or
+    /// URL.
     pub(crate) fn inherit_keys(&self, other: &Self) {
         if self.source == other.source {
             self.state.lock().unwrap_or_else(PoisonError::into_inner).keys = other.keys();
@@ -154,11 +155,12 @@ impl JwksCache {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         (state.last_duration, state.has_failed) = (started.elapsed(), found.is_err());
         match found {
-            Ok(keys) if keys.iter().any(VerificationKey::is_usable) => {
+            Ok(keys) if keys.iter().any(JwtVerificationKey::is_usable) => {
                 (state.keys, state.log_limiter) = (Arc::new(keys), LogRateLimiter::default());
             }
             Ok(keys) => {
-                // The new set has no usable key, but it still revokes the previous keys.
+                // The new JWKS has no usable key. It still replaces the cached keys, because the issuer has revoked
+                // those.
                 state.keys = Arc::new(keys);
                 if state.log_limiter.is_due(now) {
                     drop(state);
@@ -170,7 +172,7 @@ impl JwksCache {
                 }
             }
             Err(error) if state.log_limiter.is_due(now) => {
-                // Logging can block, so release the lock that token verification needs.
+                // Logging can block, so first release the JWKS cache's lock, which JWT verification needs.
                 drop(state);
                 tracing::warn!(%error, "cannot load a token issuer's JWKS; keeping the cached keys")
             }
@@ -191,7 +193,7 @@ impl JwksCache {
 }
 
 /// Parses a JWKS and returns its signature keys, skipping all other keys.
-fn parse(text: &str) -> Result<Vec<VerificationKey>, String> {
+fn parse(text: &str) -> Result<Vec<JwtVerificationKey>, String> {
     let set: serde_json::Value = json::deserialize(text).map_err(|error| format!("invalid JWKS: {error}"))?;
     let listed = set.get("keys").and_then(|keys| keys.as_array()).ok_or("invalid JWKS: missing `keys` array")?;
     if listed.len() > MAX_KEYS {
@@ -203,14 +205,14 @@ fn parse(text: &str) -> Result<Vec<VerificationKey>, String> {
     Ok(set.keys.iter().filter_map(verification_key).collect())
 }
 
-fn verification_key(key: &Jwk) -> Option<VerificationKey> {
+fn verification_key(key: &Jwk) -> Option<JwtVerificationKey> {
     let signs = key.common.public_key_use.as_ref().is_none_or(|purpose| *purpose == PublicKeyUse::Signature);
     let algorithm = key.common.key_algorithm.map(|algorithm| algorithm.to_string());
     let id = key.common.key_id.clone();
     // jsonwebtoken panics on an Ed25519 key shorter than 32 bytes, which would prevent trying the remaining keys.
     let is_ed = matches!(key.algorithm, AlgorithmParameters::OctetKeyPair(_));
     let has_valid_length = |key: &DecodingKey| !is_ed || key.try_get_as_bytes().is_ok_and(|bytes| bytes.len() >= 32);
-    DecodingKey::from_jwk(key).ok().filter(|key| signs && has_valid_length(key)).map(|key| VerificationKey {
+    DecodingKey::from_jwk(key).ok().filter(|key| signs && has_valid_length(key)).map(|key| JwtVerificationKey {
         id,
         algorithm,
         key,

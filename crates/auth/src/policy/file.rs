@@ -172,14 +172,14 @@ fn subject() -> String {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged, expecting = "expected a string or a list of strings")]
 pub enum StringOrList {
-    /// A single string.
+    /// A configuration value written as a single string.
     One(String),
-    /// A list of strings.
+    /// A configuration value written as a list of strings.
     More(Vec<String>),
 }
 
 impl StringOrList {
-    /// Returns the strings as a slice.
+    /// Returns the configured string or strings as a slice.
     #[must_use]
     pub fn as_slice(&self) -> &[String] {
         match self {
@@ -242,7 +242,8 @@ impl GrantsConfig {
             if actions.is_empty() {
                 return Err(GrantError::UnknownAction(name.clone()));
             }
-            // Request paths with extra leading slashes reach the same streams, so `/*` would grant all of them.
+            // Reject stream patterns that start with a slash. A request path with extra leading slashes reaches the
+            // same stream, so the pattern `/*` would grant access to all streams.
             if let Some(text) = patterns.as_slice().iter().find(|text| text.starts_with('/') && *text != "/") {
                 return Err(GrantError::LeadingSlash(text.clone()));
             }
@@ -348,7 +349,8 @@ impl IssuerConfig {
         if self.issuer.is_empty() || audiences.is_empty() || audiences.iter().any(String::is_empty) {
             return Err("issuer and audience must not be empty".to_owned());
         }
-        // An empty value would match any `scope` claim that is empty or has an extra space.
+        // Reject a role with an empty claim value, which would match every JWT whose `scope` claim is empty or has an
+        // extra space.
         if let Some(role) = self.roles.iter().find(|role| role.value.is_empty()) {
             return Err(format!("the role for claim {:?} has an empty value", role.claim));
         }

@@ -7,7 +7,8 @@ use crate::action::{AuthAction, AuthResource};
 pub enum ResourcePattern {
     /// `*`: every stream, and the collection of streams.
     Everything,
-    /// `/`: only the collection of streams. No stream name starts with a slash.
+    /// The pattern `/`, which matches only requests that do not address a single stream. No stream name starts with a
+    /// slash.
     Collection,
     /// `trades.*`: every stream whose name starts with the prefix.
     Prefix(String),

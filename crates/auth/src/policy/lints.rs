@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use super::file::{GrantsConfig, PolicyFile, StringOrList};
 use crate::api_key::{ApiKeyFile, unix_seconds};
 
-/// Maximum number of lint warnings logged per load. Thousands of keys can share one mistake.
+/// Maximum number of lint warnings logged each time the policy is loaded. Thousands of API keys can share one mistake.
 const MAX_WARNINGS: usize = 20;
 
 impl GrantsConfig {

@@ -19,7 +19,7 @@ use crate::jwt::issuer::{self, CredentialError, JwtIssuer};
 use crate::principal::{ANONYMOUS_PRINCIPAL, AuthMethod, Principal};
 use crate::request::credential::{Credential, PasswordError};
 use crate::verify::cache::CredentialCache;
-use crate::verify::limiter::FailureRate;
+use crate::verify::limiter::AuthFailureRateLimit;
 
 /// Paths of the files that make up the policy.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -61,7 +61,7 @@ impl PolicyFiles {
 
 fn reload_file<T>(path: Option<&Path>, load: fn(&Path) -> Result<T, AuthError>, into: &mut T) -> Result<(), AuthError> {
     let Some(path) = path else { return Ok(()) };
-    // Reading a pipe again would block or yield an empty file.
+    // Only regular files can be reloaded: reading a pipe a second time would block or yield nothing.
     if path.metadata().is_ok_and(|found| !found.is_file()) {
         return Err(AuthError::unusable_file(path, AuthFileProblem::NotReloadable));
     }
@@ -218,8 +218,8 @@ impl LoadedPolicy {
 
     /// Returns the allowed rate of failed attempts per client address.
     #[must_use]
-    pub(crate) fn failure_rate(&self) -> FailureRate {
-        FailureRate {
+    pub(crate) fn failure_rate(&self) -> AuthFailureRateLimit {
+        AuthFailureRateLimit {
             burst: self.limits.failures,
             decay_interval: Duration::from_secs(u64::from(self.limits.failure_s)),
         }
@@ -323,14 +323,15 @@ fn index_keys(
 
 fn password_matches(hash: &str, password: &str) -> bool {
     let Ok(hash) = PasswordHash::new(hash) else { return false };
-    // `Output` equality is constant-time.
+    // The `password_hash` crate compares hashes (`Output`) in constant time, so timing reveals nothing.
     hash.hash.is_some_and(|expected| hash_with_parameters_of(&hash, password) == Ok(expected))
 }
 
 /// Hashes `password` with the salt and parameters of `other`. Supplies its own working memory, because with the argon2
 /// crate's allocation the allocator retains about twenty times as much.
 fn hash_with_parameters_of(other: &PasswordHash<'_>, password: &str) -> Result<Output, password_hash::Error> {
-    /// glibc serves allocations above 32 MiB with `mmap` and unmaps them on free. Untouched pages use no memory.
+    /// Capacity of the Argon2 working memory, in blocks. It exceeds 32 MiB so that glibc uses `mmap` and returns the
+    /// memory to the OS on free. Untouched pages use no memory.
     const MAPPED_BLOCKS: usize = (33 << 20) / Block::SIZE;
     let (salt, expected) = other.salt.zip(other.hash).ok_or(password_hash::Error::Password)?;
     let mut decoded = [0; Salt::MAX_LENGTH];

@@ -21,8 +21,8 @@ pub struct AuthRequestHead<'a> {
     pub proxied: bool,
     /// Whether the request is handled as a WebSocket upgrade. Tickets are accepted only then. Set by the caller.
     pub for_websocket: bool,
-    /// Whether this is the retry after the request's credential was verified. A retry does not queue behind pending
-    /// attempts again.
+    /// Whether the request is being authenticated again after its credential was verified in the background. It then
+    /// does not queue a second time behind the client's other password attempts.
     pub is_reattempt: bool,
     /// Whether `Authorization`, `Origin` or `Host` occurs more than once.
     pub has_duplicate_header: bool,

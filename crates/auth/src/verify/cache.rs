@@ -19,12 +19,12 @@ const UNKNOWN_KEY_TTL: Duration = Duration::from_secs(1);
 /// Verification results by credential fingerprint. Each loaded policy has its own cache, so a reload clears it.
 pub(crate) struct CredentialCache {
     /// Valid and invalid credentials are cached separately, so that a flood of invalid ones cannot evict valid ones.
-    partitions: Mutex<[CachePartition; 2]>,
+    partitions: Mutex<[CredentialCachePartition; 2]>,
     valid_ttl: Duration,
 }
 
 #[derive(Default)]
-struct CachePartition {
+struct CredentialCachePartition {
     entries: HashMap<CredentialFingerprint, (Result<Principal, CredentialError>, Instant)>,
     order: VecDeque<CredentialFingerprint>,
 }

@@ -16,7 +16,7 @@ pub(crate) struct FailureLimiter {
 
 /// Leaky-bucket parameters for authentication failures.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct FailureRate {
+pub(crate) struct AuthFailureRateLimit {
     /// Number of failures allowed in a burst.
     pub burst: u32,
     /// Time after which one failure is no longer counted.
@@ -30,24 +30,30 @@ impl FailureLimiter {
     }
 
     /// Returns whether `address` is currently blocked for too many failures.
-    pub(crate) fn is_blocked(&self, address: IpAddr, rate: FailureRate, now: Instant) -> bool {
+    pub(crate) fn is_blocked(&self, address: IpAddr, rate: AuthFailureRateLimit, now: Instant) -> bool {
         self.would_block(address, 0.0, rate, now)
     }
 
     /// Returns whether `address` would be blocked after `additional` more failures.
-    pub(crate) fn would_block(&self, address: IpAddr, additional: f64, rate: FailureRate, now: Instant) -> bool {
+    pub(crate) fn would_block(
+        &self,
+        address: IpAddr,
+        additional: f64,
+        rate: AuthFailureRateLimit,
+        now: Instant,
+    ) -> bool {
         // Failures decay continuously, so an address may try again once a whole failure has decayed.
         self.failure_count(address, rate, now) + additional + 1.0 > f64::from(rate.burst)
     }
 
     /// Returns the current, decayed failure count of `address`.
-    pub(crate) fn failure_count(&self, address: IpAddr, rate: FailureRate, now: Instant) -> f64 {
+    pub(crate) fn failure_count(&self, address: IpAddr, rate: AuthFailureRateLimit, now: Instant) -> f64 {
         let table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         table.get(&rate_limit_key(address)).map_or(0.0, |(failures, at)| decayed(*failures, *at, rate, now))
     }
 
     /// Records a failed attempt by `peer` and writes an audit log line.
-    pub(crate) fn record_and_log(&self, peer: IpAddr, rate: FailureRate, now: Instant) {
+    pub(crate) fn record_and_log(&self, peer: IpAddr, rate: AuthFailureRateLimit, now: Instant) {
         if self.record_failure(peer, rate, now) {
             tracing::warn!(target: "audit", %peer, "address blocked after too many invalid credentials");
         } else {
@@ -56,7 +62,7 @@ impl FailureLimiter {
     }
 
     /// Records a failed attempt. Returns true if this failure newly blocks the address.
-    pub(crate) fn record_failure(&self, address: IpAddr, rate: FailureRate, now: Instant) -> bool {
+    pub(crate) fn record_failure(&self, address: IpAddr, rate: AuthFailureRateLimit, now: Instant) -> bool {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         let address = rate_limit_key(address);
         if table.len() >= MAX_ADDRESSES && !table.contains_key(&address) {
@@ -75,7 +81,7 @@ impl FailureLimiter {
     }
 }
 
-fn decayed(failures: f64, at: Instant, rate: FailureRate, now: Instant) -> f64 {
+fn decayed(failures: f64, at: Instant, rate: AuthFailureRateLimit, now: Instant) -> f64 {
     let leaked = now.saturating_duration_since(at).as_secs_f64() / rate.decay_interval.as_secs_f64().max(1e-3);
     (failures - leaked).max(0.0)
 }
@@ -100,7 +106,7 @@ pub fn rate_limit_key(address: IpAddr) -> IpAddr {
 mod tests {
     use super::*;
 
-    const RATE: FailureRate = FailureRate { burst: 3, decay_interval: Duration::from_secs(10) };
+    const RATE: AuthFailureRateLimit = AuthFailureRateLimit { burst: 3, decay_interval: Duration::from_secs(10) };
 
     fn ip(text: &str) -> IpAddr {
         text.parse().unwrap()

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender, bounded, select_biased};
 use streamcast_sys::PanicMonitor;
 
-use super::limiter::{FailureLimiter, FailureRate, rate_limit_key};
+use super::limiter::{AuthFailureRateLimit, FailureLimiter, rate_limit_key};
 use crate::error::AuthError;
 use crate::jwt::issuer::CredentialError;
 use crate::policy::loaded::LoadedPolicy;
@@ -47,45 +47,47 @@ impl VerificationOutcome {
 /// Callback that runs on the verification thread with the result.
 pub(crate) type VerificationCallback = Box<dyn FnOnce(&VerificationOutcome) + Send>;
 
-/// Key by which concurrent verifications are deduplicated: the credential's fingerprint, the policy's address, and the
-/// client's rate limit key if the request must queue behind that client's pending attempts.
-type VerificationId = (CredentialFingerprint, usize, Option<IpAddr>);
+/// Key by which concurrent verifications of one credential are deduplicated: its fingerprint, a pointer to the policy
+/// and, only for a client that is close to its limit of failed logins, that client's IP address or IPv6 /64.
+type VerificationDedupKey = (CredentialFingerprint, usize, Option<IpAddr>);
 
 /// A queued credential verification.
 struct VerificationJob {
-    id: VerificationId,
+    id: VerificationDedupKey,
     policy: Arc<LoadedPolicy>,
     credential: Credential,
-    /// Client address that is charged if the verification fails.
+    /// Client IP address against which a failed verification is counted for rate limiting.
     peer: Option<IpAddr>,
 }
 
-/// Requests from one client network that wait for the same verification.
-struct NetworkWaiters {
-    /// Client address of the first waiting request.
+/// Requests from one client IP address (or IPv6 /64) that wait for the same credential to be verified.
+struct VerificationWaiters {
+    /// Client IP address of the first request that waits for the credential's verification.
     peer: Option<IpAddr>,
-    /// Rate limit key under which this is counted as a pending attempt; `None` for tokens and cached passwords.
+    /// Client IP address (or IPv6 /64) against which the password guess counts while it awaits verification; `None` for
+    /// JWTs and cached passwords.
     attempt_key: Option<IpAddr>,
     callbacks: Vec<VerificationCallback>,
 }
 
-/// All requests that wait for one verification, grouped by rate limit key.
-type WaitersByNetwork = HashMap<Option<IpAddr>, NetworkWaiters>;
+/// All requests that wait for one credential to be verified, grouped by client IP address (or IPv6 /64).
+type VerificationWaitersByIp = HashMap<Option<IpAddr>, VerificationWaiters>;
 
 /// Thread pool for verifying passwords and tokens. The threads exit when the pool is dropped.
 pub(crate) struct VerificationPool {
     tokens: Sender<Box<VerificationJob>>,
     passwords: Sender<Box<VerificationJob>>,
-    shared: Arc<VerificationState>,
+    shared: Arc<VerificationPoolState>,
 }
 
-struct VerificationState {
-    waiting: Mutex<HashMap<VerificationId, WaitersByNetwork>>,
+struct VerificationPoolState {
+    waiting: Mutex<HashMap<VerificationDedupKey, VerificationWaitersByIp>>,
     limiter: Arc<FailureLimiter>,
-    /// Number of passwords awaiting verification, per rate limit key. Zero counts are removed.
+    /// Number of passwords awaiting verification, per client IP address (or IPv6 /64). Zero counts are removed.
     pending_attempts: Mutex<HashMap<IpAddr, u32>>,
-    /// Password attempts rejected by a full queue. They may be correct, so they block no address; but they count as
-    /// pending attempts, because a cache miss already reveals that the guess is not a cached password.
+    /// Per-client count of password attempts dropped because the verification queue was full. They may be correct, so
+    /// they never block a client. They still count as guesses awaiting verification, because the client has learned
+    /// that they are not cached passwords.
     overflowed: FailureLimiter,
     /// Token verifications parked while another thread fetches the issuer's JWKS, so that the worker can continue with
     /// other jobs.
@@ -109,7 +111,7 @@ impl VerificationPool {
             (bounded(MAX_QUEUED_TOKENS), bounded(MAX_QUEUED_PASSWORDS));
         let queues = [token_queue, password_queue];
         let (waiting, pending_attempts, parked) = Default::default();
-        let shared = Arc::new(VerificationState {
+        let shared = Arc::new(VerificationPoolState {
             waiting,
             limiter,
             pending_attempts,
@@ -145,8 +147,8 @@ impl VerificationPool {
     ) -> bool {
         let (is_password, now) = (matches!(credential, Credential::Password { .. }), Instant::now());
         let rate = policy.failure_rate();
-        // By joining another client's verification, a correct guess could overtake the same client's earlier wrong
-        // guesses.
+        // A client close to its limit of failed logins must not share another client's verification of the same
+        // password: its correct guess could then overtake its earlier wrong guesses and evade the limit.
         let must_queue = |peer: &IpAddr| {
             is_password && self.shared.limiter.would_block(*peer, self.pending_attempts(*peer, rate, now), rate, now)
         };
@@ -163,12 +165,13 @@ impl VerificationPool {
                 return false;
             }
         }
-        // Joining another network's verification also counts as a pending attempt.
+        // A password guess counts as awaiting verification for its client even if it shares the verification that
+        // another client started.
         let waiters = waiting.entry(id).or_default().entry(peer.map(rate_limit_key)).or_insert_with(|| {
             if let Some(attempt_key) = attempt_key {
                 *self.shared.pending_attempts().entry(attempt_key).or_default() += 1;
             }
-            NetworkWaiters { peer, attempt_key, callbacks: Vec::new() }
+            VerificationWaiters { peer, attempt_key, callbacks: Vec::new() }
         });
         waiters.callbacks.push(done);
         true
@@ -176,7 +179,7 @@ impl VerificationPool {
 
     /// Returns the number of password attempts from `peer` not yet counted as failures: queued, in progress or rejected
     /// by a full queue.
-    pub(crate) fn pending_attempts(&self, peer: IpAddr, rate: FailureRate, now: Instant) -> f64 {
+    pub(crate) fn pending_attempts(&self, peer: IpAddr, rate: AuthFailureRateLimit, now: Instant) -> f64 {
         let waiting = self.shared.pending_attempts().get(&rate_limit_key(peer)).copied().unwrap_or(0);
         f64::from(waiting) + self.shared.overflowed.failure_count(peer, rate, now)
     }
@@ -184,7 +187,7 @@ impl VerificationPool {
 
 fn run(
     [tokens, passwords]: &[Receiver<Box<VerificationJob>>; 2],
-    shared: &VerificationState,
+    shared: &VerificationPoolState,
     current: &impl Fn() -> Option<Arc<LoadedPolicy>>,
 ) {
     loop {
@@ -198,7 +201,8 @@ fn run(
             Ok(None) => {}
             Err(_) => return,
         }
-        // Refresh after each job as well. Otherwise sustained load could keep a revoked signing key valid.
+        // Refresh the issuers' JWKS after each verification too, not only when idle. Otherwise sustained load could
+        // keep a revoked signing key valid.
         if let Some(policy) = current() {
             policy.refresh_keys(Instant::now());
         }
@@ -208,19 +212,20 @@ fn run(
     }
 }
 
-impl VerificationState {
+impl VerificationPoolState {
     fn pending_attempts(&self) -> MutexGuard<'_, HashMap<IpAddr, u32>> {
         self.pending_attempts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Verifies a credential and notifies its waiters, or parks the job until the JWKS arrives. If the job's network is
-    /// blocked, only that network's waiters are notified and the job is retried for the next network.
+    /// Verifies a credential and notifies the waiting requests, or defers the job until a JWKS refresh ends. If the
+    /// job's client is blocked for failed logins, only that client's requests are answered, and the job is retried for
+    /// the next waiting client.
     fn process(&self, mut job: VerificationJob) {
         let id = job.id;
         while let Some(outcome) = self.verify(&job) {
             let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
             let mut all = waiting.remove(&id).unwrap_or_default();
-            let answered: Vec<NetworkWaiters> = match outcome {
+            let answered: Vec<VerificationWaiters> = match outcome {
                 VerificationOutcome::Blocked => all.remove(&job.peer.map(rate_limit_key)).into_iter().collect(),
                 _ => all.drain().map(|(_, waiters)| waiters).collect(),
             };
@@ -234,7 +239,7 @@ impl VerificationState {
         self.parked.lock().unwrap_or_else(PoisonError::into_inner).push_back(job);
     }
 
-    fn notify(&self, waiters: NetworkWaiters, outcome: &VerificationOutcome) {
+    fn notify(&self, waiters: VerificationWaiters, outcome: &VerificationOutcome) {
         if let Some(attempt_key) = waiters.attempt_key
             && let Entry::Occupied(mut count) = self.pending_attempts().entry(attempt_key)
         {
@@ -246,17 +251,18 @@ impl VerificationState {
         waiters.callbacks.into_iter().for_each(|done| done(outcome));
     }
 
-    /// Takes the oldest parked job, unless a JWKS refresh is still running. Workers call this after refreshing and
-    /// after parking, so no job is stranded.
+    /// Takes the oldest JWT verification that was deferred for a JWKS refresh, unless a refresh is still running.
+    /// Workers call this after each refresh and after deferring a job, so no job is stranded.
     fn unpark(&self) -> Option<VerificationJob> {
         let mut parked = self.parked.lock().unwrap_or_else(PoisonError::into_inner);
         parked.pop_front_if(|job| !job.policy.is_refreshing_keys())
     }
 
-    /// Verifies a job's credential, consulting the cache first. Returns `None` if the job must wait for a JWKS refresh.
+    /// Verifies a queued credential, consulting the cache first. Returns `None` if it must wait for a JWKS refresh.
     fn verify(&self, job: &VerificationJob) -> Option<VerificationOutcome> {
         let (policy, (fingerprint, ..), now) = (&job.policy, job.id, Instant::now());
-        // The address may have been blocked while the job was queued.
+        // Check the rate limit again: the client may have been blocked for failed logins while its credential was
+        // queued.
         let is_blocked = job.peer.is_some_and(|peer| self.limiter.is_blocked(peer, policy.failure_rate(), now));
         let is_password = matches!(job.credential, Credential::Password { .. });
         match policy.cache.get(&fingerprint, now) {
@@ -271,7 +277,8 @@ impl VerificationState {
         if found == Err(CredentialError::JwksPending) && !is_full() {
             return None;
         }
-        // Count the failure here rather than when responding, because an attacker need not wait for responses.
+        // Count a failed login at verification rather than when responding, because an attacker need not wait for
+        // responses.
         if let (Err(CredentialError::Invalid), Some(peer)) = (&found, job.peer) {
             self.limiter.record_and_log(peer, policy.failure_rate(), now);
         }

@@ -6,12 +6,12 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
-use super::input::InputItem;
+use super::input::JsonLinesItem;
 use super::window::{InputLine, RejectedLine};
 
 /// Limits on the size of a publish batch and on the time spent filling it.
 #[derive(Debug, Clone, Copy)]
-pub struct BatchLimits {
+pub struct PublishBatchLimits {
     /// Maximum number of rows per batch.
     pub rows: usize,
     /// Maximum total row size per batch, in bytes. A larger row is sent as a batch of its own.
@@ -31,7 +31,7 @@ const DEAD_LETTER_CHANGED: &str = "this line has changed since an earlier run re
 
 /// The next item produced by an [`InputBatcher`].
 #[derive(Debug, PartialEq, Eq)]
-pub enum BatchEvent {
+pub enum InputBatcherEvent {
     /// A non-empty batch of rows.
     Batch(Vec<InputLine>),
     /// An input line that is not a valid row.
@@ -47,10 +47,10 @@ pub enum BatchEvent {
 
 /// Groups input lines into publish batches, skipping rows that earlier runs have published or dead-lettered.
 pub struct InputBatcher {
-    input: mpsc::Receiver<Vec<InputItem>>,
-    limits: BatchLimits,
+    input: mpsc::Receiver<Vec<JsonLinesItem>>,
+    limits: PublishBatchLimits,
     /// Input lines received but not processed yet.
-    pending: VecDeque<InputItem>,
+    pending: VecDeque<JsonLinesItem>,
     batch: Vec<InputLine>,
     bytes: usize,
     deadline: Option<Instant>,
@@ -65,8 +65,12 @@ impl InputBatcher {
     /// Creates a batcher over `input` that omits the lines in `dead_letters`. A dead-lettered line whose text has
     /// changed is rejected.
     #[must_use]
-    pub fn new(input: mpsc::Receiver<Vec<InputItem>>, limits: BatchLimits, dead_letters: DeadLetterLines) -> Self {
-        let limits = BatchLimits { rows: limits.rows.max(1), ..limits };
+    pub fn new(
+        input: mpsc::Receiver<Vec<JsonLinesItem>>,
+        limits: PublishBatchLimits,
+        dead_letters: DeadLetterLines,
+    ) -> Self {
+        let limits = PublishBatchLimits { rows: limits.rows.max(1), ..limits };
         Self {
             input,
             limits,
@@ -93,7 +97,7 @@ impl InputBatcher {
     }
 
     /// Returns the next batch, rejected line or end of input. Cancel-safe.
-    pub async fn next(&mut self) -> BatchEvent {
+    pub async fn next(&mut self) -> InputBatcherEvent {
         loop {
             if let Some(next) = self.drain_pending() {
                 return next;
@@ -123,15 +127,15 @@ impl InputBatcher {
     }
 
     /// Processes received lines until an event is ready. Returns `None` if more input is needed.
-    fn drain_pending(&mut self) -> Option<BatchEvent> {
+    fn drain_pending(&mut self) -> Option<InputBatcherEvent> {
         while let Some(input) = self.pending.pop_front() {
             let Some(input) = self.filter_dead_letter(input) else { continue };
             match input {
-                InputItem::Row(_) if self.skip > 0 => self.skip -= 1,
-                InputItem::Row(line) => {
+                JsonLinesItem::Row(_) if self.skip > 0 => self.skip -= 1,
+                JsonLinesItem::Row(line) => {
                     let fits = self.bytes + line.text.len() <= self.limits.bytes;
                     if !self.batch.is_empty() && !fits {
-                        self.pending.push_front(InputItem::Row(line));
+                        self.pending.push_front(JsonLinesItem::Row(line));
                         return Some(self.flush());
                     }
                     self.bytes += line.text.len();
@@ -148,43 +152,43 @@ impl InputBatcher {
                 }
                 // The input differs from the earlier run's. Dead-lettering this line would shift the sequence numbers
                 // and skip the wrong rows.
-                InputItem::Rejected(RejectedLine { line, .. })
+                JsonLinesItem::Rejected(RejectedLine { line, .. })
                     if self.skip > 0 && !self.dead_letters.contains_key(&line.number) =>
                 {
-                    return Some(BatchEvent::Unlisted(line.number));
+                    return Some(InputBatcherEvent::Unlisted(line.number));
                 }
-                InputItem::Rejected(rejected) => return Some(BatchEvent::Rejected(rejected)),
-                InputItem::Failed(error) => return Some(BatchEvent::Failed(error)),
+                JsonLinesItem::Rejected(rejected) => return Some(InputBatcherEvent::Rejected(rejected)),
+                JsonLinesItem::Failed(error) => return Some(InputBatcherEvent::Failed(error)),
             }
         }
         match (self.ended, self.batch.is_empty()) {
-            (true, true) => Some(BatchEvent::End),
+            (true, true) => Some(InputBatcherEvent::End),
             (true, false) => Some(self.flush()),
             (false, _) => None,
         }
     }
 
     /// Drops a line that was dead-lettered with the same text, and rejects one whose text has changed.
-    fn filter_dead_letter(&self, input: InputItem) -> Option<InputItem> {
-        let (InputItem::Row(line) | InputItem::Rejected(RejectedLine { line, .. })) = &input else {
+    fn filter_dead_letter(&self, input: JsonLinesItem) -> Option<JsonLinesItem> {
+        let (JsonLinesItem::Row(line) | JsonLinesItem::Rejected(RejectedLine { line, .. })) = &input else {
             return Some(input);
         };
         match self.dead_letters.get(&line.number) {
             None => Some(input),
             Some(texts) if texts.contains(&line.text) => None,
             Some(_) => Some(match input {
-                InputItem::Row(line) => {
-                    InputItem::Rejected(RejectedLine { line, detail: DEAD_LETTER_CHANGED.to_owned() })
+                JsonLinesItem::Row(line) => {
+                    JsonLinesItem::Rejected(RejectedLine { line, detail: DEAD_LETTER_CHANGED.to_owned() })
                 }
                 other => other,
             }),
         }
     }
 
-    fn flush(&mut self) -> BatchEvent {
+    fn flush(&mut self) -> InputBatcherEvent {
         self.bytes = 0;
         self.deadline = None;
-        BatchEvent::Batch(std::mem::take(&mut self.batch))
+        InputBatcherEvent::Batch(std::mem::take(&mut self.batch))
     }
 }
 
@@ -192,31 +196,34 @@ impl InputBatcher {
 mod tests {
     use super::*;
 
-    fn row(number: u64) -> InputItem {
-        InputItem::Row(InputLine { number, text: "{}".to_owned() })
+    fn row(number: u64) -> JsonLinesItem {
+        JsonLinesItem::Row(InputLine { number, text: "{}".to_owned() })
     }
 
-    fn rejected(number: u64) -> InputItem {
-        InputItem::Rejected(RejectedLine { line: InputLine { number, text: String::new() }, detail: "bad".to_owned() })
+    fn rejected(number: u64) -> JsonLinesItem {
+        JsonLinesItem::Rejected(RejectedLine {
+            line: InputLine { number, text: String::new() },
+            detail: "bad".to_owned(),
+        })
     }
 
     async fn all(mut batches: InputBatcher) -> Vec<String> {
         let mut seen = Vec::new();
         loop {
             seen.push(match batches.next().await {
-                BatchEvent::Batch(lines) => {
+                InputBatcherEvent::Batch(lines) => {
                     lines.iter().map(|line| line.number.to_string()).collect::<Vec<_>>().join(" ")
                 }
-                BatchEvent::Rejected(rejected) => format!("!{}", rejected.line.number),
-                BatchEvent::Unlisted(line) => format!("?{line}"),
-                BatchEvent::Failed(error) => error,
-                BatchEvent::End => return seen,
+                InputBatcherEvent::Rejected(rejected) => format!("!{}", rejected.line.number),
+                InputBatcherEvent::Unlisted(line) => format!("?{line}"),
+                InputBatcherEvent::Failed(error) => error,
+                InputBatcherEvent::End => return seen,
             });
         }
     }
 
-    fn limits(rows: usize, bytes: usize) -> BatchLimits {
-        BatchLimits { rows, bytes, linger: Duration::from_millis(5) }
+    fn limits(rows: usize, bytes: usize) -> PublishBatchLimits {
+        PublishBatchLimits { rows, bytes, linger: Duration::from_millis(5) }
     }
 
     #[tokio::test]
@@ -245,7 +252,7 @@ mod tests {
             rejected(5),
             row(6),
             row(7),
-            InputItem::Failed("gone".to_owned()),
+            JsonLinesItem::Failed("gone".to_owned()),
         ];
         sender.send(chunk).await.expect("capacity");
         drop(sender);
@@ -283,8 +290,8 @@ mod tests {
         let (sender, receiver) = mpsc::channel(4);
         let mut batches = InputBatcher::new(receiver, limits(10, 1_000), DeadLetterLines::new());
         sender.send(vec![row(1)]).await.expect("capacity");
-        assert!(matches!(batches.next().await, BatchEvent::Batch(lines) if lines.len() == 1));
+        assert!(matches!(batches.next().await, InputBatcherEvent::Batch(lines) if lines.len() == 1));
         drop(sender);
-        assert_eq!(batches.next().await, BatchEvent::End);
+        assert_eq!(batches.next().await, InputBatcherEvent::End);
     }
 }

@@ -18,7 +18,7 @@ const CHANNEL_CAPACITY: usize = 8;
 
 /// One item of JSON Lines input: a row, a rejected line or a read error.
 #[derive(Debug, PartialEq, Eq)]
-pub enum InputItem {
+pub enum JsonLinesItem {
     /// A line that holds one JSON object.
     Row(InputLine),
     /// A line that is too long, not UTF-8 or not a JSON object.
@@ -31,7 +31,7 @@ pub enum InputItem {
 ///
 /// # Errors
 /// If the thread cannot be spawned.
-pub fn read_lines(input: Box<dyn Read + Send>) -> io::Result<mpsc::Receiver<Vec<InputItem>>> {
+pub fn read_lines(input: Box<dyn Read + Send>) -> io::Result<mpsc::Receiver<Vec<JsonLinesItem>>> {
     let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
     std::thread::Builder::new().name("input".to_owned()).spawn(move || {
         let mut reader = BufReader::with_capacity(CHUNK_BYTES, input);
@@ -48,7 +48,7 @@ pub fn read_lines(input: Box<dyn Read + Send>) -> io::Result<mpsc::Receiver<Vec<
 }
 
 /// Reads lines until the chunk is full or another read might block. Also returns whether more input may follow.
-fn chunk(reader: &mut BufReader<impl Read>, number: &mut u64) -> (Vec<InputItem>, bool) {
+fn chunk(reader: &mut BufReader<impl Read>, number: &mut u64) -> (Vec<JsonLinesItem>, bool) {
     let mut chunk = Vec::new();
     let mut bytes = 0;
     loop {
@@ -59,12 +59,12 @@ fn chunk(reader: &mut BufReader<impl Read>, number: &mut u64) -> (Vec<InputItem>
             Ok(0) => return (chunk, false),
             Ok(_) if line.len() > MAX_LINE_BYTES && line.last() != Some(&b'\n') => {
                 let detail = format!("longer than {MAX_LINE_BYTES} bytes");
-                chunk.push(InputItem::Rejected(RejectedLine {
+                chunk.push(JsonLinesItem::Rejected(RejectedLine {
                     line: InputLine { number: *number, text: String::new() },
                     detail,
                 }));
                 if let Err(error) = reader.skip_until(b'\n') {
-                    chunk.push(InputItem::Failed(error.to_string()));
+                    chunk.push(JsonLinesItem::Failed(error.to_string()));
                     return (chunk, false);
                 }
             }
@@ -73,7 +73,7 @@ fn chunk(reader: &mut BufReader<impl Read>, number: &mut u64) -> (Vec<InputItem>
                 chunk.extend(classify_line(line, *number));
             }
             Err(error) => {
-                chunk.push(InputItem::Failed(error.to_string()));
+                chunk.push(JsonLinesItem::Failed(error.to_string()));
                 return (chunk, false);
             }
         }
@@ -87,9 +87,9 @@ fn chunk(reader: &mut BufReader<impl Read>, number: &mut u64) -> (Vec<InputItem>
 /// Classifies a line as a row or a rejection; `None` for a blank line. A row must be exactly one JSON object, because
 /// rows are concatenated into arrays.
 #[expect(clippy::disallowed_methods, reason = "the target type contains no `serde_json::Value`")]
-fn classify_line(line: Vec<u8>, number: u64) -> Option<InputItem> {
+fn classify_line(line: Vec<u8>, number: u64) -> Option<JsonLinesItem> {
     let rejected = |text: String, detail: &str| {
-        Some(InputItem::Rejected(RejectedLine { line: InputLine { number, text }, detail: detail.to_owned() }))
+        Some(JsonLinesItem::Rejected(RejectedLine { line: InputLine { number, text }, detail: detail.to_owned() }))
     };
     let text = match String::from_utf8(line) {
         Ok(text) => text,
@@ -105,7 +105,7 @@ fn classify_line(line: Vec<u8>, number: u64) -> Option<InputItem> {
         return rejected(row.to_owned(), "not a JSON object");
     }
     match serde_json::from_str::<IgnoredAny>(row) {
-        Ok(_) => Some(InputItem::Row(InputLine { number, text: row.to_owned() })),
+        Ok(_) => Some(JsonLinesItem::Row(InputLine { number, text: row.to_owned() })),
         Err(error) => rejected(row.to_owned(), &format!("not valid JSON: {error}")),
     }
 }
@@ -114,7 +114,7 @@ fn classify_line(line: Vec<u8>, number: u64) -> Option<InputItem> {
 mod tests {
     use super::*;
 
-    fn read(text: &[u8]) -> Vec<InputItem> {
+    fn read(text: &[u8]) -> Vec<JsonLinesItem> {
         let mut reader = BufReader::new(text);
         let (mut all, mut number) = (Vec::new(), 0);
         loop {
@@ -128,9 +128,9 @@ mod tests {
 
     fn describe(text: &[u8]) -> Vec<String> {
         let show = |input| match input {
-            InputItem::Row(line) => format!("{} {}", line.number, line.text),
-            InputItem::Rejected(rejected) => format!("{} ! {}", rejected.line.number, rejected.detail),
-            InputItem::Failed(error) => format!("failed {error}"),
+            JsonLinesItem::Row(line) => format!("{} {}", line.number, line.text),
+            JsonLinesItem::Rejected(rejected) => format!("{} ! {}", rejected.line.number, rejected.detail),
+            JsonLinesItem::Failed(error) => format!("failed {error}"),
         };
         read(text).into_iter().map(show).collect()
     }
@@ -165,7 +165,8 @@ mod tests {
         let text: String = (0..2_000).map(|n| format!("{{\"n\":{n}}}\n")).collect();
         let rows = read(text.as_bytes());
         assert_eq!(rows.len(), 2_000);
-        let in_order = rows.iter().zip(1..).all(|(input, n)| matches!(input, InputItem::Row(line) if line.number == n));
+        let in_order =
+            rows.iter().zip(1..).all(|(input, n)| matches!(input, JsonLinesItem::Row(line) if line.number == n));
         assert!(in_order);
     }
 
@@ -178,6 +179,6 @@ mod tests {
             }
         }
         let (chunk, more) = chunk(&mut BufReader::new(FailingReader), &mut 0);
-        assert_eq!((chunk, more), (vec![InputItem::Failed("gone".to_owned())], false));
+        assert_eq!((chunk, more), (vec![JsonLinesItem::Failed("gone".to_owned())], false));
     }
 }

@@ -5,19 +5,20 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use streamcast_proto::{CloseKind, ErrorExt as _, Greeting, PublisherRun, ReceivedClose};
+use streamcast_proto::{CloseKind, ErrorExt as _, Greeting, PublisherIncarnation, ReceivedClose};
 use tokio::time::{Instant, sleep_until};
 
-use super::batch::{BatchEvent, InputBatcher};
+use super::batch::{InputBatcher, InputBatcherEvent};
 use super::connection::PublisherConnection;
-use super::window::{PublishWindow, RejectedLine, ReplyOutcome};
+use super::window::{PublishReplyOutcome, PublishWindow, RejectedLine};
 use crate::address::StreamAddress;
 use crate::backoff::RetryBackoff;
 use crate::connection::ConnectionOptions;
-use crate::error::{ClientError, MarkMismatch};
+use crate::error::{ClientError, PublisherMarkMismatch};
 
-/// Run id shared by all runs that publish the input from its first row. Such runs assign the same sequence numbers to
-/// the same rows, so one may resume another. A run that continues with new rows needs its own id.
+/// Run id of every publishing run (one attempt to publish an input) that starts at the input's first row. Such runs
+/// assign the same sequence numbers to the same rows, so one may resume another. A run that continues with new rows
+/// needs its own id.
 const FROM_START_RUN_ID: u64 = u64::MAX;
 
 /// Destination and retry settings for publishing an input.
@@ -200,14 +201,16 @@ where
     async fn connect(&mut self) -> Result<PublisherConnection, ClientError> {
         let PublishOptions { address, connection, publisher, .. } = self.options;
         let after = self.has_connected.then_some(self.window.last_acked_seq());
-        let run = publisher.is_some().then_some(PublisherRun { id: self.run_id, after });
+        let run = publisher.is_some().then_some(PublisherIncarnation { id: self.run_id, after });
         let options = ConnectionOptions { run, ..connection.clone() };
         let publisher = PublisherConnection::open(address, &options, publisher.as_deref()).await?;
         if let Some(found) = publisher.mark().and(publisher.greeting().stream_id.as_ref())
             && let expected = self.stream_id.get_or_insert_with(|| found.clone())
             && expected != found
         {
-            return Err(MarkMismatch::DifferentStream { expected: expected.clone(), found: found.clone() }.into());
+            return Err(
+                PublisherMarkMismatch::DifferentStream { expected: expected.clone(), found: found.clone() }.into()
+            );
         }
         let _ = (self.report)(PublishEvent::Connected(publisher.greeting()));
         match (publisher.mark(), self.has_connected) {
@@ -220,7 +223,7 @@ where
             }
             // Detect a competing publisher here, because not every broker supports the run header.
             (Some(mark), true) if self.options.continued && self.window.is_inside_batch(mark.last_seq) => {
-                return Err(MarkMismatch::InsideBatch { last_seq: mark.last_seq }.into());
+                return Err(PublisherMarkMismatch::InsideBatch { last_seq: mark.last_seq }.into());
             }
             (Some(mark), true) => match self.window.resume(mark.last_seq)? {
                 0 => {}
@@ -265,16 +268,16 @@ where
     }
 
     /// Handles the next event from the input batcher.
-    fn accept(&mut self, next: BatchEvent) {
+    fn accept(&mut self, next: InputBatcherEvent) {
         match next {
-            BatchEvent::Batch(lines) => {
+            InputBatcherEvent::Batch(lines) => {
                 let rejected = self.window.push(lines);
                 self.report_rejected(&rejected);
             }
-            BatchEvent::Rejected(rejected) => self.report_rejected(&[rejected]),
-            BatchEvent::Unlisted(line) => self.stop(PublishError::Unlisted { line }),
-            BatchEvent::End => self.ended = true,
-            BatchEvent::Failed(error) => self.stop(PublishError::Input(error)),
+            InputBatcherEvent::Rejected(rejected) => self.report_rejected(&[rejected]),
+            InputBatcherEvent::Unlisted(line) => self.stop(PublishError::Unlisted { line }),
+            InputBatcherEvent::End => self.ended = true,
+            InputBatcherEvent::Failed(error) => self.stop(PublishError::Input(error)),
         }
     }
 
@@ -283,24 +286,25 @@ where
     }
 
     /// Handles the outcome of a reply. After a failed commit, returns the time until which sending is paused.
-    fn handle_outcome(&mut self, outcome: ReplyOutcome) -> Result<Option<Instant>, ClientError> {
-        // The first reply on an idle connection resets the backoff; later replies decide success or failure.
+    fn handle_outcome(&mut self, outcome: PublishReplyOutcome) -> Result<Option<Instant>, ClientError> {
+        // If the connection was opened with no rows to send, its first reply shows that it works, so reset the retry
+        // backoff.
         if self.idle_since.take().is_some() {
             self.backoff.reset();
         }
         match outcome {
-            ReplyOutcome::Stored { rows, dup } => {
+            PublishReplyOutcome::Stored { rows, dup } => {
                 self.backoff.reset();
                 let _ = (self.report)(PublishEvent::Stored { rows, dup });
                 Ok(None)
             }
-            ReplyOutcome::Rejected(rejected) => {
+            PublishReplyOutcome::Rejected(rejected) => {
                 self.backoff.reset();
                 self.report_rejected(&[rejected]);
                 Ok(None)
             }
-            ReplyOutcome::Requeued => Ok(None),
-            ReplyOutcome::RetryLater(detail) => {
+            PublishReplyOutcome::Requeued => Ok(None),
+            PublishReplyOutcome::RetryLater(detail) => {
                 let error = ClientError::CommitFailed(detail);
                 let now = Instant::now();
                 let Some(delay) = self.backoff.next_delay(now.into_std()) else {
@@ -310,7 +314,7 @@ where
                 let _ = (self.report)(PublishEvent::Retrying { error: &error, delay, possible_duplicates: 0 });
                 Ok(Some(now + delay))
             }
-            ReplyOutcome::Reconnect(cause) => Err(ClientError::ConnectionLost(cause)),
+            PublishReplyOutcome::Reconnect(cause) => Err(ClientError::ConnectionLost(cause)),
         }
     }
 

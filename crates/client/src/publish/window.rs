@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 
 use streamcast_proto::PublishReply;
 
-use crate::error::{ClientError, MarkMismatch};
+use crate::error::{ClientError, PublisherMarkMismatch};
 
 /// One line of JSON Lines input.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct RejectedLine {
 
 /// Effect of one broker reply on the publish window.
 #[derive(Debug, PartialEq, Eq)]
-pub enum ReplyOutcome {
+pub enum PublishReplyOutcome {
     /// The broker acknowledged the oldest batch.
     Stored {
         /// Number of rows acknowledged.
@@ -45,7 +45,8 @@ pub enum ReplyOutcome {
     Requeued,
     /// The broker's commit failed. Back off before calling [`PublishWindow::next_frame`] again.
     RetryLater(String),
-    /// The sequence numbers are out of sync. Reconnect to read the broker's mark.
+    /// The publisher's sequence numbers disagree with the broker's. Reconnect to learn the last one that the broker has
+    /// stored.
     Reconnect(String),
 }
 
@@ -65,8 +66,8 @@ pub struct PublishWindow {
     awaited_replies: usize,
     /// Whether outstanding replies are being discarded, because their frames will be resent.
     draining: bool,
-    /// Outstanding replies to frames that were in flight when a commit failed. Their failures count as the same failure
-    /// for backoff.
+    /// Number of replies still due for frames that were in flight when the broker reported a failed commit. If those
+    /// frames fail too, the retry backoff does not grow again.
     replies_before_failure: usize,
     /// Sequence number of the last acknowledged row.
     acked_seq: u64,
@@ -156,7 +157,7 @@ impl PublishWindow {
     ///
     /// # Errors
     /// [`ClientError::Protocol`] if no reply is outstanding, or the reply has the wrong number of offsets.
-    pub fn handle_reply(&mut self, reply: PublishReply) -> Result<ReplyOutcome, ClientError> {
+    pub fn handle_reply(&mut self, reply: PublishReply) -> Result<PublishReplyOutcome, ClientError> {
         if self.awaited_replies == 0 {
             return Err(ClientError::Protocol("unexpected reply with no frame outstanding".to_owned()));
         }
@@ -175,15 +176,15 @@ impl PublishWindow {
                 }
                 self.drop_front();
                 self.acked_seq += rows as u64;
-                Ok(ReplyOutcome::Stored { rows: rows as u64, dup })
+                Ok(PublishReplyOutcome::Stored { rows: rows as u64, dup })
             }
             PublishReply::Rejected(detail) => {
                 let batch = self.drop_front();
                 let outcome = match <[InputLine; 1]>::try_from(batch) {
-                    Ok([line]) => ReplyOutcome::Rejected(RejectedLine { line, detail }),
+                    Ok([line]) => PublishReplyOutcome::Rejected(RejectedLine { line, detail }),
                     Err(batch) => {
                         self.requeue(batch.into_iter().map(|line| vec![line]).collect());
-                        ReplyOutcome::Requeued
+                        PublishReplyOutcome::Requeued
                     }
                 };
                 self.start_draining();
@@ -194,13 +195,13 @@ impl PublishWindow {
                 self.requeue(vec![batch]);
                 self.start_draining();
                 if is_repeat_failure {
-                    return Ok(ReplyOutcome::Requeued);
+                    return Ok(PublishReplyOutcome::Requeued);
                 }
                 self.replies_before_failure = if self.draining { 0 } else { self.awaited_replies };
-                Ok(ReplyOutcome::RetryLater(detail))
+                Ok(PublishReplyOutcome::RetryLater(detail))
             }
             PublishReply::Gap { expected, got } => {
-                Ok(ReplyOutcome::Reconnect(format!("the broker expected sequence number {expected}, got {got}")))
+                Ok(PublishReplyOutcome::Reconnect(format!("the broker expected sequence number {expected}, got {got}")))
             }
         }
     }
@@ -208,8 +209,8 @@ impl PublishWindow {
     /// Requeues all unacknowledged frames after a disconnect. Returns the number of rows that may or may not have been
     /// stored.
     pub fn disconnected(&mut self) -> u64 {
-        // While draining, the frames in flight are known not to be stored. Taking the maximum keeps the count across
-        // failed connection attempts.
+        // While replies are being discarded after a rejection, the frames in flight are known not to be stored, so none
+        // is in doubt. Taking the maximum preserves the count of in-doubt rows across failed reconnects.
         let in_doubt = if self.draining { 0 } else { self.sent_rows };
         self.in_doubt_rows = self.in_doubt_rows.max(in_doubt);
         self.sent = 0;
@@ -236,13 +237,13 @@ impl PublishWindow {
     /// rows.
     ///
     /// # Errors
-    /// [`MarkMismatch`] if the mark is below the acknowledged rows or above the rows that were sent.
-    pub fn resume(&mut self, last_seq: u64) -> Result<u64, MarkMismatch> {
+    /// [`PublisherMarkMismatch`] if the mark is below the acknowledged rows or above the rows that were sent.
+    pub fn resume(&mut self, last_seq: u64) -> Result<u64, PublisherMarkMismatch> {
         let Some(stored) = last_seq.checked_sub(self.acked_seq) else {
-            return Err(MarkMismatch::RowsLost { last_seq, acknowledged: self.acked_seq });
+            return Err(PublisherMarkMismatch::RowsLost { last_seq, acknowledged: self.acked_seq });
         };
         if stored > self.in_doubt_rows {
-            return Err(MarkMismatch::AheadOfSent { last_seq, sent: self.acked_seq + self.in_doubt_rows });
+            return Err(PublisherMarkMismatch::AheadOfSent { last_seq, sent: self.acked_seq + self.in_doubt_rows });
         }
         let mut remaining = stored;
         while remaining > 0
@@ -269,7 +270,8 @@ impl PublishWindow {
             rows += batch.len() as u64;
         }
         let unknown = largest.saturating_sub(1);
-        // Ignore a limit that every frame already meets, and assume that the largest frame was the cause.
+        // If every queued frame already fits the size limit that the broker reported, ignore that limit and assume that
+        // the largest frame was too big.
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).filter(|limit| *limit < largest);
         self.max_frame_bytes = self.max_frame_bytes.min(limit.unwrap_or(unknown));
         let mut rejected = Vec::new();
@@ -324,14 +326,14 @@ impl PublishWindow {
         }
     }
 
-    fn drain(&mut self, reply: &PublishReply) -> ReplyOutcome {
+    fn drain(&mut self, reply: &PublishReply) -> PublishReplyOutcome {
         self.draining = self.awaited_replies > 0;
         match reply {
             PublishReply::Ok { .. } => {
-                ReplyOutcome::Reconnect("the broker accepted a frame that follows a rejected one".to_owned())
+                PublishReplyOutcome::Reconnect("the broker accepted a frame that follows a rejected one".to_owned())
             }
             PublishReply::Rejected(_) | PublishReply::CommitFailed(_) | PublishReply::Gap { .. } => {
-                ReplyOutcome::Requeued
+                PublishReplyOutcome::Requeued
             }
         }
     }

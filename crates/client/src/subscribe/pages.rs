@@ -10,7 +10,7 @@ use streamcast_proto::json;
 
 use super::connection::RowFrame;
 use crate::address::StreamAddress;
-use crate::control::{ControlClient, RawResponse};
+use crate::control::{ControlClient, RawHttpResponse};
 use crate::error::{ClientError, HttpStatusError};
 use crate::tls::TrustStore;
 
@@ -18,15 +18,15 @@ use crate::tls::TrustStore;
 /// a page.
 const MAX_IDLE_PAGES: usize = 5;
 
-type PageFuture = Pin<Box<dyn Future<Output = Result<RawResponse, ClientError>> + Send>>;
+type HttpPageRequestFuture = Pin<Box<dyn Future<Output = Result<RawHttpResponse, ClientError>> + Send>>;
 
 /// Reads a stream's rows over HTTP, page by page, from an offset up to the frontier.
-pub(crate) struct PageReader {
+pub(crate) struct HttpRowPageReader {
     control: ControlClient,
     /// Request target for all pages, without the start position.
     target: String,
     /// The page request in flight. Stored here so that cancelling `next` does not restart the request.
-    fetch: Option<PageFuture>,
+    fetch: Option<HttpPageRequestFuture>,
     /// Rows received but not yet returned.
     rows: VecDeque<RowFrame>,
     /// Query parameter with the next page's start position; `None` after the last page.
@@ -44,22 +44,22 @@ pub(crate) struct PageReader {
 }
 
 #[derive(Deserialize)]
-struct PageResponse<'p> {
+struct HttpRowPageResponse<'p> {
     #[serde(borrow)]
-    entries: Vec<PageEntry<'p>>,
+    entries: Vec<HttpPageRow<'p>>,
     cursor: String,
     head: String,
 }
 
 #[derive(Deserialize)]
-struct PageEntry<'p> {
+struct HttpPageRow<'p> {
     offset: u64,
     ts: i64,
     #[serde(borrow)]
     entry: &'p RawValue,
 }
 
-impl PageReader {
+impl HttpRowPageReader {
     /// Creates a reader for the rows in `offset..end` that match `filter`, on the stream with UUID `id`.
     pub(crate) fn new(
         address: &StreamAddress,
@@ -112,7 +112,7 @@ impl PageReader {
     /// Fetches the next page, if any. Cancel-safe.
     ///
     /// # Errors
-    /// As [`PageReader::next`].
+    /// As [`HttpRowPageReader::next`].
     pub(crate) async fn fetch_page(&mut self) -> Result<(), ClientError> {
         let Some(from) = &self.next else { return Ok(()) };
         let fetch = self.fetch.get_or_insert_with(|| {
@@ -122,8 +122,8 @@ impl PageReader {
         let fetched = fetch.await;
         self.fetch = None;
         match fetched? {
-            RawResponse { status: 200, body, .. } => self.accept_page(&body),
-            RawResponse { status, body, .. } => {
+            RawHttpResponse { status: 200, body, .. } => self.accept_page(&body),
+            RawHttpResponse { status, body, .. } => {
                 let error_body: Value = json::deserialize(&body).unwrap_or_default();
                 self.earliest = error_body["error"]["details"]["earliestOffset"].as_u64();
                 Err(HttpStatusError::from_status(status).into())
@@ -133,9 +133,9 @@ impl PageReader {
 
     #[expect(clippy::disallowed_methods, reason = "the target type contains no `serde_json::Value`")]
     fn accept_page(&mut self, body: &[u8]) -> Result<(), ClientError> {
-        let page: PageResponse<'_> = serde_json::from_slice(body)
+        let page: HttpRowPageResponse<'_> = serde_json::from_slice(body)
             .map_err(|error| ClientError::Protocol(format!("invalid page of rows: {error}")))?;
-        for PageEntry { offset, ts, entry } in &page.entries {
+        for HttpPageRow { offset, ts, entry } in &page.entries {
             if *offset < self.min_offset {
                 return Err(ClientError::CatchUpStalled(format!(
                     "got offset {offset}, expected at least {}",

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use streamcast_proto::{CloseKind, Greeting, NotReplayableReason, ReceivedClose};
 
 use super::connection::{RowFrame, SubscriberConnection};
-use super::pages::PageReader;
+use super::pages::HttpRowPageReader;
 use crate::address::StreamAddress;
 use crate::backoff::RetryBackoff;
 use crate::connection::ConnectionOptions;
@@ -69,7 +69,7 @@ pub struct ResumingSubscriber {
     options: SubscribeOptions,
     subscription: Option<SubscriberConnection>,
     /// HTTP reader for rows that are too old for a replay, while catching up.
-    pages: Option<PageReader>,
+    pages: Option<HttpRowPageReader>,
     /// Whether any connection has succeeded so far.
     has_connected: bool,
     /// Time at which the current connection was established; cleared when it delivers its first row.
@@ -118,8 +118,8 @@ impl ResumingSubscriber {
                     Err(error) => {
                         self.pages = None;
                         return self.on_error(match error {
-                            // The stream was stopped, migrated or trimmed during the catch-up. Resubscribing reveals
-                            // which.
+                            // The stream was stopped, migrated or trimmed while its old rows were being read over HTTP.
+                            // Resubscribing reveals which.
                             ClientError::Http(error) if matches!(error.status(), 404 | 410) => {
                                 ClientError::ConnectionLost(format!("catch-up ended with HTTP {}", error.status()))
                             }
@@ -192,21 +192,22 @@ impl ResumingSubscriber {
         };
         let SubscribeOptions { address, connection, filter, .. } = &self.options;
         let is_too_old = matches!(refusal.kind, CloseKind::NotReplayable(NotReplayableReason::TooOld { .. }));
-        // At the frontier an HTTP read returns nothing, and the same refusal would repeat in a busy loop.
+        // Catch up over HTTP only if the next offset is below the stream's end. Otherwise the read returns nothing, and
+        // resubscribing would be refused again in a busy loop.
         let behind = self.next.filter(|next| Some(*next) < greeting.end_offset);
         let (true, Some(from), Some((end, id))) =
             (is_too_old, behind, greeting.end_offset.zip(greeting.stream_id.as_ref()))
         else {
             return Err(refusal.into());
         };
-        let mut pages = PageReader::new(address, &connection.trust, id, (from, end), filter.as_deref())?
+        let mut pages = HttpRowPageReader::new(address, &connection.trust, id, (from, end), filter.as_deref())?
             .conflated(greeting.conflate);
         match pages.fetch_page().await {
             Ok(()) => {}
             Err(error) if error.is_retryable() => return self.on_error(error),
             Err(_) => {
-                // The broker also reports evicted rows as too old if many rows options them. Report the eviction, since
-                // raising `max_replay` would not help.
+                // The broker also refuses an evicted offset as "too old" if many rows follow it. Report the eviction
+                // instead, since raising `max_replay` would not help.
                 if let earliest @ Some(_) = pages.earliest() {
                     refusal.kind =
                         CloseKind::NotReplayable(NotReplayableReason::Evicted { offset: Some(from), earliest });
@@ -214,7 +215,7 @@ impl ResumingSubscriber {
                 return match self.options.fetch_greeting().await.and_then(|now| check_stream_id(Some(id), &now)) {
                     // The broker does not serve HTTP reads, or not to this client.
                     Ok(()) => Err(refusal.into()),
-                    // The stream was deleted or replaced in the meantime.
+                    // The stream was deleted or replaced after the broker refused the subscription.
                     Err(error) => self.on_error(error),
                 };
             }
@@ -225,7 +226,8 @@ impl ResumingSubscriber {
         Ok(SubscriberEvent::CatchingUp { from, end })
     }
 
-    /// Adopts a new subscription after checking its stream id and replay start.
+    /// Makes a newly opened subscription the current one, after checking the stream id and replay start offset in its
+    /// greeting.
     fn accept_subscription(&mut self, subscription: SubscriberConnection) -> Result<Greeting, ClientError> {
         let greeting = subscription.greeting().clone();
         check_stream_id(self.options.stream_id.as_deref(), &greeting)?;

@@ -69,10 +69,11 @@ pub struct WriterContext<'a> {
     pub(crate) high_watermarks: &'a mut HighWatermarkFile,
     /// Whether [`WriterContext::close_all`] was called.
     pub(crate) is_closed: &'a mut bool,
-    /// Set when a failed `COMMIT` could not be voided.
+    /// Set when a `COMMIT` failed and its WAL frames could not be overwritten, so crash recovery might still apply it.
     pub(crate) commit_failed: &'a mut bool,
-    pub(crate) receipts: &'a receipts::ReceiptCounter,
-    /// Streams whose end offset advanced without new rows: stream id, a block without frames, and the timestamp.
+    pub(crate) receipts: &'a receipts::IdempotencyReceiptCounter,
+    /// Streams whose end offset an admin command advanced without adding rows: the stream id, a frameless message with
+    /// the new end offset for the shards, and the timestamp.
     pub(crate) advanced_streams: &'a mut Vec<(u32, FrameBlock, i64)>,
 }
 
@@ -141,8 +142,8 @@ impl WriterContext<'_> {
         }
     }
 
-    /// Rejects further inserts and erasures on all current and future streams. Retries of committed requests are still
-    /// answered from their receipts.
+    /// Makes the writer reject further inserts and erasures on all current and future streams. A retry of a committed
+    /// request is still answered from its idempotency receipt.
     pub fn close_all(&mut self) {
         *self.is_closed = true;
         self.streams.iter_mut().for_each(|state| state.is_closed = true);

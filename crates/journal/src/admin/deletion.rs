@@ -119,7 +119,7 @@ impl WriterContext<'_> {
     pub fn purge_deleted(&mut self, stream: u32) -> Result<bool, JournalError> {
         let mut receipts = 0;
         let has_more = self.transact("purge a deleted stream", |connection| {
-            // The extra `SELECT` level keeps SQLite from scanning the whole receipts table.
+            // The nested `SELECT` keeps SQLite from scanning the whole `receipts` table.
             receipts = connection.execute(
                 "DELETE FROM receipts WHERE (stream, operation, key) IN (SELECT * FROM
                  (SELECT stream, operation, key FROM receipts WHERE stream = ?1 LIMIT ?2))",

@@ -10,7 +10,7 @@ use streamcast_proto::{CommitProof, ErasureRecord, FrameBlock};
 use super::context::WriterContext;
 use super::transaction::{TransactionFailure, in_transaction};
 use crate::error::JournalError;
-use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, ReceiptCounter};
+use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotencyReceiptCounter};
 use crate::storage::{holes, receipts};
 use crate::writer::plan::WriterStreamState;
 
@@ -26,7 +26,7 @@ pub(crate) const TABLES: &str = "
     ) STRICT, WITHOUT ROWID;
 ";
 
-/// A committed erasure, identified by the offset that it consumed.
+/// Record of a committed row erasure. Each erasure consumes one stream offset, called its marker, which identifies it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ErasureMarker {
     /// Offset assigned to the erasure itself.
@@ -52,7 +52,7 @@ pub enum ErasureOutcome {
     ReceiptsFull,
     /// The stream is detached or stopping.
     NotServed,
-    /// The stream has no offset left for the marker.
+    /// The stream's offsets are exhausted, so the erasure cannot be assigned one.
     OffsetsExhausted,
 }
 
@@ -136,13 +136,13 @@ impl WriterContext<'_> {
         state.last_ts_us = ts_us;
         if let Some(counters) = &state.counters {
             let end = state.end.durable();
-            // The erasure is already committed, and only readers waiting for the last rows use this value, so fall back
-            // on error.
+            // Use a fallback if the query fails: the erasure is already committed, and the position of the last row
+            // matters only to readers that wait for that row.
             let rows_end = state.trailing_holes.rows_end(self.connection, stream, end).unwrap_or(marker.get());
             counters.note_erased_tail(rows_end, end);
             counters.end_offset.store(end, std::sync::atomic::Ordering::Release);
         }
-        // A block without frames notifies the shards of the new end offset and of the erased offsets.
+        // Notify the shards of the new end offset and the erased offsets through a `FrameBlock` that contains no rows.
         let erased_offsets = if records > 0 { offsets.to_vec() } else { Vec::new() };
         let block = FrameBlock { end_offset: Some(state.end.durable()), erased_offsets, ..FrameBlock::default() };
         self.advanced_streams.push((stream, block, ts_us));
@@ -195,7 +195,7 @@ fn write(
     (marker, ts_us): (i64, i64),
     offsets: &[i64],
     idempotency_key: Option<&IdempotencyKey>,
-    (receipt_count, now_us): (&ReceiptCounter, i64),
+    (receipt_count, now_us): (&IdempotencyReceiptCounter, i64),
 ) -> Result<u32, TransactionFailure> {
     let stream = state.id;
     in_transaction(connection, |connection| {

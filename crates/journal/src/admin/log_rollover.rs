@@ -6,11 +6,11 @@ use streamcast_proto::StreamRecord;
 use super::context::WriterContext;
 use super::deletion::delete_some_marks;
 use crate::error::JournalError;
-use crate::storage::eviction::StreamEnd;
+use crate::storage::eviction::StreamEndPosition;
 use crate::storage::{eviction, stream_records};
 
-/// Stores the new log, schema and sort order of `changed`. If the stream still has rows in the journal, changes nothing
-/// and returns their first offset.
+/// Switches a stream to a new log (schema generation) by storing the log name, schema and sort order from `changed`. If
+/// the stream still has rows in the journal, changes nothing and returns their first offset.
 pub(crate) fn begin_log(connection: &Connection, changed: &StreamRecord) -> rusqlite::Result<Option<i64>> {
     let first_remaining = eviction::first_stored_offset(connection, changed.id)?;
     if first_remaining.is_none() {
@@ -31,7 +31,7 @@ impl WriterContext<'_> {
     /// Fails if the stream is unknown or SQLite fails.
     pub fn evict(&mut self, name: &str, below: i64) -> Result<bool, JournalError> {
         let (record, last_ts_us) = self.require_record(name)?;
-        let end = StreamEnd { offset: record.end_offset, last_ts_us };
+        let end = StreamEndPosition { offset: record.end_offset, last_ts_us };
         let step = self.transact("evict sealed rows", |connection| {
             eviction::step(connection, record.id, below, end, eviction::ONLINE_STEP)
         })?;
@@ -82,7 +82,7 @@ impl WriterContext<'_> {
         self.connection.query_row(sql, [stream], |row| row.get(0)).optional().map_err(fail)
     }
 
-    fn require_record(&self, name: &str) -> Result<stream_records::RecordWithTimestamp, JournalError> {
+    fn require_record(&self, name: &str) -> Result<stream_records::StreamRecordWithLastTimestamp, JournalError> {
         let found = stream_records::find(self.connection, self.path, name)?;
         found.ok_or(JournalError::UnknownStream { stream: 0 })
     }

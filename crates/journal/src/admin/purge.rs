@@ -23,32 +23,34 @@ use crate::writer::store;
 /// Approximate bytes of batches rewritten per purge step.
 const STEP_BYTES: usize = 1 << 20;
 
-/// Maximum batches and holes examined per purge step.
+/// Maximum number of batches and holes examined per transaction while purging erased rows.
 const STEP_LOOKUPS: usize = 4096;
 
 /// Maximum bytes of free pages overwritten per scrub step.
 const STEP_FREE_BYTES: i64 = 256 << 10;
 
-/// Number of zero-filled rows deleted per scrub step.
+/// Number of zero-filled filler rows deleted per transaction, after they have overwritten SQLite's free pages.
 const STEP_ZERO_ROWS: i64 = 4;
 
 /// Maximum time that a WAL reset waits for readers.
 const WAL_RESET_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Position at which the purge of a stream's batches resumes. The default starts from the beginning and covers all
-/// erasures.
+/// Position at which the incremental purge of a stream's erased rows resumes. The default starts at the first batch and
+/// covers all erasures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PurgeCursor {
-    /// Marker of the oldest erasure to purge.
+    /// Marker (identifying offset) of the oldest erasure whose rows this purge removes.
     since: i64,
-    /// False while rows are being overwritten; true while fully erased batches are being deleted.
+    /// Phase of the purge: false while erased rows are being overwritten, true while fully erased batches are being
+    /// deleted.
     is_deleting: bool,
-    /// Offset at which the next step starts.
+    /// Stream offset at which the next purge transaction starts.
     from: i64,
 }
 
 impl PurgeCursor {
-    /// Returns a cursor at the beginning that covers the erasures from `marker` on.
+    /// Returns a cursor that purges, from the start of the stream, the erasure at offset `marker` and all later
+    /// erasures.
     #[must_use]
     pub fn since(marker: i64) -> Self {
         Self { since: marker, ..Self::default() }
@@ -60,9 +62,9 @@ impl PurgeCursor {
 pub enum WalResetOutcome {
     /// The WAL was truncated.
     Done,
-    /// A checkpoint is running or a sync has failed. Nothing was attempted, so retrying is cheap.
+    /// The WAL reset was not attempted because a checkpoint is running or an fsync has failed. Retrying is cheap.
     CheckpointPending,
-    /// A reader blocked the reset, and commits were stalled while the writer waited.
+    /// An open read transaction prevented the WAL reset. Commits were stalled while the writer waited for the reader.
     BlockedByReader,
 }
 
@@ -190,8 +192,8 @@ fn purge(
     })
 }
 
-/// First offset at or above `offset` that was erased by the erasure `since` or a later one. Earlier erasures are
-/// already purged.
+/// Returns the first offset at or above `offset` whose row is erased but not yet purged. `since` identifies the oldest
+/// unpurged erasure.
 fn next_erased(connection: &Connection, stream: u32, offset: i64, since: i64) -> rusqlite::Result<Option<i64>> {
     let mut statement = connection.prepare_cached(
         "SELECT max(first_offset, ?2) FROM skipped WHERE stream = ?1 AND end_offset > ?2 AND marker >= ?3 AND first_offset >=
@@ -221,8 +223,8 @@ fn blank_erased_rows(connection: &Connection, stream: u32, first_offset: i64, en
     let row = rows.next()?.ok_or(rusqlite::Error::QueryReturnedNoRows)?;
     let mut body = row.get_ref(4)?.as_bytes()?.to_vec();
     let count = end.abs_diff(first_offset);
-    // Rows are identified by line number. With a wrong line count, this would destroy recoverable rows and miss the
-    // erased ones.
+    // A batch stores one row per line. If its line count differs from its row count, blanking by line number would
+    // destroy recoverable rows and miss the erased ones.
     if memchr::memchr_iter(b'\n', &body).count() as u64 != count {
         let message = format!("journal batch at offset {first_offset} is corrupt: expected {count} rows");
         return Err(rusqlite::Error::SqliteFailure(
@@ -242,9 +244,9 @@ fn blank_erased_rows(connection: &Connection, stream: u32, first_offset: i64, en
     if is_changed {
         let sum = checksum::recompute_for_body(row, &body)?;
         drop(rows);
-        // The record keeps its size, so SQLite overwrites it in place.
+        // The blanked batch has the same size as before, so SQLite overwrites it in place.
         let sql = format!("UPDATE batches_{stream} SET body = ?2, checksum = ?3 WHERE first_offset = ?1");
-        connection.prepare_cached(&sql)?.execute(params![first_offset, store::UncheckedText(&body), sum])?;
+        connection.prepare_cached(&sql)?.execute(params![first_offset, store::UncheckedUtf8SqlText(&body), sum])?;
     }
     Ok(body.len())
 }
@@ -256,8 +258,8 @@ fn delete(connection: &Connection, stream: u32, first_offset: i64) -> rusqlite::
     Ok(usize::try_from(bytes).unwrap_or(0))
 }
 
-/// Runs one scrub step: fills the free pages with rows of zeros, then deletes those rows. The next purge deletes rows
-/// left by a crash.
+/// Runs one step of overwriting SQLite's free pages, which may hold erased data: fills them with zero-filled rows, then
+/// deletes those rows. The next purge deletes filler rows left by a crash.
 fn scrub(connection: &Connection, first: bool) -> rusqlite::Result<bool> {
     let number = |pragma: &str| connection.query_row(&format!("PRAGMA {pragma}"), [], |row| row.get::<_, i64>(0));
     let zeros_table =
@@ -279,7 +281,8 @@ fn scrub(connection: &Connection, first: bool) -> rusqlite::Result<bool> {
     if zeros_table.is_none() {
         return Ok(false);
     }
-    // The row with id -1 marks the release phase, so that pages freed from now on are not filled again.
+    // A sentinel row with id -1 records that filling has ended, so that pages freed by deleting the filler rows are not
+    // filled again.
     connection.execute("INSERT OR IGNORE INTO zeros (id) VALUES (-1)", [])?;
     let sql = "DELETE FROM zeros WHERE id IN (SELECT id FROM zeros WHERE id > 0 LIMIT ?1)";
     if connection.execute(sql, [STEP_ZERO_ROWS])? > 0 {

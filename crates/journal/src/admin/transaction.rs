@@ -1,4 +1,5 @@
-//! Transactions other than row commits. Each is durably committed or voided before its result is reported.
+//! SQLite transactions for admin operations. If a `COMMIT` fails, a dummy commit overwrites ("voids") its WAL frames,
+//! so that crash recovery cannot apply a change that was reported as failed.
 
 use rusqlite::{Connection, Transaction, TransactionBehavior, ffi};
 
@@ -10,8 +11,8 @@ use crate::writer::store::VOID_COMMIT_SQL;
 /// A failed transaction's SQLite error, and whether its commit is in doubt.
 pub(crate) struct TransactionFailure {
     pub source: rusqlite::Error,
-    /// Whether crash recovery could still apply the transaction: its `COMMIT` failed, and so did voiding its WAL
-    /// frames.
+    /// Whether crash recovery could still apply the transaction: its `COMMIT` failed, and so did the attempt to
+    /// overwrite its WAL frames.
     in_doubt: bool,
 }
 
@@ -21,7 +22,8 @@ impl From<rusqlite::Error> for TransactionFailure {
     }
 }
 
-/// Runs `work` in an immediate transaction and commits it. A failed commit is voided.
+/// Runs `work` in an immediate transaction and commits it. If the commit fails, a dummy commit overwrites its WAL
+/// frames so that crash recovery cannot apply them.
 ///
 /// Writes must not rely on autocommit: a statement that returns rows commits when it is reset, and an error at that
 /// point is lost.
@@ -38,8 +40,8 @@ pub(crate) fn in_transaction<T>(
 }
 
 impl WriterContext<'_> {
-    /// Runs `work` in a transaction. A failed commit is voided so that a crash cannot resurrect it; until that
-    /// succeeds, nothing else is committed.
+    /// Runs `work` in a transaction. If the commit fails, its WAL frames are overwritten so that crash recovery cannot
+    /// apply them; until that succeeds, nothing else is committed.
     pub(crate) fn transact<T>(
         &mut self,
         action: &'static str,

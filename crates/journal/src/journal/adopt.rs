@@ -11,7 +11,7 @@ use crate::storage::{database, stream_records};
 
 /// State of a stream that was written in another data root, as passed to [`Journal::adopt`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AdoptedStream {
+pub struct RestoredStreamDescriptor {
     /// Name of the stream.
     pub name: String,
     /// UUID of the stream, which adoption preserves.
@@ -45,7 +45,7 @@ impl Journal {
     /// # Errors
     /// Fails if the name is invalid for a durable stream, if a stream of that name already has rows, or if SQLite
     /// fails.
-    pub fn adopt(&mut self, adopted: &AdoptedStream) -> Result<StreamRecord, JournalError> {
+    pub fn adopt(&mut self, adopted: &RestoredStreamDescriptor) -> Result<StreamRecord, JournalError> {
         check_durable_name(&adopted.name)?;
         let path = self.path.clone();
         let fail = |source| JournalError::sql("adopt a stream", &path, source);
@@ -81,7 +81,8 @@ impl Journal {
                 ],
                 |row| row.get(0),
             )?;
-            // The stream may have been deleted in this data root and now be restored from a backup.
+            // Remove any tombstone: the stream may have been deleted in this data root before being restored from a
+            // backup.
             transaction.execute("DELETE FROM deleted WHERE stream_id = ?1", [&adopted.stream_id])?;
             write_holes(&transaction, id, &adopted.holes, &adopted.erasures)?;
             let existing = self.streams.iter().any(|record| i64::from(record.id) == id);
@@ -171,8 +172,8 @@ mod tests {
     use super::*;
     use crate::{JournalSettings, open_journal};
 
-    fn adopted(end_offset: i64) -> AdoptedStream {
-        AdoptedStream {
+    fn adopted(end_offset: i64) -> RestoredStreamDescriptor {
+        RestoredStreamDescriptor {
             name: "t".to_owned(),
             stream_id: "79c6ab49-7ea5-482d-8bb0-9eef7a4b4b14".to_owned(),
             log: "t-v2".to_owned(),

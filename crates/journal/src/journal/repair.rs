@@ -9,12 +9,13 @@ use crate::error::JournalError;
 use crate::storage::high_watermark::LostOffsets;
 use crate::storage::{database, high_watermark};
 
-/// The state that [`Journal::repair_loss`] records for a stream in place of its lost commits.
+/// Input to [`Journal::repair_loss`]: the holes and the end offset with which a stream continues after committed rows
+/// were lost.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct LossRepair {
+pub struct DataLossRepairPlan {
     /// Offset ranges without rows, added to the holes already recorded.
     pub holes: Vec<OffsetHole>,
-    /// Erasures that created some of these holes.
+    /// Row erasures that account for some of the offset ranges in `holes`.
     pub erasures: Vec<ErasureRecord>,
     /// Offset that the next row will get.
     pub end_offset: i64,
@@ -48,7 +49,7 @@ impl Journal {
     ///
     /// # Errors
     /// Fails if the stream is unknown or SQLite fails.
-    pub fn repair_loss(&mut self, stream: u32, repair: &LossRepair) -> Result<(), JournalError> {
+    pub fn repair_loss(&mut self, stream: u32, repair: &DataLossRepairPlan) -> Result<(), JournalError> {
         let name = self.stream_name(stream)?;
         let recorded = in_transaction(&mut self.connection, |transaction| {
             write_holes(transaction, stream.into(), &repair.holes, &repair.erasures)?;

@@ -9,25 +9,26 @@ use std::time::Duration;
 
 use crate::round_robin::RoundRobinQueues;
 
-/// Cap on the excess time charged to short requests, so that one stalled request does not penalise the others for as
-/// long again.
+/// Maximum reader time by which short requests can be ahead of long ones in the fair queue's accounting. Without the
+/// cap, one stalled short request would starve all short requests for as long again.
 const MAX_SHORT_DEBT: Duration = Duration::from_millis(100);
 
-/// Scheduling key of a read request. Lanes of the same class are served round-robin.
+/// Identifies the queue (lane) in which a read request waits. Short and long requests form two classes; within a class,
+/// lanes are served round-robin.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(crate) struct RequestLane {
+pub(crate) struct ReadSchedulingKey {
     pub is_long: bool,
     pub stream: u32,
-    /// Filtered pages may scan far more than they return. Queued behind them, an unfiltered replay could not keep up
-    /// with its stream.
+    /// Whether the replay has a row filter. Filtered reads may scan far more than they return, so they queue
+    /// separately; behind them, an unfiltered replay could not keep up with its stream.
     pub is_filtered: bool,
 }
 
 /// Queue that divides reader time equally between short and long requests.
 pub(crate) struct FairQueue<T> {
-    short: RoundRobinQueues<RequestLane, T>,
-    long: RoundRobinQueues<RequestLane, T>,
-    /// Service time used by each class since both have been non-empty.
+    short: RoundRobinQueues<ReadSchedulingKey, T>,
+    long: RoundRobinQueues<ReadSchedulingKey, T>,
+    /// Reader time spent on short and on long requests since both kinds have been queued.
     short_time: Duration,
     long_time: Duration,
 }
@@ -42,17 +43,18 @@ impl<T> FairQueue<T> {
         }
     }
 
-    pub(crate) fn push(&mut self, lane: RequestLane, request: T) {
+    pub(crate) fn push(&mut self, lane: ReadSchedulingKey, request: T) {
         if lane.is_long { &mut self.long } else { &mut self.short }.push(lane, request);
     }
 
-    /// Iterates over the requests queued in `lane`, in service order.
-    pub(crate) fn waiting_in(&self, lane: RequestLane) -> impl Iterator<Item = &T> {
+    /// Iterates over the queued read requests that have the scheduling key `lane`, oldest first.
+    pub(crate) fn waiting_in(&self, lane: ReadSchedulingKey) -> impl Iterator<Item = &T> {
         if lane.is_long { &self.long } else { &self.short }.iter_key(lane)
     }
 
-    /// Charges the service time of a request to its class.
-    pub(crate) fn charge(&mut self, lane: RequestLane, elapsed: Duration) {
+    /// Adds a finished read's duration to the time used by short or by long requests, which decides the kind served
+    /// next.
+    pub(crate) fn charge(&mut self, lane: ReadSchedulingKey, elapsed: Duration) {
         *if lane.is_long { &mut self.long_time } else { &mut self.short_time } += elapsed;
         self.short_time = self.short_time.min(self.long_time + MAX_SHORT_DEBT);
     }
@@ -66,20 +68,21 @@ impl<T> FairQueue<T> {
 }
 
 /// Limits how many threads read from one remote location at a time. Excess requests wait in a fair queue per location.
-pub(crate) struct LocationLimiter<T> {
+pub(crate) struct RemoteReadConcurrencyLimiter<T> {
     max_threads: usize,
-    /// Number of active threads and the waiting requests, for each location with an active thread.
+    /// For each remote storage location being read: the number of reader threads on it, and the requests waiting for
+    /// one.
     locations: HashMap<String, (usize, FairQueue<T>)>,
 }
 
-impl<T> LocationLimiter<T> {
+impl<T> RemoteReadConcurrencyLimiter<T> {
     pub(crate) fn new(max_threads: usize) -> Self {
         Self { max_threads, locations: HashMap::new() }
     }
 
-    /// Returns `request` if the caller may serve it, and queues it otherwise. After serving, the caller must call
-    /// [`LocationLimiter::next`] until it returns `None`.
-    pub(crate) fn enter(&mut self, location: &str, lane: RequestLane, request: T) -> Option<T> {
+    /// Returns `request` if the remote `location` is below its limit of reader threads, and queues it otherwise. After
+    /// serving the request, the caller must call [`Self::next`] until it returns `None`.
+    pub(crate) fn enter(&mut self, location: &str, lane: ReadSchedulingKey, request: T) -> Option<T> {
         let (threads, waiting) = self.locations.entry(location.to_owned()).or_insert_with(|| (0, FairQueue::new()));
         if *threads >= self.max_threads {
             waiting.push(lane, request);
@@ -89,8 +92,9 @@ impl<T> LocationLimiter<T> {
         Some(request)
     }
 
-    /// Charges the finished request and returns the next request for `location`. `None` releases the caller's slot.
-    pub(crate) fn next(&mut self, location: &str, (lane, elapsed): (RequestLane, Duration)) -> Option<T> {
+    /// Records the duration of a finished read and returns the next request waiting for the remote `location`. After
+    /// `None`, the calling thread no longer counts against that location's concurrency limit.
+    pub(crate) fn next(&mut self, location: &str, (lane, elapsed): (ReadSchedulingKey, Duration)) -> Option<T> {
         let (threads, waiting) = self.locations.get_mut(location)?;
         waiting.charge(lane, elapsed);
         let next = waiting.pop();
@@ -109,7 +113,7 @@ mod tests {
     /// Returns the order in which `requests` are served. A letter is a 3 ms long request of that stream, filtered if
     /// upper case; any other character is a 1 ms short request.
     fn service_order(queue: &mut FairQueue<char>, requests: &str) -> String {
-        let lane = |it: char| RequestLane {
+        let lane = |it: char| ReadSchedulingKey {
             is_long: it.is_alphabetic(),
             stream: it.to_ascii_lowercase() as u32,
             is_filtered: it.is_uppercase(),
@@ -133,20 +137,21 @@ mod tests {
     #[test]
     fn debt_from_a_stall_is_capped() {
         let mut queue = FairQueue::new();
-        queue.charge(RequestLane::default(), Duration::from_secs(2));
+        queue.charge(ReadSchedulingKey::default(), Duration::from_secs(2));
         assert_eq!(service_order(&mut queue, &format!(".{}", "a".repeat(1_000))).find('.'), Some(34));
     }
 
     #[test]
     fn location_limit_is_enforced_and_idle_locations_are_removed() {
-        let mut limiter = LocationLimiter::new(2);
+        let mut limiter = RemoteReadConcurrencyLimiter::new(2);
         let entered = [("a", 1), ("a", 2), ("a", 3), ("b", 4)]
-            .map(|(location, it)| limiter.enter(location, RequestLane::default(), it));
+            .map(|(location, it)| limiter.enter(location, ReadSchedulingKey::default(), it));
         assert_eq!(entered, [Some(1), Some(2), None, Some(4)]);
-        let next = ["b", "a", "a"].map(|location| limiter.next(location, (RequestLane::default(), Duration::ZERO)));
+        let next =
+            ["b", "a", "a"].map(|location| limiter.next(location, (ReadSchedulingKey::default(), Duration::ZERO)));
         assert_eq!(next, [None, Some(3), None]);
-        assert_eq!([5, 6].map(|it| limiter.enter("a", RequestLane::default(), it)), [Some(5), None]);
-        let next = ["a"; 3].map(|location| limiter.next(location, (RequestLane::default(), Duration::ZERO)));
+        assert_eq!([5, 6].map(|it| limiter.enter("a", ReadSchedulingKey::default(), it)), [Some(5), None]);
+        let next = ["a"; 3].map(|location| limiter.next(location, (ReadSchedulingKey::default(), Duration::ZERO)));
         assert_eq!((next, limiter.locations.len()), ([Some(6), None, None], 0));
     }
 }

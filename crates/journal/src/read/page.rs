@@ -2,7 +2,7 @@
 
 use rusqlite::{Connection, OptionalExtension as _};
 use streamcast_proto::{
-    DurableOffset, LogOffsets, ReplayDecision, ReplayRefusal, ReplayStartRequest, RowFramer, resolve_replay,
+    DurableOffset, LogOffsetLookup, ReplayDecision, ReplayRefusal, ReplayStartRequest, RowFramer, resolve_replay,
 };
 use streamcast_sys::throttle;
 
@@ -18,8 +18,8 @@ const MAX_SCANNED_ROWS: u64 = 50_000;
 /// Maximum bytes of rows scanned per page.
 pub(crate) const MAX_SCANNED_BYTES: usize = 4 << 20;
 
-/// Extra buffer capacity for the frame that overflows a page. Without it, every full page would be reallocated at twice
-/// the size.
+/// Extra capacity in a replay page's buffer for the frame that crosses the size limit. Without it, every full buffer
+/// would be reallocated at twice the size.
 const SPARE_BYTES: usize = 4 << 10;
 
 /// Number of rows scanned between two calls to the background throttle.
@@ -65,7 +65,7 @@ pub(crate) fn explain_deleted_stream(connection: &Connection, stream: u32, error
 }
 
 /// The parameters of a [`ReplayPageRequest`](crate::ReplayPageRequest), without its reply callback.
-pub(crate) struct PageQuery<'a> {
+pub(crate) struct ReplayPageQuery<'a> {
     pub stream: u32,
     pub from: i64,
     pub until: i64,
@@ -84,7 +84,7 @@ pub(crate) fn resolve(
     // One transaction gives all queries the same snapshot of the journal. The archive is not covered by it.
     let attempt = || -> Result<ReplayDecision, PageReadError> {
         let transaction = connection.unchecked_transaction()?;
-        let resolution = resolve_replay(request, &mut StoredLogFacts { connection, archive, stream })?;
+        let resolution = resolve_replay(request, &mut StartOffsetLookup { connection, archive, stream })?;
         transaction.finish()?;
         Ok(resolution)
     };
@@ -105,13 +105,13 @@ pub(crate) fn resolve(
 }
 
 /// Answers the queries of start offset resolution from the journal and the archive.
-struct StoredLogFacts<'a> {
+struct StartOffsetLookup<'a> {
     connection: &'a Connection,
     archive: &'a dyn RowArchive,
     stream: u32,
 }
 
-impl LogOffsets for StoredLogFacts<'_> {
+impl LogOffsetLookup for StartOffsetLookup<'_> {
     type Error = PageReadError;
 
     fn first_row_at_or_above(&mut self, offset: i64, frontier: i64) -> Result<Option<i64>, PageReadError> {
@@ -142,7 +142,7 @@ impl LogOffsets for StoredLogFacts<'_> {
     }
 }
 
-impl StoredLogFacts<'_> {
+impl StartOffsetLookup<'_> {
     /// Offset of the first archived row in `[offset, below)`.
     fn archived_at_or_above(&self, mut offset: i64, below: i64) -> Result<Option<i64>, PageReadError> {
         while let Some((start, end)) =
@@ -163,10 +163,10 @@ impl StoredLogFacts<'_> {
 pub(crate) fn read(
     connection: &Connection,
     archive: &dyn RowArchive,
-    query: &PageQuery<'_>,
+    query: &ReplayPageQuery<'_>,
     local_only: bool,
 ) -> Result<Option<ReplayPage>, PageReadError> {
-    let mut builder = PageBuilder::new(connection, query);
+    let mut builder = ReplayPageBuilder::new(connection, query);
     let take = |offset, ts_us, line: &[u8]| builder.push_row(offset, ts_us, line);
     match scan(connection, query.stream, query.from, query.until, take) {
         // Return the rows before the corrupt batch. The page that starts at that batch reports the error.
@@ -193,9 +193,9 @@ pub(crate) fn read(
 }
 
 /// Accumulates the frames of one replay page, applying holes, the filter and the size limits.
-struct PageBuilder<'a> {
+struct ReplayPageBuilder<'a> {
     connection: &'a Connection,
-    query: &'a PageQuery<'a>,
+    query: &'a ReplayPageQuery<'a>,
     holes: HoleCursor<'a>,
     framer: RowFramer,
     frames: Vec<u8>,
@@ -207,8 +207,8 @@ struct PageBuilder<'a> {
     failure: Option<PageReadError>,
 }
 
-impl<'a> PageBuilder<'a> {
-    fn new(connection: &'a Connection, query: &'a PageQuery<'a>) -> Self {
+impl<'a> ReplayPageBuilder<'a> {
+    fn new(connection: &'a Connection, query: &'a ReplayPageQuery<'a>) -> Self {
         Self {
             connection,
             query,
@@ -235,13 +235,14 @@ impl<'a> PageBuilder<'a> {
     /// Whether the row at the page's start offset was assigned but is not in the journal.
     fn is_first_row_missing(&mut self) -> bool {
         if self.failure.is_none() && self.next == self.query.from && !self.full {
-            // The scan found no row, so the whole requested range must consist of holes.
+            // The journal scan found no row, which is valid only if every requested offset lies in a hole.
             self.skip_to(self.query.until);
         }
         self.next == self.query.from && matches!(self.failure, Some(PageReadError::Unreadable(_)))
     }
 
-    /// Advances to `offset` if all offsets before it are in holes; otherwise records a failure and returns false.
+    /// Advances the read position to `offset` if all skipped offsets are in holes. Otherwise rows are missing: records
+    /// the error and returns false.
     fn skip_to(&mut self, offset: i64) -> bool {
         if offset <= self.next {
             return true;
@@ -311,7 +312,8 @@ impl<'a> PageBuilder<'a> {
 
     fn finish(self) -> Result<ReplayPage, PageReadError> {
         match self.failure {
-            // Rows read before a failure are valid, so the error is returned only for a page without progress.
+            // Rows read before an error are valid and are returned. The read fails only if it did not advance past its
+            // start offset.
             Some(failure) if self.next == self.query.from => Err(failure),
             _ => Ok(ReplayPage::Rows {
                 frames: self.frames,
@@ -354,7 +356,7 @@ mod tests {
                 }
                 next = end;
             }
-            let mut facts = StoredLogFacts { connection: &connection, archive: &EmptyArchive, stream: 1 };
+            let mut facts = StartOffsetLookup { connection: &connection, archive: &EmptyArchive, stream: 1 };
             for frontier in 1..=next {
                 for offset in [i64::MIN].into_iter().chain(0..=next + 1) {
                     let first = rows.iter().copied().find(|row| (offset..frontier).contains(row));

@@ -15,10 +15,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
-use streamcast_proto::{CandidateRows, RowValueIndex, iter_frames, row_of_frame};
+use streamcast_proto::{FilterCandidateRows, RowValueIndex, iter_frames, row_of_frame};
 use streamcast_sys::{BrokerTelemetry, throttle};
 
-use super::page::{MAX_SCANNED_BYTES, PageQuery, PageReadError};
+use super::page::{MAX_SCANNED_BYTES, PageReadError, ReplayPageQuery};
 use super::request::ReplayPage;
 use crate::storage::holes;
 
@@ -28,20 +28,21 @@ pub(crate) const CACHE_TTL: Duration = Duration::from_secs(2);
 /// Capacity of the page cache over all streams. The oldest page is dropped first.
 const MAX_BYTES: usize = 16 << 20;
 
-/// Minimum size charged per cached page, which bounds the length of the list to search.
+/// Minimum size that a cached replay page counts against the cache capacity. This bounds the number of pages, which are
+/// searched linearly.
 const MIN_CHARGED_BYTES: usize = 16 << 10;
 
 /// Size of the frames in a page that is read for sharing between filtered replays.
 const FILTERED_PAGE_BYTES: usize = 1 << 20;
 
-/// A shorter run of rows before a hole is not shared between filtered replays, since a direct read continues past the
-/// hole.
+/// Minimum number of rows before the next hole for a filtered replay to use the page cache. With fewer it reads the
+/// journal directly, since a direct read continues past the hole.
 const MIN_SHARED_FILTERED_ROWS: i64 = 256;
 
 /// Bytes of frames scanned between two calls to the background throttle.
 const THROTTLE_INTERVAL_BYTES: usize = 4 << 10;
 
-/// The frames of every offset in `[from, next)` of one stream.
+/// A cached replay page: the WebSocket frames of all rows at offsets `[from, next)` of one stream.
 struct CachedPage {
     stream: u32,
     from: i64,
@@ -63,7 +64,8 @@ impl CachedPage {
         &self.frames[self.bounds[number as usize] as usize..self.bounds[number as usize + 1] as usize]
     }
 
-    /// Returns the row in frame `number`, calling the background throttle as `scanned_bytes` grows.
+    /// Returns the row in the cached page's frame `number`. Adds the frame's size to `scanned_bytes`, and periodically
+    /// lets the background throttle pause the thread.
     fn row(&self, number: u32, scanned_bytes: &Cell<usize>) -> &[u8] {
         let frame = self.frame(number);
         if scanned_bytes.replace(scanned_bytes.get() + frame.len()) / THROTTLE_INTERVAL_BYTES
@@ -74,7 +76,8 @@ impl CachedPage {
         row_of_frame(frame)
     }
 
-    /// Returns the frames of `[from, until)` up to `max_bytes`, but at least one, and their count.
+    /// Returns the cached frames for the offsets `[from, until)` and their count. Stops at `max_bytes`, but returns at
+    /// least one frame.
     fn slice(&self, from: i64, until: i64, max_bytes: usize) -> (&[u8], u32) {
         let start = iter_frames(&self.frames).take((from - self.from) as usize).map(<[u8]>::len).sum();
         let rest = &self.frames[start..];
@@ -115,7 +118,7 @@ impl ReplayPageCache {
     }
 
     /// Caches a copy of the page read for `query`, if it is unfiltered and has no holes.
-    pub(crate) fn insert(&self, query: &PageQuery<'_>, page: &ReplayPage) {
+    pub(crate) fn insert(&self, query: &ReplayPageQuery<'_>, page: &ReplayPage) {
         if let ReplayPage::Rows { frames, .. } = page
             && let Some(next) = dense_end(query, page)
         {
@@ -124,7 +127,7 @@ impl ReplayPageCache {
     }
 
     /// Caches a page together with its frame boundaries, which filtered replays need for random access.
-    fn insert_indexed(&self, query: &PageQuery<'_>, page: ReplayPage) -> Option<Arc<CachedPage>> {
+    fn insert_indexed(&self, query: &ReplayPageQuery<'_>, page: ReplayPage) -> Option<Arc<CachedPage>> {
         let (next, ReplayPage::Rows { mut frames, .. }) = (dense_end(query, &page)?, page) else { return None };
         frames.shrink_to_fit();
         let ends = iter_frames(&frames).scan(0, |end, frame| {
@@ -137,7 +140,7 @@ impl ReplayPageCache {
 
     fn add(
         &self,
-        &PageQuery { stream, from, .. }: &PageQuery<'_>,
+        &ReplayPageQuery { stream, from, .. }: &ReplayPageQuery<'_>,
         next: i64,
         frames: Vec<u8>,
         bounds: Vec<u32>,
@@ -173,8 +176,12 @@ impl ReplayPageCache {
     }
 
     /// Serves an unfiltered `query` from the cache. The result may be shorter than a page read from the journal.
-    pub(crate) fn page(&self, connection: &Connection, query: &PageQuery<'_>) -> rusqlite::Result<Option<ReplayPage>> {
-        let &PageQuery { stream, from, until, max_bytes, .. } = query;
+    pub(crate) fn page(
+        &self,
+        connection: &Connection,
+        query: &ReplayPageQuery<'_>,
+    ) -> rusqlite::Result<Option<ReplayPage>> {
+        let &ReplayPageQuery { stream, from, until, max_bytes, .. } = query;
         if !is_unfiltered(query) {
             return Ok(None);
         }
@@ -186,15 +193,15 @@ impl ReplayPageCache {
         Ok(Some(ReplayPage::Rows { frames: frames.to_vec(), rows, next, done: next >= until }))
     }
 
-    /// Serves a filtered `query` from consecutive cached pages, which lets a replay catch up with those ahead of it. On
-    /// a miss, `read`, if given, reads an unfiltered page to share.
+    /// Serves a filtered `query` from consecutive cached pages, which lets a replay catch up with the replays ahead of
+    /// it. On a cache miss, calls `read`, if given, to load an unfiltered page that other replays can share.
     pub(crate) fn filtered_page(
         &self,
         connection: &Connection,
-        query: &PageQuery<'_>,
-        read: Option<impl FnOnce(&PageQuery<'_>) -> Result<Option<ReplayPage>, PageReadError>>,
+        query: &ReplayPageQuery<'_>,
+        read: Option<impl FnOnce(&ReplayPageQuery<'_>) -> Result<Option<ReplayPage>, PageReadError>>,
     ) -> Result<Option<ReplayPage>, PageReadError> {
-        let &PageQuery { stream, from, until, max_bytes, budget: None, filter: Some(filter) } = query else {
+        let &ReplayPageQuery { stream, from, until, max_bytes, budget: None, filter: Some(filter) } = query else {
             return Ok(None);
         };
         let Some(predicate) = filter.predicate() else { return Ok(None) };
@@ -207,7 +214,7 @@ impl ReplayPageCache {
         let Some(valid_until) = valid_until(connection, query)?.filter(is_worth_sharing) else { return Ok(None) };
         let is_shared = found.is_some();
         if let Some(read) = read.filter(|_| !is_shared) {
-            let all = PageQuery { until: valid_until, max_bytes: FILTERED_PAGE_BYTES, filter: None, ..*query };
+            let all = ReplayPageQuery { until: valid_until, max_bytes: FILTERED_PAGE_BYTES, filter: None, ..*query };
             found = read(&all)?.and_then(|page| self.insert_indexed(&all, page));
         }
         let (mut frames, mut rows, mut next, scanned_bytes) = (Vec::new(), 0, from, Cell::new(0));
@@ -215,7 +222,7 @@ impl ReplayPageCache {
             let (count, row) = ((cached.next - cached.from) as u32, |number| cached.row(number, &scanned_bytes));
             // Conflate only if the whole page is in range: the superseding row must be among the rows returned.
             let latest_by = filter.latest_by().filter(|_| cached.next <= valid_until);
-            let CandidateRows { row_numbers, is_exact } = cached
+            let FilterCandidateRows { row_numbers, is_exact } = cached
                 .value_index
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
@@ -234,7 +241,8 @@ impl ReplayPageCache {
                 rows += 1;
             }
             next = cached.next.min(valid_until);
-            // Charge for the size of the filter, which costs time on every page regardless of its row count.
+            // Count the filter's size as scanned bytes, because a large filter costs time on every cached page
+            // regardless of the row count.
             scanned_bytes.update(|bytes| bytes + 16 * predicate.key().len());
             throttle();
             found = (next < valid_until && scanned_bytes.get() < MAX_SCANNED_BYTES)
@@ -249,16 +257,17 @@ impl ReplayPageCache {
 }
 
 /// End offset of `page` if it is cacheable: unfiltered, not too large, and with a row at every offset.
-fn dense_end(query: &PageQuery<'_>, page: &ReplayPage) -> Option<i64> {
+fn dense_end(query: &ReplayPageQuery<'_>, page: &ReplayPage) -> Option<i64> {
     let &ReplayPage::Rows { ref frames, rows, next, .. } = page else { return None };
     (rows > 0 && i64::from(rows) == next - query.from && frames.len() <= MAX_BYTES / 4 && is_unfiltered(query))
         .then_some(next)
 }
 
-/// End of the hole-free prefix of the queried range; `None` if the first offset is in a hole or the stream was deleted.
+/// Returns the offset at which the queried range ends or reaches its first hole; cached rows are valid up to there.
+/// `None` if the first offset is in a hole or the stream was deleted.
 fn valid_until(
     connection: &Connection,
-    &PageQuery { stream, from, until, .. }: &PageQuery<'_>,
+    &ReplayPageQuery { stream, from, until, .. }: &ReplayPageQuery<'_>,
 ) -> rusqlite::Result<Option<i64>> {
     let valid_until = holes::at_or_above(connection, stream, from)?.map_or(until, |(first, _)| first.min(until));
     // Check that the stream exists after reading the holes, because deleting a stream also deletes its holes.
@@ -268,7 +277,7 @@ fn valid_until(
 }
 
 /// Whether the query has neither a filter nor a response budget.
-fn is_unfiltered(query: &PageQuery<'_>) -> bool {
+fn is_unfiltered(query: &ReplayPageQuery<'_>) -> bool {
     query.filter.is_none() && query.budget.is_none()
 }
 
@@ -294,11 +303,11 @@ mod tests {
         connection
     }
 
-    fn query((from, rows, max_bytes): (i64, i64, usize)) -> PageQuery<'static> {
-        PageQuery { stream: 1, from, until: (from + rows).min(31), max_bytes, budget: None, filter: None }
+    fn query((from, rows, max_bytes): (i64, i64, usize)) -> ReplayPageQuery<'static> {
+        ReplayPageQuery { stream: 1, from, until: (from + rows).min(31), max_bytes, budget: None, filter: None }
     }
 
-    fn read(connection: &Connection, query: &PageQuery<'_>) -> ReplayPage {
+    fn read(connection: &Connection, query: &ReplayPageQuery<'_>) -> ReplayPage {
         page::read(connection, &EmptyArchive, query, false).expect("read").expect("rows are local")
     }
 
@@ -312,7 +321,7 @@ mod tests {
                 let requested = query(requested);
                 if let Some(shared @ ReplayPage::Rows { next, done, .. }) = cache.page(&connection, &requested).expect("query") {
                     prop_assert!(next > requested.from && next <= requested.until && done == (next == requested.until));
-                    let fresh = read(&connection, &PageQuery { until: next, ..requested });
+                    let fresh = read(&connection, &ReplayPageQuery { until: next, ..requested });
                     let ReplayPage::Rows { frames, rows, .. } = fresh else { panic!() };
                     prop_assert_eq!(shared, ReplayPage::Rows { frames, rows, next, done });
                 }
@@ -338,12 +347,12 @@ mod tests {
                 let texts: Vec<_> = texts.iter().map(|row| "x".repeat(row * 7)).collect();
                 let filter = RowFilter::parse(&format!("{{\"t\":{texts:?}}}")).expect("a filter");
                 let filter: ReplayFilter = Arc::new(CompiledFilter::compile(&filter, None).expect("compiled"));
-                let requested = PageQuery { filter: Some(&filter), ..query(requested) };
-                let shared_read = has_peers.then_some(|all: &PageQuery<'_>| Ok(Some(read(&connection, all))));
+                let requested = ReplayPageQuery { filter: Some(&filter), ..query(requested) };
+                let shared_read = has_peers.then_some(|all: &ReplayPageQuery<'_>| Ok(Some(read(&connection, all))));
                 match cache.filtered_page(&connection, &requested, shared_read).expect("query") {
                     Some(shared @ ReplayPage::Rows { next, done, .. }) => {
                         prop_assert!(next > requested.from && next <= requested.until && done == (next == requested.until));
-                        let fresh = read(&connection, &PageQuery { until: next, ..requested });
+                        let fresh = read(&connection, &ReplayPageQuery { until: next, ..requested });
                         let ReplayPage::Rows { frames, rows, .. } = fresh else { panic!() };
                         prop_assert_eq!(shared, ReplayPage::Rows { frames, rows, next, done });
                     }
@@ -361,12 +370,12 @@ mod tests {
     fn cache_misses_for_filters_other_streams_and_deleted_streams() {
         let (connection, cache) = (journal(), ReplayPageCache::new(Arc::new(BrokerTelemetry::new(1))));
         let all = query((1, 30, 1 << 20));
-        let gets = |query: &PageQuery<'_>| cache.page(&connection, query).expect("query");
+        let gets = |query: &ReplayPageQuery<'_>| cache.page(&connection, query).expect("query");
         cache.insert(&all, &read(&connection, &all));
         assert_eq!(gets(&all), Some(read(&connection, &all)));
         connection.execute("INSERT INTO streams VALUES (2)", []).expect("inserted");
-        assert_eq!(gets(&PageQuery { stream: 2, ..all }), None);
-        assert_eq!(gets(&PageQuery { filter: Some(&(Arc::new(|_: &[u8]| false) as _)), ..all }), None);
+        assert_eq!(gets(&ReplayPageQuery { stream: 2, ..all }), None);
+        assert_eq!(gets(&ReplayPageQuery { filter: Some(&(Arc::new(|_: &[u8]| false) as _)), ..all }), None);
         connection.execute("DELETE FROM streams", []).expect("deleted");
         assert_eq!(gets(&all), None);
     }
@@ -378,7 +387,8 @@ mod tests {
         let cached_bytes = || telemetry.writer.replay_cache_bytes.load(Relaxed) as usize;
         for (page_bytes, max_pages) in [(1 << 20, 16), (10, 1_024)] {
             for from in 0..2 * max_pages as i64 {
-                let query = PageQuery { stream: 1, from, until: i64::MAX, max_bytes: 1, budget: None, filter: None };
+                let query =
+                    ReplayPageQuery { stream: 1, from, until: i64::MAX, max_bytes: 1, budget: None, filter: None };
                 cache.insert(
                     &query,
                     &ReplayPage::Rows { frames: vec![0; page_bytes], rows: 1, next: from + 1, done: false },

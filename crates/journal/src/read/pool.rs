@@ -19,7 +19,7 @@ use streamcast_proto::{ReplayDecision, ReplayStartRequest};
 use streamcast_sys::BrokerTelemetry;
 
 use super::archive::RowArchive;
-use super::fair_queue::{FairQueue, LocationLimiter, RequestLane};
+use super::fair_queue::{FairQueue, ReadSchedulingKey, RemoteReadConcurrencyLimiter};
 use super::page::{self, PageReadError};
 use super::page_cache::{CACHE_TTL, ReplayPageCache};
 use super::request::{ReplayPage, ReplayPageRequest};
@@ -51,12 +51,12 @@ const BUSY_REQUESTS: usize = 64;
 /// Requests that scan at most this many rows are scheduled as short requests.
 const SHORT_ROWS: usize = 1_000;
 
-/// Number of nearby queued requests from which a filtered replay reads an unfiltered page to share. With fewer,
-/// filtering directly is faster.
+/// Minimum number of queued requests for nearby offsets at which a filtered replay reads an unfiltered page into the
+/// shared cache. With fewer, filtering directly is faster.
 const SHARED_READ_MIN_PEERS: usize = 4;
 
-/// Maximum offset distance at which a queued request counts as nearby. Only the next [`SHARED_READ_LOOKAHEAD`] requests
-/// are checked.
+/// Maximum offset distance at which two replay requests may share a cached page. Only the next
+/// [`SHARED_READ_LOOKAHEAD`] queued requests are compared.
 const SHARED_READ_MAX_DISTANCE: u64 = 4_096;
 const SHARED_READ_LOOKAHEAD: usize = 1_024;
 
@@ -99,29 +99,32 @@ impl ReaderRequest {
             .is_some()
     }
 
-    fn lane(&self) -> RequestLane {
+    fn lane(&self) -> ReadSchedulingKey {
         let page = match self {
-            Self::Stop => return RequestLane::default(),
-            Self::Resolve { stream, .. } => return RequestLane { stream: *stream, ..RequestLane::default() },
+            Self::Stop => return ReadSchedulingKey::default(),
+            Self::Resolve { stream, .. } => {
+                return ReadSchedulingKey { stream: *stream, ..ReadSchedulingKey::default() };
+            }
             Self::Page(page) => page,
         };
         let is_short = page.until.abs_diff(page.from) <= SHORT_ROWS as u64
             || (page.filter.is_none() && page.budget.is_some_and(|remaining| remaining.rows <= SHORT_ROWS));
-        RequestLane { is_long: !is_short, stream: page.stream, is_filtered: page.filter.is_some() }
+        ReadSchedulingKey { is_long: !is_short, stream: page.stream, is_filtered: page.filter.is_some() }
     }
 }
 
 /// Request queue of a group of reader threads. Only those threads lock it; requesters use the channel.
-struct RequestQueue {
+struct ReaderRequestQueue {
     incoming: Receiver<ReaderRequest>,
     fair_queue: FairQueue<ReaderRequest>,
     /// Time at which a thread last took a request.
     last_dequeue: Instant,
-    /// The queue whose requests this queue takes over while its threads are stalled.
+    /// Queue of the local reader threads. The object store reader threads take over its requests while all local
+    /// threads are stalled.
     backup_for: Weak<Mutex<Self>>,
 }
 
-impl RequestQueue {
+impl ReaderRequestQueue {
     fn shared(backup_for: Weak<Mutex<Self>>) -> (Sender<ReaderRequest>, Arc<Mutex<Self>>) {
         let (sender, incoming) = unbounded();
         (
@@ -135,9 +138,11 @@ impl RequestQueue {
         )
     }
 
-    /// If all threads of `queue` are stalled, moves its requests to `others` and returns true.
+    /// If the reader threads that serve `queue` have stopped taking requests, moves its requests to `others` and
+    /// returns true.
     fn take_over(queue: &Mutex<Self>, others: &mut FairQueue<ReaderRequest>) -> bool {
-        // An idle thread holds the lock while it waits, so a locked queue is not stalled.
+        // An idle reader thread holds the queue's lock while it waits for requests, so a locked queue has a thread that
+        // is not stalled.
         let stuck = queue.try_lock().ok().filter(|queue| queue.last_dequeue.elapsed() >= LOCAL_STALL_TIMEOUT);
         let Some(mut stuck) = stuck else { return false };
         let Self { incoming, fair_queue, .. } = &mut *stuck;
@@ -149,12 +154,12 @@ impl RequestQueue {
         true
     }
 
-    /// Charges the previous request's `elapsed` time to its `lane` and waits for the next request, expiring cached
-    /// pages meanwhile. Also returns whether nearby requests could share the read. Returns `None` once all senders are
-    /// gone.
+    /// Records the duration of the previous read for fair scheduling and waits for the next request, expiring cached
+    /// pages meanwhile. Also returns whether enough queued requests are near its offset to share a page. Returns `None`
+    /// once all senders are gone.
     fn next(
         queue: &Mutex<Self>,
-        (lane, elapsed): (RequestLane, Duration),
+        (lane, elapsed): (ReadSchedulingKey, Duration),
         cache: &ReplayPageCache,
     ) -> Option<(ReaderRequest, bool)> {
         let Self { incoming, fair_queue, last_dequeue, backup_for } =
@@ -178,7 +183,7 @@ impl RequestQueue {
     }
 }
 
-impl Drop for RequestQueue {
+impl Drop for ReaderRequestQueue {
     fn drop(&mut self) {
         std::iter::from_fn(|| self.fair_queue.pop()).for_each(|request| reject(request, CLOSED_MESSAGE));
     }
@@ -225,16 +230,16 @@ impl ReaderPool {
         on_thread_start: impl Fn() + Clone + Send + 'static,
         telemetry: Arc<BrokerTelemetry>,
     ) -> Result<Self, JournalError> {
-        let (requests, queue) = RequestQueue::shared(Weak::new());
-        let (to_remote, remote_queue) = RequestQueue::shared(Arc::downgrade(&queue));
+        let (requests, queue) = ReaderRequestQueue::shared(Weak::new());
+        let (to_remote, remote_queue) = ReaderRequestQueue::shared(Arc::downgrade(&queue));
         let waiting = Arc::clone(&telemetry.writer.replay_waiting_requests);
         let closing = Arc::new(AtomicBool::new(false));
         let handle = ReaderPoolHandle { requests, waiting: Arc::clone(&waiting) };
         let mut readers =
             Self { handle, threads: Vec::new(), remote_threads: Vec::new(), closing: Arc::clone(&closing) };
         let cache = Arc::new(ReplayPageCache::new(Arc::clone(&telemetry)));
-        let limiter = Arc::new(Mutex::new(LocationLimiter::new(REMOTE_THREADS_PER_LOCATION)));
-        let reader = |connection, queue: &Arc<Mutex<RequestQueue>>, remote| ReaderThread {
+        let limiter = Arc::new(Mutex::new(RemoteReadConcurrencyLimiter::new(REMOTE_THREADS_PER_LOCATION)));
+        let reader = |connection, queue: &Arc<Mutex<ReaderRequestQueue>>, remote| ReaderThread {
             path: path.to_owned(),
             archive: Arc::clone(archive),
             connection,
@@ -355,13 +360,14 @@ fn reject(request: ReaderRequest, reason: &str) {
 struct ReaderThread {
     path: PathBuf,
     archive: Arc<dyn RowArchive>,
-    /// `None` until first needed, and after an error until reopened.
+    /// The reader thread's SQLite connection. Opened on demand, and dropped after an error.
     connection: Option<Connection>,
-    queue: Arc<Mutex<RequestQueue>>,
-    /// Channel to the remote threads; `None` on a remote thread.
+    queue: Arc<Mutex<ReaderRequestQueue>>,
+    /// Channel on which a local reader thread forwards requests to the threads that read from object stores; `None` on
+    /// those threads.
     remote_sender: Option<Sender<ReaderRequest>>,
     /// Limits the number of remote threads per location.
-    limiter: Arc<Mutex<LocationLimiter<ReaderRequest>>>,
+    limiter: Arc<Mutex<RemoteReadConcurrencyLimiter<ReaderRequest>>>,
     cache: Arc<ReplayPageCache>,
     closing: Arc<AtomicBool>,
     waiting: Arc<AtomicUsize>,
@@ -371,8 +377,8 @@ struct ReaderThread {
 impl ReaderThread {
     fn run(mut self) {
         let _panic_guard = self.telemetry.panic_monitor.guard("journal reader");
-        let mut last = (RequestLane::default(), Duration::ZERO);
-        while let Some((request, has_peers)) = RequestQueue::next(&self.queue, last, &self.cache) {
+        let mut last = (ReadSchedulingKey::default(), Duration::ZERO);
+        while let Some((request, has_peers)) = ReaderRequestQueue::next(&self.queue, last, &self.cache) {
             last = match &request {
                 ReaderRequest::Stop => break,
                 ReaderRequest::Page(page) if self.remote_sender.is_none() => {
@@ -385,7 +391,7 @@ impl ReaderThread {
 
     /// Serves `request` and then the requests queued for the same location. If the location is at its thread limit,
     /// queues `request` instead.
-    fn serve_remote(&mut self, location: &str, request: ReaderRequest) -> (RequestLane, Duration) {
+    fn serve_remote(&mut self, location: &str, request: ReaderRequest) -> (ReadSchedulingKey, Duration) {
         let limiter = Arc::clone(&self.limiter);
         let limiter = || limiter.lock().unwrap_or_else(PoisonError::into_inner);
         let mut last = (request.lane(), Duration::ZERO);
@@ -397,8 +403,8 @@ impl ReaderThread {
         last
     }
 
-    /// Serves one request, and returns its lane and the time it took.
-    fn serve(&mut self, request: ReaderRequest, has_peers: bool) -> (RequestLane, Duration) {
+    /// Serves one read request, and returns its scheduling key and duration for the fair queue's accounting.
+    fn serve(&mut self, request: ReaderRequest, has_peers: bool) -> (ReadSchedulingKey, Duration) {
         self.waiting.fetch_sub(1, Relaxed);
         let (lane, started) = (request.lane(), Instant::now());
         match request {
@@ -419,19 +425,19 @@ impl ReaderThread {
     /// Replies with a page, or forwards the request to the remote threads.
     fn read_page(&mut self, request: ReplayPageRequest, has_peers: bool) {
         let ReplayPageRequest { stream, from, until, max_bytes, budget, .. } = request;
-        let query = page::PageQuery { stream, from, until, max_bytes, budget, filter: request.filter.as_ref() };
+        let query = page::ReplayPageQuery { stream, from, until, max_bytes, budget, filter: request.filter.as_ref() };
         let (archive, cache, waiting) = (Arc::clone(&self.archive), Arc::clone(&self.cache), Arc::clone(&self.waiting));
         let local_only = self.remote_sender.is_some();
         let page = self.with_connection(stream, |connection| {
             if let Some(page) = cache.page(connection, &query)? {
                 return Ok(Some(page));
             }
-            let read = |query: &page::PageQuery<'_>| page::read(connection, &*archive, query, local_only);
+            let read = |query: &page::ReplayPageQuery<'_>| page::read(connection, &*archive, query, local_only);
             if let Some(page) = cache.filtered_page(connection, &query, has_peers.then_some(read))? {
                 return Ok(Some(page));
             }
             let page = read(&query)?;
-            // Caching copies the page, so skip it when no other request is waiting.
+            // Caching a replay page copies it, so skip the cache when no other request is waiting.
             if let Some(page) = page.as_ref().filter(|_| waiting.load(Relaxed) > 0) {
                 cache.insert(&query, page);
             }

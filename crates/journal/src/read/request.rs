@@ -49,14 +49,14 @@ pub struct ResponseBudget {
     pub rows: usize,
     /// Maximum number of bytes, including the per-row overhead.
     pub bytes: usize,
-    /// Bytes charged per row in addition to its frame.
+    /// Bytes that each row counts against the response's size limit in addition to its frame.
     pub row_overhead_bytes: usize,
-    /// Whether the first row is returned even if it exceeds `bytes`.
+    /// Whether the first row is returned even if it exceeds the response's byte limit.
     pub always_allow_first: bool,
 }
 
 impl ResponseBudget {
-    /// Whether `rows` rows whose frames total `frame_bytes` fit in the budget.
+    /// Whether `rows` rows whose frames total `frame_bytes` fit within the response's row and byte limits.
     #[must_use]
     pub fn covers(&self, rows: usize, frame_bytes: usize) -> bool {
         rows <= self.rows
@@ -74,7 +74,8 @@ pub struct ReplayPageRequest {
     pub until: i64,
     /// Size limit of the page's frames. A single larger frame is returned as a page of its own.
     pub max_bytes: usize,
-    /// Additional limit, which can result in an empty page that makes no progress.
+    /// Remaining row and byte limit of a response that spans several pages. Unlike `max_bytes`, it can result in an
+    /// empty page.
     pub budget: Option<ResponseBudget>,
     /// Filter for the rows; `None` returns all rows.
     pub filter: Option<ReplayFilter>,
@@ -107,7 +108,7 @@ pub enum ReplayPage {
         rows: u32,
         /// Offset at which the next page starts.
         next: i64,
-        /// Whether the replay has reached `until`.
+        /// Whether this is the last page: the replay has reached its requested end offset.
         done: bool,
     },
     /// The rows could not be read, with a message for the operator.

@@ -10,7 +10,8 @@ use rusqlite::{Connection, Row};
 
 use super::database::create_batches;
 
-/// The leading result columns that the checksum functions expect of a query.
+/// Columns that a query on a batch table must select first, in this order, for its rows to be passed to the checksum
+/// functions.
 pub(crate) const COLUMNS: &str = "first_offset, count, ts_us, stamps, body, checksum";
 
 /// Big-endian CRC-32 of a batch.

@@ -135,7 +135,7 @@ fn drop_statistics(connection: &Connection) -> rusqlite::Result<()> {
     if !has_table(connection, "sqlite_stat1")? {
         return Ok(());
     }
-    // This connection has cached the statistics until it reloads the schema.
+    // Reload the schema too, or the connection would keep using its cached query planner statistics.
     connection.execute_batch("DROP TABLE sqlite_stat1; PRAGMA writable_schema = RESET")
 }
 
@@ -143,13 +143,13 @@ fn drop_statistics(connection: &Connection) -> rusqlite::Result<()> {
 /// for a new WAL, the file keeps its size, because commits on a full disk, including the deletes that free space,
 /// depend on it.
 pub(crate) fn empty_wal(connection: &Connection, path: &Path, settings: &JournalSettings) -> rusqlite::Result<()> {
-    // This checkpoint is optional, so do not wait for readers.
+    // Emptying the WAL at startup is optional, so the checkpoint does not wait for readers.
     let checkpoint = |mode| checkpoint_with_timeout(connection, mode, Duration::ZERO);
-    // A WAL far above its configured size may be what filled the disk.
+    // Always truncate a WAL that is far above its configured size, since it may be what filled the disk.
     let is_oversized = std::fs::metadata(wal_path(path)).is_ok_and(|log| log.len() > 2 * settings.wal_reserve_bytes);
     if !is_oversized && preallocation::require_free_space(path, settings.wal_reserve_bytes).is_err() {
-        // The old WAL frames stay valid until the next commit, so commit once. After a failed sync the disk may hold
-        // only older frames, which crash recovery would apply over newer pages.
+        // After a `RESTART` checkpoint the old WAL frames stay valid until the next commit, so make a dummy commit.
+        // After a failed fsync the disk may hold only older frames, which crash recovery would apply over newer pages.
         if !checkpoint("RESTART")? || connection.execute(VOID_COMMIT_SQL, []).is_ok() {
             return Ok(());
         }

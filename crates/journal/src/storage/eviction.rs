@@ -10,8 +10,8 @@ use rusqlite::{Connection, params};
 
 use super::holes;
 
-/// Time for which background work is deferred in favour of publishers. Under longer sustained load the work competes
-/// with commits, or it would never run.
+/// Time for which background work is deferred in favour of publishers during a write burst. If the load lasts longer,
+/// the work runs anyway so that it is not starved.
 pub const WRITE_BURST_GRACE: Duration = Duration::from_secs(10);
 
 /// Seal backlog at which the writer sleeps as long as it works.
@@ -33,17 +33,18 @@ const IDLE_DELAY: Duration = Duration::from_millis(1);
 const STEP_INTERVAL: Duration = Duration::from_millis(20);
 const OVERDUE_STEP_INTERVAL: Duration = Duration::from_millis(4);
 
-/// Limits for one eviction step, which bound the delay of the next commit.
+/// Maximum batches and bytes that one eviction transaction deletes from the journal. This bounds the delay of the next
+/// commit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct EvictionBudget {
     pub batches: u32,
     pub bytes: u64,
 }
 
-/// Budget of a step on the running writer: about one millisecond of work.
+/// Limit of one eviction transaction while the writer is running: about one millisecond of work.
 pub(crate) const ONLINE_STEP: EvictionBudget = EvictionBudget { batches: 512, bytes: 1 << 20 };
 
-/// Budget of a step before the writer starts, and the upper bound for overdue steps.
+/// Limit of one eviction transaction before the writer starts, and the upper limit when eviction has fallen behind.
 pub(crate) const OFFLINE_STEP: EvictionBudget = EvictionBudget { batches: 16_384, bytes: 32 << 20 };
 
 /// The batches and bytes deleted by one eviction step.
@@ -53,7 +54,7 @@ pub(crate) struct EvictionProgress {
     pub bytes: u64,
     /// Offset below which the journal now has no rows of the stream, if known.
     pub evicted_below: Option<i64>,
-    /// Whether batches below the requested offset may remain.
+    /// Whether batches that should be evicted may remain, so that another eviction transaction is needed.
     pub has_more: bool,
 }
 
@@ -62,10 +63,10 @@ pub(crate) struct EvictionProgress {
 pub(crate) struct EvictionScheduler {
     /// Pairs of stream id and offset to evict below, in processing order.
     pending: VecDeque<(u32, i64)>,
-    /// Time since which `pending` has been non-empty.
+    /// Time since which evictions have been pending without interruption.
     pending_since: Option<Instant>,
     last_step: Option<Instant>,
-    /// Batches and bytes committed that eviction steps have not yet compensated for.
+    /// Committed batches and bytes with which eviction has yet to catch up.
     debt: EvictionBudget,
 }
 
@@ -83,19 +84,19 @@ impl EvictionScheduler {
         self.pending.pop_front()
     }
 
-    /// Adds a committed transaction to the eviction debt.
+    /// Counts a commit's batches and bytes toward the volume with which eviction must keep up.
     pub(crate) fn record_commit(&mut self, batches: usize, bytes: u64) {
         self.debt.batches = self.debt.batches.saturating_add(batches as u32);
         self.debt.bytes += bytes;
     }
 
-    /// The debt that eviction steps must pay off; zero during the burst grace period.
+    /// Returns the committed volume with which eviction must catch up; zero unless eviction is overdue.
     fn current_debt(&self) -> EvictionBudget {
         if self.is_overdue() { self.debt } else { EvictionBudget::default() }
     }
 
-    /// Budget of the next step. Overdue steps delete twice the committed volume, so eviction keeps up with transactions
-    /// of any size.
+    /// Returns the limits of the next eviction transaction. Once eviction is overdue, it deletes twice the volume
+    /// committed meanwhile, so it keeps up with commits of any size.
     pub(crate) fn budget(&self) -> EvictionBudget {
         let EvictionBudget { batches, bytes } = self.current_debt();
         EvictionBudget {
@@ -104,7 +105,8 @@ impl EvictionScheduler {
         }
     }
 
-    /// Subtracts a finished step from the debt. Unused budget carries over to the next steps.
+    /// Records a finished eviction transaction and reduces the volume with which eviction must catch up. Any remainder
+    /// carries over to the next transactions.
     pub(crate) fn record_step(&mut self, step: EvictionProgress) {
         let EvictionBudget { batches, bytes } = self.current_debt();
         self.debt = EvictionBudget {
@@ -136,7 +138,7 @@ impl EvictionScheduler {
 
 /// A stream's end offset and last timestamp, which must be persisted when its last batch is evicted.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct StreamEnd {
+pub(crate) struct StreamEndPosition {
     pub offset: i64,
     /// Timestamp of the stream's last row, in microseconds.
     pub last_ts_us: Option<i64>,
@@ -147,11 +149,11 @@ pub(crate) fn step(
     connection: &Connection,
     stream: u32,
     below: i64,
-    end: StreamEnd,
+    end: StreamEndPosition,
     budget: EvictionBudget,
 ) -> rusqlite::Result<EvictionProgress> {
-    // Skip over trailing holes. No Parquet file covers erased offsets, so their batch would otherwise wait for a later
-    // row that may never arrive.
+    // Extend the eviction bound over any holes that follow it. No Parquet file covers erased offsets, so their batch
+    // would otherwise stay until a later row is sealed, which may never happen.
     let below = holes::first_outside(connection, stream, below, end.offset)?;
     let mut step = EvictionProgress::default();
     let mut evicted_below = None;
@@ -176,7 +178,8 @@ pub(crate) fn step(
     }
     let Some(evicted_below) = evicted_below else { return Ok(step) };
     if !step.has_more && evicted_below >= end.offset {
-        // With the last batch gone, only the `streams` table records where the stream ends.
+        // Once a stream's last batch is deleted, its end offset can no longer be derived from batches, so store it in
+        // the `streams` table.
         connection
             .prepare_cached("UPDATE streams SET end_offset = max(end_offset, ?2), last_ts_us = ?3 WHERE id = ?1")?
             .execute(params![stream, end.offset, end.last_ts_us])?;

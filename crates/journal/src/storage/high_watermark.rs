@@ -26,11 +26,12 @@ use crate::error::JournalError;
 pub const HIGH_WATERMARK_FILE: &str = "journal.ends";
 
 /// A stream's record in the high-watermark file, indexed by stream id: the end offset, the end offset XOR the
-/// [`StreamTag`], the file's [`identity`], and padding.
+/// [`StreamUuidHash`], the file's [`identity`], and padding.
 type WatermarkSlot = [[u8; 8]; 4];
 
-/// The first two words of a [`WatermarkSlot`], which are the only ones a commit updates.
-type SlotPrefix = [[u8; 8]; 2];
+/// The first two words of a stream's slot in the high-watermark file: the end offset and its check word. A commit
+/// updates only these.
+type WatermarkOffsetWords = [[u8; 8]; 2];
 
 const SLOT_BYTES: usize = size_of::<WatermarkSlot>();
 
@@ -40,11 +41,12 @@ const GROWTH_BYTES: usize = 4096;
 /// Delay before retrying after the high-watermark file could not be extended.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Hash of a stream's UUID. Detects a slot that is corrupt, torn, or was written for a stream of another journal.
+/// Hash of a stream's UUID, used to verify the stream's slot in the high-watermark file. Detects a slot that is
+/// corrupt, torn, or was written for a stream of another journal.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct StreamTag(i64);
+pub(crate) struct StreamUuidHash(i64);
 
-impl StreamTag {
+impl StreamUuidHash {
     pub(crate) fn of(record: &StreamRecord) -> Self {
         Self(i64::from(crc32fast::hash(record.stream_id.as_bytes())) << 1 | 1)
     }
@@ -63,7 +65,8 @@ fn identity(file: &File) -> io::Result<i64> {
     Ok(metadata.ino() as i64 ^ birth_time.as_nanos() as i64)
 }
 
-/// Reads a stream's recorded end offset and file identity; `None` if the slot is missing or invalid.
+/// Reads the end offset and the file identity from a stream's slot in the high-watermark file; `None` if the slot is
+/// missing or invalid.
 fn read_slot(file: &File, record: &StreamRecord) -> io::Result<Option<(i64, i64)>> {
     let mut slot = WatermarkSlot::default();
     match file.read_exact_at(slot.as_flattened_mut(), u64::from(record.id) * SLOT_BYTES as u64) {
@@ -71,11 +74,11 @@ fn read_slot(file: &File, record: &StreamRecord) -> io::Result<Option<(i64, i64)
         read => read?,
     }
     let [end, check, identity, _] = slot.map(i64::from_le_bytes);
-    Ok((end ^ check == StreamTag::of(record).0).then_some((end, identity)))
+    Ok((end ^ check == StreamUuidHash::of(record).0).then_some((end, identity)))
 }
 
-/// Whether this data root may be an outdated copy for the stream: its Iceberg table was never compared with the
-/// journal, or only in another data root.
+/// Whether this data root may be an outdated copy, with the stream's Iceberg table ahead of the journal. True until the
+/// two have been compared in this very data root.
 #[must_use]
 pub fn may_be_stale_copy(root: &Path, record: &StreamRecord) -> bool {
     let Ok(file) = File::open(root.join(HIGH_WATERMARK_FILE)) else { return true };
@@ -87,14 +90,15 @@ pub fn may_be_stale_copy(root: &Path, record: &StreamRecord) -> bool {
 pub fn mark_not_stale(root: &Path, record: &StreamRecord) {
     write_slot(root, record.id, |file, position| {
         let end = read_slot(file, record)?.map_or(record.end_offset, |(end, _)| end);
-        file.write_all_at(StreamTag::of(record).slot(end, identity(file)?).as_flattened(), position)
+        file.write_all_at(StreamUuidHash::of(record).slot(end, identity(file)?).as_flattened(), position)
     });
 }
 
-/// Like [`mark_not_stale`], but safe while the stream accepts rows: the end offset in the slot is left to the writer.
+/// Like [`mark_not_stale`], but safe while the stream accepts rows, because it does not touch the end offset that the
+/// writer updates in the high-watermark file.
 pub fn mark_not_stale_while_serving(root: &Path, stream: u32) {
     write_slot(root, stream, |file, position| {
-        file.write_all_at(&identity(file)?.to_le_bytes(), position + size_of::<SlotPrefix>() as u64)
+        file.write_all_at(&identity(file)?.to_le_bytes(), position + size_of::<WatermarkOffsetWords>() as u64)
     });
 }
 
@@ -152,34 +156,35 @@ pub(crate) fn lost(root: &Path, streams: &[StreamRecord]) -> Result<Vec<LostOffs
 pub(crate) struct HighWatermarkFile {
     path: PathBuf,
     map: Option<MmapRaw>,
-    /// Time of the last failed attempt to extend the file, cleared on success. Commits continue without the file, and
-    /// retries are rate-limited.
+    /// Time of the last failed attempt to extend the high-watermark file, cleared on success. Commits continue without
+    /// the file, and retries are rate-limited.
     failed_at: Option<Instant>,
 }
 
 impl HighWatermarkFile {
-    /// Maps the file and initialises the slots of `streams` that have none. The end offsets of `streams` must be
-    /// durable.
+    /// Memory-maps the high-watermark file and initialises a slot for each of `streams` that has none. The end offsets
+    /// of `streams` must be durable.
     pub(crate) fn open(root: &Path, streams: &[StreamRecord]) -> Self {
         let mut ends = Self { path: root.join(HIGH_WATERMARK_FILE), map: None, failed_at: None };
         ends.slot(streams.iter().map(|record| record.id).max().unwrap_or(0));
         let Ok(file) = File::open(&ends.path) else { return ends };
         for record in streams.iter().filter(|record| matches!(read_slot(&file, record), Ok(None))) {
-            // Identity 0 marks the stream as unverified: even an empty stream may have rows in another data root.
+            // A file identity of 0 means that the stream was not yet compared with its Iceberg table. Even an empty
+            // stream needs that check, as another data root may have written rows.
             if let Some(slot) = ends.slot(record.id) {
                 // SAFETY: the slot lies within the mapping, to which no Rust reference exists.
-                unsafe { slot.write_volatile(StreamTag::of(record).slot(record.end_offset, 0)) };
+                unsafe { slot.write_volatile(StreamUuidHash::of(record).slot(record.end_offset, 0)) };
             }
         }
         ends
     }
 
     /// Records that a stream's rows below `end` are durable. Makes no system call unless the file must grow.
-    pub(crate) fn record(&mut self, stream: u32, tag: StreamTag, end: i64) {
+    pub(crate) fn record(&mut self, stream: u32, tag: StreamUuidHash, end: i64) {
         if let Some(slot) = self.slot(stream) {
             let [end, check, ..] = tag.slot(end, 0);
             // SAFETY: the slot lies within the mapping, to which no Rust reference exists.
-            unsafe { slot.cast::<SlotPrefix>().write_volatile([end, check]) };
+            unsafe { slot.cast::<WatermarkOffsetWords>().write_volatile([end, check]) };
         }
     }
 
@@ -258,7 +263,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let streams = [record(1, "a"), record(2, "b"), record(127, "c"), record(128, "d"), record(9_000, "e")];
         for (record, end) in streams.iter().zip([6, 5, 7, 8, 1 << 60]) {
-            HighWatermarkFile::open(root.path(), &[]).record(record.id, StreamTag::of(record), end);
+            HighWatermarkFile::open(root.path(), &[]).record(record.id, StreamUuidHash::of(record), end);
         }
         assert_eq!(lost_ends(root.path(), &streams), [6, 7, 8, 1 << 60]);
     }
@@ -267,7 +272,7 @@ mod tests {
     fn corrupt_or_foreign_slot_is_ignored() {
         let root = tempfile::tempdir().unwrap();
         let (stream, path) = ([record(1, "a")], root.path().join(HIGH_WATERMARK_FILE));
-        HighWatermarkFile::open(root.path(), &[]).record(1, StreamTag::of(&stream[0]), 9);
+        HighWatermarkFile::open(root.path(), &[]).record(1, StreamUuidHash::of(&stream[0]), 9);
         assert_eq!(lost_ends(root.path(), &stream), [9]);
         assert_eq!(lost_ends(root.path(), &[record(1, "b"), record(300, "a")]), [0; 0]);
         let intact = fs::read(&path).unwrap();
@@ -290,7 +295,7 @@ mod tests {
         streams[..2].iter().for_each(|record| mark_not_stale(original.path(), record));
         fs::copy(original.path().join(HIGH_WATERMARK_FILE), copy.path().join(HIGH_WATERMARK_FILE)).unwrap();
         assert_eq!((copied(original.path()), copied(copy.path())), ([false, false, true], [true; 3]));
-        HighWatermarkFile::open(copy.path(), &streams[..2]).record(1, StreamTag::of(&streams[0]), 6);
+        HighWatermarkFile::open(copy.path(), &streams[..2]).record(1, StreamUuidHash::of(&streams[0]), 6);
         assert_eq!(copied(copy.path()), [true; 3], "a commit does not clear the stale flag");
         mark_not_stale_while_serving(copy.path(), 1);
         assert_eq!(copied(copy.path()), [false, true, true]);
@@ -302,6 +307,6 @@ mod tests {
     #[test]
     fn failure_to_create_the_file_is_not_fatal() {
         let root = tempfile::tempdir().unwrap();
-        HighWatermarkFile::open(&root.path().join("missing"), &[]).record(1, StreamTag(1), 9);
+        HighWatermarkFile::open(&root.path().join("missing"), &[]).record(1, StreamUuidHash(1), 9);
     }
 }

@@ -86,14 +86,15 @@ pub(crate) fn is_erased(connection: &Connection, stream: u32, offset: i64) -> ru
     Ok(statement.query_row(params![stream, offset], |row| row.get(0)).optional()?.unwrap_or(false))
 }
 
-/// End offset of the stream's last hole, or 0 if there is none or an erasure created it.
+/// Returns the end offset of the stream's last hole if that hole is a range of skipped offsets, as a restore leaves.
+/// Returns 0 if an erasure created it or there are no holes.
 pub(crate) fn gap_end(connection: &Connection, stream: u32) -> rusqlite::Result<i64> {
     let sql =
         "SELECT iif(marker IS NULL, end_offset, 0) FROM skipped WHERE stream = ?1 ORDER BY first_offset DESC LIMIT 1";
     Ok(connection.query_row(sql, [stream], |row| row.get(0)).optional()?.unwrap_or(0))
 }
 
-/// Minimum number of adjacent trailing holes for the range to be cached.
+/// Minimum number of adjacent holes at the end of a stream for their combined offset range to be cached.
 const LONG_TAIL_HOLES: usize = 64;
 
 /// Cache of long runs of adjacent holes at the end of a stream, in ascending order. Without it, a stream used as a

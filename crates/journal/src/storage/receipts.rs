@@ -25,7 +25,8 @@ pub(crate) const RECEIPT_MIN_RETENTION_US: i64 = 3600 * 1_000_000;
 const EXPIRED_PER_WRITE: u64 = 4;
 const EXPIRED_PER_TRANSACTION: u64 = 64;
 
-/// Minimum interval between recounts while the table appears full. Counting a full table takes a fraction of a second.
+/// Minimum interval between exact counts of the idempotency receipts while their table appears full. Counting a full
+/// table takes a fraction of a second.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) const TABLES: &str = "
@@ -143,13 +144,14 @@ pub(crate) fn write(
 }
 
 /// Cached number of receipts, used to enforce [`MAX_RECEIPTS`]. An overestimate makes receipts expire early.
-pub(crate) struct ReceiptCounter {
-    /// A receipt that replaced an expired one is counted twice until the next recount.
+pub(crate) struct IdempotencyReceiptCounter {
+    /// Estimated number of idempotency receipts. One that replaced an expired receipt is counted twice until the table
+    /// is counted again.
     receipts: Cell<u64>,
     counted_at: Cell<Instant>,
 }
 
-impl ReceiptCounter {
+impl IdempotencyReceiptCounter {
     pub(crate) fn new(connection: &Connection) -> rusqlite::Result<Self> {
         Ok(Self { receipts: Cell::new(count(connection)?), counted_at: Cell::new(Instant::now()) })
     }
@@ -173,7 +175,7 @@ impl ReceiptCounter {
     }
 
     /// Counts `written` new receipts and deletes some expired receipts, inside the caller's transaction. If that
-    /// transaction fails, call [`ReceiptCounter::restore`].
+    /// transaction fails, call [`IdempotencyReceiptCounter::restore`].
     pub(crate) fn add(&self, connection: &Connection, written: u64, now_us: i64) -> rusqlite::Result<()> {
         let mut receipts = self.get() + written;
         receipts =
@@ -190,20 +192,21 @@ impl ReceiptCounter {
         self.receipts.set(self.get().saturating_sub(deleted));
     }
 
-    /// Restores the count from before a failed transaction. Recounting after each failure would stall all streams.
+    /// Resets the cached number of idempotency receipts to its value before a failed transaction. Counting the table
+    /// after each failure would stall all streams.
     pub(crate) fn restore(&self, before: u64) {
         self.receipts.set(before);
     }
 }
 
-/// Range of `kept_until_us` values that count as expired. With `is_full`, it includes all receipts past their
-/// guaranteed retention.
+/// Returns the range of expiry times (`kept_until_us`) for which an idempotency receipt may be deleted. If the table is
+/// full, this includes all receipts older than the guaranteed minimum retention.
 fn expired_range(is_full: bool, now_us: i64) -> RangeInclusive<i64> {
     i64::MIN..=if is_full { now_us.saturating_add(RECEIPT_RETENTION_US - RECEIPT_MIN_RETENTION_US) } else { now_us }
 }
 
-/// Range of `kept_until_us` values of receipts written before the clock was set back by more than the guaranteed
-/// retention.
+/// Returns the range of receipt expiry times (`kept_until_us`) that lie implausibly far in the future. Such receipts
+/// were written before the system clock was set back by more than the guaranteed retention.
 fn future_dated_range(now_us: i64) -> RangeInclusive<i64> {
     now_us.saturating_add(RECEIPT_RETENTION_US + RECEIPT_MIN_RETENTION_US)..=i64::MAX
 }
@@ -222,7 +225,7 @@ fn expire(connection: &Connection, written: u64, until_us: RangeInclusive<i64>) 
     statement.execute(params![until_us.start(), until_us.end(), limit]).map(|deleted| deleted as u64)
 }
 
-/// Whether any receipt's `kept_until_us` lies in the range.
+/// Whether any idempotency receipt has an expiry time within `until_us`.
 fn any_expiring_in(connection: &Connection, until_us: RangeInclusive<i64>) -> rusqlite::Result<bool> {
     let mut statement =
         connection.prepare_cached("SELECT 1 FROM receipts WHERE kept_until_us BETWEEN ?1 AND ?2 LIMIT 1")?;
@@ -260,7 +263,7 @@ mod tests {
         let put =
             |key, at_us| write(&connection, (1, IdempotentOperation::Insert, key), &receipt, at_us).expect("written");
         let has = |key| find(&connection, 1, IdempotentOperation::Insert, key, NOW_US).expect("read").is_some();
-        let counter = ReceiptCounter::new(&connection).expect("counted");
+        let counter = IdempotencyReceiptCounter::new(&connection).expect("counted");
         counter.receipts.set(MAX_RECEIPTS);
         put("a little ahead", NOW_US + RECEIPT_MIN_RETENTION_US / 2);
         assert!(!counter.has_capacity(&connection, 0, NOW_US));

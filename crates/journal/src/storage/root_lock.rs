@@ -59,8 +59,8 @@ impl DataRootLock {
             locked => locked.ok().and_then(Result::ok),
         };
         let pid = format!("{}\n", std::process::id());
-        // Overwrite in place, since a full disk may not return the block of a truncated file. The pid is only
-        // informational, so a failure is not fatal.
+        // Overwrite the pid in the lock file in place: on a full disk, a block freed by truncation may not be available
+        // again. The pid is only informational, so a failure is not fatal.
         if let Err(error) = file.write_all(pid.as_bytes()).and_then(|()| file.set_len(pid.len() as u64)) {
             tracing::warn!(%error, path = %path.display(), "cannot write the process id to the lock file");
         }

@@ -11,17 +11,17 @@ use super::{database, timestamps};
 use crate::error::JournalError;
 
 /// A stream's record and the timestamp of its last row in microseconds.
-pub(crate) type RecordWithTimestamp = (StreamRecord, Option<i64>);
+pub(crate) type StreamRecordWithLastTimestamp = (StreamRecord, Option<i64>);
 
 const COLUMNS: &str = "id, name, stream_id, schema, sort_by, exactly_once, first_offset, floor, end_offset,
                        created_us, log, last_ts_us";
 
 /// Reads all streams in id order, validating each stream's end offset and marks.
-pub(crate) fn all(connection: &Connection, path: &Path) -> Result<Vec<RecordWithTimestamp>, JournalError> {
+pub(crate) fn all(connection: &Connection, path: &Path) -> Result<Vec<StreamRecordWithLastTimestamp>, JournalError> {
     let fail = |source| JournalError::sql("read the streams", path, source);
     let mut statement = connection.prepare(&format!("SELECT {COLUMNS} FROM streams ORDER BY id")).map_err(fail)?;
     let rows = statement.query_map([], |row| Ok((read_record(row)?, row.get::<_, Option<i64>>(11)?))).map_err(fail)?;
-    let streams: Vec<RecordWithTimestamp> =
+    let streams: Vec<StreamRecordWithLastTimestamp> =
         rows.map(|row| with_checked_end(connection, path, row.map_err(fail)?)).collect::<Result<_, JournalError>>()?;
     streams.iter().try_for_each(|(record, _)| check_marks(connection, path, record))?;
     Ok(streams)
@@ -32,7 +32,7 @@ pub(crate) fn find(
     connection: &Connection,
     path: &Path,
     name: &str,
-) -> Result<Option<RecordWithTimestamp>, JournalError> {
+) -> Result<Option<StreamRecordWithLastTimestamp>, JournalError> {
     let fail = |source| JournalError::sql("read a stream", path, source);
     let found = connection
         .query_row(&format!("SELECT {COLUMNS} FROM streams WHERE name = ?1"), [name], |row| {
@@ -52,8 +52,8 @@ pub(crate) fn set_exactly_once(connection: &Connection, stream: u32, exactly_onc
 fn with_checked_end(
     connection: &Connection,
     path: &Path,
-    recorded: RecordWithTimestamp,
-) -> Result<RecordWithTimestamp, JournalError> {
+    recorded: StreamRecordWithLastTimestamp,
+) -> Result<StreamRecordWithLastTimestamp, JournalError> {
     let (mut record, mut last_ts_us) = recorded;
     let fail = |source| JournalError::sql("read the end of a stream", path, source);
     let corrupt = |problem| JournalError::Corrupt {
@@ -126,7 +126,7 @@ pub(crate) fn create(transaction: &Transaction<'_>, spec: &StreamSpec) -> rusqli
 }
 
 /// The fields of a stream's last batch that the consistency check needs.
-struct LastBatch {
+struct LastBatchMetadata {
     first_offset: i64,
     rows: u32,
     ts_us: i64,
@@ -136,7 +136,7 @@ struct LastBatch {
     previous_end: Option<i64>,
 }
 
-impl LastBatch {
+impl LastBatchMetadata {
     /// Validates the batch, and returns its end offset and last timestamp.
     fn check(&self, recorded_end: i64) -> Result<(i64, i64), String> {
         let at = self.first_offset;
@@ -155,7 +155,8 @@ impl LastBatch {
         let end = at
             .checked_add(i64::from(self.rows))
             .ok_or_else(|| format!("the batch at offset {at} overflows the offset range"))?;
-        // After an eviction the recorded end may equal the batch's end; it is higher only if offsets were skipped.
+        // The end offset in the `streams` table must not fall inside the last batch. It may equal the batch's end after
+        // an eviction, and is higher only if offsets were skipped.
         if at < FIRST_OFFSET || (recorded_end > at && recorded_end < end) {
             return Err(format!("the batch at offset {at} conflicts with the recorded end offset {recorded_end}"));
         }
@@ -163,7 +164,7 @@ impl LastBatch {
     }
 }
 
-fn read_last_batch(connection: &Connection, stream: u32) -> rusqlite::Result<Option<LastBatch>> {
+fn read_last_batch(connection: &Connection, stream: u32) -> rusqlite::Result<Option<LastBatchMetadata>> {
     let sql = format!(
         "SELECT first_offset, count, ts_us, stamps, body FROM batches_{stream} ORDER BY first_offset DESC LIMIT 1"
     );
@@ -172,7 +173,7 @@ fn read_last_batch(connection: &Connection, stream: u32) -> rusqlite::Result<Opt
             let body = row.get_ref(4)?.as_bytes()?;
             let complete = body.ends_with(b"\n");
             let lines = memchr::memchr_iter(b'\n', body).count();
-            Ok(LastBatch {
+            Ok(LastBatchMetadata {
                 first_offset: row.get(0)?,
                 rows: row.get(1)?,
                 ts_us: row.get(2)?,
@@ -250,8 +251,8 @@ fn schema_differences(one: &str, other: &str) -> (String, String) {
     (describe(&ours), describe(&theirs))
 }
 
-/// Rejects a declaration that differs from the record. An empty `sort_by` matches any recorded order, which a migration
-/// may have set since the declaration was written.
+/// Rejects a stream declaration that differs from the stream's record in the journal. An empty `sort_by` matches any
+/// recorded order, which a migration may have set since the declaration was written.
 pub(crate) fn check_declaration(spec: &StreamSpec, recorded: &StreamRecord) -> Result<(), JournalError> {
     let mismatch = |field, declared: String, recorded: String| JournalError::DeclarationMismatch {
         name: spec.name.clone(),

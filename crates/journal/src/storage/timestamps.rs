@@ -9,13 +9,14 @@ use std::fmt::Write as _;
 /// Consecutive rows that share one timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TimestampRun {
-    /// Number of rows in the run.
+    /// Number of consecutive rows that share the timestamp.
     pub rows: u32,
     /// Timestamp of the rows, in microseconds.
     pub ts_us: i64,
 }
 
-/// Extends the last run if it has the same timestamp, and otherwise starts a new run.
+/// Appends `rows` rows with timestamp `ts_us` to a run-length encoded list, extending the last run if its timestamp is
+/// the same.
 pub(crate) fn push_run(runs: &mut Vec<TimestampRun>, rows: u32, ts_us: i64) {
     match runs.last_mut() {
         Some(last) if last.ts_us == ts_us => last.rows += rows,
@@ -23,7 +24,7 @@ pub(crate) fn push_run(runs: &mut Vec<TimestampRun>, rows: u32, ts_us: i64) {
     }
 }
 
-/// Encodes `runs`, whose timestamps must not decrease.
+/// Formats run-length encoded row timestamps as the text stored with a batch. The timestamps must not decrease.
 #[must_use]
 pub(crate) fn format(runs: &[TimestampRun]) -> String {
     let mut text = String::with_capacity(16 + runs.len() * 6);

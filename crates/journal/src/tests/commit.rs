@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 use streamcast_faults::{FaultyCall, inject_fault_after};
 use streamcast_proto::{SequenceNumber, StreamSpec};
-use streamcast_sys::SharedCoreSignals;
+use streamcast_sys::SharedCpuCoreSignals;
 
 use super::support::{
     SinkEvent, TEST_TIMEOUT, TestJournal, UNSUBSCRIBED_STREAM, block_texts, ok, rows, run_admin, settings, spec,
@@ -67,7 +67,7 @@ fn shared_core_reports_writer_activity() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let core = rig.writer.core();
-    let is_working = |core: Arc<SharedCoreSignals>| run_admin(&rig, move |_| core.is_writer_busy());
+    let is_working = |core: Arc<SharedCpuCoreSignals>| run_admin(&rig, move |_| core.is_writer_busy());
     assert!(is_working(Arc::clone(&core)) && !core.take_commit());
     rig.append(1, 1, 0, &["{}"]);
     rig.outcomes(1);

@@ -7,8 +7,8 @@ use streamcast_faults::{FaultyCall, inject_fault};
 
 use super::support::{SinkEvent, TestJournal, ok, rows, run_admin, settings, spec};
 use crate::{
-    AppendOutcome, AppendRequest, IdempotencyKey, IdempotentOperation, InsertConditions, JOURNAL_FILE, WriterJob,
-    open_journal,
+    AppendOutcome, AppendRequest, HttpInsertPreconditions, IdempotencyKey, IdempotentOperation, JOURNAL_FILE,
+    WriterJob, open_journal,
 };
 
 fn insert(rig: &TestJournal, token: u64, key: Option<(&str, u8)>, count: usize, validator_version: u64) {
@@ -36,7 +36,7 @@ fn request(
         rows: rows(&vec!["{}"; count]),
         frames: 1,
         ts_us: 0,
-        insert: Some(Box::new(InsertConditions { idempotency_key, validator_version })),
+        insert: Some(Box::new(HttpInsertPreconditions { idempotency_key, validator_version })),
     }
 }
 

@@ -8,7 +8,8 @@ use streamcast_proto::{ErrorExt as _, OffsetHole};
 
 use super::support::{TestJournal, ok, run_admin, settings, spec, texts};
 use crate::{
-    HIGH_WATERMARK_FILE, JOURNAL_FILE, JournalError, LossRepair, LostOffsets, open_journal, open_journal_for_repair,
+    DataLossRepairPlan, HIGH_WATERMARK_FILE, JOURNAL_FILE, JournalError, LostOffsets, open_journal,
+    open_journal_for_repair,
 };
 
 const WAL_FILE: &str = "journal.db-wal";
@@ -97,10 +98,10 @@ fn repair_skips_the_lost_offsets() {
     journal
         .repair_loss(
             1,
-            &LossRepair {
+            &DataLossRepairPlan {
                 holes: vec![OffsetHole { first: 2, end: 100, marker: None }],
                 end_offset: 100,
-                ..LossRepair::default()
+                ..DataLossRepairPlan::default()
             },
         )
         .expect("recorded");

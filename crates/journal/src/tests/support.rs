@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use streamcast_proto::{
-    FrameBlock, PublisherRun, ReplayDecision, ReplayStartRequest, RowBatch, SequenceNumber, StreamSpec, frame_payload,
-    split_first_frame,
+    FrameBlock, PublisherIncarnation, ReplayDecision, ReplayStartRequest, RowBatch, SequenceNumber, StreamSpec,
+    frame_payload, split_first_frame,
 };
 use streamcast_sys::{BrokerTelemetry, StreamCounters};
 
@@ -225,7 +225,7 @@ impl TestJournal {
             token,
             is_disconnected: false,
             read_at: std::time::Instant::now(),
-            run: PublisherRun::default(),
+            run: PublisherIncarnation::default(),
         });
     }
 

@@ -25,7 +25,7 @@ const PREALLOCATION_BYTES: i64 = 1 << 20;
 pub(crate) const FRAME_HEADER_BYTES: i64 = 24;
 
 /// The file into which a checkpoint copies pages.
-pub(crate) trait CheckpointTarget {
+pub(crate) trait CheckpointDestinationFile {
     /// Writes `bytes` at `offset` and returns a SQLite result code.
     fn write(&mut self, bytes: &[u8], offset: i64) -> i32;
 
@@ -41,7 +41,8 @@ pub(crate) struct CheckpointBuffer {
     /// Adjacent pages that are not yet written to the main file.
     pending: Vec<u8>,
     pending_offset: i64,
-    /// File offset directly after the last page received.
+    /// Offset in the main database file directly after the last page that SQLite wrote. Used to detect sequential
+    /// writes.
     next_page_offset: i64,
     /// The preallocated range of the main file.
     allocated: Range<i64>,
@@ -57,12 +58,12 @@ pub(crate) struct CheckpointBuffer {
 impl CheckpointBuffer {
     /// Resets the buffers at the start of a checkpoint.
     pub(crate) fn begin(&mut self) {
-        // The offset -1 keeps the first page from counting as sequential.
+        // No page has file offset -1, so the checkpoint's first write is not treated as sequential.
         *self = Self { is_active: true, pending: self.take_allocation(), next_page_offset: -1, ..Self::default() };
     }
 
     /// Flushes the pending pages at the end of a checkpoint. Can be retried after a failure.
-    pub(crate) fn end(&mut self, target: &mut impl CheckpointTarget) -> i32 {
+    pub(crate) fn end(&mut self, target: &mut impl CheckpointDestinationFile) -> i32 {
         let code = self.flush(target);
         if code == ffi::SQLITE_OK {
             *self = Self { pending: self.take_allocation(), ..Self::default() };
@@ -70,7 +71,7 @@ impl CheckpointBuffer {
         code
     }
 
-    /// Takes the emptied write buffer so that its allocation can be reused.
+    /// Clears the write buffer and moves it out, so that its allocation can be reused.
     fn take_allocation(&mut self) -> Vec<u8> {
         let mut pending = std::mem::take(&mut self.pending);
         pending.clear();
@@ -78,7 +79,7 @@ impl CheckpointBuffer {
     }
 
     /// Buffers or writes one page of the main file.
-    pub(crate) fn write(&mut self, page: &[u8], offset: i64, target: &mut impl CheckpointTarget) -> i32 {
+    pub(crate) fn write(&mut self, page: &[u8], offset: i64, target: &mut impl CheckpointDestinationFile) -> i32 {
         let is_sequential = offset == self.next_page_offset;
         let end = offset + page.len() as i64;
         self.next_page_offset = end;
@@ -97,14 +98,14 @@ impl CheckpointBuffer {
 
     /// Writes the pending pages and discards them on failure. The checkpoint then fails, and the next one copies the
     /// same pages again.
-    fn flush_or_discard(&mut self, target: &mut impl CheckpointTarget) -> i32 {
+    fn flush_or_discard(&mut self, target: &mut impl CheckpointDestinationFile) -> i32 {
         let code = self.flush(target);
         self.pending.clear();
         code
     }
 
-    /// Writes the pending pages, keeping them on failure.
-    fn flush(&mut self, target: &mut impl CheckpointTarget) -> i32 {
+    /// Writes the buffered pages to the main database file. They stay buffered if the write fails.
+    fn flush(&mut self, target: &mut impl CheckpointDestinationFile) -> i32 {
         if self.pending.is_empty() {
             return ffi::SQLITE_OK;
         }
@@ -115,7 +116,7 @@ impl CheckpointBuffer {
         code
     }
 
-    fn ensure_allocated(&mut self, page: Range<i64>, target: &mut impl CheckpointTarget) -> bool {
+    fn ensure_allocated(&mut self, page: Range<i64>, target: &mut impl CheckpointDestinationFile) -> bool {
         if self.allocated.start <= page.start && page.end <= self.allocated.end {
             return true;
         }
@@ -151,7 +152,7 @@ impl CheckpointBuffer {
         }
         let code = read(into, offset);
         if code != ffi::SQLITE_OK {
-            // SQLite aborts the checkpoint after a read error, so the pending pages are not needed.
+            // SQLite aborts the checkpoint after a read error, so the buffered page writes can be discarded.
             self.pending.clear();
         }
         code
@@ -182,7 +183,7 @@ mod tests {
         writes_left: Option<usize>,
     }
 
-    impl CheckpointTarget for MemoryFile {
+    impl CheckpointDestinationFile for MemoryFile {
         fn write(&mut self, bytes: &[u8], offset: i64) -> i32 {
             if let Some(left) = &mut self.writes_left {
                 if *left == 0 {

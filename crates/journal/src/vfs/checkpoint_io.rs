@@ -24,8 +24,8 @@ use std::time::Duration;
 use rusqlite::ffi;
 use streamcast_sys::{IncrementalWriteback, enable_throttle, throttle};
 
-use super::checkpoint_buffer::{CheckpointBuffer, CheckpointTarget};
-use super::shim::{self, BaseFileMethods, FileShim};
+use super::checkpoint_buffer::{CheckpointBuffer, CheckpointDestinationFile};
+use super::shim::{self, DefaultVfsIoMethods, VfsFileShim};
 use super::truncation_guard::exit_immediately;
 
 /// Name under which the checkpoint VFS is registered with SQLite.
@@ -38,9 +38,9 @@ const DESCRIPTOR_OFFSET: usize = 3 * size_of::<*const c_void>();
 const FINAL_WRITE_ATTEMPTS: usize = 50;
 const FINAL_WRITE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-static MAIN_FILE_SHIM: FileShim<()> =
-    FileShim::new(|base| ffi::sqlite3_io_methods { xWrite: Some(write), xFileControl: Some(control), ..base });
-static WAL_SHIM: FileShim<()> = FileShim::new(|base| ffi::sqlite3_io_methods { xRead: Some(read), ..base });
+static MAIN_FILE_SHIM: VfsFileShim<()> =
+    VfsFileShim::new(|base| ffi::sqlite3_io_methods { xWrite: Some(write), xFileControl: Some(control), ..base });
+static WAL_SHIM: VfsFileShim<()> = VfsFileShim::new(|base| ffi::sqlite3_io_methods { xRead: Some(read), ..base });
 
 /// Per-thread I/O state of the WAL checkpointer.
 struct CheckpointIo {
@@ -48,7 +48,8 @@ struct CheckpointIo {
     writeback: IncrementalWriteback,
     /// Set while another thread waits for the checkpoint, which disables throttling.
     is_awaited: Arc<AtomicBool>,
-    /// Called when SQLite is about to rely on pages that could not be written. Tests replace it.
+    /// Ends the process when SQLite is about to treat pages as checkpointed that could not be written. Tests replace
+    /// this function.
     abort: fn(),
 }
 
@@ -91,7 +92,7 @@ fn abort_process() {
 /// Installs the write shim on a main database file, and the read shim on a WAL.
 ///
 /// # Safety
-/// Same contract as [`FileShim::install`]; `file` was opened under `name`.
+/// Same contract as [`VfsFileShim::install`]; `file` was opened under `name`.
 unsafe fn on_open(file: *mut ffi::sqlite3_file, name: ffi::sqlite3_filename, flags: c_int) {
     // SAFETY: the file is open, and its name is a NUL-terminated string.
     let has_descriptor =
@@ -130,11 +131,11 @@ fn refers_to_path(descriptor: c_int, name: &CStr) -> bool {
 
 /// The main database file as the destination of a checkpoint.
 struct MainDatabaseFile<'a> {
-    calls: &'static BaseFileMethods,
+    calls: &'static DefaultVfsIoMethods,
     file: *mut ffi::sqlite3_file,
     descriptor: BorrowedFd<'a>,
-    /// `None` for the final write of a checkpoint. SQLite ignores errors at that point, so a writeback error must be
-    /// left for the following sync to report.
+    /// Incremental writeback state of the database file; `None` for the final write of a checkpoint. SQLite ignores
+    /// errors from that write, so a writeback error must be left for the following fsync to report.
     writeback: Option<&'a mut IncrementalWriteback>,
 }
 
@@ -159,7 +160,7 @@ impl MainDatabaseFile<'_> {
     }
 }
 
-impl CheckpointTarget for MainDatabaseFile<'_> {
+impl CheckpointDestinationFile for MainDatabaseFile<'_> {
     fn write(&mut self, bytes: &[u8], offset: i64) -> i32 {
         // SAFETY: the file is open, and `bytes` outlives the call.
         let code = unsafe { (self.calls.write)(self.file, bytes.as_ptr().cast(), bytes.len() as c_int, offset) };
@@ -189,7 +190,8 @@ fn fallocate_modes(file: BorrowedFd<'_>) -> Option<&'static [c_int]> {
     const ALLOCATE: c_int = libc::FALLOC_FL_KEEP_SIZE;
     match rustix::fs::fstatfs(file).ok()?.f_type {
         libc::EXT4_SUPER_MAGIC | libc::TMPFS_MAGIC => Some(&[ALLOCATE]),
-        // On XFS, a reflink copy may share blocks with the file.
+        // On XFS the file may share blocks with a reflink copy. Unshare them, or overwriting them would need new disk
+        // space.
         libc::XFS_SUPER_MAGIC => Some(&[ALLOCATE, ALLOCATE | libc::FALLOC_FL_UNSHARE_RANGE]),
         _ => None,
     }

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use rusqlite::ffi;
 
 use super::shim;
-use super::shim::FileShim;
+use super::shim::VfsFileShim;
 
 /// Name under which the read-ahead VFS is registered with SQLite.
 const VFS_NAME: &CStr = c"streamcast-reader";
@@ -21,15 +21,15 @@ const MAX_READ_BYTES: usize = 64 << 10;
 /// Largest gap between two page reads that still counts as sequential, and the run length at which read-ahead starts.
 const SEQUENTIAL_GAP_BYTES: usize = 16 << 10;
 
-static MAIN_FILE_SHIM: FileShim<ReadAheadBuffer> =
-    FileShim::new(|base| ffi::sqlite3_io_methods { xRead: Some(read), xShmLock: Some(lock), ..base });
+static MAIN_FILE_SHIM: VfsFileShim<ReadAheadBuffer> =
+    VfsFileShim::new(|base| ffi::sqlite3_io_methods { xRead: Some(read), xShmLock: Some(lock), ..base });
 
 /// Per-file read-ahead buffer, valid for the current read transaction.
 #[derive(Default)]
 struct ReadAheadBuffer {
     /// Whether a read transaction is open.
     is_locked: bool,
-    /// The first `valid_bytes` hold the file contents starting at `buffer_offset`.
+    /// Read-ahead data: the first `valid_bytes` hold the database file's contents starting at `buffer_offset`.
     buffer: Vec<u8>,
     valid_bytes: usize,
     buffer_offset: i64,
@@ -39,8 +39,8 @@ struct ReadAheadBuffer {
 }
 
 impl ReadAheadBuffer {
-    /// Fills `page` from file offset `offset`. The read-ahead is capped at the length of the run so far, so at most
-    /// half of the bytes read are wasted.
+    /// Fills `page` from file offset `offset`, reading ahead if access is sequential. The read-ahead never exceeds the
+    /// bytes read sequentially so far, so at most half of the bytes read are wasted.
     fn read(&mut self, page: &mut [u8], offset: i64, mut read: impl FnMut(&mut [u8], i64) -> c_int) -> c_int {
         let is_sequential =
             offset.abs_diff(std::mem::replace(&mut self.last_offset, offset)) <= SEQUENTIAL_GAP_BYTES as u64;
@@ -78,7 +78,7 @@ pub(crate) fn vfs() -> Option<&'static CStr> {
 /// Installs the read-ahead shim on a main database file.
 ///
 /// # Safety
-/// Same contract as [`FileShim::install`].
+/// Same contract as [`VfsFileShim::install`].
 unsafe fn on_open(file: *mut ffi::sqlite3_file, _: ffi::sqlite3_filename, flags: c_int) {
     if flags & ffi::SQLITE_OPEN_MAIN_DB != 0 {
         // SAFETY: the caller upholds the contract of `install`.

@@ -14,7 +14,7 @@ use crate::wal::file::check_not_missing;
 pub(crate) type SqliteFilePtr = *mut ffi::sqlite3_file;
 
 /// The default VFS's I/O methods for one kind of file, to which a shim delegates.
-pub(crate) struct BaseFileMethods {
+pub(crate) struct DefaultVfsIoMethods {
     pub(crate) read: unsafe extern "C" fn(SqliteFilePtr, *mut c_void, c_int, i64) -> c_int,
     pub(crate) write: unsafe extern "C" fn(SqliteFilePtr, *const c_void, c_int, i64) -> c_int,
     pub(crate) truncate: unsafe extern "C" fn(SqliteFilePtr, i64) -> c_int,
@@ -27,15 +27,15 @@ pub(crate) struct BaseFileMethods {
 
 /// The original and the overridden I/O method tables for one kind of file.
 struct ShimMethodTables {
-    /// The default VFS's method table; `calls` holds its unwrapped entries.
+    /// The default VFS's `sqlite3_io_methods` table. `calls` holds its function pointers without the `Option` wrappers.
     base: &'static ffi::sqlite3_io_methods,
-    calls: BaseFileMethods,
-    /// A copy of `base` with the shim's overrides.
+    calls: DefaultVfsIoMethods,
+    /// A copy of the default VFS's method table in which the shim has replaced the methods it overrides.
     shimmed: ffi::sqlite3_io_methods,
 }
 
 /// A set of I/O method overrides for one kind of SQLite file, with a state `T` per open file.
-pub(crate) struct FileShim<T> {
+pub(crate) struct VfsFileShim<T> {
     replace: fn(ffi::sqlite3_io_methods) -> ffi::sqlite3_io_methods,
     tables: OnceLock<Option<ShimMethodTables>>,
     state_type: PhantomData<fn() -> T>,
@@ -48,16 +48,17 @@ type ShimFileState<T> = (&'static ShimMethodTables, T);
 /// name.
 static STATE_OFFSET: OnceLock<usize> = OnceLock::new();
 
-impl<T: Default> FileShim<T> {
+impl<T: Default> VfsFileShim<T> {
     /// Creates a shim. `replace` overrides entries of the method table; `xClose` cannot be overridden.
     pub(crate) const fn new(replace: fn(ffi::sqlite3_io_methods) -> ffi::sqlite3_io_methods) -> Self {
         Self { replace, tables: OnceLock::new(), state_type: PhantomData }
     }
 
-    /// Installs the shim on `file`. A file whose method table differs from that of the first file is left unchanged.
+    /// Installs the shim's I/O method overrides on `file`. The overrides wrap the method table of the first file seen,
+    /// so a file with a different table is left unchanged.
     ///
     /// # Safety
-    /// `file` has just been passed to an [`OnOpenFn`].
+    /// `file` has just been passed to an [`VfsFileOpenedCallback`].
     pub(crate) unsafe fn install(&'static self, file: SqliteFilePtr) {
         // SAFETY: an open file's method table is set, and the default VFS's tables are static.
         let Some(base) = (unsafe { (*file).pMethods.as_ref() }) else { return };
@@ -77,7 +78,7 @@ impl<T: Default> FileShim<T> {
     }
 
     fn tables_from(&self, base: &'static ffi::sqlite3_io_methods) -> Option<ShimMethodTables> {
-        let calls = BaseFileMethods {
+        let calls = DefaultVfsIoMethods {
             read: base.xRead?,
             write: base.xWrite?,
             truncate: base.xTruncate?,
@@ -96,7 +97,7 @@ impl<T: Default> FileShim<T> {
     /// # Safety
     /// This shim is installed on `file`, the file is not closed, and no reference from an earlier call is still in use.
     /// SQLite uses a file on one thread at a time.
-    pub(crate) unsafe fn state<'a>(&self, file: SqliteFilePtr) -> Option<(&'static BaseFileMethods, &'a mut T)> {
+    pub(crate) unsafe fn state<'a>(&self, file: SqliteFilePtr) -> Option<(&'static DefaultVfsIoMethods, &'a mut T)> {
         // SAFETY: `install` stored a pointer in the slot, which stays valid until `close`.
         let (tables, state) = unsafe { slot::<T>(file)?.read().as_mut() }?;
         Some((&tables.calls, state))
@@ -133,7 +134,7 @@ pub(crate) unsafe fn name_of(file: SqliteFilePtr) -> String {
 
 /// `xClose` override: frees the shim state and closes the underlying file.
 unsafe extern "C" fn close<T>(file: SqliteFilePtr) -> c_int {
-    // SAFETY: SQLite calls this method only for files on which a `FileShim<T>` is installed.
+    // SAFETY: SQLite calls this method only for files on which a `VfsFileShim<T>` is installed.
     let Some(slot) = (unsafe { slot::<T>(file) }) else { return ffi::SQLITE_IOERR_CLOSE };
     // SAFETY: the pointer came from `Box::into_raw` in `install`, and SQLite does not use the file again.
     let (tables, _) = *unsafe { Box::from_raw(slot.read()) };
@@ -145,7 +146,7 @@ unsafe extern "C" fn close<T>(file: SqliteFilePtr) -> c_int {
 }
 
 /// Callback for a file that the default VFS has just opened, with the requested name and open flags.
-pub(crate) type OnOpenFn = unsafe fn(SqliteFilePtr, ffi::sqlite3_filename, c_int);
+pub(crate) type VfsFileOpenedCallback = unsafe fn(SqliteFilePtr, ffi::sqlite3_filename, c_int);
 
 type VfsOpenFn =
     unsafe extern "C" fn(*mut ffi::sqlite3_vfs, ffi::sqlite3_filename, SqliteFilePtr, c_int, *mut c_int) -> c_int;
@@ -154,17 +155,18 @@ type VfsOpenFn =
 struct ShimVfsData {
     base_vfs: *mut ffi::sqlite3_vfs,
     open: VfsOpenFn,
-    on_open: OnOpenFn,
+    on_open: VfsFileOpenedCallback,
 }
 
 /// Registers a shim VFS under `name` and returns the name; `None` if SQLite has no default VFS or registration fails.
-pub(crate) fn register(name: &'static CStr, on_open: OnOpenFn) -> Option<&'static CStr> {
+pub(crate) fn register(name: &'static CStr, on_open: VfsFileOpenedCallback) -> Option<&'static CStr> {
     // SAFETY: a null name selects the default VFS, and the call returns null if there is none.
     let base_vfs = unsafe { ffi::sqlite3_vfs_find(std::ptr::null()) };
     // SAFETY: the pointer is null or refers to a registered VFS, which is never freed.
     let default = unsafe { base_vfs.as_ref() }?;
     let base_bytes = default.szOsFile as usize;
-    // The size check can fail only if the default VFS changed after the first shim was registered.
+    // The shim's pointers must lie after the default VFS's file structure. This can fail only if the default VFS
+    // changed after the first shim was registered.
     let state_offset =
         Some(*STATE_OFFSET.get_or_init(|| base_bytes.next_multiple_of(8))).filter(|at| *at >= base_bytes)?;
     let data = ShimVfsData { base_vfs, open: default.xOpen?, on_open };

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use rusqlite::ffi;
 
 use super::checkpoint_buffer::FRAME_HEADER_BYTES;
-use super::shim::{BaseFileMethods, FileShim};
+use super::shim::{DefaultVfsIoMethods, VfsFileShim};
 use super::{shim, truncation_guard, wal_index};
 
 /// Name under which the WAL coalescing VFS is registered with SQLite.
@@ -35,7 +35,7 @@ const MIN_PAGE_BYTES: usize = 512;
 /// %.
 const TRUNCATION_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-static WAL_SHIM: FileShim<WalWriteBuffer> = FileShim::new(|base| ffi::sqlite3_io_methods {
+static WAL_SHIM: VfsFileShim<WalWriteBuffer> = VfsFileShim::new(|base| ffi::sqlite3_io_methods {
     xRead: Some(read),
     xWrite: Some(write),
     xTruncate: Some(truncate),
@@ -49,8 +49,8 @@ static WAL_SHIM: FileShim<WalWriteBuffer> = FileShim::new(|base| ffi::sqlite3_io
 struct WalWriteBuffer {
     offset: i64,
     bytes: Vec<u8>,
-    /// Position in `bytes` reserved for the last page's frame header. No header arrives if the page overwrites a frame
-    /// of the same transaction; the header in the file must then be preserved.
+    /// Position in the write buffer reserved for the WAL frame header of the last page. SQLite writes no header when a
+    /// page overwrites a frame of the same transaction; the header already in the file must then be preserved.
     header_gap: Option<usize>,
     /// Time at which the next truncation check is due.
     next_check: Instant,
@@ -71,7 +71,7 @@ pub(crate) fn vfs() -> Option<&'static CStr> {
 /// Installs the coalescing shim on a WAL, and the WAL index shim on a main file.
 ///
 /// # Safety
-/// Same contract as [`FileShim::install`].
+/// Same contract as [`VfsFileShim::install`].
 unsafe fn on_open(file: *mut ffi::sqlite3_file, name: ffi::sqlite3_filename, flags: c_int) {
     // SAFETY: the caller upholds the contract of `install`.
     unsafe {
@@ -81,14 +81,14 @@ unsafe fn on_open(file: *mut ffi::sqlite3_file, name: ffi::sqlite3_filename, fla
 
 /// An open WAL file together with its write buffer.
 struct BufferedWalFile<'a> {
-    calls: &'static BaseFileMethods,
+    calls: &'static DefaultVfsIoMethods,
     file: *mut ffi::sqlite3_file,
     buffer: &'a mut WalWriteBuffer,
 }
 
 impl<'a> BufferedWalFile<'a> {
     /// # Safety
-    /// Same contract as [`FileShim::state`].
+    /// Same contract as [`VfsFileShim::state`].
     unsafe fn of(file: *mut ffi::sqlite3_file) -> Option<Self> {
         // SAFETY: the caller upholds the contract of `state`.
         let (calls, buffer) = unsafe { WAL_SHIM.state(file) }?;
@@ -146,7 +146,7 @@ impl<'a> BufferedWalFile<'a> {
     }
 
     /// Flushes the buffer and, if that succeeds, runs `action` on the underlying file.
-    fn flush_then(&mut self, action: impl FnOnce(&BaseFileMethods, *mut ffi::sqlite3_file) -> c_int) -> c_int {
+    fn flush_then(&mut self, action: impl FnOnce(&DefaultVfsIoMethods, *mut ffi::sqlite3_file) -> c_int) -> c_int {
         match self.flush() {
             ffi::SQLITE_OK => action(self.calls, self.file),
             code => code,
@@ -179,8 +179,8 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
     // SAFETY: SQLite calls this method only for WALs on which `on_open` installed the shim.
     let Some(mut wal) = (unsafe { BufferedWalFile::of(file) }) else { return ffi::SQLITE_IOERR_FSYNC };
     let now = Instant::now();
-    // The sync that starts a checkpoint gets the truncation check, because the buffer is empty then, except right after
-    // an aborted transaction.
+    // Syncs of buffered writes check for a truncated WAL only periodically. The sync that starts a checkpoint always
+    // checks, because the write buffer is empty then (except right after an aborted transaction).
     if !wal.buffer.bytes.is_empty() && now < wal.buffer.next_check {
         // SAFETY: the file is an open WAL, and SQLite's arguments are forwarded unchanged.
         return wal.flush_then(|_, file| unsafe { truncation_guard::sync_unchecked(file, flags) });

@@ -25,7 +25,7 @@ use rusqlite::{Connection, OpenFlags, ffi};
 use streamcast_sys::nofollow_options;
 
 use super::shim;
-use super::shim::FileShim;
+use super::shim::VfsFileShim;
 use crate::wal::file::check_database_writable;
 
 /// Size of one region of the WAL index (sqlite.org/walformat.html).
@@ -37,7 +37,7 @@ const CLEARED_BYTES: libc::off_t = 3;
 /// Byte offset of `nBackfill`, the number of checkpointed frames, in the first region of the WAL index.
 const BACKFILL_COUNT_OFFSET: usize = 96;
 
-static MAIN_FILE_SHIM: FileShim<()> = FileShim::new(|base| ffi::sqlite3_io_methods { xSync: Some(sync), ..base });
+static MAIN_FILE_SHIM: VfsFileShim<()> = VfsFileShim::new(|base| ffi::sqlite3_io_methods { xSync: Some(sync), ..base });
 
 type FtruncateFn = unsafe extern "C" fn(c_int, libc::off_t) -> c_int;
 type UnlinkFn = unsafe extern "C" fn(*const c_char) -> c_int;
@@ -124,7 +124,7 @@ fn open_with(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
 /// Installs the sync shim on a main database file.
 ///
 /// # Safety
-/// Same contract as [`FileShim::install`].
+/// Same contract as [`VfsFileShim::install`].
 pub(crate) unsafe fn on_open(file: *mut ffi::sqlite3_file, _: ffi::sqlite3_filename, flags: c_int) {
     if flags & ffi::SQLITE_OPEN_MAIN_DB != 0 {
         // SAFETY: the caller upholds the contract of `install`.
@@ -145,7 +145,8 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
     }
 }
 
-/// Resets the checkpointed-frame count for a connection that saw a failed sync outside this shim.
+/// Resets SQLite's count of checkpointed WAL frames (`nBackfill`), so that the next checkpoint copies all frames again.
+/// For callers that see an fsync failure which the VFS shim did not intercept.
 pub(crate) fn reset_backfill_count(connection: &Connection) {
     // SAFETY: `call_on_main_file` passes an open main file, and fails only if there is none.
     let _ = shim::call_on_main_file(connection, |file, _| unsafe {

@@ -147,7 +147,7 @@ pub(crate) struct WalCheckpointer {
     inline_count: u64,
     /// WAL size in pages when a reader blocked the last inline checkpoint; 0 if it was not blocked.
     blocked_at_pages: u64,
-    /// WAL size at which a blocking reader is logged next.
+    /// WAL size at which to log the next warning that a reader is preventing the WAL reset.
     warn_at_bytes: u64,
 }
 
@@ -210,7 +210,8 @@ impl WalCheckpointer {
         (self.pages, self.page_bytes) = (pages, page_bytes);
         let remaining = pages.saturating_sub(self.checkpointed_pages());
         let is_long = pages * page_bytes >= settings.wal_checkpoint_bytes;
-        // Back off in proportion to the WAL size: attempts get more expensive, and an immediate retry meets the same
+        // After a reader has blocked a checkpoint, let the WAL grow by 1/64 before blocking commits for another
+        // attempt. Attempts get more expensive as the WAL grows, and an immediate retry would be blocked by the same
         // reader.
         let is_blocked = pages < self.blocked_at_pages + self.blocked_at_pages / 64;
         let is_over_limit = pages * page_bytes >= settings.wal_limit_bytes && !is_blocked;
@@ -273,8 +274,8 @@ impl WalCheckpointer {
         self.shared.sync_failed.load(Ordering::Acquire)
     }
 
-    /// Makes the checkpoint thread reopen its connection after a failed commit was voided. Only a new descriptor does
-    /// not report the old sync error.
+    /// Makes the checkpoint thread reopen its SQLite connection after the writer has recovered from a failed commit.
+    /// The old file descriptor would report the same fsync error again.
     pub(crate) fn request_reopen(&self) {
         self.shared.needs_reopen.store(true, Ordering::Release);
     }
@@ -328,8 +329,8 @@ impl WalCheckpointer {
     pub(crate) fn wait(&self) {
         self.shared.is_awaited.store(true, Ordering::Relaxed);
         while self.is_running() {
-            // The `done` message is only a wake-up: it may belong to an earlier checkpoint, and the thread may have
-            // exited.
+            // Use the `done` channel only as a wake-up and check the running flag again: a message may belong to an
+            // earlier checkpoint, and the checkpoint thread may have exited.
             if let Err(RecvTimeoutError::Disconnected) = self.done.recv_timeout(Duration::from_millis(10)) {
                 break;
             }
@@ -376,8 +377,8 @@ fn run(
                 shared.record_success();
             }
             Err(error) => {
-                // On this connection a write can also report a failed sync. Reset the backfill count first, because the
-                // process exits once the failure is published.
+                // On the checkpointer's connection, a write can also report a failed fsync. Reset SQLite's count of
+                // checkpointed frames before recording the failure, because recording it makes the process exit.
                 if is_failed_sync(&error) {
                     wal_index::reset_backfill_count(&connection);
                 }

@@ -149,7 +149,7 @@ pub fn sync_wal(database: &Path) -> Result<(), WalSyncError> {
 pub fn rewrite_wal(connection: &Connection, database: &Path) -> Result<(), WalSyncError> {
     match overwrite(connection, database) {
         Ok(wal) => wal.map_or(Ok(()), |wal| wal.sync_all()).map_err(|source| {
-            // The sync error is returned even if this call fails.
+            // Ignore a failure to disable the checkpoint on close; the fsync error is the one to report.
             let _ = keep_wal_on_close(connection, true);
             WalSyncError { wal: wal_path(database), source }
         }),

@@ -104,8 +104,9 @@ pub fn reserve_wal_space(database: &Path, bytes: u64, spare_bytes: u64) -> io::R
     Ok(())
 }
 
-/// Preallocates the WAL index for a WAL of `bytes`, plus one region. A commit that fits in the WAL but not in the index
-/// fails after it is already durable, and on a full disk it can then be neither voided nor recovered.
+/// Preallocates the WAL index (the `-shm` file) for a WAL of `bytes`, plus one region. A commit that fits in the WAL
+/// but not in the index fails after it is already durable, and on a full disk it can then be neither undone nor
+/// recovered.
 pub(crate) fn extend_wal_index(connection: &Connection, journal: &Path, bytes: u64) -> io::Result<()> {
     let page_bytes: u32 =
         connection.pragma_query_value(None, "page_size", |row| row.get(0)).map_err(io::Error::other)?;

@@ -1,4 +1,4 @@
-//! Collects jobs from the writer's queue into the group for one iteration.
+//! Collects jobs from the writer's queue into the next group commit.
 
 use std::time::Instant;
 
@@ -9,17 +9,17 @@ use super::job::WriterJob;
 use super::sender::WriterMessage;
 
 /// One item from the writer's queue: a job or the stop signal.
-pub(super) enum QueueItem {
+pub(super) enum WriterJobOrStop {
     Job(WriterJob),
     Stop,
 }
 
 impl WriterThread {
     /// Returns the next queued item without blocking.
-    pub(super) fn try_next(&mut self) -> Option<QueueItem> {
+    pub(super) fn try_next(&mut self) -> Option<WriterJobOrStop> {
         loop {
             if let Some(job) = self.backlog.pop_front() {
-                return Some(QueueItem::Job(job));
+                return Some(WriterJobOrStop::Job(job));
             }
             let command = self.queue.try_recv().ok()?;
             if let Some(next) = self.unpack(command) {
@@ -28,19 +28,19 @@ impl WriterThread {
         }
     }
 
-    pub(super) fn unpack(&mut self, command: WriterMessage) -> Option<QueueItem> {
+    pub(super) fn unpack(&mut self, command: WriterMessage) -> Option<WriterJobOrStop> {
         match command {
-            WriterMessage::Job(job) => Some(QueueItem::Job(job)),
-            WriterMessage::Stop => Some(QueueItem::Stop),
+            WriterMessage::Job(job) => Some(WriterJobOrStop::Job(job)),
+            WriterMessage::Stop => Some(WriterJobOrStop::Stop),
             WriterMessage::Jobs(jobs) => {
                 self.backlog = jobs.into();
-                self.backlog.pop_front().map(QueueItem::Job)
+                self.backlog.pop_front().map(WriterJobOrStop::Job)
             }
         }
     }
 
     /// Waits for the next item until the group-commit delay expires.
-    fn next_within_commit_delay(&mut self, frames: usize) -> Option<QueueItem> {
+    fn next_within_commit_delay(&mut self, frames: usize) -> Option<WriterJobOrStop> {
         loop {
             let until = self.commit_delay.deadline(frames, Instant::now())?;
             let command = self.waiter.receive(&self.queue, until, &self.shared_core).ok()?;
@@ -50,14 +50,15 @@ impl WriterThread {
         }
     }
 
-    /// Whether the backfill queue or the ungrouped queue holds jobs for a later iteration.
+    /// Whether any jobs were deferred to a later writer iteration, either from a backfilling stream or from a stream
+    /// without group commit.
     pub(super) fn has_deferred_jobs(&self) -> bool {
         !(self.ungrouped.is_empty() && self.backfill.is_empty())
     }
 
     /// Collects queued jobs up to the limits of one transaction. Half of the capacity is reserved for deferred backfill
     /// jobs, if there are any.
-    pub(super) fn collect(&mut self, first: Option<QueueItem>) -> CommitGroup {
+    pub(super) fn collect(&mut self, first: Option<WriterJobOrStop>) -> CommitGroup {
         let mut group = CommitGroup::new(&self.store.settings);
         let mut next = first;
         while let Some(item) = next {
@@ -80,19 +81,22 @@ impl WriterThread {
         group
     }
 
-    fn route(&mut self, group: &mut CommitGroup, next: QueueItem) {
+    fn route(&mut self, group: &mut CommitGroup, next: WriterJobOrStop) {
         match next {
-            QueueItem::Stop => group.stop = true,
-            QueueItem::Job(WriterJob::SetInterest { stream, shard, on }) => self.sink.set_interest(stream, shard, on),
-            QueueItem::Job(WriterJob::Admin(command)) => group.admin_command = Some(command),
-            QueueItem::Job(WriterJob::Drain { stream }) => {
+            WriterJobOrStop::Stop => group.stop = true,
+            WriterJobOrStop::Job(WriterJob::SetInterest { stream, shard, on }) => {
+                self.sink.set_interest(stream, shard, on)
+            }
+            WriterJobOrStop::Job(WriterJob::Admin(command)) => group.admin_command = Some(command),
+            WriterJobOrStop::Job(WriterJob::Drain { stream }) => {
                 let stopping = self.streams.iter_mut().filter(|state| stream.is_none_or(|stream| state.id == stream));
                 stopping.for_each(|state| state.is_draining = true);
-                // Route all deferred jobs again. Those of other streams are deferred again.
+                // Requeue all deferred jobs, so that those of the stopping streams can join a group commit. Jobs of
+                // other streams are deferred again.
                 self.backlog =
                     self.ungrouped.drain().chain(self.backfill.drain()).chain(self.backlog.drain(..)).collect();
             }
-            QueueItem::Job(job) => {
+            WriterJobOrStop::Job(job) => {
                 let state = job.stream().and_then(|stream| self.index.get(&stream)).map(|index| &self.streams[*index]);
                 let job = match state.filter(|state| !state.is_draining) {
                     Some(state) => {
@@ -112,13 +116,13 @@ impl WriterThread {
     }
 }
 
-/// Adds a job to the group's shared transaction.
+/// Adds a job to the group commit being collected, and updates the group's frame, row and byte totals.
 fn add_to_group(group: &mut CommitGroup, commit_delay: &mut GroupCommitDelay, job: WriterJob) {
     if let WriterJob::Append(append) = &job {
         group.frames += append.frames as usize;
         group.rows += append.rows.ends.len();
         group.bytes += append.rows.body.len();
-        // An HTTP insert is a one-off request, so the commit delay never waits for its sender.
+        // An HTTP insert is a one-off request, so the group-commit delay never waits for another frame from its sender.
         if append.insert.is_none() {
             commit_delay.record_frame(append.token);
         }

@@ -12,16 +12,18 @@ use std::time::{Duration, Instant};
 /// Maximum number of connections to wait for. A transaction with more is already large enough.
 const MAX_AWAITED: usize = 64;
 
-/// Cap on commit-time samples, so that an outlier cannot cause long delays.
+/// Upper limit on a measured commit duration, so that one slow commit cannot cause long group-commit delays.
 const MAX_COMMIT_TIME: Duration = Duration::from_millis(5);
 
-/// Cap on the credit, which grows by one for each delay that paid off.
+/// Maximum credit, the score that allows group-commit delays while it is positive. It grows by one for each delay that
+/// saved more latency than it added.
 const MAX_CREDIT: u8 = 8;
 
-/// Credit deducted for a delay that did not pay off.
+/// Amount subtracted from the group-commit delay's credit score when a delay did not save more latency than it added.
 const MISS_PENALTY: u8 = 2;
 
-/// Without credit, one probing delay is tried after this many skipped delays.
+/// While group-commit delays are disabled for not paying off, one is tried after this many were skipped, to detect a
+/// change in the workload.
 const PROBE_INTERVAL: u8 = 64;
 
 /// State of the adaptive group-commit delay: the connections to wait for, and whether waiting has paid off.
@@ -35,15 +37,15 @@ pub(crate) struct GroupCommitDelay {
     /// Exponentially weighted moving average of the commit duration.
     commit_time: Duration,
     /// The delay in progress, if any.
-    wait: Option<ActiveDelay>,
+    wait: Option<ActiveGroupCommitDelay>,
     credit: u8,
-    /// Delays skipped for lack of credit since the last delay.
+    /// Number of group-commit delays skipped in a row because recent delays did not pay off.
     skipped_waits: u8,
 }
 
 /// A group-commit delay in progress.
 #[derive(Debug)]
-struct ActiveDelay {
+struct ActiveGroupCommitDelay {
     began: Instant,
     initial_frames: usize,
     frames: usize,
@@ -78,8 +80,8 @@ impl GroupCommitDelay {
         }
     }
 
-    /// Deadline for waiting for another frame, given `frames` collected and an empty queue; `None` if the transaction
-    /// should start now.
+    /// Returns the time until which the writer should delay the commit for another frame, given `frames` collected so
+    /// far and an empty queue; `None` to commit now.
     pub(crate) fn deadline(&mut self, frames: usize, now: Instant) -> Option<Instant> {
         if self.awaited.is_empty() || self.current.is_empty() {
             return None;
@@ -95,20 +97,21 @@ impl GroupCommitDelay {
                 return None;
             }
             self.skipped_waits = 0;
-            self.wait = Some(ActiveDelay { began: now, initial_frames: frames, frames, last_arrival: now });
+            self.wait = Some(ActiveGroupCommitDelay { began: now, initial_frames: frames, frames, last_arrival: now });
         }
         let wait = self.wait.as_mut()?;
         if wait.frames != frames {
             wait.frames = frames;
             wait.last_arrival = now;
         }
-        // Break-even point: each missing frame would wait a whole commit, while every collected frame pays for the
-        // delay.
+        // Wait no longer than the break-even time: each frame that misses this transaction waits one whole commit,
+        // while the delay adds latency to every frame already collected.
         let break_even = self.commit_time * self.awaited.len() as u32 / frames.max(1) as u32;
         Some(limit.min(wait.last_arrival + break_even.min(self.commit_time))).filter(|until| *until > now)
     }
 
-    /// Ends the delay as a transaction of `frames` starts, and updates the credit by whether the delay paid off.
+    /// Ends the group-commit delay as a transaction of `frames` starts. Raises the credit for future delays if this one
+    /// saved more latency than it added, and lowers it otherwise.
     pub(crate) fn on_begin(&mut self, frames: usize, now: impl FnOnce() -> Instant) {
         self.awaited.clear();
         let Some(wait) = self.wait.take() else { return };
@@ -130,7 +133,8 @@ impl GroupCommitDelay {
         self.acknowledged_at = Some(now);
     }
 
-    /// Clears the tracked connections after a transaction that failed or wrote nothing.
+    /// Forgets the publisher connections that the next group commit would wait for, after a transaction that failed or
+    /// wrote nothing.
     pub(crate) fn on_abort(&mut self) {
         self.current.clear();
         self.awaited.clear();

@@ -13,8 +13,8 @@ pub(crate) fn encode_block(first: DurableOffset, rows: &RowBatch, runs: &[Timest
     (block, bytes)
 }
 
-/// For a stream without subscribers, returns a block that carries only the end offset, and the size that the frames
-/// would have had.
+/// Skips encoding for a stream without subscribers: returns a `FrameBlock` with only the new end offset, and the size
+/// that the encoded frames would have had.
 pub(crate) fn measure_block(first: DurableOffset, rows: &RowBatch, runs: &[TimestampRun]) -> (FrameBlock, u64) {
     let stamps = runs.iter().flat_map(|run| std::iter::repeat_n(run.ts_us, run.rows as usize));
     let frames = rows.iter().zip(stamps).zip(first.get()..);

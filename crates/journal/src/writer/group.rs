@@ -11,31 +11,34 @@ use crate::settings::JournalSettings;
 /// Maximum frames without group commit per writer iteration. Each takes a sync, which delays other streams.
 const MAX_UNGROUPED_FRAMES: usize = 16;
 
-/// Maximum frames without group commit per iteration while a backfill, whose transactions are short, is queued.
+/// Maximum number of individually committed frames per writer iteration while a backfill (bulk publish) is waiting. It
+/// is lower because the backfill gets only one short transaction per iteration.
 const MAX_UNGROUPED_FRAMES_DURING_BACKFILL: usize = 4;
 
-/// Bytes per transaction with which a stream may bypass the backfill queue. Each row also counts
-/// [`ROW_OVERHEAD_BYTES`].
+/// Bytes per transaction that a stream may submit to a saturated writer before its further jobs are deferred as a
+/// backfill. Each row counts [`ROW_OVERHEAD_BYTES`] extra.
 const BYPASS_BYTES: usize = 32 << 10;
 const ROW_OVERHEAD_BYTES: usize = 32;
 
-/// Round-robin quantum of a stream in the backfill queue. With several active streams, [`MAX_BACKFILL_BYTES`] caps all
-/// quanta of a transaction, which bounds the latency of new frames.
+/// Bytes of deferred rows that one backfilling stream may add to a transaction per round-robin turn. With several
+/// active streams, [`MAX_BACKFILL_BYTES`] caps the total per transaction, which bounds the latency of new frames.
 const QUANTUM_BYTES: usize = 256 << 10;
 const MAX_BACKFILL_BYTES: usize = 2 << 20;
 
-/// Number of transactions for which the backfill cap stays in force after a job from another stream: a few seconds.
+/// Number of transactions (a few seconds' worth) for which [`MAX_BACKFILL_BYTES`] keeps limiting a backfill after
+/// another stream has submitted a job.
 const CONTENTION_TRANSACTIONS: u32 = 256;
 
 /// The jobs that the writer processes in one iteration.
 #[derive(Default)]
 pub(crate) struct CommitGroup {
     pub jobs: Vec<WriterJob>,
-    /// Number of frames in the shared transaction; `rows` and `bytes` are their totals.
+    /// Number of publish frames in the group commit; `rows` and `bytes` are their totals.
     pub frames: usize,
     pub rows: usize,
     pub bytes: usize,
-    /// Admin command to run after the frames. Its arrival ends the collection of the group.
+    /// Admin command to run after the group's frames are committed. Once one arrives, the writer takes no further jobs
+    /// from its queue for this group.
     pub admin_command: Option<AdminCommand>,
     pub stop: bool,
     max_rows: usize,
@@ -47,7 +50,7 @@ impl CommitGroup {
         Self { max_rows: settings.max_group_rows as usize, max_bytes: settings.max_group_bytes, ..Self::default() }
     }
 
-    /// Whether the group has reached `1 / divisor` of the row or byte limit of a transaction.
+    /// Whether the collected jobs have reached `1 / divisor` of a transaction's row limit or byte limit.
     pub(crate) fn is_filled_to(&self, divisor: usize) -> bool {
         self.rows * divisor >= self.max_rows || self.bytes * divisor >= self.max_bytes
     }
@@ -61,8 +64,8 @@ pub(crate) struct BackfillQueue {
     is_saturated: bool,
     /// Bytes that each stream submitted for the current transaction while the writer is saturated.
     submitted_bytes: HashMap<u32, usize>,
-    /// Stream of the most recent job; `contention_left` counts the transactions until that stream is treated as the
-    /// only active one.
+    /// Stream of the most recent job. If no other stream submits a job for `contention_left` more transactions, this
+    /// stream counts as the only active one.
     last_stream: u32,
     contention_left: u32,
 }
@@ -112,8 +115,8 @@ impl BackfillQueue {
         std::iter::from_fn(|| self.waiting.pop())
     }
 
-    /// Moves deferred jobs, at least one, into `group` through `add`. A group ended by an admin command gets only one
-    /// quantum, because hundreds of commands may follow.
+    /// Moves deferred backfill jobs, at least one, into `group` through `add`. If an admin command is waiting, adds
+    /// only about [`QUANTUM_BYTES`], because hundreds of commands may follow, each after a transaction of its own.
     pub(crate) fn fill(&mut self, group: &mut CommitGroup, mut add: impl FnMut(&mut CommitGroup, WriterJob)) {
         let byte_limit = match (&group.admin_command, self.contention_left) {
             (Some(_), _) => group.bytes + QUANTUM_BYTES,
@@ -139,9 +142,9 @@ impl BackfillQueue {
 
 /// Deferred jobs of streams without group commit. Each of their frames needs its own sync, so other streams must not
 /// queue behind them. FIFO within a stream, round-robin between streams.
-pub(crate) struct UngroupedQueue(RoundRobinQueues<u32, WriterJob>);
+pub(crate) struct PerFrameCommitQueue(RoundRobinQueues<u32, WriterJob>);
 
-impl UngroupedQueue {
+impl PerFrameCommitQueue {
     pub(crate) fn new() -> Self {
         Self(RoundRobinQueues::new())
     }
@@ -150,9 +153,9 @@ impl UngroupedQueue {
         self.0.is_empty()
     }
 
-    /// Defers `job`, or returns it if it can run now. A claim or release waits only for jobs of the same publisher id,
-    /// since its mark depends on nothing else. Other frames can take minutes, and the claiming connection is not read
-    /// meanwhile.
+    /// Defers `job`, or returns it if it can run now. A claim or release of a publisher id waits only for jobs of that
+    /// publisher, since its mark depends on nothing else. Waiting for other publishers' frames could stall the claiming
+    /// connection for minutes.
     pub(crate) fn defer(&mut self, stream: u32, job: WriterJob) -> Option<WriterJob> {
         match &job {
             WriterJob::Claim { publisher, .. } | WriterJob::Release { publisher, .. } => {
@@ -171,8 +174,9 @@ impl UngroupedQueue {
         std::iter::from_fn(|| self.0.pop())
     }
 
-    /// Moves deferred jobs into `group`; all of them on shutdown. A group ended by an admin command gets one frame,
-    /// because hundreds of commands may follow and all other streams wait behind them.
+    /// Moves deferred jobs of streams without group commit into `group`; all of them on shutdown. If an admin command
+    /// is waiting, moves only one frame, because hundreds of commands may follow and all other streams wait behind
+    /// them.
     pub(crate) fn fill(&mut self, group: &mut CommitGroup, backfill: &BackfillQueue) {
         let limit = match (&group.admin_command, backfill.is_empty()) {
             (Some(_), _) => 1,
@@ -190,15 +194,15 @@ impl UngroupedQueue {
 }
 
 /// The amounts that an append added to the queue gauges, to be subtracted once its outcome is known.
-pub(crate) struct QueueCredit {
+pub(crate) struct QueueGaugeIncrement {
     pub stream: usize,
-    /// Rows counted in the stream's gauge. Zero for an append from an earlier generation, whose counters no longer
-    /// exist.
+    /// Rows added to the stream's `queued_rows` gauge. Zero if the stream was restarted after the append was queued,
+    /// because the old gauge no longer exists.
     pub rows: usize,
     pub bytes: usize,
 }
 
-impl QueueCredit {
+impl QueueGaugeIncrement {
     pub(crate) fn new(stream: usize, append: &AppendRequest, is_current_generation: bool) -> Self {
         let (rows, bytes) = (if is_current_generation { append.rows.ends.len() } else { 0 }, append.rows.body.len());
         Self { stream, rows, bytes }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use streamcast_proto::{FrameBlock, PublisherRun, RowBatch, SequenceNumber};
+use streamcast_proto::{FrameBlock, PublisherIncarnation, RowBatch, SequenceNumber};
 
-use super::plan::insert::InsertConditions;
+use super::plan::insert::HttpInsertPreconditions;
 use crate::admin::context::AdminCommand;
 
 /// Reference-counted publisher id of an exactly-once connection.
@@ -31,15 +31,15 @@ pub enum WriterJob {
         publisher: SharedPublisherId,
         /// Token of the claiming connection.
         token: u64,
-        /// Whether the peer has already disconnected. Such a claim is an abandoned attempt, so it never displaces a
-        /// current holder and is reported as [superseded](CommitSink::superseded) instead.
+        /// Whether the publisher disconnected before its claim on the publisher id was queued. Such a claim never
+        /// displaces the current holder and is reported as [superseded](CommitSink::superseded) instead.
         is_disconnected: bool,
-        /// Time at which the shard read the request, before it checked for a disconnect. A holder whose request was
-        /// read later keeps the id.
+        /// Time at which the shard read the publisher's connection request, before it checked for a disconnect. If the
+        /// current holder of the publisher id connected later, it keeps the id.
         read_at: Instant,
-        /// The publisher's run. A reconnecting run is superseded if another run holds the id or has committed rows
-        /// under it.
-        run: PublisherRun,
+        /// The publisher's run (incarnation), which stays the same across reconnects. A reconnecting run is fenced if
+        /// another run holds the publisher id or has committed rows under it.
+        run: PublisherIncarnation,
     },
     /// Releases a publisher id if the connection still holds it. Not answered.
     Release {
@@ -66,11 +66,11 @@ pub enum WriterJob {
         stream: u32,
         /// Index of the shard.
         shard: usize,
-        /// Whether the shard receives the stream's blocks from now on.
+        /// Whether the shard is sent the stream's newly committed rows from now on.
         on: bool,
     },
-    /// Prepares one stream or all streams for a stop. Its deferred and future frames use group commit, since one
-    /// sync per frame could take minutes, and no job overtakes them any more. Not answered.
+    /// Prepares one stream or all streams for stopping. Their deferred and future frames use group commit, since one
+    /// fsync per frame could take minutes, and later jobs no longer overtake them. The writer sends no reply.
     Drain {
         /// Journal id of the stream, or `None` for all streams.
         stream: Option<u32>,
@@ -81,7 +81,8 @@ pub enum WriterJob {
 }
 
 impl WriterJob {
-    /// The stream relative to whose frames this job is ordered, if any.
+    /// Returns the stream of an append, or of a publisher id claim or release. These jobs are ordered relative to that
+    /// stream's frames.
     pub(crate) fn stream(&self) -> Option<u32> {
         match self {
             Self::Append(AppendRequest { stream, .. }) | Self::Claim { stream, .. } | Self::Release { stream, .. } => {
@@ -91,7 +92,7 @@ impl WriterJob {
         }
     }
 
-    /// The publisher id that this job belongs to, if any.
+    /// Returns the id of the exactly-once publisher that submitted the job, if any.
     pub(crate) fn publisher(&self) -> Option<&SharedPublisherId> {
         match self {
             Self::Append(append) => append.claim.as_ref(),
@@ -123,7 +124,7 @@ pub struct AppendRequest {
     /// Time at which the frame was validated, in microseconds. Ignored for inserts, which get their commit time.
     pub ts_us: i64,
     /// Additional checks for an HTTP batch insert; `None` for a publish frame.
-    pub insert: Option<Box<InsertConditions>>,
+    pub insert: Option<Box<HttpInsertPreconditions>>,
 }
 
 /// Result of an [`AppendRequest`].
@@ -140,7 +141,7 @@ pub enum AppendOutcome {
     },
     /// The frame's sequence number leaves a gap after the publisher's last row; nothing was stored.
     Gap {
-        /// The next sequence number after the publisher's mark.
+        /// The sequence number that the writer expected: one above the publisher's last stored row.
         expected: u64,
         /// The frame's first sequence number.
         got: SequenceNumber,
@@ -196,6 +197,6 @@ pub trait CommitSink: Send {
     /// Reports that connection `token` lost its publisher id to another connection.
     fn superseded(&mut self, stream: u32, token: u64);
 
-    /// Applies a [`WriterJob::SetInterest`].
+    /// Starts or stops sending a stream's committed rows to `shard`, as requested by [`WriterJob::SetInterest`].
     fn set_interest(&mut self, stream: u32, shard: usize, on: bool);
 }

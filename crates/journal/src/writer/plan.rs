@@ -10,14 +10,14 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::Instant;
 
 use streamcast_proto::{
-    AssignedOffset, CommitProof, DedupDecision, MarkCache, OffsetAllocator, RowBatch, SequenceMark, SequenceNumber,
-    StreamRecord,
+    AssignedOffset, CommitProof, DedupDecision, OffsetAllocator, PublisherMarkCache, PublisherSequenceMark, RowBatch,
+    SequenceNumber, StreamRecord,
 };
 use streamcast_sys::StreamCounters;
 
 use super::job::{AppendOutcome, AppendRequest, SharedPublisherId};
 use crate::storage::checksum;
-use crate::storage::high_watermark::StreamTag;
+use crate::storage::high_watermark::StreamUuidHash;
 use crate::storage::holes::TrailingHoleCache;
 use crate::storage::receipts::PendingReceipts;
 use crate::storage::timestamps::{TimestampRun, push_run};
@@ -26,9 +26,10 @@ use crate::storage::timestamps::{TimestampRun, push_run};
 const CLOCK_SKEW_WARN_US: i64 = 300_000_000;
 
 /// The connection that currently holds a publisher id.
-pub(crate) struct ClaimHolder {
+pub(crate) struct PublisherIdHolder {
     pub token: u64,
-    /// Time at which the claim was read; `None` if the peer had already disconnected.
+    /// Time at which the connection's request for the publisher id was read; `None` if the peer had already
+    /// disconnected.
     pub claimed_at: Option<Instant>,
     pub run: u64,
 }
@@ -36,7 +37,7 @@ pub(crate) struct ClaimHolder {
 /// The writer's in-memory state of one attached stream.
 pub(crate) struct WriterStreamState {
     pub id: u32,
-    pub tag: StreamTag,
+    pub tag: StreamUuidHash,
     pub name: String,
     pub group_commit: bool,
     /// Whether the stream is stopping. Its frames then use group commit and are never deferred.
@@ -46,9 +47,9 @@ pub(crate) struct WriterStreamState {
     pub last_ts_us: i64,
     /// Whether the warning about timestamps ahead of the clock was already logged.
     pub warned_clock_skew: bool,
-    pub marks: MarkCache,
+    pub marks: PublisherMarkCache,
     pub trailing_holes: TrailingHoleCache,
-    pub claims: HashMap<SharedPublisherId, ClaimHolder>,
+    pub claims: HashMap<SharedPublisherId, PublisherIdHolder>,
     pub counters: Option<Arc<StreamCounters>>,
     pub insert_sql: String,
     /// Version of the validator that inserts must have passed; 0 if the stream never had one.
@@ -69,14 +70,14 @@ impl WriterStreamState {
         }
         Self {
             id: record.id,
-            tag: StreamTag::of(record),
+            tag: StreamUuidHash::of(record),
             name: record.name.clone(),
             group_commit,
             is_draining: false,
             end: OffsetAllocator::new(record.end_offset),
             last_ts_us: last_ts_us.unwrap_or(i64::MIN),
             warned_clock_skew: false,
-            marks: MarkCache::default(),
+            marks: PublisherMarkCache::default(),
             trailing_holes: TrailingHoleCache::default(),
             claims: HashMap::new(),
             counters,
@@ -90,8 +91,8 @@ impl WriterStreamState {
         }
     }
 
-    /// Returns the run id for `append` (0 without a publisher id), or `None` if its connection no longer holds the
-    /// claim.
+    /// Fencing check: returns `None` if the connection that sent `append` no longer holds its publisher id. Otherwise
+    /// returns the publisher's run id, or 0 if it is not an exactly-once publisher.
     pub(crate) fn check_claim(&self, append: &AppendRequest) -> Option<u64> {
         let Some(publisher) = &append.claim else { return Some(0) };
         self.claims.get(publisher).filter(|holder| holder.token == append.token).map(|holder| holder.run)
@@ -104,8 +105,8 @@ impl WriterStreamState {
         }
     }
 
-    /// Whether the stream is still in `generation`. A stop does not wait indefinitely for in-flight frames, and
-    /// afterwards the stream may have another schema or be retired.
+    /// Whether the stream has not been restarted since a frame was validated under `generation`. Stopping a stream does
+    /// not wait indefinitely for in-flight frames, and afterwards it may have another schema or be retired.
     pub(crate) fn is_generation(&self, generation: u64) -> bool {
         self.counters.as_ref().is_none_or(|counters| counters.generation == generation)
     }
@@ -140,7 +141,7 @@ impl PlannedBatch {
 }
 
 /// The outcome that an append will have if its transaction commits.
-pub(crate) enum PendingOutcome {
+pub(crate) enum PendingAppendOutcome {
     Appended {
         prior: Vec<Option<i64>>,
         first: Option<AssignedOffset>,
@@ -178,12 +179,12 @@ pub(crate) enum InsertOffset {
 /// Result of executing a planned transaction.
 enum TransactionResult<'a> {
     Committed(&'a CommitProof),
-    /// The plan had nothing to write.
+    /// No transaction ran, because there was nothing to write.
     Empty,
     Failed(&'a str),
 }
 
-impl PendingOutcome {
+impl PendingAppendOutcome {
     fn resolve(self, end: &TransactionResult<'_>) -> AppendOutcome {
         let failed = |detail: &str| AppendOutcome::CommitFailed(detail.to_owned());
         match (self, end) {
@@ -220,14 +221,15 @@ impl PendingOutcome {
 #[derive(Default)]
 pub(crate) struct TransactionPlan {
     pub batches: Vec<PlannedBatch>,
-    pending_outcomes: Vec<(u64, u32, PendingOutcome)>,
+    pending_outcomes: Vec<(u64, u32, PendingAppendOutcome)>,
     /// Receipts to write in this transaction.
     pub receipts: PendingReceipts,
-    /// Maps a stream's index to its position in `batches`.
+    /// Maps an index in the writer's list of streams to that stream's position in `batches`.
     batch_by_stream: HashMap<usize, usize>,
     /// Indexes of the streams whose marks change.
     streams_with_marks: Vec<usize>,
-    /// Stored frames that have no outcome of their own because they were merged into the preceding frame's request.
+    /// Number of stored publish frames that share the [`AppendRequest`] of a preceding frame and so have no outcome of
+    /// their own.
     merged_frames: usize,
 }
 
@@ -239,11 +241,11 @@ impl TransactionPlan {
 
     /// Number of frames and inserts that contribute rows to the transaction.
     pub(crate) fn stored_frames(&self) -> usize {
-        let is_stored = |pending: &PendingOutcome| {
+        let is_stored = |pending: &PendingAppendOutcome| {
             matches!(
                 pending,
-                PendingOutcome::Appended { first: Some(_), .. }
-                    | PendingOutcome::Inserted { first: InsertOffset::Uncommitted(_), duplicate: false, .. }
+                PendingAppendOutcome::Appended { first: Some(_), .. }
+                    | PendingAppendOutcome::Inserted { first: InsertOffset::Uncommitted(_), duplicate: false, .. }
             )
         };
         self.pending_outcomes.iter().filter(|(_, _, pending)| is_stored(pending)).count() + self.merged_frames
@@ -254,19 +256,19 @@ impl TransactionPlan {
         &self.streams_with_marks
     }
 
-    /// Evaluates `append`, whose claim was already checked, and adds its non-duplicate rows. `load` reads an uncached
-    /// mark.
+    /// Adds the rows of `append` to the transaction, except duplicates. The caller has already done the fencing check.
+    /// `load` reads the publisher's mark (last committed sequence number) if it is not cached.
     pub(crate) fn add<E: std::fmt::Display>(
         &mut self,
         stream: usize,
         state: &mut WriterStreamState,
         append: AppendRequest,
         run: u64,
-        load: impl FnOnce(&str) -> Result<SequenceMark, E>,
+        load: impl FnOnce(&str) -> Result<PublisherSequenceMark, E>,
     ) {
         let (token, frames) = (append.token, append.frames as usize);
         let pending = self.evaluate(stream, state, append, run, load);
-        if matches!(pending, PendingOutcome::Appended { first: Some(_), .. }) {
+        if matches!(pending, PendingAppendOutcome::Appended { first: Some(_), .. }) {
             self.merged_frames += frames.saturating_sub(1);
         }
         self.pending_outcomes.push((token, state.id, pending));
@@ -274,17 +276,17 @@ impl TransactionPlan {
 
     /// Records the outcome for a frame whose connection no longer holds its publisher id.
     pub(crate) fn reject_fenced(&mut self, token: u64, stream: u32) {
-        self.pending_outcomes.push((token, stream, PendingOutcome::Fenced));
+        self.pending_outcomes.push((token, stream, PendingAppendOutcome::Fenced));
     }
 
     /// Records the pending outcome of an append.
-    pub(crate) fn push_outcome(&mut self, token: u64, stream: u32, pending: PendingOutcome) {
+    pub(crate) fn push_outcome(&mut self, token: u64, stream: u32, pending: PendingAppendOutcome) {
         self.pending_outcomes.push((token, stream, pending));
     }
 
     /// Fails an append with the message `detail`, without adding its rows.
     pub(crate) fn reject(&mut self, token: u64, stream: u32, detail: String) {
-        self.pending_outcomes.push((token, stream, PendingOutcome::Failed(detail)));
+        self.pending_outcomes.push((token, stream, PendingAppendOutcome::Failed(detail)));
     }
 
     fn evaluate<E: std::fmt::Display>(
@@ -293,30 +295,32 @@ impl TransactionPlan {
         state: &mut WriterStreamState,
         append: AppendRequest,
         run: u64,
-        load: impl FnOnce(&str) -> Result<SequenceMark, E>,
-    ) -> PendingOutcome {
+        load: impl FnOnce(&str) -> Result<PublisherSequenceMark, E>,
+    ) -> PendingAppendOutcome {
         let rows = append.rows.ends.len() as u32;
         let (Some(publisher), Some(first_seq)) = (append.claim, append.first_seq) else {
             let first = match self.append_rows(stream, state, append.rows, 0, append.ts_us) {
                 Ok(taken) => taken.map(|(first, _)| first),
-                Err(detail) => return PendingOutcome::Failed(detail),
+                Err(detail) => return PendingAppendOutcome::Failed(detail),
             };
-            return PendingOutcome::Appended { prior: Vec::new(), first, count: rows };
+            return PendingAppendOutcome::Appended { prior: Vec::new(), first, count: rows };
         };
         if state.marks.committed(&publisher).is_none() {
             match load(&publisher) {
                 Ok(mark) => state.marks.insert(Arc::clone(&publisher), mark),
-                Err(error) => return PendingOutcome::Failed(format!("cannot read the mark of {publisher:?}: {error}")),
+                Err(error) => {
+                    return PendingAppendOutcome::Failed(format!("cannot read the mark of {publisher:?}: {error}"));
+                }
             }
         }
         let prior = match state.marks.deduplicate(&publisher, &first_seq, rows) {
             Some(DedupDecision::Accept { prior }) => prior,
-            Some(DedupDecision::Gap { expected }) => return PendingOutcome::Gap { expected, got: first_seq },
-            None => return PendingOutcome::Failed(format!("the mark of {publisher:?} is not in memory")),
+            Some(DedupDecision::Gap { expected }) => return PendingAppendOutcome::Gap { expected, got: first_seq },
+            None => return PendingAppendOutcome::Failed(format!("the mark of {publisher:?} is not in memory")),
         };
         let count = rows - prior.len() as u32;
         if count == 0 {
-            return PendingOutcome::Appended { prior, first: None, count };
+            return PendingAppendOutcome::Appended { prior, first: None, count };
         }
         match self.append_rows(stream, state, append.rows, prior.len(), append.ts_us) {
             Ok(taken) => {
@@ -327,9 +331,9 @@ impl TransactionPlan {
                         self.streams_with_marks.push(stream);
                     }
                 }
-                PendingOutcome::Appended { prior, first, count }
+                PendingAppendOutcome::Appended { prior, first, count }
             }
-            Err(detail) => PendingOutcome::Failed(detail),
+            Err(detail) => PendingAppendOutcome::Failed(detail),
         }
     }
 
@@ -402,13 +406,15 @@ impl TransactionPlan {
         (self.batches, outcomes)
     }
 
-    /// Returns the outcomes of a plan that has nothing to write: duplicates, gaps and rejections.
+    /// Returns the append outcomes (duplicates, sequence gaps and rejections) of a planned transaction that has nothing
+    /// to write.
     pub(crate) fn into_outcomes(self) -> Vec<(u64, u32, AppendOutcome)> {
         debug_assert!(self.is_empty(), "a plan with rows must be committed or abandoned");
         outcomes(self.pending_outcomes, &TransactionResult::Empty)
     }
 
-    /// Rolls back the tentative offsets and marks after a failed commit, and returns the failure outcomes.
+    /// Rolls back the streams' uncommitted end offsets and publisher marks after a failed commit, and returns the
+    /// outcome of each append.
     pub(crate) fn abandon(self, streams: &mut [WriterStreamState], detail: &str) -> Vec<(u64, u32, AppendOutcome)> {
         for batch in &self.batches {
             streams[batch.stream].end.rollback();
@@ -421,7 +427,7 @@ impl TransactionPlan {
 }
 
 fn outcomes(
-    pending_outcomes: Vec<(u64, u32, PendingOutcome)>,
+    pending_outcomes: Vec<(u64, u32, PendingAppendOutcome)>,
     end: &TransactionResult<'_>,
 ) -> Vec<(u64, u32, AppendOutcome)> {
     pending_outcomes.into_iter().map(|(token, stream, pending)| (token, stream, pending.resolve(end))).collect()

@@ -12,45 +12,48 @@
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Select};
-use streamcast_sys::{PriorityBoost, SharedCoreSignals};
+use streamcast_sys::{PriorityBoost, SharedCpuCoreSignals};
 
-/// Yields before the writer sleeps; 5 to 20 µs in total on an idle core.
+/// Maximum number of `sched_yield` calls before the idle writer sleeps; 5 to 20 µs in total on an idle core.
 const MAX_YIELDS: usize = 16;
 
 /// A yield that takes at least this long lost the core to another process.
 const SLOW_YIELD: Duration = Duration::from_millis(1);
 
-/// Time in which one slow yield decays. Seals and hypervisor pauses cause up to five per second, a busy process over
-/// forty.
+/// Leak interval of the leaky bucket that counts slow `sched_yield` calls. Sealing and hypervisor pauses cause up to
+/// five slow calls per second, a competing busy process over forty.
 const SLOW_YIELD_DECAY: Duration = Duration::from_millis(50);
 
-/// More undecayed slow yields than this indicate a competing process.
+/// Capacity of the leaky bucket that counts slow `sched_yield` calls. Exceeding it indicates that another process
+/// competes for the writer's core.
 const MAX_SLOW_YIELDS: u32 = 5;
 
-/// Time without yields after contention is detected. Detecting it again takes 0.2 s.
+/// Time for which the writer stops calling `sched_yield` after detecting a competing process on its core. Detecting it
+/// again takes 0.2 s.
 const YIELD_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Waits on the writer's queue, yielding before it sleeps unless another process competes for the core.
 #[derive(Debug, Default)]
-pub(crate) struct QueueWaiter {
-    /// Time at which all recorded slow yields will have decayed.
+pub(crate) struct YieldingQueueReceiver {
+    /// Time at which the leaky bucket that counts slow `sched_yield` calls will be empty.
     decayed_at: Option<Instant>,
     backoff_until: Option<Instant>,
     has_own_core: bool,
     priority_boost: Option<PriorityBoost>,
 }
 
-impl QueueWaiter {
+impl YieldingQueueReceiver {
     pub(crate) fn new(has_own_core: bool) -> Self {
         Self { has_own_core, ..Self::default() }
     }
 
-    /// Like [`Receiver::recv_deadline`]. Yields during which a shard on the same `core` ran do not count as contention.
+    /// Like [`Receiver::recv_deadline`], but calls `sched_yield` a few times before sleeping. A slow yield during which
+    /// a shard ran on the same `core` does not count as competition from another process.
     pub(crate) fn receive<T>(
         &mut self,
         queue: &Receiver<T>,
         deadline: Instant,
-        core: &SharedCoreSignals,
+        core: &SharedCpuCoreSignals,
     ) -> Result<T, RecvTimeoutError> {
         let mut now = Instant::now();
         for _ in 0..MAX_YIELDS {
@@ -101,7 +104,7 @@ mod tests {
     /// Simulates one yield per millisecond for a minute, slow where `is_slow` holds. Returns the number of milliseconds
     /// in which yielding was allowed.
     fn yielding_ms(is_slow: impl Fn(u64) -> bool) -> usize {
-        let (mut waiter, epoch) = (QueueWaiter::default(), Instant::now());
+        let (mut waiter, epoch) = (YieldingQueueReceiver::default(), Instant::now());
         let yields = |ms: &u64| {
             let now = epoch + Duration::from_millis(*ms);
             let yields = waiter.may_yield(now);
@@ -125,10 +128,10 @@ mod tests {
     fn dedicated_writer_is_boosted_during_backoff() {
         let (_sender, queue) = crossbeam_channel::unbounded::<()>();
         for has_own_core in [false, true] {
-            let mut waiter = QueueWaiter::new(has_own_core);
+            let mut waiter = YieldingQueueReceiver::new(has_own_core);
             for (backoff, is_boosted) in [(100 * YIELD_BACKOFF, has_own_core), (Duration::ZERO, false)] {
                 waiter.backoff_until = Some(Instant::now() + backoff);
-                assert!(waiter.receive(&queue, Instant::now(), &SharedCoreSignals::default()).is_err());
+                assert!(waiter.receive(&queue, Instant::now(), &SharedCpuCoreSignals::default()).is_err());
                 assert_eq!(waiter.priority_boost.is_some(), is_boosted);
             }
         }
@@ -137,8 +140,10 @@ mod tests {
     #[test]
     fn wait_ends_on_job_deadline_or_disconnect() {
         for backoff_until in [None, Some(Instant::now() + 100 * YIELD_BACKOFF)] {
-            let (mut waiter, core) =
-                (QueueWaiter { backoff_until, ..QueueWaiter::default() }, SharedCoreSignals::default());
+            let (mut waiter, core) = (
+                YieldingQueueReceiver { backoff_until, ..YieldingQueueReceiver::default() },
+                SharedCpuCoreSignals::default(),
+            );
             let (sender, queue) = crossbeam_channel::unbounded();
             let mut receive = |timeout| waiter.receive(&queue, Instant::now() + timeout, &core);
             assert_eq!(receive(SLOW_YIELD), Err(RecvTimeoutError::Timeout));

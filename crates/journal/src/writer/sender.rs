@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crossbeam_channel::Sender;
-use streamcast_sys::SharedCoreSignals;
+use streamcast_sys::SharedCpuCoreSignals;
 
 use super::job::WriterJob;
 
@@ -21,7 +21,7 @@ pub(crate) enum WriterMessage {
 pub struct JobSender {
     pub(crate) queue: Sender<WriterMessage>,
     /// Signals a shard on the writer's core that the writer has work.
-    pub(crate) core: Arc<SharedCoreSignals>,
+    pub(crate) core: Arc<SharedCpuCoreSignals>,
 }
 
 impl std::fmt::Debug for JobSender {
@@ -40,7 +40,7 @@ impl JobSender {
         self.core.set_writer_busy();
         self.queue.send(WriterMessage::Job(job)).map_err(|rejected| match rejected.0 {
             WriterMessage::Job(job) => job,
-            // The channel returns the message that was sent, so this placeholder is never used.
+            // Unreachable in practice: a failed send returns the message that was sent, which is always a `Job`.
             WriterMessage::Jobs(_) | WriterMessage::Stop => WriterJob::SetInterest { stream: 0, shard: 0, on: false },
         })
     }

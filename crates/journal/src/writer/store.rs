@@ -14,13 +14,13 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use rusqlite::types::{Assign, ValueRef};
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, ToSql, params};
-use streamcast_proto::{CommitProof, SequenceMark};
+use streamcast_proto::{CommitProof, PublisherSequenceMark};
 
 use super::plan::{PlannedBatch, TransactionPlan, WriterStreamState};
 use crate::error::JournalError;
 use crate::settings::JournalSettings;
-use crate::storage::eviction::{EvictionProgress, StreamEnd};
-use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, ReceiptCounter};
+use crate::storage::eviction::{EvictionProgress, StreamEndPosition};
+use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotencyReceiptCounter};
 use crate::storage::{checksum, database, eviction, receipts, timestamps};
 use crate::wal::checkpointer;
 use crate::wal::file::keep_wal_on_close;
@@ -28,7 +28,7 @@ use crate::wal::file::keep_wal_on_close;
 /// A minimal write whose commit overwrites the frames that a failed `COMMIT` left in the WAL.
 pub(crate) const VOID_COMMIT_SQL: &str = "UPDATE voided SET commits = commits + 1";
 
-/// Interval at which an idle writer retries voiding a failed commit.
+/// Interval at which an idle writer retries overwriting the WAL frames of a failed commit.
 const VOID_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The writer's SQLite connection, with its failed-commit recovery state.
@@ -40,11 +40,12 @@ pub(crate) struct JournalStore {
     wal_pages: Arc<AtomicU64>,
     /// Size of one WAL frame, header included.
     wal_page_bytes: u64,
-    /// Whether a failed `COMMIT` has not been voided yet.
+    /// Whether the WAL may still hold the frames of a failed `COMMIT`, which crash recovery would apply.
     in_doubt: bool,
-    /// Set when a failed commit was voided; the writer clears it after notifying the checkpointer.
+    /// Set once the WAL frames of a failed commit were overwritten. The writer clears it after telling the checkpointer
+    /// to reopen its connection.
     pub recovered: bool,
-    receipt_count: ReceiptCounter,
+    receipt_count: IdempotencyReceiptCounter,
 }
 
 /// Capacity of the prepared statement cache, at a few KiB each. An active stream uses three statements; if they do not
@@ -52,9 +53,9 @@ pub(crate) struct JournalStore {
 const MAX_STATEMENTS: usize = 8_192;
 
 /// Bytes bound as SQL text without UTF-8 validation. Canonical rows are valid UTF-8 by construction.
-pub(crate) struct UncheckedText<'a>(pub &'a [u8]);
+pub(crate) struct UncheckedUtf8SqlText<'a>(pub &'a [u8]);
 
-impl ToSql for UncheckedText<'_> {
+impl ToSql for UncheckedUtf8SqlText<'_> {
     fn to_sql(&self, to: Assign<'_>) -> rusqlite::Result<()> {
         ValueRef::Text(self.0).to_sql(to)
     }
@@ -64,7 +65,7 @@ impl JournalStore {
     pub(crate) fn new(connection: Connection, path: PathBuf, settings: JournalSettings) -> Result<Self, JournalError> {
         let fail = |source| JournalError::sql("read the page size", &path, source);
         let page_bytes = connection.pragma_query_value(None, "page_size", |row| row.get::<_, u32>(0)).map_err(fail)?;
-        let receipts = ReceiptCounter::new(&connection)
+        let receipts = IdempotencyReceiptCounter::new(&connection)
             .map_err(|source| JournalError::sql("count the receipts", &path, source))?;
         let mut store = Self {
             connection,
@@ -86,14 +87,14 @@ impl JournalStore {
     }
 
     /// Reads the mark of `publisher`, or the default mark if it has none.
-    pub(crate) fn read_mark(&self, stream: u32, publisher: &str) -> rusqlite::Result<SequenceMark> {
+    pub(crate) fn read_mark(&self, stream: u32, publisher: &str) -> rusqlite::Result<PublisherSequenceMark> {
         let mut statement = self
             .connection
             .prepare_cached("SELECT last_seq, last_offset, run FROM marks WHERE stream = ?1 AND publisher = ?2")?;
         let mark = statement
             .query_row(params![stream, publisher], |row| {
                 let (last_seq, run) = (row.get::<_, i64>(0)? as u64, row.get::<_, i64>(2)? as u64);
-                Ok(SequenceMark { last_seq, last_offset: Some(row.get(1)?), run })
+                Ok(PublisherSequenceMark { last_seq, last_offset: Some(row.get(1)?), run })
             })
             .optional()?;
         Ok(mark.unwrap_or_default())
@@ -119,7 +120,8 @@ impl JournalStore {
         self.receipt_count.has_capacity(&self.connection, pending, now_us)
     }
 
-    /// Commits `plan` in one transaction. The error text is sent to the publishers.
+    /// Writes and commits the planned rows, publisher marks and receipts in one transaction. On failure, returns the
+    /// error text for the publishers.
     pub(crate) fn commit(
         &mut self,
         plan: &TransactionPlan,
@@ -142,7 +144,7 @@ impl JournalStore {
                 .map_err(|error| format!("an earlier failed commit is not rolled back yet: {error}"))?;
         }
         let committed = match self.single_statement_batch(plan) {
-            // A single statement autocommits, and can fail like a `COMMIT`, with its frames in the WAL. A busy or
+            // A single `INSERT` autocommits, and can fail like a `COMMIT`, leaving its frames in the WAL. A busy or
             // constraint error occurs before anything is written, so it needs no recovery.
             Some(batch) => match self.insert(&streams[batch.stream], batch) {
                 Err(error)
@@ -182,18 +184,18 @@ impl JournalStore {
         }
     }
 
-    /// Returns the plan's only batch if the whole transaction is a single `INSERT`.
+    /// Returns the transaction's only batch if one `INSERT` statement can write the whole transaction.
     fn single_statement_batch<'a>(&self, plan: &'a TransactionPlan) -> Option<&'a PlannedBatch> {
         let [batch] = plan.batches.as_slice() else { return None };
         let whole = batch.rows.body.len() <= self.settings.max_batch_bytes;
         (whole && plan.streams_with_marks().is_empty() && plan.receipts.is_empty()).then_some(batch)
     }
 
-    /// Runs `operation` on the connection between two transactions. If it flags a commit as in doubt, that commit is
-    /// voided before the next one.
+    /// Runs `operation` on the writer's connection between two transactions. If it reports a failed commit that may
+    /// remain in the WAL, those frames are overwritten before the next commit.
     pub(crate) fn with_connection(
         &mut self,
-        operation: impl FnOnce(&mut Connection, &Path, &mut bool, &ReceiptCounter),
+        operation: impl FnOnce(&mut Connection, &Path, &mut bool, &IdempotencyReceiptCounter),
     ) {
         if self.in_doubt
             && let Err(error) = self.void_failed_commit()
@@ -214,7 +216,7 @@ impl JournalStore {
         if self.in_doubt {
             self.void_failed_commit()?;
         }
-        let end = StreamEnd {
+        let end = StreamEndPosition {
             offset: state.end.durable(),
             last_ts_us: Some(state.last_ts_us).filter(|ts_us| *ts_us != i64::MIN),
         };
@@ -227,8 +229,8 @@ impl JournalStore {
             }
         };
         if let Err(error) = self.run("COMMIT") {
-            // It does not matter whether the batches were deleted, but the failed commit's frames must not precede the
-            // next commit in the WAL.
+            // Whether this eviction took effect does not matter, but the WAL frames of its failed commit must be
+            // overwritten before the next commit.
             self.roll_back();
             self.in_doubt = true;
             self.void_failed_commit()?;
@@ -287,7 +289,7 @@ impl JournalStore {
                 chunk.rows,
                 last_ts_us,
                 stamps,
-                UncheckedText(chunk.body),
+                UncheckedUtf8SqlText(chunk.body),
                 sum
             ])?;
         }
@@ -306,8 +308,8 @@ impl JournalStore {
         }
     }
 
-    /// Voids a failed `COMMIT` and determines its result: `None` if it had no effect, or a proof if its rows are
-    /// durable after all.
+    /// Recovers from a failed `COMMIT` with a dummy commit that overwrites its WAL frames, then checks whether its rows
+    /// are in the database. Returns a [`CommitProof`] if they are durable despite the error, and `None` otherwise.
     #[expect(clippy::disallowed_methods, reason = "the proof is created after COMMIT has returned")]
     fn after_failed_commit(
         &mut self,
@@ -321,8 +323,8 @@ impl JournalStore {
         if !is_visible {
             return Ok(None);
         }
-        // The rows were visible to the voiding transaction, which is now synced. Checkpoint as well, because a later
-        // successful sync says nothing about the pages of the sync that failed.
+        // The failed commit's rows are in the database, and the dummy commit after it was synced. Checkpoint as well,
+        // because a successful fsync does not guarantee that the pages of an earlier failed fsync reached the disk.
         let (busy, pages, checkpointed) = self.connection.query_row("PRAGMA wal_checkpoint(FULL)", [], |row| {
             Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?, row.get::<_, i64>(2)?))
         })?;
@@ -330,8 +332,8 @@ impl JournalStore {
         Ok(Some(CommitProof::after_commit()))
     }
 
-    /// Blocks for the next message on `queue`. Meanwhile retries voiding an in-doubt commit, which a crash could
-    /// otherwise resurrect.
+    /// Blocks for the next message on `queue`. Meanwhile retries overwriting the WAL frames of a failed commit, which
+    /// crash recovery could otherwise apply.
     pub(crate) fn wait_idle<T>(&mut self, queue: &Receiver<T>) -> Option<T> {
         while self.in_doubt && self.void_failed_commit().is_err() {
             match queue.recv_timeout(VOID_RETRY_INTERVAL) {
@@ -405,7 +407,7 @@ struct BatchChunks<'a> {
     max_bytes: usize,
     next_row: usize,
     run: usize,
-    /// Rows of the current timestamp run that earlier chunks have consumed.
+    /// Number of rows with the current timestamp that earlier chunks of the batch already contain.
     run_rows_used: u32,
 }
 

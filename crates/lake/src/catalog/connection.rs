@@ -56,8 +56,8 @@ impl CatalogConnection {
             Ok(transaction.commit().map(|()| value))
         });
         result.map_err(|source| self.sql_error(action, source))?.map_err(|source| {
-            // On a full disk the commit frame was not written, and there would be no space for an overwriting
-            // transaction either.
+            // A COMMIT that failed on a full disk is not in doubt: its commit frame never reached the WAL. There would
+            // also be no space for a transaction to overwrite its frames.
             self.commit_in_doubt = source.sqlite_error_code() != Some(ErrorCode::DiskFull);
             match self.resolve_failed_commit() {
                 Ok(()) => self.sql_error(action, source),

@@ -11,7 +11,7 @@ use streamcast_table::{DataFile, local_uri};
 
 use super::connection::CatalogConnection;
 use super::error::CatalogError;
-use super::log_view::{FileOrigin, LogId, LogView};
+use super::log_view::{LogId, LogView, ParquetFileOrigin};
 use super::row_mapping;
 use super::row_mapping::FILE_COLUMNS;
 use super::schema::CATALOG_FILE;
@@ -24,7 +24,7 @@ pub(crate) struct NewCatalogFile {
     /// Local path, or `None` if the file exists only in the table's store.
     pub path: Option<PathBuf>,
     /// Operation that produced the file.
-    pub tier: FileOrigin,
+    pub tier: ParquetFileOrigin,
     /// Whether the file is in the local tier, which replays read by default.
     pub local: bool,
     /// Whether the file is committed to the Iceberg table.
@@ -33,11 +33,11 @@ pub(crate) struct NewCatalogFile {
 
 /// Record written before a Parquet file gets its final name, so that crash recovery can complete or delete the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct WriteIntent {
+pub(crate) struct FileWriteIntent {
     /// Log the file belongs to.
     pub log: LogId,
     /// Operation that produces the file.
-    pub tier: FileOrigin,
+    pub tier: ParquetFileOrigin,
     /// Final local path. The file may not exist yet.
     pub path: PathBuf,
     /// Half-open offset range that the file covers or replaces.
@@ -87,7 +87,8 @@ impl FileCatalog {
         let number = |connection: &Connection, sql| connection.query_row(sql, [now_us() / 1000], |row| row.get(0));
         let sql = "UPDATE meta SET writer_epoch = max(writer_epoch + 1, ?1) RETURNING writer_epoch";
         let epoch: i64 = match database.write(action, |transaction| number(transaction, sql)) {
-            // A full disk must not prevent reads. The next epoch is still higher, because epochs follow the wall clock.
+            // A full disk must not prevent reads, so continue without persisting the writer epoch. The next process
+            // still gets a higher epoch, because epochs follow the wall clock.
             Err(error) if error.is_disk_full() => {
                 tracing::warn!(
                     error = %error.coded(),
@@ -156,7 +157,7 @@ impl FileCatalog {
     pub(crate) fn record_intent(
         &self,
         log: LogId,
-        tier: FileOrigin,
+        tier: ParquetFileOrigin,
         path: &Path,
         range: (i64, i64),
     ) -> Result<(), CatalogError> {
@@ -192,7 +193,7 @@ impl FileCatalog {
     ///
     /// # Errors
     /// Fails if the SQLite query fails.
-    pub(crate) fn intents(&self) -> Result<Vec<WriteIntent>, CatalogError> {
+    pub(crate) fn intents(&self) -> Result<Vec<FileWriteIntent>, CatalogError> {
         self.lock().read("read write intents", |connection| {
             let mut statement = connection.prepare_cached(
                 "SELECT log, tier, path, description, created_us, start_offset, end_offset FROM intents
@@ -201,9 +202,9 @@ impl FileCatalog {
             let rows = statement.query_map([], |row| {
                 let path = row_mapping::absolute_path(&self.root, row.get_ref(2)?.as_str()?);
                 let description: Option<String> = row.get(3)?;
-                Ok(WriteIntent {
+                Ok(FileWriteIntent {
                     log: LogId(row.get(0)?),
-                    tier: FileOrigin::parse(row.get_ref(1)?.as_str()?),
+                    tier: ParquetFileOrigin::parse(row.get_ref(1)?.as_str()?),
                     from_previous_process: self.inherited_intents.contains(&path),
                     path,
                     file: description.as_deref().and_then(row_mapping::decode_description),

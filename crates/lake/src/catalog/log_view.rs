@@ -9,7 +9,7 @@ pub struct LogId(pub i64);
 
 /// Operation that produced a Parquet file. Determines the file's subdirectory of `data/`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FileOrigin {
+pub enum ParquetFileOrigin {
     /// Written from journal rows by a seal.
     Sealed,
     /// Written from other Parquet files by a compaction or a purge.
@@ -18,7 +18,7 @@ pub enum FileOrigin {
     Ingested,
 }
 
-impl FileOrigin {
+impl ParquetFileOrigin {
     /// Returns the subdirectory name, which is also the value stored in the catalog.
     #[must_use]
     pub(crate) fn as_str(self) -> &'static str {
@@ -29,7 +29,7 @@ impl FileOrigin {
         }
     }
 
-    /// Inverse of [`FileOrigin::as_str`]. Unknown text maps to [`FileOrigin::Ingested`].
+    /// Inverse of [`ParquetFileOrigin::as_str`]. Unknown text maps to [`ParquetFileOrigin::Ingested`].
     #[must_use]
     pub(crate) fn parse(text: &str) -> Self {
         match text {
@@ -62,7 +62,7 @@ pub struct CatalogFile {
     /// Whether the file is committed to the Iceberg table.
     pub published: bool,
     /// Operation that produced the file.
-    pub tier: FileOrigin,
+    pub tier: ParquetFileOrigin,
     /// Time at which the entry was recorded, in Unix microseconds.
     pub created_us: i64,
 }

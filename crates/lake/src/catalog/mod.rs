@@ -16,8 +16,8 @@ pub(crate) mod trash;
 
 pub use error::CatalogError;
 pub use file_catalog::FileCatalog;
-pub(crate) use file_catalog::{NewCatalogFile, WriteIntent};
-pub use log_view::{CatalogFile, FileOrigin, LogId, LogView};
+pub(crate) use file_catalog::{FileWriteIntent, NewCatalogFile};
+pub use log_view::{CatalogFile, LogId, LogView, ParquetFileOrigin};
 pub(crate) use logs::LogRegistration;
 pub use schema::CATALOG_FILE;
 pub(crate) use trash::TrashEntry;

@@ -20,8 +20,8 @@ pub(super) const TABLES: &str = "
 ";
 
 impl FileCatalog {
-    /// Returns the offset of the latest erasure for which the log's live files are rewritten and its obsolete files are
-    /// recorded as condemned.
+    /// Returns a log's purge progress: the offset of the latest erasure whose rows are gone from the log's live Parquet
+    /// files. Obsolete files that may still hold those rows are already recorded for deletion.
     ///
     /// # Errors
     /// Fails if the SQLite query fails.

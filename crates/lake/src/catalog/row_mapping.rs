@@ -6,7 +6,7 @@ use rusqlite::Row;
 use streamcast_proto::json;
 use streamcast_table::DataFile;
 
-use super::log_view::{CatalogFile, FileOrigin};
+use super::log_view::{CatalogFile, ParquetFileOrigin};
 
 /// Column list of the `files` table in the order that [`file_from_row`] expects.
 pub(super) const FILE_COLUMNS: &str = "start_offset, end_offset, row_count, size_bytes, min_ts_us, max_ts_us, uri, \
@@ -23,7 +23,7 @@ pub(super) fn file_from_row(root: &Path, row: &Row<'_>) -> rusqlite::Result<Cata
         path: row.get::<_, Option<String>>(7)?.map(|path| absolute_path(root, &path)),
         local: row.get(8)?,
         published: row.get(9)?,
-        tier: FileOrigin::parse(row.get_ref(10)?.as_str()?),
+        tier: ParquetFileOrigin::parse(row.get_ref(10)?.as_str()?),
         created_us: row.get(11)?,
     })
 }

@@ -25,7 +25,7 @@ fn file(root: &Path, start: i64, end: i64) -> NewCatalogFile {
             columns: Vec::new(),
         },
         path: Some(path),
-        tier: FileOrigin::Sealed,
+        tier: ParquetFileOrigin::Sealed,
         local: true,
         published: false,
     }
@@ -88,9 +88,9 @@ fn files_and_watermarks_survive_reopen() {
     let epoch = catalog.writer_epoch();
     let intent = file(dir.path(), 1, 6);
     let path = intent.path.clone().expect("local");
-    catalog.record_intent(log, FileOrigin::Sealed, &path, (1, 6)).expect("recorded");
+    catalog.record_intent(log, ParquetFileOrigin::Sealed, &path, (1, 6)).expect("recorded");
     let noted = &catalog.intents().expect("read")[0];
-    assert_eq!((noted.log, noted.tier, &noted.path, &noted.file), (log, FileOrigin::Sealed, &path, &None));
+    assert_eq!((noted.log, noted.tier, &noted.path, &noted.file), (log, ParquetFileOrigin::Sealed, &path, &None));
     catalog.append(log, std::slice::from_ref(&intent)).expect("recorded");
     assert_eq!(catalog.intents().expect("read"), []);
     catalog.append(log, &[file(dir.path(), 8, 11)]).expect("recorded, after a hole");
@@ -122,9 +122,10 @@ fn replace_requires_whole_files_and_trashes_inputs() {
         catalog.append(log, &[bucket_file(dir.path(), start, end)]).expect("recorded");
     }
     catalog.mark_published(log, &[1], 5).expect("marked");
-    let merged = NewCatalogFile { tier: FileOrigin::Compacted, published: true, ..bucket_file(dir.path(), 1, 9) };
+    let merged =
+        NewCatalogFile { tier: ParquetFileOrigin::Compacted, published: true, ..bucket_file(dir.path(), 1, 9) };
     let path = merged.path.clone().expect("local");
-    catalog.record_intent(log, FileOrigin::Compacted, &path, (1, 9)).expect("recorded");
+    catalog.record_intent(log, ParquetFileOrigin::Compacted, &path, (1, 9)).expect("recorded");
     catalog.describe_intent(&path, &merged.file).expect("described");
     assert_eq!(catalog.intents().expect("read")[0].file, Some(merged.file.clone()));
     for (start, end) in [(1, 8), (2, 9), (13, 20)] {
@@ -180,7 +181,7 @@ fn reused_stream_name_starts_with_empty_state() {
     catalog.append(log, &[copy.clone(), file(dir.path(), 5, 9)]).expect("recorded");
     catalog.mark_published(log, &[1, 5], 9).expect("marked");
     let intent = dir.path().join("x.parquet");
-    catalog.record_intent(log, FileOrigin::Sealed, &intent, (9, 10)).expect("recorded");
+    catalog.record_intent(log, ParquetFileOrigin::Sealed, &intent, (9, 10)).expect("recorded");
     catalog.record_condemned(log, 7, &["file:///gone.parquet".to_owned()]).expect("recorded");
     ensure_log(&catalog, dir.path(), "a", "t-v2");
 
@@ -247,7 +248,7 @@ fn moved_data_root_keeps_its_files() {
     assert_eq!(view.files[0].path, Some(new.join("t/t/published/t/data/sealed/1-5.parquet")));
     assert!(view.location.contains("/new/"), "{}", view.location);
     let outside = PathBuf::from("/elsewhere/x.parquet");
-    catalog.record_intent(log, FileOrigin::Sealed, &outside, (5, 6)).expect("recorded");
+    catalog.record_intent(log, ParquetFileOrigin::Sealed, &outside, (5, 6)).expect("recorded");
     assert_eq!(catalog.intents().expect("read")[0].path, outside);
 }
 

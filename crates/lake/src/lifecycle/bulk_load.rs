@@ -13,7 +13,7 @@ use streamcast_table::{
 };
 
 use super::error::LifecycleError;
-use crate::catalog::{FileCatalog, FileOrigin, LogView, NewCatalogFile};
+use crate::catalog::{FileCatalog, LogView, NewCatalogFile, ParquetFileOrigin};
 use crate::metadata::{LiveLog, data_directory};
 
 /// Input files and options of a bulk load.
@@ -38,13 +38,13 @@ pub struct BulkLoadProgress {
     pub bytes: u64,
     /// Total size of the input files, in bytes.
     pub bytes_total: u64,
-    /// The part that is already durable and would survive a failure.
-    pub loaded: Option<CommittedLoadRange>,
+    /// Offset range that the bulk load has committed so far, which would survive a failure.
+    pub loaded: Option<CommittedBulkLoadRange>,
 }
 
 /// The durably committed part of a bulk load, and the input position at which to resume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CommittedLoadRange {
+pub struct CommittedBulkLoadRange {
     /// Offset of the first loaded row.
     pub start: i64,
     /// Offset after the last loaded row. Equals `start` if no row was loaded.
@@ -60,8 +60,8 @@ pub struct CommittedLoadRange {
 #[error("{cause}")]
 #[diagnostic(forward(cause))]
 pub struct BulkLoadError {
-    /// The committed part, or `None` if the load failed before it started.
-    pub loaded: Option<CommittedLoadRange>,
+    /// Offset range that the bulk load committed before it failed, or `None` if it failed before it started.
+    pub loaded: Option<CommittedBulkLoadRange>,
     /// Error that stopped the load.
     pub cause: Box<LifecycleError>,
 }
@@ -103,9 +103,9 @@ pub(crate) fn run_load(
     bytes_total: u64,
     committed: &mut dyn FnMut(i64, i64) -> Result<(), LifecycleError>,
     progress: &mut dyn FnMut(BulkLoadProgress),
-) -> Result<CommittedLoadRange, BulkLoadError> {
+) -> Result<CommittedBulkLoadRange, BulkLoadError> {
     let data = data_directory(target.root, &target.log.stream, &target.live.name, &target.log.location);
-    let directory = data.join(FileOrigin::Ingested.as_str());
+    let directory = data.join(ParquetFileOrigin::Ingested.as_str());
     let mut loader = BulkLoader {
         target,
         options: options(target, &directory),
@@ -113,7 +113,7 @@ pub(crate) fn run_load(
         writer: None,
         next: target.end,
         file_ts_us: 0,
-        loaded: CommittedLoadRange { start: target.end, end: target.end, source: 0, source_rows: load.skip_rows },
+        loaded: CommittedBulkLoadRange { start: target.end, end: target.end, source: 0, source_rows: load.skip_rows },
     };
     let result = loader.load_all(load, bytes_total, committed, progress);
     let loaded = loader.loaded;
@@ -137,7 +137,7 @@ struct BulkLoader<'a> {
     next: i64,
     /// Timestamp shared by all rows of the current output file.
     file_ts_us: i64,
-    loaded: CommittedLoadRange,
+    loaded: CommittedBulkLoadRange,
 }
 
 impl BulkLoader<'_> {
@@ -221,11 +221,12 @@ impl BulkLoader<'_> {
         let (start, end) = (staged.file().start, staged.file().end);
         let name = FileNameFormat::StartOnly.new_name(start, end);
         let path = self.directory.join(&name);
-        catalog.record_intent(log.id, FileOrigin::Ingested, &path, (start, end))?;
+        catalog.record_intent(log.id, ParquetFileOrigin::Ingested, &path, (start, end))?;
         let mut file = staged.persist(&name)?;
         failpoint("load: file written");
-        file.uri = format!("{}/data/{}/{name}", log.location, FileOrigin::Ingested.as_str());
-        let new = NewCatalogFile { file, path: Some(path), tier: FileOrigin::Ingested, local: true, published: false };
+        file.uri = format!("{}/data/{}/{name}", log.location, ParquetFileOrigin::Ingested.as_str());
+        let new =
+            NewCatalogFile { file, path: Some(path), tier: ParquetFileOrigin::Ingested, local: true, published: false };
         catalog.append(log.id, &[new])?;
         failpoint("load: catalog updated");
         self.loaded.end = end;

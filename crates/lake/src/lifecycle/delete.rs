@@ -4,7 +4,8 @@ use std::path::Path;
 
 use streamcast_sys::{failpoint, may_exist, now_us};
 use streamcast_table::{
-    IcebergTable, ObjectStoreClient, StreamOwner, delete_stray_data_files, delete_table, is_missing_path, local_uri,
+    IcebergTable, ObjectStoreClient, OwnerFencingToken, delete_stray_data_files, delete_table, is_missing_path,
+    local_uri,
 };
 
 use super::error::LifecycleError;
@@ -16,7 +17,7 @@ use crate::metadata::{
 
 /// Identifies a deleted stream whose published data is still to be removed.
 #[derive(Debug, Clone, Copy)]
-pub struct DeletionTarget<'a> {
+pub struct StreamDeletionRequest<'a> {
     /// Name of the stream. A new stream may be using it already.
     pub stream: &'a str,
     /// UUID of the deleted stream.
@@ -63,7 +64,8 @@ async fn check_own_tables(
     metadata: &StreamMetadata,
 ) -> Result<(), LifecycleError> {
     let inside = metadata.tables().filter(|(prefix, _)| is_inside(prefix, root, stream));
-    // Also check tables that the metadata does not list: the new owner may have created further logs here.
+    // Also check tables that the stream metadata does not list: a data root that restored the stream may have created
+    // further logs in the same directory.
     for path in inside.filter_map(|(prefix, _)| file_uri_to_path(prefix)) {
         let entries = match path.read_dir().and_then(Iterator::collect::<Result<Vec<_>, _>>) {
             Err(error) if is_missing_path(&error) => continue,
@@ -86,7 +88,7 @@ async fn check_own_tables(
 /// Fails on an I/O or object store error. Completed deletions are not undone.
 pub async fn delete_published_data(
     store: &ObjectStoreClient,
-    deleted: &DeletionTarget<'_>,
+    deleted: &StreamDeletionRequest<'_>,
 ) -> Result<(), LifecycleError> {
     let metadata_store =
         MetadataStore::new(deleted.trash_dir, deleted.stream, Some(std::sync::Arc::new(store.clone())));
@@ -100,7 +102,8 @@ pub async fn delete_published_data(
     let is_claimed_by_other = metadata.is_claimed_by_other(deleted.root)?;
     let (mut owned, mut owns_all) = (Vec::new(), true);
     for (prefix, log) in metadata.tables() {
-        // Tables inside the log directories were removed with them, and a new stream may use those paths by now.
+        // Skip tables inside the stream's log directories. They were removed with those directories, and a new stream
+        // may use the paths by now.
         let is_missing = || file_uri_to_path(prefix).is_some_and(|path| !may_exist(&path));
         let moved = is_inside_log_dir(&format!("{prefix}/{log}"), deleted.root, deleted.stream)
             || is_inside(prefix, deleted.root, deleted.stream) && is_missing();
@@ -146,8 +149,10 @@ pub async fn delete_published_data(
     Ok(())
 }
 
-/// Whether the location of the table of `log`, in the data root the stream was restored from, now belongs to a newer
-/// stream with the same name. A `--table-only` restore also changes the UUID, but its table has an owner.
+/// Whether the table location of `log` has been reused by a newer stream with the same name, in the data root that this
+/// stream was restored from.
+///
+/// A `--table-only` restore also changes the stream's UUID, but is recognized by the fencing token on its table.
 pub(crate) async fn belongs_to_successor_stream(
     store: &ObjectStoreClient,
     metadata: &StreamMetadata,
@@ -161,8 +166,9 @@ pub(crate) async fn belongs_to_successor_stream(
     Ok(IcebergTable::open_partial(store, &location).await?.is_none_or(|table| table.check_owner(None).is_ok()))
 }
 
-/// Marks the last table as retired before any table is deleted; a restore takes over that table first and rejects a
-/// marked one. Returns false if a restore already owns that table, or its successor for a revived stream.
+/// Blocks concurrent restores of a stream being deleted, by marking its last Iceberg table as retired: a restore takes
+/// over that table first and rejects a marked one. Returns false if a restore has already taken over or revived the
+/// stream.
 async fn block_restores(store: &ObjectStoreClient, metadata: &StreamMetadata) -> Result<bool, LifecycleError> {
     let (live, owner) = (&metadata.live_log, metadata.owner.as_ref());
     let name = metadata.next_log_name().ok().filter(|_| metadata.retirement.is_some());
@@ -174,8 +180,8 @@ async fn block_restores(store: &ObjectStoreClient, metadata: &StreamMetadata) ->
     if is_revived || !mark_table_if_owned(store, &live.table(), owner).await? {
         return Ok(false);
     }
-    // An interrupted restore created this empty table. Delete it, or it would block a migration of the next stream with
-    // this name.
+    // An interrupted restore may have created an empty table for the next log. Delete it, or it would block a schema
+    // migration of a future stream with the same name.
     let Some(next) = next.filter(|next| next.snapshot_count() == 0) else { return Ok(true) };
     delete_table_if_owned(store, next.location(), owner).await
 }
@@ -184,7 +190,7 @@ async fn block_restores(store: &ObjectStoreClient, metadata: &StreamMetadata) ->
 pub(crate) async fn delete_table_if_owned(
     store: &ObjectStoreClient,
     location: &str,
-    owner: Option<&StreamOwner>,
+    owner: Option<&OwnerFencingToken>,
 ) -> Result<bool, LifecycleError> {
     let is_own = mark_table_if_owned(store, location, owner).await?;
     if is_own {
@@ -193,15 +199,17 @@ pub(crate) async fn delete_table_if_owned(
     Ok(is_own)
 }
 
-/// Sets the retired mark, which table deletion requires. Returns false if the table has another owner.
+/// Marks an Iceberg table as retired, which is a precondition for deleting it. Returns false if another data root owns
+/// the table.
 async fn mark_table_if_owned(
     store: &ObjectStoreClient,
     location: &str,
-    owner: Option<&StreamOwner>,
+    owner: Option<&OwnerFencingToken>,
 ) -> Result<bool, LifecycleError> {
     match IcebergTable::open_partial(store, location).await? {
         Some(table) if table.check_owner(owner).is_err() => return Ok(false),
-        // Marking a table requires its version hint, which an interrupted deletion may have removed.
+        // Marking the table as retired needs its Iceberg version hint file, which an interrupted deletion may have
+        // removed.
         Some(table) if table.retired().is_none() => {
             table.restore_hint().await?;
             mark_table_retired(store, location, owner, 0, now_us()).await?;

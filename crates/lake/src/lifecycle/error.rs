@@ -321,7 +321,7 @@ pub enum LifecycleError {
         stream: String,
         /// Path of `buffer.db`.
         path: PathBuf,
-        /// Finding about the buffer.
+        /// Reason why the Python server's row buffer may hold unpublished rows.
         reason: String,
     },
     /// `accept-loss` found that the catalog has lost commits too: the table has rows beyond the sealed offset.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use streamcast_proto::{ErrorExt as _, StreamRecord};
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{
-    DataFile, IcebergTable, LogStatistics, ObjectStoreClient, RetirementMarker, StoreError, StreamOwner, TableLayout,
-    TableSpec, UNKNOWN_TIMESTAMPS, log_statistics, read_manifest_parquet, write_manifest_parquet,
+    DataFile, IcebergTable, LogRetirementMarker, LogStatistics, ObjectStoreClient, OwnerFencingToken, StoreError,
+    TableLayout, TableSpec, UNKNOWN_TIMESTAMPS, log_statistics, read_manifest_parquet, write_manifest_parquet,
 };
 
 use super::context::{LakeStorage, LifecycleContext};
@@ -33,11 +33,12 @@ pub(crate) async fn finish_live_log(
 ) -> Result<FinishedLogSummary, LifecycleError> {
     let live = &metadata.live_log;
     if metadata.bucket_prefix().is_some() && !metadata.sealed_logs.is_empty() {
-        // The bucket's metadata copy may not list this log yet. A restore would then reject the retired mark on the
-        // previous table and miss this one.
+        // Update the stream metadata in the bucket, which may not list the live log yet. A restore from outdated
+        // metadata would reject the previous log's retired table and miss the live log's table.
         context.storage.metadata_store(&record.name).sync_copies().await?;
     }
-    // A crash may have left the previous log's table unmarked, and only the most recently finished log is ever checked.
+    // Mark the previous log's table as retired, in case a crash prevented that. This is the last chance, because only
+    // the most recently finished log is ever checked.
     if let Err(error) = mark_finished_table(context.storage.store, metadata, now_us()).await {
         tracing::warn!(
             stream = record.name,
@@ -92,7 +93,8 @@ pub(crate) async fn open_live_table(
         Some(table) => table,
         None => {
             let metadata_store = storage.metadata_store(&metadata.stream);
-            // A new owner's retention may have deleted the table; a recreated one would never be deleted.
+            // The table may be missing because another data root restored the stream and its retention deleted the
+            // table. Check ownership first, since a recreated table would never be deleted.
             metadata_store.check_location_owner(metadata).await?;
             // Update the metadata copy first: once the table exists, publishing no longer waits for the copy, and a
             // restore would miss those rows.
@@ -116,7 +118,8 @@ async fn missing(store: &ObjectStoreClient, location: &str, files: &[DataFile]) 
         .await?;
     let mut missing = Vec::new();
     for file in files {
-        // A file absent from the listing may still exist: other programs can use another directory or path spelling.
+        // Look up a data file individually if the listing of `data/` lacks it: other Iceberg writers can use another
+        // directory or path spelling.
         if listed.get(&file.uri) != Some(&file.size_bytes)
             && (missing.len() >= MAX_VERIFIED_MISSING || store.size(&file.uri).await? != Some(file.size_bytes))
         {
@@ -154,8 +157,8 @@ pub(crate) async fn manifest_rows(
     Ok(read_manifest_parquet(name, bytes.into())?)
 }
 
-/// Encodes `rows` as a manifest update. The row count of a partly expired log is omitted, because its table is about to
-/// shrink and readers would report missing rows.
+/// Encodes per-log statistics as a new Parquet manifest for the stream metadata. The row count of a partly expired log
+/// is omitted, because its table is about to shrink and readers would report missing rows.
 pub(crate) fn manifest_update(
     metadata: &StreamMetadata,
     mut rows: Vec<LogStatistics>,
@@ -191,7 +194,7 @@ pub(crate) fn set_count(rows: &mut [LogStatistics], log: &str, count: Option<i64
 pub(crate) async fn mark_table_retired(
     store: &ObjectStoreClient,
     location: &str,
-    owner: Option<&StreamOwner>,
+    owner: Option<&OwnerFencingToken>,
     through: i64,
     at_us: i64,
 ) -> Result<(), LifecycleError> {
@@ -200,7 +203,10 @@ pub(crate) async fn mark_table_retired(
     if table.retired().is_none() {
         table
             .retire(
-                &RetirementMarker { through: (through > 1).then(|| through - 1), at: timestamp::format_iso8601(at_us) },
+                &LogRetirementMarker {
+                    through: (through > 1).then(|| through - 1),
+                    at: timestamp::format_iso8601(at_us),
+                },
                 owner,
             )
             .await?;

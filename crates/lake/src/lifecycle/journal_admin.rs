@@ -1,7 +1,7 @@
 //! The journal operations that lifecycle operations need. Offline, [`Journal`] implements them directly; in a running
 //! broker they are forwarded to the writer thread.
 
-use streamcast_journal::{AdoptedStream, Journal, JournalError};
+use streamcast_journal::{Journal, JournalError, RestoredStreamDescriptor};
 use streamcast_proto::StreamRecord;
 
 /// Administrative journal operations. Each change is idempotent, and durable when the call returns.
@@ -41,7 +41,7 @@ pub trait JournalAdmin: Send {
     ///
     /// # Errors
     /// Fails if a stream with that name has rows or the journal cannot be written.
-    fn adopt(&mut self, adopted: &AdoptedStream) -> Result<(), JournalError>;
+    fn adopt(&mut self, adopted: &RestoredStreamDescriptor) -> Result<(), JournalError>;
 }
 
 impl JournalAdmin for Journal {
@@ -68,7 +68,7 @@ impl JournalAdmin for Journal {
         Journal::clear_marks(self, stream)
     }
 
-    fn adopt(&mut self, adopted: &AdoptedStream) -> Result<(), JournalError> {
+    fn adopt(&mut self, adopted: &RestoredStreamDescriptor) -> Result<(), JournalError> {
         Journal::adopt(self, adopted).map(|_| ())
     }
 }

@@ -9,7 +9,7 @@ use streamcast_table::{IcebergTable, TableLayout};
 use super::context::LifecycleContext;
 use super::error::LifecycleError;
 use super::{finish_log, migration_plan, reconciliation};
-use crate::metadata::{CommitOrder, MetadataStore, StreamMetadata};
+use crate::metadata::{MetadataCommitOrder, MetadataStore, StreamMetadata};
 
 /// Result of a schema migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,7 +72,8 @@ pub async fn migrate_stream(
     let mut next = plan.live_log;
     next.start_offset = finished.end;
     next.published = Some(current.metadata.next_prefix(context.storage.root, &next.name)?);
-    // This also rejects a table that another program created at the new location.
+    // Refuse to start the new log if its location already has a non-empty Iceberg table, including one that another
+    // program created.
     if IcebergTable::open_partial(context.storage.store, &next.table())
         .await?
         .is_some_and(|table| table.snapshot_count() > 0)
@@ -83,7 +84,8 @@ pub async fn migrate_stream(
     let ts_range = finished.ts_us;
     metadata.sealed_logs.push(live.seal(finished.end, ts_range.map(|ts| ts.0), ts_range.map(|ts| ts.1)));
     metadata.live_log = next;
-    let committed = metadata_store.commit(metadata, manifest, Some(&current), CommitOrder::DataRootFirst).await?;
+    let committed =
+        metadata_store.commit(metadata, manifest, Some(&current), MetadataCommitOrder::DataRootFirst).await?;
     failpoint("metadata committed");
     reconciliation::apply_metadata(context.journal, &record, &committed.metadata)?;
     failpoint("journal updated");

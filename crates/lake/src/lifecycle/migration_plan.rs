@@ -11,7 +11,7 @@ use crate::metadata::{LiveLog, StreamMetadata, system_schema};
 /// Plan of a migration that starts a new log.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct MigrationPlan {
-    /// The new log, with `published` not set yet.
+    /// Metadata of the log that the migration starts. Its table prefix (`published`) is not set yet.
     pub live_log: LiveLog,
 }
 

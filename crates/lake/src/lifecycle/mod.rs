@@ -25,9 +25,9 @@ pub(crate) mod retirement;
 pub(crate) mod statistics;
 pub(crate) mod timestamp;
 
-pub use bulk_load::{BulkLoadError, BulkLoadProgress, BulkLoadRequest, CommittedLoadRange};
+pub use bulk_load::{BulkLoadError, BulkLoadProgress, BulkLoadRequest, CommittedBulkLoadRange};
 pub use context::{LakeStorage, LifecycleContext, StreamFlusher};
-pub use delete::{DeletionTarget, check_stream_deletable, check_stream_directory_owner, delete_published_data};
+pub use delete::{StreamDeletionRequest, check_stream_deletable, check_stream_directory_owner, delete_published_data};
 pub use error::LifecycleError;
 pub(crate) use finish_log::mark_finished_table;
 pub use flusher::{LakeFlusher, register_unserved_stream};
@@ -39,7 +39,7 @@ pub use reconciliation::{
     evict_finished_logs, is_journal_behind, reconcile_journal_for_serving, reconcile_stream, reconcile_with_catalog,
 };
 pub use recovery::data_loss::DataLossReport;
-pub use recovery::restore::{DeclaredLayout, RestoreOptions, RestoreOutcome};
+pub use recovery::restore::{DeclaredTableLayout, RestoreOptions, RestoreOutcome};
 pub use retention::{RetentionOutcome, set_retention};
 pub(crate) use retention::{delete_expired_files, expire_rows, read_retention};
 pub use retirement::retire_stream;

@@ -10,7 +10,7 @@ use streamcast_table::UNKNOWN_TIMESTAMPS;
 use super::error::LifecycleError;
 use super::journal_admin::JournalAdmin;
 use super::recovery::restore::RESTORE_OFFSET_GAP;
-use crate::catalog::{FileCatalog, FileOrigin, LogView};
+use crate::catalog::{FileCatalog, LogView, ParquetFileOrigin};
 use crate::metadata::error::MetadataError;
 use crate::metadata::{MetadataStore, MetadataVersion, StreamMetadata, block_on_local, check_matches_journal};
 
@@ -121,7 +121,8 @@ pub fn reconcile_with_catalog(root: &Path, catalog: &FileCatalog, journal: &mut 
             continue;
         }
         record_restore_gap(catalog, journal, &log, &record)?;
-        // Sealed files beyond the journal's end mean lost commits; that is reported when the stream is registered.
+        // Only bulk-loaded files may advance the journal. A sealed file beyond the journal's end means the journal has
+        // lost commits, which is reported when the stream is registered.
         let last = log.files.last().filter(|last| last.end > record.end_offset && !is_catalog_ahead(&log, &record));
         let Some(last) = last else { continue };
         if MetadataStore::read_local(root, &record.name)?
@@ -168,7 +169,8 @@ fn record_restore_gap(
     record: &StreamRecord,
 ) -> Result<(), LifecycleError> {
     let (from, end) = (log.sealed_end, record.end_offset);
-    // The range must contain no rows, because rows below the sealed offset are deleted from the journal.
+    // Advance the sealed offset only if the skipped range contains no rows, because rows below the sealed offset are
+    // deleted from the journal.
     if end - from >= RESTORE_OFFSET_GAP
         && log.files.iter().all(|file| file.published)
         && JournalRowReader::open(journal.path())?.skipped_between(record.id, from, end)? == end.abs_diff(from)
@@ -188,7 +190,7 @@ fn record_restore_gap(
 /// commits.
 pub(crate) fn is_catalog_ahead(log: &LogView, record: &StreamRecord) -> bool {
     let mut beyond = log.files.iter().rev().take_while(|file| file.end > record.end_offset);
-    log.belongs_to(&record.stream_id) && beyond.any(|file| file.tier != FileOrigin::Ingested)
+    log.belongs_to(&record.stream_id) && beyond.any(|file| file.tier != ParquetFileOrigin::Ingested)
 }
 
 /// Whether the stream's metadata marks it as retired. A stream with a reserved name has no metadata.

@@ -19,7 +19,7 @@ use super::retention_floor::{first_offset_newer_than, live_log_floor};
 use super::timestamp::format_iso8601;
 use crate::MetadataError;
 use crate::metadata::{
-    CommitOrder, DroppedLog, ManifestUpdate, MetadataStore, MetadataVersion, PendingDeletion, SealedLog,
+    DroppedLog, ManifestUpdate, MetadataCommitOrder, MetadataStore, MetadataVersion, PendingDeletion, SealedLog,
     StreamMetadata, file_uri_to_path, is_inside,
 };
 
@@ -69,11 +69,12 @@ async fn update_metadata(
         change(&mut metadata);
         if metadata == current.metadata {
             metadata_store.fsync_local()?;
-            // An earlier failed change may have reached the bucket; syncing the copy reverts it.
+            // Nothing changes locally, but an earlier failed change may have reached the metadata copy in the bucket.
+            // Syncing the copy reverts that change.
             return Ok(metadata_store.sync_copies().await?);
         }
         // Write the data root last, so a bucket failure changes nothing locally and the request can be retried.
-        metadata_store.commit(metadata, ManifestUpdate::Keep, Some(&current), CommitOrder::CopyFirst).await?;
+        metadata_store.commit(metadata, ManifestUpdate::Keep, Some(&current), MetadataCommitOrder::CopyFirst).await?;
         Ok(())
     })
     .await
@@ -174,8 +175,8 @@ async fn run_pass(
         if pending.is_due(now_us) {
             return delete_pending(storage, metadata_store, current, pending, dry_run).await;
         }
-        // An expiry dated by a clock that ran ahead would block all later ones. Its rows are older than now, so cap its
-        // date at one retention period from now.
+        // A pending deletion timestamped by a clock that ran ahead would block all later retention passes. Its rows are
+        // older than now, so cap its timestamp at one retention period from now.
         let latest_us = now_us.saturating_add(current.metadata.retention.unwrap_or(i64::MAX));
         let stream = current.metadata.stream.as_str();
         if current.metadata.retention.is_none() && pending.at > now_us && should_log_blocker("future expiry", stream) {
@@ -191,7 +192,9 @@ async fn run_pass(
                 pending: Some(PendingDeletion { at: latest_us, ..pending }),
                 ..current.metadata.clone()
             };
-            metadata_store.commit(metadata, ManifestUpdate::Keep, Some(current), CommitOrder::DataRootFirst).await?;
+            metadata_store
+                .commit(metadata, ManifestUpdate::Keep, Some(current), MetadataCommitOrder::DataRootFirst)
+                .await?;
         }
         return Ok(RetentionOutcome::Unchanged);
     }
@@ -240,7 +243,7 @@ async fn advance_floor(
     }
     metadata.pending = Some(PendingDeletion { floor, at: now_us, dropped });
     let manifest = manifest_update(&metadata, rows)?;
-    metadata_store.commit(metadata, manifest, Some(current), CommitOrder::CopyFirst).await?;
+    metadata_store.commit(metadata, manifest, Some(current), MetadataCommitOrder::CopyFirst).await?;
     failpoint("floor committed");
     Ok(RetentionOutcome::Expired { floor, dropped: dropped_names })
 }
@@ -287,7 +290,8 @@ async fn delete_pending(
     if dry_run {
         return Ok(RetentionOutcome::Deleted { floor, dropped: dropped_names });
     }
-    // Another data root may have restored and deleted the stream during the grace period.
+    // Check ownership before deleting files: another data root may have restored and deleted the stream during the
+    // retention grace period.
     metadata_store.check_location_owner(&current.metadata).await?;
     let mut metadata = current.metadata.clone();
     for log in &pending.dropped {
@@ -302,7 +306,7 @@ async fn delete_pending(
     failpoint("table truncated");
     metadata.pending = None;
     let manifest = manifest_update(&metadata, rows)?;
-    metadata_store.commit(metadata, manifest, Some(current), CommitOrder::CopyFirst).await?;
+    metadata_store.commit(metadata, manifest, Some(current), MetadataCommitOrder::CopyFirst).await?;
     Ok(RetentionOutcome::Deleted { floor, dropped: dropped_names })
 }
 
@@ -316,7 +320,7 @@ async fn drop_log(
 ) -> Result<(), LifecycleError> {
     let (stream, published) = (&metadata.stream, log.published.as_deref().unwrap_or_default());
     if !belongs_to_successor_stream(storage.store, metadata, published, &log.name).await? {
-        // Table deletion requires the retired mark, which a crash may have prevented.
+        // Only a table marked as retired can be deleted, and a crash may have left this one unmarked.
         mark_table_retired(storage.store, &log.table(), metadata.owner.as_ref(), through, at_us).await?;
         delete_table(storage.store, &log.table(), false).await?;
     }

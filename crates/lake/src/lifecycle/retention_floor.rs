@@ -45,7 +45,8 @@ pub(crate) async fn live_log_floor(
         None => Vec::new(),
     };
     let first = first_offset_newer_than(storage.store, &layout, &files, cutoff_us).await?;
-    // Rows that a deleted or rolled-back table lacks must not be treated as expired.
+    // Do not move the retention floor past unexpired rows that the catalog lists but a deleted or rolled-back Iceberg
+    // table lacks.
     let end = files.last().map_or(i64::MIN, |file| file.end);
     let mut sealed = known.iter().flat_map(|known| known.files.iter());
     let first_missing = sealed.find(|file| file.end > end && file.ts_us.1 > cutoff_us).map(|file| file.start);

@@ -7,7 +7,7 @@ use super::context::{LakeStorage, LifecycleContext};
 use super::delete::check_stream_directory_owner;
 use super::error::LifecycleError;
 use super::{finish_log, reconciliation};
-use crate::metadata::{CommitOrder, LiveLog, ManifestUpdate, StreamMetadata, StreamRetirement, system_schema};
+use crate::metadata::{LiveLog, ManifestUpdate, MetadataCommitOrder, StreamMetadata, StreamRetirement, system_schema};
 
 /// Retires a stream, so that it accepts no more rows. Idempotent.
 ///
@@ -39,7 +39,8 @@ pub async fn retire_stream(
         end_ts: finished.ts_us.map(|ts| ts.1),
     };
     let metadata = StreamMetadata { retirement: Some(retirement.clone()), ..current.metadata.clone() };
-    let committed = metadata_store.commit(metadata, manifest, Some(&current), CommitOrder::DataRootFirst).await?;
+    let committed =
+        metadata_store.commit(metadata, manifest, Some(&current), MetadataCommitOrder::DataRootFirst).await?;
     failpoint("metadata committed");
     reconciliation::apply_metadata(context.journal, &record, &committed.metadata)?;
     failpoint("journal updated");
@@ -55,14 +56,15 @@ pub async fn retire_stream(
 /// cannot be written.
 pub(crate) async fn revive_stream(context: &mut LifecycleContext<'_>, stream: &str) -> Result<LiveLog, LifecycleError> {
     let (record, metadata_store, current) = context.load_stream(stream).await?;
-    // Check all tables in the directory: a new owner's retention may have deleted the one it took over, but its later
-    // tables carry the fencing token too.
+    // Check the fencing token of every table in the stream's directory. A data root that restored the stream may have
+    // expired the table it took over, but its later tables carry the token too.
     check_stream_directory_owner(context.storage.store, context.storage.root, stream).await?;
     // Complete any interrupted retirement or revival now, so that it cannot block the new log later.
     metadata_store.sync_copies().await?;
     finish_log::mark_finished_table(context.storage.store, &current.metadata, now_us()).await?;
     let metadata = revived_metadata(context.storage, &current.metadata)?;
-    // An interrupted restore may have taken over only the new log's table.
+    // Check the owner of the new log's table too: an interrupted restore by another data root may have taken over only
+    // that table.
     if let Some(table) = IcebergTable::open_partial(context.storage.store, &metadata.live_log.table()).await? {
         table.check_owner(metadata.owner.as_ref())?;
         if table.snapshot_count() > 0 {
@@ -70,13 +72,14 @@ pub(crate) async fn revive_stream(context: &mut LifecycleContext<'_>, stream: &s
         }
     }
     if metadata.has_copy(context.storage.root) {
-        // Create the table before the commit. If the metadata copy is never updated, only the table shows a restore
-        // that offsets may have been assigned.
+        // Create the new log's table before committing the metadata. If the metadata copy next to the tables is never
+        // updated, the table is a later restore's only evidence that offsets may have been assigned.
         let layout = finish_log::layout(stream, &metadata.live_log)?;
         finish_log::open_live_table(context.storage, &metadata, &layout).await?;
     }
-    let committed =
-        metadata_store.commit(metadata, ManifestUpdate::Keep, Some(&current), CommitOrder::DataRootFirst).await?;
+    let committed = metadata_store
+        .commit(metadata, ManifestUpdate::Keep, Some(&current), MetadataCommitOrder::DataRootFirst)
+        .await?;
     failpoint("metadata committed");
     reconciliation::apply_metadata(context.journal, &record, &committed.metadata)?;
     failpoint("journal updated");

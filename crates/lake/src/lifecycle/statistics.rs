@@ -7,7 +7,7 @@ use super::conflict_retry::retry_on_conflict;
 use super::context::LakeStorage;
 use super::error::LifecycleError;
 use super::finish_log::{layout, manifest_rows, manifest_update};
-use crate::metadata::{CommitOrder, LiveLog, ManifestUpdate, MetadataStore, MetadataVersion};
+use crate::metadata::{LiveLog, ManifestUpdate, MetadataCommitOrder, MetadataStore, MetadataVersion};
 
 /// Sets a log's row count in the statistics manifest to unknown, before a purge reduces it.
 ///
@@ -18,8 +18,8 @@ pub(crate) async fn clear_row_count(storage: LakeStorage<'_>, stream: &str, log:
     retry_on_conflict(|| async {
         let Some(current) = metadata_store.current().await? else { return Ok(()) };
         let mut rows = manifest_rows(&metadata_store, &current).await?;
-        // Drop the reference to a missing manifest: if the file reappeared, it would have the count from before the
-        // purge.
+        // If the statistics manifest is missing, stop referencing it: should the file reappear, it would have the row
+        // count from before the purge.
         let is_lost = rows.is_empty() && current.metadata.manifest.is_some();
         let count = rows.iter_mut().find(|row| row.log == log).and_then(|row| row.record_count.take());
         if is_lost || count.is_some() {
@@ -68,15 +68,16 @@ async fn refresh_once(storage: LakeStorage<'_>, stream: &str, log: &str) -> Resu
     let files = table.files_with_columns().await?;
     let (start, end) = (rows[index].start_offset, rows[index].end_offset);
     let counted = log_statistics(&layout(stream, &found)?, log, start, end, &files);
-    // A purge clears the count first, so a higher recorded count means lost rows. Keep it, so readers can detect the
-    // loss.
+    // A purge clears a log's recorded row count before it removes rows, so a recorded count above the table's means
+    // rows were lost. Keep that count, so readers can detect the loss.
     if rows[index].record_count > counted.record_count {
         return Ok(());
     }
     let before = rows.clone();
     rows[index] = counted;
     let manifest = manifest_update(metadata, rows)?;
-    // Compare after a round trip, because the manifest reorders columns and omits some.
+    // Encode and decode the new statistics manifest before comparing it with the old one, because encoding reorders
+    // columns and omits some.
     if let ManifestUpdate::Replace(bytes) = &manifest
         && read_manifest_parquet(log, bytes.clone().into())? != before
     {
@@ -91,7 +92,8 @@ async fn commit_manifest(
     current: &MetadataVersion,
     manifest: ManifestUpdate,
 ) -> Result<(), LifecycleError> {
-    // Write the copy first, so readers never see a row count that includes rows about to be deleted.
-    metadata_store.commit(current.metadata.clone(), manifest, Some(current), CommitOrder::CopyFirst).await?;
+    // Update the metadata copy next to the tables first, so table readers never see a row count that includes rows
+    // about to be purged.
+    metadata_store.commit(current.metadata.clone(), manifest, Some(current), MetadataCommitOrder::CopyFirst).await?;
     Ok(())
 }

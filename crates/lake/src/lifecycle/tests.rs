@@ -22,8 +22,8 @@ use crate::lifecycle::finish_log;
 use crate::lifecycle::recovery::restore;
 use crate::maintenance::{LakeSettings, MaintenanceSettings};
 use crate::metadata::{
-    CommitOrder, ManifestUpdate, MetadataInitOptions, MetadataStore, MetadataVersion, PendingDeletion, StreamMetadata,
-    ensure_metadata,
+    ManifestUpdate, MetadataCommitOrder, MetadataInitOptions, MetadataStore, MetadataVersion, PendingDeletion,
+    StreamMetadata, ensure_metadata,
 };
 
 fn schema(properties: Value) -> Schema {
@@ -75,7 +75,7 @@ fn load(
     root: &mut OfflineDataRoot,
     path: &Path,
     rows: std::ops::Range<i64>,
-) -> Result<CommittedLoadRange, BulkLoadError> {
+) -> Result<CommittedBulkLoadRange, BulkLoadError> {
     let lines: String = rows.map(|id| format!("{{\"id\":{id}}}\n")).collect();
     fs::write(path, lines).expect("written");
     let sources = [path.to_owned()];
@@ -158,7 +158,7 @@ fn journal_is_reconciled_with_metadata_after_crash() {
     metadata.sealed_logs.push(metadata.live_log.clone().seal(1, None, None));
     metadata.live_log = next;
     let committed = metadata_store
-        .commit(metadata, ManifestUpdate::Clear, Some(&current), CommitOrder::DataRootFirst)
+        .commit(metadata, ManifestUpdate::Clear, Some(&current), MetadataCommitOrder::DataRootFirst)
         .now_or_never();
     committed.expect("ready").expect("committed");
     let mut journal = open_journal(&path, JournalSettings::default()).expect("opened");
@@ -215,7 +215,7 @@ fn update_metadata(path: &Path, change: impl FnOnce(&mut StreamMetadata)) {
     let mut metadata = current.metadata.clone();
     change(&mut metadata);
     let committed = metadata_store
-        .commit(metadata, ManifestUpdate::Keep, Some(&current), CommitOrder::DataRootFirst)
+        .commit(metadata, ManifestUpdate::Keep, Some(&current), MetadataCommitOrder::DataRootFirst)
         .now_or_never();
     committed.expect("ready").expect("committed");
 }
@@ -248,7 +248,7 @@ fn manifest_omits_row_count_while_deletion_is_pending() {
             before.metadata.clone(),
             manifest,
             Some(before),
-            CommitOrder::DataRootFirst,
+            MetadataCommitOrder::DataRootFirst,
         ))
         .expect("committed");
     };

@@ -10,7 +10,7 @@ use streamcast_sys::{BrokerTelemetry, spawn_blocking};
 use streamcast_table::ObjectStoreClient;
 use tokio::sync::Semaphore;
 
-use super::consistency::startup_check::BucketWaitBudget;
+use super::consistency::startup_check::StalenessCheckTimeBudget;
 use super::error::MaintenanceError;
 use super::replay_archive::ReplayCursorCache;
 use super::settings::LakeSettings;
@@ -59,15 +59,15 @@ pub(crate) struct MaintenanceContext {
     /// Allows one pre-publish compaction at a time, without queueing behind the longer regular compactions.
     pub pre_publish_permits: Semaphore,
     pub seal_permits: Semaphore,
-    /// Background seals acquire this first. All streams flush at the same moment, and an awaited seal would otherwise
-    /// queue behind all of them.
+    /// Limits the background seals that wait for `seal_permits`. All streams flush at the same moment, and a seal that
+    /// a caller is blocked on would otherwise queue behind all of them.
     pub background_seal_permits: Semaphore,
     /// Held by the one task that empties the shared trash. Maps each log to its first undeletable file, the only one
     /// that is reported.
     pub trash_lock: tokio::sync::Mutex<HashMap<LogId, String>>,
     /// Number of running seals that report the backlog to the writer.
     pub throttle_guards: Mutex<usize>,
-    pub bucket_wait_budget: Mutex<BucketWaitBudget>,
+    pub bucket_wait_budget: Mutex<StalenessCheckTimeBudget>,
     pub cursors: ReplayCursorCache,
     pub max_row_group_bytes: u64,
     guarded_streams: Vec<String>,

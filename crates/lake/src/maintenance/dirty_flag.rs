@@ -11,9 +11,9 @@ pub(crate) struct DirtyFlag {
     completed: AtomicU64,
 }
 
-/// Snapshot of the request counter, taken when the work starts.
+/// Number of times a [`DirtyFlag`] had been set when the work that clears it started.
 #[must_use = "the flag stays set until the ticket is passed to `complete`"]
-pub(crate) struct DirtyFlagTicket(u64);
+pub(crate) struct DirtyFlagSnapshot(u64);
 
 impl DirtyFlag {
     /// Creates a flag that is initially set or clear.
@@ -26,18 +26,20 @@ impl DirtyFlag {
     }
 
     pub(crate) fn is_set(&self) -> bool {
-        // Load `completed` first: a request between the two loads can then only make the result true.
+        // Load `completed` before `requested`, so that a concurrent update can make the dirty flag appear set but never
+        // wrongly clear.
         let completed = self.completed.load(SeqCst);
         self.requested.load(SeqCst) > completed
     }
 
-    /// Returns a ticket for the requests so far. Call this before starting the work.
-    pub(crate) fn begin_work(&self) -> DirtyFlagTicket {
-        DirtyFlagTicket(self.requested.load(SeqCst))
+    /// Takes a snapshot of the dirty flag. Call this before starting the work, and pass the result to `complete`
+    /// afterwards.
+    pub(crate) fn begin_work(&self) -> DirtyFlagSnapshot {
+        DirtyFlagSnapshot(self.requested.load(SeqCst))
     }
 
-    /// Marks the requests covered by `ticket` as done.
-    pub(crate) fn complete(&self, ticket: &DirtyFlagTicket) {
+    /// Clears the dirty flag, unless it was set again after the snapshot `ticket` was taken.
+    pub(crate) fn complete(&self, ticket: &DirtyFlagSnapshot) {
         self.completed.fetch_max(ticket.0, SeqCst);
     }
 }

@@ -186,7 +186,7 @@ pub enum MaintenanceError {
         /// URI of the log's table.
         location: String,
     },
-    /// The data root is stale: the stream was restored into a data root at this path, which a backup then overwrote.
+    /// The data root is stale: an older backup was copied over a data root into which the stream had been restored.
     #[error("stale data root: table {location} was restored at {at} into another data root at this path")]
     #[diagnostic(
         code(stale_after_restore),

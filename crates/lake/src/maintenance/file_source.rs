@@ -8,8 +8,8 @@ use tokio::runtime::Handle;
 use crate::catalog::CatalogFile;
 use crate::object_reader;
 
-/// Returns a source for the local file if there is one, else for the object, read through `handle` from a blocking
-/// thread.
+/// Opens a cataloged Parquet file from its local path if it has one, else from the object store. Object reads run on
+/// the runtime `handle` and block the calling thread.
 pub(crate) fn open_source(
     store: &ObjectStoreClient,
     handle: Option<&Handle>,

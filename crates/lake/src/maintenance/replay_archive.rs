@@ -57,11 +57,12 @@ pub(crate) struct ParquetArchive {
 struct ReplayFileCursor {
     stream: u32,
     next: i64,
-    /// Offset at which this cursor is exhausted: the end of the file, or of the read-ahead if the file was closed.
+    /// Offset at which this replay cursor is exhausted: the end of its Parquet file, or of its buffered rows if the
+    /// file was closed.
     end: i64,
     file: Arc<CatalogFile>,
     rows: ParquetRowReader,
-    /// Whether the reader has come back for a second page.
+    /// Whether the replay has read more than one page through this cursor.
     is_resumed: bool,
 }
 
@@ -70,7 +71,8 @@ struct SavedReplayPosition {
     since: Instant,
     stream: u32,
     next: i64,
-    /// `None` if the cursor was dropped. The position alone still identifies a returning reader.
+    /// Open Parquet cursor, or `None` if it was closed. The saved offset alone still identifies a replay that returns
+    /// for its next page.
     cursor: Option<ReplayFileCursor>,
 }
 
@@ -96,19 +98,21 @@ impl ReplayCursorCache {
         self.positions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Removes and returns the newest entry at this offset, which is the most likely to still have its cursor.
+    /// Removes and returns the newest cached replay position at this stream and offset, which is the most likely to
+    /// still have an open cursor.
     fn take(&self, stream: u32, next: i64) -> Option<SavedReplayPosition> {
         let mut positions = self.positions();
         let position = positions.iter().rposition(|position| position.stream == stream && position.next == next)?;
         positions.remove(position)
     }
 
-    /// Bytes that each cursor may keep regardless of the others.
+    /// Returns the share of the cache, in bytes, that each replay cursor may use regardless of the other cursors.
     fn min_bytes_per_cursor(&self) -> usize {
         self.max_bytes / MAX_CURSORS
     }
 
-    /// Returns the read-ahead allowance for a cursor that must close its file. It shrinks as the cache fills.
+    /// Returns how many bytes of upcoming rows a replay cursor may buffer when it must close its Parquet file. The
+    /// allowance shrinks as the cursor cache fills.
     fn read_ahead_bytes(&self) -> usize {
         (self.max_bytes.saturating_sub(self.sum(ParquetRowReader::printed_bytes)) / 4)
             .max(self.min_bytes_per_cursor())
@@ -251,7 +255,7 @@ impl RowArchive for ParquetArchive {
         match view.file_at_or_above(offset, replayable_filter(&state)) {
             Some((_, file)) if file.path.is_none() => state.bucket().unwrap_or(EXTERNAL_DIRECTORIES_KEY).to_owned(),
             Some(_) if !state.seals_in_data_root => EXTERNAL_DIRECTORIES_KEY.to_owned(),
-            // The empty key stands for the data root's disk.
+            // An empty location means that the rows are read from the data root's own disk.
             _ => String::new(),
         }
     }

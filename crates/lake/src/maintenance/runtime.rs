@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use streamcast_sys::{BackgroundClass, enable_throttle, lower_thread_priority, try_pin_current_thread};
+use streamcast_sys::{BackgroundNiceLevel, enable_throttle, lower_thread_priority, try_pin_current_thread};
 use tokio::runtime::{Builder, Runtime};
 
 /// Size limit of the blocking pool, which runs seals, compactions and file I/O.
@@ -30,7 +30,8 @@ pub(crate) fn start_runtime(cores: &[usize], shares_cores: bool) -> io::Result<R
         .on_thread_start(move || configure_thread(&cores, shares_cores))
         .enable_all()
         .build()?;
-    // Each task blocks until this function returns, which forces tokio to start one thread per task.
+    // Prestart the blocking pool: each dummy task blocks until this function returns, which forces tokio to start one
+    // thread per task.
     let (_holding, held) = crossbeam_channel::bounded::<()>(0);
     for held in std::iter::repeat_n(held, PRESTARTED_BLOCKING_THREADS) {
         runtime.spawn_blocking(move || held.recv());
@@ -40,7 +41,7 @@ pub(crate) fn start_runtime(cores: &[usize], shares_cores: bool) -> io::Result<R
 
 fn configure_thread(cores: &[usize], shares_cores: bool) {
     try_pin_current_thread(cores);
-    lower_thread_priority(BackgroundClass::Maintenance);
+    lower_thread_priority(BackgroundNiceLevel::Maintenance);
     if shares_cores {
         enable_throttle();
     }

@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::compaction::intent_recovery::IntentRecoveryMode;
+use super::compaction::intent_recovery::WriteIntentRecoveryMode;
 use super::compaction::{intent_recovery, merge};
 use super::consistency::startup_check;
 use super::context::MaintenanceContext;
@@ -93,18 +93,20 @@ impl LakeService {
         sealing::measure_unsealed(&self.context, &state)?;
         self.block_on(async {
             startup_check::check_before_serving(&self.context, &state, stream.record).await?;
-            // For a local table, this check is part of the table check above.
+            // Look for uncataloged Parquet files that are newer than the journal. For a local table,
+            // `check_before_serving` has already done so.
             if !state.is_local() {
                 startup_check::check_no_newer_files(&self.context, &state, stream.record.end_offset)?;
             }
             cleanup::sweep_local(&self.context, &state, Duration::ZERO, false).await?;
             let mode = if state.has_tasks() && !state.is_local() {
-                IntentRecoveryMode::LocalOnly
+                WriteIntentRecoveryMode::LocalOnly
             } else {
-                IntentRecoveryMode::CheckTable
+                WriteIntentRecoveryMode::CheckTable
             };
-            // A corrupt table or a full disk must not keep the stream from being served; the compaction task retries.
-            // An offline command tolerates a corrupt table unless a compaction is in doubt.
+            // If recovering write intents fails on a corrupt table or a full disk, still serve the stream; the
+            // compaction task retries. An offline command tolerates a corrupt table unless a compaction's commit has an
+            // unknown outcome.
             let no_merge = || {
                 intent_recovery::unresolved_intents(&self.context, &state)
                     .is_ok_and(|left| left.iter().all(|it| it.file.is_none()))
@@ -155,8 +157,8 @@ impl LakeService {
             self.block_on(shutdown::join_or_abort(ending, deadline));
         }
         if let Some(state) = state.filter(|state| state.rewrite_lock.try_lock().is_err()) {
-            // An erasure search is not one of the stream's tasks. It releases the lock as soon as it sees the stream is
-            // unregistered.
+            // Wait for a running erasure search, which is not joined with the stream's tasks. It releases
+            // `rewrite_lock` as soon as it sees that the stream is unregistered.
             drop(self.block_on(async { tokio::time::timeout_at(deadline.into(), state.rewrite_lock.lock()).await }));
         }
         self.context.cursors.close(stream);
@@ -184,7 +186,8 @@ impl LakeService {
             self.block_on(shutdown::finish_purging(&self.context, &state, purged_by));
         }
         match flushed {
-            // Nothing was pending; the flush only waited behind other work.
+            // Ignore an unresponsive bucket if all rows are already published: the flush had nothing to do and only
+            // waited behind other work.
             Err(_) if is_unresponsive && shutdown::is_fully_published(&self.context, &state)? => Ok(()),
             flushed => flushed,
         }
@@ -245,8 +248,8 @@ impl LakeService {
                 false
             })?;
             let Some((offset, ts_us)) = first else { return Ok(None) };
-            // If earlier offsets are missing, they may be in files that an old catalog lacks. The metadata keeps this
-            // timestamp forever, so do not guess.
+            // Return the row's timestamp only if it is the log's first row; missing earlier offsets may be in files
+            // that an outdated catalog lacks. The stream metadata keeps this timestamp forever, so do not guess.
             Ok((reader.skipped_between(record.id, from, offset)? == offset.abs_diff(from)).then_some(ts_us))
         };
         self.context.read_journal(read).ok().flatten()
@@ -254,7 +257,7 @@ impl LakeService {
 
     /// Starts the background tasks of all registered streams. `jobs` is used to ask the writer to evict sealed rows.
     pub fn start(&self, jobs: JobSender, telemetry: Arc<BrokerTelemetry>) {
-        // Repeated calls keep the first values.
+        // If the service is started twice, it keeps the telemetry and job sender from the first call.
         let _ = self.context.telemetry.set(telemetry);
         let _ = self.context.jobs.set(jobs);
         self.context.housekeeping();

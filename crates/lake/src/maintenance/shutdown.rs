@@ -52,7 +52,7 @@ pub struct UnflushedStream {
 
 /// Streams whose tables share a bucket or are all local, with their tasks.
 #[derive(Default)]
-struct ShutdownGroup {
+struct ShutdownStreamGroup {
     streams: Vec<Arc<MaintainedStream>>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -101,7 +101,7 @@ pub(crate) async fn finish_all(
     deadline: Instant,
 ) -> Vec<UnflushedStream> {
     let bucket = |stream: &MaintainedStream| stream.bucket().map(str::to_owned);
-    let mut groups: BTreeMap<Option<String>, ShutdownGroup> = BTreeMap::new();
+    let mut groups: BTreeMap<Option<String>, ShutdownStreamGroup> = BTreeMap::new();
     for stream in context.all_streams() {
         groups.entry(bucket(&stream)).or_default().streams.push(stream);
     }
@@ -113,11 +113,12 @@ pub(crate) async fn finish_all(
 
 async fn finish_group(
     context: &Arc<MaintenanceContext>,
-    ShutdownGroup { streams, tasks }: ShutdownGroup,
+    ShutdownStreamGroup { streams, tasks }: ShutdownStreamGroup,
     deadline: Instant,
 ) -> Vec<UnflushedStream> {
     join_or_abort(tasks, deadline).await;
-    // If the deadline has passed, the group shares one short extension, which suffices for local tables.
+    // If the shutdown deadline has passed, these streams share one short extension, which suffices to flush local
+    // tables.
     let last = deadline.max(Instant::now() + MIN_FLUSH_TIME);
     let maintained = streams.iter().filter(|stream| stream.settings.maintain);
     let finishing = futures_util::stream::iter(maintained)
@@ -214,7 +215,8 @@ pub(crate) async fn finish_purging(
     deadline: Instant,
 ) {
     let Err(error) = purge_by(context, stream, deadline).await else { return };
-    // With no unpurged erasure, only `holes.json` was pending; a restore also creates a hole.
+    // If no erasure awaits purging, only the write of `holes.json` was pending. A restore also adds a hole to that
+    // file.
     if matches!(context.read_journal(|reader| Ok(reader.last_unpurged(stream.id)?)), Ok(None)) {
         tracing::warn!(
             stream = stream.name,

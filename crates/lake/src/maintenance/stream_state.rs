@@ -11,7 +11,7 @@ use std::time::Instant;
 use streamcast_journal::may_be_stale_copy;
 use streamcast_proto::{Schema, StreamRecord, is_s3_uri, split_s3_uri};
 use streamcast_sys::{StreamCounters, is_missing_or_empty};
-use streamcast_table::{IcebergTable, ParquetWriteOptions, StreamOwner, TableLayout, TableSpec};
+use streamcast_table::{IcebergTable, OwnerFencingToken, ParquetWriteOptions, TableLayout, TableSpec};
 use tokio::task::JoinHandle;
 
 use super::compaction::merge::UnreadableFiles;
@@ -21,7 +21,7 @@ use super::dirty_flag::DirtyFlag;
 use super::error::MaintenanceError;
 use super::settings::MaintenanceSettings;
 use crate::MetadataError;
-use crate::catalog::{FileCatalog, FileOrigin, LogId, LogRegistration, LogView};
+use crate::catalog::{FileCatalog, LogId, LogRegistration, LogView, ParquetFileOrigin};
 use crate::metadata::{MetadataStore, data_directory, file_uri_to_path, is_inside, join_uri};
 
 /// Parameters for registering a stream with the lake service.
@@ -50,7 +50,7 @@ pub(crate) struct MaintainedStream {
     pub log: LogId,
     pub log_name: String,
     /// Fencing token of this data root, if it restored the stream.
-    pub owner: Option<StreamOwner>,
+    pub owner: Option<OwnerFencingToken>,
     pub layout: TableLayout,
     pub options: ParquetWriteOptions,
     pub settings: MaintenanceSettings,
@@ -61,8 +61,8 @@ pub(crate) struct MaintainedStream {
     pub seals_in_data_root: bool,
     pub replay_published: AtomicBool,
     pub counters: Arc<StreamCounters>,
-    /// Value of `frame_bytes_total` up to which rows are sealed. Starts negative if the journal has unsealed rows at
-    /// registration.
+    /// Value of the stream's `frame_bytes_total` counter up to which rows are sealed; the difference is the unsealed
+    /// bytes. Starts negative if the journal has unsealed rows at registration.
     pub sealed_frame_bytes: AtomicI64,
     /// Held while a file is sealed.
     pub seal_lock: Arc<Mutex<()>>,
@@ -74,10 +74,12 @@ pub(crate) struct MaintainedStream {
     pub rewrite_lock: tokio::sync::Mutex<()>,
     /// Cached Iceberg table, locked during commits. `None` until opened and after an error.
     pub table: tokio::sync::Mutex<Option<IcebergTable>>,
-    /// Files below this offset may be in the table even if the catalog says unpublished, so they must not be merged.
-    /// Initially covers all files sealed by earlier processes.
+    /// Offset below which an Iceberg commit may have been attempted. Files below it may be in the table even if the
+    /// catalog lists them as unpublished, so they must not be merged before publishing. Initially covers all files
+    /// sealed by earlier processes.
     pub commit_attempted_end: AtomicI64,
-    /// End offset at registration, or `i64::MAX` once the staleness check has passed.
+    /// The stream's end offset at registration, or `i64::MAX` once the data root is verified not to be an outdated
+    /// backup.
     unverified_end: AtomicI64,
     /// Offsets that, at registration, were in neither the journal nor any cataloged file.
     pub uncataloged_range: OnceLock<Range<i64>>,
@@ -140,7 +142,8 @@ impl MaintainedStream {
             is_s3_uri(stream.published) || metadata.as_ref().is_some_and(|current| current.metadata.has_copy(root));
         let seals_in_data_root =
             metadata.is_some() && (is_s3_uri(&location) || is_inside(&location, root, &record.name));
-        // A crash may have left a retired stream's table unmarked.
+        // A retired stream needs a metadata sync, because a crash may have prevented marking its Iceberg table as
+        // retired.
         let is_retired = metadata.as_ref().is_some_and(|current| current.metadata.retirement.is_some());
         let unverified_end =
             read_stale_marker(root, &record.name, log_name)?.unwrap_or(i64::MAX).min(record.end_offset);
@@ -257,12 +260,12 @@ impl MaintainedStream {
     }
 
     /// Returns the local directory for files of the given origin.
-    pub(crate) fn directory(&self, origin: FileOrigin) -> PathBuf {
+    pub(crate) fn directory(&self, origin: ParquetFileOrigin) -> PathBuf {
         self.data_dir.join(origin.as_str())
     }
 
     /// Returns the URI under which the table references the local file at `path`.
-    pub(crate) fn uri(&self, origin: FileOrigin, path: &Path) -> String {
+    pub(crate) fn uri(&self, origin: ParquetFileOrigin, path: &Path) -> String {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         format!("{}/data/{}/{name}", self.location, origin.as_str())
     }

@@ -102,7 +102,8 @@ pub(crate) fn start(
             let expire = is_due(&mut expired, expire_every) || is_retry;
             let sweep = is_due(&mut swept, SWEEP_INTERVAL) || stream.sweep_due.load(Relaxed) || is_retry;
             if sweep && cleanup::is_expiry_paused(&stream) {
-                // The sweep is skipped while expiry is paused, so keep it due.
+                // Orphan file removal is skipped while snapshot expiry is paused, so keep it due for the next cleanup
+                // pass.
                 swept = None;
             }
             let requested = stream.retention_due.swap(false, Relaxed);
@@ -154,7 +155,8 @@ pub(crate) fn start_purging(
         let collect_finished = is_due(&mut collect_finished, collect_every);
         async move {
             if !stream.settings.maintain {
-                // Without `maintain` no other task updates these metrics, and the journal keeps growing.
+                // With background maintenance disabled for the stream, no other task updates the journal size and lag
+                // metrics, and the journal keeps growing.
                 context.housekeeping();
                 publishing::update_lag_metrics(&context, &stream)?;
             }
@@ -165,8 +167,8 @@ pub(crate) fn start_purging(
                 result => result,
             };
             if check && context.read_journal(|reader| Ok(reader.last_unpurged(stream.id)?))?.is_some() {
-                // Until the purge completes, `holes.json` is the bucket's only record of the erasure, so make sure it
-                // still exists.
+                // Until the erased rows are purged, `holes.json` is the bucket's only record of the erasure, so check
+                // that the file still exists.
                 stream.holes_dirty.set();
             }
             metadata_sync::publish_holes(&context, &stream).await?;
@@ -235,7 +237,7 @@ impl FlushSchedule {
         Some(since.as_micros() / self.every?.as_micros().max(1))
     }
 
-    /// Returns whether a new flush slot has started since the last call.
+    /// Returns whether a new wall-clock flush interval has started since the last call.
     fn advance(&mut self) -> bool {
         let now = self.current_slot().filter(|now| *now != self.last_slot);
         self.last_slot = now.unwrap_or(self.last_slot);
@@ -282,7 +284,7 @@ where
         let mut backoff = FailureBackoff::default();
         let mut began: Option<Instant> = None;
         let mut wait = every;
-        // Create the wakeups before checking `stopped`, so a notification in between is not lost.
+        // Create the notification futures before checking `stopped`, so a stop signal sent in between is not lost.
         let (mut unregistered, mut stopped) =
             (pin!(stream.unregistered.notified()), pin!(stop.wait_for(|stop| *stop).map(drop)));
         // A `JoinSet` aborts the running pass if this task is aborted.

@@ -18,7 +18,7 @@ use streamcast_sys::{BrokerTelemetry, StreamCounters};
 use streamcast_table::{IcebergTable, TableError};
 
 use super::*;
-use crate::catalog::{FileOrigin, TrashEntry};
+use crate::catalog::{ParquetFileOrigin, TrashEntry};
 use crate::maintenance::compaction::{merge, pre_publish};
 use crate::maintenance::gc::cleanup;
 use crate::maintenance::pipeline::{publishing, sealing};
@@ -265,7 +265,7 @@ fn replay_is_contiguous_across_seal_and_compaction() {
         let view = env.lake.view("t").expect("present");
         assert!(view.files.len() < 5, "{view:?}");
         assert_eq!((view.rows(), view.sealed_end), (1_100, 1_101));
-        assert_eq!(view.files[0].tier, FileOrigin::Compacted);
+        assert_eq!(view.files[0].tier, ParquetFileOrigin::Compacted);
         assert_eq!(env.table_rows(), 1_100);
         assert_eq!(env.replay(1, 4_096), offsets(1..1_101));
         // A second flush has no rows to seal.
@@ -442,7 +442,7 @@ fn registration_deletes_crash_leftovers() {
     let directory = dir.path().canonicalize().expect("present").join("t/t/published/t/data/sealed");
     let orphan = directory.join("801-900-aaaaaaaa.parquet");
     let log = env.lake.view("t").expect("present").id;
-    env.lake.catalog().record_intent(log, FileOrigin::Sealed, &orphan, (801, 900)).expect("recorded");
+    env.lake.catalog().record_intent(log, ParquetFileOrigin::Sealed, &orphan, (801, 900)).expect("recorded");
     let nameless = directory.join("x.parquet.tmp");
     for path in [&orphan, &nameless] {
         std::fs::write(path, "PAR1").expect("written");
@@ -509,7 +509,7 @@ fn unpublished_files_are_merged_before_publishing() {
         assert_eq!(env.lake.view("t").expect("present").files.len(), 10);
         assert_eq!(env.lake.block_on(pre_publish::compact_unpublished(&context, &state)).expect("merged"), 10);
         let view = env.lake.view("t").expect("present");
-        assert_eq!((view.files.len(), view.files[0].tier, view.rows()), (1, FileOrigin::Compacted, 1_000));
+        assert_eq!((view.files.len(), view.files[0].tier, view.rows()), (1, ParquetFileOrigin::Compacted, 1_000));
         // The inputs stay in the trash for replays that are about to open them.
         assert_eq!(context.catalog.trash_of(state.log).expect("read").len(), 10);
         assert_eq!(env.lake.block_on(pre_publish::compact_unpublished(&context, &state)).expect("nothing to do"), 0);

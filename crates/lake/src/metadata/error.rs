@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use streamcast_sys::enospc_hint;
-use streamcast_table::{StoreError, StreamOwner};
+use streamcast_table::{OwnerFencingToken, StoreError};
 
 /// Failure to read, validate or commit stream metadata.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
@@ -242,9 +242,9 @@ pub enum MetadataError {
         stream: String,
         /// Path of the claim file.
         path: PathBuf,
-        /// Host recorded in the claim.
+        /// Host of the stream that owns the table directory, as recorded in its `.claim` file.
         host: String,
-        /// Data root recorded in the claim.
+        /// Data root of the stream that owns the table directory, as recorded in its `.claim` file.
         data_root: PathBuf,
     },
     /// The data root was moved together with its tables, which reference their files by absolute path.
@@ -298,7 +298,7 @@ pub enum MetadataError {
         /// Name of the stream.
         stream: String,
         /// Fencing token of the new owner.
-        owner: Box<StreamOwner>,
+        owner: Box<OwnerFencingToken>,
     },
     /// The table location now belongs to a different stream with the same name.
     #[error("table location {location} belongs to another stream of the same name (possibly a stale data root)")]

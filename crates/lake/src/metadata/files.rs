@@ -17,7 +17,7 @@ use tokio::runtime::Builder;
 use super::error::MetadataError;
 use crate::boxed::boxed;
 
-/// File in the versions directory that contains the name of the current version.
+/// Name of the version hint, the file that contains the file name of the current stream metadata version.
 pub(crate) const VERSION_HINT_FILE: &str = "version-hint.text";
 
 /// Polling interval while waiting for the metadata lock.
@@ -39,11 +39,11 @@ pub(crate) const VERSIONS_DIR_SUFFIX: &str = ".metadata";
 pub(crate) struct MetadataPaths {
     /// Directory that holds the versions and the version hint.
     pub versions: String,
-    /// Version hint: the file that names the current version.
+    /// Path of the version hint, the file that names the current stream metadata version.
     pub hint: String,
-    /// Plain copy: the current version under a fixed name.
+    /// Path of the plain copy, which duplicates the current stream metadata version under a fixed, unversioned name.
     pub plain: String,
-    /// Copy of the current manifest under a fixed name.
+    /// Path of a duplicate of the current statistics manifest under a fixed, unversioned name.
     pub plain_manifest: String,
 }
 

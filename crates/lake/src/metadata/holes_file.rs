@@ -100,8 +100,8 @@ impl MetadataStore {
             let previous = location.read_file(HOLES_FILE).await?;
             if location.needs_holes_update(previous.as_deref(), &bytes)? {
                 location.check_owner(metadata).await?;
-                // Compare-and-swap, because a data root that has since restored the stream may have written its own
-                // file.
+                // Replace `holes.json` by compare-and-swap, because another data root may have restored the stream and
+                // written its own file since the read.
                 if !location
                     .backend
                     .compare_and_swap(&location.paths.in_versions_dir(HOLES_FILE), previous.as_deref(), bytes.clone())

@@ -20,7 +20,7 @@ use super::ownership::relocation::{
     TABLE_VERSION_HINT, check_sibling_directories, external_prefix, has_table, is_inside_foreign_log_dir,
     relocate_if_verifiable,
 };
-use super::store::{CommitOrder, ManifestUpdate, MetadataStore, MetadataVersion};
+use super::store::{ManifestUpdate, MetadataCommitOrder, MetadataStore, MetadataVersion};
 use super::stream_directory::{find_conflicting_file, find_nonempty_file};
 use super::uri::file_uri_to_path;
 use crate::boxed::boxed;
@@ -73,7 +73,7 @@ fn ensure_with_timeout(
     let known = options.table.as_deref().filter(|_| local.is_none()).and_then(|table| external_prefix(table, stream));
     let options = MetadataInitOptions { published: options.published.or(known), ..options.clone() };
     let work = ensure_async(root, stream, &options);
-    // A log is recorded in the catalog only after its metadata was written.
+    // A stream with rows or with a log in the catalog must have had metadata, because the metadata is written first.
     let had_metadata = stream.end_offset > stream.first_offset || options.table.is_some();
     if options.has_missing_files || had_metadata && is_empty_directory(&root.join(&stream.name)) {
         return Err(MetadataError::StreamDirectoryMissing {
@@ -128,7 +128,8 @@ async fn ensure_async(
         if let Some(copy) = &found {
             check_copy_adoptable(root, copy, stream)?;
             let manifest = store.carry_over_manifest(copy).await?;
-            found = Some(store.commit(copy.metadata.clone(), manifest, None, CommitOrder::DataRootFirst).await?);
+            found =
+                Some(store.commit(copy.metadata.clone(), manifest, None, MetadataCommitOrder::DataRootFirst).await?);
         }
     }
     let Some(found) = found else {
@@ -160,14 +161,17 @@ async fn ensure_async(
             store.claim_directory(&metadata).await?;
             metadata.has_directory = true;
         }
-        return Ok(store.commit(metadata, ManifestUpdate::Clear, None, CommitOrder::DataRootFirst).await?.metadata);
+        return Ok(store
+            .commit(metadata, ManifestUpdate::Clear, None, MetadataCommitOrder::DataRootFirst)
+            .await?
+            .metadata);
     };
     check_matches_journal(&found, stream)?;
     let mut metadata = found.metadata.clone();
     upgrade_metadata(&mut metadata, root, stream, options)?;
     check_published_prefix(&metadata, options.published)?;
-    // Streams created before directory claims existed get one here. An unmounted volume or a new owner is reported when
-    // publishing.
+    // Create the table directory's `.claim` ownership file if the stream predates such files. An unmounted volume or a
+    // different owner is reported when publishing.
     if let Err(error) = store.claim_directory(&metadata).await {
         if matches!(error, MetadataError::Corrupt { .. }) {
             tracing::warn!(
@@ -188,7 +192,8 @@ async fn ensure_async(
         store.repair_local(&found).await.map(|()| metadata)
     };
     match result {
-        // Only optional fields and plain copies are missing, so a full disk must not prevent serving reads.
+        // Tolerate a full disk so that reads can be served: the failed write would only have added optional metadata
+        // fields and unversioned duplicates.
         Err(error) if error.is_disk_full() && found.version.is_some() && location_unchanged => {
             tracing::warn!(
                 stream = stream.name,
@@ -260,9 +265,10 @@ pub(crate) fn check_matches_journal(found: &MetadataVersion, stream: &StreamReco
     Ok(())
 }
 
-/// Rejects a metadata copy that cannot replace the data root's lost metadata. Adopting another owner's copy would let
-/// this data root modify that owner's tables; adopting one whose log has ended would make the journal drop unpublished
-/// rows.
+/// Checks that the metadata copy next to the tables can replace metadata that the data root has lost.
+///
+/// Adopting another owner's copy would let this data root modify that owner's tables. Adopting a copy in which the live
+/// log has ended would make the journal drop unpublished rows.
 fn check_copy_adoptable(root: &Path, copy: &MetadataVersion, stream: &StreamRecord) -> Result<(), MetadataError> {
     check_matches_journal(copy, stream)?;
     let StreamMetadata { owner, live_log, retirement, .. } = &copy.metadata;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use streamcast_sys::failpoint;
-use streamcast_table::StreamOwner;
+use streamcast_table::OwnerFencingToken;
 
 use super::backend::MetadataBackend;
 use super::error::MetadataError;
@@ -19,7 +19,7 @@ const RETAINED_VERSIONS: usize = 10;
 pub(super) enum ExpectedVersionHint {
     /// Unconditional write, for locations that no other data root writes.
     Any,
-    /// The hint must not exist. Creating the first hint claims the bucket prefix for the stream.
+    /// The version hint file must not exist yet. Creating it reserves the bucket prefix for the stream.
     Missing,
     Bytes(Vec<u8>),
 }
@@ -33,8 +33,9 @@ pub(crate) struct MetadataLocation<'a> {
     pub(super) hint: ExpectedVersionHint,
 }
 
-/// Checks that `ours` may overwrite the copy: the copy has no newer owner, the same UUID, and no later log or
-/// retirement. Such changes reach the data root first, so finding one only in the copy means the data root is stale.
+/// Checks that this data root's metadata (`ours`) may overwrite the `existing` copy next to the tables. The copy must
+/// have the same stream UUID, no newer owner, and no later log or retirement. Such changes reach the data root first,
+/// so finding one only in the copy means the data root is stale.
 pub(super) fn check_may_replace(
     existing: Option<&MetadataVersion>,
     ours: &StreamMetadata,
@@ -50,7 +51,7 @@ pub(super) fn check_may_replace(
 /// Fencing check: fails if another data root has restored the stream since `ours` was written.
 pub(crate) fn check_owner(existing: &StreamMetadata, ours: &StreamMetadata) -> Result<(), MetadataError> {
     if let Some(owner) =
-        existing.owner.as_ref().filter(|owner| !StreamOwner::permits_write(Some(owner), ours.owner.as_ref()))
+        existing.owner.as_ref().filter(|owner| !OwnerFencingToken::permits_write(Some(owner), ours.owner.as_ref()))
     {
         return Err(MetadataError::Fenced { stream: ours.stream.clone(), owner: Box::new(owner.clone()) });
     }
@@ -58,7 +59,7 @@ pub(crate) fn check_owner(existing: &StreamMetadata, ours: &StreamMetadata) -> R
 }
 
 impl MetadataLocation<'_> {
-    /// Checks that the stream described by `metadata` may write to this location.
+    /// Checks that `metadata` may replace the stream metadata stored in this directory or bucket prefix.
     pub(crate) async fn check_owner(&self, metadata: &StreamMetadata) -> Result<(), MetadataError> {
         check_may_replace(self.current(&metadata.stream).await?.as_ref(), metadata)
     }
@@ -84,7 +85,8 @@ impl MetadataLocation<'_> {
         self.backend.delete(&self.paths.plain).await
     }
 
-    /// Reads the current version, falling back to the plain copy if the hint or the version is corrupt.
+    /// Reads the current stream metadata version. Falls back to the unversioned duplicate if the version hint file or
+    /// the version it names is corrupt.
     pub(crate) async fn current_or_plain(&self, stream: &str) -> Result<Option<MetadataVersion>, MetadataError> {
         match self.current(stream).await {
             Err(error @ MetadataError::Corrupt { .. }) => {
@@ -137,7 +139,8 @@ impl MetadataLocation<'_> {
         Ok(Some(MetadataVersion { metadata: parse(&source, bytes)?, version: None, source }))
     }
 
-    /// Commits a version here: the manifest, the version, the hint (the commit point), then the plain copies.
+    /// Commits a stream metadata version to this location. Writes, in order: the statistics manifest, the version file,
+    /// the version hint (the commit point) and the unversioned duplicates.
     pub(super) async fn write(
         &self,
         version: &str,
@@ -217,7 +220,7 @@ impl MetadataLocation<'_> {
         let mut named = Vec::new();
         for name in kept.iter().map(|(_, name)| *name).chain([current]) {
             let Some(bytes) = self.backend.get(&self.paths.in_versions_dir(name)).await? else { continue };
-            // A corrupt version may reference any manifest, so keep all of them.
+            // A corrupt metadata version may reference any statistics manifest, so delete no manifest.
             let Ok(text) = String::from_utf8(bytes) else { return Ok(()) };
             let Ok(metadata) = StreamMetadata::parse(&text) else { return Ok(()) };
             named.extend(metadata.manifest);

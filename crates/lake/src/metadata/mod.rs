@@ -34,7 +34,7 @@ pub(crate) use model::{log_number, system_schema};
 pub use ownership::directory_claim::may_own_directory_claim;
 pub(crate) use ownership::relocation::{data_root_has_stream, has_table, is_inside, is_inside_log_dir};
 pub(crate) use ownership::staleness::{MetadataStaleness, ignore_corrupt_metadata};
-pub(crate) use store::{CommitOrder, ManifestUpdate};
+pub(crate) use store::{ManifestUpdate, MetadataCommitOrder};
 pub use store::{MetadataStore, MetadataVersion};
 pub use stream_directory::vacate_stream_directory;
 pub(crate) use stream_directory::{find_conflicting_file, stale_marker_path};

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use streamcast_proto::{is_s3_uri, json};
-use streamcast_table::StreamOwner;
+use streamcast_table::OwnerFencingToken;
 
 use super::error::MetadataError;
 use super::format_version::FormatVersionField;
@@ -48,7 +48,7 @@ pub struct StreamMetadata {
     pub has_directory: bool,
     /// Fencing token of the data root that last restored the stream. Absent if the stream was never restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub owner: Option<StreamOwner>,
+    pub owner: Option<OwnerFencingToken>,
     /// Unknown JSON fields written by other programs, preserved across commits.
     #[serde(flatten)]
     pub others: Map<String, Value>,
@@ -232,7 +232,8 @@ impl StreamMetadata {
         serde_json::to_string_pretty(&metadata).expect("metadata serializes to JSON")
     }
 
-    /// Serializes the plain (unversioned) copy, which references the plain copy of the manifest.
+    /// Serializes the stream metadata for its unversioned duplicate, which references the statistics manifest by its
+    /// unversioned name too.
     #[must_use]
     pub(crate) fn to_plain_json(&self) -> String {
         let manifest = self.manifest.as_ref().map(|_| format!("{}.manifest.parquet", self.stream));

@@ -2,7 +2,7 @@
 
 use streamcast_proto::is_s3_uri;
 use streamcast_sys::failpoint;
-use streamcast_table::StreamOwner;
+use streamcast_table::OwnerFencingToken;
 
 use super::error::MetadataError;
 use super::model::StreamMetadata;
@@ -25,7 +25,8 @@ impl MetadataStore {
         }
         let location = self.location_at_prefix(prefix)?;
         let current = match self.current_at_prefix(prefix).await {
-            // A delayed hint write can name a version that an earlier attempt already deleted.
+            // Tolerate corrupt metadata: a delayed write of the version hint file can name a version that an earlier
+            // deletion attempt already removed.
             Err(MetadataError::Corrupt { .. }) => None,
             current => current?.and_then(|current| current.version),
         };
@@ -58,11 +59,13 @@ impl MetadataStore {
             Ok(None) if !is_s3_uri(prefix) => self.read_local_copy(metadata).await,
             existing => existing,
         };
-        // A plain copy without a version may be a delayed write by a former owner, so it does not prove ownership.
+        // An unversioned metadata file alone may be a delayed write by a former owner, so it does not prove that this
+        // stream owns the prefix.
         if matches!(existing, Err(MetadataError::Corrupt { .. }) | Ok(Some(MetadataVersion { version: None, .. })))
             || metadata.has_corrupt_claim()?
         {
-            // If a new owner has deleted the stream, anything at this prefix belongs to a later stream.
+            // If another data root has restored and deleted the stream, any files at this prefix belong to a later
+            // stream with the same name.
             match self.check_not_deleted(metadata).await {
                 Err(MetadataError::DeletedByNewOwner { .. }) => return Ok(false),
                 result => result?,
@@ -71,10 +74,11 @@ impl MetadataStore {
         match existing {
             Ok(existing) => Ok(existing.is_none_or(|MetadataVersion { metadata: existing, .. }| {
                 existing.stream_id == metadata.stream_id
-                    && StreamOwner::permits_write(existing.owner.as_ref(), metadata.owner.as_ref())
+                    && OwnerFencingToken::permits_write(existing.owner.as_ref(), metadata.owner.as_ref())
             })),
             Err(MetadataError::StreamMismatch { .. }) => Ok(false),
-            // An interrupted deletion can leave a hint that names a missing version.
+            // Treat corrupt metadata as this stream's own: an interrupted deletion can leave a version hint file that
+            // names a missing version.
             Err(MetadataError::Corrupt { .. }) => Ok(true),
             Err(error) => Err(error),
         }

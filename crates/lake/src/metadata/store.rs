@@ -21,13 +21,13 @@ use super::ownership::staleness::ignore_corrupt_metadata;
 
 /// Order in which a metadata commit writes the data root and the copy next to the tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CommitOrder {
-    /// Write the data root first, then the copy.
+pub(crate) enum MetadataCommitOrder {
+    /// Write the stream metadata to the data root first, then to its copy next to the tables.
     DataRootFirst,
-    /// Write the copy first, for changes that take rows away from readers.
+    /// Write the metadata copy next to the tables first. Used for changes that hide rows from table readers.
     ///
-    /// A local copy has no readers. If it cannot be written, the commit proceeds and [`MetadataStore::sync_copies`]
-    /// catches up later, because such changes are what frees a full disk.
+    /// A copy on a local disk has no readers. If it cannot be written, the commit proceeds and
+    /// [`MetadataStore::sync_copies`] catches up later, because such changes are needed to free a full disk.
     CopyFirst,
 }
 
@@ -36,7 +36,7 @@ pub(crate) enum CommitOrder {
 pub(crate) enum ManifestUpdate {
     /// Reference the same manifest as the current version.
     Keep,
-    /// Reference no manifest.
+    /// The new metadata version references no statistics manifest.
     Clear,
     /// Write a new manifest with these Parquet bytes.
     Replace(Vec<u8>),
@@ -98,11 +98,11 @@ impl MetadataStore {
         Self::new(root, stream, None).current().now_or_never().expect("local reads complete immediately")
     }
 
-    /// Reads the current version from the data root, falling back to the plain copy if the hint or the version is
-    /// corrupt. Sufficient for finding the tables and their owner.
+    /// Reads the current stream metadata from the data root. Falls back to the unversioned duplicate, which suffices to
+    /// find the tables and their owner, if the version hint or the version it names is corrupt.
     ///
     /// # Errors
-    /// Fails on an I/O error or if the plain copy is unusable too.
+    /// Fails on an I/O error or if the unversioned duplicate is unusable too.
     pub(crate) async fn current_or_plain(&self) -> Result<Option<MetadataVersion>, MetadataError> {
         self.local_location()?.current_or_plain(&self.stream).await
     }
@@ -154,7 +154,8 @@ impl MetadataStore {
         Ok(Some(bytes))
     }
 
-    /// Returns the update that gives a new version the manifest of `current`, even in a different location.
+    /// Returns a [`ManifestUpdate`] that copies the statistics manifest of `current` into a new metadata version, which
+    /// may be in a different location.
     ///
     /// # Errors
     /// See [`Self::manifest`].
@@ -173,7 +174,7 @@ impl MetadataStore {
         mut metadata: StreamMetadata,
         manifest: ManifestUpdate,
         expected: Option<&MetadataVersion>,
-        order: CommitOrder,
+        order: MetadataCommitOrder,
     ) -> Result<MetadataVersion, MetadataError> {
         let local = self.local_location()?;
         let versions = Path::new(&local.paths.versions);
@@ -190,7 +191,7 @@ impl MetadataStore {
         {
             return Err(changed());
         }
-        let may_lag = order == CommitOrder::CopyFirst && metadata.bucket_prefix().is_none();
+        let may_lag = order == MetadataCommitOrder::CopyFirst && metadata.bucket_prefix().is_none();
         let copy = self.copy_to_replace(current.as_ref().map_or(&metadata, |current| &current.metadata)).await;
         let (copy, existing) = self.tolerate_copy_failure(may_lag, copy)?.unzip();
         let (version, manifest_name) = next_names([current.as_ref(), existing.flatten().as_ref()]);
@@ -208,13 +209,13 @@ impl MetadataStore {
                 }
             }
         }
-        if order == CommitOrder::DataRootFirst {
+        if order == MetadataCommitOrder::DataRootFirst {
             local.write(&version, &metadata, bytes.as_deref()).await?;
         }
         if let Some(copy) = copy {
             self.tolerate_copy_failure(may_lag, copy.write(&version, &metadata, bytes.as_deref()).await)?;
         }
-        if order == CommitOrder::CopyFirst {
+        if order == MetadataCommitOrder::CopyFirst {
             local.write(&version, &metadata, bytes.as_deref()).await?;
         }
         Ok(MetadataVersion { source: local.paths.in_versions_dir(&version), version: Some(version), metadata })
@@ -248,7 +249,8 @@ impl MetadataStore {
     ) -> Result<Option<(MetadataLocation<'_>, Option<MetadataVersion>)>, MetadataError> {
         let Some(copy) = self.pinned_copy(ours).await? else { return Ok(None) };
         let existing = copy.current(&self.stream).await;
-        // A corrupt local copy may be overwritten: the directory claim and the tables establish ownership there.
+        // A corrupt metadata copy on a local disk may be overwritten, because the `.claim` file and the tables' fencing
+        // tokens establish ownership there.
         let existing = if ours.bucket_prefix().is_some() { existing? } else { ignore_corrupt_metadata(existing)? };
         if existing.as_ref().is_none_or(|existing| existing.version.is_none()) {
             self.check_not_deleted(ours).await?;
@@ -295,14 +297,16 @@ impl MetadataStore {
         Ok(MetadataVersion { source: local.paths.in_versions_dir(&version), version: Some(version), metadata })
     }
 
-    /// Rewrites plain copies in the data root that a crash left out of date.
+    /// Rewrites the data root's unversioned duplicates of the metadata and the manifest, if a crash left them out of
+    /// date.
     pub(crate) async fn repair_local(&self, current: &MetadataVersion) -> Result<(), MetadataError> {
         let local = self.local_location()?;
         let _lock = files::lock(Path::new(&local.paths.versions)).await?;
         local.write_plain_copies(&current.metadata, self.manifest(current).await?.as_deref()).await
     }
 
-    /// Brings the plain copies and the metadata copy up to date with the current version in the data root.
+    /// Propagates the data root's current stream metadata version to its unversioned duplicates and to the copy next to
+    /// the tables.
     ///
     /// # Errors
     /// Fails if a location cannot be read or written.
@@ -315,8 +319,8 @@ impl MetadataStore {
         }
     }
 
-    /// Overwrites the metadata copy with `current` regardless of its owner, provided `check` succeeds. In a bucket the
-    /// write is conditional on the hint read before `check`.
+    /// Overwrites the metadata copy next to the tables with `current`, regardless of its owner, provided `check`
+    /// succeeds. In a bucket the write is a compare-and-swap on the version hint as it was before `check` ran.
     ///
     /// # Errors
     /// The error of `check`, [`MetadataError::Conflict`] after a concurrent commit, or an I/O error.
@@ -341,7 +345,8 @@ impl MetadataStore {
         let manifest = self.manifest(current).await?;
         local.write_plain_copies(&current.metadata, manifest.as_deref()).await?;
         let Some((copy, existing)) = self.copy_to_replace(&current.metadata).await? else { return Ok(()) };
-        // The version name must match too: staleness checks recognize an up-to-date copy by its name.
+        // The metadata copy is up to date only if its version file name matches too, because staleness checks compare
+        // versions by name.
         if existing.is_some_and(|existing| existing.metadata == current.metadata && existing.version == current.version)
         {
             copy.write_plain_copies(&current.metadata, manifest.as_deref()).await?;
@@ -354,8 +359,8 @@ impl MetadataStore {
         }
     }
 
-    /// Returns the location of the metadata copy. In a bucket, reads are pinned to the present hint and writes are
-    /// conditional on it.
+    /// Returns the location of the metadata copy next to the tables. In a bucket the version hint is read once: later
+    /// reads use that version, and writes compare-and-swap against it.
     async fn pinned_copy(&self, metadata: &StreamMetadata) -> Result<Option<MetadataLocation<'_>>, MetadataError> {
         let Some(prefix) = metadata.bucket_prefix() else {
             return metadata.local_copy_dir(&self.root)?.map(|directory| self.location_in_dir(&directory)).transpose();
@@ -436,7 +441,8 @@ impl MetadataStore {
     }
 }
 
-/// Returns the file names of the next version and its manifest, numbered above both versions in `before`.
+/// Returns the file names of the next metadata version and its statistics manifest, numbered above both versions in
+/// `before`.
 fn next_names(before: [Option<&MetadataVersion>; 2]) -> (String, String) {
     let highest = before.into_iter().flatten().filter_map(MetadataVersion::number).max().unwrap_or(0);
     files::version_names(highest.saturating_add(1))

@@ -9,10 +9,11 @@ use std::collections::{BTreeSet, HashMap};
 use super::parse::{FilterError, RowFilter};
 use crate::json::{JsonValue, push_f64, push_string};
 use crate::row::index;
-use crate::row::index::{RawMember, RowIndex};
+use crate::row::index::{RawJsonKeyValue, RowFieldIndex};
 use crate::schema::{BinaryEncoding, Column, ColumnKind, Schema};
 
-/// Maximum number of terms in a filter. More than fit in the Python server's 8 KiB request target.
+/// Maximum number of column conditions (terms) in one `where=` filter. It exceeds what fits in the Python server's 8
+/// KiB URL limit.
 const MAX_TERMS: usize = 2_048;
 
 /// Filters with up to this many terms look up each term in the row. Larger filters look up each key of the row among
@@ -24,8 +25,8 @@ const LINEAR_SEARCH_MAX_TERMS: usize = 8;
 const HUGE_NUMBER_THRESHOLD: f64 = 1e38;
 const MAX_HUGE_NUMBERS: usize = 64;
 
-/// Estimated memory overhead per filter value. The value's text is additionally stored five times: in its term, in the
-/// filter index, in two keys and in the request.
+/// Estimated fixed memory overhead per value listed in a subscriber's filter, in bytes. The value's text is counted
+/// separately, because the broker holds five copies of it.
 const VALUE_OVERHEAD_BYTES: usize = 160;
 
 /// A `where=` filter compiled against a stream's schema, ready to match canonical JSON rows.
@@ -34,7 +35,7 @@ pub struct CompiledFilter {
     terms: Vec<FilterTerm>,
     /// Maps column names to positions in `terms`. Empty unless there are more than [`LINEAR_SEARCH_MAX_TERMS`] terms.
     by_name: HashMap<Box<[u8]>, usize>,
-    /// Number of terms that do not match an absent column.
+    /// Number of filter terms that reject a row in which their column is absent.
     required_terms: usize,
     key: String,
 }
@@ -144,7 +145,8 @@ impl CompiledFilter {
                 Some(ColumnKind::Binary { encoding: old, .. }) => {
                     term.texts = term.texts.iter().filter_map(|text| transcode(text, encoding, *old)).collect();
                 }
-                // The old log had no such typed column, so hex digits were stored in the case they were published in.
+                // The pre-migration schema has no such column, so its hex strings were stored as published and may be
+                // upper case. Match that spelling too.
                 None if encoding == BinaryEncoding::Base16 => {
                     let uppercase = term.texts.iter().filter(|text| text.starts_with(b"\""));
                     let uppercase: Vec<Box<[u8]>> = uppercase.map(|text| text.to_ascii_uppercase().into()).collect();
@@ -188,7 +190,7 @@ impl CompiledFilter {
     /// `row` with the schema that the filter was compiled against.
     #[inline]
     #[must_use]
-    pub fn matches_indexed(&self, row: &[u8], index: &RowIndex) -> bool {
+    pub fn matches_indexed(&self, row: &[u8], index: &RowFieldIndex) -> bool {
         if self.terms.len() > LINEAR_SEARCH_MAX_TERMS
             && let Some(members) = index.members(row)
         {
@@ -198,7 +200,7 @@ impl CompiledFilter {
     }
 
     /// Evaluates the filter by iterating over a row's members. The row's keys must be unique.
-    fn matches_members<'r>(&self, mut members: impl Iterator<Item = RawMember<'r>>) -> bool {
+    fn matches_members<'r>(&self, mut members: impl Iterator<Item = RawJsonKeyValue<'r>>) -> bool {
         let (mut remaining_terms, mut required) = (self.terms.len(), self.required_terms);
         while remaining_terms > 0
             && let Some((name, value)) = members.next()

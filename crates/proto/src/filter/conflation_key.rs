@@ -2,7 +2,7 @@
 //! (docs/reference/protocol.md#conflation).
 
 use crate::json::push_string;
-use crate::row::index::RowIndex;
+use crate::row::index::RowFieldIndex;
 use crate::schema::Schema;
 
 /// Error returned when `conflate=` names a column that the stream's schema does not have.
@@ -47,7 +47,7 @@ impl ConflationKey {
     /// Appends the conflation key of `row`: the canonical JSON of each key column, with `null` for absent values.
     /// `index` must have been scanned from `row`.
     #[inline]
-    pub fn push(&self, row: &[u8], index: &RowIndex, out: &mut Vec<u8>) {
+    pub fn push(&self, row: &[u8], index: &RowFieldIndex, out: &mut Vec<u8>) {
         for (position, name) in &self.columns {
             out.extend_from_slice(index.value(row, *position, name).unwrap_or(b"null"));
             // Newline is a safe separator, because canonical JSON never contains one.
@@ -62,7 +62,7 @@ mod tests {
 
     fn key(names: &[&str], schema: Option<&Schema>, row: &str) -> String {
         let names: Vec<String> = names.iter().map(ToString::to_string).collect();
-        let (mut index, mut out) = (RowIndex::new(), Vec::new());
+        let (mut index, mut out) = (RowFieldIndex::new(), Vec::new());
         index.scan(schema, row.as_bytes());
         ConflationKey::new(&names, schema).expect("columns").push(row.as_bytes(), &index, &mut out);
         String::from_utf8(out).expect("text")

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 
 use super::compile::{CompiledFilter, FilterTerm};
-use crate::row::index::RowIndex;
+use crate::row::index::RowFieldIndex;
 
 /// Inverted index from column values to the subscriber filters of one stream.
 #[derive(Debug, Default)]
@@ -17,7 +17,8 @@ pub struct FilterIndex {
     column_positions: HashMap<Box<[u8]>, usize>,
     /// Ids of filters without terms, which match every row.
     unconditional: Vec<u32>,
-    /// Maps a filter id to the position of the term under which the filter is indexed.
+    /// Maps a filter's id to the position, within that filter, of the column condition (term) under which it is
+    /// indexed.
     indexed_terms: HashMap<u32, usize>,
 }
 
@@ -64,8 +65,8 @@ impl FilterIndex {
         }
     }
 
-    /// Returns the position of the term whose values have the shortest posting lists on average. Ties go to the term
-    /// with fewer values.
+    /// Chooses the term of `predicate` to index it under: the one whose values have the fewest filters indexed under
+    /// them on average. Ties go to the term with fewer values.
     fn most_selective_term(&self, predicate: &CompiledFilter) -> Option<usize> {
         let terms = predicate.terms();
         if terms.len() == 1 {
@@ -116,7 +117,7 @@ impl FilterIndex {
     /// Calls `candidate` once with the id of each filter that may match `row`. Every matching filter is included;
     /// confirm a candidate with [`CompiledFilter::matches_indexed`].
     #[inline]
-    pub fn candidates(&self, row: &[u8], index: &RowIndex, mut candidate: impl FnMut(u32)) {
+    pub fn candidates(&self, row: &[u8], index: &RowFieldIndex, mut candidate: impl FnMut(u32)) {
         self.unconditional.iter().copied().for_each(&mut candidate);
         for column in &self.columns {
             let indexed = match index.value(row, column.schema_position, &column.name) {
@@ -158,7 +159,7 @@ mod tests {
     fn shared_term_does_not_make_every_filter_a_candidate() {
         let schema = schema();
         for form in [r#"{"a":N,"b":"eu"}"#, r#"{"b":"eu","a":[N,-N]}"#, r#"{"a":null,"c":true,"b":"N"}"#] {
-            let (mut filter_index, mut index) = (FilterIndex::new(), RowIndex::new());
+            let (mut filter_index, mut index) = (FilterIndex::new(), RowFieldIndex::new());
             for filter_id in 2..1_000 {
                 let filter = RowFilter::parse(&form.replace('N', &filter_id.to_string())).expect("a filter");
                 filter_index.insert(filter_id, &CompiledFilter::compile(&filter, Some(&schema)).expect("it compiles"));
@@ -215,7 +216,7 @@ mod tests {
             for (filter_id, predicate) in predicates.extract_if(.., |(filter_id, _)| removed.contains(filter_id)) {
                 filter_index.remove(filter_id, &predicate);
             }
-            let mut index = RowIndex::new();
+            let mut index = RowFieldIndex::new();
             for (a, b, c) in rows {
                 let a = if a == 4 { "null".to_owned() } else { a.to_string() };
                 let row = format!(r#"{{"a":{a},"b":"{b}","c":{c}}}"#);

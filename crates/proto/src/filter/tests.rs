@@ -6,7 +6,7 @@ use super::compile::CompiledFilter;
 use super::parse::RowFilter;
 use crate::json::JsonValue;
 use crate::row::encode::{push_canonical_row, push_canonical_value};
-use crate::row::index::RowIndex;
+use crate::row::index::RowFieldIndex;
 use crate::row::node::JsonView;
 use crate::schema::{ColumnKind, Schema};
 use crate::{json, strategies};
@@ -30,7 +30,7 @@ fn canonical(schema: Option<&Schema>, row: &str) -> Option<Vec<u8>> {
 
 /// Evaluates a filter with and without a row index, and asserts that the results agree.
 fn matches(predicate: &CompiledFilter, schema: Option<&Schema>, row: &[u8]) -> bool {
-    let mut index = RowIndex::new();
+    let mut index = RowFieldIndex::new();
     index.scan(schema, row);
     let indexed = predicate.matches_indexed(row, &index);
     assert_eq!(predicate.matches(row), indexed, "{}", String::from_utf8_lossy(row));
@@ -329,7 +329,7 @@ fn wide_filter_matches_wide_rows_with_reused_index() {
         format!("{{{}}}", keys.map(|key| format!(r#""k{key}":{key}"#)).collect::<Vec<_>>().join(","))
     };
     let predicate = compile(&object(&mut (0..100)), None).unwrap();
-    let mut index = RowIndex::new();
+    let mut index = RowFieldIndex::new();
     for (row, expected) in [
         (object(&mut (0..300).rev()), true),
         (object(&mut (0..99).chain(100..200)), false),
@@ -344,7 +344,7 @@ fn wide_filter_matches_wide_rows_with_reused_index() {
 fn many_filters_match_wide_rows_with_reused_index() {
     let predicates: Vec<CompiledFilter> =
         (0..50).map(|key| compile(&format!(r#"{{"k{key}":{key}}}"#), None).unwrap()).collect();
-    let mut index = RowIndex::new();
+    let mut index = RowFieldIndex::new();
     for keys in [(0..60).collect::<Vec<usize>>(), (0..40).rev().collect(), (3..48).collect()] {
         let members: Vec<String> = keys.iter().map(|key| format!(r#""k{key}":{key}"#)).collect();
         let row = format!("{{{}}}", members.join(","));

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::compile::{CompiledFilter, FilterTerm};
 use super::conflation_key::ConflationKey;
 use crate::row::index;
-use crate::row::index::RowIndex;
+use crate::row::index::RowFieldIndex;
 
 /// Maximum number of indexed columns. Filters that use only other columns are evaluated on every row.
 const MAX_COLUMNS: usize = 4;
@@ -17,20 +17,20 @@ const MAX_COLUMNS: usize = 4;
 /// Maximum name length of an indexed column, in bytes. The index stores a copy of the name.
 const MAX_NAME_BYTES: usize = 128;
 
-/// Sorted `(value hash, row number)` pairs of one column.
-type HashPostings = Vec<(u32, u32)>;
+/// Hash index of one column: `(hash of the column's value, row number)` pairs, sorted for binary search.
+type ValueHashPostingList = Vec<(u32, u32)>;
 
 /// Memory budget of the result cache, in bytes per indexed row.
 const CACHE_BYTES_PER_ROW: usize = 8;
 
-/// Estimated size of a result cache entry in bytes, excluding its key and row numbers.
+/// Estimated fixed overhead of one cached filter result in bytes, excluding its key and row numbers.
 const CACHE_ENTRY_OVERHEAD_BYTES: usize = 96;
 
 /// Lazily built hash index over the column values of a fixed set of canonical JSON rows.
 #[derive(Debug, Default)]
 pub struct RowValueIndex {
-    /// Indexed columns, each with its name as canonical JSON.
-    columns: Vec<(Box<[u8]>, HashPostings)>,
+    /// The columns indexed so far, as pairs of the column name (canonical JSON) and its hash index.
+    columns: Vec<(Box<[u8]>, ValueHashPostingList)>,
     /// Cached matching rows, keyed by the conflation columns and [`CompiledFilter::key`].
     cached_results: HashMap<Vec<u8>, Arc<[u32]>>,
     cached_bytes: usize,
@@ -38,10 +38,11 @@ pub struct RowValueIndex {
 
 /// Result of an index lookup: a superset of the rows that a filter selects.
 #[derive(Debug, PartialEq, Eq)]
-pub struct CandidateRows {
+pub struct FilterCandidateRows {
     /// Zero-based row numbers, ascending.
     pub row_numbers: Arc<[u32]>,
-    /// Whether all listed rows are known to match. If false, the caller must evaluate the filter on each row.
+    /// Whether all rows in `row_numbers` are known to match the filter. If false, the caller must evaluate the filter
+    /// on each row.
     pub is_exact: bool,
 }
 
@@ -59,19 +60,19 @@ impl RowValueIndex {
         conflation_key: Option<&ConflationKey>,
         count: u32,
         row: impl Fn(u32) -> &'r [u8],
-    ) -> CandidateRows {
+    ) -> FilterCandidateRows {
         let names = conflation_key.into_iter().flat_map(ConflationKey::names);
         // Newline is a safe separator, because canonical JSON never contains one.
         let cache_key = names.chain([predicate.key().as_bytes()]).collect::<Vec<_>>().join(&b'\n');
         if let Some(numbers) = self.cached_results.get(&cache_key) {
-            return CandidateRows { row_numbers: Arc::clone(numbers), is_exact: true };
+            return FilterCandidateRows { row_numbers: Arc::clone(numbers), is_exact: true };
         }
         let mut numbers = self.candidates(predicate, count, &row).unwrap_or_else(|| (0..count).collect());
         let bytes = |numbers: &[u32]| size_of_val(numbers) + cache_key.len() + CACHE_ENTRY_OVERHEAD_BYTES;
         if self.cached_bytes + bytes(&numbers) > count as usize * CACHE_BYTES_PER_ROW {
-            return CandidateRows { row_numbers: numbers.into(), is_exact: false };
+            return FilterCandidateRows { row_numbers: numbers.into(), is_exact: false };
         }
-        let (mut seen, mut index) = (HashSet::new(), RowIndex::new());
+        let (mut seen, mut index) = (HashSet::new(), RowFieldIndex::new());
         let mut is_latest = |row| {
             conflation_key.is_none_or(|columns| {
                 let mut key = Vec::new();
@@ -88,11 +89,11 @@ impl RowValueIndex {
         numbers.reverse();
         self.cached_bytes += bytes(&numbers);
         let numbers = self.cached_results.entry(cache_key).or_insert(numbers.into());
-        CandidateRows { row_numbers: Arc::clone(numbers), is_exact: true }
+        FilterCandidateRows { row_numbers: Arc::clone(numbers), is_exact: true }
     }
 
-    /// Returns the rows selected by the most selective indexed term. Indexes one more column if that leaves over an
-    /// eighth of the rows.
+    /// Returns the numbers of the rows that may match `predicate`, using its most selective condition on an indexed
+    /// column. If over an eighth of the rows remain, tries to index one more of the filter's columns.
     fn candidates<'r>(
         &mut self,
         predicate: &CompiledFilter,
@@ -113,14 +114,15 @@ impl RowValueIndex {
         else {
             return found;
         };
-        let mut postings: HashPostings =
+        let mut postings: ValueHashPostingList =
             (0..count).map(|number| (crc32fast::hash(value(row(number), name)), number)).collect();
         postings.sort_unstable();
         self.columns.push((name.clone(), postings));
         self.smallest_candidate_set(terms())
     }
 
-    /// Returns the candidate rows of the term that has the fewest; `None` if no term's column is indexed.
+    /// Looks up each filter term in its column's hash index and returns the shortest list of row numbers found. Returns
+    /// `None` if no term's column is indexed.
     fn smallest_candidate_set<'t>(&self, terms: impl Iterator<Item = &'t FilterTerm>) -> Option<Vec<u32>> {
         let found = terms.filter_map(|term| Some(posting_ranges(self.postings(&term.name)?, term)));
         let smallest = found.min_by_key(|ranges| ranges.iter().map(|run| run.len()).sum::<usize>())?;
@@ -131,20 +133,21 @@ impl RowValueIndex {
         Some(numbers)
     }
 
-    fn postings(&self, name: &[u8]) -> Option<&HashPostings> {
+    fn postings(&self, name: &[u8]) -> Option<&ValueHashPostingList> {
         self.columns.iter().find(|(known, _)| **known == *name).map(|(_, postings)| postings)
     }
 }
 
-/// Value under which rows that lack a column are indexed.
+/// A row that lacks a column is indexed as if that column held JSON `null`.
 const NULL_TEXT: &[u8] = b"null";
 
 fn value<'r>(row: &'r [u8], name: &[u8]) -> &'r [u8] {
     index::members(row).find(|(key, _)| *key == name).map_or(NULL_TEXT, |(_, value)| value)
 }
 
-/// Returns the range of postings for each value of `term`.
-fn posting_ranges<'l>(postings: &'l HashPostings, term: &FilterTerm) -> Vec<&'l [(u32, u32)]> {
+/// Returns, for each value that the filter term accepts, the entries of a column's hash index that have that value's
+/// hash.
+fn posting_ranges<'l>(postings: &'l ValueHashPostingList, term: &FilterTerm) -> Vec<&'l [(u32, u32)]> {
     let texts = term.texts.iter().map(|text| &**text).chain(term.matches_null.then_some(NULL_TEXT));
     let run = |hash| &postings[postings.partition_point(|it| it.0 < hash)..postings.partition_point(|it| it.0 <= hash)];
     texts.map(crc32fast::hash).map(run).collect()
@@ -179,7 +182,7 @@ mod tests {
             let mut index = RowValueIndex::default();
             for predicate in filters.iter().chain(&filters).map(|filter| compile(filter)) {
                 let (count, row) = (rows.len() as u32, |number: u32| rows[number as usize].as_bytes());
-                let CandidateRows { row_numbers: numbers, is_exact } = index.select(&predicate, None, count, row);
+                let FilterCandidateRows { row_numbers: numbers, is_exact } = index.select(&predicate, None, count, row);
                 let matches = |number: &u32| predicate.matches(row(*number));
                 let found: Vec<u32> = numbers.iter().copied().filter(|number| is_exact || matches(number)).collect();
                 prop_assert_eq!(found, (0..count).filter(matches).collect::<Vec<_>>());
@@ -206,7 +209,7 @@ mod tests {
         ] {
             assert_eq!(
                 index.select(&compile(filter), None, 100, row),
-                CandidateRows { row_numbers: [number].into(), is_exact: true }
+                FilterCandidateRows { row_numbers: [number].into(), is_exact: true }
             );
             assert_eq!(reads.take(), expected_reads, "{filter}");
         }

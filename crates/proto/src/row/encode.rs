@@ -36,7 +36,7 @@ pub enum RowEncodeError {
 
 /// Whether a value is a top-level column or nested. Only top-level values are coerced between booleans and numbers.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum NestingLevel {
+enum ValueNestingLevel {
     Top,
     Nested,
 }
@@ -67,7 +67,7 @@ pub fn push_canonical_row<'a, N: JsonNode<'a>>(
     escape_free: bool,
     max_bytes: usize,
 ) -> Result<(), RowEncodeError> {
-    RowEncoder { out, escape_free, max_bytes, item_bits: 0 }.columns::<N>(&schema.columns, row, NestingLevel::Top)
+    RowEncoder { out, escape_free, max_bytes, item_bits: 0 }.columns::<N>(&schema.columns, row, ValueNestingLevel::Top)
 }
 
 /// Appends the canonical JSON of any value. Used for the rows of streams without a schema.
@@ -82,7 +82,7 @@ impl RowEncoder<'_> {
         &mut self,
         columns: &ColumnSet,
         entries: N::Entries,
-        level: NestingLevel,
+        level: ValueNestingLevel,
     ) -> Result<(), RowEncodeError> {
         let count = columns.as_slice().len();
         if count <= STACK_SLOTS {
@@ -98,7 +98,7 @@ impl RowEncoder<'_> {
         &mut self,
         columns: &ColumnSet,
         entries: N::Entries,
-        level: NestingLevel,
+        level: ValueNestingLevel,
         slots: &mut [Option<N>],
     ) -> Result<(), RowEncodeError> {
         let list = columns.as_slice();
@@ -129,7 +129,7 @@ impl RowEncoder<'_> {
         kind: &ColumnKind,
         nullable: bool,
         value: N,
-        level: NestingLevel,
+        level: ValueNestingLevel,
     ) -> Result<(), RowEncodeError> {
         match (kind, value.view()) {
             (ColumnKind::Int64, JsonView::Int(value)) => push_i64(self.out, value),
@@ -162,7 +162,7 @@ impl RowEncoder<'_> {
                 }
             }
             (ColumnKind::Struct(fields), JsonView::Object(entries)) => {
-                self.columns::<N>(fields, entries, NestingLevel::Nested)?;
+                self.columns::<N>(fields, entries, ValueNestingLevel::Nested)?;
             }
             (ColumnKind::Map(values), JsonView::Object(entries)) => self.map::<N>(values, entries)?,
             (ColumnKind::List(items), JsonView::Array(list)) => {
@@ -175,7 +175,7 @@ impl RowEncoder<'_> {
                 }
                 self.out.push(b']');
             }
-            (kind, view) if level == NestingLevel::Top => self.coerced::<N>(kind, view)?,
+            (kind, view) if level == ValueNestingLevel::Top => self.coerced::<N>(kind, view)?,
             _ => return Err(Invalid),
         }
         Ok(())
@@ -186,7 +186,7 @@ impl RowEncoder<'_> {
         if self.item_bits / 8 > self.max_bytes as u64 {
             return Err(TooLarge);
         }
-        self.value(&element.kind, element.nullable, value, NestingLevel::Nested)
+        self.value(&element.kind, element.nullable, value, ValueNestingLevel::Nested)
     }
 
     /// Applies the coercions allowed for top-level columns: booleans to numbers, and 0 or 1 to booleans.

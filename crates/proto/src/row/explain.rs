@@ -10,39 +10,40 @@ use crate::json::JsonValue;
 use crate::schema::{ColumnKind, ColumnSet, OFFSET_COLUMN, Schema, TIMESTAMP_COLUMN};
 
 /// The members of a JSON row, with unique keys.
-type RowMembers = [(String, JsonValue)];
+type RowKeyValuePairs = [(String, JsonValue)];
 
 /// A value in a row that violates a schema rule.
-struct RuleViolation {
+struct SchemaViolation {
     /// Path of the value within the row, such as `book[0].price`.
     path: String,
     /// Description of the violated rule.
     reason: String,
 }
 
-impl RuleViolation {
-    fn new(reason: impl Into<String>) -> RuleViolation {
-        RuleViolation { path: String::new(), reason: reason.into() }
+impl SchemaViolation {
+    fn new(reason: impl Into<String>) -> SchemaViolation {
+        SchemaViolation { path: String::new(), reason: reason.into() }
     }
 
     /// Prepends the object key `key` to the violation's path.
-    fn in_key(mut self, key: &str) -> RuleViolation {
+    fn in_key(mut self, key: &str) -> SchemaViolation {
         let dot = if self.path.is_empty() || self.path.starts_with('[') { "" } else { "." };
         self.path = format!("{key}{dot}{}", self.path);
         self
     }
 
     /// Prepends the list index `index` to the violation's path.
-    fn at_index(self, index: usize) -> RuleViolation {
+    fn at_index(self, index: usize) -> SchemaViolation {
         self.in_key(&format!("[{index}]"))
     }
 }
 
 /// Describes the first schema violation in `rows`, naming the column. Returns `None` if all rows are valid.
 #[must_use]
-pub(crate) fn explain_invalid_rows(schema: &Schema, rows: &[impl AsRef<RowMembers>]) -> Option<String> {
-    // The three frame-level rules are checked on all rows before the per-row rules are checked on any.
-    let frame_rules: [fn(&Schema, &RowMembers) -> Option<RuleViolation>; 3] =
+pub(crate) fn explain_invalid_rows(schema: &Schema, rows: &[impl AsRef<RowKeyValuePairs>]) -> Option<String> {
+    // The protocol fixes which error is reported first: these three checks run on every row of the publish frame before
+    // any other check runs.
+    let frame_rules: [fn(&Schema, &RowKeyValuePairs) -> Option<SchemaViolation>; 3] =
         [check_binary_encoding, check_map_is_object, check_no_timestamp];
     let frame_violation = frame_rules.iter().find_map(|rule| first_violation(schema, rows, rule));
     frame_violation.or_else(|| first_violation(schema, rows, &check_row))
@@ -50,17 +51,17 @@ pub(crate) fn explain_invalid_rows(schema: &Schema, rows: &[impl AsRef<RowMember
 
 fn first_violation(
     schema: &Schema,
-    rows: &[impl AsRef<RowMembers>],
-    rule: &dyn Fn(&Schema, &RowMembers) -> Option<RuleViolation>,
+    rows: &[impl AsRef<RowKeyValuePairs>],
+    rule: &dyn Fn(&Schema, &RowKeyValuePairs) -> Option<SchemaViolation>,
 ) -> Option<String> {
     rows.iter().enumerate().find_map(|(index, row)| {
-        let RuleViolation { path, reason } = rule(schema, row.as_ref())?;
+        let SchemaViolation { path, reason } = rule(schema, row.as_ref())?;
         let prefix = if rows.len() == 1 { String::new() } else { format!("row {index}: ") };
         Some(format!("{prefix}column {path} {reason}"))
     })
 }
 
-fn get<'a>(row: &'a RowMembers, name: &str) -> Option<&'a JsonValue> {
+fn get<'a>(row: &'a RowKeyValuePairs, name: &str) -> Option<&'a JsonValue> {
     row.iter().find(|(key, _)| key == name).map(|(_, value)| value)
 }
 
@@ -69,40 +70,44 @@ fn kind<'c>(columns: &'c ColumnSet, key: &str) -> Option<&'c ColumnKind> {
     columns.find(key).map(|position| &columns.as_slice()[position].kind)
 }
 
-fn check_binary_encoding(schema: &Schema, row: &RowMembers) -> Option<RuleViolation> {
+fn check_binary_encoding(schema: &Schema, row: &RowKeyValuePairs) -> Option<SchemaViolation> {
     check_declared_values(&schema.columns, row, &|kind, value| match (kind, value) {
         (ColumnKind::Binary { encoding, .. }, JsonValue::String(text)) => {
             match encoding.decode(text, &mut Vec::new()) {
                 Some(()) => None,
-                None => Some(RuleViolation::new(format!("is not valid {}", encoding.name()))),
+                None => Some(SchemaViolation::new(format!("is not valid {}", encoding.name()))),
             }
         }
         _ => None,
     })
 }
 
-fn check_map_is_object(schema: &Schema, row: &RowMembers) -> Option<RuleViolation> {
+fn check_map_is_object(schema: &Schema, row: &RowKeyValuePairs) -> Option<SchemaViolation> {
     check_declared_values(&schema.columns, row, &|kind, value| match (kind, value) {
         (ColumnKind::Map(_), JsonValue::Object(_) | JsonValue::Null) => None,
-        (ColumnKind::Map(_), other) => Some(RuleViolation::new(format!("must be an object, found {}", other.kind()))),
+        (ColumnKind::Map(_), other) => Some(SchemaViolation::new(format!("must be an object, found {}", other.kind()))),
         _ => None,
     })
 }
 
-fn check_no_timestamp(_schema: &Schema, row: &RowMembers) -> Option<RuleViolation> {
-    get(row, TIMESTAMP_COLUMN).map(|_| RuleViolation::new("is reserved for the broker").in_key(TIMESTAMP_COLUMN))
+fn check_no_timestamp(_schema: &Schema, row: &RowKeyValuePairs) -> Option<SchemaViolation> {
+    get(row, TIMESTAMP_COLUMN).map(|_| SchemaViolation::new("is reserved for the broker").in_key(TIMESTAMP_COLUMN))
 }
 
-type ValueRule<'r> = &'r dyn Fn(&ColumnKind, &JsonValue) -> Option<RuleViolation>;
+type ValueValidationRule<'r> = &'r dyn Fn(&ColumnKind, &JsonValue) -> Option<SchemaViolation>;
 
 /// Applies `rule` recursively to every value that has a declared type, and returns the first violation.
-fn check_declared_values(columns: &ColumnSet, row: &RowMembers, rule: ValueRule<'_>) -> Option<RuleViolation> {
+fn check_declared_values(
+    columns: &ColumnSet,
+    row: &RowKeyValuePairs,
+    rule: ValueValidationRule<'_>,
+) -> Option<SchemaViolation> {
     row.iter().find_map(|(key, value)| {
         check_recursively(kind(columns, key)?, value, rule).map(|violation| violation.in_key(key))
     })
 }
 
-fn check_recursively(kind: &ColumnKind, value: &JsonValue, rule: ValueRule<'_>) -> Option<RuleViolation> {
+fn check_recursively(kind: &ColumnKind, value: &JsonValue, rule: ValueValidationRule<'_>) -> Option<SchemaViolation> {
     if let Some(violation) = rule(kind, value) {
         return Some(violation);
     }
@@ -118,20 +123,23 @@ fn check_recursively(kind: &ColumnKind, value: &JsonValue, rule: ValueRule<'_>) 
     }
 }
 
-fn check_entries(entries: &RowMembers, rule: impl Fn(&JsonValue) -> Option<RuleViolation>) -> Option<RuleViolation> {
+fn check_entries(
+    entries: &RowKeyValuePairs,
+    rule: impl Fn(&JsonValue) -> Option<SchemaViolation>,
+) -> Option<SchemaViolation> {
     entries.iter().find_map(|(key, value)| rule(value).map(|violation| violation.in_key(key)))
 }
 
-fn check_items(list: &[JsonValue], rule: impl Fn(&JsonValue) -> Option<RuleViolation>) -> Option<RuleViolation> {
+fn check_items(list: &[JsonValue], rule: impl Fn(&JsonValue) -> Option<SchemaViolation>) -> Option<SchemaViolation> {
     list.iter().enumerate().find_map(|(index, item)| rule(item).map(|violation| violation.at_index(index)))
 }
 
-fn check_row(schema: &Schema, row: &RowMembers) -> Option<RuleViolation> {
+fn check_row(schema: &Schema, row: &RowKeyValuePairs) -> Option<SchemaViolation> {
     if get(row, OFFSET_COLUMN).is_some() {
-        return Some(RuleViolation::new("is reserved for the broker").in_key(OFFSET_COLUMN));
+        return Some(SchemaViolation::new("is reserved for the broker").in_key(OFFSET_COLUMN));
     }
     if let Some((name, _)) = row.iter().find(|(name, _)| schema.find(name).is_none()) {
-        return Some(RuleViolation::new("is not declared").in_key(name));
+        return Some(SchemaViolation::new("is not declared").in_key(name));
     }
     let nested_column = |(key, value): &(String, JsonValue)| match kind(&schema.columns, key)? {
         kind if kind.is_nested() && *value != JsonValue::Null => {
@@ -144,7 +152,7 @@ fn check_row(schema: &Schema, row: &RowMembers) -> Option<RuleViolation> {
     }
     let missing = missing(&schema.columns, row);
     if !missing.is_empty() {
-        return Some(RuleViolation::new("must not be null or absent").in_key(&missing.join(", ")));
+        return Some(SchemaViolation::new("must not be null or absent").in_key(&missing.join(", ")));
     }
     row.iter().find_map(|(key, value)| match kind(&schema.columns, key)? {
         kind if kind.is_nested() => None,
@@ -153,7 +161,7 @@ fn check_row(schema: &Schema, row: &RowMembers) -> Option<RuleViolation> {
 }
 
 /// Returns the required columns that are null or absent in `row`, in declaration order.
-fn missing<'a>(columns: &'a ColumnSet, row: &RowMembers) -> Vec<&'a str> {
+fn missing<'a>(columns: &'a ColumnSet, row: &RowKeyValuePairs) -> Vec<&'a str> {
     // Fast path for wide schemas: keys are unique, so counting the required keys shows that none is missing.
     let is_required = |key: &str| columns.find(key).is_some_and(|position| !columns.as_slice()[position].nullable);
     if row.iter().filter(|(key, value)| *value != JsonValue::Null && is_required(key)).count() == columns.required_count
@@ -171,7 +179,7 @@ fn missing<'a>(columns: &'a ColumnSet, row: &RowMembers) -> Vec<&'a str> {
 }
 
 /// Checks the value of a top-level scalar column, allowing coercion between booleans and numbers.
-fn check_top_level(kind: &ColumnKind, value: &JsonValue) -> Option<RuleViolation> {
+fn check_top_level(kind: &ColumnKind, value: &JsonValue) -> Option<SchemaViolation> {
     match (kind, value) {
         (_, JsonValue::Null) => None,
         (ColumnKind::Bool, JsonValue::Int(0 | 1)) => None,
@@ -181,7 +189,7 @@ fn check_top_level(kind: &ColumnKind, value: &JsonValue) -> Option<RuleViolation
 }
 
 /// Checks the type and range of a non-null value, without coercion.
-fn check_type(kind: &ColumnKind, value: &JsonValue) -> Option<RuleViolation> {
+fn check_type(kind: &ColumnKind, value: &JsonValue) -> Option<SchemaViolation> {
     let is_valid = match (kind, value) {
         (ColumnKind::Bool, JsonValue::Bool(_)) | (ColumnKind::Int64, JsonValue::Int(_)) => true,
         (ColumnKind::Int32, JsonValue::Int(value)) => i32::try_from(*value).is_ok(),
@@ -224,7 +232,7 @@ fn check_type(kind: &ColumnKind, value: &JsonValue) -> Option<RuleViolation> {
         JsonValue::Float(_) if matches!(kind, ColumnKind::Float32) => "a number out of range",
         other => other.kind(),
     };
-    Some(RuleViolation::new(format!("must be {expected}, found {got}")))
+    Some(SchemaViolation::new(format!("must be {expected}, found {got}")))
 }
 
 fn is_number(kind: &ColumnKind) -> bool {
@@ -232,17 +240,17 @@ fn is_number(kind: &ColumnKind) -> bool {
 }
 
 /// Recursively checks a non-null value of, or within, a struct, map or list column.
-fn check_nested(kind: &ColumnKind, value: &JsonValue) -> Option<RuleViolation> {
+fn check_nested(kind: &ColumnKind, value: &JsonValue) -> Option<SchemaViolation> {
     if let Some(violation) = check_type(kind, value) {
         return Some(violation);
     }
     match (kind, value) {
         (ColumnKind::Struct(fields), JsonValue::Object(entries)) => {
             if let Some((name, _)) = entries.iter().find(|(name, _)| fields.find(name).is_none()) {
-                return Some(RuleViolation::new("is not declared").in_key(name));
+                return Some(SchemaViolation::new("is not declared").in_key(name));
             }
             if let Some(name) = missing(fields, entries).first() {
-                return Some(RuleViolation::new("must not be null or absent").in_key(name));
+                return Some(SchemaViolation::new("must not be null or absent").in_key(name));
             }
             entries.iter().find_map(|(key, value)| match value {
                 JsonValue::Null => None,
@@ -259,10 +267,10 @@ fn check_nested(kind: &ColumnKind, value: &JsonValue) -> Option<RuleViolation> {
     }
 }
 
-fn check_element(kind: &ColumnKind, nullable: bool, value: &JsonValue) -> Option<RuleViolation> {
+fn check_element(kind: &ColumnKind, nullable: bool, value: &JsonValue) -> Option<SchemaViolation> {
     match value {
         JsonValue::Null if nullable => None,
-        JsonValue::Null => Some(RuleViolation::new("must not be null")),
+        JsonValue::Null => Some(SchemaViolation::new("must not be null")),
         value => check_nested(kind, value),
     }
 }

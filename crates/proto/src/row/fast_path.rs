@@ -22,7 +22,7 @@ const FLOAT64_DIGITS: usize = 15;
 /// Integers with up to this many digits are exactly representable as `f32`.
 const FLOAT32_DIGITS: usize = 7;
 
-/// A float below 1 with more leading zeros after the decimal point is written with an exponent.
+/// Maximum zeros directly after `0.` in a float's canonical text. Smaller floats are written with an exponent.
 const FLOAT64_ZEROS: usize = 4;
 
 /// Maximum number of reformatted floats and filled-in nulls per row. Above this count the general parser is faster.
@@ -41,11 +41,11 @@ const HIGH_BITS: u64 = ONES << 7;
 ///
 /// After a method returns `None`, the frame must go to the general parser.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct CanonicalScanner<'t> {
+pub(crate) struct CanonicalJsonScanner<'t> {
     rest: &'t [u8],
 }
 
-impl<'t> CanonicalScanner<'t> {
+impl<'t> CanonicalJsonScanner<'t> {
     /// Creates a scanner at the start of `text`.
     #[must_use]
     pub(crate) fn new(text: &'t [u8]) -> Self {
@@ -91,8 +91,13 @@ impl<'t> CanonicalScanner<'t> {
     /// row.
     #[inline]
     pub(crate) fn copy_row(&mut self, schema: &Schema, out: &mut Vec<u8>, max_bytes: usize) -> Option<()> {
-        let mut row =
-            RowCopier { uncopied: self.rest, out, max_bytes, item_bits: 0, rewrites_left: MAX_REWRITTEN_VALUES };
+        let mut row = CanonicalRowCopier {
+            uncopied: self.rest,
+            out,
+            max_bytes,
+            item_bits: 0,
+            rewrites_left: MAX_REWRITTEN_VALUES,
+        };
         *self = row.object(*self, schema.columns())?;
         (row.replace(*self, *self).len() <= max_bytes).then_some(())
     }
@@ -111,7 +116,7 @@ impl<'t> CanonicalScanner<'t> {
         same.then(|| self.rest = rest)
     }
 
-    /// Returns the bytes consumed since the remaining input was `text`.
+    /// Returns the input that the scanner has consumed since an earlier point, at which its remaining input was `text`.
     #[inline]
     fn consumed_since(&self, text: &'t [u8]) -> &'t [u8] {
         &text[..text.len() - self.rest.len()]
@@ -213,8 +218,9 @@ impl<'t> CanonicalScanner<'t> {
 /// Copies a row to the output in contiguous runs, rewriting only the non-canonical parts between them.
 ///
 /// Methods take and return the scanner by value, which keeps it in registers.
-struct RowCopier<'t, 'o> {
-    /// Input from the start of the run that has not been copied yet.
+struct CanonicalRowCopier<'t, 'o> {
+    /// Input from the first byte that has not been copied to `out` yet. Copying is deferred so that unchanged spans are
+    /// copied in bulk.
     uncopied: &'t [u8],
     out: &'o mut Vec<u8>,
     /// Output size limit in bytes, applied as in the general encoder.
@@ -223,11 +229,11 @@ struct RowCopier<'t, 'o> {
     rewrites_left: u8,
 }
 
-impl<'t> RowCopier<'t, '_> {
-    /// Copies the pending run up to `from` and starts a new run at `to`. The caller appends the replacement for the
-    /// skipped input.
+impl<'t> CanonicalRowCopier<'t, '_> {
+    /// Copies the pending input up to `from` to the output and skips the input between `from` and `to`. Returns the
+    /// output buffer, to which the caller appends the replacement text.
     #[inline]
-    fn replace(&mut self, from: CanonicalScanner<'t>, to: CanonicalScanner<'t>) -> &mut Vec<u8> {
+    fn replace(&mut self, from: CanonicalJsonScanner<'t>, to: CanonicalJsonScanner<'t>) -> &mut Vec<u8> {
         self.out.extend_from_slice(from.consumed_since(self.uncopied));
         self.uncopied = to.rest;
         self.out
@@ -235,7 +241,7 @@ impl<'t> RowCopier<'t, '_> {
 
     /// Omits the next byte from the output if it is a space.
     #[inline]
-    fn drop_space(&mut self, from: CanonicalScanner<'t>) -> CanonicalScanner<'t> {
+    fn drop_space(&mut self, from: CanonicalJsonScanner<'t>) -> CanonicalJsonScanner<'t> {
         let mut text = from;
         if text.skip(b' ') {
             self.replace(from, text);
@@ -243,11 +249,12 @@ impl<'t> RowCopier<'t, '_> {
         text
     }
 
-    /// Copies an object whose members are in declaration order, filling in omitted nullable columns. An out-of-order
-    /// member fails the check for the closing brace.
+    /// Copies a JSON object whose keys are in the schema's column order, writing `null` for omitted nullable columns.
+    /// Returns `None` if a key is out of order.
     #[inline(always)]
-    fn object(&mut self, mut text: CanonicalScanner<'t>, columns: &[Column]) -> Option<CanonicalScanner<'t>> {
-        // Without this check, input starting with a comma would pass as an object whose first column is omitted.
+    fn object(&mut self, mut text: CanonicalJsonScanner<'t>, columns: &[Column]) -> Option<CanonicalJsonScanner<'t>> {
+        // Require the opening brace explicitly. Otherwise input starting with a comma would pass as an object whose
+        // first column is omitted.
         text.rest.first().filter(|first| **first == b'{')?;
         let mut separator = b'{';
         for column in columns {
@@ -265,15 +272,15 @@ impl<'t> RowCopier<'t, '_> {
         (separator == b',' && text.skip(b'}') && self.out.len() <= self.max_bytes).then_some(text)
     }
 
-    /// Matches a column's key that has extra spaces or follows omitted leading columns, and writes the canonical key
-    /// prefix.
+    /// Consumes a column's JSON key when it is not in canonical form, because of extra spaces or omitted leading
+    /// columns, and writes the canonical text instead.
     #[inline(never)]
     fn loose_key_prefix(
         &mut self,
-        from: CanonicalScanner<'t>,
+        from: CanonicalJsonScanner<'t>,
         column: &Column,
         separator: u8,
-    ) -> Option<CanonicalScanner<'t>> {
+    ) -> Option<CanonicalJsonScanner<'t>> {
         let mut text = from;
         text.token(&[separator])?;
         text.skip(b' ');
@@ -285,7 +292,7 @@ impl<'t> RowCopier<'t, '_> {
 
     /// Writes `null` for an omitted column. Fails if the column is required.
     #[inline(never)]
-    fn fill_null(&mut self, text: CanonicalScanner<'t>, column: &Column) -> Option<()> {
+    fn fill_null(&mut self, text: CanonicalJsonScanner<'t>, column: &Column) -> Option<()> {
         self.rewrites_left = self.rewrites_left.checked_sub(1).filter(|_| column.nullable)?;
         self.replace(text, text).extend_from_slice(&column.key_prefix);
         self.out.extend_from_slice(b"null");
@@ -293,7 +300,12 @@ impl<'t> RowCopier<'t, '_> {
     }
 
     #[inline(always)]
-    fn value(&mut self, from: CanonicalScanner<'t>, kind: &ColumnKind, nullable: bool) -> Option<CanonicalScanner<'t>> {
+    fn value(
+        &mut self,
+        from: CanonicalJsonScanner<'t>,
+        kind: &ColumnKind,
+        nullable: bool,
+    ) -> Option<CanonicalJsonScanner<'t>> {
         let mut text = from;
         match kind {
             _ if nullable && text.rest.first() == Some(&b'n') => text.token(b"null")?,
@@ -307,7 +319,11 @@ impl<'t> RowCopier<'t, '_> {
     }
 
     #[inline(never)]
-    fn other_value(&mut self, mut text: CanonicalScanner<'t>, kind: &ColumnKind) -> Option<CanonicalScanner<'t>> {
+    fn other_value(
+        &mut self,
+        mut text: CanonicalJsonScanner<'t>,
+        kind: &ColumnKind,
+    ) -> Option<CanonicalJsonScanner<'t>> {
         match kind {
             ColumnKind::Bool => text.token(b"true").or_else(|| text.token(b"false")).map(|()| text),
             ColumnKind::Float32 | ColumnKind::Float64 => self.float(text, matches!(kind, ColumnKind::Float32)),
@@ -320,7 +336,7 @@ impl<'t> RowCopier<'t, '_> {
     }
 
     /// Rewrites a number to the canonical form of a float column.
-    fn float(&mut self, from: CanonicalScanner<'t>, is_float32: bool) -> Option<CanonicalScanner<'t>> {
+    fn float(&mut self, from: CanonicalJsonScanner<'t>, is_float32: bool) -> Option<CanonicalJsonScanner<'t>> {
         let mut text = from;
         text.skip(b'-');
         let whole = Some(text.digits()).filter(|whole| !matches!(whole, [] | [b'0', _, ..]))?;
@@ -338,7 +354,7 @@ impl<'t> RowCopier<'t, '_> {
         Some(text)
     }
 
-    fn list(&mut self, mut text: CanonicalScanner<'t>, items: &ElementType) -> Option<CanonicalScanner<'t>> {
+    fn list(&mut self, mut text: CanonicalJsonScanner<'t>, items: &ElementType) -> Option<CanonicalJsonScanner<'t>> {
         text.token(b"[")?;
         if text.skip(b']') {
             return Some(text);

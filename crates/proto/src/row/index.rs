@@ -11,26 +11,26 @@ const LINEAR_SEARCH_LIMIT: usize = 32;
 type ByteSpan = (u32, u32);
 
 /// An object member as canonical JSON text: the quoted key and the value.
-pub(crate) type RawMember<'r> = (&'r [u8], &'r [u8]);
+pub(crate) type RawJsonKeyValue<'r> = (&'r [u8], &'r [u8]);
 
 /// Byte ranges of the top-level values in one canonical JSON row.
 ///
 /// Values are looked up by column position if the row has exactly the declared columns, and by key otherwise.
 #[derive(Debug, Default)]
-pub struct RowIndex {
+pub struct RowFieldIndex {
     values: Vec<ByteSpan>,
     /// Byte ranges of the quoted keys; empty if the row has exactly the declared columns.
     keys: Vec<ByteSpan>,
     searches: Cell<usize>,
-    /// Positions in `keys`, sorted by key text. Built lazily.
+    /// Indexes into `keys`, sorted by key text for binary search in wide rows. Built lazily.
     sorted: OnceCell<Vec<u32>>,
 }
 
-impl RowIndex {
+impl RowFieldIndex {
     /// Creates an empty row index. Reuse it across rows to avoid allocations.
     #[must_use]
     pub fn new() -> Self {
-        RowIndex::default()
+        RowFieldIndex::default()
     }
 
     /// Indexes the values of `row`, which must be canonical JSON.
@@ -72,7 +72,7 @@ impl RowIndex {
 
     /// Returns the row's keys and values, or `None` if the row was indexed by column position.
     #[inline]
-    pub(crate) fn members<'r>(&self, row: &'r [u8]) -> Option<impl Iterator<Item = RawMember<'r>>> {
+    pub(crate) fn members<'r>(&self, row: &'r [u8]) -> Option<impl Iterator<Item = RawJsonKeyValue<'r>>> {
         let spans = self.keys.iter().zip(&self.values);
         (self.keys.len() == self.values.len()).then(|| spans.map(|(key, value)| (slice(row, *key), slice(row, *value))))
     }
@@ -107,7 +107,7 @@ impl RowIndex {
 
 /// Lazily iterates over the top-level keys and values of a canonical row.
 #[inline]
-pub(crate) fn members(row: &[u8]) -> impl Iterator<Item = RawMember<'_>> {
+pub(crate) fn members(row: &[u8]) -> impl Iterator<Item = RawJsonKeyValue<'_>> {
     spans(row).map(|(key, value)| (slice(row, key), slice(row, value)))
 }
 
@@ -194,7 +194,7 @@ mod tests {
             format!("{{{}}}", members.join(","))
         };
         let filter = RowFilter::parse(&object("absent", 256, "null")).expect("a filter");
-        let (row, mut index) = (object("key", LINEAR_SEARCH_LIMIT + 1, "1"), RowIndex::new());
+        let (row, mut index) = (object("key", LINEAR_SEARCH_LIMIT + 1, "1"), RowFieldIndex::new());
         index.scan(None, row.as_bytes());
         assert!(CompiledFilter::compile(&filter, None).expect("it compiles").matches_indexed(row.as_bytes(), &index));
         assert_eq!(index.searches.get(), 0);

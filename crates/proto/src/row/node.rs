@@ -75,7 +75,7 @@ pub trait JsonNode<'a>: Copy + Sized {
 
 impl<'a> JsonNode<'a> for &'a JsonValue {
     type Items = std::slice::Iter<'a, JsonValue>;
-    type Entries = TreeEntries<'a>;
+    type Entries = JsonObjectIter<'a>;
 
     fn view(self) -> JsonView<'a, Self> {
         match self {
@@ -86,16 +86,16 @@ impl<'a> JsonNode<'a> for &'a JsonValue {
             JsonValue::Float(value) => JsonView::Float(*value),
             JsonValue::String(text) => JsonView::String(text),
             JsonValue::Array(items) => JsonView::Array(items.iter()),
-            JsonValue::Object(entries) => JsonView::Object(TreeEntries(entries.iter())),
+            JsonValue::Object(entries) => JsonView::Object(JsonObjectIter(entries.iter())),
         }
     }
 }
 
 /// Iterator over the entries of an object in the strict parser's tree.
 #[derive(Debug, Clone)]
-pub struct TreeEntries<'a>(std::slice::Iter<'a, (String, JsonValue)>);
+pub struct JsonObjectIter<'a>(std::slice::Iter<'a, (String, JsonValue)>);
 
-impl<'a> Iterator for TreeEntries<'a> {
+impl<'a> Iterator for JsonObjectIter<'a> {
     type Item = (&'a str, &'a JsonValue);
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -107,20 +107,20 @@ impl<'a> Iterator for TreeEntries<'a> {
     }
 }
 
-impl ExactSizeIterator for TreeEntries<'_> {}
+impl ExactSizeIterator for JsonObjectIter<'_> {}
 
 /// A value on a simd-json tape. Tape nodes are in document order, with each container before its contents.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct TapeNode<'a> {
-    /// The tape from this value's first node to the end.
+pub(crate) struct SimdJsonNode<'a> {
+    /// The rest of the simd-json tape (its flat array of parsed nodes), starting at this value's first node.
     rest: &'a [simd_json::Node<'a>],
 }
 
-impl<'a> TapeNode<'a> {
+impl<'a> SimdJsonNode<'a> {
     /// Returns the document's root value, or `None` if the tape is empty.
     #[must_use]
     pub(crate) fn root(tape: &'a simd_json::Tape<'a>) -> Option<Self> {
-        if tape.0.is_empty() { None } else { Some(TapeNode { rest: &tape.0 }) }
+        if tape.0.is_empty() { None } else { Some(SimdJsonNode { rest: &tape.0 }) }
     }
 
     /// Returns the number of tape nodes that the value occupies.
@@ -133,9 +133,9 @@ impl<'a> TapeNode<'a> {
     }
 }
 
-impl<'a> JsonNode<'a> for TapeNode<'a> {
-    type Items = TapeItems<'a>;
-    type Entries = TapeEntries<'a>;
+impl<'a> JsonNode<'a> for SimdJsonNode<'a> {
+    type Items = SimdJsonArrayIter<'a>;
+    type Entries = SimdJsonObjectIter<'a>;
 
     #[inline]
     fn view(self) -> JsonView<'a, Self> {
@@ -149,9 +149,11 @@ impl<'a> JsonNode<'a> for TapeNode<'a> {
             },
             simd_json::Node::Static(StaticNode::F64(value)) => JsonView::Float(value),
             simd_json::Node::String(text) => JsonView::String(text),
-            simd_json::Node::Array { len, .. } => JsonView::Array(TapeItems { rest: &self.rest[1..], remaining: len }),
+            simd_json::Node::Array { len, .. } => {
+                JsonView::Array(SimdJsonArrayIter { rest: &self.rest[1..], remaining: len })
+            }
             simd_json::Node::Object { len, .. } => {
-                JsonView::Object(TapeEntries { rest: &self.rest[1..], remaining: len })
+                JsonView::Object(SimdJsonObjectIter { rest: &self.rest[1..], remaining: len })
             }
         }
     }
@@ -159,18 +161,18 @@ impl<'a> JsonNode<'a> for TapeNode<'a> {
 
 /// Iterator over the items of an array on a simd-json tape.
 #[derive(Debug, Clone)]
-pub(crate) struct TapeItems<'a> {
+pub(crate) struct SimdJsonArrayIter<'a> {
     rest: &'a [simd_json::Node<'a>],
     remaining: usize,
 }
 
-impl<'a> Iterator for TapeItems<'a> {
-    type Item = TapeNode<'a>;
+impl<'a> Iterator for SimdJsonArrayIter<'a> {
+    type Item = SimdJsonNode<'a>;
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         self.remaining = self.remaining.checked_sub(1)?;
-        let item = TapeNode { rest: self.rest };
+        let item = SimdJsonNode { rest: self.rest };
         self.rest = &self.rest[item.node_count()..];
         Some(item)
     }
@@ -178,19 +180,19 @@ impl<'a> Iterator for TapeItems<'a> {
 
 /// Iterator over the entries of an object on a simd-json tape.
 #[derive(Debug, Clone)]
-pub(crate) struct TapeEntries<'a> {
+pub(crate) struct SimdJsonObjectIter<'a> {
     rest: &'a [simd_json::Node<'a>],
     remaining: usize,
 }
 
-impl<'a> Iterator for TapeEntries<'a> {
-    type Item = (&'a str, TapeNode<'a>);
+impl<'a> Iterator for SimdJsonObjectIter<'a> {
+    type Item = (&'a str, SimdJsonNode<'a>);
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         self.remaining = self.remaining.checked_sub(1)?;
         let simd_json::Node::String(key) = self.rest[0] else { return None };
-        let value = TapeNode { rest: &self.rest[1..] };
+        let value = SimdJsonNode { rest: &self.rest[1..] };
         self.rest = &self.rest[1 + value.node_count()..];
         Some((key, value))
     }
@@ -201,4 +203,4 @@ impl<'a> Iterator for TapeEntries<'a> {
     }
 }
 
-impl ExactSizeIterator for TapeEntries<'_> {}
+impl ExactSizeIterator for SimdJsonObjectIter<'_> {}

@@ -5,7 +5,7 @@ use proptest::strategy::ValueTree;
 
 use super::encode::{push_canonical_row, push_canonical_value};
 use super::explain::explain_invalid_rows;
-use super::fast_path::CanonicalScanner;
+use super::fast_path::CanonicalJsonScanner;
 use crate::json::JsonValue;
 use crate::schema::{BinaryEncoding, ColumnKind, ColumnSet, Schema};
 use crate::{json, strategies};
@@ -88,7 +88,7 @@ fn check(schema: &Schema, text: &str) -> Result<bool, TestCaseError> {
 /// Runs the fast path on `text`. If the row is accepted, asserts that it is valid and matches the reference, and
 /// returns the output.
 fn copied(schema: &Schema, text: &[u8]) -> Option<String> {
-    let (mut reader, mut out) = (CanonicalScanner::new(text), Vec::new());
+    let (mut reader, mut out) = (CanonicalJsonScanner::new(text), Vec::new());
     reader.copy_row(schema, &mut out, usize::MAX).filter(|()| reader.is_at_end())?;
     let lossy = String::from_utf8_lossy(text);
     let Ok(JsonValue::Object(row)) = json::parse(text) else { panic!("{lossy} is not a row") };

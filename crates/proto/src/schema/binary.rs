@@ -84,7 +84,7 @@ fn decode_with(encoding: &data_encoding::Encoding, text: &[u8], out: &mut Vec<u8
 /// Decodes pairs of hex digits. Whitespace is allowed between pairs, but not within one.
 fn decode_base16(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let start = out.len();
-    // Whitespace is rare, so try the whole text first.
+    // Whitespace in hex text is rare, so try to decode it in one call before splitting on whitespace.
     decode_with(&HEXLOWER_PERMISSIVE, text, out).or_else(|| {
         out.truncate(start);
         let mut words = text.split(|byte| matches!(byte, b' ' | b'\t'..=b'\r'));
@@ -98,7 +98,7 @@ fn decode_base64(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
     static UNPADDED: LazyLock<data_encoding::Encoding> = LazyLock::new(|| {
         let mut specification = BASE64_NOPAD.specification();
         specification.check_trailing_bits = false;
-        // panics: never, this is a valid specification with one check disabled
+        // panics: never; standard base64 with the trailing-bits check disabled is a valid specification.
         specification.encoding().expect("valid base64 specification")
     });
     let padding = text.iter().rev().take_while(|&&byte| byte == b'=').count();

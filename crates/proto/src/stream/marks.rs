@@ -17,7 +17,7 @@ pub(crate) const MAX_CACHED_PUBLISHERS: usize = 4096;
 
 /// An exactly-once publisher's mark: the sequence number and offset of its last appended row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct SequenceMark {
+pub struct PublisherSequenceMark {
     /// Sequence number of the publisher's last row; 0 if there is none.
     pub last_seq: u64,
     /// Offset of the publisher's last row; `None` while `last_seq` is 0.
@@ -43,14 +43,15 @@ pub enum DedupDecision {
 
 /// Rows appended by one frame, with consecutive sequence numbers and offsets.
 #[derive(Debug, Clone, Copy)]
-struct AppendedRange {
+struct AppendedRowRange {
     first_seq: u64,
     rows: u32,
     first_offset: i64,
 }
 
-impl AppendedRange {
-    /// Fills `prior`, whose first entry has sequence number `first_seq`, with the offsets that this range covers.
+impl AppendedRowRange {
+    /// Writes the stream offset of each row in this range into `prior`, whose entry `i` stands for sequence number
+    /// `first_seq + i`. Rows outside `prior` are ignored.
     fn fill_offsets(&self, first_seq: u64, prior: &mut [Option<i64>]) {
         let start = self.first_seq.max(first_seq);
         let end = (self.first_seq + u64::from(self.rows)).min(first_seq + prior.len() as u64);
@@ -63,25 +64,26 @@ impl AppendedRange {
 /// Cached state of one exactly-once publisher: its committed mark and any change by the open transaction.
 #[derive(Debug)]
 struct PublisherState {
-    mark: SequenceMark,
-    ranges: VecDeque<AppendedRange>,
+    mark: PublisherSequenceMark,
+    ranges: VecDeque<AppendedRowRange>,
     last_used: u64,
-    uncommitted: Option<UncommittedMark>,
+    uncommitted: Option<UncommittedPublisherMark>,
 }
 
 #[derive(Debug)]
-struct UncommittedMark {
-    mark: SequenceMark,
-    ranges: VecDeque<AppendedRange>,
+struct UncommittedPublisherMark {
+    mark: PublisherSequenceMark,
+    ranges: VecDeque<AppendedRowRange>,
 }
 
 impl PublisherState {
-    fn current(&self) -> SequenceMark {
+    fn current(&self) -> PublisherSequenceMark {
         self.uncommitted.as_ref().map_or(self.mark, |uncommitted| uncommitted.mark)
     }
 
-    /// Returns the offsets of the `skip` rows starting at `first_seq`. Only the last [`MAX_CACHED_RANGES`] ranges,
-    /// uncommitted ones included, and the mark itself are consulted.
+    /// Returns the offsets at which `skip` resent rows, starting at sequence number `first_seq`, were first stored.
+    /// Only the publisher's last row and its last [`MAX_CACHED_RANGES`] appends, uncommitted ones included, are known;
+    /// other rows yield `None`.
     fn duplicate_offsets(&self, first_seq: u64, skip: usize) -> Vec<Option<i64>> {
         let mut prior = vec![None; skip];
         let uncommitted_ranges = self.uncommitted.as_ref().map_or(0, |uncommitted| uncommitted.ranges.len());
@@ -100,7 +102,7 @@ impl PublisherState {
     }
 }
 
-fn push_range(ranges: &mut VecDeque<AppendedRange>, range: AppendedRange) {
+fn push_range(ranges: &mut VecDeque<AppendedRowRange>, range: AppendedRowRange) {
     if ranges.len() == MAX_CACHED_RANGES {
         ranges.pop_front();
     }
@@ -109,7 +111,7 @@ fn push_range(ranges: &mut VecDeque<AppendedRange>, range: AppendedRange) {
 
 /// LRU cache of the exactly-once publisher marks of one stream.
 #[derive(Debug)]
-pub struct MarkCache {
+pub struct PublisherMarkCache {
     capacity: usize,
     entries: HashMap<Arc<str>, PublisherState>,
     /// Publisher ids ordered by last use; the first entry is evicted first.
@@ -119,13 +121,13 @@ pub struct MarkCache {
     dirty: Vec<Arc<str>>,
 }
 
-impl Default for MarkCache {
+impl Default for PublisherMarkCache {
     fn default() -> Self {
         Self::with_capacity(MAX_CACHED_PUBLISHERS)
     }
 }
 
-impl MarkCache {
+impl PublisherMarkCache {
     /// Creates a cache that holds the marks of `capacity` publishers (at least one).
     #[must_use]
     pub(crate) fn with_capacity(capacity: usize) -> Self {
@@ -133,15 +135,15 @@ impl MarkCache {
     }
 
     /// Returns the committed mark of `publisher`. On a cache miss, read the mark from the journal and call
-    /// [`MarkCache::insert`].
-    pub fn committed(&mut self, publisher: &str) -> Option<SequenceMark> {
+    /// [`PublisherMarkCache::insert`].
+    pub fn committed(&mut self, publisher: &str) -> Option<PublisherSequenceMark> {
         self.touch(publisher);
         self.entries.get(publisher).map(|entry| entry.mark)
     }
 
-    /// Caches the mark of `publisher` after a miss. Pass the default mark for a publisher that the journal does not
-    /// know.
-    pub fn insert(&mut self, publisher: Arc<str>, mark: SequenceMark) {
+    /// Caches the mark (last stored sequence number and offset) of `publisher` after a cache miss. Pass the default
+    /// mark if the journal has none for this publisher.
+    pub fn insert(&mut self, publisher: Arc<str>, mark: PublisherSequenceMark) {
         debug_assert!(!self.entries.contains_key(&publisher), "publisher is already cached");
         self.clock += 1;
         self.lru.insert(self.clock, Arc::clone(&publisher));
@@ -149,8 +151,8 @@ impl MarkCache {
             publisher,
             PublisherState { mark, ranges: VecDeque::new(), last_used: self.clock, uncommitted: None },
         );
-        // Dirty entries cannot be evicted and each insert would rescan them, so defer eviction to the end of the
-        // transaction.
+        // Publishers changed by the open transaction cannot be evicted, and each insert would scan them again, so defer
+        // LRU eviction until the transaction ends.
         if self.dirty.is_empty() {
             self.evict_excess();
         }
@@ -171,10 +173,11 @@ impl MarkCache {
         Some(DedupDecision::Accept { prior: entry.duplicate_offsets(first_seq, skip) })
     }
 
-    /// Advances the publisher's uncommitted mark by `rows` rows that `run` appends at `first_offset`.
+    /// Records in the open transaction that `publisher` appended `rows` rows starting at `first_offset`, advancing its
+    /// last sequence number. `run` identifies the publishing process.
     ///
-    /// [`MarkCache::deduplicate`] must have accepted the frame in this transaction, and `rows` must exclude its
-    /// duplicates.
+    /// [`PublisherMarkCache::deduplicate`] must have accepted the frame in this transaction, and `rows` must exclude
+    /// its duplicates.
     pub fn advance(&mut self, publisher: &Arc<str>, run: u64, rows: u32, first_offset: AssignedOffset) {
         debug_assert!(rows > 0, "a frame of duplicates must not advance the mark");
         let Some(entry) = self.entries.get_mut(publisher) else {
@@ -184,11 +187,11 @@ impl MarkCache {
         let mark = entry.mark;
         let uncommitted = entry.uncommitted.get_or_insert_with(|| {
             self.dirty.push(Arc::clone(publisher));
-            UncommittedMark { mark, ranges: VecDeque::new() }
+            UncommittedPublisherMark { mark, ranges: VecDeque::new() }
         });
         let first_seq = uncommitted.mark.last_seq + 1;
-        push_range(&mut uncommitted.ranges, AppendedRange { first_seq, rows, first_offset: first_offset.get() });
-        uncommitted.mark = SequenceMark {
+        push_range(&mut uncommitted.ranges, AppendedRowRange { first_seq, rows, first_offset: first_offset.get() });
+        uncommitted.mark = PublisherSequenceMark {
             last_seq: uncommitted.mark.last_seq + u64::from(rows),
             last_offset: Some(first_offset.get() + i64::from(rows) - 1),
             run,
@@ -196,7 +199,7 @@ impl MarkCache {
     }
 
     /// Returns the marks that the open transaction has changed and must write to the journal.
-    pub fn dirty(&self) -> impl Iterator<Item = (&str, SequenceMark)> {
+    pub fn dirty(&self) -> impl Iterator<Item = (&str, PublisherSequenceMark)> {
         self.dirty.iter().filter_map(|publisher| Some((&**publisher, self.entries.get(publisher)?.current())))
     }
 

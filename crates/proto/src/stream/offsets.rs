@@ -21,7 +21,8 @@ pub struct DurableOffset(i64);
 pub struct CommitProof(());
 
 impl CommitProof {
-    /// Creates the proof. Call this only after `COMMIT` has succeeded.
+    /// Creates the token that allows a transaction's offsets to be treated as durable. Call this only after SQLite's
+    /// `COMMIT` has succeeded.
     #[inline]
     pub fn after_commit() -> Self {
         Self(())
@@ -29,7 +30,7 @@ impl CommitProof {
 }
 
 impl AssignedOffset {
-    /// Returns the raw offset, for writing it in the open transaction.
+    /// Returns the uncommitted offset as an integer, for storing its row in the open journal transaction.
     #[inline]
     #[must_use]
     pub fn get(self) -> i64 {

@@ -8,8 +8,9 @@ pub enum RequestedOffset {
     Earliest,
     /// Start at exactly this offset, which is at least 1.
     At(i64),
-    /// Start at a batch API cursor just before this offset (docs/reference/http-api.md#cursors-and-ids). Holes are
-    /// skipped, whether their offsets were never assigned or erased.
+    /// Resume an HTTP batch API read whose cursor points just before this offset
+    /// (docs/reference/http-api.md#cursors-and-ids). Offsets that hold no row, because they were never assigned or were
+    /// erased, are skipped.
     After(i64),
     /// A valid integer above `i64::MAX`, as decimal digits. Always ahead of the frontier.
     BeyondI64(String),
@@ -40,7 +41,7 @@ pub enum ReplayRefusal {
     },
     /// The replay would have more rows than `max_replay`.
     TooOld {
-        /// Start offset, with "earliest" resolved.
+        /// Requested start offset. A request for the earliest row is resolved to an actual offset.
         offset: i64,
         /// Number of rows between the start offset and the frontier.
         behind: u64,
@@ -49,7 +50,7 @@ pub enum ReplayRefusal {
     },
     /// The row at the requested offset is no longer available for replay.
     Evicted {
-        /// Start offset, with "earliest" resolved.
+        /// Requested start offset. A request for the earliest row is resolved to an actual offset.
         offset: i64,
         /// Lowest offset from which a replay is possible.
         earliest: i64,
@@ -71,7 +72,7 @@ pub enum ReplayDecision {
 }
 
 /// Offset queries on a stream's log that replay resolution needs. Only offsets below the frontier are considered.
-pub trait LogOffsets {
+pub trait LogOffsetLookup {
     /// Error returned when the log cannot be read.
     type Error;
 
@@ -101,7 +102,7 @@ pub trait LogOffsets {
 ///
 /// # Errors
 /// Any error from `log_offsets`.
-pub fn resolve_replay<F: LogOffsets>(
+pub fn resolve_replay<F: LogOffsetLookup>(
     request: &ReplayStartRequest,
     log_offsets: &mut F,
 ) -> Result<ReplayDecision, F::Error> {
@@ -114,14 +115,16 @@ pub fn resolve_replay<F: LogOffsets>(
         RequestedOffset::At(offset) | RequestedOffset::After(offset) => *offset,
         RequestedOffset::BeyondI64(digits) => return Ok(refuse_ahead(digits.clone(), frontier)),
     };
-    // A reader below the floor has missed nothing if only holes lie between its offset and the floor. That applies to
-    // an erased offset, and to a cursor, which may also cross the offsets skipped by a restore.
+    // After a schema migration, offsets below the current log's first offset (`floor`) cannot be replayed. An erased
+    // offset or an HTTP cursor is still accepted if only holes lie between it and `floor`, because the reader has then
+    // missed no row.
     let is_after = matches!(request.offset, RequestedOffset::After(_));
     if let Some(floor) = request.floor.filter(|floor| offset < *floor)
         && !((is_after || log_offsets.is_erased(offset)?)
             && log_offsets.skipped_between(offset, floor)? == floor.abs_diff(offset))
     {
-        // A cursor gets the first row that still exists, because retention may have trimmed the current log too.
+        // For an HTTP cursor, report the first row that still exists as the earliest offset, because retention may have
+        // deleted the start of the current log too.
         let earliest =
             if is_after { log_offsets.first_row_at_or_above(floor, frontier)?.unwrap_or(frontier) } else { floor };
         return Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { offset, earliest }));
@@ -135,11 +138,12 @@ pub fn resolve_replay<F: LogOffsets>(
     if let Some(max_replay) = request.max_replay.filter(|max_replay| distance > *max_replay)
         && let Some(first) = first
     {
-        // Offsets are dense apart from holes, so the row count follows from the distance.
+        // Offsets are consecutive except for holes, so the number of rows to replay is the offset distance minus the
+        // offsets in holes.
         let behind = frontier.abs_diff(first).saturating_sub(log_offsets.skipped_between(first, frontier)?);
-        // Do not refuse an erased offset as too old. The Python client can catch up from the table only if the table
-        // has the exact row it wants next, and a subscriber that was up to date at an erasure asks for the marker's
-        // offset.
+        // Exempt erased offsets from `max_replay`. A subscriber that was up to date at an erasure resumes at the
+        // erasure marker's offset. The Iceberg table has no row there, so the Python client could not fall back to
+        // reading the table.
         if behind > max_replay && !(is_at && log_offsets.is_erased(offset)?) {
             return Ok(ReplayDecision::Refuse(ReplayRefusal::TooOld { offset, behind, max_replay }));
         }
@@ -178,7 +182,7 @@ mod tests {
         skipped: Vec<(i64, i64)>,
     }
 
-    impl LogOffsets for FakeLog {
+    impl LogOffsetLookup for FakeLog {
         type Error = Infallible;
 
         fn first_row_at_or_above(&mut self, offset: i64, frontier: i64) -> Result<Option<i64>, Infallible> {

@@ -12,13 +12,13 @@ pub struct FrameBlock {
     pub ends: Vec<u32>,
     /// Offset after the last row; `None` for a live-only stream, which has no offsets.
     pub end_offset: Option<i64>,
-    /// Offsets of rows erased since the previous block, ascending. A subscriber that has not been sent those rows yet
-    /// must continue from the log.
+    /// Offsets of rows erased since the stream's previous buffer of frames was built, ascending. A subscriber that has
+    /// not been sent those rows yet must continue by reading the log.
     pub erased_offsets: Vec<i64>,
 }
 
 impl FrameBlock {
-    /// Returns the number of frames in the block.
+    /// Returns the number of WebSocket frames in the buffer.
     #[inline]
     #[must_use]
     pub fn count(&self) -> usize {

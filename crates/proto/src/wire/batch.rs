@@ -22,7 +22,8 @@ impl RowBatch {
         self.ends.push(self.body.len() as u32);
     }
 
-    /// Releases excess capacity. Queued batches are accounted by length, and a frame may be mostly whitespace.
+    /// Shrinks the row buffer if it is mostly unused, as after a publish frame that was mostly whitespace. Queue memory
+    /// limits count a batch's length, not its capacity.
     pub(crate) fn shrink_if_sparse(mut self) -> Self {
         if self.body.capacity() > 4 * self.body.len() + 256 {
             self.body.shrink_to_fit();

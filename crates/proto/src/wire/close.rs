@@ -159,54 +159,58 @@ impl CloseReason {
         match self {
             CloseReason::BadRequest { detail } => {
                 let detail: String = detail.chars().take(MAX_CLOSE_DETAIL_CHARS).collect();
-                reason_json("bad_request", &[("detail", ReasonValue::Text(&detail))])
+                reason_json("bad_request", &[("detail", CloseReasonFieldValue::Text(&detail))])
             }
             CloseReason::NoSuchStream { serves: Some(names) } => {
-                reason_json("no_such_stream", &[("serves", ReasonValue::Names(names))])
+                reason_json("no_such_stream", &[("serves", CloseReasonFieldValue::Names(names))])
             }
             CloseReason::NoSuchStream { serves: None } => reason_json("no_such_stream", &[]),
             CloseReason::CredentialsExpired => reason_json("credentials_expired", &[]),
             CloseReason::Superseded => reason_json("superseded", &[]),
             CloseReason::StreamRetired { at_us, end_offset } => reason_json(
                 "stream_retired",
-                &[("at", ReasonValue::Int(*at_us)), ("end_offset", ReasonValue::Int(*end_offset))],
+                &[("at", CloseReasonFieldValue::Int(*at_us)), ("end_offset", CloseReasonFieldValue::Int(*end_offset))],
             ),
             CloseReason::ExactlyOnceUnavailable => {
-                reason_json("exactly_once_unavailable", &[("why", ReasonValue::Text("stream"))])
+                reason_json("exactly_once_unavailable", &[("why", CloseReasonFieldValue::Text("stream"))])
             }
-            CloseReason::NotDurable => reason_json("not_replayable", &[("why", ReasonValue::Text("not_durable"))]),
+            CloseReason::NotDurable => {
+                reason_json("not_replayable", &[("why", CloseReasonFieldValue::Text("not_durable"))])
+            }
             CloseReason::Ahead { offset, end_offset } => reason_json(
                 "not_replayable",
                 &[
-                    ("why", ReasonValue::Text("ahead")),
-                    ("offset", ReasonValue::Offset(offset)),
-                    ("end_offset", ReasonValue::Int(*end_offset)),
+                    ("why", CloseReasonFieldValue::Text("ahead")),
+                    ("offset", CloseReasonFieldValue::Offset(offset)),
+                    ("end_offset", CloseReasonFieldValue::Int(*end_offset)),
                 ],
             ),
             CloseReason::TooOld { offset, behind, max_replay } => reason_json(
                 "not_replayable",
                 &[
-                    ("why", ReasonValue::Text("too_old")),
-                    ("offset", ReasonValue::Int(*offset)),
-                    ("behind", ReasonValue::Int(*behind)),
-                    ("max_replay", ReasonValue::Int(*max_replay)),
+                    ("why", CloseReasonFieldValue::Text("too_old")),
+                    ("offset", CloseReasonFieldValue::Int(*offset)),
+                    ("behind", CloseReasonFieldValue::Int(*behind)),
+                    ("max_replay", CloseReasonFieldValue::Int(*max_replay)),
                 ],
             ),
             CloseReason::Evicted { offset, earliest } => reason_json(
                 "not_replayable",
                 &[
-                    ("why", ReasonValue::Text("evicted")),
-                    ("offset", ReasonValue::Int(*offset)),
-                    ("earliest", ReasonValue::Int(*earliest)),
+                    ("why", CloseReasonFieldValue::Text("evicted")),
+                    ("offset", CloseReasonFieldValue::Int(*offset)),
+                    ("earliest", CloseReasonFieldValue::Int(*earliest)),
                 ],
             ),
-            CloseReason::TooSlow { backlog } => reason_json("too_slow", &[("backlog", ReasonValue::Size(*backlog))]),
+            CloseReason::TooSlow { backlog } => {
+                reason_json("too_slow", &[("backlog", CloseReasonFieldValue::Size(*backlog))])
+            }
             CloseReason::TooBig { size, limit, stream } => reason_json(
                 "too_big",
                 &[
-                    ("size", ReasonValue::Size(*size)),
-                    ("limit", ReasonValue::Size(*limit)),
-                    ("stream", ReasonValue::Text(stream)),
+                    ("size", CloseReasonFieldValue::Size(*size)),
+                    ("limit", CloseReasonFieldValue::Size(*limit)),
+                    ("stream", CloseReasonFieldValue::Text(stream)),
                 ],
             ),
             CloseReason::InternalError => "stream unavailable".to_owned(),
@@ -225,7 +229,7 @@ impl CloseReason {
     }
 }
 
-enum ReasonValue<'a> {
+enum CloseReasonFieldValue<'a> {
     Int(i64),
     Size(u64),
     Offset(&'a OffsetParam),
@@ -234,7 +238,7 @@ enum ReasonValue<'a> {
 }
 
 /// Encodes a close reason as a JSON object, dropping trailing members until it fits in a close frame.
-fn reason_json(error: &str, members: &[(&str, ReasonValue<'_>)]) -> String {
+fn reason_json(error: &str, members: &[(&str, CloseReasonFieldValue<'_>)]) -> String {
     let mut out = b"{\"error\":".to_vec();
     push_string(&mut out, error);
     for (key, member) in members {
@@ -253,13 +257,15 @@ fn reason_json(error: &str, members: &[(&str, ReasonValue<'_>)]) -> String {
     String::from_utf8(out).unwrap_or_default()
 }
 
-fn push_member(out: &mut Vec<u8>, member: &ReasonValue<'_>) {
+fn push_member(out: &mut Vec<u8>, member: &CloseReasonFieldValue<'_>) {
     match member {
-        ReasonValue::Int(value) | ReasonValue::Offset(OffsetParam::At(value)) => push_i64(out, *value),
-        ReasonValue::Offset(OffsetParam::BeyondI64(digits)) => out.extend_from_slice(digits.as_bytes()),
-        ReasonValue::Size(value) => out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes()),
-        ReasonValue::Text(text) => push_string(out, text),
-        ReasonValue::Names(names) => {
+        CloseReasonFieldValue::Int(value) | CloseReasonFieldValue::Offset(OffsetParam::At(value)) => {
+            push_i64(out, *value)
+        }
+        CloseReasonFieldValue::Offset(OffsetParam::BeyondI64(digits)) => out.extend_from_slice(digits.as_bytes()),
+        CloseReasonFieldValue::Size(value) => out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes()),
+        CloseReasonFieldValue::Text(text) => push_string(out, text),
+        CloseReasonFieldValue::Names(names) => {
             out.push(b'[');
             for (index, name) in names.iter().enumerate() {
                 if index > 0 {

@@ -196,7 +196,7 @@ impl Greeting {
             return Err(invalid("not a JSON object".to_owned()));
         }
         let greeting: Self = json::deserialize(frame).map_err(|error| invalid(error.to_string()))?;
-        // The publisher adds to `last_seq`, so reject values that could overflow.
+        // The client numbers its next rows from `last_seq`, so reject values large enough to overflow.
         if let Some(mark) = greeting.publisher.as_ref().filter(|mark| i64::try_from(mark.last_seq).is_err()) {
             return Err(invalid(format!("last_seq {} is out of range", mark.last_seq)));
         }

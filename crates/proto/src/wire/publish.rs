@@ -15,8 +15,8 @@ use crate::json;
 use crate::json::{JsonValue, MAX_DEPTH};
 use crate::row::encode::{RowEncodeError, push_canonical_row, push_canonical_value};
 use crate::row::explain::explain_invalid_rows;
-use crate::row::fast_path::CanonicalScanner;
-use crate::row::node::{BigInteger, JsonNode, JsonView, TapeNode, collect_members};
+use crate::row::fast_path::CanonicalJsonScanner;
+use crate::row::node::{BigInteger, JsonNode, JsonView, SimdJsonNode, collect_members};
 use crate::schema::Schema;
 
 /// A frame's canonical rows may take this many bytes plus four times the frame's size. Rows can grow because omitted
@@ -46,7 +46,8 @@ pub enum PublishMode {
 pub enum SequenceNumber {
     /// A sequence number that fits in a `u64`; at least 1.
     Small(u64),
-    /// A valid integer above `u64::MAX`, as decimal digits. Always answered with a `gap` reply.
+    /// A sequence number above `u64::MAX`, as decimal digits. It cannot be the next expected number, so the broker
+    /// always replies with a `gap` error.
     Huge(String),
 }
 
@@ -131,7 +132,7 @@ impl PublishFrameParser {
         let escape_free = memchr::memchr(b'\\', payload).is_none();
         let mut tape = std::mem::replace(&mut self.tape, Tape(Vec::new())).reset();
         let parsed = simd_json::fill_tape_padded(&mut self.input, payload.len(), &mut self.buffers, &mut tape);
-        let result = match (parsed, TapeNode::root(&tape)) {
+        let result = match (parsed, SimdJsonNode::root(&tape)) {
             (Ok(()), Some(root)) => Some(encode_or_explain(root, schema, mode, escape_free, payload.len())),
             _ => None,
         };
@@ -145,7 +146,7 @@ impl PublishFrameParser {
 
 /// Copies a frame whose rows are in or near canonical form. Returns `None` if the frame needs a parser.
 fn copy_canonical(schema: &Schema, mode: PublishMode, payload: &[u8]) -> Option<PublishFrame> {
-    let mut text = CanonicalScanner::new(payload);
+    let mut text = CanonicalJsonScanner::new(payload);
     let first_seq = match mode {
         PublishMode::Plain => None,
         PublishMode::ExactlyOnce => {
@@ -255,7 +256,8 @@ fn encode_frame<'a, N: JsonNode<'a>>(
     match rows.view() {
         JsonView::Object(entries) => encoder.push(rows, entries)?,
         JsonView::Array(items) => {
-            // Check all items first: `bad_frame` takes precedence over a schema violation in an earlier row.
+            // Check that every array item is an object before encoding any, because a `bad_frame` error takes
+            // precedence over a schema violation in an earlier row.
             let mut count = 0;
             for item in items.clone() {
                 if !matches!(item.view(), JsonView::Object(_)) {

@@ -127,7 +127,7 @@ impl PublishReply {
     #[expect(clippy::disallowed_methods, reason = "the target type contains no `serde_json::Value`")]
     pub fn parse(frame: &str) -> Result<Self, FrameDecodeError> {
         #[derive(Deserialize)]
-        struct RawReply {
+        struct PublishReplyJson {
             ok: Option<Vec<Option<u64>>>,
             #[serde(default)]
             dup: u64,
@@ -141,7 +141,7 @@ impl PublishReply {
         if !frame.starts_with('{') {
             return Err(invalid("not a JSON object".to_owned()));
         }
-        let fields: RawReply = serde_json::from_str(frame).map_err(|error| invalid(error.to_string()))?;
+        let fields: PublishReplyJson = serde_json::from_str(frame).map_err(|error| invalid(error.to_string()))?;
         let detail = |code: &str| fields.detail.clone().unwrap_or_else(|| code.to_owned());
         match (fields.error.as_deref(), fields.ok) {
             (Some("gap"), _) => match (fields.expected, fields.got.and_then(|got| got.as_u64())) {

@@ -18,11 +18,11 @@ const OVERHEAD_BYTES: usize = 56;
 /// encoder caches the previous prefix and increments its offset digits in place.
 #[derive(Debug, Default)]
 pub struct RowFramer {
-    /// The `[offset,ts,` prefix of the previous frame.
+    /// Cached `[offset,ts,` text that began the previously encoded row frame.
     prefix: Vec<u8>,
-    /// Position in `prefix` just past the offset's digits.
+    /// Position just past the offset's digits in the cached `[offset,ts,` text.
     offset_end: usize,
-    /// Offset and timestamp of the next row for which the cached prefix can be reused.
+    /// Offset and timestamp that the next row must have for the cached `[offset,ts,` text to be reused.
     expected_next: Option<(Option<i64>, i64)>,
 }
 
@@ -47,7 +47,8 @@ impl RowFramer {
         out.push(b']');
     }
 
-    /// Increments the offset digits in the cached prefix. Returns false if the result needs an additional digit.
+    /// Adds one to the decimal offset in the cached `[offset,ts,` text, in place. Returns false if the result needs an
+    /// additional digit.
     #[inline]
     fn increment_offset(&mut self) -> bool {
         for digit in self.prefix[1..self.offset_end].iter_mut().rev() {
@@ -174,7 +175,7 @@ impl<B: AsRef<str>> DecodedRow<B> {
         if !row.starts_with('{') {
             return Err(invalid("the row is not a JSON object".to_owned()));
         }
-        // The raw value borrows from the frame, so store its range instead of copying it.
+        // `row` is a slice of the frame's text, so store its byte range instead of copying it.
         let start = row.as_ptr().addr() - text.as_ptr().addr();
         let row = start..start + row.len();
         Ok(Self { offset, ts, frame, row })

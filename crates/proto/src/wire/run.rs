@@ -10,14 +10,14 @@ const AFTER_SEPARATOR: &str = " after ";
 /// Identity of one run of an exactly-once publisher, shared by all its reconnects. The default value stands for
 /// connections without the header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct PublisherRun {
-    /// Run id, the same on all connections of the run. Never 0 in a header.
+pub struct PublisherIncarnation {
+    /// Number that identifies one publishing process across its reconnects. Never 0 in a `streamcast-run` header.
     pub id: u64,
-    /// Last sequence number that the run knows to be stored; `None` on the run's first connection.
+    /// Last sequence number that the publishing process knows the broker has stored; `None` on its first connection.
     pub after: Option<u64>,
 }
 
-impl PublisherRun {
+impl PublisherIncarnation {
     /// Parses the header value, `ID` or `ID after SEQ`. Returns `None` if it is malformed.
     #[must_use]
     pub fn parse(value: &[u8]) -> Option<Self> {

@@ -62,7 +62,7 @@ pub struct RequestTarget {
 /// authorization still needs.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{detail}")]
-pub struct InvalidTarget {
+pub struct InvalidRequestTarget {
     /// Human-readable description of the problem.
     pub detail: String,
     /// Percent-decoded stream name.
@@ -74,9 +74,9 @@ pub struct InvalidTarget {
 /// Parses the raw request target of a WebSocket upgrade request.
 ///
 /// # Errors
-/// [`InvalidTarget`] for the first invalid query parameter (docs/reference/protocol.md#urls-and-parameters). The stream
+/// [`InvalidRequestTarget`] for the first invalid query parameter (docs/reference/protocol.md#urls-and-parameters). The stream
 /// name is not checked.
-pub fn parse_target(raw_target: &[u8]) -> Result<RequestTarget, InvalidTarget> {
+pub fn parse_target(raw_target: &[u8]) -> Result<RequestTarget, InvalidRequestTarget> {
     let (path, query) = match memchr::memchr(b'?', raw_target) {
         Some(at) => (&raw_target[..at], &raw_target[at + 1..]),
         None => (raw_target, &b""[..]),
@@ -89,7 +89,7 @@ pub fn parse_target(raw_target: &[u8]) -> Result<RequestTarget, InvalidTarget> {
         Ok((offset, filter, conflate)) => {
             Ok(RequestTarget { name, offset, filter, conflate, publish, publisher: parameters.publisher })
         }
-        Err(detail) => Err(InvalidTarget { detail, name, publish }),
+        Err(detail) => Err(InvalidRequestTarget { detail, name, publish }),
     }
 }
 

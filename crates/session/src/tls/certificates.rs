@@ -92,7 +92,7 @@ fn config(files: &TlsFiles, allow_ktls: bool) -> Result<Arc<ServerConfig>, TlsCo
             let text = read_pem_file(path)?;
             let in_file = |problem: PemFileError| problem.at(path);
             add_trust_anchors(&mut roots, &parse_certificates(&text).map_err(in_file)?).map_err(in_file)?;
-            // Each name has a two-byte length prefix.
+            // In a TLS certificate request, each CA name has a two-byte length prefix.
             let names_bytes: usize = roots.subjects().iter().map(|name| name.as_ref().len() + 2).sum();
             let mut verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
                 .with_crls(parse_crls(&text).map_err(in_file)?)
@@ -131,7 +131,8 @@ fn check_chain(path: &Path, chain: &[CertificateDer<'_>], provider: &CryptoProvi
 
 fn validity_problem(leaf: &CertificateDer<'_>, now: UnixTime, provider: &CryptoProvider) -> Option<&'static str> {
     let (leaf, algorithms) = (ParsedCertificate::try_from(leaf).ok()?, provider.signature_verification_algorithms.all);
-    // Verification checks the validity period before the issuer, so an empty root store suffices.
+    // rustls checks a certificate's validity period before its issuer, so an empty root store suffices to detect
+    // expiry.
     match verify_server_cert_signed_by_trust_anchor(&leaf, &RootCertStore::empty(), &[], now, algorithms) {
         Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) => Some("has expired"),
         Err(rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext { .. })) => Some("is not valid yet"),

@@ -19,7 +19,7 @@ use super::record_layer::RustlsRecordLayer;
 /// AES-GCM usage limit per key in 16-byte blocks, counting one extra per record: the 2^24.5 full records of RFC 8446
 /// section 5.5, rounded down. kTLS cannot rekey before Linux 6.14, so the connection is closed at the limit.
 const AES_BLOCKS: u64 = 1 << 34;
-/// Blocks charged for one full-size record.
+/// Number of 16-byte AES blocks that one full-size TLS record counts against the key usage limit.
 const RECORD_BLOCKS: u64 = 16 * 1024 / 16 + 1;
 
 const CIPHERS: [(u16, usize); 3] =

@@ -16,7 +16,8 @@ const RECORD_BYTES: usize = 16 * 1024;
 const MAX_EMPTY_RECORDS: u32 = 64;
 const EMPTY_RECORD_WINDOW: Duration = Duration::from_secs(1);
 
-/// One part in this many of the key usage limit is reserved for records sent before the upgrade and while closing.
+/// The fraction 1/N of a TLS key's usage limit is reserved for records sent before the WebSocket upgrade and while
+/// closing.
 const KEY_USAGE_MARGIN_DIVISOR: u64 = 16;
 
 /// The rustls session of one connection, used by its shard to encrypt and decrypt.

@@ -40,7 +40,7 @@ pub fn create_dir_durable(path: &Path) -> io::Result<()> {
     create_dir_durable_below(None, path)
 }
 
-/// Like [`create_dir_durable`], but never creates `required` or its ancestors.
+/// Like [`create_dir_durable`], but creates only directories below `required`, which must already exist.
 ///
 /// # Errors
 /// If `required` is missing, or a directory cannot be created or synced.
@@ -53,7 +53,7 @@ pub fn create_dir_durable_below(required: Option<&Path>, path: &Path) -> io::Res
         let was_created = created.is_ok();
         match created {
             Ok(()) => chown_to_parent_owner(directory),
-            // Created concurrently by another thread or process.
+            // Another thread or process created the directory concurrently.
             Err(error) if error.kind() == ErrorKind::AlreadyExists && directory.is_dir() => {}
             Err(error) if error.kind() == ErrorKind::AlreadyExists && directory.is_symlink() => {
                 let message = format!("{} is a dangling symlink; its volume may not be mounted", directory.display());
@@ -63,8 +63,8 @@ pub fn create_dir_durable_below(required: Option<&Path>, path: &Path) -> io::Res
         }
         let parent = directory.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         sync_directory(parent).inspect_err(|error| {
-            // Remove the new directory, or a retry would assume that it is durable. Keep it if the sync can never
-            // succeed.
+            // The parent's fsync failed, so remove the new directory; otherwise a retry would find it and assume that
+            // it is durable. Keep it if the fsync can never succeed.
             let permanent = [ErrorKind::PermissionDenied, ErrorKind::InvalidInput, ErrorKind::Unsupported];
             if was_created && !permanent.contains(&error.kind()) {
                 let _ = fs::remove_dir(directory);

@@ -76,8 +76,8 @@ pub(crate) fn array(array: &ArrayRef, field: &Field) -> Result<ArrayRef, String>
             | DataType::LargeListView(inner),
             DataType::List(_),
         ) => {
-            // Cast to an intermediate list type. The exact target type would return early and keep the items hidden
-            // under null lists.
+            // First cast to a list type that differs from the column's. An array of exactly the column's type would be
+            // returned unchanged, including any items stored under null lists.
             let any = Field::new("", inner.data_type().clone(), true);
             self::array(&cast(array, &DataType::List(any.into())).map_err(column_error)?, field)
         }
@@ -189,7 +189,8 @@ fn format_timestamps(array: &ArrayRef, unit: TimeUnit, zone: Option<&str>) -> Re
     let formats = FormatOptions::new().with_timestamp_format(Some(&plain)).with_timestamp_tz_format(Some(&zoned));
     let options = CastOptions { safe: false, format_options: formats };
     if is_utc {
-        // Relabel as +00:00: this Arrow build has no time zone database, and the instants stay the same.
+        // Relabel the timestamps' time zone as +00:00, because this Arrow build has no time zone database. The instants
+        // stay the same.
         let utc = DataType::Timestamp(unit, Some("+00:00".into()));
         let array = make_array(array.to_data().into_builder().data_type(utc).build()?);
         return cast_with_options(&array, &DataType::Utf8, &options);

@@ -74,7 +74,7 @@ impl TableLayout {
         let fields = assign_field_ids(&fields.into_iter().map(Arc::new).collect(), &mut last_id);
         let arrow = Arc::new(arrow::datatypes::Schema::new(fields));
         let layout = Self { schema: Arc::new(schema.clone()), arrow };
-        // Reject schemas that Iceberg cannot represent now, rather than at the first seal.
+        // Reject a schema that Iceberg cannot represent now, rather than when its first Parquet file is written.
         layout.iceberg_schema()?;
         Ok(layout)
     }
@@ -196,8 +196,8 @@ fn name_with_nul(kind: &ColumnKind) -> Option<&str> {
     }
 }
 
-/// Returns the index of the field `name`. Tries `expected` first, which avoids a linear search in wide files that we
-/// wrote.
+/// Returns the index of the field `name`. Tries the index `expected` first, which avoids a linear search when a file's
+/// columns are in the table's order.
 pub(crate) fn find_field(fields: &Fields, name: &str, expected: usize) -> Option<usize> {
     if fields.get(expected).is_some_and(|field| field.name() == name) {
         return Some(expected);
@@ -240,7 +240,8 @@ fn data_type(kind: &ColumnKind) -> DataType {
         ColumnKind::String => DataType::Utf8,
         // Parquet has no zero-width fixed type, so such a column is stored as variable-length binary.
         ColumnKind::Binary { width_bytes: None | Some(0), .. } => DataType::Binary,
-        // Schema validation limits widths to the `i32` range.
+        // The cast cannot overflow: schema validation limits the width of a fixed-size binary column to the `i32`
+        // range.
         ColumnKind::Binary { width_bytes: Some(width), .. } => DataType::FixedSizeBinary(*width as i32),
         ColumnKind::Struct(fields) => DataType::Struct(fields.as_slice().iter().map(plain_field).collect()),
         ColumnKind::Map(values) => {

@@ -43,7 +43,7 @@ pub fn merge_files(
             return Err(ParquetCodecError::file(pair[1].0.name(), reason));
         }
     }
-    let mut outputs = MergeOutputs {
+    let mut outputs = CompactionOutputFiles {
         layout,
         directory,
         target_bytes,
@@ -64,7 +64,7 @@ pub fn merge_files(
 fn copy_rows(
     input: &ParquetSource,
     layout: &TableLayout,
-    outputs: &mut MergeOutputs<'_>,
+    outputs: &mut CompactionOutputFiles<'_>,
 ) -> Result<(), ParquetCodecError> {
     for_each_batch(input, layout, |rows| {
         for rows in split_for_row_groups(&rows, outputs.options) {
@@ -113,7 +113,7 @@ pub(crate) fn split_for_row_groups(
 }
 
 /// Output files of a merge; starts a new file when the current one nears the target size.
-struct MergeOutputs<'a> {
+struct CompactionOutputFiles<'a> {
     layout: &'a TableLayout,
     directory: &'a Path,
     target_bytes: u64,
@@ -124,7 +124,7 @@ struct MergeOutputs<'a> {
     finished: Vec<StagedFile>,
 }
 
-impl MergeOutputs<'_> {
+impl CompactionOutputFiles<'_> {
     fn write(&mut self, rows: RecordBatch) -> Result<(), ParquetCodecError> {
         let writer = match &mut self.writer {
             Some(writer) => writer,

@@ -1,7 +1,7 @@
 //! Parquet codec: converts the journal's canonical JSON rows to Parquet files and back, byte for byte.
 //!
 //! The codec is synchronous and uses bounded memory. A [`TableLayout`] defines the columns of a log's files,
-//! [`SealWriter`] writes rows in that layout, and [`ParquetRowReader`] reads them back, also from files of other
+//! [`JsonToParquetWriter`] writes rows in that layout, and [`ParquetRowReader`] reads them back, also from files of other
 //! writers.
 
 pub(crate) mod bands;
@@ -31,5 +31,5 @@ pub use rewrite::{RewrittenFile, rewrite_without_rows};
 pub use stats::log_stats::{LogColumnStats, LogStatistics, StatisticValue, log_statistics};
 pub use stats::manifest::{read_manifest_parquet, write_manifest_parquet};
 pub use writer::file_writer::{FileNameFormat, ParquetWriteOptions, TEMP_FILE_SUFFIX};
-pub use writer::seal::SealWriter;
+pub use writer::seal::JsonToParquetWriter;
 pub use writer::staged_file::StagedFile;

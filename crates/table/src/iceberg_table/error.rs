@@ -1,6 +1,6 @@
 //! Errors of Iceberg table operations.
 
-use crate::owner::StreamOwner;
+use crate::owner::OwnerFencingToken;
 use crate::store::StoreError;
 
 /// An error while reading or changing an Iceberg table.
@@ -21,9 +21,9 @@ pub enum TableError {
         help("Write the name of the newest metadata version, as given in the message, into version-hint.text.")
     )]
     VersionHintMissing {
-        /// URI of the missing hint file.
+        /// URI of the missing `version-hint.text`.
         hint: String,
-        /// Name of the newest metadata version, which the hint should contain.
+        /// File name stem of the newest Iceberg metadata version, which `version-hint.text` should contain.
         stem: String,
     },
     /// A metadata file, manifest or manifest entry is missing, unparsable or inconsistent.
@@ -45,7 +45,7 @@ pub enum TableError {
         )
     )]
     CorruptVersionHint {
-        /// URI of the hint file.
+        /// URI of the table's `version-hint.text`.
         uri: String,
         /// Description of the corruption.
         reason: String,
@@ -79,7 +79,8 @@ pub enum TableError {
         /// URI at which the table was expected.
         location: String,
     },
-    /// The stored table no longer descends from the version that this handle has read.
+    /// The Iceberg table in storage no longer descends from the metadata version last read, for example after an
+    /// external rollback.
     #[error("table {location} was rolled back, replaced or changed by another program")]
     #[diagnostic(
         code(table_diverged),
@@ -95,7 +96,7 @@ pub enum TableError {
     InvalidSpec {
         /// URI of the table.
         location: String,
-        /// The violated rule.
+        /// Explanation of why the table specification is invalid.
         reason: String,
     },
     /// A data file in a commit conflicts with the table's offsets or schema. Nothing was committed.
@@ -140,8 +141,8 @@ pub enum TableError {
     OwnerMismatch {
         /// URI of the table.
         location: String,
-        /// The table's current owner.
-        owner: Box<StreamOwner>,
+        /// Fencing token recorded in the table, which identifies the data root that may write to it.
+        owner: Box<OwnerFencingToken>,
     },
     /// A broker with a higher writer epoch has committed to the table.
     #[error("table {location} was written by a newer broker (writer epoch {found}, ours {ours})")]

@@ -57,12 +57,13 @@ pub(crate) struct SnapshotFileIndex {
 
 /// The position of a file to be appended relative to the table's existing files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AppendCheck {
-    /// The file starts at or after the table's end offset.
+pub(crate) enum AppendOverlapCheck {
+    /// The data file's offsets all come after those already in the table, so it can be appended.
     After,
     /// All of the file's rows are already in the table.
     Covered,
-    /// The file partly overlaps the table, falls into a gap, or cannot be shown to be a duplicate.
+    /// The data file's offsets partly overlap the table's, fall into a gap between its files, or cannot be shown to
+    /// duplicate committed rows.
     Conflict(&'static str),
 }
 
@@ -86,38 +87,39 @@ impl SnapshotFileIndex {
         first..last.max(first)
     }
 
-    pub(crate) fn check_append(&self, file: &DataFile) -> AppendCheck {
+    pub(crate) fn check_append(&self, file: &DataFile) -> AppendOverlapCheck {
         let (start, end) = (file.start, file.end);
         if self.extent().is_none_or(|(_, last)| start >= last) {
-            return AppendCheck::After;
+            return AppendOverlapCheck::After;
         }
         let overlapped = &self.files[self.overlapping(&(start..end))];
         let (Some(first), Some(last)) = (overlapped.first(), overlapped.last()) else {
-            return AppendCheck::Conflict("the file precedes committed files but is not covered by any");
+            return AppendOverlapCheck::Conflict("the file precedes committed files but is not covered by any");
         };
         if overlapped.iter().any(|existing| *existing.uri == file.uri) {
-            return AppendCheck::Covered;
+            return AppendOverlapCheck::Covered;
         }
         let gapless = overlapped.windows(2).all(|pair| pair[0].end == pair[1].start);
         if first.start > start || end > last.end || !gapless {
-            return AppendCheck::Conflict("the file partly overlaps committed files");
+            return AppendOverlapCheck::Conflict("the file partly overlaps committed files");
         }
         let timestamps = (first.ts_us.0, overlapped.iter().map(|existing| existing.ts_us.1).max().unwrap_or(i64::MAX));
         if file.ts_us.0 < timestamps.0 || file.ts_us.1 > timestamps.1 {
-            return AppendCheck::Conflict("the offsets are already committed with different timestamps");
+            return AppendOverlapCheck::Conflict("the offsets are already committed with different timestamps");
         }
-        // The existing files may have no more offset gaps than this file; extra gaps could be exactly this file's rows.
+        // A data file only counts as already committed if the overlapping committed files lack no more offsets than it
+        // does. Any further missing offsets could be exactly its rows.
         let gap_count = |start: i64, end: i64, rows| end.abs_diff(start).saturating_sub(rows);
         let existing = gap_count(first.start, last.end, overlapped.iter().map(|existing| existing.rows).sum());
         if existing > gap_count(start, end, file.rows) {
-            return AppendCheck::Conflict(
+            return AppendOverlapCheck::Conflict(
                 "the committed files for these offsets have gaps that may be this file's rows",
             );
         }
-        AppendCheck::Covered
+        AppendOverlapCheck::Covered
     }
 
-    /// Replaces the files that overlap `range` with `files`.
+    /// Replaces the indexed data files that overlap the offsets in `range` with `files`.
     pub(crate) fn splice(&mut self, range: &Range<i64>, files: impl IntoIterator<Item = LiveFile>) {
         let positions = self.overlapping(range);
         self.files.splice(positions, files);
@@ -163,12 +165,12 @@ mod tests {
         let mut index = index(&[(1, 1000)]);
         // Simulates another writer that compacted its rows with rows at much higher offsets.
         index.files[0].rows = 110;
-        assert!(matches!(index.check_append(&file(101, 121, 20)), AppendCheck::Conflict(_)));
+        assert!(matches!(index.check_append(&file(101, 121, 20)), AppendOverlapCheck::Conflict(_)));
         let same = DataFile { uri: index.files[0].uri.to_string(), ..file(1, 1000, 110) };
-        assert_eq!(index.check_append(&same), AppendCheck::Covered);
+        assert_eq!(index.check_append(&same), AppendOverlapCheck::Covered);
         // A file with the same number of offset gaps counts as covered.
-        assert_eq!(index.check_append(&file(1, 1000, 110)), AppendCheck::Covered);
-        assert!(matches!(index.check_append(&file(1, 1000, 111)), AppendCheck::Conflict(_)));
+        assert_eq!(index.check_append(&file(1, 1000, 110)), AppendOverlapCheck::Covered);
+        assert!(matches!(index.check_append(&file(1, 1000, 111)), AppendOverlapCheck::Conflict(_)));
     }
 
     #[test]
@@ -178,14 +180,14 @@ mod tests {
         for (start, end, fits) in
             [(40, 50, true), (45, 50, true), (1, 10, true), (5, 15, true), (1, 20, true), (30, 31, true)]
         {
-            assert!(!matches!(fit(start, end), AppendCheck::Conflict(_)), "{start} {end} {fits}");
+            assert!(!matches!(fit(start, end), AppendOverlapCheck::Conflict(_)), "{start} {end} {fits}");
         }
-        assert_eq!(fit(40, 41), AppendCheck::After);
-        assert_eq!(fit(3, 4), AppendCheck::Covered);
+        assert_eq!(fit(40, 41), AppendOverlapCheck::After);
+        assert_eq!(fit(3, 4), AppendOverlapCheck::Covered);
         for (start, end) in [(0, 1), (0, 5), (15, 25), (20, 30), (22, 23), (15, 35), (35, 45)] {
-            assert!(matches!(fit(start, end), AppendCheck::Conflict(_)), "{start} {end}");
+            assert!(matches!(fit(start, end), AppendOverlapCheck::Conflict(_)), "{start} {end}");
         }
-        assert_eq!(super::SnapshotFileIndex::default().check_append(&file(7, 9, 2)), AppendCheck::After);
+        assert_eq!(super::SnapshotFileIndex::default().check_append(&file(7, 9, 2)), AppendOverlapCheck::After);
     }
 
     #[test]
@@ -194,7 +196,7 @@ mod tests {
         (index.files[0].ts_us, index.files[1].ts_us) = ((100, 200), (200, 300));
         for (ts_us, covered) in [((100, 300), true), ((150, 250), true), ((150, 301), false), ((99, 200), false)] {
             let fit = index.check_append(&DataFile { ts_us, ..file(1, 20, 19) });
-            assert_eq!(fit == AppendCheck::Covered, covered, "{ts_us:?} {fit:?}");
+            assert_eq!(fit == AppendOverlapCheck::Covered, covered, "{ts_us:?} {fit:?}");
         }
     }
 

@@ -36,7 +36,7 @@ pub struct IcebergTable {
 }
 
 impl IcebergTable {
-    /// Creates a handle at `version`, assuming that the version hint names it.
+    /// Creates a table handle at the metadata version `version`, assuming that `version-hint.text` names that version.
     pub(crate) fn at_version(store: &ObjectStoreClient, location: &str, version: MetadataVersion) -> Self {
         let (store, location) = (store.clone(), location.to_owned());
         Self {
@@ -98,7 +98,8 @@ impl IcebergTable {
         let table = self.metadata().uuid();
         let known = paths::version_number(&self.version.stem);
         let mut later = version::follow_chain(&self.store, &self.location, table, &self.version.stem).await?;
-        // The hint names a version outside this handle's chain, or another table, and is not just known to be stale.
+        // Reload the table from `version-hint.text` if that file unexpectedly names a different metadata version, as
+        // after an external commit, a rollback or a replacement of the table.
         if later.is_none()
             && hinted != self.version.stem
             && (paths::version_number(&hinted) > known || !self.hint_is_stale)
@@ -106,8 +107,8 @@ impl IcebergTable {
             let found = version::find_current(&self.store, &self.location).await?.ok_or_else(missing)?;
             let number = paths::version_number(&found.version.stem);
             let is_rolled_back = number < known || (number > known && self.may_lack_rows(&found.version.metadata));
-            // A replacement table may belong to another stream. After a rollback the cached index is invalid, and only
-            // reopening checks for lost rows.
+            // Fail if the table was replaced or rolled back. A replacement may belong to another stream; after a
+            // rollback the cached file list is invalid, and only reopening the table checks for lost rows.
             if found.version.metadata.uuid() != table || is_rolled_back {
                 return Err(TableError::Diverged { location: self.location.clone() });
             }
@@ -122,8 +123,8 @@ impl IcebergTable {
         Ok(true)
     }
 
-    /// Whether `later` may have lost rows: it was rolled back, or its current snapshot is new and comes from another
-    /// program.
+    /// Whether the table may have lost rows in the metadata version `later`: it was rolled back, or its current
+    /// snapshot is new and comes from another program.
     fn may_lack_rows(&self, later: &TableMetadata) -> bool {
         let state = |metadata: &TableMetadata| metadata.current_snapshot().map(|it| it.sequence_number());
         let (known_sequence, later_sequence) = (state(self.metadata()), state(later));
@@ -146,8 +147,8 @@ impl IcebergTable {
         true
     }
 
-    /// Checks that a new reader could load the current metadata version and manifest list. Keep the handle if this
-    /// fails: its next snapshot rewrites both.
+    /// Checks that a new reader could load the table's current metadata file and manifest list. If not, keep using the
+    /// open table: its next snapshot commit writes new versions of both.
     ///
     /// # Errors
     /// If either file is missing or corrupt, or the store fails.
@@ -169,13 +170,14 @@ impl IcebergTable {
         self.repair_locked().await
     }
 
-    /// Whether the version hint was stale when last read. See [`IcebergTable::repair`].
+    /// Whether `version-hint.text` lagged behind the latest metadata version when last read. See
+    /// [`IcebergTable::repair`].
     #[must_use]
     pub fn is_hint_stale(&self) -> bool {
         self.hint_is_stale
     }
 
-    /// [`IcebergTable::repair`] for callers that already hold the table lock.
+    /// Updates a stale `version-hint.text` like [`IcebergTable::repair`], for callers that already hold the table lock.
     pub(crate) async fn repair_locked(&mut self) -> Result<bool, TableError> {
         self.refresh().await?;
         if !self.hint_is_stale {

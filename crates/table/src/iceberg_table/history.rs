@@ -17,19 +17,19 @@ const MAX_CLOCK_SKEW_MS: i64 = 60_000;
 
 /// The metadata versions superseded before a cutoff time, and their snapshots.
 #[derive(Debug, Default)]
-pub(crate) struct ExpiredHistory {
-    /// URIs of the expired versions that still exist, oldest first.
+pub(crate) struct ExpiredMetadataVersions {
+    /// URIs of the expired Iceberg metadata files that still exist, oldest first.
     pub versions: Vec<String>,
-    /// The snapshots that those versions list, starting at the oldest version's current snapshot.
+    /// Snapshots listed in the expired metadata versions, starting at the current snapshot of the oldest one.
     pub snapshots: Vec<SnapshotRef>,
-    /// Whether any of the expired versions is corrupt.
+    /// Whether any of the expired Iceberg metadata files is corrupt.
     pub has_corrupt: bool,
 }
 
 impl IcebergTable {
     /// Collects the metadata versions superseded before `cutoff_ms`, with their snapshots.
-    pub(crate) async fn expired_history(&self, cutoff_ms: i64) -> Result<ExpiredHistory, TableError> {
-        let mut history = ExpiredHistory::default();
+    pub(crate) async fn expired_history(&self, cutoff_ms: i64) -> Result<ExpiredMetadataVersions, TableError> {
+        let mut history = ExpiredMetadataVersions::default();
         let Some((mut older, after)) = self.newest_versions_before(cutoff_ms).await? else { return Ok(history) };
         let mut by_id: BTreeMap<_, _> = after.into_iter().map(|snapshot| (snapshot.snapshot_id(), snapshot)).collect();
         let mut oldest = i64::MAX;
@@ -37,8 +37,8 @@ impl IcebergTable {
             let metadata = match self.read_old_version(&next).await {
                 Ok(Some(metadata)) => metadata,
                 Ok(None) => break,
-                // Skip a corrupt version, which would otherwise block expiry forever. Later versions also list its
-                // predecessors.
+                // Skip a corrupt metadata file, which would otherwise block snapshot expiry forever. Its predecessors
+                // are still found through the metadata logs of later versions.
                 Err(TableError::Corrupt { uri, reason }) => {
                     tracing::warn!(uri, reason, "skipping a corrupt expired metadata version");
                     history.versions.push(next);
@@ -54,13 +54,13 @@ impl IcebergTable {
             history.versions.push(next);
         }
         history.versions.reverse();
-        // Ignore older snapshots, which were already expired along with their own versions.
+        // Ignore snapshots older than the oldest remaining metadata version; an earlier run has already expired them.
         history.snapshots = sort_snapshots(by_id.values().filter(|snapshot| snapshot.sequence_number() >= oldest));
         Ok(history)
     }
 
-    /// Translates a wall-clock cutoff to the table's commit times. They differ only if a clock once ran ahead and left
-    /// the table dated in the future; the store's modification times are used then.
+    /// Converts a wall-clock expiry cutoff to one comparable with the table's commit timestamps. The two differ only if
+    /// a fast clock dated commits in the future; the metadata files' modification times then decide.
     pub(crate) async fn cutoff_in_table_time(&self, cutoff_ms: i64, now_ms: i64) -> Result<i64, TableError> {
         if self.metadata().last_updated_ms() <= now_ms {
             return Ok(cutoff_ms);
@@ -69,7 +69,8 @@ impl IcebergTable {
             version::highest_stem(&self.store, &self.location, |object| object.modified_ms < cutoff_ms).await?;
         let Some(stem) = newest else { return Ok(cutoff_ms) };
         let found = self.read_old_version(&paths::metadata(&self.location, &stem)).await?;
-        // Add 1 ms, so that whatever this version superseded also counts as expired.
+        // Put the expiry cutoff 1 ms after the metadata version's commit time, so that everything it superseded counts
+        // as expired.
         Ok(found.map_or(cutoff_ms, |version| version.last_updated_ms().saturating_add(1).max(cutoff_ms)))
     }
 
@@ -86,8 +87,8 @@ impl IcebergTable {
         Ok(self.store.head(&self.metadata_uri()).await?.is_some_and(|version| version.modified_ms > limit_ms))
     }
 
-    /// Returns the URIs of the newest versions superseded before `cutoff_ms`, oldest first, and the snapshots of the
-    /// version that follows them.
+    /// Returns the URIs of the most recent metadata versions superseded before `cutoff_ms`, oldest first, and the
+    /// snapshots of the first version after them.
     async fn newest_versions_before(
         &self,
         cutoff_ms: i64,
@@ -95,8 +96,8 @@ impl IcebergTable {
         let mut page = self.metadata().clone();
         loop {
             let log = page.metadata_log();
-            // Each metadata log entry is superseded at the time of the next entry; the last at the time of the page
-            // itself.
+            // A metadata version is superseded at the timestamp of the next metadata log entry, or for the last entry,
+            // at that of the version that contains the log.
             let until = log.iter().skip(1).map(|entry| entry.timestamp_ms).chain([page.last_updated_ms()]);
             if let Some(at) = until.enumerate().filter(|(_, until_ms)| *until_ms < cutoff_ms).map(|(at, _)| at).last() {
                 let after = match log.get(at + 1) {
@@ -123,7 +124,8 @@ impl IcebergTable {
         Ok(pages)
     }
 
-    /// Reads the oldest version in `page`'s metadata log, if it still exists.
+    /// Steps back through the table's history: reads the oldest version in the metadata log of `page`, if it still
+    /// exists.
     async fn previous_page(&self, page: &TableMetadata) -> Result<Option<TableMetadata>, TableError> {
         let Some(first) = page.metadata_log().first() else { return Ok(None) };
         let Some(earlier) = self.read_old_version(&first.metadata_file).await? else { return Ok(None) };
@@ -140,7 +142,8 @@ impl IcebergTable {
             return Ok(None);
         }
         let Some(bytes) = self.store.get(uri).await? else { return Ok(None) };
-        // Do not check for unsupported features: another program may have used one and reverted it since.
+        // Do not check an old metadata version for unsupported Iceberg features: another program may have used one and
+        // reverted it since.
         let metadata = version::parse(uri, bytes).await?;
         Ok(Some(metadata).filter(|metadata| metadata.uuid() == self.metadata().uuid()))
     }

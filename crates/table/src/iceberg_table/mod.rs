@@ -15,10 +15,10 @@ pub(crate) mod write;
 
 pub use error::TableError;
 pub use gc::delete::{TableDeletionStats, delete_stray_data_files, delete_table, finish_table_deletion};
-pub use gc::expire::{ExpiryOptions, ExpiryResult};
+pub use gc::expire::{SnapshotExpiryOptions, SnapshotExpiryResult};
 pub use gc::orphans::{OrphanScanOptions, OrphanScanResult};
 pub use handle::IcebergTable;
-pub use properties::RetirementMarker;
+pub use properties::LogRetirementMarker;
 pub use spec::TableSpec;
 pub use write::commit::{CommitOptions, TableCommitResult};
 

@@ -6,7 +6,7 @@
 use super::error::TableError;
 use super::format::{paths, version};
 use super::handle::IcebergTable;
-use crate::owner::StreamOwner;
+use crate::owner::OwnerFencingToken;
 use crate::store::{ObjectStoreClient, StoreError};
 
 /// Tolerance for modification times: listings have millisecond precision, HEAD responses whole seconds.
@@ -21,8 +21,8 @@ impl IcebergTable {
         Self::open_for_read(store, location).await?.map(Self::require_hint).transpose()
     }
 
-    /// Opens a table for which there is no local state. Unlike [`IcebergTable::open`], also fails on an incomplete
-    /// table without a hint, which may hold the only copy of its rows.
+    /// Opens an Iceberg table for which the broker has no local state. Unlike [`IcebergTable::open`], also fails on an
+    /// incomplete table without `version-hint.text`, since its files may be the only copy of its rows.
     ///
     /// # Errors
     /// As for [`IcebergTable::open`].
@@ -40,13 +40,14 @@ impl IcebergTable {
     pub async fn open_for_write(
         store: &ObjectStoreClient,
         location: &str,
-        owner: Option<&StreamOwner>,
+        owner: Option<&OwnerFencingToken>,
     ) -> Result<Option<Self>, TableError> {
         let table = match Self::open_partial(store, location).await? {
             Some(table) if table.lacks_hint => table,
             other => return Ok(other),
         };
-        // Check the owner first: even an empty table fences out other writers.
+        // Check the table's fencing token before its contents: even an empty table must reject writers with a different
+        // token.
         table.check_owner(owner)?;
         let Some(table) = table.if_readable().await? else { return Ok(None) };
         let written_ms = store.head(&table.metadata_uri()).await?.map_or(i64::MIN, |object| object.modified_ms);
@@ -61,8 +62,8 @@ impl IcebergTable {
         Self::open(store, location).await
     }
 
-    /// Opens a table without writing anything. If the hint is missing, uses the highest metadata version, provided it
-    /// has a snapshot with readable manifests; leftovers of a deletion give `None`.
+    /// Opens a table without writing anything. If `version-hint.text` is missing, uses the highest metadata version,
+    /// provided it has a snapshot with readable manifests; a partly deleted table gives `None`.
     ///
     /// # Errors
     /// If the store fails or the table is corrupt or unsupported.
@@ -81,13 +82,14 @@ impl IcebergTable {
     pub async fn check_owner_at(
         store: &ObjectStoreClient,
         location: &str,
-        owner: Option<&StreamOwner>,
+        owner: Option<&OwnerFencingToken>,
     ) -> Result<(), TableError> {
         let found = match Self::open_for_read(store, location).await {
             Err(
                 TableError::Corrupt { .. } | TableError::CorruptVersionHint { .. } | TableError::Unsupported { .. },
             ) => {
-                // Ignore an old version that predates the takeover by `owner`.
+                // The last readable metadata version may be outdated, so use its fencing token only if that is newer
+                // than the caller's.
                 let may_be_later = |table: &Self| table.owner().map(|it| it.at) > owner.map(|it| it.at.clone());
                 let last = version::read_highest_valid(store, location).await;
                 last.map(|last| last.map(|last| Self::at_version(store, location, last)).filter(may_be_later))
@@ -101,8 +103,8 @@ impl IcebergTable {
         }
     }
 
-    /// Opens the version that the hint leads to, or else the highest version, without checking its files. Writes
-    /// nothing.
+    /// Opens a table's latest metadata version, even if `version-hint.text` is missing, without checking that its
+    /// manifests exist. Writes nothing.
     ///
     /// # Errors
     /// As for [`IcebergTable::open_for_read`].
@@ -111,7 +113,7 @@ impl IcebergTable {
         let mut found = version::find_current(store, location).await?;
         if found.is_none() {
             let Some(last) = version::read_highest(store, location).await? else { return Ok(None) };
-            // Look for the hint again, since the table may have been created concurrently.
+            // Look for `version-hint.text` again, since the table may have been created concurrently.
             found = version::find_current(store, location).await?;
             if found.is_none() {
                 return Ok(Some(Self { lacks_hint: true, ..Self::at_version(store, location, last) }));
@@ -123,7 +125,7 @@ impl IcebergTable {
         }))
     }
 
-    /// Writes a version hint for this version if the hint was missing at open and still is.
+    /// Recreates `version-hint.text` if it was missing when the table was opened and still is.
     ///
     /// # Errors
     /// A store error.

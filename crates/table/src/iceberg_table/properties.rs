@@ -10,7 +10,7 @@ use super::error::TableError;
 use super::handle::IcebergTable;
 use super::spec::{ARROW_SCHEMA, SORT_BY};
 use super::write::commit::{CommitOptions, MAX_ATTEMPTS, now_ms};
-use crate::owner::StreamOwner;
+use crate::owner::OwnerFencingToken;
 
 pub(crate) const ISSUED_THROUGH: &str = "litelink.issued_through";
 pub(crate) const RETIRED: &str = "litelink.retired";
@@ -23,7 +23,7 @@ pub(crate) type PropertyChanges = BTreeMap<String, Option<String>>;
 
 /// The value of the table property `litelink.retired`, which marks a log as finished.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RetirementMarker {
+pub struct LogRetirementMarker {
     /// Last offset of the log; `None` if it never had a row.
     pub through: Option<i64>,
     /// Retirement time in ISO 8601 with a UTC offset, such as `2026-11-29T19:17:55+00:00`.
@@ -56,20 +56,21 @@ impl IcebergTable {
         self.metadata().default_sort_order().fields.iter().filter_map(|field| name(field.source_id)).collect()
     }
 
-    /// Returns the retirement marker; `None` if it is absent or unparsable.
+    /// Returns the table property that marks the table's log as retired; `None` if it is absent or unparsable.
     #[must_use]
-    pub fn retired(&self) -> Option<RetirementMarker> {
+    pub fn retired(&self) -> Option<LogRetirementMarker> {
         json::deserialize(self.properties().get(RETIRED)?).ok()
     }
 
-    /// Whether [`IcebergTable::set_cleared`] recorded that no files remain beyond those of the current snapshot.
+    /// Whether [`IcebergTable::set_cleared`] recorded that the table has no old files left to clean up, only those of
+    /// its current snapshot.
     #[must_use]
     pub fn is_cleared(&self) -> bool {
         self.properties().get(CLEARED) == Some(&self.snapshot_token())
     }
 
-    /// Returns the current snapshot id as the value of `streamcast.cleared`, so that a new snapshot invalidates that
-    /// property.
+    /// Returns the value for the table property `streamcast.cleared`, which records that no old files remain. It is the
+    /// current snapshot id, so a new snapshot invalidates the property.
     fn snapshot_token(&self) -> String {
         self.metadata().current_snapshot_id().unwrap_or(-1).to_string()
     }
@@ -94,25 +95,26 @@ impl IcebergTable {
 
     /// Returns the table's fencing token, which is set once its stream has been restored.
     #[must_use]
-    pub fn owner(&self) -> Option<StreamOwner> {
+    pub fn owner(&self) -> Option<OwnerFencingToken> {
         json::deserialize(self.properties().get(OWNER)?).ok()
     }
 
-    /// Checks the token `ours` against the cached table metadata, without a request to the store.
+    /// Checks the caller's fencing token `ours` against the one in the cached table metadata, without a request to the
+    /// store.
     ///
     /// # Errors
     /// [`TableError::OwnerMismatch`] if the table has a different owner.
-    pub fn check_owner(&self, ours: Option<&StreamOwner>) -> Result<(), TableError> {
+    pub fn check_owner(&self, ours: Option<&OwnerFencingToken>) -> Result<(), TableError> {
         match self.owner() {
-            Some(owner) if !StreamOwner::permits_write(Some(&owner), ours) => {
+            Some(owner) if !OwnerFencingToken::permits_write(Some(&owner), ours) => {
                 Err(TableError::OwnerMismatch { location: self.location.clone(), owner: Box::new(owner) })
             }
             _ => Ok(()),
         }
     }
 
-    /// Takes ownership by recording the owner and writer epoch of `commit`, which fences out all other writers. Returns
-    /// false and changes nothing if the table was retired since it was read.
+    /// Takes ownership of the table by recording the fencing token and writer epoch of `commit`, which fences out all
+    /// other writers. Returns false and changes nothing if the table was retired since it was read.
     ///
     /// # Errors
     /// As for [`IcebergTable::set_properties`]; [`TableError::OwnerMismatch`] if another owner took over since the
@@ -143,25 +145,27 @@ impl IcebergTable {
     pub async fn set_properties(
         &mut self,
         changes: &PropertyChanges,
-        owner: Option<&StreamOwner>,
+        owner: Option<&OwnerFencingToken>,
     ) -> Result<(), TableError> {
         self.update_owned_properties(owner, |_| changes.clone()).await
     }
 
-    /// Raises `litelink.issued_through` to `through`; a higher recorded value is kept.
+    /// Records `through` as the highest offset ever assigned to a row of the log (table property
+    /// `litelink.issued_through`), unless a higher one is recorded.
     ///
     /// # Errors
     /// As for [`IcebergTable::set_properties`].
-    pub async fn issue_through(&mut self, through: i64, owner: Option<&StreamOwner>) -> Result<(), TableError> {
+    pub async fn issue_through(&mut self, through: i64, owner: Option<&OwnerFencingToken>) -> Result<(), TableError> {
         let commit = CommitOptions { issued_through: Some(through), ..CommitOptions::default() };
         self.update_owned_properties(owner, |table| table.changed_properties(&commit)).await
     }
 
-    /// Records that no files remain beyond those of the handle's current snapshot.
+    /// Records in a table property that the table has no old files left to clean up, only those of its current
+    /// snapshot.
     ///
     /// # Errors
     /// As for [`IcebergTable::set_properties`].
-    pub async fn set_cleared(&mut self, owner: Option<&StreamOwner>) -> Result<(), TableError> {
+    pub async fn set_cleared(&mut self, owner: Option<&OwnerFencingToken>) -> Result<(), TableError> {
         self.set_properties(&PropertyChanges::from([(CLEARED.to_owned(), Some(self.snapshot_token()))]), owner).await
     }
 
@@ -169,7 +173,11 @@ impl IcebergTable {
     ///
     /// # Errors
     /// As for [`IcebergTable::set_properties`].
-    pub async fn retire(&mut self, marker: &RetirementMarker, owner: Option<&StreamOwner>) -> Result<(), TableError> {
+    pub async fn retire(
+        &mut self,
+        marker: &LogRetirementMarker,
+        owner: Option<&OwnerFencingToken>,
+    ) -> Result<(), TableError> {
         let text = serde_json::json!({"through": marker.through, "at": marker.at}).to_string();
         self.update_owned_properties(owner, |table| match table.retired() {
             Some(_) => PropertyChanges::new(),
@@ -178,10 +186,11 @@ impl IcebergTable {
         .await
     }
 
-    /// Checks ownership, then commits those of the computed property changes that differ from the current values.
+    /// Checks the caller's fencing token, then commits the table properties from `compute_changes` that differ from
+    /// their current values.
     async fn update_owned_properties(
         &mut self,
-        owner: Option<&StreamOwner>,
+        owner: Option<&OwnerFencingToken>,
         compute_changes: impl Fn(&Self) -> PropertyChanges,
     ) -> Result<(), TableError> {
         let decide = |table: &Self| {

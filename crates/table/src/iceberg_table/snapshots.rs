@@ -12,7 +12,8 @@ impl IcebergTable {
         self.metadata().snapshots().count()
     }
 
-    /// Detects an external rollback that dropped appended rows, and returns the id of our newest snapshot in that case.
+    /// If another program rolled the table back past rows that the broker appended, returns the id of the broker's
+    /// newest snapshot.
     #[must_use]
     pub fn rolled_back_from(&self) -> Option<i64> {
         let current = self.current_snapshot().map(|snapshot| snapshot.sequence_number());

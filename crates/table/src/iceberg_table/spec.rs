@@ -76,7 +76,8 @@ impl TableSpec {
                 builder.add_sort_order(order).and_then(|builder| builder.set_default_sort_order(-1)).map_err(format)?;
         }
         let metadata = builder.build().map_err(format)?.metadata;
-        // The builder reassigns field ids, and they must match the ids written into the Parquet files.
+        // Iceberg's metadata builder reassigns field ids. Check that they still match the ids written into the Parquet
+        // files.
         if metadata.current_schema().as_struct() != self.schema.as_struct() {
             return Err(fail("field ids are not assigned level by level from 1".to_owned()));
         }

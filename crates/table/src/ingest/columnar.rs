@@ -19,7 +19,9 @@ use streamcast_sys::cgroup_memory_limit;
 use super::error::InputFileError;
 use super::expanded_size::expanded_bytes;
 use super::ipc_check::{IpcLengthCheck, fits_in_memory};
-use super::source::{CHUNK_BYTES, CHUNK_ROWS, ChunkError, ChunkResult, CountingFile, FormatReader};
+use super::source::{
+    CHUNK_BYTES, CHUNK_ROWS, CountingFile, IngestChunkError, IngestFormatReader, ReadIngestChunkResult,
+};
 use super::validate::BatchValidator;
 use super::{ipc_file, legacy_types};
 use crate::codec::integrity::footer;
@@ -39,13 +41,13 @@ const MAX_ROW_BYTES: u64 = i32::MAX as u64;
 /// Estimated number of copies of a row that are in memory while it is cast, encoded and compressed.
 const ROW_COPIES: u64 = 4;
 
-type OpenResult = Result<Box<dyn FormatReader>, InputFileError>;
+type OpenInputFileResult = Result<Box<dyn IngestFormatReader>, InputFileError>;
 
 /// Opens a Parquet input file; also returns the row count from its footer.
 pub(super) fn open_parquet(
     file: CountingFile,
     layout: &TableLayout,
-) -> Result<(Box<dyn FormatReader>, u64), InputFileError> {
+) -> Result<(Box<dyn IngestFormatReader>, u64), InputFileError> {
     let pages = CountingParquetSource {
         source: ParquetSource::from_file(file.file).map_err(InputFileError::unreadable)?,
         bytes_read: file.bytes_read,
@@ -58,7 +60,8 @@ pub(super) fn open_parquet(
     let rows = groups.iter().map(|group| u64::try_from(group.num_rows()).unwrap_or(0)).sum::<u64>();
     let row_bytes_per_group =
         groups.iter().map(|group| plan::decoded_bytes(group) / u64::try_from(group.num_rows()).unwrap_or(0).max(1));
-    // A dictionary stores a repeated string once, and some writers omit the total decoded size.
+    // Use small batches if the decoded size of dictionary-encoded strings is unknown: Parquet stores a repeated string
+    // once, and some writers omit the total size.
     let max_rows = if groups.iter().any(plan::has_unsized_dictionary_strings) {
         UNKNOWN_SIZE_BATCH_ROWS
     } else {
@@ -87,7 +90,7 @@ fn validate_utf8(array: &ArrayData) -> Result<(), ArrowError> {
 }
 
 /// Opens an Arrow IPC file. One record batch at a time is held in memory.
-pub(super) fn open_arrow_file(file: CountingFile, layout: &TableLayout) -> OpenResult {
+pub(super) fn open_arrow_file(file: CountingFile, layout: &TableLayout) -> OpenInputFileResult {
     let footer = IpcLengthCheck::new(&file.file, memory_limit())?.check_file()?;
     let (schema, batches) = ipc_file::read_batches(file, &footer).map_err(InputFileError::unreadable)?;
     let validator = BatchValidator::new(layout, &column_names(&schema))?;
@@ -95,7 +98,7 @@ pub(super) fn open_arrow_file(file: CountingFile, layout: &TableLayout) -> OpenR
 }
 
 /// Opens an Arrow IPC stream. One record batch at a time is held in memory.
-pub(super) fn open_arrow_stream(file: CountingFile, layout: &TableLayout) -> OpenResult {
+pub(super) fn open_arrow_stream(file: CountingFile, layout: &TableLayout) -> OpenInputFileResult {
     IpcLengthCheck::new(&file.file, memory_limit())?.check_stream()?;
     let reader = StreamReader::try_new_buffered(file, None).map_err(InputFileError::unreadable)?;
     let validator = BatchValidator::new(layout, &column_names(&reader.schema()))?;
@@ -124,21 +127,21 @@ impl<R> RecordBatchChunker<R> {
         Self { batches, validator, remainder: None }
     }
 
-    fn validate(&self, batch: &RecordBatch) -> ChunkResult {
+    fn validate(&self, batch: &RecordBatch) -> ReadIngestChunkResult {
         Ok(Some((self.validator.columns(batch)?, batch.num_rows())))
     }
 }
 
-impl<R: Iterator<Item = Result<RecordBatch, ArrowError>> + Send> FormatReader for RecordBatchChunker<R> {
-    fn next_chunk(&mut self) -> ChunkResult {
-        let unreadable = |error: ArrowError| ChunkError::Unreadable(error.to_string());
+impl<R: Iterator<Item = Result<RecordBatch, ArrowError>> + Send> IngestFormatReader for RecordBatchChunker<R> {
+    fn next_chunk(&mut self) -> ReadIngestChunkResult {
+        let unreadable = |error: ArrowError| IngestChunkError::Unreadable(error.to_string());
         let is_remainder = self.remainder.is_some();
         let batch = match self.remainder.take() {
             Some(remainder) => remainder,
             None => loop {
                 let Some(batch) = self.batches.next().transpose().map_err(unreadable)? else { return Ok(None) };
                 if batch.num_rows() > MAX_BATCH_ROWS {
-                    return Err(ChunkError::Unreadable(format!("a batch has over {MAX_BATCH_ROWS} rows")));
+                    return Err(IngestChunkError::Unreadable(format!("a batch has over {MAX_BATCH_ROWS} rows")));
                 }
                 if batch.num_rows() > 0 {
                     break batch;
@@ -161,7 +164,7 @@ impl<R: Iterator<Item = Result<RecordBatch, ArrowError>> + Send> FormatReader fo
 
 /// Returns how many leading rows of a non-empty batch expand to at most [`CHUNK_BYTES`]. A larger row forms its own
 /// chunk if it fits in memory.
-fn next_chunk_rows(batch: &RecordBatch) -> Result<usize, ChunkError> {
+fn next_chunk_rows(batch: &RecordBatch) -> Result<usize, IngestChunkError> {
     let mut rows = batch.num_rows().min(CHUNK_ROWS);
     while rows > 0 {
         if expanded_bytes(batch, rows, CHUNK_BYTES).is_some() {
@@ -171,8 +174,10 @@ fn next_chunk_rows(batch: &RecordBatch) -> Result<usize, ChunkError> {
     }
     match expanded_bytes(batch, 1, MAX_ROW_BYTES) {
         Some(bytes) if fits_in_memory(bytes * ROW_COPIES, memory_limit()) => Ok(1),
-        Some(bytes) => Err(ChunkError::InvalidRow(0, format!("too large for the available memory ({bytes} bytes)"))),
-        None => Err(ChunkError::InvalidRow(0, format!("too large (over {MAX_ROW_BYTES} bytes)"))),
+        Some(bytes) => {
+            Err(IngestChunkError::InvalidRow(0, format!("too large for the available memory ({bytes} bytes)")))
+        }
+        None => Err(IngestChunkError::InvalidRow(0, format!("too large (over {MAX_ROW_BYTES} bytes)"))),
     }
 }
 

@@ -11,7 +11,7 @@ use streamcast_proto::BinaryEncoding;
 
 use super::error::InputFileError;
 use super::ndjson::append_until_newline;
-use super::source::{CHUNK_BYTES, ChunkError, ChunkResult, CountingFile, FormatReader, UTF8_BOM};
+use super::source::{CHUNK_BYTES, CountingFile, IngestChunkError, IngestFormatReader, ReadIngestChunkResult, UTF8_BOM};
 use super::validate::BatchValidator;
 use crate::codec::conform;
 use crate::codec::layout::{ENCODING_KEY, TableLayout};
@@ -22,7 +22,7 @@ const BATCH_RECORDS: usize = 16 << 10;
 
 const _: () = assert!((BATCH_BYTES as u64) < CHUNK_BYTES, "a CSV batch must fit in one chunk");
 
-pub(super) fn open(file: CountingFile, layout: &TableLayout) -> Result<Box<dyn FormatReader>, InputFileError> {
+pub(super) fn open(file: CountingFile, layout: &TableLayout) -> Result<Box<dyn IngestFormatReader>, InputFileError> {
     let mut input = BufReader::with_capacity(1 << 20, file);
     let mut header = Vec::new();
     read_record(&mut input, &mut header).map_err(InputFileError::Unreadable)?;
@@ -38,7 +38,7 @@ pub(super) fn open(file: CountingFile, layout: &TableLayout) -> Result<Box<dyn F
         names.iter().filter_map(|name| Some(layout.arrow().field(layout.column_index(name)?).clone())).collect();
     let text =
         ArrowSchema::new(fields.iter().map(|field| Field::new(field.name(), DataType::Utf8, true)).collect::<Vec<_>>());
-    // One spare record, so that the decoder always consumes its whole input.
+    // Allow one more record than a batch ever has, so that Arrow's CSV decoder always consumes its whole input.
     let decoder = ReaderBuilder::new(Arc::new(text)).with_batch_size(BATCH_RECORDS + 1).build_decoder();
     let blank_line_is_row = matches!(&fields[..], [only] if only.is_nullable() || *only.data_type() == DataType::Utf8);
     Ok(Box::new(CsvReader { input, decoder, fields, validator, records: Vec::new(), blank_line_is_row }))
@@ -51,20 +51,22 @@ struct CsvReader {
     fields: Vec<Field>,
     validator: BatchValidator,
     records: Vec<u8>,
-    /// True for a single nullable or string column, for which most CSV writers emit an empty cell as a blank line.
+    /// Whether a blank CSV line is a row. True if the only column is nullable or a string, since most CSV writers emit
+    /// its empty cell as a blank line.
     blank_line_is_row: bool,
 }
 
-impl FormatReader for CsvReader {
-    fn next_chunk(&mut self) -> ChunkResult {
-        // Start with a blank line; otherwise the decoder would strip a byte order mark from the batch's first cell.
+impl IngestFormatReader for CsvReader {
+    fn next_chunk(&mut self) -> ReadIngestChunkResult {
+        // Start each batch of CSV records with a blank line; otherwise Arrow's decoder would strip a byte order mark
+        // from the first cell.
         self.records.clear();
         self.records.push(b'\n');
         let mut count = 0;
         while self.records.len() < BATCH_BYTES && count < BATCH_RECORDS {
             let before = self.records.len();
             let more = read_record(&mut self.input, &mut self.records)
-                .map_err(|reason| ChunkError::InvalidRow(count as u64, reason))?;
+                .map_err(|reason| IngestChunkError::InvalidRow(count as u64, reason))?;
             if !more {
                 break;
             }
@@ -85,9 +87,9 @@ impl FormatReader for CsvReader {
         if self.records.last() != Some(&b'\n') {
             self.records.push(b'\n');
         }
-        let batch = self.decode().map_err(ChunkError::Unreadable)?;
+        let batch = self.decode().map_err(IngestChunkError::Unreadable)?;
         if batch.num_rows() < count {
-            return Err(ChunkError::Unreadable("cannot find the CSV record boundaries".to_owned()));
+            return Err(IngestChunkError::Unreadable("cannot find the CSV record boundaries".to_owned()));
         }
         let converted = self.convert_cells(&batch)?;
         Ok(Some((self.validator.columns(&converted)?, converted.num_rows())))
@@ -111,7 +113,7 @@ impl CsvReader {
     }
 
     /// Applies the CSV-specific cell conversions; the batch validator casts the remaining text to the column types.
-    fn convert_cells(&self, batch: &RecordBatch) -> Result<RecordBatch, ChunkError> {
+    fn convert_cells(&self, batch: &RecordBatch) -> Result<RecordBatch, IngestChunkError> {
         let mut fields = Vec::with_capacity(self.fields.len());
         let mut columns: Vec<ArrayRef> = Vec::with_capacity(self.fields.len());
         for (field, column) in self.fields.iter().zip(batch.columns()) {
@@ -128,7 +130,7 @@ impl CsvReader {
             columns.push(column);
         }
         RecordBatch::try_new(Arc::new(ArrowSchema::new(fields)), columns)
-            .map_err(|error| ChunkError::Unreadable(error.to_string()))
+            .map_err(|error| IngestChunkError::Unreadable(error.to_string()))
     }
 }
 
@@ -149,13 +151,14 @@ fn strip_zero_fractions(texts: &StringArray) -> ArrayRef {
 }
 
 /// Decodes base16 or base64 cells according to the column's `contentEncoding`.
-fn decode_binary(texts: &StringArray, field: &Field) -> Result<ArrayRef, ChunkError> {
+fn decode_binary(texts: &StringArray, field: &Field) -> Result<ArrayRef, IngestChunkError> {
     let encoding = match field.metadata().get(ENCODING_KEY).map(String::as_str) {
         Some("base16") => BinaryEncoding::Base16,
         _ => BinaryEncoding::Base64,
     };
-    let row_error =
-        |row: usize, reason: String| ChunkError::InvalidRow(row as u64, format!("column {:?} {reason}", field.name()));
+    let row_error = |row: usize, reason: String| {
+        IngestChunkError::InvalidRow(row as u64, format!("column {:?} {reason}", field.name()))
+    };
     let mut values = Vec::with_capacity(texts.len());
     for (row, text) in texts.iter().enumerate() {
         let Some(text) = text.or_else(|| (!field.is_nullable()).then_some("")) else {
@@ -174,7 +177,7 @@ fn decode_binary(texts: &StringArray, field: &Field) -> Result<ArrayRef, ChunkEr
         values.push(Some(bytes));
     }
     let values: ArrayRef = Arc::new(BinaryArray::from_iter(values));
-    conform::array(&values, field).map_err(ChunkError::Unreadable)
+    conform::array(&values, field).map_err(IngestChunkError::Unreadable)
 }
 
 /// Appends one CSV record, including its line feed and any quoted line feeds. Returns false at the end of the file. As
@@ -189,7 +192,8 @@ fn read_record(input: &mut BufReader<CountingFile>, record: &mut Vec<u8>) -> Res
             if in_quotes {
                 (in_quotes, closed_at) = (false, Some(at));
             } else {
-                // A doubled quote is an escaped quote.
+                // A quote opens a quoted CSV cell only at the cell's start. Directly after a closing quote, it is an
+                // escaped quote (`""`) and quoting continues.
                 in_quotes =
                     matches!(&record[start..at], [] | [.., b',' | b'\r'] | UTF8_BOM) || closed_at == Some(at - 1);
             }

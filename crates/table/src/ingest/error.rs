@@ -24,7 +24,7 @@ pub enum IngestError {
     InvalidFile {
         /// Path of the input file.
         path: PathBuf,
-        /// The defect or unsupported feature.
+        /// Reason why the input file was rejected.
         cause: InputFileError,
     },
     /// A row of the input file violates the stream's schema.
@@ -35,7 +35,7 @@ pub enum IngestError {
         path: PathBuf,
         /// Row number, starting at 1.
         row: u64,
-        /// The violated constraint.
+        /// Description of how the row violates the schema.
         reason: String,
     },
     /// Writing the rows to a Parquet file failed.

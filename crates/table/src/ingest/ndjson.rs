@@ -5,7 +5,9 @@ use std::io::{BufRead as _, BufReader};
 use arrow::array::ArrayRef;
 use streamcast_proto::{PublishFrameParser, PublishMode};
 
-use super::source::{CHUNK_BYTES, CHUNK_ROWS, ChunkError, ChunkResult, CountingFile, FormatReader, UTF8_BOM};
+use super::source::{
+    CHUNK_BYTES, CHUNK_ROWS, CountingFile, IngestChunkError, IngestFormatReader, ReadIngestChunkResult, UTF8_BOM,
+};
 use crate::codec::error::ParquetCodecError;
 use crate::codec::json::batch_builder;
 use crate::codec::layout::TableLayout;
@@ -13,7 +15,7 @@ use crate::codec::layout::TableLayout;
 /// Maximum length of an input line in bytes.
 pub(super) const MAX_LINE_BYTES: usize = 64 << 20;
 
-pub(super) fn open(file: CountingFile, layout: &TableLayout) -> Box<dyn FormatReader> {
+pub(super) fn open(file: CountingFile, layout: &TableLayout) -> Box<dyn IngestFormatReader> {
     Box::new(NdjsonReader {
         input: BufReader::with_capacity(1 << 20, file),
         layout: layout.clone(),
@@ -33,12 +35,12 @@ struct NdjsonReader {
     is_first: bool,
 }
 
-impl FormatReader for NdjsonReader {
-    fn next_chunk(&mut self) -> ChunkResult {
+impl IngestFormatReader for NdjsonReader {
+    fn next_chunk(&mut self) -> ReadIngestChunkResult {
         loop {
             let row = self.rows.len() as u64;
             let more = read_until_newline(&mut self.input, &mut self.line)
-                .map_err(|reason| ChunkError::InvalidRow(row, reason))?;
+                .map_err(|reason| IngestChunkError::InvalidRow(row, reason))?;
             if std::mem::take(&mut self.is_first) && self.line.starts_with(UTF8_BOM) {
                 self.line.drain(..UTF8_BOM.len());
             }
@@ -54,24 +56,24 @@ impl FormatReader for NdjsonReader {
             return Ok(None);
         }
         Ok(Some((
-            take_declared_columns(&mut self.rows).map_err(|error| ChunkError::Unreadable(error.to_string()))?,
+            take_declared_columns(&mut self.rows).map_err(|error| IngestChunkError::Unreadable(error.to_string()))?,
             count,
         )))
     }
 }
 
 impl NdjsonReader {
-    fn push_line(&mut self, row: u64) -> Result<(), ChunkError> {
+    fn push_line(&mut self, row: u64) -> Result<(), IngestChunkError> {
         let line = self.line.trim_ascii();
         if !line.starts_with(b"{") {
-            return Err(ChunkError::InvalidRow(row, "each line must be one JSON object".to_owned()));
+            return Err(IngestChunkError::InvalidRow(row, "each line must be one JSON object".to_owned()));
         }
         // A schemaless stream accepts any JSON object.
         let schema = Some(self.layout.schema()).filter(|schema| !schema.is_any_object());
         let parsed = self.parser.parse(schema, PublishMode::Plain, line);
-        let parsed = parsed.map_err(|rejection| ChunkError::InvalidRow(row, rejection.to_string()))?;
+        let parsed = parsed.map_err(|rejection| IngestChunkError::InvalidRow(row, rejection.to_string()))?;
         for canonical in parsed.rows.iter() {
-            self.rows.push(0, 0, canonical).map_err(|error| ChunkError::InvalidRow(row, error.to_string()))?;
+            self.rows.push(0, 0, canonical).map_err(|error| IngestChunkError::InvalidRow(row, error.to_string()))?;
         }
         Ok(())
     }

@@ -48,7 +48,7 @@ impl Drop for IngestReadAhead {
         // Dropping the receiver makes the reader thread's next send fail, which ends the thread.
         self.chunks = None;
         if let Some(thread) = self.thread.take() {
-            // Nothing to report: `IngestSource` converts its panics to errors.
+            // Ignore the reader thread's join result: `IngestSource` has already converted any panic to an error.
             let _ = thread.join();
         }
     }

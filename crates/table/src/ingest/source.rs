@@ -34,7 +34,7 @@ pub enum IngestFormat {
 pub struct IngestChunk {
     /// One array per declared column, in schema order.
     pub columns: Vec<ArrayRef>,
-    /// Number of rows in each array.
+    /// Number of rows, which is the length of every column array.
     pub rows: usize,
 }
 
@@ -44,11 +44,12 @@ pub(super) const CHUNK_BYTES: u64 = 16 << 20;
 /// Maximum number of rows in a chunk.
 pub(super) const CHUNK_ROWS: usize = 64 << 10;
 
-/// The declared columns and row count of the next chunk, or `None` at the end of the file.
-pub(super) type ChunkResult = Result<Option<(Vec<ArrayRef>, usize)>, ChunkError>;
+/// Result of reading the next chunk of a bulk load's input file: its column arrays and row count, or `None` at the end
+/// of the file.
+pub(super) type ReadIngestChunkResult = Result<Option<(Vec<ArrayRef>, usize)>, IngestChunkError>;
 
 /// An error of a format reader, before the file path and absolute row number are attached.
-pub(super) enum ChunkError {
+pub(super) enum IngestChunkError {
     /// The input file is corrupt.
     Unreadable(String),
     /// A row is invalid; its index counts from 0 within the current chunk.
@@ -56,15 +57,15 @@ pub(super) enum ChunkError {
 }
 
 /// Decoder for one input format that yields validated chunks.
-pub(super) trait FormatReader: Send {
-    fn next_chunk(&mut self) -> ChunkResult;
+pub(super) trait IngestFormatReader: Send {
+    fn next_chunk(&mut self) -> ReadIngestChunkResult;
 }
 
 /// An open input file of a bulk load. Iterates over validated chunks and ends after the first error.
 pub struct IngestSource {
     path: PathBuf,
     format: IngestFormat,
-    reader: Option<Box<dyn FormatReader>>,
+    reader: Option<Box<dyn IngestFormatReader>>,
     next_row: u64,
     rows_total: Option<u64>,
     bytes_total: u64,
@@ -146,13 +147,13 @@ impl Iterator for IngestSource {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            // Take the reader out, so that iteration ends after an error or a panic.
+            // Move the file reader out of `self` while it runs, so that iteration ends after an error or a panic.
             let mut reader = self.reader.take()?;
             let mut invalid_row = None;
             let read = catch_decode_panic(|| {
                 reader.next_chunk().map_err(|error| match error {
-                    ChunkError::Unreadable(reason) => reason,
-                    ChunkError::InvalidRow(row, reason) => {
+                    IngestChunkError::Unreadable(reason) => reason,
+                    IngestChunkError::InvalidRow(row, reason) => {
                         invalid_row = Some((row, reason));
                         String::new()
                     }

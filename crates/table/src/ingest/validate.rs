@@ -9,7 +9,7 @@ use arrow::datatypes::{DataType, Field, FieldRef, Float32Type, Float64Type};
 use streamcast_proto::{PublishFrameParser, PublishMode};
 
 use super::error::InputFileError;
-use super::source::{ChunkError, check_column_names};
+use super::source::{IngestChunkError, check_column_names};
 use crate::codec::conform;
 use crate::codec::layout::TableLayout;
 
@@ -35,10 +35,10 @@ impl BatchValidator {
     }
 
     /// Returns a batch's declared columns, cast and validated, in layout order.
-    pub(crate) fn columns(&self, batch: &RecordBatch) -> Result<Vec<ArrayRef>, ChunkError> {
+    pub(crate) fn columns(&self, batch: &RecordBatch) -> Result<Vec<ArrayRef>, IngestChunkError> {
         self.convert(batch).map_err(|reason| match self.find_invalid_row(batch) {
-            Some((row, reason)) => ChunkError::InvalidRow(row, reason),
-            None => ChunkError::Unreadable(reason),
+            Some((row, reason)) => IngestChunkError::InvalidRow(row, reason),
+            None => IngestChunkError::Unreadable(reason),
         })
     }
 
@@ -51,10 +51,12 @@ impl BatchValidator {
         self.columns.iter().map(convert).collect()
     }
 
-    /// Finds the index and error of the first invalid row by binary search over prefixes of the batch.
+    /// Finds the index and error of a batch's first invalid row, by binary search for the longest run of leading rows
+    /// that validates.
     fn find_invalid_row(&self, batch: &RecordBatch) -> Option<(u64, String)> {
         let prefix = |rows: usize| {
-            // Copy instead of slicing: a sliced list array keeps the items of all rows.
+            // Copy the leading rows instead of slicing the batch: a sliced Arrow list array keeps the items of all
+            // rows.
             let indices = UInt64Array::from_iter_values(0..rows as u64);
             let prefix = take_record_batch(batch, &indices).map_err(|error| error.to_string())?;
             self.convert(&prefix).map(|_| ())
@@ -96,7 +98,8 @@ fn check_values(array: &ArrayRef, field: &Field) -> Result<(), String> {
 /// Whether the array contains no infinity or NaN at any depth.
 fn is_finite(array: &ArrayRef) -> bool {
     match array.data_type() {
-        // Fast path over the raw buffer, where null slots are usually zero; otherwise recheck without the nulls.
+        // First check all floats in the raw buffer, which is fast; null slots are usually zero. Only if that fails,
+        // check again without the nulls.
         DataType::Float32 => {
             let values = array.as_primitive::<Float32Type>();
             all(values.values(), |value| value.is_finite()) || values.iter().flatten().all(f32::is_finite)

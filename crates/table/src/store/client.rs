@@ -14,7 +14,7 @@ use streamcast_sys::spawn_blocking;
 use super::config::StoreConfig;
 use super::error::StoreError;
 use super::listing::ObjectListing;
-use super::mounts::RequiredDirectories;
+use super::mounts::MountCheckedDirectories;
 use super::s3::S3Bucket;
 use super::s3::aws_env::AwsEnv;
 use super::uri::ObjectLocation;
@@ -71,7 +71,7 @@ struct StoreClientState {
     config: StoreConfig,
     aws_env: AwsEnv,
     buckets: Mutex<HashMap<String, S3Bucket>>,
-    required: RequiredDirectories,
+    required: MountCheckedDirectories,
 }
 
 impl fmt::Debug for ObjectStoreClient {
@@ -99,7 +99,7 @@ impl ObjectStoreClient {
                 config,
                 aws_env,
                 buckets: Mutex::default(),
-                required: RequiredDirectories::default(),
+                required: MountCheckedDirectories::default(),
             }),
         }
     }
@@ -198,8 +198,9 @@ impl ObjectStoreClient {
                 let temp_file = self
                     .write_local(path.clone(), move |path| local::write_temp_file(path, |file| file.write_all(&bytes)))
                     .await?;
-                // Link on this task, not on the blocking pool: a cancelled commit's files get deleted, so it must not
-                // take effect later.
+                // Hard-link the file into place on the async task, not on the blocking pool, where work outlives
+                // cancellation. The files of a cancelled Iceberg commit get deleted, so the commit must not take effect
+                // later.
                 let is_linked = temp_file.link(&path)?;
                 run_blocking(move || match is_linked {
                     true => local::sync_parent(&path).map(|()| PutOutcome::Written),
@@ -279,7 +280,7 @@ impl ObjectStoreClient {
         }
     }
 
-    pub(crate) fn required(&self) -> &RequiredDirectories {
+    pub(crate) fn required(&self) -> &MountCheckedDirectories {
         &self.inner.required
     }
 
@@ -297,8 +298,8 @@ impl ObjectStoreClient {
 
 /// Renames a finished temporary file to `path` and syncs the directory.
 pub(crate) async fn rename_and_sync(temp_file: local::TempFile, path: PathBuf) -> Result<(), StoreError> {
-    // Rename on this task: work on the blocking pool continues after cancellation, and could overwrite a newer file or
-    // resurrect a deleted one.
+    // Rename the file on the async task, not on the blocking pool: there the rename would continue after cancellation,
+    // and could overwrite a newer file or resurrect a deleted one.
     temp_file.rename(&path)?;
     run_blocking(move || local::sync_parent(&path)).await
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 pub struct S3Secret(String);
 
 impl S3Secret {
-    /// Wraps a credential.
+    /// Wraps an S3 credential so that it is redacted in `Debug` output.
     #[must_use]
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into())

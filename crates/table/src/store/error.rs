@@ -13,7 +13,7 @@ pub enum StoreError {
     InvalidUri {
         /// The URI as given.
         uri: String,
-        /// The violated rule.
+        /// Explanation of why the URI is invalid.
         reason: String,
     },
     /// The S3 configuration is invalid.
@@ -80,7 +80,7 @@ pub enum StoreError {
         /// URI of the requested object.
         uri: String,
     },
-    /// A required table directory is missing, typically because its volume is not mounted. Never reported as
+    /// A local directory that holds tables is missing, typically because its volume is not mounted. Never reported as
     /// [`StoreError::NotFound`].
     #[error("table directory {} is missing", .directory.display())]
     #[diagnostic(
@@ -91,19 +91,19 @@ pub enum StoreError {
         )
     )]
     DirectoryMissing {
-        /// Path of the required directory.
+        /// Path of the missing table directory.
         directory: PathBuf,
     },
-    /// A required table directory was a symlink and now resolves to a different directory.
+    /// A local directory that holds tables is a symlink that now resolves to a different directory than before.
     #[error("table directory {} no longer resolves to {}", .directory.display(), .target.display())]
     #[diagnostic(
         code(table_directory_replaced),
         help("Restore the symlink; work resumes automatically. If the tables were moved, restart the broker.")
     )]
     DirectoryReplaced {
-        /// Path of the required directory.
+        /// Path of the symlinked table directory.
         directory: PathBuf,
-        /// The symlink's original target.
+        /// Directory to which the symlink originally resolved.
         target: PathBuf,
     },
     /// The object exceeds the size limit for reading it into memory.

@@ -19,21 +19,21 @@ const PAGE_OBJECTS: usize = 1000;
 
 /// Paginated listing of all objects under a prefix. Holds one page, or one local directory's entries, in memory.
 pub struct ObjectListing {
-    backend: ListingBackend,
+    backend: ObjectListingBackend,
 }
 
-enum ListingBackend {
+enum ObjectListingBackend {
     Local { directories: Vec<PathBuf>, files: VecDeque<ObjectInfo> },
     S3(BoxStream<'static, Result<ObjectInfo, StoreError>>),
 }
 
 impl ObjectListing {
     pub(super) fn local(prefix: PathBuf) -> Self {
-        Self { backend: ListingBackend::Local { directories: vec![prefix], files: VecDeque::new() } }
+        Self { backend: ObjectListingBackend::Local { directories: vec![prefix], files: VecDeque::new() } }
     }
 
     pub(super) fn s3(objects: BoxStream<'static, Result<ObjectInfo, StoreError>>) -> Self {
-        Self { backend: ListingBackend::S3(objects) }
+        Self { backend: ObjectListingBackend::S3(objects) }
     }
 
     /// Calls `visit` for every object in the listing.
@@ -55,7 +55,7 @@ impl ObjectListing {
     /// If a list request fails.
     pub async fn next_page(&mut self) -> Result<Vec<ObjectInfo>, StoreError> {
         match &mut self.backend {
-            ListingBackend::Local { directories, files } => {
+            ObjectListingBackend::Local { directories, files } => {
                 while files.is_empty() {
                     let Some(directory) = directories.pop() else { return Ok(Vec::new()) };
                     let (found, subdirectories) = run_blocking(move || local::read_directory(&directory)).await?;
@@ -65,7 +65,7 @@ impl ObjectListing {
                 let page = files.len().min(PAGE_OBJECTS);
                 Ok(files.drain(..page).collect())
             }
-            ListingBackend::S3(objects) => {
+            ObjectListingBackend::S3(objects) => {
                 let mut page = Vec::new();
                 while page.len() < PAGE_OBJECTS
                     && let Some(object) = objects.next().await

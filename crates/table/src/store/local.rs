@@ -147,7 +147,8 @@ pub(super) fn delete(paths: &[PathBuf]) -> Result<(), StoreError> {
     for path in paths {
         match fs::remove_file(path) {
             Err(error) if !is_missing_path(&error) => result = result.and(Err(io_error("delete", path)(error))),
-            // Sync even if the file was already gone: the earlier deletion may not have been synced.
+            // Sync the parent directory even if the file was already gone: an earlier deletion may not have been
+            // synced.
             _ => touched.extend(path.parent()),
         }
     }
@@ -257,7 +258,8 @@ fn object(path: &Path, metadata: &fs::Metadata) -> Result<ObjectInfo, StoreError
     })
 }
 
-/// Creates the parent directories of `path`, but never `required` or its ancestors.
+/// Creates the parent directories of `path`, but never the directory `required` or its ancestors, whose absence
+/// indicates an unmounted volume.
 pub(super) fn create_parent(required: Option<&Path>, path: &Path) -> Result<(), StoreError> {
     let Some(parent) = path.parent() else { return Ok(()) };
     create_dir_durable_below(required, parent).map_err(io_error("create", parent))

@@ -16,21 +16,22 @@ use super::error::StoreError;
 use super::local;
 use super::uri::{self, ObjectLocation};
 
-/// The local directories that must exist for the store to access anything under them.
+/// Local table directories that are checked before each access, so that an unmounted volume is not mistaken for deleted
+/// files.
 #[derive(Debug, Default)]
-pub(crate) struct RequiredDirectories(RwLock<HashMap<PathBuf, RequiredDirectory>>);
+pub(crate) struct MountCheckedDirectories(RwLock<HashMap<PathBuf, MountCheckedDirectory>>);
 
 #[derive(Debug, Default, Clone)]
-struct RequiredDirectory {
-    /// The resolved path at registration, if the directory was reached through a symlink.
+struct MountCheckedDirectory {
+    /// If the table directory is reached through a symlink, the path to which it first resolved.
     target: Option<PathBuf>,
     /// Whether an empty directory means that its volume is not mounted.
     must_be_nonempty: bool,
 }
 
 impl ObjectStoreClient {
-    /// Registers a directory that must exist. The store never creates it, and fails all operations under it while it is
-    /// missing or its symlink resolves elsewhere.
+    /// Protects a local table directory against an unmounted volume. The client never creates the directory, and fails
+    /// all operations under it while it is missing or its symlink resolves elsewhere.
     pub fn require_directory(&self, directory: PathBuf) {
         let target = directory.canonicalize().ok().filter(|target| *target != directory);
         let mut all = self.required().0.write().unwrap_or_else(PoisonError::into_inner);
@@ -38,14 +39,16 @@ impl ObjectStoreClient {
         known.target = known.target.take().or(target);
     }
 
-    /// Registers a required directory that may be a mount point, so it also counts as missing while empty.
+    /// Like [`ObjectStoreClient::require_directory`], for a table directory that may itself be a mount point: it also
+    /// counts as unmounted while it is empty.
     pub fn require_nonempty_directory(&self, directory: PathBuf) {
         self.require_directory(directory.clone());
         let mut all = self.required().0.write().unwrap_or_else(PoisonError::into_inner);
         all.entry(directory).or_default().must_be_nonempty = true;
     }
 
-    /// Checks that `uri` is not under an unavailable required directory, for callers that write files directly.
+    /// Checks that `uri` is not in a table directory that was unmounted or replaced, for callers that write files
+    /// directly.
     ///
     /// # Errors
     /// [`StoreError::DirectoryMissing`], [`StoreError::DirectoryReplaced`] or [`StoreError::InvalidUri`].
@@ -53,22 +56,23 @@ impl ObjectStoreClient {
         self.resolve(uri).map(drop)
     }
 
-    /// Returns the required directory that contains `path`, if any.
+    /// Returns the ancestor of `path` that [`ObjectStoreClient::require_directory`] protects against unmounting, if
+    /// any.
     #[must_use]
     pub fn required_ancestor(&self, path: &Path) -> Option<PathBuf> {
         self.find_required(path).map(|(directory, _)| directory)
     }
 
-    fn find_required(&self, path: &Path) -> Option<(PathBuf, RequiredDirectory)> {
+    fn find_required(&self, path: &Path) -> Option<(PathBuf, MountCheckedDirectory)> {
         let all = self.required().0.read().unwrap_or_else(PoisonError::into_inner);
         path.ancestors().find_map(|ancestor| Some((ancestor.to_owned(), all.get(ancestor)?.clone())))
     }
 
-    /// Parses a URI and checks that its required directory, if any, is available.
+    /// Parses an object URI, and fails if it lies in a local table directory that was unmounted or replaced.
     pub(super) fn resolve(&self, uri: &str) -> Result<ObjectLocation, StoreError> {
         let location = uri::parse(uri)?;
         if let ObjectLocation::Local(path) = &location
-            && let Some((directory, RequiredDirectory { target, must_be_nonempty })) = self.find_required(path)
+            && let Some((directory, MountCheckedDirectory { target, must_be_nonempty })) = self.find_required(path)
         {
             check_mounted(&directory)?;
             if must_be_nonempty && is_empty_directory(&directory) {
@@ -81,8 +85,8 @@ impl ObjectStoreClient {
         Ok(location)
     }
 
-    /// Creates the parent directory and runs `write` on a blocking thread. Never creates a required directory, which
-    /// may have just been unmounted.
+    /// Creates the parent directory of `path` and runs `write` on a blocking thread. Never recreates a registered table
+    /// directory, whose volume may have just been unmounted.
     pub(super) async fn write_local<T: Send + 'static>(
         &self,
         path: PathBuf,
@@ -93,10 +97,10 @@ impl ObjectStoreClient {
     }
 }
 
-/// Checks that a required directory exists.
+/// Checks that a local table directory exists; if it does not, its volume is probably not mounted.
 ///
 /// # Errors
-/// [`StoreError::DirectoryMissing`] if it does not.
+/// [`StoreError::DirectoryMissing`] if it does not exist.
 pub fn check_mounted(directory: &Path) -> Result<(), StoreError> {
     match directory.metadata() {
         Err(error) if error.kind() == ErrorKind::NotFound => {

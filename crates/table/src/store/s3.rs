@@ -32,11 +32,11 @@ use tokio::task::{JoinError, JoinSet};
 
 use self::aws_env::AwsEnv;
 use self::content_md5::{ContentMd5Signer, supports_content_md5};
-use self::error_mapping::{RequestKind, is_not_implemented, is_per_key_delete_error, to_store_error};
+use self::error_mapping::{S3RequestKind, is_not_implemented, is_per_key_delete_error, to_store_error};
 use self::if_match::IfMatchSupport;
-use self::limits::{LimitingConnector, MAX_CONCURRENT_REQUESTS, UploadBudget, UploadPermit};
+use self::limits::{ConcurrencyLimitConnector, MAX_CONCURRENT_REQUESTS, UploadBudget, UploadPermit};
 use self::resolve::{ResolvedS3Config, check_endpoint, resolve_config};
-use self::trust_roots::TrustRootState;
+use self::trust_roots::RootCertificateReloadState;
 use super::client::{MAX_GET_BYTES, ObjectInfo, PutOutcome, run_blocking};
 use super::config::S3Config;
 use super::error::StoreError;
@@ -79,7 +79,7 @@ struct S3BucketState {
     resolved: ResolvedS3Config,
     /// Set when a request failed for lack of valid credentials; cleared when the AWS environment is re-read.
     was_denied: AtomicBool,
-    trust: TrustRootState,
+    trust: RootCertificateReloadState,
     conditional_put: bool,
     if_match: IfMatchSupport,
     part_bytes: usize,
@@ -91,7 +91,7 @@ pub(super) fn connect(name: &str, config: &S3Config, aws_env: &AwsEnv) -> Result
     let resolved = resolve_config(config, aws_env)?;
     let unencrypted = resolved.endpoint.as_deref().map_or(Ok(false), |it| check_endpoint(it, config.allow_http))?;
     let path_style = config.path_style.unwrap_or(resolved.endpoint.is_some() || name.contains('.'));
-    let (options, trust) = TrustRootState::load_into(client_options(config));
+    let (options, trust) = RootCertificateReloadState::load_into(client_options(config));
     let md5_signer = ContentMd5Signer::new(&resolved.region);
     let mut builder = AmazonS3Builder::new()
         .with_bucket_name(name)
@@ -103,7 +103,7 @@ pub(super) fn connect(name: &str, config: &S3Config, aws_env: &AwsEnv) -> Result
             S3ConditionalPut::Disabled
         })
         .with_client_options(options.with_allow_http(unencrypted))
-        .with_http_connector(LimitingConnector(config.request_timeout, Arc::clone(&md5_signer)))
+        .with_http_connector(ConcurrencyLimitConnector(config.request_timeout, Arc::clone(&md5_signer)))
         .with_retry(RetryConfig {
             backoff: BackoffConfig { init_backoff: config.initial_backoff, max_backoff: config.max_backoff, base: 2.0 },
             max_retries: config.max_retries,
@@ -133,7 +133,7 @@ pub(super) fn connect(name: &str, config: &S3Config, aws_env: &AwsEnv) -> Result
     }
     let client = builder.build().map_err(|error| {
         let uri = uri::from_key(name, "");
-        StoreError::InvalidConfig { reason: to_store_error(&error, RequestKind::Read, &uri, &secrets).to_string() }
+        StoreError::InvalidConfig { reason: to_store_error(&error, S3RequestKind::Read, &uri, &secrets).to_string() }
     })?;
     if supports_content_md5(name) {
         md5_signer.use_credentials_of(&client);
@@ -185,7 +185,7 @@ impl S3Bucket {
         uri::from_key(&self.state.name, key)
     }
 
-    fn map_error(&self, kind: RequestKind, key: &str) -> impl FnOnce(object_store::Error) -> StoreError + '_ {
+    fn map_error(&self, kind: S3RequestKind, key: &str) -> impl FnOnce(object_store::Error) -> StoreError + '_ {
         let uri = self.uri(key);
         move |error| {
             self.state.trust.record_error(&error);
@@ -197,8 +197,8 @@ impl S3Bucket {
         }
     }
 
-    /// Whether the client should be rebuilt: it rejected the store's certificate, or it was denied and the configured
-    /// credentials have changed since. Re-reads the profile files once per denial.
+    /// Whether the S3 client should be rebuilt, because it rejected the store's TLS certificate, or because access was
+    /// denied and the configured credentials have changed since. Re-reads the AWS profile files once per denial.
     pub(super) fn is_outdated(&self, config: &S3Config, aws_env: &AwsEnv) -> bool {
         self.state.trust.is_outdated()
             || self.state.was_denied.swap(false, Relaxed)
@@ -208,20 +208,20 @@ impl S3Bucket {
     pub(super) async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
         let response = match self.state.client.get(&self.key(key)?).await {
             Ok(response) => response,
-            Err(error) => return none_if_not_found(self.map_error(RequestKind::Read, key)(error)),
+            Err(error) => return none_if_not_found(self.map_error(S3RequestKind::Read, key)(error)),
         };
         if response.meta.size > MAX_GET_BYTES {
             let size_bytes = response.meta.size;
             return Err(StoreError::TooLarge { uri: self.uri(key), size_bytes, max_bytes: MAX_GET_BYTES });
         }
-        response.bytes().await.map(Some).map_err(self.map_error(RequestKind::Read, key))
+        response.bytes().await.map(Some).map_err(self.map_error(S3RequestKind::Read, key))
     }
 
     pub(super) async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, StoreError> {
         let (location, end) = (self.key(key)?, range.end);
         let chunk = async |start: u64| {
             let chunk = self.state.client.get_range(&location, start..end.min(start.saturating_add(MAX_RANGE_BYTES)));
-            chunk.await.map_err(self.map_error(RequestKind::Read, key))
+            chunk.await.map_err(self.map_error(S3RequestKind::Read, key))
         };
         if end.saturating_sub(range.start) <= MAX_RANGE_BYTES {
             return chunk(range.start).await;
@@ -245,16 +245,17 @@ impl S3Bucket {
                 size_bytes: meta.size,
                 modified_ms: meta.last_modified.timestamp_millis(),
             })),
-            Err(error) => none_if_not_found(self.map_error(RequestKind::Read, key)(error)),
+            Err(error) => none_if_not_found(self.map_error(S3RequestKind::Read, key)(error)),
         }
     }
 
     pub(super) async fn put(&self, key: &str, bytes: Bytes) -> Result<(), StoreError> {
         let done = self.state.client.put(&self.key(key)?, bytes.into()).await;
-        done.map(|_| ()).map_err(self.map_error(RequestKind::Write, key))
+        done.map(|_| ()).map_err(self.map_error(S3RequestKind::Write, key))
     }
 
-    /// Overwrites an object, with `If-Match` if supported. With `expected`, only overwrites that content.
+    /// Overwrites an S3 object, with `If-Match` if the store supports it. If `expected` is given, writes only if the
+    /// object currently has that content.
     pub(super) async fn replace(
         &self,
         key: &str,
@@ -276,8 +277,8 @@ impl S3Bucket {
         Ok(PutOutcome::Written)
     }
 
-    /// Compares an object with `expected`. Returns `None` if it matches and the write can proceed, otherwise the
-    /// write's outcome.
+    /// Compares an S3 object's content with `expected` before a compare-and-swap. Returns `None` if it matches and the
+    /// write can proceed, otherwise the final outcome.
     async fn check_expected(
         &self,
         key: &str,
@@ -302,13 +303,14 @@ impl S3Bucket {
         let (location, mut rejected_etag) = (self.key(key)?, None);
         for _ in 0..=MAX_RESENDS {
             let mode = match self.state.client.head(&location).await {
-                // Some stores reject the very ETag that they returned.
+                // `If-Match` is unusable if the store returns no ETag, or has just rejected the ETag that it still
+                // reports.
                 Ok(existing) if existing.e_tag.is_none() || existing.e_tag == rejected_etag => return Ok(None),
                 Ok(existing) => PutMode::Update(UpdateVersion { e_tag: existing.e_tag, version: None }),
                 Err(object_store::Error::NotFound { .. }) => PutMode::Create,
-                Err(error) => return Err(self.map_error(RequestKind::Read, key)(error)),
+                Err(error) => return Err(self.map_error(S3RequestKind::Read, key)(error)),
             };
-            // Compare the content after fetching the ETag, so that `If-Match` catches any later change.
+            // Compare the object's content after fetching its ETag, so that `If-Match` catches any later change.
             if let Some(outcome) = self.check_expected(key, expected, bytes).await? {
                 return Ok(Some(outcome));
             }
@@ -318,9 +320,10 @@ impl S3Bucket {
                 (Err(object_store::Error::Precondition { .. }), PutMode::Update(version)) => version.e_tag,
                 (Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }), _) => None,
                 (Err(error), _) if is_not_implemented(&error) => return Ok(None),
-                (Err(error), _) => return Err(self.map_error(RequestKind::Write, key)(error)),
+                (Err(error), _) => return Err(self.map_error(S3RequestKind::Write, key)(error)),
             };
-            // The conflict may come from an earlier attempt of this same write.
+            // The precondition may have failed because an earlier attempt of the same PUT succeeded, so compare the
+            // stored bytes.
             if self.get(key).await?.is_some_and(|existing| existing == bytes) {
                 return Ok(Some(PutOutcome::Written));
             }
@@ -341,9 +344,9 @@ impl S3Bucket {
             let sent = self.state.client.put_opts(&location, bytes.clone().into(), PutMode::Create.into()).await;
             let lost = match sent {
                 Ok(_) => return Ok(PutOutcome::Written),
-                // The object exists, possibly from an earlier attempt of this same write.
+                // The object already exists, possibly because an earlier attempt of the same PUT succeeded.
                 Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }) => None,
-                Err(error) => match self.map_error(RequestKind::Write, key)(error) {
+                Err(error) => match self.map_error(S3RequestKind::Write, key)(error) {
                     lost @ StoreError::AmbiguousWrite { .. } => Some(lost),
                     rejected => return Err(rejected),
                 },
@@ -353,7 +356,7 @@ impl S3Bucket {
                     return Ok(if existing == bytes { PutOutcome::Written } else { PutOutcome::Conflict });
                 }
                 (Ok(None), Some(lost)) if resends == MAX_RESENDS => return Err(lost),
-                // The conflicting object has disappeared again, and the retries are used up.
+                // The PUT failed because the object existed, but it was gone when read back, and no retries are left.
                 (Ok(None), None) if resends == MAX_RESENDS => {
                     return Err(StoreError::AmbiguousWrite {
                         uri: self.uri(key),
@@ -379,19 +382,19 @@ impl S3Bucket {
     async fn send_delete(&self, keys: Vec<String>) -> Result<(), StoreError> {
         if let [key] = keys.as_slice() {
             let Err(error) = self.state.client.delete(&self.key(key)?).await else { return Ok(()) };
-            return none_if_not_found::<()>(self.map_error(RequestKind::Delete, key)(error)).map(drop);
+            return none_if_not_found::<()>(self.map_error(S3RequestKind::Delete, key)(error)).map(drop);
         }
         let locations = keys.iter().map(|key| self.key(key).map(Ok)).collect::<Result<VecDeque<_>, _>>()?;
         let mut deleted = self.state.client.delete_stream(stream::iter(locations).boxed());
         let mut outcome = Ok(());
-        // Results arrive in key order, but a failed request yields a single error for all of its keys.
+        // Bulk delete results arrive in key order, but a failed request yields a single error for all of its keys.
         for key in &keys {
             match deleted.next().await {
                 None => break,
                 Some(Ok(_)) => {}
                 Some(Err(error)) => {
                     let is_per_key = is_per_key_delete_error(&error);
-                    let error = self.map_error(RequestKind::Delete, key)(error);
+                    let error = self.map_error(S3RequestKind::Delete, key)(error);
                     if !(is_per_key && error.is_not_found()) {
                         outcome = outcome.and(Err(error));
                     }
@@ -413,9 +416,9 @@ impl S3Bucket {
                 size_bytes: meta.size,
                 modified_ms: meta.last_modified.timestamp_millis(),
             }),
-            Err(error) => Err(this.map_error(RequestKind::List, &prefix)(error)),
+            Err(error) => Err(this.map_error(S3RequestKind::List, &prefix)(error)),
         });
-        // Fused, because the listing is polled again after its end.
+        // Fuse the stream of listed objects, because it is polled again after it ends.
         Ok(ObjectListing::s3(listed.fuse().boxed()))
     }
 
@@ -432,14 +435,14 @@ impl S3Bucket {
             permit.hold_during(self.put(key, bytes.into())).await?;
         } else {
             let created = self.state.client.put_multipart(&self.key(key)?).await;
-            let mut upload = created.map_err(self.map_error(RequestKind::Write, key))?;
+            let mut upload = created.map_err(self.map_error(S3RequestKind::Write, key))?;
             let outcome =
                 match self.send_parts(file.take(size_bytes), &mut *upload, part_bytes, (key, is_urgent), read).await {
-                    Ok(()) => upload.complete().await.map(drop).map_err(self.map_error(RequestKind::Write, key)),
+                    Ok(()) => upload.complete().await.map(drop).map_err(self.map_error(S3RequestKind::Write, key)),
                     Err(error) => Err(error),
                 };
             if let Err(error) = outcome {
-                // Abort the upload, since its parts are billed until then.
+                // Abort the failed multipart upload; S3 bills for its parts until then.
                 let _ = upload.abort().await;
                 // The upload may have completed with only the response lost.
                 let existing = self.head(key).await.ok().flatten();
@@ -459,8 +462,8 @@ impl S3Bucket {
         }
     }
 
-    /// Reserves `bytes` of the bucket's upload budget. Urgent uploads bypass the budget, so they do not queue behind a
-    /// backlog.
+    /// Reserves `bytes` of the bucket's limit on in-flight upload data. Urgent uploads bypass the limit, so they do not
+    /// queue behind a backlog.
     async fn acquire_upload_permit(
         &self,
         key: &str,
@@ -485,10 +488,10 @@ impl S3Bucket {
         (key, is_urgent): (&str, bool),
         read: impl Fn(std::io::Error) -> StoreError,
     ) -> Result<(), StoreError> {
-        // Dropping the set aborts any parts still in flight.
+        // Dropping the `JoinSet` cancels any part uploads still in flight.
         let mut in_flight = JoinSet::new();
         let sent = |outcome: Result<object_store::Result<()>, JoinError>| match outcome {
-            Ok(sent) => sent.map_err(self.map_error(RequestKind::Write, key)),
+            Ok(sent) => sent.map_err(self.map_error(S3RequestKind::Write, key)),
             Err(error) => Err(read(std::io::Error::other(error))),
         };
         while file.limit() > 0 {
@@ -499,7 +502,7 @@ impl S3Bucket {
             }
             let bytes = file.limit().min(part_bytes as u64) as usize;
             let permit = self.acquire_upload_permit(key, bytes, is_urgent).await?;
-            // Check for parts that failed while waiting for the permit.
+            // Stop early if a part upload failed while the next part waited for upload capacity.
             while let Some(outcome) = in_flight.try_join_next() {
                 sent(outcome)?;
             }
@@ -516,7 +519,8 @@ impl S3Bucket {
     /// Downloads an object to a temporary file next to `to`; also returns the size in bytes.
     pub(super) async fn download(&self, key: &str, to: &Path) -> Result<(TempFile, u64), StoreError> {
         let location = self.key(key)?;
-        let size_bytes = self.state.client.head(&location).await.map_err(self.map_error(RequestKind::Read, key))?.size;
+        let size_bytes =
+            self.state.client.head(&location).await.map_err(self.map_error(S3RequestKind::Read, key))?.size;
         let target = to.to_owned();
         let (copy, file) =
             run_blocking(move || local::create_parent(None, &target).and_then(|()| TempFile::create_beside(&target)))

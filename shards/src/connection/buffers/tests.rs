@@ -5,7 +5,7 @@ use std::os::unix::net::UnixStream;
 use streamcast_proto::OPCODE_PONG;
 
 use super::*;
-use crate::connection::chunk::OutputChunk;
+use crate::connection::chunk::OutputQueueEntry;
 use crate::engine::ShardSettings;
 
 const MIB: usize = 1 << 20;
@@ -92,7 +92,7 @@ fn queued_page_releases_spare_capacity() {
     let mut page = Vec::with_capacity(REPLAY_PAGE_BYTES);
     page.extend([0; 100]);
     engine.queue_page(id, page);
-    assert!(matches!(&engine.conn(id).unwrap().out[0], OutputChunk::Page(page) if page.capacity() <= 200));
+    assert!(matches!(&engine.conn(id).unwrap().out[0], OutputQueueEntry::Page(page) if page.capacity() <= 200));
 }
 
 #[test]

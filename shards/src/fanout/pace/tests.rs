@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::os::unix::net::UnixStream;
 
-use streamcast_sys::SharedCoreSignals;
+use streamcast_sys::SharedCpuCoreSignals;
 
 use super::*;
 use crate::connection::state::ConnectionPhase;
@@ -289,7 +289,7 @@ fn delivered_frames_are_counted_while_subscribers_lag() {
 
 #[test]
 fn commit_on_shared_core_joins_current_pass() {
-    let shared = SharedCoreSignals::default();
+    let shared = SharedCpuCoreSignals::default();
     // Cases: subscribers, saturation, and how many have the first row when the flush returns.
     for (subscribers, saturated, served) in [(40, false, 32), (32, false, 32), (40, true, 40)] {
         let mut engine = ShardEngine::new(ShardSettings::default()).unwrap();
@@ -321,7 +321,7 @@ fn commit_on_shared_core_joins_current_pass() {
 
 #[test]
 fn batches_are_small_while_writer_is_busy() {
-    let shared = SharedCoreSignals::default();
+    let shared = SharedCpuCoreSignals::default();
     for (working, saturated, sends) in [(true, false, 8), (false, false, 32), (true, true, 40)] {
         if working {
             shared.set_writer_busy()
@@ -343,7 +343,8 @@ fn batches_are_small_while_writer_is_busy() {
 #[test]
 fn saturated_shard_yields_after_half_batch() {
     for (saturated, batches) in [(false, 2), (true, 4)] {
-        let (mut engine, shared) = (ShardEngine::new(ShardSettings::default()).unwrap(), SharedCoreSignals::default());
+        let (mut engine, shared) =
+            (ShardEngine::new(ShardSettings::default()).unwrap(), SharedCpuCoreSignals::default());
         engine.pacer.busy_windows = if saturated { BUSY_WINDOWS } else { 0 };
         let feed = engine.create_feed(LIMITS);
         let _peers = add_subscribers(&mut engine, feed, 64);

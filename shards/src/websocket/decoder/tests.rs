@@ -32,7 +32,7 @@ fn decoded(bytes: &[u8], chunk_size: usize) -> Result<Vec<String>, WebSocketViol
                 WebSocketMessage::Pong(data) => format!("pong {data:?}"),
                 WebSocketMessage::Close(close) => format!("close {close:?}"),
             });
-            DecodeControl::Continue
+            DecoderControlFlow::Continue
         })?;
     }
     Ok(seen)
@@ -120,14 +120,14 @@ fn decoding_can_stop_and_resume() {
             .decode(bytes, LIMIT_BYTES, |message| {
                 let WebSocketMessage::Text(text) = message else { panic!("not text") };
                 seen.push(text[0]);
-                DecodeControl::Stop
+                DecoderControlFlow::Stop
             })
             .unwrap()
     };
-    assert_eq!(one(&mut decoder, &mut bytes), DecodeControl::Stop);
-    assert_eq!(one(&mut decoder, &mut []), DecodeControl::Stop);
-    assert_eq!(one(&mut decoder, &mut []), DecodeControl::Stop);
-    assert_eq!(one(&mut decoder, &mut []), DecodeControl::Continue);
+    assert_eq!(one(&mut decoder, &mut bytes), DecoderControlFlow::Stop);
+    assert_eq!(one(&mut decoder, &mut []), DecoderControlFlow::Stop);
+    assert_eq!(one(&mut decoder, &mut []), DecoderControlFlow::Stop);
+    assert_eq!(one(&mut decoder, &mut []), DecoderControlFlow::Continue);
     assert_eq!(seen, b"abc");
     assert!(!decoder.has_pending());
 }
@@ -144,7 +144,7 @@ fn decoding_can_stop_after_split_frame() {
             let decoded = decoder.decode(chunk_size, LIMIT_BYTES, |message| {
                 let WebSocketMessage::Text(text) = message else { panic!("not text") };
                 seen.push(text[0]);
-                DecodeControl::Stop
+                DecoderControlFlow::Stop
             });
             assert!(decoded.is_ok(), "cut at {cut}");
         }
@@ -165,10 +165,10 @@ fn frames_per_call_are_bounded() {
         let (mut decoder, mut texts, mut stops) = (WebSocketDecoder::default(), 0, 0);
         let mut each = |message: WebSocketMessage<'_>| {
             texts += usize::from(matches!(message, WebSocketMessage::Text(text) if text == b"ab"));
-            DecodeControl::Continue
+            DecoderControlFlow::Continue
         };
         while decoder.decode(&mut std::mem::take(&mut bytes), LIMIT_BYTES, &mut each).expect("well-formed")
-            == DecodeControl::Stop
+            == DecoderControlFlow::Stop
         {
             stops += 1;
         }
@@ -215,7 +215,7 @@ fn compressed_message_is_passed_as_binary_if_negotiated() {
     let mut each = |message: WebSocketMessage<'_>| {
         assert_eq!(message, WebSocketMessage::Binary(&mut [0xFF, 0xFE, 0xFD]));
         seen += 1;
-        DecodeControl::Continue
+        DecoderControlFlow::Continue
     };
     assert!(decoder.decode(&mut message.clone(), LIMIT_BYTES, &mut each).is_ok());
     assert_eq!(seen, 1);
@@ -223,6 +223,6 @@ fn compressed_message_is_passed_as_binary_if_negotiated() {
     // RSV1 is valid only on the first frame of a data message (RFC 7692 section 6).
     for wrong in [frame(0xC9, b""), [frame(0x01, b"a"), frame(0xC0, b"b")].concat()] {
         let mut decoder = WebSocketDecoder { allows_compressed: true, ..WebSocketDecoder::default() };
-        assert!(decoder.decode(&mut wrong.clone(), LIMIT_BYTES, |_| DecodeControl::Continue).is_err());
+        assert!(decoder.decode(&mut wrong.clone(), LIMIT_BYTES, |_| DecoderControlFlow::Continue).is_err());
     }
 }

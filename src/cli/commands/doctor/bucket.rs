@@ -39,7 +39,8 @@ pub(super) fn check(config: &BrokerConfig) -> Vec<DoctorFinding> {
 }
 
 async fn check_location(store: &ObjectStoreClient, location: &str, is_conditional: bool) -> DoctorFinding {
-    // The leading dot avoids stream names, and the UUID avoids `doctor` runs on other hosts.
+    // The probe object's name starts with a dot so that it cannot collide with a stream, and has a UUID so that it
+    // cannot collide with a `doctor` run on another host.
     let uri = format!("{location}/.streamcast-doctor-{}", uuid::Uuid::new_v4().simple());
     if let Err(error) = check_access(store, &uri).await {
         return DoctorFinding::fail(NAME, error.coded().to_string(), FIX_ACCESS);
@@ -61,8 +62,8 @@ async fn check_location(store: &ObjectStoreClient, location: &str, is_conditiona
     }
 }
 
-/// Tries get, list and delete before the probe object exists, so that credentials without delete permission leave
-/// nothing behind.
+/// Tests the bucket's get, list and delete permissions before `doctor` writes its probe object, so that credentials
+/// that cannot delete leave no object behind.
 async fn check_access(store: &ObjectStoreClient, uri: &str) -> Result<(), StoreError> {
     store.get(uri).await?;
     store.list(uri)?.next_page().await?;

@@ -4,10 +4,10 @@ use streamcast_sys::{
     CgroupCpuQuota, CoreOptions, CorePlan, cgroup_cpu_quota, format_core_list, parse_core_list, plan_cores,
 };
 
-use super::host::HostFiles;
+use super::host::ProcSysfsReader;
 use super::report::DoctorFinding;
 
-pub(super) fn check(host: &HostFiles, request: &CoreOptions, allowed: &[usize]) -> Vec<DoctorFinding> {
+pub(super) fn check(host: &ProcSysfsReader, request: &CoreOptions, allowed: &[usize]) -> Vec<DoctorFinding> {
     let plan = match plan_cores(request, allowed) {
         Ok(plan) => plan,
         Err(error) => {
@@ -55,7 +55,7 @@ fn cores(plan: &CorePlan, allowed: &[usize]) -> DoctorFinding {
     DoctorFinding::ok("cores", found)
 }
 
-fn siblings(host: &HostFiles, busy: &[usize]) -> DoctorFinding {
+fn siblings(host: &ProcSysfsReader, busy: &[usize]) -> DoctorFinding {
     for core in busy {
         let file = format!("sys/devices/system/cpu/cpu{core}/topology/thread_siblings_list");
         let Some(sharing) = host.cores(&file) else { return DoctorFinding::ok("siblings", "unknown") };
@@ -70,7 +70,7 @@ fn siblings(host: &HostFiles, busy: &[usize]) -> DoctorFinding {
 
 /// Checks that the shard and writer cores share a last-level cache. A socket send took 1.7 times as long when the
 /// reading core did not share one.
-fn cache(host: &HostFiles, busy: &[usize]) -> DoctorFinding {
+fn cache(host: &ProcSysfsReader, busy: &[usize]) -> DoctorFinding {
     let Some((first, others)) = busy.split_first().filter(|(_, others)| !others.is_empty()) else {
         return DoctorFinding::ok("cache", "only one core is used");
     };
@@ -94,7 +94,7 @@ fn cache(host: &HostFiles, busy: &[usize]) -> DoctorFinding {
     )
 }
 
-fn isolation(host: &HostFiles, busy: &[usize]) -> DoctorFinding {
+fn isolation(host: &ProcSysfsReader, busy: &[usize]) -> DoctorFinding {
     let list = |path: &str| -> Vec<usize> {
         host.read(path).and_then(|text| parse_core_list(&text, &[]).ok()).unwrap_or_default()
     };
@@ -122,7 +122,7 @@ fn isolation(host: &HostFiles, busy: &[usize]) -> DoctorFinding {
     DoctorFinding::warn("isolation", found, fix)
 }
 
-fn governor(host: &HostFiles, busy: &[usize]) -> DoctorFinding {
+fn governor(host: &ProcSysfsReader, busy: &[usize]) -> DoctorFinding {
     let read = |core: &usize| host.read(&format!("sys/devices/system/cpu/cpu{core}/cpufreq/scaling_governor"));
     let slow: Vec<(usize, String)> =
         busy.iter().filter_map(|core| Some((*core, read(core)?))).filter(|(_, name)| name != "performance").collect();
@@ -138,7 +138,7 @@ fn governor(host: &HostFiles, busy: &[usize]) -> DoctorFinding {
     }
 }
 
-fn quota(host: &HostFiles) -> DoctorFinding {
+fn quota(host: &ProcSysfsReader) -> DoctorFinding {
     let Some(CgroupCpuQuota { cores, file }) = cgroup_cpu_quota(host.root()) else {
         return DoctorFinding::ok("quota", "no CPU quota");
     };
@@ -153,7 +153,7 @@ fn quota(host: &HostFiles) -> DoctorFinding {
 
 /// Checks the CPU time that the hypervisor has stolen since boot. Some hypervisors charge disk I/O to the VM's CPU
 /// budget and then pause all its cores during heavy commits.
-fn stolen(host: &HostFiles, busy: &[usize]) -> DoctorFinding {
+fn stolen(host: &ProcSysfsReader, busy: &[usize]) -> DoctorFinding {
     let stat = host.read("proc/stat").unwrap_or_default();
     let (mut worked, mut stolen) = (0, 0);
     for core in busy {
@@ -179,10 +179,10 @@ const STEAL_WARN_PERCENT: f64 = 1.0;
 #[cfg(test)]
 mod tests {
     use super::super::host::fake_host;
-    use super::super::report::FindingSeverity;
+    use super::super::report::DoctorFindingSeverity;
     use super::*;
 
-    fn levels(files: &[(&str, &str)], cores: &str, allowed: &[usize]) -> Vec<(&'static str, FindingSeverity)> {
+    fn levels(files: &[(&str, &str)], cores: &str, allowed: &[usize]) -> Vec<(&'static str, DoctorFindingSeverity)> {
         let (_directory, host) = fake_host(files);
         let request = CoreOptions { cores: Some(cores.to_owned()), ..CoreOptions::default() };
         check(&host, &request, allowed).into_iter().map(|finding| (finding.name, finding.level)).collect()
@@ -198,7 +198,7 @@ mod tests {
             ("sys/devices/system/cpu/cpu2/topology/thread_siblings_list", "2,6\n"),
         ];
         let found = levels(&files, "2-3", &[0, 1, 2, 3]);
-        assert!(found.iter().all(|(_, level)| *level == FindingSeverity::Ok), "{found:?}");
+        assert!(found.iter().all(|(_, level)| *level == DoctorFindingSeverity::Ok), "{found:?}");
     }
 
     #[test]
@@ -217,20 +217,20 @@ mod tests {
         ];
         let found = levels(&files, "0-1", &[0, 1]);
         let expected = [
-            ("cores", FindingSeverity::Ok),
-            ("siblings", FindingSeverity::Warn),
-            ("cache", FindingSeverity::Ok),
-            ("isolation", FindingSeverity::Warn),
-            ("governor", FindingSeverity::Warn),
-            ("quota", FindingSeverity::Warn),
-            ("steal", FindingSeverity::Warn),
+            ("cores", DoctorFindingSeverity::Ok),
+            ("siblings", DoctorFindingSeverity::Warn),
+            ("cache", DoctorFindingSeverity::Ok),
+            ("isolation", DoctorFindingSeverity::Warn),
+            ("governor", DoctorFindingSeverity::Warn),
+            ("quota", DoctorFindingSeverity::Warn),
+            ("steal", DoctorFindingSeverity::Warn),
         ];
         assert_eq!(found, expected);
         let little = [("proc/stat", "cpu0 500 0 300 900 0 50 50 2\ncpu10 1 0 0 0 0 0 0 99\n")];
-        assert_eq!(levels(&little, "0", &[0, 1]).last(), Some(&("steal", FindingSeverity::Ok)));
-        assert_eq!(levels(&[], "0", &[0, 1])[0], ("cores", FindingSeverity::Warn));
-        assert_eq!(levels(&[], "0-3", &[0, 1])[0], ("cores", FindingSeverity::Warn));
-        assert_eq!(levels(&[], "8", &[0, 1]), [("cores", FindingSeverity::Fail)]);
+        assert_eq!(levels(&little, "0", &[0, 1]).last(), Some(&("steal", DoctorFindingSeverity::Ok)));
+        assert_eq!(levels(&[], "0", &[0, 1])[0], ("cores", DoctorFindingSeverity::Warn));
+        assert_eq!(levels(&[], "0-3", &[0, 1])[0], ("cores", DoctorFindingSeverity::Warn));
+        assert_eq!(levels(&[], "8", &[0, 1]), [("cores", DoctorFindingSeverity::Fail)]);
     }
 
     #[test]
@@ -241,10 +241,10 @@ mod tests {
         ];
         let allowed: Vec<usize> = (0..8).collect();
         let level = |cores| levels(&files, cores, &allowed).into_iter().find(|(name, _)| *name == "cache").unwrap().1;
-        assert_eq!(level("0-3"), FindingSeverity::Ok);
-        assert_eq!(level("0,4"), FindingSeverity::Warn);
+        assert_eq!(level("0-3"), DoctorFindingSeverity::Ok);
+        assert_eq!(level("0,4"), DoctorFindingSeverity::Warn);
         // No cache is shared by five cores, so a warning would have no fix.
-        assert_eq!(level("0-4"), FindingSeverity::Ok);
-        assert_eq!(level("0"), FindingSeverity::Ok);
+        assert_eq!(level("0-4"), DoctorFindingSeverity::Ok);
+        assert_eq!(level("0"), DoctorFindingSeverity::Ok);
     }
 }

@@ -174,7 +174,7 @@ fn latency_finding(name: &'static str, times: &[Duration]) -> DoctorFinding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::report::FindingSeverity;
+    use super::super::report::DoctorFindingSeverity;
     use super::*;
 
     #[test]
@@ -191,7 +191,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("a file");
         for root in [file.path().to_owned(), file.path().join("below")] {
             let findings = check(&root);
-            assert!(findings.iter().any(|finding| finding.level == FindingSeverity::Fail), "{findings:?}");
+            assert!(findings.iter().any(|finding| finding.level == DoctorFindingSeverity::Fail), "{findings:?}");
         }
     }
 
@@ -199,31 +199,31 @@ mod tests {
     fn disk_findings_follow_thresholds() {
         let space =
             |magic, free_bytes, total_bytes| FileSystemStats { magic, free_bytes, total_bytes, free_inodes: None };
-        assert_eq!(file_system_finding(&space(0xef53, 0, 0)).level, FindingSeverity::Ok);
-        assert_eq!(file_system_finding(&space(0x0102_1994, 0, 0)).level, FindingSeverity::Fail);
+        assert_eq!(file_system_finding(&space(0xef53, 0, 0)).level, DoctorFindingSeverity::Ok);
+        assert_eq!(file_system_finding(&space(0x0102_1994, 0, 0)).level, DoctorFindingSeverity::Fail);
         for (free_bytes, total, level) in [
-            (100 << 20, 1 << 40, FindingSeverity::Fail),
-            (1 << 30, 1 << 32, FindingSeverity::Warn),
-            (10 << 30, 1 << 40, FindingSeverity::Warn),
-            (100 << 30, 1 << 40, FindingSeverity::Ok),
+            (100 << 20, 1 << 40, DoctorFindingSeverity::Fail),
+            (1 << 30, 1 << 32, DoctorFindingSeverity::Warn),
+            (10 << 30, 1 << 40, DoctorFindingSeverity::Warn),
+            (100 << 30, 1 << 40, DoctorFindingSeverity::Ok),
         ] {
             assert_eq!(free_space_finding(&space(0xef53, free_bytes, total)).level, level, "{free_bytes}");
         }
         assert_eq!(
             [0, 100, 10_000].map(|free_space_finding| inodes(free_space_finding).map(|it| it.level)),
-            [Some(FindingSeverity::Fail), Some(FindingSeverity::Warn), None]
+            [Some(DoctorFindingSeverity::Fail), Some(DoctorFindingSeverity::Warn), None]
         );
         let of = |micros: u64| vec![Duration::from_micros(micros); 100];
         for (times, level) in [
-            (of(300), FindingSeverity::Ok),
-            (of(9_000), FindingSeverity::Warn),
-            (of(1), FindingSeverity::Warn),
-            (vec![], FindingSeverity::Warn),
+            (of(300), DoctorFindingSeverity::Ok),
+            (of(9_000), DoctorFindingSeverity::Warn),
+            (of(1), DoctorFindingSeverity::Warn),
+            (vec![], DoctorFindingSeverity::Warn),
         ] {
             assert_eq!(latency_finding("x", &times).level, level);
         }
         let mut spiky = of(300);
         spiky[99] = Duration::from_millis(80);
-        assert_eq!(latency_finding("x", &spiky).level, FindingSeverity::Warn);
+        assert_eq!(latency_finding("x", &spiky).level, DoctorFindingSeverity::Warn);
     }
 }

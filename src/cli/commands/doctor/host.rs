@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 
 /// Reader of /proc and /sys below a root directory: `/`, or a fake tree in tests.
-pub(super) struct HostFiles {
+pub(super) struct ProcSysfsReader {
     root: PathBuf,
 }
 
-impl HostFiles {
-    /// Reads files below `root`.
+impl ProcSysfsReader {
+    /// Creates a reader of the `proc` and `sys` directories under `root`.
     pub(super) fn new(root: impl Into<PathBuf>) -> Self {
         Self { root: root.into() }
     }
@@ -37,13 +37,13 @@ impl HostFiles {
 
 /// Builds a fake /proc and /sys tree from (path, content) pairs.
 #[cfg(test)]
-pub(super) fn fake_host(files: &[(&str, &str)]) -> (tempfile::TempDir, HostFiles) {
+pub(super) fn fake_host(files: &[(&str, &str)]) -> (tempfile::TempDir, ProcSysfsReader) {
     let directory = tempfile::tempdir().expect("a directory");
     for (path, text) in files {
         let path = directory.path().join(path);
         std::fs::create_dir_all(path.parent().expect("a parent")).expect("directories");
         std::fs::write(path, text).expect("a file");
     }
-    let host = HostFiles::new(directory.path());
+    let host = ProcSysfsReader::new(directory.path());
     (directory, host)
 }

@@ -3,18 +3,18 @@
 use streamcast_session::KernelTls;
 use streamcast_shards::{IoUringProbeError, probe_io_uring};
 
-use super::host::HostFiles;
+use super::host::ProcSysfsReader;
 use super::report::DoctorFinding;
 
 /// Oldest Linux version with every io_uring feature that the shards use.
 const MIN_KERNEL_VERSION: (u32, u32) = (5, 19);
 
-pub(super) fn check(host: &HostFiles) -> Vec<DoctorFinding> {
+pub(super) fn check(host: &ProcSysfsReader) -> Vec<DoctorFinding> {
     let probed = probe_io_uring();
     vec![version(host), io_uring(host, probed), kernel_tls(), clock_source(host), clock_sync(), huge_pages(host)]
 }
 
-fn version(host: &HostFiles) -> DoctorFinding {
+fn version(host: &ProcSysfsReader) -> DoctorFinding {
     let Some(found) = host.sysctl("kernel.osrelease") else {
         return DoctorFinding::ok("kernel", "unknown");
     };
@@ -27,7 +27,7 @@ fn version(host: &HostFiles) -> DoctorFinding {
     DoctorFinding::fail("kernel", format!("Linux {found}"), format!("boot Linux {major}.{minor} or newer"))
 }
 
-fn io_uring(host: &HostFiles, probed: Result<(), IoUringProbeError>) -> DoctorFinding {
+fn io_uring(host: &ProcSysfsReader, probed: Result<(), IoUringProbeError>) -> DoctorFinding {
     let disabled = host.sysctl("kernel.io_uring_disabled");
     match (probed, disabled.as_deref()) {
         (Ok(()), Some("1")) => DoctorFinding::warn(
@@ -53,7 +53,7 @@ fn kernel_tls() -> DoctorFinding {
     }
 }
 
-fn clock_source(host: &HostFiles) -> DoctorFinding {
+fn clock_source(host: &ProcSysfsReader) -> DoctorFinding {
     const FILE: &str = "sys/devices/system/clocksource/clocksource0/current_clocksource";
     let found = host.read(FILE).unwrap_or_else(|| "unknown".to_owned());
     // With these clock sources, every clock read is a slow system call instead of a vDSO call.
@@ -82,7 +82,7 @@ fn clock_sync_finding(state: i32) -> DoctorFinding {
     }
 }
 
-fn huge_pages(host: &HostFiles) -> DoctorFinding {
+fn huge_pages(host: &ProcSysfsReader) -> DoctorFinding {
     let found = host.read("sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
     let chosen = found.split(['[', ']']).nth(1).unwrap_or("unknown").to_owned();
     if chosen == "always" {
@@ -95,33 +95,33 @@ fn huge_pages(host: &HostFiles) -> DoctorFinding {
 #[cfg(test)]
 mod tests {
     use super::super::host::fake_host;
-    use super::super::report::FindingSeverity;
+    use super::super::report::DoctorFindingSeverity;
     use super::*;
 
     #[test]
     fn kernel_version_is_checked() {
         for (release, level) in [
-            ("6.18.4-generic\n", FindingSeverity::Ok),
-            ("5.19.0", FindingSeverity::Ok),
-            ("10.0", FindingSeverity::Ok),
-            ("5.15.0-91", FindingSeverity::Fail),
-            ("4.9", FindingSeverity::Fail),
-            ("", FindingSeverity::Fail),
+            ("6.18.4-generic\n", DoctorFindingSeverity::Ok),
+            ("5.19.0", DoctorFindingSeverity::Ok),
+            ("10.0", DoctorFindingSeverity::Ok),
+            ("5.15.0-91", DoctorFindingSeverity::Fail),
+            ("4.9", DoctorFindingSeverity::Fail),
+            ("", DoctorFindingSeverity::Fail),
         ] {
             let (_directory, host) = fake_host(&[("proc/sys/kernel/osrelease", release)]);
             assert_eq!(version(&host).level, level, "{release}");
         }
-        assert_eq!(version(&fake_host(&[]).1).level, FindingSeverity::Ok, "/proc may hide it");
+        assert_eq!(version(&fake_host(&[]).1).level, DoctorFindingSeverity::Ok, "/proc may hide it");
     }
 
     #[test]
     fn io_uring_finding_names_the_restriction() {
         let forbidden = || Err(IoUringProbeError::Forbidden);
         for (setting, probed, level, found) in [
-            ("0", Ok(()), FindingSeverity::Ok, "available"),
-            ("1", Ok(()), FindingSeverity::Warn, "available to this user only"),
-            ("2", forbidden(), FindingSeverity::Fail, "disabled"),
-            ("0", forbidden(), FindingSeverity::Fail, "io_uring is forbidden"),
+            ("0", Ok(()), DoctorFindingSeverity::Ok, "available"),
+            ("1", Ok(()), DoctorFindingSeverity::Warn, "available to this user only"),
+            ("2", forbidden(), DoctorFindingSeverity::Fail, "disabled"),
+            ("0", forbidden(), DoctorFindingSeverity::Fail, "io_uring is forbidden"),
         ] {
             let (_directory, host) = fake_host(&[("proc/sys/kernel/io_uring_disabled", setting)]);
             let finding = io_uring(&host, probed);
@@ -135,14 +135,14 @@ mod tests {
         let clock = "sys/devices/system/clocksource/clocksource0/current_clocksource";
         let pages = "sys/kernel/mm/transparent_hugepage/enabled";
         for (source, huge, levels) in [
-            ("tsc\n", "always [madvise] never\n", (FindingSeverity::Ok, FindingSeverity::Ok)),
-            ("hpet", "[always] madvise never", (FindingSeverity::Warn, FindingSeverity::Warn)),
-            ("kvm-clock", "", (FindingSeverity::Ok, FindingSeverity::Ok)),
+            ("tsc\n", "always [madvise] never\n", (DoctorFindingSeverity::Ok, DoctorFindingSeverity::Ok)),
+            ("hpet", "[always] madvise never", (DoctorFindingSeverity::Warn, DoctorFindingSeverity::Warn)),
+            ("kvm-clock", "", (DoctorFindingSeverity::Ok, DoctorFindingSeverity::Ok)),
         ] {
             let (_directory, host) = fake_host(&[(clock, source), (pages, huge)]);
             assert_eq!((clock_source(&host).level, huge_pages(&host).level), levels, "{source}");
         }
-        assert_eq!(clock_sync_finding(libc::TIME_ERROR).level, FindingSeverity::Warn);
-        assert_eq!(clock_sync_finding(libc::TIME_OK).level, FindingSeverity::Ok);
+        assert_eq!(clock_sync_finding(libc::TIME_ERROR).level, DoctorFindingSeverity::Warn);
+        assert_eq!(clock_sync_finding(libc::TIME_OK).level, DoctorFindingSeverity::Ok);
     }
 }

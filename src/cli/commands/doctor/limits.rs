@@ -4,7 +4,7 @@ use rustix::process::{Resource, getrlimit};
 use streamcast_journal::DataRootLock;
 use streamcast_sys::{CgroupMemoryLimit, CorePlan, cgroup_memory_limit};
 
-use super::host::HostFiles;
+use super::host::ProcSysfsReader;
 use super::report::DoctorFinding;
 use crate::broker::{check_thread_limit, locked_bytes_needed};
 use crate::config::{BrokerConfig, MemoryConfig};
@@ -13,7 +13,7 @@ use crate::config::{BrokerConfig, MemoryConfig};
 const RECOMMENDED_NOFILE: u64 = 65_536;
 
 /// Checks the hard limits, because the broker raises its soft limits to them at startup.
-pub(super) fn check(host: &HostFiles, config: &BrokerConfig, plan: Option<&CorePlan>) -> Vec<DoctorFinding> {
+pub(super) fn check(host: &ProcSysfsReader, config: &BrokerConfig, plan: Option<&CorePlan>) -> Vec<DoctorFinding> {
     let shards = plan.map_or(1, |plan| plan.shards.len());
     let memory = memory(&config.memory, cgroup_memory_limit(host.root()), shards);
     let limits = [files(hard_limit(Resource::Nofile)), locked(hard_limit(Resource::Memlock), shards), memory];
@@ -65,7 +65,7 @@ fn locked(hard: u64, shards: usize) -> DoctorFinding {
     if hard < locked_bytes_needed(1) {
         DoctorFinding::fail("memlock", found, FIX)
     } else if hard < locked_bytes_needed(shards) {
-        // Only a warning: a process with `CAP_IPC_LOCK` may exceed the limit.
+        // Only a warning, because a process with `CAP_IPC_LOCK` may exceed `RLIMIT_MEMLOCK`.
         DoctorFinding::warn("memlock", found, FIX)
     } else {
         DoctorFinding::ok("memlock", found)
@@ -82,31 +82,31 @@ fn hard_limit(resource: Resource) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::report::FindingSeverity;
+    use super::super::report::DoctorFindingSeverity;
     use super::*;
 
     #[test]
     fn limit_findings_follow_thresholds() {
         for (hard, level) in [
-            (256, FindingSeverity::Fail),
-            (4_096, FindingSeverity::Warn),
-            (1 << 20, FindingSeverity::Ok),
-            (libc::RLIM_INFINITY, FindingSeverity::Ok),
+            (256, DoctorFindingSeverity::Fail),
+            (4_096, DoctorFindingSeverity::Warn),
+            (1 << 20, DoctorFindingSeverity::Ok),
+            (libc::RLIM_INFINITY, DoctorFindingSeverity::Ok),
         ] {
             assert_eq!(files(hard).level, level, "{hard}");
         }
         for (hard, shards, level) in [
-            (64 << 10, 1, FindingSeverity::Fail),
-            (512 << 10, 1, FindingSeverity::Ok),
-            (512 << 10, 2, FindingSeverity::Warn),
-            (libc::RLIM_INFINITY, 256, FindingSeverity::Ok),
+            (64 << 10, 1, DoctorFindingSeverity::Fail),
+            (512 << 10, 1, DoctorFindingSeverity::Ok),
+            (512 << 10, 2, DoctorFindingSeverity::Warn),
+            (libc::RLIM_INFINITY, 256, DoctorFindingSeverity::Ok),
         ] {
             assert_eq!(locked(hard, shards).level, level, "{hard} {shards}");
         }
         for (bytes, level) in [
-            (None, FindingSeverity::Ok),
-            (Some(256 << 20), FindingSeverity::Ok),
-            (Some(128 << 20), FindingSeverity::Warn),
+            (None, DoctorFindingSeverity::Ok),
+            (Some(256 << 20), DoctorFindingSeverity::Ok),
+            (Some(128 << 20), DoctorFindingSeverity::Warn),
         ] {
             let cgroup = bytes.map(|bytes| CgroupMemoryLimit { bytes, file: "/memory.max".into() });
             assert_eq!(memory(&MemoryConfig::default(), cgroup, 1).level, level);

@@ -4,10 +4,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::host::HostFiles;
+use super::host::ProcSysfsReader;
 use super::report::DoctorFinding;
 
-pub(super) fn check(host: &HostFiles) -> Vec<DoctorFinding> {
+pub(super) fn check(host: &ProcSysfsReader) -> Vec<DoctorFinding> {
     vec![reuse_port(), backlog(host), send_buffers(host)]
 }
 
@@ -32,7 +32,7 @@ fn reuse_port() -> DoctorFinding {
     }
 }
 
-fn backlog(host: &HostFiles) -> DoctorFinding {
+fn backlog(host: &ProcSysfsReader) -> DoctorFinding {
     let read = |name: &str| host.sysctl(name).and_then(|text| text.parse::<u64>().ok());
     let (queue, half_open) = (read("net.core.somaxconn"), read("net.ipv4.tcp_max_syn_backlog"));
     let found = format!("somaxconn {}, tcp_max_syn_backlog {}", known(queue), known(half_open));
@@ -44,7 +44,7 @@ fn backlog(host: &HostFiles) -> DoctorFinding {
     DoctorFinding::ok("accept queue", found)
 }
 
-fn send_buffers(host: &HostFiles) -> DoctorFinding {
+fn send_buffers(host: &ProcSysfsReader) -> DoctorFinding {
     const NAME: &str = "send buffers";
     let Some(found) = host.sysctl("net.ipv4.tcp_wmem") else { return DoctorFinding::ok(NAME, "unknown") };
     let max_bytes = found.split_whitespace().nth(2).and_then(|max_bytes| max_bytes.parse::<u64>().ok()).unwrap_or(0);
@@ -64,15 +64,15 @@ fn known(value: Option<u64>) -> String {
 #[cfg(test)]
 mod tests {
     use super::super::host::fake_host;
-    use super::super::report::FindingSeverity;
+    use super::super::report::DoctorFindingSeverity;
     use super::*;
 
     #[test]
     fn queue_and_buffer_findings_follow_thresholds() {
         for (queue, half_open, buffers, levels) in [
-            ("4096", "2048", "4096\t16384\t4194304\n", (FindingSeverity::Ok, FindingSeverity::Ok)),
-            ("128", "2048", "4096 16384 65536", (FindingSeverity::Warn, FindingSeverity::Warn)),
-            ("65535", "128", "", (FindingSeverity::Warn, FindingSeverity::Warn)),
+            ("4096", "2048", "4096\t16384\t4194304\n", (DoctorFindingSeverity::Ok, DoctorFindingSeverity::Ok)),
+            ("128", "2048", "4096 16384 65536", (DoctorFindingSeverity::Warn, DoctorFindingSeverity::Warn)),
+            ("65535", "128", "", (DoctorFindingSeverity::Warn, DoctorFindingSeverity::Warn)),
         ] {
             let (_directory, host) = fake_host(&[
                 ("proc/sys/net/core/somaxconn", queue),
@@ -82,11 +82,14 @@ mod tests {
             assert_eq!((backlog(&host).level, send_buffers(&host).level), levels, "{queue}");
         }
         let (_directory, host) = fake_host(&[]);
-        assert_eq!((backlog(&host).level, send_buffers(&host).level), (FindingSeverity::Ok, FindingSeverity::Ok));
+        assert_eq!(
+            (backlog(&host).level, send_buffers(&host).level),
+            (DoctorFindingSeverity::Ok, DoctorFindingSeverity::Ok)
+        );
     }
 
     #[test]
     fn this_host_supports_reuse_port() {
-        assert_eq!(reuse_port().level, FindingSeverity::Ok);
+        assert_eq!(reuse_port().level, DoctorFindingSeverity::Ok);
     }
 }

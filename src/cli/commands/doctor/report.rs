@@ -6,8 +6,8 @@ use streamcast_proto::ErrorExt as _;
 
 /// Severity of a `doctor` finding, in ascending order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum FindingSeverity {
-    /// No action is needed.
+pub(super) enum DoctorFindingSeverity {
+    /// The check passed; no action is needed.
     Ok,
     /// The broker runs, but slower or with less capacity than it could.
     Warn,
@@ -15,7 +15,7 @@ pub(super) enum FindingSeverity {
     Fail,
 }
 
-impl FindingSeverity {
+impl DoctorFindingSeverity {
     fn as_str(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -30,23 +30,23 @@ impl FindingSeverity {
 pub(super) struct DoctorFinding {
     /// Name of the check, such as `memlock`.
     pub name: &'static str,
-    /// Severity of the result.
-    pub level: FindingSeverity,
-    /// Description of the observed state.
+    /// Whether the check passed, warned or failed.
+    pub level: DoctorFindingSeverity,
+    /// Description of what the check observed on this host.
     pub found: String,
     /// Suggested fix; empty if the check passed.
     pub fix: String,
 }
 
 impl DoctorFinding {
-    /// A check that passed.
+    /// Creates the finding of a `doctor` check that passed.
     pub(super) fn ok(name: &'static str, found: impl Into<String>) -> Self {
-        Self { name, level: FindingSeverity::Ok, found: found.into(), fix: String::new() }
+        Self { name, level: DoctorFindingSeverity::Ok, found: found.into(), fix: String::new() }
     }
 
-    /// A warning, with its suggested fix.
+    /// Creates a `doctor` warning with its suggested fix.
     pub(super) fn warn(name: &'static str, found: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { name, level: FindingSeverity::Warn, found: found.into(), fix: fix.into() }
+        Self { name, level: DoctorFindingSeverity::Warn, found: found.into(), fix: fix.into() }
     }
 
     /// A check that failed with `error`. The fix is the error's own advice, or `default_fix` if it has none.
@@ -54,15 +54,15 @@ impl DoctorFinding {
         Self::fail(name, error.coded().to_string(), error.help_text().unwrap_or_else(|| default_fix.to_owned()))
     }
 
-    /// A failed check, with its suggested fix.
+    /// Creates the finding of a failed `doctor` check, with its suggested fix.
     pub(super) fn fail(name: &'static str, found: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { name, level: FindingSeverity::Fail, found: found.into(), fix: fix.into() }
+        Self { name, level: DoctorFindingSeverity::Fail, found: found.into(), fix: fix.into() }
     }
 }
 
 /// The highest severity among the findings; `Ok` if there are none.
-pub(super) fn worst(findings: &[DoctorFinding]) -> FindingSeverity {
-    findings.iter().map(|finding| finding.level).max().unwrap_or(FindingSeverity::Ok)
+pub(super) fn worst(findings: &[DoctorFinding]) -> DoctorFindingSeverity {
+    findings.iter().map(|finding| finding.level).max().unwrap_or(DoctorFindingSeverity::Ok)
 }
 
 /// Formats the findings as aligned text: one line each, plus a `fix:` line where there is a fix.
@@ -96,7 +96,7 @@ mod tests {
         let findings = [DoctorFinding::ok("a", "fine"), DoctorFinding::warn("bcd", "so so", "do this")];
         assert_eq!(
             (worst(&findings), worst(&findings[..1]), worst(&[])),
-            (FindingSeverity::Warn, FindingSeverity::Ok, FindingSeverity::Ok)
+            (DoctorFindingSeverity::Warn, DoctorFindingSeverity::Ok, DoctorFindingSeverity::Ok)
         );
         assert_eq!(as_text(&findings), "ok    a    fine\nwarn  bcd  so so\n           fix: do this\n");
         let json = r#"{"level":"warn","checks":[{"name":"a","level":"ok","found":"fine","fix":null},{"name":"bcd","level":"warn","found":"so so","fix":"do this"}]}"#;

@@ -18,33 +18,34 @@ use crate::logging::WRITE_TIMEOUT_MS;
 /// Offset of the byte-range lock that is held while the dead-letter file is read or written.
 const IO_LOCK_BYTE: i64 = 0;
 
-/// First offset of the byte-range locks that mark an input as being published. It lies far beyond the end of any real
-/// file.
+/// Start of the `fcntl` byte-range locks on the dead-letter file that keep two `publish` runs from using the same
+/// stream and publisher id. It lies far beyond the end of any real file.
 const INPUT_LOCK_BASE: i64 = 1 << 62;
 
 /// Append-only file of the rows that the broker rejected. The default value discards them.
 #[derive(Default)]
 pub(super) struct DeadLetterFile {
     file: Option<File>,
-    /// True for a regular file, false for a device or a pipe.
+    /// Whether the dead-letter file is a regular file rather than a device or a pipe.
     is_regular: bool,
     path: PathBuf,
     stream: String,
     publisher: Option<String>,
     continued: bool,
-    /// Lines of the current input that earlier runs recorded as rejected.
+    /// Input lines that earlier `publish` runs recorded in the dead-letter file as rejected.
     pub rejected_earlier: DeadLetterLines,
-    /// Id of the stream that rejected the recorded lines; after connecting, the id of the connected stream.
+    /// Stream id for dead-letter records: first the one found in existing records, then that of the connected stream.
     pub stream_id: Option<String>,
     /// Number of rows that this run appended to a regular file.
     added: u64,
 }
 
 impl DeadLetterFile {
-    /// Opens or creates the dead-letter file and loads the lines recorded for this stream and publisher.
+    /// Opens or creates the dead-letter file and loads the input lines that it records as rejected for this stream and
+    /// publisher.
     ///
-    /// Recorded lines have no sequence number, so a rerun must skip them. With `continued` the input is new, and
-    /// nothing is loaded.
+    /// Rejected lines use up no sequence number, so a rerun must skip them to number the other lines as before. With
+    /// `continued` the input is new, and nothing is loaded.
     pub(super) fn open(
         path: Option<&Path>,
         stream: &str,
@@ -58,10 +59,11 @@ impl DeadLetterFile {
         let mut file = OpenOptions::new().read(is_regular).append(true).create(true).open(path).map_err(with_path)?;
         let (mut rejected_earlier, mut stream_id) = (DeadLetterLines::new(), None);
         if is_regular {
-            // Resolve the path first: the directory of a name like /dev/fd/3 cannot be fsynced.
+            // Fsync the dead-letter file's directory. Canonicalise the path first, because the parent of a name like
+            // /dev/fd/3 cannot be fsynced.
             path.canonicalize().map_or(Ok(()), |path| sync_parent_directory(&path)).map_err(with_path)?;
-            // Two concurrent runs of one input would disagree on which lines have sequence numbers, so only one may
-            // run.
+            // Allow only one `publish` run per stream and publisher id: concurrent runs would disagree on which lines
+            // were rejected, and so on the sequence numbers.
             if let Some(publisher) = publisher.filter(|_| !continued)
                 && !try_lock_byte(&file, libc::F_WRLCK, input_lock_byte(stream, publisher))
             {
@@ -79,7 +81,8 @@ impl DeadLetterFile {
                     stream_id = record.get("stream_id").and_then(Value::as_str).map(str::to_owned).or(stream_id);
                 }
             }
-            // A killed run may not have fsynced its last records, and sequence numbers depend on them.
+            // Fsync the dead-letter records, which a killed run may have left unsynced. They determine the sequence
+            // numbers of the remaining lines.
             if !rejected_earlier.is_empty() {
                 file.sync_data().map_err(with_path)?;
             }
@@ -120,7 +123,8 @@ impl DeadLetterFile {
             return write_until_shutdown(file, &record, WRITE_TIMEOUT_MS);
         }
         with_io_lock(file, |file| {
-            // Another run may have left a partial line since the file was opened.
+            // Another `publish` process may have left a partial line in the dead-letter file since it was opened;
+            // reading the records repairs it.
             if ends_with_partial_line(file)? {
                 read_records(file)?;
             }
@@ -154,15 +158,16 @@ pub(super) fn is_device(path: &Path) -> bool {
     path.metadata().is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
 }
 
-/// Whether a dead-letter record comes from the input that `publisher` numbers from its first line.
+/// Whether a dead-letter record affects the sequence numbers of this run: it has the same stream and publisher id, and
+/// was not written by a `--continue` run.
 fn belongs_to_input(record: &Value, stream: &str, publisher: &str) -> bool {
-    // Records of older versions lack these keys and match any stream and publisher.
+    // Dead-letter records from older versions have no `stream` or `publisher` key, and match any stream and publisher.
     let has = |key: &str, ours: &str| record.get(key).is_none_or(|value| value == ours);
     has("stream", stream) && has("publisher", publisher) && record.get("continued").is_none()
 }
 
-/// Runs `work` under the file's I/O lock. Without the lock, another run could see a record that is being written and
-/// truncate it as partial.
+/// Runs `work` while holding the dead-letter file's I/O lock. Without the lock, another `publish` process could see a
+/// half-written record and truncate it.
 fn with_io_lock<T>(file: &mut File, work: impl FnOnce(&mut File) -> io::Result<T>) -> io::Result<T> {
     while !try_lock_byte(file, libc::F_WRLCK, IO_LOCK_BYTE) {
         // Poll the lock, because a blocking `F_SETLKW` would not return on a termination signal.
@@ -176,7 +181,8 @@ fn with_io_lock<T>(file: &mut File, work: impl FnOnce(&mut File) -> io::Result<T
     outcome
 }
 
-/// Offset of the byte-range lock that marks the input of this stream and publisher as being published.
+/// The byte of the dead-letter file that a `publish` run locks to exclude other runs with the same stream and publisher
+/// id.
 fn input_lock_byte(stream: &str, publisher: &str) -> i64 {
     INPUT_LOCK_BASE + i64::from(crc32fast::hash(format!("{stream}/{publisher}").as_bytes()))
 }

@@ -33,7 +33,8 @@ pub(super) struct PublishProgress {
 }
 
 impl PublishProgress {
-    /// Starts the clock. With `quiet`, only errors and rejected or skipped rows are printed.
+    /// Creates the progress display of `publish` and starts its timer. With `quiet`, only errors and rejected or
+    /// skipped rows are printed.
     pub(super) fn new(quiet: bool) -> Self {
         Self {
             quiet,

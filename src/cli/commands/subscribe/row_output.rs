@@ -18,10 +18,11 @@ const MAX_QUEUED_BATCHES: usize = 4;
 
 /// Formatted rows for stdout, with the cursor position to save after writing them.
 #[derive(Debug, Default)]
-pub(super) struct OutputBatch {
+pub(super) struct StdoutRowBatch {
     /// Complete, newline-terminated lines.
     pub bytes: Vec<u8>,
-    /// Position of the last row; `None` if there is no cursor file or the stream has no offsets.
+    /// Stream position of the batch's last row, to save in the cursor file; `None` if there is no cursor file or the
+    /// stream has no offsets.
     pub position: Option<CursorPosition>,
 }
 
@@ -44,7 +45,7 @@ pub(super) enum RowOutputError {
 
 /// Handle to the thread that writes subscribed rows to stdout.
 pub(super) struct RowOutput {
-    sender: mpsc::Sender<OutputBatch>,
+    sender: mpsc::Sender<StdoutRowBatch>,
     finished: oneshot::Receiver<Result<(), RowOutputError>>,
     progress: watch::Receiver<()>,
 }
@@ -55,7 +56,7 @@ impl RowOutput {
     /// # Errors
     /// Fails if stdout is closed or the thread cannot be spawned.
     pub(super) fn start(cursor: Option<CursorFile>) -> io::Result<Self> {
-        let (sender, mut receiver) = mpsc::channel::<OutputBatch>(MAX_QUEUED_BATCHES);
+        let (sender, mut receiver) = mpsc::channel::<StdoutRowBatch>(MAX_QUEUED_BATCHES);
         let (outcome, ended) = oneshot::channel();
         let mut target = OutputFile::new(File::from(io::stdout().as_fd().try_clone_to_owned()?))?;
         let progress = target.progress.subscribe();
@@ -74,13 +75,13 @@ impl RowOutput {
                 }
                 Ok(())
             };
-            // The receiver is gone if the command has stopped waiting for the output.
+            // The send fails only if `subscribe` has stopped waiting for the output thread.
             let _ = outcome.send(write_all());
         })?;
         Ok(Self { sender, finished: ended, progress })
     }
 
-    /// A channel that is notified after every successful write.
+    /// Returns a watch channel that is notified after every successful write to stdout.
     pub(super) fn progress(&self) -> watch::Receiver<()> {
         self.progress.clone()
     }
@@ -107,7 +108,7 @@ impl RowOutput {
     }
 
     /// Queues a batch, waiting while the queue is full. Returns false if the output thread has stopped.
-    pub(super) async fn send(&self, lines: OutputBatch) -> bool {
+    pub(super) async fn send(&self, lines: StdoutRowBatch) -> bool {
         self.sender.send(lines).await.is_ok()
     }
 
@@ -123,7 +124,7 @@ impl RowOutput {
     }
 }
 
-fn write(target: &mut OutputFile, lines: &OutputBatch, cursor: Option<&CursorFile>) -> Result<(), RowOutputError> {
+fn write(target: &mut OutputFile, lines: &StdoutRowBatch, cursor: Option<&CursorFile>) -> Result<(), RowOutputError> {
     target.write(&lines.bytes).map_err(|error| match error.kind() {
         io::ErrorKind::BrokenPipe => RowOutputError::Closed,
         _ => RowOutputError::Write(error),
@@ -131,8 +132,8 @@ fn write(target: &mut OutputFile, lines: &OutputBatch, cursor: Option<&CursorFil
     if let (Some(cursor), Some(position)) = (cursor, &lines.position) {
         target.sync().map_err(RowOutputError::Write)?;
         if let Err(error) = cursor.save(position) {
-            // Unless the cursor advanced despite the error, the next run prints these rows again, so remove them. A
-            // failed removal causes duplicates, never a gap.
+            // Saving the cursor file failed. Unless it advanced anyway, the next run prints these rows again, so
+            // truncate them off the output file. If that fails too, rows are duplicated but never lost.
             if cursor.load().is_ok_and(|saved| saved.is_none_or(|saved| saved.offset != position.offset)) {
                 let _ = target.undo_last_write(lines.bytes.len() as u64);
             }
@@ -145,11 +146,11 @@ fn write(target: &mut OutputFile, lines: &OutputBatch, cursor: Option<&CursorFil
 /// Unbuffered handle to stdout. `io::Stdout` is avoided because it would retry a failed write at process exit.
 struct OutputFile {
     file: File,
-    /// True for a regular file, false for a pipe or a terminal.
+    /// Whether stdout is a regular file rather than a pipe or a terminal.
     is_regular: bool,
     /// Whether the file was opened with `O_APPEND`.
     appends: bool,
-    /// End of the file before the last write, in bytes.
+    /// End of the output file before the last write, in bytes; used to undo that write.
     len_before_write: u64,
     progress: watch::Sender<()>,
 }
@@ -166,7 +167,8 @@ impl OutputFile {
         if !self.is_regular {
             return Ok(());
         }
-        // Reopen stdout, because the descriptor is write-only. An unreadable file is assumed to end with a newline.
+        // Stdout's descriptor is write-only, so reopen the file to read its last byte. An unreadable file is assumed to
+        // end with a newline.
         let is_partial = File::open("/proc/self/fd/1").and_then(|file| ends_with_partial_line(&file)).unwrap_or(false);
         if is_partial { self.write(b"\n") } else { Ok(()) }
     }
@@ -196,7 +198,8 @@ impl OutputFile {
                 }
                 Err(error) => error,
             };
-            // If the truncation fails, the next run terminates the partial line.
+            // Truncate the partly written rows off the output file. If that fails, the next `subscribe` run ends the
+            // partial line with a newline.
             let _ = self.undo_last_write(written as u64);
             return Err(error);
         }
@@ -242,7 +245,7 @@ mod tests {
         let path = directory.path().join("rows");
         fs::write(&path, "old\n").expect("written");
         let mut target = OutputFile::new(File::options().append(true).open(&path).expect("opened")).expect("a file");
-        let lines = |text: &str| OutputBatch {
+        let lines = |text: &str| StdoutRowBatch {
             bytes: text.as_bytes().to_vec(),
             position: Some(CursorPosition { offset: 1, stream_id: None }),
         };

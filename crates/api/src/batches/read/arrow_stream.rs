@@ -6,13 +6,13 @@ use streamcast_table::{ArrowStreamEncoder, ParquetCodecError, TableLayout};
 use super::render;
 use crate::batches::error::BatchApiError;
 use crate::batches::limits::MAX_PAGE_BYTES;
-use crate::batches::service::BatchStream;
+use crate::batches::service::BatchApiStreamHandle;
 
 /// Incremental encoder from row frames to an Arrow IPC stream.
 #[derive(Debug)]
 pub(crate) struct ArrowResponseEncoder {
     ipc: ArrowStreamEncoder,
-    /// Rows below this offset have already been encoded.
+    /// Offset of the next row to encode as Arrow. Earlier rows in the input are skipped.
     next_offset: i64,
 }
 
@@ -21,7 +21,7 @@ impl ArrowResponseEncoder {
     ///
     /// # Errors
     /// 503 if the schema has no Arrow equivalent, which cannot happen for a served durable stream.
-    pub(crate) fn new(stream: &BatchStream) -> Result<Self, BatchApiError> {
+    pub(crate) fn new(stream: &BatchApiStreamHandle) -> Result<Self, BatchApiError> {
         let layout = || TableLayout::new(stream.served.schema.as_ref().unwrap_or(&Schema::any_object()));
         let ipc = ArrowStreamEncoder::new(stream.layout.get_or_init(layout).as_ref().map_err(encoding_failed)?);
         ipc.map(|ipc| Self { ipc, next_offset: i64::MIN }).map_err(|error| encoding_failed(&error))

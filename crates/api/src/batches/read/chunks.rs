@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use super::arrow_stream::ArrowResponseEncoder;
-use super::coalesce::SharedPage;
+use super::coalesce::CachedReadPage;
 use super::render::{self, CommittedBatch};
 use crate::batches::error::BatchApiError;
-use crate::batches::service::BatchStream;
+use crate::batches::service::BatchApiStreamHandle;
 
 /// Target size of a response chunk in bytes; the last row may exceed it.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -16,7 +16,7 @@ const CHUNK_ENTRIES: i64 = 500;
 
 /// Renders an insert response that lists every entry's id, cursor and offset.
 pub(crate) struct InsertResponseChunks {
-    stream: Arc<BatchStream>,
+    stream: Arc<BatchApiStreamHandle>,
     inserted: CommittedBatch,
     /// Offset of the next entry to render; `None` once the response is complete.
     next: Option<i64>,
@@ -25,7 +25,7 @@ pub(crate) struct InsertResponseChunks {
 impl InsertResponseChunks {
     /// Creates the response for a committed batch.
     #[must_use]
-    pub(crate) fn new(stream: Arc<BatchStream>, inserted: CommittedBatch) -> Self {
+    pub(crate) fn new(stream: Arc<BatchApiStreamHandle>, inserted: CommittedBatch) -> Self {
         Self { stream, inserted, next: Some(inserted.first) }
     }
 }
@@ -43,16 +43,16 @@ impl Iterator for InsertResponseChunks {
 
 /// Renders a page of rows as newline-delimited JSON.
 pub(crate) struct NdjsonChunks {
-    stream: Arc<BatchStream>,
-    page: Arc<SharedPage>,
+    stream: Arc<BatchApiStreamHandle>,
+    page: Arc<CachedReadPage>,
     /// Index of the current buffer in the page's frames, and the byte position within that buffer.
     position: (usize, usize),
 }
 
 impl NdjsonChunks {
-    /// Starts at the first row of `page`.
+    /// Creates an iterator that renders the rows of `page` as chunks of newline-delimited JSON.
     #[must_use]
-    pub(crate) fn new(stream: Arc<BatchStream>, page: Arc<SharedPage>) -> Self {
+    pub(crate) fn new(stream: Arc<BatchApiStreamHandle>, page: Arc<CachedReadPage>) -> Self {
         Self { stream, page, position: (0, 0) }
     }
 }
@@ -77,8 +77,8 @@ impl Iterator for NdjsonChunks {
 /// Renders a page of rows as an Arrow IPC stream.
 pub(crate) struct ArrowChunks {
     encoder: Option<ArrowResponseEncoder>,
-    page: Arc<SharedPage>,
-    /// Index of the next buffer in the page's frames.
+    page: Arc<CachedReadPage>,
+    /// Index in `page.frames` of the next buffer of rows to encode as Arrow.
     next: usize,
 }
 
@@ -87,7 +87,7 @@ impl ArrowChunks {
     ///
     /// # Errors
     /// As [`ArrowResponseEncoder::new`].
-    pub(crate) fn new(stream: &BatchStream, page: Arc<SharedPage>) -> Result<Self, BatchApiError> {
+    pub(crate) fn new(stream: &BatchApiStreamHandle, page: Arc<CachedReadPage>) -> Result<Self, BatchApiError> {
         Ok(Self { encoder: Some(ArrowResponseEncoder::new(stream)?), page, next: 0 })
     }
 }

@@ -15,19 +15,21 @@ use tokio::sync::OnceCell;
 use super::page::{ROW_OVERHEAD_BYTES, ReadPage};
 use crate::batches::error::BatchApiError;
 
-/// Bounds of the interval at which readers of a busy stream wake.
+/// HTTP readers of a stream with frequent commits wake on a shared timer instead of on every commit. These are the
+/// bounds of that timer's interval.
 const MIN_TICK: Duration = Duration::from_millis(20);
 const MAX_TICK: Duration = Duration::from_millis(250);
 
-/// The tick is this multiple of the time taken to serve all readers, which leaves CPU time for WebSocket subscribers on
-/// the same core.
+/// The interval of the HTTP readers' wake-up timer is this multiple of the time taken to serve them all, which leaves
+/// CPU time for WebSocket subscribers on the same core.
 const TICK_PER_SERVICE_TIME: u32 = 5;
 
-/// A stream counts as busy if its commits are less than this many ticks apart.
+/// HTTP readers of a stream switch from per-commit wake-ups to the shared timer when its commits are less than this
+/// many timer intervals apart.
 const BUSY_TICKS: u32 = 3;
 
-/// Capacity and lifetimes of the read cache. An entry must outlive the wake-up of all readers that share it, which
-/// takes longer for a tick than for a single commit.
+/// Capacity and TTLs of the read cache. A cached page must live until all readers that share it have woken, which takes
+/// longer for timer wake-ups than for per-commit ones.
 const MAX_CACHED_READS: usize = 16;
 const HEAD_TTL: Duration = Duration::from_millis(100);
 const TICK_TTL: Duration = Duration::from_millis(500);
@@ -37,13 +39,13 @@ pub(crate) const MAX_CACHED_READ_BYTES: usize = 384 << 10;
 
 /// A page of rows shared by identical reads, with its renderings cached.
 #[derive(Debug, Default)]
-pub(crate) struct SharedPage {
+pub(crate) struct CachedReadPage {
     read: ReadPage,
     events: OnceLock<Bytes>,
     page: OnceLock<Bytes>,
 }
 
-impl SharedPage {
+impl CachedReadPage {
     pub(crate) fn new(rows: ReadPage) -> Arc<Self> {
         Arc::new(Self { read: rows, ..Self::default() })
     }
@@ -65,7 +67,7 @@ impl SharedPage {
     }
 }
 
-impl Deref for SharedPage {
+impl Deref for CachedReadPage {
     type Target = ReadPage;
 
     fn deref(&self) -> &ReadPage {
@@ -73,16 +75,16 @@ impl Deref for SharedPage {
     }
 }
 
-/// The stream state that a cached read is valid for.
+/// The condition under which a cached page of rows may be reused. Part of the cache key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReadSnapshot {
-    /// Valid while the stream has this end offset, since every insert and erasure advances it.
+pub(crate) enum CachedReadValidity {
+    /// The cached page is valid while the stream has this end offset, which every insert and erasure advances.
     End(i64),
-    /// Valid for readers that waited for this tick. The number is the stream's count of skipped offsets, which an
-    /// erasure changes.
+    /// The cached page is valid for readers that the shared timer woke at this instant. The number is the stream's
+    /// count of offsets without an entry, so an erasure invalidates the page.
     Tick(Instant, i64),
-    /// A page that ends before the head, valid until an erasure changes the count of skipped offsets. Retention may
-    /// remove its rows while it is cached.
+    /// The cached page ends before the end of the stream, so inserts do not affect it. The number is the stream's count
+    /// of offsets without an entry, so an erasure invalidates the page; retention does not.
     Past(i64),
 }
 
@@ -93,40 +95,41 @@ pub(crate) struct ReadCacheKey {
     /// Lowest readable offset of the stream, which a migration changes.
     pub floor: Option<i64>,
     pub after: i64,
-    pub snapshot: ReadSnapshot,
+    pub snapshot: CachedReadValidity,
     pub limit: usize,
     pub max_bytes: usize,
 }
 
 impl ReadCacheKey {
-    /// Lifetime of the result in the read cache.
+    /// Time for which a page with this key stays in the read cache.
     fn ttl(&self) -> Duration {
         match self.snapshot {
-            ReadSnapshot::End(_) => HEAD_TTL,
-            ReadSnapshot::Tick(..) | ReadSnapshot::Past(_) => TICK_TTL,
+            CachedReadValidity::End(_) => HEAD_TTL,
+            CachedReadValidity::Tick(..) | CachedReadValidity::Past(_) => TICK_TTL,
         }
     }
 }
 
 /// Result of a shared read. Errors are shared too, so that waiting readers do not repeat a failing read one after
 /// another.
-pub(crate) type SharedReadResult = Result<Arc<SharedPage>, BatchApiError>;
+pub(crate) type SharedReadResult = Result<Arc<CachedReadPage>, BatchApiError>;
 
 /// A shared read that is in progress or complete.
-pub(crate) type SharedReadCell = Arc<OnceCell<SharedReadResult>>;
+pub(crate) type ReadCacheEntry = Arc<OnceCell<SharedReadResult>>;
 
 /// Small LRU cache of recent and in-progress reads.
 #[derive(Debug, Default)]
-pub(crate) struct ReadCache(Mutex<VecDeque<(ReadCacheKey, Instant, SharedReadCell)>>);
+pub(crate) struct ReadCache(Mutex<VecDeque<(ReadCacheKey, Instant, ReadCacheEntry)>>);
 
 impl ReadCache {
-    /// Returns the cell for `key`, inserting an empty one if needed. The first caller performs the read.
-    pub(crate) fn get_or_insert(&self, key: ReadCacheKey, now: Instant) -> SharedReadCell {
+    /// Returns the read cache entry for `key`, inserting an empty one on a miss. The first caller fills it, and the
+    /// others wait for that result.
+    pub(crate) fn get_or_insert(&self, key: ReadCacheKey, now: Instant) -> ReadCacheEntry {
         self.expire(now);
         let mut reads = self.reads();
         // Move a hit to the back, so that the least recently used entry is evicted first.
         let known = reads.iter().rposition(|(cached, ..)| *cached == key).and_then(|at| reads.remove(at));
-        let read = known.unwrap_or_else(|| (key, now, SharedReadCell::default()));
+        let read = known.unwrap_or_else(|| (key, now, ReadCacheEntry::default()));
         if reads.len() == MAX_CACHED_READS {
             reads.pop_front();
         }
@@ -138,7 +141,7 @@ impl ReadCache {
         self.reads().retain(|(cached, since, _)| now.saturating_duration_since(*since) <= cached.ttl());
     }
 
-    /// Removes the entry for `key` if the read failed or its page is too large to cache.
+    /// Evicts `key` from the read cache if the read failed or returned a page too large to cache.
     pub(crate) fn remove_if_uncacheable(&self, key: ReadCacheKey, outcome: &SharedReadResult) {
         if !outcome
             .as_ref()
@@ -148,17 +151,17 @@ impl ReadCache {
         }
     }
 
-    fn reads(&self) -> MutexGuard<'_, VecDeque<(ReadCacheKey, Instant, SharedReadCell)>> {
+    fn reads(&self) -> MutexGuard<'_, VecDeque<(ReadCacheKey, Instant, ReadCacheEntry)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Detects whether a stream commits often, from when its end offset was last seen to change.
 #[derive(Debug)]
-pub(crate) struct CommitRateTracker(Mutex<LastCommit>);
+pub(crate) struct CommitRateTracker(Mutex<CommitRateState>);
 
 #[derive(Debug)]
-struct LastCommit {
+struct CommitRateState {
     end: i64,
     advanced_at: Option<Instant>,
     is_busy: bool,
@@ -166,54 +169,56 @@ struct LastCommit {
 
 impl Default for CommitRateTracker {
     fn default() -> Self {
-        Self(Mutex::new(LastCommit { end: i64::MIN, advanced_at: None, is_busy: false }))
+        Self(Mutex::new(CommitRateState { end: i64::MIN, advanced_at: None, is_busy: false }))
     }
 }
 
 impl CommitRateTracker {
     /// Records the stream's current `end` offset and returns true if its last commits were less than [`BUSY_TICKS`]
-    /// ticks apart.
+    /// timer intervals (`tick`) apart.
     pub(crate) fn is_busy(&self, end: i64, now: Instant, tick: Duration) -> bool {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let window = tick * BUSY_TICKS;
         let recent = |moved: Option<Instant>| moved.is_some_and(|moved| now.saturating_duration_since(moved) < window);
         if last.end != end {
-            *last = LastCommit { end, advanced_at: Some(now), is_busy: recent(last.advanced_at) };
+            *last = CommitRateState { end, advanced_at: Some(now), is_busy: recent(last.advanced_at) };
         }
         last.is_busy && recent(last.advanced_at)
     }
 }
 
-/// Shared wake-up clock for the readers of busy streams. The tick lengthens when serving all readers is slow, whether
-/// from their number or from CPU contention.
+/// Shared timer that wakes the HTTP readers of frequently written streams, so that one read covers many commits. Its
+/// interval grows when serving all readers is slow.
 #[derive(Debug)]
-pub(crate) struct ReadTicker(Mutex<ReadTickerState>);
+pub(crate) struct ReaderWakeupTimer(Mutex<ReaderWakeupTimerState>);
 
 #[derive(Debug)]
-struct ReadTickerState {
-    /// The latest tick handed out.
+struct ReaderWakeupTimerState {
+    /// Most recently scheduled wake-up time of the readers.
     at: Instant,
-    /// Interval between the previous tick and `at`.
+    /// Current interval between reader wake-ups.
     tick: Duration,
-    /// Delay from the current tick until its last reader was served. `previous_late` is the same for the tick before.
+    /// Time from the latest wake-up until its last reader was served. `previous_late` is the same for the wake-up
+    /// before.
     late: Duration,
     previous_late: Duration,
 }
 
-impl Default for ReadTicker {
+impl Default for ReaderWakeupTimer {
     fn default() -> Self {
         let (at, late) = (Instant::now(), Duration::ZERO);
-        Self(Mutex::new(ReadTickerState { at, tick: MIN_TICK, late, previous_late: late }))
+        Self(Mutex::new(ReaderWakeupTimerState { at, tick: MIN_TICK, late, previous_late: late }))
     }
 }
 
-impl ReadTicker {
-    /// Current interval between ticks.
+impl ReaderWakeupTimer {
+    /// Returns the current interval between reader wake-ups.
     pub(crate) fn tick(&self) -> Duration {
         self.state().tick
     }
 
-    /// Returns the first tick after `now`.
+    /// Returns the readers' next wake-up time after `now`, adapting the interval to how long recent wake-ups took to
+    /// serve.
     pub(crate) fn next(&self, now: Instant) -> Instant {
         let mut state = self.state();
         if state.at <= now {
@@ -225,13 +230,14 @@ impl ReadTicker {
         state.at
     }
 
-    /// Records that a reader that waited for the tick `at` was served at `now`.
+    /// Records that a reader scheduled to wake at `at` was served at `now`. The delay determines the next wake-up
+    /// interval.
     pub(crate) fn record_served(&self, at: Instant, now: Instant) {
         let mut state = self.state();
         state.late = state.late.max(now.saturating_duration_since(at));
     }
 
-    fn state(&self) -> MutexGuard<'_, ReadTickerState> {
+    fn state(&self) -> MutexGuard<'_, ReaderWakeupTimerState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -245,7 +251,7 @@ mod tests {
             stream: 1,
             floor: None,
             after: 3,
-            snapshot: ReadSnapshot::End(until),
+            snapshot: CachedReadValidity::End(until),
             limit: 10,
             max_bytes: 1000,
         }
@@ -259,17 +265,17 @@ mod tests {
             let reading = reads.get_or_insert(key(5), now);
             let shared = reading.get_or_init(|| async {
                 made += 1;
-                Ok(SharedPage::new(ReadPage { frames: vec![vec![7; 100]], ..ReadPage::default() }))
+                Ok(CachedReadPage::new(ReadPage { frames: vec![vec![7; 100]], ..ReadPage::default() }))
             });
             assert_eq!(shared.await.as_ref().expect("read").events(|rows| rows.frames[0].clone()), vec![7; 100]);
         }
         assert_eq!(made, 1);
         assert!(reads.get_or_insert(key(5), now + HEAD_TTL).initialized());
         assert!(!reads.get_or_insert(key(5), now + 2 * HEAD_TTL).initialized(), "too old");
-        let tick = ReadCacheKey { snapshot: ReadSnapshot::Tick(now, 0), ..key(5) };
-        assert!(reads.get_or_insert(tick, now).set(Ok(SharedPage::new(ReadPage::default()))).is_ok());
+        let tick = ReadCacheKey { snapshot: CachedReadValidity::Tick(now, 0), ..key(5) };
+        assert!(reads.get_or_insert(tick, now).set(Ok(CachedReadPage::new(ReadPage::default()))).is_ok());
         assert!(reads.get_or_insert(tick, now + TICK_TTL).initialized(), "a late reader still hits the cache");
-        let erased = ReadCacheKey { snapshot: ReadSnapshot::Tick(now, 2), ..tick };
+        let erased = ReadCacheKey { snapshot: CachedReadValidity::Tick(now, 2), ..tick };
         assert!(!reads.get_or_insert(erased, now).initialized(), "entries were erased meanwhile");
         for until in 6..100 {
             assert!(!reads.get_or_insert(key(until), now + 2 * HEAD_TTL).initialized());
@@ -280,7 +286,7 @@ mod tests {
         }
         assert_eq!(reads.0.lock().unwrap().len(), MAX_CACHED_READS);
         let large = ReadPage { frames: vec![vec![0; MAX_CACHED_READ_BYTES]], rows: 1, ..ReadPage::default() };
-        for outcome in [Ok(SharedPage::new(large)), Err(BatchApiError::invalid_cursor())] {
+        for outcome in [Ok(CachedReadPage::new(large)), Err(BatchApiError::invalid_cursor())] {
             reads.get_or_insert(key(5), now + 2 * HEAD_TTL);
             reads.remove_if_uncacheable(key(5), &outcome);
             assert!(reads.0.lock().unwrap().iter().all(|(cached, ..)| *cached != key(5)));
@@ -319,7 +325,7 @@ mod tests {
 
     #[test]
     fn tick_lengthens_with_service_time() {
-        let ticker = ReadTicker::default();
+        let ticker = ReaderWakeupTimer::default();
         let start = ticker.next(Instant::now());
         let at = |ms: u64| start + Duration::from_millis(ms);
         assert_eq!(ticker.next(start - Duration::from_millis(1)), start, "the same for all");

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::coalesce::{MAX_CACHED_READ_BYTES, SharedPage};
+use super::coalesce::{CachedReadPage, MAX_CACHED_READ_BYTES};
 use super::page::{NEAR_HEAD_OFFSETS, ReadRequest};
 use crate::batches::error::BatchApiError;
-use crate::batches::service::{BatchService, BatchStream};
+use crate::batches::service::{BatchApiStreamHandle, BatchService};
 use crate::batches::waiters::StreamWatch;
 
 /// Maximum bytes of row frames in one chunk.
@@ -19,10 +19,10 @@ const BUDGET_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A read that yields a stream's rows chunk by chunk, for downloads and server-sent events.
 pub(crate) struct StreamingRead {
     service: Arc<BatchService>,
-    stream: Arc<BatchStream>,
+    stream: Arc<BatchApiStreamHandle>,
     request: ReadRequest,
     /// The first chunk, read by the constructor so that errors surface before the response starts.
-    first: Option<Arc<SharedPage>>,
+    first: Option<Arc<CachedReadPage>>,
     /// Exclusive end offset, or `None` to follow the stream indefinitely.
     until: Option<i64>,
     watch: Option<StreamWatch>,
@@ -37,7 +37,7 @@ impl StreamingRead {
     /// As [`BatchService::read_until`].
     pub(crate) async fn to_head(
         service: Arc<BatchService>,
-        stream: Arc<BatchStream>,
+        stream: Arc<BatchApiStreamHandle>,
         request: ReadRequest,
     ) -> Result<Self, BatchApiError> {
         let until = Some(stream.end());
@@ -52,7 +52,7 @@ impl StreamingRead {
     /// As [`BatchService::read_until`], and 429 if too many requests are already waiting for rows.
     pub(crate) async fn follow(
         service: Arc<BatchService>,
-        stream: Arc<BatchStream>,
+        stream: Arc<BatchApiStreamHandle>,
         request: ReadRequest,
     ) -> Result<Self, BatchApiError> {
         let (watch, request) = (Some(service.watch(&stream)?), ReadRequest { is_following: true, ..request });
@@ -63,7 +63,7 @@ impl StreamingRead {
 
     /// The stream being read.
     #[must_use]
-    pub(crate) fn stream(&self) -> &Arc<BatchStream> {
+    pub(crate) fn stream(&self) -> &Arc<BatchApiStreamHandle> {
         &self.stream
     }
 
@@ -83,7 +83,7 @@ impl StreamingRead {
     ///
     /// # Errors
     /// As [`BatchService::read_until`].
-    pub(crate) async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<SharedPage>>, BatchApiError> {
+    pub(crate) async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<CachedReadPage>>, BatchApiError> {
         if let Some(first) = self.first.take()
             && first.rows > 0
         {
@@ -119,9 +119,9 @@ impl StreamingRead {
         }
     }
 
-    /// Returns the request and byte limit for the next chunk of an unbounded read. Far behind the head, chunks end at
-    /// multiples of [`NEAR_HEAD_OFFSETS`] and are small enough to cache, so that catching-up readers align and share
-    /// reads (unless a hole shifts them).
+    /// Returns the request and byte limit for the next chunk of a tailing read. Far behind the end of the stream,
+    /// chunks end at multiples of [`NEAR_HEAD_OFFSETS`] and are small enough to cache, so that lagging readers request
+    /// the same ranges and share cached pages.
     fn next_request(&self) -> (ReadRequest, usize) {
         let request = self.request.clone();
         match request.lag(self.stream.end()).filter(|(_, items)| *items > NEAR_HEAD_OFFSETS) {
@@ -133,13 +133,15 @@ impl StreamingRead {
         }
     }
 
-    async fn read(&mut self) -> Result<Arc<SharedPage>, BatchApiError> {
+    async fn read(&mut self) -> Result<Arc<CachedReadPage>, BatchApiError> {
         let page = match self.until {
             None => {
                 let (request, max_bytes) = self.next_request();
                 self.service.read_shared(&self.stream, &request, max_bytes, None).await?
             }
-            until => SharedPage::new(self.service.read_until(&self.stream, &self.request, until, CHUNK_BYTES).await?),
+            until => {
+                CachedReadPage::new(self.service.read_until(&self.stream, &self.request, until, CHUNK_BYTES).await?)
+            }
         };
         self.request.after = page.next;
         Ok(page)

@@ -10,12 +10,12 @@ use streamcast_journal::{ReplayFilter, ReplayPage, ReplayPageRequest, ResponseBu
 use streamcast_proto::{CompiledFilter, ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset, RowFilter};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use super::coalesce::{ReadCacheKey, ReadSnapshot, SharedPage};
+use super::coalesce::{CachedReadPage, CachedReadValidity, ReadCacheKey};
 use super::render;
 use crate::batches::error::BatchApiError;
 use crate::batches::limits::{MAX_FILTERED_SCAN, MAX_PAGE_BYTES, MAX_UNFILTERED_SCAN, MAX_WAITING_READS};
 use crate::batches::memory_budget::MemoryReservation;
-use crate::batches::service::{BatchService, BatchStream};
+use crate::batches::service::{BatchApiStreamHandle, BatchService};
 use crate::batches::waiters::StreamWatch;
 
 /// Maximum bytes requested from the journal's readers in one call.
@@ -26,7 +26,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 pub(crate) const ROW_OVERHEAD_BYTES: usize = 96;
 const PAGE_OVERHEAD_BYTES: usize = 128;
 
-/// A reader at most this many offsets behind the head shares timed reads with the other readers there.
+/// A reader at most this many offsets behind the end of its stream counts as caught up, and may be woken by the shared
+/// timer to coalesce its read with others.
 pub(crate) const NEAR_HEAD_OFFSETS: i64 = 1_000;
 
 /// Start position, row limit and filter of a read.
@@ -44,31 +45,31 @@ pub(crate) struct ReadRequest {
 }
 
 impl ReadRequest {
-    /// Returns the start offset and its distance to `until`, or `None` if the read is filtered or has no start offset
-    /// up to `until`.
+    /// Returns the read's start offset and its lag behind the end offset `until`. Returns `None` if the read is
+    /// filtered, has no start offset or starts beyond `until`.
     pub(crate) fn lag(&self, until: i64) -> Option<(i64, i64)> {
         let after = self.after.filter(|after| self.filter.is_none() && *after <= until)?;
         Some((after, until - after))
     }
 
-    /// Returns the key under which identical reads of a stream ending at `until` share one result, or `None` if this
-    /// read is not shared.
+    /// Returns the read cache key of this request, given the stream's end offset `until`, or `None` if the request
+    /// bypasses the cache.
     fn cache_key(
         &self,
-        stream: &BatchStream,
+        stream: &BatchApiStreamHandle,
         until: i64,
         max_bytes: usize,
         tick: Option<Instant>,
     ) -> Option<ReadCacheKey> {
         let (after, offsets) = self.lag(until)?;
         let snapshot = if offsets <= NEAR_HEAD_OFFSETS {
-            tick.map_or(ReadSnapshot::End(until), |tick| ReadSnapshot::Tick(tick, stream.skipped_offsets()))
+            tick.map_or(CachedReadValidity::End(until), |tick| CachedReadValidity::Tick(tick, stream.skipped_offsets()))
         } else if !self.is_following {
             return None;
         } else if offsets > self.limit as i64 {
-            ReadSnapshot::Past(stream.skipped_offsets())
+            CachedReadValidity::Past(stream.skipped_offsets())
         } else {
-            ReadSnapshot::End(until)
+            CachedReadValidity::End(until)
         };
         Some(ReadCacheKey {
             stream: stream.journal_id,
@@ -96,7 +97,7 @@ pub(crate) struct ReadPage {
     pub reservation: MemoryReservation,
 }
 
-impl BatchStream {
+impl BatchApiStreamHandle {
     /// Compiles a `where` filter against the stream's schema. Fails with 400 `invalid_where`.
     pub(crate) fn predicate(&self, text: &str) -> Result<Arc<CompiledFilter>, BatchApiError> {
         let invalid = |error: &dyn std::error::Error| BatchApiError::new(400, "invalid_where", error.to_string());
@@ -118,7 +119,7 @@ impl BatchService {
     ///
     /// # Errors
     /// 400 if the filter is invalid for this stream, 429 if the budget is exhausted.
-    pub(crate) fn filter(&self, stream: &BatchStream, text: &str) -> Result<ReplayFilter, BatchApiError> {
+    pub(crate) fn filter(&self, stream: &BatchApiStreamHandle, text: &str) -> Result<ReplayFilter, BatchApiError> {
         let predicate = stream.predicate(text)?;
         let permit = self.reserve_filter_memory(&predicate)?;
         Ok(Arc::new(move |row: &[u8]| {
@@ -143,15 +144,15 @@ impl BatchService {
     /// 400 for a cursor beyond the head, 410 for an expired cursor, 503 if the log cannot be read.
     pub(crate) async fn read_until(
         &self,
-        stream: &BatchStream,
+        stream: &BatchApiStreamHandle,
         request: &ReadRequest,
         until: Option<i64>,
         max_bytes: usize,
     ) -> Result<ReadPage, BatchApiError> {
         let until = until.unwrap_or_else(|| stream.end());
         let head = Some(until).filter(|end| *end > stream.served.first_offset);
-        // In an empty stream the start is also the end. An earlier cursor refers to rows that were dropped before a
-        // restore.
+        // Return an empty page if the read starts at the end of the stream, or if it has no cursor and the stream is
+        // empty. An earlier cursor is still resolved, as its rows may have been dropped before a restore.
         if request.after.map_or(head.is_none(), |after| after == until) {
             return Ok(ReadPage { next: head, head, ..ReadPage::default() });
         }
@@ -167,32 +168,36 @@ impl BatchService {
     /// As [`BatchService::read_until`].
     pub(crate) async fn read_shared(
         &self,
-        stream: &BatchStream,
+        stream: &BatchApiStreamHandle,
         request: &ReadRequest,
         max_bytes: usize,
         tick: Option<Instant>,
-    ) -> Result<Arc<SharedPage>, BatchApiError> {
+    ) -> Result<Arc<CachedReadPage>, BatchApiError> {
         let until = stream.end();
-        let read = || async { self.read_until(stream, request, Some(until), max_bytes).await.map(SharedPage::new) };
+        let read = || async { self.read_until(stream, request, Some(until), max_bytes).await.map(CachedReadPage::new) };
         let Some(key) = request.cache_key(stream, until, max_bytes, tick) else { return read().await };
         let cell = self.read_cache.get_or_insert(key, Instant::now());
         let read_once = || read().inspect(|outcome| self.read_cache.remove_if_uncacheable(key, outcome));
         let shared = cell.get_or_init(read_once).await.clone()?;
-        if matches!(key.snapshot, ReadSnapshot::Past(_)) && shared.next == shared.head && shared.head < Some(until) {
-            // Holes let the cached read reach the head of its time, and the stream has grown since. Read again.
+        if matches!(key.snapshot, CachedReadValidity::Past(_))
+            && shared.next == shared.head
+            && shared.head < Some(until)
+        {
+            // Because of gaps in the offsets, the cached page reached what was then the end of the stream. Rows have
+            // been appended since, so bypass the cache.
             return read().await;
         }
-        if let ReadSnapshot::Tick(tick, _) = key.snapshot {
+        if let CachedReadValidity::Tick(tick, _) = key.snapshot {
             self.ticker.record_served(tick, Instant::now());
         }
         Ok(shared)
     }
 
-    /// On a stream with frequent commits, sleeps until the next shared read tick or `deadline`. Returns the tick if it
-    /// was reached.
+    /// If the stream commits frequently, sleeps until the readers' shared wake-up timer fires or `deadline` passes, so
+    /// that concurrent reads can be coalesced. Returns the wake-up time if it was reached.
     pub(crate) async fn wait_for_tick(
         &self,
-        stream: &BatchStream,
+        stream: &BatchApiStreamHandle,
         request: &ReadRequest,
         deadline: Instant,
     ) -> Option<Instant> {
@@ -207,7 +212,12 @@ impl BatchService {
     }
 
     /// Resolves a cursor position to the offset at which the replay starts.
-    async fn resolve_start(&self, stream: &BatchStream, after: Option<i64>, until: i64) -> Result<i64, BatchApiError> {
+    async fn resolve_start(
+        &self,
+        stream: &BatchApiStreamHandle,
+        after: Option<i64>,
+        until: i64,
+    ) -> Result<i64, BatchApiError> {
         let request = ReplayStartRequest {
             offset: after.map_or(RequestedOffset::Earliest, RequestedOffset::After),
             frontier: until,
@@ -216,12 +226,13 @@ impl BatchService {
         };
         let (reply, response) = oneshot::channel();
         let reply = move |resolution| {
-            // The request may have been cancelled.
+            // The HTTP request may have been cancelled, so ignore a closed reply channel.
             let _ = reply.send(resolution);
         };
         let _request_guard = self.readers.resolve(stream.journal_id, request, Box::new(reply));
         let response = response.await;
-        // A stream that is being stopped appears to have no files, so the resolved offset could skip rows.
+        // Fail if the stream is being stopped: it then appears to have no Parquet files, so the resolved start offset
+        // could skip rows.
         self.check_served(stream)?;
         match response {
             Ok(ReplayDecision::Serve { start }) => Ok(start),
@@ -242,7 +253,7 @@ impl BatchService {
     /// Reads rows in `[start, until)` until the row limit, `max_bytes` of response or the memory budget is reached.
     async fn read_range(
         &self,
-        stream: &BatchStream,
+        stream: &BatchApiStreamHandle,
         wanted: &ReadRequest,
         (start, until): (i64, i64),
         max_bytes: usize,
@@ -266,8 +277,8 @@ impl BatchService {
             };
             let page = self.read_chunk(stream, wanted.filter.clone(), (next, until), left).await?;
             if let ReplayPage::Failed(detail) = &page {
-                // Eviction may have overtaken the read. Return the rows read so far; if there are none, resolve again
-                // to report why.
+                // The rows may have been evicted from local storage during the read. Return those read so far; if there
+                // are none, resolve the start offset again to get the precise error.
                 if result.rows > 0 {
                     break;
                 }
@@ -286,11 +297,12 @@ impl BatchService {
             let wanted = bytes + frames.len() + taken * ROW_OVERHEAD_BYTES;
             left.bytes = reservation.grow_to(wanted.min(max_bytes)).saturating_sub(bytes);
             if !left.covers(taken, frames.len()) {
-                // Concurrent reads took the memory budget in the meantime.
+                // Concurrent reads have used up the memory budget, so keep only the rows that fit this read's
+                // reservation.
                 let kept = truncate_frames(&mut frames, left);
                 (taken, next) = (kept.rows, kept.next.unwrap_or(begin));
             }
-            // Keep the allocation equal to the size that is charged to the budget.
+            // Free the buffer's spare capacity, because only its length is charged to the memory budget.
             frames.shrink_to_fit();
             result.rows += taken;
             bytes += frames.len() + taken * ROW_OVERHEAD_BYTES;
@@ -308,7 +320,7 @@ impl BatchService {
 
     async fn read_chunk(
         &self,
-        stream: &BatchStream,
+        stream: &BatchApiStreamHandle,
         filter: Option<ReplayFilter>,
         (from, until): (i64, i64),
         left: ResponseBudget,
@@ -343,11 +355,11 @@ impl BatchService {
     /// As [`BatchService::read_until`], and 429 if too many requests are already waiting.
     pub(crate) async fn read_or_wait(
         &self,
-        stream: &BatchStream,
+        stream: &BatchApiStreamHandle,
         request: &ReadRequest,
         deadline: Instant,
         on_wait: impl FnOnce(),
-    ) -> Result<Arc<SharedPage>, BatchApiError> {
+    ) -> Result<Arc<CachedReadPage>, BatchApiError> {
         let tick = self.wait_for_tick(stream, request, deadline).await;
         let page = self.read_shared(stream, request, MAX_PAGE_BYTES, tick).await?;
         if page.rows > 0 || Instant::now() >= deadline {
@@ -374,31 +386,31 @@ impl BatchService {
     /// down.
     pub(crate) async fn read_next(
         &self,
-        stream: &BatchStream,
+        stream: &BatchApiStreamHandle,
         request: &ReadRequest,
         watch: &StreamWatch,
         max_bytes: usize,
         deadline: Instant,
-    ) -> Result<Arc<SharedPage>, BatchApiError> {
+    ) -> Result<Arc<CachedReadPage>, BatchApiError> {
         self.check_can_wait(stream)?;
         let mut tick = self.wait_for_tick(stream, request, deadline).await;
         let head = stream.head();
         if request.after == head || request.after == Some(stream.end()) {
             if !watch.wait_for_rows(stream, head, deadline).await {
-                return Ok(SharedPage::new(ReadPage { next: head, head, ..ReadPage::default() }));
+                return Ok(CachedReadPage::new(ReadPage { next: head, head, ..ReadPage::default() }));
             }
             if stream.served.is_stopped.load(SeqCst) || self.waiters.is_stopping() {
                 self.check_can_wait(stream)?;
             }
-            // Wait for a fresh tick. Reporting the one that was slept through would count as lateness and slow the
-            // ticks of all streams.
+            // Wait for the next firing of the shared wake-up timer. Reusing the earlier one would count the wait for
+            // rows as service time and lengthen the interval for all streams.
             tick = self.wait_for_tick(stream, request, deadline).await;
         }
         self.read_shared(stream, request, max_bytes, tick).await
     }
 
     /// Fails if the broker is shutting down or the stream is no longer served.
-    fn check_can_wait(&self, stream: &BatchStream) -> Result<(), BatchApiError> {
+    fn check_can_wait(&self, stream: &BatchApiStreamHandle) -> Result<(), BatchApiError> {
         if self.waiters.is_stopping() {
             Err(BatchApiError::unavailable("the broker is shutting down"))
         } else {
@@ -407,7 +419,7 @@ impl BatchService {
     }
 
     /// Maps a failed read to an error: shutdown or a stopped stream if that explains it, otherwise a logged 503.
-    fn read_failed(&self, stream: &BatchStream, detail: &str) -> BatchApiError {
+    fn read_failed(&self, stream: &BatchApiStreamHandle, detail: &str) -> BatchApiError {
         let log_and_fail = || {
             tracing::error!(detail, stream = stream.served.name, "cannot read the stream's rows");
             BatchApiError::unavailable("cannot read the stream's rows; see the broker's log")
@@ -419,7 +431,7 @@ impl BatchService {
     ///
     /// # Errors
     /// 429 if too many requests are already waiting.
-    pub(crate) fn watch(&self, stream: &BatchStream) -> Result<StreamWatch, BatchApiError> {
+    pub(crate) fn watch(&self, stream: &BatchApiStreamHandle) -> Result<StreamWatch, BatchApiError> {
         if self.waiters.watchers() >= MAX_WAITING_READS {
             return Err(BatchApiError::busy("too many requests are waiting for entries; retry later or without wait"));
         }
@@ -430,12 +442,17 @@ impl BatchService {
 impl StreamWatch {
     /// Waits until the stream's head differs from `head`, the stream stops or the broker shuts down. Returns false on
     /// timeout.
-    pub(crate) async fn wait_for_rows(&self, stream: &BatchStream, head: Option<i64>, deadline: Instant) -> bool {
-        let _sleeper = SleeperGuard::new(&stream.served.long_polls);
+    pub(crate) async fn wait_for_rows(
+        &self,
+        stream: &BatchApiStreamHandle,
+        head: Option<i64>,
+        deadline: Instant,
+    ) -> bool {
+        let _sleeper = WaitingReaderGuard::new(&stream.served.long_polls);
         loop {
             let advanced = self.advanced.notified();
             tokio::pin!(advanced);
-            // Enable the notification before checking the head, so that no commit is missed.
+            // Register for commit notifications before checking the stream's end offset, so that no commit is missed.
             advanced.as_mut().enable();
             if stream.head() != head || stream.served.is_stopped.load(SeqCst) || self.waiters.is_stopping() {
                 return true;
@@ -448,38 +465,39 @@ impl StreamWatch {
 }
 
 /// Counts a reader as waiting on a stream, so that the writer sends a wake-up for its commits.
-struct SleeperGuard<'a>(&'a AtomicUsize);
+struct WaitingReaderGuard<'a>(&'a AtomicUsize);
 
-impl<'a> SleeperGuard<'a> {
+impl<'a> WaitingReaderGuard<'a> {
     fn new(sleepers: &'a AtomicUsize) -> Self {
         sleepers.fetch_add(1, SeqCst);
-        // Pairs with the writer, which stores the end offset and then loads the sleeper count.
+        // This fence pairs with the writer thread, which stores the stream's end offset and then loads the count of
+        // waiting readers, so no wake-up is lost.
         fence(SeqCst);
         Self(sleepers)
     }
 }
 
-impl Drop for SleeperGuard<'_> {
+impl Drop for WaitingReaderGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, SeqCst);
     }
 }
 
-/// Row count and end offset of a frame buffer after truncation.
-struct TruncatedFrames {
+/// Count and end offset of the rows that remain after a buffer of rows was cut to fit the memory budget.
+struct RowsKeptAfterTruncation {
     rows: usize,
     /// Offset after the last remaining row; `None` if no row remains.
     next: Option<i64>,
 }
 
-/// Truncates `frames` to the longest prefix of whole rows that fits `allowance`.
-fn truncate_frames(frames: &mut Vec<u8>, allowance: ResponseBudget) -> TruncatedFrames {
-    let (mut left, mut bytes) = (TruncatedFrames { rows: 0, next: None }, 0);
+/// Drops rows from the end of `frames` until the remaining ones fit the limits in `allowance`.
+fn truncate_frames(frames: &mut Vec<u8>, allowance: ResponseBudget) -> RowsKeptAfterTruncation {
+    let (mut left, mut bytes) = (RowsKeptAfterTruncation { rows: 0, next: None }, 0);
     render::for_each_frame(frames, |offset, _, _, length| {
         if !allowance.covers(left.rows + 1, bytes + length) {
             return false;
         }
-        left = TruncatedFrames { rows: left.rows + 1, next: Some(offset + 1) };
+        left = RowsKeptAfterTruncation { rows: left.rows + 1, next: Some(offset + 1) };
         bytes += length;
         true
     });

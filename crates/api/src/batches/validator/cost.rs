@@ -18,7 +18,7 @@ const VALUE_BYTES: u64 = 48;
 /// Steps charged for compiling a regular expression that comes from an entry.
 const REGEX_COMPILE_STEPS: u64 = 5_000;
 
-/// Number of variable lookups that count as one step.
+/// Number of CEL variable lookups that the cost estimate counts as one evaluation step.
 const LOOKUPS_PER_STEP: usize = 8;
 
 /// Maximum length of a number converted to a string. Doubles are formatted without an exponent.
@@ -69,14 +69,14 @@ const COMPARISON_OPERATORS: [&str; 7] = ["_==_", "_!=_", "_<_", "_<=_", "_>_", "
 
 /// Size of a CEL value as a count of nested values and string bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct ValueFootprint {
+struct CelValueSize {
     /// Number of values, including nested values and map keys.
     values: u64,
     /// Total bytes of all strings.
     bytes: u64,
 }
 
-impl ValueFootprint {
+impl CelValueSize {
     const ONE: Self = Self { values: 1, bytes: 0 };
 
     fn text(bytes: usize) -> Self {
@@ -107,7 +107,7 @@ impl ValueFootprint {
         self.values.saturating_mul(VALUE_BYTES).saturating_add(self.bytes)
     }
 
-    /// Steps charged for copying or comparing a value of this size.
+    /// Returns the estimated evaluation steps for copying or comparing a CEL value of this size.
     fn steps(self) -> u64 {
         self.values / 4 + self.bytes / 1024
     }
@@ -115,41 +115,40 @@ impl ValueFootprint {
 
 /// Upper bound on the size of a CEL value and of its items.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct SizeBound {
-    total: ValueFootprint,
-    /// Number of iterations of a comprehension over the value.
+struct CelValueSizeBound {
+    total: CelValueSize,
+    /// Number of items in the CEL list or map, which is how often a comprehension over it iterates.
     items: u64,
-    /// Size of the value's largest item.
-    largest_item: ValueFootprint,
+    /// Size of the largest item in the CEL list or map.
+    largest_item: CelValueSize,
 }
 
-impl SizeBound {
-    const ONE: Self =
-        Self { total: ValueFootprint::ONE, items: 0, largest_item: ValueFootprint { values: 0, bytes: 0 } };
+impl CelValueSizeBound {
+    const ONE: Self = Self { total: CelValueSize::ONE, items: 0, largest_item: CelValueSize { values: 0, bytes: 0 } };
 
     fn of(json: &JsonValue) -> Self {
         match json {
             JsonValue::Array(items) => Self::list(items.iter().map(|item| Self::of(item).total)),
             JsonValue::Object(members) => Self::list(
-                members.iter().map(|(name, value)| ValueFootprint::text(name.len()).plus(Self::of(value).total)),
+                members.iter().map(|(name, value)| CelValueSize::text(name.len()).plus(Self::of(value).total)),
             ),
-            JsonValue::String(text) => Self { total: ValueFootprint::text(text.len()), ..Self::ONE },
+            JsonValue::String(text) => Self { total: CelValueSize::text(text.len()), ..Self::ONE },
             _ => Self::ONE,
         }
     }
 
-    /// Bound for a list or map with these items. Every item counts as at least one value, as even an empty optional
-    /// takes memory.
-    fn list(items: impl Iterator<Item = ValueFootprint>) -> Self {
-        items.map(|item| item.upper(ValueFootprint::ONE)).fold(Self::ONE, |list, item| Self {
+    /// Returns the size bound of a CEL list or map with these items. Every item counts as at least one value, as even
+    /// an empty optional takes memory.
+    fn list(items: impl Iterator<Item = CelValueSize>) -> Self {
+        items.map(|item| item.upper(CelValueSize::ONE)).fold(Self::ONE, |list, item| Self {
             total: list.total.plus(item),
             items: list.items + 1,
             largest_item: list.largest_item.upper(item),
         })
     }
 
-    /// Bound for an unknown value nested within a value of size `all`.
-    fn within(all: ValueFootprint) -> Self {
+    /// Returns the size bound of a CEL value that is only known to be nested within a value of size `all`.
+    fn within(all: CelValueSize) -> Self {
         Self { total: all, items: all.values, largest_item: all }
     }
 
@@ -172,8 +171,9 @@ impl SizeBound {
 
 /// Worst-case cost of evaluating a CEL expression for one entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct EvaluationCost {
-    /// Peak memory in bytes: the largest intermediate value plus the operands alive at that time.
+pub(crate) struct CelEvaluationCost {
+    /// Peak memory of a CEL evaluation in bytes: the largest intermediate value plus the operands still in memory at
+    /// that time.
     pub memory_bytes: u64,
     /// Evaluation steps, with loop bodies counted once per iteration.
     pub steps: u64,
@@ -185,11 +185,12 @@ pub(crate) fn returns_scalar(name: &str) -> bool {
 }
 
 /// Estimates the worst-case cost of evaluating `expression` with `entry` bound to `variable`.
-pub(crate) fn estimate_cost(expression: &IdedExpr, variable: &str, entry: &JsonValue) -> EvaluationCost {
+pub(crate) fn estimate_cost(expression: &IdedExpr, variable: &str, entry: &JsonValue) -> CelEvaluationCost {
     let (scope, sizes) = Default::default();
-    let mut estimator = CostEstimator { variable, entry, scope, sizes, held_bytes: 0, error_bytes: 0, memory_bytes: 0 };
+    let mut estimator =
+        CelCostEstimator { variable, entry, scope, sizes, held_bytes: 0, error_bytes: 0, memory_bytes: 0 };
     let (_, steps) = estimator.visit(expression);
-    EvaluationCost { memory_bytes: estimator.memory_bytes, steps }
+    CelEvaluationCost { memory_bytes: estimator.memory_bytes, steps }
 }
 
 /// Number of trailing field selections in an expression: two for `a.b.c`.
@@ -197,44 +198,44 @@ fn select_depth(expression: &IdedExpr) -> usize {
     if let Expr::Select(select) = &expression.expr { 1 + select_depth(&select.operand) } else { 0 }
 }
 
-struct CostEstimator<'e> {
+struct CelCostEstimator<'e> {
     variable: &'e str,
     entry: &'e JsonValue,
     /// Comprehension variables in scope, with their size bounds.
-    scope: Vec<(&'e str, SizeBound)>,
+    scope: Vec<(&'e str, CelValueSizeBound)>,
     /// Memoized sizes of sub-values of the entry, keyed by address.
-    sizes: HashMap<*const JsonValue, SizeBound>,
-    /// Bytes of already evaluated operands, at all enclosing levels, that stay alive while the current one is
+    sizes: HashMap<*const JsonValue, CelValueSizeBound>,
+    /// Bytes of CEL operands that were already evaluated and stay in memory while the current subexpression is
     /// evaluated.
     held_bytes: u64,
-    /// Size of the largest error the current operand can produce. Interpreter errors hold copies of the offending
-    /// values.
+    /// Size in bytes of the largest error value that the current CEL operand can produce. Interpreter errors hold
+    /// copies of the offending values.
     error_bytes: u64,
     memory_bytes: u64,
 }
 
-impl<'e> CostEstimator<'e> {
+impl<'e> CelCostEstimator<'e> {
     /// Returns the size bound of the expression's value and the steps needed to evaluate it.
-    fn visit(&mut self, expression: &'e IdedExpr) -> (SizeBound, u64) {
+    fn visit(&mut self, expression: &'e IdedExpr) -> (CelValueSizeBound, u64) {
         let held_bytes = self.held_bytes;
         let (size, steps) = match &expression.expr {
             Expr::Literal(LiteralValue::String(text)) => {
-                (SizeBound { total: ValueFootprint::text(text.inner().len()), ..SizeBound::ONE }, 0)
+                (CelValueSizeBound { total: CelValueSize::text(text.inner().len()), ..CelValueSizeBound::ONE }, 0)
             }
             Expr::Literal(LiteralValue::Bytes(bytes)) => {
-                (SizeBound { total: ValueFootprint::text(bytes.inner().len()), ..SizeBound::ONE }, 0)
+                (CelValueSizeBound { total: CelValueSize::text(bytes.inner().len()), ..CelValueSizeBound::ONE }, 0)
             }
-            Expr::Unspecified | Expr::Literal(_) | Expr::Struct(_) => (SizeBound::ONE, 0),
-            Expr::Select(select) if select.test => (SizeBound::ONE, self.visit(&select.operand).1),
+            Expr::Unspecified | Expr::Literal(_) | Expr::Struct(_) => (CelValueSizeBound::ONE, 0),
+            Expr::Select(select) if select.test => (CelValueSizeBound::ONE, self.visit(&select.operand).1),
             _ if let Some(part) = self.entry_path(expression) => (self.size_of(part), 0),
             // An identifier that is not a variable names a type or a function namespace.
             Expr::Ident(name) => {
                 let scope = self.scope.iter().rev().find(|(scope, _)| scope == name);
-                (scope.map_or(SizeBound::ONE, |(_, size)| *size), 0)
+                (scope.map_or(CelValueSizeBound::ONE, |(_, size)| *size), 0)
             }
             Expr::Select(select) => {
                 let (size, steps) = self.visit(&select.operand);
-                (SizeBound::within(size.largest_item), steps.saturating_add(size.largest_item.steps()))
+                (CelValueSizeBound::within(size.largest_item), steps.saturating_add(size.largest_item.steps()))
             }
             Expr::Call(call) => self.call(call),
             Expr::List(list) => self.collection(list.elements.iter().map(|element| vec![element])),
@@ -243,7 +244,8 @@ impl<'e> CostEstimator<'e> {
                     EntryExpr::StructField(field) => vec![&field.value],
                     EntryExpr::MapEntry(entry) => vec![&entry.key, &entry.value],
                 }));
-                // The error for an invalid or duplicate map key holds a copy of the key.
+                // The CEL interpreter's error for an invalid or duplicate map key holds a copy of the key, which counts
+                // as memory.
                 self.error_bytes = self.error_bytes.max(size.largest_item.memory_bytes());
                 (size, steps)
             }
@@ -251,49 +253,49 @@ impl<'e> CostEstimator<'e> {
         };
         self.held_bytes = held_bytes;
         self.memory_bytes = self.memory_bytes.max(held_bytes.saturating_add(size.total.memory_bytes()));
-        // The interpreter looks up every prefix of a dotted name in every scope.
+        // For a dotted name such as `a.b.c`, the CEL interpreter looks up `a`, `a.b` and `a.b.c` in every scope, so
+        // charge for those lookups.
         let lookups = (select_depth(expression) * self.scope.len() / LOOKUPS_PER_STEP) as u64;
         (size, steps.saturating_add(1 + lookups))
     }
 
-    fn size_of(&mut self, part: &JsonValue) -> SizeBound {
-        *self.sizes.entry(part).or_insert_with(|| SizeBound::of(part))
+    fn size_of(&mut self, part: &JsonValue) -> CelValueSizeBound {
+        *self.sizes.entry(part).or_insert_with(|| CelValueSizeBound::of(part))
     }
 
-    fn call(&mut self, call: &'e CallExpr) -> (SizeBound, u64) {
+    fn call(&mut self, call: &'e CallExpr) -> (CelValueSizeBound, u64) {
         let mut steps = 0_u64;
-        // Arguments are evaluated before the call target and stay alive meanwhile. The rotation then puts the target
-        // first.
+        // For a method call `x.f(y)`, the CEL interpreter evaluates the arguments before the receiver `x`. Estimate
+        // them in that order, then move the receiver's size to the front of `sizes`.
         let parts = call.args.iter().chain(call.target.as_deref());
-        let mut sizes: Vec<SizeBound> = parts.map(|part| self.operand(call, part, &mut steps)).collect();
+        let mut sizes: Vec<CelValueSizeBound> = parts.map(|part| self.operand(call, part, &mut steps)).collect();
         sizes.rotate_right(usize::from(call.target.is_some()));
         let argument_steps = self.argument_steps(call, &sizes);
         let (size, copied) = match call.func_name.as_str() {
-            name if returns_scalar(name) => (SizeBound::ONE, 0),
-            "_?_:_" => (sizes.iter().skip(1).copied().fold(SizeBound::default(), SizeBound::upper), 0),
-            // Wrapping a value in an optional copies it.
+            name if returns_scalar(name) => (CelValueSizeBound::ONE, 0),
+            "_?_:_" => (sizes.iter().skip(1).copied().fold(CelValueSizeBound::default(), CelValueSizeBound::upper), 0),
+            // CEL's optional access (`a[?k]`, `a.?k`) copies the selected value, so charge for the copy.
             "_[?_]" | "_?._" if let Some(member) = self.indexed(call) => {
                 let size = self.size_of(member);
                 (size, size.total.steps())
             }
             "_[_]" | "_[?_]" | "_?._" => {
-                let item = sizes.first().map_or(ValueFootprint::ONE, |size| size.largest_item);
-                (SizeBound::within(item), item.steps())
+                let item = sizes.first().map_or(CelValueSize::ONE, |size| size.largest_item);
+                (CelValueSizeBound::within(item), item.steps())
             }
             name => {
-                let least =
-                    if name == "string" { ValueFootprint::text(NUMBER_BYTES) } else { ValueFootprint::default() };
-                let size = sizes.iter().copied().fold(SizeBound::default(), SizeBound::plus);
-                let size = SizeBound { total: size.total.upper(least), ..size };
+                let least = if name == "string" { CelValueSize::text(NUMBER_BYTES) } else { CelValueSize::default() };
+                let size = sizes.iter().copied().fold(CelValueSizeBound::default(), CelValueSizeBound::plus);
+                let size = CelValueSizeBound { total: size.total.upper(least), ..size };
                 (size, size.total.steps())
             }
         };
         (size, steps.saturating_add(argument_steps).saturating_add(copied))
     }
 
-    /// Like [`CostEstimator::visit_operand`], but also counts the error of an operand of `&&` or `||`, which stays
-    /// alive while evaluation continues.
-    fn operand(&mut self, call: &CallExpr, part: &'e IdedExpr, steps: &mut u64) -> SizeBound {
+    /// Like [`Self::visit_operand`], but for an operand of CEL's `&&` or `||` also counts the error it may produce,
+    /// which stays in memory while the other operand is evaluated.
+    fn operand(&mut self, call: &CallExpr, part: &'e IdedExpr, steps: &mut u64) -> CelValueSizeBound {
         let before = std::mem::take(&mut self.error_bytes);
         let size = self.visit_operand(part, steps);
         if matches!(call.func_name.as_str(), "_&&_" | "_||_") {
@@ -303,8 +305,9 @@ impl<'e> CostEstimator<'e> {
         size
     }
 
-    /// Steps a call spends on its arguments. A function may traverse them completely, if only to build an error.
-    fn argument_steps(&mut self, call: &CallExpr, sizes: &[SizeBound]) -> u64 {
+    /// Returns the estimated steps that a CEL function spends reading its arguments. It may traverse them completely,
+    /// if only to build an error message.
+    fn argument_steps(&mut self, call: &CallExpr, sizes: &[CelValueSizeBound]) -> u64 {
         let name = call.func_name.as_str();
         if CONSTANT_TIME_FUNCTIONS.contains(&name) {
             return 0;
@@ -314,30 +317,31 @@ impl<'e> CostEstimator<'e> {
             "@in" => (call.args.last(), 1),
             _ => (call.target.as_deref().or(call.args.first()), 0),
         };
-        // Map lookups and `size()` of a list do not traverse the container. However, the error for a fractional index
-        // copies the list, and the error for indexing a string copies the string.
+        // CEL map lookups and `size()` of a list do not traverse the container, so its size is not charged. Exceptions:
+        // the error for a fractional index copies the list, and the error for indexing a string copies the string.
         let is_fraction =
             call.args.last().is_some_and(|last| matches!(last.expr, Expr::Literal(LiteralValue::Double(_))));
         let is_index = name == "_[_]" && is_literal && !is_fraction;
-        let seen = |size: &SizeBound| match container.and_then(|container| self.entry_path(container)) {
+        let seen = |size: &CelValueSizeBound| match container.and_then(|container| self.entry_path(container)) {
             Some(JsonValue::Object(_)) if matches!(name, "size" | "_[_]" | "_[?_]" | "_?._" | "@in") => {
-                ValueFootprint::default()
+                CelValueSize::default()
             }
-            Some(JsonValue::Array(_)) if name == "size" || is_index => ValueFootprint::default(),
-            _ if is_index => ValueFootprint { values: 0, ..size.total },
+            Some(JsonValue::Array(_)) if name == "size" || is_index => CelValueSize::default(),
+            _ if is_index => CelValueSize { values: 0, ..size.total },
             _ => size.total,
         };
         let seen = sizes.iter().enumerate().map(|(at, size)| if at == position { seen(size) } else { size.total });
-        let all = seen.fold(ValueFootprint::default(), ValueFootprint::plus);
+        let all = seen.fold(CelValueSize::default(), CelValueSize::plus);
         if !COMPARISON_OPERATORS.contains(&name) {
             self.error_bytes = self.error_bytes.max(all.memory_bytes());
         }
         let compiling = if name == "matches" && !is_literal { REGEX_COMPILE_STEPS } else { 0 };
-        // Functions and key lookups process strings by character; other operators work on whole blocks.
+        // CEL functions and key lookups process strings character by character, so they are charged more per byte than
+        // operators that copy or compare in bulk.
         let read = match name {
             "@in" | "_[_]" | "_[?_]" => sizes.get(1 - position).map_or(0, |key| key.total.bytes),
-            // A duration string can hold a number every two bytes and is parsed twice. The cost is not capped, because
-            // the sum over loop iterations assumes costs that are linear in size.
+            // Parsing a CEL duration is slow per byte: the string can hold a number every two bytes and is parsed
+            // twice. The charge is not capped, because the estimate for loops assumes costs that are linear in size.
             "@duration" if is_literal => all.bytes * 8,
             "@duration" => duration::MAX_BYTES as u64 * 8,
             _ if name.starts_with(|first: char| first.is_ascii_alphabetic()) => all.bytes,
@@ -346,29 +350,32 @@ impl<'e> CostEstimator<'e> {
         all.steps().saturating_add(read / 32).saturating_add(compiling)
     }
 
-    fn comprehension(&mut self, comprehension: &'e ComprehensionExpr) -> (SizeBound, u64) {
+    fn comprehension(&mut self, comprehension: &'e ComprehensionExpr) -> (CelValueSizeBound, u64) {
         let mut outer_steps = 0_u64;
         let range = self.visit_operand(&comprehension.iter_range, &mut outer_steps);
         let start = self.visit_operand(&comprehension.accu_init, &mut outer_steps);
         let is_list = matches!(comprehension.accu_init.expr, Expr::List(_));
         let (before, held_bytes) = (self.scope.len(), self.held_bytes);
-        let iteration = |estimator: &mut Self, item: ValueFootprint| {
+        let iteration = |estimator: &mut Self, item: CelValueSize| {
             let mut steps = 1;
-            estimator.scope.push((&comprehension.accu_var, if is_list { SizeBound::default() } else { start }));
-            estimator.scope.push((&comprehension.iter_var, SizeBound::within(item)));
-            estimator.scope.extend(comprehension.iter_var2.as_deref().map(|name| (name, SizeBound::within(item))));
+            estimator.scope.push((&comprehension.accu_var, if is_list { CelValueSizeBound::default() } else { start }));
+            estimator.scope.push((&comprehension.iter_var, CelValueSizeBound::within(item)));
+            estimator
+                .scope
+                .extend(comprehension.iter_var2.as_deref().map(|name| (name, CelValueSizeBound::within(item))));
             estimator.visit_operand(&comprehension.loop_cond, &mut steps);
             let size = estimator.visit_operand(&comprehension.loop_step, &mut steps);
             estimator.scope.truncate(before);
             estimator.held_bytes = held_bytes;
             (size, steps)
         };
-        // Two upper bounds for the whole loop: every iteration with the largest item, or every iteration with an empty
-        // item plus one with all items. The second is tighter when one item dominates.
+        // Bound the cost of a CEL comprehension in two ways and take the smaller: every iteration with the largest
+        // item, or every iteration with an empty item plus one with all items. The second is tighter when one item
+        // dominates.
         let elsewhere_bytes = std::mem::take(&mut self.memory_bytes);
         let (largest, largest_steps) = iteration(self, range.largest_item);
         let iteration_bytes = self.memory_bytes;
-        let (least, least_steps) = iteration(self, ValueFootprint::default());
+        let (least, least_steps) = iteration(self, CelValueSize::default());
         let (whole, whole_steps) =
             if range.largest_item == range.total { (largest, largest_steps) } else { iteration(self, range.total) };
         let looped = largest_steps.saturating_mul(range.items);
@@ -377,19 +384,21 @@ impl<'e> CostEstimator<'e> {
             let added = largest.total.times(range.items);
             let added = added.lower(least.total.times(range.items).plus(whole.total.minus(least.total)));
             let items = largest.items.saturating_mul(range.items);
-            start.plus(SizeBound { total: added, items, largest_item: largest.largest_item })
+            start.plus(CelValueSizeBound { total: added, items, largest_item: largest.largest_item })
         } else {
             start.upper(whole)
         };
         self.scope.push((&comprehension.accu_var, accumulator));
         let result = self.visit_operand(&comprehension.result, &mut outer_steps);
         self.scope.truncate(before);
-        // The results of earlier iterations are still alive during the last one.
+        // A CEL comprehension's peak memory includes the results of earlier iterations, which are still held during the
+        // last one.
         self.memory_bytes = self
             .memory_bytes
             .max(elsewhere_bytes)
             .max(iteration_bytes.saturating_add(accumulator.total.memory_bytes()));
-        // Each item is copied into its iteration, and each result is copied out.
+        // The CEL interpreter copies each item into the loop variable and each result out of the loop, so charge for
+        // those copies.
         let copied = range.total.plus(accumulator.total).plus(result.total).steps();
         (result, looped.saturating_add(outer_steps).saturating_add(copied))
     }
@@ -406,7 +415,8 @@ impl<'e> CostEstimator<'e> {
         }
     }
 
-    /// Resolves an index call with a literal string key on a sub-value of the entry.
+    /// Returns the part of the validated JSON entry that a CEL index expression such as `entry["a"]` selects, if the
+    /// key is a string literal.
     fn indexed(&self, call: &CallExpr) -> Option<&'e JsonValue> {
         let [object, IdedExpr { expr: Expr::Literal(LiteralValue::String(name)), .. }] = &call.args[..] else {
             return None;
@@ -414,17 +424,20 @@ impl<'e> CostEstimator<'e> {
         self.member(object, name.inner())
     }
 
-    /// Resolves a field of a sub-value of the entry. A missing field is sized like null.
+    /// Returns the JSON value of `object.field` if the CEL expression `object` is a path into the validated entry. A
+    /// missing field yields null.
     fn member(&self, object: &IdedExpr, field: &str) -> Option<&'e JsonValue> {
         let JsonValue::Object(members) = self.entry_path(object)? else { return None };
         Some(members.iter().find(|(name, _)| *name == *field).map_or(&JsonValue::Null, |(_, member)| member))
     }
 
-    /// Visits an operand, adds its steps to `steps` and counts its value as alive while its siblings are evaluated.
-    fn visit_operand(&mut self, part: &'e IdedExpr, steps: &mut u64) -> SizeBound {
+    /// Estimates one operand of a CEL expression, adds its cost to `steps`, and counts its value as held in memory
+    /// while the remaining operands are evaluated.
+    fn visit_operand(&mut self, part: &'e IdedExpr, steps: &mut u64) -> CelValueSizeBound {
         let (size, more) = self.visit(part);
         *steps = steps.saturating_add(more);
-        // Variables and fields of the entry are referenced, not copied.
+        // The CEL interpreter borrows variables and fields of the validated entry, so only computed operands take extra
+        // memory.
         if !matches!(part.expr, Expr::Ident(_)) && self.entry_path(part).is_none() {
             self.held_bytes = self.held_bytes.saturating_add(size.total.memory_bytes());
         }
@@ -433,12 +446,12 @@ impl<'e> CostEstimator<'e> {
 
     /// Size bound and steps of a list or map literal. Each item is given as its expressions (a value, or key and
     /// value).
-    fn collection(&mut self, items: impl Iterator<Item = Vec<&'e IdedExpr>>) -> (SizeBound, u64) {
+    fn collection(&mut self, items: impl Iterator<Item = Vec<&'e IdedExpr>>) -> (CelValueSizeBound, u64) {
         let mut steps = 0;
-        let size = SizeBound::list(items.map(|parts| {
+        let size = CelValueSizeBound::list(items.map(|parts| {
             parts
                 .into_iter()
-                .fold(ValueFootprint::default(), |item, part| item.plus(self.visit_operand(part, &mut steps).total))
+                .fold(CelValueSize::default(), |item, part| item.plus(self.visit_operand(part, &mut steps).total))
         }));
         (size, steps.saturating_add(size.total.steps()))
     }

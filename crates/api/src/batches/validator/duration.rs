@@ -20,11 +20,12 @@ const UNITS: [&str; 6] = ["ms", "us", "ns", "h", "m", "s"];
 
 /// Wraps the argument of every `duration()` call in a check that the whole string is a valid duration.
 pub(crate) fn register(env: &mut Env) {
-    // panics: only on a duplicate registration. The standard library defines none of the three, and tests use them all.
+    // panics: only if a CEL macro or overload is registered twice. CEL's standard library defines none of those added
+    // here, and tests cover them all.
     env.add_macro(nested_call_macro("duration", "duration", CHECK_DURATION)).expect("not registered yet");
     cel::add_overload!(env, fn check_string: (CelString) -> Result<CelString>, name = CHECK_DURATION, id = "text")
         .expect("not registered yet");
-    // panics: this overload id is registered only here.
+    // panics: only if this CEL overload id is registered twice, and it is registered only here.
     cel::add_overload!(env, fn pass_through: (CelDuration) -> CelDuration, name = CHECK_DURATION, id = "same")
         .expect("not registered yet");
 }

@@ -3,7 +3,7 @@
 use cel::common::ast::{CallExpr, Expr};
 use cel::parser::Macro;
 
-/// Returns a macro that rewrites every `name(x)` to `outer(inner(x))`.
+/// Returns a CEL parser macro that rewrites every call `name(x)` to `outer(inner(x))`.
 pub(crate) fn nested_call_macro(name: &'static str, outer: &'static str, inner: &'static str) -> Macro {
     Macro::global(name, 1, move |helper, _, arguments| {
         let call = |func_name: &str, args| Expr::Call(CallExpr { func_name: func_name.to_owned(), target: None, args });

@@ -39,10 +39,12 @@ struct RegexCompileBudget {
 }
 
 impl RegexCompileBudget {
-    /// Budget for all regexes of a new validator. `DYNAMIC` is the budget for one regex taken from an entry.
+    /// Compile budget shared by all regex literals of a newly submitted validator. `DYNAMIC` is the budget for one
+    /// regex whose pattern comes from the data being validated.
     const NEW: Self = Self { lookups: 32 * UNICODE_CHARS, steps: 1 << 22 };
     const DYNAMIC: Self = Self { lookups: 4 * UNICODE_CHARS, steps: 1 << 18 };
-    /// Budget for a stored validator, which must stay in force however slowly it compiles.
+    /// Regex compile budget for a validator loaded from the journal. Unlimited, because a validator that was once
+    /// accepted must keep working.
     const UNLIMITED: Self = Self { lookups: usize::MAX, steps: usize::MAX };
 }
 
@@ -98,11 +100,12 @@ enum RegexCompileError {
     Invalid(String),
 }
 
-/// Compiles the regex literals of a validator.
+/// Compiles the regex literals of a CEL validator. If the validator was accepted earlier (`is_new` is false), a regex
+/// with a syntax error is skipped and fails only the entries that are matched against it.
 ///
 /// # Errors
-/// A phrase that completes "the validator ...". In a stored validator (`is_new` is false), a regex with a syntax error
-/// is skipped instead and fails only the entries that reach it.
+/// Fails if a regex is invalid, too large or too slow to compile. The text is worded to follow "the validator" in the
+/// error message.
 pub(crate) fn compile(texts: Vec<String>, is_new: bool) -> Result<CompiledRegexes, String> {
     let cache_bytes = MAX_CACHE_BYTES.min(MAX_TOTAL_BYTES / texts.len().max(1));
     let (mut patterns, mut left) = (CompiledRegexes::new(), MAX_TOTAL_BYTES);
@@ -147,7 +150,7 @@ fn to_re2_semantics(text: &str) -> String {
     while let Some(character) = characters.next() {
         match (character == '\\').then(|| characters.next()).flatten() {
             None => out.push(character),
-            // Character classes nest, so these replacements are also valid inside brackets.
+            // The regex crate allows nested character classes, so `[0-9]` can replace `\d` even inside brackets.
             Some('d') => out += "[0-9]",
             Some('D') => out += "[^0-9]",
             Some('w') => out += "[0-9A-Za-z_]",
@@ -177,7 +180,7 @@ impl CompiledRegex {
         left.steps =
             left.steps.checked_sub(regex_cost::compile_steps(&expression)).ok_or(RegexCompileError::TooRepetitive)?;
         let invalid = |error: &dyn Error| {
-            // The details are in the error's source.
+            // The regex compiler's top-level error is generic, so report its `source()` if it has one.
             RegexCompileError::Invalid(error.source().map_or_else(|| error.to_string(), ToString::to_string))
         };
         let config = Config::new().nfa_size_limit(Some(max_bytes)).which_captures(WhichCaptures::Implicit);
@@ -201,7 +204,8 @@ impl CompiledRegex {
         if let Ok(found) = self.dfa.try_search_fwd(cache, &Input::new(text).earliest(true)) {
             return Ok(found.is_some());
         }
-        // Reset the cache so that the next input gets the full number of cache clears.
+        // The lazy DFA gives up after clearing its cache too often. Reset that count, so that the next input can use
+        // the DFA again.
         self.dfa.reset_cache(cache);
         if self.fallback.get_nfa().states().len().saturating_mul(text.len()) > MAX_FALLBACK_STEPS {
             return Err(format!("matching a string of {} bytes would take too long", text.len()));
@@ -233,8 +237,8 @@ impl RegexMatchContext {
 
 /// Registers `matches` as a CEL function and as a string method.
 pub(crate) fn register(env: &mut Env) {
-    // panics: only on a duplicate registration. The interpreter is built without its own `matches`, and tests use both
-    // forms.
+    // panics: only if a CEL overload is registered twice. The interpreter is built without its own `matches`, and tests
+    // cover both the function and the method.
     cel::add_overload!(env, fn matches: (CelString, CelString) -> Result<CelBool>, id = "matches")
         .expect("not registered yet");
     cel::add_member_overload!(env, fn matches: (CelString, CelString) -> Result<CelBool>).expect("not registered yet");

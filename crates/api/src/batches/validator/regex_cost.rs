@@ -17,7 +17,7 @@ pub(crate) const UNICODE_CHARS: usize = char::MAX as usize + 1;
 /// stays in force to the end. Returns 0 if `text` does not parse.
 pub(crate) fn case_fold_lookups(text: &str) -> usize {
     let Ok(tree) = Parser::new().parse(text) else { return 0 };
-    let Ok(lookups) = ast::visit(&tree, CaseFoldCounter { text, ignores_case: false, lookups: 0 });
+    let Ok(lookups) = ast::visit(&tree, RegexCaseFoldCostCounter { text, ignores_case: false, lookups: 0 });
     lookups
 }
 
@@ -32,13 +32,13 @@ pub(crate) fn compile_steps(expression: &Hir) -> usize {
     }
 }
 
-struct CaseFoldCounter<'t> {
+struct RegexCaseFoldCostCounter<'t> {
     text: &'t str,
     ignores_case: bool,
     lookups: usize,
 }
 
-impl Visitor for CaseFoldCounter<'_> {
+impl Visitor for RegexCaseFoldCostCounter<'_> {
     type Output = usize;
     type Err = Infallible;
 
@@ -59,12 +59,12 @@ impl Visitor for CaseFoldCounter<'_> {
     }
 }
 
-/// Each method returns an upper bound on the size of its character class. The parser's nesting limit bounds the
-/// recursion.
-impl CaseFoldCounter<'_> {
+/// Each method returns an upper bound on the number of characters in a regex character class. The regex parser's
+/// nesting limit bounds the recursion.
+impl RegexCaseFoldCostCounter<'_> {
     fn set(&mut self, set: &ClassSet) -> usize {
-        // Nested classes are already case-folded, and the compiler folds again only if something else is added to the
-        // set.
+        // The regex compiler case-folds nested character classes individually, and folds the enclosing set again only
+        // if it also has other items.
         let (width, is_folded) = match set {
             ClassSet::Item(item) => (self.item(item).min(UNICODE_CHARS), has_only_classes(item)),
             ClassSet::BinaryOp(both) => ((self.set(&both.lhs) + self.set(&both.rhs)).min(UNICODE_CHARS), true),
@@ -88,18 +88,19 @@ impl CaseFoldCounter<'_> {
     }
 
     fn unicode_class(&mut self, class: &ClassUnicode) -> usize {
-        // Translating the class without case folding is cheap.
+        // Expand the regex's Unicode class (such as `\pL`) to count its characters. That is cheap without case folding.
         let found = Translator::new().translate(self.text, &Ast::class_unicode(class.clone()));
         let width = match found.as_ref().map(|found| found.kind()) {
             Ok(HirKind::Class(Class::Unicode(found))) => found.iter().map(|range| range.len()).sum(),
-            // The class has at most one character, or its name is unknown.
+            // The regex's Unicode class has at most one character or an unknown name, so case folding costs nothing.
             _ => 0,
         };
         let before_negation = if class.is_negated() { UNICODE_CHARS.saturating_sub(width) } else { width };
         self.fold(before_negation, class.is_negated())
     }
 
-    /// Counts the case folding of a class of `width` characters. Negation is applied after folding.
+    /// Charges for case-folding a regex character class of `width` characters, and returns a bound on its size. A
+    /// negated class is folded before it is negated.
     fn fold(&mut self, width: usize, is_negated: bool) -> usize {
         self.lookups += width;
         if is_negated { UNICODE_CHARS } else { width }

@@ -11,7 +11,8 @@ const IN_UTC: &str = "@utc";
 
 /// Wraps every `timestamp()` call in a conversion to UTC.
 pub(crate) fn register(env: &mut Env) {
-    // panics: only on a duplicate registration. The standard library defines neither, and tests use both.
+    // panics: only if a CEL macro or overload is registered twice. CEL's standard library defines neither of those
+    // added here, and tests cover both.
     env.add_macro(nested_call_macro("timestamp", IN_UTC, "timestamp")).expect("not registered yet");
     cel::add_overload!(env, fn in_utc: (CelTimestamp) -> CelTimestamp, name = IN_UTC, id = "utc")
         .expect("not registered yet");

@@ -19,7 +19,7 @@ use crate::batches::read::follow::StreamingRead;
 use crate::batches::read::page::ReadRequest;
 use crate::batches::read::render;
 use crate::batches::scan::{JsonScanner, JsonSpan};
-use crate::batches::service::{BatchService, BatchStream};
+use crate::batches::service::{BatchApiStreamHandle, BatchService};
 use crate::batches::time::rfc3339_millis;
 
 /// Selects the entries that an erasure removes.
@@ -38,7 +38,7 @@ struct ErasureRequest {
 
 impl ErasureRequest {
     /// Parses an erasure request. Fails with 400 if it is malformed and with 413 if it names too many entries.
-    fn parse(stream: &BatchStream, body: &[u8]) -> Result<Self, BatchApiError> {
+    fn parse(stream: &BatchApiStreamHandle, body: &[u8]) -> Result<Self, BatchApiError> {
         let (mut key, mut target) = (None, None);
         for_each_member(body, &mut JsonScanner::new(body), |member, scanner| {
             let parsed = match member {
@@ -65,14 +65,19 @@ impl ErasureRequest {
 
 /// Parses the `where` member of an erasure. An empty filter is rejected: JSON encoders produce one from undefined
 /// values, and it would match every entry.
-fn parse_filter(stream: &BatchStream, body: &[u8], span: JsonSpan) -> Result<Arc<CompiledFilter>, BatchApiError> {
+fn parse_filter(
+    stream: &BatchApiStreamHandle,
+    body: &[u8],
+    span: JsonSpan,
+) -> Result<Arc<CompiledFilter>, BatchApiError> {
     let message = match parse_unique(&body[span.start..span.end]) {
         Ok(JsonValue::Object(terms)) if terms.is_empty() => {
             "where must name at least one column; an empty filter would erase every entry"
         }
         Ok(filter) => return stream.predicate(&filter.to_text()),
         Err(_) => {
-            // Report invalid JSON as such; any other failure is a duplicate key.
+            // The `where` filter failed to parse. Parse it again with duplicate keys allowed, to distinguish a syntax
+            // error from a duplicate key.
             parse_span(body, span)?;
             "where has a duplicate key; name each column once, with a list of values"
         }
@@ -81,7 +86,7 @@ fn parse_filter(stream: &BatchStream, body: &[u8], span: JsonSpan) -> Result<Arc
 }
 
 /// Decodes entry ids into sorted, deduplicated offsets.
-fn parse_entry_ids(stream: &BatchStream, ids: &JsonValue) -> Result<Vec<i64>, BatchApiError> {
+fn parse_entry_ids(stream: &BatchApiStreamHandle, ids: &JsonValue) -> Result<Vec<i64>, BatchApiError> {
     let JsonValue::Array(ids) = ids else { return Err(BatchApiError::invalid("entryIds must be an array")) };
     if ids.is_empty() {
         return Err(BatchApiError::invalid("entryIds must not be empty"));
@@ -119,7 +124,7 @@ impl BatchService {
     /// before the erasure starts.
     pub(crate) async fn erase(
         self: &Arc<Self>,
-        stream: &Arc<BatchStream>,
+        stream: &Arc<BatchApiStreamHandle>,
         body: Bytes,
         reauthorize: impl FnOnce() -> Result<(), BatchApiError>,
     ) -> Result<ErasureMarker, BatchApiError> {
@@ -145,16 +150,16 @@ impl BatchService {
             };
             search_lock = Arc::clone(&stream.search_lock).try_lock_owned().ok();
             loop {
-                // A filter search can take minutes, so check for a receipt first: a retry should get the earlier result
-                // without searching.
+                // Searching for the rows to erase can take minutes, so look up the idempotency key first: a retry gets
+                // the stored result without searching.
                 if let Some(marker) = self.find_receipt(stream, keyed.clone()).await? {
                     return Ok(marker);
                 }
                 if search_lock.is_some() {
                     break;
                 }
-                // Wait for the lock in the request's own task, so that requests that time out here leave no queued work
-                // behind.
+                // Wait for the stream's search lock here rather than in the detached task, so that a request that times
+                // out leaves no queued erasure behind.
                 search_lock = Some(Arc::clone(&stream.search_lock).lock_owned().await);
             }
         }
@@ -163,7 +168,8 @@ impl BatchService {
         Self::run_detached(async move {
             let outcome = service.run_erasure(&stream, target, keyed).await;
             drop(permit);
-            // The request may have timed out during the search, so the audit log is the only record of the failure.
+            // The client's request may have timed out while searching for the rows to erase, so record the failure in
+            // the audit log.
             if let (Some(_search_lock), Err(error)) = (search_lock, &outcome) {
                 let (stream, code) = (&stream.served.name, error.code);
                 tracing::warn!(target: "audit", stream, code, "erasure failed after it started");
@@ -177,7 +183,7 @@ impl BatchService {
     /// now if a migration removed one of its columns.
     async fn replay_receipt_or(
         &self,
-        stream: &BatchStream,
+        stream: &BatchApiStreamHandle,
         body: Bytes,
         error: BatchApiError,
     ) -> Result<ErasureMarker, BatchApiError> {
@@ -190,10 +196,10 @@ impl BatchService {
         self.find_receipt(stream, Some(keyed)).await?.ok_or(error)
     }
 
-    /// Returns the marker of an earlier erasure with the same idempotency key and body, if any.
+    /// Returns the stored result of an earlier erasure with the same idempotency key and body, if any.
     async fn find_receipt(
         &self,
-        stream: &BatchStream,
+        stream: &BatchApiStreamHandle,
         keyed: Option<IdempotencyKey>,
     ) -> Result<Option<ErasureMarker>, BatchApiError> {
         let (id, Some(keyed)) = (stream.journal_id, keyed) else { return Ok(None) };
@@ -206,7 +212,7 @@ impl BatchService {
 
     async fn run_erasure(
         self: &Arc<Self>,
-        stream: &Arc<BatchStream>,
+        stream: &Arc<BatchApiStreamHandle>,
         target: ErasureTarget,
         keyed: Option<IdempotencyKey>,
     ) -> Result<ErasureMarker, BatchApiError> {
@@ -218,7 +224,8 @@ impl BatchService {
         match self.run_write_command(move |writer| writer.erase(id, &offsets, keyed.as_ref(), now_us())).await? {
             ErasureOutcome::Recorded(marker) => {
                 if !marker.duplicate {
-                    // The erasure marker takes an offset too.
+                    // Besides the erased rows, count the marker that records the erasure in the log: it occupies one
+                    // offset but is not an entry.
                     stream.add_skipped_offsets(i64::from(marker.records) + 1);
                     self.purge(id);
                 }
@@ -234,19 +241,20 @@ impl BatchService {
     /// Returns the offsets of all entries up to the current head that match `filter`, in the journal, files and tables.
     async fn find_matching(
         self: &Arc<Self>,
-        stream: &Arc<BatchStream>,
+        stream: &Arc<BatchApiStreamHandle>,
         filter: Arc<CompiledFilter>,
     ) -> Result<Vec<i64>, BatchApiError> {
         self.check_served(stream)?;
         let (end, mut offsets) = (stream.end(), Vec::new());
         while let Err(error) = self.find_matching_by_replay(stream, filter.clone(), &mut offsets).await {
-            // Eviction overtook the scan. Continue with the rows that are still local.
+            // Rows were evicted from local storage before the scan reached them. Restart it at the earliest row that is
+            // still local.
             let earliest = error.details.as_ref().and_then(|details| details["earliestOffset"].as_i64());
             if earliest.ok_or(error)? >= end {
                 break;
             }
         }
-        // Search the tables last, so that rows evicted during the replay are found there.
+        // Search the Iceberg tables last, so that rows evicted from local storage during the scan are still found.
         let (directory, id) = (self.directory(), stream.journal_id);
         let others =
             self.run_store_io(stream, move || directory.find_in_tables(id, filter, MAX_ERASED_ENTRIES + 1)).await;
@@ -259,10 +267,11 @@ impl BatchService {
         Ok(offsets)
     }
 
-    /// Appends the offsets of the matching rows that a replay can reach to `offsets`.
+    /// Scans the stream through the normal read path and appends the offsets of the rows that match `filter` to
+    /// `offsets`.
     async fn find_matching_by_replay(
         self: &Arc<Self>,
-        stream: &Arc<BatchStream>,
+        stream: &Arc<BatchApiStreamHandle>,
         filter: ReplayFilter,
         offsets: &mut Vec<i64>,
     ) -> Result<(), BatchApiError> {
@@ -286,7 +295,11 @@ impl BatchService {
     ///
     /// # Errors
     /// 503 if the journal cannot be read.
-    pub(crate) async fn erasures(&self, stream: &BatchStream, limit: usize) -> Result<Vec<Value>, BatchApiError> {
+    pub(crate) async fn erasures(
+        &self,
+        stream: &BatchApiStreamHandle,
+        limit: usize,
+    ) -> Result<Vec<Value>, BatchApiError> {
         let (id, limit) = (stream.journal_id, u32::try_from(limit).unwrap_or(u32::MAX));
         let markers = self.run_command(move |writer| writer.erasures(id, limit)).await?;
         Ok(markers.iter().map(|marker| erasure_view(stream, marker)).collect())
@@ -295,7 +308,7 @@ impl BatchService {
 
 /// Renders an erasure marker as the JSON object that the API returns.
 #[must_use]
-pub(crate) fn erasure_view(stream: &BatchStream, marker: &ErasureMarker) -> Value {
+pub(crate) fn erasure_view(stream: &BatchApiStreamHandle, marker: &ErasureMarker) -> Value {
     json!({
         "batchId": stream.codec.batch_id(marker.ts_us, marker.offset),
         "committedAt": rfc3339_millis(marker.ts_us),

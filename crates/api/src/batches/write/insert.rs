@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use streamcast_journal::{
-    AppendOutcome, AppendRequest, IdempotencyKey, IdempotencyReceipt, IdempotentOperation, InsertConditions, WriterJob,
+    AppendOutcome, AppendRequest, HttpInsertPreconditions, IdempotencyKey, IdempotencyReceipt, IdempotentOperation,
+    WriterJob,
 };
 use streamcast_proto::{PublishFrameParser, RowBatch, Schema};
 use streamcast_session::ServedStream;
@@ -22,7 +23,7 @@ use crate::batches::limits::{
     INLINE_BODY_BYTES, MAX_PUBLISH_WAIT, MAX_QUEUE_WAIT, MAX_STORED_BYTES, MAX_WAITING_INSERTS,
 };
 use crate::batches::read::render::CommittedBatch;
-use crate::batches::service::{BatchService, BatchStream, VersionedValidator};
+use crate::batches::service::{BatchApiStreamHandle, BatchService, VersionedValidator};
 use crate::batches::validator::CelValidator;
 use crate::batches::{body, memory_budget};
 
@@ -61,7 +62,7 @@ impl BatchService {
     /// waiting for the validator and before the commit.
     pub(crate) async fn insert(
         &self,
-        stream: &Arc<BatchStream>,
+        stream: &Arc<BatchApiStreamHandle>,
         body: Bytes,
         mut reauthorize: impl FnMut() -> Result<(), BatchApiError>,
     ) -> Result<(CommittedBatch, bool), BatchApiError> {
@@ -89,7 +90,8 @@ impl BatchService {
                     self.check_served(stream)?;
                     return Err(BatchApiError::unavailable(format!("nothing was inserted: {detail}")));
                 }
-                // The writer sees a new validator version slightly before the HTTP side does.
+                // The stream's validator changed after this batch was validated. Sleep before retrying, as the writer
+                // sees the new version slightly before the HTTP thread does.
                 AppendOutcome::StaleValidator => tokio::time::sleep(Duration::from_millis(2)).await,
                 AppendOutcome::Ok { .. } | AppendOutcome::Gap { .. } | AppendOutcome::Fenced => {
                     return Err(BatchApiError::unavailable("the writer returned no result for the insert"));
@@ -106,15 +108,15 @@ impl BatchService {
     /// 429 if too many inserts are waiting. Nothing has been inserted at that point.
     pub(crate) fn reserve_publish_wait(
         &self,
-        stream: &BatchStream,
+        stream: &BatchApiStreamHandle,
     ) -> Result<Option<[OwnedSemaphorePermit; 2]>, BatchApiError> {
         if !stream.served.settings.inserts_wait {
             return Ok(None);
         }
         let busy = || BatchApiError::busy("too many inserts are waiting for an Iceberg commit; retry later");
         let acquire = |semaphore: &Arc<Semaphore>| Arc::clone(semaphore).try_acquire_owned().map_err(|_| busy());
-        // A stream may hold only as many slots as remain free, so that one unreachable bucket cannot block inserts into
-        // other streams.
+        // Limit one stream's inserts that wait for an Iceberg commit to the number of permits still free, so that one
+        // unreachable bucket cannot block inserts into other streams.
         let held_by_stream = MAX_WAITING_INSERTS - stream.waiting_inserts.available_permits();
         if held_by_stream >= self.waiting_inserts.available_permits() {
             return Err(busy());
@@ -129,13 +131,14 @@ impl BatchService {
     /// 503 if the batch is not published in time.
     pub(crate) async fn wait_published(
         &self,
-        stream: &BatchStream,
+        stream: &BatchApiStreamHandle,
         inserted: &CommittedBatch,
         started: Instant,
     ) -> Result<(), BatchApiError> {
         match self.directory.wait_published(stream.journal_id, inserted.end(), started + MAX_PUBLISH_WAIT) {
             Some(published) => published.await,
-            // The stream was stopped meanwhile, and its rows are not published until it is served again.
+            // The stream was stopped after the commit, so its rows do not reach the Iceberg table until it is started
+            // again.
             None => Err(BatchApiError::unavailable(
                 "the entries are committed to the journal, but the stream was stopped before they reached \
                  the Iceberg table; retry with the same idempotency key once it is served again",
@@ -147,7 +150,7 @@ impl BatchService {
     /// original succeeded, if the validator or schema has changed or the stream was retired since.
     async fn replay_insert_or(
         &self,
-        stream: &BatchStream,
+        stream: &BatchApiStreamHandle,
         body: Bytes,
         error: BatchApiError,
     ) -> Result<(CommittedBatch, bool), BatchApiError> {
@@ -176,7 +179,7 @@ impl BatchService {
     /// 503 if a validator stored by an earlier broker version no longer compiles.
     async fn validator(
         &self,
-        stream: &BatchStream,
+        stream: &BatchApiStreamHandle,
         current: &VersionedValidator,
     ) -> Result<Option<Arc<CelValidator>>, BatchApiError> {
         let Some(source) = &current.source else { return Ok(None) };
@@ -200,7 +203,7 @@ impl BatchService {
     /// Parses a body and validates its entries: inline if that is cheap, otherwise on a blocking thread.
     async fn parse(
         &self,
-        stream: &Arc<BatchStream>,
+        stream: &Arc<BatchApiStreamHandle>,
         current: &VersionedValidator,
         body: Bytes,
         reauthorize: impl FnOnce() -> Result<(), BatchApiError>,
@@ -209,14 +212,16 @@ impl BatchService {
         let is_quick = validator.as_ref().is_none_or(|validator| validator.can_run_inline(body.len()));
         let blank_bytes = stream.served.schema.as_ref().map_or(0, Schema::max_null_fill_bytes);
         let objects = if blank_bytes == 0 { 0 } else { memchr::memchr_iter(b'{', &body).count() };
-        // The validation slots are acquired before any memory is reserved, and held until validation ends.
+        // A slow validator run needs a per-stream and a global permit. Acquire both before reserving memory, and hold
+        // them until validation ends.
         let mut validator_permits = None;
         if !is_quick {
             let acquire = |semaphore: &Arc<Semaphore>| Arc::clone(semaphore).acquire_owned();
             let permits = async { (acquire(&stream.validation_slots).await, acquire(&self.validation_slots).await) };
             let busy = |_| BatchApiError::busy("too many batches are waiting for validation; retry later");
             validator_permits = Some(tokio::time::timeout(MAX_VALIDATOR_WAIT, permits).await.map_err(busy)?);
-            // The wait may have been long, so re-check the preconditions before spending a slot that others wait for.
+            // Waiting for the validation permits may have taken long, so re-check authorization, stream state and
+            // validator version before doing the expensive work.
             reauthorize()?;
             self.check_served(stream)?;
             if stream.validator().version != current.version {
@@ -257,7 +262,7 @@ impl BatchService {
     /// Queues rows for the writer and waits for the outcome of their commit.
     async fn commit(
         &self,
-        stream: &BatchStream,
+        stream: &BatchApiStreamHandle,
         current: &VersionedValidator,
         rows: RowBatch,
         keyed: Option<IdempotencyKey>,
@@ -274,7 +279,10 @@ impl BatchService {
             rows,
             frames: 1,
             ts_us: now_us(),
-            insert: Some(Box::new(InsertConditions { idempotency_key: keyed, validator_version: current.version })),
+            insert: Some(Box::new(HttpInsertPreconditions {
+                idempotency_key: keyed,
+                validator_version: current.version,
+            })),
         };
         if self.jobs.send(WriterJob::Append(append)).is_err() {
             self.waiters.unregister(token);

@@ -9,10 +9,10 @@ use streamcast_journal::DeletedStream;
 use streamcast_sys::now_us;
 use tokio::sync::oneshot;
 
-use crate::batches::directory::{InitialValidator, StreamCreation};
+use crate::batches::directory::{InitialValidator, StreamCreationOutcome};
 use crate::batches::error::BatchApiError;
 use crate::batches::name;
-use crate::batches::service::{BatchService, BatchStream, VersionedValidator};
+use crate::batches::service::{BatchApiStreamHandle, BatchService, VersionedValidator};
 use crate::batches::validator::CelValidator;
 
 /// Delay before a failed background step (reopen, purge) is retried.
@@ -31,7 +31,7 @@ impl BatchService {
         name: &str,
         validator: Option<String>,
         schema: Option<Value>,
-    ) -> Result<Arc<BatchStream>, BatchApiError> {
+    ) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
         if !name::is_valid_stream_name(name) {
             return Err(BatchApiError::new(
                 400,
@@ -58,10 +58,11 @@ impl BatchService {
             let name = owned.clone();
             let create = move || directory.create(&owned, schema.as_ref(), validator);
             let served = match service.create_pool.run(create).await? {
-                StreamCreation::Served(served) => served,
-                StreamCreation::NotServed(error) => {
+                StreamCreationOutcome::Served(served) => served,
+                StreamCreationOutcome::NotServed(error) => {
                     tokio::spawn(async move {
-                        // Wait first, so that a client retrying the request can complete the creation itself.
+                        // Delay reopening the half-created stream, so that a client retrying its create request can
+                        // complete the creation itself.
                         tokio::time::sleep(RETRY_INTERVAL).await;
                         service.reopen_with_retry(name).await;
                     });
@@ -85,7 +86,7 @@ impl BatchService {
     /// 400 if the expression does not compile.
     pub(crate) async fn set_validator(
         self: &Arc<Self>,
-        stream: &Arc<BatchStream>,
+        stream: &Arc<BatchApiStreamHandle>,
         source: Option<String>,
     ) -> Result<Arc<VersionedValidator>, BatchApiError> {
         let validator = match source.clone() {
@@ -98,13 +99,14 @@ impl BatchService {
 
     async fn record_validator(
         &self,
-        stream: &BatchStream,
+        stream: &BatchApiStreamHandle,
         source: Option<String>,
         validator: Option<CelValidator>,
     ) -> Result<Arc<VersionedValidator>, BatchApiError> {
         self.check_served(stream)?;
         let (id, recorded) = (stream.journal_id, source.clone());
-        // Queue the command directly. Waiting for the write permit would let a deletion overtake it.
+        // Bypass the throttle in `run_write_command`: while waiting there, this validator change could be overtaken by
+        // a deletion of the stream.
         let version = self.run_command(move |writer| writer.set_validator(id, recorded.as_deref())).await?;
         let check = Arc::new(VersionedValidator::new(version, source, validator));
         stream.update_validator(&check);
@@ -120,7 +122,7 @@ impl BatchService {
     ///
     /// # Errors
     /// 409 if the stream is owned by the configuration or the registry, 410 if it was deleted concurrently.
-    pub(crate) async fn delete(self: &Arc<Self>, stream: &Arc<BatchStream>) -> Result<(), BatchApiError> {
+    pub(crate) async fn delete(self: &Arc<Self>, stream: &Arc<BatchApiStreamHandle>) -> Result<(), BatchApiError> {
         let (done, recorded) = oneshot::channel();
         let deletion = Self::run_detached(Arc::clone(self).run_deletion(Arc::clone(stream), done));
         tokio::select! {
@@ -132,7 +134,7 @@ impl BatchService {
 
     async fn run_deletion(
         self: Arc<Self>,
-        stream: Arc<BatchStream>,
+        stream: Arc<BatchApiStreamHandle>,
         done: oneshot::Sender<()>,
     ) -> Result<(), BatchApiError> {
         let (service, known) = (Arc::clone(&self), Arc::clone(&stream));
@@ -141,7 +143,7 @@ impl BatchService {
             service.forget(&known);
             // Wake readers only after the deletion is recorded, so that they get 410 rather than 503.
             service.wake_readers(&known);
-            // The request may have been cancelled.
+            // The HTTP request may have been cancelled, so ignore a closed reply channel.
             let _ = done.send(());
         };
         let (directory, served) = (self.directory(), Arc::clone(&stream.served));
@@ -152,7 +154,7 @@ impl BatchService {
             }
             Err(error) => {
                 if self.check_served(&stream).is_err() {
-                    // The stream was stopped but not deleted.
+                    // The failed deletion left the stream stopped, so wake the readers that wait for its rows.
                     self.wake_readers(&stream);
                 }
                 // Reopen the stream before responding, so that a retry finds it unless the disk is still failing.
@@ -164,7 +166,7 @@ impl BatchService {
     }
 
     /// Marks a stream as stopped and wakes the requests that wait for its rows.
-    fn wake_readers(&self, stream: &BatchStream) {
+    fn wake_readers(&self, stream: &BatchApiStreamHandle) {
         stream.served.is_stopped.store(true, SeqCst);
         self.waiters.wake(stream.journal_id);
     }
@@ -239,7 +241,8 @@ impl BatchService {
                 ended => break ended,
             }
         };
-        // Remove the files even if the journal purge failed: on a full disk the journal needs the space they free.
+        // Remove the deleted stream's files even if purging its rows from the journal failed: on a full disk, that
+        // purge needs the space they free.
         let (directory, owned) = (self.directory(), deleted.clone());
         self.removal_pool.run(move || directory.remove_storage(&owned)).await?;
         purged?;

@@ -13,8 +13,8 @@ use super::manage::RETRY_INTERVAL;
 use crate::batches::error::BatchApiError;
 use crate::batches::service::BatchService;
 
-/// Bounds of the exponential backoff between purge passes. Rows can stay in old files for the whole grace period of the
-/// table's readers.
+/// Bounds of the exponential backoff between attempts to purge erased rows. A purge can take long, because replaced
+/// files are kept for a grace period for the Iceberg table's readers.
 const MIN_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
@@ -40,7 +40,7 @@ pub(crate) struct PurgeTasks {
 /// Handle to the purge task of one stream.
 #[derive(Default)]
 struct PurgeTask {
-    /// Notifies the task of a new erasure.
+    /// Wakes the stream's purge task when another erasure has been committed.
     wakeup: Arc<Notify>,
     /// Time of the stream's oldest unpurged erasure, in microseconds since the Unix epoch.
     since_us: Option<i64>,
@@ -50,23 +50,26 @@ struct PurgeTask {
 /// started after its batches were rewritten.
 #[derive(Default)]
 struct JournalScrubState {
-    /// Start time and duration of the last pass that overwrote the free pages.
+    /// Start time and duration of the latest overwrite of the SQLite journal's free pages.
     overwritten: Option<(Instant, Duration)>,
-    /// Start time of the last overwrite pass that was followed by a successful WAL reset.
+    /// Start time of the latest complete scrub: an overwrite of the journal's free pages followed by a successful WAL
+    /// reset.
     completed: Option<Instant>,
     /// Last time an open read transaction prevented the WAL reset.
     blocked_at: Option<Instant>,
 }
 
 impl JournalScrubState {
-    /// Returns true if an overwrite pass is needed for batches rewritten at `since` and the rate limit allows one.
+    /// Returns true if the journal's free pages have not been overwritten since `since` and the rate limit allows doing
+    /// so now.
     fn is_due(&self, since: Instant) -> bool {
         self.overwritten.is_none_or(|(started, elapsed)| {
             started <= since && (started + elapsed).elapsed() >= MIN_SCRUB_INTERVAL.max(elapsed * SCRUB_PAUSE_FACTOR)
         })
     }
 
-    /// Returns true if an overwrite pass started after `since`, so that only the WAL reset is left.
+    /// Returns true if an overwrite of the journal's free pages started after `since`, so that only the WAL still has
+    /// to be reset.
     fn is_overwritten(&self, since: Instant) -> bool {
         self.overwritten.is_some_and(|(started, _)| started > since)
     }
@@ -76,11 +79,12 @@ impl JournalScrubState {
 struct JournalPurgeProgress {
     /// The oldest erasure that is not yet fully purged.
     oldest: Option<i64>,
-    /// The latest erasure whose rows have been removed from the journal's batches.
+    /// Offset of the latest erasure whose rows have been removed from the row batches stored in the journal.
     rewritten: i64,
-    /// Time at which the batch rewrite finished.
+    /// Time at which the erased rows were removed from the journal's row batches. Only a later scrub of the free pages
+    /// covers them.
     rewritten_at: Instant,
-    /// The latest erasure whose rows are also gone from free pages and the WAL.
+    /// Offset of the latest erasure whose rows are also gone from the journal's free pages and WAL.
     scrubbed: i64,
 }
 
@@ -158,7 +162,8 @@ impl BatchService {
         });
     }
 
-    /// Runs one purge pass. Returns false if the stream has no unpurged erasure.
+    /// Makes one attempt to purge the stream's erased rows from storage. Returns false if there is nothing left to
+    /// purge.
     async fn purge_pass(&self, stream: u32, progress: &mut JournalPurgeProgress) -> Result<bool, BatchApiError> {
         let oldest = progress.oldest;
         let unpurged = self.run_command(move |writer| writer.unpurged(stream, oldest)).await?;
@@ -184,7 +189,7 @@ impl BatchService {
                 self.purges.set_pending_since(stream, None);
             }
         }
-        // The next pass finds out whether anything is left.
+        // Return true even if the purge just finished; the next call checks whether any unpurged erasure remains.
         Ok(true)
     }
 
@@ -228,7 +233,8 @@ impl BatchService {
                 WalResetOutcome::CheckpointPending => return Ok(false),
                 WalResetOutcome::BlockedByReader => {
                     scrubs.blocked_at = Some(Instant::now());
-                    // Not a warning: the reader may just be a slow replay of this process.
+                    // Log at info level, because the transaction that blocks the WAL reset may just be one of the
+                    // broker's own slow reads.
                     if should_log_blocker("reader", "journal.db") {
                         tracing::info!(
                             "purging of erasures and deletions is blocked by an open transaction on \

@@ -4,17 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::batches::error::BatchApiError;
-use crate::batches::service::{BatchService, BatchStream};
+use crate::batches::service::{BatchApiStreamHandle, BatchService};
 
-/// A stream's retention period and the offsets that it has already cut off.
+/// A stream's retention period, and how far retention has removed its old rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetentionStatus {
     /// Maximum row age in microseconds; `None` keeps rows forever.
     pub max_age_us: Option<i64>,
     /// First offset that is still retained.
     pub first_offset: i64,
-    /// Offset below which files are scheduled for deletion, and when that was decided (microseconds since the Unix
-    /// epoch).
+    /// Pending retention cutoff: the offset below which the stream's files are scheduled for deletion, and the time of
+    /// scheduling in microseconds since the Unix epoch.
     pub pending: Option<(i64, i64)>,
 }
 
@@ -23,12 +23,13 @@ impl BatchService {
     ///
     /// # Errors
     /// 503 if the stream metadata cannot be read.
-    pub(crate) async fn retention(&self, stream: &Arc<BatchStream>) -> Result<RetentionStatus, BatchApiError> {
+    pub(crate) async fn retention(&self, stream: &Arc<BatchApiStreamHandle>) -> Result<RetentionStatus, BatchApiError> {
         let (directory, served) = (self.directory(), Arc::clone(&stream.served));
         let read = move || directory.retention(&served);
         let status =
             if stream.is_local() { self.run_blocking(read).await } else { self.run_store_io(stream, read).await };
-        // The metadata was read by name, and the name may belong to another stream by now.
+        // The metadata was read by stream name, so check that the stream was not deleted and recreated under that name
+        // meanwhile.
         self.check_served(stream).and(status)
     }
 
@@ -38,7 +39,7 @@ impl BatchService {
     /// 409 if the stream has a history guard, 503 if the stream metadata cannot be written.
     pub(crate) async fn retain(
         &self,
-        stream: &Arc<BatchStream>,
+        stream: &Arc<BatchApiStreamHandle>,
         max_age: Option<Duration>,
     ) -> Result<RetentionStatus, BatchApiError> {
         let max_age_us = max_age.map(|age| i64::try_from(age.as_micros()).unwrap_or(i64::MAX));

@@ -26,7 +26,7 @@ const CLIENT_CLOSED_REQUEST: u16 = 499;
 /// Maximum audit lines per second for unauthenticated requests, so that they cannot flood the log.
 const UNAUTHENTICATED_LINES_PER_S: u32 = 20;
 
-/// The limiter is process-wide, like the log it protects.
+/// Rate limiter for audit lines of unauthenticated requests. Process-wide, because the audit log is.
 static UNAUTHENTICATED_LIMITER: Mutex<AuditRateLimiter> =
     Mutex::new(AuditRateLimiter { since: None, logged: 0, suppressed: 0 });
 

@@ -9,7 +9,7 @@ use axum::http::request::Parts;
 use axum::http::{Request, Response, StatusCode};
 use streamcast_auth::{
     AuthAction, AuthOutcome, AuthRejection, AuthRequestHead, AuthResource, Authenticator, GrantSet, Principal,
-    ResourcePattern, SessionGrant, is_local_request,
+    ResourcePattern, WebSocketAuthorization, is_local_request,
 };
 
 use crate::http::connection::upgrade::is_websocket_upgrade;
@@ -98,7 +98,11 @@ impl HttpCaller {
             return true;
         };
         authenticator
-            .revalidate(&SessionGrant { principal: self.principal.clone(), action, stream: stream.to_owned() })
+            .revalidate(&WebSocketAuthorization {
+                principal: self.principal.clone(),
+                action,
+                stream: stream.to_owned(),
+            })
             .is_some()
     }
 
@@ -121,7 +125,7 @@ impl HttpCaller {
     pub(crate) fn require(&self, action: AuthAction, resource: AuthResource<'_>) -> Result<(), Response<Body>> {
         match self.allows(action, resource) {
             true => Ok(()),
-            // An anonymous caller might succeed with credentials, so ask for them.
+            // Respond with 401 rather than 403, because an anonymous caller might succeed with credentials.
             false if self.principal.is_anonymous() => Err(authentication_required()),
             false => Err(forbidden()),
         }

@@ -19,10 +19,10 @@ use super::streaming;
 use super::streams::find;
 use crate::batches::limits::{DEFAULT_PAGE_ROWS, MAX_BODY_BYTES, MAX_PAGE_ROWS, MAX_POLL_WAIT};
 use crate::batches::read::chunks::{ArrowChunks, InsertResponseChunks, NdjsonChunks};
-use crate::batches::read::coalesce::SharedPage;
+use crate::batches::read::coalesce::CachedReadPage;
 use crate::batches::read::page::ReadRequest;
 use crate::batches::read::render;
-use crate::batches::{BatchApiError, BatchStream};
+use crate::batches::{BatchApiError, BatchApiStreamHandle};
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::body::read_body;
 use crate::http::connection::chunked_body::body_with_suffix;
@@ -147,7 +147,7 @@ pub(crate) async fn read(request: BatchRequest) -> HandlerResult {
         && query.get("limit").is_none()
         && !wait.is_zero()
     {
-        // Wait for the first row; the download below then sends everything up to the head.
+        // Long-poll until the stream has a row to return. The download then sends all rows up to the end of the stream.
         long_poll(&request, &stream, &ReadRequest { limit: 1, ..read.clone() }, wait).await?;
     }
     match format {
@@ -185,7 +185,7 @@ pub(crate) async fn read(request: BatchRequest) -> HandlerResult {
 }
 
 /// Returns the start offset given by the `after` or `offset` parameter; `None` means the earliest row.
-fn start_offset(stream: &BatchStream, query: &QueryParams) -> Result<Option<i64>, BatchApiError> {
+fn start_offset(stream: &BatchApiStreamHandle, query: &QueryParams) -> Result<Option<i64>, BatchApiError> {
     let Some(text) = query.get("offset") else { return parse_after(stream, query.get("after")) };
     if query.get("after").is_some() {
         return Err(BatchApiError::invalid("give either after or offset"));
@@ -200,7 +200,7 @@ fn start_offset(stream: &BatchStream, query: &QueryParams) -> Result<Option<i64>
 }
 
 /// Parses the `after` parameter: a cursor, `head` for the current end, or empty for the earliest row.
-fn parse_after(stream: &BatchStream, text: Option<&str>) -> Result<Option<i64>, BatchApiError> {
+fn parse_after(stream: &BatchApiStreamHandle, text: Option<&str>) -> Result<Option<i64>, BatchApiError> {
     match text {
         None | Some("" | "null") => Ok(None),
         Some("head") => Ok(stream.head()),
@@ -211,12 +211,13 @@ fn parse_after(stream: &BatchStream, text: Option<&str>) -> Result<Option<i64>, 
 /// Reads one page, waiting up to `wait` for rows, and then re-checks the caller's authorization.
 async fn long_poll(
     request: &BatchRequest,
-    stream: &BatchStream,
+    stream: &BatchApiStreamHandle,
     read: &ReadRequest,
     wait: Duration,
-) -> Result<Arc<SharedPage>, BatchApiError> {
+) -> Result<Arc<CachedReadPage>, BatchApiError> {
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::DataRead);
-    // Cancel the wait if the client disconnects, which frees its slot.
+    // Cancel the long poll if the client disconnects, so that it no longer counts against the limit on waiting
+    // requests.
     let on_wait = || request.activity.iter().for_each(|activity| activity.set_long_lived(true));
     let page = request.service.read_or_wait(stream, read, Instant::now() + wait, on_wait).await?;
     recheck.check(&stream.served.name)?;
@@ -225,15 +226,16 @@ async fn long_poll(
 
 async fn json_page(
     request: &BatchRequest,
-    stream: &Arc<BatchStream>,
+    stream: &Arc<BatchApiStreamHandle>,
     read: &ReadRequest,
     wait: Duration,
 ) -> HandlerResult {
     let rows = long_poll(request, stream, read, wait).await?;
     let reservation = rows.reservation.clone();
-    // A page that ends before the head may come from the cache with an outdated head, so report the current one.
+    // A cached page may carry an outdated end offset of the stream (`head`), so report the current one unless the page
+    // reaches that offset.
     let end = render::page_end(&stream.codec, if rows.next == rows.head { rows.head } else { stream.head() });
-    let render_page = |stream: &BatchStream, rows: &SharedPage| {
+    let render_page = |stream: &BatchApiStreamHandle, rows: &CachedReadPage| {
         rows.page(|rows| render::page(&stream.codec, &rows.frames, rows.next))
     };
     let text = if rows.bytes() > INLINE_RENDER_BYTES {

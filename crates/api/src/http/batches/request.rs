@@ -39,7 +39,8 @@ fn reject_query_and_preconditions(parts: &Parts) -> Result<(), BatchApiError> {
              there is no dry run",
         ));
     }
-    // These resources have no entity tags, so such conditions evaluate to false (RFC 9110 section 13.1).
+    // Batch API resources have no ETags, so `If-Match: <tag>` and `If-None-Match: *` can never hold (RFC 9110 section
+    // 13.1).
     let values = |name| parts.headers.get_all(name).iter();
     if values(IF_MATCH).any(|value| value != "*") || values(IF_NONE_MATCH).any(|value| value == "*") {
         return Err(BatchApiError::invalid(

@@ -53,7 +53,7 @@ pub(crate) fn authorize_management(
 
 fn denied(caller: &HttpCaller) -> BatchApiError {
     if caller.principal().is_anonymous() {
-        // An anonymous caller might succeed with credentials, so ask for them.
+        // Respond with 401 rather than 403, because an anonymous caller might succeed with credentials.
         return BatchApiError::new(401, "authentication_required", "authentication required");
     }
     BatchApiError::new(403, "forbidden", "the caller lacks the required grant")

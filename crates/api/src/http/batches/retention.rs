@@ -42,7 +42,7 @@ pub(crate) struct RetentionView {
     /// Files below this offset are scheduled for deletion.
     #[schema(required = true)]
     pending_floor: Option<i64>,
-    /// Time at which `pendingFloor` was set (RFC 3339).
+    /// Time at which the files below `pendingFloor` were scheduled for deletion (RFC 3339).
     #[schema(required = true)]
     pending_since: Option<String>,
 }

@@ -17,11 +17,11 @@ use super::request::BatchRequest;
 use super::response::HandlerResult;
 use crate::batches::limits::MAX_PAGE_ROWS;
 use crate::batches::read::arrow_stream::ArrowResponseEncoder;
-use crate::batches::read::coalesce::SharedPage;
+use crate::batches::read::coalesce::CachedReadPage;
 use crate::batches::read::follow::StreamingRead;
 use crate::batches::read::page::ReadRequest;
 use crate::batches::read::render;
-use crate::batches::{BatchApiError, BatchStream};
+use crate::batches::{BatchApiError, BatchApiStreamHandle};
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::connection::LongLivedResponse;
 use crate::http::connection::activity::ConnectionActivity;
@@ -46,15 +46,15 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const IDLE_BEFORE_CLOSE_CHECK: Duration = Duration::from_secs(5);
 
 /// A streaming read that re-checks the caller's authorization before each chunk.
-struct AuthorizedRead {
+struct ReauthorizingStreamRead {
     read: StreamingRead,
     recheck: CredentialRevalidator,
     activity: Option<Arc<ConnectionActivity>>,
-    /// Time spent scanning since the last non-empty chunk.
+    /// Time that this read has spent scanning the stream since it last returned a row.
     idle: Duration,
 }
 
-impl AuthorizedRead {
+impl ReauthorizingStreamRead {
     fn new(request: &BatchRequest, read: StreamingRead) -> Self {
         Self {
             read,
@@ -65,7 +65,7 @@ impl AuthorizedRead {
     }
 
     /// Returns the next chunk like [`StreamingRead::next`], failing with 401 if the caller has lost access.
-    async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<SharedPage>>, BatchApiError> {
+    async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<CachedReadPage>>, BatchApiError> {
         let started = Instant::now();
         let page = self.read.next(deadline).await?;
         self.recheck.check(&self.read.stream().served.name)?;
@@ -86,19 +86,21 @@ impl AuthorizedRead {
 /// so that a reconnect before the first event does not skip to a newer head.
 pub(crate) async fn events(
     request: &BatchRequest,
-    stream: Arc<BatchStream>,
+    stream: Arc<BatchApiStreamHandle>,
     read_request: ReadRequest,
     is_at_head: bool,
 ) -> HandlerResult {
-    // Sent immediately so that the client sees the connection is open. An `id` without `data` dispatches no event.
+    // The server-sent events response starts with a preamble, so that the client sees at once that the connection is
+    // open. Its `id` line has no `data` and so dispatches no event.
     let start_cursor =
         is_at_head.then(|| stream.codec.cursor(read_request.after.unwrap_or(stream.served.first_offset)));
     let preamble = format!(": follows\n{}\n", start_cursor.map(|cursor| format!("id: {cursor}\n")).unwrap_or_default());
     let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
     let read = StreamingRead::follow(Arc::clone(&request.service), stream, read_request).await?;
     let preamble = stream::once(async { Ok(Bytes::from(preamble)) });
-    // Keep-alive comments already reset the idle timeout, so no activity tracking is needed.
-    let reader = AuthorizedRead { activity: None, ..AuthorizedRead::new(request, read) };
+    // An event stream's periodic keep-alive comments already reset the connection's idle timeout, so the read does not
+    // have to.
+    let reader = ReauthorizingStreamRead { activity: None, ..ReauthorizingStreamRead::new(request, read) };
     let rows = stream::unfold(Some(reader), |reader| async move {
         let mut reader = reader?;
         match reader.next(Instant::now() + KEEP_ALIVE_INTERVAL).await {
@@ -128,13 +130,13 @@ pub(crate) async fn events(
 /// Streams all entries up to the current head as newline-delimited JSON.
 pub(crate) async fn ndjson(
     request: &BatchRequest,
-    stream: Arc<BatchStream>,
+    stream: Arc<BatchApiStreamHandle>,
     read_request: ReadRequest,
 ) -> HandlerResult {
     let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
     let read = StreamingRead::to_head(Arc::clone(&request.service), stream, read_request).await?;
     let head = read.until().map(|head| read.stream().codec.cursor(head));
-    let chunks = stream::unfold(Some(AuthorizedRead::new(request, read)), |reader| async move {
+    let chunks = stream::unfold(Some(ReauthorizingStreamRead::new(request, read)), |reader| async move {
         let mut reader = reader?;
         match reader.next(Instant::now()).await {
             Ok(None) => None,
@@ -154,34 +156,35 @@ pub(crate) async fn ndjson(
 /// Streams all entries up to the current head as an Arrow IPC stream.
 pub(crate) async fn arrow(
     request: &BatchRequest,
-    stream: Arc<BatchStream>,
+    stream: Arc<BatchApiStreamHandle>,
     read_request: ReadRequest,
 ) -> HandlerResult {
     let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
     let mut encoder = ArrowResponseEncoder::new(&stream)?;
-    // The schema is sent even if no row follows.
+    // Encode the Arrow schema up front, so that a response without rows is still a valid IPC stream.
     let schema = Bytes::from(encoder.encode(&[])?.0);
     let read = StreamingRead::to_head(Arc::clone(&request.service), stream, read_request).await?;
     let head = read.until().map(|head| read.stream().codec.cursor(head));
-    let batches = stream::unfold(Some((AuthorizedRead::new(request, read), encoder, None)), |state| async move {
-        let (mut reader, mut encoder, unfinished) = state?;
-        let page = match unfinished {
-            Some(page) => Ok(Some(page)),
-            None => reader.next(Instant::now()).await,
-        };
-        let chunk = match page {
-            Ok(None) => return Some((encoder.finish().map(Bytes::from).map_err(std::io::Error::other), None)),
-            Ok(Some(page)) => encoder
-                .encode(&page.frames)
-                .map(|(bytes, is_partial)| (with_reservation(bytes, &page.reservation), is_partial.then_some(page))),
-            Err(error) => Err(error),
-        };
-        match chunk {
-            Ok((bytes, unfinished)) => Some((Ok(bytes), Some((reader, encoder, unfinished)))),
-            // Abort the response, so that the client sees it is truncated.
-            Err(error) => Some((Err(std::io::Error::other(error)), None)),
-        }
-    });
+    let batches =
+        stream::unfold(Some((ReauthorizingStreamRead::new(request, read), encoder, None)), |state| async move {
+            let (mut reader, mut encoder, unfinished) = state?;
+            let page = match unfinished {
+                Some(page) => Ok(Some(page)),
+                None => reader.next(Instant::now()).await,
+            };
+            let chunk = match page {
+                Ok(None) => return Some((encoder.finish().map(Bytes::from).map_err(std::io::Error::other), None)),
+                Ok(Some(page)) => encoder.encode(&page.frames).map(|(bytes, is_partial)| {
+                    (with_reservation(bytes, &page.reservation), is_partial.then_some(page))
+                }),
+                Err(error) => Err(error),
+            };
+            match chunk {
+                Ok((bytes, unfinished)) => Some((Ok(bytes), Some((reader, encoder, unfinished)))),
+                // Abort the response, so that the client sees it is truncated.
+                Err(error) => Some((Err(std::io::Error::other(error)), None)),
+            }
+        });
     let body = Body::from_stream(stream::once(async { Ok(schema) }).chain(batches));
     Ok(with_cursor(no_store(with_content_type(StatusCode::OK, ARROW_MEDIA_TYPE, body)), head))
 }

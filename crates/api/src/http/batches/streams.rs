@@ -17,7 +17,7 @@ use super::routes::BATCH_API_PREFIX;
 use crate::batches::body::parse_json_object;
 use crate::batches::limits::MAX_LISTED;
 use crate::batches::time::rfc3339_millis;
-use crate::batches::{BatchApiError, BatchStream};
+use crate::batches::{BatchApiError, BatchApiStreamHandle};
 use crate::http::auth::audit::CreatedStreamName;
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::body::read_body;
@@ -50,7 +50,7 @@ pub(crate) fn list(request: BatchRequest) -> HandlerResult {
         schema_bytes += stream.served.schema.as_ref().map_or(0, |schema| schema.canonical().len());
         page.push(view(stream));
     }
-    // `next` is the page's last name if more streams follow.
+    // If more streams follow, the pagination cursor `next` is the name of the last stream on this page.
     let next = visible.next().and_then(|_| page.last()).map_or(Value::Null, |last| last["name"].clone());
     Ok(response::json(StatusCode::OK, json!({"streams": page, "next": next}).to_string()))
 }
@@ -117,7 +117,7 @@ pub(crate) async fn delete(request: BatchRequest, body: Body) -> HandlerResult {
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::ControlMutate);
     let body = read_body(body, MAX_STREAM_BODY_BYTES).await;
     recheck.check(&stream.served.name)?;
-    // Some clients always send a body, so `{}` and `null` are accepted.
+    // DELETE takes no body, but some clients always send one, so `{}` and `null` are accepted.
     if !body.is_ok_and(|body| matches!(body.trim_ascii(), b"" | b"{}" | b"null")) {
         return Err(BatchApiError::invalid(
             "DELETE takes no body and nothing was changed; to erase entries, POST to /erasures",
@@ -149,7 +149,7 @@ fn reject_members_except(members: &Map<String, Value>, known: &[&str]) -> Result
 }
 
 /// Looks up the request's stream after checking that the caller may manage it.
-pub(crate) fn find_managed(request: &BatchRequest) -> Result<Arc<BatchStream>, BatchApiError> {
+pub(crate) fn find_managed(request: &BatchRequest) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
     find_authorized(request, AuthAction::ControlMutate, |name| {
         authorize_management(&request.service, &request.caller, name)
     })
@@ -162,7 +162,7 @@ pub(crate) fn get(request: BatchRequest) -> HandlerResult {
 }
 
 /// Looks up the request's stream after checking that the caller may perform `action` on it.
-pub(crate) fn find(request: &BatchRequest, action: AuthAction) -> Result<Arc<BatchStream>, BatchApiError> {
+pub(crate) fn find(request: &BatchRequest, action: AuthAction) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
     find_authorized(request, action, |name| authorize(&request.caller, action, name))
 }
 
@@ -172,7 +172,7 @@ fn find_authorized(
     request: &BatchRequest,
     action: AuthAction,
     check_access: impl Fn(&str) -> Result<(), BatchApiError>,
-) -> Result<Arc<BatchStream>, BatchApiError> {
+) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
     let name = request.stream.as_str();
     if crate::batches::name::uuid_from_id(name).is_none() {
         check_access(name)?;
@@ -186,13 +186,13 @@ fn find_authorized(
 }
 
 /// Renders a stream as the JSON object that the API returns.
-pub(crate) fn view(stream: &BatchStream) -> Value {
+pub(crate) fn view(stream: &BatchApiStreamHandle) -> Value {
     let stored = stream.validator();
     view_with(stream, stored.source.as_deref(), stored.version)
 }
 
 /// Renders a stream with the given validator, so that a response shows the version its own request stored.
-fn view_with(stream: &BatchStream, validator: Option<&str>, version: u64) -> Value {
+fn view_with(stream: &BatchApiStreamHandle, validator: Option<&str>, version: u64) -> Value {
     let served = &stream.served;
     json!({
         "id": stream.id,

@@ -30,7 +30,7 @@ enum ConnectionPhase {
 /// extension).
 pub(crate) struct ConnectionActivity {
     phase: Mutex<(ConnectionPhase, Instant)>,
-    /// True once the current phase has been extended for a thread stall.
+    /// True once the connection's current timeout has been extended because the HTTP thread was stalled.
     has_stall_grace: AtomicBool,
     has_unread_input: AtomicBool,
     is_long_lived: AtomicBool,
@@ -89,7 +89,7 @@ impl ConnectionActivity {
         self.is_long_lived.store(is_long_lived, Ordering::Relaxed);
     }
 
-    /// Returns true if the connection should watch for the peer closing its side.
+    /// Returns true during a long poll or event stream, when the connection must watch for the client disconnecting.
     pub(crate) fn is_long_lived(&self) -> bool {
         self.is_long_lived.load(Ordering::Relaxed)
     }
@@ -115,8 +115,8 @@ impl ConnectionActivity {
             }
     }
 
-    /// Resolves once the connection has timed out. Poll it after anything that can change the phase: an earlier
-    /// deadline is picked up on that poll, a later one when the old timer fires.
+    /// Resolves once the connection has timed out. Poll it again after any activity on the connection: an earlier
+    /// deadline takes effect on that poll, a later one when the old timer fires.
     pub(crate) async fn expired(&self, limits: &HttpLimits) {
         loop {
             self.until_deadline(limits).await;
@@ -128,8 +128,8 @@ impl ConnectionActivity {
         }
     }
 
-    /// Returns true if the deadline has passed. After a thread stall the phase is extended once instead, which moves
-    /// the deadline under any `limits`.
+    /// Returns true if the connection has timed out. If the HTTP thread was stalled past the deadline, extends the
+    /// deadline once instead, for all callers whatever their `limits`.
     fn is_expired(&self, limits: &HttpLimits, now: Instant) -> bool {
         let Some(late) = now.checked_duration_since(self.deadline(limits)) else { return false };
         if late <= STALL_THRESHOLD || self.has_stall_grace.swap(true, Ordering::Relaxed) {

@@ -31,7 +31,8 @@ impl<K: Unpin> HttpBody for ChunkedBody<K> {
                 None => return Poll::Ready(None),
             }
         }
-        // Taking the last chunk drops the reference to the whole buffer.
+        // Move the last chunk out instead of splitting it off, so that `remaining` does not keep the large response
+        // buffer allocated.
         let chunk = if self.remaining.len() > CHUNK_BYTES {
             self.remaining.split_to(CHUNK_BYTES)
         } else {

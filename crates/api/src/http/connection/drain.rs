@@ -19,17 +19,17 @@ const MAX_DRAIN_BYTES: usize = 256 << 10;
 
 /// A request body that returns its unread remainder to a [`BodyDrainGuard`] when dropped.
 pub(crate) struct DrainableBody {
-    /// `None` once the body has ended.
+    /// The wrapped request body; `None` once it has ended.
     body: Option<Incoming>,
     /// True while the peer waits for `100 Continue`, which the first read triggers.
     awaits_continue: bool,
-    return_to: Option<oneshot::Sender<UnreadBody>>,
+    return_to: Option<oneshot::Sender<UnreadRequestBody>>,
 }
 
 /// Receives the part of a request body that the handler did not read.
-pub(crate) struct BodyDrainGuard(oneshot::Receiver<UnreadBody>);
+pub(crate) struct BodyDrainGuard(oneshot::Receiver<UnreadRequestBody>);
 
-struct UnreadBody {
+struct UnreadRequestBody {
     body: Incoming,
     awaits_continue: bool,
 }
@@ -48,7 +48,7 @@ impl BodyDrainGuard {
     /// Discards the unread remainder of the body within `timeout`. Returns true if the connection can carry another
     /// request.
     pub(crate) async fn drain(mut self, timeout: Duration) -> bool {
-        let Ok(UnreadBody { mut body, awaits_continue }) = self.0.try_recv() else { return true };
+        let Ok(UnreadRequestBody { mut body, awaits_continue }) = self.0.try_recv() else { return true };
         if awaits_continue || body.size_hint().lower() > MAX_DRAIN_BYTES as u64 {
             return false;
         }
@@ -95,8 +95,8 @@ impl Drop for DrainableBody {
         if let (Some(body), Some(return_to)) =
             (self.body.take().filter(|body| !body.is_end_stream()), self.return_to.take())
         {
-            // The receiver is gone if the connection has closed.
-            let _ = return_to.send(UnreadBody { body, awaits_continue: self.awaits_continue });
+            // The connection may already have closed, in which case the unread body is simply dropped.
+            let _ = return_to.send(UnreadRequestBody { body, awaits_continue: self.awaits_continue });
         }
     }
 }

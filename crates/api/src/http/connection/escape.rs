@@ -19,16 +19,17 @@ const MAX_LINE_BYTES: usize = 64 << 10;
 const CHUNK_BYTES: usize = 4 << 10;
 
 /// Stream wrapper that percent-encodes the query of the first request line before hyper parses it.
-pub(crate) struct TargetEscapingStream<S> {
+pub(crate) struct QueryEscapingSocket<S> {
     inner: S,
-    /// The first line while it is incomplete. Afterwards, bytes from `consumed` on that hyper has yet to read.
+    /// Holds the HTTP request line until it is complete. After that, holds input that hyper has yet to read, from index
+    /// `consumed` on.
     buffer: Vec<u8>,
     consumed: usize,
     is_line_done: bool,
     activity: Arc<ConnectionActivity>,
 }
 
-impl<S> TargetEscapingStream<S> {
+impl<S> QueryEscapingSocket<S> {
     /// Wraps a connection whose first request has not been read yet.
     pub(crate) fn new(inner: S, activity: Arc<ConnectionActivity>) -> Self {
         Self { inner, buffer: Vec::new(), consumed: 0, is_line_done: false, activity }
@@ -41,7 +42,7 @@ impl<S> TargetEscapingStream<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> TargetEscapingStream<S> {
+impl<S: AsyncRead + Unpin> QueryEscapingSocket<S> {
     /// Buffers a small amount of pending input to find out whether the peer has closed its side.
     ///
     /// # Errors
@@ -60,7 +61,7 @@ impl<S: AsyncRead + Unpin> TargetEscapingStream<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for TargetEscapingStream<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for QueryEscapingSocket<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
         while !this.is_line_done {
@@ -89,13 +90,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for TargetEscapingStream<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TargetEscapingStream<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for QueryEscapingSocket<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.inner).poll_write(cx, buf)
     }
 
-    /// hyper flushes on every poll of the connection, including when input arrives, so this is where a disconnect is
-    /// detected.
+    /// Also detects a client disconnect during a long-lived response. The check is here because hyper flushes on every
+    /// poll of the connection, including when input arrives.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.activity.is_long_lived() {
             self.detect_peer_close(cx)?;
@@ -154,8 +155,8 @@ mod tests {
         }
     }
 
-    fn wrap<S>(inner: S) -> TargetEscapingStream<S> {
-        TargetEscapingStream::new(inner, Arc::new(ConnectionActivity::new(false, std::time::Instant::now())))
+    fn wrap<S>(inner: S) -> QueryEscapingSocket<S> {
+        QueryEscapingSocket::new(inner, Arc::new(ConnectionActivity::new(false, std::time::Instant::now())))
     }
 
     #[tokio::test]

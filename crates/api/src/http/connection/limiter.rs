@@ -47,7 +47,8 @@ impl ConnectionLimiter {
         let permit = Arc::clone(&self.free).try_acquire_owned().ok()?;
         let bucket = self.hasher.hash_one(peer.map(rate_limit_key)) as usize % ADDRESS_BUCKETS;
         let connection = ConnectionPermit { _permit: permit, per_address: Arc::clone(&self.per_address), bucket };
-        // If the address is over its limit, dropping the permit undoes the increment.
+        // Increment the connection count of the peer's address. If that exceeds its limit, the permit is dropped, which
+        // decrements the count again.
         (self.per_address[bucket].fetch_add(1, Ordering::Relaxed) < self.max_per_address).then_some(connection)
     }
 

@@ -37,13 +37,13 @@ fn set_progress_limits(socket: &TcpStream, user_timeout: Option<Duration>) {
 }
 
 /// A TCP socket that replays already-read bytes before reading more, and reports its I/O to the connection's timeouts.
-pub(crate) struct PrefixedSocket {
+pub(crate) struct SocketWithPrereadBytes {
     socket: TcpStream,
     already_read: Vec<u8>,
     consumed: usize,
     /// Tracks TLS record boundaries in the bytes read; `None` on plain connections.
     record_boundary: Option<TlsRecordTracker>,
-    /// TLS records read since the last yield.
+    /// Number of TLS records read since this connection last yielded to other tokio tasks.
     records: usize,
     activity: Arc<ConnectionActivity>,
     /// Time for which unread input is discarded after shutdown before the connection is reset.
@@ -51,7 +51,7 @@ pub(crate) struct PrefixedSocket {
     linger: Option<LingeringClose>,
     /// True while `SO_LINGER` is zero, so that closing the socket sends a reset.
     resets_on_close: bool,
-    /// True if bytes have arrived since the last write, which would have carried their ACK.
+    /// True if bytes were received since the last write to the socket, so that their TCP ACK may still be delayed.
     needs_ack: bool,
 }
 
@@ -62,7 +62,7 @@ struct LingeringClose {
     read: usize,
 }
 
-impl PrefixedSocket {
+impl SocketWithPrereadBytes {
     /// Registers the socket with the current tokio runtime.
     ///
     /// # Errors
@@ -97,7 +97,8 @@ impl PrefixedSocket {
         self
     }
 
-    /// Returns the non-blocking socket and the unconsumed part of the prefix.
+    /// Returns the non-blocking socket, and any bytes that the shard read from it before the hand-off and that are
+    /// still unconsumed.
     ///
     /// # Errors
     /// Fails if the socket cannot be deregistered from the runtime.
@@ -129,7 +130,7 @@ impl PrefixedSocket {
     /// request for the 40 ms ACK delay.
     fn send_quick_ack(&mut self) {
         if std::mem::take(&mut self.needs_ack) {
-            // If the option cannot be set, the request is only slower.
+            // Failing to set `TCP_QUICKACK` only adds latency, so ignore the error.
             let _ = socket2::SockRef::from(&self.socket).set_tcp_quickack(true);
         }
     }
@@ -137,11 +138,13 @@ impl PrefixedSocket {
     fn after_write(&mut self) {
         self.needs_ack = false;
         self.activity.on_bytes_sent(Instant::now());
-        // One tick serves hundreds of readers and the send dominates the cost of each, so apply the CPU throttle here.
+        // Apply the CPU throttle after each write: one wake-up can serve hundreds of readers, and most of that time is
+        // spent in socket writes.
         throttle();
     }
 
-    /// Returns the position within the current TLS record, counting the unconsumed prefix as read.
+    /// Returns the position within the current TLS record after all bytes taken from the socket, including those still
+    /// buffered here.
     #[must_use]
     pub(crate) fn record_boundary(&self) -> TlsRecordTracker {
         let mut boundary = self.record_boundary.unwrap_or_default();
@@ -150,7 +153,7 @@ impl PrefixedSocket {
     }
 }
 
-impl AsyncRead for PrefixedSocket {
+impl AsyncRead for SocketWithPrereadBytes {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.records >= RECORDS_BEFORE_YIELD {
             self.records = 0;
@@ -186,7 +189,7 @@ impl AsyncRead for PrefixedSocket {
     }
 }
 
-impl AsyncWrite for PrefixedSocket {
+impl AsyncWrite for SocketWithPrereadBytes {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.before_write()?;
         let written = ready!(Pin::new(&mut self.socket).poll_write(cx, buf))?;

@@ -13,7 +13,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, 
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use rustls::ServerConnection;
-use streamcast_auth::{AuthAction, AuthResource, SessionGrant, without_ticket};
+use streamcast_auth::{AuthAction, AuthResource, WebSocketAuthorization, without_ticket};
 use streamcast_proto::{CloseReason, target_access};
 use streamcast_session::EstablishedTlsSession;
 use streamcast_shards::{ParsedRequestHead, negotiate_deflate, parse_request_head};
@@ -21,9 +21,9 @@ use tokio::io::AsyncWriteExt;
 use tokio_rustls::server::TlsStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
-use super::escape::TargetEscapingStream;
+use super::escape::QueryEscapingSocket;
 use super::limiter::ConnectionPermit;
-use super::socket::PrefixedSocket;
+use super::socket::SocketWithPrereadBytes;
 use crate::http::auth::caller::HttpCaller;
 use crate::http::response::{method_not_allowed, text, with_header};
 use crate::http::settings;
@@ -52,14 +52,15 @@ pub(crate) fn respond<B>(mut request: Request<B>, caller: &HttpCaller, settings:
         Err(error) => return error.response(),
     };
     if !(settings.has_capacity)() {
-        // This 503 is only counted in the metrics. `DeferredUpgradeReject` replaces it with a 101 and a close frame.
+        // The shards are at their connection limit. The client never sees this 503: it is counted in the metrics, then
+        // replaced with a 101 and a WebSocket close frame.
         return text(StatusCode::SERVICE_UNAVAILABLE, "");
     }
     let offers = request.headers().get_all(SEC_WEBSOCKET_EXTENSIONS).into_iter().map(HeaderValue::as_bytes);
     let extension = if settings.compression && !publish { negotiate_deflate(offers) } else { None };
     let head = settings::HttpUpgradeRequest {
         target: String::from_utf8_lossy(&without_ticket(target.as_bytes())).into_owned(),
-        grant: SessionGrant { principal: caller.principal().clone(), action, stream },
+        grant: WebSocketAuthorization { principal: caller.principal().clone(), action, stream },
         headers: request
             .headers()
             .iter()
@@ -69,8 +70,8 @@ pub(crate) fn respond<B>(mut request: Request<B>, caller: &HttpCaller, settings:
     };
     let upgrade = hyper::upgrade::on(&mut request);
     let hand_off = return_to_shard(upgrade, head, Arc::clone(&settings.on_upgrade));
-    // Hold the handshake permit until a shard has the connection, so that shutdown always finds it in one of the two
-    // counts.
+    // Keep counting the connection as a TLS handshake until a shard has taken it over, so that graceful shutdown cannot
+    // miss it during the hand-off.
     let permit = request.extensions_mut().remove::<Arc<ConnectionPermit>>();
     tokio::spawn(async move {
         hand_off.await;
@@ -94,14 +95,15 @@ fn switching_protocols(accept: HeaderValue) -> Response<Body> {
 
 /// Rejects a WebSocket upgrade with 101 and a close frame instead of 503, because clients treat any HTTP error as final
 /// (`docs/reference/protocol.md`, "Close codes"). The connection never reaches a shard.
-pub(crate) struct DeferredUpgradeReject {
+pub(crate) struct WebSocketUpgradeRejection {
     accept: HeaderValue,
     upgrade: OnUpgrade,
     permit: Option<Arc<ConnectionPermit>>,
 }
 
-impl DeferredUpgradeReject {
-    /// Returns `None` unless the request is a valid WebSocket upgrade.
+impl WebSocketUpgradeRejection {
+    /// Prepares to reject `request` with a WebSocket close frame. Returns `None` if it is not a valid WebSocket
+    /// upgrade.
     pub(crate) fn of<B>(request: &Request<B>) -> Option<Self> {
         let upgrade = request.extensions().get::<OnUpgrade>().filter(|_| is_websocket_upgrade(request))?.clone();
         let accept = validate_handshake(request.method(), request.version(), request.headers()).ok()?;
@@ -140,7 +142,7 @@ enum HandshakeError {
     Method,
     /// `Sec-WebSocket-Version` is not 13.
     Version,
-    /// A required part is missing or malformed; the text is sent to the client.
+    /// A required part of the WebSocket handshake is missing or malformed. The message is sent to the client.
     Malformed(&'static str),
 }
 
@@ -208,14 +210,14 @@ async fn return_to_shard(
     let Ok(upgraded) = upgrade.await else {
         return; // The peer disconnected before the 101 was written.
     };
-    let detached = match upgraded.downcast::<TokioIo<TargetEscapingStream<PrefixedSocket>>>() {
+    let detached = match upgraded.downcast::<TokioIo<QueryEscapingSocket<SocketWithPrereadBytes>>>() {
         Ok(parts) => {
             let (socket, buffered) = parts.io.into_inner().into_parts();
             socket
                 .into_parts()
                 .map(|(socket, unread)| (socket, [parts.read_buf.to_vec(), buffered, unread].concat(), None))
         }
-        Err(upgraded) => match upgraded.downcast::<TokioIo<TargetEscapingStream<TlsStream<PrefixedSocket>>>>() {
+        Err(upgraded) => match upgraded.downcast::<TokioIo<QueryEscapingSocket<TlsStream<SocketWithPrereadBytes>>>>() {
             Ok(parts) => {
                 let (tls_stream, buffered) = parts.io.into_inner().into_parts();
                 let (socket, session) = tls_stream.into_inner();
@@ -234,7 +236,7 @@ type UpgradedSocketParts = (std::net::TcpStream, Vec<u8>, Option<EstablishedTlsS
 
 /// Detaches a TLS connection from tokio, decrypting any records that were already read from the socket.
 fn detach_tls(
-    socket: PrefixedSocket,
+    socket: SocketWithPrereadBytes,
     mut session: ServerConnection,
     mut plain: Vec<u8>,
 ) -> std::io::Result<UpgradedSocketParts> {

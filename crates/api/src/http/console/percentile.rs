@@ -5,27 +5,27 @@ use std::sync::atomic::Ordering::Relaxed;
 use streamcast_sys::{FineHistogramBuckets, Log2Histogram};
 
 /// Snapshot of the counts in a histogram's fine buckets.
-pub(super) struct BucketCounts([u64; 128]);
+pub(super) struct HistogramBucketCounts([u64; 128]);
 
-impl Default for BucketCounts {
+impl Default for HistogramBucketCounts {
     fn default() -> Self {
         Self([0; 128])
     }
 }
 
 /// Takes a snapshot of a histogram's bucket counts.
-pub(super) fn counts(histogram: &Log2Histogram) -> BucketCounts {
-    BucketCounts(std::array::from_fn(|bucket| histogram.fine.0[bucket].load(Relaxed)))
+pub(super) fn counts(histogram: &Log2Histogram) -> HistogramBucketCounts {
+    HistogramBucketCounts(std::array::from_fn(|bucket| histogram.fine.0[bucket].load(Relaxed)))
 }
 
 /// Returns the bucket counts added between two snapshots.
-pub(super) fn difference(before: &BucketCounts, after: &BucketCounts) -> BucketCounts {
-    BucketCounts(std::array::from_fn(|bucket| after.0[bucket].saturating_sub(before.0[bucket])))
+pub(super) fn difference(before: &HistogramBucketCounts, after: &HistogramBucketCounts) -> HistogramBucketCounts {
+    HistogramBucketCounts(std::array::from_fn(|bucket| after.0[bucket].saturating_sub(before.0[bucket])))
 }
 
 /// Estimates the quantile `q` (0 to 1) by linear interpolation within its bucket, with an error of at most 25 %.
 /// Returns `None` if there are no values.
-pub(super) fn percentile(counts: &BucketCounts, q: f64) -> Option<f64> {
+pub(super) fn percentile(counts: &HistogramBucketCounts, q: f64) -> Option<f64> {
     let total: u64 = counts.0.iter().sum();
     if total == 0 {
         return None;

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use streamcast_sys::{BrokerTelemetry, CloseCause, ShardCounters, StreamCounters, WriterCounters};
 
 use super::is_internal_stream;
-use super::percentile::{BucketCounts, counts, difference, percentile};
+use super::percentile::{HistogramBucketCounts, counts, difference, percentile};
 use crate::http::monitoring::process;
 use crate::http::monitoring::process::{ProcessStats, ThreadStats};
 use crate::http::monitoring::stats::unix_s;
@@ -18,12 +18,12 @@ pub(crate) const MAX_LISTED_STREAMS: usize = 256;
 
 /// Counter values at the previous sample, from which rates are computed.
 #[derive(Default)]
-pub(crate) struct PreviousSample {
+pub(crate) struct PreviousTelemetrySample {
     at: Option<Instant>,
     streams: HashMap<String, [u64; 2]>,
     shards: Vec<[u64; 4]>,
     writer: [u64; 3],
-    commit_us: BucketCounts,
+    commit_us: HistogramBucketCounts,
     cpu_s: Option<f64>,
 }
 
@@ -32,19 +32,19 @@ pub(crate) struct PreviousSample {
 /// Returns an object with `at` (seconds since the Unix epoch), `elapsed_s`, `streams`, `stream_count`, `unlisted` (sums
 /// over the omitted streams), `shards`, `writer`, `closed` (totals by cause) and `process`. Rates end in `_per_s`,
 /// `busy` is a fraction of one core, and unknown values are null.
-pub(crate) fn sample(telemetry: &BrokerTelemetry, previous: &mut PreviousSample) -> Value {
+pub(crate) fn sample(telemetry: &BrokerTelemetry, previous: &mut PreviousTelemetrySample) -> Value {
     sample_at(telemetry, previous, (SystemTime::now(), Instant::now()), process::read(), &process::threads())
 }
 
 fn sample_at(
     telemetry: &BrokerTelemetry,
-    previous: &mut PreviousSample,
+    previous: &mut PreviousTelemetrySample,
     (wall, now): (SystemTime, Instant),
     process_reading: ProcessStats,
     threads: &[ThreadStats],
 ) -> Value {
     let elapsed_s = previous.at.map(|before| now.saturating_duration_since(before).as_secs_f64());
-    let clock = SampleClock { now, elapsed_s: elapsed_s.filter(|&elapsed_s| elapsed_s > 0.0) };
+    let clock = TelemetrySampleInterval { now, elapsed_s: elapsed_s.filter(|&elapsed_s| elapsed_s > 0.0) };
     let (listed, stream_count, unlisted) = streams(telemetry, &mut previous.streams, clock);
     previous.shards.resize(telemetry.shards.len(), [0; 4]);
     let shards: Vec<Value> = telemetry
@@ -82,12 +82,12 @@ fn sample_at(
 }
 
 #[derive(Clone, Copy)]
-struct SampleClock {
+struct TelemetrySampleInterval {
     now: Instant,
     elapsed_s: Option<f64>,
 }
 
-impl SampleClock {
+impl TelemetrySampleInterval {
     /// Returns the per-second rate of a counter since `before`, and stores `total` in `before`.
     fn rate(self, before: &mut u64, total: u64) -> f64 {
         let delta = total.saturating_sub(std::mem::replace(before, total));
@@ -98,7 +98,7 @@ impl SampleClock {
 fn streams(
     telemetry: &BrokerTelemetry,
     previous: &mut HashMap<String, [u64; 2]>,
-    clock: SampleClock,
+    clock: TelemetrySampleInterval,
 ) -> (Vec<Value>, usize, Value) {
     let mut present = telemetry.streams();
     present.retain(|stream| !is_internal_stream(&stream.name));
@@ -162,7 +162,7 @@ fn describe_shard(
     shard: &ShardCounters,
     thread: Option<&ThreadStats>,
     before: &mut [u64; 4],
-    clock: SampleClock,
+    clock: TelemetrySampleInterval,
 ) -> Value {
     let core = shard.core_plus_one.load(Relaxed).checked_sub(1);
     let running_us = thread.map(|thread| (thread.running_s * 1e6) as u64);
@@ -184,8 +184,8 @@ fn describe_shard(
 fn describe_writer(
     writer: &WriterCounters,
     before: &mut [u64; 3],
-    commit_us: &mut BucketCounts,
-    clock: SampleClock,
+    commit_us: &mut HistogramBucketCounts,
+    clock: TelemetrySampleInterval,
 ) -> Value {
     let seen = counts(&writer.commit_us);
     let new = difference(commit_us, &seen);
@@ -218,7 +218,7 @@ mod tests {
 
     use super::*;
 
-    fn take(telemetry: &BrokerTelemetry, previous: &mut PreviousSample, now: Instant, cpu_s: f64) -> Value {
+    fn take(telemetry: &BrokerTelemetry, previous: &mut PreviousTelemetrySample, now: Instant, cpu_s: f64) -> Value {
         let process_reading = ProcessStats { cpu_s: Some(cpu_s), ..ProcessStats::default() };
         let thread = ThreadStats { name: "shard-0".to_owned(), running_s: cpu_s, waiting_s: 0.0 };
         sample_at(telemetry, previous, (SystemTime::now(), now), process_reading, &[thread])
@@ -230,7 +230,7 @@ mod tests {
         let stream = Arc::new(StreamCounters::new("r", true, Some(1)));
         stream.rows_total.store(1_000, Relaxed);
         telemetry.add_stream(stream.clone());
-        let (mut previous, began) = (PreviousSample::default(), Instant::now());
+        let (mut previous, began) = (PreviousTelemetrySample::default(), Instant::now());
         let first = take(&telemetry, &mut previous, began, 1.0);
         assert_eq!(first["streams"][0]["rows_per_s"], 0.0, "the first sample has no rate");
         assert_eq!(first["elapsed_s"], Value::Null);
@@ -265,7 +265,7 @@ mod tests {
             telemetry.add_stream(Arc::new(StreamCounters::new(&format!("s{number}"), false, None)));
         }
         telemetry.add_stream(busy.clone());
-        let (mut previous, began) = (PreviousSample::default(), Instant::now());
+        let (mut previous, began) = (PreviousTelemetrySample::default(), Instant::now());
         take(&telemetry, &mut previous, began, 0.0);
         busy.rows_total.store(10, Relaxed);
         let seen = take(&telemetry, &mut previous, began + Duration::from_secs(1), 0.0);

@@ -44,7 +44,7 @@ pub(crate) struct DeclarationSchema {
     /// Columns by which the Iceberg tables are sorted. They must be distinct and declared in the schema.
     #[schema(required = false)]
     sort_by: Vec<String>,
-    /// Whether serving the stream may create it.
+    /// Whether the stream must already exist (`open_existing`) or is created when it is first started.
     #[schema(required = false, default = "open_existing", schema_with = initialization)]
     initialization: String,
     /// Whether publishers may use sequence numbers for exactly-once delivery.
@@ -129,7 +129,7 @@ pub(crate) struct OperationSchema {
     id: String,
     /// Name of the stream.
     name: String,
-    /// `definition`, `desired` or `migration`.
+    /// Kind of change that the operation makes to its stream: `definition`, `desired` or `migration`.
     kind: String,
     /// Revision of the stream after the mutation.
     revision: u64,
@@ -150,7 +150,7 @@ pub(crate) struct DeclaredStreamSchema {
     name: String,
     /// The declaration with defaults filled in, and the schema exactly as submitted.
     definition: Map<String, Value>,
-    /// `serving`, `stopped` or `retired`.
+    /// Requested state of the stream: `serving`, `stopped` or `retired`.
     desired: String,
     /// Revision of the stream. In double quotes, it is the ETag for `If-Match`.
     revision: u64,
@@ -175,9 +175,10 @@ pub(crate) struct DeclaredStreamSchema {
 pub(crate) struct ObservedStateSchema {
     /// `unknown`, `stopped`, `starting`, `serving`, `stopping`, `migrating`, `retiring`, `retired` or `error`.
     state: String,
-    /// Id of the broker process that made the observation.
+    /// Id of the broker process that reported this stream state; it changes on every restart.
     boot_id: String,
-    /// Number of stream starts in this process up to and including this one; null while the stream is not served.
+    /// Sequence number that the broker process assigned when it started the stream, counted across all streams; null
+    /// while the stream is not served.
     #[schema(required = true)]
     generation: Option<u64>,
     revision: u64,
@@ -196,7 +197,7 @@ pub(crate) struct ObservedStateSchema {
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = StreamPage)]
 pub(crate) struct StreamPageSchema {
-    /// Revision of the collection, incremented by every accepted change to any stream.
+    /// Version of the list of declared streams, incremented by every accepted change to any of them.
     revision: u64,
     streams: Vec<DeclaredStreamSchema>,
     /// Cursor for the next page; null on the last page.

@@ -11,7 +11,7 @@ use streamcast_proto::{json, percent_decode};
 
 use crate::http::body::read_body;
 use crate::http::content_encoding;
-use crate::registry::{ControlApiError, ListCursor};
+use crate::registry::{ControlApiError, StreamListCursor};
 
 /// Maximum length of an idempotency key in characters.
 const MAX_KEY_CHARS: usize = 128;
@@ -26,9 +26,9 @@ pub(super) fn resource_name(path: &str) -> String {
 
 /// The `limit` and `cursor` parameters of a stream listing.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct ListParams {
+pub(super) struct StreamListParams {
     pub(super) limit: usize,
-    pub(super) cursor: Option<ListCursor>,
+    pub(super) cursor: Option<StreamListCursor>,
 }
 
 /// Splits a query string into percent-decoded key-value pairs.
@@ -49,7 +49,7 @@ fn parse_lenient_integer(text: &str) -> Option<usize> {
 }
 
 /// Parses the query of a stream listing. If a key is repeated, only its last value is used and validated.
-pub(super) fn parse_list_params(query: Option<&str>) -> Result<ListParams, ControlApiError> {
+pub(super) fn parse_list_params(query: Option<&str>) -> Result<StreamListParams, ControlApiError> {
     let (mut limit, mut cursor) = (None, None);
     for (key, value) in query_pairs(query.unwrap_or_default()) {
         match key.as_str() {
@@ -62,8 +62,8 @@ pub(super) fn parse_list_params(query: Option<&str>) -> Result<ListParams, Contr
         .map_or(Some(DEFAULT_LIMIT), |limit| parse_lenient_integer(&limit))
         .filter(|limit| (1..=MAX_LIMIT).contains(limit));
     let cursor =
-        cursor.map(|cursor| ListCursor::parse(&cursor).ok_or(ControlApiError::InvalidPagination)).transpose()?;
-    Ok(ListParams { limit: limit.ok_or(ControlApiError::InvalidPagination)?, cursor })
+        cursor.map(|cursor| StreamListCursor::parse(&cursor).ok_or(ControlApiError::InvalidPagination)).transpose()?;
+    Ok(StreamListParams { limit: limit.ok_or(ControlApiError::InvalidPagination)?, cursor })
 }
 
 /// Extracts and validates the `Idempotency-Key` header of a mutation.
@@ -161,7 +161,7 @@ mod tests {
         ] {
             assert_eq!(parse_list_params(Some(bad)), Err(ControlApiError::InvalidPagination), "{bad}");
         }
-        let cursor = ListCursor { collection: 3, after: "z".to_owned() };
+        let cursor = StreamListCursor { collection: 3, after: "z".to_owned() };
         let query = format!("cursor={}", cursor.to_text().replace('=', "%3D"));
         assert_eq!(parse_list_params(Some(&query)).map(|page| page.cursor), Ok(Some(cursor)));
     }

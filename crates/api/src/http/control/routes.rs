@@ -309,7 +309,7 @@ fn with_etag(response: Response<Body>, revision: u64) -> Response<Body> {
 fn require(caller: &HttpCaller, action: AuthAction, resource: AuthResource<'_>) -> Result<(), ControlApiError> {
     match caller.allows(action, resource) {
         true => Ok(()),
-        // An anonymous caller might succeed with credentials, so ask for them.
+        // Respond with 401 rather than 403, because an anonymous caller might succeed with credentials.
         false if caller.principal().is_anonymous() => Err(ControlApiError::AuthenticationRequired),
         false => Err(ControlApiError::Forbidden),
     }

@@ -47,7 +47,7 @@ impl ReadinessState {
     /// Resolves once the broker is draining.
     pub(crate) async fn draining(&self) {
         let mut receiver = self.0.subscribe();
-        // Cannot fail, because `self` owns the sender.
+        // Waiting on the watch channel cannot fail, because `self` owns its sender.
         let _ = receiver.wait_for(|readiness| *readiness == BrokerReadiness::Draining).await;
     }
 }

@@ -222,7 +222,7 @@ impl MetricFamilies {
     }
 
     /// Adds the Parquet file and Iceberg table metrics of the streams that have them.
-    fn tables(&mut self, each: &PerStreamCollector<'_>) {
+    fn tables(&mut self, each: &StreamMetricCollector<'_>) {
         let now = SystemTime::now();
         for (name, help, read) in STREAM_TABLES {
             let metrics = each(&|labels, stream| read(stream, now).map(|value| gauge(labels, value)));
@@ -322,7 +322,7 @@ const STREAM_TABLES: [(&str, &str, TableMetricReader); 8] = [
 ];
 
 /// Applies a metric constructor to every stream and collects the metrics it returns.
-type PerStreamCollector<'a> = dyn Fn(&dyn Fn(MetricLabels, &StreamCounters) -> Option<Metric>) -> Vec<Metric> + 'a;
+type StreamMetricCollector<'a> = dyn Fn(&dyn Fn(MetricLabels, &StreamCounters) -> Option<Metric>) -> Vec<Metric> + 'a;
 
 type AtomicMetricSpec<T, C> = (&'static str, &'static str, fn(&T) -> &C);
 

@@ -29,7 +29,8 @@ pub(crate) struct ProcessStats {
 
 /// Reads the current resource usage of this process.
 pub(crate) fn read() -> ProcessStats {
-    // The listing includes its own descriptor. `Process::fd_count` overcounts by an amount that depends on the kernel.
+    // Subtract the descriptor that is opened to list `/proc/self/fd`. `Process::fd_count` is not used, because it
+    // overcounts by an amount that depends on the kernel.
     let open_fds = fs::read_dir("/proc/self/fd").ok().map(|entries| entries.count().saturating_sub(1) as u64);
     let stats = Process::myself().and_then(|process| process.stat()).map(|stat| {
         from_stat(&stat, procfs::ticks_per_second() as f64, procfs::page_size(), procfs::boot_time_secs().ok())
@@ -80,10 +81,10 @@ pub(crate) fn threads() -> Vec<ThreadStats> {
     let mut totals = THREAD_TOTALS.lock().unwrap_or_else(PoisonError::into_inner);
     let last = std::mem::take(&mut totals.last);
     for thread in Process::myself().and_then(|process| process.tasks()).into_iter().flatten().flatten() {
-        // The thread can exit between the two reads.
+        // Skip a thread that exits while its `/proc` files are being read.
         let (Ok(schedstat), Ok(stat)) = (thread.schedstat(), thread.stat()) else { continue };
         let now = scheduler_times(&schedstat);
-        // If a time has decreased, the thread id was reused by a new thread.
+        // If a thread's cumulative scheduler time has decreased, its id was reused by a new thread, so count from zero.
         let before = last.get(&thread.tid).filter(|before| before.0 <= now.0 && before.1 <= now.1);
         let before = before.copied().unwrap_or_default();
         let sum = totals.by_name.entry(stat.comm).or_default();

@@ -8,8 +8,8 @@ use streamcast_proto::json;
 use streamcast_proto::json::JsonValue;
 
 use super::super::{
-    DeclaredStreamSpec, HistoryGuard, RegistrySettings, StartedStream, StorageProfile, StreamAdmission,
-    StreamDefinition, StreamRegistry, StreamRuntime, TransitionError,
+    DeclaredStreamSpec, FullHistoryRequirement, RegistrySettings, StartedStream, StorageProfile, StreamDefinition,
+    StreamReadWriteAccess, StreamRegistry, StreamRuntime, TransitionError,
 };
 
 /// The simulated on-disk state of one stream.
@@ -132,7 +132,7 @@ impl StreamRuntime for FakeRuntime {
             if stored.schema != stream.definition.schema.to_text() || stored.retired != stream.retired {
                 return Err(TransitionError("declaration mismatch".to_owned()));
             }
-            if let Some(HistoryGuard { stream_id, .. }) = &stream.guard
+            if let Some(FullHistoryRequirement { stream_id, .. }) = &stream.guard
                 && *stream_id != stored.stream_id
             {
                 return Err(TransitionError("history guard mismatch".to_owned()));
@@ -189,10 +189,10 @@ impl StreamRuntime for FakeRuntime {
         self.state().in_bucket.iter().any(|in_bucket| in_bucket == name)
     }
 
-    fn admission(&self, name: &str) -> Option<StreamAdmission> {
+    fn admission(&self, name: &str) -> Option<StreamReadWriteAccess> {
         let state = self.state();
         let retired = state.stored.get(name).is_some_and(|stored| stored.retired);
-        state.running.get(name).map(|_| StreamAdmission { read: true, write: !retired })
+        state.running.get(name).map(|_| StreamReadWriteAccess { read: true, write: !retired })
     }
 
     fn maintenance_ready(&self) -> bool {
@@ -209,7 +209,8 @@ pub(crate) fn settings() -> RegistrySettings {
         settings.rules.profiles.insert(name.to_owned(), StorageProfile::new(revision));
     }
     settings.static_names.insert("static1".to_owned());
-    let guard = HistoryGuard { stream_id: "id-1".to_owned(), known_offset: 1, known_row: json(r#"{"id":1}"#) };
+    let guard =
+        FullHistoryRequirement { stream_id: "id-1".to_owned(), known_offset: 1, known_row: json(r#"{"id":1}"#) };
     settings.history_guards.insert("guarded".to_owned(), guard);
     settings
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use streamcast_sys::PanicMonitor;
 
-use super::super::{ControlApiError, ListCursor, OperationKind, StreamRuntime};
+use super::super::{ControlApiError, OperationKind, StreamListCursor, StreamRuntime};
 use super::fake_runtime::{declaration, json};
 use super::validation::RegistryFixture;
 
@@ -60,7 +60,7 @@ fn listing_paginates_until_the_collection_changes() {
             .push(names.map(|view| view["name"].as_str().unwrap_or_default().to_owned()).collect::<Vec<_>>().join(" "));
         assert_eq!(page["revision"], 5);
         match page["next_cursor"].as_str() {
-            Some(next) => cursor = Some(ListCursor::parse(next).expect("a cursor")),
+            Some(next) => cursor = Some(StreamListCursor::parse(next).expect("a cursor")),
             None => break,
         }
     }
@@ -98,7 +98,8 @@ fn view_has_all_members_in_order() {
 fn concurrent_mutations_are_limited_to_max_pending() {
     let fixture = RegistryFixture::new();
     let (calls, limit) = (&fixture.registry.0.in_flight, fixture.registry.0.settings.max_pending);
-    let others: Vec<_> = (0..limit).map_while(|_| crate::registry::handle::InFlightGuard::new(calls, limit)).collect();
+    let others: Vec<_> =
+        (0..limit).map_while(|_| crate::registry::handle::InFlightMutationGuard::new(calls, limit)).collect();
     assert_eq!((others.len(), fixture.create("a", "")), (limit, Err(ControlApiError::ControlBusy)));
     drop(others);
     fixture.create("a", "").expect("created");

@@ -6,7 +6,7 @@ use super::super::record::ObservedStreamState;
 use super::super::{ControlApiError, MutationReceipt, MutationRequest, OperationKind, StreamMutation, StreamRegistry};
 use super::fake_runtime::{FakeRuntime, declaration, json, open, run_queued, settings};
 use crate::registry::state::FAILURE_PENDING_PERIOD;
-use crate::registry::validate::{MutationContext, validate_mutation};
+use crate::registry::validate::{MutationValidationContext, validate_mutation};
 
 pub(super) struct RegistryFixture {
     pub root: tempfile::TempDir,
@@ -353,7 +353,7 @@ fn shutdown_during_validation_is_reported() {
             if_match: None,
             if_none_match: Some("*"),
         };
-        let context = MutationContext {
+        let context = MutationValidationContext {
             rules: &fixture.registry.0.settings.rules,
             has_history_guard: false,
             record: None,

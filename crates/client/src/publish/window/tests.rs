@@ -40,21 +40,21 @@ fn rejected_batch_is_split_to_isolate_the_row() {
     }
     assert_eq!(window.next_frame().as_deref(), Some("[6,[{\"n\":1},{\"n\":2}]]"));
     assert_eq!(window.next_frame().as_deref(), Some("[8,{\"n\":3}]"));
-    assert_eq!(window.handle_reply(PublishReply::Rejected("bad".into())).ok(), Some(ReplyOutcome::Requeued));
+    assert_eq!(window.handle_reply(PublishReply::Rejected("bad".into())).ok(), Some(PublishReplyOutcome::Requeued));
     assert_eq!(window.next_frame(), None, "a gap reply is outstanding");
-    assert_eq!(window.handle_reply(gap()).ok(), Some(ReplyOutcome::Requeued));
+    assert_eq!(window.handle_reply(gap()).ok(), Some(PublishReplyOutcome::Requeued));
     assert_eq!(window.next_frame().as_deref(), Some("[6,{\"n\":1}]"));
     assert_eq!(window.next_frame().as_deref(), Some("[7,{\"n\":2}]"));
     assert_eq!(window.next_frame().as_deref(), Some("[8,{\"n\":3}]"));
-    assert_eq!(window.handle_reply(ok(1)).ok(), Some(ReplyOutcome::Stored { rows: 1, dup: 0 }));
+    assert_eq!(window.handle_reply(ok(1)).ok(), Some(PublishReplyOutcome::Stored { rows: 1, dup: 0 }));
     let rejected = RejectedLine { line: lines(2..=2).remove(0), detail: "worse".into() };
     assert_eq!(
         window.handle_reply(PublishReply::Rejected("worse".into())).ok(),
-        Some(ReplyOutcome::Rejected(rejected))
+        Some(PublishReplyOutcome::Rejected(rejected))
     );
-    assert_eq!(window.handle_reply(gap()).ok(), Some(ReplyOutcome::Requeued));
+    assert_eq!(window.handle_reply(gap()).ok(), Some(PublishReplyOutcome::Requeued));
     assert_eq!(window.next_frame().as_deref(), Some("[7,{\"n\":3}]"));
-    assert_eq!(window.handle_reply(ok(1)).ok(), Some(ReplyOutcome::Stored { rows: 1, dup: 0 }));
+    assert_eq!(window.handle_reply(ok(1)).ok(), Some(PublishReplyOutcome::Stored { rows: 1, dup: 0 }));
     assert!(window.is_drained());
 }
 
@@ -66,7 +66,7 @@ fn window_limits_unacknowledged_frames() {
         window.push(lines([number]));
     }
     assert_eq!(std::iter::from_fn(|| window.next_frame()).count(), 2);
-    assert_eq!(window.handle_reply(ok(1)).ok(), Some(ReplyOutcome::Stored { rows: 1, dup: 0 }));
+    assert_eq!(window.handle_reply(ok(1)).ok(), Some(PublishReplyOutcome::Stored { rows: 1, dup: 0 }));
     assert_eq!(window.next_frame().as_deref(), Some("{\"n\":3}"));
 }
 
@@ -78,26 +78,26 @@ fn plain_frames_continue_after_a_rejection() {
     assert_eq!(window.next_frame().as_deref(), Some("[{\"n\":1},{\"n\":2}]"));
     assert_eq!(window.next_frame().as_deref(), Some("[{\"n\":3},{\"n\":4}]"));
     assert_eq!(window.next_frame(), None);
-    assert_eq!(window.handle_reply(PublishReply::Rejected("bad".into())).ok(), Some(ReplyOutcome::Requeued));
+    assert_eq!(window.handle_reply(PublishReply::Rejected("bad".into())).ok(), Some(PublishReplyOutcome::Requeued));
     assert_eq!(window.next_frame().as_deref(), Some("{\"n\":1}"));
-    assert_eq!(window.handle_reply(ok(2)).ok(), Some(ReplyOutcome::Stored { rows: 2, dup: 0 }));
+    assert_eq!(window.handle_reply(ok(2)).ok(), Some(PublishReplyOutcome::Stored { rows: 2, dup: 0 }));
     assert_eq!(window.next_frame().as_deref(), Some("{\"n\":2}"));
 }
 
 #[test]
 fn commit_failures_in_flight_count_once() {
     let failed = || PublishReply::CommitFailed("full".into());
-    let wait = || Some(ReplyOutcome::RetryLater("full".into()));
+    let wait = || Some(PublishReplyOutcome::RetryLater("full".into()));
     let mut window = PublishWindow::new(false, 3);
     for batch in 1..=3 {
         window.push(lines(batch..=batch));
     }
     while window.next_frame().is_some() {}
     assert_eq!(window.handle_reply(failed()).ok(), wait());
-    assert_eq!(window.handle_reply(failed()).ok(), Some(ReplyOutcome::Requeued));
+    assert_eq!(window.handle_reply(failed()).ok(), Some(PublishReplyOutcome::Requeued));
     // A frame sent after the first failure belongs to a new attempt.
     assert!(window.next_frame().is_some());
-    assert_eq!(window.handle_reply(failed()).ok(), Some(ReplyOutcome::Requeued));
+    assert_eq!(window.handle_reply(failed()).ok(), Some(PublishReplyOutcome::Requeued));
     assert_eq!(window.handle_reply(failed()).ok(), wait());
     // A new connection has no outstanding replies.
     while window.next_frame().is_some() {}
@@ -125,8 +125,8 @@ fn resume_rejects_inconsistent_marks() {
     window.next_frame();
     assert_eq!(window.disconnected(), 3);
     assert_eq!(window.disconnected(), 0, "an attempt to connect failed");
-    assert!(matches!(window.resume(9), Err(MarkMismatch::RowsLost { .. })));
-    assert!(matches!(window.resume(14), Err(MarkMismatch::AheadOfSent { .. })));
+    assert!(matches!(window.resume(9), Err(PublisherMarkMismatch::RowsLost { .. })));
+    assert!(matches!(window.resume(14), Err(PublisherMarkMismatch::AheadOfSent { .. })));
     assert_eq!(window.resume(12).ok(), Some(2));
     assert_eq!(window.next_frame().as_deref(), Some("[13,{\"n\":3}]"));
     assert_eq!(window.next_frame().as_deref(), Some("[14,[{\"n\":4},{\"n\":5}]]"));
@@ -251,9 +251,11 @@ impl Simulation {
             SimulationStep::Reply => {
                 let Some(reply) = self.replies_in_flight.pop_front() else { return };
                 match self.window.handle_reply(reply).expect("a consistent reply") {
-                    ReplyOutcome::Rejected(rejected) => self.rejected.push(rejected.line.number),
-                    ReplyOutcome::Reconnect(reason) => panic!("{reason}"),
-                    ReplyOutcome::Stored { .. } | ReplyOutcome::Requeued | ReplyOutcome::RetryLater(_) => {}
+                    PublishReplyOutcome::Rejected(rejected) => self.rejected.push(rejected.line.number),
+                    PublishReplyOutcome::Reconnect(reason) => panic!("{reason}"),
+                    PublishReplyOutcome::Stored { .. }
+                    | PublishReplyOutcome::Requeued
+                    | PublishReplyOutcome::RetryLater(_) => {}
                 }
             }
             SimulationStep::Disconnect => {

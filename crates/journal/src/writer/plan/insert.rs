@@ -1,12 +1,12 @@
 //! Planning of HTTP batch inserts, which may carry an idempotency key (docs/reference/http-api.md, "Idempotency").
 
-use super::{InsertOffset, PendingOutcome, STREAM_STOPPED_MESSAGE, TransactionPlan, WriterStreamState};
+use super::{InsertOffset, PendingAppendOutcome, STREAM_STOPPED_MESSAGE, TransactionPlan, WriterStreamState};
 use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, PendingReceipt};
 use crate::writer::job::AppendRequest;
 
 /// The checks that the writer applies to an HTTP batch insert in addition to those for a publish frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InsertConditions {
+pub struct HttpInsertPreconditions {
     /// Idempotency key of the request, if it has one.
     pub idempotency_key: Option<IdempotencyKey>,
     /// Version of the validator that accepted the rows.
@@ -14,7 +14,7 @@ pub struct InsertConditions {
 }
 
 /// Inputs from outside the transaction plan that are needed to evaluate an insert.
-pub(crate) struct InsertContext<F> {
+pub(crate) struct HttpInsertPlanningContext<F> {
     /// Wall-clock time in microseconds.
     pub now_us: i64,
     /// Whether the receipt table can take one more receipt.
@@ -30,8 +30,8 @@ impl TransactionPlan {
         &mut self,
         stream: usize,
         state: &mut WriterStreamState,
-        (append, insert): (AppendRequest, InsertConditions),
-        context: InsertContext<impl FnOnce(&IdempotencyKey) -> Result<Option<IdempotencyReceipt>, E>>,
+        (append, insert): (AppendRequest, HttpInsertPreconditions),
+        context: HttpInsertPlanningContext<impl FnOnce(&IdempotencyKey) -> Result<Option<IdempotencyReceipt>, E>>,
     ) {
         let token = append.token;
         let outcome = self.evaluate_insert(stream, state, (append, insert), context);
@@ -42,33 +42,33 @@ impl TransactionPlan {
         &mut self,
         stream: usize,
         state: &mut WriterStreamState,
-        (append, insert): (AppendRequest, InsertConditions),
-        context: InsertContext<impl FnOnce(&IdempotencyKey) -> Result<Option<IdempotencyReceipt>, E>>,
-    ) -> PendingOutcome {
+        (append, insert): (AppendRequest, HttpInsertPreconditions),
+        context: HttpInsertPlanningContext<impl FnOnce(&IdempotencyKey) -> Result<Option<IdempotencyReceipt>, E>>,
+    ) -> PendingAppendOutcome {
         if let Some(idempotency_key) = &insert.idempotency_key {
             match self.check_duplicate(state.id, idempotency_key, context.find_receipt) {
                 Ok(Some(outcome)) => return outcome,
-                Ok(None) if !context.has_receipt_capacity => return PendingOutcome::ReceiptsFull,
+                Ok(None) if !context.has_receipt_capacity => return PendingAppendOutcome::ReceiptsFull,
                 Ok(None) => {}
-                Err(error) => return PendingOutcome::Failed(format!("cannot read the receipts: {error}")),
+                Err(error) => return PendingAppendOutcome::Failed(format!("cannot read the receipts: {error}")),
             }
         }
         if !state.is_generation(append.generation) || state.is_stopping() {
-            return PendingOutcome::Failed(STREAM_STOPPED_MESSAGE.to_owned());
+            return PendingAppendOutcome::Failed(STREAM_STOPPED_MESSAGE.to_owned());
         }
         if insert.validator_version != state.validator_version {
-            return PendingOutcome::StaleValidator;
+            return PendingAppendOutcome::StaleValidator;
         }
         let count = append.rows.ends.len() as u32;
         let (first, ts_us) = match self.append_rows(stream, state, append.rows, 0, context.now_us) {
             Ok(Some(taken)) => taken,
-            Ok(None) => return PendingOutcome::Failed("a batch must have at least one row".to_owned()),
-            Err(detail) => return PendingOutcome::Failed(detail),
+            Ok(None) => return PendingAppendOutcome::Failed("a batch must have at least one row".to_owned()),
+            Err(detail) => return PendingAppendOutcome::Failed(detail),
         };
         if let Some(IdempotencyKey { operation, key, body_hash }) = insert.idempotency_key {
             self.receipts.insert((state.id, operation, key), PendingReceipt { body_hash, first, count, ts_us });
         }
-        PendingOutcome::Inserted { first: InsertOffset::Uncommitted(first), count, ts_us, duplicate: false }
+        PendingAppendOutcome::Inserted { first: InsertOffset::Uncommitted(first), count, ts_us, duplicate: false }
     }
 
     /// Returns the outcome for an idempotency key already used in this or an earlier transaction; `None` if the key is
@@ -78,7 +78,7 @@ impl TransactionPlan {
         stream: u32,
         idempotency_key: &IdempotencyKey,
         find_receipt: impl FnOnce(&IdempotencyKey) -> Result<Option<IdempotencyReceipt>, E>,
-    ) -> Result<Option<PendingOutcome>, E> {
+    ) -> Result<Option<PendingAppendOutcome>, E> {
         // Most transactions have no receipts, so avoid cloning the key for the lookup.
         let pending = match self.receipts.is_empty() {
             true => None,
@@ -93,9 +93,9 @@ impl TransactionPlan {
         };
         Ok(earlier.map(|(body_hash, first, count, ts_us)| {
             if body_hash == idempotency_key.body_hash {
-                PendingOutcome::Inserted { first, count, ts_us, duplicate: true }
+                PendingAppendOutcome::Inserted { first, count, ts_us, duplicate: true }
             } else {
-                PendingOutcome::KeyReused { by: first }
+                PendingAppendOutcome::KeyReused { by: first }
             }
         }))
     }

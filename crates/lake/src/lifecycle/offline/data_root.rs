@@ -16,7 +16,7 @@ use streamcast_table::TableLayout;
 
 use crate::catalog::CATALOG_FILE;
 use crate::lifecycle::bulk_load::{
-    BulkLoadError, BulkLoadProgress, BulkLoadRequest, BulkLoadTarget, CommittedLoadRange,
+    BulkLoadError, BulkLoadProgress, BulkLoadRequest, BulkLoadTarget, CommittedBulkLoadRange,
 };
 use crate::lifecycle::context::LifecycleContext;
 use crate::lifecycle::error::LifecycleError;
@@ -54,11 +54,13 @@ pub struct OfflineStreamSettings {
 /// Work needed to give a stream its declared schema and sort order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PendingMigration {
-    /// The stream matches. Any interrupted update of the metadata copy is completed once the stream is served.
+    /// The stream already has the declared schema and sort order. An interrupted update of its metadata copy is
+    /// completed once the stream is served.
     UpToDate,
-    /// The stream matches, but the migration may have been interrupted and should be repeated.
+    /// The stream has the declared schema and sort order, but its last migration may have been interrupted and should
+    /// be repeated.
     MaybeInterrupted,
-    /// The stream differs, so a new log must be started.
+    /// The stream's schema or sort order differs from the declared one, so a migration must start a new log.
     NewLog,
 }
 
@@ -67,8 +69,8 @@ pub struct OfflineDataRoot {
     pub(crate) root: PathBuf,
     pub(crate) lake: Arc<LakeService>,
     flusher: LakeFlusher,
-    /// Declared after the fields that hold the lake, so it is dropped last: an open reader would prevent the final WAL
-    /// checkpoint.
+    /// The journal is declared after `lake` and `flusher` so that it is dropped after them: their open read connections
+    /// would prevent its final WAL checkpoint.
     pub(crate) journal: Journal,
     streams: BTreeMap<String, OfflineStreamSettings>,
     default_settings: MaintenanceSettings,
@@ -365,7 +367,7 @@ impl OfflineDataRoot {
         &mut self,
         load: &BulkLoadRequest<'_>,
         progress: &mut dyn FnMut(BulkLoadProgress),
-    ) -> Result<CommittedLoadRange, BulkLoadError> {
+    ) -> Result<CommittedBulkLoadRange, BulkLoadError> {
         let (_, metadata) = self.peek_stream(load.stream)?;
         if metadata.retirement.is_some() {
             return Err(LifecycleError::Retired { stream: load.stream.to_owned() }.into());

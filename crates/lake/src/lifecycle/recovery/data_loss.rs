@@ -1,7 +1,7 @@
 //! `accept-loss`: resumes a stream whose journal has lost its last commits, using what the Parquet files and the
 //! metadata still record.
 
-use streamcast_journal::{LossRepair, LostOffsets};
+use streamcast_journal::{DataLossRepairPlan, LostOffsets};
 use streamcast_proto::{ErrorExt as _, OffsetHole, StreamRecord};
 use streamcast_table::{DataFile, IcebergTable, TableError, local_uri};
 
@@ -35,7 +35,7 @@ pub(crate) async fn plan_repair(
     storage: LakeStorage<'_>,
     (record, current): (&StreamRecord, &MetadataVersion),
     (lost, recorded): (&LostOffsets, Vec<OffsetHole>),
-) -> Result<(LossRepair, DataLossReport), LifecycleError> {
+) -> Result<(DataLossRepairPlan, DataLossReport), LifecycleError> {
     let live = &current.metadata.live_log;
     let log = storage.catalog.find(&record.name, &live.name).ok().filter(|log| log.belongs_to(&record.stream_id));
     let sealed_end = log.as_ref().map_or(live.start_offset, |log| log.sealed_end.max(live.start_offset));
@@ -51,7 +51,8 @@ pub(crate) async fn plan_repair(
     let files: Vec<DataFile> = files.map(|file| to_data_file(file)).collect();
     let metadata_store = storage.metadata_store(&record.name);
     let mut known = metadata_store.read_holes(current).await?.unwrap_or_default();
-    // Check for a stale data root now; after offsets are skipped, no later startup could detect it.
+    // Check now whether the data root is an outdated backup. Once the repair has skipped offsets, no later startup
+    // could detect that.
     let staleness = metadata_store.staleness(current, known.end().unwrap_or(0).max(record.end_offset)).await;
     if matches!(
         staleness,
@@ -60,9 +61,11 @@ pub(crate) async fn plan_repair(
     ) {
         return Err(LifecycleError::StaleDataRoot { stream: record.name.clone() });
     }
-    // Repair the journal even if a new owner deleted the stream, or the data root could not be opened.
+    // Repair the journal even if another data root has restored and deleted the stream; otherwise this data root could
+    // not be opened.
     let is_deleted = matches!(staleness, Err(MetadataError::DeletedByNewOwner { .. }));
-    // A newer metadata copy already lists the log, and must not be overwritten with this data root's retention.
+    // If the metadata copy next to the tables has a newer retention period, it already lists the live log and must not
+    // be overwritten with this data root's older metadata.
     let is_copy_newer = matches!(staleness, Ok(MetadataStaleness::RetentionChanged(_)));
     if !is_deleted {
         staleness?;
@@ -73,8 +76,8 @@ pub(crate) async fn plan_repair(
     let end = known_end.max(lost.end);
     let layout = layout(&record.name, live)?;
     let data = data_directory(storage.root, &record.name, &live.name, &live.table());
-    // Unrecorded files in another owner's local table may be that owner's. Any others would be deleted as orphans once
-    // their offsets are skipped.
+    // Fail on an uncataloged Parquet file with newer rows, which would be deleted as an orphan once its offsets are
+    // skipped. A local table owned by another data root is exempt, since such a file may be that owner's.
     let has_other_owner = file_uri_to_path(&live.table()).is_some()
         && table.as_ref().is_some_and(|table| table.check_owner(current.metadata.owner.as_ref()).is_err());
     if !has_other_owner
@@ -102,12 +105,14 @@ pub(crate) async fn plan_repair(
             None => IcebergTable::create_or_open(storage.store, &table_spec(&layout, live)?).await?,
         };
         match table.issue_through(next_offset - 1, current.metadata.owner.as_ref()).await {
-            // A table with another owner accepts no rows from this data root, so it needs no record of the gap.
+            // A table owned by another data root accepts no rows from this one, so the skipped offsets need not be
+            // recorded in it.
             Ok(()) | Err(TableError::OwnerMismatch { .. }) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    // A seal omits erased rows immediately, possibly before `holes.json` is updated, so scan older files too.
+    // Scan older Parquet files for holes too: sealing omits erased rows immediately, possibly before `holes.json`
+    // records the erasure.
     let sealed = log.iter().flat_map(|log| &log.files).filter(|file| file.start < from);
     let sealed: Vec<DataFile> = sealed.map(|file| to_data_file(file)).collect();
     if let Some(first) = sealed.first() {
@@ -124,12 +129,13 @@ pub(crate) async fn plan_repair(
         }
     }
     let last_ts_us = last_timestamp(&current.metadata, &files, &known.erasures);
-    let repair = LossRepair { holes, erasures: known.erasures, end_offset: next_offset, last_ts_us };
+    let repair = DataLossRepairPlan { holes, erasures: known.erasures, end_offset: next_offset, last_ts_us };
     Ok((repair, DataLossReport { stream: record.name.clone(), lost_offsets, next_offset }))
 }
 
-/// Updates the metadata copy before the live log's table is created; otherwise a restore would mistake that table for
-/// its own next log. Returns false if another data root has already restored the stream.
+/// Updates the metadata copy next to the tables before the live log's table is created; otherwise a restore would not
+/// know that log and would reuse its table for a new one. Returns false if another data root has already restored the
+/// stream.
 async fn sync_copy_before_table(metadata_store: &MetadataStore) -> Result<bool, LifecycleError> {
     match metadata_store.sync_copies().await {
         Ok(()) => Ok(true),

@@ -59,8 +59,8 @@ async fn read_offset_runs(
     read_data_file(store, file, move |source| read_offset_ranges(source, &layout, verify_checksums)).await
 }
 
-/// Returns the `known` holes below `until`, plus a hole for each gap in `from..until` that neither they nor `rows`
-/// cover.
+/// Returns the holes (offset ranges without rows) below `until`: the `known` ones, plus every gap in `from..until` that
+/// is covered by neither a known hole nor a range in `rows`.
 fn fill_gaps(known: Vec<OffsetHole>, rows: &[(i64, i64)], from: i64, until: i64) -> Vec<OffsetHole> {
     let known = known.into_iter().filter(|hole| hole.first < until);
     let known: Vec<OffsetHole> = known.map(|hole| OffsetHole { end: hole.end.min(until), ..hole }).collect();
@@ -83,7 +83,7 @@ fn fill_gaps(known: Vec<OffsetHole>, rows: &[(i64, i64)], from: i64, until: i64)
 mod tests {
     use proptest::prelude::*;
     use streamcast_proto::Schema;
-    use streamcast_table::{FileNameFormat, ParquetWriteOptions, SealWriter, local_uri};
+    use streamcast_table::{FileNameFormat, JsonToParquetWriter, ParquetWriteOptions, local_uri};
 
     use super::*;
 
@@ -94,7 +94,7 @@ mod tests {
             (TableLayout::new(&schema.expect("a schema")).expect("a layout"), ObjectStoreClient::default());
         let directory = tempfile::tempdir().expect("a directory");
         let mut sealer =
-            SealWriter::create(&layout, directory.path(), &ParquetWriteOptions::new(&[])).expect("created");
+            JsonToParquetWriter::create(&layout, directory.path(), &ParquetWriteOptions::new(&[])).expect("created");
         for offset in (1..30).filter(|offset| offset % 10 != 0) {
             sealer.push(offset, 0, br#"{"n":null}"#).expect("taken");
         }

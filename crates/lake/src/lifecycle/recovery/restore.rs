@@ -7,11 +7,11 @@
 
 use std::path::{Path, PathBuf};
 
-use streamcast_journal::{AdoptedStream, DataRootLock};
+use streamcast_journal::{DataRootLock, RestoredStreamDescriptor};
 use streamcast_proto::{ErasureRecord, ErrorExt as _, Schema};
 use streamcast_sys::{failpoint, now_us, remove_durable};
 use streamcast_table::{
-    CommitOptions, DataFile, IcebergTable, LogStatistics, ObjectStoreClient, StreamOwner, TableLayout,
+    CommitOptions, DataFile, IcebergTable, LogStatistics, ObjectStoreClient, OwnerFencingToken, TableLayout,
     UNKNOWN_TIMESTAMPS, is_same_directory,
 };
 
@@ -55,12 +55,12 @@ pub struct RestoreOptions<'a> {
     /// detected.
     pub table_only: bool,
     /// Declared schema, sort order and prefix that the restored stream must match.
-    pub declared: &'a DeclaredLayout,
+    pub declared: &'a DeclaredTableLayout,
 }
 
 /// Schema, sort order and table prefix declared for a stream. The default matches any stream.
 #[derive(Debug, Clone, Default)]
-pub struct DeclaredLayout {
+pub struct DeclaredTableLayout {
     /// Declared columns as a canonical JSON schema (docs/reference/column-types.md#canonical-schema).
     pub schema_canonical: Option<String>,
     /// Declared sort columns. An empty list matches any sort order.
@@ -69,7 +69,7 @@ pub struct DeclaredLayout {
     pub published: Option<String>,
 }
 
-impl DeclaredLayout {
+impl DeclaredTableLayout {
     /// Builds the layout from a stream declaration. A schema that does not compile is ignored.
     #[must_use]
     pub fn new(schema: Option<&serde_json::Value>, sort_by: Vec<String>, published: Option<String>) -> Self {
@@ -99,7 +99,7 @@ impl<'a> RestoreOptions<'a> {
             exactly_once: false,
             ignore_replica: false,
             table_only: false,
-            declared: const { &DeclaredLayout { schema_canonical: None, sort_by: Vec::new(), published: None } },
+            declared: const { &DeclaredTableLayout { schema_canonical: None, sort_by: Vec::new(), published: None } },
         }
     }
 }
@@ -156,7 +156,7 @@ pub(crate) async fn restore_stream(
     adopt_existing_table(&mut metadata, revives);
     let finished = discover_later_logs(context.storage.store, &mut metadata, &mut recorded.holes).await?;
     metadata.data_root = context.storage.root.to_str().map(str::to_owned);
-    let owner = StreamOwner::new(context.storage.root, timestamp::format_iso8601(now_us()));
+    let owner = OwnerFencingToken::new(context.storage.root, timestamp::format_iso8601(now_us()));
     metadata.owner = Some(owner.clone());
     let live = &metadata.live_log;
     let invalid_schema = |reason: String| LifecycleError::InvalidSchema { stream: stream.to_owned(), reason };
@@ -209,10 +209,11 @@ pub(crate) async fn restore_stream(
         take_over_finished_table(context.storage.store, &metadata, &location, &commit).await?;
     }
     failpoint("older tables taken over");
-    // Overwrite the claim: a table-only restore gives the stream a new UUID.
+    // Rewrite the `.claim` file that names the owner of the table directory, because a `--table-only` restore gives the
+    // stream a new UUID.
     metadata.overwrite_claim(context.storage.root)?;
-    // The directory exists now. Record that, or a first startup with the volume unmounted would recreate it in the
-    // mount point.
+    // Record that the external table directory exists. Otherwise a first startup with its volume unmounted would
+    // recreate the directory in the empty mount point.
     metadata.has_directory |= metadata.external_directory().is_some();
     // Read the files only after fencing: the previous owner could publish until then.
     let counted = discover_purged_holes(context.storage.store, &metadata, &mut recorded.holes).await;
@@ -245,7 +246,8 @@ pub(crate) async fn restore_stream(
     if !metadata.has_copy(context.storage.root) {
         metadata.release_claim(|_| true)?;
     }
-    // Remove any stale marker: the stream now resumes after every offset the table knows.
+    // Remove the marker file that flags this data root as an outdated backup: the stream now resumes after every offset
+    // that the table records.
     let path = stale_marker_path(context.storage.root, stream, &live.name);
     remove_durable(&path, std::fs::remove_file).map_err(|source| MetadataError::Io {
         action: "delete",
@@ -253,7 +255,7 @@ pub(crate) async fn restore_stream(
         source,
     })?;
     let first = metadata.sealed_logs.first().map_or(start_offset, |log| log.start_offset);
-    context.journal.adopt(&AdoptedStream {
+    context.journal.adopt(&RestoredStreamDescriptor {
         name: stream.to_owned(),
         stream_id: metadata.stream_id.clone(),
         log: live.name.clone(),
@@ -268,10 +270,11 @@ pub(crate) async fn restore_stream(
         last_ts_us,
     })?;
     failpoint("stream recorded in journal");
-    // Advance the sealed offset last. Rows below it are deleted from the journal, and until now a broker started
-    // instead of a repeated restore could have assigned lower offsets.
+    // Advance the catalog's sealed offset only after the restore has committed. Rows below that offset are deleted from
+    // the journal, and a broker started after an interrupted restore could have assigned lower offsets.
     if let Err(error) = context.storage.catalog.skip_to_offset(log.id, next_offset) {
-        // The restore is committed and cannot be repeated, so do not fail. The next startup or seal records the gap.
+        // The restore is already committed and cannot be repeated, so only warn. The next startup or seal records the
+        // skipped offsets in the catalog.
         tracing::warn!(
             error = %error.coded(),
             help = error.help_text(),
@@ -309,8 +312,8 @@ fn discard_partial_restore(catalog: &FileCatalog, metadata: &StreamMetadata) -> 
     Ok(())
 }
 
-/// Returns the source's statistics manifest, extended by the logs `finished` since and updated from `counted` for logs
-/// that lost rows to a purge.
+/// Builds the per-log statistics manifest of a restored stream: the source's manifest, plus the logs `finished` since
+/// it was written, with the row counts in `counted` for logs that lost rows to a purge.
 async fn manifest(
     metadata_store: &MetadataStore,
     (found, metadata): (&MetadataVersion, &StreamMetadata),
@@ -395,8 +398,8 @@ fn former_root(
     Ok(roots.iter().find(has_tables).or(roots.first()).map(|root| root.to_path_buf()))
 }
 
-/// Warns about a rolled-back table. This is not an error, because a restore is the remedy for a rollback that brought
-/// back erased rows.
+/// Warns if the Iceberg table was rolled back to an earlier snapshot. This is not an error, because a restore is the
+/// remedy for a rollback that brought back erased rows.
 fn warn_if_rolled_back(table: &IcebergTable) {
     if let Some(snapshot) = table.rolled_back_from() {
         tracing::warn!(

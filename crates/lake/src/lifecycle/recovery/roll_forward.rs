@@ -1,5 +1,5 @@
-//! Rolls restored metadata forward from the tables. Tables inside a data root have no metadata copy, so a backup's
-//! metadata may predate migrations and purges that only the tables show.
+//! Brings stream metadata from a backup up to date using the Iceberg tables. A stream whose tables are inside a data
+//! root has no second copy of its metadata, so only the tables show the migrations and purges made after the backup.
 
 use std::path::PathBuf;
 
@@ -28,7 +28,8 @@ pub(crate) async fn discover_later_logs(
     while let Some(mut table) = IcebergTable::open_strict(store, &metadata.live_log.table()).await? {
         let (name, mark) = (metadata.next_log_name()?, table.retired());
         let existing_prefix = metadata.find_successor_prefix(metadata.live_log.published.as_deref(), &name);
-        // An unmarked table can have a successor, after a crash between the metadata commit and the mark.
+        // A log can have a successor although its table is not marked as retired, if a migration crashed between
+        // committing the metadata and marking the table.
         if mark.is_none() && (existing_prefix.is_none() || metadata.has_copy(&root)) {
             break;
         }
@@ -39,7 +40,8 @@ pub(crate) async fn discover_later_logs(
             .map_or(1, |last| last.saturating_add(1))
             .max(old.start_offset);
         let (layout, files) = (layout(&metadata.stream, &old)?, table.files_with_columns().await?);
-        // Keep known holes of later logs: copying a backup over a data root leaves the newer `holes.json` in place.
+        // Keep the known holes of later logs too: copying a backup over a data root leaves the newer `holes.json` in
+        // place.
         let found = unknown_holes(store, &layout, known, &files, (old.start_offset, end)).await?;
         known.extend(found);
         known.sort_unstable_by_key(|hole| hole.first);
@@ -63,8 +65,8 @@ pub(crate) async fn discover_later_logs(
     Ok(finished)
 }
 
-/// Points the live log at a table that another data root created for it, if the log `is_new` or has no table at its
-/// recorded prefix.
+/// Updates the live log's table prefix in `metadata` if another data root has already created that log's Iceberg table.
+/// Applies only if the log `is_new` or has no table at its recorded prefix.
 pub(crate) fn adopt_existing_table(metadata: &mut StreamMetadata, is_new: bool) {
     let live = &metadata.live_log;
     if (is_new || live.published.as_deref().is_some_and(|prefix| !has_table(prefix, &live.name)))
@@ -108,8 +110,8 @@ async fn discover_log_holes(
     let Some((first, last)) = files.first().zip(files.last()) else { return Ok(None) };
     let found =
         unknown_holes(store, &layout, known, &files, (first.start.min(log.start_offset), log.end_offset)).await?;
-    // Gaps at either end may be expired or lost rows, not erasures. Keep the recorded row count then, so readers can
-    // detect a loss.
+    // Missing offsets at either end of the log may be expired or lost rows rather than erasures. In that case keep the
+    // log's recorded row count, so readers can detect a loss.
     let (inside, at_ends): (Vec<_>, Vec<_>) =
         found.into_iter().partition(|hole| (first.start..last.end).contains(&hole.first));
     known.extend(inside);

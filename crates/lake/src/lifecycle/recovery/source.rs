@@ -30,8 +30,8 @@ pub(crate) struct RestoreSource {
     pub from_table_only: bool,
 }
 
-/// Finds the stream's newest metadata. The given prefix may be a backup, so the copy next to the tables is compared
-/// too.
+/// Finds the newest stream metadata to restore from. The prefix in `options` may point at a backup, so the metadata
+/// copy next to the tables is considered too.
 pub(crate) async fn find_source(
     storage: LakeStorage<'_>,
     options: &RestoreOptions<'_>,
@@ -52,11 +52,13 @@ pub(crate) async fn find_source(
         return Err(LifecycleError::StreamReplaced { stream: options.stream.to_owned(), published });
     }
     let holes = metadata_store.read_holes(&source).await;
-    // `table_only` ignores a corrupt metadata copy, but never corrupt primary metadata.
+    // A `--table-only` restore tolerates a corrupt `holes.json` in the secondary metadata copy next to the tables, but
+    // not in the primary metadata.
     let mut holes =
         if is_copy && options.table_only { ignore_corrupt_metadata(holes)? } else { holes? }.unwrap_or_default();
     let Some(copy) = copy else { return Ok(RestoreSource { current: source, holes, from_table_only: false }) };
-    // The copy may list erasures that a backup lacks and whose rows are still in the tables.
+    // Also read `holes.json` next to the tables. It may list erasures that a backup lacks and whose rows are still in
+    // the tables.
     let copy_holes = metadata_store.read_holes(&copy).await;
     let copy_holes = if options.table_only { ignore_corrupt_metadata(copy_holes)? } else { copy_holes? };
     if let Some(copy_holes) = copy_holes.filter(|copy_holes| copy_holes.end() > holes.end()) {
@@ -66,8 +68,8 @@ pub(crate) async fn find_source(
     Ok(RestoreSource { current, holes, from_table_only: false })
 }
 
-/// Reads the metadata at the given prefix. The flag is true if it is a local metadata copy found through a directory
-/// claim.
+/// Reads the stream metadata at the prefix to restore from. The returned flag is true if it is the secondary copy in a
+/// local table directory, located through that directory's `.claim` file.
 async fn read_source_metadata(
     metadata_store: &MetadataStore,
     options: &RestoreOptions<'_>,
@@ -122,8 +124,8 @@ async fn metadata_from_table(
     Err(LifecycleError::MetadataNotFound { stream: stream.to_owned(), published: options.published.to_owned() })
 }
 
-/// Whether the metadata comes from a backup and no metadata copy shows later changes. The original data root may since
-/// have revived the stream or assigned offsets to erasures.
+/// Whether a restore is reading stream metadata from a backup, with no copy next to the tables to show later changes.
+/// The original data root may since have revived the stream or assigned offsets to erasures.
 pub(crate) fn may_be_outdated_backup(root: &Path, options: &RestoreOptions<'_>, metadata: &StreamMetadata) -> bool {
     let is_named = |own: &str| {
         let stream_dir = Path::new(own).join(options.stream);
@@ -135,8 +137,8 @@ pub(crate) fn may_be_outdated_backup(root: &Path, options: &RestoreOptions<'_>, 
     !metadata.has_copy(root) && metadata.data_root.as_deref().is_some_and(|own| !is_named(own))
 }
 
-/// Rejects a missing table if the metadata was found outside its recorded data root. The table was then probably moved
-/// too, and the restore would produce an empty stream.
+/// Fails the restore if the live log's table is missing and the stream metadata was found outside the data root it
+/// names. The table was then probably moved too, and the restore would produce an empty stream.
 pub(crate) async fn check_table_not_moved(
     store: &ObjectStoreClient,
     options: &RestoreOptions<'_>,

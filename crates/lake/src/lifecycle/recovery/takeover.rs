@@ -5,7 +5,7 @@
 
 use streamcast_proto::ErrorExt as _;
 use streamcast_table::{
-    CommitOptions, IcebergTable, ObjectStoreClient, StoreLock, StreamOwner, TableError, TableSpec,
+    CommitOptions, IcebergTable, ObjectStoreClient, OwnerFencingToken, StoreLock, TableError, TableSpec,
     finish_table_deletion,
 };
 
@@ -49,8 +49,10 @@ pub(crate) async fn create_live_table(
     }
 }
 
-/// Takes over the live log's table. If the stream was deleted meanwhile, an unused table is deleted too: the deletion
-/// may have missed it, and its fencing token would block the next stream with this name.
+/// Fences the previous owner by committing this restore's fencing token to the live log's table.
+///
+/// If the stream was deleted meanwhile and the table was never used, the table is deleted: its fencing token would
+/// block a future stream with the same name.
 ///
 /// # Errors
 /// [`MetadataError::Conflict`] if the previous owner has ended the log or deleted the stream.
@@ -65,7 +67,8 @@ pub(crate) async fn take_over_live_table(
     if !table.take_over(commit).await? {
         return Err(conflict(found));
     }
-    // Read the metadata again: the end of a log is committed there before the table is marked.
+    // Read the stream metadata again: a concurrent migration or retirement commits there before it marks the table as
+    // retired.
     let now = find_source(storage, options).await.map(|origin| origin.current.metadata);
     let is_deleted = match &now {
         Ok(now) => now.stream_id != found.stream_id,
@@ -91,7 +94,7 @@ pub(crate) async fn take_over_live_table(
 async fn delete_if_no_data(
     store: &ObjectStoreClient,
     location: &str,
-    owner: Option<&StreamOwner>,
+    owner: Option<&OwnerFencingToken>,
 ) -> Result<(), LifecycleError> {
     let mut data = store.list(&format!("{location}/data"))?;
     if data.next_page().await?.is_empty() {

@@ -9,7 +9,7 @@ use futures_util::stream::{self, StreamExt as _};
 use streamcast_proto::ErrorExt as _;
 use streamcast_table::{DataFile, StoreError};
 
-use crate::catalog::{FileOrigin, NewCatalogFile};
+use crate::catalog::{NewCatalogFile, ParquetFileOrigin};
 use crate::lifecycle::context::LakeStorage;
 use crate::metadata::{LiveLog, data_directory, file_uri_to_path};
 
@@ -64,7 +64,7 @@ pub(crate) async fn warm_local_tier(
     let mut new: Vec<NewCatalogFile> = Vec::with_capacity(files.len());
     for file in files.into_iter().rev() {
         let (path, origin) =
-            local_paths.next().map_or((None, FileOrigin::Ingested), |(path, origin)| (Some(path), origin));
+            local_paths.next().map_or((None, ParquetFileOrigin::Ingested), |(path, origin)| (Some(path), origin));
         new.push(NewCatalogFile { file, local: path.is_some(), path, tier: origin, published: true });
     }
     new.reverse();
@@ -72,7 +72,7 @@ pub(crate) async fn warm_local_tier(
 }
 
 /// Returns the origin and name of each file that belongs in the local tier, newest first.
-fn selected(location: &str, files: &[DataFile]) -> Vec<(FileOrigin, String)> {
+fn selected(location: &str, files: &[DataFile]) -> Vec<(ParquetFileOrigin, String)> {
     let (mut copied, mut copied_bytes) = (0, 0);
     let mut selected = Vec::new();
     for file in files.iter().rev() {
@@ -90,9 +90,9 @@ fn selected(location: &str, files: &[DataFile]) -> Vec<(FileOrigin, String)> {
 }
 
 /// Splits a URI of the form `<location>/data/<origin>/<name>`. Returns `None` for any other URI.
-fn parse_file_uri<'a>(location: &str, uri: &'a str) -> Option<(FileOrigin, &'a str)> {
+fn parse_file_uri<'a>(location: &str, uri: &'a str) -> Option<(ParquetFileOrigin, &'a str)> {
     let (directory, name) = uri.strip_prefix(location)?.strip_prefix("/data/")?.split_once('/')?;
-    let origin = [FileOrigin::Sealed, FileOrigin::Compacted, FileOrigin::Ingested]
+    let origin = [ParquetFileOrigin::Sealed, ParquetFileOrigin::Compacted, ParquetFileOrigin::Ingested]
         .into_iter()
         .find(|origin| origin.as_str() == directory)?;
     let is_plain = !name.is_empty() && !name.contains('/') && !name.starts_with('.');
@@ -155,7 +155,7 @@ mod tests {
         assert_eq!(count(s3, &[10, FULL_FILE_BYTES, 10, 10]), 2, "a full file is not downloaded");
         assert_eq!(
             selected(s3, &sealed(s3, [10; 3]))[0],
-            (FileOrigin::Sealed, "2.parquet".to_owned()),
+            (ParquetFileOrigin::Sealed, "2.parquet".to_owned()),
             "the newest first"
         );
         let local_paths = "file:///root/r/r";
@@ -171,11 +171,11 @@ mod tests {
         let uri = |rest: &str| format!("{location}{rest}");
         assert_eq!(
             parse_file_uri(location, &uri("/data/sealed/1-2-a.parquet")),
-            Some((FileOrigin::Sealed, "1-2-a.parquet"))
+            Some((ParquetFileOrigin::Sealed, "1-2-a.parquet"))
         );
         assert_eq!(
             parse_file_uri(location, &uri("/data/compacted/1.parquet")),
-            Some((FileOrigin::Compacted, "1.parquet"))
+            Some((ParquetFileOrigin::Compacted, "1.parquet"))
         );
         for rest in
             ["/data/1.parquet", "/data/other/1.parquet", "/data/sealed/", "/data/sealed/../x", "-v2/data/sealed/1"]

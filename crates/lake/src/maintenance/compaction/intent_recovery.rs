@@ -9,7 +9,7 @@ use streamcast_proto::ErrorExt as _;
 use streamcast_sys::{may_exist, now_us};
 use streamcast_table::{DataFile, IcebergTable};
 
-use crate::catalog::{FileOrigin, LogView, NewCatalogFile, WriteIntent};
+use crate::catalog::{FileWriteIntent, LogView, NewCatalogFile, ParquetFileOrigin};
 use crate::maintenance::context::MaintenanceContext;
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::gc::cleanup::{is_kept_for_recovery, remove_file_durably};
@@ -19,10 +19,10 @@ use crate::maintenance::stream_state::MaintainedStream;
 
 /// Whether intent recovery may read the Iceberg table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum IntentRecoveryMode {
-    /// Read the table to resolve commits that are in doubt.
+pub(crate) enum WriteIntentRecoveryMode {
+    /// Read the Iceberg table to find out whether an interrupted compaction or purge was committed.
     CheckTable,
-    /// Do not read the table. Intents that need it stay unresolved.
+    /// Do not read the Iceberg table. Write intents whose table commit has an unknown outcome stay unresolved.
     LocalOnly,
 }
 
@@ -36,7 +36,7 @@ const FAILED_MERGE_GRACE: Duration = Duration::from_secs(120);
 pub(crate) async fn recover_intents(
     context: &Arc<MaintenanceContext>,
     stream: &Arc<MaintainedStream>,
-    mode: IntentRecoveryMode,
+    mode: WriteIntentRecoveryMode,
 ) -> Result<bool, MaintenanceError> {
     let mut resolved = true;
     if unresolved_intents(context, stream)?.is_empty() {
@@ -45,29 +45,29 @@ pub(crate) async fn recover_intents(
     // Holding both the table lock and `rewrite_lock` guarantees that no merge is running.
     let _table = stream.table.lock().await;
     for intent in unresolved_intents(context, stream)? {
-        if mode == IntentRecoveryMode::CheckTable || (intent.file.is_none() && !may_be_in_table(stream, &intent)) {
+        if mode == WriteIntentRecoveryMode::CheckTable || (intent.file.is_none() && !may_be_in_table(stream, &intent)) {
             resolved &= resolve_intent(context, stream, &intent).await?;
         }
     }
     Ok(resolved)
 }
 
-/// Returns the intents to resolve: all from earlier processes, plus this process's compaction intents. Its own seal
-/// intents may belong to a running seal.
+/// Returns the log's write intents that need recovery: all left by earlier processes, plus those of this process's
+/// compactions. This process's seal intents are excluded, since the seal may still be running.
 pub(crate) fn unresolved_intents(
     context: &MaintenanceContext,
     stream: &MaintainedStream,
-) -> Result<Vec<WriteIntent>, MaintenanceError> {
+) -> Result<Vec<FileWriteIntent>, MaintenanceError> {
     let mut intents = context.catalog.intents()?;
     intents.retain(|intent| {
-        intent.log == stream.log && (intent.from_previous_process || intent.tier == FileOrigin::Compacted)
+        intent.log == stream.log && (intent.from_previous_process || intent.tier == ParquetFileOrigin::Compacted)
     });
     Ok(intents)
 }
 
 /// Whether a local table may reference the file although its intent shows no commit. This happens if the data root is a
 /// disk snapshot taken while the intent was pending.
-pub(crate) fn may_be_in_table(stream: &MaintainedStream, intent: &WriteIntent) -> bool {
+pub(crate) fn may_be_in_table(stream: &MaintainedStream, intent: &FileWriteIntent) -> bool {
     intent.from_previous_process && stream.is_local() && may_exist(&intent.path)
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn record_replacement(
     context: &MaintenanceContext,
     stream: &MaintainedStream,
     range: (i64, i64),
-    (file, origin, path): (DataFile, FileOrigin, &Path),
+    (file, origin, path): (DataFile, ParquetFileOrigin, &Path),
     grace: Duration,
 ) -> Result<Arc<LogView>, MaintenanceError> {
     let view = stream.view(&context.catalog)?;
@@ -96,13 +96,14 @@ pub(crate) fn record_replacement(
 async fn resolve_intent(
     context: &Arc<MaintenanceContext>,
     stream: &Arc<MaintainedStream>,
-    intent: &WriteIntent,
+    intent: &FileWriteIntent,
 ) -> Result<bool, MaintenanceError> {
-    // Keep the intent while the volume is unmounted, or the file would reappear without it and look newer than the
-    // catalog.
+    // Keep the write intent while the table's volume is unmounted. Otherwise its file would reappear unrecorded after
+    // the mount, and the catalog would look outdated.
     context.store.check_available(&stream.location)?;
     if let Some(file) = &intent.file {
-        // A described intent means a table commit may have been attempted; only the table shows whether it succeeded.
+        // A write intent with file statistics means a table commit may have been attempted. Only the Iceberg table
+        // shows whether it succeeded.
         let mut table = IcebergTable::open_for_write(&context.store, &stream.location, stream.owner.as_ref()).await?;
         let mut is_committed = table_has_file(table.as_mut(), &file.uri).await?;
         if !is_committed && !stream.is_local() {
@@ -111,8 +112,8 @@ async fn resolve_intent(
             {
                 return Ok(false);
             }
-            // A request in flight can take effect at any later time, even after its process died. Commit a new version
-            // to fence it, then check again.
+            // An in-flight commit request to the object store can take effect at any later time, even after its process
+            // died. Commit a new table version to fence it, then check the table again.
             if let Some(table) = &mut table {
                 table.fence(&commit_options(context, stream)).await?;
             }
@@ -120,10 +121,12 @@ async fn resolve_intent(
         }
         let (start, end) = intent.range;
         let is_left_to_table = if is_committed {
-            // Retention has removed the inputs from the catalog and is about to remove this file from the table.
+            // If the catalog no longer has the compaction's inputs, retention has expired them and is about to remove
+            // the output from the table too.
             stream.view(&context.catalog)?.files.iter().all(|file| file.end <= start || file.start >= end)
         } else if let Some(table) = table.as_ref().filter(|table| table.check_owner(stream.owner.as_ref()).is_err()) {
-            // A new owner may have replaced the file since, and keeps it for readers of older snapshots.
+            // A data root that took over the table may have replaced the compaction output since, and still keeps it
+            // for readers of older snapshots.
             table.refers_to(&file.uri).await?
         } else {
             false
@@ -148,8 +151,8 @@ async fn resolve_intent(
         }
         if !stream.is_local() {
             match context.store.delete(&file.uri).await {
-                // Tolerate credentials without delete permission. Failing would block all merges and purges, and each
-                // retry would add a table version.
+                // Tolerate object store credentials without delete permission. Failing here would block all compactions
+                // and purges, and each retry would add a table version.
                 Err(error) if table.is_some() => {
                     tracing::warn!(
                         stream = stream.name,
@@ -169,7 +172,8 @@ async fn resolve_intent(
         }
     }
     let recorded = stream.view(&context.catalog)?.files.iter().any(|file| file.path.as_ref() == Some(&intent.path));
-    // A file kept to recover missing rows is deleted later, as an orphan.
+    // Keep the leftover file if it may hold the only copy of a missing file's rows. Orphan file removal deletes it
+    // later.
     if !recorded && !is_kept_for_recovery(context, stream, &intent.path).await? {
         remove_file_durably(&intent.path)?;
         tracing::info!(stream = stream.name, path = %intent.path.display(), "deleted a leftover file");

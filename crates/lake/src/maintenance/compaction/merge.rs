@@ -14,9 +14,9 @@ use streamcast_proto::ErrorExt as _;
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{DataFile, FileNameFormat, ParquetCodecError, ParquetSource, StagedFile, merge_files};
 
-use super::intent_recovery::{IntentRecoveryMode, recover_intents};
-use super::plan::{MergeCandidate, MergeGroup, next_merge};
-use crate::catalog::{CatalogFile, FileOrigin, LogView, NewCatalogFile};
+use super::intent_recovery::{WriteIntentRecoveryMode, recover_intents};
+use super::plan::{CompactionCandidate, CompactionFileClass, next_merge};
+use crate::catalog::{CatalogFile, LogView, NewCatalogFile, ParquetFileOrigin};
 use crate::lifecycle::read_retention;
 use crate::maintenance::context::{MaintenanceContext, run_blocking};
 use crate::maintenance::error::MaintenanceError;
@@ -57,7 +57,7 @@ pub(crate) async fn compact_once(
     if !recover_intents(
         context,
         stream,
-        if reachable { IntentRecoveryMode::CheckTable } else { IntentRecoveryMode::LocalOnly },
+        if reachable { WriteIntentRecoveryMode::CheckTable } else { WriteIntentRecoveryMode::LocalOnly },
     )
     .await?
     {
@@ -70,13 +70,13 @@ pub(crate) async fn compact_once(
     let plan = |since_us| {
         let part = |file: &Arc<CatalogFile>| {
             let kind = if unreadable.contains(&file.uri) {
-                MergeGroup::Excluded
+                CompactionFileClass::Excluded
             } else {
                 kind(file, reachable, commit_attempted_end, since_us)
             };
-            MergeCandidate { size_bytes: file.size_bytes, kind }
+            CompactionCandidate { size_bytes: file.size_bytes, kind }
         };
-        let parts: Vec<MergeCandidate> = view.files.iter().map(part).collect();
+        let parts: Vec<CompactionCandidate> = view.files.iter().map(part).collect();
         next_merge(&parts, stream.settings.target_compact_bytes, stream.settings.compact_min_files)
     };
     let Some(range) = plan(i64::MIN) else { return Ok(false) };
@@ -130,11 +130,11 @@ fn still_unreadable(stream: &MaintainedStream) -> HashSet<String> {
 
 /// Classifies a file for the compaction plan. While the table is reachable only published files are merged, otherwise
 /// only unpublished ones. Files with a table commit in doubt or with rows older than `since_us` are excluded.
-fn kind(file: &CatalogFile, reachable: bool, commit_attempted_end: i64, since_us: i64) -> MergeGroup {
+fn kind(file: &CatalogFile, reachable: bool, commit_attempted_end: i64, since_us: i64) -> CompactionFileClass {
     match (file.path.is_some() && file.local && file.ts_us.0 >= since_us, file.published) {
-        (true, true) if reachable => MergeGroup::Published,
-        (true, false) if !reachable && file.start >= commit_attempted_end => MergeGroup::Unpublished,
-        _ => MergeGroup::Excluded,
+        (true, true) if reachable => CompactionFileClass::Published,
+        (true, false) if !reachable && file.start >= commit_attempted_end => CompactionFileClass::Unpublished,
+        _ => CompactionFileClass::Excluded,
     }
 }
 
@@ -155,7 +155,8 @@ async fn merge_published(
     let table = open_or_create_table(context, stream, &mut slot).await?;
     let range = new.file.start..new.file.end;
     if let Err(error) = table.replace(range, std::slice::from_ref(&new.file), &commit_options(context, stream)).await {
-        // The commit may have succeeded; intent recovery checks that before the next merge.
+        // The table commit may have succeeded despite the error. Recovery of the write intent checks that before the
+        // next compaction.
         *slot = None;
         return Err(error.into());
     }
@@ -204,7 +205,7 @@ pub(crate) async fn write_merged(
     let worker = Arc::clone(stream);
     let merged = run_blocking(move || {
         let sources = paths.iter().map(|path| ParquetSource::from_path(path)).collect::<Result<Vec<_>, _>>()?;
-        let directory = worker.directory(FileOrigin::Compacted);
+        let directory = worker.directory(ParquetFileOrigin::Compacted);
         Ok(merge_files(&sources, &worker.layout, &directory, u64::MAX, &worker.options)?)
     })
     .await?;
@@ -212,7 +213,7 @@ pub(crate) async fn write_merged(
     let staged = verify_output(view, inputs, merged)?;
     let range = (staged.file().start, staged.file().end);
     let (file, path) = install_output(context, stream, staged, range, "compact").await?;
-    Ok(NewCatalogFile { file, path: Some(path), tier: FileOrigin::Compacted, local: true, published: false })
+    Ok(NewCatalogFile { file, path: Some(path), tier: ParquetFileOrigin::Compacted, local: true, published: false })
 }
 
 /// Records a write intent for a file that replaces the offsets in `range`, and gives the file its final name. Not done
@@ -226,14 +227,15 @@ pub(crate) async fn install_output(
     operation: &str,
 ) -> Result<(DataFile, PathBuf), MaintenanceError> {
     let file_name = FileNameFormat::StartOnly.new_name(staged.file().start, staged.file().end);
-    let path = stream.directory(FileOrigin::Compacted).join(&file_name);
-    context.catalog.record_intent(stream.log, FileOrigin::Compacted, &path, range)?;
+    let path = stream.directory(ParquetFileOrigin::Compacted).join(&file_name);
+    context.catalog.record_intent(stream.log, ParquetFileOrigin::Compacted, &path, range)?;
     failpoint(&format!("{operation}: intent recorded"));
     let mut file = run_blocking(move || Ok(staged.persist(&file_name)?)).await?;
     failpoint(&format!("{operation}: file renamed"));
-    // The inputs will be deleted, so verify that the output was not written to an empty mount point.
+    // Check that the table's volume is still mounted. The compaction inputs will be deleted, so the output must not
+    // have been written to an empty mount point.
     context.store.check_available(&stream.location)?;
-    file.uri = stream.uri(FileOrigin::Compacted, &path);
+    file.uri = stream.uri(ParquetFileOrigin::Compacted, &path);
     context.catalog.describe_intent(&path, &file)?;
     failpoint(&format!("{operation}: intent described"));
     Ok((file, path))

@@ -14,23 +14,27 @@ pub(crate) const MAX_INPUTS: usize = 64;
 
 /// The properties of a file that compaction planning uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct MergeCandidate {
+pub(crate) struct CompactionCandidate {
     pub size_bytes: u64,
     /// Only adjacent files of the same group are merged.
-    pub kind: MergeGroup,
+    pub kind: CompactionFileClass,
 }
 
 /// Class of a file for compaction. Published and unpublished files are never merged with each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MergeGroup {
+pub(crate) enum CompactionFileClass {
     Published,
     Unpublished,
-    /// The file is not local or must not be merged for another reason.
+    /// The file is excluded from compaction, for example because it has no local copy.
     Excluded,
 }
 
 /// Returns the index range of the next files to merge, from the smallest size tier that has enough of them.
-pub(crate) fn next_merge(candidates: &[MergeCandidate], target_bytes: u64, min_files: usize) -> Option<Range<usize>> {
+pub(crate) fn next_merge(
+    candidates: &[CompactionCandidate],
+    target_bytes: u64,
+    min_files: usize,
+) -> Option<Range<usize>> {
     let min_files = min_files.max(2);
     let tiers: Vec<_> =
         candidates.iter().map(|candidate| size_tier(candidate.size_bytes, target_bytes, min_files as u64)).collect();
@@ -41,7 +45,7 @@ pub(crate) fn next_merge(candidates: &[MergeCandidate], target_bytes: u64, min_f
             let kind = candidates[start].kind;
             let fits = |index: &usize| {
                 candidates[*index].kind == kind
-                    && kind != MergeGroup::Excluded
+                    && kind != CompactionFileClass::Excluded
                     && tiers[*index].is_some_and(|tier| tier <= max_tier)
             };
             let end = (start..candidates.len()).take_while(fits).last().map_or(start, |last| last + 1);
@@ -68,9 +72,9 @@ fn size_tier(size_bytes: u64, target_bytes: u64, factor: u64) -> Option<u32> {
     Some(tier)
 }
 
-/// Returns a sub-run of at least `min_files` in which no file is larger than the others combined. Rewriting such a file
-/// repeatedly would gain little.
-fn balanced_run(candidates: &[MergeCandidate], run: Range<usize>, min_files: usize) -> Option<Range<usize>> {
+/// Narrows a range of adjacent compaction candidates to at least `min_files` files of which none is larger than the
+/// others combined. Repeatedly rewriting one dominant file would gain little.
+fn balanced_run(candidates: &[CompactionCandidate], run: Range<usize>, min_files: usize) -> Option<Range<usize>> {
     if run.len() < min_files {
         return None;
     }
@@ -84,7 +88,7 @@ fn balanced_run(candidates: &[MergeCandidate], run: Range<usize>, min_files: usi
 }
 
 /// Returns the end index at which a run reaches the target size or [`MAX_INPUTS`] files.
-fn bounded_end(candidates: &[MergeCandidate], run: Range<usize>, target_bytes: u64) -> usize {
+fn bounded_end(candidates: &[CompactionCandidate], run: Range<usize>, target_bytes: u64) -> usize {
     let mut total = 0;
     for index in run.clone().take(MAX_INPUTS) {
         total += candidates[index].size_bytes;
@@ -103,8 +107,11 @@ mod tests {
 
     const TARGET: u64 = 512 << 20;
 
-    fn published(sizes: &[u64]) -> Vec<MergeCandidate> {
-        sizes.iter().map(|size| MergeCandidate { size_bytes: *size, kind: MergeGroup::Published }).collect()
+    fn published(sizes: &[u64]) -> Vec<CompactionCandidate> {
+        sizes
+            .iter()
+            .map(|size| CompactionCandidate { size_bytes: *size, kind: CompactionFileClass::Published })
+            .collect()
     }
 
     #[test]
@@ -125,11 +132,11 @@ mod tests {
     #[test]
     fn groups_are_not_mixed_and_excluded_files_stay() {
         let mut candidates = published(&[10; 12]);
-        candidates[4].kind = MergeGroup::Excluded;
+        candidates[4].kind = CompactionFileClass::Excluded;
         assert_eq!(next_merge(&candidates, TARGET, 8), None);
         assert_eq!(next_merge(&candidates, TARGET, 4), Some(0..4));
         for candidate in &mut candidates[5..] {
-            candidate.kind = MergeGroup::Unpublished;
+            candidate.kind = CompactionFileClass::Unpublished;
         }
         assert_eq!(next_merge(&candidates, TARGET, 7), Some(5..12));
     }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::merge::write_merged;
 use super::plan::MAX_INPUTS;
-use crate::catalog::{CatalogFile, FileOrigin};
+use crate::catalog::{CatalogFile, ParquetFileOrigin};
 use crate::maintenance::context::MaintenanceContext;
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::gc::eviction::{LOCAL_DELETE_DELAY, deadline_us};
@@ -50,13 +50,13 @@ pub(crate) async fn compact_unpublished(
     Ok(merged)
 }
 
-/// Returns the index range of the first run to merge. Skips files below `commit_attempted_end`, which may be in the
-/// table, and files that were already merged.
+/// Returns the index range of the first adjacent unpublished files to merge. Skips files that were already merged, and
+/// files below `commit_attempted_end`, which may be in the Iceberg table.
 fn next_run(files: &[Arc<CatalogFile>], commit_attempted_end: i64, full_bytes: u64) -> Option<Range<usize>> {
     let is_candidate = |file: &CatalogFile| {
         !file.published
             && file.start >= commit_attempted_end
-            && file.tier == FileOrigin::Sealed
+            && file.tier == ParquetFileOrigin::Sealed
             && file.local
             && file.path.is_some()
     };
@@ -80,7 +80,7 @@ fn next_run(files: &[Arc<CatalogFile>], commit_attempted_end: i64, full_bytes: u
 mod tests {
     use super::*;
 
-    fn file(start: i64, origin: FileOrigin, published: bool) -> Arc<CatalogFile> {
+    fn file(start: i64, origin: ParquetFileOrigin, published: bool) -> Arc<CatalogFile> {
         Arc::new(CatalogFile {
             start,
             end: start + 10,
@@ -98,15 +98,15 @@ mod tests {
 
     #[test]
     fn adjacent_unpublished_files_are_merged_once() {
-        let mut files: Vec<_> = (0..4).map(|at| file(at * 10, FileOrigin::Sealed, at == 0)).collect();
+        let mut files: Vec<_> = (0..4).map(|at| file(at * 10, ParquetFileOrigin::Sealed, at == 0)).collect();
         assert_eq!(next_run(&files, 0, 10_000), Some(1..4));
         // The first unpublished file may already be in the table.
         assert_eq!(next_run(&files, 20, 10_000), Some(2..4));
         assert_eq!(next_run(&files, 30, 10_000), None);
         assert_eq!(next_run(&files, 0, 200), Some(1..3));
-        files[2] = file(20, FileOrigin::Compacted, false);
+        files[2] = file(20, ParquetFileOrigin::Compacted, false);
         assert_eq!(next_run(&files, 0, 10_000), None);
-        files.extend((4..200).map(|at| file(at * 10, FileOrigin::Sealed, false)));
+        files.extend((4..200).map(|at| file(at * 10, ParquetFileOrigin::Sealed, false)));
         assert_eq!(next_run(&files, 0, 1 << 20), Some(3..3 + MAX_INPUTS));
     }
 }

@@ -31,14 +31,15 @@ pub(crate) fn find_newer_file(
     let recorded = view.iter().flat_map(|view| &view.files).map(|file| Path::new(&file.uri));
     let discarded = trash.iter().map(|trash| Path::new(&trash.uri));
     let known = intents.iter().map(|intent| intent.path.as_path()).chain(recorded).chain(discarded);
-    // Compare file names, which have a random part, because symlinks can give one directory two paths.
+    // Compare file names instead of paths, because symlinks can give one directory two paths. The names have a random
+    // part, so they are unique.
     let known: HashSet<_> = known.filter_map(Path::file_name).collect();
     for (file, _) in listed {
         if file.extension() != Some("parquet".as_ref()) || file.file_name().is_some_and(|name| known.contains(name)) {
             continue;
         }
-        // Most candidates are compaction inputs awaiting snapshot expiry. Only sealed files have their end offset in
-        // the name; others must be opened.
+        // Most uncataloged files are compaction inputs awaiting snapshot expiry. A sealed file has its offset range in
+        // its name; other files must be opened to read it.
         let found = match FileNameFormat::sealed_offsets(&file) {
             None => read_offset_range(layout, &file)?,
             named => named,

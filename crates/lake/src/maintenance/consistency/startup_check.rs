@@ -31,13 +31,13 @@ const BUDGET_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Time spent waiting for buckets during staleness checks.
 #[derive(Default)]
-pub(crate) struct BucketWaitBudget {
+pub(crate) struct StalenessCheckTimeBudget {
     spent: Duration,
     since: Option<Instant>,
 }
 
-impl BucketWaitBudget {
-    /// Returns the time that the next check may wait.
+impl StalenessCheckTimeBudget {
+    /// Returns how long the next staleness check may wait for a bucket to respond.
     fn remaining(&mut self, now: Instant, is_startup: bool) -> Duration {
         if self.since.is_none_or(|since| !is_startup && now >= since + BUDGET_RENEWAL_INTERVAL) {
             *self = Self { spent: Duration::ZERO, since: Some(now) };
@@ -55,7 +55,8 @@ pub(crate) fn check_catalog(
     let view = stream.view(&context.catalog)?;
     let (sealed_end, end) = (view.sealed_end, record.end_offset);
     if sealed_end > end {
-        // New rows would be below the sealed offset and be deleted from the journal.
+        // The journal is behind the catalog: new rows would get offsets that count as sealed, and be deleted from the
+        // journal without reaching a Parquet file.
         return Err(MaintenanceError::CatalogAhead { stream: stream.name.clone(), sealed_end, end });
     }
     let from = sealed_end.max(record.floor.unwrap_or(i64::MIN));
@@ -74,7 +75,8 @@ pub(crate) fn check_catalog(
     if let Some(file) = files.find(|path| path.extension() == Some("parquet".as_ref()) && !known.contains(path)) {
         return Err(MaintenanceError::CatalogBehind { stream: stream.name.clone(), from, to, file });
     }
-    // No local file has these rows; their volume may be mounted later. Sealing reports the gap, and startup continues.
+    // The rows in `from..to` are in neither the journal nor a local file, possibly because a volume is not mounted yet.
+    // Continue the startup; sealing reports the gap.
     let _ = stream.uncataloged_range.set(from..to);
     Ok(())
 }
@@ -107,21 +109,21 @@ pub(crate) fn warn_missing_files(context: &MaintenanceContext, stream: &Maintain
     }
 }
 
-/// Reads the end offset from the log's stale marker, which exists if an earlier broker found the table ahead of the
-/// journal.
+/// Reads the end offset from the marker file that flags the data root as stale. An earlier broker writes that file when
+/// it finds the Iceberg table ahead of the journal.
 pub(crate) fn read_stale_marker(root: &Path, stream: &str, log: &str) -> Result<Option<i64>, MaintenanceError> {
     let path = stale_marker_path(root, stream, log);
     match std::fs::read(&path) {
         Ok(marker) => Ok(String::from_utf8_lossy(&marker).strip_suffix('\n').and_then(|end| end.parse().ok())),
         Err(error) if is_missing_path(&error) => Ok(None),
-        // Do not ignore the error: without the offset the data root would pass the check and the marker would be
-        // deleted.
+        // Do not ignore an unreadable marker file: without its offset, a stale data root could pass the staleness
+        // check, which would then delete the marker.
         Err(source) => Err(MaintenanceError::Io { action: "read", path, source }),
     }
 }
 
-/// Builds the error for a table that is ahead. A running broker also writes the stale marker, because rows accepted
-/// from now on could hide the gap from the next check.
+/// Builds the error for an Iceberg table whose offsets are ahead of the journal. A running broker also records the
+/// journal's end in a marker file, because rows accepted from now on could hide the gap from the next startup.
 fn table_ahead_error(
     context: &MaintenanceContext,
     stream: &MaintainedStream,
@@ -134,8 +136,8 @@ fn table_ahead_error(
     MaintenanceError::TableAhead { location: stream.location.clone(), issued, end }
 }
 
-/// Creates the stale marker unless it exists. Skipped if the stream's volume is unmounted, since the file would make
-/// the mount point look mounted.
+/// Creates the marker file that flags the data root as stale, unless it exists. Skipped if the stream's volume is
+/// unmounted, since the file would make the mount point look mounted.
 fn write_stale_marker(context: &MaintenanceContext, stream: &MaintainedStream, text: &str) {
     let marker = stale_marker_path(&context.root, &stream.name, &stream.log_name);
     if !marker.exists()
@@ -162,12 +164,13 @@ pub(crate) fn check_table_not_ahead(
     if issued >= end {
         return Err(table_ahead_error(context, stream, issued, end));
     }
-    // A table inside the data root is restored with it, so a retired mark there means lost metadata, which `retire`
-    // repairs.
+    // A table inside the data root is backed up together with it, so its being marked as retired does not show a stale
+    // data root. It means lost metadata, which the `retire` command repairs.
     if table.retired().is_none() || is_inside(&stream.location, &context.root, &stream.name) {
         return Ok(());
     }
-    // The retired mark is written after the metadata commit, so a marked table with a live log means stale metadata.
+    // A table is marked as retired only after the metadata commit. Metadata that still lists the table's log as live is
+    // therefore stale.
     match MetadataStore::read_local(&context.root, &stream.name).map_err(MaintenanceError::metadata)? {
         Some(MetadataVersion { metadata, .. })
             if metadata.retirement.is_none() && metadata.live_log.name == stream.log_name =>
@@ -178,8 +181,11 @@ pub(crate) fn check_table_not_ahead(
     }
 }
 
-/// Runs all staleness checks once: table, metadata versions, metadata copy and data files. A table with another owner
-/// is left for publishing to report, unless this data root is a backup copied over that owner's path.
+/// Checks, once per registration, that the data root is not an outdated backup, using the Iceberg table, the metadata
+/// versions, the metadata copy and the data files.
+///
+/// A table owned by another data root is left for publishing to report, unless this data root is a backup copied over
+/// that owner's path.
 pub(crate) async fn verify_not_stale(
     context: &Arc<MaintenanceContext>,
     stream: &Arc<MaintainedStream>,
@@ -201,8 +207,8 @@ pub(crate) async fn verify_not_stale(
     let (root, name, log) = (&context.root, &stream.name, &stream.log_name);
     if stale_marker_path(root, name, log).exists() && (table.is_some() || read_stale_marker(root, name, log)?.is_none())
     {
-        // The check passed, so remove the marker. A marker with an offset is kept if no table was found, since this may
-        // be the wrong bucket.
+        // The data root is not stale, so remove the marker file that says it is. If no table was found, keep a marker
+        // that records an offset, since the wrong bucket may be configured.
         remove_file_durably(&stale_marker_path(root, name, log))?;
     }
     stream.mark_verified();
@@ -212,8 +218,8 @@ pub(crate) async fn verify_not_stale(
     Ok(())
 }
 
-/// For a stream without a metadata copy, checks the local versions for a migration that a backup copied over the data
-/// root has hidden.
+/// Detects a backup that was copied over the data root, by looking for a newer metadata version that records a
+/// migration. Applies only to streams without a metadata copy next to their tables.
 async fn check_local_versions(
     context: &MaintenanceContext,
     stream: &MaintainedStream,
@@ -230,8 +236,8 @@ async fn check_local_versions(
     Ok(())
 }
 
-/// Compares the metadata with its copy. The table alone is not enough: retention may have deleted it or been changed,
-/// and erasures reach it late.
+/// Detects a stale data root by comparing its stream metadata with the copy next to the tables. The Iceberg table alone
+/// is not enough: retention may have deleted it, and it shows retention changes and erasures late or never.
 async fn check_metadata_copy(context: &MaintenanceContext, stream: &MaintainedStream) -> Result<(), MaintenanceError> {
     if stream.is_copy_verified.load(Relaxed) {
         return Ok(());
@@ -239,22 +245,23 @@ async fn check_metadata_copy(context: &MaintenanceContext, stream: &MaintainedSt
     let (metadata_store, location) = (context.storage().metadata_store(&stream.name), stream.location.clone());
     let current = match metadata_store.current().await {
         Ok(Some(current)) => current,
-        // Fail on an I/O error, or a copied data root would be accepted as the original from now on.
+        // Fail if the stream metadata is unreadable. Skipping the check would let a copied data root pass as the
+        // original from now on.
         Err(error @ MetadataError::Io { .. }) if stream.may_be_copied => return Err(MaintenanceError::metadata(error)),
         _ => return Ok(()),
     };
     let end = stream.trusted_end();
     let staleness = match metadata_store.staleness(&current, end).await {
-        // Publishing does not need the copy, but a possibly stale data root has no other source for the current
-        // retention period.
+        // Tolerate an unreadable metadata copy, which publishing does not need, unless this data root may be a backup:
+        // the copy is then its only source for the current retention period.
         Err(MetadataError::Io { .. }) if !stream.may_be_copied => MetadataStaleness::UpToDate,
         staleness => staleness.map_err(MaintenanceError::from_location_check)?,
     };
     match staleness {
         MetadataStaleness::UnknownErasure(issued) => return Err(table_ahead_error(context, stream, issued, end)),
         MetadataStaleness::LogEnded => return Err(MaintenanceError::LogEnded { location }),
-        // Only a copied data root adopts the copy's retention. In the original, the difference is a failed change that
-        // gets reverted.
+        // Only a data root that may be a backup adopts the retention period of the metadata copy. In the original data
+        // root, a difference comes from a failed change, which gets reverted.
         MetadataStaleness::RetentionChanged(window_us) if stream.may_be_copied => {
             metadata_store.adopt_retention(window_us).await.map_err(MaintenanceError::metadata)?;
             let (old_us, new_us) = (current.metadata.retention, window_us);
@@ -282,14 +289,14 @@ async fn check_table_directory(
     }
     let (lake, worker, end) = (Arc::clone(context), Arc::clone(stream), stream.trusted_end());
     let checked = run_blocking(move || check_no_newer_files(&lake, &worker, end)).await;
-    // Ignore the result if another task finished the check first: files published and compacted since then look
-    // uncataloged.
+    // Ignore the result if another task finished the staleness check first: files published and compacted since then
+    // would look uncataloged.
     if stream.is_verified() {
         return Ok(());
     }
     checked.inspect_err(|error| {
-        // Write the marker only for a registered stream. One that is still being registered is rejected and accepts no
-        // rows.
+        // Persist the stale marker file only for a registered stream. A stream that is still being registered is
+        // rejected, so it accepts no rows that could hide the staleness.
         if error.is_stale_data_root() && context.stream(stream.id).is_some() {
             write_stale_marker(context, stream, &format!("{end}\n"));
         }
@@ -334,8 +341,8 @@ async fn open_and_verify(
     Err(error.into())
 }
 
-/// Runs the staleness check before the metadata is written. A corrupt table or an unmounted volume is left for
-/// publishing to report. A stream without a metadata copy only needs to still own its table.
+/// Checks that the data root is not stale before stream metadata is written. A corrupt table or an unmounted volume is
+/// left for publishing to report. For a stream without a metadata copy, only table ownership is checked.
 pub(crate) async fn check_before_metadata_write(
     context: &Arc<MaintenanceContext>,
     stream: &Arc<MaintainedStream>,
@@ -352,8 +359,9 @@ pub(crate) async fn check_before_metadata_write(
     }
 }
 
-/// Runs the staleness check before the stream accepts rows. Only a possibly copied data root waits for a bucket or
-/// requires the table volume to be mounted. An unreadable table is left for publishing to report.
+/// Checks that the data root is not an outdated backup before the stream accepts rows. The check waits for a bucket, or
+/// requires the table volume to be mounted, only if the data root may have been copied. An unreadable table is left for
+/// publishing to report.
 pub(crate) async fn check_before_serving(
     context: &Arc<MaintenanceContext>,
     stream: &Arc<MaintainedStream>,
@@ -376,7 +384,8 @@ pub(crate) async fn check_before_serving(
         let result = timeout(remaining, boxed(open_and_verify(context, stream))).await.ok();
         let is_answered =
             result.as_ref().is_some_and(|it| it.as_ref().err().is_none_or(MaintenanceError::is_consistency_verdict));
-        // After startup, only unanswered requests use up the wait budget.
+        // Charge the elapsed time to the shared budget for waiting on buckets. After startup, only checks that got no
+        // answer are charged.
         if is_startup || !is_answered {
             budget().spent += began.elapsed();
         }
@@ -395,8 +404,8 @@ pub(crate) async fn check_before_serving(
     match result {
         Some(Ok(())) if may_be_copied => mark_not_stale(&context.root, record),
         Some(Err(error)) if error.is_stale_data_root() => {
-            // Write an empty marker, as no row was accepted. A service manager may restart the broker while the table
-            // is unreachable.
+            // Flag the data root as stale in a marker file, because a service manager may restart the broker while the
+            // table is unreachable. The file needs no offset, as no row was accepted.
             if stream.has_tasks() {
                 write_stale_marker(context, stream, "");
             }
@@ -410,7 +419,8 @@ pub(crate) async fn check_before_serving(
         )) => {
             return Err(error);
         }
-        // A stale marker stays in force until a check against the table succeeds.
+        // A data root that an earlier run flagged as stale stays rejected until a check against the Iceberg table
+        // succeeds.
         Some(Err(error)) if is_marked_stale && stream.has_tasks() && error.is_consistency_verdict() => {
             return Err(error);
         }
@@ -436,7 +446,7 @@ mod tests {
 
     #[test]
     fn bucket_wait_budget_renews_only_after_startup() {
-        let (mut budget, began) = (BucketWaitBudget::default(), Instant::now());
+        let (mut budget, began) = (StalenessCheckTimeBudget::default(), Instant::now());
         assert_eq!(budget.remaining(began, true), BUCKET_WAIT_BUDGET);
         budget.spent += BUCKET_WAIT_BUDGET;
         assert_eq!(budget.remaining(began + BUDGET_RENEWAL_INTERVAL / 2, false), Duration::ZERO);

@@ -8,7 +8,7 @@ use streamcast_sys::{StreamCounters, may_exist, now_us};
 use streamcast_table::IcebergTable;
 
 use super::purging::list_table_data;
-use crate::catalog::{FileOrigin, NewCatalogFile};
+use crate::catalog::{NewCatalogFile, ParquetFileOrigin};
 use crate::lifecycle::{self, LifecycleError};
 use crate::maintenance::context::MaintenanceContext;
 use crate::maintenance::error::MaintenanceError;
@@ -17,7 +17,7 @@ use crate::metadata::{MetadataStore, SealedLog, StreamMetadata, file_uri_to_path
 
 /// A stream's finished logs and retention state, as a purge needs them.
 #[derive(Default)]
-pub(crate) struct FinishedLogs {
+pub(crate) struct FinishedLogsToPurge {
     /// Finished logs whose files may contain erased rows.
     pub logs: Vec<Arc<MaintainedStream>>,
     /// Whether the stream is retired, so its last log is finished too.
@@ -31,12 +31,12 @@ pub(crate) struct FinishedLogs {
     pub incomplete: Option<MaintenanceError>,
 }
 
-/// Opens the stream's finished logs, except those already purged through the erasure at `newest`.
+/// Opens the stream's finished logs that may still contain rows erased at or before the offset `newest`.
 pub(crate) async fn find_unpurged(
     context: &Arc<MaintenanceContext>,
     stream: &Arc<MaintainedStream>,
     newest: i64,
-) -> Result<FinishedLogs, MaintenanceError> {
+) -> Result<FinishedLogsToPurge, MaintenanceError> {
     let metadata_store = MetadataStore::new(&context.root, &stream.name, None);
     let mut current = metadata_store.current().await.map_err(MaintenanceError::metadata)?;
     let mut _rewrite_guard = None;
@@ -48,9 +48,9 @@ pub(crate) async fn find_unpurged(
         current = metadata_store.current().await.map_err(MaintenanceError::metadata)?;
     }
     let Some(metadata) = current.map(|current| current.metadata) else {
-        // The first log is named after the stream, so this stream has no finished logs.
+        // Only a stream's first log has the stream's own name. If that log is still live, there are no finished logs.
         if stream.log_name == stream.name {
-            return Ok(FinishedLogs::default());
+            return Ok(FinishedLogsToPurge::default());
         }
         return Err(MaintenanceError::EarlierLogsUnknown { stream: stream.name.clone() });
     };
@@ -70,7 +70,7 @@ pub(crate) async fn find_unpurged(
         metadata.pending.as_ref().filter(|pending| pending.is_due(now_us())).map(|pending| pending.floor);
     let has_pending_deletion =
         metadata.pending.is_some_and(|pending| !pending.dropped.is_empty()) || deleting_below.is_some();
-    Ok(FinishedLogs {
+    Ok(FinishedLogsToPurge {
         logs,
         is_retired: metadata.retirement.is_some(),
         has_pending_deletion,
@@ -111,7 +111,8 @@ pub(crate) async fn open_finished_log(
     let files = match table {
         Some(mut table) => table.files().await?,
         None if context.catalog.find(&stream.name, &log.name).is_ok_and(|known| !known.files.is_empty()) => Vec::new(),
-        // After a restore only the table lists these files, so an erasure by filter would silently miss them.
+        // Fail if data files remain without their Iceberg table. After a restore the catalog does not list them, so an
+        // erasure by filter would silently miss their rows.
         None => match list_table_data(context, &log.table()).await?.pop() {
             Some(uri) => return Err(MaintenanceError::FilesWithoutTable { location: log.table(), uri }),
             None => Vec::new(),
@@ -150,13 +151,20 @@ pub(crate) async fn open_finished_log(
             counters: Arc::new(StreamCounters::new(&stream.name, true, Some(log.end_offset))),
         },
     )?);
-    // A finished log needs no staleness check: it accepts no rows, and the live log's table is checked.
+    // Skip the check for a stale data root: a finished log accepts no rows, and the check runs for the stream's live
+    // log.
     state.mark_verified();
     state.stopped.store(stream.stopped.load(Relaxed), Relaxed);
     let known = state.view(&context.catalog)?;
     let files = files.into_iter().filter(|file| file.start >= known.sealed_end);
     let new: Vec<NewCatalogFile> = files
-        .map(|file| NewCatalogFile { file, path: None, tier: FileOrigin::Ingested, local: false, published: true })
+        .map(|file| NewCatalogFile {
+            file,
+            path: None,
+            tier: ParquetFileOrigin::Ingested,
+            local: false,
+            published: true,
+        })
         .collect();
     if !new.is_empty() {
         context.catalog.append(state.log, &new)?;

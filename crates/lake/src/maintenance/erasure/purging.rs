@@ -20,10 +20,10 @@ use streamcast_table::{DataFile, IcebergTable, local_uri, rewrite_without_rows};
 use tokio::runtime::Handle;
 
 use super::finished_logs;
-use super::finished_logs::FinishedLogs;
-use crate::catalog::{CatalogFile, FileOrigin, WriteIntent};
+use super::finished_logs::FinishedLogsToPurge;
+use crate::catalog::{CatalogFile, FileWriteIntent, ParquetFileOrigin};
 use crate::maintenance::compaction::intent_recovery::{
-    IntentRecoveryMode, record_replacement, recover_intents, unresolved_intents,
+    WriteIntentRecoveryMode, record_replacement, recover_intents, unresolved_intents,
 };
 use crate::maintenance::compaction::merge;
 use crate::maintenance::context::{MaintenanceContext, run_blocking};
@@ -62,12 +62,12 @@ pub(crate) async fn purge(
 ) -> Result<bool, MaintenanceError> {
     let id = stream.id;
     let Some(newest) = context.read_journal(|reader| Ok(reader.last_unpurged(id)?))? else { return Ok(false) };
-    let FinishedLogs { logs, is_retired, has_pending_deletion, deleting_below, incomplete } =
+    let FinishedLogsToPurge { logs, is_retired, has_pending_deletion, deleting_below, incomplete } =
         finished_logs::find_unpurged(context, stream, newest).await?;
     let (mut through, mut failed) = (newest, None);
     let finished_states = logs.into_iter().map(|log| (log, true));
     for (log, is_finished) in [(Arc::clone(stream), is_retired)].into_iter().chain(finished_states) {
-        // A purge may add a snapshot, so the log needs garbage collection again.
+        // Purging may add a snapshot to the log's Iceberg table, so the log needs garbage collection again.
         stream.collected_logs().remove(&log.log_name);
         match purge_log(context, &log, (newest, deleting_below), (action, is_finished)).await {
             Ok(purged) => through = through.min(purged),
@@ -123,19 +123,19 @@ async fn purge_log(
     }
     if (action != ObsoleteFileAction::Skip || !is_rewritten) && context.catalog.oldest_condemned_marker(log)?.is_some()
     {
-        // Outputs of failed attempts are condemned too. Resolve them here, because a stream without compaction has no
-        // other task that does.
+        // Outputs of failed compactions and purges may contain erased rows too. Resolve their write intents here,
+        // because a stream without compaction has no other task that does.
         let rewriting = stream.rewrite_lock.lock().await;
-        recover_intents(context, stream, IntentRecoveryMode::CheckTable).await?;
+        recover_intents(context, stream, WriteIntentRecoveryMode::CheckTable).await?;
         if is_finished && is_rewritten {
-            // After a data root move, the recorded paths of condemned and trashed copies are outdated, so sweep the
-            // directory.
+            // Sweep the local data directory: if the data root was moved, the catalog has outdated paths for the files
+            // that await deletion.
             sweep_local(context, stream, Duration::ZERO, false).await?;
         }
         drop(rewriting);
         empty_trash(context).await?;
-        // A table that has lost rows cannot expire snapshots, but files missing from a bucket are truly deleted. Local
-        // files may merely have been moved.
+        // Snapshot expiry fails on a table that has lost rows. For a bucket, still record which obsolete files are
+        // gone. For a local table, stop, because its files may merely have been moved.
         let lost = match expire_snapshots(context, stream).await {
             Err(lost @ MaintenanceError::TableLostRows { .. }) if !stream.is_local() => Some(lost),
             expired => expired.map(|_| None)?,
@@ -145,8 +145,8 @@ async fn purge_log(
         if let Some(lost) = lost {
             return context.catalog.oldest_condemned_marker(log)?.map_or(Ok(newest), |_| Err(lost));
         }
-        // Leftovers of an interrupted commit belong to no snapshot and need an orphan sweep. A finished log with one
-        // snapshot is swept at once.
+        // Files left by an interrupted commit belong to no snapshot, so only orphan file removal deletes them. For a
+        // finished log whose table has at most one snapshot, run it immediately.
         let is_last = |slot: &Option<IcebergTable>| slot.as_ref().is_some_and(|table| table.snapshot_count() <= 1);
         let is_due =
             action == ObsoleteFileAction::SweepOrphans || (is_finished && is_last(&*stream.table.lock().await));
@@ -175,7 +175,7 @@ async fn rewrite_all(
     let (mut from, mut changed) = (i64::MIN, false);
     loop {
         let rewriting = stream.rewrite_lock.lock().await;
-        recover_intents(context, stream, IntentRecoveryMode::CheckTable).await?;
+        recover_intents(context, stream, WriteIntentRecoveryMode::CheckTable).await?;
         let Some(file) = next_with_erased_rows(context, stream, from, sealed_end).await? else { return Ok(()) };
         if !file.published {
             // The file was marked as unpublished meanwhile, because the table had lost it.
@@ -231,7 +231,7 @@ async fn next_with_erased_rows(
     .await
 }
 
-/// Replaces a file with a copy without its erased rows, or removes it if no row survives.
+/// Rewrites a Parquet file without its erased rows, or removes the file if all its rows are erased.
 pub(crate) async fn rewrite_file(
     context: &Arc<MaintenanceContext>,
     stream: &Arc<MaintainedStream>,
@@ -254,14 +254,15 @@ pub(crate) async fn rewrite_file(
     let table = open_or_create_table(context, stream, &mut slot).await?;
     let files: Vec<DataFile> = survivors.iter().map(|(data, _)| data.clone()).collect();
     if let Err(error) = table.purge(range.0..range.1, &files, &commit_options(context, stream)).await {
-        // The commit may have succeeded; intent recovery checks that before the next attempt.
+        // The table commit may have succeeded despite the error. Recovery of the write intent checks that before the
+        // next purge attempt.
         *slot = None;
         return Err(error.into());
     }
     failpoint("purge: table committed");
     let view = match survivors {
         Some((data, path)) => {
-            record_replacement(context, stream, range, (data, FileOrigin::Compacted, &path), Duration::ZERO)?
+            record_replacement(context, stream, range, (data, ParquetFileOrigin::Compacted, &path), Duration::ZERO)?
         }
         None => context.catalog.replace(stream.log, range, &[], deadline_us(Duration::ZERO))?,
     };
@@ -270,8 +271,8 @@ pub(crate) async fn rewrite_file(
     Ok(())
 }
 
-/// Removes catalog entries of fully erased files that an interrupted purge already removed from the table. Such a purge
-/// writes no file, so it leaves no intent. The caller holds `rewrite_lock`.
+/// Removes the catalog entries of fully erased files that an interrupted purge already removed from the Iceberg table.
+/// Such a purge writes no replacement file, so it leaves no write intent to recover. The caller holds `rewrite_lock`.
 pub(crate) async fn remove_emptied_files(
     context: &Arc<MaintenanceContext>,
     stream: &Arc<MaintainedStream>,
@@ -298,7 +299,7 @@ async fn write_survivors(
     stream.check_directory_mounted(context)?;
     context.store.check_available(&stream.location)?;
     let source = open_source(&context.store, Some(&Handle::current()), file)?;
-    let (lake, log, into) = (Arc::clone(context), Arc::clone(stream), stream.directory(FileOrigin::Compacted));
+    let (lake, log, into) = (Arc::clone(context), Arc::clone(stream), stream.directory(ParquetFileOrigin::Compacted));
     let survivors = run_blocking(move || {
         lake.read_journal(|reader| {
             let mut in_hole = reader.in_hole(log.id);
@@ -330,14 +331,17 @@ async fn condemn_obsolete_files(
     // Hold the table lock to exclude pre-publish compaction.
     let mut slot = stream.table.lock().await;
     let found = list_obsolete_files(context, stream, &mut slot, deleting_below).await;
-    // On error, reopen the table next time; a stream without maintenance has no other task that would.
+    // On error, drop the cached Iceberg table so that it is reopened; a stream without maintenance has no other task
+    // that would do so.
     let Some(mut found) = found.inspect_err(|_| *slot = None)? else { return Ok(()) };
-    // Read the catalog after the listing: a new file has its intent recorded before it becomes visible.
+    // Read the catalog after listing the files: a new file's write intent is recorded before the file becomes visible,
+    // so it cannot be mistaken for an obsolete one.
     let view = stream.view(&context.catalog)?;
     let mut needed: HashSet<String> =
         view.files.iter().filter_map(|file| Some(local_uri(file.path.as_ref()?))).collect();
     // No compaction is running, so compaction intents are leftovers, which may contain erased rows.
-    let is_in_progress = |intent: &&WriteIntent| intent.log == stream.log && intent.tier != FileOrigin::Compacted;
+    let is_in_progress =
+        |intent: &&FileWriteIntent| intent.log == stream.log && intent.tier != ParquetFileOrigin::Compacted;
     for intent in context.catalog.intents()?.iter().filter(is_in_progress) {
         needed.insert(local_uri(&intent.path));
         needed.insert(stream.uri(intent.tier, &intent.path));
@@ -370,7 +374,7 @@ async fn check_uncataloged_files(
     .await
 }
 
-/// Removes condemned files that no longer exist from the catalog.
+/// Updates the catalog's list of obsolete files that may contain erased rows, removing the files that no longer exist.
 async fn release_deleted_files(
     context: &Arc<MaintenanceContext>,
     stream: &Arc<MaintainedStream>,
@@ -391,14 +395,15 @@ async fn release_deleted_files(
     Ok(context.catalog.remove_condemned(stream.log, &gone)?)
 }
 
-/// Warns about condemned files that orphan removal will never delete: those outside `data/` and `metadata/`, and those
-/// named like a live file.
+/// Warns about obsolete files that may contain erased rows and that orphan file removal will never delete: those
+/// outside `data/` and `metadata/`, and those named like a live file.
 fn warn_stray_files(context: &MaintenanceContext, stream: &MaintainedStream) -> Result<(), MaintenanceError> {
     fn name(uri: &str) -> &str {
         uri.rsplit('/').next().unwrap_or(uri)
     }
     let (view, table) = (stream.view(&context.catalog)?, format!("{}/", stream.location));
-    // Skip files referenced through another path to the table, which would look like copies of themselves.
+    // Ignore live files whose URIs reach the table directory through another path, since each would look like a stray
+    // copy of itself.
     let own = view.files.iter().filter(|file| file.uri.starts_with(table.as_str()));
     let in_use: HashMap<&str, &str> = own.map(|file| (name(&file.uri), file.uri.as_str())).collect();
     let mut strays = context.catalog.condemned_files(stream.log)?;
@@ -433,15 +438,18 @@ fn sync_directories(directories: HashSet<PathBuf>) -> Result<(), MaintenanceErro
     Ok(())
 }
 
-/// Lists the table's obsolete files and, for a bucket table, all local copies including live ones. Returns `None` while
-/// retention has removed files below `deleting_below` from the catalog but not yet from the table.
+/// Lists the files that may still contain erased rows: those superseded in the Iceberg table and, for a table in a
+/// bucket, all local copies including live ones.
+///
+/// Returns `None` while retention has removed files below `deleting_below` from the catalog but not yet from the table.
 async fn list_obsolete_files(
     context: &Arc<MaintenanceContext>,
     stream: &Arc<MaintainedStream>,
     slot: &mut Option<IcebergTable>,
     deleting_below: Option<i64>,
 ) -> Result<Option<Vec<String>>, MaintenanceError> {
-    // A table that has lost rows is still searched, but is not cached for other tasks to append to.
+    // If the Iceberg table has lost rows, still list its obsolete files, but do not cache the table, so that other
+    // tasks cannot append to it.
     let mut lossy_table = match open_table(context, stream, slot).await {
         Err(MaintenanceError::TableLostRows { .. }) => IcebergTable::open(&context.store, &stream.location).await?,
         opened => opened.map(|()| None)?,
@@ -455,7 +463,8 @@ async fn list_obsolete_files(
             if deleting_below.is_some_and(|floor| unknown.iter().any(|file| file.end <= floor)) {
                 return Ok(None);
             }
-            // A rolled-back table can reference files again that were condemned or deleted.
+            // Check table files unknown to the catalog for erased rows: rolling back an Iceberg table can make it
+            // reference files from before a purge.
             check_uncataloged_files(context, stream, unknown).await?;
             superseded
         }
@@ -465,7 +474,7 @@ async fn list_obsolete_files(
         let worker = Arc::clone(stream);
         let local_files = run_blocking(move || list_data_files(&worker.data_dir)).await?;
         found.extend(local_files.iter().map(|(path, _)| local_uri(path)).filter(|uri| uri.ends_with(".parquet")));
-        // Include the outputs of failed compactions, whose upload may still complete. The table lock keeps their
+        // Include the outputs of failed compactions, whose upload may still complete. The table lock keeps their write
         // intents from being resolved meanwhile.
         found.extend(unresolved_intents(context, stream)?.into_iter().filter_map(|intent| Some(intent.file?.uri)));
     }

@@ -23,12 +23,12 @@ pub(crate) async fn find_unreplayable(
     filter: Arc<CompiledFilter>,
     limit: usize,
 ) -> Result<Vec<i64>, MaintenanceError> {
-    let finished_logs::FinishedLogs { mut logs, incomplete, .. } = tokio::select! {
+    let finished_logs::FinishedLogsToPurge { mut logs, incomplete, .. } = tokio::select! {
         biased;
-        // Stop once the stream is unregistered: recording its logs would displace those of a new stream with the same
-        // name.
+        // Abort the search once the stream is unregistered: adding its logs to the catalog would displace those of a
+        // new stream with the same name.
         () = stream.wait_unregistered() => return Err(MaintenanceError::StreamNotRegistered(stream.name.clone())),
-        // Passing `i64::MAX` includes logs that are already purged.
+        // Search all finished logs: passing `i64::MAX` includes those that have no pending erasures.
         found = boxed(finished_logs::find_unpurged(context, stream, i64::MAX)) => found?,
     };
     incomplete.map_or(Ok(()), Err)?;

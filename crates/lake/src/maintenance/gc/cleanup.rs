@@ -12,13 +12,13 @@ use std::time::{Duration, Instant, SystemTime};
 use streamcast_proto::ErrorExt as _;
 use streamcast_sys::{now_us, remove_durable, should_log_blocker};
 use streamcast_table::{
-    ExpiryOptions, FileNameFormat, IcebergTable, OrphanScanOptions, OrphanScanResult, ParquetCodecError, ParquetSource,
-    StoreError, TEMP_FILE_SUFFIX, TableError, TableLayout, local_uri, read_data_file,
+    FileNameFormat, IcebergTable, OrphanScanOptions, OrphanScanResult, ParquetCodecError, ParquetSource,
+    SnapshotExpiryOptions, StoreError, TEMP_FILE_SUFFIX, TableError, TableLayout, local_uri, read_data_file,
 };
 use tokio::time::timeout;
 
 use super::eviction::deadline_us;
-use crate::catalog::{FileOrigin, LogView, TrashEntry};
+use crate::catalog::{LogView, ParquetFileOrigin, TrashEntry};
 use crate::lifecycle::{LifecycleError, RetentionOutcome, delete_expired_files, expire_rows, read_retention};
 use crate::maintenance::consistency::startup_check::check_before_metadata_write;
 use crate::maintenance::context::{MaintenanceContext, run_blocking};
@@ -103,8 +103,8 @@ pub(crate) async fn due_trash(context: &MaintenanceContext) -> Result<Vec<String
     Ok(uris)
 }
 
-/// Whether a trashed file was compacted into a file that is now missing and has no copy in a bucket. Uses the offset in
-/// the file name, because the stream may not be registered.
+/// Whether a file scheduled for deletion must be kept, because it was compacted into a file that is now missing and has
+/// no copy in a bucket. Uses the offset in the file name, because the stream may not be registered.
 async fn is_input_of_missing_file(context: &MaintenanceContext, trash: &TrashEntry) -> Result<bool, MaintenanceError> {
     let (Some(view), Some(part)) = (context.catalog.log(trash.log), file_uri_to_path(&trash.uri)) else {
         return Ok(false);
@@ -114,7 +114,8 @@ async fn is_input_of_missing_file(context: &MaintenanceContext, trash: &TrashEnt
     let only_local = whole.filter(|file| file.start <= start && (!file.published || file.is_in_local_table()));
     let Some(path) = only_local.and_then(|file| file.path.clone()) else { return Ok(false) };
     run_blocking(move || {
-        // On an unmounted volume both files are missing, which does not count.
+        // Keep the compaction input only if it exists and the output does not. If both are missing, the volume may just
+        // be unmounted.
         let is_needed = !path.exists() && part.exists();
         if is_needed && should_log_blocker("parts", &view.location) {
             tracing::warn!(
@@ -159,7 +160,7 @@ pub(crate) async fn expire_snapshots(
     if stream.is_local() {
         keep.extend(files_kept_for_recovery(context, stream).await?);
     }
-    let options = ExpiryOptions {
+    let options = SnapshotExpiryOptions {
         retention: stream.settings.snapshot_retention,
         keep,
         owner: stream.owner.clone(),
@@ -184,8 +185,8 @@ pub(crate) async fn expire_snapshots(
     Ok(true)
 }
 
-/// Returns the URIs of unrecorded local files that may hold the only copy of a missing file's rows, such as its
-/// compaction inputs. They become orphans once the missing file is back.
+/// Returns the URIs of uncataloged local files that may hold the only copy of a missing Parquet file's rows, such as
+/// its compaction inputs. They are deleted as orphans once the missing file is put back.
 pub(crate) async fn files_kept_for_recovery(
     context: &Arc<MaintenanceContext>,
     stream: &Arc<MaintainedStream>,
@@ -205,7 +206,8 @@ pub(crate) async fn files_kept_for_recovery(
     .await
 }
 
-/// Whether the unrecorded file at `path` may hold the only copy of a missing file's rows.
+/// Whether the uncataloged file at `path` must be kept, because it may hold the only copy of rows whose Parquet file is
+/// missing.
 pub(crate) async fn is_kept_for_recovery(
     context: &MaintenanceContext,
     stream: &Arc<MaintainedStream>,
@@ -243,12 +245,13 @@ pub(crate) async fn apply_retention(context: &Arc<MaintenanceContext>, stream: &
             };
             _permit = Some(permit);
         }
-        // A stale data root may have a retention period that was since removed.
+        // Check for a stale data root before expiring rows: an outdated backup may have a retention period that was
+        // since removed.
         if let Err(error) = check_before_metadata_write(context, stream).await {
             return report_retention(stream, RETENTION_TASK, Err(error.into()));
         }
     }
-    // Exclude compaction, purging and publishing while the floor is computed.
+    // Lock out compaction, purging and publishing while retention computes the first offset to keep.
     let _rewrite_guard = stream.rewrite_lock.lock().await;
     let _table = stream.table.lock().await;
     report_retention(stream, RETENTION_TASK, expire_rows(context.storage(), &stream.name, now_us()).await);
@@ -303,8 +306,8 @@ pub(crate) async fn sweep_orphans(
     let _rewrite_guard = stream.rewrite_lock.lock().await;
     let local_orphans = sweep_local(context, stream, ORPHAN_MIN_AGE, dry_run).await?;
     if is_expiry_paused(stream) {
-        // Skip the table while expiry is paused: a sweep is equally expensive, and one undeletable orphan would repeat
-        // it every few seconds.
+        // While snapshot expiry is paused, skip orphan file removal in the table too: it is equally expensive, and one
+        // undeletable orphan would repeat it every few seconds.
         return Ok((OrphanScanResult::default(), local_orphans));
     }
     let swept = sweep_table(context, stream, dry_run).await?;
@@ -324,7 +327,8 @@ pub(crate) async fn sweep_table(
 ) -> Result<OrphanScanResult, MaintenanceError> {
     let mut slot = stream.table.lock().await;
     if dry_run && slot.is_none() {
-        // A dry run reports a missing version hint instead of repairing it.
+        // In a dry run, open the Iceberg table read-only first, so that a missing version hint file is reported instead
+        // of repaired.
         IcebergTable::open(&context.store, &stream.location).await?;
     }
     republish::open_table(context, stream, &mut slot).await?;
@@ -351,7 +355,8 @@ pub(crate) async fn sweep_table(
             let is_needed =
                 |uri: &str| file_uri_to_path(uri).is_some_and(|path| may_hold_missing_rows(&worker, &missing, &path));
             swept.orphans.retain(|orphan| !is_needed(&orphan.uri));
-            // If all orphans are kept, another sweep would only find the same files.
+            // If every orphan file found must be kept for recovery, do not request another scan, which would find the
+            // same files.
             swept.is_truncated &= !swept.orphans.is_empty();
             Ok(swept)
         })
@@ -360,7 +365,8 @@ pub(crate) async fn sweep_table(
     if !dry_run {
         swept.delete(&context.store).await?;
         if swept.needs_commit {
-            // Commit a new table version, since an idle table would not get one.
+            // An orphan file with erased rows can be deleted only once a newer Iceberg metadata version exists. Commit
+            // one, since an idle table would not get one otherwise.
             table.fence(&commit_options(context, stream)).await?;
         }
     }
@@ -380,8 +386,8 @@ pub(crate) fn referenced_uris(
     Ok(uris)
 }
 
-/// Like [`sweep_table`] for the log's local data directory. For a local table only temporary files are removed, since
-/// the others belong to the table.
+/// Finds orphan files in the log's local data directory and deletes them unless `dry_run` is set. For a local table
+/// only temporary files are removed here; [`sweep_table`] handles the others.
 pub(crate) async fn sweep_local(
     context: &Arc<MaintenanceContext>,
     stream: &Arc<MaintainedStream>,
@@ -395,7 +401,7 @@ pub(crate) async fn sweep_local(
         let mut known: HashSet<PathBuf> = context.catalog.intents()?.into_iter().map(|intent| intent.path).collect();
         known.extend(recorded_local_paths(&context, &stream)?);
         let view = stream.view(&context.catalog)?;
-        // Computed lazily, because most sweeps find no candidate.
+        // Look for missing data files lazily, because most scans find no orphan candidate that needs the result.
         let missing = LazyCell::new(|| missing_files(&stream, &view));
         let mut orphans = Vec::new();
         for (path, age) in listed {
@@ -414,8 +420,8 @@ pub(crate) async fn sweep_local(
     .await
 }
 
-/// Returns the offset ranges and paths of cataloged local files that do not exist, plus the range whose files the
-/// catalog has lost, with the data directory.
+/// Returns the offset ranges whose local Parquet files are missing, each with its expected path. A range that the
+/// catalog has no files for is returned with the log's data directory.
 fn missing_files<'a>(stream: &'a MaintainedStream, view: &'a LogView) -> Vec<(Range<i64>, &'a Path)> {
     let named = view.files.iter().filter_map(|file| Some((file.start..file.end, file.path.as_deref()?)));
     let forgotten = stream.uncataloged_range.get().map(|offsets| (offsets.clone(), stream.data_dir.as_path()));
@@ -478,7 +484,7 @@ pub(crate) fn recorded_local_paths(
 /// Lists the files in all subdirectories of a log's `data` directory, with the time since their last modification.
 pub(crate) fn list_data_files(data: &Path) -> Result<Vec<(PathBuf, Duration)>, MaintenanceError> {
     let mut files = Vec::new();
-    for origin in [FileOrigin::Sealed, FileOrigin::Compacted, FileOrigin::Ingested] {
+    for origin in [ParquetFileOrigin::Sealed, ParquetFileOrigin::Compacted, ParquetFileOrigin::Ingested] {
         files.extend(list_directory(&data.join(origin.as_str()))?);
     }
     Ok(files)

@@ -40,7 +40,8 @@ pub(crate) async fn evict_all(
     evict(context, stream, |files| select_evictions(files, None, Some(i64::MAX))).await
 }
 
-/// Evicts the files whose start offsets `choose` returns, after verifying that the table has them.
+/// Evicts the local copies of the Parquet files that `choose` selects by start offset, after verifying that the Iceberg
+/// table has them.
 async fn evict(
     context: &Arc<MaintenanceContext>,
     stream: &Arc<MaintainedStream>,
@@ -49,7 +50,7 @@ async fn evict(
     let mut starts = choose(&stream.view(&context.catalog)?.files);
     let Some(last) = starts.last() else { return Ok(0) };
     republish::verify_uploaded(context, stream, *last).await?;
-    // Select again: the verification may have marked some files as unpublished.
+    // Select the files to evict again: verifying the uploads may have marked some files as unpublished.
     let still = choose(&stream.view(&context.catalog)?.files);
     starts.retain(|start| still.binary_search(start).is_ok());
     context.catalog.evict_local(stream.log, &starts, deadline_us(LOCAL_DELETE_DELAY))?;
@@ -81,7 +82,7 @@ pub(crate) fn deadline_us(grace: Duration) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::FileOrigin;
+    use crate::catalog::ParquetFileOrigin;
 
     fn file(start: i64, published: bool) -> Arc<CatalogFile> {
         Arc::new(CatalogFile {
@@ -94,7 +95,7 @@ mod tests {
             path: None,
             local: true,
             published,
-            tier: FileOrigin::Sealed,
+            tier: ParquetFileOrigin::Sealed,
             created_us: 0,
         })
     }

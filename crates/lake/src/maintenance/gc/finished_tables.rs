@@ -12,7 +12,7 @@ use streamcast_table::IcebergTable;
 use super::cleanup::{
     ORPHAN_MIN_AGE, empty_trash, expire_snapshots, files_kept_for_recovery, sweep_local, sweep_table,
 };
-use crate::maintenance::compaction::intent_recovery::{IntentRecoveryMode, recover_intents};
+use crate::maintenance::compaction::intent_recovery::{WriteIntentRecoveryMode, recover_intents};
 use crate::maintenance::context::MaintenanceContext;
 use crate::maintenance::erasure::finished_logs::open_finished_log;
 use crate::maintenance::erasure::purging::remove_emptied_files;
@@ -93,9 +93,9 @@ async fn collect_log(
         Some(sealed) => open_finished_log(context, stream, sealed).await?,
         None => Arc::clone(stream),
     };
-    // Resolve interrupted purges first, or a file that the catalog still lists would outlive the last snapshot that
-    // references it.
-    if !recover_intents(context, &log, IntentRecoveryMode::CheckTable).await? {
+    // Resolve interrupted purges before expiring snapshots, or the catalog could still list a file after the last
+    // snapshot that references it is gone.
+    if !recover_intents(context, &log, WriteIntentRecoveryMode::CheckTable).await? {
         return Ok(false);
     }
     remove_emptied_files(context, &log).await?;
@@ -105,8 +105,9 @@ async fn collect_log(
     if is_last {
         sweep_local(context, &log, min_age, false).await?;
         while sweep_table(context, &log, false).await?.is_truncated {}
-        // Do not set `cleared` while a tag or a missing file keeps garbage alive. Neither change creates a snapshot
-        // that would reset the property, so the next startup must look again.
+        // Do not set the table's `cleared` property while an Iceberg tag or a missing file prevents deleting garbage.
+        // Removing the tag or restoring the file creates no snapshot that would reset the property, so the next startup
+        // must check again.
         if table.is_expiry_blocked()? || !files_kept_for_recovery(context, &log).await?.is_empty() {
             return Ok(true);
         }

@@ -10,7 +10,7 @@ use streamcast_table::TableError;
 
 use crate::boxed::boxed;
 use crate::lifecycle::mark_finished_table;
-use crate::maintenance::compaction::intent_recovery::{IntentRecoveryMode, recover_intents};
+use crate::maintenance::compaction::intent_recovery::{WriteIntentRecoveryMode, recover_intents};
 use crate::maintenance::consistency::startup_check::check_before_metadata_write;
 use crate::maintenance::context::{MaintenanceContext, run_blocking};
 use crate::maintenance::error::MaintenanceError;
@@ -30,7 +30,8 @@ pub(crate) async fn sync_metadata(
     // Exclude retention, which also commits metadata under this lock.
     let _rewrite_guard = stream.rewrite_lock.lock().await;
     match sync_copy(context, stream).await {
-        // Without a metadata copy only the retired mark was pending, and that is now the new owner's job.
+        // Another data root has taken over the table. For a stream without a metadata copy, the only pending work was
+        // marking a finished table as retired, which the new owner now does.
         Err(MaintenanceError::Table(TableError::OwnerMismatch { .. })) if !stream.has_copy => {
             stream.metadata_dirty.complete(&ticket);
             return Ok(());
@@ -39,7 +40,7 @@ pub(crate) async fn sync_metadata(
     }
     // For a local table, intent recovery already ran when the stream was registered.
     if !stream.is_local() {
-        recover_intents(context, stream, IntentRecoveryMode::CheckTable).await?;
+        recover_intents(context, stream, WriteIntentRecoveryMode::CheckTable).await?;
     }
     if let Some(current) =
         context.storage().metadata_store(&stream.name).current().await.map_err(MaintenanceError::metadata)?

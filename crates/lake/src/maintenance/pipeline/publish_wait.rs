@@ -61,7 +61,8 @@ fn spawn_flush(
 ) -> oneshot::Receiver<Result<(), MaintenanceError>> {
     let (sender, receiver) = oneshot::channel();
     let mut flush_task = stream.awaited_flush_task.lock().unwrap_or_else(PoisonError::into_inner);
-    // Unregistering sets `stopped` before taking this handle, so no task is spawned without being joined.
+    // Unregistering a stream sets `stopped` before it takes the flush task's join handle, so no flush task is spawned
+    // without being joined.
     if !stream.stopped.load(SeqCst) {
         let (context, stream) = (Arc::clone(context), Arc::clone(stream));
         *flush_task = Some(tokio::spawn(async move {

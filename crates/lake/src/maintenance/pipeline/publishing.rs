@@ -29,7 +29,8 @@ pub(crate) async fn publish(
     stream: &Arc<MaintainedStream>,
 ) -> Result<(), MaintenanceError> {
     let mut table = stream.table.lock().await;
-    // Fix the end offset first, because files may be sealed faster than they are committed.
+    // Publish only up to the current sealed offset. Files may be sealed faster than they are committed, so the loop
+    // might otherwise never end.
     let end = stream.view(&context.catalog)?.sealed_end;
     while stream.view(&context.catalog)?.files.iter().any(|file| !file.published && file.start < end) {
         let result = publish_next(context, stream, &mut table).await;
@@ -119,7 +120,7 @@ async fn publish_next(
     Ok(())
 }
 
-/// Returns the stream's Iceberg table, opening or creating it if `slot` is empty.
+/// Returns the stream's Iceberg table from the cache `slot`, first opening or creating the table if it is not cached.
 pub(crate) async fn open_or_create_table<'a>(
     context: &Arc<MaintenanceContext>,
     stream: &Arc<MaintainedStream>,

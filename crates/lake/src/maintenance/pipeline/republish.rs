@@ -24,8 +24,8 @@ pub(crate) async fn open_table(
 ) -> Result<(), MaintenanceError> {
     if slot.is_none() {
         let mut table = IcebergTable::open_for_write(&context.store, &stream.location, stream.owner.as_ref()).await?;
-        // The first staleness check also verifies ownership. Check it separately on a reopen, or when a table is about
-        // to be created.
+        // The one-time staleness check also verifies that this data root owns the table location. Check ownership
+        // separately when the table is reopened later, or is about to be created.
         let is_in_doubt =
             if table.is_some() { stream.is_verified() } else { !stream.view(&context.catalog)?.files.is_empty() };
         startup_check::verify_not_stale(context, stream, table.as_ref()).await?;
@@ -67,7 +67,8 @@ pub(crate) async fn verify_uploaded(
     let view = stream.view(&context.catalog)?;
     for file in view.files.iter().filter(|file| file.start <= through && file.published) {
         let Some(path) = file.path.as_deref() else { continue };
-        // Normally this finds the file's own object, unless another program rewrote or rolled back the table.
+        // Find the Iceberg data files that cover the local file's offsets. Normally that is just its uploaded copy,
+        // unless another program rewrote or rolled back the table.
         let first = table_files.partition_point(|table_file| table_file.end <= file.start);
         for table_file in table_files[first..].iter().take_while(|table_file| table_file.start < file.end) {
             if context.store.size(&table_file.uri).await? == Some(table_file.size_bytes) {
@@ -131,7 +132,8 @@ async fn unpublish_lost_files(
         let view = context.catalog.mark_unpublished(stream.log, &recoverable)?;
         failpoint("republish: files marked unpublished");
         stream.counters.lake.update(&view_metrics(&view));
-        // Whatever deleted the table's files may have deleted the metadata copy too.
+        // Schedule a rewrite of `holes.json` and the metadata copy: whatever deleted the table's files may have deleted
+        // them too.
         stream.holes_dirty.set();
         stream.mark_metadata_dirty();
         let (table, files) = (&stream.location, recoverable.len());

@@ -10,10 +10,10 @@ use std::time::Instant;
 
 use streamcast_journal::WRITE_BURST_GRACE;
 use streamcast_proto::{ErrorExt as _, row_frame_bytes};
-use streamcast_sys::{BrokerTelemetry, LakeFileStats, Priority, failpoint, with_priority};
-use streamcast_table::{FileNameFormat, IcebergTable, SealWriter};
+use streamcast_sys::{BrokerTelemetry, LakeFileStats, ThrottlePriority, failpoint, with_priority};
+use streamcast_table::{FileNameFormat, IcebergTable, JsonToParquetWriter};
 
-use crate::catalog::{FileOrigin, LogView, NewCatalogFile};
+use crate::catalog::{LogView, NewCatalogFile, ParquetFileOrigin};
 use crate::maintenance::compaction::intent_recovery::may_be_in_table;
 use crate::maintenance::consistency::startup_check;
 use crate::maintenance::context::{MaintenanceContext, run_blocking};
@@ -120,8 +120,8 @@ async fn seal_one(
     // panics: never, the semaphore is never closed
     let _permit = context.seal_permits.acquire().await.expect("the semaphore is never closed");
     if awaited_from.is_some() && stream.stopped.load(Relaxed) {
-        // Thousands of background seals may be queued, and would use up the shutdown timeout before any row is
-        // published.
+        // Skip background seals once the stream is stopping. Thousands may be queued, and would use up the shutdown
+        // timeout before any row is published.
         return Ok(None);
     }
     check_directory(context, stream).await?;
@@ -132,7 +132,8 @@ async fn seal_one(
             .telemetry
             .get()
             .map(|telemetry| WriterThrottleGuard::begin(telemetry, &context.throttle_guards, backlog));
-        // Decide only after acquiring the permit: with many streams, most of the time is spent waiting for it.
+        // Choose the seal's CPU priority only after acquiring the semaphore permit: with many streams, most of a seal's
+        // time is spent waiting for the permit.
         let awaited = awaited_from.is_none_or(|from| Instant::now() >= from);
         with_priority(seal_priority(backlog, awaited), || seal(&context, &stream))
     })
@@ -148,7 +149,8 @@ async fn check_directory(context: &MaintenanceContext, stream: &MaintainedStream
     }
     context.store.check_available(&stream.location)?;
     startup_check::check_location_owner(context, stream).await?;
-    // Check only the owner; publishing reports other problems with the table.
+    // Before sealing, check only that this data root still owns the Iceberg table. Publishing reports other problems
+    // with the table.
     Ok(IcebergTable::check_owner_at(&context.store, &stream.location, stream.owner.as_ref()).await?)
 }
 
@@ -163,11 +165,11 @@ pub(crate) fn backlog_bytes(context: &MaintenanceContext, sealed: &MaintainedStr
 
 /// Chooses a seal's CPU priority: low in the background, normal if awaited, and unthrottled once the backlog exceeds
 /// the threshold.
-pub(crate) fn seal_priority(backlog: i64, awaited: bool) -> Priority {
+pub(crate) fn seal_priority(backlog: i64, awaited: bool) -> ThrottlePriority {
     match awaited {
-        _ if backlog >= 0 => Priority::Unthrottled,
-        true => Priority::Normal,
-        false => Priority::Low,
+        _ if backlog >= 0 => ThrottlePriority::Unthrottled,
+        true => ThrottlePriority::Normal,
+        false => ThrottlePriority::Low,
     }
 }
 
@@ -176,8 +178,8 @@ pub(crate) fn seal_priority(backlog: i64, awaited: bool) -> Priority {
 /// nothing.
 pub(crate) struct WriterThrottleGuard<'s> {
     telemetry: &'s BrokerTelemetry,
-    /// Number of live guards. Locked while updating the backlog, so a dropping guard cannot reset the value set by a
-    /// new one.
+    /// Number of running seals that throttle the writer. Locked while the seal backlog is updated, so a finishing seal
+    /// cannot reset the value that a new one has set.
     count: &'s Mutex<usize>,
 }
 
@@ -208,7 +210,7 @@ pub(crate) fn delete_failed_seals(
     _guard: &MutexGuard<'_, ()>,
 ) -> Result<(), MaintenanceError> {
     for intent in context.catalog.intents()? {
-        if intent.log == stream.log && intent.tier == FileOrigin::Sealed && !may_be_in_table(stream, &intent) {
+        if intent.log == stream.log && intent.tier == ParquetFileOrigin::Sealed && !may_be_in_table(stream, &intent) {
             remove_file_durably(&intent.path)?;
             context.catalog.remove_intent(&intent.path)?;
         }
@@ -218,7 +220,8 @@ pub(crate) fn delete_failed_seals(
 
 fn seal(context: &MaintenanceContext, stream: &MaintainedStream) -> Result<Option<SealOutcome>, MaintenanceError> {
     let guard = stream.seal_lock.lock().unwrap_or_else(PoisonError::into_inner);
-    // Read the counter before the journal: every row counted so far is already committed.
+    // Read the stream's byte counter before reading the journal, so that every row it counts is already committed and
+    // visible to this seal.
     let counted_bytes = stream.counters.frame_bytes_total.load(Relaxed) as i64;
     if let Err(error) = delete_failed_seals(context, stream, &guard) {
         tracing::warn!(
@@ -244,8 +247,8 @@ fn seal(context: &MaintenanceContext, stream: &MaintainedStream) -> Result<Optio
     if first.is_none() {
         return none();
     }
-    let directory = stream.directory(FileOrigin::Sealed);
-    let mut sealer = SealWriter::create(&stream.layout, &directory, &stream.options)?;
+    let directory = stream.directory(ParquetFileOrigin::Sealed);
+    let mut sealer = JsonToParquetWriter::create(&stream.layout, &directory, &stream.options)?;
     let read = fill_sealer(context, stream, &mut sealer, view.sealed_end)?;
     if sealer.rows() == 0 {
         return none();
@@ -254,13 +257,13 @@ fn seal(context: &MaintenanceContext, stream: &MaintainedStream) -> Result<Optio
     let (start, end) = (staged.file().start, staged.file().end);
     let name = FileNameFormat::StartAndEnd.new_name(start, end);
     let path = directory.join(&name);
-    context.catalog.record_intent(stream.log, FileOrigin::Sealed, &path, (start, end))?;
+    context.catalog.record_intent(stream.log, ParquetFileOrigin::Sealed, &path, (start, end))?;
     failpoint("seal: intent recorded");
     let mut file = staged.persist(&name)?;
     failpoint("seal: file renamed");
-    file.uri = stream.uri(FileOrigin::Sealed, &path);
+    file.uri = stream.uri(ParquetFileOrigin::Sealed, &path);
     let rows = file.rows;
-    let new = NewCatalogFile { file, path: Some(path), tier: FileOrigin::Sealed, local: true, published: false };
+    let new = NewCatalogFile { file, path: Some(path), tier: ParquetFileOrigin::Sealed, local: true, published: false };
     let view = context.catalog.append(stream.log, &[new])?;
     failpoint("seal: catalog updated");
     if read.full {
@@ -276,21 +279,21 @@ fn seal(context: &MaintenanceContext, stream: &MaintainedStream) -> Result<Optio
 
 /// Summary of the journal rows read for one sealed file.
 struct JournalReadSummary {
-    /// Frame bytes, computed exactly as the writer does. If every file is full, a difference would accumulate
-    /// uncorrected.
+    /// Size of the rows read, in wire frame bytes. Must be computed exactly as the journal writer does, or the count of
+    /// unsealed bytes would drift while every file is full.
     frame_bytes: usize,
     full: bool,
 }
 
 /// Rows copied out of one journal read transaction, so they can be encoded after it ends.
 #[derive(Default)]
-struct RowBuffer {
+struct JournalRowBuffer {
     bytes: Vec<u8>,
     /// For each row: end position in `bytes`, offset and timestamp.
     rows: Vec<(usize, i64, i64)>,
 }
 
-impl RowBuffer {
+impl JournalRowBuffer {
     fn clear(&mut self) {
         self.bytes.clear();
         self.rows.clear();
@@ -317,13 +320,13 @@ impl RowBuffer {
 fn fill_sealer(
     context: &MaintenanceContext,
     stream: &MaintainedStream,
-    sealer: &mut SealWriter,
+    sealer: &mut JsonToParquetWriter,
     mut next: i64,
 ) -> Result<JournalReadSummary, MaintenanceError> {
     let (max_bytes, max_rows) =
         (stream.settings.target_seal_bytes, stream.settings.target_seal_rows.unwrap_or(u64::MAX));
     let mut frame_bytes = 0;
-    let mut lines = RowBuffer::default();
+    let mut lines = JournalRowBuffer::default();
     context.read_journal(|reader| {
         loop {
             lines.clear();

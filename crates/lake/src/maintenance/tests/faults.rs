@@ -96,8 +96,8 @@ fn running_seal_survives_intent_recovery_after_clock_step() {
     env.flush();
     let (context, state) = (env.lake.context(), env.lake.stream_state("t"));
     // Recreate the state of a seal just before it records its file.
-    let path = state.directory(FileOrigin::Sealed).join("11-21-aaaaaaaa.parquet");
-    context.catalog.record_intent(state.log, FileOrigin::Sealed, &path, (11, 21)).expect("recorded");
+    let path = state.directory(ParquetFileOrigin::Sealed).join("11-21-aaaaaaaa.parquet");
+    context.catalog.record_intent(state.log, ParquetFileOrigin::Sealed, &path, (11, 21)).expect("recorded");
     std::fs::write(&path, "PAR1").expect("written");
     let catalog = rusqlite::Connection::open(dir.path().join("lake.db")).expect("opens");
     assert_eq!(catalog.execute("UPDATE intents SET created_us = 1", []), Ok(1));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use streamcast_table::{ExpiryOptions, IcebergTable};
+use streamcast_table::{IcebergTable, SnapshotExpiryOptions};
 use tokio::sync::watch;
 
 use super::purges::{data_files, erase, next_log, no_snapshot_retention};
@@ -76,7 +76,8 @@ fn future_dated_finished_log_is_collected() {
     let open =
         || env.lake.block_on(IcebergTable::open(env.lake.store(), &stream.location)).expect("read").expect("a table");
     let year = Duration::from_secs(365 * 86_400);
-    let ahead = ExpiryOptions { now_ms: Some(eviction::deadline_us(year) / 1000), ..ExpiryOptions::default() };
+    let ahead =
+        SnapshotExpiryOptions { now_ms: Some(eviction::deadline_us(year) / 1000), ..SnapshotExpiryOptions::default() };
     env.lake.block_on(open().expire(&ahead)).expect("a future-dated version");
     let version = std::fs::File::open(&open().metadata_uri()["file://".len()..]).expect("present");
     version.set_modified(std::time::SystemTime::now() + year).expect("dated");
@@ -176,7 +177,7 @@ fn cancelled_merge_leaves_no_file() {
     let env = fixture(dir.path(), &[], None, true);
     let (context, stream) = (env.lake.context(), env.lake.stream_state("t"));
     let view = stream.view(&context.catalog).expect("read");
-    let merged = || std::fs::read_dir(stream.directory(FileOrigin::Compacted)).map_or(0, Iterator::count);
+    let merged = || std::fs::read_dir(stream.directory(ParquetFileOrigin::Compacted)).map_or(0, Iterator::count);
     let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().expect("a runtime");
     runtime.block_on(async {
         let (go_on, held) = bounded::<()>(0);

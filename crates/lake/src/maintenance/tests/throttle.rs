@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use streamcast_sys::Priority;
+use streamcast_sys::ThrottlePriority;
 
 use super::*;
 
@@ -14,11 +14,11 @@ fn seal_is_unthrottled_only_above_backlog_threshold() {
     let (context, stream) = (env.lake.context(), env.lake.stream_state("t"));
     let priorities =
         || [false, true].map(|awaited| sealing::seal_priority(sealing::backlog_bytes(&context, &stream), awaited));
-    assert_eq!(priorities(), [Priority::Low, Priority::Normal]);
+    assert_eq!(priorities(), [ThrottlePriority::Low, ThrottlePriority::Normal]);
     stream.counters.frame_bytes_total.fetch_add(2 << 30, Relaxed);
-    assert_eq!(priorities(), [Priority::Unthrottled; 2]);
+    assert_eq!(priorities(), [ThrottlePriority::Unthrottled; 2]);
     stream.counters.frame_bytes_total.fetch_sub(2 << 30, Relaxed);
-    assert_eq!(priorities(), [Priority::Low, Priority::Normal]);
+    assert_eq!(priorities(), [ThrottlePriority::Low, ThrottlePriority::Normal]);
     drop(env);
     let env = fixture_with(dir.path(), &[], None, false, MaintenanceSettings { maintain: false, ..settings() });
     env.lake.stream_state("t").counters.frame_bytes_total.fetch_add(2 << 30, Relaxed);

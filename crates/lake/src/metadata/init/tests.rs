@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 
 use futures_util::future::{BoxFuture, FutureExt as _, pending, ready};
-use streamcast_table::{StoreError, StreamOwner, write_manifest_parquet};
+use streamcast_table::{OwnerFencingToken, StoreError, write_manifest_parquet};
 
 use super::*;
 use crate::metadata::model::StreamRetirement;
@@ -358,8 +358,9 @@ fn commit_creates_nothing_on_unmounted_volume() {
     let mount = dir.path().join("trades");
     fs::rename(&mount, dir.path().join("disk")).and_then(|()| fs::create_dir(&mount)).expect("unmounted");
     let store = MetadataStore::new(dir.path(), "trades", None);
-    let late =
-        store.commit(read.metadata.clone(), ManifestUpdate::Keep, Some(&read), CommitOrder::CopyFirst).now_or_never();
+    let late = store
+        .commit(read.metadata.clone(), ManifestUpdate::Keep, Some(&read), MetadataCommitOrder::CopyFirst)
+        .now_or_never();
     assert!(matches!(late, Some(Err(MetadataError::Conflict { .. }))), "{late:?}");
     assert!(streamcast_sys::is_empty_directory(&mount));
 }
@@ -376,8 +377,8 @@ fn commits_are_compared_numbered_and_pruned() {
     for number in 0..14_i64 {
         let metadata = StreamMetadata { retention: Some(number), ..current.metadata.clone() };
         let manifest = if number == 3 { ManifestUpdate::Replace(bytes.clone()) } else { ManifestUpdate::Keep };
-        current =
-            run(store.commit(metadata, manifest, Some(&current), CommitOrder::DataRootFirst).boxed()).expect("written");
+        current = run(store.commit(metadata, manifest, Some(&current), MetadataCommitOrder::DataRootFirst).boxed())
+            .expect("written");
     }
     assert!(current.version.as_deref().expect("a version").starts_with("00015-"));
     assert!(current.metadata.manifest.as_deref().expect("a manifest").starts_with("00005-"));
@@ -391,18 +392,20 @@ fn commits_are_compared_numbered_and_pruned() {
         retirement: Some(StreamRetirement { at: 1, end_offset: 1, sort_by: None, start_ts: None, end_ts: None }),
         ..first.metadata.clone()
     };
-    let late =
-        run(store.commit(retired.clone(), ManifestUpdate::Clear, Some(&first), CommitOrder::DataRootFirst).boxed());
+    let late = run(store
+        .commit(retired.clone(), ManifestUpdate::Clear, Some(&first), MetadataCommitOrder::DataRootFirst)
+        .boxed());
     assert!(matches!(late, Err(MetadataError::Conflict { .. })), "{late:?}");
-    let last = run(store.commit(retired, ManifestUpdate::Clear, Some(&current), CommitOrder::DataRootFirst).boxed())
-        .expect("written");
+    let last =
+        run(store.commit(retired, ManifestUpdate::Clear, Some(&current), MetadataCommitOrder::DataRootFirst).boxed())
+            .expect("written");
     assert_eq!(last.metadata.manifest, None);
     assert!(read_current(dir.path()).1.contains("\"streamcast_metadata\": 3"));
     // The manifest is deleted once no retained version references it.
     let mut current = last;
     for number in 0..10 {
         let metadata = StreamMetadata { retention: Some(number), ..current.metadata.clone() };
-        current = run(store.commit(metadata, ManifestUpdate::Keep, None, CommitOrder::DataRootFirst).boxed())
+        current = run(store.commit(metadata, ManifestUpdate::Keep, None, MetadataCommitOrder::DataRootFirst).boxed())
             .expect("written");
     }
     let names = files::list_names(&versions(dir.path())).expect("listed");
@@ -419,7 +422,7 @@ fn the_newest_versions_are_kept_when_their_numbers_get_a_sixth_digit() {
     let store = MetadataStore::new(dir.path(), "trades", None);
     for number in 1..=12_i64 {
         let metadata = StreamMetadata { retention: Some(number), ..metadata.clone() };
-        let commit = store.commit(metadata, ManifestUpdate::Keep, None, CommitOrder::DataRootFirst).boxed();
+        let commit = store.commit(metadata, ManifestUpdate::Keep, None, MetadataCommitOrder::DataRootFirst).boxed();
         commit.now_or_never().expect("ready").expect("written");
     }
     let names = files::list_names(&folder).expect("listed");
@@ -440,7 +443,7 @@ fn restore_fences_previous_owner_of_bucket_copy() {
     let (lost, new) = (dir.path().join("lost"), dir.path().join("new"));
     let first = ensure_metadata(&lost, &record("trades"), &declared).expect("written");
     let [lost, new] = [lost, new].map(|root| MetadataStore::new(&root, "trades", Some(Arc::clone(&bucket))));
-    let owner = StreamOwner::new(dir.path(), "2026-11-29T19:17:55+00:00".to_owned());
+    let owner = OwnerFencingToken::new(dir.path(), "2026-11-29T19:17:55+00:00".to_owned());
     let metadata = StreamMetadata { owner: Some(owner), ..first.clone() };
     let written =
         new.commit_local(metadata, ManifestUpdate::Clear, None).now_or_never().expect("ready").expect("written");
@@ -448,7 +451,7 @@ fn restore_fences_previous_owner_of_bucket_copy() {
     let holes = HolesFile { stream_id: first.stream_id.clone(), ..HolesFile::default() };
     for result in [
         lost.sync_copies().now_or_never(),
-        lost.commit(first.clone(), ManifestUpdate::Keep, None, CommitOrder::CopyFirst)
+        lost.commit(first.clone(), ManifestUpdate::Keep, None, MetadataCommitOrder::CopyFirst)
             .map(|done| done.map(drop))
             .now_or_never(),
         lost.write_holes(&first, &holes).now_or_never(),

@@ -24,14 +24,14 @@ const CLAIM_FILE: &str = ".claim";
 /// Contents of the `.claim` file. Ownership is decided by `stream_id` alone, because data roots move and paths are
 /// reused.
 #[derive(Debug, Deserialize)]
-struct DirectoryClaim {
+struct TableDirectoryOwner {
     stream_id: String,
-    /// Host on which the claim was made. With `data_root`, used only in error messages.
+    /// Host of the stream that owns the table directory. Like `data_root`, used only in error messages.
     host: String,
     data_root: PathBuf,
 }
 
-fn read_claim(path: &Path) -> Result<Option<DirectoryClaim>, MetadataError> {
+fn read_claim(path: &Path) -> Result<Option<TableDirectoryOwner>, MetadataError> {
     let corrupt =
         |error| MetadataError::Corrupt { path: path.to_owned(), reason: format!("invalid directory claim: {error}") };
     files::read(path)?.map(|bytes| json::deserialize(&bytes).map_err(corrupt)).transpose()
@@ -51,20 +51,21 @@ pub(crate) fn claimant_copy_dir(directory: &Path) -> Result<Option<PathBuf>, Met
     }
 }
 
-/// Fails if `directory` is claimed by a stream whose UUID is not `stream_id`.
+/// Fails if the `.claim` file in the table directory names an owner whose stream UUID is not `stream_id`.
 pub(crate) fn check_claim(directory: &Path, stream: &str, stream_id: Option<&str>) -> Result<(), MetadataError> {
     let path = directory.join(CLAIM_FILE);
     match read_claim(&path)?.filter(|found| Some(found.stream_id.as_str()) != stream_id) {
-        Some(DirectoryClaim { host, data_root, .. }) => {
+        Some(TableDirectoryOwner { host, data_root, .. }) => {
             Err(MetadataError::DirectoryClaimed { stream: stream.to_owned(), path, host, data_root })
         }
         None => Ok(()),
     }
 }
 
-/// Whether the stream holds the claim on its table directory under `published`, or the claim is unreadable.
+/// Whether the `.claim` file of the stream's table directory under `published` names this stream as the owner, or is
+/// unreadable.
 ///
-/// If so, the stream must keep its UUID: a stream with a new UUID would be rejected by the claim.
+/// If so, the stream must keep its UUID: with a new UUID it could no longer use the directory.
 #[must_use]
 pub fn may_own_directory_claim(stream: &StreamRecord, published: &str) -> bool {
     let Some(prefix) = file_uri_to_path(published) else { return false };
@@ -90,11 +91,11 @@ impl MetadataStore {
 }
 
 impl StreamMetadata {
-    /// Locks the claim file to serialize a deletion and a restore of the stream. Returns `None` if the stream needs no
-    /// claim.
+    /// Locks the table directory's `.claim` ownership file, to serialize a deletion and a restore of the stream.
+    /// Returns `None` if the stream needs no such file.
     ///
     /// A restore of local tables reuses whatever a deletion has left, so the two must not overlap. The lock ends with
-    /// the file: a deletion removes the claim last, and a restore replaces it after taking over all tables.
+    /// the file: a deletion removes it last, and a restore replaces it after taking over all tables.
     ///
     /// # Errors
     /// Fails if the claim file cannot be opened or the lock times out.
@@ -103,7 +104,8 @@ impl StreamMetadata {
         Ok(Some(StoreLock::on_existing_file(directory.join(CLAIM_FILE)).await?))
     }
 
-    /// Atomically replaces the claim on the table directory, whichever stream holds it.
+    /// Makes this stream the owner of its table directory by atomically replacing the `.claim` file, whichever stream
+    /// it names.
     ///
     /// # Errors
     /// Fails if the claim file cannot be written.
@@ -117,8 +119,8 @@ impl StreamMetadata {
             .to_string()
     }
 
-    /// Returns the directory in which to write the local metadata copy. Returns `None` without a claim, since the copy
-    /// is found only through the claim.
+    /// Returns the directory for the metadata copy next to the stream's local tables. Returns `None` if the table
+    /// directory has no `.claim` file, since the copy is located only through that file.
     ///
     /// # Errors
     /// Fails if the volume is not mounted or another stream has claimed the directory.
@@ -165,8 +167,8 @@ impl StreamMetadata {
         self.external_directory().filter(|_| !is_in_data_root)
     }
 
-    /// Deletes the local metadata copy, then deletes the claim if `should_release` accepts the claimant's UUID. An
-    /// unreadable claim is left in place.
+    /// Deletes the metadata copy in the stream's local table directory. Also deletes the directory's `.claim` ownership
+    /// file if `should_release` accepts the stream UUID in it; an unreadable one is left in place.
     ///
     /// # Errors
     /// Fails if a file cannot be deleted.

@@ -48,9 +48,10 @@ impl StreamMetadata {
         self.data_root.as_ref().is_some_and(|writer| is_same_directory(Path::new(writer), root))
     }
 
-    /// Registers the directory that must exist for the stream's tables to be readable, so that `store` reports an
-    /// unmounted volume instead of a missing table. For tables in a data root this is the recorded root path, which is
-    /// a symlink after a move.
+    /// Makes `store` report an unmounted volume, instead of a missing Iceberg table, when the directory that contains
+    /// the stream's local tables is absent.
+    ///
+    /// For tables inside a data root, that directory is the recorded root path, which is a symlink after a move.
     pub(crate) fn require_directory(&self, store: &ObjectStoreClient) {
         let root = || data_root_of(self.live_log.published.as_deref()?, &self.stream);
         if let Some(stream_dir) = root().and_then(|root| self.former_stream_dir(&root)) {
@@ -60,11 +61,12 @@ impl StreamMetadata {
         }
     }
 
-    /// Returns the stream's directory in `root` if the stream was restored from that data root and not deleted there.
-    /// The directory must be non-empty, because an unmounted volume leaves an empty mount point or a dangling symlink.
+    /// Returns the stream's directory in `root`, if `root` is the data root that the stream was restored from and the
+    /// stream was not deleted there. The caller treats a missing or empty directory as an unmounted volume.
     fn former_stream_dir(&self, root: &Path) -> Option<PathBuf> {
         let stream_dir = root.join(&self.stream);
-        // Check for the trash directory, not the journal: any startup creates a journal in an empty mount point.
+        // To distinguish a deleted stream from an unmounted volume, look for the data root's trash directory. A journal
+        // proves nothing, because any startup creates one in an empty mount point.
         let is_deleted = || stream_dir.symlink_metadata().is_err() && root.join(TRASH_DIRECTORY).is_dir();
         (self.owner.is_some() && !self.is_written_by(root) && !is_deleted()).then_some(stream_dir)
     }
@@ -80,9 +82,9 @@ impl StreamMetadata {
         file_uri_to_path(published).filter(|_| data_root_of(published, &self.stream).is_none())
     }
 
-    /// Returns the table prefix for the next log, named `log`.
+    /// Returns the URI prefix for the Iceberg table of the stream's next log, named `log`.
     ///
-    /// This is the current prefix, unless that is inside a log directory of `root`, which retention deletes with its
+    /// The live log's prefix is reused, unless it is inside a log directory of `root`, which retention deletes with its
     /// log. All tables of a stream use the same spelling of the data root path.
     ///
     /// # Errors
@@ -95,16 +97,18 @@ impl StreamMetadata {
         }
     }
 
-    /// Returns the prefix under which the table of `log` already exists, trying both results that
-    /// [`StreamMetadata::next_prefix`] can give after the prefix `before`. If both have a table, the one created by a
-    /// restoring data root wins.
+    /// Finds the URI prefix of an existing Iceberg table for `log`, given the previous log's prefix `before`.
+    ///
+    /// Tries both prefixes that [`StreamMetadata::next_prefix`] can choose: first `before` itself, which a restoring
+    /// data root uses, then the log's default prefix in the same data root.
     pub(crate) fn find_successor_prefix(&self, before: Option<&str>, log: &str) -> Option<String> {
         let own =
             data_root_of(before?, &self.stream).and_then(|root| default_table_prefix(&root, &self.stream, log).ok());
         before.map(str::to_owned).into_iter().chain(own).find(|prefix| has_table(prefix, log))
     }
 
-    /// Whether the prefix `published` is inside another data root whose tables `root` has not taken over.
+    /// Whether the table prefix `published` is inside a data root other than `root`, and `root` has not become the
+    /// stream's writer by restoring it.
     #[must_use]
     pub(crate) fn is_in_other_data_root(&self, published: &str, root: &Path) -> bool {
         !self.is_written_by(root)
@@ -126,8 +130,9 @@ impl StreamMetadata {
     }
 }
 
-/// Like [`relocate`], but only validates if `root` may be a copy and the table volume is unmounted, because the
-/// original data root may be on that volume too. Maintenance later rejects such a stream.
+/// Like [`relocate`], but leaves the metadata unchanged if `root` may be a copied data root and the table volume is
+/// unmounted. The original data root may be on that volume too, so a move cannot be confirmed. Maintenance later
+/// rejects such a stream.
 pub(crate) fn relocate_if_verifiable(
     metadata: &mut StreamMetadata,
     root: &Path,
@@ -169,11 +174,12 @@ fn relocate(metadata: &mut StreamMetadata, root: &Path) -> Result<bool, Metadata
         let Some(other) = foreign_root(published) else { continue };
         changed = true;
         let is_duplicated = has_table(&default_table_prefix(root, &stream, log)?, log);
-        // Without `data_root` in the metadata, a copy is distinguished from a restore by having the table as well.
+        // Older metadata has no `data_root` field. In that case a copied data root is recognized by having its own
+        // duplicate of the table, which a restored one does not.
         let is_restored =
             is_taken_over(&other) || writer.is_none() && data_root_has_stream(&other, metadata) && !is_duplicated;
-        // Reject a duplicated table even if the other journal is gone: erasures and retention would reach only one of
-        // the two.
+        // Reject a table that exists in two data roots even if the other root's journal is gone: erasures and retention
+        // would reach only one of the two tables.
         if has_table(published, log) && (is_duplicated || other.join(JOURNAL_FILE).exists()) && !is_restored {
             return Err(copied(&other));
         }
@@ -240,7 +246,7 @@ pub(crate) fn data_root_has_stream(root: &Path, metadata: &StreamMetadata) -> bo
     if !root.join(JOURNAL_FILE).exists() {
         return false;
     }
-    // Unreadable metadata may belong to this stream, so assume it does.
+    // If the data root's metadata for this stream name is unreadable, assume that it describes the same stream.
     MetadataStore::read_local(root, &metadata.stream).map_or(true, |other_metadata| {
         other_metadata.is_some_and(|other_metadata| other_metadata.metadata.stream_id == metadata.stream_id)
     })
@@ -260,8 +266,8 @@ pub(crate) fn is_inside_log_dir(location: &str, root: &Path, stream: &str) -> bo
     logs.any(|log| is_inside(location, root, &format!("{stream}/{log}")))
 }
 
-/// Whether the prefix `published` is inside a log directory, existing or future, of another stream or another data
-/// root.
+/// Whether the table prefix `published` is inside a log directory (`<data root>/<stream>/<log>`) of another stream or
+/// another data root, even if that log does not exist yet.
 pub(crate) fn is_inside_foreign_log_dir(published: &str, root: &Path, stream: &str) -> bool {
     let is_foreign = |log: &Path| -> Option<bool> {
         let stream_dir = log.parent()?;

@@ -14,13 +14,14 @@ use crate::metadata::store::{MetadataStore, MetadataVersion};
 /// Result of comparing a data root's stream metadata with the copy next to the tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MetadataStaleness {
-    /// The copy shows no change that the data root lacks.
+    /// The metadata copy next to the tables shows no change that the data root lacks.
     UpToDate,
-    /// The copy shows that the data root's live log was migrated or retired.
+    /// The metadata copy next to the tables shows that the data root's live log was migrated or retired.
     LogEnded,
-    /// The copy records an erasure at this offset, which the data root has not assigned yet.
+    /// The metadata copy next to the tables records an erasure at this offset, which the data root has not assigned
+    /// yet.
     UnknownErasure(i64),
-    /// The copy has a newer retention period, in microseconds (`None` is unlimited).
+    /// The metadata copy next to the tables has a newer retention period, in microseconds (`None` is unlimited).
     RetentionChanged(Option<i64>),
 }
 
@@ -58,9 +59,11 @@ impl MetadataStore {
         self.location_in_dir(&copy)?.current(&self.stream).await
     }
 
-    /// Checks that the table location still belongs to this stream and data root, without relying on a table: a new
-    /// owner may not have created one for this log, or may have deleted the stream. For a local directory the claim
-    /// decides.
+    /// Checks that the table location still belongs to this stream and data root, using the metadata copy and, for a
+    /// local directory, its `.claim` file.
+    ///
+    /// The Iceberg table is not consulted: a new owner may not have created one for this log, or may have deleted the
+    /// stream.
     ///
     /// # Errors
     /// [`MetadataError::Fenced`], [`MetadataError::StreamReplaced`], [`MetadataError::DeletedByNewOwner`], or an object
@@ -76,14 +79,15 @@ impl MetadataStore {
     /// Reads this stream's metadata copy. Returns `None` if the copy is missing or corrupt.
     async fn own_copy(&self, ours: &StreamMetadata) -> Result<Option<MetadataVersion>, MetadataError> {
         let replaced = || MetadataError::StreamReplaced { location: ours.live_log.table() };
-        // If the claim is unreadable, the UUID in the copy can still reveal a replacement.
+        // Ignore an unreadable `.claim` file: the UUID in the metadata copy can still show that another stream now uses
+        // the table directory.
         if matches!(ours.is_claimed_by_other(&self.root), Ok(true)) {
             return Err(replaced());
         }
         match self.read_copy(ours).await {
             Ok(Some(copy)) if copy.metadata.stream_id != ours.stream_id => Err(replaced()),
-            // This data root may have written the plain copy itself, if it was paused while the new owner deleted the
-            // stream.
+            // An unversioned metadata file alone does not prove ownership: this data root may have written it late,
+            // after a new owner deleted the stream. Check for a deletion tombstone.
             Ok(Some(copy)) if copy.version.is_none() => self.check_not_deleted(ours).await.map(|()| Some(copy)),
             Ok(Some(copy)) => Ok(Some(copy)),
             Err(
@@ -94,8 +98,9 @@ impl MetadataStore {
         }
     }
 
-    /// Compares the data root's metadata with the copy. `end` is the next offset the data root will assign. A corrupt
-    /// copy or a newer owner is not reported here; the next write detects both.
+    /// Checks whether the data root's stream metadata is older than the copy next to the tables. `end` is the next
+    /// offset the data root will assign. A corrupt copy or a newer owner is not reported here; the next metadata write
+    /// detects both.
     ///
     /// # Errors
     /// [`MetadataError::StreamReplaced`], [`MetadataError::DeletedByNewOwner`], or a read error.
@@ -135,8 +140,8 @@ impl MetadataStore {
             return Ok(false);
         }
         let mut later = local.list_files().await?;
-        // Include versions with the same number: startup commits one if the backup lacked the timestamp of the first
-        // row.
+        // Include other metadata versions with the current version's number: startup commits such a version if the
+        // backup lacked the timestamp of the first row.
         let lowest = Some(ours.number().unwrap_or(0));
         later.retain(|name| files::version_number(name) >= lowest && ours.version.as_ref() != Some(name));
         for name in later {
@@ -175,14 +180,15 @@ impl MetadataStore {
             );
         }
         let Some(version) = self.version_of(copy).await? else { return Ok(false) };
-        // Compare names, not numbers: the data root has versions that are never written to the copy.
+        // Compare metadata versions by file name, not by number, because the data root has versions that are never
+        // written to the copy next to the tables.
         let names = files::list_names(Path::new(own.directory()))?;
         let oldest = names.iter().filter_map(|name| files::version_number(name)).min();
         Ok(!names.contains(&version) && files::version_number(&version) > oldest)
     }
 
-    /// Returns the version name of `current`. A plain copy, read when the hint is unusable, is assumed to equal the
-    /// newest version.
+    /// Returns the file name of the metadata version `current`. If it was read from the unversioned duplicate because
+    /// the version hint was unusable, it is assumed to equal the newest version.
     async fn version_of(&self, current: &MetadataVersion) -> Result<Option<String>, MetadataError> {
         if current.version.is_some() {
             return Ok(current.version.clone());

@@ -4,7 +4,7 @@
 //! kept that root from writing, so the tombstone preserves the token.
 
 use streamcast_proto::json;
-use streamcast_table::StreamOwner;
+use streamcast_table::OwnerFencingToken;
 
 use crate::metadata::backend::MetadataBackend;
 use crate::metadata::error::MetadataError;
@@ -41,8 +41,8 @@ impl MetadataStore {
         let (backend, path) = self.tombstone_path(ours)?;
         let Some(bytes) = backend.get(&path).await? else { return Ok(()) };
         // A corrupt tombstone still counts: its file name identifies the deleted stream.
-        let by = json::deserialize::<StreamOwner>(&bytes).ok();
-        if by.is_some() && StreamOwner::permits_write(by.as_ref(), ours.owner.as_ref()) {
+        let by = json::deserialize::<OwnerFencingToken>(&bytes).ok();
+        if by.is_some() && OwnerFencingToken::permits_write(by.as_ref(), ours.owner.as_ref()) {
             return Ok(());
         }
         let by = by.map_or_else(|| "a data root that had restored it".to_owned(), |owner| owner.to_string());

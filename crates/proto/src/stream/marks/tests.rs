@@ -11,8 +11,8 @@ use crate::stream::offsets::{FIRST_OFFSET, OffsetAllocator};
 /// Simulates the writer for one stream: its offsets, the journal's table of marks, and the mark cache.
 struct WriterHarness {
     end: OffsetAllocator,
-    marks: MarkCache,
-    table: HashMap<Arc<str>, SequenceMark>,
+    marks: PublisherMarkCache,
+    table: HashMap<Arc<str>, PublisherSequenceMark>,
     model: HashMap<Arc<str>, PublisherModel>,
     capacity: usize,
 }
@@ -28,8 +28,8 @@ struct PublisherModel {
 }
 
 impl PublisherModel {
-    fn mark(&self) -> SequenceMark {
-        self.ranges.last().map_or(SequenceMark::default(), |(first, rows, offset)| SequenceMark {
+    fn mark(&self) -> PublisherSequenceMark {
+        self.ranges.last().map_or(PublisherSequenceMark::default(), |(first, rows, offset)| PublisherSequenceMark {
             last_seq: first + u64::from(*rows) - 1,
             last_offset: Some(offset + i64::from(*rows) - 1),
             // Each range gets a distinct run id.
@@ -50,7 +50,7 @@ impl PublisherModel {
 
 impl WriterHarness {
     fn new(capacity: usize) -> Self {
-        let marks = MarkCache::with_capacity(capacity);
+        let marks = PublisherMarkCache::with_capacity(capacity);
         Self { end: OffsetAllocator::new(FIRST_OFFSET), marks, table: HashMap::new(), model: HashMap::new(), capacity }
     }
 
@@ -117,7 +117,7 @@ impl WriterHarness {
 
     fn restart(&mut self) {
         self.fail();
-        self.marks = MarkCache::with_capacity(self.capacity);
+        self.marks = PublisherMarkCache::with_capacity(self.capacity);
         for model in self.model.values_mut() {
             model.uncached = model.ranges.len();
         }
@@ -183,8 +183,8 @@ fn only_the_last_64_ranges_are_cached() {
 
 #[test]
 fn a_number_beyond_sixty_four_bits_is_a_gap() {
-    let mut marks = MarkCache::default();
-    marks.insert("p".into(), SequenceMark { last_seq: 4, last_offset: Some(9), run: 0 });
+    let mut marks = PublisherMarkCache::default();
+    marks.insert("p".into(), PublisherSequenceMark { last_seq: 4, last_offset: Some(9), run: 0 });
     let huge = SequenceNumber::Huge("18446744073709551616".to_owned());
     assert_eq!(marks.deduplicate("p", &huge, 1), Some(DedupDecision::Gap { expected: 5 }));
     assert_eq!(marks.deduplicate("p", &SequenceNumber::Small(u64::MAX), 1), Some(DedupDecision::Gap { expected: 5 }));

@@ -140,7 +140,7 @@ pub enum NotReplayableReason {
         /// Lowest offset from which a replay is possible.
         earliest: Option<u64>,
     },
-    /// A reason that this client does not know.
+    /// The broker refused the replay for a reason that this client does not recognize.
     #[error("the offset cannot be replayed: {0}")]
     #[diagnostic(code(replay_refused))]
     Other(String),

@@ -67,8 +67,9 @@ fn read_footer_bytes(source: &ParquetSource) -> Result<(u64, Bytes)> {
     Ok((start, source.get_bytes(start, length)?))
 }
 
-/// Locates the checksum digits in an undecoded footer; the decoder must not see unverified lengths. Returns `None`
-/// unless our `created_by` follows, since another writer may have copied the key.
+/// Locates the CRC-32 digits in the raw bytes of a Parquet footer, so that the footer can be verified before it is
+/// decoded. Returns `None` unless `created_by` names this program, since another writer may have copied the metadata
+/// entry.
 fn find_checksum(footer: &[u8]) -> Option<Range<usize>> {
     let prefix = [FOOTER_CHECKSUM_KEY.as_bytes(), &[NEXT_IS_STRING, CRC_HEX_DIGITS as u8]].concat();
     let start = memchr::memmem::rfind(footer, &prefix)? + prefix.len();

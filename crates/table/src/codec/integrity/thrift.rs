@@ -26,13 +26,13 @@ enum ThriftType {
     Double,
     Text,
     List(&'static ThriftType),
-    /// A struct with the types of its fields, starting at field id 1.
+    /// A Thrift struct with the types of its fields, starting at field id 1.
     Struct(&'static [ThriftType]),
     /// The `name` field of a `SchemaElement`.
     Name,
     /// The `num_children` field of a `SchemaElement`.
     Children,
-    /// A field that the decoder skips according to its wire type.
+    /// A Thrift field that the parquet crate does not know and skips according to its wire type.
     Unknown,
 }
 
@@ -76,13 +76,13 @@ struct FooterValidator<'a> {
     /// `num_children` of the schema element being parsed.
     children: Option<u64>,
     name_bytes: u64,
-    /// Stack of the schema groups that enclose the current element.
-    open_groups: Vec<OpenSchemaGroup>,
-    /// Remaining memory budget for column paths, in bytes.
+    /// Stack of the Parquet schema groups that enclose the schema element being parsed.
+    open_groups: Vec<EnclosingParquetGroup>,
+    /// Remaining bytes of memory that the Parquet footer's column paths may take when decoded.
     path_budget: u64,
 }
 
-struct OpenSchemaGroup {
+struct EnclosingParquetGroup {
     /// Number of the group's children not yet parsed.
     remaining_children: u64,
     /// Memory taken by the names from the schema root down to this group, in bytes.
@@ -158,8 +158,8 @@ impl FooterValidator<'_> {
     fn list(&mut self, item: ThriftType, depth: usize) -> Option<()> {
         let head = self.byte()?;
         let count = if head >> 4 == 0xf { self.varint()? } else { u64::from(head >> 4) };
-        // Reject boolean lists, which no footer has and the decoder skips incorrectly. All other items take at least a
-        // byte, which bounds the loop.
+        // Reject Thrift lists of booleans, which no Parquet footer has and the parquet crate skips incorrectly. All
+        // other list items take at least a byte, which bounds the loop.
         if count > 0 && matches!(head & 0xf, 1 | 2) {
             return None;
         }
@@ -185,7 +185,7 @@ impl FooterValidator<'_> {
         }
         match self.children.take() {
             None | Some(0) => self.path_budget = self.path_budget.checked_sub(path_bytes)?,
-            Some(remaining_children) => self.open_groups.push(OpenSchemaGroup { remaining_children, path_bytes }),
+            Some(remaining_children) => self.open_groups.push(EnclosingParquetGroup { remaining_children, path_bytes }),
         }
         (self.open_groups.len() <= MAX_SCHEMA_DEPTH).then_some(())
     }

@@ -19,11 +19,11 @@ pub(crate) struct ColumnBuilder {
     nullable: bool,
     slot_bits: u64,
     nulls: NullBufferBuilder,
-    values: ValueBuffer,
+    values: ColumnValueBuffer,
 }
 
 #[derive(Debug)]
-enum ValueBuffer {
+enum ColumnValueBuffer {
     Bool(BooleanBufferBuilder),
     Int32(Vec<i32>),
     Int64(Vec<i64>),
@@ -65,7 +65,7 @@ impl ByteStringBuffer {
     }
 }
 
-/// Moves the collected offsets into an Arrow buffer and resets `ends` to `[0]`.
+/// Moves the end positions of a column's strings or lists into an Arrow offset buffer, and resets `ends` to `[0]`.
 fn offsets(ends: &mut Vec<i32>) -> OffsetBuffer<i32> {
     let taken = take_keeping_capacity(ends);
     ends.push(0);
@@ -85,29 +85,29 @@ impl ColumnBuilder {
 
     fn new(kind: &ColumnKind, nullable: bool) -> Self {
         let values = match kind {
-            ColumnKind::Bool => ValueBuffer::Bool(BooleanBufferBuilder::new(0)),
-            ColumnKind::Int32 => ValueBuffer::Int32(Vec::new()),
-            ColumnKind::Int64 => ValueBuffer::Int64(Vec::new()),
-            ColumnKind::Float32 => ValueBuffer::Float32(Vec::new()),
-            ColumnKind::Float64 => ValueBuffer::Float64(Vec::new()),
-            ColumnKind::String => ValueBuffer::String(ByteStringBuffer::new()),
+            ColumnKind::Bool => ColumnValueBuffer::Bool(BooleanBufferBuilder::new(0)),
+            ColumnKind::Int32 => ColumnValueBuffer::Int32(Vec::new()),
+            ColumnKind::Int64 => ColumnValueBuffer::Int64(Vec::new()),
+            ColumnKind::Float32 => ColumnValueBuffer::Float32(Vec::new()),
+            ColumnKind::Float64 => ColumnValueBuffer::Float64(Vec::new()),
+            ColumnKind::String => ColumnValueBuffer::String(ByteStringBuffer::new()),
             ColumnKind::Binary { encoding, width_bytes: None | Some(0) } => {
-                ValueBuffer::Binary { encoding: *encoding, strings: ByteStringBuffer::new() }
+                ColumnValueBuffer::Binary { encoding: *encoding, strings: ByteStringBuffer::new() }
             }
             ColumnKind::Binary { encoding, width_bytes: Some(width) } => {
-                ValueBuffer::Fixed { encoding: *encoding, width: *width as usize, bytes: Vec::new() }
+                ColumnValueBuffer::Fixed { encoding: *encoding, width: *width as usize, bytes: Vec::new() }
             }
-            ColumnKind::Struct(fields) => ValueBuffer::Struct {
+            ColumnKind::Struct(fields) => ColumnValueBuffer::Struct {
                 key_prefixes: fields.as_slice().iter().map(|field| field.key_prefix().into()).collect(),
                 fields: fields.as_slice().iter().map(Self::for_column).collect(),
             },
-            ColumnKind::Map(element) => ValueBuffer::Map {
+            ColumnKind::Map(element) => ColumnValueBuffer::Map {
                 ends: vec![0],
                 keys: ByteStringBuffer::new(),
                 values: Box::new(Self::new(&element.kind, element.nullable)),
             },
             ColumnKind::List(element) => {
-                ValueBuffer::List { ends: vec![0], items: Box::new(Self::new(&element.kind, element.nullable)) }
+                ColumnValueBuffer::List { ends: vec![0], items: Box::new(Self::new(&element.kind, element.nullable)) }
             }
         };
         Self { nullable, slot_bits: kind.slot_bits(), nulls: NullBufferBuilder::new(0), values }
@@ -122,39 +122,39 @@ impl ColumnBuilder {
             return self.parse_null(cursor);
         }
         match &mut self.values {
-            ValueBuffer::Int64(values) => values.push(cursor.int()?),
-            ValueBuffer::Float64(values) => values.push(cursor.float()?),
-            ValueBuffer::String(strings) => {
+            ColumnValueBuffer::Int64(values) => values.push(cursor.int()?),
+            ColumnValueBuffer::Float64(values) => values.push(cursor.float()?),
+            ColumnValueBuffer::String(strings) => {
                 cursor.string(&mut strings.bytes)?;
                 *bits += 8 * strings.end_string(cursor)?;
             }
-            ValueBuffer::Int32(values) => {
+            ColumnValueBuffer::Int32(values) => {
                 let Ok(value) = i32::try_from(cursor.int()?) else {
                     return cursor.fail("integer overflows 32 bits");
                 };
                 values.push(value);
             }
-            ValueBuffer::Float32(values) => values.push(parse_f32(cursor)?),
-            ValueBuffer::Bool(values) => values.append(cursor.bool()?),
-            ValueBuffer::Binary { encoding, strings } => {
+            ColumnValueBuffer::Float32(values) => values.push(parse_f32(cursor)?),
+            ColumnValueBuffer::Bool(values) => values.append(cursor.bool()?),
+            ColumnValueBuffer::Binary { encoding, strings } => {
                 parse_binary(*encoding, cursor, &mut strings.bytes)?;
                 *bits += 8 * strings.end_string(cursor)?;
             }
-            ValueBuffer::Fixed { encoding, width, bytes } => {
+            ColumnValueBuffer::Fixed { encoding, width, bytes } => {
                 let before = bytes.len();
                 parse_binary(*encoding, cursor, bytes)?;
                 if bytes.len() - before != *width {
                     return cursor.fail("binary value has the wrong length");
                 }
             }
-            ValueBuffer::Struct { key_prefixes, fields } => {
+            ColumnValueBuffer::Struct { key_prefixes, fields } => {
                 for (key_prefix, field) in key_prefixes.iter().zip(fields) {
                     cursor.expect_bytes(key_prefix, "expected the next field")?;
                     field.parse_value(cursor, bits)?;
                 }
                 cursor.expect_bytes(b"}", "expected the end of an object")?;
             }
-            ValueBuffer::Map { ends, keys, values } => {
+            ColumnValueBuffer::Map { ends, keys, values } => {
                 let before = keys.ends.len();
                 cursor.expect_bytes(b"{", "expected an object")?;
                 if !cursor.eat_byte(b'}') {
@@ -172,7 +172,7 @@ impl ColumnBuilder {
                 }
                 end_list(ends, keys.ends.len() - before, cursor)?;
             }
-            ValueBuffer::List { ends, items } => {
+            ColumnValueBuffer::List { ends, items } => {
                 let mut count = 0;
                 cursor.expect_bytes(b"[", "expected an array")?;
                 if !cursor.eat_byte(b']') {
@@ -196,7 +196,7 @@ impl ColumnBuilder {
     /// Appends `text` verbatim to a string column and adds its size to `bits`.
     pub(crate) fn push_text(&mut self, text: &[u8], bits: &mut u64) -> Result<(), JsonScanError> {
         let cursor = JsonCursor::new(text);
-        let ValueBuffer::String(strings) = &mut self.values else {
+        let ColumnValueBuffer::String(strings) = &mut self.values else {
             return cursor.fail("expected a string column");
         };
         strings.bytes.extend_from_slice(text);
@@ -218,18 +218,19 @@ impl ColumnBuilder {
     /// Appends a null; for a struct column, also to each of its fields.
     fn push_null(&mut self) {
         match &mut self.values {
-            ValueBuffer::Bool(values) => values.append(false),
-            ValueBuffer::Int32(values) => values.push(0),
-            ValueBuffer::Int64(values) => values.push(0),
-            ValueBuffer::Float32(values) => values.push(0.0),
-            ValueBuffer::Float64(values) => values.push(0.0),
-            ValueBuffer::String(ByteStringBuffer { ends, .. })
-            | ValueBuffer::Binary { strings: ByteStringBuffer { ends, .. }, .. }
-            | ValueBuffer::Map { ends, .. }
-            | ValueBuffer::List { ends, .. } => ends.push(ends[ends.len() - 1]),
-            ValueBuffer::Fixed { width, bytes, .. } => bytes.resize(bytes.len() + *width, 0),
-            ValueBuffer::Struct { fields, .. } => {
-                // Required fields get a null too: Arrow masks the children of a null struct.
+            ColumnValueBuffer::Bool(values) => values.append(false),
+            ColumnValueBuffer::Int32(values) => values.push(0),
+            ColumnValueBuffer::Int64(values) => values.push(0),
+            ColumnValueBuffer::Float32(values) => values.push(0.0),
+            ColumnValueBuffer::Float64(values) => values.push(0.0),
+            ColumnValueBuffer::String(ByteStringBuffer { ends, .. })
+            | ColumnValueBuffer::Binary { strings: ByteStringBuffer { ends, .. }, .. }
+            | ColumnValueBuffer::Map { ends, .. }
+            | ColumnValueBuffer::List { ends, .. } => ends.push(ends[ends.len() - 1]),
+            ColumnValueBuffer::Fixed { width, bytes, .. } => bytes.resize(bytes.len() + *width, 0),
+            ColumnValueBuffer::Struct { fields, .. } => {
+                // A null struct appends a null even to its non-nullable fields; Arrow ignores child values under a null
+                // struct.
                 fields.iter_mut().for_each(Self::push_null);
             }
         }
@@ -245,29 +246,29 @@ impl ColumnBuilder {
     pub(crate) fn finish(&mut self, field: &Field) -> Result<ArrayRef, ArrowError> {
         let nulls = self.nulls.finish();
         Ok(match &mut self.values {
-            ValueBuffer::Bool(values) => Arc::new(BooleanArray::new(values.finish(), nulls)),
-            ValueBuffer::Int32(values) => primitive::<Int32Type>(values, nulls),
-            ValueBuffer::Int64(values) => primitive::<Int64Type>(values, nulls),
-            ValueBuffer::Float32(values) => primitive::<Float32Type>(values, nulls),
-            ValueBuffer::Float64(values) => primitive::<Float64Type>(values, nulls),
-            ValueBuffer::String(strings) => {
+            ColumnValueBuffer::Bool(values) => Arc::new(BooleanArray::new(values.finish(), nulls)),
+            ColumnValueBuffer::Int32(values) => primitive::<Int32Type>(values, nulls),
+            ColumnValueBuffer::Int64(values) => primitive::<Int64Type>(values, nulls),
+            ColumnValueBuffer::Float32(values) => primitive::<Float32Type>(values, nulls),
+            ColumnValueBuffer::Float64(values) => primitive::<Float64Type>(values, nulls),
+            ColumnValueBuffer::String(strings) => {
                 let (offsets, bytes) = strings.take();
                 Arc::new(StringArray::try_new(offsets, bytes, nulls)?)
             }
-            ValueBuffer::Binary { strings, .. } => {
+            ColumnValueBuffer::Binary { strings, .. } => {
                 let (offsets, bytes) = strings.take();
                 Arc::new(BinaryArray::try_new(offsets, bytes, nulls)?)
             }
-            ValueBuffer::Fixed { width, bytes, .. } => {
+            ColumnValueBuffer::Fixed { width, bytes, .. } => {
                 let bytes = Buffer::from_vec(take_keeping_capacity(bytes));
                 Arc::new(FixedSizeBinaryArray::try_new(*width as i32, bytes, nulls)?)
             }
-            ValueBuffer::Struct { fields, .. } => {
+            ColumnValueBuffer::Struct { fields, .. } => {
                 let DataType::Struct(types) = field.data_type() else { return Err(type_mismatch(field)) };
                 let arrays = fields.iter_mut().zip(types).map(|(builder, field)| builder.finish(field));
                 Arc::new(StructArray::try_new(types.clone(), arrays.collect::<Result<_, _>>()?, nulls)?)
             }
-            ValueBuffer::Map { ends, keys, values } => {
+            ColumnValueBuffer::Map { ends, keys, values } => {
                 let DataType::Map(entries, _) = field.data_type() else { return Err(type_mismatch(field)) };
                 let DataType::Struct(parts) = entries.data_type() else { return Err(type_mismatch(field)) };
                 let (key_offsets, bytes) = keys.take();
@@ -275,7 +276,7 @@ impl ColumnBuilder {
                 let entries_array = StructArray::try_new(parts.clone(), vec![keys, values.finish(&parts[1])?], None)?;
                 Arc::new(MapArray::try_new(entries.clone(), offsets(ends), entries_array, nulls, false)?)
             }
-            ValueBuffer::List { ends, items } => {
+            ColumnValueBuffer::List { ends, items } => {
                 let DataType::List(item) = field.data_type() else { return Err(type_mismatch(field)) };
                 Arc::new(ListArray::try_new(item.clone(), offsets(ends), items.finish(item)?, nulls)?)
             }

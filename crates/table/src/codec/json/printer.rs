@@ -12,13 +12,13 @@ use streamcast_proto::{BinaryEncoding, Column, ColumnKind};
 
 /// Prints the values of one Arrow column as canonical JSON.
 #[derive(Debug)]
-pub(crate) struct ColumnPrinter {
+pub(crate) struct ColumnJsonPrinter {
     nulls: Option<NullBuffer>,
-    values: TypedArray,
+    values: DowncastArrowArray,
 }
 
 #[derive(Debug)]
-enum TypedArray {
+enum DowncastArrowArray {
     Bool(BooleanArray),
     Int32(Int32Array),
     Int64(Int64Array),
@@ -27,12 +27,12 @@ enum TypedArray {
     String(StringArray),
     Binary(BinaryArray, BinaryEncoding),
     Fixed(FixedSizeBinaryArray, BinaryEncoding),
-    Struct(Vec<(Box<[u8]>, ColumnPrinter)>),
-    Map { offsets: OffsetBuffer<i32>, keys: StringArray, values: Box<ColumnPrinter> },
-    List { offsets: OffsetBuffer<i32>, items: Box<ColumnPrinter> },
+    Struct(Vec<(Box<[u8]>, ColumnJsonPrinter)>),
+    Map { offsets: OffsetBuffer<i32>, keys: StringArray, values: Box<ColumnJsonPrinter> },
+    List { offsets: OffsetBuffer<i32>, items: Box<ColumnJsonPrinter> },
 }
 
-impl ColumnPrinter {
+impl ColumnJsonPrinter {
     /// Creates a printer for `array`, which must have the layout's Arrow type for `column`.
     ///
     /// # Errors
@@ -44,28 +44,28 @@ impl ColumnPrinter {
 
     fn new(kind: &ColumnKind, nullable: bool, array: &ArrayRef) -> Option<Self> {
         let values = match kind {
-            ColumnKind::Bool => TypedArray::Bool(array.as_boolean_opt()?.clone()),
-            ColumnKind::Int32 => TypedArray::Int32(array.as_primitive_opt::<Int32Type>()?.clone()),
-            ColumnKind::Int64 => TypedArray::Int64(array.as_primitive_opt::<Int64Type>()?.clone()),
-            ColumnKind::Float32 => TypedArray::Float32(array.as_primitive_opt::<Float32Type>()?.clone()),
-            ColumnKind::Float64 => TypedArray::Float64(array.as_primitive_opt::<Float64Type>()?.clone()),
-            ColumnKind::String => TypedArray::String(array.as_string_opt::<i32>()?.clone()),
+            ColumnKind::Bool => DowncastArrowArray::Bool(array.as_boolean_opt()?.clone()),
+            ColumnKind::Int32 => DowncastArrowArray::Int32(array.as_primitive_opt::<Int32Type>()?.clone()),
+            ColumnKind::Int64 => DowncastArrowArray::Int64(array.as_primitive_opt::<Int64Type>()?.clone()),
+            ColumnKind::Float32 => DowncastArrowArray::Float32(array.as_primitive_opt::<Float32Type>()?.clone()),
+            ColumnKind::Float64 => DowncastArrowArray::Float64(array.as_primitive_opt::<Float64Type>()?.clone()),
+            ColumnKind::String => DowncastArrowArray::String(array.as_string_opt::<i32>()?.clone()),
             ColumnKind::Binary { encoding, width_bytes: None | Some(0) } => {
-                TypedArray::Binary(array.as_binary_opt::<i32>()?.clone(), *encoding)
+                DowncastArrowArray::Binary(array.as_binary_opt::<i32>()?.clone(), *encoding)
             }
             ColumnKind::Binary { encoding, .. } => {
-                TypedArray::Fixed(array.as_fixed_size_binary_opt()?.clone(), *encoding)
+                DowncastArrowArray::Fixed(array.as_fixed_size_binary_opt()?.clone(), *encoding)
             }
             ColumnKind::Struct(fields) => {
                 let arrays = array.as_struct_opt()?.columns();
                 let printers = fields.as_slice().iter().zip(arrays).map(|(field, array)| {
                     Some((field.key_prefix().into(), Self::new(&field.kind, field.nullable, array)?))
                 });
-                TypedArray::Struct(printers.collect::<Option<_>>()?)
+                DowncastArrowArray::Struct(printers.collect::<Option<_>>()?)
             }
             ColumnKind::Map(element) => {
                 let map = array.as_map_opt()?;
-                TypedArray::Map {
+                DowncastArrowArray::Map {
                     offsets: map.offsets().clone(),
                     keys: map.keys().as_string_opt::<i32>()?.clone(),
                     values: Box::new(Self::new(&element.kind, element.nullable, map.values())?),
@@ -73,13 +73,14 @@ impl ColumnPrinter {
             }
             ColumnKind::List(element) => {
                 let list = array.as_list_opt::<i32>()?;
-                TypedArray::List {
+                DowncastArrowArray::List {
                     offsets: list.offsets().clone(),
                     items: Box::new(Self::new(&element.kind, element.nullable, list.values())?),
                 }
             }
         };
-        // Nulls in a required field only occur under a null parent, which is never descended into.
+        // Ignore the null bitmap of a non-nullable field: it only has nulls under a null parent, whose children are
+        // never printed.
         let nulls = array.nulls().filter(|nulls| nullable && nulls.null_count() > 0).cloned();
         Some(Self { nulls, values })
     }
@@ -92,24 +93,24 @@ impl ColumnPrinter {
             return;
         }
         match &self.values {
-            TypedArray::Int64(values) => push_i64(out, values.value(row)),
-            TypedArray::Float64(values) => push_finite(out, values.value(row)),
-            TypedArray::String(values) => push_string(out, values.value(row)),
-            TypedArray::Int32(values) => push_i64(out, i64::from(values.value(row))),
-            TypedArray::Float32(values) => push_finite(out, f64::from(values.value(row))),
-            TypedArray::Bool(values) => {
+            DowncastArrowArray::Int64(values) => push_i64(out, values.value(row)),
+            DowncastArrowArray::Float64(values) => push_finite(out, values.value(row)),
+            DowncastArrowArray::String(values) => push_string(out, values.value(row)),
+            DowncastArrowArray::Int32(values) => push_i64(out, i64::from(values.value(row))),
+            DowncastArrowArray::Float32(values) => push_finite(out, f64::from(values.value(row))),
+            DowncastArrowArray::Bool(values) => {
                 out.extend_from_slice(if values.value(row) { b"true" } else { b"false" });
             }
-            TypedArray::Binary(values, encoding) => push_bytes(out, values.value(row), *encoding),
-            TypedArray::Fixed(values, encoding) => push_bytes(out, values.value(row), *encoding),
-            TypedArray::Struct(fields) => {
+            DowncastArrowArray::Binary(values, encoding) => push_bytes(out, values.value(row), *encoding),
+            DowncastArrowArray::Fixed(values, encoding) => push_bytes(out, values.value(row), *encoding),
+            DowncastArrowArray::Struct(fields) => {
                 for (key_prefix, printer) in fields {
                     out.extend_from_slice(key_prefix);
                     printer.push(row, out);
                 }
                 out.push(b'}');
             }
-            TypedArray::Map { offsets, keys, values } => {
+            DowncastArrowArray::Map { offsets, keys, values } => {
                 out.push(b'{');
                 let (start, end) = (offsets[row] as usize, offsets[row + 1] as usize);
                 for index in start..end {
@@ -122,7 +123,7 @@ impl ColumnPrinter {
                 }
                 out.push(b'}');
             }
-            TypedArray::List { offsets, items } => {
+            DowncastArrowArray::List { offsets, items } => {
                 out.push(b'[');
                 let (start, end) = (offsets[row] as usize, offsets[row + 1] as usize);
                 for index in start..end {

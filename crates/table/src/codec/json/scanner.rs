@@ -6,7 +6,7 @@
 pub(crate) struct JsonScanError {
     /// Byte position in the row.
     pub position: usize,
-    /// Description of the expected token.
+    /// Description of the JSON token that the scanner expected.
     pub reason: &'static str,
 }
 

@@ -7,7 +7,7 @@ use arrow::compute::concat_batches;
 use streamcast_sys::throttle;
 
 use super::parquet_file::{ParquetFile, RowGroupBatches};
-use super::plan::{self, RowGroupCluster};
+use super::plan::{self, OverlappingRowGroups};
 use super::source::ParquetSource;
 use crate::codec::layout::{OFFSET_COLUMN, TableLayout};
 use crate::codec::sort;
@@ -17,7 +17,7 @@ use crate::codec::sort;
 #[derive(Debug)]
 pub(crate) struct OrderedBatchReader {
     file: ParquetFile,
-    clusters: VecDeque<RowGroupCluster>,
+    clusters: VecDeque<OverlappingRowGroups>,
     from: i64,
     /// Remaining batches of the current row group.
     reader: Option<RowGroupBatches>,
@@ -25,8 +25,8 @@ pub(crate) struct OrderedBatchReader {
 
 /// A record batch with the permutation that sorts it by offset. May include rows outside the requested range.
 #[derive(Debug)]
-pub(crate) struct OrderedBatch {
-    /// The rows, with all columns of the layout.
+pub(crate) struct OffsetOrderedBatch {
+    /// The decoded rows, with all columns of the table.
     pub rows: RecordBatch,
     /// Row indices in offset order; `None` if the rows are already sorted.
     pub order: Option<Vec<u32>>,
@@ -54,12 +54,12 @@ impl OrderedBatchReader {
     }
 
     /// Returns the next batch, or `None` at the end of the range.
-    pub(crate) fn next(&mut self) -> Result<Option<OrderedBatch>, String> {
+    pub(crate) fn next(&mut self) -> Result<Option<OffsetOrderedBatch>, String> {
         loop {
             if let Some(reader) = &mut self.reader {
                 if let Some(rows) = reader.next() {
                     let rows = self.file.conform(&rows.map_err(|error| error.to_string())?)?;
-                    return Ok(Some(OrderedBatch { rows, order: None }));
+                    return Ok(Some(OffsetOrderedBatch { rows, order: None }));
                 }
                 self.reader = None;
             }
@@ -76,8 +76,8 @@ impl OrderedBatchReader {
         }
     }
 
-    /// Loads a cluster of unsorted or overlapping row groups and computes its offset order.
-    fn read_and_sort(&self, cluster: &RowGroupCluster) -> Result<OrderedBatch, String> {
+    /// Loads Parquet row groups that are unsorted or have overlapping offset ranges, and orders their rows by offset.
+    fn read_and_sort(&self, cluster: &OverlappingRowGroups) -> Result<OffsetOrderedBatch, String> {
         let sizes = cluster.groups.iter().map(|group| plan::decoded_bytes(self.file.metadata().row_group(*group)));
         if sizes.sum::<u64>() > MAX_SORTED_BYTES {
             return Err(format!(
@@ -87,7 +87,7 @@ impl OrderedBatchReader {
         }
         let mut batches = Vec::new();
         for group in &cluster.groups {
-            // A cluster's only row group was already fetched to probe its offsets.
+            // A row group that is read on its own was already fetched when its offset column was scanned.
             if cluster.groups.len() > 1 {
                 self.file.fetch(*group)?;
             }
@@ -97,6 +97,6 @@ impl OrderedBatchReader {
             }
         }
         let rows = concat_batches(self.file.layout().arrow(), &batches).map_err(|error| error.to_string())?;
-        Ok(OrderedBatch { order: sort::offset_order(&rows), rows })
+        Ok(OffsetOrderedBatch { order: sort::offset_order(&rows), rows })
     }
 }

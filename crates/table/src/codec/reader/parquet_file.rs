@@ -33,7 +33,7 @@ pub(crate) struct ParquetFile {
 /// Iterator over the record batches of one row group.
 #[derive(Debug)]
 pub(crate) enum RowGroupBatches {
-    /// Batches are decoded on demand.
+    /// The row group's record batches are decoded on demand.
     Streamed(ParquetRecordBatchReader),
     /// The whole row group, already decoded into one batch.
     Materialized(Option<RecordBatch>),
@@ -52,10 +52,10 @@ impl Iterator for RowGroupBatches {
 
 /// The result of scanning a row group's offset column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct OffsetProbe {
+pub(crate) struct RowGroupOffsetScan {
     /// Whether the offsets are strictly ascending.
     pub is_ascending: bool,
-    /// Number of rows whose offset is below the requested start.
+    /// Number of rows in the row group whose offset is below the first offset to be read.
     pub rows_below: usize,
     /// Number of rows in the row group.
     pub rows: usize,
@@ -122,9 +122,13 @@ impl ParquetFile {
             .is_err())
     }
 
-    /// Reads a row group in stored order, skipping the rows that `probe` found below the start offset if the encodings
-    /// allow it. Pass the batches to [`ParquetFile::conform`].
-    pub(crate) fn read_row_group(&self, group: usize, probe: Option<OffsetProbe>) -> Result<RowGroupBatches, String> {
+    /// Reads a Parquet row group in stored order. If the column encodings allow it, skips the rows before the first
+    /// requested offset, which `probe` has counted. Cast the batches with [`ParquetFile::conform`].
+    pub(crate) fn read_row_group(
+        &self,
+        group: usize,
+        probe: Option<RowGroupOffsetScan>,
+    ) -> Result<RowGroupBatches, String> {
         let group_metadata = self.metadata().row_group(group);
         let footer_rows = usize::try_from(group_metadata.num_rows()).map_err(|_| "negative row count".to_owned())?;
         let (rows, skipped) = probe.map_or((footer_rows, 0), |probe| (probe.rows, probe.rows_below));
@@ -183,8 +187,8 @@ impl ParquetFile {
     }
 
     /// Scans a row group's offsets for their order and for the number of rows below `from`.
-    pub(crate) fn probe_offsets(&self, group: usize, from: i64) -> Result<OffsetProbe, String> {
-        let mut probe = OffsetProbe { is_ascending: true, rows_below: 0, rows: 0 };
+    pub(crate) fn probe_offsets(&self, group: usize, from: i64) -> Result<RowGroupOffsetScan, String> {
+        let mut probe = RowGroupOffsetScan { is_ascending: true, rows_below: 0, rows: 0 };
         let mut last = None;
         self.for_each_int(group, OFFSET_COLUMN, |offset| {
             probe.is_ascending &= last.is_none_or(|last| offset > last);

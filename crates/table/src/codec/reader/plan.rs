@@ -8,27 +8,27 @@ use crate::codec::writer::encodings::{deltas_fit_i32, is_written_by_us};
 
 /// Row groups that must be read together because their offset ranges overlap; usually a single group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RowGroupCluster {
-    /// Row group indices.
+pub(crate) struct OverlappingRowGroups {
+    /// Indices of the row groups within the Parquet file.
     pub groups: Vec<usize>,
-    /// Lowest and highest offset in the cluster, inclusive.
+    /// Lowest and highest row offset in the row groups, inclusive.
     pub extent: (i64, i64),
 }
 
-/// Groups the row groups that overlap `from..until` into clusters, in offset order. `extents` has each row group's
-/// inclusive offset range, or `None` for an empty group.
-pub(crate) fn clusters(extents: &[Option<(i64, i64)>], from: i64, until: i64) -> Vec<RowGroupCluster> {
+/// Selects the Parquet row groups with offsets in `from..until`, in offset order, and combines those whose offset
+/// ranges overlap. `extents` has each row group's inclusive offset range, or `None` for an empty group.
+pub(crate) fn clusters(extents: &[Option<(i64, i64)>], from: i64, until: i64) -> Vec<OverlappingRowGroups> {
     let mut groups: Vec<(usize, (i64, i64))> =
         extents.iter().enumerate().filter_map(|(group, extent)| Some((group, (*extent)?))).collect();
     groups.sort_by_key(|(_, extent)| *extent);
-    let mut clusters: Vec<RowGroupCluster> = Vec::new();
+    let mut clusters: Vec<OverlappingRowGroups> = Vec::new();
     for (group, extent) in groups.into_iter().filter(|(_, (first, last))| *last >= from && *first < until) {
         match clusters.last_mut() {
             Some(cluster) if cluster.extent.1 >= extent.0 => {
                 cluster.groups.push(group);
                 cluster.extent.1 = cluster.extent.1.max(extent.1);
             }
-            _ => clusters.push(RowGroupCluster { groups: vec![group], extent }),
+            _ => clusters.push(OverlappingRowGroups { groups: vec![group], extent }),
         }
     }
     clusters
@@ -61,7 +61,7 @@ pub(crate) fn can_skip(metadata: &ParquetMetaData, group: usize) -> bool {
 /// Approximate fixed memory of one column decoder in bytes, measured with 1,000 columns.
 pub(crate) const DECODER_BYTES: usize = 32 << 10;
 
-/// Row groups with at most this many leaf columns are always streamed.
+/// Parquet row groups with at most this many leaf columns are always decoded batch by batch, never all at once.
 const MAX_CHEAP_DECODERS: usize = 256;
 
 /// Whether decoding a whole row group takes less memory than keeping a decoder per column.
@@ -69,7 +69,8 @@ pub(crate) fn should_materialize(group: &RowGroupMetaData) -> bool {
     if group.num_columns() <= MAX_CHEAP_DECODERS || has_unsized_dictionary_strings(group) {
         return false;
     }
-    // Nulls and dictionary indices are tiny in pages but take their full width in Arrow arrays.
+    // Estimate the Arrow memory per value separately: nulls and dictionary indices are tiny in Parquet pages but take
+    // their full width in Arrow arrays.
     let slots = group.columns().iter().map(|chunk| {
         let values = chunk.num_values().max(group.num_rows()).unsigned_abs();
         values.saturating_mul(chunk.column_descr().type_length().max(8).unsigned_abs().into())
@@ -109,8 +110,8 @@ pub(crate) fn byte_range(metadata: &ParquetMetaData, group: usize) -> Option<(u6
 mod tests {
     use super::*;
 
-    fn cluster(groups: &[usize], extent: (i64, i64)) -> RowGroupCluster {
-        RowGroupCluster { groups: groups.to_vec(), extent }
+    fn cluster(groups: &[usize], extent: (i64, i64)) -> OverlappingRowGroups {
+        OverlappingRowGroups { groups: groups.to_vec(), extent }
     }
 
     #[test]

@@ -4,13 +4,13 @@ use arrow::array::{AsArray as _, RecordBatch, StringArray};
 use arrow::datatypes::Int64Type;
 use streamcast_sys::throttle;
 
-use super::ordered::{OrderedBatch, OrderedBatchReader};
+use super::ordered::{OffsetOrderedBatch, OrderedBatchReader};
 use super::parquet_file::ParquetFile;
 use super::plan::DECODER_BYTES;
 use super::source::ParquetSource;
 use crate::DataFile;
 use crate::codec::error::ParquetCodecError;
-use crate::codec::json::printer::ColumnPrinter;
+use crate::codec::json::printer::ColumnJsonPrinter;
 use crate::codec::layout::TableLayout;
 use crate::panic_guard::catch_decode_panic;
 
@@ -22,7 +22,7 @@ use crate::panic_guard::catch_decode_panic;
 #[derive(Debug)]
 pub struct ParquetRowReader {
     name: String,
-    /// `None` after [`ParquetRowReader::release_file`].
+    /// Reader of the file's record batches; `None` after [`ParquetRowReader::release_file`] has closed the file.
     batches: Option<OrderedBatchReader>,
     from: i64,
     until: i64,
@@ -50,7 +50,7 @@ struct DecodedBatch {
     /// The rows' JSON text, for a schemaless stream.
     raw_json: Option<StringArray>,
     key_prefixes: Vec<Box<[u8]>>,
-    printers: Vec<ColumnPrinter>,
+    printers: Vec<ColumnJsonPrinter>,
     /// Row indices in offset order; `None` if the rows are already sorted.
     order: Option<Vec<u32>>,
     next: usize,
@@ -64,8 +64,8 @@ struct JsonRowBuffer {
     next: usize,
 }
 
-/// Limits on the rows and bytes printed per refill, which keep the time between throttle points to tens of
-/// microseconds.
+/// Maximum rows and bytes converted to JSON at a time, so that the CPU throttle for background work is checked every
+/// few tens of microseconds.
 const PRINT_STEP_ROWS: usize = 64;
 const PRINT_STEP_BYTES: usize = 16 << 10;
 
@@ -144,7 +144,8 @@ impl ParquetRowReader {
     pub fn expect_row_count(self, expected: u64) -> Result<Self, ParquetCodecError> {
         let Some(footer) = self.batches.as_ref().map(|batches| batches.file().metadata()) else { return Ok(self) };
         let footer_rows = footer.file_metadata().num_rows();
-        // Accept either the file's count or the row groups' sum: if only one is corrupt, the rows are intact.
+        // Accept the footer's total row count or the sum over its row groups: if only one of the two is corrupt, the
+        // rows are intact.
         let in_groups = footer.row_groups().iter().map(|group| group.num_rows()).fold(0, i64::saturating_add);
         if [footer_rows, in_groups].map(u64::try_from).contains(&Ok(expected)) {
             return Ok(self);
@@ -212,7 +213,8 @@ impl ParquetRowReader {
         if self.failed {
             return Err(ParquetCodecError::file(&self.name, "an earlier read failed"));
         }
-        // Poison the reader first, so that it is not reused after an error or a panic.
+        // Mark the Parquet reader as failed until decoding succeeds, so that it is not reused after an error or a
+        // panic.
         self.failed = true;
         catch_decode_panic(|| self.fill_lines()).map_err(|reason| ParquetCodecError::file(&self.name, reason))?;
         self.failed = false;
@@ -240,10 +242,10 @@ impl ParquetRowReader {
 }
 
 impl DecodedBatch {
-    fn new(batch: OrderedBatch, layout: &TableLayout) -> Result<Self, String> {
+    fn new(batch: OffsetOrderedBatch, layout: &TableLayout) -> Result<Self, String> {
         let columns = layout.schema().columns();
         let arrays = &batch.rows.columns()[1..];
-        let printers = columns.iter().zip(arrays).map(|(column, array)| ColumnPrinter::for_column(column, array));
+        let printers = columns.iter().zip(arrays).map(|(column, array)| ColumnJsonPrinter::for_column(column, array));
         let raw_json = layout.schema().is_any_object().then(|| arrays[0].as_string_opt::<i32>().cloned()).flatten();
         Ok(Self {
             raw_json,

@@ -32,13 +32,13 @@ struct ParquetSourceState {
     /// Path or URI shown in errors.
     name: String,
     length: u64,
-    backend: SourceBackend,
+    backend: ParquetSourceBackend,
     /// Start position and bytes of the most recently prefetched range.
     prefetched: Mutex<Option<(u64, Bytes)>>,
     had_io_error: AtomicBool,
 }
 
-enum SourceBackend {
+enum ParquetSourceBackend {
     File(File),
     Memory(Bytes),
     Remote(Box<dyn RangeReader>),
@@ -55,28 +55,28 @@ impl ParquetSource {
     pub fn from_path(path: &Path) -> std::result::Result<Self, ParquetCodecError> {
         let file = File::open(path).map_err(ParquetCodecError::io("open", path))?;
         let length = file.metadata().map_err(ParquetCodecError::io("stat", path))?.len();
-        Ok(Self::new(path.display().to_string(), length, SourceBackend::File(file)))
+        Ok(Self::new(path.display().to_string(), length, ParquetSourceBackend::File(file)))
     }
 
     /// Wraps an already open local file.
     pub(crate) fn from_file(file: File) -> io::Result<Self> {
         let length = file.metadata()?.len();
-        Ok(Self::new("the file".to_owned(), length, SourceBackend::File(file)))
+        Ok(Self::new("the file".to_owned(), length, ParquetSourceBackend::File(file)))
     }
 
     /// Wraps a file held in memory. `name` identifies the file in errors.
     #[must_use]
     pub(crate) fn from_bytes(name: &str, bytes: Bytes) -> Self {
-        Self::new(name.to_owned(), bytes.len() as u64, SourceBackend::Memory(bytes))
+        Self::new(name.to_owned(), bytes.len() as u64, ParquetSourceBackend::Memory(bytes))
     }
 
     /// Wraps a remote object of `length` bytes. `name` identifies the object in errors.
     #[must_use]
     pub fn from_range_reader(name: &str, length: u64, ranges: Box<dyn RangeReader>) -> Self {
-        Self::new(name.to_owned(), length, SourceBackend::Remote(ranges))
+        Self::new(name.to_owned(), length, ParquetSourceBackend::Remote(ranges))
     }
 
-    fn new(name: String, length: u64, bytes: SourceBackend) -> Self {
+    fn new(name: String, length: u64, bytes: ParquetSourceBackend) -> Self {
         Self(Arc::new(ParquetSourceState {
             name,
             length,
@@ -107,19 +107,19 @@ impl ParquetSource {
 
     /// Whether the source is a local file.
     pub(crate) fn is_local(&self) -> bool {
-        matches!(self.0.backend, SourceBackend::File(_))
+        matches!(self.0.backend, ParquetSourceBackend::File(_))
     }
 
     /// Fetches a range of a remote object in one request and caches it until the next prefetch. Does nothing for local
     /// sources.
     pub(crate) fn prefetch(&self, start: u64, length: u64) -> Result<()> {
-        if !matches!(self.0.backend, SourceBackend::Remote(_)) || start.saturating_add(length) > self.0.length {
+        if !matches!(self.0.backend, ParquetSourceBackend::Remote(_)) || start.saturating_add(length) > self.0.length {
             return Ok(());
         }
         if self.prefetched_len_from(start) >= length {
             return Ok(());
         }
-        // Free the previous range first, so that only one is in memory.
+        // Free the previously prefetched bytes before fetching more, so that only one byte range is in memory.
         *self.lock() = None;
         let bytes = self.read(start, usize::try_from(length)?)?;
         *self.lock() = Some((start, bytes));
@@ -155,13 +155,13 @@ impl ParquetSource {
             )));
         }
         match &self.0.backend {
-            SourceBackend::Memory(bytes) => Ok(bytes.slice(start as usize..start as usize + length)),
-            SourceBackend::File(file) => {
+            ParquetSourceBackend::Memory(bytes) => Ok(bytes.slice(start as usize..start as usize + length)),
+            ParquetSourceBackend::File(file) => {
                 let mut buffer = vec![0; length];
                 file.read_exact_at(&mut buffer, start).inspect_err(|_| self.0.had_io_error.store(true, Relaxed))?;
                 Ok(buffer.into())
             }
-            SourceBackend::Remote(ranges) => match self.slice_prefetched(start, length) {
+            ParquetSourceBackend::Remote(ranges) => match self.slice_prefetched(start, length) {
                 Some(bytes) => Ok(bytes),
                 None => {
                     let bytes = ranges.read_range(start, length)?;
@@ -196,7 +196,8 @@ impl ChunkReader for ParquetSource {
     }
 
     fn get_bytes(&self, start: u64, length: usize) -> Result<Bytes> {
-        // Throttle per page: all columns reach a page boundary at the same row and would be decompressed in one burst.
+        // Check the CPU throttle for each Parquet page read. All columns reach a page boundary at the same row and
+        // would otherwise be decompressed in one burst.
         throttle();
         self.read(start, length)
     }

@@ -10,7 +10,7 @@ const MAX_BOUND_LENGTH: usize = 16;
 
 /// The lower or upper bound of a column.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum BoundValue {
+pub(crate) enum ColumnBoundValue {
     Bool(bool),
     Int(i32),
     Long(i64),
@@ -19,7 +19,7 @@ pub(crate) enum BoundValue {
     Bytes(Vec<u8>),
 }
 
-impl BoundValue {
+impl ColumnBoundValue {
     /// Encodes the bound in Iceberg's binary single-value serialization.
     pub(crate) fn into_bytes(self) -> Vec<u8> {
         match self {
@@ -47,7 +47,7 @@ impl BoundValue {
 
 /// The value type of a column's bounds; `None` for columns that have no bounds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum BoundType {
+enum ColumnBoundType {
     Bool,
     Int,
     Long,
@@ -62,8 +62,8 @@ enum BoundType {
 /// Accumulates the minimum and maximum of one column over the row groups of a file.
 #[derive(Debug)]
 pub(crate) struct ColumnBounds {
-    kind: BoundType,
-    min_max: Option<(BoundValue, BoundValue)>,
+    kind: ColumnBoundType,
+    min_max: Option<(ColumnBoundValue, ColumnBoundValue)>,
     /// Set when a row group had no usable statistics; the column then gets no bounds.
     unknown: bool,
 }
@@ -71,17 +71,17 @@ pub(crate) struct ColumnBounds {
 impl ColumnBounds {
     pub(crate) fn for_type(data_type: &DataType) -> Self {
         let kind = match data_type {
-            DataType::Boolean => BoundType::Bool,
-            DataType::Int32 => BoundType::Int,
-            DataType::Int64 => BoundType::Long,
-            DataType::Float32 => BoundType::Float,
-            DataType::Float64 => BoundType::Double,
-            DataType::Utf8 => BoundType::Text,
-            DataType::Binary => BoundType::Bytes,
-            DataType::FixedSizeBinary(_) => BoundType::Fixed,
-            _ => BoundType::None,
+            DataType::Boolean => ColumnBoundType::Bool,
+            DataType::Int32 => ColumnBoundType::Int,
+            DataType::Int64 => ColumnBoundType::Long,
+            DataType::Float32 => ColumnBoundType::Float,
+            DataType::Float64 => ColumnBoundType::Double,
+            DataType::Utf8 => ColumnBoundType::Text,
+            DataType::Binary => ColumnBoundType::Bytes,
+            DataType::FixedSizeBinary(_) => ColumnBoundType::Fixed,
+            _ => ColumnBoundType::None,
         };
-        Self { kind, min_max: None, unknown: kind == BoundType::None }
+        Self { kind, min_max: None, unknown: kind == ColumnBoundType::None }
     }
 
     /// Extends the bounds by the statistics of a row group that has non-null values.
@@ -100,62 +100,65 @@ impl ColumnBounds {
         }
     }
 
-    pub(crate) fn lower(&self) -> Option<BoundValue> {
+    pub(crate) fn lower(&self) -> Option<ColumnBoundValue> {
         let (lower, _) = self.min_max.as_ref().filter(|_| !self.unknown)?;
         Some(match (self.kind, lower) {
-            (BoundType::Text, BoundValue::Bytes(text)) => BoundValue::Bytes(text_prefix(text)?.to_vec()),
-            (BoundType::Bytes, BoundValue::Bytes(bytes)) => {
-                BoundValue::Bytes(bytes[..bytes.len().min(MAX_BOUND_LENGTH)].to_vec())
+            (ColumnBoundType::Text, ColumnBoundValue::Bytes(text)) => {
+                ColumnBoundValue::Bytes(text_prefix(text)?.to_vec())
+            }
+            (ColumnBoundType::Bytes, ColumnBoundValue::Bytes(bytes)) => {
+                ColumnBoundValue::Bytes(bytes[..bytes.len().min(MAX_BOUND_LENGTH)].to_vec())
             }
             // Iceberg orders -0.0 below 0.0, so a zero lower bound must be negative to cover both.
-            (_, BoundValue::Float(0.0)) => BoundValue::Float(-0.0),
-            (_, BoundValue::Double(0.0)) => BoundValue::Double(-0.0),
+            (_, ColumnBoundValue::Float(0.0)) => ColumnBoundValue::Float(-0.0),
+            (_, ColumnBoundValue::Double(0.0)) => ColumnBoundValue::Double(-0.0),
             _ => lower.clone(),
         })
     }
 
-    pub(crate) fn upper(&self) -> Option<BoundValue> {
+    pub(crate) fn upper(&self) -> Option<ColumnBoundValue> {
         let (_, upper) = self.min_max.as_ref().filter(|_| !self.unknown)?;
         match (self.kind, upper) {
-            (BoundType::Text, BoundValue::Bytes(text)) => {
+            (ColumnBoundType::Text, ColumnBoundValue::Bytes(text)) => {
                 let prefix = text_prefix(text)?;
                 let above = if prefix.len() == text.len() { prefix.to_vec() } else { increment_text(prefix)? };
-                Some(BoundValue::Bytes(above))
+                Some(ColumnBoundValue::Bytes(above))
             }
-            (BoundType::Bytes, BoundValue::Bytes(bytes)) if bytes.len() > MAX_BOUND_LENGTH => {
-                increment_bytes(&bytes[..MAX_BOUND_LENGTH]).map(BoundValue::Bytes)
+            (ColumnBoundType::Bytes, ColumnBoundValue::Bytes(bytes)) if bytes.len() > MAX_BOUND_LENGTH => {
+                increment_bytes(&bytes[..MAX_BOUND_LENGTH]).map(ColumnBoundValue::Bytes)
             }
             _ => Some(upper.clone()),
         }
     }
 }
 
-fn min_max_of(kind: BoundType, statistics: &Statistics) -> Option<(BoundValue, BoundValue)> {
+fn min_max_of(kind: ColumnBoundType, statistics: &Statistics) -> Option<(ColumnBoundValue, ColumnBoundValue)> {
     match (kind, statistics) {
-        (BoundType::Bool, Statistics::Boolean(values)) => {
-            Some((BoundValue::Bool(*values.min_opt()?), BoundValue::Bool(*values.max_opt()?)))
+        (ColumnBoundType::Bool, Statistics::Boolean(values)) => {
+            Some((ColumnBoundValue::Bool(*values.min_opt()?), ColumnBoundValue::Bool(*values.max_opt()?)))
         }
-        (BoundType::Int, Statistics::Int32(values)) => {
-            Some((BoundValue::Int(*values.min_opt()?), BoundValue::Int(*values.max_opt()?)))
+        (ColumnBoundType::Int, Statistics::Int32(values)) => {
+            Some((ColumnBoundValue::Int(*values.min_opt()?), ColumnBoundValue::Int(*values.max_opt()?)))
         }
-        (BoundType::Long, Statistics::Int64(values)) => {
-            Some((BoundValue::Long(*values.min_opt()?), BoundValue::Long(*values.max_opt()?)))
+        (ColumnBoundType::Long, Statistics::Int64(values)) => {
+            Some((ColumnBoundValue::Long(*values.min_opt()?), ColumnBoundValue::Long(*values.max_opt()?)))
         }
-        (BoundType::Long, Statistics::Int32(values)) => {
-            Some((BoundValue::Long(i64::from(*values.min_opt()?)), BoundValue::Long(i64::from(*values.max_opt()?))))
+        (ColumnBoundType::Long, Statistics::Int32(values)) => Some((
+            ColumnBoundValue::Long(i64::from(*values.min_opt()?)),
+            ColumnBoundValue::Long(i64::from(*values.max_opt()?)),
+        )),
+        (ColumnBoundType::Float, Statistics::Float(values)) => {
+            Some((ColumnBoundValue::Float(*values.min_opt()?), ColumnBoundValue::Float(*values.max_opt()?)))
         }
-        (BoundType::Float, Statistics::Float(values)) => {
-            Some((BoundValue::Float(*values.min_opt()?), BoundValue::Float(*values.max_opt()?)))
+        (ColumnBoundType::Double, Statistics::Double(values)) => {
+            Some((ColumnBoundValue::Double(*values.min_opt()?), ColumnBoundValue::Double(*values.max_opt()?)))
         }
-        (BoundType::Double, Statistics::Double(values)) => {
-            Some((BoundValue::Double(*values.min_opt()?), BoundValue::Double(*values.max_opt()?)))
-        }
-        (BoundType::Text | BoundType::Bytes, Statistics::ByteArray(values)) => {
+        (ColumnBoundType::Text | ColumnBoundType::Bytes, Statistics::ByteArray(values)) => {
             // The deprecated min/max fields were computed with signed byte comparison and are unusable.
             (!statistics.is_min_max_deprecated()).then_some(())?;
             Some((bytes(values.min_opt()?.data()), bytes(values.max_opt()?.data())))
         }
-        (BoundType::Fixed, Statistics::FixedLenByteArray(values)) => {
+        (ColumnBoundType::Fixed, Statistics::FixedLenByteArray(values)) => {
             // The bound of a fixed-width column must have the full width, so truncated statistics are unusable.
             (values.min_is_exact() && values.max_is_exact() && !statistics.is_min_max_deprecated()).then_some(())?;
             Some((bytes(values.min_opt()?.data()), bytes(values.max_opt()?.data())))
@@ -164,8 +167,8 @@ fn min_max_of(kind: BoundType, statistics: &Statistics) -> Option<(BoundValue, B
     }
 }
 
-fn bytes(value: &[u8]) -> BoundValue {
-    BoundValue::Bytes(value.to_vec())
+fn bytes(value: &[u8]) -> ColumnBoundValue {
+    ColumnBoundValue::Bytes(value.to_vec())
 }
 
 /// Returns the first [`MAX_BOUND_LENGTH`] characters of `text`, ignoring a trailing partial UTF-8 sequence.
@@ -213,9 +216,14 @@ mod tests {
             ("aaaaaaaaaaaaaaa\u{d7ff}z", Some("aaaaaaaaaaaaaaa\u{e000}")),
         ];
         for (text, expected) in table {
-            let min_max = Some((BoundValue::Bytes(Vec::new()), BoundValue::Bytes(text.as_bytes().to_vec())));
-            let bounds = ColumnBounds { kind: BoundType::Text, min_max, unknown: false };
-            assert_eq!(bounds.upper(), expected.map(|text| BoundValue::Bytes(text.as_bytes().to_vec())), "{text}");
+            let min_max =
+                Some((ColumnBoundValue::Bytes(Vec::new()), ColumnBoundValue::Bytes(text.as_bytes().to_vec())));
+            let bounds = ColumnBounds { kind: ColumnBoundType::Text, min_max, unknown: false };
+            assert_eq!(
+                bounds.upper(),
+                expected.map(|text| ColumnBoundValue::Bytes(text.as_bytes().to_vec())),
+                "{text}"
+            );
         }
         assert_eq!(increment_text("\u{10ffff}".repeat(16).as_bytes()), None);
         assert_eq!(increment_bytes(&[1, 0xff, 0xff]), Some(vec![2]));

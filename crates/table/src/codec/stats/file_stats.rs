@@ -6,7 +6,7 @@ use parquet::file::metadata::{ParquetMetaData, RowGroupMetaData};
 use parquet::file::statistics::Statistics;
 use parquet::schema::types::{Type, TypePtr};
 
-use super::bounds::{BoundValue, ColumnBounds};
+use super::bounds::{ColumnBoundValue, ColumnBounds};
 use crate::codec::layout::{TableLayout, field_id, find_field};
 use crate::{ColumnStats, DataFile};
 
@@ -66,7 +66,7 @@ fn column_stats(groups: &[RowGroupMetaData], index: usize, leaf: &LeafColumn) ->
     }
     if let Some(bounds) = bounds {
         (stats.lower, stats.upper) =
-            (bounds.lower().map(BoundValue::into_bytes), bounds.upper().map(BoundValue::into_bytes));
+            (bounds.lower().map(ColumnBoundValue::into_bytes), bounds.upper().map(ColumnBoundValue::into_bytes));
     }
     stats
 }
@@ -137,7 +137,7 @@ fn repeated_children(parts: &[TypePtr]) -> Option<&[TypePtr]> {
     }
 }
 
-/// Appends `None` for each leaf of a Parquet node that is not in the layout.
+/// Appends `None` for each leaf column of a Parquet field that is not in the table's schema.
 fn skip_leaves(part: &TypePtr, found: &mut Vec<Option<LeafColumn>>) {
     if part.is_primitive() {
         found.push(None);

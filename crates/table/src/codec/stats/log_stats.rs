@@ -113,7 +113,8 @@ pub fn log_statistics(
 }
 
 impl LogColumnStats {
-    /// Merges one file's statistics. Returns `None` if the file lacks bounds, which makes the log's range unknown.
+    /// Adds one Parquet file's column statistics to the log's. Returns `None` if the file has no min/max for the
+    /// column, which makes the log's min/max unknown.
     fn add_file(&mut self, stats: &ColumnStats) -> Option<()> {
         self.nulls = self.nulls.checked_add(i64::try_from(stats.nulls).ok()?)?;
         self.values = self.values.checked_add(i64::try_from(stats.values).ok()?)?;

@@ -24,7 +24,8 @@ use crate::codec::integrity::footer;
 use crate::codec::reader::source::ParquetSource;
 use crate::panic_guard::catch_decode_panic;
 
-/// Columns that identify the log in each manifest row. A stream column with one of these names gets no statistics.
+/// Columns of `manifest.parquet` that identify the log described by each row. A stream column with one of these names
+/// gets no statistics.
 const KEY_COLUMNS: [&str; 4] = ["log", "start_offset", "end_offset", "record_count"];
 
 /// Encodes `manifest.parquet` with one row per log, in the given order.

@@ -6,8 +6,8 @@ use streamcast_proto::strategies;
 
 use super::support::{assert_same, canonical, path, read, read_file, schema, seal, test_rows};
 use crate::codec::{
-    ParquetCodecError, ParquetRowReader, ParquetSource, ParquetWriteOptions, RangeReader, SealWriter, TableLayout,
-    read_data_file,
+    JsonToParquetWriter, ParquetCodecError, ParquetRowReader, ParquetSource, ParquetWriteOptions, RangeReader,
+    TableLayout, read_data_file,
 };
 
 const TRADES: &str = r#"{"event_ts":{"type":"integer"},"symbol":{"type":"string"},"price":{"type":"number"},
@@ -118,16 +118,18 @@ fn corrupt_rows_are_reported_by_offset() {
     for line in [&b"{\"a\":1"[..], b"", b"{\"a\":}", b"{\"b\":1}", b"{\"a\":null}", b"{\"a\":1}}", b"{\"a\":\"\xff\"}"]
     {
         let mut sealer =
-            SealWriter::create(&layout, directory.path(), &ParquetWriteOptions::new(&[])).expect("created");
+            JsonToParquetWriter::create(&layout, directory.path(), &ParquetWriteOptions::new(&[])).expect("created");
         sealer.push(5, 0, b"{\"a\":1}").expect("accepted");
         match sealer.push(6, 0, line) {
             Err(ParquetCodecError::CorruptRow { offset: 6, .. }) => {}
             other => panic!("{line:?}: {other:?}"),
         }
     }
-    let sealer = SealWriter::create(&layout, directory.path(), &ParquetWriteOptions::new(&[])).expect("created");
+    let sealer =
+        JsonToParquetWriter::create(&layout, directory.path(), &ParquetWriteOptions::new(&[])).expect("created");
     assert!(matches!(sealer.finish(), Err(ParquetCodecError::NoRows)));
-    let mut sealer = SealWriter::create(&layout, directory.path(), &ParquetWriteOptions::new(&[])).expect("created");
+    let mut sealer =
+        JsonToParquetWriter::create(&layout, directory.path(), &ParquetWriteOptions::new(&[])).expect("created");
     for offset in [5, 5] {
         sealer.push(offset, 0, b"{\"a\":1}").expect("accepted");
     }

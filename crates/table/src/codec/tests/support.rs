@@ -8,7 +8,7 @@ use streamcast_proto::{Schema, push_canonical_row};
 use crate::DataFile;
 use crate::codec::integrity::footer;
 use crate::codec::{
-    FileNameFormat, ParquetRowReader, ParquetSource, ParquetWriteOptions, SealWriter, StagedFile, TableLayout,
+    FileNameFormat, JsonToParquetWriter, ParquetRowReader, ParquetSource, ParquetWriteOptions, StagedFile, TableLayout,
 };
 
 pub(crate) type TestRow = (i64, i64, String);
@@ -48,7 +48,7 @@ pub(crate) fn seal(
     options: &ParquetWriteOptions,
     rows: &[TestRow],
 ) -> DataFile {
-    let mut sealer = SealWriter::create(layout, directory, options).expect("created");
+    let mut sealer = JsonToParquetWriter::create(layout, directory, options).expect("created");
     for (offset, ts_us, line) in rows {
         sealer.push(*offset, *ts_us, line.as_bytes()).expect("accepted");
     }

@@ -50,7 +50,8 @@ pub(crate) fn properties(first: &RecordBatch) -> WriterProperties {
         // Offsets and timestamps increase in small steps, so delta encoding beats a dictionary.
         let rising = [OFFSET_COLUMN, TIMESTAMP_COLUMN].contains(&field.name().as_str());
         let path = ColumnPath::from(vec![field.name().clone()]);
-        // If `i32` deltas overflow, delta encoding saves nothing and the reader cannot skip rows.
+        // Delta-encode an `i32` column only if its deltas fit in 32 bits. Otherwise the encoding saves nothing and the
+        // Parquet reader cannot skip rows.
         let is_narrow =
             |numbers: &Int32Array| deltas_fit_i32(numbers.iter().flatten().min(), numbers.iter().flatten().max());
         if *field.data_type() == DataType::Int64 || values.as_primitive_opt().is_some_and(is_narrow) {
@@ -88,7 +89,8 @@ fn max_fixed_width(fields: &[FieldRef]) -> usize {
 /// Whether at most [`MAX_DISTINCT_RATIO`] of the values are distinct. Always true for nested columns, which are not
 /// sampled.
 fn benefits_from_dictionary(values: &ArrayRef) -> bool {
-    // Parquet does not store nulls, and null slots mostly hold the same placeholder value.
+    // Exclude nulls from the sample size: Parquet does not store them, and their Arrow slots mostly hold one
+    // placeholder value.
     let count = values.len() - values.null_count();
     if count < MIN_SAMPLE_VALUES {
         return true;
@@ -153,7 +155,8 @@ impl CardinalitySketch {
     fn estimate(&self) -> f64 {
         let set: u32 = self.0.iter().map(|word| word.count_ones()).sum();
         let bits = SKETCH_BITS as f64;
-        // Linear-counting estimate, corrected for collisions. The sample is too small to fill the bitmap.
+        // Estimate the number of distinct values by linear counting, which corrects for hash collisions. The sample is
+        // too small to fill the bitmap, so the logarithm is finite.
         -bits * (1.0 - f64::from(set) / bits).ln()
     }
 }

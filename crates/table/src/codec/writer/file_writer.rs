@@ -124,28 +124,29 @@ pub(crate) struct ParquetFileWriter {
     directory: PathBuf,
     temp_path: PathBuf,
     file: File,
-    /// Created with the first batch, which determines the column encodings.
-    encoder: Option<FileEncoder>,
+    /// The Parquet encoder. It is created with the first batch of rows, which determines the column encodings.
+    encoder: Option<ParquetFileEncoder>,
     group: Option<OpenRowGroup>,
     offsets: Option<(i64, i64)>,
     ts_us: Option<(i64, i64)>,
 }
 
-/// The underlying Parquet writer and the column bands that feed it.
-struct FileEncoder {
+/// The underlying Parquet writer, and the subsets of the file's columns that are encoded one after another.
+struct ParquetFileEncoder {
     writer: SerializedFileWriter<ChecksumWriter<WritebackWriter<File>>>,
-    bands: Vec<ColumnBand>,
+    bands: Vec<ColumnSubsetEncoder>,
 }
 
-/// A subset of a wide file's columns that is encoded together.
-struct ColumnBand {
+/// A subset of a wide Parquet file's columns (a band) that is encoded together, so that not all column encoders are in
+/// memory at once.
+struct ColumnSubsetEncoder {
     indices: Vec<usize>,
     factory: ArrowRowGroupWriterFactory,
 }
 
-impl ColumnBand {
-    /// Creates the band for the columns at `indices`. A writer factory covers all columns of its file, so this one
-    /// belongs to a dummy file with only these columns.
+impl ColumnSubsetEncoder {
+    /// Creates the encoder factory for only the columns at `indices`. The parquet crate's factory covers all columns of
+    /// a file, so it is built from a dummy file with just those columns.
     fn new<W: std::io::Write + Send>(
         writer: &SerializedFileWriter<W>,
         schema: &Schema,
@@ -163,9 +164,11 @@ impl ColumnBand {
 #[derive(Default)]
 struct OpenRowGroup {
     bytes: u64,
-    /// Column encoders, used when rows need no sorting and all columns fit in one band.
+    /// Column encoders of the open row group, used when rows need no sorting and the file is narrow enough to encode
+    /// all columns at once.
     columns: Option<Vec<ArrowColumnWriter>>,
-    /// Rows buffered until the row group ends, used when they must be sorted or encoded band by band.
+    /// Rows buffered until the row group ends, because they must be sorted or the file has too many columns to encode
+    /// at once.
     buffered: Vec<RecordBatch>,
     /// Arrow size in bytes of the last buffered batch.
     last_bytes: u64,
@@ -222,7 +225,7 @@ impl ParquetFileWriter {
     }
 
     /// Creates the Parquet encoder, choosing column encodings from the first batch.
-    fn start(&self, first: &RecordBatch) -> Result<FileEncoder, ParquetCodecError> {
+    fn start(&self, first: &RecordBatch) -> Result<ParquetFileEncoder, ParquetCodecError> {
         let file = self.file.try_clone().map_err(ParquetCodecError::io("open", &self.temp_path))?;
         let options = ArrowWriterOptions::new().with_properties(encodings::properties(first));
         let encoder = ArrowWriter::try_new_with_options(
@@ -234,8 +237,8 @@ impl ParquetFileWriter {
         let (writer, _) = encoder.map_err(ParquetCodecError::write(&self.temp_path))?;
         let bands = bands::column_bands(writer.schema_descr()).into_iter();
         let bands: Result<_, _> =
-            bands.map(|indices| ColumnBand::new(&writer, self.layout.arrow(), indices.collect())).collect();
-        Ok(FileEncoder { writer, bands: bands.map_err(ParquetCodecError::write(&self.temp_path))? })
+            bands.map(|indices| ColumnSubsetEncoder::new(&writer, self.layout.arrow(), indices.collect())).collect();
+        Ok(ParquetFileEncoder { writer, bands: bands.map_err(ParquetCodecError::write(&self.temp_path))? })
     }
 
     /// Appends a batch in offset order whose Arrow size is `bytes`. Ends the row group once it reaches its target size.
@@ -248,7 +251,7 @@ impl ParquetFileWriter {
             Some(encoder) => encoder,
             None => self.start(&batch)?,
         };
-        let FileEncoder { writer, bands } = self.encoder.insert(encoder);
+        let ParquetFileEncoder { writer, bands } = self.encoder.insert(encoder);
         let group = self.group.get_or_insert_default();
         if let ([band], [], None) = (&bands[..], &self.sort_indices[..], &group.columns) {
             let columns = band.factory.create_column_writers(writer.flushed_row_groups().len());
@@ -291,7 +294,7 @@ impl ParquetFileWriter {
         if !self.sort_indices.is_empty() {
             group.buffered = vec![sort::by_columns(self.layout.arrow(), group.buffered, &self.sort_indices)?];
         }
-        let Some(FileEncoder { writer, bands }) = &mut self.encoder else { return Ok(()) };
+        let Some(ParquetFileEncoder { writer, bands }) = &mut self.encoder else { return Ok(()) };
         writer.flush()?;
         writer.inner_mut().begin_group();
         let number = writer.flushed_row_groups().len();
@@ -326,7 +329,7 @@ impl ParquetFileWriter {
         let name = self.temp_path.display().to_string();
         let file = file_stats::data_file(&metadata, &self.layout, String::new(), size, offsets, ts_us)
             .map_err(|reason| ParquetCodecError::file(&name, reason))?;
-        // The `StagedFile` takes over deleting the temporary file.
+        // Clear the temporary path, so that the returned `StagedFile`, not the writer, deletes the file on drop.
         Ok(StagedFile::new(self.directory.clone(), std::mem::take(&mut self.temp_path), file))
     }
 }
@@ -345,7 +348,7 @@ impl std::fmt::Debug for ParquetFileWriter {
     }
 }
 
-/// Rows of one column encoded between throttle points (tens of microseconds of work).
+/// Rows of one column encoded between checks of the CPU throttle for background work (tens of microseconds of work).
 const ENCODE_SLICE_ROWS: usize = 2048;
 
 /// Encodes a batch with one writer per leaf column, on up to `threads` threads.

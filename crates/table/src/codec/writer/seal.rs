@@ -13,7 +13,7 @@ use crate::codec::layout::TableLayout;
 
 /// Writes canonical JSON rows to one Parquet file. Dropping the writer before it is finished deletes the file.
 #[derive(Debug)]
-pub struct SealWriter {
+pub struct JsonToParquetWriter {
     rows: RecordBatchBuilder,
     writer: ParquetFileWriter,
     batch_bytes: u64,
@@ -21,14 +21,14 @@ pub struct SealWriter {
     bytes: u64,
 }
 
-/// Buffered rows are encoded once they reach this row count or this Arrow size in bytes.
+/// Limits on the row count and Arrow size in bytes at which buffered rows are encoded as Parquet.
 const BATCH_ROWS: usize = 16 << 10;
 const BATCH_BYTES: u64 = 4 << 20;
 
-/// Rows between calls to the background throttle (tens of microseconds of work).
+/// Rows written between checks of the CPU throttle for background work (tens of microseconds of work).
 const THROTTLE_INTERVAL_ROWS: u64 = 64;
 
-impl SealWriter {
+impl JsonToParquetWriter {
     /// Starts a temporary file in `directory`, creating the directory if needed.
     ///
     /// # Errors
@@ -79,7 +79,7 @@ impl SealWriter {
     /// Writes the footer and syncs the file, which keeps its temporary name.
     ///
     /// # Errors
-    /// [`ParquetCodecError::NoRows`] if no row was appended; otherwise as for [`SealWriter::push`].
+    /// [`ParquetCodecError::NoRows`] if no row was appended; otherwise as for [`JsonToParquetWriter::push`].
     pub fn finish(mut self) -> Result<StagedFile, ParquetCodecError> {
         if self.rows.len() > 0 {
             self.flush_batch()?;
@@ -90,7 +90,7 @@ impl SealWriter {
     /// Finishes the file and renames it after its offsets.
     ///
     /// # Errors
-    /// As for [`SealWriter::finish`], or if the rename fails.
+    /// As for [`JsonToParquetWriter::finish`], or if the rename fails.
     pub fn finish_named(self, name: FileNameFormat) -> Result<DataFile, ParquetCodecError> {
         let staged = self.finish()?;
         let name = name.new_name(staged.file().start, staged.file().end);

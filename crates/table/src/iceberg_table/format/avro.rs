@@ -16,8 +16,8 @@ use super::avro_compression::decompress;
 const MAX_SCHEMA_BYTES: usize = 64 << 10;
 const MAX_DEPTH: usize = 16;
 
-/// Memory budget for a file's decoded values: this base plus an allowance per file byte. No uncompressed manifest
-/// exceeds it.
+/// Base memory budget for the decoded values of an Avro file; the budget grows with the file's size. No uncompressed
+/// Iceberg manifest exceeds it.
 const BASE_BUDGET_BYTES: usize = 512 << 20;
 const BUDGET_PER_FILE_BYTE: usize = 256;
 
@@ -30,15 +30,15 @@ const MARKER_BYTES: usize = 16;
 const TRUNCATED: &str = "truncated Avro data";
 const UNEXPECTED_SCHEMA: &str = "unexpected Avro schema for a manifest";
 
-type CheckResult<T = ()> = Result<T, &'static str>;
+type AvroValidationResult<T = ()> = Result<T, &'static str>;
 
-/// Validates `file`, then decodes it with `parse`.
+/// Validates the Avro data in `file`, then decodes it with `parse`.
 pub(crate) fn read<T, E: Display>(file: &[u8], parse: impl FnOnce(&[u8]) -> Result<T, E>) -> Result<T, String> {
     check(file).map_err(str::to_owned)?;
     parse(file).map_err(|error| error.to_string())
 }
 
-fn check(file: &[u8]) -> CheckResult {
+fn check(file: &[u8]) -> AvroValidationResult {
     let mut budget = file.len().saturating_mul(BUDGET_PER_FILE_BYTE).saturating_add(BASE_BUDGET_BYTES);
     let mut input = AvroCursor(file.strip_prefix(MAGIC).ok_or("not an Avro file")?);
     let (mut schema, mut codec) = ("".as_bytes(), "null".as_bytes());
@@ -46,8 +46,8 @@ fn check(file: &[u8]) -> CheckResult {
         match (input.bytes()?, input.bytes()?) {
             (b"avro.schema", value) => schema = value,
             (b"avro.codec", value) => codec = value,
-            // Pre-parse the embedded JSON with our parser, which rejects the serde_json raw-value key that bypasses the
-            // recursion limit.
+            // Check the JSON in the Avro header with our own parser first. It rejects serde_json's special raw-value
+            // key, with which a crafted file could bypass the recursion limit.
             (b"schema" | b"partition-spec", value) if json::deserialize::<IgnoredAny>(value).is_err() => {
                 return Err("invalid table schema or partition spec in the Avro header");
             }
@@ -72,7 +72,7 @@ fn check(file: &[u8]) -> CheckResult {
     Ok(())
 }
 
-fn charge(budget: &mut usize, bytes: usize) -> CheckResult {
+fn charge(budget: &mut usize, bytes: usize) -> AvroValidationResult {
     *budget = budget.checked_sub(bytes).ok_or("decoding would take too much memory")?;
     Ok(())
 }
@@ -84,7 +84,7 @@ enum AvroEncoding {
     Bytes,
     Array(Box<AvroEncoding>),
     Union(Vec<AvroEncoding>),
-    /// A record's fields as (name length, encoding).
+    /// An Avro record, with the name length and encoding of each field.
     Record(Vec<(usize, AvroEncoding)>),
 }
 
@@ -98,8 +98,8 @@ impl AvroEncoding {
             _ if changes_width(schema) => return None,
             _ => schema.get("type")?,
         };
-        // With other logical types the decoder resolves even `array` as a type name, and it clones a type for each
-        // alias.
+        // Reject Avro aliases and logical types other than `map` on complex types. With such a logical type,
+        // apache-avro resolves even `array` as a type name; for each alias, it clones the type.
         let is_plain = schema.get("logicalType").is_none_or(|it| it == "map") && schema.get("aliases").is_none();
         match kind.as_str().filter(|_| is_plain) {
             Some("array") => Some(Self::Array(Box::new(inner(schema.get("items")?)?))),
@@ -110,7 +110,8 @@ impl AvroEncoding {
             }
             Some("record") => {
                 let field = |field: &Value| match field.get("default") {
-                    // Reject compound defaults: the decoder expands nested defaults, which grows exponentially.
+                    // Reject Avro fields whose default is a non-empty array or object: apache-avro expands nested
+                    // defaults, which takes exponential memory.
                     Some(Value::Array(parts)) if !parts.is_empty() => None,
                     Some(Value::Object(parts)) if !parts.is_empty() => None,
                     _ if changes_width(field) => None,
@@ -134,8 +135,8 @@ impl AvroEncoding {
         }
     }
 
-    /// Skips one value and charges the decoder's memory for it to `budget`.
-    fn skip_value(&self, input: &mut AvroCursor<'_>, budget: &mut usize) -> CheckResult {
+    /// Skips one Avro value and subtracts the memory needed to decode it from `budget`.
+    fn skip_value(&self, input: &mut AvroCursor<'_>, budget: &mut usize) -> AvroValidationResult {
         charge(budget, VALUE_OVERHEAD_BYTES)?;
         match self {
             Self::Fixed(bytes) => input.take(*bytes).map(drop),
@@ -153,7 +154,8 @@ impl AvroEncoding {
     }
 }
 
-/// Whether the logical type makes the decoder read a different number of bytes than the underlying `fixed` declares.
+/// Whether an Avro logical type makes apache-avro read a different number of bytes than the underlying `fixed` type
+/// declares.
 fn changes_width(schema: &Value) -> bool {
     schema.get("logicalType").is_some_and(|it| it == "uuid" || it == "duration")
 }
@@ -162,35 +164,35 @@ fn changes_width(schema: &Value) -> bool {
 struct AvroCursor<'a>(&'a [u8]);
 
 impl<'a> AvroCursor<'a> {
-    fn take(&mut self, count: usize) -> CheckResult<&'a [u8]> {
+    fn take(&mut self, count: usize) -> AvroValidationResult<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(count).ok_or(TRUNCATED)?;
         self.0 = rest;
         Ok(taken)
     }
 
-    fn varint(&mut self) -> CheckResult<i64> {
+    fn varint(&mut self) -> AvroValidationResult<i64> {
         let last = self.0.iter().take(10).position(|byte| *byte < 0x80).ok_or(TRUNCATED)?;
         let zigzag = self.take(last + 1)?.iter().rfold(0_u64, |high, byte| (high << 7) | u64::from(byte & 0x7f));
         Ok((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64))
     }
 
-    fn length(&mut self) -> CheckResult<usize> {
+    fn length(&mut self) -> AvroValidationResult<usize> {
         usize::try_from(self.varint()?).map_err(|_| "negative Avro length")
     }
 
-    fn bytes(&mut self) -> CheckResult<&'a [u8]> {
+    fn bytes(&mut self) -> AvroValidationResult<&'a [u8]> {
         let length = self.length()?;
         self.take(length)
     }
 
     /// Calls `item` to consume each item of an Avro array or map.
-    fn for_each_item(&mut self, mut item: impl FnMut(&mut Self) -> CheckResult) -> CheckResult {
+    fn for_each_item(&mut self, mut item: impl FnMut(&mut Self) -> AvroValidationResult) -> AvroValidationResult {
         loop {
             let count = self.varint()?;
             if count == 0 {
                 return Ok(());
             }
-            // A negative count is followed by the block's size in bytes.
+            // In an Avro array or map, a negative item count is followed by the size of those items in bytes.
             if count < 0 {
                 self.varint()?;
             }

@@ -44,7 +44,7 @@ impl NewManifestEntry {
             Self::Existing(entry) => &entry.data_file,
             Self::Deleted(entry) => return entry.file_path().len() as i64,
         };
-        // Each statistic takes at least two bytes: a field id, and a number or length.
+        // Each column statistic in a manifest entry takes at least two bytes: a field id, and a number or length.
         let counts = file.column_sizes().len() + file.value_counts().len() + file.null_value_counts().len();
         let bounds = file.lower_bounds().values().chain(file.upper_bounds().values());
         let bound_bytes: usize = bounds.map(|bound| 2 + bound.to_bytes().map_or(0, |bytes| bytes.len())).sum();
@@ -69,8 +69,8 @@ pub(crate) async fn find_list(
 ) -> Result<Option<Vec<ManifestFile>>, TableError> {
     let uri = snapshot.manifest_list();
     let Some(listed) = parse_list_at(store, location, uri).await? else { return Ok(None) };
-    // A list that is truncated at a block boundary, or swapped, still parses, so check the snapshot's totals. Other
-    // writers' totals are not trusted.
+    // A manifest list still parses if it was truncated between Avro blocks or replaced by another, so compare its file
+    // and row counts with the snapshot summary. Summaries of other programs are not trusted.
     let summary = &snapshot.summary().additional_properties;
     let total = |key: &str| summary.get(key)?.parse::<u64>().ok();
     let totals = total("total-data-files").zip(total("total-records")).filter(|_| is_our_snapshot(snapshot));
@@ -126,7 +126,8 @@ pub(crate) async fn find_manifest(
     let parse = move || avro::read(&bytes, Manifest::parse_avro);
     let (entries, _) = parse_blocking(&manifest.manifest_path, parse).await?.into_parts();
     let make_error = |reason: String| TableError::Corrupt { uri: manifest.manifest_path.clone(), reason };
-    // A manifest that is truncated at a block boundary, or swapped, still parses, so check the manifest list's counts.
+    // A manifest still parses if it was truncated between Avro blocks or replaced by another, so compare its file and
+    // row counts with those in the manifest list.
     let alive = || entries.iter().filter(|entry| entry.is_alive());
     let found = (alive().count() as u64, alive().fold(0, |rows: u64, entry| rows.saturating_add(entry.record_count())));
     if let Some(listed) =

@@ -26,7 +26,8 @@ impl TableMetadataJson {
         }
     }
 
-    /// Turns the JSON into the successor version at `now_ms`, adding the original version to the metadata log.
+    /// Turns the table metadata JSON into that of the next version, dated `now_ms`, and adds the previous version to
+    /// its metadata log.
     pub(crate) fn advance_version(&mut self, now_ms: i64) {
         let before = self.time("last-updated-ms");
         let uri = self.uri.clone();
@@ -65,7 +66,8 @@ impl TableMetadataJson {
         let current_ms = self.time("last-updated-ms");
         let log = self.list("metadata-log");
         let time = |entry: &Value| entry.get("timestamp-ms").and_then(Value::as_i64).unwrap_or(i64::MAX);
-        // Each metadata log entry is superseded at the time of the next entry; the last at the current version's time.
+        // A metadata version is superseded at the timestamp of the next metadata log entry, or for the last entry, at
+        // that of the current version.
         let superseded: Vec<i64> = log.iter().skip(1).map(time).chain([current_ms]).collect();
         let mut at = superseded.into_iter();
         let mut removed = Vec::new();
@@ -105,7 +107,7 @@ impl TableMetadataJson {
         if !list.is_array() {
             *list = json!([]);
         }
-        // panics: never; the value was made an array just above.
+        // panics: never; the JSON field was just replaced with an array if it was not one.
         list.as_array_mut().expect("the field is an array")
     }
 }

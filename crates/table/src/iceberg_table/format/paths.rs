@@ -18,7 +18,7 @@ pub(crate) fn metadata(location: &str, stem: &str) -> String {
     format!("{location}/metadata/{stem}.metadata.json")
 }
 
-/// Extracts the stem from the file name or URI of a metadata version.
+/// Returns the name of an Iceberg metadata file without its directory and `.metadata.json` suffix.
 pub(crate) fn stem_of(uri: &str) -> Option<&str> {
     uri.rsplit('/').next()?.strip_suffix(".metadata.json").filter(|stem| is_stem(stem))
 }
@@ -35,13 +35,13 @@ pub(crate) fn version_number(stem: &str) -> u64 {
     digits[..end].parse().unwrap_or(0)
 }
 
-/// Returns a random stem for a table's first metadata version.
+/// Returns a random file name stem, `00000-<uuid>`, for a table's first metadata version.
 pub(crate) fn first_stem() -> String {
     format!("00000-{}", Uuid::new_v4())
 }
 
-/// Derives the stem of the version after `stem`; `None` if the number overflows. The name is deterministic, so
-/// concurrent writers race for one object and readers can find the successor without a listing.
+/// Derives the file name stem of the Iceberg metadata version after `stem`; `None` if the version number overflows. The
+/// name is deterministic, so concurrent writers race for one object and readers can find it without a listing.
 pub(crate) fn next_stem(table: Uuid, stem: &str) -> Option<String> {
     let next = version_number(stem).checked_add(1)?;
     let digest =

@@ -15,7 +15,8 @@ use crate::iceberg_table::error::TableError;
 use crate::iceberg_table::spec::OFFSET_COLUMN;
 use crate::store::{ObjectInfo, ObjectStoreClient, PutOutcome};
 
-/// Maximum number of versions followed past the hint, which normally lags by at most one.
+/// Maximum number of metadata versions read beyond the one named in `version-hint.text`, which normally lags by at most
+/// one.
 const MAX_CHAIN_LENGTH: usize = 1000;
 
 /// First bytes of a metadata file written with `write.metadata.compression-codec = gzip`.
@@ -28,23 +29,24 @@ pub(crate) struct MetadataVersion {
     pub metadata: TableMetadata,
 }
 
-/// The latest metadata version of a table and the version that its hint names.
-pub(crate) struct CurrentVersion {
+/// The latest metadata version of an Iceberg table, and the possibly older version that `version-hint.text` names.
+pub(crate) struct LatestMetadataVersion {
     pub version: MetadataVersion,
-    /// The stem stored in `version-hint.text`.
+    /// File name stem of the metadata version that `version-hint.text` names.
     pub hinted_stem: String,
 }
 
-/// Finds the latest metadata version by following the chain from the hint; `None` if there is no hint.
+/// Finds a table's latest metadata version by reading forward from the one named in `version-hint.text`; `None` if that
+/// file does not exist.
 pub(crate) async fn find_current(
     store: &ObjectStoreClient,
     location: &str,
-) -> Result<Option<CurrentVersion>, TableError> {
+) -> Result<Option<LatestMetadataVersion>, TableError> {
     let Some(hinted_stem) = read_hint(store, location).await? else { return Ok(None) };
     let uri = paths::metadata(location, &hinted_stem);
     let Some(bytes) = store.get(&uri).await? else {
-        // If an equal or higher version exists, the hint is stale or truncated. Otherwise the newest metadata file is
-        // lost.
+        // `version-hint.text` names a missing metadata file. If an equal or higher version exists, the hint is stale or
+        // truncated; otherwise the newest metadata file is lost.
         let newest = highest_stem(store, location, |_| true).await.ok().flatten();
         if newest.is_some_and(|newest| paths::version_number(&newest) >= paths::version_number(&hinted_stem)) {
             let reason = format!("version {hinted_stem} does not exist");
@@ -55,10 +57,10 @@ pub(crate) async fn find_current(
     };
     let version = MetadataVersion { metadata: decode(location, &uri, bytes).await?, stem: hinted_stem.clone() };
     let later = follow_chain(store, location, version.metadata.uuid(), &hinted_stem).await?;
-    Ok(Some(CurrentVersion { version: later.unwrap_or(version), hinted_stem }))
+    Ok(Some(LatestMetadataVersion { version: later.unwrap_or(version), hinted_stem }))
 }
 
-/// Returns the last version in the chain after `stem`; `None` if `stem` is already the last.
+/// Reads the successive metadata versions after `stem` and returns the latest; `None` if `stem` is already the latest.
 pub(crate) async fn follow_chain(
     store: &ObjectStoreClient,
     location: &str,
@@ -80,12 +82,12 @@ pub(crate) async fn follow_chain(
     })
 }
 
-/// Reads the stem from `version-hint.text`; `None` if the file does not exist.
+/// Reads the name of the current metadata version from `version-hint.text`; `None` if the file does not exist.
 pub(crate) async fn read_hint(store: &ObjectStoreClient, location: &str) -> Result<Option<String>, TableError> {
     let uri = paths::hint(location);
     let Some(bytes) = store.get(&uri).await? else { return Ok(None) };
     let stem = std::str::from_utf8(&bytes).map(str::trim).unwrap_or_default();
-    // Some Iceberg writers store the full file name in the hint.
+    // Some Iceberg writers store the full metadata file name in `version-hint.text`.
     let stem = stem.strip_suffix(".metadata.json").unwrap_or(stem);
     if paths::is_stem(stem) {
         Ok(Some(stem.to_owned()))
@@ -98,7 +100,8 @@ pub(crate) async fn write_hint(store: &ObjectStoreClient, location: &str, stem: 
     Ok(store.replace(&paths::hint(location), Bytes::copy_from_slice(stem.as_bytes())).await?)
 }
 
-/// Writes the successor of version `current` with put-if-absent; `None` if a concurrent writer won.
+/// Commits the Iceberg metadata version after `current` with put-if-absent; `None` if a concurrent writer committed
+/// first.
 pub(crate) async fn try_commit(
     store: &ObjectStoreClient,
     location: &str,
@@ -120,8 +123,8 @@ pub(crate) fn encode(uri: &str, metadata: &TableMetadata) -> Result<Bytes, Table
     let corrupt =
         |error| TableError::Corrupt { uri: uri.to_owned(), reason: format!("cannot serialize the metadata ({error})") };
     let mut json = serde_json::to_value(metadata).map_err(corrupt)?;
-    // Sort the lists, which the iceberg crate keeps in hash maps: some readers assume that the last snapshot is the
-    // newest.
+    // Sort the snapshots and sort orders, which the iceberg crate keeps in hash maps: some readers assume that the last
+    // snapshot is the newest.
     for (list, key) in [("snapshots", "sequence-number"), ("sort-orders", "order-id")] {
         if let Some(items) = json.get_mut(list).and_then(serde_json::Value::as_array_mut) {
             items.sort_by_key(|item| item[key].as_i64());
@@ -155,7 +158,7 @@ pub(crate) async fn decode(location: &str, uri: &str, bytes: Bytes) -> Result<Ta
     Ok(metadata)
 }
 
-/// Reads the highest-numbered metadata version, ignoring the hint.
+/// Reads the highest-numbered metadata version, ignoring `version-hint.text`.
 pub(crate) async fn read_highest(
     store: &ObjectStoreClient,
     location: &str,
@@ -186,7 +189,7 @@ pub(crate) async fn read_highest_valid(
     }
 }
 
-/// Lists the metadata directory and returns the highest version stem among the files that pass `filter`.
+/// Lists a table's metadata files and returns the file name stem of the highest version that passes `filter`.
 pub(crate) async fn highest_stem(
     store: &ObjectStoreClient,
     location: &str,

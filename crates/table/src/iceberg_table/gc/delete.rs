@@ -42,7 +42,8 @@ pub async fn delete_table(
     let Some(mut table) = open_retired(store, location).await? else {
         return clean_up_without_metadata(store, location, dry_run).await;
     };
-    // Update the hint first: the version it names must be deleted after it.
+    // Point `version-hint.text` at the latest metadata version before deleting the table. Older versions are deleted
+    // before the hint, which must never name a missing file.
     if table.hint_is_stale && !dry_run {
         table.repair().await?;
     }
@@ -59,8 +60,8 @@ pub async fn delete_table(
         if let Some(object) = store.head(&uri).await? {
             count(&mut stats, &object);
         }
-        // Delete even if HEAD found nothing: the 404 may come from a gateway, and a leftover hint blocks the next
-        // table.
+        // Delete the object even if HEAD found nothing: the 404 may come from a gateway, and a leftover
+        // `version-hint.text` would block a new table at the same location.
         if !dry_run {
             failpoint("table partly deleted");
             store.delete(&uri).await?;
@@ -86,8 +87,8 @@ pub async fn delete_stray_data_files(store: &ObjectStoreClient, location: &str) 
     delete_data(store, location, false, &mut TableDeletionStats::default()).await
 }
 
-/// Completes an interrupted deletion that left only the last metadata version of an owned table. That version cannot be
-/// taken over and would fence out every later owner.
+/// Completes an interrupted table deletion that left only the last metadata file, if that file has a fencing token. The
+/// token could never be replaced and would lock out every later writer at the location.
 ///
 /// # Errors
 /// As for [`IcebergTable::open_partial`], or a store error.
@@ -121,7 +122,7 @@ async fn delete_data(
 
 /// Opens a table and checks that it is retired; `None` if no metadata version exists.
 async fn open_retired(store: &ObjectStoreClient, location: &str) -> Result<Option<IcebergTable>, TableError> {
-    // An interrupted deletion may have left only the last metadata version.
+    // Accept an incomplete table, because an interrupted deletion may have left only its last metadata file.
     let Some(table) = IcebergTable::open_partial(store, location).await? else { return Ok(None) };
     if table.properties().contains_key(RETIRED) {
         Ok(Some(table))

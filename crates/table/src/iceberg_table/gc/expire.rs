@@ -13,24 +13,24 @@ use crate::iceberg_table::error::TableError;
 use crate::iceberg_table::format::manifests;
 use crate::iceberg_table::format::metadata_json::TableMetadataJson;
 use crate::iceberg_table::handle::IcebergTable;
-use crate::iceberg_table::history::{ExpiredHistory, sort_snapshots};
+use crate::iceberg_table::history::{ExpiredMetadataVersions, sort_snapshots};
 use crate::iceberg_table::write::commit::{MAX_ATTEMPTS, now_ms};
-use crate::owner::StreamOwner;
+use crate::owner::OwnerFencingToken;
 
 /// Options for [`IcebergTable::expire`].
 #[derive(Debug, Clone)]
-pub struct ExpiryOptions {
+pub struct SnapshotExpiryOptions {
     /// Time for which a superseded snapshot stays readable. Defaults to one hour.
     pub retention: Duration,
     /// URIs of data files to keep even if no retained snapshot references them.
     pub keep: HashSet<String>,
     /// The caller's fencing token. Expiry fails if the table has a different owner.
-    pub owner: Option<StreamOwner>,
+    pub owner: Option<OwnerFencingToken>,
     /// Current time in Unix milliseconds; defaults to the system clock.
     pub now_ms: Option<i64>,
 }
 
-impl Default for ExpiryOptions {
+impl Default for SnapshotExpiryOptions {
     fn default() -> Self {
         Self { retention: Duration::from_secs(3600), keep: HashSet::new(), owner: None, now_ms: None }
     }
@@ -38,7 +38,7 @@ impl Default for ExpiryOptions {
 
 /// The snapshots and files removed by one expiry run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ExpiryResult {
+pub struct SnapshotExpiryResult {
     /// Number of snapshots expired.
     pub snapshots: usize,
     /// URIs of the deleted data files.
@@ -60,15 +60,15 @@ impl IcebergTable {
     ///
     /// # Errors
     /// If the table has another owner, commits keep conflicting, or the store fails.
-    pub async fn expire(&mut self, options: &ExpiryOptions) -> Result<ExpiryResult, TableError> {
+    pub async fn expire(&mut self, options: &SnapshotExpiryOptions) -> Result<SnapshotExpiryResult, TableError> {
         let lock = self.lock().await?;
         let retention_ms = i64::try_from(options.retention.as_millis()).unwrap_or(i64::MAX);
         let at_ms = options.now_ms.unwrap_or_else(now_ms);
         for _ in 0..MAX_ATTEMPTS {
             self.repair_locked().await?;
             self.check_owner(options.owner.as_ref())?;
-            // If the last commit is dated in the future, write an empty version from whose file time ages can be
-            // measured.
+            // If the last commit is dated in the future, make an empty commit, so that snapshot ages can be measured
+            // from the new metadata file's modification time.
             if self.has_future_timestamp().await? && !self.commit_properties(&BTreeMap::new(), Some(at_ms)).await? {
                 continue;
             }
@@ -85,19 +85,20 @@ impl IcebergTable {
                 );
             }
             let history = self.expired_history(cutoff_ms).await?;
-            // Remove snapshots from the current version before deleting their files, so that readers never see partial
-            // snapshots.
+            // Commit the removal of expired snapshots before deleting their files, so that readers never see a snapshot
+            // with missing files.
             let expired_current = if branches { Vec::new() } else { self.old_snapshots(cutoff_ms) };
             let expired_versions = json.expire_metadata_log(cutoff_ms);
             if expired_current.is_empty() && expired_versions.is_empty() && history.versions.is_empty() {
-                return Ok(ExpiryResult::default());
+                return Ok(SnapshotExpiryResult::default());
             }
             let (old, all_snapshots) =
                 if branches { (HashSet::new(), Vec::new()) } else { self.classify_snapshots(&history, cutoff_ms) };
-            // Expiring a single version creates another one to expire, endlessly. Wait until there are more.
+            // Expiring a metadata version commits a new one, so expiring just one would repeat forever on an idle
+            // table. Wait until there are more.
             let is_single = expired_versions.len() == 1 && history.versions.len() == 1 && !history.has_corrupt;
             if is_single && expired_current.is_empty() && old.is_empty() {
-                return Ok(ExpiryResult::default());
+                return Ok(SnapshotExpiryResult::default());
             }
             let mut garbage = self.find_expired_files(&all_snapshots, &old).await?;
             self.exclude_current_files(&mut garbage).await?;
@@ -128,10 +129,10 @@ impl IcebergTable {
     async fn delete_expired(
         &self,
         garbage: ExpiredFiles,
-        history: ExpiredHistory,
+        history: ExpiredMetadataVersions,
         snapshots: usize,
         keep: &HashSet<String>,
-    ) -> Result<ExpiryResult, TableError> {
+    ) -> Result<SnapshotExpiryResult, TableError> {
         let data_files: Vec<String> = garbage.data.into_iter().filter(|uri| !keep.contains(uri)).collect();
         self.store.delete_many(&data_files).await.map_err(TableError::CleanupFailed)?;
         failpoint("expired data files deleted");
@@ -139,7 +140,7 @@ impl IcebergTable {
         self.store.delete_many(&metadata).await.map_err(TableError::CleanupFailed)?;
         failpoint("expired manifests deleted");
         self.store.delete_many(&history.versions).await.map_err(TableError::CleanupFailed)?;
-        Ok(ExpiryResult { snapshots, data_files, metadata_files: metadata.len() + history.versions.len() })
+        Ok(SnapshotExpiryResult { snapshots, data_files, metadata_files: metadata.len() + history.versions.len() })
     }
 
     /// Returns the ids of the current version's snapshots that were superseded before `cutoff_ms`.
@@ -149,7 +150,11 @@ impl IcebergTable {
     }
 
     /// Returns the ids of the snapshots superseded before `cutoff_ms`, and all known snapshots, oldest first.
-    fn classify_snapshots(&self, history: &ExpiredHistory, cutoff_ms: i64) -> (HashSet<i64>, Vec<SnapshotRef>) {
+    fn classify_snapshots(
+        &self,
+        history: &ExpiredMetadataVersions,
+        cutoff_ms: i64,
+    ) -> (HashSet<i64>, Vec<SnapshotRef>) {
         let all_snapshots = sort_snapshots(history.snapshots.iter().chain(self.metadata().snapshots()));
         let current = self.metadata().current_snapshot_id();
         let old = superseded_before(&all_snapshots.iter().collect::<Vec<_>>(), cutoff_ms)
@@ -195,8 +200,8 @@ impl IcebergTable {
         Ok(garbage)
     }
 
-    /// Keeps files that the current snapshot uses. After an external rollback or branch, a snapshot may not descend
-    /// from its predecessor.
+    /// Excludes the files of the current snapshot from deletion. After an external rollback or branch, it may use files
+    /// that seem to belong only to expired snapshots.
     async fn exclude_current_files(&mut self, garbage: &mut ExpiredFiles) -> Result<(), TableError> {
         if garbage.metadata.is_empty() {
             return Ok(());
@@ -211,7 +216,7 @@ impl IcebergTable {
         Ok(())
     }
 
-    /// Keeps files outside the table's directory, even if the table references them.
+    /// Excludes files outside the table's directory from deletion, even if the table references them.
     fn exclude_external_files(&self, garbage: &mut ExpiredFiles) {
         let prefix = format!("{}/", self.location);
         garbage.data.retain(|uri| uri.starts_with(&prefix));

@@ -20,8 +20,8 @@ pub struct OrphanScanOptions {
     pub min_age: Duration,
     /// URIs to keep even if unreferenced, such as sealed files that are not yet committed.
     pub keep: HashSet<String>,
-    /// URIs exempt from `min_age` once a newer metadata version exists, which means that their commit can no longer
-    /// succeed.
+    /// URIs of unreferenced files to treat as orphans before they reach `min_age`, provided that a newer metadata
+    /// version exists, so that no pending commit can still add them.
     pub urgent: HashSet<String>,
     /// Maximum number of orphans returned per scan.
     pub max_files: usize,
@@ -43,7 +43,8 @@ pub struct OrphanScanResult {
     pub orphans: Vec<ObjectInfo>,
     /// Whether more than `max_files` orphans exist.
     pub is_truncated: bool,
-    /// Whether an `urgent` file was kept only because no metadata version is newer than it.
+    /// Whether a file in [`OrphanScanOptions::urgent`] was kept because a pending commit could still add it. It becomes
+    /// an orphan after the table's next commit.
     pub needs_commit: bool,
     /// Number of files listed.
     pub scanned: usize,
@@ -90,7 +91,8 @@ impl IcebergTable {
     /// # Errors
     /// If the table cannot be read or listed.
     pub async fn find_orphans(&mut self, options: &OrphanScanOptions) -> Result<OrphanScanResult, TableError> {
-        // Read the clock before the metadata, so that files written during the scan are too young to count.
+        // Read the clock before the table metadata, so that files written during the scan are too young to count as
+        // orphans.
         let now_ms = options.now_ms.unwrap_or_else(now_ms);
         let min_age_ms = i64::try_from(options.min_age.as_millis()).unwrap_or(i64::MAX);
         self.repair().await?;
@@ -145,8 +147,8 @@ impl IcebergTable {
         let mut reachable = ReachableFiles::default();
         reachable.add(&paths::hint(&self.location));
         reachable.add(&self.metadata_uri());
-        // Visit the current snapshot first: each manifest is read only once, and only this snapshot treats a missing
-        // one as an error.
+        // Collect the current snapshot's files first: each manifest is read only once, and a missing manifest is an
+        // error only for the current snapshot.
         if let Some(current) = self.current_snapshot() {
             self.add_snapshot_files(&mut reachable, current).await?;
         }

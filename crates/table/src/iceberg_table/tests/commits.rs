@@ -6,11 +6,11 @@ use std::sync::Arc;
 use iceberg::spec::{NestedField, PrimitiveType, Schema, Type};
 
 use super::fixture::{file, file_names, files_at, named_file, spec, table};
-use crate::StreamOwner;
+use crate::OwnerFencingToken;
 use crate::data_file::{ColumnStats, DataFile};
 use crate::iceberg_table::format::manifests;
 use crate::iceberg_table::write::commit::OFFSETS_SUMMARY_KEY;
-use crate::iceberg_table::{CommitOptions, IcebergTable, RetirementMarker, TableError, TableSpec, delete_table};
+use crate::iceberg_table::{CommitOptions, IcebergTable, LogRetirementMarker, TableError, TableSpec, delete_table};
 use crate::store::ObjectStoreClient;
 
 fn ranges(files: &[DataFile]) -> Vec<(i64, i64)> {
@@ -301,14 +301,14 @@ async fn takeover_fences_the_previous_owner() {
     let mut lost = table(dir.path()).await;
     let of_lost = CommitOptions { writer_epoch: Some(9), ..CommitOptions::default() };
     lost.append(&[file(&lost, 1, 2)], &of_lost).await.expect("added");
-    let commit = |issued, owner: &StreamOwner| CommitOptions {
+    let commit = |issued, owner: &OwnerFencingToken| CommitOptions {
         // The new owner's epoch is lower than the old writer's; a takeover must still succeed.
         writer_epoch: Some(5),
         issued_through: Some(issued),
         owner: Some(owner.clone()),
         ..CommitOptions::default()
     };
-    let owner = |at: &str| StreamOwner::new(dir.path(), at.to_owned());
+    let owner = |at: &str| OwnerFencingToken::new(dir.path(), at.to_owned());
     let (first, second) = (owner("1"), owner("2"));
     let mut restored = reopened(&lost).await;
     restored.take_over(&commit(99, &first)).await.expect("taken over");
@@ -378,7 +378,7 @@ async fn property_updates_use_the_latest_version() {
     table.issue_through(9, None).await.expect("set");
     stale.issue_through(5, None).await.expect("nothing to do");
     assert_eq!(reopened(&table).await.issued_through(), Some(9));
-    let owner = crate::StreamOwner::new(dir.path(), "2026-11-29T19:17:55+00:00".to_owned());
+    let owner = crate::OwnerFencingToken::new(dir.path(), "2026-11-29T19:17:55+00:00".to_owned());
     assert!(
         table.take_over(&CommitOptions { owner: Some(owner), ..CommitOptions::default() }).await.expect("accepted")
     );
@@ -395,9 +395,9 @@ async fn deletion_requires_retirement_and_is_resumable() {
     table.append(&[file(&table, 1, 10), file(&table, 10, 20)], &CommitOptions::default()).await.expect("added");
     let location = table.location().to_owned();
     assert!(matches!(delete_table(&store, &location, false).await, Err(TableError::NotRetired { .. })));
-    let marker = RetirementMarker { through: Some(19), at: "2026-11-29T19:17:55+00:00".to_owned() };
+    let marker = LogRetirementMarker { through: Some(19), at: "2026-11-29T19:17:55+00:00".to_owned() };
     table.retire(&marker, None).await.expect("marked");
-    table.retire(&RetirementMarker { through: None, at: String::new() }, None).await.expect("kept");
+    table.retire(&LogRetirementMarker { through: None, at: String::new() }, None).await.expect("kept");
     assert_eq!(reopened(&table).await.retired(), Some(marker));
     store.put(&format!("{location}/_wal/buffer.db/0"), "rows".into()).await.expect("written");
     let all = file_names(dir.path());
@@ -417,7 +417,7 @@ async fn deletion_requires_retirement_and_is_resumable() {
 async fn deletion_keeps_a_nested_table() {
     let dir = tempfile::tempdir().expect("a directory");
     let (mut outer, inner) = (table(dir.path()).await, table(&dir.path().join("log")).await);
-    outer.retire(&RetirementMarker { through: None, at: String::new() }, None).await.expect("marked");
+    outer.retire(&LogRetirementMarker { through: None, at: String::new() }, None).await.expect("marked");
     for is_there in [true, false] {
         let deleted = delete_table(&ObjectStoreClient::default(), outer.location(), false).await.expect("deleted");
         assert_eq!(deleted.files > 0, is_there);

@@ -7,7 +7,7 @@ use iceberg::spec::Manifest;
 use super::fixture::{commit_at, file, file_names, spec, table};
 use crate::iceberg_table::format::avro;
 use crate::iceberg_table::write::commit::now_ms;
-use crate::iceberg_table::{ExpiryOptions, IcebergTable, OrphanScanOptions, TableError};
+use crate::iceberg_table::{IcebergTable, OrphanScanOptions, SnapshotExpiryOptions, TableError};
 use crate::panic_guard::catch_decode_panic;
 use crate::store::ObjectStoreClient;
 
@@ -114,8 +114,9 @@ async fn snapshot_with_a_corrupt_list_expires_unless_current() {
             lists.push(created.current_snapshot().expect("a snapshot").manifest_list().replace("file://", ""));
         }
         std::fs::write(&lists[corrupt_index], "not Avro").expect("corrupt");
-        let expired =
-            created.expire(&ExpiryOptions { now_ms: Some(now_ms() + 7_200_000), ..ExpiryOptions::default() }).await;
+        let expired = created
+            .expire(&SnapshotExpiryOptions { now_ms: Some(now_ms() + 7_200_000), ..SnapshotExpiryOptions::default() })
+            .await;
         let stays = corrupt_index == 2;
         assert_eq!(expired.is_err(), stays, "{expired:?}");
         assert_eq!(Vec::from_iter(lists.iter().map(|list| Path::new(list).exists())), [stays, stays, true]);

@@ -5,16 +5,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::fixture::{commit_at, file, file_names, files_at, named_file, table};
-use crate::StreamOwner;
+use crate::OwnerFencingToken;
 use crate::iceberg_table::format::version::{MetadataVersion, decode};
 use crate::iceberg_table::spec::MAX_RECENT_ENTRIES;
-use crate::iceberg_table::{CommitOptions, ExpiryOptions, IcebergTable, OrphanScanOptions, TableError};
+use crate::iceberg_table::{CommitOptions, IcebergTable, OrphanScanOptions, SnapshotExpiryOptions, TableError};
 use crate::store::ObjectStoreClient;
 
 const HOUR_MS: i64 = 3_600_000;
 
-fn expire(now_ms: i64) -> ExpiryOptions {
-    ExpiryOptions { now_ms: Some(now_ms), ..ExpiryOptions::default() }
+fn expire(now_ms: i64) -> SnapshotExpiryOptions {
+    SnapshotExpiryOptions { now_ms: Some(now_ms), ..SnapshotExpiryOptions::default() }
 }
 
 /// Returns a time one hour ahead, since commit times cannot precede the table's creation.
@@ -103,7 +103,7 @@ async fn expiry_honors_the_keep_set() {
     table.append(&files, &commit_at(now)).await.expect("added");
     table.replace(1..20, &[named_file(&table, "compacted/1", 1, 20)], &commit_at(now)).await.expect("replaced");
     let keep = HashSet::from([files[0].uri.clone()]);
-    let expired = table.expire(&ExpiryOptions { keep, ..expire(now + HOUR_MS + 1) }).await.expect("expired");
+    let expired = table.expire(&SnapshotExpiryOptions { keep, ..expire(now + HOUR_MS + 1) }).await.expect("expired");
     assert_eq!(expired.data_files, [files[1].uri.clone()]);
 }
 
@@ -331,10 +331,10 @@ async fn previous_owner_cannot_expire_after_a_takeover() {
         former.append(&[file(&former, start, start + 2)], &CommitOptions::default()).await.expect("added");
     }
     let mut new_owner = IcebergTable::open(&former.store, former.location()).await.expect("read").expect("a table");
-    let owner = Some(StreamOwner::new(dir.path(), String::new()));
+    let owner = Some(OwnerFencingToken::new(dir.path(), String::new()));
     new_owner.take_over(&CommitOptions { owner: owner.clone(), ..CommitOptions::default() }).await.expect("taken over");
     let (before, late) = (file_names(dir.path()), expire(later() + HOUR_MS));
     assert!(matches!(former.expire(&late).await, Err(TableError::OwnerMismatch { .. })));
     assert_eq!(file_names(dir.path()), before);
-    assert_eq!(new_owner.expire(&ExpiryOptions { owner, ..late }).await.expect("expired").snapshots, 1);
+    assert_eq!(new_owner.expire(&SnapshotExpiryOptions { owner, ..late }).await.expect("expired").snapshots, 1);
 }

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::fixture::{commit_at, file, files_at, named_file, table};
-use crate::iceberg_table::{ExpiryOptions, IcebergTable};
+use crate::iceberg_table::{IcebergTable, SnapshotExpiryOptions};
 use crate::store::ObjectStoreClient;
 
 #[derive(Debug, Clone)]
@@ -92,8 +92,10 @@ async fn run(steps: Vec<ModelOperation>) -> Result<(), TestCaseError> {
                 model.retain(|(_, end, _)| *end > floor);
             }
             ModelOperation::Expire(minutes) => {
-                let expire =
-                    ExpiryOptions { now_ms: Some(now_ms + i64::from(minutes) * 60_000), ..ExpiryOptions::default() };
+                let expire = SnapshotExpiryOptions {
+                    now_ms: Some(now_ms + i64::from(minutes) * 60_000),
+                    ..SnapshotExpiryOptions::default()
+                };
                 table.expire(&expire).await.expect("expired");
             }
             ModelOperation::Reopen => {

@@ -5,7 +5,7 @@ use iceberg::spec::{ManifestEntry, ManifestFile, Operation};
 use super::commit::{CommitOptions, MAX_ATTEMPTS, SnapshotChange, SnapshotDraft, TableCommitResult};
 use crate::data_file::DataFile;
 use crate::iceberg_table::error::TableError;
-use crate::iceberg_table::file_index::{AppendCheck, LiveFile};
+use crate::iceberg_table::file_index::{AppendOverlapCheck, LiveFile};
 use crate::iceberg_table::format::manifests;
 use crate::iceberg_table::format::manifests::{FULL_MANIFEST_BYTES, MAX_FILES_PER_MANIFEST, NewManifestEntry};
 use crate::iceberg_table::handle::IcebergTable;
@@ -58,9 +58,9 @@ impl IcebergTable {
         let mut new = Vec::new();
         for file in files {
             match index.check_append(file) {
-                AppendCheck::After => new.push(file),
-                AppendCheck::Covered => {}
-                AppendCheck::Conflict(reason) => return Err(file_conflict(&location, file, reason)),
+                AppendOverlapCheck::After => new.push(file),
+                AppendOverlapCheck::Covered => {}
+                AppendOverlapCheck::Conflict(reason) => return Err(file_conflict(&location, file, reason)),
             }
         }
         Ok(new)

@@ -15,7 +15,7 @@ use crate::iceberg_table::format::{manifests, paths, version};
 use crate::iceberg_table::handle::IcebergTable;
 use crate::iceberg_table::properties::{ISSUED_THROUGH, OWNER, PropertyChanges, WRITER_EPOCH};
 use crate::iceberg_table::spec::{MAX_RECENT_ENTRIES, METADATA_RETENTION_PROPERTIES};
-use crate::owner::StreamOwner;
+use crate::owner::OwnerFencingToken;
 use crate::store::{StoreError, StoreLock};
 
 /// Maximum commit attempts when concurrent writers keep winning.
@@ -34,7 +34,7 @@ pub struct CommitOptions {
     /// Epoch of the committing broker. The commit is rejected if the table records a higher epoch.
     pub writer_epoch: Option<u64>,
     /// Fencing token of a restored stream. The commit is rejected if the table has a different owner.
-    pub owner: Option<StreamOwner>,
+    pub owner: Option<OwnerFencingToken>,
     /// Additional table properties to set in the same commit.
     pub properties: BTreeMap<String, String>,
     /// Commit time in Unix milliseconds; defaults to now. Adjusted so that snapshot times never decrease.
@@ -72,7 +72,7 @@ pub(crate) struct SnapshotChange {
     pub manifests: Vec<ManifestFile>,
     pub added: Vec<LiveFile>,
     pub removed: Vec<LiveFile>,
-    /// All live data files after the change.
+    /// All data files of the new snapshot.
     pub files: Vec<LiveFile>,
     /// The affected offset range `[start, end)`.
     pub range: (i64, i64),
@@ -83,7 +83,7 @@ impl SnapshotDraft {
         let attempt = Uuid::new_v4();
         let (high, low) = Uuid::new_v4().as_u64_pair();
         Self {
-            // A positive 63-bit random id; collisions within a table are negligible.
+            // Snapshot ids are positive 63-bit random numbers; collisions within a table are negligible.
             snapshot_id: i64::try_from((high ^ low) >> 1).unwrap_or(1).max(1),
             parent_id: metadata.current_snapshot_id(),
             sequence_number: metadata.next_sequence_number(),
@@ -129,7 +129,7 @@ impl IcebergTable {
         TableError::Contended { location: self.location.clone(), attempts: MAX_ATTEMPTS }
     }
 
-    /// Fencing check: fails if the table has a different owner or a higher writer epoch than `commit`.
+    /// Fencing check: fails if the table records a different fencing token or a higher writer epoch than `commit`.
     pub(crate) fn check_writer(&self, commit: &CommitOptions) -> Result<(), TableError> {
         self.check_owner(commit.owner.as_ref())?;
         match (self.writer_epoch(), commit.writer_epoch) {
@@ -188,7 +188,7 @@ impl IcebergTable {
         let numbers = (draft.snapshot_id, draft.parent_id, draft.sequence_number);
         manifests::write_list(&self.store, self.metadata(), numbers, &list, &listed).await?;
         failpoint("table manifests written");
-        // Read the list back to get the sequence numbers assigned to the new manifests.
+        // Read the manifest list back to get the sequence numbers assigned to the new manifests.
         let listed = manifests::read_new_list(&self.store, &self.location, &list).await?;
         let index = SnapshotFileIndex { files: change.files, manifests: listed };
         let mut summary = snapshot_summary(&change.added, &change.removed, &index);
@@ -249,8 +249,8 @@ impl IcebergTable {
         Ok(true)
     }
 
-    /// Returns the oldest snapshots that the next metadata version omits to stay bounded; earlier versions still list
-    /// them. Empty if the table has branches or tags.
+    /// Returns the oldest snapshots, which the next metadata file omits to limit its size; earlier metadata files still
+    /// list them. Empty if the table has branches or tags.
     fn snapshots_to_drop(&self) -> Result<Vec<i64>, TableError> {
         let ordered = self.ordered_snapshots();
         let excess = ordered.len().saturating_sub(MAX_RECENT_ENTRIES - 1);

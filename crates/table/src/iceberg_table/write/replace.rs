@@ -1,4 +1,4 @@
-//! Replaces or removes data files in a single snapshot, so that readers never see a gap.
+//! Replaces or removes Iceberg data files in a single snapshot, so that readers never see rows go missing temporarily.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -14,8 +14,9 @@ use crate::iceberg_table::format::manifests;
 use crate::iceberg_table::format::manifests::NewManifestEntry;
 use crate::iceberg_table::handle::IcebergTable;
 
-/// Validates a replacement. Arguments: table location (for errors), offset range, old files, new files.
-pub(crate) type ReplacementCheck = fn(&str, &Range<i64>, &[LiveFile], &[DataFile]) -> Result<(), TableError>;
+/// Function that checks whether new data files may replace old ones in a table. Arguments: table location (for errors),
+/// offset range, old files, new files.
+pub(crate) type FileReplacementValidator = fn(&str, &Range<i64>, &[LiveFile], &[DataFile]) -> Result<(), TableError>;
 
 impl IcebergTable {
     /// Replaces all files within `range` with `files`, which must have the same offset range and row count, in one
@@ -33,14 +34,14 @@ impl IcebergTable {
         self.swap_files(Operation::Replace, range, files, check_replacement, commit).await
     }
 
-    /// Replaces the files within `range` with `files` in one `operation` snapshot, after `check` approves. Adds no
-    /// snapshot if `files` are already in the table.
+    /// Replaces the data files within the offsets `range` with `files` in one Iceberg snapshot of type `operation`, if
+    /// `check` accepts them. Adds no snapshot if `files` are already in the table.
     pub(crate) async fn swap_files(
         &mut self,
         operation: Operation,
         range: Range<i64>,
         files: &[DataFile],
-        check: ReplacementCheck,
+        check: FileReplacementValidator,
         commit: &CommitOptions,
     ) -> Result<TableCommitResult, TableError> {
         check_order(&self.location, files)?;
@@ -141,8 +142,8 @@ impl IcebergTable {
         let uris: HashSet<&String> = listed.iter().map(|manifest| &manifest.manifest_path).collect();
         self.manifest_spans.retain(|uri, _| uris.contains(uri));
         let may_have = |(first, last): &(i64, i64)| removed.iter().any(|file| (*first..=*last).contains(&file.start));
-        // Search newest first, since compaction mostly removes recent files. Purges start with old files, so cached
-        // offset spans let them skip manifests.
+        // Search the manifests for the removed files newest first, since compaction mostly removes recent files. For
+        // old files, as in a purge, each manifest's cached offset range avoids reading most manifests.
         for manifest in listed.into_iter().rev().filter(|manifest| manifests::live_file_count(manifest) > 0) {
             if found == removed_uris.len() || !self.manifest_spans.get(&manifest.manifest_path).is_none_or(may_have) {
                 kept.push(manifest);

@@ -46,7 +46,8 @@ impl AwsEnv {
 
     /// Loads the profile `name`. The credentials file takes precedence over the config file.
     pub(crate) fn profile(&self, name: &str) -> Result<AwsProfile, StoreError> {
-        // Never fall back to the working directory: anyone with write access to it could redirect the endpoint.
+        // Without `HOME`, look for AWS profile files under `/`, never in the working directory: anyone with write
+        // access there could redirect the S3 endpoint.
         let home = PathBuf::from(self.variable("HOME").unwrap_or("/"));
         let file_path = |variable: &str, default_name: &str| {
             let Some(path) = self.variable(variable) else { return home.join(".aws").join(default_name) };
@@ -70,9 +71,11 @@ impl AwsEnv {
         }
         match std::fs::read(path) {
             Ok(text) => Ok(String::from_utf8_lossy(&text).into_owned()),
-            // Services often have no home directory, or one that they cannot read.
+            // Treat a missing or inaccessible AWS profile file as empty: services often have no home directory, or one
+            // that they cannot read.
             Err(error) if is_absent_or_inaccessible(&error) || error.kind() == IsADirectory => Ok(String::new()),
-            // Ignoring the file would create a long-lived client with the wrong region or endpoint.
+            // Fail on other read errors: ignoring the AWS profile file would create a long-lived S3 client with the
+            // wrong region or endpoint.
             Err(error) => {
                 Err(StoreError::Unavailable { action: "read", uri: local_uri(path), reason: error.to_string() })
             }
@@ -91,7 +94,7 @@ fn parse_ini_section(text: &str, heading: &str) -> AwsProfile {
     let plain = |name: &str| name.replace(['"', '\''], "").split_whitespace().collect::<Vec<_>>().join(" ");
     let mut found = AwsProfile::new();
     let mut inside = false;
-    // The last top-level key and its indentation.
+    // The INI section's most recent top-level key and its indentation; keys indented further are nested under it.
     let mut outer: Option<(String, usize)> = None;
     for line in text.lines() {
         let indent = line.len() - line.trim_start().len();

@@ -24,7 +24,8 @@ pub(crate) fn supports_content_md5(bucket: &str) -> bool {
 #[derive(Debug)]
 pub(crate) struct ContentMd5Signer {
     region: String,
-    /// Weak to avoid a reference cycle: a credential provider's HTTP client holds this signer.
+    /// Source of the credentials for re-signing requests. Weak to avoid a reference cycle, since the provider's HTTP
+    /// client holds the signer.
     credential_provider: OnceLock<Weak<dyn CredentialProvider<Credential = AwsCredential>>>,
 }
 
@@ -33,7 +34,8 @@ impl ContentMd5Signer {
         Arc::new(Self { region: region.to_owned(), credential_provider: OnceLock::new() })
     }
 
-    /// Enables the signer with the credentials of `client`, which is built after its HTTP connector.
+    /// Makes the signer re-sign uploads with the credentials of `client`. This is a separate step because the S3 client
+    /// is built after the signer.
     pub(crate) fn use_credentials_of(&self, client: &AmazonS3) {
         self.credential_provider.get_or_init(|| Arc::downgrade(client.credentials()));
     }
@@ -50,7 +52,7 @@ impl ContentMd5Signer {
         };
         let credential_provider = credential_provider.get_credential().await?;
         let mut md5 = Md5::new();
-        // Cloning the body only copies reference-counted buffers.
+        // Cloning the request body to compute its MD5 is cheap: its buffers are reference-counted.
         let mut chunks = HttpResponseBody::new(request.body().clone()).bytes_stream();
         while let Some(chunk) = chunks.next().await {
             md5.update(chunk?);

@@ -9,18 +9,18 @@ const INVALID_TOKEN_CODES: [&str; 3] = ["ExpiredToken", "InvalidToken", "TokenRe
 
 /// The kind of S3 request that failed, which determines whether the failure is ambiguous.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RequestKind {
+pub(crate) enum S3RequestKind {
     Read,
     List,
     Delete,
-    /// A failed write may still have taken effect.
+    /// A request that writes an object. It may have taken effect even if it failed.
     Write,
 }
 
 /// Converts an S3 client error to a [`StoreError`], redacting every occurrence of `secrets`.
 pub(crate) fn to_store_error(
     error: &object_store::Error,
-    kind: RequestKind,
+    kind: S3RequestKind,
     uri: &str,
     secrets: &[String],
 ) -> StoreError {
@@ -36,7 +36,8 @@ pub(crate) fn to_store_error(
             StoreError::NoCredentials { uri, reason }
         }
         _ if is_unknown_issuer(error) => StoreError::UntrustedCertificate { uri, reason },
-        // `openssl req -x509` creates such certificates by default. Other TLS clients accept them; rustls does not.
+        // `openssl req -x509` creates server certificates marked as a CA by default. Other TLS clients accept them;
+        // rustls does not.
         _ if full.contains("CaUsedAsEndEntity") => StoreError::CaCertificateAsLeaf { uri, reason },
         Error::NotFound { .. } if is_missing_key(&full, kind) => StoreError::NotFound { uri },
         // Garage reports NoSuchKey when deleting a missing key, where AWS reports success.
@@ -50,13 +51,15 @@ pub(crate) fn to_store_error(
             StoreError::InvalidConfig { reason }
         }
         Error::InvalidPath { .. } => StoreError::InvalidUri { uri, reason: "not a valid S3 key".into() },
-        _ if kind == RequestKind::Write && !is_definite_rejection(&full) => StoreError::AmbiguousWrite { uri, reason },
+        _ if kind == S3RequestKind::Write && !is_definite_rejection(&full) => {
+            StoreError::AmbiguousWrite { uri, reason }
+        }
         _ => {
             let action = match kind {
-                RequestKind::Read => "read",
-                RequestKind::List => "list",
-                RequestKind::Delete => "delete",
-                RequestKind::Write => "write",
+                S3RequestKind::Read => "read",
+                S3RequestKind::List => "list",
+                S3RequestKind::Delete => "delete",
+                S3RequestKind::Write => "write",
             };
             StoreError::Unavailable { action, uri, reason }
         }
@@ -65,9 +68,9 @@ pub(crate) fn to_store_error(
 
 /// Whether a 404 comes from the store itself; a gateway without a backend returns 404 for everything. A HEAD response
 /// has no body to check, so it is trusted.
-fn is_missing_key(text: &str, kind: RequestKind) -> bool {
+fn is_missing_key(text: &str, kind: S3RequestKind) -> bool {
     text.contains("NoSuchKey")
-        || kind == RequestKind::Read && (text.contains("<Code>") || text.contains("Error performing HEAD "))
+        || kind == S3RequestKind::Read && (text.contains("<Code>") || text.contains("Error performing HEAD "))
 }
 
 /// Whether the store answered 501 Not Implemented.
@@ -165,23 +168,26 @@ mod tests {
                 .into(),
         };
         let mapped =
-            to_store_error(&error, RequestKind::Write, "s3://b/k", &["AKIAX".to_owned(), String::new()]).to_string();
+            to_store_error(&error, S3RequestKind::Write, "s3://b/k", &["AKIAX".to_owned(), String::new()]).to_string();
         assert!(mapped.contains("SignatureDoesNotMatch: wrong for ***"), "{mapped}");
         assert!(!mapped.contains("hidden") && !mapped.contains("AKIAX"), "{mapped}");
     }
 
     #[test]
     fn lost_write_response_is_ambiguous_but_a_rejection_is_not() {
-        let lost = to_store_error(&generic("HTTP error: operation timed out"), RequestKind::Write, "s3://b/k", &[]);
+        let lost = to_store_error(&generic("HTTP error: operation timed out"), S3RequestKind::Write, "s3://b/k", &[]);
         assert!(matches!(lost, StoreError::AmbiguousWrite { .. }) && lost.is_transient(), "{lost}");
         let throttled = generic("Server returned non-2xx status code: 503 Slow Down: ");
-        assert!(matches!(to_store_error(&throttled, RequestKind::Write, "u", &[]), StoreError::AmbiguousWrite { .. }));
+        assert!(matches!(
+            to_store_error(&throttled, S3RequestKind::Write, "u", &[]),
+            StoreError::AmbiguousWrite { .. }
+        ));
         let bad = generic("Server returned non-2xx status code: 400 Bad Request: ");
         assert!(matches!(
-            to_store_error(&bad, RequestKind::Write, "u", &[]),
+            to_store_error(&bad, S3RequestKind::Write, "u", &[]),
             StoreError::Unavailable { action: "write", .. }
         ));
-        assert!(matches!(to_store_error(&throttled, RequestKind::Read, "u", &[]), StoreError::Unavailable { .. }));
+        assert!(matches!(to_store_error(&throttled, S3RequestKind::Read, "u", &[]), StoreError::Unavailable { .. }));
     }
 
     #[test]
@@ -191,7 +197,7 @@ mod tests {
                 format!("Server returned non-2xx status code: 400 Bad Request: <Error><Code>{code}</Code></Error>");
             assert!(
                 matches!(
-                    to_store_error(&generic(&text), RequestKind::Write, "u", &[]),
+                    to_store_error(&generic(&text), S3RequestKind::Write, "u", &[]),
                     StoreError::AccessDenied { .. }
                 ),
                 "{code}"
@@ -205,15 +211,15 @@ mod tests {
             path: "k".to_owned(),
             source: "404: <Error><Code>NoSuchBucket</Code></Error>".into(),
         };
-        assert!(matches!(to_store_error(&error, RequestKind::Read, "u", &[]), StoreError::BucketNotFound { .. }));
+        assert!(matches!(to_store_error(&error, S3RequestKind::Read, "u", &[]), StoreError::BucketNotFound { .. }));
         let error = object_store::Error::NotFound { path: "k".to_owned(), source: "404: NoSuchKey".into() };
-        assert!(to_store_error(&error, RequestKind::Read, "u", &[]).is_not_found());
+        assert!(to_store_error(&error, S3RequestKind::Read, "u", &[]).is_not_found());
     }
 
     #[test]
     fn ca_certificate_used_as_server_certificate_is_explained() {
         let text = "client error (Connect): invalid peer certificate: Other(OtherError(CaUsedAsEndEntity))";
-        let mapped = to_store_error(&generic(text), RequestKind::Read, "u", &[]).with_help().to_string();
+        let mapped = to_store_error(&generic(text), S3RequestKind::Read, "u", &[]).with_help().to_string();
         assert!(mapped.contains("CA:FALSE"), "{mapped}");
     }
 
@@ -221,11 +227,11 @@ mod tests {
     fn missing_credentials_are_reported() {
         let text =
             "Error performing PUT http://169.254.169.254/latest/api/token: Server returned non-2xx status code: 403";
-        let mapped = to_store_error(&generic(text), RequestKind::Write, "u", &[]);
+        let mapped = to_store_error(&generic(text), S3RequestKind::Write, "u", &[]);
         assert!(mapped.is_transient() && mapped.with_help().to_string().contains("Set AWS_ACCESS_KEY_ID"), "{mapped}");
         let no_role =
             generic("Error performing GET http://169.254.169.254/latest/meta-data/iam/security-credentials/: 404");
-        assert!(matches!(to_store_error(&no_role, RequestKind::Read, "u", &[]), StoreError::NoCredentials { .. }));
+        assert!(matches!(to_store_error(&no_role, S3RequestKind::Read, "u", &[]), StoreError::NoCredentials { .. }));
     }
 
     proptest::proptest! {

@@ -40,9 +40,9 @@ const MAX_RESPONSE_BYTES: usize = 8 << 20;
 /// HTTP connector whose clients limit concurrency and add `Content-MD5`. The duration is the timeout for acquiring a
 /// permit.
 #[derive(Debug)]
-pub(crate) struct LimitingConnector(pub Duration, pub Arc<ContentMd5Signer>);
+pub(crate) struct ConcurrencyLimitConnector(pub Duration, pub Arc<ContentMd5Signer>);
 
-impl HttpConnector for LimitingConnector {
+impl HttpConnector for ConcurrencyLimitConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let client = ReqwestConnector::default().connect(options)?;
         let (wait_timeout, md5_signer) = (self.0, Arc::clone(&self.1));
@@ -68,7 +68,7 @@ impl HttpService for ConcurrencyLimiter {
         Box::pin(async move {
             let _permit = timeout(self.wait_timeout, self.permits.acquire()).await.map_err(|_| {
                 let reason = format!("timed out behind {MAX_CONCURRENT_REQUESTS} unanswered requests");
-                // Report a connect error, because nothing was sent.
+                // Report the timeout as a connect error, because the request was never sent.
                 HttpError::new(HttpErrorKind::Connect, io::Error::new(io::ErrorKind::TimedOut, reason))
             })?;
             self.md5_signer
@@ -76,7 +76,7 @@ impl HttpService for ConcurrencyLimiter {
                 .await
                 .map_err(|reason| HttpError::new_boxed(HttpErrorKind::Connect, reason))?;
             let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type=2"));
-            // Requests to credential providers are unsigned.
+            // Only signed requests read S3 objects; requests to credential providers are unsigned.
             let is_read = request.method().is_safe() && request.headers().contains_key("x-amz-content-sha256");
             let response = self.client.execute(request).await?;
             match response.status().as_u16() {
@@ -111,7 +111,7 @@ async fn validate_listing(response: HttpResponse) -> Result<HttpResponse, HttpEr
     if !text.contains("ListBucketResult") && !text.contains("IsTruncated>") {
         return Err(HttpError::new(HttpErrorKind::Decode, io::Error::other("the response is not an S3 listing")));
     }
-    // `object_store` would treat a truncated page without a token as the last page.
+    // Reject a truncated S3 listing without a continuation token, which `object_store` would treat as the last page.
     let has_token = text.split_once("<NextContinuationToken>").is_some_and(|(_, rest)| !rest.starts_with("</"));
     if text.contains("<IsTruncated>true<") && !has_token {
         let reason = "truncated listing without a ListObjectsV2 continuation token";
@@ -132,12 +132,13 @@ fn validate_object(response: HttpResponse) -> Result<HttpResponse, HttpError> {
 /// Limits the in-flight upload bytes of one bucket.
 pub(crate) struct UploadBudget {
     free_mib: Arc<Semaphore>,
-    /// Count of completed uploads that held a permit, used to detect progress.
+    /// Number of successful uploads. Uploads that wait for capacity time out only if it stops increasing.
     completed: Arc<AtomicU64>,
     wait_timeout: Duration,
 }
 
-/// A share of the upload budget for one file or part. The default value holds nothing.
+/// A reservation for one file or multipart part against the bucket's limit on in-flight upload bytes. The default value
+/// reserves nothing.
 #[derive(Default)]
 pub(crate) struct UploadPermit(Option<(OwnedSemaphorePermit, Arc<AtomicU64>)>);
 
@@ -166,7 +167,7 @@ impl UploadBudget {
 }
 
 impl UploadPermit {
-    /// Holds the permit until `transfer` ends, and records progress if it succeeds.
+    /// Keeps the upload's bytes reserved until `transfer` ends, and counts the upload as completed if it succeeds.
     pub(crate) async fn hold_during<E>(self, transfer: impl Future<Output = Result<(), E>>) -> Result<(), E> {
         transfer.await?;
         if let Some((_, completed)) = &self.0 {

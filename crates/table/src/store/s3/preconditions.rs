@@ -4,7 +4,7 @@
 use object_store::{Error, ObjectStore as _, PutMode, PutPayload, UpdateVersion};
 
 use super::S3Bucket;
-use super::error_mapping::{RequestKind, is_not_implemented};
+use super::error_mapping::{S3RequestKind, is_not_implemented};
 use crate::store::uri::ObjectLocation;
 use crate::store::{ObjectStoreClient, StoreError};
 
@@ -22,7 +22,8 @@ pub struct PreconditionSupport {
 }
 
 impl ObjectStoreClient {
-    /// Tries to overwrite `uri`, an existing scratch object in a bucket, with preconditions that must fail.
+    /// Tests whether an S3 store enforces conditional writes, by trying to overwrite the existing scratch object `uri`
+    /// with preconditions that must fail.
     ///
     /// # Errors
     /// If a write fails for another reason, or `conditional_put` is disabled.
@@ -45,7 +46,7 @@ impl S3Bucket {
             Ok(_) => Ok(false),
             Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => Ok(true),
             Err(error) if is_not_implemented(&error) => Ok(false),
-            Err(error) => Err(self.map_error(RequestKind::Write, key)(error)),
+            Err(error) => Err(self.map_error(S3RequestKind::Write, key)(error)),
         }
     }
 }

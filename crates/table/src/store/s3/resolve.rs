@@ -96,7 +96,8 @@ fn uses_web_identity(aws_env: &AwsEnv, profile: &AwsProfile) -> bool {
 fn profile_credentials(name: &str, profile: &AwsProfile) -> Result<Option<StaticCredentials>, StoreError> {
     let key = |name: &str| profile.get(name).map(S3Secret::new);
     let pair = key("aws_access_key_id").zip(key("aws_secret_access_key"));
-    // With `role_arn`, static keys only serve to assume the role.
+    // Static keys in an AWS profile take precedence over the unsupported credential sources, except `role_arn`: there
+    // the keys only serve to assume the role.
     let sources = if pair.is_some() { &UNSUPPORTED_CREDENTIAL_SOURCES[..1] } else { UNSUPPORTED_CREDENTIAL_SOURCES };
     if let Some(source) = sources.iter().find(|source| profile.contains_key(**source)) {
         return Err(StoreError::UnsupportedCredentialSource { profile: name.to_owned(), setting: source });

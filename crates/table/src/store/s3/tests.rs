@@ -122,7 +122,10 @@ fn rotated_credentials_are_loaded_after_a_denial() {
     assert!(!bucket.is_outdated(&config, &new), "a working client is kept");
     let deny = || {
         let source = "403: <Error><Code>SignatureDoesNotMatch</Code></Error>".into();
-        bucket.map_error(RequestKind::Read, "k")(object_store::Error::PermissionDenied { path: "k".to_owned(), source })
+        bucket.map_error(S3RequestKind::Read, "k")(object_store::Error::PermissionDenied {
+            path: "k".to_owned(),
+            source,
+        })
     };
     deny();
     assert!(!bucket.is_outdated(&config, &old), "the credentials are unchanged");
@@ -131,7 +134,7 @@ fn rotated_credentials_are_loaded_after_a_denial() {
 
     let keyless = connect("b", &config, &AwsEnv::fake(&[("HOME", "/nowhere")], &[])).expect("connected");
     let source = "Error performing PUT http://169.254.169.254/latest/api/token".into();
-    keyless.map_error(RequestKind::Read, "k")(object_store::Error::Generic { store: "S3", source });
+    keyless.map_error(S3RequestKind::Read, "k")(object_store::Error::Generic { store: "S3", source });
     assert!(keyless.is_outdated(&config, &new), "credentials were added");
 }
 

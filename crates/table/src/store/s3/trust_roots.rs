@@ -10,16 +10,17 @@ use streamcast_sys::{install_crypto_provider, system_root_certificates};
 
 use super::error_mapping::is_unknown_issuer;
 
-/// Minimum time between reloads of the root certificates. There are hundreds, and all streams fail at the same time.
+/// Minimum time between reloads of the TLS root certificates. Loading hundreds of them is slow, and a certificate error
+/// hits all streams at once.
 const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Tracks whether an S3 client's root certificates need reloading.
-pub(crate) struct TrustRootState {
+pub(crate) struct RootCertificateReloadState {
     loaded_at: Instant,
     saw_unknown_issuer: AtomicBool,
 }
 
-impl TrustRootState {
+impl RootCertificateReloadState {
     /// Adds the system's root certificates to `options`. `object_store`'s own loading fails on a host without any, even
     /// for `http://`.
     pub(crate) fn load_into(options: ClientOptions) -> (ClientOptions, Self) {
