@@ -9,9 +9,9 @@ use std::hint::black_box;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use streamcast_proto::{PublishFrameParser, PublishMode, Schema};
+use streamcast_proto::{PublishFrameFormat, PublishFrameParser, Schema};
 use streamcast_table::{
-    DataFile, FileNameFormat, IngestError, IngestReadAhead, IngestSource, IngestWriter, JsonToParquetWriter,
+    BulkLoadFileReader, BulkLoadPrefetcher, DataFile, FileNameFormat, IngestError, IngestWriter, JsonToParquetWriter,
     ParquetRowReader, ParquetSource, ParquetWriteOptions, TableLayout, merge_files,
 };
 
@@ -45,7 +45,7 @@ fn trades(schema: &Schema, count: u64) -> Vec<Vec<u8>> {
             random() % 2,
             ["kraken", "coinbase", "binance"][(random() % 3) as usize],
         );
-        match parser.parse(Some(schema), PublishMode::Plain, row.as_bytes()) {
+        match parser.parse(Some(schema), PublishFrameFormat::Plain, row.as_bytes()) {
             Ok(frame) => lines.push(frame.rows.row(0).to_vec()),
             Err(error) => panic!("{error}"),
         }
@@ -146,7 +146,7 @@ fn write_input_files(layout: &TableLayout, lines: &[Vec<u8>], path: &Path, times
     let mut ipc = arrow::ipc::writer::FileWriter::try_new(ipc, &schema).unwrap_or_else(|e| panic!("{e}"));
     let mut rows = 0;
     for _ in 0..times {
-        let source = IngestSource::open(&lines_path, None, layout).unwrap_or_else(|e| panic!("{e}"));
+        let source = BulkLoadFileReader::open(&lines_path, None, layout).unwrap_or_else(|e| panic!("{e}"));
         for chunk in source {
             let chunk = chunk.unwrap_or_else(|error| panic!("{error}"));
             rows += chunk.rows as u64;
@@ -167,8 +167,8 @@ fn load(layout: &TableLayout, path: &Path, directory: &Path, threads: usize) -> 
         let options = ParquetWriteOptions { threads, ..ParquetWriteOptions::new(&[]) };
         let mut writer = IngestWriter::create(layout, directory, &options)?;
         let mut next = 1;
-        let source = IngestSource::open(path, None, layout)?;
-        let ahead = IngestReadAhead::start(source).unwrap_or_else(|error| panic!("{error}"));
+        let source = BulkLoadFileReader::open(path, None, layout)?;
+        let ahead = BulkLoadPrefetcher::start(source).unwrap_or_else(|error| panic!("{error}"));
         for chunk in ahead {
             let chunk = chunk?;
             writer.push(&chunk, next, 1_700_000_000_000_000)?;

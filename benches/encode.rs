@@ -10,8 +10,8 @@ use std::time::Instant;
 
 use spread::{PERCENTILE_HEADERS, format_percentiles};
 use streamcast_proto::{
-    CompiledFilter, PublishFrameParser, PublishMode, RowBatch, RowFieldIndex, RowFilter, RowFramer, Schema,
-    build_block, push_ok_reply,
+    CompiledFilter, ParsedRowFilter, PublishFrameFormat, PublishFrameParser, RowBatch, RowFieldIndex, RowFrameEncoder,
+    Schema, build_block, push_ok_reply,
 };
 
 #[path = "../shards/benches/common/spread.rs"]
@@ -57,7 +57,7 @@ fn batch(rows: usize) -> String {
 }
 
 fn parse(parser: &mut PublishFrameParser, schema: Option<&Schema>, frame: &str) -> RowBatch {
-    match parser.parse(schema, PublishMode::Plain, frame.as_bytes()) {
+    match parser.parse(schema, PublishFrameFormat::Plain, frame.as_bytes()) {
         Ok(frame) => frame.rows,
         Err(refusal) => panic!("{refusal}"),
     }
@@ -92,8 +92,8 @@ fn main() {
     });
 
     let rows = parse(&mut parser, Some(&schema), &batch(100));
-    let (mut out, mut framer) = (Vec::with_capacity(1 << 20), RowFramer::default());
-    measure("RowFramer, per row", 100, || {
+    let (mut out, mut framer) = (Vec::with_capacity(1 << 20), RowFrameEncoder::default());
+    measure("RowFrameEncoder, per row", 100, || {
         out.clear();
         for (index, row) in rows.iter().enumerate() {
             framer.push(&mut out, Some(1_000_000 + index as i64), 1_700_000_000_000_000, row);
@@ -111,7 +111,7 @@ fn main() {
 
     let predicates: Vec<CompiledFilter> = (0..100)
         .map(|index| {
-            let filter = RowFilter::parse(&format!("{{\"symbol\":\"S{index}\",\"side\":[0,1]}}"));
+            let filter = ParsedRowFilter::parse(&format!("{{\"symbol\":\"S{index}\",\"side\":[0,1]}}"));
             let filter = filter.unwrap_or_else(|error| panic!("{error}"));
             CompiledFilter::compile(&filter, Some(&schema)).unwrap_or_else(|error| panic!("{error}"))
         })

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_table::{
     CommitOptions, DataFile, IcebergTable, LogRetirementMarker, ObjectStoreClient, OrphanScanOptions,
     SnapshotExpiryOptions, StoreConfig, TableCommitResult, TableError, TableSpec, delete_table,

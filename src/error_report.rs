@@ -1,4 +1,4 @@
-//! A type-erased error that keeps its code and advice while its message is given context.
+//! A type-erased error whose message can be prefixed with context without losing its error code and help text.
 
 use std::fmt::Display;
 
@@ -7,13 +7,13 @@ use miette::Diagnostic;
 /// Owned copy of an error's message, stable code and `help:` text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct ErrorReport {
+pub(crate) struct TypeErasedDiagnostic {
     message: String,
     code: Option<String>,
     help: Option<String>,
 }
 
-impl ErrorReport {
+impl TypeErasedDiagnostic {
     /// Copies the message, code and advice of `error`.
     pub(crate) fn new(error: &dyn Diagnostic) -> Self {
         Self {
@@ -28,7 +28,7 @@ impl ErrorReport {
         Self { message: format!("{context}: {}", self.message), ..self }
     }
 
-    /// Replaces the error's general advice with advice for the situation at hand.
+    /// Replaces the error's generic `help:` text with a more specific one.
     pub(crate) fn suggest(self, help: impl Into<String>) -> Self {
         Self { help: Some(help.into()), ..self }
     }
@@ -40,7 +40,7 @@ impl ErrorReport {
     }
 }
 
-impl Diagnostic for ErrorReport {
+impl Diagnostic for TypeErasedDiagnostic {
     fn code<'a>(&'a self) -> Option<Box<dyn Display + 'a>> {
         Some(Box::new(self.code.as_ref()?))
     }

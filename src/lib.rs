@@ -40,8 +40,8 @@ mod logging;
 pub use broker::{Broker, BrokerError};
 pub use cli::{COMMAND_GROUPS, CliExitCode, EXIT_CODES, command as cli_command, main as run_cli};
 pub use config::{
-    AuthConfig, BrokerConfig, ConfigError, ConfigFile, ConfigKey, CoreOptions, EXAMPLE_CONFIG, HistoryCheckConfig,
-    KeepaliveConfig, KernelTlsMode, LakeMaintenanceConfig, LogLevel, LoggingConfig, MemoryConfig, RegistryConfig,
-    S3AccessConfig, SettingError, SlowSubscriberMode, StatsEndpoint, StorageProfile, StreamConfig, StreamLimitsConfig,
-    TlsFilesConfig,
+    AuthConfig, BrokerConfig, ConfigError, ConfigFile, ConfigKey, ConfigValueError, CpuAffinityOptions, EXAMPLE_CONFIG,
+    KeepaliveConfig, KernelTlsMode, LogLevel, LoggingConfig, MemoryConfig, S3AccessConfig, SlowSubscriberPolicy,
+    StatsEndpoint, StorageProfile, StreamCompletenessCheckConfig, StreamConfig, StreamLimitsConfig,
+    StreamRegistryConfig, TableMaintenanceConfig, TlsFilesConfig,
 };

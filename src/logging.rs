@@ -48,7 +48,7 @@ struct StderrWriterWithTimeout {
     /// and then block.
     terminal: Option<File>,
     is_stalled: bool,
-    /// Whether the last line was only partly written and needs a newline.
+    /// Whether the last log line was only partly written to stderr, so that the next one must start with a newline.
     has_partial_line: bool,
 }
 
@@ -60,7 +60,8 @@ impl StderrWriterWithTimeout {
     fn write_line(&mut self, line: &[u8]) -> io::Result<()> {
         for mut rest in [if self.has_partial_line { &b"\n"[..] } else { &[] }, line] {
             while !rest.is_empty() {
-                // A pipe that polls as writable accepts `PIPE_BUF` bytes without blocking.
+                // Write at most `PIPE_BUF` bytes at a time, which a pipe that polls as writable accepts without
+                // blocking.
                 let written = self.write_some(&rest[..rest.len().min(libc::PIPE_BUF)])?;
                 self.has_partial_line = !rest[..written].ends_with(b"\n");
                 rest = &rest[written..];
@@ -69,7 +70,8 @@ impl StderrWriterWithTimeout {
         Ok(())
     }
 
-    /// Writes at least one byte, or fails with `WouldBlock` after the timeout.
+    /// Writes at least one byte of a log line to stderr, or fails with `WouldBlock` if stderr stays full until the
+    /// timeout.
     fn write_some(&mut self, piece: &[u8]) -> io::Result<usize> {
         let (began, timeout_ms) = (Instant::now(), if self.is_stalled { 0 } else { WRITE_TIMEOUT_MS });
         while !stays_blocked(&io::stderr(), timeout_ms) {
@@ -105,7 +107,7 @@ fn reopen_terminal() -> Option<File> {
     // SAFETY: `tcgetsid` takes no pointers.
     let is_controlling = || unsafe { libc::tcgetsid(libc::STDERR_FILENO) } != -1;
     io::stderr().is_terminal().then_some(())?;
-    // After `su` the terminal belongs to another user and can be opened only as /dev/tty.
+    // Fall back to /dev/tty: after `su` the terminal belongs to another user and cannot be reopened through /proc.
     open("/proc/self/fd/2").or_else(|| open("/dev/tty").filter(|_| is_controlling()))
 }
 
@@ -153,26 +155,26 @@ impl<'w> FormatFields<'w> for EscapingLogFieldFormatter {
 /// Output format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum LogFormat {
-    /// Text if standard error is a terminal, else JSON.
+    /// Choose the log format automatically: text if standard error is a terminal, otherwise JSON.
     #[default]
     Auto,
-    /// Human-readable text, coloured on a terminal.
+    /// Log human-readable text, coloured on a terminal.
     Text,
-    /// One JSON object per line.
+    /// Log one JSON object per line.
     Json,
 }
 
 /// An error from initialising logging.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub(crate) enum LoggingError {
-    /// The log filter contains an invalid directive.
+    /// Error: the `STREAMCAST_LOG` environment variable contains an invalid filter directive.
     #[error("invalid log filter in {LOG_FILTER_ENV}: {0}")]
     #[diagnostic(
         code(invalid_log_filter),
         help("Use directives such as `info`, `streamcast=debug` or `streamcast_lake=trace`.")
     )]
     Filter(#[from] tracing_subscriber::filter::ParseError),
-    /// A global `tracing` subscriber is already installed.
+    /// Error: logging cannot be initialised, because a global `tracing` subscriber is already installed.
     #[error("logging is already initialised")]
     #[diagnostic(code(logging_already_initialized))]
     AlreadyInitialized,
@@ -187,8 +189,8 @@ pub(crate) fn init_logging(level: &str, format: LogFormat) -> Result<(), Logging
     // Append the environment's filter directives to the log level instead of replacing it. Otherwise a module
     // directive, or a typo such as `warning` that parses as one, would silence all other modules.
     let directives = directives.split(',').map(str::trim).collect::<Vec<_>>().join(",");
-    // glommio warns that it cannot lock buffers that the broker never uses. rustls logs client input of unbounded
-    // length.
+    // Silence two noisy libraries by default: glommio warns that it cannot lock buffers that the broker never uses, and
+    // rustls logs client input of unbounded length.
     let filter = EnvFilter::try_new(format!("{level},glommio=off,rustls=error,{directives}"))?;
     let terminal = std::io::stderr().is_terminal();
     // Disable `tracing_subscriber`'s own error output: it writes directly to standard error, where it could block or

@@ -3,7 +3,9 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use streamcast_proto::{CompiledFilter, PublishFrameParser, PublishMode, RowFieldIndex, RowFilter, Schema};
+use streamcast_proto::{
+    CompiledFilter, ParsedRowFilter, PublishFrameFormat, PublishFrameParser, RowFieldIndex, Schema,
+};
 use streamcast_uring_fuzz::schemas;
 
 thread_local! {
@@ -16,14 +18,14 @@ fn matches_indexed(predicate: &CompiledFilter, schema: Option<&Schema>, row: &[u
     predicate.matches_indexed(row, &index)
 }
 
-fn check(filter: &RowFilter, schema: Option<&Schema>, row: &[u8]) {
+fn check(filter: &ParsedRowFilter, schema: Option<&Schema>, row: &[u8]) {
     let Ok(predicate) = CompiledFilter::compile(filter, schema) else { return };
     // A truncated row, or a row of another schema, may match or not but must not panic.
     let _ = (predicate.matches(row), matches_indexed(&predicate, schema, row));
-    let echo = RowFilter::parse(filter.text()).unwrap_or_else(|error| panic!("{error}"));
+    let echo = ParsedRowFilter::parse(filter.text()).unwrap_or_else(|error| panic!("{error}"));
     let recompiled = CompiledFilter::compile(&echo, schema).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(recompiled, predicate);
-    if let Ok(frame) = PublishFrameParser::new().parse(schema, PublishMode::Plain, row) {
+    if let Ok(frame) = PublishFrameParser::new().parse(schema, PublishFrameFormat::Plain, row) {
         for row in frame.rows.iter() {
             assert_eq!(predicate.matches(row), matches_indexed(&predicate, schema, row));
         }
@@ -33,7 +35,9 @@ fn check(filter: &RowFilter, schema: Option<&Schema>, row: &[u8]) {
 fuzz_target!(|data: &[u8]| {
     let mut parts = data.splitn(2, |&byte| byte == b'\n');
     let (Some(filter), row) = (parts.next(), parts.next().unwrap_or_default()) else { return };
-    let Some(filter) = std::str::from_utf8(filter).ok().and_then(|text| RowFilter::parse(text).ok()) else { return };
+    let Some(filter) = std::str::from_utf8(filter).ok().and_then(|text| ParsedRowFilter::parse(text).ok()) else {
+        return;
+    };
     check(&filter, None, row);
     SCHEMAS.with(|schemas| schemas.iter().for_each(|schema| check(&filter, Some(schema), row)));
 });

@@ -6,7 +6,7 @@ use std::cell::RefCell;
 
 use libfuzzer_sys::fuzz_target;
 use streamcast_proto::json::{self, JsonValue};
-use streamcast_proto::{PublishFrame, PublishFrameError, PublishFrameParser, PublishMode, Schema};
+use streamcast_proto::{PublishFrame, PublishFrameError, PublishFrameFormat, PublishFrameParser, Schema};
 use streamcast_uring_fuzz::schemas;
 
 thread_local! {
@@ -14,15 +14,15 @@ thread_local! {
     static SCHEMAS: [Schema; 2] = schemas();
 }
 
-fn parse(schema: Option<&Schema>, mode: PublishMode, payload: &[u8]) -> Result<PublishFrame, PublishFrameError> {
+fn parse(schema: Option<&Schema>, mode: PublishFrameFormat, payload: &[u8]) -> Result<PublishFrame, PublishFrameError> {
     PARSER.with_borrow_mut(|parser| parser.parse(schema, mode, payload))
 }
 
 /// Reference result: the canonical rows of a schemaless frame, according to the strict JSON parser.
-fn expected(mode: PublishMode, payload: &[u8]) -> Option<Vec<String>> {
+fn expected(mode: PublishFrameFormat, payload: &[u8]) -> Option<Vec<String>> {
     let rows = match (mode, json::parse(payload).ok()?) {
-        (PublishMode::Plain, value) => value,
-        (PublishMode::ExactlyOnce, JsonValue::Array(pair)) => match <[JsonValue; 2]>::try_from(pair).ok()? {
+        (PublishFrameFormat::Plain, value) => value,
+        (PublishFrameFormat::ExactlyOnce, JsonValue::Array(pair)) => match <[JsonValue; 2]>::try_from(pair).ok()? {
             [JsonValue::Int(seq), rows] if seq >= 1 => rows,
             [JsonValue::BigInt(digits), rows] if !digits.starts_with('-') => rows,
             _ => return None,
@@ -42,7 +42,7 @@ fn expected(mode: PublishMode, payload: &[u8]) -> Option<Vec<String>> {
 
 fuzz_target!(|data: &[u8]| {
     let Some((&selector, payload)) = data.split_first() else { return };
-    let mode = if selector & 1 == 0 { PublishMode::Plain } else { PublishMode::ExactlyOnce };
+    let mode = if selector & 1 == 0 { PublishFrameFormat::Plain } else { PublishFrameFormat::ExactlyOnce };
 
     let frame = parse(None, mode, payload);
     match (&frame, expected(mode, payload)) {
@@ -58,7 +58,7 @@ fuzz_target!(|data: &[u8]| {
         assert_eq!(typed.as_ref().ok(), parse(Some(schema), mode, &[b" ", payload].concat()).as_ref().ok());
         if let Ok(typed) = &typed {
             for row in typed.rows.iter() {
-                match parse(Some(schema), PublishMode::Plain, row) {
+                match parse(Some(schema), PublishFrameFormat::Plain, row) {
                     Ok(reparsed) => assert_eq!(reparsed.rows.row(0), row),
                     Err(error) => panic!("a canonical row was rejected: {error}"),
                 }

@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use streamcast_proto::{MAX_PUBLISHER_ID_BYTES, OffsetParam, parse_target};
+use streamcast_proto::{MAX_PUBLISHER_ID_BYTES, OffsetQueryParam, parse_target};
 
 fuzz_target!(|raw: &[u8]| match parse_target(raw) {
     Ok(target) => {
@@ -13,8 +13,8 @@ fuzz_target!(|raw: &[u8]| match parse_target(raw) {
             assert!(target.publish && (1..=MAX_PUBLISHER_ID_BYTES).contains(&id.len()));
         }
         match &target.offset {
-            Some(OffsetParam::At(offset)) => assert!(*offset >= 0),
-            Some(OffsetParam::BeyondI64(digits)) => {
+            Some(OffsetQueryParam::At(offset)) => assert!(*offset >= 0),
+            Some(OffsetQueryParam::BeyondI64(digits)) => {
                 assert!(!digits.starts_with('0') && digits.bytes().all(|byte| byte.is_ascii_digit()));
                 assert!(digits.parse::<i64>().is_err());
             }

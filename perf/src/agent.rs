@@ -8,16 +8,17 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::affinity;
-use crate::cases::{CaseError, measure_fsync};
+use crate::cases::{BenchmarkCaseError, measure_fsync};
 use crate::host::HostInfo;
 use crate::server::{
-    AgentFailure, AgentRequest, ServerStartRequest, ServerUnderTest, StartedServer, remove_stale_roots,
+    AgentRequest, RemoteAgentErrorResponse, RemoteServerStartResponse, ServerStartRequest, ServerUnderTest,
+    remove_stale_roots,
 };
 
 /// Listen address and directories that the remote benchmark agent uses when it starts a server under test.
 #[derive(Debug, Clone)]
 pub(crate) struct AgentConfig {
-    /// Address that the server listens on and the generator connects to.
+    /// IP address that the server under test listens on and the load generator connects to.
     pub address: IpAddr,
     /// Directory of the scripts that configure each server under test.
     pub scripts: PathBuf,
@@ -38,10 +39,13 @@ pub(crate) fn serve(config: &AgentConfig, requests: impl BufRead, mut responses:
     for line in requests.lines() {
         let respond = serde_json::from_str(&line?)
             .map_err(|error| {
-                CaseError::Failed(format!("invalid request (agent and generator builds may differ): {error}"))
+                BenchmarkCaseError::Failed(format!("invalid request (agent and generator builds may differ): {error}"))
             })
             .and_then(|request| respond(config, &mut server, request))
-            .map_err(|error| AgentFailure { why: error.to_string(), is_unavailable: error.is_unavailable() });
+            .map_err(|error| RemoteAgentErrorResponse {
+                why: error.to_string(),
+                is_unavailable: error.is_unavailable(),
+            });
         writeln!(responses, "{}", serde_json::to_string(&respond)?)?;
         responses.flush()?;
     }
@@ -52,11 +56,11 @@ fn respond(
     config: &AgentConfig,
     server: &mut Option<ServerUnderTest>,
     request: AgentRequest,
-) -> Result<Value, CaseError> {
+) -> Result<Value, BenchmarkCaseError> {
     match (request, server) {
         (AgentRequest::Host { cores }, _) => {
             affinity::pin(&cores)
-                .map_err(|error| CaseError::Failed(format!("cannot pin to cores {cores:?}: {error}")))?;
+                .map_err(|error| BenchmarkCaseError::Failed(format!("cannot pin to cores {cores:?}: {error}")))?;
             to_json(HostInfo::detect(&config.data))
         }
         (AgentRequest::Fsync { case, cores }, _) => to_json(measure_fsync(&case, &config.data, &cores)?),
@@ -73,23 +77,24 @@ fn respond(
                 timeout_s,
             })?);
             let certificate = started.peer.tls.as_ref().map(std::fs::read_to_string).transpose();
-            to_json(StartedServer {
+            to_json(RemoteServerStartResponse {
                 peer: started.peer.clone(),
                 address: started.address,
                 greeting_ms: started.greeting_ms,
-                certificate: certificate.map_err(|error| CaseError::Io("cannot read the certificate", error))?,
+                certificate: certificate
+                    .map_err(|error| BenchmarkCaseError::Io("cannot read the certificate", error))?,
             })
         }
         (AgentRequest::Usage, Some(server)) => to_json(server.usage()),
         (AgentRequest::Memory, Some(server)) => to_json(server.memory()),
         (AgentRequest::IsRunning, Some(server)) => to_json(server.is_running()),
         (AgentRequest::LogTail, Some(server)) => to_json(server.log_tail()),
-        _ => Err(CaseError::Failed(
+        _ => Err(BenchmarkCaseError::Failed(
             "unexpected request: an agent starts exactly one server before it accepts queries".to_owned(),
         )),
     }
 }
 
-fn to_json(respond: impl Serialize) -> Result<Value, CaseError> {
-    serde_json::to_value(respond).map_err(|error| CaseError::Failed(error.to_string()))
+fn to_json(respond: impl Serialize) -> Result<Value, BenchmarkCaseError> {
+    serde_json::to_value(respond).map_err(|error| BenchmarkCaseError::Failed(error.to_string()))
 }

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use crate::agent::{self, AgentConfig};
-use crate::cases::{BaselineSenderArguments, BenchmarkRunnerOptions, MetricComparison, run_sender};
+use crate::cases::{BenchmarkRunnerOptions, MetricComparison, SocketBenchmarkSenderArgs, run_sender};
 use crate::host::HostInfo;
 use crate::report;
 use crate::results::{BenchmarkRunResult, BenchmarkRunSettings};
-use crate::run::{self, BenchmarkRunRequest, RunError};
+use crate::run::{self, BenchmarkRunError, BenchmarkRunRequest};
 use crate::scenario::{BenchmarkCase, BenchmarkScenario};
 use clap::{Args, Parser, Subcommand};
 
@@ -29,7 +29,7 @@ enum CliCommand {
         #[arg(required = true)]
         scenarios: Vec<PathBuf>,
         #[command(flatten)]
-        arguments: RunArguments,
+        arguments: RunCommandArgs,
     },
     /// Compare two peers in alternating sub-second time slices, which cancels most machine noise.
     Compare {
@@ -51,7 +51,7 @@ enum CliCommand {
     /// Measure the baseline cost of socket sends and fdatasync on this machine.
     Floor {
         #[command(flatten)]
-        arguments: RunArguments,
+        arguments: RunCommandArgs,
     },
     /// Render result files as tables and plots.
     Report {
@@ -79,15 +79,15 @@ enum CliCommand {
         #[arg(long, value_parser = parse_listen_address)]
         address: Ipv4Addr,
         #[command(flatten)]
-        directories: DirectoryArguments,
+        directories: ScriptAndDataDirArgs,
     },
     /// Sender process of `floor` cases (internal).
     #[command(hide = true)]
-    FloorSender(BaselineSenderArguments),
+    FloorSender(SocketBenchmarkSenderArgs),
 }
 
 #[derive(Args)]
-struct RunArguments {
+struct RunCommandArgs {
     /// Comma-separated peers to run instead of the scenario's. A case with its own peer list runs the peers that are in
     /// both lists.
     #[arg(long, value_delimiter = ',')]
@@ -112,7 +112,7 @@ struct RunArguments {
 #[derive(Args)]
 struct BenchmarkSetupArguments {
     #[command(flatten)]
-    directories: DirectoryArguments,
+    directories: ScriptAndDataDirArgs,
     /// Comma-separated cores to pin the server to.
     #[arg(long, value_delimiter = ',', default_value = "0")]
     server_cores: Vec<usize>,
@@ -142,7 +142,7 @@ impl BenchmarkSetupArguments {
 }
 
 #[derive(Args)]
-struct DirectoryArguments {
+struct ScriptAndDataDirArgs {
     /// Directory of peer scripts.
     #[arg(long, default_value = "perf/peers", env = "STREAMCAST_PERF_PEERS")]
     peers: PathBuf,
@@ -254,7 +254,8 @@ fn execute(command: CliCommand) -> Result<bool, Box<dyn std::error::Error>> {
             Ok(true)
         }
         CliCommand::FloorSender(arguments) => {
-            // The baseline sender process normally ends with a socket error, when the load generator disconnects.
+            // Ignore the error: the sender process of the socket-send benchmark normally ends with a socket error, when
+            // the load generator disconnects.
             let _ = run_sender(&arguments);
             Ok(true)
         }
@@ -275,7 +276,7 @@ fn write_images(runs: &[BenchmarkRunResult], directory: &Path) -> std::io::Resul
     Ok(images)
 }
 
-fn run_all(scenarios: Vec<BenchmarkScenario>, arguments: RunArguments) -> Result<bool, Box<dyn std::error::Error>> {
+fn run_all(scenarios: Vec<BenchmarkScenario>, arguments: RunCommandArgs) -> Result<bool, Box<dyn std::error::Error>> {
     let request = BenchmarkRunRequest {
         peers: arguments.peer,
         cases: arguments.case,
@@ -294,7 +295,7 @@ fn run_all(scenarios: Vec<BenchmarkScenario>, arguments: RunArguments) -> Result
             }
             // None of the selected servers could run this scenario. Continue, because they may be able to run the
             // remaining ones.
-            Err(error @ RunError::NothingMeasured(_)) => {
+            Err(error @ BenchmarkRunError::NothingMeasured(_)) => {
                 eprintln!("{error}");
                 all_valid = false;
             }

@@ -29,7 +29,7 @@ impl Default for LatencyRecorder {
 }
 
 impl LatencyRecorder {
-    /// Clears the histogram and starts recording events whose scheduled time is in `window`.
+    /// Clears the latency histogram. From now on, it records only events whose scheduled time is in the range `window`.
     pub(crate) fn open(&mut self, window: Range<u64>) {
         self.window = window;
         self.histogram.reset();
@@ -45,7 +45,7 @@ impl LatencyRecorder {
 
     /// Records `count` events that never completed, each with the maximum latency.
     pub(crate) fn record_lost(&mut self, count: u64) {
-        // Recording with a count of zero would still raise the histogram's maximum.
+        // Skip a count of zero, because recording it would still raise the histogram's maximum latency.
         if count > 0 {
             self.histogram.saturating_record_n(MAX_LATENCY_NS, count);
         }
@@ -53,7 +53,7 @@ impl LatencyRecorder {
 
     /// Adds the samples of another recorder to this one.
     pub(crate) fn merge(&mut self, other: &Self) {
-        // Cannot fail: both histograms have the same bounds.
+        // Ignore the result: merging cannot fail, because both histograms have the same bounds.
         let _ = self.histogram.add(&other.histogram);
     }
 
@@ -105,7 +105,7 @@ impl LatencyRecorder {
 pub struct LatencyDistribution {
     /// Name of the measured latency, such as `latency` or `ack`.
     pub name: String,
-    /// Number of samples.
+    /// Number of latency samples in the histogram.
     pub count: u64,
     /// Mean latency in microseconds.
     pub mean_us: f64,

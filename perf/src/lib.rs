@@ -12,7 +12,7 @@
 //! - [`ServerUnderTest`] and [`AgentClient`], which start and monitor a server on another machine.
 //!
 //! ```
-//! use streamcast_perf::Scenario;
+//! use streamcast_perf::BenchmarkScenario;
 //!
 //! let text = r#"
 //!     name = "example"
@@ -25,7 +25,7 @@
 //!     subscribers = 10
 //!     rate = 100.0
 //! "#;
-//! let scenario = Scenario::parse(text, "example.toml".into())?;
+//! let scenario = BenchmarkScenario::parse(text, "example.toml".into())?;
 //! assert_eq!(scenario.cases[0].name(), "small");
 //! # Ok::<(), streamcast_perf::ScenarioError>(())
 //! ```
@@ -56,20 +56,20 @@ pub use host::HostInfo;
 pub use latency::LatencyDistribution;
 pub use net::http::HttpError;
 pub use net::tls::TlsError;
-pub use net::websocket::FrameError;
+pub use net::websocket::WebSocketFrameError;
 pub use results::{
     BenchmarkCaseResult, BenchmarkRunResult, BenchmarkRunSettings, RateStepMeasurement, ResultFileError,
     SkippedBenchmarkCase,
 };
-pub use row::{ColumnSpec, RowError};
+pub use row::{ColumnSpecError, GeneratedColumnSpec};
 pub use scenario::{
-    BenchmarkCase, BenchmarkScenario, FanoutBenchmark, FilterSpec, FsyncBenchmark, IdleServerBenchmark,
-    IngestBenchmark, InterferenceBenchmark, MaintenanceBenchmark, MaintenanceOverrides, MaxRateBenchmark,
-    OverviewChart, PerformanceBaseline, PerformanceTarget, PublishBenchmark, ReplayBenchmark, ScenarioError,
-    SocketSendBenchmark, SourceFormat, SteadyStateBenchmark, StreamOptions, TableStartupBenchmark,
+    BenchmarkCase, BenchmarkScenario, BenchmarkStreamSettings, FanoutBenchmark, FsyncBenchmark, IdleServerBenchmark,
+    IngestBenchmark, IngestFileFormat, InterferenceBenchmark, MaintenanceBenchmark, MaintenanceConfigOverrides,
+    MaxRateBenchmark, OverviewChart, PerformanceBaseline, PerformanceTarget, PublishBenchmark, ReplayBenchmark,
+    ScenarioError, SocketSendBenchmark, SteadyStateBenchmark, SubscriberFilterSpec, TableStartupBenchmark,
 };
 pub use server::{
-    AgentClient, AgentError, AgentFailure, CpuUsage, MemoryUsage, OfflineCommandError, ServerError, ServerScriptError,
-    ServerStartRequest, ServerUnderTest,
+    AgentClient, AgentError, CpuUsage, MemoryUsage, OfflineCommandError, RemoteAgentErrorResponse,
+    ServerSetupScriptError, ServerStartError, ServerStartRequest, ServerUnderTest,
 };
-pub use wire::WireError;
+pub use wire::ClientConnectionError;

@@ -43,7 +43,7 @@ pub struct BenchmarkRunResult {
     pub skipped: Vec<SkippedBenchmarkCase>,
 }
 
-/// Core assignment and generator options of a run.
+/// CPU pinning and load generator options that a benchmark run used, as recorded in its result file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct BenchmarkRunSettings {
     /// Cores that the server is pinned to.
@@ -99,7 +99,7 @@ pub struct BenchmarkCaseResult {
 pub struct RateStepMeasurement {
     /// Deliveries per second that the publish rate should produce.
     pub offered_per_s: f64,
-    /// Deliveries per second received within the window.
+    /// Messages per second that the subscribers received during the measurement window.
     pub delivered_per_s: f64,
     /// Median latency in milliseconds.
     pub p50_ms: f64,
@@ -113,11 +113,12 @@ pub struct RateStepMeasurement {
     pub cpu_ns_per_frame: f64,
     /// Server CPU usage in percent of one core.
     pub server_busy_pct: f64,
-    /// Percentage of the window in which the generator had work.
+    /// Percentage of the measurement window in which the load generator's event loop was busy.
     pub generator_busy_pct: f64,
-    /// Whether all rows arrived at the offered rate and within the p99 limit.
+    /// Whether the server sustained the offered delivery rate: all rows arrived at that rate and within the p99 latency
+    /// limit.
     pub sustained: bool,
-    /// Reason why the rate was not sustained.
+    /// Reason why the server did not sustain the offered delivery rate, such as a p99 latency above the limit.
     pub why: Option<String>,
 }
 
@@ -186,19 +187,19 @@ impl BenchmarkCaseResult {
 /// Error reading or writing a result file.
 #[derive(Debug, thiserror::Error)]
 pub enum ResultFileError {
-    /// The file or its directory could not be written.
+    /// Error: the benchmark result file or its directory could not be written.
     #[error("cannot write {0}: {1}")]
     Write(PathBuf, std::io::Error),
-    /// The file or directory could not be read.
+    /// Error: the benchmark result file or its directory could not be read.
     #[error("cannot read {0}: {1}")]
     Read(PathBuf, std::io::Error),
-    /// The file is not valid result JSON.
+    /// Error: the file could not be parsed as a JSON benchmark result.
     #[error("{0} is not a result file: {1}")]
     Parse(PathBuf, serde_json::Error),
-    /// The file has an unsupported format version.
+    /// Error: the benchmark result file has an unsupported format version.
     #[error("{0} has format {1}; this program reads {FORMAT}")]
     Format(PathBuf, u32),
-    /// The directory contains no `.json` files.
+    /// Error: the benchmark results directory contains no `.json` files.
     #[error("{0} contains no result files")]
     Empty(PathBuf),
 }

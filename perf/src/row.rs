@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 /// A column of the generated rows and the rule that fills it (`[[columns]]` in a scenario file).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "fill", rename_all = "snake_case", deny_unknown_fields)]
-pub enum ColumnSpec {
+pub enum GeneratedColumnSpec {
     /// The row's scheduled send time in `CLOCK_MONOTONIC` nanoseconds. Latency is measured from this value.
     Stamp {
         /// Column name, made of letters, digits and `_`.
@@ -27,7 +27,7 @@ pub enum ColumnSpec {
         /// Divisor applied to the row index, so that the generated value changes more slowly. Default 1.
         #[serde(default = "one")]
         every: u64,
-        /// Multiplier applied to the row index. Default 1.
+        /// Multiplier applied to the row index when computing the generated column's value. Default 1.
         #[serde(default = "one")]
         step: u64,
     },
@@ -49,7 +49,7 @@ pub enum ColumnSpec {
     Text {
         /// Column name, made of letters, digits and `_`.
         name: String,
-        /// Length of the string in bytes.
+        /// Length in bytes of the constant string that fills this generated column.
         bytes: usize,
     },
 }
@@ -58,7 +58,7 @@ fn one() -> u64 {
     1
 }
 
-impl ColumnSpec {
+impl GeneratedColumnSpec {
     fn name(&self) -> &str {
         match self {
             Self::Stamp { name }
@@ -81,33 +81,34 @@ impl ColumnSpec {
 
 /// Returns the default columns: a trade record of about 120 bytes per WebSocket frame.
 #[must_use]
-pub(crate) fn trade() -> Vec<ColumnSpec> {
+pub(crate) fn trade() -> Vec<GeneratedColumnSpec> {
     vec![
-        ColumnSpec::Stamp { name: "event_ts".into() },
-        ColumnSpec::Label { name: "symbol".into(), prefix: "S".into(), of: 100 },
-        ColumnSpec::Label { name: "venue".into(), prefix: "X".into(), of: 4 },
-        ColumnSpec::Price { name: "price".into() },
-        ColumnSpec::Cycle { name: "size".into(), of: 1000, every: 1, step: 7 },
-        ColumnSpec::Index { name: "id".into() },
+        GeneratedColumnSpec::Stamp { name: "event_ts".into() },
+        GeneratedColumnSpec::Label { name: "symbol".into(), prefix: "S".into(), of: 100 },
+        GeneratedColumnSpec::Label { name: "venue".into(), prefix: "X".into(), of: 4 },
+        GeneratedColumnSpec::Price { name: "price".into() },
+        GeneratedColumnSpec::Cycle { name: "size".into(), of: 1000, every: 1, step: 7 },
+        GeneratedColumnSpec::Index { name: "id".into() },
     ]
 }
 
 /// Error in a scenario's column list.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub enum RowError {
-    /// The generated rows must have exactly one send-timestamp (`stamp`) column. Holds the number found.
+pub enum ColumnSpecError {
+    /// Error: the generated rows do not have exactly one send-timestamp (`stamp`) column. Holds the number found.
     #[error("a row needs exactly one column with fill = \"stamp\", not {0}")]
     StampCount(usize),
-    /// Two columns have the same name.
+    /// Error: two generated columns have the same name.
     #[error("duplicate column `{0}`")]
     DuplicateName(String),
-    /// A generated column has zero as its number of distinct values (`of`) or its divisor (`every`).
+    /// Error: a generated column has zero as its number of distinct values (`of`) or as its row index divisor
+    /// (`every`).
     #[error("column `{0}`: `of` and `every` must be at least 1")]
     Zero(String),
-    /// A column name is empty or has an invalid character.
+    /// Error: a column name is empty or has a character other than letters, digits and `_`.
     #[error("column name `{0}` must be letters, digits and `_`")]
     Name(String),
-    /// A label prefix has an invalid character.
+    /// Error: the prefix of a generated string column has a character other than letters, digits and `_`.
     #[error("column `{0}`: a prefix must be letters, digits and `_`")]
     Prefix(String),
 }
@@ -115,10 +116,10 @@ pub enum RowError {
 /// Serializes generated rows as JSON, using precomputed text for the constant parts.
 #[derive(Debug, Clone)]
 pub(crate) struct RowWriter {
-    parts: Vec<(Vec<u8>, ColumnSpec)>,
+    parts: Vec<(Vec<u8>, GeneratedColumnSpec)>,
     close: Vec<u8>,
     stamps: IntegerColumnReader,
-    columns: Vec<ColumnSpec>,
+    columns: Vec<GeneratedColumnSpec>,
 }
 
 impl RowWriter {
@@ -126,10 +127,11 @@ impl RowWriter {
     ///
     /// # Errors
     ///
-    /// Fails if the column list is invalid; see [`RowError`].
-    pub(crate) fn new(columns: &[ColumnSpec]) -> Result<Self, RowError> {
-        let stamps: Vec<_> = columns.iter().filter(|column| matches!(column, ColumnSpec::Stamp { .. })).collect();
-        let [stamp] = stamps[..] else { return Err(RowError::StampCount(stamps.len())) };
+    /// Fails if the column list is invalid; see [`ColumnSpecError`].
+    pub(crate) fn new(columns: &[GeneratedColumnSpec]) -> Result<Self, ColumnSpecError> {
+        let stamps: Vec<_> =
+            columns.iter().filter(|column| matches!(column, GeneratedColumnSpec::Stamp { .. })).collect();
+        let [stamp] = stamps[..] else { return Err(ColumnSpecError::StampCount(stamps.len())) };
         let mut parts = Vec::new();
         let mut text = b"{".to_vec();
         for (at, column) in columns.iter().enumerate() {
@@ -139,7 +141,7 @@ impl RowWriter {
             }
             text.extend_from_slice(format!("\"{}\":", column.name()).as_bytes());
             match column {
-                ColumnSpec::Text { bytes, .. } => {
+                GeneratedColumnSpec::Text { bytes, .. } => {
                     text.push(b'"');
                     text.extend((0..*bytes).map(|at| b'a' + (at % 26) as u8));
                     text.push(b'"');
@@ -157,13 +159,13 @@ impl RowWriter {
         for (text, column) in &self.parts {
             out.extend_from_slice(text);
             match column {
-                ColumnSpec::Stamp { .. } => out.extend_from_slice(digits.format(stamp_ns).as_bytes()),
-                ColumnSpec::Index { .. } => out.extend_from_slice(digits.format(index).as_bytes()),
-                ColumnSpec::Cycle { of, every, step, .. } => {
+                GeneratedColumnSpec::Stamp { .. } => out.extend_from_slice(digits.format(stamp_ns).as_bytes()),
+                GeneratedColumnSpec::Index { .. } => out.extend_from_slice(digits.format(index).as_bytes()),
+                GeneratedColumnSpec::Cycle { of, every, step, .. } => {
                     let value = index.wrapping_mul(*step) / every % of;
                     out.extend_from_slice(digits.format(value).as_bytes());
                 }
-                ColumnSpec::Label { prefix, of, .. } => {
+                GeneratedColumnSpec::Label { prefix, of, .. } => {
                     out.push(b'"');
                     out.extend_from_slice(prefix.as_bytes());
                     let value = index % of;
@@ -175,8 +177,8 @@ impl RowWriter {
                     out.extend_from_slice(digits.format(value).as_bytes());
                     out.push(b'"');
                 }
-                ColumnSpec::Price { .. } => push_price(out, index, &mut digits),
-                ColumnSpec::Text { .. } => {}
+                GeneratedColumnSpec::Price { .. } => push_price(out, index, &mut digits),
+                GeneratedColumnSpec::Text { .. } => {}
             }
         }
         out.extend_from_slice(&self.close);
@@ -190,7 +192,7 @@ impl RowWriter {
             .iter()
             .map(|column| (column.name().to_owned(), json!({ "type": column.json_type() })))
             .collect();
-        let required: Vec<&str> = self.columns.iter().map(ColumnSpec::name).collect();
+        let required: Vec<&str> = self.columns.iter().map(GeneratedColumnSpec::name).collect();
         json!({ "type": "object", "properties": properties, "required": required })
     }
 
@@ -201,19 +203,21 @@ impl RowWriter {
     }
 }
 
-fn check(column: &ColumnSpec, before: &[ColumnSpec]) -> Result<(), RowError> {
+fn check(column: &GeneratedColumnSpec, before: &[GeneratedColumnSpec]) -> Result<(), ColumnSpecError> {
     let plain = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     let name = column.name();
     if name.is_empty() || !plain(name) {
-        return Err(RowError::Name(name.to_owned()));
+        return Err(ColumnSpecError::Name(name.to_owned()));
     }
     if before.iter().any(|other| other.name() == name) {
-        return Err(RowError::DuplicateName(name.to_owned()));
+        return Err(ColumnSpecError::DuplicateName(name.to_owned()));
     }
     match column {
-        ColumnSpec::Cycle { of, every, .. } if *of == 0 || *every == 0 => Err(RowError::Zero(name.to_owned())),
-        ColumnSpec::Label { of: 0, .. } => Err(RowError::Zero(name.to_owned())),
-        ColumnSpec::Label { prefix, .. } if !plain(prefix) => Err(RowError::Prefix(name.to_owned())),
+        GeneratedColumnSpec::Cycle { of, every, .. } if *of == 0 || *every == 0 => {
+            Err(ColumnSpecError::Zero(name.to_owned()))
+        }
+        GeneratedColumnSpec::Label { of: 0, .. } => Err(ColumnSpecError::Zero(name.to_owned())),
+        GeneratedColumnSpec::Label { prefix, .. } if !plain(prefix) => Err(ColumnSpecError::Prefix(name.to_owned())),
         _ => Ok(()),
     }
 }
@@ -222,7 +226,8 @@ fn check(column: &ColumnSpec, before: &[ColumnSpec]) -> Result<(), RowError> {
 fn push_price(out: &mut Vec<u8>, index: u64, digits: &mut itoa::Buffer) {
     let cents = 5_000 + index.wrapping_mul(37) % 10_000;
     let tail = cents % 100;
-    // Avoid a trailing zero, which a server that prints the shortest float form would drop.
+    // Avoid a trailing zero in the generated price: a server that re-serializes the number would drop it and so change
+    // the row's text.
     let tail = if tail.is_multiple_of(10) { tail + 1 } else { tail };
     out.extend_from_slice(digits.format(cents / 100).as_bytes());
     out.push(b'.');
@@ -303,9 +308,9 @@ mod tests {
     #[test]
     fn cycles_and_text() {
         let columns = [
-            ColumnSpec::Stamp { name: "t".into() },
-            ColumnSpec::Cycle { name: "c".into(), of: 10, every: 3, step: 1 },
-            ColumnSpec::Text { name: "x".into(), bytes: 4 },
+            GeneratedColumnSpec::Stamp { name: "t".into() },
+            GeneratedColumnSpec::Cycle { name: "c".into(), of: 10, every: 3, step: 1 },
+            GeneratedColumnSpec::Text { name: "x".into(), bytes: 4 },
         ];
         let writer = RowWriter::new(&columns).unwrap();
         assert_eq!(text(&writer, 31, 9), r#"{"t":9,"c":0,"x":"abcd"}"#);
@@ -315,13 +320,13 @@ mod tests {
 
     #[test]
     fn invalid_columns_are_rejected() {
-        let stamp = ColumnSpec::Stamp { name: "t".into() };
-        let twice = [stamp.clone(), ColumnSpec::Price { name: "t".into() }];
-        assert_eq!(RowWriter::new(&[]).unwrap_err(), RowError::StampCount(0));
-        assert_eq!(RowWriter::new(&twice).unwrap_err(), RowError::DuplicateName("t".into()));
-        let zero = [stamp.clone(), ColumnSpec::Cycle { name: "c".into(), of: 0, every: 1, step: 1 }];
-        assert_eq!(RowWriter::new(&zero).unwrap_err(), RowError::Zero("c".into()));
-        let name = [stamp, ColumnSpec::Price { name: "a b".into() }];
-        assert_eq!(RowWriter::new(&name).unwrap_err(), RowError::Name("a b".into()));
+        let stamp = GeneratedColumnSpec::Stamp { name: "t".into() };
+        let twice = [stamp.clone(), GeneratedColumnSpec::Price { name: "t".into() }];
+        assert_eq!(RowWriter::new(&[]).unwrap_err(), ColumnSpecError::StampCount(0));
+        assert_eq!(RowWriter::new(&twice).unwrap_err(), ColumnSpecError::DuplicateName("t".into()));
+        let zero = [stamp.clone(), GeneratedColumnSpec::Cycle { name: "c".into(), of: 0, every: 1, step: 1 }];
+        assert_eq!(RowWriter::new(&zero).unwrap_err(), ColumnSpecError::Zero("c".into()));
+        let name = [stamp, GeneratedColumnSpec::Price { name: "a b".into() }];
+        assert_eq!(RowWriter::new(&name).unwrap_err(), ColumnSpecError::Name("a b".into()));
     }
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use crate::cases::{BenchmarkCaseRunner, BenchmarkRunnerOptions, CaseError, ComparisonBenchmarkCase, MetricComparison};
+use crate::cases::{
+    BenchmarkCaseError, BenchmarkCaseRunner, BenchmarkRunnerOptions, MetricComparison, TwoServerBenchmarkCase,
+};
 use crate::host::HostInfo;
 use crate::results::{
     BenchmarkCaseResult, BenchmarkRunResult, BenchmarkRunSettings, FORMAT, ResultFileError, STOLEN,
@@ -31,11 +33,11 @@ pub(crate) struct BenchmarkRunRequest {
 
 /// Error that aborts a whole scenario.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RunError {
+pub(crate) enum BenchmarkRunError {
     #[error(transparent)]
     Scenario(#[from] ScenarioError),
     #[error(transparent)]
-    Case(#[from] CaseError),
+    Case(#[from] BenchmarkCaseError),
     #[error(transparent)]
     Result(#[from] ResultFileError),
     #[error(transparent)]
@@ -58,10 +60,13 @@ pub(crate) enum RunError {
 /// # Errors
 ///
 /// Fails if nothing could be measured or the file cannot be written.
-pub(crate) fn run(mut scenario: BenchmarkScenario, request: &BenchmarkRunRequest) -> Result<(PathBuf, bool), RunError> {
+pub(crate) fn run(
+    mut scenario: BenchmarkScenario,
+    request: &BenchmarkRunRequest,
+) -> Result<(PathBuf, bool), BenchmarkRunError> {
     if let Some(peers) = &request.peers {
-        // `floor` and `disk` name the machine baselines (socket sends and fsync), not servers. Their benchmark cases
-        // run whichever servers are selected.
+        // Remove `floor` and `disk` from the requested server list. They are not servers but the labels of the raw
+        // socket-send and fsync benchmarks, which run regardless of the selection.
         scenario
             .choose_peers(peers.iter().filter(|peer| !["floor", "disk"].contains(&peer.as_str())).cloned().collect());
     }
@@ -102,7 +107,7 @@ pub(crate) fn run(mut scenario: BenchmarkScenario, request: &BenchmarkRunRequest
         }
     }
     if outcomes.is_empty() {
-        return Err(RunError::NothingMeasured(scenario.name));
+        return Err(BenchmarkRunError::NothingMeasured(scenario.name));
     }
     let run = BenchmarkRunResult {
         format: FORMAT,
@@ -132,15 +137,15 @@ pub(crate) fn compare(
     repeats: u32,
     options: &BenchmarkRunnerOptions,
     mut print_outcome: impl FnMut(&BenchmarkCase, MetricComparison),
-) -> Result<(), RunError> {
+) -> Result<(), BenchmarkRunError> {
     if peers[0] == peers[1] {
-        return Err(RunError::SamePeer);
+        return Err(BenchmarkRunError::SamePeer);
     }
     let chosen = chosen_cases(scenario, cases)?.into_iter();
     let chosen: Vec<_> =
-        chosen.filter_map(|case_spec| Some((case_spec, ComparisonBenchmarkCase::of(case_spec)?))).collect();
+        chosen.filter_map(|case_spec| Some((case_spec, TwoServerBenchmarkCase::of(case_spec)?))).collect();
     if chosen.is_empty() {
-        return Err(RunError::NotComparable(scenario.name.clone()));
+        return Err(BenchmarkRunError::NotComparable(scenario.name.clone()));
     }
     pin_and_detect_hosts(options)?;
     let runner = BenchmarkCaseRunner::new(scenario, options)?;
@@ -152,11 +157,12 @@ pub(crate) fn compare(
 
 /// Checks that the server's CPU cores exist and pins this thread to the load generator's cores. Returns a description
 /// of the server's machine and, if the server is remote, of the load generator's.
-fn pin_and_detect_hosts(options: &BenchmarkRunnerOptions) -> Result<(HostInfo, Option<HostInfo>), RunError> {
+fn pin_and_detect_hosts(options: &BenchmarkRunnerOptions) -> Result<(HostInfo, Option<HostInfo>), BenchmarkRunError> {
     crate::affinity::raise_open_files();
     crate::affinity::disable_timer_slack();
     let BenchmarkRunSettings { server_cores, generator_cores, .. } = &options.run;
-    let pin = |cores: &[usize]| crate::affinity::pin(cores).map_err(|error| RunError::Pin(cores.to_vec(), error));
+    let pin =
+        |cores: &[usize]| crate::affinity::pin(cores).map_err(|error| BenchmarkRunError::Pin(cores.to_vec(), error));
     let here = HostInfo::detect(&options.data);
     let hosts = match &options.agent {
         Some(command) => {
@@ -193,12 +199,13 @@ fn unknown_figures(run: &BenchmarkRunResult) -> impl Iterator<Item = String> {
     })
 }
 
-/// Measures a case and, if the server is local, adds the CPU steal time of the cores in use.
+/// Runs a benchmark case. If the server is local, also records how much CPU time the hypervisor stole from the cores in
+/// use.
 fn measure_with_steal_time(
     runner: &BenchmarkCaseRunner<'_>,
     case: &BenchmarkCase,
     peer: &str,
-) -> Result<BenchmarkCaseResult, CaseError> {
+) -> Result<BenchmarkCaseResult, BenchmarkCaseError> {
     if runner.options.agent.is_some() {
         return runner.measure(case, peer);
     }
@@ -215,11 +222,11 @@ fn measure_with_steal_time(
 fn chosen_cases<'s>(
     scenario: &'s BenchmarkScenario,
     names: Option<&[String]>,
-) -> Result<Vec<&'s BenchmarkCase>, RunError> {
+) -> Result<Vec<&'s BenchmarkCase>, BenchmarkRunError> {
     let Some(names) = names else { return Ok(scenario.cases.iter().collect()) };
     let find = |name: &String| {
         let case = scenario.cases.iter().find(|case| case.name() == name);
-        case.ok_or_else(|| RunError::UnknownCase(scenario.name.clone(), name.clone()))
+        case.ok_or_else(|| BenchmarkRunError::UnknownCase(scenario.name.clone(), name.clone()))
     };
     names.iter().map(find).collect()
 }

@@ -6,7 +6,7 @@ use std::num::NonZeroU64;
 #[derive(Debug, Clone)]
 pub(crate) struct RateSchedule {
     start_ns: u64,
-    /// Frames per second, multiplied by 10^9 (fixed point).
+    /// Publish rate in frames per second, multiplied by 10^9 (fixed point).
     nano_rate: NonZeroU64,
     next: u64,
     end_ns: u64,
@@ -43,7 +43,7 @@ impl RateSchedule {
         Some((due, index))
     }
 
-    /// Number of frames taken from the schedule.
+    /// Number of scheduled send times that have been consumed so far.
     #[cfg(test)]
     pub(crate) fn taken(&self) -> u64 {
         self.next

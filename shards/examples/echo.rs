@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use streamcast_proto::{OPCODE_BINARY, OPCODE_TEXT, push_frame};
 use streamcast_shards::{
-    AcceptNotifier, App, ConnId, DisconnectCause, ShardEngine, ShardHandle, ShardSettings, ShardSetup, UpgradeRequest,
-    WebSocketViolation, open_listeners, probe_io_uring, shard_inbox, spawn_shard,
+    AcceptNotifier, App, ConnId, DisconnectCause, ShardEngine, ShardHandle, ShardSettings, ShardSpawnOptions,
+    UpgradeRequest, WebSocketViolation, open_listeners, probe_io_uring, shard_inbox, spawn_shard,
 };
 use streamcast_sys::allowed_cores;
 
@@ -68,7 +68,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let (sender, receiver) = shard_inbox()?;
     let cores = allowed_cores();
     let accept_notifier = AcceptNotifier::start(vec![sender.clone()], cores.clone(), ())?;
-    let setup = ShardSetup {
+    let setup = ShardSpawnOptions {
         index: 0,
         core: cores[0],
         listeners: vec![listener],

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicIsize, Ordering};
 use std::time::{Duration, Instant};
 
 use streamcast_proto::OPCODE_PONG;
-use streamcast_sys::SharedCpuCoreSignals;
+use streamcast_sys::ShardWriterYieldFlags;
 
 use crate::connection::state::{ConnId, ConnectionPhase, DisconnectCause};
 use crate::engine::ShardEngine;
@@ -91,7 +91,7 @@ pub trait App: Sized + 'static {
 /// The application's decision on a WebSocket upgrade request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UpgradeDecision {
-    /// Complete the upgrade.
+    /// Accept the request and complete the WebSocket upgrade.
     Accept,
     /// Decide later. Reading stops until [`ShardEngine::retry_admission`]; after the request head timeout, the
     /// connection is handed to the HTTP server.
@@ -102,7 +102,7 @@ pub enum UpgradeDecision {
 
 /// A message to a shard from another thread.
 pub enum ShardCommand<R> {
-    /// A message for [`App::remote`].
+    /// An application-defined message, which the shard passes to [`App::remote`].
     App(R),
     /// A connection that another shard accepted.
     Connection(OwnedFd),
@@ -111,14 +111,14 @@ pub enum ShardCommand<R> {
     Upgraded(TcpStream, UpgradeRequest, Vec<u8>, TlsMode),
     /// A listener has pending connections.
     Accept,
-    /// Stop accepting. The shard drops the sender once its listeners are closed.
+    /// Stop accepting connections. The shard signals that its listeners are closed by dropping the enclosed sender.
     CloseListener(std::sync::mpsc::Sender<()>),
     /// Stop the shard and drop its remaining connections.
     Quit,
 }
 
 /// Callback that passes a socket, and the bytes already read from it, to the HTTP server.
-pub type HttpHandoff = Arc<dyn Fn(TcpStream, Vec<u8>) + Send + Sync>;
+pub type HttpHandoffCallback = Arc<dyn Fn(TcpStream, Vec<u8>) + Send + Sync>;
 
 /// Handle through which other threads reach a shard.
 pub struct ShardHandle<R> {
@@ -150,20 +150,20 @@ pub fn choose_shard<R>(peers: &[ShardHandle<R>], preferred: usize) -> usize {
 /// A socket to register and, if it was upgraded elsewhere, its request, buffered input and TLS mode.
 pub(crate) type NewConnection = (OwnedFd, Option<(UpgradeRequest, Vec<u8>, TlsMode)>);
 
-pub(crate) struct ShardDriver<A: App> {
+pub(crate) struct ShardEventDispatcher<A: App> {
     pub(crate) engine: ShardEngine<A::Session>,
     pub(crate) app: A,
     pub(crate) inbox: ShardInbox<ShardCommand<A::Remote>>,
     pub(crate) peers: Vec<ShardHandle<A::Remote>>,
     pub(crate) index: usize,
-    pub(crate) handoff: HttpHandoff,
-    pub(crate) shared: Option<Arc<SharedCpuCoreSignals>>,
+    pub(crate) handoff: HttpHandoffCallback,
+    pub(crate) shared: Option<Arc<ShardWriterYieldFlags>>,
     /// Read buffer shared by all connections of the shard.
     pub(crate) read_buffer: Vec<u8>,
     /// Buffer for decrypted input, shared by all connections of the shard.
     pub(crate) plaintext_buffer: Vec<u8>,
     pub(crate) started_at: Instant,
-    /// Connections received through the inbox and not yet registered.
+    /// Sockets that other threads have handed to this shard and that the event loop has not started polling yet.
     pub(crate) new_connections: Vec<NewConnection>,
     /// A listener may have pending connections.
     pub(crate) accept_pending: bool,
@@ -171,7 +171,7 @@ pub(crate) struct ShardDriver<A: App> {
     pub(crate) quit: bool,
 }
 
-impl<A: App> ShardDriver<A> {
+impl<A: App> ShardEventDispatcher<A> {
     /// Processes bytes read from a connection's socket.
     pub(crate) fn on_bytes(&mut self, id: ConnId, bytes: &mut [u8]) {
         self.engine.counters.received_bytes_total += bytes.len() as u64;
@@ -199,7 +199,8 @@ impl<A: App> ShardDriver<A> {
         self.plaintext_buffer = plain;
         match opened {
             Ok(false) => {}
-            // Treat `close_notify` like a TCP half-close: deliver buffered messages and finish the close handshake.
+            // The peer ended its TLS stream with `close_notify`. Keep the connection, as after a TCP half-close, to
+            // deliver its buffered messages and finish the WebSocket close handshake.
             Ok(true)
                 if self
                     .engine
@@ -289,7 +290,8 @@ impl<A: App> ShardDriver<A> {
             return;
         }
         if conn.paused {
-            // Buffer frames that arrived with the request head while reading is paused.
+            // Reading is paused, but WebSocket frames can arrive together with the upgrade request. Buffer them, to be
+            // decoded when reading resumes.
             conn.decoder.buffer(bytes);
             conn.decode_pending = conn.decoder.has_pending();
             return;
@@ -319,8 +321,8 @@ impl<A: App> ShardDriver<A> {
             conn.paused = true;
             self.app.violation(&mut self.engine, id, violation);
         } else {
-            // After a protocol violation, the peer's close frame can no longer be parsed. Ours may be sent already, so
-            // check now whether to shut the socket down.
+            // A protocol violation during the close handshake means that the peer's close frame will never be parsed.
+            // Do not wait for it: shut the socket down now if the server's close frame is already sent.
             self.engine.after_private_output(id);
         }
         self.engine.on_message_complete(id, 0);
@@ -375,8 +377,8 @@ impl<A: App> ShardDriver<A> {
         match conn.phase {
             // The peer answered our close frame, which is fully sent.
             ConnectionPhase::Closing if conn.is_idle() => self.engine.remove_closed(id),
-            // Both sides started the close handshake at once. The peer no longer wants the rows queued ahead of our
-            // close frame.
+            // The peer's close frame arrived while the server's was still queued. Discard the rows ahead of the
+            // server's close frame, since the peer no longer wants them.
             ConnectionPhase::Closing => conn.discard_queued(true),
             ConnectionPhase::Head | ConnectionPhase::Open => {
                 conn.peer_reason = reason.into();
@@ -415,8 +417,8 @@ impl<A: App> ShardDriver<A> {
         self.engine.iteration_requested = false;
         self.app.input_processed();
         if let Some(shared) = &self.shared {
-            // Clear the writer's "new commit" signal, because that commit's message is already in the inbox, which is
-            // processed next.
+            // Clear the journal writer's "new commit" flag, which would otherwise interrupt sending needlessly: that
+            // commit's message is in the inbox, which is processed next.
             let _ = shared.take_commit();
         }
         let mut processed = 0u32;
@@ -453,8 +455,8 @@ impl<A: App> ShardDriver<A> {
 
     pub(crate) fn tick(&mut self) {
         let mut now_s = self.started_at.elapsed().as_secs() as u32;
-        // Skip time during which the shard was stalled. Input from that period is unread, so peers must not time out
-        // for it.
+        // If the shard thread was stalled for seconds, exclude that time from connection timeouts. Peers' input was not
+        // read meanwhile, so they must not be disconnected for it.
         if let skipped_s @ 2.. = now_s.saturating_sub(self.engine.now_s() + 1) {
             self.started_at += Duration::from_secs(skipped_s.into());
             now_s -= skipped_s;

@@ -13,14 +13,14 @@ use streamcast_proto::{push_close_frame, push_frame};
 
 use crate::connection::buffers::ConnectionBufferBudget;
 use crate::connection::chunk::OutputQueueEntry;
-use crate::connection::linger::LingerQueue;
+use crate::connection::linger::LingeringCloseQueue;
 use crate::connection::state::{ConnId, Connection, ConnectionPhase, DisconnectCause, MAX_GENERATION};
 use crate::connection::timer_wheel::TimerWheel;
-use crate::fanout::deflate::ShardDeflateState;
-use crate::fanout::flush::FeedSubscriberSend;
+use crate::fanout::deflate::ShardCompressionResources;
+use crate::fanout::flush::FanoutSendResult;
 use crate::fanout::pace::{BroadcastFeed, FanoutPacer};
 use crate::fanout::ring::FrameRing;
-use crate::meter::MemoryMeter;
+use crate::meter::MemoryUsageCounter;
 use crate::net::batch_sender::BatchedSocketSender;
 use crate::net::sendfile::SendfileBuffer;
 
@@ -73,7 +73,7 @@ pub struct FeedId(pub(crate) u32);
 
 /// Backlog limits for each subscriber of a feed.
 #[derive(Debug, Clone, Copy)]
-pub struct FeedLimits {
+pub struct SubscriberBacklogLimits {
     /// Maximum backlog in frames for a subscriber whose socket is full or whose replay is in progress.
     pub max_backlog_frames: usize,
     /// Maximum backlog in bytes for any subscriber.
@@ -87,8 +87,8 @@ pub struct LaggingSubscriber {
     pub conn: ConnId,
     /// Whether the subscriber's live rows are being buffered rather than sent, because its replay is in progress.
     pub held: bool,
-    /// Maximum number of backlog frames to send before the close frame if this subscriber is dropped. A count rather
-    /// than a position, because the subscriber may switch feeds before then.
+    /// If this subscriber is dropped as too slow, the maximum number of its backlog frames to send before the close
+    /// frame. It is a count because a feed position would be invalid if the subscriber changed feeds.
     pub(crate) final_frames: usize,
 }
 
@@ -106,16 +106,17 @@ pub(crate) const ACCEPTS_DEFLATE: u8 = 32;
 
 /// A subscriber's entry in a feed, with everything the fan-out pass needs to send to it.
 #[derive(Debug)]
-pub(crate) struct SubscriberSlot {
+pub(crate) struct FeedSubscriberEntry {
     pub(crate) conn: ConnId,
     pub(crate) fd: RawFd,
     pub(crate) flags: u8,
     pub(crate) position: u64,
-    /// Feed frames already counted as delivered, including those from before the subscriber joined.
+    /// Number of the feed's frames already accounted for in this subscriber's delivery count, including those from
+    /// before it joined.
     pub(crate) counted_frames: u64,
 }
 
-impl SubscriberSlot {
+impl FeedSubscriberEntry {
     /// Returns the number of frames at least partly sent to this subscriber since the last call. The shard detects CPU
     /// saturation from this count, so it must advance even while the subscriber is behind.
     pub(crate) fn count_delivered(&mut self, ring: &FrameRing) -> u64 {
@@ -133,7 +134,7 @@ impl SubscriberSlot {
 
 /// Counters and gauges of one shard engine, for the application to export.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct EngineCounters {
+pub struct ShardEngineMetrics {
     /// Connections accepted.
     pub accepted_total: u64,
     /// Failed `accept` calls.
@@ -152,7 +153,7 @@ pub struct EngineCounters {
     pub read_waits_total: u64,
     /// Uncompressed bytes appended to compressed feeds.
     pub deflate_read_bytes_total: u64,
-    /// Bytes that those frames occupy after compression.
+    /// Bytes appended to compressed feeds, measured after compression.
     pub deflate_output_bytes_total: u64,
     /// Frames sent uncompressed because the compression time budget was spent.
     pub undeflated_frames_total: u64,
@@ -170,7 +171,7 @@ pub struct ShardEngine<S> {
     generation: u32,
     pub(crate) feeds: Slab<BroadcastFeed>,
     /// Memory retained by all feeds.
-    pub(crate) meter: MemoryMeter,
+    pub(crate) meter: MemoryUsageCounter,
     /// The shard's lowest total backlog, in bytes, since load shedding last found no subscriber to drop.
     pub(crate) unsheddable_bytes: u64,
     pub(crate) buffers: ConnectionBufferBudget,
@@ -178,12 +179,12 @@ pub struct ShardEngine<S> {
     pub(crate) sendfile_buffer: SendfileBuffer,
     /// Ciphertext of the send batch being built.
     pub(crate) ciphertext: Vec<u8>,
-    /// Scratch vector for the sends of one batch, reused to avoid an allocation per fan-out pass.
-    pub(crate) feed_sends: Vec<FeedSubscriberSend>,
+    /// Reusable buffer for one batch of sends to subscribers, which avoids an allocation each time a feed is sent.
+    pub(crate) feed_sends: Vec<FanoutSendResult>,
     pub(crate) settings: ShardSettings,
     pub(crate) wheel: TimerWheel<ConnId>,
-    pub(crate) lingering: LingerQueue,
-    /// Connections with private output to send.
+    pub(crate) lingering: LingeringCloseQueue,
+    /// Connections that have output in their own queues to send, such as replies and control frames.
     pub(crate) send_queue: Vec<ConnId>,
     /// Connections whose next output is a replay page, in round-robin order.
     pub(crate) page_queue: VecDeque<ConnId>,
@@ -191,7 +192,7 @@ pub struct ShardEngine<S> {
     /// Feeds whose next fan-out pass is delayed by pacing.
     pub(crate) delayed_feeds: Vec<u32>,
     pub(crate) pacer: FanoutPacer,
-    pub(crate) deflate: ShardDeflateState,
+    pub(crate) deflate: ShardCompressionResources,
     /// Closed connections not yet reported to the application.
     pub(crate) ended: Vec<(ConnId, Option<S>, DisconnectCause)>,
     /// Connections whose output has drained, not yet reported to the application.
@@ -200,14 +201,14 @@ pub struct ShardEngine<S> {
     pub(crate) admission_timeouts: Vec<ConnId>,
     /// Time at which to call `App::alarm`.
     pub(crate) alarm: Option<Instant>,
-    /// Run another loop iteration even if there is nothing to send.
+    /// Whether the event loop must run another iteration without sleeping, even if it has nothing to send.
     pub(crate) iteration_requested: bool,
     /// Connections that need the event loop to resume reading or to poll for writability.
     pub(crate) woken: Vec<ConnId>,
     /// Removed connections whose polls must be cancelled, and whether each has a `POLLOUT` poll.
     pub(crate) polls_to_cancel: Vec<(ConnId, bool)>,
     /// Counters of this shard.
-    pub counters: EngineCounters,
+    pub counters: ShardEngineMetrics,
 }
 
 impl<S> ShardEngine<S> {
@@ -216,7 +217,7 @@ impl<S> ShardEngine<S> {
             conns: Slab::new(),
             generation: 0,
             feeds: Slab::new(),
-            meter: MemoryMeter::default(),
+            meter: MemoryUsageCounter::default(),
             unsheddable_bytes: 0,
             buffers: ConnectionBufferBudget::default(),
             sender: BatchedSocketSender::new()?,
@@ -225,13 +226,13 @@ impl<S> ShardEngine<S> {
             feed_sends: Vec::new(),
             settings,
             wheel: TimerWheel::default(),
-            lingering: LingerQueue::default(),
+            lingering: LingeringCloseQueue::default(),
             send_queue: Vec::new(),
             page_queue: VecDeque::new(),
             ready_feeds: VecDeque::new(),
             delayed_feeds: Vec::new(),
             pacer: FanoutPacer::new(Instant::now()),
-            deflate: ShardDeflateState::new(Instant::now()),
+            deflate: ShardCompressionResources::new(Instant::now()),
             ended: Vec::new(),
             drained: Vec::new(),
             admission_timeouts: Vec::new(),
@@ -239,7 +240,7 @@ impl<S> ShardEngine<S> {
             iteration_requested: false,
             woken: Vec::new(),
             polls_to_cancel: Vec::new(),
-            counters: EngineCounters::default(),
+            counters: ShardEngineMetrics::default(),
         })
     }
 
@@ -319,7 +320,8 @@ impl<S> ShardEngine<S> {
 
     /// Appends a replay page to the connection's private output queue.
     pub fn queue_page(&mut self, id: ConnId, mut frames: Vec<u8>) {
-        // Memory is accounted by length, and filtered or compressed pages can have much spare capacity.
+        // Free excess capacity: memory accounting counts only a replay page's length, and filtering or compression can
+        // leave its buffer mostly empty.
         if frames.capacity() > 2 * frames.len() {
             frames.shrink_to_fit();
         }
@@ -371,13 +373,14 @@ impl<S> ShardEngine<S> {
         }
     }
 
-    /// Adds a connection with private output to the send queue.
+    /// Schedules a send of the output in a connection's own queue. Sends from its feed are suspended until that output
+    /// is gone.
     pub(crate) fn schedule_send(&mut self, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id.index as usize).filter(|conn| conn.generation == id.generation) else {
             return;
         };
-        // Return early if nothing is queued. Otherwise the `PRIVATE_OUTPUT` flag, which only a send clears, would
-        // exclude this subscriber from fan-out forever.
+        // Return early if the connection has nothing queued. The flag set below suspends its feed and is cleared only
+        // by a send, so the subscriber would never receive rows again.
         if conn.is_idle() {
             return;
         }

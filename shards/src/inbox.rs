@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, unbounded};
 
-struct InboxWakeState {
+struct InboxWakeupSignal {
     /// True while the shard sleeps and wants to be woken.
     asleep: AtomicBool,
     eventfd: Arc<OwnedFd>,
@@ -22,7 +22,7 @@ struct InboxWakeState {
 pub struct ShardInboxSender<M> {
     queue: Sender<(M, u64)>,
     urgent: Sender<M>,
-    shared: Arc<InboxWakeState>,
+    shared: Arc<InboxWakeupSignal>,
 }
 
 impl<M> Clone for ShardInboxSender<M> {
@@ -64,7 +64,7 @@ impl<M> ShardInboxSender<M> {
 pub struct ShardInbox<M> {
     queue: Receiver<(M, u64)>,
     urgent: Receiver<M>,
-    shared: Arc<InboxWakeState>,
+    shared: Arc<InboxWakeupSignal>,
     eventfd: Option<Arc<OwnedFd>>,
 }
 
@@ -116,7 +116,7 @@ pub fn shard_inbox<M>() -> io::Result<(ShardInboxSender<M>, ShardInbox<M>)> {
     let eventfd = Arc::new(unsafe { OwnedFd::from_raw_fd(fd) });
     let queued_bytes = AtomicU64::new(0);
     let shared =
-        Arc::new(InboxWakeState { asleep: AtomicBool::new(false), eventfd: Arc::clone(&eventfd), queued_bytes });
+        Arc::new(InboxWakeupSignal { asleep: AtomicBool::new(false), eventfd: Arc::clone(&eventfd), queued_bytes });
     let sender = ShardInboxSender { queue: sender, urgent: urgent_sender, shared: Arc::clone(&shared) };
     Ok((sender, ShardInbox { queue: receiver, urgent, shared, eventfd: Some(eventfd) }))
 }

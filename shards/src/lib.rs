@@ -7,7 +7,7 @@
 //!
 //! # Main types
 //!
-//! - [`spawn_shard`] starts a shard from a [`ShardSetup`].
+//! - [`spawn_shard`] starts a shard from a [`ShardSpawnOptions`].
 //! - [`App`] is the application logic that a shard calls.
 //! - [`ShardEngine`] is the application's interface to connections and feeds.
 //! - [`ShardInboxSender`] carries [`ShardCommand`]s from other threads.
@@ -18,7 +18,7 @@
 //!
 //! - Only the shard's thread touches its connections and feeds, and it never blocks on a peer or a disk.
 //! - A peer receives whole frames in order and at most one close frame, which comes last.
-//! - Memory is bounded per subscriber ([`FeedLimits`]) and per shard ([`ShardSettings`]).
+//! - Memory is bounded per subscriber ([`SubscriberBacklogLimits`]) and per shard ([`ShardSettings`]).
 //!
 //! # Examples
 //!
@@ -54,19 +54,19 @@ mod websocket;
 
 pub use connection::buffers::REPLAY_PAGE_BYTES;
 pub use connection::state::{ConnId, DisconnectCause};
-pub use driver::{App, HttpHandoff, ShardCommand, ShardHandle, UpgradeDecision, choose_shard};
-pub use engine::{EngineCounters, FeedId, FeedLimits, LaggingSubscriber, ShardEngine, ShardSettings};
+pub use driver::{App, HttpHandoffCallback, ShardCommand, ShardHandle, UpgradeDecision, choose_shard};
+pub use engine::{FeedId, LaggingSubscriber, ShardEngine, ShardEngineMetrics, ShardSettings, SubscriberBacklogLimits};
 pub use fanout::deflate::deflate_page;
-pub use fanout::shedding::LoadSheddingState;
+pub use fanout::shedding::LoadSheddingThreshold;
 pub use inbox::{ShardInbox, ShardInboxSender, shard_inbox};
-pub use meter::{MemoryCharge, MemoryMeter};
+pub use meter::{MemoryUsageCounter, MemoryUsageGuard};
 pub use net::accept_notifier::AcceptNotifier;
 pub use net::batch_sender::{BatchedSocketSender, MAX_BATCH_SENDS, SendOutcome};
 pub use net::listen::{BoundListeners, ListenError, bind_listeners, inherited_listeners, open_listeners};
 pub use net::probe::{IoUringProbeError, probe_io_uring};
 pub use net::sendfile::SendfileBuffer;
-pub use shard::{ShardSetup, spawn_shard};
+pub use shard::{ShardSpawnOptions, spawn_shard};
 pub use tls::cipher::{TlsMode, TlsRecordLayer};
 pub use websocket::decoder::{DecoderControlFlow, WebSocketDecoder, WebSocketMessage, WebSocketViolation};
 pub use websocket::extension::negotiate_deflate;
-pub use websocket::handshake::{ParsedRequestHead, UpgradeAuthContext, UpgradeRequest, parse_request_head};
+pub use websocket::handshake::{OpaqueUpgradeAuthorization, ParsedRequestHead, UpgradeRequest, parse_request_head};

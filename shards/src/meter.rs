@@ -3,12 +3,12 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-/// Running total of the live [`MemoryCharge`]s created from it. Clones share the total.
+/// Running total of the live [`MemoryUsageGuard`]s created from it. Clones share the total.
 #[derive(Debug, Default, Clone)]
-pub struct MemoryMeter(Rc<Cell<u64>>);
+pub struct MemoryUsageCounter(Rc<Cell<u64>>);
 
-impl MemoryMeter {
-    /// Returns the current total in bytes.
+impl MemoryUsageCounter {
+    /// Returns the memory usage currently recorded in this counter, in bytes.
     #[must_use]
     #[inline]
     pub fn bytes(&self) -> u64 {
@@ -18,22 +18,22 @@ impl MemoryMeter {
     /// Adds `bytes` to the total until the returned charge is dropped.
     #[must_use]
     #[inline]
-    pub fn charge(&self, bytes: usize) -> MemoryCharge {
-        let charge = MemoryCharge { meter: self.clone(), bytes: Cell::new(0) };
+    pub fn charge(&self, bytes: usize) -> MemoryUsageGuard {
+        let charge = MemoryUsageGuard { meter: self.clone(), bytes: Cell::new(0) };
         charge.set(bytes);
         charge
     }
 }
 
-/// Bytes counted in a [`MemoryMeter`] until this value is dropped.
+/// Bytes counted in a [`MemoryUsageCounter`] until this value is dropped.
 #[derive(Debug)]
-pub struct MemoryCharge {
-    meter: MemoryMeter,
+pub struct MemoryUsageGuard {
+    meter: MemoryUsageCounter,
     bytes: Cell<usize>,
 }
 
-impl MemoryCharge {
-    /// Returns the size of this charge in bytes.
+impl MemoryUsageGuard {
+    /// Returns the bytes of memory that this guard accounts for.
     #[must_use]
     #[inline]
     pub fn bytes(&self) -> usize {
@@ -52,7 +52,7 @@ impl MemoryCharge {
     }
 }
 
-impl Drop for MemoryCharge {
+impl Drop for MemoryUsageGuard {
     fn drop(&mut self) {
         self.set(0);
     }

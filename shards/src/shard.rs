@@ -13,15 +13,17 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use glommio::{LocalExecutorBuilder, Placement, PoolPlacement};
-use streamcast_proto::ErrorExt as _;
-use streamcast_sys::{SharedCpuCoreSignals, pin_current_thread, request_time_slice};
+use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_sys::{ShardWriterYieldFlags, pin_current_thread, request_time_slice};
 
 use crate::connection::state::{ConnId, DisconnectCause};
-use crate::driver::{App, HttpHandoff, NewConnection, ShardCommand, ShardDriver, ShardHandle, choose_shard};
+use crate::driver::{
+    App, HttpHandoffCallback, NewConnection, ShardCommand, ShardEventDispatcher, ShardHandle, choose_shard,
+};
 use crate::engine::{ShardEngine, ShardSettings};
 use crate::inbox::ShardInbox;
 use crate::net::accept_notifier::AcceptNotifier;
-use crate::net::accept_polling::AcceptPollState;
+use crate::net::accept_polling::AcceptBurstDetector;
 use crate::net::batch_sender::SendOutcome;
 use crate::net::listen::LISTEN_BACKLOG;
 use crate::net::probe::IoUringProbeError;
@@ -33,7 +35,8 @@ use crate::tls::ktls::ReceivedTlsRecord;
 const READ_BYTES: usize = 64 * 1024;
 /// Maximum consecutive reads from one connection before others are served.
 const MAX_CONSECUTIVE_READS: usize = 4;
-/// Maximum number and total time of extra polls that collect more input before it is submitted to the writer.
+/// Limits on the number and total time of the extra socket polls that a shard makes to batch more publishes into one
+/// journal transaction.
 const MAX_BATCHING_POLLS: usize = 6;
 const BATCHING_POLL_BUDGET: Duration = Duration::from_micros(100);
 /// Time budget for one round of socket reads.
@@ -58,7 +61,7 @@ const SLICE_NS: u64 = 300_000;
 const IO_MEMORY_BYTES: usize = 64 * 1024;
 
 /// Everything needed to start a shard.
-pub struct ShardSetup<R> {
+pub struct ShardSpawnOptions<R> {
     /// Index of this shard in `peers`.
     pub index: usize,
     /// CPU core to pin the shard thread to.
@@ -69,18 +72,18 @@ pub struct ShardSetup<R> {
     pub accept_notifier: AcceptNotifier,
     /// Receives a message once the shard accepts connections. Dropped without a message if startup fails.
     pub ready: mpsc::Sender<()>,
-    /// Limits and timeouts.
+    /// The shard's memory limits, connection limits and timeouts.
     pub settings: ShardSettings,
     /// Receiving half of the shard's inbox.
     pub inbox: ShardInbox<ShardCommand<R>>,
     /// Handles of all shards, including this one.
     pub peers: Vec<ShardHandle<R>>,
     /// Receives connections that are not WebSocket upgrades, or need TLS.
-    pub handoff: HttpHandoff,
+    pub handoff: HttpHandoffCallback,
     /// Returns the number of open connections on the HTTP server, which count towards `max_connections`.
     pub http_connections: Box<dyn Fn() -> usize + Send>,
-    /// Coordination state, if the journal writer runs on the same core.
-    pub shared: Option<Arc<SharedCpuCoreSignals>>,
+    /// Signals through which the shard and the journal writer take turns, if they run on the same CPU core.
+    pub shared: Option<Arc<ShardWriterYieldFlags>>,
 }
 
 /// Starts a shard on a new thread, where `make_app` builds its application.
@@ -88,7 +91,7 @@ pub struct ShardSetup<R> {
 /// # Errors
 /// If the thread cannot be spawned. Later startup failures are returned through the join handle.
 pub fn spawn_shard<A: App>(
-    setup: ShardSetup<A::Remote>,
+    setup: ShardSpawnOptions<A::Remote>,
     make_app: impl FnOnce(&mut ShardEngine<A::Session>) -> A + Send + 'static,
 ) -> io::Result<JoinHandle<io::Result<()>>> {
     std::thread::Builder::new().name(format!("shard-{}", setup.index)).spawn(move || {
@@ -123,13 +126,13 @@ fn explain_memlock(error: io::Error) -> io::Error {
 }
 
 struct ShardEventLoop<A: App> {
-    driver: ShardDriver<A>,
+    driver: ShardEventDispatcher<A>,
     reactor: IoUringReactor,
     eventfd: Arc<OwnedFd>,
-    /// Empty once the shard has stopped accepting.
+    /// The shard's listening sockets; empty once it has stopped accepting connections.
     listeners: Vec<TcpListener>,
     /// Polling state of each listener.
-    accept_polling: Vec<AcceptPollState>,
+    accept_polling: Vec<AcceptBurstDetector>,
     accept_notifier: AcceptNotifier,
     http_connections: Box<dyn Fn() -> usize + Send>,
     /// Time of the next accept attempt without a notification, after a backoff or during a burst.
@@ -143,14 +146,14 @@ struct ShardEventLoop<A: App> {
 
 impl<A: App> ShardEventLoop<A> {
     fn new(
-        mut setup: ShardSetup<A::Remote>,
+        mut setup: ShardSpawnOptions<A::Remote>,
         make_app: impl FnOnce(&mut ShardEngine<A::Session>) -> A,
     ) -> io::Result<Self> {
         let eventfd =
             setup.inbox.take_eventfd().ok_or_else(|| io::Error::other("inbox is already used by another shard"))?;
         let mut engine = ShardEngine::new(setup.settings)?;
         let app = make_app(&mut engine);
-        let driver = ShardDriver {
+        let driver = ShardEventDispatcher {
             engine,
             app,
             inbox: setup.inbox,
@@ -177,7 +180,7 @@ impl<A: App> ShardEventLoop<A> {
             driver,
             reactor,
             eventfd,
-            accept_polling: vec![AcceptPollState::default(); setup.listeners.len()],
+            accept_polling: vec![AcceptBurstDetector::default(); setup.listeners.len()],
             listeners: setup.listeners,
             accept_notifier: setup.accept_notifier,
             http_connections: setup.http_connections,
@@ -240,8 +243,8 @@ impl<A: App> ShardEventLoop<A> {
         delay.map_or(MAX_WAIT, |delay| delay.min(MAX_WAIT)).max(Duration::from_micros(1))
     }
 
-    /// Polls a few more times so that closely spaced publishes share a transaction. Publishers that were acknowledged
-    /// together respond within microseconds, and the writer may take the core as soon as it is woken.
+    /// Polls the sockets a few more times before waking the journal writer, so that publishes which arrive microseconds
+    /// apart share a transaction. Once woken, the writer may preempt this shard.
     fn poll_for_more_input(&mut self) -> io::Result<()> {
         let until = Instant::now() + BATCHING_POLL_BUDGET;
         for _ in 1..MAX_BATCHING_POLLS {
@@ -384,7 +387,7 @@ impl<A: App> ShardEventLoop<A> {
                     self.accept_after(pause);
                     return Ok(());
                 }
-                // The peer aborted before the accept, or a signal interrupted it.
+                // Retry `accept`: the client aborted its connection first, or a signal interrupted the call.
                 Err(error) if matches!(error.raw_os_error(), Some(libc::ECONNABORTED | libc::EINTR)) => {}
                 Err(error) => {
                     self.driver.engine.counters.accept_errors_total += 1;
@@ -425,7 +428,8 @@ impl<A: App> ShardEventLoop<A> {
     /// Adds a socket to the engine and starts polling it.
     fn register(&mut self, (socket, upgraded): NewConnection) {
         let fd = socket.as_raw_fd();
-        // A connection returned by the HTTP server was counted when it was first accepted.
+        // Do not count a connection that comes back upgraded from the HTTP server, since it was counted when first
+        // accepted.
         self.driver.engine.counters.accepted_total += u64::from(upgraded.is_none());
         let id = self.driver.engine.insert(socket);
         self.reactor.poll_readable(fd, id);
@@ -434,7 +438,8 @@ impl<A: App> ShardEventLoop<A> {
             self.driver.open(id, &head, Vec::new());
             self.driver.on_plaintext(id, &mut bytes);
             self.driver.dispatch();
-            // Records that arrived before the kTLS keys were installed trigger no poll event.
+            // Read a kTLS socket once now, because TLS records that arrived before its keys were installed trigger no
+            // poll event.
             if let Some(conn) = self.driver.engine.conn_mut(id).filter(|conn| conn.ktls.is_some()) {
                 conn.readable = true;
                 self.read(id, Instant::now() + READ_BUDGET);
@@ -445,7 +450,8 @@ impl<A: App> ShardEventLoop<A> {
         }
     }
 
-    /// Reads a connection until it is drained or has used its share. `until` applies only after the first read.
+    /// Reads from a connection until its socket is empty, it has had its quota of consecutive reads, or `until` has
+    /// passed. The first read is made regardless of `until`.
     fn read(&mut self, id: ConnId, until: Instant) {
         let now_s = self.driver.engine.now_s();
         let mut reads = 0;
@@ -493,15 +499,16 @@ impl<A: App> ShardEventLoop<A> {
             };
             match received {
                 Ok(ReceivedTlsRecord::Data(count)) if count > 0 => {
-                    // A short read means the socket is drained, except for a pending EOF. With kTLS, a non-data record
-                    // also causes a short read.
+                    // A short read shows that the socket is empty, which saves another read. Keep reading if an EOF is
+                    // pending, or under kTLS, where a non-data record also cuts a read short.
                     conn.readable = is_ktls || count == limit || conn.hung_up;
                     conn.needs_ack = true;
                     self.driver.on_bytes(id, &mut scratch[..count]);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => conn.readable = false,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // The peer half-closed; still finish the close handshake.
+                // The peer has shut down its sending side. Stop reading, but keep the connection so that the server's
+                // close frame is still sent.
                 Ok(ReceivedTlsRecord::Data(_) | ReceivedTlsRecord::Alert) if conn.is_answering_close() => {
                     (conn.readable, conn.hung_up) = (false, false)
                 }

@@ -1,56 +1,57 @@
-//! Dispatches the writer's commits to the shards: row blocks to shards with subscribers, and outcomes to the
-//! publishers' shards. Each shard gets one message per transaction.
+//! Sends the results of each journal transaction to the shards (per-core network threads), in one message per shard:
+//! the committed rows for its subscribers, and the append results for its publishers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::fence;
 
 use streamcast_api::CommitWaiters;
-use streamcast_journal::{AppendOutcome, CommitSink, GroupCommitResult};
-use streamcast_proto::FrameBlock;
+use streamcast_journal::{AppendOutcome, CommitResultListener, GroupCommitResult};
+use streamcast_proto::EncodedFrameBatch;
 use streamcast_session::{
-    GlobalConnectionId, ServedStreamTable, SessionMessage, SharedServedStreamTable, load_end_offset, send_commit,
+    GlobalConnectionId, ServedStreamsSnapshot, SessionInboxMessage, SharedServedStreams, load_end_offset, send_commit,
 };
 use streamcast_shards::{ConnId, ShardCommand, ShardInboxSender};
 
-/// Wake-up pacing while the writer's queue is over half full: backpressured streams are woken only once the writer has
-/// completed one publish frame for every this many waiting streams.
+/// Limits wake-ups while the journal writer's queue is over half full. Backpressured streams are woken together, once
+/// the writer has completed one publish frame for every 16 of them.
 const WAKEUPS_PER_FRAME: usize = 16;
 
 /// The results of one journal transaction for one shard: encoded rows for its subscribers, and append outcomes for its
 /// publishers.
 #[derive(Default)]
-struct ShardCommitBatch {
-    blocks: Vec<(u32, Arc<FrameBlock>)>,
+struct CommitResultsForShard {
+    blocks: Vec<(u32, Arc<EncodedFrameBatch>)>,
     outcomes: Vec<(ConnId, AppendOutcome)>,
 }
 
-/// The journal writer's [`CommitSink`]; runs on the writer thread.
-pub(crate) struct CommitDispatcher {
-    shared_table: Arc<SharedServedStreamTable>,
-    /// Cached snapshot of the table of served streams, refreshed when the shared table no longer has `version`.
-    table: Arc<ServedStreamTable>,
+/// Receives each committed journal transaction on the writer thread, and forwards its rows and append results to the
+/// shards.
+pub(crate) struct CommitToShardsDispatcher {
+    shared_table: Arc<SharedServedStreams>,
+    /// Cached copy of the shared list of served streams, refreshed when that list's version differs from `version`.
+    table: Arc<ServedStreamsSnapshot>,
     version: u64,
-    inboxes: Vec<ShardInboxSender<ShardCommand<SessionMessage>>>,
+    inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
     max_inbox_bytes: u64,
     /// Fan-out state of each served stream, by stream index: its end offset, and the shards that are sent its committed
     /// rows.
     streams: Vec<(Option<i64>, Vec<usize>)>,
-    batches: Vec<ShardCommitBatch>,
-    /// HTTP requests that wait for a commit.
+    batches: Vec<CommitResultsForShard>,
+    /// HTTP requests that wait for a journal commit and are woken by this dispatcher.
     waiters: CommitWaiters,
     /// Number of publish frames that the writer has completed since backpressured streams were last woken.
     frames_since_wakeup: usize,
 }
 
-impl CommitDispatcher {
+impl CommitToShardsDispatcher {
     pub(crate) fn new(
-        shared_table: Arc<SharedServedStreamTable>,
-        inboxes: Vec<ShardInboxSender<ShardCommand<SessionMessage>>>,
+        shared_table: Arc<SharedServedStreams>,
+        inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
         max_inbox_bytes: u64,
         waiters: CommitWaiters,
     ) -> Self {
-        let batches = inboxes.iter().map(|_| ShardCommitBatch::default()).collect();
+        let batches = inboxes.iter().map(|_| CommitResultsForShard::default()).collect();
         let table = shared_table.current();
         Self {
             shared_table,
@@ -65,8 +66,8 @@ impl CommitDispatcher {
         }
     }
 
-    /// Refreshes the cached table of served streams. A new stream is always added to the shared table before the writer
-    /// gets a job for it.
+    /// Refreshes the cached list of served streams. A new stream is added to the shared list before the writer gets any
+    /// job for it, so the refreshed copy has every stream that a commit can mention.
     fn refresh_table(&mut self) {
         if self.shared_table.refresh(&mut self.version, &mut self.table) {
             let new = &self.table.entries()[self.streams.len()..];
@@ -74,7 +75,7 @@ impl CommitDispatcher {
         }
     }
 
-    fn send(&self, shard: usize, message: SessionMessage, bytes: usize) {
+    fn send(&self, shard: usize, message: SessionInboxMessage, bytes: usize) {
         if let Some(inbox) = self.inboxes.get(shard) {
             inbox.send(ShardCommand::App(message), bytes);
         }
@@ -91,21 +92,22 @@ impl CommitDispatcher {
         }
         self.frames_since_wakeup = 0;
         for stream in self.table.take_capacity_requests() {
-            // The backpressured stream may be newer than the cached table of served streams.
+            // Refresh the cached list of served streams before indexing it: the backpressured stream may have started
+            // since the last refresh.
             self.refresh_table();
             for shard in self.table.entries()[stream as usize].waiting_shards.take() {
-                self.send(shard, SessionMessage::CapacityAvailable { stream }, 0);
+                self.send(shard, SessionInboxMessage::CapacityAvailable { stream }, 0);
             }
         }
     }
 
-    fn send_to_connection(&self, token: u64, message: impl FnOnce(ConnId) -> SessionMessage) {
+    fn send_to_connection(&self, token: u64, message: impl FnOnce(ConnId) -> SessionInboxMessage) {
         let token = GlobalConnectionId::from_word(token);
         self.send(token.shard, message(token.conn), 0);
     }
 }
 
-impl CommitSink for CommitDispatcher {
+impl CommitResultListener for CommitToShardsDispatcher {
     fn wants_frames(&self, stream: u32) -> bool {
         // A stream that is missing from the cached stream table is new, so no shard has asked for its rows yet.
         let served = self.table.find_by_journal_id(stream).and_then(|served| self.streams.get(served.index as usize));
@@ -142,7 +144,7 @@ impl CommitSink for CommitDispatcher {
             }
         }
         for shard in 0..self.batches.len() {
-            let ShardCommitBatch { blocks, outcomes } = std::mem::take(&mut self.batches[shard]);
+            let CommitResultsForShard { blocks, outcomes } = std::mem::take(&mut self.batches[shard]);
             if !blocks.is_empty() || !outcomes.is_empty() {
                 send_commit(&self.inboxes[shard], self.max_inbox_bytes, blocks, outcomes);
             }
@@ -152,15 +154,15 @@ impl CommitSink for CommitDispatcher {
     }
 
     fn claimed(&mut self, _stream: u32, token: u64, last_seq: u64, last_offset: Option<i64>) {
-        self.send_to_connection(token, |conn| SessionMessage::Claimed { conn, last_seq, last_offset });
+        self.send_to_connection(token, |conn| SessionInboxMessage::Claimed { conn, last_seq, last_offset });
     }
 
     fn claim_failed(&mut self, _stream: u32, token: u64, detail: String) {
-        self.send_to_connection(token, |conn| SessionMessage::ClaimFailed { conn, detail });
+        self.send_to_connection(token, |conn| SessionInboxMessage::ClaimFailed { conn, detail });
     }
 
     fn superseded(&mut self, _stream: u32, token: u64) {
-        self.send_to_connection(token, |conn| SessionMessage::Superseded { conn });
+        self.send_to_connection(token, |conn| SessionInboxMessage::Superseded { conn });
     }
 
     /// Starts or stops forwarding a stream's committed rows to a shard.
@@ -170,7 +172,7 @@ impl CommitSink for CommitDispatcher {
         shards.retain(|other| *other != shard);
         if on && shard < self.inboxes.len() {
             shards.push(shard);
-            let message = SessionMessage::InterestConfirmed { stream, end_offset: *end };
+            let message = SessionInboxMessage::InterestConfirmed { stream, end_offset: *end };
             self.send(shard, message, 0);
         }
     }

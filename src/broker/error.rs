@@ -4,41 +4,42 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use streamcast_api::{HttpServerError, RegistryError};
+use streamcast_api::{HttpServerError, StreamRegistryError};
 use streamcast_auth::AuthError;
 use streamcast_journal::JournalError;
 use streamcast_lake::{LifecycleError, MaintenanceError, MetadataError};
 use streamcast_proto::SchemaError;
 use streamcast_shards::{IoUringProbeError, ListenError};
-use streamcast_sys::{CorePlanError, TlsConfigError};
+use streamcast_sys::{CpuAssignmentError, TlsConfigError};
 use streamcast_table::ParquetCodecError;
 
-use crate::config::{ConfigKey, SettingError};
+use crate::config::{ConfigKey, ConfigValueError};
 
 /// An error while starting, running or stopping a broker.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum BrokerError {
-    /// io_uring is unavailable or lacks a required feature.
+    /// Startup error: io_uring is unavailable or lacks a required feature.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Probe(#[from] IoUringProbeError),
-    /// The system clock is outside the range of HTTP dates.
+    /// Startup error: the system clock is before 1970 or after 9999, which an HTTP `Date` header cannot express.
     #[error("system clock is before 1970 or after 9999")]
     #[diagnostic(code(invalid_system_clock), help("Set the system time, then start again."))]
     Clock,
-    /// A configuration value cannot be applied on this host.
+    /// Error: a configuration value, such as a directory, cannot be used on this host.
     #[error(transparent)]
     #[diagnostic(transparent)]
-    Setting(#[from] SettingError),
-    /// The requested CPU cores are invalid or unavailable.
+    Setting(#[from] ConfigValueError),
+    /// Startup error: the requested CPU cores are invalid or unavailable.
     #[error(transparent)]
     #[diagnostic(transparent)]
-    Cores(#[from] CorePlanError),
-    /// The listen address cannot be bound.
+    Cores(#[from] CpuAssignmentError),
+    /// Startup error: the broker's listen address cannot be bound.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Listen(#[from] ListenError),
-    /// A listen address is not loopback, and neither a policy nor `--insecure` is given.
+    /// Startup error: the broker refuses to listen on a non-loopback address without an access policy, unless
+    /// `--insecure` is given.
     #[error("listen address {address} is not loopback and no policy is configured")]
     #[diagnostic(
         code(unauthenticated_listener),
@@ -48,35 +49,36 @@ pub enum BrokerError {
         /// The listen address that is not a loopback address.
         address: SocketAddr,
     },
-    /// The policy or key file cannot be loaded.
+    /// Error: the access policy file or the API key file cannot be loaded.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Auth(#[from] AuthError),
-    /// The TLS certificate or key cannot be loaded.
+    /// Error: the TLS certificate or private key cannot be loaded.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Tls(#[from] TlsConfigError),
-    /// The data root or the journal cannot be opened or written.
+    /// Error: the data root or its journal database cannot be opened or written.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Journal(#[from] JournalError),
-    /// Stream metadata cannot be read or written, or conflicts with the configuration.
+    /// Error: stream metadata cannot be read or written, or conflicts with the configuration.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Lake(#[from] MetadataError),
-    /// The control API's stream registry failed.
+    /// Error from the registry, the database of streams declared through the control API.
     #[error(transparent)]
     #[diagnostic(transparent)]
-    Registry(#[from] RegistryError),
-    /// A lifecycle operation, such as a migration or its recovery, failed.
+    Registry(#[from] StreamRegistryError),
+    /// Error: a stream lifecycle operation, such as a schema migration or its recovery, failed.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Lifecycle(#[from] LifecycleError),
-    /// Maintenance of Parquet files or Iceberg tables failed.
+    /// Error: maintenance of Parquet files or Iceberg tables failed.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Maintenance(#[from] MaintenanceError),
-    /// A deleted stream of the same name still has tables at the new stream's location.
+    /// Error: a stream cannot be created yet, because a deleted stream of the same name still has Iceberg tables at the
+    /// same location.
     #[error("a deleted stream named {name:?} still has tables at the same location")]
     #[diagnostic(
         code(deletion_pending),
@@ -86,68 +88,69 @@ pub enum BrokerError {
         )
     )]
     DeletionPending {
-        /// Name of the stream.
+        /// Name of the stream that cannot be created until the deleted stream's tables are removed.
         name: String,
     },
-    /// The control API's address cannot be bound.
+    /// Startup error: the control API's listen address cannot be bound.
     #[error("control API: {0}")]
     #[diagnostic(forward(0))]
     ControlAddress(ListenError),
-    /// `control_listen` overlaps `listen`.
+    /// Configuration error: the `control_listen` and `listen` addresses overlap, so they cannot both be bound.
     #[error("`control_listen` {address} overlaps `listen` {listen}")]
     #[diagnostic(code(listen_address_conflict), help("Give `control_listen` another port."))]
     AddressConflict {
-        /// Value of `control_listen`.
+        /// The control API's listen address (`control_listen`), which conflicts with the main address.
         address: SocketAddr,
-        /// Value of `listen`, the broker's main address.
+        /// The broker's main listen address (`listen`), which conflicts with the control API's address.
         listen: SocketAddr,
     },
-    /// The HTTP server failed to start or stop.
+    /// Error: the HTTP server failed to start or stop.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Http(#[from] HttpServerError),
-    /// A stream's schema is invalid.
+    /// Error: a stream's JSON Schema is invalid.
     #[error("stream {name:?}: {source}")]
     #[diagnostic(forward(source))]
     Schema {
-        /// Name of the stream.
+        /// Name of the stream whose JSON Schema is invalid.
         name: String,
         /// The reason that the stream's JSON Schema did not compile.
         source: SchemaError,
     },
-    /// A durable stream's schema or sort order cannot be mapped to a Parquet table.
+    /// Error: a durable stream's schema or sort order cannot be mapped to a Parquet table.
     #[error("stream {name:?}: {source}")]
     #[diagnostic(forward(source))]
     Table {
-        /// Name of the stream.
+        /// Name of the stream whose schema or sort order cannot be mapped to Parquet.
         name: String,
         /// The reason that the schema or sort order cannot be mapped to Parquet.
         source: ParquetCodecError,
     },
-    /// A stream that has a log is configured as live-only.
+    /// Configuration error: a stream is configured with `durable = false`, but the data root already stores it as a
+    /// durable stream.
     #[error("stream {name:?} has a log in the data root but is configured with `durable = false`")]
     #[diagnostic(code(stream_has_log), help("Remove `durable = false`, or give the live-only stream another name."))]
     HasLog {
-        /// Name of the stream.
+        /// Name of the stored stream that is wrongly configured with `durable = false`.
         name: String,
     },
-    /// The schema stored in the journal is not valid JSON.
+    /// Corruption error: a stream's schema stored in the journal is not valid JSON.
     #[error("stream {name:?}: the schema stored in the journal is invalid: {detail}")]
     #[diagnostic(code(journal_schema_corrupt), help("Restore the data root from a backup."))]
     InvalidStoredSchema {
-        /// Name of the stream.
+        /// Name of the stream whose stored schema is corrupt.
         name: String,
         /// The error from parsing the stored schema as JSON.
         detail: String,
     },
-    /// Two configured streams have the same name.
+    /// Configuration error: two streams have the same name.
     #[error("stream {name:?} is declared twice")]
     #[diagnostic(code(stream_declared_twice))]
     DuplicateStream {
         /// The stream name that is configured twice.
         name: String,
     },
-    /// A stream uses a name that is reserved for the broker.
+    /// Error: a stream's name is reserved for one of the broker's files or internal streams.
     #[error("stream name {name:?} is reserved")]
     #[diagnostic(
         code(stream_name_reserved),
@@ -157,45 +160,45 @@ pub enum BrokerError {
         /// The stream name, which is reserved for the broker's own use.
         name: String,
     },
-    /// A stream of that name is already being served.
+    /// Error: a stream cannot be started, because the broker already serves one of the same name.
     #[error("stream {name:?} is already being served")]
     #[diagnostic(code(stream_already_served))]
     AlreadyServed {
-        /// Name of the stream.
+        /// Name of the stream that is already being served.
         name: String,
     },
-    /// No stream of that name is being served.
+    /// Error: the operation names a stream that the broker is not serving.
     #[error("stream {name:?} is not being served")]
     #[diagnostic(code(stream_not_in_service))]
     NotServed {
-        /// Name of the stream.
+        /// Name of the stream that is not being served.
         name: String,
     },
-    /// The journal writer has stopped or did not respond in time.
+    /// Error: the journal writer thread has stopped or did not respond in time.
     #[error("the journal writer does not respond")]
     #[diagnostic(code(writer_unresponsive), help("Find the cause in the log, then restart the broker."))]
     WriterStopped,
-    /// The replay reader threads did not respond in time.
+    /// Error: the threads that read stored rows for replays did not respond in time.
     #[error("the reader threads do not respond")]
     #[diagnostic(code(readers_unresponsive), help("Find the cause in the log, then restart the broker."))]
     ReadersUnresponsive,
-    /// A row could not be read from the log.
+    /// Error: a stored row of a stream could not be read.
     #[error("cannot read the log: {detail}")]
     #[diagnostic(code(log_read_failed))]
     LogUnreadable {
         /// The error message from the replay reader thread.
         detail: String,
     },
-    /// More shards were requested than a connection token can address.
+    /// Startup error: more shard threads were requested than the shard index in a connection id can represent.
     #[error("{shards} shards exceed the maximum of {max}")]
     #[diagnostic(code(too_many_shards), help("List fewer cores in --cores."))]
     TooManyShards {
-        /// Number of shards requested.
+        /// Number of shard threads that the CPU core configuration asks for.
         shards: usize,
         /// Maximum number of shards.
         max: usize,
     },
-    /// `RLIMIT_MEMLOCK` is too low for the shards' io_uring instances.
+    /// Startup error: `RLIMIT_MEMLOCK` is too low for the shards' io_uring instances.
     #[error("locked memory is limited to {limit_bytes} bytes, but {needed_bytes} are needed")]
     #[diagnostic(code(memlock_limit), help("Set `LimitMEMLOCK=64M` in the systemd unit, or run `ulimit -l 65536`."))]
     LockedMemory {
@@ -204,7 +207,7 @@ pub enum BrokerError {
         /// The `RLIMIT_MEMLOCK` that the shards need, in bytes.
         needed_bytes: u64,
     },
-    /// The data root was deleted, moved or replaced while the broker ran.
+    /// Fatal error: the data root directory was deleted, moved or replaced while the broker ran.
     #[error("{} was deleted, moved or replaced while the broker was running", journal.display())]
     #[diagnostic(
         code(data_root_gone),
@@ -214,7 +217,8 @@ pub enum BrokerError {
         /// Path of the journal.
         journal: PathBuf,
     },
-    /// The catalog, the registry or a WAL file was deleted, truncated or replaced while the broker ran.
+    /// Fatal error: the file catalog database, the stream registry database or a SQLite WAL was deleted, truncated or
+    /// replaced while the broker ran.
     #[error("{} was deleted, truncated or replaced while in use", file.display())]
     #[diagnostic(
         code(database_file_gone),
@@ -224,27 +228,27 @@ pub enum BrokerError {
         /// Path of the database or WAL file that was deleted, truncated or replaced.
         file: PathBuf,
     },
-    /// An `fsync` of the journal's database file failed.
+    /// Fatal error: an `fsync` of the journal's database file failed.
     #[error("fsync of the journal failed")]
     #[diagnostic(
         code(journal_fsync_failed),
         help("No acknowledged row is lost: check the disk, then restart the broker to repeat the WAL checkpoint.")
     )]
     SyncFailed,
-    /// A thread could not be spawned.
+    /// Error: the operating system refused to spawn a thread.
     #[error("cannot spawn a thread: {0}")]
     #[diagnostic(code(thread_limit), help("Raise the process limit (`ulimit -u`, TasksMax=, docker --pids-limit)."))]
     ThreadSpawn(io::Error),
-    /// The process limit is too low for all of the broker's threads.
+    /// Startup error: the process limit is too low for all of the broker's threads.
     #[error("cannot spawn the {needed} threads that the broker needs: {source}")]
     #[diagnostic(code(thread_limit), help("Raise the process limit (`ulimit -u`, TasksMax=, docker --pids-limit)."))]
     ThreadLimit {
         /// Number of threads needed in addition to those already running.
         needed: usize,
-        /// The error from spawning a thread.
+        /// The operating system's error from the thread spawn that hit the limit.
         source: io::Error,
     },
-    /// An essential thread or task panicked.
+    /// Fatal error: a thread or task that the broker cannot run without panicked.
     #[error("{component} panicked")]
     #[diagnostic(
         code(component_panicked),
@@ -254,13 +258,13 @@ pub enum BrokerError {
         /// Name of the thread or task that panicked.
         component: &'static str,
     },
-    /// A shard thread exited unexpectedly.
+    /// Fatal error: a shard (per-core network thread) exited unexpectedly.
     #[error("shard {shard} failed: {detail}")]
     #[diagnostic(code(shard_failed))]
     ShardFailed {
-        /// Index of the shard.
+        /// Index of the shard thread that failed.
         shard: usize,
-        /// The shard's error message.
+        /// The error message with which the shard thread exited.
         detail: String,
     },
 }
@@ -273,7 +277,7 @@ impl BrokerError {
     }
 }
 
-/// A configured value that conflicts with the host or the data root. Reported as a [`SettingError`] for its key.
+/// A configured value that conflicts with the host or the data root. Reported as a [`ConfigValueError`] for its key.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub(super) enum UnusableSettingError {
     #[error("{}: {role} is not a directory", path.display())]
@@ -310,7 +314,7 @@ pub(super) enum UnusableSettingError {
 
 impl UnusableSettingError {
     /// Attributes this error to a configuration key.
-    pub(super) fn for_key(self, key: ConfigKey) -> SettingError {
-        SettingError::new(key, &self)
+    pub(super) fn for_key(self, key: ConfigKey) -> ConfigValueError {
+        ConfigValueError::new(key, &self)
     }
 }

@@ -6,22 +6,22 @@ use streamcast_auth::AuthError;
 use streamcast_journal::JournalError;
 use streamcast_lake::{MetadataError, file_uri_to_path};
 use streamcast_shards::ListenError;
-use streamcast_sys::{CorePlanError, CpuAffinityRole, TlsConfigError};
+use streamcast_sys::{CpuAssignmentError, PinnedThreadKind, TlsConfigError};
 
 use super::error::BrokerError;
-use crate::config::{BrokerConfig, ConfigKey, SettingError};
+use crate::config::{BrokerConfig, ConfigKey, ConfigValueError};
 
 impl BrokerError {
-    /// Attributes this error to a key of `config`, so that the CLI can point at its line. Returns `None` if no single
-    /// key is responsible.
+    /// Finds the key of `config` that caused this broker error, so that the CLI can point at its line in the
+    /// configuration file. Returns `None` if no single key is responsible.
     #[must_use]
-    pub fn setting_error(&self, config: &BrokerConfig) -> Option<SettingError> {
+    pub fn setting_error(&self, config: &BrokerConfig) -> Option<ConfigValueError> {
         let key = match self {
             Self::Setting(error) => error.key.clone(),
-            Self::Cores(CorePlanError::NoneAvailable { role, .. }) => match role {
-                CpuAffinityRole::Shards => ConfigKey::Cores,
-                CpuAffinityRole::Writer => ConfigKey::WriterCore,
-                CpuAffinityRole::Background => ConfigKey::BackgroundCores,
+            Self::Cores(CpuAssignmentError::NoneAvailable { role, .. }) => match role {
+                PinnedThreadKind::Shards => ConfigKey::Cores,
+                PinnedThreadKind::Writer => ConfigKey::WriterCore,
+                PinnedThreadKind::Background => ConfigKey::BackgroundCores,
             },
             Self::TooManyShards { .. } => ConfigKey::Cores,
             Self::Listen(ListenError::Io { .. }) => ConfigKey::Listen,
@@ -32,8 +32,8 @@ impl BrokerError {
             | Self::Lake(MetadataError::Io { path, .. }) => key_with_path(path, config)?,
             Self::Lake(MetadataError::InvalidDataRoot { .. }) => ConfigKey::Root,
             Self::Lake(MetadataError::InvalidPrefix { prefix, .. }) => {
-                // The table URI contains a `#` or `?`. The `published` setting cannot, so the stream name or the data
-                // root's path is at fault.
+                // An Iceberg table URI was rejected for containing `#` or `?`. The `published` setting is already
+                // checked for those, so blame the stream's name or the data root's path.
                 let part = prefix.split('/').find(|part| part.contains(['#', '?']))?;
                 let is_stream = config.streams.iter().any(|stream| stream.name == part);
                 if is_stream { ConfigKey::stream(part, "name") } else { ConfigKey::Root }
@@ -51,11 +51,12 @@ impl BrokerError {
             Self::ReservedName { name } => ConfigKey::stream(name, "name"),
             _ => return None,
         };
-        Some(SettingError::new(key, self))
+        Some(ConfigValueError::new(key, self))
     }
 }
 
-/// Finds the configuration key whose value is `path`.
+/// Finds the configuration key that names the file or directory `path`, so that an I/O error can be attributed to that
+/// key.
 fn key_with_path(path: &Path, config: &BrokerConfig) -> Option<ConfigKey> {
     let is_path = |other: &Path| other == path;
     let file = || config.files().find(|(_, file)| is_path(file)).map(|(key, _)| key);

@@ -12,7 +12,7 @@ use super::error::{BrokerError, UnusableSettingError};
 use super::host::directories;
 use super::security;
 use super::stream::{build, lake_setup};
-use crate::config::{BrokerConfig, ConfigKey, SettingError, StreamConfig};
+use crate::config::{BrokerConfig, ConfigKey, ConfigValueError, StreamConfig};
 
 /// Validates the policy, keys, certificates, directories and stream schemas that `config` names, without changing
 /// anything.
@@ -25,7 +25,8 @@ pub(crate) fn check_config(config: &BrokerConfig) -> Result<(), BrokerError> {
     security::open_authenticator(config, || (), &PanicMonitor::default())?;
     security::load_certificates(config, false)?;
     let root = resolve_root(&config.root);
-    // Stream metadata stores the data root as a URI, so its path must be valid even without streams.
+    // Check that the data root's path can be expressed as a `file://` URI, as stream metadata stores it. A dummy stream
+    // name is used, so that the check runs even if no stream is configured.
     default_table_prefix(&root, "stream", "stream")?;
     for declared in &config.streams {
         build::check_name(declared)?;
@@ -41,13 +42,13 @@ pub(crate) fn check_config(config: &BrokerConfig) -> Result<(), BrokerError> {
     Ok(())
 }
 
-/// Warns of schema keywords that have no effect. In TOML, a stream key such as `published` becomes one if it is written
-/// below the schema's table header.
+/// Warns of unsupported keywords in the configured JSON Schemas. They often mean a misplaced stream setting: TOML makes
+/// a key such as `published` part of the schema if it is written below the schema's table header.
 pub(crate) fn warn_of_ignored_keywords(config: &BrokerConfig) {
     for declared in &config.streams {
         let Some(mut document) = declared.schema.clone() else { continue };
         if let Some(root) = document.as_object_mut() {
-            // `$schema` and `$id` are harmless annotations.
+            // Do not warn about JSON Schema keywords such as `$schema` and `$id`, which are harmless annotations.
             root.retain(|keyword, _| !keyword.starts_with('$'));
         }
         if let Err(error) = Schema::compile_strict(&document, declared.durable) {
@@ -62,7 +63,7 @@ pub(crate) fn warn_of_ignored_keywords(config: &BrokerConfig) {
 
 /// Lists problems that would stop the broker in the current environment. They are only warnings, because a service
 /// manager may pass sockets and run the broker later, as another user or with other variables.
-pub(crate) fn config_warnings(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
+pub(crate) fn config_warnings(config: &BrokerConfig) -> impl Iterator<Item = ConfigValueError> {
     let conflict = config.control_listen.filter(|address| addresses_conflict(*address, config.listen)).map(|address| {
         let error = BrokerError::AddressConflict { address, listen: config.listen };
         UnusableSettingError::UnlessSocketActivated(error).for_key(ConfigKey::ControlListen)
@@ -76,7 +77,7 @@ pub(crate) fn config_warnings(config: &BrokerConfig) -> impl Iterator<Item = Set
 
 /// Listen addresses that no local interface has. Ports are not checked: a broker that is about to be replaced may still
 /// hold them.
-fn unavailable_addresses(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
+fn unavailable_addresses(config: &BrokerConfig) -> impl Iterator<Item = ConfigValueError> {
     let addresses = [(ConfigKey::Listen, Some(config.listen)), (ConfigKey::ControlListen, config.control_listen)];
     addresses.into_iter().filter_map(|(key, address)| {
         let mut address = address?;
@@ -89,13 +90,13 @@ fn unavailable_addresses(config: &BrokerConfig) -> impl Iterator<Item = SettingE
 /// Reports unusable table locations (`published`) of the configured streams: an invalid S3 configuration, or a local
 /// directory that is already in use. Without opening the journal, this check cannot know whether the directory belongs
 /// to the same stream.
-fn unusable_table_locations(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
+fn unusable_table_locations(config: &BrokerConfig) -> impl Iterator<Item = ConfigValueError> {
     let root = resolve_root(&config.root);
     config.streams.iter().filter_map(move |StreamConfig { name, published, .. }| {
         let published = published.as_deref()?;
         let key = ConfigKey::stream(name, "published");
         if is_s3_uri(published) {
-            Some(SettingError::new(key, &lake_setup::s3_config(config).check().err()?))
+            Some(ConfigValueError::new(key, &lake_setup::s3_config(config).check().err()?))
         } else if root.join(name).exists() {
             None
         } else {
@@ -107,7 +108,7 @@ fn unusable_table_locations(config: &BrokerConfig) -> impl Iterator<Item = Setti
 
 /// Reports storage profiles whose table location is unusable for new streams. They do not prevent the broker from
 /// starting, because existing streams may use other profiles.
-fn unusable_profiles(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
+fn unusable_profiles(config: &BrokerConfig) -> impl Iterator<Item = ConfigValueError> {
     config.registry.iter().flat_map(|registry| &registry.profiles).filter_map(|profile| {
         let key = ConfigKey::Profile(profile.name.clone());
         Some(match file_uri_to_path(profile.published.as_deref()?) {
@@ -115,7 +116,7 @@ fn unusable_profiles(config: &BrokerConfig) -> impl Iterator<Item = SettingError
                 let source = directories::check_writable(&path).err()?;
                 UnusableSettingError::NotWritable { path, role: "the table directory", source }.for_key(key)
             }
-            None => SettingError::new(key, &lake_setup::s3_config(config).check().err()?),
+            None => ConfigValueError::new(key, &lake_setup::s3_config(config).check().err()?),
         })
     })
 }

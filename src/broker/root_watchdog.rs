@@ -13,7 +13,7 @@ use super::error::BrokerError;
 /// Remembers the device and inode of each open database file, to detect deletion or replacement.
 pub(crate) struct DataRootWatchdog {
     journal: WatchedFile,
-    /// The journal's WAL, and the other databases with their WALs.
+    /// The files watched for deletion besides the journal: its WAL, and the other SQLite databases with their WALs.
     others: Vec<WatchedFile>,
 }
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
 
-use streamcast_auth::{Authenticator, PolicySources};
-use streamcast_proto::ErrorExt as _;
+use streamcast_auth::{AuthPolicyPaths, Authenticator};
+use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_session::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, RustlsRecordLayer, TlsFiles};
 use streamcast_shards::TlsMode;
 use streamcast_sys::{BrokerTelemetry, PanicMonitor};
@@ -21,7 +21,7 @@ pub(crate) fn open_authenticator(
     init_thread: impl Fn() + Send + Clone + 'static,
     panic_monitor: &PanicMonitor,
 ) -> Result<Authenticator, BrokerError> {
-    let sources = PolicySources { policy: config.auth.policy.clone(), keys: config.auth.keys.clone() };
+    let sources = AuthPolicyPaths { policy: config.auth.policy.clone(), keys: config.auth.keys.clone() };
     if config.registry.is_some() && !sources.is_configured() {
         return Ok(Authenticator::public_with_local_control());
     }
@@ -110,8 +110,8 @@ pub(crate) fn spawn_reload(
     let spawned = std::thread::Builder::new().name("reload".to_owned()).spawn(move || {
         init_thread();
         reload(&handles.0, &handles.1, &handles.2);
-        // Look for edits of the configuration file only after reloading the credentials, because reading that file may
-        // hang.
+        // Check whether the configuration file was edited only after the credentials are reloaded, so that a hung read
+        // of that file cannot delay the reload.
         if let Some(file) = &file {
             warn_if_config_changed(file);
         }
@@ -131,7 +131,8 @@ fn warn_if_config_changed(file: &ConfigFile) {
 
 /// Reloads the policy and the certificates. A file that fails to load leaves its previous version in effect.
 fn reload(authenticator: &Authenticator, certificates: &Option<ReloadableTlsConfig>, telemetry: &BrokerTelemetry) {
-    // Report the reload as unfinished before it begins, so that a reload that hangs shows up in the broker's telemetry.
+    // Mark the credential reload as unfinished before it begins, so that a reload that hangs shows up in the broker's
+    // telemetry.
     telemetry.is_reload_unfinished.store(true, Relaxed);
     let policy = authenticator.reload();
     match &policy {

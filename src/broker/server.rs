@@ -17,29 +17,29 @@ use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
 use streamcast_api::{
-    BatchService, CommitWaiters, HTTP_SHARD_ID, HttpServerHandle, REGISTRY_FILE, StreamDirectory, StreamRegistry,
-    is_internal_stream,
+    BrokerStreamManager, CommitWaiters, HTTP_SHARD_ID, HttpBatchApiBackend, HttpServerHandle, REGISTRY_FILE,
+    StreamRegistry, is_internal_stream,
 };
 use streamcast_auth::Authenticator;
-use streamcast_journal::{HttpApiStartupState, JournalSettings, JournalWriter, ReaderPool, open_journal};
-use streamcast_lake::{CATALOG_FILE, LakeService, reconcile_journal_for_serving, reconcile_with_catalog};
-use streamcast_proto::{ErrorExt as _, RowBatch};
+use streamcast_journal::{JournalSettings, JournalWriter, ReaderPool, StreamAdminMetadataSnapshot, open_journal};
+use streamcast_lake::{CATALOG_FILE, TableMaintenanceService, reconcile_journal_for_serving, reconcile_with_catalog};
+use streamcast_proto::{DiagnosticDisplayExt as _, RowBatch};
 use streamcast_session::{
-    LIVE_ORIGIN_NONE, LiveOnlyRows, ReloadableTlsConfig, SessionApp, SessionContext, SessionMessage,
-    SharedServedStreamTable,
+    LIVE_ORIGIN_NONE, NonDurableRowBatch, PubSubSessionHandler, ReloadableTlsConfig, SessionDependencies,
+    SessionInboxMessage, SharedServedStreams,
 };
 use streamcast_shards::{
-    AcceptNotifier, ListenError, ShardCommand, ShardHandle, ShardInbox, ShardSettings, ShardSetup, probe_io_uring,
-    shard_inbox, spawn_shard,
+    AcceptNotifier, ListenError, ShardCommand, ShardHandle, ShardInbox, ShardSettings, ShardSpawnOptions,
+    probe_io_uring, shard_inbox, spawn_shard,
 };
 use streamcast_sys::{
-    BackgroundNiceLevel, BrokerTelemetry, CorePlan, allowed_cores, enable_throttle, format_core_list,
+    BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment, allowed_cores, enable_throttle, format_core_list,
     lower_thread_priority, now_us, plan_cores, try_pin_current_thread,
 };
 
 use self::http_setup::{handoff, start_http};
 pub(crate) use self::main_loop::{announce, serve};
-use super::commit_dispatch::CommitDispatcher;
+use super::commit_dispatch::CommitToShardsDispatcher;
 use super::error::BrokerError;
 use super::host::sockets::BoundSockets;
 use super::host::{clock, directories, limits, memory};
@@ -50,7 +50,7 @@ use super::stream::{build, cleanup, lake_setup, registry_runtime};
 use super::{preflight, security};
 use crate::config::BrokerConfig;
 
-/// Maximum number of shards that a connection token can address.
+/// Maximum number of shard threads, limited by the range of the shard index in a connection id.
 const MAX_SHARDS: usize = HTTP_SHARD_ID as usize;
 
 type ShardThread = JoinHandle<std::io::Result<()>>;
@@ -66,10 +66,10 @@ struct ShardListeners {
 /// A running broker. Call [`Broker::stop`] to shut it down gracefully.
 pub struct Broker {
     addresses: Vec<SocketAddr>,
-    plan: CorePlan,
+    plan: ThreadCpuAssignment,
     telemetry: Arc<BrokerTelemetry>,
     http: HttpServerHandle,
-    peers: Vec<ShardHandle<SessionMessage>>,
+    peers: Vec<ShardHandle<SessionInboxMessage>>,
     threads: Vec<ShardThread>,
     writer: JournalWriter,
     readers: ReaderPool,
@@ -77,7 +77,7 @@ pub struct Broker {
     registry: StreamRegistry,
     control_address: Option<SocketAddr>,
     authenticator: Authenticator,
-    lake: Arc<LakeService>,
+    lake: Arc<TableMaintenanceService>,
     certificates: Option<ReloadableTlsConfig>,
     stop_timeout: Duration,
     watchdog: DataRootWatchdog,
@@ -140,7 +140,8 @@ impl Broker {
         let names = registry.is_managed().then(|| registry.names());
         registry_runtime::warn_of_unused_guards(config, names.as_deref().unwrap_or_default());
         let path = journal.path().to_owned();
-        let lake = Arc::new(LakeService::open(&root, &path, &lake_setup::lake_settings(config, Some(&plan)))?);
+        let lake =
+            Arc::new(TableMaintenanceService::open(&root, &path, &lake_setup::lake_settings(config, Some(&plan)))?);
         let recorded = journal.recorded()?;
         cleanup::vacate_all_names(config, &lake, &journal, &recorded.deleted)?;
         cleanup::warn_of_orphaned_streams(&journal, &recorded.deleted);
@@ -160,9 +161,9 @@ impl Broker {
         let (peers, inboxes) = create_inboxes(shards).map_err(BrokerError::ThreadSpawn)?;
         let senders: Vec<_> = peers.iter().map(|peer| peer.inbox.clone()).collect();
         let StartupStreams { table, console_index: console, unserved } = built;
-        let table = Arc::new(SharedServedStreamTable::new(table));
+        let table = Arc::new(SharedServedStreams::new(table));
         let waiters = CommitWaiters::default();
-        let dispatcher = CommitDispatcher::new(
+        let dispatcher = CommitToShardsDispatcher::new(
             Arc::clone(&table),
             senders.clone(),
             config.memory.max_inbox_bytes(),
@@ -181,13 +182,13 @@ impl Broker {
             Arc::clone(&lake),
         ));
         streams.set_waiters(&waiters);
-        let batches = Arc::new(BatchService::new(
-            Arc::clone(&streams) as Arc<dyn StreamDirectory>,
+        let batches = Arc::new(HttpBatchApiBackend::new(
+            Arc::clone(&streams) as Arc<dyn BrokerStreamManager>,
             writer.sender(),
             readers.handle(),
             waiters,
             Arc::clone(&telemetry),
-            HttpApiStartupState { unserved, ..recorded },
+            StreamAdminMetadataSnapshot { unserved, ..recorded },
             config.memory.max_http_bytes() as usize,
         ));
         let http =
@@ -217,8 +218,8 @@ impl Broker {
         let console_inbox = senders[0].clone();
         broker.http.start_sampler(move |row| {
             let rows = single_row_batch(row);
-            let live = LiveOnlyRows { stream: console, origin: LIVE_ORIGIN_NONE, rows, ts_us: now_us() };
-            console_inbox.send(ShardCommand::App(SessionMessage::Live(live)), 0);
+            let live = NonDurableRowBatch { stream: console, origin: LIVE_ORIGIN_NONE, rows, ts_us: now_us() };
+            console_inbox.send(ShardCommand::App(SessionInboxMessage::Live(live)), 0);
         });
         broker.http.set_ready();
         let address = broker.address();
@@ -230,13 +231,13 @@ impl Broker {
         Ok(broker)
     }
 
-    /// Recovers the registry's streams, then starts the listeners and shards.
+    /// Restarts the streams declared through the control API, then starts listening and spawns the shard threads.
     fn start_accepting(
         &mut self,
         config: &BrokerConfig,
         sockets: BoundSockets,
         inboxes: ShardInboxes,
-        table: &Arc<SharedServedStreamTable>,
+        table: &Arc<SharedServedStreams>,
     ) -> Result<(), BrokerError> {
         // Start the streams declared through the control API before accepting connections: clients treat "unknown
         // stream" as permanent and would not reconnect.
@@ -266,18 +267,19 @@ impl Broker {
             self.start_shard(config, index, accept, receiver, table)?;
         }
         drop(started);
-        // The count ends when the channel closes: each shard thread either reports a successful start or drops its
-        // sender.
+        // Count the shards that started. The count cannot hang, because each shard thread either reports a successful
+        // start or drops its sender, which closes the channel.
         let running = all_started.iter().count();
         if running < self.threads.len() {
-            // This error is a placeholder; the real one is obtained when the failed shard's thread is joined.
+            // Return a placeholder error: the real cause of the failed start replaces it when the shard's thread is
+            // joined.
             return Err(BrokerError::ShardFailed { shard: running, detail: "did not start".to_owned() });
         }
         Ok(())
     }
 
     /// Tears down a partly started broker. The HTTP thread is joined so that it does not drop the last reference to the
-    /// lake, whose runtime cannot be shut down from async code.
+    /// table maintenance service, whose Tokio runtime cannot be shut down from async code.
     fn abort_start(self, error: BrokerError) -> BrokerError {
         let failed = join_shards(&self.peers, self.threads);
         let _secondary_error = self.http.stop(Duration::ZERO);
@@ -289,11 +291,11 @@ impl Broker {
         config: &BrokerConfig,
         index: usize,
         accept: ShardListeners,
-        receiver: ShardInbox<ShardCommand<SessionMessage>>,
-        table: &Arc<SharedServedStreamTable>,
+        receiver: ShardInbox<ShardCommand<SessionInboxMessage>>,
+        table: &Arc<SharedServedStreams>,
     ) -> Result<(), BrokerError> {
         let shares_core = self.plan.shards[index] == self.plan.writer;
-        let context = SessionContext {
+        let context = SessionDependencies {
             shard: index,
             streams: Arc::clone(table),
             jobs: self.writer.sender(),
@@ -306,10 +308,11 @@ impl Broker {
             telemetry: Arc::clone(&self.telemetry),
         };
         let http = self.http.clone();
-        // Clients retry after a reset during the TLS handshake, but not if the handshake succeeds and shutdown cuts off
-        // their request.
+        // At shutdown, do not accept queued connections if TLS is on or the listeners are inherited. Clients retry
+        // after a reset during the TLS handshake, but not if the handshake succeeds and shutdown cuts off their
+        // request.
         let drains_accept_queue = !accept.are_inherited && self.certificates.is_none();
-        let setup = ShardSetup {
+        let setup = ShardSpawnOptions {
             index,
             core: self.plan.shards[index],
             listeners: accept.listeners,
@@ -332,7 +335,8 @@ impl Broker {
             http_connections: Box::new(move || http.connections()),
             shared: shares_core.then(|| self.writer.core()),
         };
-        let thread = spawn_shard(setup, move |_| SessionApp::new(context)).map_err(BrokerError::ThreadSpawn)?;
+        let thread =
+            spawn_shard(setup, move |_| PubSubSessionHandler::new(context)).map_err(BrokerError::ThreadSpawn)?;
         self.threads.push(thread);
         Ok(())
     }
@@ -387,7 +391,8 @@ impl Broker {
             return Err(error);
         }
         let Err(error) = others else { return Ok(self) };
-        // A graceful stop checkpoints every WAL, even an unlinked one, and publishes all rows.
+        // A WAL or a secondary database file is gone. Stop gracefully to save the data: that checkpoints every WAL,
+        // even an unlinked one, and publishes all rows to the Iceberg tables.
         tracing::error!(error = %error.coded(), "stopping");
         self.stop().and(Err(error))
     }
@@ -397,7 +402,7 @@ impl Broker {
     }
 }
 
-fn log_core_plan(plan: &CorePlan, allowed: &[usize]) {
+fn log_core_plan(plan: &ThreadCpuAssignment, allowed: &[usize]) {
     if !plan.unavailable.is_empty() {
         tracing::warn!(
             unavailable = format_core_list(&plan.unavailable),
@@ -413,9 +418,9 @@ fn log_core_plan(plan: &CorePlan, allowed: &[usize]) {
     );
 }
 
-type ShardInboxes = Vec<ShardInbox<ShardCommand<SessionMessage>>>;
+type ShardInboxes = Vec<ShardInbox<ShardCommand<SessionInboxMessage>>>;
 
-fn create_inboxes(shards: usize) -> std::io::Result<(Vec<ShardHandle<SessionMessage>>, ShardInboxes)> {
+fn create_inboxes(shards: usize) -> std::io::Result<(Vec<ShardHandle<SessionInboxMessage>>, ShardInboxes)> {
     (0..shards)
         .map(|_| {
             let (sender, receiver) = shard_inbox()?;
@@ -426,7 +431,7 @@ fn create_inboxes(shards: usize) -> std::io::Result<(Vec<ShardHandle<SessionMess
 
 /// Pins the calling thread, and threads it spawns, to the background cores. Lowers its priority and
 /// throttles it if a shard or the writer shares one of them.
-fn enter_background(plan: &CorePlan, class: BackgroundNiceLevel) {
+fn enter_background(plan: &ThreadCpuAssignment, class: BackgroundNiceLevel) {
     try_pin_current_thread(&plan.background);
     if plan.shares_background() {
         lower_thread_priority(class);
@@ -435,9 +440,9 @@ fn enter_background(plan: &CorePlan, class: BackgroundNiceLevel) {
 }
 
 /// Stops and joins all shards. Returns the error of the first shard that failed.
-fn join_shards(peers: &[ShardHandle<SessionMessage>], threads: Vec<ShardThread>) -> Option<BrokerError> {
+fn join_shards(peers: &[ShardHandle<SessionInboxMessage>], threads: Vec<ShardThread>) -> Option<BrokerError> {
     for peer in peers {
-        peer.inbox.send_urgent(ShardCommand::App(SessionMessage::DiscardBlocks));
+        peer.inbox.send_urgent(ShardCommand::App(SessionInboxMessage::DiscardBlocks));
         peer.inbox.send(ShardCommand::Quit, 0);
     }
     let mut failed = None;

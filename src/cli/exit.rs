@@ -7,7 +7,7 @@ use miette::Diagnostic;
 use streamcast_auth::AuthError;
 use streamcast_client::ClientError;
 use streamcast_lake::MetadataError;
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 
 use super::error::CliError;
 use super::print::print_stderr;
@@ -46,7 +46,7 @@ pub(crate) type CliResult<T = ()> = Result<T, CliExitCode>;
 
 /// Extension trait that turns a library error into a printed message and an exit status.
 pub(crate) trait ResultOrExitExt<T> {
-    /// Prints the error, if there is one, and replaces it with `exit`.
+    /// On `Err`, prints the error to stderr and replaces it with the process exit code `exit`.
     fn or_exit(self, exit: CliExitCode) -> CliResult<T>;
 }
 
@@ -98,14 +98,15 @@ impl CliExitCode {
         Self::Usage.report_with_excerpt(&error, error.excerpt())
     }
 
-    /// Reports that the broker failed to start or to shut down cleanly. `located` replaces the message if a line of the
-    /// configuration file is the cause.
+    /// Prints why the broker failed to start or to shut down cleanly, and returns the exit code. `located` is the same
+    /// error with its position in the configuration file, and is printed instead if given.
     ///
     /// Errors that `--check` also detects exit with 2, as they do there.
     #[must_use]
     pub(crate) fn broker(error: &BrokerError, located: Option<&ConfigError>) -> Self {
         let exit = match error {
-            // Broker threads may keep serving until the process exits, so do not block on a full stderr pipe.
+            // Skip the error message if stderr is a full pipe: blocking here would delay the exit while broker threads
+            // may still be serving clients.
             _ if !crate::logging::is_writable(&io::stderr()) => return Self::Failed,
             BrokerError::Setting(_)
             | BrokerError::Cores(_)

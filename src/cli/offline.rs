@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use streamcast_api::{DesiredStreamState, RegistryRecord, read_declaration};
+use streamcast_api::{DesiredStreamState, StreamRegistryRecord, read_declaration};
 use streamcast_journal::JournalError;
 use streamcast_lake::{DeclaredTableLayout, LifecycleError, OfflineDataRoot};
 use streamcast_proto::Schema;
@@ -14,25 +14,25 @@ use super::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use super::options::{LoggingArgs, start_logging};
 use crate::broker::open_data_root;
 use crate::config::{BrokerConfig, LogLevel, LoggingConfig, StreamConfig, load_schema};
-use crate::error_report::ErrorReport;
+use crate::error_report::TypeErasedDiagnostic;
 
 /// Options of the offline commands: data root, configuration file and logging.
 #[derive(Debug, clap::Args)]
-pub(crate) struct OfflineArgs {
+pub(crate) struct OfflineCommandCommonArgs {
     #[command(flatten)]
     location: DataRootArgs,
     #[command(flatten)]
     log: LoggingArgs,
 }
 
-impl OfflineArgs {
+impl OfflineCommandCommonArgs {
     /// Path of the data root.
     pub(crate) fn path(&self) -> CliResult<PathBuf> {
         self.location.root()
     }
 
     /// The stream's registry record, if the stream was declared through the control API.
-    pub(crate) fn declared(&self, stream: &str) -> CliResult<Option<RegistryRecord>> {
+    pub(crate) fn declared(&self, stream: &str) -> CliResult<Option<StreamRegistryRecord>> {
         read_declaration(&self.path()?, stream).or_exit(CliExitCode::File)
     }
 
@@ -92,8 +92,8 @@ impl OfflineArgs {
     }
 }
 
-/// Fails if the stream is listed in `[registry.history_guards]`, which requires it to remain a single log with all its
-/// rows.
+/// Fails if the stream is listed in `[registry.history_guards]`, which requires it to keep its original schema and all
+/// its rows.
 pub(crate) fn ensure_not_guarded(config: &BrokerConfig, stream: &str) -> CliResult {
     if !config.has_history_guard(stream) {
         return Ok(());
@@ -118,7 +118,7 @@ pub(crate) fn configured_layout(declared: StreamConfig) -> CliResult<DeclaredTab
 pub(crate) fn compile_schema_file(path: &Path) -> CliResult<Schema> {
     let document = load_schema(path).map_err(CliExitCode::config)?;
     Schema::compile(&document, true)
-        .map_err(|error| ErrorReport::new(&error).context(path.display()))
+        .map_err(|error| TypeErasedDiagnostic::new(&error).context(path.display()))
         .or_exit(CliExitCode::Usage)
 }
 
@@ -156,23 +156,25 @@ pub(crate) fn lifecycle_failure(error: LifecycleError) -> CliExitCode {
 
 /// Value of `retain --max-age`: a retention period, or `None` to keep rows forever.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct MaxAgeArg(pub Option<Duration>);
+pub(crate) struct RetentionMaxAgeArg(pub Option<Duration>);
 
 /// Parses a duration such as `30d`, `12h`, `90s` or `1.5h`, or the word `none`.
 ///
 /// # Errors
 /// Returns a message for clap if the unit is missing or the duration is out of range.
-pub(crate) fn parse_max_age(text: &str) -> Result<MaxAgeArg, String> {
+pub(crate) fn parse_max_age(text: &str) -> Result<RetentionMaxAgeArg, String> {
     const UNITS: [(&str, f64); 7] =
         [("ms", 1e-3), ("s", 1.0), ("min", 60.0), ("m", 60.0), ("h", 3_600.0), ("d", 86_400.0), ("w", 604_800.0)];
     if text == "none" {
-        return Ok(MaxAgeArg(None));
+        return Ok(RetentionMaxAgeArg(None));
     }
     let digits = text.find(|character: char| !character.is_ascii_digit() && character != '.').unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     let unit = UNITS.iter().find(|(name, _)| *name == unit.trim()).map(|(_, seconds)| *seconds);
     match number.parse::<f64>().ok().zip(unit).map(|(number, unit)| number * unit) {
-        Some(seconds) if (1e-6..=1e10).contains(&seconds) => Ok(MaxAgeArg(Some(Duration::from_secs_f64(seconds)))),
+        Some(seconds) if (1e-6..=1e10).contains(&seconds) => {
+            Ok(RetentionMaxAgeArg(Some(Duration::from_secs_f64(seconds))))
+        }
         _ => Err("expected a positive duration with a unit, such as 30d, 12h, 45m or 90s, or `none`".to_owned()),
     }
 }
@@ -186,9 +188,9 @@ mod tests {
         for (text, seconds) in
             [("30d", 2_592_000.0), ("12h", 43_200.0), ("0.5s", 0.5), ("500ms", 0.5), ("2w", 1_209_600.0)]
         {
-            assert_eq!(parse_max_age(text), Ok(MaxAgeArg(Some(Duration::from_secs_f64(seconds)))), "{text}");
+            assert_eq!(parse_max_age(text), Ok(RetentionMaxAgeArg(Some(Duration::from_secs_f64(seconds)))), "{text}");
         }
-        assert_eq!(parse_max_age("none"), Ok(MaxAgeArg(None)));
+        assert_eq!(parse_max_age("none"), Ok(RetentionMaxAgeArg(None)));
         for text in ["", "30", "d", "-1s", "0s", "1y", "1e3s", "99999999w", "1.2.3s"] {
             assert!(parse_max_age(text).is_err(), "{text}");
         }
@@ -197,7 +199,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn accepted_max_age_fits_i64_microseconds(text in "[-é]?[0-9.]{0,22}(e9)? ?(ms|min|[smhdwé])?") {
-            if let Ok(MaxAgeArg(Some(age))) = parse_max_age(&text) {
+            if let Ok(RetentionMaxAgeArg(Some(age))) = parse_max_age(&text) {
                 assert!(i64::try_from(age.as_micros()).is_ok());
             }
         }

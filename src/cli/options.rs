@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use streamcast_client::{ConnectionOptions, TrustStore};
+use streamcast_client::{ConnectionOptions, TlsTrustStore};
 
 use super::error::CliError;
 use super::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
@@ -62,7 +62,7 @@ pub(crate) enum LogFormatArg {
 
 /// Options of `serve` that override keys of the configuration file.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub(crate) struct ConfigOverrideArgs {
+pub(crate) struct ConfigOverrideCliArgs {
     #[command(flatten)]
     pub cores: CpuCoreArgs,
     /// Data root, the directory that holds the journal [default: data]
@@ -119,12 +119,12 @@ impl ClientTlsArgs {
     /// # Errors
     /// Prints the error and returns the exit code if `--ca` is given without TLS, or if its file is unreadable or
     /// invalid.
-    pub(crate) fn trust(&self, secure: bool) -> CliResult<TrustStore> {
-        let Some(ca) = &self.ca else { return Ok(TrustStore::default()) };
+    pub(crate) fn trust(&self, secure: bool) -> CliResult<TlsTrustStore> {
+        let Some(ca) = &self.ca else { return Ok(TlsTrustStore::default()) };
         if !secure {
             return Err(CliExitCode::Usage.report(&CliError::CaWithoutTls));
         }
-        let trust = TrustStore::with_ca_file(ca);
+        let trust = TlsTrustStore::with_ca_file(ca);
         trust.load().or_exit(CliExitCode::File)?;
         Ok(trust)
     }
@@ -140,7 +140,7 @@ impl ClientTlsArgs {
 
 impl CpuCoreArgs {
     /// Overrides the configured CPU core assignment with the command-line options that were given.
-    pub(crate) fn apply(self, cores: &mut config::CoreOptions) {
+    pub(crate) fn apply(self, cores: &mut config::CpuAffinityOptions) {
         cores.cores = self.cores.or(cores.cores.take());
         cores.writer_core = self.writer_core.or(cores.writer_core);
         cores.background_cores = self.background_cores.or(cores.background_cores.take());
@@ -155,7 +155,7 @@ impl LoggingArgs {
     }
 }
 
-impl ConfigOverrideArgs {
+impl ConfigOverrideCliArgs {
     /// Overrides `config` with the options that were given.
     pub(crate) fn apply(self, config: &mut BrokerConfig) {
         self.cores.apply(&mut config.cores);

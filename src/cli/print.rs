@@ -56,7 +56,8 @@ pub(crate) fn write_stderr(text: impl Display) {
 /// # Errors
 /// Returns the write error, or `TimedOut` if shutdown was requested and the output stayed full for `timeout_ms`.
 pub(crate) fn write_until_shutdown(out: &mut (impl Write + AsRawFd), bytes: &[u8], timeout_ms: i32) -> io::Result<()> {
-    // A writable pipe accepts `PIPE_BUF` bytes without blocking.
+    // Write in chunks of `PIPE_BUF` bytes, which a writable pipe accepts without blocking, so that a shutdown request
+    // can be noticed between chunks.
     bytes.chunks(libc::PIPE_BUF).try_for_each(|chunk| {
         while stays_blocked(out, timeout_ms) {
             if is_shutdown_requested() {
@@ -80,7 +81,8 @@ pub(crate) fn pluralize(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// Terminates every line and escapes control characters, which untrusted column names and broker messages may contain.
+/// Formats text for the terminal: ends each line with a newline and escapes control characters, which untrusted column
+/// names and broker messages may contain.
 fn escape_lines(text: impl Display) -> String {
     text.to_string().lines().map(|line| printable(line) + "\n").collect()
 }

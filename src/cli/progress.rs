@@ -6,7 +6,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle, TermLike};
 
 use super::print::write_stderr;
 
-/// Maximum number of redraws per second.
+/// Maximum number of progress bar redraws per second.
 const REFRESH_HZ: u8 = 5;
 
 /// Terminal width to assume if the terminal does not report one.
@@ -18,7 +18,7 @@ pub(crate) fn progress_bar(template: &str, quiet: bool) -> ProgressBar {
     if quiet || !io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }
-    let target = ProgressDrawTarget::term_like_with_hz(Box::new(InterruptibleTerminal), REFRESH_HZ);
+    let target = ProgressDrawTarget::term_like_with_hz(Box::new(ProgressBarStderrTarget), REFRESH_HZ);
     let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
     ProgressBar::with_draw_target(None, target).with_style(style.progress_chars("#."))
 }
@@ -26,16 +26,16 @@ pub(crate) fn progress_bar(template: &str, quiet: bool) -> ProgressBar {
 /// The terminal on stderr as a draw target. Unlike indicatif's own target, a terminal that has stopped reading cannot
 /// block the shutdown, because all output goes through [`write_stderr`].
 #[derive(Debug)]
-struct InterruptibleTerminal;
+struct ProgressBarStderrTarget;
 
-impl InterruptibleTerminal {
+impl ProgressBarStderrTarget {
     /// Writes an ANSI cursor movement. Terminals treat a count of 0 as 1, so that is skipped.
     fn move_cursor(&self, count: usize, direction: char) -> io::Result<()> {
         if count == 0 { Ok(()) } else { self.write_str(&format!("\x1b[{count}{direction}")) }
     }
 }
 
-impl TermLike for InterruptibleTerminal {
+impl TermLike for ProgressBarStderrTarget {
     fn width(&self) -> u16 {
         let mut size = libc::winsize { ws_row: 0, ws_col: 0, ws_xpixel: 0, ws_ypixel: 0 };
         // SAFETY: `TIOCGWINSZ` writes one `winsize` through the pointer, and `size` outlives the call.

@@ -43,7 +43,8 @@ impl ShutdownSignals {
 
     fn register(kind: SignalKind) -> Option<Signal> {
         let listener = signal(kind).ok()?;
-        // The runtime's thread may be blocked on a full pipe, so the handler itself sets the shutdown flag.
+        // The Tokio runtime's thread may be blocked writing to a full pipe and so miss the signal; the raw signal
+        // handler therefore sets the shutdown flag itself.
         // SAFETY: the handler only stores to an atomic, which is async-signal-safe.
         let _ = unsafe { signal_hook_registry::register(kind.as_raw_value(), super::print::request_shutdown) };
         Some(listener)

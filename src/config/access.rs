@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use serde::{Deserialize, Deserializer};
 use toml::Spanned;
 
-use super::document::ConfigDocument;
+use super::document::ParsedTomlConfig;
 use super::error::ConfigError;
-use super::problem::ConfigProblem;
+use super::problem::ConfigErrorKind;
 use super::values::keyword;
 
 /// Paths of the authentication files. With neither file, every client is allowed.
@@ -44,9 +44,9 @@ pub struct TlsFilesConfig {
 /// Whether the kernel encrypts outgoing TLS records (kTLS).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum KernelTlsMode {
-    /// Use kernel TLS where the kernel supports it.
+    /// Offload TLS encryption to the kernel (kTLS) where the kernel supports it.
     Auto,
-    /// Always encrypt in user space, on the shard.
+    /// Never use kernel TLS: the shard threads encrypt in user space.
     #[default]
     Off,
 }
@@ -54,17 +54,21 @@ pub enum KernelTlsMode {
 /// The `[auth]` section of the configuration file, as written.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct AuthSection {
+pub(super) struct AuthTomlSection {
     policy: Option<Spanned<String>>,
     keys: Option<Spanned<String>>,
 }
 
-impl AuthSection {
-    pub(super) fn resolve(self, document: &ConfigDocument<'_>, span: Range<usize>) -> Result<AuthConfig, ConfigError> {
+impl AuthTomlSection {
+    pub(super) fn resolve(
+        self,
+        document: &ParsedTomlConfig<'_>,
+        span: Range<usize>,
+    ) -> Result<AuthConfig, ConfigError> {
         let auth =
             AuthConfig { policy: document.optional_path(self.policy)?, keys: document.optional_path(self.keys)? };
         if !auth.is_enabled() {
-            let problem = ConfigProblem::IncompleteSection { section: "[auth]", needs: "`policy` or `keys`" };
+            let problem = ConfigErrorKind::IncompleteSection { section: "[auth]", needs: "`policy` or `keys`" };
             return Err(document.error(span, &problem));
         }
         Ok(auth)
@@ -74,7 +78,7 @@ impl AuthSection {
 /// The `[tls]` section of the configuration file, as written.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct TlsSection {
+pub(super) struct TlsTomlSection {
     cert: Option<Spanned<String>>,
     key: Option<Spanned<String>>,
     client_ca: Option<Spanned<String>>,
@@ -82,10 +86,10 @@ pub(super) struct TlsSection {
     kernel: Option<KernelTlsMode>,
 }
 
-impl TlsSection {
+impl TlsTomlSection {
     pub(super) fn resolve(
         self,
-        document: &ConfigDocument<'_>,
+        document: &ParsedTomlConfig<'_>,
         span: Range<usize>,
     ) -> Result<TlsFilesConfig, ConfigError> {
         let tls = TlsFilesConfig {
@@ -98,7 +102,7 @@ impl TlsSection {
         // --tls-key. `BrokerConfig::check` verifies that those options were given.
         let is_empty = self.kernel.is_none() && tls == TlsFilesConfig::default();
         if is_empty || tls.cert.is_some() != tls.key.is_some() {
-            let problem = ConfigProblem::IncompleteSection { section: "[tls]", needs: "both `cert` and `key`" };
+            let problem = ConfigErrorKind::IncompleteSection { section: "[tls]", needs: "both `cert` and `key`" };
             return Err(document.error(span, &problem));
         }
         Ok(tls)

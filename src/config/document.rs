@@ -10,13 +10,13 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::error::{ConfigError, SourceFile};
-use super::problem::{ConfigProblem, abbreviate, did_you_mean};
+use super::problem::{ConfigErrorKind, abbreviate, did_you_mean};
 
 /// Keys of `[s3]` that other tools use for credentials.
 const S3_CREDENTIAL_KEYS: [&str; 3] = ["access_key_id", "secret_access_key", "session_token"];
 
 /// A syntactically valid configuration file: its text and its TOML tree with source positions.
-pub(super) struct ConfigDocument<'a> {
+pub(super) struct ParsedTomlConfig<'a> {
     source: SourceFile<'a>,
     root: Spanned<DeTable<'a>>,
 }
@@ -27,15 +27,15 @@ struct TomlValueWithKeyPath<'d, 'a> {
     value: &'d DeValue<'a>,
 }
 
-impl<'a> ConfigDocument<'a> {
+impl<'a> ParsedTomlConfig<'a> {
     /// Parses the TOML syntax of `source`.
     pub(super) fn parse(source: SourceFile<'a>) -> Result<Self, ConfigError> {
         let text = source.text;
         let root = DeTable::parse(text).map_err(|error| {
             let span = error.span().unwrap_or(text.len()..text.len());
             match unquoted_string(text, span.start) {
-                Some(word) => source.error(word.clone(), &ConfigProblem::Unquoted(abbreviate(&text[word]))),
-                None => source.error(span, &ConfigProblem::TomlSyntax(error.message().to_owned())),
+                Some(word) => source.error(word.clone(), &ConfigErrorKind::Unquoted(abbreviate(&text[word]))),
+                None => source.error(span, &ConfigErrorKind::TomlSyntax(error.message().to_owned())),
             }
         })?;
         Ok(Self { source, root })
@@ -59,7 +59,7 @@ impl<'a> ConfigDocument<'a> {
     /// An error for a value of `key` that does not have the `expected` form.
     pub(super) fn invalid_value(&self, span: Range<usize>, key: &str, expected: &str) -> ConfigError {
         let found = self.value_at(&span).map_or_else(|| "this value".to_owned(), describe);
-        self.error(span, &ConfigProblem::InvalidValue { key: abbreviate(key), expected: expected.to_owned(), found })
+        self.error(span, &ConfigErrorKind::InvalidValue { key: abbreviate(key), expected: expected.to_owned(), found })
     }
 
     /// The 1-based number of the line that contains a byte offset.
@@ -70,17 +70,17 @@ impl<'a> ConfigDocument<'a> {
     /// Resolves a path in the file against the file's directory.
     pub(super) fn resolve_path(&self, path: &Spanned<String>) -> Result<PathBuf, ConfigError> {
         if path.get_ref().is_empty() || path.get_ref().contains('\0') {
-            return Err(self.error(path.span(), &ConfigProblem::InvalidPath));
+            return Err(self.error(path.span(), &ConfigErrorKind::InvalidPath));
         }
         Ok(self.source.path.parent().unwrap_or(Path::new("")).join(path.get_ref()))
     }
 
-    /// Resolves the path of an optional key against the file's directory.
+    /// Resolves an optional path setting relative to the configuration file's directory.
     pub(super) fn optional_path(&self, path: Option<Spanned<String>>) -> Result<Option<PathBuf>, ConfigError> {
         path.map(|path| self.resolve_path(&path)).transpose()
     }
 
-    /// The TOML value that occupies exactly `span`.
+    /// Finds the TOML value that occupies exactly the byte range `span` of the configuration file.
     pub(super) fn value_at(&self, span: &Range<usize>) -> Option<&DeValue<'a>> {
         find_in_table(self.root.get_ref(), &|_, value| value == *span).map(|entry| entry.value)
     }
@@ -98,16 +98,17 @@ impl<'a> ConfigDocument<'a> {
         let keys = keys.unwrap_or_default();
         if let Some(key) = message.strip_prefix("missing field ") {
             let (key, section) = (key.trim_matches('`').to_owned(), section_name(&keys));
-            return self.error(span, &ConfigProblem::MissingKey { key, section });
+            return self.error(span, &ConfigErrorKind::MissingKey { key, section });
         }
         let expected = match (keys.as_slice(), message.rsplit_once("expected ").map(|(_, expected)| expected)) {
             (["stream"], _) => "an array of tables, each headed [[stream]]",
-            // serde sees a TOML date as a table with one unknown field.
+            // A TOML date was written where a section belongs. serde sees a date as a table with one unknown field, so
+            // replace that confusing message with "expected a table".
             _ if message.starts_with("unknown field") => "a table",
             (_, Some("a map")) => "a table",
             (_, Some("a sequence")) => "an array",
             (_, Some(expected)) => expected,
-            (_, None) => return self.error(span, &ConfigProblem::TomlSyntax(message.to_owned())),
+            (_, None) => return self.error(span, &ConfigErrorKind::TomlSyntax(message.to_owned())),
         };
         self.invalid_value(span, keys.last().unwrap_or(&""), expected)
     }
@@ -121,13 +122,13 @@ impl<'a> ConfigDocument<'a> {
         top_level: &[String],
     ) -> ConfigError {
         if section == ["s3"] && S3_CREDENTIAL_KEYS.contains(&key) {
-            return self.error(span, &ConfigProblem::CredentialInFile(key.to_owned())).without_excerpt();
+            return self.error(span, &ConfigErrorKind::CredentialInFile(key.to_owned())).without_excerpt();
         }
         if section == ["stream"] && top_level.iter().any(|known| known == key) {
-            return self.error(span, &ConfigProblem::MisplacedKey(key.to_owned()));
+            return self.error(span, &ConfigErrorKind::MisplacedKey(key.to_owned()));
         }
         let help = did_you_mean(key, known).unwrap_or_else(|| format!("known keys are {}", known.join(", ")));
-        let problem = ConfigProblem::UnknownKey { key: abbreviate(key), section: section_name(section) };
+        let problem = ConfigErrorKind::UnknownKey { key: abbreviate(key), section: section_name(section) };
         let error = self.error(span, &problem).suggest(Some(help));
         let may_be_secret = ["secret", "token", "password"].iter().any(|word| key.to_lowercase().contains(word));
         if may_be_secret { error.without_excerpt() } else { error }
@@ -137,7 +138,7 @@ impl<'a> ConfigDocument<'a> {
 /// Predicate on the byte ranges of a key and of its value.
 type TomlSpanPredicate<'p> = &'p dyn Fn(Range<usize>, Range<usize>) -> bool;
 
-/// Depth-first search for the first entry whose key and value spans satisfy `matches`.
+/// Searches a TOML table depth-first for the first entry whose key and value byte ranges satisfy `matches`.
 fn find_in_table<'d, 'a>(
     table: &'d DeTable<'a>,
     matches: TomlSpanPredicate<'_>,
@@ -196,8 +197,8 @@ pub(super) fn describe(value: &DeValue<'_>) -> String {
     }
 }
 
-/// The byte range of the value around `at`, if that value looks like a string without quotes. The TOML parser reports
-/// such a word as a malformed boolean, number or date, depending on its first character.
+/// Detects a TOML string whose quotes were forgotten, around byte offset `at`, and returns its range for a clearer
+/// error. The TOML parser reports such a word as a malformed boolean, number or date.
 fn unquoted_string(text: &str, at: usize) -> Option<Range<usize>> {
     let is_delimiter = |c: char| c.is_whitespace() || "=,[]{}#\"'".contains(c);
     let start = text.get(..at)?.trim_end_matches(|c| !is_delimiter(c)).len();

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use miette::Diagnostic;
 
-use crate::error_report::ErrorReport;
+use crate::error_report::TypeErasedDiagnostic;
 
 /// An invalid configuration. Displays as one line, such as `streamcast.toml:12:1: ...`; [`ConfigError::excerpt`] shows
 /// the source line.
@@ -15,7 +15,7 @@ use crate::error_report::ErrorReport;
 #[diagnostic(forward(report))]
 pub struct ConfigError {
     location: ConfigErrorLocation,
-    report: Box<ErrorReport>,
+    report: Box<TypeErasedDiagnostic>,
     excerpt: Option<String>,
 }
 
@@ -42,7 +42,11 @@ impl ConfigError {
     /// Wraps an error that has no position in a file, keeping its code and advice.
     #[must_use]
     pub fn new(error: &dyn Diagnostic) -> Self {
-        Self { location: ConfigErrorLocation::Unknown, report: Box::new(ErrorReport::new(error)), excerpt: None }
+        Self {
+            location: ConfigErrorLocation::Unknown,
+            report: Box::new(TypeErasedDiagnostic::new(error)),
+            excerpt: None,
+        }
     }
 
     /// An error about a whole file, such as a read error.
@@ -58,7 +62,8 @@ impl ConfigError {
         }
     }
 
-    /// Drops the source excerpt, for a line that may contain a secret and must not reach a log.
+    /// Removes the quoted configuration line from the error, because the line may contain a secret that must not be
+    /// logged.
     pub(super) fn without_excerpt(self) -> Self {
         Self { excerpt: None, ..self }
     }
@@ -87,7 +92,8 @@ pub(super) struct SourceFile<'a> {
 }
 
 impl SourceFile<'_> {
-    /// An error at a byte range of the text. Offsets are clamped to the text and rounded down to a character boundary.
+    /// Creates a configuration error that points at a byte range of this file. Offsets are clamped to the text and
+    /// rounded down to a character boundary.
     pub(super) fn error(&self, span: Range<usize>, error: &dyn Diagnostic) -> ConfigError {
         let start = self.text.floor_char_boundary(span.start);
         let line_start = self.text[..start].rfind('\n').map_or(0, |newline| newline + 1);
@@ -101,7 +107,7 @@ impl SourceFile<'_> {
         ConfigError { location, excerpt: Some(excerpt), ..ConfigError::new(error) }
     }
 
-    /// An error at a 1-based line and byte column, as `serde_json` reports them.
+    /// Creates a configuration error that points at a 1-based line and byte column, as `serde_json` reports them.
     pub(super) fn error_at(&self, line: usize, column_bytes: usize, error: &dyn Diagnostic) -> ConfigError {
         let line_start = self.text.split_inclusive('\n').take(line.saturating_sub(1)).map(str::len).sum::<usize>();
         let start = (line_start + column_bytes.saturating_sub(1)).min(self.text.len());
@@ -124,10 +130,10 @@ fn excerpt(line: &str, number: usize, column: usize, width: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::ConfigProblem;
+    use crate::config::ConfigErrorKind;
 
     fn at(text: &str, span: Range<usize>) -> ConfigError {
-        SourceFile { path: Path::new("f.toml"), text }.error(span, &ConfigProblem::NotUtf8)
+        SourceFile { path: Path::new("f.toml"), text }.error(span, &ConfigErrorKind::NotUtf8)
     }
 
     #[test]
@@ -154,7 +160,7 @@ mod tests {
     #[test]
     fn byte_column_is_converted_to_characters() {
         let source = SourceFile { path: Path::new("s.json"), text: "{\n \"é\": x\n}" };
-        assert_eq!(source.error_at(2, 8, &ConfigProblem::NotUtf8).position(), Some((2, 7)));
-        assert_eq!(source.error_at(9, 9, &ConfigProblem::NotUtf8).position(), Some((3, 2)));
+        assert_eq!(source.error_at(2, 8, &ConfigErrorKind::NotUtf8).position(), Some((2, 7)));
+        assert_eq!(source.error_at(9, 9, &ConfigErrorKind::NotUtf8).position(), Some((3, 2)));
     }
 }

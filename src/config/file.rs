@@ -9,25 +9,25 @@ use std::path::Path;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-use streamcast_sys::{CoreOptions, parse_core_list};
+use streamcast_sys::{CpuAffinityOptions, parse_core_list};
 use toml::{Spanned, Value};
 
-use super::access::{AuthSection, TlsSection};
-use super::document::ConfigDocument;
+use super::access::{AuthTomlSection, TlsTomlSection};
+use super::document::ParsedTomlConfig;
 use super::error::{ConfigError, SourceFile};
-use super::lake::{LakeSection, S3Section};
+use super::lake::{S3TomlSection, TableMaintenanceTomlSection};
 use super::memory::MemoryConfig;
 use super::model::{BrokerConfig, KeepaliveConfig, LogLevel, LoggingConfig, StatsEndpoint};
-use super::problem::{ConfigProblem, abbreviate, did_you_mean};
-use super::registry::RegistrySection;
-use super::stream::StreamSection;
+use super::problem::{ConfigErrorKind, abbreviate, did_you_mean};
+use super::registry::StreamRegistryTomlSection;
+use super::stream::StreamTomlSection;
 use super::values::{BoundedInt, SpannedTomlTable, TomlTable, convert_value, read_section};
 
 /// Maximum size of a configuration or schema file.
 const MAX_FILE_BYTES: u64 = 4 << 20;
 
-/// Upper bound of `transport_max_bytes`. Tiny rows grow about fifteenfold when they are framed for subscribers, and a
-/// block of frames is addressed with 32-bit offsets.
+/// Largest allowed value of `transport_max_bytes`, the inbound message size limit. Tiny rows grow about fifteenfold
+/// when encoded as WebSocket frames for subscribers, and the result must fit 32-bit byte offsets.
 const MAX_TRANSPORT_BYTES: u64 = 1 << 27;
 
 /// Highest CPU number that Linux supports on x86-64.
@@ -36,7 +36,7 @@ pub(crate) const MAX_CORE: usize = 8_191;
 /// The top-level keys of the configuration file, as written.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct TopLevelSection {
+struct TopLevelTomlKeys {
     listen: Option<Spanned<String>>,
     root: Option<Spanned<String>>,
     cores: Option<Spanned<CpuListSetting>>,
@@ -59,35 +59,35 @@ struct TopLevelSection {
     max_inbound_bytes: Option<BoundedInt<{ 1 << 20 }, { 1 << 40 }>>,
     reader_threads: Option<BoundedInt<1, 64>>,
     stop_timeout_s: Option<BoundedInt<1, 3_600>>,
-    log: Option<Spanned<LogSetting>>,
-    auth: Option<SpannedTomlTable<AuthSection>>,
-    tls: Option<SpannedTomlTable<TlsSection>>,
-    registry: Option<SpannedTomlTable<RegistrySection>>,
-    s3: Option<TomlTable<S3Section>>,
-    lake: Option<SpannedTomlTable<LakeSection>>,
+    log: Option<Spanned<LoggingTomlValue>>,
+    auth: Option<SpannedTomlTable<AuthTomlSection>>,
+    tls: Option<SpannedTomlTable<TlsTomlSection>>,
+    registry: Option<SpannedTomlTable<StreamRegistryTomlSection>>,
+    s3: Option<TomlTable<S3TomlSection>>,
+    lake: Option<SpannedTomlTable<TableMaintenanceTomlSection>>,
     #[serde(default)]
-    stream: Vec<TomlTable<StreamSection>>,
+    stream: Vec<TomlTable<StreamTomlSection>>,
 }
 
 /// Reads a UTF-8 file of at most [`MAX_FILE_BYTES`].
 pub(super) fn read_text(path: &Path) -> Result<String, ConfigError> {
     let mut bytes = Vec::new();
     let read = std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
-    read.map_err(|error| ConfigError::in_file(path, &ConfigProblem::Unreadable(error)))?;
+    read.map_err(|error| ConfigError::in_file(path, &ConfigErrorKind::Unreadable(error)))?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(ConfigError::in_file(path, &ConfigProblem::TooLarge(MAX_FILE_BYTES)));
+        return Err(ConfigError::in_file(path, &ConfigErrorKind::TooLarge(MAX_FILE_BYTES)));
     }
     String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
         let text = String::from_utf8_lossy(error.as_bytes());
-        SourceFile { path, text: &text }.error(at..at + 1, &ConfigProblem::NotUtf8)
+        SourceFile { path, text: &text }.error(at..at + 1, &ConfigErrorKind::NotUtf8)
     })
 }
 
 /// Parses the `text` of the configuration file at `path`, and reads the schema files that it names.
 pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError> {
-    let document = &ConfigDocument::parse(SourceFile { path, text })?;
-    let top: TopLevelSection = document.deserialize()?;
+    let document = &ParsedTomlConfig::parse(SourceFile { path, text })?;
+    let top: TopLevelTomlKeys = document.deserialize()?;
     let default = BrokerConfig::default();
     let address = |text: Spanned<String>| document.check(text.span(), parse_listen(text.get_ref()));
     let cores = |list: Spanned<CpuListSetting>| document.check(list.span(), parse_cores(&list.get_ref().0));
@@ -97,7 +97,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
         control_listen: top.control_listen.map(address).transpose()?,
         insecure: top.insecure.unwrap_or(default.insecure),
         root: document.optional_path(top.root)?.unwrap_or(default.root),
-        cores: CoreOptions {
+        cores: CpuAffinityOptions {
             cores: top.cores.map(cores).transpose()?,
             writer_core: top.writer_core.map(|core| core.as_u32() as usize),
             background_cores: top.background_cores.map(cores).transpose()?,
@@ -137,7 +137,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
         let stream = section.resolve(document, &config)?;
         if let Some(first) = name_offsets.insert(stream.name.clone(), name_span.start) {
             let (name, line) = (abbreviate(&stream.name), document.line_of(first));
-            return Err(document.error(name_span, &ConfigProblem::DuplicateStream { name, line }));
+            return Err(document.error(name_span, &ConfigErrorKind::DuplicateStream { name, line }));
         }
         config.streams.push(stream);
     }
@@ -177,48 +177,49 @@ fn is_http_path(path: &str) -> bool {
 }
 
 /// Value of the `log` key: a level name, or a `[log]` table.
-enum LogSetting {
+enum LoggingTomlValue {
     Level(String),
-    Section(LogSection),
+    Section(LoggingTomlSection),
 }
 
 /// The `[log]` section of the configuration file, as written.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct LogSection {
+struct LoggingTomlSection {
     level: Option<Spanned<String>>,
     json: Option<bool>,
 }
 
-// Not `#[serde(untagged)]`, which buffers the input and so loses the positions and the unknown-key error.
-impl<'de> Deserialize<'de> for LogSetting {
+// The `log` key is deserialized by hand because `#[serde(untagged)]` buffers the input, which loses source positions
+// and the error for unknown keys.
+impl<'de> Deserialize<'de> for LoggingTomlValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct LogSettingVisitor;
+        struct LoggingTomlValueVisitor;
 
-        impl<'de> Visitor<'de> for LogSettingVisitor {
-            type Value = LogSetting;
+        impl<'de> Visitor<'de> for LoggingTomlValueVisitor {
+            type Value = LoggingTomlValue;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a level or a table")
             }
 
-            fn visit_str<E>(self, level: &str) -> Result<LogSetting, E> {
-                Ok(LogSetting::Level(level.to_owned()))
+            fn visit_str<E>(self, level: &str) -> Result<LoggingTomlValue, E> {
+                Ok(LoggingTomlValue::Level(level.to_owned()))
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<LogSetting, A::Error> {
-                LogSection::deserialize(MapAccessDeserializer::new(entries)).map(LogSetting::Section)
+            fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<LoggingTomlValue, A::Error> {
+                LoggingTomlSection::deserialize(MapAccessDeserializer::new(entries)).map(LoggingTomlValue::Section)
             }
         }
 
-        deserializer.deserialize_any(LogSettingVisitor)
+        deserializer.deserialize_any(LoggingTomlValueVisitor)
     }
 }
 
-fn resolve_log(document: &ConfigDocument<'_>, log: Spanned<LogSetting>) -> Result<LoggingConfig, ConfigError> {
+fn resolve_log(document: &ParsedTomlConfig<'_>, log: Spanned<LoggingTomlValue>) -> Result<LoggingConfig, ConfigError> {
     let (level, json) = match (log.span(), log.into_inner()) {
-        (span, LogSetting::Level(level)) => (Some(Spanned::new(span, level)), None),
-        (_, LogSetting::Section(LogSection { level, json })) => (level, json),
+        (span, LoggingTomlValue::Level(level)) => (Some(Spanned::new(span, level)), None),
+        (_, LoggingTomlValue::Section(LoggingTomlSection { level, json })) => (level, json),
     };
     let level = level.map(|level| document.check(level.span(), parse_level(level.get_ref()))).transpose()?;
     Ok(LoggingConfig { level: level.unwrap_or_default(), json })
@@ -242,7 +243,7 @@ pub(crate) fn parse_level(text: &str) -> Result<LogLevel, ConfigError> {
     let level = LogLevel::ALL.into_iter().find_map(|(name, level)| (name == text).then_some(level));
     level.ok_or_else(|| {
         let hint = did_you_mean(text, &LogLevel::ALL.map(|(name, _)| name));
-        ConfigError::new(&ConfigProblem::UnknownLogLevel(abbreviate(text))).suggest(hint)
+        ConfigError::new(&ConfigErrorKind::UnknownLogLevel(abbreviate(text))).suggest(hint)
     })
 }
 
@@ -252,5 +253,5 @@ pub(crate) fn parse_level(text: &str) -> Result<LogLevel, ConfigError> {
 /// Fails on any other form, including other host names.
 pub(crate) fn parse_listen(text: &str) -> Result<SocketAddr, ConfigError> {
     let numeric = text.strip_prefix("localhost:").map_or_else(|| text.to_owned(), |port| format!("127.0.0.1:{port}"));
-    numeric.parse().map_err(|_| ConfigError::new(&ConfigProblem::InvalidListenAddress(abbreviate(text))))
+    numeric.parse().map_err(|_| ConfigError::new(&ConfigErrorKind::InvalidListenAddress(abbreviate(text))))
 }

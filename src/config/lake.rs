@@ -7,14 +7,14 @@ use serde::{Deserialize, Deserializer};
 use streamcast_proto::{check_bucket_name, check_object_key, split_s3_uri};
 use toml::Spanned;
 
-use super::document::ConfigDocument;
+use super::document::ParsedTomlConfig;
 use super::error::ConfigError;
-use super::problem::{ConfigProblem, abbreviate};
+use super::problem::{ConfigErrorKind, abbreviate};
 use super::values::{BoundedInt, BoundedSeconds, keyword};
 
 /// Schedule, file sizes and retention of maintenance (docs/internals/storage-format.md, "Maintenance").
 #[derive(Debug, Clone, PartialEq)]
-pub struct LakeMaintenanceConfig {
+pub struct TableMaintenanceConfig {
     /// Whether the broker runs maintenance itself, rather than leaving it to the `maintain` command.
     pub maintain: bool,
     /// Maximum time until a row is sealed and published; `None` waits until there are enough rows for a file.
@@ -35,7 +35,8 @@ pub struct LakeMaintenanceConfig {
     pub target_compact_bytes: u64,
     /// Number of similarly sized files that one compaction merges.
     pub compact_min_files: u32,
-    /// Size limit of the local copies of files whose table is remote; `None` for no limit.
+    /// Size limit of the Parquet files kept on local disk when the stream's Iceberg table is stored elsewhere; `None`
+    /// for no limit.
     pub local_max_bytes: Option<u64>,
     /// Maximum age of the local copies of files whose table is remote; `None` for no limit.
     pub local_retention: Option<Duration>,
@@ -45,7 +46,7 @@ pub struct LakeMaintenanceConfig {
     pub acknowledge_after_publish: bool,
 }
 
-impl Default for LakeMaintenanceConfig {
+impl Default for TableMaintenanceConfig {
     fn default() -> Self {
         Self {
             maintain: true,
@@ -96,7 +97,7 @@ type MaintenanceInterval = BoundedSeconds<10, 1>;
 /// The `[lake]` or `[stream.lake]` section of the configuration file, as written.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct LakeSection {
+pub(super) struct TableMaintenanceTomlSection {
     maintain: Option<bool>,
     flush_every_s: Option<BoundedSeconds<0, 30>>,
     seal_every_s: Option<MaintenanceInterval>,
@@ -113,17 +114,17 @@ pub(super) struct LakeSection {
     acknowledge: Option<Spanned<InsertAckModeSetting>>,
 }
 
-impl LakeSection {
+impl TableMaintenanceTomlSection {
     /// Builds the maintenance settings from this `[lake]` or `[stream.lake]` section, taking omitted keys from
     /// `inherited`.
     pub(super) fn resolve(
         self,
-        document: &ConfigDocument<'_>,
+        document: &ParsedTomlConfig<'_>,
         span: Range<usize>,
-        inherited: &LakeMaintenanceConfig,
-    ) -> Result<LakeMaintenanceConfig, ConfigError> {
+        inherited: &TableMaintenanceConfig,
+    ) -> Result<TableMaintenanceConfig, ConfigError> {
         let after_publish = self.acknowledge.as_ref().map(|value| value.get_ref().after_publish);
-        let lake = LakeMaintenanceConfig {
+        let lake = TableMaintenanceConfig {
             maintain: self.maintain.unwrap_or(inherited.maintain),
             flush_every: self.flush_every_s.map_or(inherited.flush_every, BoundedSeconds::non_zero),
             seal_every: self.seal_every_s.map_or(inherited.seal_every, BoundedSeconds::get),
@@ -139,11 +140,11 @@ impl LakeSection {
             snapshot_retention: self.snapshot_retention_s.map_or(inherited.snapshot_retention, BoundedSeconds::get),
             acknowledge_after_publish: after_publish.unwrap_or(inherited.acknowledge_after_publish),
         };
-        // `acknowledge = "table"` makes an insert wait until its rows are in the Iceberg table, which would never
-        // happen with `maintain = false`.
+        // Reject `acknowledge = "table"` together with `maintain = false`: an insert would wait for its rows to reach
+        // the Iceberg table, which would never happen.
         if lake.acknowledge_after_publish && !lake.maintain {
             let span = self.acknowledge.map_or(span, |value| value.span());
-            return Err(document.error(span, &ConfigProblem::AcknowledgeWithoutMaintenance));
+            return Err(document.error(span, &ConfigErrorKind::AcknowledgeWithoutMaintenance));
         }
         Ok(lake)
     }
@@ -163,7 +164,7 @@ impl<'de> Deserialize<'de> for InsertAckModeSetting {
 /// The `[s3]` section of the configuration file, as written.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct S3Section {
+pub(super) struct S3TomlSection {
     endpoint: Option<Spanned<String>>,
     region: Option<String>,
     profile: Option<String>,
@@ -172,11 +173,12 @@ pub(super) struct S3Section {
     conditional_put: Option<bool>,
 }
 
-impl S3Section {
-    pub(super) fn resolve(self, document: &ConfigDocument<'_>) -> Result<S3AccessConfig, ConfigError> {
+impl S3TomlSection {
+    pub(super) fn resolve(self, document: &ParsedTomlConfig<'_>) -> Result<S3AccessConfig, ConfigError> {
         let is_valid = |url: &str| (url.starts_with("http://") || url.starts_with("https://")) && !url.contains('@');
         if let Some(endpoint) = self.endpoint.as_ref().filter(|endpoint| !is_valid(endpoint.get_ref())) {
-            let problem = ConfigProblem::InvalidUrl { key: "endpoint", expected: "an HTTP(S) URL without credentials" };
+            let problem =
+                ConfigErrorKind::InvalidUrl { key: "endpoint", expected: "an HTTP(S) URL without credentials" };
             return Err(document.error(endpoint.span(), &problem).without_excerpt());
         }
         let default = S3AccessConfig::default();
@@ -193,7 +195,7 @@ impl S3Section {
 
 /// Validates a `published` key, `file:///absolute/path` or `s3://bucket/prefix`, and strips its trailing slashes.
 pub(super) fn resolve_location(
-    document: &ConfigDocument<'_>,
+    document: &ParsedTomlConfig<'_>,
     published: Option<Spanned<String>>,
 ) -> Result<Option<String>, ConfigError> {
     const EXPECTED: &str = "an s3://bucket/prefix or file:///path URI without %, ?, #, @ or quotes";
@@ -201,7 +203,7 @@ pub(super) fn resolve_location(
     let (span, location) = (published.span(), published.get_ref().trim_end_matches('/'));
     // A URL with `@` or `?` may contain credentials, so the error must not include the value.
     if location.contains(['@', '?']) {
-        let problem = ConfigProblem::InvalidUrl { key: "published", expected: EXPECTED };
+        let problem = ConfigErrorKind::InvalidUrl { key: "published", expected: EXPECTED };
         return Err(document.error(span, &problem).without_excerpt());
     }
     let is_plain = !location.contains(['%', '#', '"']) && !location.contains(char::is_control);
@@ -218,7 +220,7 @@ pub(super) fn resolve_location(
         }
         _ => return Err(document.invalid_value(span, "published", EXPECTED)),
     };
-    let invalid = |reason| ConfigProblem::InvalidLocation { location: abbreviate(location), reason };
+    let invalid = |reason| ConfigErrorKind::InvalidLocation { location: abbreviate(location), reason };
     document.check(span, checked.map_err(invalid))?;
     Ok(Some(location.to_owned()))
 }

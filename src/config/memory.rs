@@ -1,7 +1,7 @@
 //! Memory budgets. A budget that is not configured is derived from the broker's total memory limit
 //! (docs/guides/tuning.md).
 
-/// Minimum memory for compaction and the broker's fixed overhead, however small the budgets are.
+/// Least memory that a broker needs for compaction and fixed overhead, however small its configured buffer limits are.
 const MIN_MEMORY_BYTES: u64 = 256 << 20;
 
 /// Memory budgets as configured, in bytes. The methods of the same names return the effective values.
@@ -97,7 +97,7 @@ impl MemoryConfig {
         self.share(32, 4, 64)
     }
 
-    /// Sum of all budgets across all shards.
+    /// Worst-case memory use, in bytes, if every buffer budget of every shard is fully used.
     #[must_use]
     pub fn sum_bytes(&self) -> u64 {
         let shard = self.max_shard_backlog_bytes() + 2 * self.max_shard_buffer_bytes() + self.max_shard_filter_bytes();
@@ -115,7 +115,8 @@ impl MemoryConfig {
         self.sum_bytes().max(MIN_MEMORY_BYTES)
     }
 
-    /// The memory limit divided by `parts`, clamped to `min_mib..=max_mib`. Without a limit, returns `max_mib`.
+    /// Computes a default memory budget: the broker's memory limit divided by `parts`, clamped to `min_mib..=max_mib`.
+    /// Without a limit, returns `max_mib`.
     fn share(&self, parts: usize, min_mib: u64, max_mib: u64) -> u64 {
         let part = self.max_memory_bytes().and_then(|bytes| bytes.checked_div(parts as u64));
         part.unwrap_or(u64::MAX).clamp(min_mib << 20, max_mib << 20)

@@ -23,16 +23,16 @@ mod values;
 pub use access::{AuthConfig, KernelTlsMode, TlsFilesConfig};
 pub use error::ConfigError;
 pub(crate) use file::{MAX_CORE, parse_cores, parse_level, parse_listen};
-pub use lake::{LakeMaintenanceConfig, S3AccessConfig};
+pub use lake::{S3AccessConfig, TableMaintenanceConfig};
 pub use memory::MemoryConfig;
 pub use model::{
-    BrokerConfig, KeepaliveConfig, LogLevel, LoggingConfig, SlowSubscriberMode, StatsEndpoint, StreamConfig,
+    BrokerConfig, KeepaliveConfig, LogLevel, LoggingConfig, SlowSubscriberPolicy, StatsEndpoint, StreamConfig,
     StreamLimitsConfig,
 };
-pub(crate) use problem::ConfigProblem;
-pub use registry::{HistoryCheckConfig, RegistryConfig, StorageProfile};
-pub use setting::{ConfigFile, ConfigKey, SettingError};
-pub use streamcast_sys::CoreOptions;
+pub(crate) use problem::ConfigErrorKind;
+pub use registry::{StorageProfile, StreamCompletenessCheckConfig, StreamRegistryConfig};
+pub use setting::{ConfigFile, ConfigKey, ConfigValueError};
+pub use streamcast_sys::CpuAffinityOptions;
 pub use validate::EXAMPLE_CONFIG;
 pub(crate) use validate::load_schema;
 

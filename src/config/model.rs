@@ -4,12 +4,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use streamcast_sys::CoreOptions;
+use streamcast_sys::CpuAffinityOptions;
 
 use super::access::{AuthConfig, TlsFilesConfig};
-use super::lake::{LakeMaintenanceConfig, S3AccessConfig};
+use super::lake::{S3AccessConfig, TableMaintenanceConfig};
 use super::memory::MemoryConfig;
-use super::registry::RegistryConfig;
+use super::registry::StreamRegistryConfig;
 
 /// Complete configuration of a broker. The default listens on loopback and declares no streams.
 #[derive(Debug, Clone, PartialEq)]
@@ -19,14 +19,15 @@ pub struct BrokerConfig {
     /// Data root: the directory that holds the journal. Created if missing.
     pub root: PathBuf,
     /// Requested core assignment, which is resolved against the available cores at startup.
-    pub cores: CoreOptions,
+    pub cores: CpuAffinityOptions,
     /// Maximum size of an inbound WebSocket message, in bytes (docs/reference/protocol.md, "Limits").
     pub transport_max_bytes: u32,
     /// WebSocket ping interval and pong timeout.
     pub keepalive: KeepaliveConfig,
     /// Path of the statistics endpoint (docs/reference/http-api.md, "Statistics").
     pub stats: StatsEndpoint,
-    /// Target size of a group commit, in rows. A transaction takes more queued frames while it holds fewer rows.
+    /// Target size of a group commit, in rows. The journal writer adds queued publish frames to a transaction while it
+    /// has fewer rows than this.
     pub group_rows: u32,
     /// Whether subscribers that offer permessage-deflate receive compressed frames.
     pub compression: bool,
@@ -45,16 +46,16 @@ pub struct BrokerConfig {
     pub auth: AuthConfig,
     /// TLS certificate, key and client CAs.
     pub tls: TlsFilesConfig,
-    /// Log level and format.
+    /// Level and format of the broker's diagnostic logging.
     pub log: LoggingConfig,
     /// Settings of the control API; `None` disables declaring streams at run time.
-    pub registry: Option<RegistryConfig>,
+    pub registry: Option<StreamRegistryConfig>,
     /// Second HTTP listen address. If set, the control API is served only there.
     pub control_listen: Option<SocketAddr>,
     /// S3 connection settings.
     pub s3: S3AccessConfig,
     /// Maintenance settings of the streams that do not override them.
-    pub lake: LakeMaintenanceConfig,
+    pub lake: TableMaintenanceConfig,
     /// Statically declared streams, in file order. Names are unique.
     pub streams: Vec<StreamConfig>,
 }
@@ -64,7 +65,7 @@ impl Default for BrokerConfig {
         Self {
             listen: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8765),
             root: PathBuf::from("data"),
-            cores: CoreOptions::default(),
+            cores: CpuAffinityOptions::default(),
             transport_max_bytes: 1 << 20,
             keepalive: KeepaliveConfig::default(),
             stats: StatsEndpoint::At("/stats".to_owned()),
@@ -81,7 +82,7 @@ impl Default for BrokerConfig {
             registry: None,
             control_listen: None,
             s3: S3AccessConfig::default(),
-            lake: LakeMaintenanceConfig::default(),
+            lake: TableMaintenanceConfig::default(),
             streams: Vec::new(),
         }
     }
@@ -93,7 +94,7 @@ impl Default for BrokerConfig {
 pub struct KeepaliveConfig {
     /// Time from a pong to the next ping.
     pub ping: Duration,
-    /// Time to wait for a pong.
+    /// Time to wait for a WebSocket pong before closing the connection.
     pub timeout: Duration,
 }
 
@@ -108,7 +109,7 @@ impl Default for KeepaliveConfig {
 pub enum StatsEndpoint {
     /// The statistics endpoint is disabled.
     Off,
-    /// Statistics are served at this absolute path, which is never `/`.
+    /// The broker serves its JSON statistics at this absolute HTTP path, which is never `/`.
     At(String),
 }
 
@@ -123,7 +124,7 @@ impl StatsEndpoint {
     }
 }
 
-/// Log level and format.
+/// Level and output format of diagnostic logging.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LoggingConfig {
     /// Minimum severity that is logged.
@@ -137,12 +138,12 @@ pub struct LoggingConfig {
 pub enum LogLevel {
     /// Log only failures that need an operator's attention.
     Error,
-    /// Also log problems that the broker works around or retries.
+    /// Log errors, and also problems that the broker works around or retries.
     Warn,
-    /// Startup, shutdown and changes to streams.
+    /// Log errors and warnings, and also startup, shutdown and changes to streams.
     #[default]
     Info,
-    /// Also log details for diagnosing a problem.
+    /// Log everything at `info` level, and also details for diagnosing a problem.
     Debug,
     /// Log every event, including those of libraries.
     Trace,
@@ -192,18 +193,19 @@ pub struct StreamConfig {
     pub sort_by: Vec<String>,
     /// Whether the broker migrates the stream at startup if its stored schema or sort order differs.
     pub migrate: bool,
-    /// Maximum number of rows that a replay may reach back. `None` is unbounded; 0 rejects every non-empty replay.
+    /// Maximum number of rows behind the stream's end from which a subscriber may start a replay. `None` is unbounded;
+    /// 0 rejects every non-empty replay.
     pub max_replay: Option<u64>,
     /// Handling of a subscriber that lags by more than `limits.max_backlog_frames`.
-    pub slow: SlowSubscriberMode,
+    pub slow: SlowSubscriberPolicy,
     /// Backpressure and size limits of the stream.
     pub limits: StreamLimitsConfig,
     /// URI prefix of the stream's tables, `file:///prefix` or `s3://bucket/prefix`. `None` keeps them in the data root.
     pub published: Option<String>,
     /// Whether replays also read the published table (docs/reference/protocol.md, "Replay").
     pub replay_published: bool,
-    /// Maintenance settings of this stream; `None` uses [`BrokerConfig::lake`].
-    pub lake: Option<LakeMaintenanceConfig>,
+    /// Parquet and Iceberg maintenance settings of this stream; `None` uses the broker-wide [`BrokerConfig::lake`].
+    pub lake: Option<TableMaintenanceConfig>,
 }
 
 impl StreamConfig {
@@ -232,7 +234,7 @@ impl StreamConfig {
             sort_by: Vec::new(),
             migrate: false,
             max_replay: Some(100_000),
-            slow: SlowSubscriberMode::default(),
+            slow: SlowSubscriberPolicy::default(),
             limits: StreamLimitsConfig::default(),
             published: None,
             replay_published: false,
@@ -243,11 +245,12 @@ impl StreamConfig {
 
 /// Handling of a subscriber that exceeds its backlog limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum SlowSubscriberMode {
-    /// Send the frames already queued, then close with code 4429 (docs/reference/protocol.md, "Backpressure").
+pub enum SlowSubscriberPolicy {
+    /// Disconnect the slow subscriber: send the frames already queued, then close with code 4429
+    /// (docs/reference/protocol.md, "Backpressure").
     #[default]
     Drop,
-    /// Switch the subscriber to replay until it has caught up. Durable streams only.
+    /// Keep the slow subscriber connected, and send it stored rows until it has caught up. Durable streams only.
     Replay,
 }
 

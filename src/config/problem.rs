@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 /// The cause of a [`ConfigError`](super::ConfigError), without its position in the file.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
-pub(crate) enum ConfigProblem {
+pub(crate) enum ConfigErrorKind {
     #[error("cannot read the file: {0}")]
     #[diagnostic(code(config_unreadable), help("Check the file's path and permissions."))]
     Unreadable(io::Error),

@@ -9,9 +9,9 @@ use serde_json::{Map, Number, Value};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::document::{ConfigDocument, describe};
+use super::document::{ParsedTomlConfig, describe};
 use super::error::{ConfigError, SourceFile};
-use super::problem::ConfigProblem;
+use super::problem::ConfigErrorKind;
 
 /// Parses JSON and rejects duplicate keys, which would silently drop a column.
 #[expect(clippy::disallowed_methods, reason = "a custom visitor builds the value and gives no key special treatment")]
@@ -26,7 +26,7 @@ pub(super) fn parse_json(text: &str) -> Result<Value, serde_json::Error> {
 pub(super) fn parse_json_file(path: &Path, text: &str) -> Result<Value, ConfigError> {
     parse_json(text).map_err(|error| {
         let message = without_position(&error);
-        SourceFile { path, text }.error_at(error.line(), error.column(), &ConfigProblem::JsonSyntax(message))
+        SourceFile { path, text }.error_at(error.line(), error.column(), &ConfigErrorKind::JsonSyntax(message))
     })
 }
 
@@ -40,7 +40,7 @@ fn without_position(error: &serde_json::Error) -> String {
 }
 
 /// Converts a TOML table to a JSON object. Dates and non-finite floats are errors.
-pub(super) fn object_from_toml(document: &ConfigDocument<'_>, table: &DeTable<'_>) -> Result<Value, ConfigError> {
+pub(super) fn object_from_toml(document: &ParsedTomlConfig<'_>, table: &DeTable<'_>) -> Result<Value, ConfigError> {
     let mut object = Map::new();
     for (key, value) in table {
         object.insert(key.get_ref().clone().into_owned(), from_toml(document, value)?);
@@ -48,7 +48,7 @@ pub(super) fn object_from_toml(document: &ConfigDocument<'_>, table: &DeTable<'_
     Ok(Value::Object(object))
 }
 
-fn from_toml(document: &ConfigDocument<'_>, value: &Spanned<DeValue<'_>>) -> Result<Value, ConfigError> {
+fn from_toml(document: &ParsedTomlConfig<'_>, value: &Spanned<DeValue<'_>>) -> Result<Value, ConfigError> {
     let number = match value.get_ref() {
         DeValue::String(text) => return Ok(Value::String(text.clone().into_owned())),
         DeValue::Boolean(value) => return Ok(Value::Bool(*value)),
@@ -62,7 +62,7 @@ fn from_toml(document: &ConfigDocument<'_>, value: &Spanned<DeValue<'_>>) -> Res
     };
     number
         .map(Value::Number)
-        .ok_or_else(|| document.error(value.span(), &ConfigProblem::NotJson(describe(value.get_ref()))))
+        .ok_or_else(|| document.error(value.span(), &ConfigErrorKind::NotJson(describe(value.get_ref()))))
 }
 
 /// Serde visitor that builds a JSON [`Value`] and rejects objects with duplicate keys.

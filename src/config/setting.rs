@@ -10,43 +10,44 @@ use toml::de::DeTable;
 use super::error::{ConfigError, SourceFile};
 use super::file;
 use super::model::BrokerConfig;
-use crate::error_report::ErrorReport;
+use crate::error_report::TypeErasedDiagnostic;
 
 /// Identifies the configuration key that an error is attributed to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfigKey {
-    /// The top-level key `listen`.
+    /// The configuration key `listen`: the broker's main listen address.
     Listen,
-    /// The top-level key `control_listen`.
+    /// The configuration key `control_listen`: the control API's listen address.
     ControlListen,
-    /// The top-level key `root`.
+    /// The configuration key `root`: the data root directory.
     Root,
-    /// The top-level key `cores`.
+    /// The configuration key `cores`: the CPU cores of the shards and the journal writer.
     Cores,
-    /// The top-level key `writer_core`.
+    /// The configuration key `writer_core`: the CPU core of the journal writer.
     WriterCore,
-    /// The top-level key `background_cores`.
+    /// The configuration key `background_cores`: the CPU cores for HTTP, replays and maintenance.
     BackgroundCores,
-    /// The top-level key `stats`.
+    /// The configuration key `stats`: the HTTP path of the statistics endpoint.
     Stats,
-    /// The `policy` key of `[auth]`.
+    /// The configuration key `auth.policy`: the access policy file.
     Policy,
-    /// The `keys` key of `[auth]`.
+    /// The configuration key `auth.keys`: the API key file.
     Keys,
-    /// The `cert` key of `[tls]`.
+    /// The configuration key `tls.cert`: the TLS certificate chain file.
     Cert,
-    /// The `key` key of `[tls]`.
+    /// The configuration key `tls.key`: the TLS private key file.
     Key,
-    /// The `client_ca` key of `[tls]`.
+    /// The configuration key `tls.client_ca`: the file of CAs that client certificates must chain to.
     ClientCa,
-    /// A key of the named `[[stream]]`. If the file omits the key, errors point at the stream's `name`.
+    /// A configuration key in one `[[stream]]` section. If the file omits the key, errors point at the section's `name`
+    /// line.
     Stream {
-        /// Name of the stream.
+        /// Name of the stream whose `[[stream]]` section holds the configuration key.
         name: String,
         /// Name of the configuration key within the `[[stream]]` section.
         key: &'static str,
     },
-    /// The `published` key of the named storage profile.
+    /// The configuration key `published` (the Iceberg table location) in the named `[registry.profiles.NAME]` section.
     Profile(String),
 }
 
@@ -57,7 +58,8 @@ impl ConfigKey {
         Self::Stream { name: name.to_owned(), key }
     }
 
-    /// The key as written in the file, such as `tls.cert`. Stream and profile keys have no prefix.
+    /// The configuration key's name as written in the file, such as `tls.cert`. Keys of stream and storage profile
+    /// sections have no section prefix.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -118,17 +120,17 @@ impl ConfigKey {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Diagnostic)]
 #[error("{report}")]
 #[diagnostic(forward(report))]
-pub struct SettingError {
+pub struct ConfigValueError {
     /// The configuration key that holds the unusable value.
     pub key: ConfigKey,
-    report: Box<ErrorReport>,
+    report: Box<TypeErasedDiagnostic>,
 }
 
-impl SettingError {
-    /// Attributes `error` to the configuration key `key`, keeping its code and advice.
+impl ConfigValueError {
+    /// Creates an error that blames the configuration key `key` for `error`, keeping its error code and help text.
     #[must_use]
     pub fn new(key: ConfigKey, error: &dyn Diagnostic) -> Self {
-        Self { key, report: Box::new(ErrorReport::new(error)) }
+        Self { key, report: Box::new(TypeErasedDiagnostic::new(error)) }
     }
 }
 
@@ -151,7 +153,7 @@ impl ConfigFile {
         Ok(Self { path: path.to_owned(), text, from_file })
     }
 
-    /// Path from which the file was read.
+    /// Path from which the configuration file was read.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -163,16 +165,16 @@ impl ConfigFile {
         &self.from_file
     }
 
-    /// Whether the file on disk differs from the text that was loaded. False for a pipe or an unreadable file.
+    /// Whether the configuration file on disk has changed since it was loaded. False for a pipe or an unreadable file.
     #[must_use]
     pub fn has_changed(&self) -> bool {
         self.path.is_file() && file::read_text(&self.path).is_ok_and(|text| text != self.text)
     }
 
-    /// Adds to `error` the line and column of the offending key in this configuration file. Returns `None` if the key's
-    /// value in `merged` does not come from the file.
+    /// Adds the line and column of the offending configuration key to `error`. Returns `None` if the key's effective
+    /// value in `merged` does not come from this file, for example if a command-line option overrides it.
     #[must_use]
-    pub fn locate(&self, error: &SettingError, merged: &BrokerConfig) -> Option<ConfigError> {
+    pub fn locate(&self, error: &ConfigValueError, merged: &BrokerConfig) -> Option<ConfigError> {
         let document = DeTable::parse(&self.text).ok().filter(|_| error.key.is_from_file(&self.from_file, merged))?;
         let span = error.key.span(document.get_ref())?;
         Some(SourceFile { path: &self.path, text: &self.text }.error(span, error))

@@ -8,15 +8,15 @@ use streamcast_proto::{Schema, check_durable_name};
 use toml::de::DeValue;
 use toml::{Spanned, Value};
 
-use super::document::ConfigDocument;
+use super::document::ParsedTomlConfig;
 use super::error::ConfigError;
 use super::file::read_text;
-use super::lake::{LakeSection, resolve_location};
-use super::model::{BrokerConfig, SlowSubscriberMode, StreamConfig, StreamLimitsConfig};
-use super::problem::{ConfigProblem, abbreviate};
+use super::lake::{TableMaintenanceTomlSection, resolve_location};
+use super::model::{BrokerConfig, SlowSubscriberPolicy, StreamConfig, StreamLimitsConfig};
+use super::problem::{ConfigErrorKind, abbreviate};
 use super::schema::{object_from_toml, parse_json, parse_json_file};
 use super::values::{BoundedInt, SpannedTomlTable, TomlTable, convert_value, keyword, read_section};
-use crate::error_report::ErrorReport;
+use crate::error_report::TypeErasedDiagnostic;
 
 /// Maximum length of a stream name, in bytes. Names of durable streams have stricter rules.
 const MAX_NAME_BYTES: usize = 255;
@@ -26,10 +26,10 @@ type PositiveU32 = BoundedInt<1, { u32::MAX as u64 }>;
 /// One `[[stream]]` section of the configuration file, as written.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct StreamSection {
+pub(super) struct StreamTomlSection {
     pub(super) name: Spanned<String>,
-    /// Position of the `schema` value in the file. The value itself is converted to JSON from the TOML tree, which
-    /// keeps the positions of nested values for errors.
+    /// Position of the inline `schema` value in the configuration file. The value is converted to JSON later, from the
+    /// parsed TOML, so that errors can point at nested values.
     schema: Option<Spanned<IgnoredAny>>,
     schema_file: Option<Spanned<String>>,
     durable: Option<bool>,
@@ -41,15 +41,15 @@ pub(super) struct StreamSection {
     slow: Option<Spanned<SlowSubscriberSetting>>,
     published: Option<Spanned<String>>,
     replay_published: Option<Spanned<bool>>,
-    limits: Option<TomlTable<StreamLimitsSection>>,
-    lake: Option<SpannedTomlTable<LakeSection>>,
+    limits: Option<TomlTable<StreamLimitsTomlSection>>,
+    lake: Option<SpannedTomlTable<TableMaintenanceTomlSection>>,
 }
 
-impl StreamSection {
+impl StreamTomlSection {
     /// Validates the stream, and fills in defaults from the top-level settings in `broker`.
     pub(super) fn resolve(
         self,
-        document: &ConfigDocument<'_>,
+        document: &ParsedTomlConfig<'_>,
         broker: &BrokerConfig,
     ) -> Result<StreamConfig, ConfigError> {
         let declared = self.read_schema(document)?;
@@ -58,7 +58,7 @@ impl StreamSection {
         let schema = declared.as_ref().map(|declared| declared.compile(document, durable)).transpose()?;
         let sort_by = self.sort_columns(document, schema.as_ref())?;
         if let Some((key, span)) = self.durable_only_key().filter(|_| !durable) {
-            return Err(document.error(span, &ConfigProblem::NeedsDurable(key)));
+            return Err(document.error(span, &ConfigErrorKind::NeedsDurable(key)));
         }
         let default = StreamConfig::new(self.name.into_inner(), declared.map(|declared| declared.json));
         Ok(StreamConfig {
@@ -78,35 +78,40 @@ impl StreamSection {
         })
     }
 
-    fn check_name(&self, document: &ConfigDocument<'_>, durable: bool) -> Result<(), ConfigError> {
+    fn check_name(&self, document: &ParsedTomlConfig<'_>, durable: bool) -> Result<(), ConfigError> {
         let (name, span) = (self.name.get_ref(), self.name.span());
         let reason = if name.len() > MAX_NAME_BYTES {
             "is too long"
         } else if name.starts_with('/') {
-            // Leading slashes are stripped from request paths, so no client could reach the stream.
+            // Reject a stream name that starts with a slash: leading slashes are stripped from request paths, so no
+            // client could reach the stream.
             "starts with a slash"
         } else if durable {
             return document.check(span, check_durable_name(name));
         } else {
             return Ok(());
         };
-        Err(document.error(span, &ConfigProblem::InvalidStreamName { name: abbreviate(name), reason }))
+        Err(document.error(span, &ConfigErrorKind::InvalidStreamName { name: abbreviate(name), reason }))
     }
 
-    fn read_schema(&self, document: &ConfigDocument<'_>) -> Result<Option<DeclaredSchema>, ConfigError> {
+    fn read_schema(&self, document: &ParsedTomlConfig<'_>) -> Result<Option<ConfiguredJsonSchema>, ConfigError> {
         match (&self.schema, &self.schema_file) {
             (None, None) => Ok(None),
-            (Some(_), Some(file)) => Err(document.error(file.span(), &ConfigProblem::TwoSchemas)),
-            (Some(inline), None) => DeclaredSchema::from_inline(document, inline.span()).map(Some),
+            (Some(_), Some(file)) => Err(document.error(file.span(), &ConfigErrorKind::TwoSchemas)),
+            (Some(inline), None) => ConfiguredJsonSchema::from_inline(document, inline.span()).map(Some),
             (None, Some(file)) => {
                 let path = document.resolve_path(file)?;
                 let json = parse_json_file(&path, &document.check(file.span(), read_text(&path))?)?;
-                Ok(Some(DeclaredSchema { json, span: file.span(), origin: path.display().to_string() }))
+                Ok(Some(ConfiguredJsonSchema { json, span: file.span(), origin: path.display().to_string() }))
             }
         }
     }
 
-    fn sort_columns(&self, document: &ConfigDocument<'_>, schema: Option<&Schema>) -> Result<Vec<String>, ConfigError> {
+    fn sort_columns(
+        &self,
+        document: &ParsedTomlConfig<'_>,
+        schema: Option<&Schema>,
+    ) -> Result<Vec<String>, ConfigError> {
         let mut columns = Vec::new();
         for column in self.sort_by.iter().flat_map(Spanned::get_ref) {
             columns.push(column.get_ref().clone());
@@ -115,7 +120,7 @@ impl StreamSection {
                 None => Some("needs a schema, and the stream has none".to_owned()),
             };
             if let Some(reason) = reason {
-                let problem = ConfigProblem::InvalidSortColumn { column: abbreviate(column.get_ref()), reason };
+                let problem = ConfigErrorKind::InvalidSortColumn { column: abbreviate(column.get_ref()), reason };
                 return Err(document.error(column.span(), &problem));
             }
         }
@@ -131,7 +136,7 @@ impl StreamSection {
             ("`exactly_once`", span_if(&self.exactly_once, |enabled| *enabled)),
             ("`sort_by`", span_if(&self.sort_by, |columns| !columns.is_empty())),
             ("`migrate`", span_if(&self.migrate, |enabled| *enabled)),
-            ("`slow = \"replay\"`", span_if(&self.slow, |slow| slow.0 == SlowSubscriberMode::Replay)),
+            ("`slow = \"replay\"`", span_if(&self.slow, |slow| slow.0 == SlowSubscriberPolicy::Replay)),
             ("`published`", span_if(&self.published, |_| true)),
             ("`replay_published`", span_if(&self.replay_published, |enabled| *enabled)),
             ("[stream.lake]", span_if(&self.lake, |_| true)),
@@ -141,32 +146,35 @@ impl StreamSection {
 }
 
 /// A stream's JSON Schema before compilation, with its source for error messages.
-struct DeclaredSchema {
+struct ConfiguredJsonSchema {
     json: serde_json::Value,
     /// Position of the `schema` or `schema_file` value in the configuration file.
     span: Range<usize>,
-    /// The schema file's path, or the name of the `schema` key.
+    /// Label of the schema's source in error messages: the schema file's path, or the name of the inline `schema` key.
     origin: String,
 }
 
-impl DeclaredSchema {
+impl ConfiguredJsonSchema {
     /// Reads the value of the `schema` key: a TOML table, or JSON in a string.
-    fn from_inline(document: &ConfigDocument<'_>, span: Range<usize>) -> Result<Self, ConfigError> {
+    fn from_inline(document: &ParsedTomlConfig<'_>, span: Range<usize>) -> Result<Self, ConfigError> {
         let json = match document.value_at(&span) {
             Some(DeValue::Table(table)) => object_from_toml(document, table)?,
             Some(DeValue::String(text)) => parse_json(text).map_err(|error| {
                 let looks_like_path = !text.trim_start().starts_with('{');
                 let hint = looks_like_path.then(|| "To read the schema from a file, use `schema_file`.".to_owned());
-                document.error(span.clone(), &ConfigProblem::JsonSyntax(format!("{error} of the schema"))).suggest(hint)
+                document
+                    .error(span.clone(), &ConfigErrorKind::JsonSyntax(format!("{error} of the schema")))
+                    .suggest(hint)
             })?,
             _ => return Err(document.invalid_value(span, "schema", "a table or a JSON string")),
         };
         Ok(Self { json, span, origin: "`schema`".to_owned() })
     }
 
-    fn compile(&self, document: &ConfigDocument<'_>, durable: bool) -> Result<Schema, ConfigError> {
+    fn compile(&self, document: &ParsedTomlConfig<'_>, durable: bool) -> Result<Schema, ConfigError> {
         let compiled = Schema::compile(&self.json, durable);
-        document.check(self.span.clone(), compiled.map_err(|error| ErrorReport::new(&error).context(&self.origin)))
+        document
+            .check(self.span.clone(), compiled.map_err(|error| TypeErasedDiagnostic::new(&error).context(&self.origin)))
     }
 }
 
@@ -185,30 +193,35 @@ impl<'de> Deserialize<'de> for MaxReplayRowsSetting {
 }
 
 /// Value of a stream's `slow` key: `"drop"` or `"replay"`.
-struct SlowSubscriberSetting(SlowSubscriberMode);
+struct SlowSubscriberSetting(SlowSubscriberPolicy);
 
 impl<'de> Deserialize<'de> for SlowSubscriberSetting {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        keyword(deserializer, [("drop", SlowSubscriberMode::Drop), ("replay", SlowSubscriberMode::Replay)]).map(Self)
+        keyword(deserializer, [("drop", SlowSubscriberPolicy::Drop), ("replay", SlowSubscriberPolicy::Replay)])
+            .map(Self)
     }
 }
 
 /// The `[stream.limits]` section of the configuration file, as written.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct StreamLimitsSection {
+struct StreamLimitsTomlSection {
     max_backlog: Option<PositiveU32>,
     max_inbound: Option<PositiveU32>,
     max_in_flight: Option<BoundedInt<1, { 1 << 20 }>>,
     max_message_bytes: Option<Spanned<PositiveU32>>,
 }
 
-impl StreamLimitsSection {
-    fn resolve(self, document: &ConfigDocument<'_>, broker: &BrokerConfig) -> Result<StreamLimitsConfig, ConfigError> {
+impl StreamLimitsTomlSection {
+    fn resolve(
+        self,
+        document: &ParsedTomlConfig<'_>,
+        broker: &BrokerConfig,
+    ) -> Result<StreamLimitsConfig, ConfigError> {
         if let Some(value) = &self.max_message_bytes {
             let (bytes, limit) = (value.get_ref().as_u32(), broker.transport_max_bytes);
             if bytes > limit {
-                return Err(document.error(value.span(), &ConfigProblem::MessageAboveTransportLimit { bytes, limit }));
+                return Err(document.error(value.span(), &ConfigErrorKind::MessageAboveTransportLimit { bytes, limit }));
             }
         }
         let default = StreamLimitsConfig::default();

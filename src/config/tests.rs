@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use serde_json::json;
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 
 use super::*;
 
@@ -91,7 +91,7 @@ fn every_key_is_parsed() {
     first.group_commit = false;
     first.sort_by = vec!["a".into(), "z".into()];
     first.max_replay = Some(0);
-    first.slow = SlowSubscriberMode::Replay;
+    first.slow = SlowSubscriberPolicy::Replay;
     first.limits = StreamLimitsConfig {
         max_backlog_frames: 1,
         max_inbound_rows: 2,
@@ -103,7 +103,11 @@ fn every_key_is_parsed() {
     let expected = BrokerConfig {
         listen: ([127, 0, 0, 1], 0).into(),
         root: PathBuf::from("/etc/s/rows"),
-        cores: CoreOptions { cores: Some("0-3, 6".into()), writer_core: Some(7), background_cores: Some("all".into()) },
+        cores: CpuAffinityOptions {
+            cores: Some("0-3, 6".into()),
+            writer_core: Some(7),
+            background_cores: Some("all".into()),
+        },
         transport_max_bytes: 1 << 20,
         keepalive: KeepaliveConfig { ping: Duration::from_secs(5), timeout: Duration::from_secs(3) },
         stats: StatsEndpoint::At("/s/t".into()),
@@ -133,7 +137,7 @@ fn every_key_is_parsed() {
         registry: None,
         control_listen: None,
         s3: S3AccessConfig::default(),
-        lake: LakeMaintenanceConfig::default(),
+        lake: TableMaintenanceConfig::default(),
         streams: vec![first, second],
     };
     assert_eq!(config, expected);
@@ -189,7 +193,7 @@ fn example_comments_show_the_defaults() {
     assert_eq!(shown.streams[1].limits.max_message_bytes, Some(1 << 20));
     let mut streams = shown.streams.clone();
     streams[1].limits.max_message_bytes = None;
-    assert_eq!(streams[1].lake.take(), Some(LakeMaintenanceConfig::default()));
+    assert_eq!(streams[1].lake.take(), Some(TableMaintenanceConfig::default()));
     assert_eq!(streams[1].exactly_once.take(), Some(false));
     assert_eq!(streams[1].published.take().as_deref(), Some("s3://bucket/prefix"));
     assert_eq!(shown.s3.path_style, Some(true));
@@ -199,7 +203,7 @@ fn example_comments_show_the_defaults() {
     assert_eq!(shown.root, Path::new("/etc/s/data"));
     let registry = shown.registry.expect("a registry");
     let bounds = (registry.broker_id, registry.control_max_bytes, registry.max_pending);
-    let default = RegistryConfig::default();
+    let default = StreamRegistryConfig::default();
     assert_eq!(bounds, (default.broker_id, default.control_max_bytes, default.max_pending));
     assert_eq!(registry.profiles[0], StorageProfile::default());
     assert_eq!(registry.profiles[1].published.as_deref(), Some("s3://bucket/prefix"));

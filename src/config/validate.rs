@@ -7,8 +7,8 @@ use serde_json::Value;
 use super::access::TlsFilesConfig;
 use super::error::ConfigError;
 use super::model::BrokerConfig;
-use super::problem::ConfigProblem;
-use super::setting::{ConfigKey, SettingError};
+use super::problem::ConfigErrorKind;
+use super::setting::{ConfigKey, ConfigValueError};
 use super::{file, schema};
 
 /// The commented configuration file that `--print-config` prints. It lists every key.
@@ -54,15 +54,15 @@ impl BrokerConfig {
     /// # Errors
     /// Fails on a non-loopback address without authentication or `insecure`, and on TLS without both certificate and
     /// key.
-    pub fn check(&self) -> Result<(), SettingError> {
+    pub fn check(&self) -> Result<(), ConfigValueError> {
         let addresses = [(ConfigKey::Listen, Some(self.listen)), (ConfigKey::ControlListen, self.control_listen)];
         let mut addresses = addresses.into_iter().filter_map(|(key, address)| Some((key, address?)));
         let exposed = addresses.find(|(_, address)| !address.ip().to_canonical().is_loopback());
         if let Some((key, address)) = exposed.filter(|_| !self.insecure && !self.auth.is_enabled()) {
-            return Err(SettingError::new(key, &ConfigProblem::InsecureListen(address)));
+            return Err(ConfigValueError::new(key, &ConfigErrorKind::InsecureListen(address)));
         }
         if self.tls != TlsFilesConfig::default() && (self.tls.cert.is_none() || self.tls.key.is_none()) {
-            return Err(SettingError::new(ConfigKey::Cert, &ConfigProblem::IncompleteTls));
+            return Err(ConfigValueError::new(ConfigKey::Cert, &ConfigErrorKind::IncompleteTls));
         }
         Ok(())
     }
@@ -71,12 +71,12 @@ impl BrokerConfig {
     ///
     /// # Errors
     /// Fails on the first file that is missing.
-    pub fn check_files(&self) -> Result<(), SettingError> {
+    pub fn check_files(&self) -> Result<(), ConfigValueError> {
         for (key, path) in self.files().filter(|(key, _)| *key != ConfigKey::Keys) {
             // Stat the policy or TLS file without reading it: it may be a pipe, which can be read only once.
             if let Err(source) = path.metadata() {
-                let problem = ConfigProblem::MissingFile { path: path.to_owned(), key: key.name(), source };
-                return Err(SettingError::new(key, &problem));
+                let problem = ConfigErrorKind::MissingFile { path: path.to_owned(), key: key.name(), source };
+                return Err(ConfigValueError::new(key, &problem));
             }
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! Value types of the configuration file that check their type and range while they are deserialized.
 //!
-//! Every error ends in `expected ...`, as serde's own errors do. [`ConfigDocument`](super::document::ConfigDocument)
+//! Every error ends in `expected ...`, as serde's own errors do. [`ParsedTomlConfig`](super::document::ParsedTomlConfig)
 //! puts the key's name in front.
 
 use std::fmt::{self, Display};
@@ -51,7 +51,7 @@ impl<const MIN: u64, const MAX: u64> BoundedInt<MIN, MAX> {
         Duration::from_secs(self.0)
     }
 
-    /// The value, or `None` for 0, which stands for "no limit".
+    /// The configured integer as an optional limit: `None` for 0, which means "no limit".
     pub(super) fn non_zero(self) -> Option<u64> {
         (self.0 > 0).then_some(self.0)
     }
@@ -74,7 +74,7 @@ impl<const MIN_MS: u32, const MAX_DAYS: u32> BoundedSeconds<MIN_MS, MAX_DAYS> {
         self.0
     }
 
-    /// The duration, or `None` for 0, which stands for "no limit".
+    /// The configured duration as an optional limit: `None` for 0, which means "no limit".
     pub(super) fn non_zero(self) -> Option<Duration> {
         (!self.0.is_zero()).then_some(self.0)
     }

@@ -8,10 +8,10 @@ use std::time::Instant;
 use self::sample::KernelCountersSample;
 use super::publisher::DemoRowGenerator;
 
-/// Interval between rows, in microseconds.
+/// Interval between two rows of the demo's host metrics stream, in microseconds.
 const PERIOD_US: i64 = 250_000;
 
-/// Generates rows from successive samples of the kernel's counters.
+/// Generates the rows of the demo's host metrics stream from successive samples of the kernel's counters.
 pub(crate) struct HostMetricsGenerator {
     due_us: i64,
     before: (Instant, KernelCountersSample),

@@ -13,7 +13,7 @@ use std::fmt::Write as _;
 use self::arrivals::TradeArrivalProcess;
 use self::instruments::{INSTRUMENTS, TradedInstrument, VENUES};
 use self::price::SimulatedPrice;
-use self::random::MarketRng;
+use self::random::MarketSimulationRng;
 use super::publisher::DemoRowGenerator;
 
 /// Probability that a trade repeats the side of the instrument's previous trade; otherwise the side is random.
@@ -30,9 +30,9 @@ pub(crate) struct SimulatedTrade {
     pub event_us: i64,
     /// Symbol of the instrument, such as `BTC-USD`.
     pub symbol: &'static str,
-    /// Name of the fictional exchange.
+    /// Name of the fictional exchange on which the simulated trade took place.
     pub venue: &'static str,
-    /// Price, a multiple of the instrument's tick size.
+    /// Price of the simulated trade, a multiple of the instrument's tick size.
     pub price: f64,
     /// Quantity, a multiple of the instrument's lot size.
     pub amount: f64,
@@ -41,10 +41,10 @@ pub(crate) struct SimulatedTrade {
 }
 
 /// Deterministic generator of trades for several instruments.
-pub(crate) struct MarketSimulator {
-    random: MarketRng,
+pub(crate) struct DemoMarketSimulator {
+    random: MarketSimulationRng,
     arrivals: TradeArrivalProcess,
-    books: Vec<InstrumentMarketState>,
+    books: Vec<SimulatedInstrument>,
     /// Market-wide Brownian factor with which all instruments correlate.
     common: f64,
     common_at_s: f64,
@@ -53,19 +53,19 @@ pub(crate) struct MarketSimulator {
 }
 
 /// Price path and last trade side of one instrument.
-struct InstrumentMarketState {
+struct SimulatedInstrument {
     instrument: &'static TradedInstrument,
     path: SimulatedPrice,
     common_before: f64,
     last_side: i32,
 }
 
-impl MarketSimulator {
+impl DemoMarketSimulator {
     /// Creates a market that opens at `start_us` (Unix microseconds) and averages `rate_rows_per_s` trades per second.
     #[must_use]
     pub(crate) fn new(seed: u64, start_us: i64, rate_rows_per_s: f64) -> Self {
-        let mut random = MarketRng::new(seed ^ start_us.unsigned_abs());
-        let books = INSTRUMENTS.iter().map(|instrument| InstrumentMarketState::new(instrument, &mut random)).collect();
+        let mut random = MarketSimulationRng::new(seed ^ start_us.unsigned_abs());
+        let books = INSTRUMENTS.iter().map(|instrument| SimulatedInstrument::new(instrument, &mut random)).collect();
         let mut arrivals = TradeArrivalProcess::new(rate_rows_per_s);
         let next_at_s = arrivals.next(&mut random);
         Self { random, arrivals, books, common: 0.0, common_at_s: 0.0, start_us, next_at_s }
@@ -90,13 +90,20 @@ impl MarketSimulator {
     }
 }
 
-impl InstrumentMarketState {
-    fn new(instrument: &'static TradedInstrument, random: &mut MarketRng) -> Self {
+impl SimulatedInstrument {
+    fn new(instrument: &'static TradedInstrument, random: &mut MarketSimulationRng) -> Self {
         let path = SimulatedPrice::new(instrument.price, instrument.daily_volatility, random);
         Self { instrument, path, common_before: 0.0, last_side: random.sign() }
     }
 
-    fn trade(&mut self, random: &mut MarketRng, at_s: f64, event_us: i64, common: f64, stress: f64) -> SimulatedTrade {
+    fn trade(
+        &mut self,
+        random: &mut MarketSimulationRng,
+        at_s: f64,
+        event_us: i64,
+        common: f64,
+        stress: f64,
+    ) -> SimulatedTrade {
         let moved = common - std::mem::replace(&mut self.common_before, common);
         self.path.advance(random, at_s, moved * self.instrument.common_share, self.instrument.common_share, stress);
         if random.uniform() > SIGN_PERSISTENCE {
@@ -118,7 +125,7 @@ impl InstrumentMarketState {
     }
 
     /// Draws a trade size from a mix of round lots, a Pareto tail and a log-normal body.
-    fn amount(&self, random: &mut MarketRng) -> f64 {
+    fn amount(&self, random: &mut MarketSimulationRng) -> f64 {
         let instrument = self.instrument;
         let medians = if random.uniform() < 0.2 {
             [0.5, 1.0, 2.0, 5.0, 10.0, 20.0][random.below(6)]
@@ -131,15 +138,15 @@ impl InstrumentMarketState {
     }
 }
 
-impl DemoRowGenerator for MarketSimulator {
+impl DemoRowGenerator for DemoMarketSimulator {
     fn due_us(&self) -> i64 {
         self.next_at_us()
     }
 
     fn write_row(&mut self, out: &mut String) {
         let trade = self.next_trade();
-        // Symbols and venues are constants that need no JSON escaping. `{:?}` prints the shortest form of a float, with
-        // a decimal point.
+        // Format the trade as JSON by hand: symbols and venues are constants that need no escaping, and `{:?}` prints
+        // the shortest form of a float, with a decimal point.
         let _ = write!(
             out,
             r#"{{"event_ts":{},"symbol":"{}","venue":"{}","price":{:?},"amount":{:?},"side":{}}}"#,

@@ -12,4 +12,4 @@ mod streams;
 
 pub(crate) use options::{DEFAULT_RATE_ROWS_PER_S, DemoOptions};
 pub(crate) use root::DemoDataRoot;
-pub(crate) use run::{DemoError, RunningBrokerInfo, run};
+pub(crate) use run::{DemoBrokerHandle, DemoError, run};

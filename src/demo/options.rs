@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use crate::config::{CoreOptions, LoggingConfig};
+use crate::config::{CpuAffinityOptions, LoggingConfig};
 
 /// Lowest allowed trade rate, in rows per second.
 pub(super) const MIN_RATE_ROWS_PER_S: f64 = 1.0;
@@ -24,10 +24,10 @@ pub(crate) struct DemoOptions {
     /// Seed of the market simulation. `None` picks a new seed on every run.
     pub seed: Option<u64>,
     /// CPU cores of the broker.
-    pub cores: CoreOptions,
+    pub cores: CpuAffinityOptions,
     /// Allows listening on a non-loopback address without authentication.
     pub insecure: bool,
-    /// Log level and format.
+    /// Level and format of the demo broker's diagnostic logging.
     pub log: LoggingConfig,
 }
 
@@ -38,7 +38,7 @@ impl Default for DemoOptions {
             listen: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8765),
             rate_rows_per_s: DEFAULT_RATE_ROWS_PER_S,
             seed: None,
-            cores: CoreOptions::default(),
+            cores: CpuAffinityOptions::default(),
             insecure: false,
             log: LoggingConfig::default(),
         }

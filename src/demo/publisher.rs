@@ -4,20 +4,20 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use streamcast_client::{ClientError, ConnectionOptions, PublishReply, PublisherConnection, StreamAddress};
 
-/// Maximum number of unacknowledged frames.
+/// Maximum number of publish frames that a demo publisher leaves unacknowledged.
 const MAX_IN_FLIGHT_FRAMES: usize = 16;
-/// Maximum number of rows per frame.
+/// Maximum number of rows that a demo publisher sends in one WebSocket frame.
 const MAX_FRAME_ROWS: usize = 1_000;
 /// Lag, in microseconds, beyond which overdue rows are skipped because the broker cannot keep up.
 const MAX_LATE_US: i64 = 1_000_000;
-/// Minimum sleep between frames; rows that become due meanwhile share a frame.
+/// Minimum time that a demo publisher sleeps between frames; rows scheduled within that time are sent in one frame.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(4);
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// A generator of rows for one demo stream; each row has a time at which it is to be published.
 pub(crate) trait DemoRowGenerator: Send {
-    /// Scheduled time of the next row, in Unix microseconds.
+    /// Time at which the generator's next row is to be published, in Unix microseconds.
     fn due_us(&self) -> i64;
     /// Appends the next row to `out` as a JSON object and advances.
     fn write_row(&mut self, out: &mut String);
@@ -45,7 +45,7 @@ impl DemoClock {
     }
 }
 
-/// Publishes `source` to a stream forever, reconnecting with exponential backoff.
+/// Publishes the rows that `source` generates to a demo stream forever, reconnecting with exponential backoff.
 pub(crate) async fn publish(address: StreamAddress, mut source: impl DemoRowGenerator, clock: DemoClock) {
     let mut backoff = MIN_BACKOFF;
     loop {

@@ -15,12 +15,14 @@ const MARKER_FILE: &str = ".demo";
 /// The demo's data root. A temporary one is removed recursively on drop.
 pub(crate) struct DemoDataRoot {
     path: PathBuf,
-    /// The temporary directory, kept open so that its inode number cannot be reused.
+    /// Open handle to the demo's data root if that is a temporary directory. It keeps the inode number from being
+    /// reused, so that cleanup can recognise the directory.
     temporary: Option<File>,
 }
 
 impl DemoDataRoot {
-    /// Uses the `given` path, or creates a private directory (mode 0700) in the system's temporary directory.
+    /// Chooses the demo's data root: the `given` path, or a new private directory (mode 0700) in the system's temporary
+    /// directory.
     ///
     /// # Errors
     /// Fails if the temporary directory cannot be created.
@@ -51,8 +53,8 @@ impl DemoDataRoot {
         self.temporary.is_some()
     }
 
-    /// Whether the directory is empty or was created by a demo. An unreadable directory passes, so that the broker
-    /// reports the error.
+    /// Whether the demo may use this data root: it is empty or was created by an earlier demo. An unreadable directory
+    /// counts as usable, so that the broker reports the real error.
     pub(super) fn is_empty_or_demo(&self) -> bool {
         let is_used = |mut entries: ReadDir| entries.any(|entry| !entry.is_ok_and(|it| it.file_name() == "lost+found"));
         self.path.join(MARKER_FILE).exists() || !self.path.read_dir().is_ok_and(is_used)

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use streamcast_client::{ClientError, StreamAddress};
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 use tokio::runtime::Handle;
 
 use super::banner::{banner, reachable};
 use super::host::HostMetricsGenerator;
-use super::market::MarketSimulator;
+use super::market::DemoMarketSimulator;
 use super::options::{DemoOptions, MAX_RATE_ROWS_PER_S, MIN_RATE_ROWS_PER_S};
 use super::publisher::{DemoClock, publish};
 use super::root::DemoDataRoot;
@@ -18,7 +18,7 @@ use super::streams::{HOST, TRADES, config};
 use crate::config::BrokerConfig;
 
 /// The address and runtime of the demo's broker, once it is serving.
-pub(crate) struct RunningBrokerInfo {
+pub(crate) struct DemoBrokerHandle {
     /// The broker's listen address.
     pub address: SocketAddr,
     /// The broker's background runtime, on which the demo's publishers run.
@@ -28,22 +28,22 @@ pub(crate) struct RunningBrokerInfo {
 /// An error from running the demo; `E` is the broker's error type.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub(crate) enum DemoError<E: miette::Diagnostic + 'static> {
-    /// The trade rate is outside the allowed range.
+    /// Error: the demo's requested rate of simulated trades is outside the allowed range.
     #[error("rate {0} is not between {MIN_RATE_ROWS_PER_S} and {MAX_RATE_ROWS_PER_S} rows per second")]
     #[diagnostic(code(demo_invalid_rate))]
     InvalidRate(f64),
-    /// The temporary directory could not be created.
+    /// Error: the demo's temporary data root could not be created.
     #[error("cannot create a temporary directory: {0}")]
     #[diagnostic(code(demo_temp_dir), help("Name a directory with --root."))]
     TempDir(#[source] std::io::Error),
-    /// The given directory is not empty and was not created by a demo.
+    /// Error: the demo refuses a `--root` directory that is not empty and was not created by an earlier demo.
     #[error("{} is not empty and was not created by a demo", .0.display())]
     #[diagnostic(
         code(demo_root_in_use),
         help("Name a new directory with --root, so that no real stream gets demo rows.")
     )]
     RootInUse(PathBuf),
-    /// The broker failed.
+    /// Error: the broker that the demo runs has failed.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Broker(E),
@@ -59,7 +59,7 @@ pub(crate) enum DemoError<E: miette::Diagnostic + 'static> {
 pub(crate) fn run<E, S>(options: &DemoOptions, serve: S) -> Result<(), DemoError<E>>
 where
     E: miette::Diagnostic + 'static,
-    S: FnOnce(BrokerConfig, Arc<DemoDataRoot>, Box<dyn FnOnce(RunningBrokerInfo) + Send>) -> Result<(), E>,
+    S: FnOnce(BrokerConfig, Arc<DemoDataRoot>, Box<dyn FnOnce(DemoBrokerHandle) + Send>) -> Result<(), E>,
 {
     if !(MIN_RATE_ROWS_PER_S..=MAX_RATE_ROWS_PER_S).contains(&options.rate_rows_per_s) {
         return Err(DemoError::InvalidRate(options.rate_rows_per_s));
@@ -70,9 +70,9 @@ where
     }
     let config = config(options, root.path().to_owned());
     let (demo_options, render_banner, used) = (options.clone(), banner_for(options, &root), Arc::clone(&root));
-    let ready = move |serving: RunningBrokerInfo| {
-        // Mark the data root as a demo's only once the broker is serving. After a failed start, a real broker may later
-        // use the directory.
+    let ready = move |serving: DemoBrokerHandle| {
+        // Write the marker file that lets later demos reuse this directory only once the broker is serving. After a
+        // failed start, the directory may later be used for real data.
         used.mark();
         crate::broker::announce(&render_banner(serving.address));
         if let Err(error) = start_publishers(&demo_options, &serving) {
@@ -91,11 +91,11 @@ fn banner_for(options: &DemoOptions, root: &DemoDataRoot) -> impl FnOnce(SocketA
     move |address| text.replace(&PLACEHOLDER.to_string(), &reachable(address).to_string())
 }
 
-fn start_publishers(options: &DemoOptions, serving: &RunningBrokerInfo) -> Result<(), ClientError> {
+fn start_publishers(options: &DemoOptions, serving: &DemoBrokerHandle) -> Result<(), ClientError> {
     let address = |stream: &str| StreamAddress::parse(&format!("ws://{}/{stream}", reachable(serving.address)));
     let clock = DemoClock::start();
     let seed = options.seed.unwrap_or_else(|| fastrand::u64(..));
-    let market = MarketSimulator::new(seed, clock.now_us(), options.rate_rows_per_s);
+    let market = DemoMarketSimulator::new(seed, clock.now_us(), options.rate_rows_per_s);
     serving.runtime.spawn(publish(address(TRADES)?, market, clock));
     serving.runtime.spawn(publish(address(HOST)?, HostMetricsGenerator::new(clock.now_us()), clock));
     Ok(())

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::options::DemoOptions;
-use crate::config::{BrokerConfig, LakeMaintenanceConfig, SlowSubscriberMode, StreamConfig};
+use crate::config::{BrokerConfig, SlowSubscriberPolicy, StreamConfig, TableMaintenanceConfig};
 
 /// Name of the stream of simulated trades.
 pub(crate) const TRADES: &str = "trades";
@@ -31,10 +31,10 @@ pub(crate) fn config(options: &DemoOptions, root: PathBuf) -> BrokerConfig {
         cores: options.cores.clone(),
         insecure: options.insecure,
         log: options.log,
-        lake: LakeMaintenanceConfig {
+        lake: TableMaintenanceConfig {
             flush_every: Some(FLUSH_EVERY),
             publish_every: PUBLISH_EVERY,
-            ..LakeMaintenanceConfig::default()
+            ..TableMaintenanceConfig::default()
         },
         streams: vec![stream(TRADES, trades_schema(), true), stream(HOST, host_schema(), false)],
         ..BrokerConfig::default()
@@ -47,7 +47,7 @@ fn stream(name: &str, schema: Value, exactly_once: bool) -> StreamConfig {
         exactly_once: Some(exactly_once),
         sort_by: vec!["event_ts".to_owned()],
         max_replay: None,
-        slow: SlowSubscriberMode::Replay,
+        slow: SlowSubscriberPolicy::Replay,
         ..StreamConfig::new(name, Some(schema))
     }
 }
@@ -107,7 +107,7 @@ mod tests {
         let names: Vec<&str> = config.streams.iter().map(|stream| &*stream.name).collect();
         assert_eq!(names, [TRADES, HOST]);
         for stream in &config.streams {
-            assert!(stream.durable && stream.max_replay.is_none() && stream.slow == SlowSubscriberMode::Replay);
+            assert!(stream.durable && stream.max_replay.is_none() && stream.slow == SlowSubscriberPolicy::Replay);
             let schema = stream.schema.as_ref().expect("a schema");
             streamcast_proto::Schema::compile(schema, true).expect("valid schema");
             assert!(schema["properties"].get(&*stream.sort_by[0]).is_some());

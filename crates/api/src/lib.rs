@@ -3,8 +3,8 @@
 //! | Part | Entry point | Implemented by the broker |
 //! |---|---|---|
 //! | HTTP server | [`start_http_server`], [`HttpServerHandle`] | the callbacks in [`HttpSettings`] |
-//! | Batch API (`/v1/streams`) | [`BatchService`], [`CommitWaiters`] | [`StreamDirectory`] |
-//! | Control API (`/control/v1`) | [`StreamRegistry`] | [`StreamRuntime`] |
+//! | Batch API (`/v1/streams`) | [`HttpBatchApiBackend`], [`CommitWaiters`] | [`BrokerStreamManager`] |
+//! | Control API (`/control/v1`) | [`StreamRegistry`] | [`StreamLifecycleController`] |
 //!
 //! The server runs on one thread with a single-threaded tokio runtime. It does not own the broker's main listener:
 //! shards accept all connections and pass those that speak plain HTTP to [`HttpServerHandle::adopt`]. The routes are
@@ -60,16 +60,17 @@ mod http;
 mod registry;
 
 pub use batches::{
-    BatchApiError, BatchService, CommitEvent, CommitWaiters, HTTP_SHARD_ID, InitialValidator, RetentionStatus,
-    StreamCreationOutcome, StreamDirectory,
+    BatchApiError, BrokerStreamManager, CommitEvent, CommitWaiters, HTTP_SHARD_ID, HttpBatchApiBackend,
+    NewStreamValidator, RetentionStatus, StreamCreationOutcome,
 };
 pub use http::{
-    AdoptError, CONSOLE_STREAM, HttpLimits, HttpServerError, HttpServerHandle, HttpSettings, HttpUpgradeRequest,
-    UpgradeCallback, is_internal_stream, is_reserved_path, start_http_server,
+    CONSOLE_STREAM, HttpConnectionRejectedError, HttpLimits, HttpServerError, HttpServerHandle, HttpSettings,
+    HttpUpgradeRequest, UpgradeCallback, is_internal_stream, is_reserved_path, start_http_server,
 };
 pub use registry::{
-    ControlApiError, DeclaredStreamSpec, DesiredStreamState, FullHistoryRequirement, REGISTRY_FILE, RegistryError,
-    RegistryRecord, RegistrySettings, StartedStream, StorageProfile, StreamDeclarationConstraints, StreamDefinition,
-    StreamDefinitionLimits, StreamInitializationMode, StreamReadWriteAccess, StreamRegistry, StreamRuntime,
-    TransitionError, read_declaration, read_declarations, rebind_stream, undeclare_stream,
+    ControlApiError, DesiredStreamState, FullHistoryRequirement, OpenStreamParams, REGISTRY_FILE,
+    StartedStreamIdentity, StorageProfile, StreamCreationPolicy, StreamDeclarationConstraints, StreamDefinition,
+    StreamDefinitionLimits, StreamLifecycleController, StreamReadWriteAccess, StreamRegistry, StreamRegistryError,
+    StreamRegistryRecord, StreamRegistrySettings, StreamStateChangeError, read_declaration, read_declarations,
+    rebind_stream, undeclare_stream,
 };

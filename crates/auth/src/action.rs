@@ -61,7 +61,7 @@ impl fmt::Display for AuthAction {
 pub enum AuthResource<'a> {
     /// The collection of streams, for requests that do not address a single stream.
     Collection,
-    /// The stream with this name, whether or not it exists.
+    /// The permission check concerns the stream with this name, whether or not that stream exists.
     Stream(&'a str),
 }
 

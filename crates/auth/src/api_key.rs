@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 use streamcast_proto::json;
 use subtle::ConstantTimeEq;
 
-use super::error::{AuthError, AuthFileProblem};
+use super::error::{AuthConfigFileError, AuthError};
 use crate::policy::file::{GrantsConfig, MAX_FILE_BYTES, read_limited};
 
 /// Prefix of every API key, so that people and secret scanners can recognize a leaked key.
@@ -138,7 +138,7 @@ impl ApiKeyFile {
     pub fn lock(path: &Path) -> Result<std::fs::File, AuthError> {
         if let Ok(target) = path.read_link() {
             let target = path.parent().unwrap_or(path).join(target);
-            return Err(AuthError::unusable_file(path, AuthFileProblem::Symlink { target }));
+            return Err(AuthError::unusable_file(path, AuthConfigFileError::Symlink { target }));
         }
         let lock = path.with_added_extension("lock");
         // Read access suffices for `flock`. Make the empty lock file world-readable, since root may create it under any
@@ -169,7 +169,7 @@ impl ApiKeyFile {
             serde_json::to_string_pretty(self).map_err(|error| AuthError::invalid_file(path, error.to_string()))?;
         text.push('\n');
         if text.len() as u64 > MAX_FILE_BYTES {
-            return Err(AuthError::unusable_file(path, AuthFileProblem::Full { limit_bytes: MAX_FILE_BYTES }));
+            return Err(AuthError::unusable_file(path, AuthConfigFileError::Full { limit_bytes: MAX_FILE_BYTES }));
         }
         let mut temporary = path.as_os_str().to_owned();
         temporary.push(format!(".{}.new", std::process::id()));
@@ -178,8 +178,8 @@ impl ApiKeyFile {
         let before = std::fs::metadata(path);
         let mode = before.as_ref().map_or(0o600, |found| found.permissions().mode() & 0o777);
         let written = (|| {
-            // Preserve the owner, so that the broker can still read the file. A new file belongs to the directory's
-            // owner.
+            // Give the rewritten API key file its previous owner, so that the broker can still read it. A first key
+            // file gets the owner of its directory.
             let owner = before.or_else(|_| std::fs::metadata(directory))?;
             // Remove any file already at the temporary path. It is left over from a crash, or is a symlink that an
             // attacker planted to redirect a write made as root.
@@ -210,7 +210,7 @@ fn directory_of(path: &Path) -> &Path {
 
 #[cfg(test)]
 mod tests {
-    use streamcast_proto::ErrorExt as _;
+    use streamcast_proto::DiagnosticDisplayExt as _;
 
     use super::*;
 

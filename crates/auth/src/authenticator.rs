@@ -13,13 +13,13 @@ use super::error::AuthError;
 use super::principal::Principal;
 use super::tickets::TicketStore;
 use crate::policy::grants::GrantSet;
-use crate::policy::loaded::{LoadedPolicy, PolicySources};
-use crate::policy::overview::PolicyOverview;
+use crate::policy::loaded::{AuthPolicyPaths, CompiledAuthPolicy};
+use crate::policy::overview::AuthPolicySummary;
 use crate::request::credential::{Credential, CredentialFingerprint, PresentedCredential, presented_credential};
 use crate::request::head::AuthRequestHead;
 use crate::request::origin;
-use crate::verify::limiter::FailureLimiter;
-use crate::verify::pool::{VerificationCallback, VerificationOutcome, VerificationPool};
+use crate::verify::limiter::FailedLoginRateLimiter;
+use crate::verify::pool::{CredentialVerificationResult, CredentialVerifierPool, VerificationCallback};
 
 /// Maximum time that a request waits for its password or token to be verified.
 const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,25 +27,25 @@ const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Result of authenticating a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AuthOutcome {
-    /// The request acts as this principal: it is authenticated, or the broker allows access without credentials.
+    /// Authentication succeeded, or anonymous access is allowed; the request runs with this principal's permissions.
     Principal(Principal),
-    /// The request has no credentials, and the policy has no `[anonymous]` table.
+    /// The request is unauthenticated: it has no credentials, and the access policy has no `[anonymous]` section.
     Anonymous,
-    /// The request is rejected, regardless of the action it asks for.
+    /// Authentication rejected the request for the given reason, before any permission check.
     Refused(AuthRejection),
 }
 
 /// Reason why authentication rejected a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AuthRejection {
-    /// The credential is malformed, wrong, unknown, revoked or expired.
+    /// The request is rejected because its credential is malformed, wrong, unknown, revoked or expired.
     Credentials,
-    /// The request's `Origin` header is not allowed by the policy.
+    /// The request is rejected because the access policy does not allow its `Origin` header.
     Origin,
-    /// The client address is rate-limited after too many failed attempts.
+    /// The request is rejected because its IP address has made too many failed login attempts.
     TooManyFailures,
-    /// The credential cannot be verified right now: the verification queue is full, the wait timed out, or the token
-    /// issuer's keys are unavailable.
+    /// The request is rejected because its credential cannot be verified right now: the verification queue is full, the
+    /// wait timed out, or the JWT issuer's keys are unavailable.
     Busy,
 }
 
@@ -55,13 +55,14 @@ pub enum NonBlockingAuthResult {
     Authenticated(Principal),
     /// The credential is not cached and must be verified with [`Authenticator::verify`].
     NeedsVerification(VerificationRequest),
-    /// The request is rejected, lacks credentials or uses a ticket. Pass it to [`Authenticator::authenticate`].
+    /// The non-blocking check cannot admit the request, which is invalid, lacks credentials or uses a WebSocket ticket.
+    /// The caller must pass it to [`Authenticator::authenticate`].
     NeedsSlowPath,
 }
 
 /// A password or token to be verified on the verification thread pool.
 pub struct VerificationRequest {
-    policy: Arc<LoadedPolicy>,
+    policy: Arc<CompiledAuthPolicy>,
     credential: Credential,
     fingerprint: CredentialFingerprint,
     peer: Option<IpAddr>,
@@ -80,13 +81,13 @@ pub struct WebSocketAuthorization {
 
 /// Authenticates requests against the current policy. Clones share their state and can be used on any thread.
 #[derive(Clone)]
-pub struct Authenticator(Arc<AuthenticatorState>);
+pub struct Authenticator(Arc<AuthenticatorInner>);
 
-struct AuthenticatorState {
-    sources: PolicySources,
-    policy: RwLock<Option<Arc<LoadedPolicy>>>,
-    pool: Option<VerificationPool>,
-    limiter: Arc<FailureLimiter>,
+struct AuthenticatorInner {
+    sources: AuthPolicyPaths,
+    policy: RwLock<Option<Arc<CompiledAuthPolicy>>>,
+    pool: Option<CredentialVerifierPool>,
+    limiter: Arc<FailedLoginRateLimiter>,
     tickets: TicketStore,
     salt: [u8; 32],
     /// Incremented whenever a reload installs a new policy.
@@ -102,9 +103,9 @@ impl std::fmt::Debug for Authenticator {
     }
 }
 
-enum CredentialLookup {
+enum CredentialCacheLookupResult {
     Done(AuthOutcome),
-    /// A malformed credential whose failure has not been counted against the client address yet.
+    /// The request's credential is malformed; the caller still has to record the failed login for rate limiting.
     Malformed,
     Ticket(String),
     NeedsVerification(VerificationRequest),
@@ -114,7 +115,7 @@ impl Authenticator {
     /// Creates an authenticator without a policy, which treats every request as the principal `public`.
     #[must_use]
     pub fn public() -> Self {
-        Self(Arc::new(AuthenticatorState::new(PolicySources::default(), None, Principal::public())))
+        Self(Arc::new(AuthenticatorInner::new(AuthPolicyPaths::default(), None, Principal::public())))
     }
 
     /// Creates an authenticator without a policy that additionally gives local clients control access. Used by a broker
@@ -122,7 +123,7 @@ impl Authenticator {
     #[must_use]
     pub fn public_with_local_control() -> Self {
         let local = Principal::new("public", GrantSet::all(), None);
-        Self(Arc::new(AuthenticatorState::new(PolicySources::default(), None, local)))
+        Self(Arc::new(AuthenticatorInner::new(AuthPolicyPaths::default(), None, local)))
     }
 
     /// Loads the policy and starts the verification threads, each of which calls `init_thread` first. Without any
@@ -131,21 +132,27 @@ impl Authenticator {
     /// # Errors
     /// [`AuthError`] if the policy or key file is unreadable or invalid, or a thread cannot be spawned.
     pub fn open(
-        sources: &PolicySources,
+        sources: &AuthPolicyPaths,
         init_thread: impl Fn() + Send + Clone + 'static,
         panic_monitor: &PanicMonitor,
     ) -> Result<Self, AuthError> {
         if !sources.is_configured() {
             return Ok(Self::public());
         }
-        let policy = LoadedPolicy::load(sources)?;
+        let policy = CompiledAuthPolicy::load(sources)?;
         let threads = policy.limits.threads;
         let mut failed = None;
-        let state = Arc::new_cyclic(|weak: &Weak<AuthenticatorState>| {
-            let mut state = AuthenticatorState::new(sources.clone(), Some(Arc::new(policy)), Principal::public());
+        let state = Arc::new_cyclic(|weak: &Weak<AuthenticatorInner>| {
+            let mut state = AuthenticatorInner::new(sources.clone(), Some(Arc::new(policy)), Principal::public());
             let weak = Weak::clone(weak);
             let current = move || weak.upgrade().and_then(|state| state.policy());
-            match VerificationPool::start(threads, init_thread, panic_monitor, Arc::clone(&state.limiter), current) {
+            match CredentialVerifierPool::start(
+                threads,
+                init_thread,
+                panic_monitor,
+                Arc::clone(&state.limiter),
+                current,
+            ) {
                 Ok(pool) => state.pool = Some(pool),
                 Err(error) => failed = Some(error),
             }
@@ -162,7 +169,7 @@ impl Authenticator {
 
     /// Returns a summary of the current policy without secrets; `None` if there is no policy.
     #[must_use]
-    pub fn overview(&self) -> Option<PolicyOverview> {
+    pub fn overview(&self) -> Option<AuthPolicySummary> {
         self.0.policy().map(|policy| policy.overview(SystemTime::now()))
     }
 
@@ -175,7 +182,7 @@ impl Authenticator {
         let Some(previous) = self.0.policy().filter(|_| self.has_policy()) else { return Ok(()) };
         let (files, outcome) = previous.files.reload(&self.0.sources);
         if outcome.is_ok() || files != previous.files {
-            let policy = LoadedPolicy::from_files(files, &self.0.sources, Some(&previous))?;
+            let policy = CompiledAuthPolicy::from_files(files, &self.0.sources, Some(&previous))?;
             *self.0.policy.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(policy));
             self.0.generation.fetch_add(1, Ordering::Release);
         }
@@ -223,13 +230,15 @@ impl Authenticator {
     #[must_use]
     pub fn try_authenticate(&self, head: &AuthRequestHead<'_>) -> NonBlockingAuthResult {
         match self.0.lookup(head) {
-            CredentialLookup::Done(AuthOutcome::Principal(principal)) => {
+            CredentialCacheLookupResult::Done(AuthOutcome::Principal(principal)) => {
                 NonBlockingAuthResult::Authenticated(principal)
             }
-            CredentialLookup::NeedsVerification(request) => NonBlockingAuthResult::NeedsVerification(request),
-            CredentialLookup::Done(AuthOutcome::Anonymous | AuthOutcome::Refused(_))
-            | CredentialLookup::Malformed
-            | CredentialLookup::Ticket(_) => NonBlockingAuthResult::NeedsSlowPath,
+            CredentialCacheLookupResult::NeedsVerification(request) => {
+                NonBlockingAuthResult::NeedsVerification(request)
+            }
+            CredentialCacheLookupResult::Done(AuthOutcome::Anonymous | AuthOutcome::Refused(_))
+            | CredentialCacheLookupResult::Malformed
+            | CredentialCacheLookupResult::Ticket(_) => NonBlockingAuthResult::NeedsSlowPath,
         }
     }
 
@@ -253,18 +262,18 @@ impl Authenticator {
         let deadline = tokio::time::Instant::now() + timeout;
         loop {
             let request = match self.0.lookup(head) {
-                CredentialLookup::Done(outcome) => return outcome,
-                CredentialLookup::Malformed => {
+                CredentialCacheLookupResult::Done(outcome) => return outcome,
+                CredentialCacheLookupResult::Malformed => {
                     self.0.count_failure(head);
                     return rejected;
                 }
                 // Invalid tickets do not count as failures: tickets cannot be guessed, and any web page could otherwise
                 // get its visitors blocked.
-                CredentialLookup::Ticket(ticket) => {
+                CredentialCacheLookupResult::Ticket(ticket) => {
                     let found = head.for_websocket.then_some(ticket).and_then(|ticket| self.0.redeem(&ticket));
                     return found.map_or(rejected, AuthOutcome::Principal);
                 }
-                CredentialLookup::NeedsVerification(request) => request,
+                CredentialCacheLookupResult::NeedsVerification(request) => request,
             };
             let policy = Arc::clone(&request.policy);
             let (sender, receiver) = tokio::sync::oneshot::channel();
@@ -272,19 +281,21 @@ impl Authenticator {
             if !self.0.verify(request, done) {
                 return AuthOutcome::Refused(AuthRejection::Busy);
             }
-            // On timeout the verification continues, and its result is cached for the client's retry.
+            // If waiting times out, the credential is still verified in the background and the result is cached for the
+            // client's retry.
             let Ok(Ok(result)) = tokio::time::timeout_at(deadline, receiver).await else {
                 return AuthOutcome::Refused(AuthRejection::Busy);
             };
-            // The policy was reloaded during verification, so the result is stale.
+            // Authenticate again if the access policy was reloaded while the credential was being verified, because the
+            // result may be stale.
             if !self.0.policy().is_some_and(|current| Arc::ptr_eq(&current, &policy)) {
                 continue;
             }
             return match result {
-                VerificationOutcome::Valid(principal) => AuthOutcome::Principal(principal),
-                VerificationOutcome::Invalid => rejected,
-                VerificationOutcome::Undecided => AuthOutcome::Refused(AuthRejection::Busy),
-                VerificationOutcome::Blocked => AuthOutcome::Refused(AuthRejection::TooManyFailures),
+                CredentialVerificationResult::Valid(principal) => AuthOutcome::Principal(principal),
+                CredentialVerificationResult::Invalid => rejected,
+                CredentialVerificationResult::Undecided => AuthOutcome::Refused(AuthRejection::Busy),
+                CredentialVerificationResult::Blocked => AuthOutcome::Refused(AuthRejection::TooManyFailures),
             };
         }
     }
@@ -297,15 +308,15 @@ impl Authenticator {
     }
 }
 
-impl AuthenticatorState {
-    fn new(sources: PolicySources, policy: Option<Arc<LoadedPolicy>>, local: Principal) -> Self {
+impl AuthenticatorInner {
+    fn new(sources: AuthPolicyPaths, policy: Option<Arc<CompiledAuthPolicy>>, local: Principal) -> Self {
         let mut salt = [0; 32];
         OsRng.fill_bytes(&mut salt);
         Self {
             sources,
             policy: RwLock::new(policy),
             pool: None,
-            limiter: Arc::new(FailureLimiter::new()),
+            limiter: Arc::new(FailedLoginRateLimiter::new()),
             tickets: TicketStore::default(),
             salt,
             generation: AtomicU64::new(0),
@@ -314,34 +325,38 @@ impl AuthenticatorState {
         }
     }
 
-    fn policy(&self) -> Option<Arc<LoadedPolicy>> {
+    fn policy(&self) -> Option<Arc<CompiledAuthPolicy>> {
         self.policy.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn lookup(&self, head: &AuthRequestHead<'_>) -> CredentialLookup {
+    fn lookup(&self, head: &AuthRequestHead<'_>) -> CredentialCacheLookupResult {
         let Some(policy) = self.policy() else {
             let local = self.local != self.public && origin::is_local_request(head);
-            return CredentialLookup::Done(AuthOutcome::Principal(if local {
+            return CredentialCacheLookupResult::Done(AuthOutcome::Principal(if local {
                 self.local.clone()
             } else {
                 self.public.clone()
             }));
         };
         if !origin::is_allowed(head, &policy.origins) {
-            return CredentialLookup::Done(AuthOutcome::Refused(AuthRejection::Origin));
+            return CredentialCacheLookupResult::Done(AuthOutcome::Refused(AuthRejection::Origin));
         }
         let credential = match presented_credential(head) {
             PresentedCredential::Missing => {
                 let anonymous = policy.anonymous().cloned();
-                return CredentialLookup::Done(anonymous.map_or(AuthOutcome::Anonymous, AuthOutcome::Principal));
+                return CredentialCacheLookupResult::Done(
+                    anonymous.map_or(AuthOutcome::Anonymous, AuthOutcome::Principal),
+                );
             }
-            PresentedCredential::Malformed => return CredentialLookup::Malformed,
-            PresentedCredential::Credential(Credential::Ticket(ticket)) => return CredentialLookup::Ticket(ticket),
+            PresentedCredential::Malformed => return CredentialCacheLookupResult::Malformed,
+            PresentedCredential::Credential(Credential::Ticket(ticket)) => {
+                return CredentialCacheLookupResult::Ticket(ticket);
+            }
             PresentedCredential::Credential(Credential::Key(key)) => {
                 // Invalid API keys do not count as failures: keys cannot be guessed, and a client may retry a revoked
                 // key forever.
                 let found = policy.verify_api_key(&key, SystemTime::now());
-                return CredentialLookup::Done(
+                return CredentialCacheLookupResult::Done(
                     found.map_or(AuthOutcome::Refused(AuthRejection::Credentials), AuthOutcome::Principal),
                 );
             }
@@ -353,31 +368,36 @@ impl AuthenticatorState {
         let cached = match policy.cache.get(&fingerprint, now) {
             Some(Ok(found)) if found.expires().is_none_or(|expires| SystemTime::now() < expires) => Some(found),
             Some(Err(error)) if error.is_undecided() => {
-                return CredentialLookup::Done(AuthOutcome::Refused(AuthRejection::Busy));
+                return CredentialCacheLookupResult::Done(AuthOutcome::Refused(AuthRejection::Busy));
             }
             // A cached rejection does not count against the client's rate limit again: it was counted when the
             // credential was verified, and repeating a credential is not a new guess.
-            Some(_) => return CredentialLookup::Done(AuthOutcome::Refused(AuthRejection::Credentials)),
+            Some(_) => return CredentialCacheLookupResult::Done(AuthOutcome::Refused(AuthRejection::Credentials)),
             None => None,
         };
         // Passwords can be guessed, so a client that is blocked for failed logins is rejected even if its password is
         // cached as valid.
         let is_password = matches!(credential, Credential::Password { .. });
-        // If the client's password attempts that still await verification could get it blocked, even a cached password
-        // must queue behind them. Read the number of those attempts before the failure count: an attempt is counted as
-        // a failure before it leaves the queue.
+        // Password guesses that are still queued may exhaust a client's limit of failed logins, so even a cached
+        // password may have to wait for them. Read the queued count before the failure count, so that a guess that
+        // moves from one to the other is not missed.
         let pool = self.pool.as_ref().filter(|_| is_password && !head.is_reattempt);
         let pending_attempts =
             peer.zip(pool).map_or(0.0, |(peer, pool)| pool.pending_attempts(peer, policy.failure_rate(), now));
         let is_rate_limited = cached.is_none() || is_password;
         if is_rate_limited && peer.is_some_and(|peer| self.limiter.is_blocked(peer, policy.failure_rate(), now)) {
-            return CredentialLookup::Done(AuthOutcome::Refused(AuthRejection::TooManyFailures));
+            return CredentialCacheLookupResult::Done(AuthOutcome::Refused(AuthRejection::TooManyFailures));
         }
         let must_queue = pending_attempts > 0.0
             && peer.is_some_and(|peer| self.limiter.would_block(peer, pending_attempts, policy.failure_rate(), now));
         match cached.filter(|_| !must_queue) {
-            Some(principal) => CredentialLookup::Done(AuthOutcome::Principal(principal)),
-            None => CredentialLookup::NeedsVerification(VerificationRequest { policy, credential, fingerprint, peer }),
+            Some(principal) => CredentialCacheLookupResult::Done(AuthOutcome::Principal(principal)),
+            None => CredentialCacheLookupResult::NeedsVerification(VerificationRequest {
+                policy,
+                credential,
+                fingerprint,
+                peer,
+            }),
         }
     }
 
@@ -399,13 +419,13 @@ impl AuthenticatorState {
     }
 }
 
-fn client_address(head: &AuthRequestHead<'_>, policy: &LoadedPolicy) -> Option<IpAddr> {
+fn client_address(head: &AuthRequestHead<'_>, policy: &CompiledAuthPolicy) -> Option<IpAddr> {
     let peer = head.peer?.to_canonical();
     if !policy.trusted_proxies.iter().any(|proxy| proxy.contains(peer)) {
         return Some(peer);
     }
     let forwarded = head.forwarded_for.and_then(|list| list.rsplit(|byte| *byte == b',').next());
-    // Some proxies append the client's port.
+    // Accept `IP:port` as well as a bare IP address, because some proxies put the client's port in `X-Forwarded-For`.
     let parse = |text: &str| text.parse().or_else(|_| text.parse().map(|with_port: SocketAddr| with_port.ip())).ok();
     let forwarded = forwarded.and_then(|last| parse(std::str::from_utf8(last.trim_ascii()).ok()?));
     Some(forwarded.map_or(peer, |address: IpAddr| address.to_canonical()))

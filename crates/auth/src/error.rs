@@ -7,7 +7,7 @@ use crate::api_key::is_api_key;
 /// Error from loading or saving a policy file or key file. Messages never include secrets.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum AuthError {
-    /// Reading or writing a policy or key file failed.
+    /// Error: reading or writing the access policy file or API key file failed.
     #[error("{path}: {source}", path = path.display())]
     #[diagnostic(
         code(auth_file_io),
@@ -17,12 +17,13 @@ pub enum AuthError {
         )
     )]
     Io {
-        /// Path of the file.
+        /// Path of the access policy file or API key file that could not be read or written.
         path: PathBuf,
-        /// Underlying I/O error.
+        /// I/O error from reading or writing the access policy file or API key file.
         source: std::io::Error,
     },
-    /// The key file was replaced, but syncing its directory failed, so the change may not survive a power loss.
+    /// Error: the API key file was replaced, but syncing its directory failed, so the change may not survive a power
+    /// loss.
     #[error("{path} was replaced, but syncing its directory failed: {source}", path = path.display())]
     #[diagnostic(
         code(key_file_not_synced),
@@ -34,19 +35,19 @@ pub enum AuthError {
     Unsynced {
         /// Path of the key file.
         path: PathBuf,
-        /// Error from syncing the directory.
+        /// I/O error from syncing the directory of the API key file.
         source: std::io::Error,
     },
-    /// A policy or key file cannot be used.
+    /// Error: the access policy file or API key file was rejected, for example because its contents are invalid.
     #[error("{path}: {problem}", path = path.display())]
     #[diagnostic(forward(problem))]
     InvalidFile {
-        /// Path of the file.
+        /// Path of the rejected access policy file or API key file.
         path: PathBuf,
-        /// Reason why the file cannot be used.
-        problem: AuthFileProblem,
+        /// Reason why the access policy file or API key file was rejected.
+        problem: AuthConfigFileError,
     },
-    /// A credential verification thread could not be spawned.
+    /// Error: a thread for verifying passwords and JWTs could not be spawned.
     #[error("cannot spawn a credential verification thread: {0}")]
     #[diagnostic(code(auth_thread_spawn), help("Raise the limit on processes (`ulimit -u`)."))]
     Thread(std::io::Error),
@@ -54,7 +55,7 @@ pub enum AuthError {
 
 /// Reason why a policy file or key file cannot be used.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
-pub enum AuthFileProblem {
+pub enum AuthConfigFileError {
     /// The contents are malformed or inconsistent. Holds a description, with secrets redacted.
     #[error("{0}")]
     #[diagnostic(
@@ -65,21 +66,22 @@ pub enum AuthFileProblem {
         )
     )]
     Contents(String),
-    /// The file is a pipe or device, which cannot be read a second time.
+    /// Error: the access policy file or API key file cannot be reloaded, because it is a pipe or device.
     #[error("not a regular file")]
     #[diagnostic(
         code(auth_file_not_reloadable),
         help("A pipe or device is read only at startup. Use a regular file, or restart the broker.")
     )]
     NotReloadable,
-    /// The key file to be changed is a symbolic link.
+    /// Error: the API key file is a symbolic link, so it is not modified. An atomic replacement would overwrite the
+    /// link and leave its target unchanged.
     #[error("is a symbolic link to {}", .target.display())]
     #[diagnostic(code(key_file_is_symlink), help("Pass the link's target to `--file`."))]
     Symlink {
-        /// Path that the link points to.
+        /// Target of the symbolic link that was given as the API key file.
         target: PathBuf,
     },
-    /// Saving the key file would make it too large to load.
+    /// Error: the API key file was not saved, because it would exceed the size limit for loading it.
     #[error("the key file would exceed {limit_bytes} bytes")]
     #[diagnostic(code(key_file_full), help("Revoke keys that have expired or are no longer needed."))]
     Full {
@@ -94,10 +96,10 @@ impl AuthError {
     }
 
     pub(super) fn invalid_file(path: &Path, detail: impl Into<String>) -> Self {
-        Self::unusable_file(path, AuthFileProblem::Contents(redact_secrets(&detail.into())))
+        Self::unusable_file(path, AuthConfigFileError::Contents(redact_secrets(&detail.into())))
     }
 
-    pub(super) fn unusable_file(path: &Path, problem: AuthFileProblem) -> Self {
+    pub(super) fn unusable_file(path: &Path, problem: AuthConfigFileError) -> Self {
         Self::InvalidFile { path: path.to_owned(), problem }
     }
 }

@@ -45,14 +45,16 @@ pub use api_key::{ApiKeyFile, ApiKeyRecord, api_key_id, unix_seconds};
 pub use authenticator::{
     AuthOutcome, AuthRejection, Authenticator, NonBlockingAuthResult, VerificationRequest, WebSocketAuthorization,
 };
-pub use error::{AuthError, AuthFileProblem};
+pub use error::{AuthConfigFileError, AuthError};
 pub use policy::file::{
-    AnonymousConfig, AuthLimits, GrantError, GrantsConfig, IpRange, IssuerConfig, PolicyFile, PrincipalConfig,
-    RoleConfig, StringOrList,
+    AnonymousAccessConfig, AuthLimitsConfig, GrantError, GrantsConfig, IpRange, IssuerConfig, PolicyFile,
+    PrincipalConfig, RoleConfig, StringOrList,
 };
 pub use policy::grants::{GrantSet, ResourcePattern};
-pub use policy::loaded::{PolicySources, hash_password};
-pub use policy::overview::{ApiKeyView, GrantsView, IssuerView, PolicyOverview, PrincipalView, grants_view};
+pub use policy::loaded::{AuthPolicyPaths, hash_password};
+pub use policy::overview::{
+    ApiKeySummary, AuthPolicySummary, GrantPatternsByAction, JwtIssuerSummary, PrincipalSummary, grants_view,
+};
 pub use principal::{ANONYMOUS_PRINCIPAL, AuthMethod, Principal};
 pub use request::credential::{PasswordError, check_password, without_ticket};
 pub use request::head::AuthRequestHead;

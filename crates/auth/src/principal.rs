@@ -11,10 +11,10 @@ pub const ANONYMOUS_PRINCIPAL: &str = "anonymous";
 
 /// An authenticated identity and its grants. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Principal(Arc<PrincipalData>);
+pub struct Principal(Arc<PrincipalInner>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct PrincipalData {
+struct PrincipalInner {
     name: String,
     grants: GrantSet,
     expires: Option<SystemTime>,
@@ -24,13 +24,13 @@ struct PrincipalData {
 /// The credential with which a principal authenticated, kept for revalidation after a policy reload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AuthMethod {
-    /// No credential: the request was anonymous, or no policy is configured.
+    /// The client presented no credential: it has anonymous access, or no access policy is configured.
     Unauthenticated,
-    /// A password that matched this Argon2 hash.
+    /// The client authenticated with a password that matched this Argon2 hash.
     Password(Arc<str>),
-    /// The API key with this id.
+    /// The client authenticated with the API key that has this id.
     ApiKey(String),
-    /// A JSON Web Token.
+    /// The client authenticated with a JSON Web Token.
     Token {
         /// The token's `iss` claim.
         issuer: String,
@@ -45,7 +45,7 @@ impl Principal {
     /// Creates a principal with `grants`, valid until `expires` if given.
     #[must_use]
     pub fn new(name: impl Into<String>, grants: GrantSet, expires: Option<SystemTime>) -> Self {
-        Self(Arc::new(PrincipalData { name: name.into(), grants, expires, method: AuthMethod::Unauthenticated }))
+        Self(Arc::new(PrincipalInner { name: name.into(), grants, expires, method: AuthMethod::Unauthenticated }))
     }
 
     /// Sets the method with which the principal authenticated.

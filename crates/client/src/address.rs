@@ -14,19 +14,19 @@ const PAGE_ROWS: u32 = 10_000;
 /// Reason why a stream URL or broker URL is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 pub enum UrlError {
-    /// A stream URL has a scheme other than `ws` or `wss`.
+    /// Error: a stream URL has a scheme other than `ws` or `wss`.
     #[error("expected ws:// or wss://")]
     #[diagnostic(code(stream_url_scheme), help("A stream URL looks like ws://127.0.0.1:8765/trades."))]
     StreamScheme,
-    /// A broker URL has a scheme other than `http` or `https`.
+    /// Error: a broker URL has a scheme other than `http` or `https`.
     #[error("expected http:// or https://")]
     #[diagnostic(code(broker_url_scheme), help("A broker URL looks like http://127.0.0.1:8765."))]
     BrokerScheme,
-    /// A broker URL has a path.
+    /// Error: a broker URL has a path, but may only have credentials, a host and a port.
     #[error("a broker URL must not have a path")]
     #[diagnostic(code(broker_url_path), help("Behind a proxy, give the broker its own host name or port."))]
     BrokerPath,
-    /// The URL contains `#`, or its password contains an unescaped delimiter.
+    /// Error: the URL contains `#`, or its password contains an unescaped delimiter.
     #[error("unescaped reserved character")]
     #[diagnostic(
         code(url_reserved_character),
@@ -37,7 +37,7 @@ pub enum UrlError {
     #[error("{0}")]
     #[diagnostic(code(url_host_or_port))]
     Authority(#[from] url::ParseError),
-    /// The request, including its filter, exceeds 64 KiB. Holds its size in bytes.
+    /// Error: the WebSocket upgrade URI, including the filter, exceeds 64 KiB. Holds the URI's size in bytes.
     #[error("the request has {0} bytes, the limit is 64 KiB")]
     #[diagnostic(code(url_too_long), help("Split the filter among several subscriptions."))]
     TooLong(usize),
@@ -60,7 +60,7 @@ pub struct StreamAddress {
     /// Percent-encoded path, including the leading slash. Kept outside of [`Url`], which would resolve `.` and `..`
     /// segments and turn backslashes into slashes; all of these are valid in the name of a live-only stream.
     path: String,
-    /// Remaining query parameters, passed on to the broker.
+    /// Query parameters of the stream URL that the client does not interpret. They are passed on to the broker.
     query: Vec<String>,
     /// Value of the URL's `offset=` parameter.
     pub offset: Option<String>,
@@ -103,7 +103,8 @@ impl StreamAddress {
         }
         let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        // The credentials bypass `Url`, which would end the authority at a backslash in the password.
+        // Split off `user:password` by hand, because the `url` crate would take a backslash in the password for the
+        // start of the path.
         let (userinfo, server) =
             authority.rsplit_once('@').map_or((None, authority), |(user, server)| (Some(user), server));
         let origin = parse_origin(scheme, server).map_err(|error| {
@@ -147,7 +148,7 @@ impl StreamAddress {
     /// Returns the host and port to connect to. An IPv6 address has no brackets.
     #[must_use]
     pub fn host_and_port(&self) -> (&str, u16) {
-        // An HTTP URL always has a host and a default port.
+        // An HTTP URL always has a host and a known default port, so neither `unwrap_or_default` falls back.
         let host = self.origin.host_str().unwrap_or_default().trim_matches(['[', ']']);
         (host, self.origin.port_or_known_default().unwrap_or_default())
     }
@@ -160,7 +161,8 @@ impl StreamAddress {
     /// Returns the broker's HTTP URL for `target`, an absolute path with an optional query.
     pub(crate) fn http_url(&self, target: &str) -> Result<Url, ClientError> {
         let (path, query) = target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)));
-        // `Url` resolves dot segments, even escaped ones, so `/streams/./desired` would address the stream `desired`.
+        // Reject `.` and `..` path segments, even escaped ones. The `url` crate would resolve them, so a request for
+        // `/streams/./desired` would wrongly address a stream named `desired`.
         if path.split('/').any(|segment| matches!(&*percent_decode(segment.as_bytes(), false), "." | "..")) {
             return Err(ClientError::DotSegment(path.to_owned()));
         }

@@ -6,9 +6,9 @@ use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 
 /// Maximum delay between two attempts.
 const MAX_DELAY: Duration = Duration::from_secs(10);
-/// Upper bound of the first delay.
+/// Upper bound of the delay before the first retry.
 const INITIAL_DELAY: Duration = Duration::from_millis(100);
-/// A connection that lasts this long counts as a success, even if it carried no rows.
+/// A connection that stays open this long resets the retry backoff, even if it carried no rows.
 const STABLE_CONNECTION: Duration = Duration::from_secs(10);
 
 /// Exponential backoff with jitter that gives up once failures have persisted for a configured time.
@@ -35,9 +35,9 @@ impl RetryBackoff {
         self.delays.next()
     }
 
-    /// Records that a connection lasted for `time` without carrying any rows. A long connection resets the backoff. A
-    /// short one does not, since the broker may close right after its greeting, but its duration is excluded from the
-    /// retry timeout.
+    /// Updates the retry backoff after a connection that stayed open for `time` but carried no rows. A long connection
+    /// resets the backoff. A short one does not, since the broker may keep closing right after accepting, but its
+    /// duration does not count towards the retry timeout.
     pub(crate) fn record_uptime(&mut self, time: Duration) {
         if time >= STABLE_CONNECTION {
             return self.reset();

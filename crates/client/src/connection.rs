@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::{Sink, Stream};
-use streamcast_proto::{Greeting, PublisherIncarnation, RUN_HEADER, ReceivedClose};
+use streamcast_proto::{GreetingFrame, PublisherProcessIdentity, RUN_HEADER, ReceivedCloseFrame};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::error::{CapacityError, ProtocolError};
@@ -19,8 +19,8 @@ use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 
 use crate::address::{StreamAddress, UrlError};
 use crate::error::{ClientError, HttpStatusError};
-use crate::tls::TrustStore;
-use crate::transport::{BrokerSocket, SendProgress};
+use crate::tls::TlsTrustStore;
+use crate::transport::{BrokerSocket, TcpSendProgress};
 
 /// Timeouts, size limit and TLS settings of a WebSocket connection to the broker.
 #[derive(Debug, Clone)]
@@ -36,9 +36,10 @@ pub struct ConnectionOptions {
     /// Maximum size of a received message, in bytes.
     pub max_message_bytes: usize,
     /// Root certificates for `wss://` connections.
-    pub trust: TrustStore,
-    /// Publisher run to announce in the `streamcast-run` header (docs/reference/protocol.md#runs).
-    pub run: Option<PublisherIncarnation>,
+    pub trust: TlsTrustStore,
+    /// Identifies the publishing process to the broker across reconnects. Sent in the `streamcast-run` header
+    /// (docs/reference/protocol.md#runs).
+    pub run: Option<PublisherProcessIdentity>,
 }
 
 impl Default for ConnectionOptions {
@@ -48,10 +49,10 @@ impl Default for ConnectionOptions {
             ping_interval: Duration::from_secs(20),
             pong_timeout: Duration::from_secs(20),
             close_timeout: Duration::from_secs(10),
-            // A canonical row can be four times as large as the largest message that a broker can be configured to
-            // accept.
+            // Accept messages of up to 1 GiB, because the broker re-encodes rows, which can make a row four times as
+            // large as the largest configurable publish message.
             max_message_bytes: 1 << 30,
-            trust: TrustStore::default(),
+            trust: TlsTrustStore::default(),
             run: None,
         }
     }
@@ -66,7 +67,7 @@ pub(super) struct BrokerConnection {
     /// Time at which the last ping was queued.
     last_ping: Option<Instant>,
     /// TCP send progress at the previous keep-alive check.
-    send_progress: SendProgress,
+    send_progress: TcpSendProgress,
     timer: Pin<Box<Sleep>>,
 }
 
@@ -76,7 +77,7 @@ impl BrokerConnection {
         address: &StreamAddress,
         target: &str,
         options: &ConnectionOptions,
-    ) -> Result<(Self, Greeting), ClientError> {
+    ) -> Result<(Self, GreetingFrame), ClientError> {
         let upgrade = upgrade(address, target, options);
         let after = options.connect_timeout;
         let socket = timeout(after, upgrade)
@@ -89,11 +90,11 @@ impl BrokerConnection {
             outbox: VecDeque::new(),
             options,
             last_ping: None,
-            send_progress: SendProgress::default(),
+            send_progress: TcpSendProgress::default(),
             timer,
         };
         let first = connection.next().await?;
-        let greeting = Greeting::parse(&first)?;
+        let greeting = GreetingFrame::parse(&first)?;
         Ok((connection, greeting))
     }
 
@@ -112,7 +113,7 @@ impl BrokerConnection {
         let reason = CloseFrame { code: CloseCode::Normal, reason: Utf8Bytes::default() };
         self.outbox.push_back(Message::Close(Some(reason)));
         let limit = self.options.close_timeout;
-        // The connection is finished however the handshake ends, so errors are ignored.
+        // Ignore errors and timeouts of the close handshake, because the connection is dropped either way.
         let _ = timeout(limit, async { while self.next().await.is_ok() {} }).await;
     }
 
@@ -133,7 +134,7 @@ impl BrokerConnection {
                             let (code, reason) = frame.map_or((1005, String::new()), |frame| {
                                 (u16::from(frame.code), frame.reason.as_str().to_owned())
                             });
-                            return Poll::Ready(Err(ReceivedClose::new(code, &reason).into()));
+                            return Poll::Ready(Err(ReceivedCloseFrame::new(code, &reason).into()));
                         }
                         Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => {}
                     }
@@ -173,8 +174,8 @@ impl BrokerConnection {
         let next = if now < due {
             due
         } else if self.last_ping > Some(last_read) {
-            // On a slow link the ping may still be queued behind outgoing frames, so keep waiting while those make
-            // progress.
+            // No pong has arrived. On a slow link the ping may still be queued behind outgoing frames, so treat the
+            // connection as lost only if those frames make no progress.
             if !self.send_progress.is_draining(before) {
                 return Err(ClientError::ConnectionLost("no response to a ping".to_owned()));
             }
@@ -197,7 +198,7 @@ async fn upgrade(
     let socket = BrokerSocket::open(address, &options.trust).await?;
     let uri = format!("ws://{}{target}", address.host_header());
     let invalid_url = |reason| ClientError::InvalidUrl { uri: address.to_string(), reason };
-    // The http crate rejects longer URIs with only "uri too long".
+    // Check the URI's length first to give a useful error; the http crate would only say "uri too long".
     if uri.len() >= usize::from(u16::MAX) {
         return Err(invalid_url(UrlError::TooLong(uri.len())));
     }

@@ -15,7 +15,7 @@ use streamcast_proto::json;
 
 use crate::address::StreamAddress;
 use crate::error::ClientError;
-use crate::tls::{self, TlsError, TrustStore};
+use crate::tls::{self, TlsError, TlsTrustStore};
 
 /// Maximum size of a response body, in bytes.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
@@ -24,7 +24,7 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// data keeps arriving.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Delay between attempts after a connection failure.
+/// Delay before a control API request is retried after a connection failure.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// Number of times that a control API request is retried after a connection failure.
@@ -33,15 +33,15 @@ const MAX_RETRIES: usize = 4;
 /// Optimistic concurrency condition of a control API change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RevisionPrecondition {
-    /// The stream must not exist yet (`If-None-Match: *`).
+    /// Apply the change only if the stream does not exist yet (`If-None-Match: *`).
     New,
-    /// The stream must have this revision (`If-Match`).
+    /// Apply the change only if the stream's current revision is the given one (`If-Match`).
     Revision(u64),
 }
 
 /// A response from the control API.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ControlResponse {
+pub struct ControlApiResponse {
     /// HTTP status code.
     pub status: u16,
     /// Stream revision from the `ETag` header, if present.
@@ -58,21 +58,22 @@ pub(crate) struct RawHttpResponse {
 }
 
 impl RawHttpResponse {
-    fn parse(self) -> Result<ControlResponse, ClientError> {
+    fn parse(self) -> Result<ControlApiResponse, ClientError> {
         let Self { status, revision, body } = self;
-        // A response can contain a user-submitted schema that only the broker's own JSON parser accepts. Use that
-        // parser only as a fallback, because converting its output to a `Value` loses digits of large integers.
+        // Parse the response with serde_json first, because it keeps large integers exact. Fall back to this project's
+        // JSON parser, since the response may echo a user's schema that serde_json rejects.
         let parse_strict = |_| json::parse(&body).map(|body| body.to_value()).unwrap_or_default();
         let body: Value = json::deserialize(&body).unwrap_or_else(parse_strict);
         if (200..300).contains(&status) && !body.is_object() {
-            // An unreadable body would otherwise be mistaken for "no stream" or "no pending operation".
+            // Fail on a success response that is not a JSON object. Callers would otherwise read its missing fields as
+            // "the stream does not exist" or "no operation is pending".
             return Err(ClientError::Protocol(format!("the body of an HTTP {status} response is not a JSON object")));
         }
-        Ok(ControlResponse { status, revision, body })
+        Ok(ControlApiResponse { status, revision, body })
     }
 }
 
-impl ControlResponse {
+impl ControlApiResponse {
     /// Returns the error code in the body of an error response, if it has one.
     #[must_use]
     pub fn code(&self) -> Option<&str> {
@@ -84,28 +85,29 @@ impl ControlResponse {
 ///
 /// The client connects directly: it ignores proxy environment variables and does not follow redirects.
 #[derive(Debug, Clone)]
-pub struct ControlClient {
+pub struct ControlApiClient {
     address: StreamAddress,
     http: reqwest::Client,
     /// Whether the last request succeeded, so that the next one will probably reuse its connection.
     has_idle_connection: Arc<AtomicBool>,
 }
 
-impl ControlClient {
+impl ControlApiClient {
     /// Creates a client for the broker at `url`, `http[s]://[user:password@]host[:port]`. `token` is sent as a bearer
     /// token, and `trust` supplies the root certificates for HTTPS.
     ///
     /// # Errors
     /// [`ClientError::InvalidUrl`] if `url` does not have that form, or [`ClientError::Tls`] if the root certificates
     /// cannot be loaded.
-    pub fn new(url: &str, token: Option<String>, trust: TrustStore) -> Result<Self, ClientError> {
+    pub fn new(url: &str, token: Option<String>, trust: TlsTrustStore) -> Result<Self, ClientError> {
         Self::for_address(StreamAddress::parse_broker(url)?.with_token(token), &trust)
     }
 
     /// Creates a client for the broker that serves the stream at `address`.
-    pub(crate) fn for_address(address: StreamAddress, trust: &TrustStore) -> Result<Self, ClientError> {
+    pub(crate) fn for_address(address: StreamAddress, trust: &TlsTrustStore) -> Result<Self, ClientError> {
         let tls_error = |reason| ClientError::Tls { authority: address.authority(), reason };
-        // reqwest needs a TLS configuration even for plain HTTP, where loading the system's roots would be wasted.
+        // reqwest needs a TLS configuration even for plain HTTP. Give it an empty one there, to avoid loading the
+        // system's root certificates.
         let tls = if address.is_secure() {
             trust.config().map(Arc::unwrap_or_clone)
         } else {
@@ -141,7 +143,7 @@ impl ControlClient {
     /// # Errors
     /// [`ClientError`] if the broker is unreachable, does not speak HTTP, or sends a success response that is not a
     /// JSON object.
-    pub async fn get(&self, path: &str) -> Result<ControlResponse, ClientError> {
+    pub async fn get(&self, path: &str) -> Result<ControlApiResponse, ClientError> {
         self.send_with_retries(MAX_RETRIES, || self.request(Method::GET, path)).await?.parse()
     }
 
@@ -149,14 +151,14 @@ impl ControlClient {
     /// at most once.
     ///
     /// # Errors
-    /// As [`ControlClient::get`].
+    /// As [`ControlApiClient::get`].
     pub async fn change(
         &self,
         method: Method,
         path: &str,
         precondition: RevisionPrecondition,
         body: &Value,
-    ) -> Result<ControlResponse, ClientError> {
+    ) -> Result<ControlApiResponse, ClientError> {
         let key = uuid::Uuid::new_v4().hyphenated().to_string();
         let request = || {
             let request = self.request(method.clone(), path)?.body(body.to_string());
@@ -227,7 +229,8 @@ impl ControlClient {
                 let source = io::Error::new(kind.unwrap_or(io::ErrorKind::Other), cause.to_string());
                 ClientError::Connect { authority, source }
             }
-            // Without an I/O error, the response head was incomplete or not HTTP. A TLS listener causes either.
+            // A plaintext request that fails without an I/O error got an incomplete or non-HTTP response. The server
+            // may be expecting TLS, so return the error whose help text suggests that.
             (_, None) if error.is_request() && !self.is_secure() => ClientError::NoResponse,
             _ => ClientError::ConnectionLost(cause.to_string()),
         }
@@ -261,7 +264,7 @@ mod tests {
             ("http://[::1]:9", false),
             ("https://h", true),
         ] {
-            let control = ControlClient::new(good, None, TrustStore::default()).expect(good);
+            let control = ControlApiClient::new(good, None, TlsTrustStore::default()).expect(good);
             assert_eq!(control.is_secure(), secure, "{good}");
         }
         for (bad, reason) in [
@@ -271,7 +274,7 @@ mod tests {
             ("http://h:x", "invalid port"),
             ("http://h:1/staging", "must not have a path"),
         ] {
-            let error = ControlClient::new(bad, None, TrustStore::default()).expect_err(bad).to_string();
+            let error = ControlApiClient::new(bad, None, TlsTrustStore::default()).expect_err(bad).to_string();
             assert!(error.contains(reason), "{error}");
         }
     }
@@ -291,7 +294,7 @@ mod tests {
                 }
             }
         });
-        let control = ControlClient::new(&url, None, TrustStore::default()).expect("an address");
+        let control = ControlApiClient::new(&url, None, TlsTrustStore::default()).expect("an address");
         for number in [1, 1, 2, 2, 3] {
             assert_eq!(control.clone().get("/").await.expect("a response").body["n"], number);
         }
@@ -300,10 +303,10 @@ mod tests {
     #[test]
     fn token_takes_precedence_over_password() {
         let control =
-            ControlClient::new("http://u:p@h", Some("t".to_owned()), TrustStore::default()).expect("an address");
+            ControlApiClient::new("http://u:p@h", Some("t".to_owned()), TlsTrustStore::default()).expect("an address");
         let sent = control.request(Method::GET, "/control/v1").expect("a URL").build().expect("a request");
         assert_eq!(sent.headers()["authorization"], "Bearer t");
-        let control = ControlClient::new("http://u:p@h", None, TrustStore::default()).expect("an address");
+        let control = ControlApiClient::new("http://u:p@h", None, TlsTrustStore::default()).expect("an address");
         let sent = control.request(Method::GET, "/control/v1").expect("a URL").build().expect("a request");
         assert_eq!(sent.headers()["authorization"], "Basic dTpw");
     }
@@ -318,7 +321,7 @@ mod tests {
             let _ = socket.read(&mut [0; 4096]).await;
             let _ = socket.write_all(&response).await;
         });
-        ControlClient::new(&url, None, TrustStore::default())?.fetch("/").await
+        ControlApiClient::new(&url, None, TlsTrustStore::default())?.fetch("/").await
     }
 
     #[tokio::test]
@@ -346,7 +349,8 @@ mod tests {
         assert!(matches!(error, Some(ClientError::ConnectionLost(_))), "{error:?}");
         let error = fetch_from("https", b"HTTP/1.1 400 Bad Request\r\n\r\n".to_vec()).await.err();
         assert!(matches!(error, Some(ClientError::Tls { reason: TlsError::NotTls, .. })), "{error:?}");
-        let closed_port = ControlClient::new("http://127.0.0.1:1", None, TrustStore::default()).expect("an address");
+        let closed_port =
+            ControlApiClient::new("http://127.0.0.1:1", None, TlsTrustStore::default()).expect("an address");
         let error = closed_port.fetch("/").await.err();
         let Some(ClientError::Connect { authority, source }) = error else { panic!("{error:?}") };
         assert_eq!((authority.as_str(), source.kind()), ("127.0.0.1:1", io::ErrorKind::ConnectionRefused));

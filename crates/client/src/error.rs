@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use streamcast_proto::{CloseKind, FrameDecodeError, ReceivedClose};
+use streamcast_proto::{DecodedCloseReason, FrameDecodeError, ReceivedCloseFrame};
 
 use crate::address::UrlError;
 use crate::tls::TlsError;
@@ -11,20 +11,20 @@ use crate::tls::TlsError;
 /// Error from connecting to a broker or using the connection.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum ClientError {
-    /// The broker or stream URL is invalid.
+    /// Error: the broker URL or stream URL is invalid.
     #[error("invalid URL `{uri}`: {reason}")]
     #[diagnostic(forward(reason))]
     InvalidUrl {
-        /// The URL, with credentials redacted.
+        /// The invalid URL, with credentials redacted.
         uri: String,
         /// Reason why the URL is invalid.
         reason: UrlError,
     },
-    /// An HTTP request path has a `.` or `..` segment, which would resolve to a different resource.
+    /// Error: an HTTP request path has a `.` or `..` segment, which would resolve to a different resource.
     #[error("request path {0} has a `.` or `..` segment")]
     #[diagnostic(code(dot_segment_in_path), help("The name of a managed stream must start with a letter or digit."))]
     DotSegment(String),
-    /// The TCP connection to the broker failed.
+    /// Error: the TCP connection to the broker could not be established.
     #[error("cannot connect to {authority}: {source}")]
     #[diagnostic(code(broker_unreachable), help("Check that a broker is running and listening on this address."))]
     Connect {
@@ -33,7 +33,7 @@ pub enum ClientError {
         /// Underlying I/O error.
         source: io::Error,
     },
-    /// The TLS handshake with the broker failed.
+    /// Error: the TLS handshake with the broker failed.
     #[error("TLS handshake with {authority} failed: {reason}")]
     #[diagnostic(forward(reason))]
     Tls {
@@ -42,51 +42,52 @@ pub enum ClientError {
         /// Cause of the TLS failure.
         reason: TlsError,
     },
-    /// An operation timed out.
+    /// Error: a network operation, such as connecting to the broker, timed out.
     #[error("{operation} timed out after {} s", .after.as_secs_f64())]
     #[diagnostic(code(broker_timeout))]
     TimedOut {
         /// Description of the operation that timed out.
         operation: &'static str,
-        /// Timeout that elapsed.
+        /// Time limit that the operation exceeded.
         after: Duration,
     },
-    /// The server answered a WebSocket upgrade or a page request with an unexpected HTTP status.
+    /// Error: the server answered a WebSocket upgrade or an HTTP read of rows with an unexpected status.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Http(#[from] HttpStatusError),
-    /// The connection ended before a complete HTTP response arrived.
+    /// Error: the connection ended before a complete HTTP response arrived.
     #[error("the connection ended without an HTTP response")]
     #[diagnostic(code(no_http_response), help("If the broker uses TLS, connect with wss:// or https://."))]
     NoResponse,
-    /// The response to a WebSocket upgrade is not HTTP.
+    /// Error: the server's response to a WebSocket upgrade request is not HTTP.
     #[error("the server's response is not HTTP")]
     #[diagnostic(code(response_not_http), help("If the broker uses TLS, connect with wss://."))]
     NotHttp,
-    /// The connection ended without a close frame.
+    /// Error: the connection to the broker was lost without a WebSocket close frame.
     #[error("connection lost: {0}")]
     #[diagnostic(code(connection_lost))]
     ConnectionLost(String),
-    /// The broker closed the connection with a close frame.
+    /// Error: the broker closed the connection with a WebSocket close frame.
     #[error("{0}")]
     #[diagnostic(transparent)]
-    Closed(#[from] ReceivedClose),
-    /// A greeting, row frame or publish reply cannot be decoded.
+    Closed(#[from] ReceivedCloseFrame),
+    /// Error: a greeting, row frame or publish reply from the broker cannot be decoded.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Decode(#[from] FrameDecodeError),
-    /// The server violated the protocol in another way.
+    /// Error: the server violated the protocol, for example with an unexpected reply. Holds a description.
     #[error("protocol violation: {0}")]
     #[diagnostic(
         code(protocol_violation),
         help("Check that the URL points to a streamcast broker, and that the client is not older than the broker.")
     )]
     Protocol(String),
-    /// Consecutive pages of an HTTP read do not advance through the stream.
+    /// Error: a paginated HTTP read of old rows is stuck, because successive pages do not advance through the stream.
     #[error("HTTP catch-up makes no progress: {0}")]
     #[diagnostic(code(catch_up_stalled), help("Check for an HTTP cache that ignores the query string."))]
     CatchUpStalled(String),
-    /// The stream's id differs from the id that the subscriber's offset belongs to.
+    /// Error: the subscriber's offset belongs to another stream (by UUID) than the one that the broker serves under
+    /// this name.
     #[error("the offset belongs to stream {expected}, but the broker serves stream {found}")]
     #[diagnostic(
         code(subscriber_stream_mismatch),
@@ -101,11 +102,12 @@ pub enum ClientError {
         /// Stream id in the broker's greeting.
         found: String,
     },
-    /// The broker kept failing to commit rows until the retry timeout elapsed.
+    /// Error: the broker kept failing to commit published rows until the retry timeout elapsed.
     #[error("the broker failed to commit rows: {0}")]
     #[diagnostic(code(broker_commit_failed), help("Check the broker's log and its free disk space."))]
     CommitFailed(String),
-    /// The broker's mark for an exactly-once publisher is inconsistent with the rows that were sent.
+    /// Error: the last sequence number that the broker stored for an exactly-once publisher is inconsistent with the
+    /// rows that were sent.
     #[error(transparent)]
     #[diagnostic(transparent)]
     PublisherMarkMismatch(#[from] PublisherMarkMismatch),
@@ -122,7 +124,8 @@ impl ClientError {
             | Self::ConnectionLost(_)
             | Self::CommitFailed(_) => true,
             Self::Closed(closed) => closed.is_retryable(),
-            // These statuses come from a proxy, or from a broker that is overloaded, starting or stopping.
+            // Retry on HTTP 429, 502, 503 and 504. They are transient, coming from a proxy or from a broker that is
+            // overloaded, starting or stopping.
             Self::Http(error) => matches!(error.status(), 429 | 502 | 503 | 504),
             Self::InvalidUrl { .. }
             | Self::DotSegment(_)
@@ -140,14 +143,15 @@ impl ClientError {
     /// too, since it may only be stopped temporarily.
     #[must_use]
     pub fn is_retryable_after_connect(&self) -> bool {
-        self.is_retryable() || matches!(self, Self::Closed(ReceivedClose { kind: CloseKind::NoSuchStream(_), .. }))
+        self.is_retryable()
+            || matches!(self, Self::Closed(ReceivedCloseFrame { kind: DecodedCloseReason::NoSuchStream(_), .. }))
     }
 }
 
 /// An unexpected HTTP status in response to a WebSocket upgrade or a page request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 pub enum HttpStatusError {
-    /// 401: the credentials are missing or invalid.
+    /// HTTP 401 error: the client's credentials are missing or invalid.
     #[error("HTTP 401: authentication required")]
     #[diagnostic(
         code(http_unauthorized),
@@ -164,14 +168,14 @@ pub enum HttpStatusError {
         help("Grant the action on this stream to the principal in the broker's policy.")
     )]
     Forbidden,
-    /// 404: the server has no such route.
+    /// HTTP 404 error: the server does not serve the requested path.
     #[error("HTTP 404: not found")]
     #[diagnostic(
         code(http_not_found),
         help("Another service may be listening on this address, or a proxy may be dropping the `Upgrade` header.")
     )]
     NotFound,
-    /// 414 or 431: the request line or headers exceed the server's limit. Holds the status.
+    /// HTTP 414 or 431 error: the request line or headers exceed the server's size limit. Holds the status code.
     #[error("HTTP {0}: request too large")]
     #[diagnostic(
         code(http_request_too_large),
@@ -212,8 +216,8 @@ impl HttpStatusError {
 /// Inconsistency between the broker's mark for an exactly-once publisher and the rows that the publisher sent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 pub enum PublisherMarkMismatch {
-    /// The broker's mark (last stored sequence number) for this publisher belongs to a different stream of the same
-    /// name.
+    /// Error: the publisher numbered its rows for another stream of the same name, so its sequence numbers do not apply
+    /// to the stream that the broker serves now.
     #[error("the rows were numbered for stream {expected}, but the broker serves stream {found}")]
     #[diagnostic(
         code(publisher_stream_mismatch),
@@ -223,12 +227,13 @@ pub enum PublisherMarkMismatch {
         )
     )]
     DifferentStream {
-        /// Id of the stream for which the publisher numbered its rows.
+        /// UUID of the stream to which the publisher sent its earlier rows.
         expected: String,
         /// Stream id in the broker's greeting.
         found: String,
     },
-    /// The mark is below rows that the broker had already acknowledged.
+    /// Error: the broker has lost rows. Its last stored sequence number for this publisher is below one that it
+    /// acknowledged earlier.
     #[error("the broker has {last_seq} rows from this publisher, but had acknowledged {acknowledged}")]
     #[diagnostic(
         code(acknowledged_rows_lost),
@@ -240,16 +245,18 @@ pub enum PublisherMarkMismatch {
         /// Last sequence number that the broker had acknowledged.
         acknowledged: u64,
     },
-    /// The mark is above the last row that this publisher sent.
+    /// Error: the broker has stored a higher sequence number than this publisher ever sent, so another client must be
+    /// using the same publisher id.
     #[error("the broker has {last_seq} rows from this publisher, but at most {sent} were sent")]
     #[diagnostic(code(publisher_id_in_use), help("Another client publishes under the same id. Give each its own."))]
     AheadOfSent {
         /// Last sequence number that the broker has stored for this publisher.
         last_seq: u64,
-        /// Highest sequence number that may have reached the broker.
+        /// Highest sequence number that this publisher has sent to the broker.
         sent: u64,
     },
-    /// The mark falls inside one of this publisher's frames, although frames are stored atomically.
+    /// Error: the broker's last stored sequence number is in the middle of one of this publisher's batches. Batches are
+    /// stored atomically, so another client must be using the same publisher id.
     #[error("the broker has {last_seq} rows from this publisher, but no batch of this run ends there")]
     #[diagnostic(code(publisher_id_in_use), help("Another client publishes under the same id. Give each its own."))]
     InsideBatch {

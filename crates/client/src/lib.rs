@@ -3,11 +3,11 @@
 //! | Task | With reconnects | Single connection |
 //! |---|---|---|
 //! | Subscribe | [`ResumingSubscriber`] | [`SubscriberConnection`] |
-//! | Publish | [`publish_input`], over an [`InputBatcher`] | [`PublisherConnection`] |
-//! | Manage streams | [`ControlClient`] | |
+//! | Publish | [`publish_input`], over an [`PublishInputBatcher`] | [`PublisherConnection`] |
+//! | Manage streams | [`ControlApiClient`] | |
 //!
 //! A [`ResumingSubscriber`] yields each offset of a durable stream at most once, in order and without gaps, and a
-//! [`CursorFile`] carries its position across restarts. With a publisher id, [`publish_input`] stores each row exactly
+//! [`SavedOffsetFile`] carries its position across restarts. With a publisher id, [`publish_input`] stores each row exactly
 //! once. [`ClientError::is_retryable`] separates transient from permanent errors.
 //!
 //! Among the streamcast crates, this one depends only on `streamcast-proto`.
@@ -19,10 +19,10 @@
 //! ```no_run
 //! use std::time::Duration;
 //!
-//! use streamcast_client::{ConnectionOptions, ResumingSubscriber, StreamAddress, SubscribeOptions, SubscriberEvent};
+//! use streamcast_client::{ConnectionOptions, ResumingSubscriber, StreamAddress, ResumingSubscriberOptions, SubscriberEvent};
 //!
 //! # async fn example() -> Result<(), streamcast_client::ClientError> {
-//! let mut subscriber = ResumingSubscriber::new(SubscribeOptions {
+//! let mut subscriber = ResumingSubscriber::new(ResumingSubscriberOptions {
 //!     address: StreamAddress::parse("ws://127.0.0.1:8765/trades")?,
 //!     offset: Some(0),
 //!     filter: Some(r#"{"symbol":"ABC"}"#.to_owned()),
@@ -71,19 +71,21 @@ mod transport;
 
 pub use address::{StreamAddress, UrlError, percent_encode};
 pub use connection::ConnectionOptions;
-pub use control::{ControlClient, ControlResponse, RevisionPrecondition};
+pub use control::{ControlApiClient, ControlApiResponse, RevisionPrecondition};
 pub use error::{ClientError, HttpStatusError, PublisherMarkMismatch};
-pub use publish::batch::{DeadLetterLines, InputBatcher, InputBatcherEvent, PublishBatchLimits};
+pub use publish::batch::{DeadLetterLines, PublishBatchLimits, PublishInputBatcher, PublishInputEvent};
 pub use publish::connection::PublisherConnection;
 pub use publish::input::{JsonLinesItem, MAX_LINE_BYTES, read_lines};
 pub use publish::reconnecting::{PublishError, PublishEvent, PublishOptions, publish_input};
-pub use publish::window::{InputLine, PublishReplyOutcome, PublishWindow, RejectedLine};
+pub use publish::window::{InputLine, PublishReplyOutcome, PublishSlidingWindow, RejectedLine};
 pub use reqwest::Method;
 pub use streamcast_proto::{
-    CloseKind, FrameDecodeError, Greeting, NotReplayableReason, PublishReply, PublisherIncarnation, PublisherMark,
-    ReceivedClose,
+    DecodedCloseReason, FrameDecodeError, GreetingFrame, NotReplayableReason, PublishReply, PublisherProcessIdentity,
+    PublisherResumePosition, ReceivedCloseFrame,
 };
 pub use subscribe::connection::{RowFrame, SubscriberConnection};
-pub use subscribe::cursor::{CursorError, CursorFile, CursorLock, CursorPosition, sync_parent_directory};
-pub use subscribe::resuming::{ResumingSubscriber, SubscribeOptions, SubscriberEvent};
-pub use tls::{TlsError, TrustError, TrustStore};
+pub use subscribe::cursor::{
+    SavedConsumerOffset, SavedOffsetFile, SavedOffsetFileError, SavedOffsetFileLock, sync_parent_directory,
+};
+pub use subscribe::resuming::{ResumingSubscriber, ResumingSubscriberOptions, SubscriberEvent};
+pub use tls::{TlsClientConfigError, TlsError, TlsTrustStore};

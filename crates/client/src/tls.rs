@@ -9,8 +9,8 @@ use rustls::{CertificateError, ClientConfig, RootCertStore};
 
 /// The TLS client configuration could not be built.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
-pub enum TrustError {
-    /// The CA file is unreadable or contains no valid certificate.
+pub enum TlsClientConfigError {
+    /// Error: the CA certificate file is unreadable or contains no valid certificate.
     #[error("{}: {detail}", path.display())]
     #[diagnostic(
         code(client_ca_file),
@@ -19,10 +19,10 @@ pub enum TrustError {
     CaFile {
         /// Path of the CA file.
         path: PathBuf,
-        /// Reason for the failure.
+        /// Explanation of why the CA file could not be loaded.
         detail: String,
     },
-    /// rustls rejected the configuration.
+    /// Error: rustls rejected the TLS client configuration.
     #[error("cannot configure TLS: {0}")]
     #[diagnostic(code(client_tls_config))]
     Config(#[from] rustls::Error),
@@ -31,15 +31,16 @@ pub enum TrustError {
 /// Cause of a failed TLS handshake with the broker.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum TlsError {
-    /// The trusted root certificates could not be loaded.
+    /// Error: the trusted root certificates could not be loaded.
     #[error(transparent)]
     #[diagnostic(transparent)]
-    Trust(#[from] TrustError),
-    /// No trusted certificate authority has issued the broker's certificate.
+    Trust(#[from] TlsClientConfigError),
+    /// Error: the broker's TLS certificate was not issued by a trusted certificate authority.
     #[error("the broker's certificate has an unknown issuer")]
     #[diagnostic(code(tls_unknown_issuer), help("Pass the issuer's certificate with `--ca FILE`."))]
     UnknownIssuer,
-    /// A trusted certificate has the issuer's name but a different key, as Debian's for `localhost` may.
+    /// Error: the broker's certificate names a trusted issuer but was signed with another key. This can happen when the
+    /// system trusts an unrelated self-signed certificate for `localhost`.
     #[error("the broker's certificate was not signed by the trusted issuer of that name")]
     #[diagnostic(code(tls_bad_signature), help("Pass the actual issuer's certificate with `--ca FILE`."))]
     BadSignature,
@@ -53,11 +54,11 @@ pub enum TlsError {
         )
     )]
     CaCertificate,
-    /// The server's response is not a TLS message.
+    /// Error: the server answered the TLS handshake with something other than TLS.
     #[error("the server does not speak TLS")]
     #[diagnostic(code(server_not_tls), help("Connect with ws:// or http://."))]
     NotTls,
-    /// Any other failure. Holds the message from rustls.
+    /// Error: the TLS handshake failed for a reason without its own variant. Holds the message from rustls.
     #[error("{0}")]
     #[diagnostic(code(tls_handshake_failed))]
     Other(String),
@@ -72,7 +73,7 @@ impl From<&rustls::Error> for TlsError {
                 CertificateError::BadSignature
                 | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
             ) => Self::BadSignature,
-            // rustls passes this webpki error through as an opaque value.
+            // rustls has no variant for webpki's `CaUsedAsEndEntity` error, so detect it in the debug output.
             InvalidCertificate(other) if format!("{other:?}").contains("CaUsedAsEndEntity") => Self::CaCertificate,
             InvalidMessage(_) => Self::NotTls,
             other => Self::Other(other.to_string()),
@@ -83,30 +84,30 @@ impl From<&rustls::Error> for TlsError {
 /// Root certificates for TLS: those of the system, plus an optional CA file. Loaded once, on first use; clones share
 /// the result.
 #[derive(Debug, Clone, Default)]
-pub struct TrustStore(Arc<TrustStoreState>);
+pub struct TlsTrustStore(Arc<LazyTlsClientConfig>);
 
 #[derive(Debug, Default)]
-struct TrustStoreState {
+struct LazyTlsClientConfig {
     ca: Option<PathBuf>,
     config: OnceLock<Arc<ClientConfig>>,
 }
 
-impl TrustStore {
+impl TlsTrustStore {
     /// Creates a trust store that also trusts the certificates in the PEM file `ca`.
     #[must_use]
     pub fn with_ca_file(ca: &Path) -> Self {
-        Self(Arc::new(TrustStoreState { ca: Some(ca.to_owned()), config: OnceLock::new() }))
+        Self(Arc::new(LazyTlsClientConfig { ca: Some(ca.to_owned()), config: OnceLock::new() }))
     }
 
     /// Loads the certificates now rather than on the first connection.
     ///
     /// # Errors
-    /// [`TrustError`] if the CA file is unreadable or contains no certificate.
-    pub fn load(&self) -> Result<(), TrustError> {
+    /// [`TlsClientConfigError`] if the CA file is unreadable or contains no certificate.
+    pub fn load(&self) -> Result<(), TlsClientConfigError> {
         self.config().map(drop)
     }
 
-    pub(crate) fn config(&self) -> Result<Arc<ClientConfig>, TrustError> {
+    pub(crate) fn config(&self) -> Result<Arc<ClientConfig>, TlsClientConfigError> {
         if let Some(config) = self.0.config.get() {
             return Ok(Arc::clone(config));
         }
@@ -114,7 +115,7 @@ impl TrustStore {
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         if let Some(path) = &self.0.ca {
             add_pem_file(&mut roots, path)
-                .map_err(|error| TrustError::CaFile { path: path.clone(), detail: error.to_string() })?;
+                .map_err(|error| TlsClientConfigError::CaFile { path: path.clone(), detail: error.to_string() })?;
         }
         let config = client_config(roots)?;
         Ok(Arc::clone(self.0.config.get_or_init(|| Arc::new(config))))
@@ -122,7 +123,7 @@ impl TrustStore {
 }
 
 /// Builds a rustls configuration for HTTP/1.1 that trusts `roots`.
-pub(crate) fn client_config(roots: RootCertStore) -> Result<ClientConfig, TrustError> {
+pub(crate) fn client_config(roots: RootCertStore) -> Result<ClientConfig, TlsClientConfigError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
@@ -133,7 +134,7 @@ pub(crate) fn client_config(roots: RootCertStore) -> Result<ClientConfig, TrustE
 }
 
 fn add_pem_file(roots: &mut RootCertStore, path: &Path) -> Result<(), Box<dyn std::error::Error>> {
-    // Reading a pipe or a device could block forever.
+    // Accept only a regular file as the CA file, because reading a pipe or a device could block forever.
     if !path.metadata()?.is_file() {
         return Err("not a regular file".into());
     }

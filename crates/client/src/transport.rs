@@ -14,7 +14,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::address::StreamAddress;
 use crate::error::ClientError;
-use crate::tls::{TlsError, TrustStore};
+use crate::tls::{TlsError, TlsTrustStore};
 
 /// A TCP or TLS connection to the broker that records the time of its last read.
 pub(super) struct BrokerSocket {
@@ -25,14 +25,14 @@ pub(super) struct BrokerSocket {
 
 /// Snapshot of a TCP socket's send progress, from `TCP_INFO`.
 #[derive(Clone, Copy, Default)]
-pub(super) struct SendProgress {
+pub(super) struct TcpSendProgress {
     /// Total bytes acknowledged by the peer's TCP stack.
     acked_bytes: u64,
-    /// Whether more than one segment is unacknowledged, or data is still unsent.
+    /// Whether the TCP socket has unsent data or more than one unacknowledged segment.
     has_backlog: bool,
 }
 
-impl SendProgress {
+impl TcpSendProgress {
     /// Returns whether a send backlog has made progress since `before`. Acknowledged bytes alone prove nothing: the
     /// kernel of a hung broker still acknowledges small writes.
     pub(crate) fn is_draining(self, before: Self) -> bool {
@@ -47,7 +47,7 @@ enum MaybeTlsStream {
 
 impl BrokerSocket {
     /// Connects to the broker, with a TLS handshake for `wss://`.
-    pub(crate) async fn open(address: &StreamAddress, trust: &TrustStore) -> Result<Self, ClientError> {
+    pub(crate) async fn open(address: &StreamAddress, trust: &TlsTrustStore) -> Result<Self, ClientError> {
         let connect_error = |source| ClientError::Connect { authority: address.authority(), source };
         let (host, port) = address.host_and_port();
         let socket = TcpStream::connect((host, port)).await.map_err(connect_error)?;
@@ -69,7 +69,7 @@ impl BrokerSocket {
     }
 
     /// Returns the socket's send progress; all zero if `TCP_INFO` is unavailable.
-    pub(crate) fn send_progress(&self) -> SendProgress {
+    pub(crate) fn send_progress(&self) -> TcpSendProgress {
         let socket = match &self.socket {
             MaybeTlsStream::Plain(socket) => socket,
             MaybeTlsStream::Tls(socket) => socket.get_ref().0,
@@ -88,7 +88,7 @@ impl BrokerSocket {
                 &raw mut length,
             )
         };
-        SendProgress {
+        TcpSendProgress {
             acked_bytes: info.tcpi_bytes_acked,
             has_backlog: info.tcpi_unacked > 1 || info.tcpi_notsent_bytes > 0,
         }
@@ -106,8 +106,8 @@ impl AsyncRead for BrokerSocket {
     }
 }
 
-/// Treats a write to a disconnected peer as successful, returning `fallback`. The read side reports the disconnect
-/// after delivering the replies and close frame already received, which a write error would discard.
+/// Ignores a broken pipe or connection reset on write, returning `fallback`. The broker's last replies and close frame
+/// can then still be read, after which the read side reports the disconnect.
 fn ignore_disconnect<T>(written: io::Result<T>, fallback: T) -> io::Result<T> {
     match written {
         Err(error) if matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) => {

@@ -6,10 +6,11 @@ use rusqlite::ffi;
 use streamcast_proto::StreamNameError;
 use streamcast_sys::enospc_hint;
 
-use crate::storage::high_watermark::LostOffsets;
+use crate::storage::high_watermark::LostAcknowledgedOffsetRange;
 
-/// Describes the first lost range and the number of affected streams.
-fn describe_losses(lost: &[LostOffsets]) -> String {
+/// Formats the acknowledged offsets that are missing from the journal for an error message: the first stream's missing
+/// offsets, and the number of affected streams if there are several.
+fn describe_losses(lost: &[LostAcknowledgedOffsetRange]) -> String {
     match lost {
         [] => String::new(),
         [only] => only.to_string(),
@@ -21,7 +22,7 @@ fn describe_losses(lost: &[LostOffsets]) -> String {
 /// receive it as [`crate::AppendOutcome::CommitFailed`].
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum JournalError {
-    /// The writer is not accepting admin commands.
+    /// Error: an admin command cannot run because the journal writer is not accepting commands.
     #[error("journal is unavailable: {reason}")]
     #[diagnostic(
         code(journal_unavailable),
@@ -31,10 +32,10 @@ pub enum JournalError {
         )
     )]
     Unavailable {
-        /// Reason why the command could not be run.
+        /// Reason why the journal writer could not run the admin command.
         reason: String,
     },
-    /// A stream to be adopted already exists and has rows.
+    /// Error: a stream cannot be restored because the journal already has a non-empty stream of the same name.
     #[error("stream {name:?} already exists in the journal and has rows")]
     #[diagnostic(
         code(journal_stream_exists),
@@ -44,7 +45,7 @@ pub enum JournalError {
         /// Name of the stream.
         name: String,
     },
-    /// Another process holds the lock on the data root.
+    /// Error: the journal cannot be opened because another process holds the lock on the data root.
     #[error("data root {} is in use by process {holder}", .root.display())]
     #[diagnostic(
         code(journal_in_use),
@@ -56,7 +57,7 @@ pub enum JournalError {
         /// Process id from the lock file, or `unknown`.
         holder: String,
     },
-    /// A file system operation failed.
+    /// Error: a file system operation on one of the journal's files or directories failed.
     #[error("cannot {action} {}: {source}{}", .path.display(), enospc_hint(.source))]
     #[diagnostic(code(journal_io), help("Check the permissions of the path and the state of its disk."))]
     Io {
@@ -67,7 +68,7 @@ pub enum JournalError {
         /// Error from the operating system.
         source: std::io::Error,
     },
-    /// SQLite ran out of disk space for a commit or for the WAL index.
+    /// Error: SQLite ran out of disk space for a commit or for the WAL index.
     #[error("journal {}: cannot {action}: {source}", .path.display())]
     #[diagnostic(code(journal_disk_full), help("Free up space on the data root's disk."))]
     DiskFull {
@@ -78,7 +79,7 @@ pub enum JournalError {
         /// Error from SQLite.
         source: rusqlite::Error,
     },
-    /// SQLite could not open or create one of the journal's files.
+    /// Error: SQLite could not open or create one of the journal's files.
     #[error("journal {}: cannot {action}: {source}", .path.display())]
     #[diagnostic(
         code(journal_cannot_open),
@@ -95,7 +96,7 @@ pub enum JournalError {
         /// Error from SQLite.
         source: rusqlite::Error,
     },
-    /// A SQLite operation failed for any other reason.
+    /// Error: a SQLite operation on the journal failed, for a reason that has no more specific variant.
     #[error("journal {}: cannot {action}: {source}", .path.display())]
     #[diagnostic(
         code(journal_sqlite),
@@ -109,7 +110,7 @@ pub enum JournalError {
         /// Error from SQLite.
         source: rusqlite::Error,
     },
-    /// The file is a SQLite database of another application.
+    /// Error: the file at the journal's path is a SQLite database of another application.
     #[error("{} is not a streamcast-uring journal (application id {found:#x})", .path.display())]
     #[diagnostic(
         code(journal_foreign),
@@ -121,7 +122,7 @@ pub enum JournalError {
         /// SQLite application id found in the file.
         found: i32,
     },
-    /// The journal was written by a newer version of the broker.
+    /// Error: the journal was written by a newer broker, in a format that this version cannot read.
     #[error("journal {} has format {found}, but this version supports up to {known}", .path.display())]
     #[diagnostic(
         code(journal_format_too_new),
@@ -135,7 +136,7 @@ pub enum JournalError {
         /// Newest format version that this build supports.
         known: i32,
     },
-    /// The journal failed a consistency check.
+    /// Error: the journal is corrupt, because it failed a consistency check.
     #[error("journal {} is corrupt: {detail}", .path.display())]
     #[diagnostic(code(journal_corrupt), help("Restore the data root from a backup."))]
     Corrupt {
@@ -144,7 +145,8 @@ pub enum JournalError {
         /// Description of the inconsistency.
         detail: String,
     },
-    /// The high-watermark file shows that acknowledged rows are missing from the journal.
+    /// Error: rows that were acknowledged to publishers are missing from the journal. The loss is detected with the
+    /// high-watermark file, which stores each stream's end offset outside SQLite.
     #[error("journal {} is missing acknowledged rows: {}", .path.display(), describe_losses(.lost))]
     #[diagnostic(
         code(journal_rows_lost),
@@ -157,13 +159,14 @@ pub enum JournalError {
         /// Path of the journal.
         path: PathBuf,
         /// The missing offset range of each affected stream.
-        lost: Vec<LostOffsets>,
+        lost: Vec<LostAcknowledgedOffsetRange>,
     },
-    /// The name is not valid for a durable stream.
+    /// Error: the requested name is not valid for a durable stream.
     #[error(transparent)]
     #[diagnostic(transparent)]
     InvalidName(#[from] StreamNameError),
-    /// A stream's declaration differs from its record in the journal.
+    /// Error: a stream is declared with a schema, sort order or exactly-once setting that differs from the one stored
+    /// in the journal.
     #[error("stream {name:?} is declared with {field} {declared}, but the journal records {recorded}")]
     #[diagnostic(
         code(journal_declaration_mismatch),
@@ -177,12 +180,13 @@ pub enum JournalError {
         name: String,
         /// The differing setting: `schema`, `sort_by` or `exactly_once`.
         field: &'static str,
-        /// Value of the mismatched setting in the stream's declaration.
+        /// Declared value of the stream setting that conflicts with the value stored in the journal.
         declared: String,
-        /// Value recorded in the journal.
+        /// Value that the journal has stored for the stream setting, which conflicts with the declared value.
         recorded: String,
     },
-    /// A new log cannot start while rows of the current log are still in the journal.
+    /// Error: a stream cannot start a new log (schema generation) while rows of its current log are still in the
+    /// journal.
     #[error("stream {name:?} has unsealed rows from offset {first}")]
     #[diagnostic(code(journal_unsealed_rows), help("Seal the stream, then retry."))]
     UnsealedRows {
@@ -191,14 +195,14 @@ pub enum JournalError {
         /// Offset of the first row still in the journal.
         first: i64,
     },
-    /// The journal has no stream with this id.
+    /// Error: the journal has no stream with the requested id.
     #[error("journal has no stream with id {stream}")]
     #[diagnostic(code(journal_unknown_stream))]
     UnknownStream {
         /// The stream id that was not found.
         stream: u32,
     },
-    /// One of the data root's own files is a symbolic link.
+    /// Error: the data root is refused because one of its files, such as the journal database, is a symbolic link.
     #[error("{} is a symbolic link", .path.display())]
     #[diagnostic(
         code(data_root_symlink),
@@ -211,7 +215,7 @@ pub enum JournalError {
         /// Path of the symbolic link.
         path: PathBuf,
     },
-    /// A journal thread could not be spawned.
+    /// Error: one of the journal's threads could not be spawned.
     #[error("cannot spawn thread {name}: {source}")]
     #[diagnostic(code(journal_thread_spawn), help("Check the limits on threads and memory (`ulimit -u`, TasksMax)."))]
     ThreadSpawn {
@@ -220,7 +224,7 @@ pub enum JournalError {
         /// Error from the operating system.
         source: std::io::Error,
     },
-    /// The writer did not drain its queue within the shutdown timeout.
+    /// Error: the journal writer did not finish its queued jobs within the shutdown timeout.
     #[error("journal writer did not drain its queue within {seconds:.1} s")]
     #[diagnostic(
         code(journal_stop_timeout),
@@ -230,7 +234,7 @@ pub enum JournalError {
         /// The shutdown timeout that expired, in seconds.
         seconds: f64,
     },
-    /// The writer thread panicked, and queued jobs were not committed.
+    /// Error: the journal writer thread panicked, so its queued jobs were not committed.
     #[error("journal writer thread panicked")]
     #[diagnostic(code(journal_writer_panicked), help("Restart the broker, and report the panic message as a bug."))]
     WriterPanicked,
@@ -241,12 +245,13 @@ impl JournalError {
     pub(crate) fn sql(action: &'static str, path: &Path, source: rusqlite::Error) -> Self {
         let path = path.to_owned();
         match source.sqlite_extended_error_code() {
-            // SQLite reports a failure to create or grow the WAL index as an I/O error.
+            // Treat the `SHMOPEN` and `SHMSIZE` I/O errors as a full disk too, because SQLite returns them when it
+            // cannot create or grow the WAL index.
             Some(ffi::SQLITE_FULL | ffi::SQLITE_IOERR_SHMOPEN | ffi::SQLITE_IOERR_SHMSIZE) => {
                 Self::DiskFull { action, path, source }
             }
-            // Match the message too: our check for a missing database file (`check_not_missing`) also returns
-            // `SQLITE_CANTOPEN`.
+            // Check the error message as well as the code, because `check_not_missing` also returns `SQLITE_CANTOPEN`
+            // for a missing database file, and that case needs different advice.
             Some(ffi::SQLITE_CANTOPEN) if source.to_string().starts_with("unable to open") => {
                 Self::CannotOpen { action, path, source }
             }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rusqlite::{Connection, TransactionBehavior};
-use streamcast_proto::{StreamRecord, StreamSpec, check_durable_name};
-use streamcast_sys::{BrokerTelemetry, SharedCpuCoreSignals, StreamCounters};
+use streamcast_proto::{DurableStreamSpec, JournalStreamMetadata, check_durable_name};
+use streamcast_sys::{BrokerTelemetry, ShardWriterYieldFlags, StreamCounters};
 
 use super::error::JournalError;
 use super::settings::JournalSettings;
@@ -21,9 +21,9 @@ use crate::storage::eviction::StreamEndPosition;
 use crate::storage::root_lock::DataRootLock;
 use crate::storage::{database, eviction, holes, receipts, stream_records};
 use crate::wal::file::chown_database_to_parent;
-use crate::writer::job::CommitSink;
+use crate::writer::job::CommitResultListener;
 use crate::writer::plan::WriterStreamState;
-use crate::writer::store::JournalStore;
+use crate::writer::store::JournalWriteConnection;
 
 /// An open journal whose writer has not started yet. Holds the data root lock. Declare streams on it, then call
 /// [`Journal::start`].
@@ -33,7 +33,7 @@ pub struct Journal {
     pub(super) settings: JournalSettings,
     pub(super) connection: Connection,
     /// Stream records in ascending id order.
-    pub(super) streams: Vec<StreamRecord>,
+    pub(super) streams: Vec<JournalStreamMetadata>,
     /// Stream ids by name.
     ids: HashMap<String, u32>,
     /// Timestamp of each stream's last row in microseconds, by stream id.
@@ -41,7 +41,7 @@ pub struct Journal {
     /// Ids of the streams declared without group commit.
     ungrouped_streams: Vec<u32>,
     counters: HashMap<u32, Arc<StreamCounters>>,
-    core: Arc<SharedCpuCoreSignals>,
+    core: Arc<ShardWriterYieldFlags>,
 }
 
 impl std::fmt::Debug for Journal {
@@ -52,7 +52,7 @@ impl std::fmt::Debug for Journal {
 
 /// Per-stream state that the HTTP API loads from the journal at startup.
 #[derive(Debug, Default)]
-pub struct HttpApiStartupState {
+pub struct StreamAdminMetadataSnapshot {
     /// Version and expression of each validator, by stream id.
     pub validators: HashMap<u32, (u64, Option<String>)>,
     /// Number of offsets in holes, by stream id.
@@ -61,8 +61,8 @@ pub struct HttpApiStartupState {
     pub unpurged: Vec<u32>,
     /// Tombstones of deleted streams.
     pub deleted: Vec<DeletedStream>,
-    /// Names of streams that are recorded but could not be served. The journal leaves this empty for the broker to
-    /// fill.
+    /// Names of streams that exist in the journal but that the broker failed to start serving. The journal returns an
+    /// empty list, which the broker fills in.
     pub unserved: Vec<String>,
     /// Names of the streams that existed at startup, by UUID.
     pub names: HashMap<String, String>,
@@ -125,27 +125,27 @@ impl Journal {
 
     /// State through which the writer coordinates with a shard on the same CPU core.
     #[must_use]
-    pub fn core(&self) -> Arc<SharedCpuCoreSignals> {
+    pub fn core(&self) -> Arc<ShardWriterYieldFlags> {
         Arc::clone(&self.core)
     }
 
     /// Records of all streams in id order, including streams not declared by this process.
     #[must_use]
-    pub fn streams(&self) -> Vec<StreamRecord> {
+    pub fn streams(&self) -> Vec<JournalStreamMetadata> {
         self.streams.clone()
     }
 
     /// Offset after the stream's last row, ignoring trailing holes. Falls back to the end offset if the query fails.
     #[must_use]
-    pub fn rows_end(&self, stream: &StreamRecord) -> i64 {
-        holes::TrailingHoleCache::default()
+    pub fn rows_end(&self, stream: &JournalStreamMetadata) -> i64 {
+        holes::TrailingOffsetHoleCache::default()
             .rows_end(&self.connection, stream.id, stream.end_offset)
             .unwrap_or(stream.end_offset)
     }
 
     /// Returns the record of the stream `name`.
     #[must_use]
-    pub fn record(&self, name: &str) -> Option<&StreamRecord> {
+    pub fn record(&self, name: &str) -> Option<&JournalStreamMetadata> {
         Some(&self.streams[self.position_of(*self.ids.get(name)?).ok()?])
     }
 
@@ -157,7 +157,7 @@ impl Journal {
     }
 
     /// Inserts or replaces a stream's record in the in-memory copy of the `streams` table.
-    pub(super) fn cache_record(&mut self, record: StreamRecord) {
+    pub(super) fn cache_record(&mut self, record: JournalStreamMetadata) {
         self.ids.insert(record.name.clone(), record.id);
         match self.streams.binary_search_by_key(&record.id, |stream| stream.id) {
             Ok(position) => self.streams[position] = record,
@@ -169,7 +169,7 @@ impl Journal {
     ///
     /// # Errors
     /// Fails if [`Journal::declare`] would reject the name or the declaration.
-    pub fn check(&self, spec: &StreamSpec) -> Result<(), JournalError> {
+    pub fn check(&self, spec: &DurableStreamSpec) -> Result<(), JournalError> {
         check_durable_name(&spec.name)?;
         self.record(&spec.name).map_or(Ok(()), |recorded| stream_records::check_declaration(spec, recorded))
     }
@@ -179,7 +179,7 @@ impl Journal {
     /// # Errors
     /// Fails if the name is invalid for a durable stream, if `schema`, `sort_by` or `exactly_once` differ from the
     /// record, or if SQLite fails.
-    pub fn declare(&mut self, spec: &StreamSpec) -> Result<StreamRecord, JournalError> {
+    pub fn declare(&mut self, spec: &DurableStreamSpec) -> Result<JournalStreamMetadata, JournalError> {
         self.check(spec)?;
         let record = match self.record(&spec.name) {
             Some(recorded) => recorded.clone(),
@@ -228,7 +228,8 @@ impl Journal {
         let fail = |source| JournalError::sql("evict sealed rows", &path, source);
         let mut batches = 0;
         loop {
-            // A deferred transaction that starts with a read would not wait for the write lock.
+            // Take the write lock up front with `BEGIN IMMEDIATE`. A deferred transaction that starts with a read would
+            // fail with `SQLITE_BUSY` instead of waiting for the lock.
             let transaction =
                 self.connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(fail)?;
             let step = eviction::step(&transaction, stream, below, end, eviction::OFFLINE_STEP).map_err(fail)?;
@@ -238,12 +239,12 @@ impl Journal {
                 break;
             }
         }
-        // Skip the WAL checkpoint if no batch was deleted: every start evicts each retired stream, even when the disk
-        // is full.
+        // Skip the WAL checkpoint if nothing was evicted. Eviction runs for each retired stream at every startup, and
+        // must then succeed even on a full disk.
         if batches == 0 {
             return Ok(());
         }
-        // The checkpointer does not run until the writer starts.
+        // Checkpoint the WAL here, because the background checkpoint thread does not run until the writer starts.
         database::empty_wal(&self.connection, &self.path, &self.settings).map_err(fail)
     }
 
@@ -265,12 +266,12 @@ impl Journal {
         schema_canonical: &str,
         sort_by: &[String],
         floor: Option<i64>,
-    ) -> Result<StreamRecord, JournalError> {
+    ) -> Result<JournalStreamMetadata, JournalError> {
         let path = self.path.clone();
         let fail = |source| JournalError::sql("start a new log", &path, source);
         let position = self.position_of(stream)?;
         let record = &mut self.streams[position];
-        let changed = StreamRecord {
+        let changed = JournalStreamMetadata {
             log: log.to_owned(),
             schema_canonical: schema_canonical.to_owned(),
             sort_by: sort_by.to_vec(),
@@ -294,7 +295,7 @@ impl Journal {
     /// Fails if the WAL cannot be prepared or a thread cannot be spawned.
     pub fn start(
         self,
-        sink: Box<dyn CommitSink>,
+        sink: Box<dyn CommitResultListener>,
         telemetry: Arc<BrokerTelemetry>,
         core: Option<usize>,
     ) -> Result<JournalWriter, JournalError> {
@@ -305,7 +306,7 @@ impl Journal {
                 init_row_counters(&self.connection, record, counters).map_err(fail)?;
             }
         }
-        let store = JournalStore::new(self.connection, self.path, self.settings)?;
+        let store = JournalWriteConnection::new(self.connection, self.path, self.settings)?;
         let streams = self.streams.iter().map(|record| {
             let last_ts_us = self.last_ts_us.get(&record.id).copied();
             let group_commit = !self.ungrouped_streams.contains(&record.id);
@@ -333,9 +334,9 @@ impl Journal {
     ///
     /// # Errors
     /// Fails if SQLite fails.
-    pub fn recorded(&self) -> Result<HttpApiStartupState, JournalError> {
+    pub fn recorded(&self) -> Result<StreamAdminMetadataSnapshot, JournalError> {
         let fail = |source| JournalError::sql("load stream state", &self.path, source);
-        Ok(HttpApiStartupState {
+        Ok(StreamAdminMetadataSnapshot {
             unserved: Vec::new(),
             names: self.streams.iter().map(|record| (record.stream_id.clone(), record.name.clone())).collect(),
             validators: self.validators()?,
@@ -359,12 +360,12 @@ impl Journal {
 /// Initialises a stream's metrics with the offset range of its rows in the journal.
 pub(super) fn init_row_counters(
     connection: &Connection,
-    record: &StreamRecord,
+    record: &JournalStreamMetadata,
     counters: &StreamCounters,
 ) -> rusqlite::Result<()> {
     let first = eviction::first_stored_offset(connection, record.id)?;
     counters.lake.set_evicted_end(first.unwrap_or(record.end_offset));
-    let rows_end = holes::TrailingHoleCache::default().rows_end(connection, record.id, record.end_offset)?;
+    let rows_end = holes::TrailingOffsetHoleCache::default().rows_end(connection, record.id, record.end_offset)?;
     counters.note_erased_tail(rows_end, record.end_offset);
     counters.gap_end.store(holes::gap_end(connection, record.id)?, std::sync::atomic::Ordering::Relaxed);
     Ok(())

@@ -7,7 +7,7 @@
 //!
 //! - [`open_journal`] locks the data root, runs crash recovery and returns a [`Journal`] for declaring streams.
 //! - [`Journal::start`] spawns the writer thread and returns a [`JournalWriter`]. Other threads submit [`WriterJob`]s
-//!   through a [`JobSender`], and the writer reports the results to a [`CommitSink`].
+//!   through a [`JobSender`], and the writer reports the results to a [`CommitResultListener`].
 //! - An [`AdminCommand`] runs on the writer between two transactions, for example to attach a stream or erase rows.
 //! - A [`ReaderPool`] serves replays page by page, and reads evicted rows from a [`RowArchive`].
 //! - A [`JournalRowReader`] reads rows in bulk for sealing.
@@ -32,15 +32,15 @@
 //! use std::time::Duration;
 //!
 //! use streamcast_journal::{
-//!     AppendOutcome, AppendRequest, CommitSink, GroupCommitResult, JournalRowReader, JournalSettings, WriterJob,
+//!     AppendOutcome, AppendRequest, CommitResultListener, GroupCommitResult, JournalRowReader, JournalSettings, WriterJob,
 //!     open_journal,
 //! };
-//! use streamcast_proto::{RowBatch, StreamSpec};
+//! use streamcast_proto::{RowBatch, DurableStreamSpec};
 //! use streamcast_sys::BrokerTelemetry;
 //!
 //! struct Outcomes(mpsc::Sender<AppendOutcome>);
 //!
-//! impl CommitSink for Outcomes {
+//! impl CommitResultListener for Outcomes {
 //!     fn wants_frames(&self, _stream: u32) -> bool {
 //!         false
 //!     }
@@ -60,7 +60,7 @@
 //!
 //! let root = tempfile::tempdir()?;
 //! let mut journal = open_journal(root.path(), JournalSettings::default())?;
-//! let stream = journal.declare(&StreamSpec {
+//! let stream = journal.declare(&DurableStreamSpec {
 //!     name: "trades".to_owned(),
 //!     schema_canonical: r#"{"type":"object","properties":{"id":{"type":"integer"}},"required":["id"]}"#.to_owned(),
 //!     sort_by: Vec::new(),
@@ -110,25 +110,25 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
-pub use admin::context::{AdminCommand, WriterContext};
+pub use admin::context::{AdminCommand, WriterAdminHandle};
 pub use admin::deletion::DeletedStream;
-pub use admin::erase::{ErasureMarker, ErasureOutcome};
-pub use admin::purge::{PurgeCursor, WalResetOutcome};
+pub use admin::erase::{CommittedRowErasure, RowErasureOutcome};
+pub use admin::purge::{ErasedRowPurgeCursor, WalResetOutcome};
 pub use error::JournalError;
 pub use journal::adopt::RestoredStreamDescriptor;
 pub use journal::repair::DataLossRepairPlan;
-pub use journal::{HttpApiStartupState, Journal, open_journal, open_journal_for_repair};
+pub use journal::{Journal, StreamAdminMetadataSnapshot, open_journal, open_journal_for_repair};
 pub use read::archive::{ArchiveReadError, EmptyArchive, RowArchive};
 pub use read::pool::{ReaderPool, ReaderPoolHandle};
-pub use read::request::{ReplayFilter, ReplayPage, ReplayPageRequest, ResponseBudget, RowMatcher};
+pub use read::request::{RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest, RowMatcher};
 pub use read::row_reader::JournalRowReader;
 pub use settings::JournalSettings;
 pub use storage::database::JOURNAL_FILE;
 pub use storage::eviction::WRITE_BURST_GRACE;
 pub use storage::high_watermark::{
-    HIGH_WATERMARK_FILE, LostOffsets, mark_not_stale, mark_not_stale_while_serving, may_be_stale_copy,
+    HIGH_WATERMARK_FILE, LostAcknowledgedOffsetRange, mark_not_stale, mark_not_stale_while_serving, may_be_stale_copy,
 };
-pub use storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotentOperation};
+pub use storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotentRequestKind};
 pub use storage::root_lock::{DataRootLock, ROOT_LOCK_FILE, is_file_locked};
 pub use vfs::wal_index::{open_existing_sqlite_database, open_sqlite_database};
 pub use wal::file::{
@@ -136,6 +136,8 @@ pub use wal::file::{
 };
 pub use wal::preallocation::reserve_wal_space;
 pub use writer::JournalWriter;
-pub use writer::job::{AppendOutcome, AppendRequest, CommitSink, GroupCommitResult, SharedPublisherId, WriterJob};
+pub use writer::job::{
+    AppendOutcome, AppendRequest, CommitResultListener, GroupCommitResult, SharedPublisherId, WriterJob,
+};
 pub use writer::plan::insert::HttpInsertPreconditions;
 pub use writer::sender::JobSender;

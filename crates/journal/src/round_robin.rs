@@ -41,8 +41,8 @@ impl<K: Copy + Eq + Hash, T> RoundRobinQueues<K, T> {
         waiting.push_back(item);
     }
 
-    /// Inserts `item` into the queue for `key`, after the last queued item that satisfies `precedes`. Returns `item`
-    /// back if none does.
+    /// Inserts `item` into the queue for `key`, directly after the last queued item that satisfies `precedes`. If no
+    /// queued item satisfies it, inserts nothing and returns `item`.
     pub(crate) fn insert_after(&mut self, key: K, item: T, precedes: impl Fn(&T) -> bool) -> Option<T> {
         let Some(waiting) = self.queues.get_mut(&key) else { return Some(item) };
         let Some(last) = waiting.iter().rposition(precedes) else { return Some(item) };

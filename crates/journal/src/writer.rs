@@ -8,21 +8,23 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
-use streamcast_proto::{CommitProof, FrameBlock, PublisherIncarnation, PublisherSequenceMark, StreamRecord};
-use streamcast_sys::{BrokerTelemetry, SharedCpuCoreSignals, now_us, request_time_slice, try_pin_current_thread};
+use streamcast_proto::{
+    CommitProof, EncodedFrameBatch, JournalStreamMetadata, PublisherProcessIdentity, PublisherSequenceMark,
+};
+use streamcast_sys::{BrokerTelemetry, ShardWriterYieldFlags, now_us, request_time_slice, try_pin_current_thread};
 
 use self::collect::WriterJobOrStop;
 use self::commit_delay::GroupCommitDelay;
-use self::group::{BackfillQueue, CommitGroup, PerFrameCommitQueue, QueueGaugeIncrement};
-use self::job::{AppendRequest, CommitSink, GroupCommitResult, SharedPublisherId, WriterJob};
-use self::plan::insert::HttpInsertPlanningContext;
-use self::plan::{PlannedBatch, PublisherIdHolder, STREAM_STOPPED_MESSAGE, TransactionPlan, WriterStreamState};
+use self::group::{DeferredBulkPublishQueue, GroupCommitJobBatch, NonGroupCommitJobQueue, QueuedAppendSize};
+use self::job::{AppendRequest, CommitResultListener, GroupCommitResult, SharedPublisherId, WriterJob};
+use self::plan::insert::IdempotencyCheckInputs;
+use self::plan::{PublisherIdHolder, STREAM_STOPPED_MESSAGE, TransactionPlan, UncommittedRowBatch, WriterStreamState};
 use self::queue_waiter::YieldingQueueReceiver;
 use self::sender::{JobSender, WriterMessage};
-use self::store::JournalStore;
+use self::store::JournalWriteConnection;
 use super::error::JournalError;
 use super::thread::WRITER_SLICE_NS;
-use crate::admin::context::{AdminCommand, WriterContext};
+use crate::admin::context::{AdminCommand, WriterAdminHandle};
 use crate::storage::eviction::{EvictionProgress, EvictionScheduler, throttle_pause};
 use crate::storage::high_watermark::HighWatermarkFile;
 use crate::storage::root_lock::DataRootLock;
@@ -46,7 +48,7 @@ const IDLE_CHECKPOINT_DELAY: Duration = Duration::from_millis(200);
 /// [`JournalWriter::stop`] to wait for it.
 pub struct JournalWriter {
     commands: Sender<WriterMessage>,
-    core: Arc<SharedCpuCoreSignals>,
+    core: Arc<ShardWriterYieldFlags>,
     health: CheckpointerHealth,
     done: Receiver<()>,
     thread: JoinHandle<()>,
@@ -61,12 +63,12 @@ impl std::fmt::Debug for JournalWriter {
 impl JournalWriter {
     pub(super) fn start(
         lock: DataRootLock,
-        store: JournalStore,
-        (records, streams): (Vec<StreamRecord>, Vec<WriterStreamState>),
-        sink: Box<dyn CommitSink>,
+        store: JournalWriteConnection,
+        (records, streams): (Vec<JournalStreamMetadata>, Vec<WriterStreamState>),
+        sink: Box<dyn CommitResultListener>,
         telemetry: Arc<BrokerTelemetry>,
         core: Option<usize>,
-        shared_core: Arc<SharedCpuCoreSignals>,
+        shared_core: Arc<ShardWriterYieldFlags>,
     ) -> Result<Self, JournalError> {
         let (commands, queue) = unbounded();
         let (finished, done) = bounded(1);
@@ -91,8 +93,8 @@ impl JournalWriter {
             telemetry,
             queue,
             backlog,
-            ungrouped: PerFrameCommitQueue::new(),
-            backfill: BackfillQueue::new(),
+            ungrouped: NonGroupCommitJobQueue::new(),
+            backfill: DeferredBulkPublishQueue::new(),
             is_closed: false,
             evictions,
             commit_delay,
@@ -122,7 +124,7 @@ impl JournalWriter {
 
     /// State through which a shard on the same CPU core coordinates with the writer.
     #[must_use]
-    pub fn core(&self) -> Arc<SharedCpuCoreSignals> {
+    pub fn core(&self) -> Arc<ShardWriterYieldFlags> {
         Arc::clone(&self.core)
     }
 
@@ -168,30 +170,30 @@ impl JournalWriter {
 
 /// State owned by the writer thread.
 struct WriterThread {
-    store: JournalStore,
+    store: JournalWriteConnection,
     checkpointer: WalCheckpointer,
     preallocator: WalPreallocator,
     high_watermarks: HighWatermarkFile,
     streams: Vec<WriterStreamState>,
     index: HashMap<u32, usize>,
-    sink: Box<dyn CommitSink>,
+    sink: Box<dyn CommitResultListener>,
     telemetry: Arc<BrokerTelemetry>,
     queue: Receiver<WriterMessage>,
     /// Received jobs that have not been collected into a group yet.
     backlog: VecDeque<WriterJob>,
-    ungrouped: PerFrameCommitQueue,
-    backfill: BackfillQueue,
+    ungrouped: NonGroupCommitJobQueue,
+    backfill: DeferredBulkPublishQueue,
     is_closed: bool,
     evictions: EvictionScheduler,
     commit_delay: GroupCommitDelay,
     waiter: YieldingQueueReceiver,
     /// Coordination with a shard that may run on the same CPU core.
-    shared_core: Arc<SharedCpuCoreSignals>,
+    shared_core: Arc<ShardWriterYieldFlags>,
 }
 
-/// Whether another run (incarnation) of an exactly-once publisher has committed rows under the same publisher id. The
-/// reconnecting `run` would mistake those rows for its own unacknowledged rows.
-fn is_superseded_run(run: PublisherIncarnation, mark: PublisherSequenceMark) -> bool {
+/// Whether a reconnecting exactly-once publisher must be fenced because another instance has committed rows under the
+/// same publisher id. It would otherwise mistake those rows for its own unacknowledged rows.
+fn is_superseded_run(run: PublisherProcessIdentity, mark: PublisherSequenceMark) -> bool {
     mark.run != run.id && run.after.is_some_and(|after| after < mark.last_seq)
 }
 
@@ -265,7 +267,7 @@ impl WriterThread {
         }
     }
 
-    fn process(&mut self, group: CommitGroup) {
+    fn process(&mut self, group: GroupCommitJobBatch) {
         let mut shared_plan = TransactionPlan::default();
         let mut credits = Vec::with_capacity(group.jobs.len());
         let mut ungrouped = Vec::new();
@@ -273,7 +275,8 @@ impl WriterThread {
         for job in group.jobs {
             match job {
                 WriterJob::Append(append) => {
-                    // A retried insert from an earlier generation is still answered from its receipt.
+                    // Drop a publish frame that was validated before its stream was restarted. Let an HTTP insert
+                    // through, because it may be a retry that must be answered from its idempotency receipt.
                     let is_accepted = |index: &usize| {
                         append.insert.is_some() || self.streams[*index].is_generation(append.generation)
                     };
@@ -285,7 +288,7 @@ impl WriterThread {
                         continue;
                     };
                     let credit =
-                        QueueGaugeIncrement::new(index, &append, self.streams[index].is_generation(append.generation));
+                        QueuedAppendSize::new(index, &append, self.streams[index].is_generation(append.generation));
                     // Check now that the connection still holds its publisher id, because fencing depends on the
                     // frame's position in the writer's queue.
                     let admitted = self.streams[index].check_claim(&append);
@@ -302,8 +305,9 @@ impl WriterThread {
                         self.sink.claim_failed(stream, token, STREAM_STOPPED_MESSAGE.to_owned());
                         continue;
                     };
-                    // Reject a superseded publisher before registering its claim. Otherwise it would hold the publisher
-                    // id until the claim is answered, and lock out the publisher that wrote the latest rows.
+                    // Fence a reconnecting publisher before it takes the publisher id if another instance has since
+                    // committed rows under that id. Otherwise it would briefly hold the id and lock out that newer
+                    // instance.
                     if run.after.is_some()
                         && self.mark(index, &publisher).is_ok_and(|mark| is_superseded_run(run, mark))
                     {
@@ -311,8 +315,8 @@ impl WriterThread {
                         continue;
                     }
                     let holders = &mut self.streams[index].claims;
-                    // A publisher that reconnects while another instance holds its id was already fenced, and missed
-                    // the close frame (code 4409).
+                    // Reject a reconnecting publisher if another instance holds its publisher id: it has already been
+                    // fenced, and only missed the close frame (code 4409).
                     let is_other_run = |it: &PublisherIdHolder| run.after.is_some() && it.run != run.id;
                     if holders
                         .get(&publisher)
@@ -357,7 +361,7 @@ impl WriterThread {
         let (mut advanced_streams, mut on_complete) = (Vec::new(), None);
         self.store.with_connection(|connection, path, commit_failed, receipts| {
             let (streams, index, checkpointer) = (&mut self.streams, &mut self.index, &mut self.checkpointer);
-            on_complete = command.run(&mut WriterContext {
+            on_complete = command.run(&mut WriterAdminHandle {
                 connection,
                 path,
                 streams,
@@ -393,7 +397,7 @@ impl WriterThread {
                 index,
                 state,
                 (append, *insert),
-                HttpInsertPlanningContext { now_us, has_receipt_capacity, find_receipt },
+                IdempotencyCheckInputs { now_us, has_receipt_capacity, find_receipt },
             );
         } else if let Some(run) = admitted {
             let (store, stream) = (&self.store, state.id);
@@ -403,11 +407,12 @@ impl WriterThread {
         }
     }
 
-    /// Commits one transaction, then updates the metrics and delivers the blocks and outcomes.
-    fn commit(&mut self, plan: TransactionPlan, credits: &[QueueGaugeIncrement]) {
+    /// Commits one planned transaction, updates the metrics, and delivers the new rows for subscribers and the outcomes
+    /// for publishers.
+    fn commit(&mut self, plan: TransactionPlan, credits: &[QueuedAppendSize]) {
         if plan.is_empty() {
-            // Nothing to write: every append was a duplicate, had a sequence gap or was rejected, judged only against
-            // committed state.
+            // Skip the SQLite transaction, because every append was a duplicate, had a sequence gap or was rejected.
+            // These outcomes depend only on committed data, so they can be reported at once.
             self.commit_delay.on_abort();
             self.release_queue_credit(credits);
             self.deliver_uncommitted(plan, None);
@@ -440,7 +445,7 @@ impl WriterThread {
     }
 
     /// Subtracts finished appends from the queue gauges that drive backpressure.
-    fn release_queue_credit(&self, credits: &[QueueGaugeIncrement]) {
+    fn release_queue_credit(&self, credits: &[QueuedAppendSize]) {
         for credit in credits {
             self.telemetry.writer.queued_bytes.fetch_sub(credit.bytes as i64, Relaxed);
             if let Some(counters) = &self.streams[credit.stream].counters {
@@ -462,7 +467,7 @@ impl WriterThread {
     }
 
     /// After a commit, advances the streams' end offsets and high watermarks, encodes the rows as frames, and passes
-    /// them with the append outcomes to the [`CommitSink`].
+    /// them with the append outcomes to the [`CommitResultListener`].
     fn deliver(&mut self, plan: TransactionPlan, proof: &CommitProof) {
         let (batches, outcomes) = plan.settle(&mut self.streams, proof);
         for state in batches.iter().map(|batch| &self.streams[batch.stream]) {
@@ -478,7 +483,7 @@ impl WriterThread {
         self.shared_core.signal_commit();
     }
 
-    fn encode(&self, batch: &PlannedBatch, proof: &CommitProof) -> (u32, Arc<FrameBlock>, u32, i64) {
+    fn encode(&self, batch: &UncommittedRowBatch, proof: &CommitProof) -> (u32, Arc<EncodedFrameBatch>, u32, i64) {
         let state = &self.streams[batch.stream];
         let encode = if self.sink.wants_frames(state.id) { encode::encode_block } else { encode::measure_block };
         let (block, frame_bytes) = encode(batch.first.into_durable(proof), &batch.rows, &batch.runs);
@@ -509,7 +514,7 @@ impl WriterThread {
         index: usize,
         publisher: SharedPublisherId,
         token: u64,
-        run: PublisherIncarnation,
+        run: PublisherProcessIdentity,
         previous: Option<u64>,
     ) {
         let mark = self.mark(index, &publisher);
@@ -525,8 +530,8 @@ impl WriterThread {
                 return;
             }
         };
-        // Check again whether the publisher was superseded: only now does its mark (last committed sequence number)
-        // include all frames queued before its claim.
+        // Check again whether another instance has written under this publisher id. Only now does the last committed
+        // sequence number include all frames that were queued before this connection asked for the id.
         if is_superseded_run(run, mark) {
             state.release(&publisher, token);
             return self.sink.superseded(state.id, token);

@@ -6,9 +6,9 @@
 //!
 //! # Main types
 //!
-//! - [`LakeService`] seals, publishes, compacts, purges and collects garbage for the registered streams, and serves
+//! - [`TableMaintenanceService`] seals, publishes, compacts, purges and collects garbage for the registered streams, and serves
 //!   replays of rows that have left the journal.
-//! - [`FileCatalog`] (`lake.db`) records each log's Parquet files and its sealed and published offsets.
+//! - [`ParquetFileCatalog`] (`lake.db`) records each log's Parquet files and its sealed and published offsets.
 //! - [`StreamMetadata`] lists a stream's logs for readers. [`ensure_metadata`] creates it; [`MetadataStore`] reads it.
 //! - [`migrate_stream`], [`retire_stream`] and [`set_retention`] are lifecycle operations for a running broker.
 //!   [`OfflineDataRoot`] offers them, plus restore and bulk load, on a data root that no broker is serving.
@@ -31,14 +31,14 @@
 //!
 //! ```
 //! use streamcast_journal::{JournalSettings, open_journal};
-//! use streamcast_lake::{BulkLoadRequest, LakeSettings, OfflineDataRoot};
-//! use streamcast_proto::{Schema, StreamSpec};
+//! use streamcast_lake::{BulkLoadRequest, MaintenanceRuntimeSettings, OfflineDataRoot};
+//! use streamcast_proto::{Schema, DurableStreamSpec};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let dir = tempfile::tempdir()?;
 //! let path = dir.path().join("data");
 //! let v1 = serde_json::json!({"type": "object", "properties": {"id": {"type": "integer"}}, "required": ["id"]});
-//! open_journal(&path, JournalSettings::default())?.declare(&StreamSpec {
+//! open_journal(&path, JournalSettings::default())?.declare(&DurableStreamSpec {
 //!     name: "trades".to_owned(),
 //!     schema_canonical: Schema::compile(&v1, true)?.canonical().to_owned(),
 //!     sort_by: Vec::new(),
@@ -48,7 +48,7 @@
 //!
 //! let sources = [dir.path().join("rows.ndjson")];
 //! std::fs::write(&sources[0], "{\"id\":1}\n{\"id\":2}\n")?;
-//! let mut root = OfflineDataRoot::open(&path, &LakeSettings::default())?;
+//! let mut root = OfflineDataRoot::open(&path, &MaintenanceRuntimeSettings::default())?;
 //! let request = BulkLoadRequest { stream: "trades", sources: &sources, format: None, skip_rows: 0 };
 //! let loaded = root.ingest(&request, &mut |_progress| {})?;
 //! assert_eq!((loaded.start, loaded.end), (1, 3));
@@ -70,22 +70,26 @@ mod maintenance;
 mod metadata;
 mod object_reader;
 
-pub use catalog::{CATALOG_FILE, CatalogError, CatalogFile, FileCatalog, LogId, LogView, ParquetFileOrigin};
+pub use catalog::{
+    CATALOG_FILE, CatalogError, LogFileListView, LogId, ParquetFileCatalog, ParquetFileEntry, ParquetFileOrigin,
+};
 pub use lifecycle::{
-    BulkLoadError, BulkLoadProgress, BulkLoadRequest, CommittedBulkLoadRange, DataLossReport, DeclaredTableLayout,
-    JournalAdmin, LakeFlusher, LakeStorage, LifecycleContext, LifecycleError, LogFilesReport, LogReport,
-    MigrationOutcome, OfflineDataRoot, OfflineStreamSettings, PendingMigration, PublishedTableSummary, RestoreOptions,
-    RestoreOutcome, RetentionOutcome, StreamDeletionRequest, StreamFlusher, StreamReport, check_migration,
-    check_stream_deletable, check_stream_directory_owner, delete_published_data, evict_finished_logs,
-    is_journal_behind, migrate_stream, reconcile_journal_for_serving, reconcile_stream, reconcile_with_catalog,
-    register_unserved_stream, retire_stream, set_retention,
+    BulkLoadError, BulkLoadProgress, BulkLoadRequest, CommittedBulkLoadRange, DataLossReport, DataRootStorageHandles,
+    DeclaredTableLayout, JournalAdminOperations, JournalToTableFlusher, LifecycleError, LogFileTotals, LogStatusReport,
+    MigrationOutcome, OfflineDataRoot, OfflineStreamSettings, PublishedTableSummary, RestoreOptions, RestoreOutcome,
+    RetentionOutcome, SchemaMigrationStatus, StreamDeletionRequest, StreamFlusher, StreamLifecycleDependencies,
+    StreamStatusReport, check_migration, check_stream_deletable, check_stream_directory_owner, delete_published_data,
+    evict_finished_logs, is_journal_behind, migrate_stream, reconcile_journal_for_serving, reconcile_stream,
+    reconcile_with_catalog, register_unserved_stream, retire_stream, set_retention,
 };
 pub use maintenance::{
-    FlushOutcome, LakeService, LakeSettings, MaintenanceError, MaintenanceSettings, StreamRegistration, UnflushedStream,
+    FlushOutcome, MaintenanceError, MaintenanceRuntimeSettings, MaintenanceSettings, StreamMaintenanceParams,
+    TableMaintenanceService, UnflushedStream,
 };
 pub use metadata::{
-    DroppedLog, LiveLog, MetadataBackend, MetadataError, MetadataInitOptions, MetadataStore, MetadataVersion,
-    PendingDeletion, SealedLog, StreamMetadata, StreamRetirement, TABLE_SUBDIRS, check_directory_unused,
-    check_new_stream_location, check_published_prefix, default_table_prefix, ensure_metadata, file_uri_to_path,
-    join_uri, may_own_directory_claim, metadata_uris, prepare_new_stream_location, vacate_stream_directory,
+    ExpiredLogAwaitingDeletion, FinishedLogMetadata, LiveLogMetadata, MetadataBackend, MetadataError,
+    MetadataInitOptions, MetadataStore, MetadataVersion, PendingRetentionDeletion, RetiredStreamMetadata,
+    StreamMetadata, TABLE_SUBDIRS, check_directory_unused, check_new_stream_location, check_published_prefix,
+    default_table_prefix, ensure_metadata, file_uri_to_path, join_uri, may_own_directory_claim, metadata_uris,
+    prepare_new_stream_location, vacate_stream_directory,
 };

@@ -7,7 +7,7 @@ use miette::Diagnostic;
 /// Formatting for errors that have a stable code. `docs/reference/error-codes.md` lists the codes.
 ///
 /// ```
-/// use streamcast_proto::ErrorExt as _;
+/// use streamcast_proto::DiagnosticDisplayExt as _;
 ///
 /// #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 /// #[error("port {0} is in use")]
@@ -17,7 +17,7 @@ use miette::Diagnostic;
 /// assert_eq!(PortInUse(80).coded().to_string(), "port 80 is in use [port_in_use]");
 /// assert_eq!(PortInUse(80).with_help().to_string(), "port 80 is in use [port_in_use]\nhelp: choose another port");
 /// ```
-pub trait ErrorExt: Diagnostic {
+pub trait DiagnosticDisplayExt: Diagnostic {
     /// Displays `message [code]`, or only the message if the error has no code.
     fn coded(&self) -> impl Display + '_ {
         fmt::from_fn(move |f| match self.code() {
@@ -40,4 +40,4 @@ pub trait ErrorExt: Diagnostic {
     }
 }
 
-impl<E: Diagnostic + ?Sized> ErrorExt for E {}
+impl<E: Diagnostic + ?Sized> DiagnosticDisplayExt for E {}

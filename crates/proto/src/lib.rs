@@ -7,9 +7,9 @@
 //! |---|---|
 //! | Schemas | [`Schema`], compiled from JSON Schema |
 //! | Publishing | [`PublishFrameParser`], [`RowBatch`], [`push_ok_reply`], [`PublisherMarkCache`] for exactly-once |
-//! | Subscribing | [`parse_target`], [`CompiledFilter`], [`resolve_replay`], [`RowFramer`], [`FrameBlock`] |
-//! | Connection setup and close | [`GreetingRef`], [`CloseReason`] |
-//! | Decoding, for clients | [`Greeting`], [`DecodedRow`], [`PublishReply`], [`ReceivedClose`] |
+//! | Subscribing | [`parse_target`], [`CompiledFilter`], [`resolve_replay`], [`RowFrameEncoder`], [`EncodedFrameBatch`] |
+//! | Connection setup and close | [`BorrowedGreetingFrame`], [`WebSocketCloseReason`] |
+//! | Decoding, for clients | [`GreetingFrame`], [`DecodedRow`], [`PublishReply`], [`ReceivedCloseFrame`] |
 //! | Offsets | [`OffsetAllocator`], [`AssignedOffset`], [`DurableOffset`] |
 //! | JSON | [`json`]: strict parsing and canonical encoding |
 //!
@@ -25,7 +25,7 @@
 //!
 //! ```
 //! use streamcast_proto::{
-//!     CompiledFilter, PublishFrameParser, PublishMode, RowFilter, Schema, build_block, frame_payload,
+//!     CompiledFilter, PublishFrameParser, PublishFrameFormat, ParsedRowFilter, Schema, build_block, frame_payload,
 //! };
 //!
 //! let document = r#"{
@@ -35,10 +35,10 @@
 //! let schema = Schema::compile_text(document, true)?;
 //!
 //! let payload = br#"{"price": 2, "symbol": "ABC"}"#;
-//! let rows = PublishFrameParser::new().parse(Some(&schema), PublishMode::Plain, payload)?.rows;
+//! let rows = PublishFrameParser::new().parse(Some(&schema), PublishFrameFormat::Plain, payload)?.rows;
 //! assert_eq!(rows.row(0), br#"{"symbol":"ABC","price":2.0}"#);
 //!
-//! let filter = CompiledFilter::compile(&RowFilter::parse(r#"{"price": [1, 2]}"#)?, Some(&schema))?;
+//! let filter = CompiledFilter::compile(&ParsedRowFilter::parse(r#"{"price": [1, 2]}"#)?, Some(&schema))?;
 //! assert!(filter.matches(rows.row(0)));
 //!
 //! let block = build_block(Some(7), &[(1, 1_000)], rows.iter(), rows.body.len());
@@ -61,49 +61,49 @@ mod stream;
 mod websocket;
 mod wire;
 
-pub use diagnostic::ErrorExt;
+pub use diagnostic::DiagnosticDisplayExt;
 pub use filter::compile::CompiledFilter;
 pub use filter::conflation_key::{ConflationKey, UnknownKeyColumn};
 pub use filter::filter_index::FilterIndex;
-pub use filter::parse::{FilterError, RowFilter};
-pub use filter::value_index::{FilterCandidateRows, RowValueIndex};
+pub use filter::parse::{FilterError, ParsedRowFilter};
+pub use filter::value_index::{FilterCandidateRows, RowsByColumnValueIndex};
 pub use loopback::is_loopback_authority;
 pub use row::encode::{RowEncodeError, push_canonical_row};
 pub use row::index::RowFieldIndex;
-pub use row::node::{BigInteger, JsonNode, JsonObjectIter, JsonView};
+pub use row::node::{BigInteger, JsonNode, JsonObjectIter, JsonValueView};
 pub use s3_uri::{InvalidS3Location, check_bucket_name, check_object_key, is_s3_uri, split_s3_uri};
 pub use schema::{
-    BinaryEncoding, Column, ColumnKind, ColumnSet, ElementType, MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING, Schema,
-    SchemaError,
+    BinaryTextEncoding, Column, ColumnDataType, ListOrMapElementType, MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING,
+    OrderedColumns, Schema, SchemaError,
 };
-pub use stream::holes::{ErasureRecord, OffsetHole};
+pub use stream::holes::{EmptyOffsetRange, RowErasureRecord};
 pub use stream::marks::{DedupDecision, PublisherMarkCache, PublisherSequenceMark};
 pub use stream::name::{DATA_ROOT_FILES, MAX_STREAM_NAME_BYTES, StreamNameError, TRASH_DIRECTORY, check_durable_name};
 pub use stream::offsets::{AssignedOffset, CommitProof, DurableOffset, FIRST_OFFSET, OffsetAllocator};
-pub use stream::record::{StreamRecord, StreamSpec};
+pub use stream::record::{DurableStreamSpec, JournalStreamMetadata};
 pub use stream::replay::{
-    LogOffsetLookup, ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset, resolve_replay,
+    LogOffsetLookup, ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest, resolve_replay,
 };
-pub use websocket::block::FrameBlock;
+pub use websocket::block::EncodedFrameBatch;
 pub use websocket::frame::{
     OPCODE_BINARY, OPCODE_CLOSE, OPCODE_PING, OPCODE_PONG, OPCODE_TEXT, frame_header_bytes, frame_payload, iter_frames,
     push_close_frame, push_frame, push_frame_header, split_first_frame,
 };
 pub use wire::batch::RowBatch;
-pub use wire::close::decode::{CloseKind, NotReplayableReason, ReceivedClose};
-pub use wire::close::{CloseReason, MAX_CLOSE_REASON_BYTES};
+pub use wire::close::decode::{DecodedCloseReason, NotReplayableReason, ReceivedCloseFrame};
+pub use wire::close::{MAX_CLOSE_REASON_BYTES, WebSocketCloseReason};
 pub use wire::error::FrameDecodeError;
-pub use wire::greeting::{Greeting, GreetingRef, PublisherMark, PublisherMarkRef};
-pub use wire::publish::{PublishFrame, PublishFrameError, PublishFrameParser, PublishMode, SequenceNumber};
+pub use wire::greeting::{BorrowedGreetingFrame, GreetingFrame, PublisherResumePosition, PublisherResumePositionRef};
+pub use wire::publish::{PublishFrame, PublishFrameError, PublishFrameFormat, PublishFrameParser, SequenceNumber};
 pub use wire::reply::{
     PublishReply, push_bad_frame_reply, push_commit_failed_reply, push_gap_reply, push_ok_reply, push_rejected_reply,
     truncate_detail,
 };
 pub use wire::row::{
-    DecodedRow, RowFramer, build_block, frame_bytes_below, offset_of_frame, row_frame_bytes, row_of_frame,
+    DecodedRow, RowFrameEncoder, build_block, frame_bytes_below, offset_of_frame, row_frame_bytes, row_of_frame,
 };
-pub use wire::run::{PublisherIncarnation, RUN_HEADER};
+pub use wire::run::{PublisherProcessIdentity, RUN_HEADER};
 pub use wire::target::{
-    ConflationParams, InvalidRequestTarget, MAX_PUBLISHER_ID_BYTES, OffsetParam, RequestTarget, is_managed_name,
-    parse_target, percent_decode, target_access,
+    ConflationQueryParams, InvalidRequestTarget, MAX_PUBLISHER_ID_BYTES, OffsetQueryParam, RequestTarget,
+    is_managed_name, parse_target, percent_decode, target_access,
 };

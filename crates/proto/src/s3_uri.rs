@@ -3,13 +3,13 @@
 /// Reason why an `s3://` location is invalid. Callers report it under their own error code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidS3Location {
-    /// The bucket name is empty.
+    /// Error: the S3 bucket name is empty.
     #[error("the bucket name is empty")]
     EmptyBucket,
-    /// The bucket name has an unsupported character.
+    /// Error: the S3 bucket name has an unsupported character.
     #[error("a bucket name may contain only letters, digits, `-`, `.` and `_`")]
     BucketCharacter,
-    /// A segment of the object key is empty, `.` or `..`.
+    /// Error: a path segment of the S3 object key is empty, `.` or `..`.
     #[error("an object key must not have an empty, `.` or `..` segment")]
     KeySegment,
 }

@@ -164,20 +164,20 @@ pub fn arb_row() -> impl Strategy<Value = String> {
 
 /// Generates rows that usually match `schema`. Members are in declaration order unless `shuffled` is set.
 pub fn arb_row_for(schema: &Schema, shuffled: bool) -> BoxedStrategy<String> {
-    use crate::schema::{BinaryEncoding, Column, ColumnKind};
-    fn mostly_valid(kind: &ColumnKind, nullable: bool, shuffled: bool) -> BoxedStrategy<String> {
+    use crate::schema::{BinaryTextEncoding, Column, ColumnDataType};
+    fn mostly_valid(kind: &ColumnDataType, nullable: bool, shuffled: bool) -> BoxedStrategy<String> {
         let usual = match kind {
-            ColumnKind::Bool => prop_oneof![Just("true"), Just("false"), Just("1")].prop_map(str::to_owned).boxed(),
-            ColumnKind::Int32 => any::<i32>().prop_map(|value| value.to_string()).boxed(),
-            ColumnKind::Int64 => any::<i64>().prop_map(|value| value.to_string()).boxed(),
-            ColumnKind::Float32 => (-1e30f32..1e30).prop_map(|value| format!("{value:?}")).boxed(),
-            ColumnKind::Float64 => (-1e300..1e300).prop_map(|value| format!("{value:?}")).boxed(),
-            ColumnKind::String => string().boxed(),
-            ColumnKind::Binary { encoding: BinaryEncoding::Base16, .. } => Just("\"01ff\"".to_owned()).boxed(),
-            ColumnKind::Binary { .. } => Just("\"AQI=\"".to_owned()).boxed(),
-            ColumnKind::Struct(fields) => members(fields.as_slice(), shuffled),
-            ColumnKind::Map(values) => object(mostly_valid(&values.kind, values.nullable, shuffled)).boxed(),
-            ColumnKind::List(items) => {
+            ColumnDataType::Bool => prop_oneof![Just("true"), Just("false"), Just("1")].prop_map(str::to_owned).boxed(),
+            ColumnDataType::Int32 => any::<i32>().prop_map(|value| value.to_string()).boxed(),
+            ColumnDataType::Int64 => any::<i64>().prop_map(|value| value.to_string()).boxed(),
+            ColumnDataType::Float32 => (-1e30f32..1e30).prop_map(|value| format!("{value:?}")).boxed(),
+            ColumnDataType::Float64 => (-1e300..1e300).prop_map(|value| format!("{value:?}")).boxed(),
+            ColumnDataType::String => string().boxed(),
+            ColumnDataType::Binary { encoding: BinaryTextEncoding::Base16, .. } => Just("\"01ff\"".to_owned()).boxed(),
+            ColumnDataType::Binary { .. } => Just("\"AQI=\"".to_owned()).boxed(),
+            ColumnDataType::Struct(fields) => members(fields.as_slice(), shuffled),
+            ColumnDataType::Map(values) => object(mostly_valid(&values.kind, values.nullable, shuffled)).boxed(),
+            ColumnDataType::List(items) => {
                 proptest::collection::vec(mostly_valid(&items.kind, items.nullable, shuffled), 0..3)
                     .prop_map(|items| format!("[{}]", items.join(",")))
                     .boxed()

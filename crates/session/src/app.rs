@@ -9,22 +9,23 @@ use std::time::{Duration, Instant};
 use streamcast_auth::Authenticator;
 use streamcast_journal::{AppendRequest, JobSender, ReaderPoolHandle, WriterJob};
 use streamcast_proto::{
-    CloseReason, InvalidRequestTarget, MAX_CLOSE_REASON_BYTES, OPCODE_TEXT, PublishFrameParser, PublisherIncarnation,
-    RUN_HEADER, RequestTarget, RowFieldIndex, is_managed_name, parse_target, push_frame, target_access,
+    InvalidRequestTarget, MAX_CLOSE_REASON_BYTES, OPCODE_TEXT, PublishFrameParser, PublisherProcessIdentity,
+    RUN_HEADER, RequestTarget, RowFieldIndex, WebSocketCloseReason, is_managed_name, parse_target, push_frame,
+    target_access,
 };
 use streamcast_shards::{
     App, ConnId, DisconnectCause, LaggingSubscriber, ShardCommand, ShardEngine, ShardInboxSender, UpgradeDecision,
     UpgradeRequest, WebSocketViolation, negotiate_deflate,
 };
-use streamcast_sys::{BrokerTelemetry, CloseCause, LogRateLimiter, ShardCounters};
+use streamcast_sys::{BrokerTelemetry, LogRateLimiter, ShardCounters, WebSocketCloseCause};
 
 use crate::filter_budget::FilterMemoryBudget;
-use crate::grants::ConnectionGrants;
-use crate::hub::{ShardSubscriptionState, StreamFanoutHub};
+use crate::grants::ConnectionGrantTable;
+use crate::hub::{ShardSubscriptionStatus, StreamFanoutHub};
 use crate::job_batch::WriterJobBatch;
-use crate::message::{GlobalConnectionId, LIVE_ORIGIN_NONE, SessionMessage};
+use crate::message::{GlobalConnectionId, LIVE_ORIGIN_NONE, SessionInboxMessage};
 use crate::publisher::PublisherSession;
-use crate::stream_table::{ServedStream, ServedStreamTable, SharedServedStreamTable};
+use crate::stream_table::{ServedStream, ServedStreamsSnapshot, SharedServedStreams};
 use crate::subscriber::{STALL_TIMEOUT, SubscriberSession};
 
 /// Largest backlog, in bytes, that is still sent to a subscriber when its stream stops: the size of one full
@@ -32,22 +33,22 @@ use crate::subscriber::{STALL_TIMEOUT, SubscriberSession};
 const MAX_FINAL_BACKLOG_BYTES: u64 = 8 << 20;
 
 /// The shard engine, instantiated for broker sessions.
-pub(crate) type SessionEngine = ShardEngine<ConnectionSession>;
+pub(crate) type PubSubShardEngine = ShardEngine<ConnectionSession>;
 
 /// Handles and settings that a shard's sessions need from the rest of the broker.
-pub struct SessionContext {
+pub struct SessionDependencies {
     /// Index of this shard.
     pub shard: usize,
-    /// The table of served streams.
-    pub streams: Arc<SharedServedStreamTable>,
+    /// The streams that the broker serves, shared by all threads.
+    pub streams: Arc<SharedServedStreams>,
     /// Job queue of the journal writer.
     pub jobs: JobSender,
     /// Whether the writer runs on this shard's core.
     pub shares_core: bool,
-    /// Handle of the replay readers.
+    /// Handle to the pool of threads that read stored rows for replays.
     pub readers: ReaderPoolHandle,
     /// Inboxes of all shards, including this one, by shard index.
-    pub inboxes: Vec<ShardInboxSender<ShardCommand<SessionMessage>>>,
+    pub inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
     /// Authenticates and authorizes upgrade requests.
     pub authenticator: Authenticator,
     /// Whether to accept permessage-deflate offers from subscribers.
@@ -60,8 +61,8 @@ pub struct SessionContext {
 
 /// Application state of one WebSocket connection.
 pub enum ConnectionSession {
-    /// Upgraded, but not yet routed to a stream.
-    Opening(Box<(Result<RequestTarget, InvalidRequestTarget>, PublisherIncarnation)>),
+    /// The WebSocket upgrade is complete, but the connection has not been attached to a stream yet.
+    Opening(Box<(Result<RequestTarget, InvalidRequestTarget>, PublisherProcessIdentity)>),
     /// A connection that publishes rows.
     Publisher(Box<PublisherSession>),
     /// A connection that receives rows.
@@ -80,10 +81,10 @@ impl ConnectionSession {
 }
 
 /// The publisher and subscriber sessions of one shard.
-pub struct SessionApp {
-    pub(super) context: SessionContext,
+pub struct PubSubSessionHandler {
+    pub(super) context: SessionDependencies,
     /// This shard's snapshot of the served streams. `hubs` holds each stream's fan-out state at the same index.
-    pub(super) streams: Arc<ServedStreamTable>,
+    pub(super) streams: Arc<ServedStreamsSnapshot>,
     streams_version: u64,
     /// Value of the broker-wide counter of row erasures when this shard last checked for new ones.
     pub(super) erasures_seen: u64,
@@ -99,20 +100,20 @@ pub struct SessionApp {
     /// Scratch buffer for encoding replies.
     pub(super) scratch: Vec<u8>,
     pub(super) stopping: bool,
-    pub(super) grants: ConnectionGrants,
+    pub(super) grants: ConnectionGrantTable,
     /// Live-only streams on which this shard currently applies [backpressure](super::backpressure).
     pub(super) backpressured_streams: Vec<u32>,
-    /// Memory used by conflated rows awaiting their send, as of the last once-per-second tick.
+    /// Memory used by this shard's conflation buffers (the latest unsent row per key), sampled once per second.
     pub(super) conflated_bytes: u64,
     /// Rate limiter for the warning that a subscriber closed with WebSocket code 1009 (message too big).
     too_large_log: LogRateLimiter,
     job_batch: WriterJobBatch,
 }
 
-impl SessionApp {
+impl PubSubSessionHandler {
     /// Creates the application for one shard.
     #[must_use]
-    pub fn new(context: SessionContext) -> Self {
+    pub fn new(context: SessionDependencies) -> Self {
         let streams = context.streams.current();
         let mut app = Self {
             filter_budget: FilterMemoryBudget::new(context.max_shard_filter_bytes),
@@ -128,7 +129,7 @@ impl SessionApp {
             index: RowFieldIndex::new(),
             scratch: Vec::new(),
             stopping: false,
-            grants: ConnectionGrants::default(),
+            grants: ConnectionGrantTable::default(),
             too_large_log: LogRateLimiter::default(),
             backpressured_streams: Vec::new(),
             conflated_bytes: 0,
@@ -153,7 +154,7 @@ impl SessionApp {
     }
 
     /// Queues a job for the writer. It is submitted in the next loop iteration, or immediately if the batch is full.
-    pub(super) fn submit_job(&mut self, engine: &mut SessionEngine, job: WriterJob) {
+    pub(super) fn submit_job(&mut self, engine: &mut PubSubShardEngine, job: WriterJob) {
         if self.job_batch.push(job) {
             self.flush_jobs();
         } else {
@@ -174,14 +175,15 @@ impl SessionApp {
         Ok(())
     }
 
-    /// Submits the batched jobs to the writer.
+    /// Submits the jobs that this shard has batched to the journal writer.
     fn flush_jobs(&mut self) {
         let jobs = self.job_batch.take();
         if jobs.is_empty() {
             return;
         }
         if let Err(jobs) = self.context.jobs.send_all(jobs) {
-            // The writer stops only after the shards have closed their publishers, so no reply is due.
+            // The journal writer has stopped, so just release the jobs' queue capacity. No replies are needed: the
+            // writer stops only after all publishers were closed.
             jobs.into_iter().for_each(|job| self.release_unsent_job(job));
         }
     }
@@ -190,24 +192,24 @@ impl SessionApp {
         &self.context.telemetry.shards[self.context.shard]
     }
 
-    pub(super) fn count_closed(&self, cause: CloseCause) {
+    pub(super) fn count_closed(&self, cause: WebSocketCloseCause) {
         self.counters().closed_total[cause as usize].fetch_add(1, Relaxed);
     }
 
     /// Closes a connection with a protocol close reason (docs/reference/protocol.md, "Close codes").
-    pub(super) fn close(&self, engine: &mut SessionEngine, id: ConnId, reason: &CloseReason) {
+    pub(super) fn close(&self, engine: &mut PubSubShardEngine, id: ConnId, reason: &WebSocketCloseReason) {
         engine.close(id, reason.code(), &reason.reason());
     }
 
     /// Closes a connection instead of sending its greeting.
-    pub(super) fn refuse(&mut self, engine: &mut SessionEngine, id: ConnId, reason: &CloseReason) {
+    pub(super) fn refuse(&mut self, engine: &mut PubSubShardEngine, id: ConnId, reason: &WebSocketCloseReason) {
         self.end_session(engine, id);
         self.close(engine, id, reason);
     }
 
     /// Ends a connection's publisher or subscriber session, so that only its close frame remains to be sent. Returns
     /// the session if it was a subscriber.
-    fn end_session(&mut self, engine: &mut SessionEngine, id: ConnId) -> Option<Box<SubscriberSession>> {
+    fn end_session(&mut self, engine: &mut PubSubShardEngine, id: ConnId) -> Option<Box<SubscriberSession>> {
         let session = engine.session(id)?;
         let ended = if session.is_dropped() { ConnectionSession::Dropped } else { ConnectionSession::Refused };
         let ConnectionSession::Subscriber(subscriber) = std::mem::replace(session, ended) else { return None };
@@ -217,38 +219,39 @@ impl SessionApp {
 
     /// Resolves a request target to a stream, with the checks in protocol order (docs/reference/protocol.md,
     /// "Handshake").
-    fn route(&self, id: ConnId, target: &RequestTarget) -> Result<Arc<ServedStream>, CloseReason> {
+    fn route(&self, id: ConnId, target: &RequestTarget) -> Result<Arc<ServedStream>, WebSocketCloseReason> {
         if let Some(stream) = self.streams.find(&target.name) {
             return Ok(Arc::clone(stream));
         }
         if self.streams.is_reserved(&target.name) {
-            return Err(CloseReason::StreamStopping);
+            return Err(WebSocketCloseReason::StreamStopping);
         }
         if !is_managed_name(&target.name) {
             let detail =
                 if target.name.is_empty() { "the address names no stream" } else { "this is not a stream's name" };
-            return Err(CloseReason::BadRequest { detail: detail.to_owned() });
+            return Err(WebSocketCloseReason::BadRequest { detail: detail.to_owned() });
         }
         let names = self.streams.listed_names.iter().filter(|name| self.grants.allows_stream(id, name));
-        // Every stream name takes at least a byte, so a close reason can never list more names than it has bytes.
+        // The "no such stream" close reason lists stream names. Each takes at least a byte, so collecting more names
+        // than the reason's byte limit would be wasted.
         let serves = self.streams.limits.lists_names.then(|| names.take(MAX_CLOSE_REASON_BYTES).cloned().collect());
-        Err(CloseReason::NoSuchStream { serves })
+        Err(WebSocketCloseReason::NoSuchStream { serves })
     }
 
     fn begin(
         &mut self,
-        engine: &mut SessionEngine,
+        engine: &mut PubSubShardEngine,
         id: ConnId,
-        (parsed, run): (Result<RequestTarget, InvalidRequestTarget>, PublisherIncarnation),
-    ) -> Result<(), CloseReason> {
+        (parsed, run): (Result<RequestTarget, InvalidRequestTarget>, PublisherProcessIdentity),
+    ) -> Result<(), WebSocketCloseReason> {
         if self.stopping {
-            return Err(CloseReason::StreamStopping);
+            return Err(WebSocketCloseReason::StreamStopping);
         }
-        let target = parsed.map_err(|bad| CloseReason::BadRequest { detail: bad.detail })?;
+        let target = parsed.map_err(|bad| WebSocketCloseReason::BadRequest { detail: bad.detail })?;
         let stream = self.route(id, &target)?;
         if target.publish {
             if let Some((at_us, end_offset)) = stream.retired {
-                return Err(CloseReason::StreamRetired { at_us, end_offset });
+                return Err(WebSocketCloseReason::StreamRetired { at_us, end_offset });
             }
             self.begin_publisher(engine, id, stream, target.publisher, run)
         } else {
@@ -257,13 +260,13 @@ impl SessionApp {
     }
 
     /// Requests that a stream's new rows be delivered to this shard, unless that is already requested.
-    pub(super) fn request_blocks(&mut self, engine: &mut SessionEngine, stream: u32) {
+    pub(super) fn request_blocks(&mut self, engine: &mut PubSubShardEngine, stream: u32) {
         let shard = self.context.shard;
         let hub = &mut self.hubs[stream as usize];
-        if hub.interest != ShardSubscriptionState::Off {
+        if hub.interest != ShardSubscriptionStatus::Off {
             return;
         }
-        hub.interest = ShardSubscriptionState::Requested;
+        hub.interest = ShardSubscriptionStatus::Requested;
         if hub.stream.durable() {
             self.submit_job(engine, WriterJob::SetInterest { stream, shard, on: true });
         } else if hub.stream.home_shard == shard {
@@ -271,24 +274,24 @@ impl SessionApp {
         } else {
             self.send_to_shard(
                 self.hubs[stream as usize].stream.home_shard,
-                SessionMessage::Interest { stream, shard, on: true },
+                SessionInboxMessage::Interest { stream, shard, on: true },
                 0,
             );
         }
     }
 
-    pub(super) fn send_to_shard(&self, shard: usize, message: SessionMessage, bytes: usize) {
+    pub(super) fn send_to_shard(&self, shard: usize, message: SessionInboxMessage, bytes: usize) {
         self.context.inboxes[shard].send(ShardCommand::App(message), bytes);
     }
 
-    fn on_interest_confirmed(&mut self, engine: &mut SessionEngine, stream: u32, end_offset: Option<i64>) {
+    fn on_interest_confirmed(&mut self, engine: &mut PubSubShardEngine, stream: u32, end_offset: Option<i64>) {
         let hub = &mut self.hubs[stream as usize];
-        hub.interest = ShardSubscriptionState::On;
+        hub.interest = ShardSubscriptionStatus::On;
         hub.frontier = end_offset;
         self.attach_waiting(engine, stream);
     }
 
-    pub(super) fn handle_lagging(&mut self, engine: &mut SessionEngine, lagging: Vec<LaggingSubscriber>) {
+    pub(super) fn handle_lagging(&mut self, engine: &mut PubSubShardEngine, lagging: Vec<LaggingSubscriber>) {
         for lagging in lagging {
             self.on_subscriber_lagging(engine, lagging);
         }
@@ -296,14 +299,14 @@ impl SessionApp {
 
     /// Flushes a stream's pending conflated rows. A subscriber that leaves a feed computes its resume offset from the
     /// feed's contents.
-    pub(super) fn send_conflated(&mut self, engine: &mut SessionEngine, stream: u32) {
+    pub(super) fn send_conflated(&mut self, engine: &mut PubSubShardEngine, stream: u32) {
         if let Some(hub) = self.hubs.get_mut(stream as usize) {
             let lagging = hub.send_conflated(engine, true);
             self.handle_lagging(engine, lagging);
         }
     }
 
-    fn stop_publishers(&mut self, engine: &mut SessionEngine, stream: Option<u32>) {
+    fn stop_publishers(&mut self, engine: &mut PubSubShardEngine, stream: Option<u32>) {
         if stream.is_none() {
             self.stopping = true;
             engine.shorten_head_timeouts();
@@ -312,14 +315,14 @@ impl SessionApp {
             if let Some(ConnectionSession::Publisher(publisher)) = engine.session(id)
                 && stream.is_none_or(|stream| publisher.stream.index == stream)
             {
-                self.end_publisher(engine, id, CloseReason::StreamStopping);
+                self.end_publisher(engine, id, WebSocketCloseReason::StreamStopping);
             }
         }
         self.flush_jobs();
     }
 
     /// Closes the subscribers of one or all streams. Subscribers that keep up receive their remaining rows first.
-    fn stop_subscribers(&mut self, engine: &mut SessionEngine, stream: Option<u32>) {
+    fn stop_subscribers(&mut self, engine: &mut PubSubShardEngine, stream: Option<u32>) {
         let is_stopping = |served: &ServedStream| stream.is_none_or(|stream| served.index == stream);
         let mut subscribers = Vec::new();
         for stream in 0..self.hubs.len() {
@@ -339,13 +342,14 @@ impl SessionApp {
                 continue;
             }
             let reads = !engine.is_stalled(id, STALL_TIMEOUT);
-            // A high-latency subscriber's socket is still full with the latest rows however fast it reads, so measure
-            // its lag even then.
+            // On a high-latency link, even a fast subscriber can have a full socket. Measure its lag anyway, so that it
+            // is not mistaken for a slow one and denied its last rows.
             let behind = engine.sendable_bytes(id).or_else(|| engine.remote_lag_bytes(id).filter(|_| reads));
             let keeps_up = behind.is_some_and(|bytes| bytes <= MAX_FINAL_BACKLOG_BYTES);
             if let Some(mut subscriber) = self.end_session(engine, id) {
                 // A subscriber that was dropped during its replay has not been sent its "too slow" close reason yet.
-                let reason = if subscriber.is_dropped { subscriber.too_slow() } else { CloseReason::StreamStopping };
+                let reason =
+                    if subscriber.is_dropped { subscriber.too_slow() } else { WebSocketCloseReason::StreamStopping };
                 // Send the backlog before closing if the subscriber keeps up, if it is conflated (its pending rows were
                 // only just queued), or if it is still reading a live-only stream, which cannot be replayed.
                 if keeps_up || subscriber.conflates() || (reads && !subscriber.stream().durable()) {
@@ -370,26 +374,26 @@ impl SessionApp {
     }
 }
 
-fn close_cause(ended: DisconnectCause) -> CloseCause {
+fn close_cause(ended: DisconnectCause) -> WebSocketCloseCause {
     match ended {
-        DisconnectCause::Peer | DisconnectCause::HandedOff => CloseCause::Peer,
-        DisconnectCause::TimedOut => CloseCause::Keepalive,
-        DisconnectCause::Closed(1011) => CloseCause::Failed,
-        DisconnectCause::Closed(1001) => CloseCause::Stopping,
-        DisconnectCause::Closed(1013) => CloseCause::Unfinished,
-        DisconnectCause::Closed(4409) => CloseCause::Superseded,
-        DisconnectCause::Closed(4429) => CloseCause::TooSlow,
-        DisconnectCause::Closed(1002 | 1007 | 1009) => CloseCause::Protocol,
-        DisconnectCause::Closed(code) if code >= 4400 => CloseCause::Refused,
-        DisconnectCause::Closed(_) => CloseCause::Peer,
+        DisconnectCause::Peer | DisconnectCause::HandedOff => WebSocketCloseCause::Peer,
+        DisconnectCause::TimedOut => WebSocketCloseCause::Keepalive,
+        DisconnectCause::Closed(1011) => WebSocketCloseCause::Failed,
+        DisconnectCause::Closed(1001) => WebSocketCloseCause::Stopping,
+        DisconnectCause::Closed(1013) => WebSocketCloseCause::Unfinished,
+        DisconnectCause::Closed(4409) => WebSocketCloseCause::Superseded,
+        DisconnectCause::Closed(4429) => WebSocketCloseCause::TooSlow,
+        DisconnectCause::Closed(1002 | 1007 | 1009) => WebSocketCloseCause::Protocol,
+        DisconnectCause::Closed(code) if code >= 4400 => WebSocketCloseCause::Refused,
+        DisconnectCause::Closed(_) => WebSocketCloseCause::Peer,
     }
 }
 
-impl App for SessionApp {
+impl App for PubSubSessionHandler {
     type Session = ConnectionSession;
-    type Remote = SessionMessage;
+    type Remote = SessionInboxMessage;
 
-    fn admit(&mut self, engine: &mut SessionEngine, id: ConnId, head: &mut UpgradeRequest) -> UpgradeDecision {
+    fn admit(&mut self, engine: &mut PubSubShardEngine, id: ConnId, head: &mut UpgradeRequest) -> UpgradeDecision {
         let admission = self.authorize_upgrade(engine, id, head);
         if self.context.compression && matches!(admission, UpgradeDecision::Accept) && !target_access(&head.target).1 {
             head.extension = negotiate_deflate(head.values("sec-websocket-extensions"));
@@ -397,13 +401,13 @@ impl App for SessionApp {
         admission
     }
 
-    fn opened(&mut self, _: &mut SessionEngine, id: ConnId, head: &UpgradeRequest) -> ConnectionSession {
+    fn opened(&mut self, _: &mut PubSubShardEngine, id: ConnId, head: &UpgradeRequest) -> ConnectionSession {
         self.grants.insert(id, head);
-        let run = head.values(RUN_HEADER).find_map(PublisherIncarnation::parse).unwrap_or_default();
+        let run = head.values(RUN_HEADER).find_map(PublisherProcessIdentity::parse).unwrap_or_default();
         ConnectionSession::Opening(Box::new((parse_target(&head.target), run)))
     }
 
-    fn started(&mut self, engine: &mut SessionEngine, id: ConnId) {
+    fn started(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
         self.refresh_streams();
         engine.set_message_limit(id, self.streams.limits.transport_max_bytes as usize);
         let Some(session) = engine.session(id) else { return };
@@ -413,24 +417,25 @@ impl App for SessionApp {
         }
     }
 
-    fn message(&mut self, engine: &mut SessionEngine, id: ConnId, payload: &mut [u8], _text: bool) {
-        // Messages from subscribers are discarded (docs/reference/protocol.md, "Transport").
+    fn message(&mut self, engine: &mut PubSubShardEngine, id: ConnId, payload: &mut [u8], _text: bool) {
+        // Only publishers send data, so ignore WebSocket messages from subscribers (docs/reference/protocol.md,
+        // "Transport").
         if matches!(engine.session(id), Some(ConnectionSession::Publisher(_))) {
             self.publish(engine, id, payload);
         }
     }
 
-    fn violation(&mut self, engine: &mut SessionEngine, id: ConnId, violation: WebSocketViolation) {
+    fn violation(&mut self, engine: &mut PubSubShardEngine, id: ConnId, violation: WebSocketViolation) {
         let reason = match violation {
             WebSocketViolation::Protocol(detail) => {
                 tracing::debug!(detail, "WebSocket protocol violation");
-                CloseReason::ProtocolError
+                WebSocketCloseReason::ProtocolError
             }
-            WebSocketViolation::NotUtf8 => CloseReason::InvalidUtf8,
-            WebSocketViolation::Unfinished => CloseReason::IncompleteMessage,
+            WebSocketViolation::NotUtf8 => WebSocketCloseReason::InvalidUtf8,
+            WebSocketViolation::Unfinished => WebSocketCloseReason::IncompleteMessage,
             WebSocketViolation::TooBig { size_bytes } => match engine.session(id) {
                 Some(ConnectionSession::Publisher(publisher)) => self.too_big(&publisher.stream, size_bytes),
-                _ => CloseReason::FrameTooLarge,
+                _ => WebSocketCloseReason::FrameTooLarge,
             },
         };
         match engine.session(id) {
@@ -439,7 +444,7 @@ impl App for SessionApp {
         }
     }
 
-    fn peer_closed(&mut self, engine: &mut SessionEngine, id: ConnId) {
+    fn peer_closed(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
         // Warn about close code 1009 (message too big): a client that reconnects automatically would silently fail on
         // the same row forever.
         if engine.peer_close_code(id) == Some(1009)
@@ -455,7 +460,13 @@ impl App for SessionApp {
         }
     }
 
-    fn closed(&mut self, engine: &mut SessionEngine, id: ConnId, session: ConnectionSession, ended: DisconnectCause) {
+    fn closed(
+        &mut self,
+        engine: &mut PubSubShardEngine,
+        id: ConnId,
+        session: ConnectionSession,
+        ended: DisconnectCause,
+    ) {
         self.grants.remove(id);
         if !session.is_dropped() {
             self.count_closed(close_cause(ended));
@@ -470,18 +481,18 @@ impl App for SessionApp {
         }
     }
 
-    fn resumed(&mut self, engine: &mut SessionEngine, id: ConnId) {
+    fn resumed(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
         self.retry_backpressured(engine, id);
     }
 
-    fn drained(&mut self, engine: &mut SessionEngine, id: ConnId) {
+    fn drained(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
         self.next_page(engine, id);
     }
 
-    fn remote(&mut self, engine: &mut SessionEngine, message: SessionMessage) {
+    fn remote(&mut self, engine: &mut PubSubShardEngine, message: SessionInboxMessage) {
         self.refresh_streams();
         match message {
-            SessionMessage::Commit { blocks, outcomes } => {
+            SessionInboxMessage::Commit { blocks, outcomes } => {
                 for (stream, block) in blocks {
                     let Some(is_durable) = self.hubs.get(stream as usize).map(|hub| hub.stream.durable()) else {
                         continue;
@@ -497,64 +508,64 @@ impl App for SessionApp {
                 }
                 self.on_outcomes(engine, outcomes);
             }
-            SessionMessage::Skipped { stream, end_offset } => {
+            SessionInboxMessage::Skipped { stream, end_offset } => {
                 if (stream as usize) < self.hubs.len() {
                     self.skip_block(engine, stream, end_offset);
                     self.attach_waiting(engine, stream);
                 }
             }
-            SessionMessage::InterestConfirmed { stream, end_offset } => {
+            SessionInboxMessage::InterestConfirmed { stream, end_offset } => {
                 self.on_interest_confirmed(engine, stream, end_offset)
             }
-            SessionMessage::Interest { stream, shard, on } => {
+            SessionInboxMessage::Interest { stream, shard, on } => {
                 let hub = &mut self.hubs[stream as usize];
                 hub.interested_shards.retain(|other| *other != shard);
                 if on {
                     hub.interested_shards.push(shard);
-                    self.send_to_shard(shard, SessionMessage::InterestConfirmed { stream, end_offset: None }, 0);
+                    self.send_to_shard(shard, SessionInboxMessage::InterestConfirmed { stream, end_offset: None }, 0);
                 }
             }
-            SessionMessage::Live(live) if live.origin == LIVE_ORIGIN_NONE => self.sequence_live_rows(engine, live),
-            SessionMessage::Live(live) => {
+            SessionInboxMessage::Live(live) if live.origin == LIVE_ORIGIN_NONE => self.sequence_live_rows(engine, live),
+            SessionInboxMessage::Live(live) => {
                 let (stream, bytes) = (live.stream, live.rows.body.len());
                 self.sequence_live_rows(engine, live);
                 self.release_fanout_bytes(stream, bytes);
             }
-            SessionMessage::Claimed { conn, last_seq, last_offset } => {
+            SessionInboxMessage::Claimed { conn, last_seq, last_offset } => {
                 self.on_claimed(engine, conn, last_seq, last_offset)
             }
-            SessionMessage::ClaimFailed { conn, detail } => {
+            SessionInboxMessage::ClaimFailed { conn, detail } => {
                 tracing::error!(detail, "cannot read a publisher's mark");
-                self.close(engine, conn, &CloseReason::InternalError);
+                self.close(engine, conn, &WebSocketCloseReason::InternalError);
             }
-            SessionMessage::CredentialChecked { conn } => {
+            SessionInboxMessage::CredentialChecked { conn } => {
                 self.grants.checked.insert(conn);
                 engine.retry_admission(conn);
             }
-            SessionMessage::Superseded { conn } => {
+            SessionInboxMessage::Superseded { conn } => {
                 if let Some(ConnectionSession::Publisher(publisher)) = engine.session(conn) {
                     publisher.detach_from_stream();
                 }
-                self.close(engine, conn, &CloseReason::Superseded);
+                self.close(engine, conn, &WebSocketCloseReason::Superseded);
             }
-            SessionMessage::CapacityAvailable { stream } => self.retry_waiting_publishers(engine, stream),
-            SessionMessage::Resolved { conn, resolution } => self.on_resolved(engine, conn, resolution),
-            SessionMessage::Page { conn, page } => self.on_page(engine, conn, page),
-            SessionMessage::StopPublishers { stream, done } => {
+            SessionInboxMessage::CapacityAvailable { stream } => self.retry_waiting_publishers(engine, stream),
+            SessionInboxMessage::Resolved { conn, resolution } => self.on_resolved(engine, conn, resolution),
+            SessionInboxMessage::Page { conn, page } => self.on_page(engine, conn, page),
+            SessionInboxMessage::StopPublishers { stream, done } => {
                 self.stop_publishers(engine, stream);
                 drop(done);
             }
-            SessionMessage::StopSubscribers { stream } => self.stop_subscribers(engine, stream),
-            SessionMessage::DiscardBlocks => self.skips_blocks = true,
+            SessionInboxMessage::StopSubscribers { stream } => self.stop_subscribers(engine, stream),
+            SessionInboxMessage::DiscardBlocks => self.skips_blocks = true,
         }
     }
 
-    fn alarm(&mut self, engine: &mut SessionEngine) {
+    fn alarm(&mut self, engine: &mut PubSubShardEngine) {
         self.send_due(engine);
         self.remove_unused_filters(engine);
     }
 
-    fn before_send(&mut self, engine: &mut SessionEngine) {
+    fn before_send(&mut self, engine: &mut PubSubShardEngine) {
         self.apply_announced_erasures(engine);
     }
 
@@ -562,7 +573,7 @@ impl App for SessionApp {
         self.flush_jobs();
     }
 
-    fn tick(&mut self, engine: &mut SessionEngine) {
+    fn tick(&mut self, engine: &mut PubSubShardEngine) {
         self.clean_up_streams(engine);
         self.remove_unused_filters(engine);
         self.measure_backpressured(engine);
@@ -571,7 +582,7 @@ impl App for SessionApp {
         self.conflated_bytes = self.hubs.iter().map(StreamFanoutHub::conflated_bytes).sum::<usize>() as u64;
     }
 
-    fn iteration_finished(&mut self, engine: &mut SessionEngine, busy_time: Duration) {
+    fn iteration_finished(&mut self, engine: &mut PubSubShardEngine, busy_time: Duration) {
         self.relieve_backpressure(engine);
         self.export_metrics(engine, busy_time);
     }

@@ -3,23 +3,23 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use streamcast_proto::FrameBlock;
-use streamcast_shards::{LaggingSubscriber, LoadSheddingState};
+use streamcast_proto::EncodedFrameBatch;
+use streamcast_shards::{LaggingSubscriber, LoadSheddingThreshold};
 
-use crate::app::{ConnectionSession, SessionApp, SessionEngine};
+use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine};
 
-impl SessionApp {
+impl PubSubSessionHandler {
     /// Appends a batch of encoded rows to the stream's feeds and advances its frontier. If the shard is over its
     /// backlog memory limit, first sheds the slowest subscribers.
-    pub(super) fn append(&mut self, engine: &mut SessionEngine, stream: u32, block: &FrameBlock) {
+    pub(super) fn append(&mut self, engine: &mut PubSubShardEngine, stream: u32, block: &EncodedFrameBatch) {
         self.shed_backlog(engine);
         let hub = &mut self.hubs[stream as usize];
         let is_durable = hub.stream.durable();
         let outcome = hub.append(engine, block, &mut self.index);
         self.track_timed_work(stream);
         self.count_shed(&outcome.overrun);
-        // Subscribers whose feeds skipped rows for lack of memory resume from the stream's frontier, so handle them
-        // before it advances.
+        // If a filtered feed skipped new rows for lack of memory, its subscribers must replay them. Switch them to
+        // replay before advancing the stream's frontier (its end offset on this shard), or they would miss those rows.
         if is_durable {
             outcome.overrun.iter().for_each(|overrun| self.demote(engine, overrun.conn, None));
         } else {
@@ -29,8 +29,8 @@ impl SessionApp {
         self.handle_lagging(engine, outcome.lagging);
     }
 
-    fn shed_backlog(&mut self, engine: &mut SessionEngine) {
-        let mut shedding = LoadSheddingState::default();
+    fn shed_backlog(&mut self, engine: &mut PubSubShardEngine) {
+        let mut shedding = LoadSheddingThreshold::default();
         while let Some(mut lagging) = engine.shed(&mut shedding) {
             // Load shedding spares subscribers of a live-only stream whose sockets are writable. Backpressure on
             // publishers already keeps their backlog small.

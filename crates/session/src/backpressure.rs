@@ -7,16 +7,17 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
-use crate::app::{SessionApp, SessionEngine};
+use crate::app::{PubSubSessionHandler, PubSubShardEngine};
 use crate::hub::StreamFanoutHub;
-use crate::message::SessionMessage;
+use crate::message::SessionInboxMessage;
 use crate::stream_table::ServedStream;
 
 /// Sendable backlog per subscriber at which publishers are paused: a few full sends, and less than the backlog limit
 /// for small rows.
 const BACKPRESSURE_BYTES: usize = 256 << 10;
 
-/// Number of times that subscriber backlogs are checked for every `BACKPRESSURE_BYTES` appended to a live-only stream.
+/// How often a live-only stream's subscriber backlogs are checked to decide whether to pause its publishers: this many
+/// times per `BACKPRESSURE_BYTES` appended.
 const CHECKS_PER_THRESHOLD: usize = 4;
 
 impl ServedStream {
@@ -26,22 +27,22 @@ impl ServedStream {
     }
 
     /// Adds `bytes` to the stream's fan-out backlog, which pauses its publishers above a threshold, until they are
-    /// [released](SessionApp::release_fanout_bytes).
+    /// [released](PubSubSessionHandler::release_fanout_bytes).
     pub(super) fn add_fanout_bytes(&self, bytes: usize) {
         self.fanout_bytes.fetch_add(bytes, SeqCst);
     }
 }
 
 impl StreamFanoutHub {
-    fn has_send_backlog(&self, engine: &SessionEngine) -> bool {
+    fn has_send_backlog(&self, engine: &PubSubShardEngine) -> bool {
         self.feeds().any(|feed| engine.has_sendable_over(feed, BACKPRESSURE_BYTES as u64))
     }
 }
 
-impl SessionApp {
+impl PubSubSessionHandler {
     /// Records that `bytes` were appended to a live-only stream's feeds, and applies backpressure if the shard is
     /// behind.
-    pub(super) fn check_backpressure(&mut self, engine: &SessionEngine, stream: u32, bytes: usize) {
+    pub(super) fn check_backpressure(&mut self, engine: &PubSubShardEngine, stream: u32, bytes: usize) {
         let hub = &mut self.hubs[stream as usize];
         hub.unchecked_bytes += bytes;
         if hub.unchecked_bytes < BACKPRESSURE_BYTES / CHECKS_PER_THRESHOLD {
@@ -54,8 +55,8 @@ impl SessionApp {
         }
     }
 
-    /// Lifts this shard's backpressure from the streams that it has caught up with.
-    pub(super) fn relieve_backpressure(&mut self, engine: &SessionEngine) {
+    /// Stops holding back the publishers of each live-only stream whose send backlog on this shard has drained.
+    pub(super) fn relieve_backpressure(&mut self, engine: &PubSubShardEngine) {
         let mut backpressured = std::mem::take(&mut self.backpressured_streams);
         for stream in backpressured.extract_if(.., |stream| !self.hubs[*stream as usize].has_send_backlog(engine)) {
             self.release_fanout_bytes(stream, BACKPRESSURE_BYTES);
@@ -70,7 +71,7 @@ impl SessionApp {
             served
                 .waiting_shards
                 .take()
-                .for_each(|shard| self.send_to_shard(shard, SessionMessage::CapacityAvailable { stream }, 0));
+                .for_each(|shard| self.send_to_shard(shard, SessionInboxMessage::CapacityAvailable { stream }, 0));
         }
     }
 }

@@ -18,7 +18,7 @@ const COMPACTION_SLACK_BYTES: usize = 16 * 1024;
 /// Estimated memory overhead per conflation key: one allocation and a slot in a half-full hash table.
 const ENTRY_BYTES: usize = 80;
 
-/// Capacity of the key scratch buffer that is retained between rows.
+/// Maximum capacity that the scratch buffer for a row's conflation key keeps between rows.
 const MAX_KEY_BUFFER_BYTES: usize = 1024;
 
 /// Number of rows that a background thread conflates between two calls of its CPU throttle.
@@ -31,7 +31,8 @@ pub(super) struct ConflationSpec {
     pub(super) interval: Duration,
 }
 
-/// Row filter for a conflated replay, which also passes the key columns to the reader.
+/// Row filter for the replay of a conflated subscription. It also carries the conflation key columns to the thread that
+/// reads the rows.
 pub(super) struct ConflatingRowFilter(pub(super) Arc<CompiledFilter>, pub(super) Arc<ConflationSpec>);
 
 impl RowMatcher for ConflatingRowFilter {
@@ -52,11 +53,12 @@ impl RowMatcher for ConflatingRowFilter {
 pub(super) struct ConflationBuffer {
     conflation: Arc<ConflationSpec>,
     frames: Vec<u8>,
-    /// Range of each frame in `frames`, in arrival order; empty if the row was superseded.
+    /// Byte range of each buffered row frame in `frames`, in arrival order; empty if a later row with the same key
+    /// replaced it.
     spans: Vec<Range<usize>>,
-    /// For each conflation key, the index in `spans` of its latest row frame.
+    /// Maps each conflation key to the position in `spans` of the latest buffered row with that key.
     span_by_key: HashMap<Vec<u8>, usize>,
-    /// Estimated memory of the entries in `span_by_key`.
+    /// Estimated memory in bytes of the hash map from conflation keys to buffered rows.
     key_bytes: usize,
     live_bytes: usize,
     key: Vec<u8>,
@@ -82,7 +84,8 @@ impl ConflationBuffer {
         self.frames.len() + self.spans.len() * size_of::<Range<usize>>() + self.key_bytes
     }
 
-    /// Adds a frame, superseding the previous row with the same key. `index` must be the scan of `row`.
+    /// Adds a row's frame to the conflation buffer, replacing any buffered row with the same key. `index` must hold the
+    /// field positions of `row`.
     pub(super) fn insert(&mut self, frame: &[u8], row: &[u8], index: &RowFieldIndex) {
         self.conflation.key.push(row, index, &mut self.key);
         let span_index = self.spans.len();
@@ -103,7 +106,7 @@ impl ConflationBuffer {
         }
     }
 
-    /// Removes superseded rows from the buffer.
+    /// Rewrites the conflation buffer without the rows that were replaced by a later row with the same key.
     fn compact(&mut self) {
         let (mut frames, mut spans) = (Vec::with_capacity(self.live_bytes), Vec::new());
         let mut moved = vec![0; self.spans.len()];
@@ -116,7 +119,7 @@ impl ConflationBuffer {
         (self.frames, self.spans) = (frames, spans);
     }
 
-    /// Returns when the pending rows are due, or `None` if there are none.
+    /// Returns when the buffered conflated rows must be sent, or `None` if the buffer is empty.
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {
         if self.spans.is_empty() {
             return None;
@@ -125,12 +128,13 @@ impl ConflationBuffer {
         Some(self.last_flush.filter(|_| !is_full).map_or(now, |sent| sent + self.conflation.interval))
     }
 
-    /// Removes and returns the pending frames in arrival order, with their end positions.
+    /// Empties the conflation buffer. Returns its row frames, concatenated in arrival order, and the end position of
+    /// each.
     pub(super) fn flush(&mut self, now: Instant) -> (Vec<u8>, Vec<u32>) {
         self.compact();
         let ends = std::mem::take(&mut self.spans).into_iter().map(|span| span.end as u32).collect();
         self.span_by_key.clear();
-        // Release the memory of a burst of distinct keys.
+        // Shrink the key map, so that a burst of distinct conflation keys does not hold memory forever.
         self.span_by_key.shrink_to(1024);
         (self.key_bytes, self.live_bytes) = (0, 0);
         self.last_flush = Some(now);
@@ -155,7 +159,7 @@ pub(super) fn conflate_page(frames: &[u8], schema: Option<&Schema>, conflation: 
 
 #[cfg(test)]
 mod tests {
-    use streamcast_proto::{RowFramer, frame_payload};
+    use streamcast_proto::{RowFrameEncoder, frame_payload};
 
     use super::*;
 
@@ -166,7 +170,7 @@ mod tests {
 
     fn frame_of(offset: i64, symbol: usize) -> Vec<u8> {
         let mut frame = Vec::new();
-        RowFramer::default().push(
+        RowFrameEncoder::default().push(
             &mut frame,
             Some(offset),
             1,
@@ -229,7 +233,12 @@ mod tests {
     #[test]
     fn key_buffer_shrinks_after_long_key() {
         let mut frame = Vec::new();
-        RowFramer::default().push(&mut frame, Some(1), 1, format!("{{\"s\":\"{}\"}}", "x".repeat(1 << 20)).as_bytes());
+        RowFrameEncoder::default().push(
+            &mut frame,
+            Some(1),
+            1,
+            format!("{{\"s\":\"{}\"}}", "x".repeat(1 << 20)).as_bytes(),
+        );
         let mut latest = ConflationBuffer::new(by_symbol(Duration::ZERO));
         take(&mut latest, &frame);
         assert_eq!(latest.flush(Instant::now()).0, frame);

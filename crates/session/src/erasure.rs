@@ -6,23 +6,24 @@
 use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
-use streamcast_proto::FrameBlock;
+use streamcast_proto::EncodedFrameBatch;
 
-use crate::app::{SessionApp, SessionEngine};
-use crate::stream_table::{ServedStream, SharedServedStreamTable};
+use crate::app::{PubSubSessionHandler, PubSubShardEngine};
+use crate::stream_table::{ServedStream, SharedServedStreams};
 
 /// Summary of a stream's erasures in this process. Both fields are 0 before the first erasure.
 #[derive(Debug, Default)]
-pub struct ErasureWatermark {
+pub struct HighestErasedOffset {
     /// Highest offset erased so far.
     highest: AtomicI64,
-    /// End offset of the stream after the latest erasure.
+    /// The stream's end offset just after rows were last erased from it.
     end: AtomicI64,
 }
 
-impl SharedServedStreamTable {
-    /// If `block` is an erasure, makes it visible to all shards immediately, ahead of their inboxes.
-    pub fn announce_erasure(&self, stream: &ServedStream, block: &FrameBlock) {
+impl SharedServedStreams {
+    /// If the committed `block` erases rows, publishes the highest erased offset through atomics, so that lagging
+    /// shards stop sending those rows before the commit's message reaches them.
+    pub fn announce_erasure(&self, stream: &ServedStream, block: &EncodedFrameBatch) {
         if let Some((&highest, end)) = block.erased_offsets.last().zip(block.end_offset) {
             stream.erased.highest.fetch_max(highest, Relaxed);
             stream.erased.end.store(end, Relaxed);
@@ -31,17 +32,17 @@ impl SharedServedStreamTable {
     }
 }
 
-impl SessionApp {
+impl PubSubSessionHandler {
     /// Withdraws queued rows that may have been erased. The writer signals erasures through atomics, so this takes
     /// effect before the shard reaches the erasure's message in its inbox.
-    pub(super) fn apply_announced_erasures(&mut self, engine: &mut SessionEngine) {
+    pub(super) fn apply_announced_erasures(&mut self, engine: &mut PubSubShardEngine) {
         let erasures = self.context.streams.erasures.load(Acquire);
         if std::mem::replace(&mut self.erasures_seen, erasures) == erasures {
             return;
         }
         for stream in 0..self.hubs.len() {
             let hub = &self.hubs[stream];
-            let ErasureWatermark { highest, end } = &*hub.stream.erased;
+            let HighestErasedOffset { highest, end } = &*hub.stream.erased;
             if !hub.subscribers.is_empty() && hub.frontier.is_some_and(|frontier| frontier < end.load(Relaxed)) {
                 let highest = highest.load(Relaxed);
                 self.retract_erased(engine, stream as u32, &[highest]);
@@ -49,8 +50,9 @@ impl SessionApp {
         }
     }
 
-    /// Appends a block of a durable stream and retracts any rows that have been erased.
-    pub(super) fn append_durable(&mut self, engine: &mut SessionEngine, stream: u32, block: &FrameBlock) {
+    /// Appends a batch of a durable stream's committed rows to its feeds, and withdraws any unsent rows that have been
+    /// erased.
+    pub(super) fn append_durable(&mut self, engine: &mut PubSubShardEngine, stream: u32, block: &EncodedFrameBatch) {
         if self.skips_blocks {
             return;
         }
@@ -67,7 +69,7 @@ impl SessionApp {
 
     /// Handles a batch of committed rows that was not delivered because this shard's inbox was full. The stream now
     /// ends at `end_offset`.
-    pub(super) fn skip_block(&mut self, engine: &mut SessionEngine, stream: u32, end_offset: Option<i64>) {
+    pub(super) fn skip_block(&mut self, engine: &mut PubSubShardEngine, stream: u32, end_offset: Option<i64>) {
         self.counters().skipped_blocks_total.fetch_add(1, Relaxed);
         self.send_conflated(engine, stream);
         // Switch subscribers to replay before advancing the frontier, so that their replays include the rows that this

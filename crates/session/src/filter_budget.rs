@@ -3,18 +3,18 @@
 
 use std::rc::Rc;
 
-use streamcast_proto::{CloseReason, CompiledFilter, RowFilter};
-use streamcast_shards::{MemoryCharge, MemoryMeter};
+use streamcast_proto::{CompiledFilter, ParsedRowFilter, WebSocketCloseReason};
+use streamcast_shards::{MemoryUsageCounter, MemoryUsageGuard};
 
 /// Tracks the memory of a shard's subscriber filters against its limit.
 pub(super) struct FilterMemoryBudget {
     max_bytes: u64,
-    used: MemoryMeter,
+    used: MemoryUsageCounter,
 }
 
 impl FilterMemoryBudget {
     pub(super) fn new(max_bytes: u64) -> Self {
-        Self { max_bytes, used: MemoryMeter::default() }
+        Self { max_bytes, used: MemoryUsageCounter::default() }
     }
 
     pub(super) fn used_bytes(&self) -> u64 {
@@ -25,10 +25,10 @@ impl FilterMemoryBudget {
     /// `reusable` reservation of its previous feed.
     pub(super) fn reserve(
         &self,
-        filter: &RowFilter,
+        filter: &ParsedRowFilter,
         predicate: &CompiledFilter,
-        reusable: Option<&Rc<MemoryCharge>>,
-    ) -> Result<Rc<MemoryCharge>, CloseReason> {
+        reusable: Option<&Rc<MemoryUsageGuard>>,
+    ) -> Result<Rc<MemoryUsageGuard>, WebSocketCloseReason> {
         // Charge the filter's source text as well as its compiled form: a filter that repeats one value is long but
         // compiles to little.
         let bytes = filter.text().len() + predicate.memory_bytes();
@@ -36,13 +36,14 @@ impl FilterMemoryBudget {
             return Ok(Rc::clone(reusable));
         }
         if bytes > CompiledFilter::ALWAYS_ADMITTED_BYTES && self.used_bytes() + bytes as u64 > self.max_bytes {
-            // Clients do not retry after close code 4400, so use it only for a filter that can never fit.
+            // Clients do not retry after close code 4400 (bad request), so use it only for a filter that exceeds the
+            // whole filter memory limit.
             return Err(if bytes as u64 > self.max_bytes {
-                CloseReason::BadRequest {
+                WebSocketCloseReason::BadRequest {
                     detail: "the filter exceeds the memory limit; use a smaller filter".to_owned(),
                 }
             } else {
-                CloseReason::FilterMemoryExhausted
+                WebSocketCloseReason::FilterMemoryExhausted
             });
         }
         Ok(Rc::new(self.used.charge(bytes)))

@@ -9,15 +9,17 @@ use streamcast_auth::{
     AuthAction, AuthRequestHead, AuthResource, Authenticator, NonBlockingAuthResult, WebSocketAuthorization,
     without_ticket,
 };
-use streamcast_proto::{CloseReason, target_access};
-use streamcast_shards::{ConnId, ShardCommand, UpgradeAuthContext as Attached, UpgradeDecision, UpgradeRequest};
+use streamcast_proto::{WebSocketCloseReason, target_access};
+use streamcast_shards::{
+    ConnId, OpaqueUpgradeAuthorization as Attached, ShardCommand, UpgradeDecision, UpgradeRequest,
+};
 
-use crate::app::{ConnectionSession, SessionApp, SessionEngine};
-use crate::message::SessionMessage;
+use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine};
+use crate::message::SessionInboxMessage;
 
 /// Access grants of a shard's open connections. Empty if no policy is configured.
 #[derive(Default)]
-pub(super) struct ConnectionGrants {
+pub(super) struct ConnectionGrantTable {
     by_conn: HashMap<ConnId, ConnectionAccessGrant>,
     /// Connections whose access grants have not been revalidated yet. The policy may have changed between their
     /// authorization and the WebSocket upgrade.
@@ -32,11 +34,11 @@ pub(super) struct ConnectionGrants {
 
 struct ConnectionAccessGrant {
     grant: Arc<WebSocketAuthorization>,
-    /// Expiry time under which the grant is stored in `expiring`.
+    /// Time at which the connection's authorization expires, which is also its key in the index ordered by expiry.
     expires_at: Option<SystemTime>,
 }
 
-impl ConnectionGrants {
+impl ConnectionGrantTable {
     /// Stores the grant attached to an upgrade request.
     pub(super) fn insert(&mut self, id: ConnId, head: &UpgradeRequest) {
         let attached =
@@ -106,12 +108,12 @@ pub fn attach_grant(grant: WebSocketAuthorization) -> Attached {
     Attached(grant)
 }
 
-impl SessionApp {
+impl PubSubSessionHandler {
     /// Decides on an upgrade without blocking. Expensive credential checks run on another thread, and admission is then
     /// retried.
     pub(super) fn authorize_upgrade(
         &mut self,
-        engine: &SessionEngine,
+        engine: &PubSubShardEngine,
         id: ConnId,
         head: &mut UpgradeRequest,
     ) -> UpgradeDecision {
@@ -120,7 +122,8 @@ impl SessionApp {
             return UpgradeDecision::Accept;
         }
         let fields = head.headers.iter().map(|(name, value)| (name.as_str(), value.as_slice()));
-        // A reset connection has no peer address, so a failed attempt could not be rate-limited.
+        // Failed logins are rate-limited by peer address, and a reset connection has none. Hand it to the HTTP server
+        // instead of checking its credentials here.
         let peer @ Some(_) = engine.peer_address(id).map(|address| address.ip()) else {
             return UpgradeDecision::HandOff;
         };
@@ -141,7 +144,8 @@ impl SessionApp {
             }
             NonBlockingAuthResult::NeedsVerification(check) => {
                 let inbox = self.context.inboxes[self.context.shard].clone();
-                let on_done = move || inbox.send(ShardCommand::App(SessionMessage::CredentialChecked { conn: id }), 0);
+                let on_done =
+                    move || inbox.send(ShardCommand::App(SessionInboxMessage::CredentialChecked { conn: id }), 0);
                 if authenticator.verify(check, on_done) { UpgradeDecision::Wait } else { UpgradeDecision::HandOff }
             }
             NonBlockingAuthResult::NeedsSlowPath => UpgradeDecision::HandOff,
@@ -149,16 +153,16 @@ impl SessionApp {
     }
 
     /// Closes the connections whose grants have expired.
-    pub(super) fn close_expired_sessions(&mut self, engine: &mut SessionEngine) {
+    pub(super) fn close_expired_sessions(&mut self, engine: &mut PubSubShardEngine) {
         // Any finished credential checks still recorded belong to closed connections. Forgetting one at worst repeats
         // the check.
         self.grants.checked.clear();
         for id in self.grants.take_expired(&self.context.authenticator, SystemTime::now()) {
             match engine.session(id) {
                 Some(ConnectionSession::Publisher(_)) => {
-                    self.end_publisher(engine, id, CloseReason::CredentialsExpired)
+                    self.end_publisher(engine, id, WebSocketCloseReason::CredentialsExpired)
                 }
-                _ => self.close(engine, id, &CloseReason::CredentialsExpired),
+                _ => self.close(engine, id, &WebSocketCloseReason::CredentialsExpired),
             }
         }
     }
@@ -168,7 +172,7 @@ impl SessionApp {
 mod tests {
     use std::time::Duration;
 
-    use streamcast_auth::{GrantSet, PolicySources, Principal};
+    use streamcast_auth::{AuthPolicyPaths, GrantSet, Principal};
     use streamcast_sys::PanicMonitor;
 
     use super::*;
@@ -183,7 +187,7 @@ mod tests {
     #[test]
     fn grants_expire_on_time_unless_removed() {
         let (mut grants, authenticator, now) =
-            (ConnectionGrants::default(), Authenticator::public(), SystemTime::now());
+            (ConnectionGrantTable::default(), Authenticator::public(), SystemTime::now());
         let id = |index| ConnId { index, generation: 1 };
         let later = now + Duration::from_secs(5);
         grants.insert(id(0), &head(None));
@@ -206,7 +210,7 @@ mod tests {
         let path = directory.path().join("policy.toml");
         std::fs::write(&path, "[anonymous.grants]\n\"data.read\" = \"r\"\n").expect("written");
         let authenticator = Authenticator::open(
-            &PolicySources { policy: Some(path.clone()), keys: None },
+            &AuthPolicyPaths { policy: Some(path.clone()), keys: None },
             || (),
             &PanicMonitor::default(),
         )
@@ -224,7 +228,7 @@ mod tests {
             };
             UpgradeRequest { auth: Some(attach_grant(grant)), ..head(None) }
         };
-        let (mut grants, now) = (ConnectionGrants::default(), SystemTime::now());
+        let (mut grants, now) = (ConnectionGrantTable::default(), SystemTime::now());
         let id = |index| ConnId { index, generation: 1 };
         grants.insert(id(0), &request());
         assert!(grants.take_expired(&authenticator, now).is_empty());

@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
-use streamcast_proto::{GreetingRef, Schema};
+use streamcast_proto::{BorrowedGreetingFrame, Schema};
 use streamcast_shards::ConnId;
 
-use crate::app::{SessionEngine, text_frame};
+use crate::app::{PubSubShardEngine, text_frame};
 use crate::stream_table::ServedStream;
 
 impl ServedStream {
     /// Returns the greeting fields that are the same for all connections to the stream.
-    pub(super) fn greeting(&self) -> GreetingRef<'_> {
-        // Omit the metadata of a schemaless stream. Its table stores each row as one string, which clients would
-        // confuse with the live objects.
+    pub(super) fn greeting(&self) -> BorrowedGreetingFrame<'_> {
+        // Leave the metadata URIs out of the greeting of a schemaless stream. Its Iceberg table stores each row as one
+        // string, which clients would confuse with the JSON objects that they receive live.
         let metadata = self.metadata.as_ref().filter(|_| self.schema.is_some());
-        GreetingRef {
+        BorrowedGreetingFrame {
             stream: &self.name,
             durable: self.durable(),
             group_commit: self.durable() && (self.settings.group_commit || self.retired.is_some()),
@@ -22,7 +22,7 @@ impl ServedStream {
             metadata: metadata.map(|(plain, _)| plain.as_str()),
             metadata_hint: metadata.map(|(_, hint)| hint.as_str()),
             stream_id: self.stream_id.as_deref(),
-            ..GreetingRef::default()
+            ..BorrowedGreetingFrame::default()
         }
     }
 }
@@ -35,12 +35,12 @@ pub(super) struct EncodedGreeting {
 }
 
 impl EncodedGreeting {
-    pub(super) fn new(greeting: &GreetingRef<'_>) -> Self {
+    pub(super) fn new(greeting: &BorrowedGreetingFrame<'_>) -> Self {
         let (json, schema_at) = greeting.encode_without_schema();
         Self { json, schema_at, schema: greeting.schema.cloned() }
     }
 
-    pub(super) fn queue(self, engine: &mut SessionEngine, id: ConnId) {
+    pub(super) fn queue(self, engine: &mut PubSubShardEngine, id: ConnId) {
         let (before, after) = self.json.split_at(self.schema_at);
         match &self.schema {
             Some(schema) => engine.queue_text(id, before, schema, after),

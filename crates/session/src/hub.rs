@@ -1,4 +1,5 @@
-//! Per-shard state of a stream: its feeds, its frontier, and whether the shard receives its blocks.
+//! Per-shard state of a stream: its feeds, its frontier (the offset after the last row fanned out), and whether the
+//! shard currently receives its new rows.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, HashMap, VecDeque};
@@ -7,10 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use streamcast_proto::{CompiledFilter, FilterIndex, FrameBlock, RowFieldIndex, row_of_frame};
-use streamcast_shards::{ConnId, FeedId, FeedLimits, LaggingSubscriber, MemoryCharge};
+use streamcast_proto::{CompiledFilter, EncodedFrameBatch, FilterIndex, RowFieldIndex, row_of_frame};
+use streamcast_shards::{ConnId, FeedId, LaggingSubscriber, MemoryUsageGuard, SubscriberBacklogLimits};
 
-use crate::app::{ConnectionSession, SessionEngine};
+use crate::app::{ConnectionSession, PubSubShardEngine};
 use crate::conflation::{ConflationBuffer, ConflationSpec};
 use crate::stream_table::ServedStream;
 
@@ -22,7 +23,7 @@ const MAX_CONFLATION_BYTES: usize = 128 << 20;
 
 /// State of a shard's subscription to the newly committed rows of one stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ShardSubscriptionState {
+pub(super) enum ShardSubscriptionStatus {
     /// The shard does not receive the stream's new rows.
     Off,
     /// The shard has asked to receive the stream's new rows and is waiting for confirmation.
@@ -34,16 +35,17 @@ pub(super) enum ShardSubscriptionState {
 /// Identity of a filtered feed: the predicate's canonical key and the conflation parameters.
 type FilteredFeedKey = (String, Option<Arc<ConflationSpec>>);
 
-/// Memory reservation for a filter. A feed keeps that of its first subscriber until the filter is removed.
-type FilterMemoryReservation = Option<Rc<MemoryCharge>>;
+/// A subscriber filter's share of the shard's filter memory limit. A filtered feed holds its first subscriber's
+/// reservation until the filter is removed.
+type FilterMemoryReservation = Option<Rc<MemoryUsageGuard>>;
 
 struct FilteredFeed {
     feed: FeedId,
     predicate: Arc<CompiledFilter>,
     reservation: FilterMemoryReservation,
-    /// Pending rows, if the feed is conflated.
+    /// The latest unsent row of each key, if this feed's subscribers requested conflation.
     conflation_buffer: Option<ConflationBuffer>,
-    /// Deadline under which this conflated feed is scheduled in its stream's timer heap.
+    /// Time at which the timer that flushes this feed's conflated rows fires, if one is set.
     timer: Option<Instant>,
     /// Scratch buffer for the row frames that match this feed's filter, in the batch of rows being appended.
     bytes: Vec<u8>,
@@ -58,11 +60,11 @@ struct FilteredFeedMemoryUsage {
     /// Net growth of the feed's memory in bytes. A conflated row that supersedes another adds nothing once the
     /// conflation buffer is compacted.
     bytes: isize,
-    /// Whether a matching frame was skipped for lack of memory.
+    /// Whether this feed dropped a row that matched its filter because the shard was short of backlog memory.
     is_overrun: bool,
 }
 
-/// Subscribers that cannot stay on their feeds after a block was appended.
+/// Subscribers that must be switched to replay or dropped after a batch of rows was appended to their feeds.
 #[derive(Default)]
 pub(super) struct LaggingSubscriberLists {
     /// Subscribers that exceed a backlog limit, although their feeds received all of the new rows.
@@ -73,16 +75,17 @@ pub(super) struct LaggingSubscriberLists {
 
 /// Selects the feed for a subscriber, by filter and conflation.
 #[derive(Clone)]
-pub(super) struct FeedSelector {
+pub(super) struct SubscriptionFilterSpec {
     /// Row filter; `None` selects all rows.
     pub(super) predicate: Option<Arc<CompiledFilter>>,
-    /// Conflation parameters. If set, `predicate` is set too.
+    /// The subscriber's conflation key and interval, if it requested conflation. A conflated subscription always has a
+    /// `predicate`.
     pub(super) conflation: Option<Arc<ConflationSpec>>,
     /// Memory reservation for the compiled filter.
     pub(super) reservation: FilterMemoryReservation,
 }
 
-impl FeedSelector {
+impl SubscriptionFilterSpec {
     fn key(&self) -> Option<FilteredFeedKey> {
         Some((self.predicate.as_ref()?.key().to_owned(), self.conflation.clone()))
     }
@@ -93,7 +96,7 @@ type ConflationTimerHeap = BinaryHeap<Reverse<(Instant, u32)>>;
 
 impl FilteredFeed {
     /// Appends any pending conflated rows to the feed.
-    fn send_conflated(&mut self, engine: &mut SessionEngine, now: Instant) -> Vec<LaggingSubscriber> {
+    fn send_conflated(&mut self, engine: &mut PubSubShardEngine, now: Instant) -> Vec<LaggingSubscriber> {
         let Some(conflation_buffer) =
             self.conflation_buffer.as_mut().filter(|conflation_buffer| conflation_buffer.due(now).is_some())
         else {
@@ -103,10 +106,11 @@ impl FilteredFeed {
         engine.append(self.feed, &frames, &ends)
     }
 
-    /// Flushes pending conflated rows if they are due or exceed `max_bytes`; otherwise makes sure that a timer is set.
+    /// Appends this feed's buffered conflated rows to the feed if they are due or exceed `max_bytes`; otherwise sets a
+    /// timer to do so later.
     fn send_or_schedule(
         &mut self,
-        engine: &mut SessionEngine,
+        engine: &mut PubSubShardEngine,
         (timers, slot_index): (&mut ConflationTimerHeap, u32),
         max_bytes: usize,
     ) -> Vec<LaggingSubscriber> {
@@ -117,7 +121,8 @@ impl FilteredFeed {
         else {
             return self.send_conflated(engine, now);
         };
-        // If this feed already has a conflation timer, it fires no later than `due` and is rescheduled then.
+        // Set a flush timer only if this conflated feed has none. An existing timer fires early enough and is then
+        // rescheduled.
         if self.timer.is_none() {
             self.timer = Some(due);
             timers.push(Reverse((due, slot_index)));
@@ -127,11 +132,11 @@ impl FilteredFeed {
     }
 }
 
-/// One stream's state on one shard.
+/// Fan-out state of one stream on one shard: its feeds, its subscribers and its waiting publishers.
 pub(super) struct StreamFanoutHub {
     pub(super) stream: Arc<ServedStream>,
-    pub(super) interest: ShardSubscriptionState,
-    /// Offset after the last row appended to the feeds; `None` for a live-only stream.
+    pub(super) interest: ShardSubscriptionStatus,
+    /// Offset after the last row that this shard has appended to the stream's feeds; `None` for a live-only stream.
     pub(super) frontier: Option<i64>,
     /// New subscribers that cannot start until this shard receives the stream's committed rows.
     pub(super) waiting: Vec<ConnId>,
@@ -139,21 +144,22 @@ pub(super) struct StreamFanoutHub {
     /// receiving the stream's commits: replaying subscribers need the frontier, and closing ones must learn of erased
     /// rows.
     pub(super) subscribers: BTreeSet<ConnId>,
-    /// Subscribers that were switched back to replay. Entries may be up to a second stale.
+    /// Subscribers that were switched from live delivery back to replay. Entries may be up to a second stale.
     pub(super) demoted: BTreeSet<ConnId>,
     /// Publishers waiting for writer queue capacity, or for fan-out backpressure to lift.
     pub(super) waiting_publishers: VecDeque<ConnId>,
     /// Bytes appended to the stream's feeds since the last [backpressure](super::backpressure) check.
     pub(super) unchecked_bytes: usize,
     feed: Option<FeedId>,
-    /// Filtered feeds. Vacant slots are reused.
+    /// The stream's feeds for subscribers with a filter. `None` marks a removed feed whose index can be reused.
     filtered: Vec<Option<FilteredFeed>>,
-    /// Indexes of reusable slots in `filtered`.
+    /// Vacant indexes in the list of filtered feeds, reused for new feeds.
     free_slots: Vec<u32>,
     /// Filters of removed feeds that are still in the `dispatch` filter index. They are removed incrementally, since
     /// removing a thousand filters with long value lists takes seconds.
     unused_filters: Vec<(u32, Arc<CompiledFilter>, FilterMemoryReservation)>,
-    /// Index in `filtered` of each filter's feed.
+    /// Maps a filter and its conflation parameters to the index of the feed that serves them, so that equal
+    /// subscriptions share a feed.
     by_key: HashMap<FilteredFeedKey, u32>,
     /// Number of conflated feeds.
     conflated: usize,
@@ -170,7 +176,7 @@ impl StreamFanoutHub {
     pub(super) fn new(stream: Arc<ServedStream>) -> Self {
         Self {
             stream,
-            interest: ShardSubscriptionState::Off,
+            interest: ShardSubscriptionStatus::Off,
             frontier: None,
             waiting: Vec::new(),
             subscribers: BTreeSet::new(),
@@ -191,8 +197,8 @@ impl StreamFanoutHub {
         }
     }
 
-    fn limits(&self) -> FeedLimits {
-        FeedLimits {
+    fn limits(&self) -> SubscriberBacklogLimits {
+        SubscriberBacklogLimits {
             max_backlog_frames: self.stream.settings.max_backlog_frames as usize,
             max_backlog_bytes: self.stream.settings.max_backlog_bytes,
         }
@@ -200,9 +206,9 @@ impl StreamFanoutHub {
 
     /// Returns the feed for `selector`, creating it if necessary. Subscribers with equal selectors share a feed.
     /// Pending conflated rows must be [flushed](StreamFanoutHub::flush_conflated_feed) before a subscriber joins.
-    pub(super) fn feed(&mut self, engine: &mut SessionEngine, selector: &FeedSelector) -> FeedId {
+    pub(super) fn feed(&mut self, engine: &mut PubSubShardEngine, selector: &SubscriptionFilterSpec) -> FeedId {
         let limits = self.limits();
-        let FeedSelector { predicate, conflation, reservation } = selector;
+        let SubscriptionFilterSpec { predicate, conflation, reservation } = selector;
         match predicate.as_ref().zip(selector.key()) {
             None => *self.feed.get_or_insert_with(|| engine.create_feed(limits)),
             Some((predicate, key)) => {
@@ -238,9 +244,9 @@ impl StreamFanoutHub {
         }
     }
 
-    /// Returns the memory reserved for the filter of `selector`'s feed, for reuse if the subscriber that reserved it
-    /// has left.
-    pub(super) fn reusable_reservation(&self, selector: &FeedSelector) -> Option<&Rc<MemoryCharge>> {
+    /// Returns the filter memory reservation of the feed that matches `selector`, if only the feed still holds it, so
+    /// that a reconnecting subscriber is not charged twice.
+    pub(super) fn reusable_reservation(&self, selector: &SubscriptionFilterSpec) -> Option<&Rc<MemoryUsageGuard>> {
         self.filtered_feed(*self.by_key.get(&selector.key()?)?)?
             .reservation
             .as_ref()
@@ -254,7 +260,7 @@ impl StreamFanoutHub {
 
     /// Flushes all conflated feeds, or only those above their memory share, which shrinks as feeds are added. Returns
     /// the lagging subscribers.
-    pub(super) fn send_conflated(&mut self, engine: &mut SessionEngine, all: bool) -> Vec<LaggingSubscriber> {
+    pub(super) fn send_conflated(&mut self, engine: &mut PubSubShardEngine, all: bool) -> Vec<LaggingSubscriber> {
         if self.conflated == 0 {
             return Vec::new();
         }
@@ -272,7 +278,7 @@ impl StreamFanoutHub {
     }
 
     /// Flushes the conflated feeds that are due and sets the next alarm.
-    pub(super) fn send_due(&mut self, engine: &mut SessionEngine, now: Instant) -> Vec<LaggingSubscriber> {
+    pub(super) fn send_due(&mut self, engine: &mut PubSubShardEngine, now: Instant) -> Vec<LaggingSubscriber> {
         let (mut lagging, max_bytes) = (Vec::new(), self.conflation_share_bytes());
         while let Some(&Reverse((due, slot_index))) = self.timers.peek() {
             if due > now {
@@ -292,8 +298,8 @@ impl StreamFanoutHub {
     /// Flushes the pending conflated rows of the feed for `selector` only.
     pub(super) fn flush_conflated_feed(
         &mut self,
-        engine: &mut SessionEngine,
-        selector: &FeedSelector,
+        engine: &mut PubSubShardEngine,
+        selector: &SubscriptionFilterSpec,
     ) -> Vec<LaggingSubscriber> {
         let slot_index = selector.key().and_then(|key| self.by_key.get(&key));
         let filtered = slot_index.and_then(|slot_index| self.filtered.get_mut(*slot_index as usize)?.as_mut());
@@ -323,8 +329,8 @@ impl StreamFanoutHub {
     /// above their equal share skip the rest of the batch.
     pub(super) fn append(
         &mut self,
-        engine: &mut SessionEngine,
-        block: &FrameBlock,
+        engine: &mut PubSubShardEngine,
+        block: &EncodedFrameBatch,
         index: &mut RowFieldIndex,
     ) -> LaggingSubscriberLists {
         let mut outcome = LaggingSubscriberLists::default();
@@ -375,8 +381,9 @@ impl StreamFanoutHub {
             let Some(Some(filtered)) = filtered.get_mut(slot_index as usize) else { continue };
             lag_frames = lag_frames.max(engine.lag_frames(filtered.feed));
             if filtered.usage.take().is_some_and(|usage| usage.is_overrun) {
-                // This feed skipped rows for lack of memory, so all its subscribers must leave it. Flush its conflated
-                // rows first, because their resume offsets are computed from the feed's contents.
+                // This filtered feed skipped rows for lack of memory, so its subscribers must be removed from it.
+                // Append its buffered conflated rows first, because each subscriber's resume offset is computed from
+                // the feed's contents.
                 filtered.send_conflated(engine, Instant::now());
                 outcome.overrun.append(&mut engine.overrun(filtered.feed));
             } else if filtered.conflation_buffer.is_some() {
@@ -395,7 +402,7 @@ impl StreamFanoutHub {
     }
 
     /// Lag of the slowest subscriber: in frames on a feed, or in rows if it was switched back to replay.
-    pub(super) fn measure_lag(&mut self, engine: &mut SessionEngine) -> i64 {
+    pub(super) fn measure_lag(&mut self, engine: &mut PubSubShardEngine) -> i64 {
         let mut lag = self.feeds().map(|feed| engine.lag_frames(feed)).max().unwrap_or(0) as i64;
         let frontier = self.frontier.unwrap_or(0);
         self.demoted.retain(|id| {
@@ -406,7 +413,7 @@ impl StreamFanoutHub {
     }
 
     /// Reports all subscribers of the stream as lagging, after this shard has missed a batch of committed rows.
-    pub(super) fn overrun(&self, engine: &SessionEngine) -> Vec<LaggingSubscriber> {
+    pub(super) fn overrun(&self, engine: &PubSubShardEngine) -> Vec<LaggingSubscriber> {
         self.feeds().flat_map(|feed| engine.overrun(feed)).collect()
     }
 
@@ -425,7 +432,7 @@ impl StreamFanoutHub {
 
     /// Removes feeds without subscribers. Returns `true` if the stream has had no subscribers for long enough that the
     /// shard should stop receiving its rows.
-    pub(super) fn remove_unused_feeds(&mut self, engine: &mut SessionEngine) -> bool {
+    pub(super) fn remove_unused_feeds(&mut self, engine: &mut PubSubShardEngine) -> bool {
         let unused_before = self.unused_filters.len();
         for (slot_index, slot) in self.filtered.iter_mut().enumerate() {
             if let Some(filtered) = slot.take_if(|filtered| engine.remove_feed(filtered.feed)) {
@@ -447,6 +454,6 @@ impl StreamFanoutHub {
         }
         let idle = self.feeds().next().is_none() && self.waiting.is_empty() && self.subscribers.is_empty();
         self.idle_s = if idle { self.idle_s.saturating_add(1) } else { 0 };
-        self.interest == ShardSubscriptionState::On && self.idle_s > INTEREST_LINGER_S
+        self.interest == ShardSubscriptionStatus::On && self.idle_s > INTEREST_LINGER_S
     }
 }

@@ -14,7 +14,7 @@ const SHARED_CORE_FLUSH_BYTES: usize = 256 << 10;
 #[derive(Debug)]
 pub(super) struct WriterJobBatch {
     jobs: Vec<WriterJob>,
-    /// Total size of the rows in `jobs`.
+    /// Total size in bytes of the rows in the batched journal writer jobs.
     bytes: usize,
     flush_bytes: usize,
 }
@@ -29,8 +29,9 @@ impl WriterJobBatch {
         }
     }
 
-    /// Merges `append` into the last job if both come from the same connection and have no publisher id; otherwise
-    /// returns it as the error. On success, returns whether the batch should be submitted now.
+    /// Merges an append request into the last batched writer job, if both come from the same connection and have no
+    /// publisher id; otherwise returns the request as the error. On success, returns whether the batch is large enough
+    /// to submit now.
     #[expect(
         clippy::result_large_err,
         reason = "the error returns the request unchanged; boxing it would allocate per frame"
@@ -52,7 +53,7 @@ impl WriterJobBatch {
         Ok(self.bytes >= self.flush_bytes)
     }
 
-    /// Adds a job. Returns whether the batch should be submitted now.
+    /// Adds a job for the journal writer to the batch. Returns whether the batch is now large enough to submit.
     pub(super) fn push(&mut self, job: WriterJob) -> bool {
         if let WriterJob::Append(append) = &job {
             self.bytes += append.rows.body.len();
@@ -61,7 +62,7 @@ impl WriterJobBatch {
         self.bytes >= self.flush_bytes
     }
 
-    /// Removes and returns the jobs in order.
+    /// Empties the batch and returns its journal writer jobs in order.
     pub(super) fn take(&mut self) -> Vec<WriterJob> {
         self.bytes = 0;
         std::mem::take(&mut self.jobs)

@@ -1,13 +1,13 @@
 //! Publisher and subscriber sessions: the WebSocket protocol of the broker (docs/reference/protocol.md).
 //!
-//! [`SessionApp`] is the [`App`](streamcast_shards::App) that runs on every shard. It authorizes upgrades, sends
+//! [`PubSubSessionHandler`] is the [`App`](streamcast_shards::App) that runs on every shard. It authorizes upgrades, sends
 //! greetings, validates publish frames, and delivers rows from replays and live feeds. The crate also has the server
 //! side of TLS ([`ReloadableTlsConfig`], [`KernelTls`]). It depends on the `shards`, `journal`, `auth`, `proto` and
 //! `sys` crates.
 //!
-//! A shard reaches the rest of the broker through its [`SessionContext`]: it sends jobs to the journal writer and page
-//! requests to the replay readers, and gets their results as [`SessionMessage`]s. All shards find streams in one
-//! [`SharedServedStreamTable`].
+//! A shard reaches the rest of the broker through its [`SessionDependencies`]: it sends jobs to the journal writer and page
+//! requests to the replay readers, and gets their results as [`SessionInboxMessage`]s. All shards find streams in one
+//! [`SharedServedStreams`].
 //!
 //! # Invariants
 //!
@@ -18,13 +18,13 @@
 //!
 //! # Examples
 //!
-//! Each thread caches a snapshot of the stream table and refreshes it after a change:
+//! Each thread caches a snapshot of the served streams and refreshes it after a change:
 //!
 //! ```
-//! use streamcast_session::{SharedServedStreamTable, ServedStreamTable, BrokerPublishLimits};
+//! use streamcast_session::{SharedServedStreams, ServedStreamsSnapshot, BrokerPublishLimits};
 //!
 //! let limits = BrokerPublishLimits::new(1 << 20, 64 << 20, Box::new(|| 0), |_| false);
-//! let shared = SharedServedStreamTable::new(ServedStreamTable::new(limits));
+//! let shared = SharedServedStreams::new(ServedStreamsSnapshot::new(limits));
 //! let (mut version, mut snapshot) = (0, shared.current());
 //!
 //! shared.change(|table| table.with_reserved(&["trades".to_owned()]));
@@ -53,14 +53,14 @@ mod stream_table;
 mod subscriber;
 mod tls;
 
-pub use app::{ConnectionSession, SessionApp, SessionContext};
-pub use erasure::ErasureWatermark;
+pub use app::{ConnectionSession, PubSubSessionHandler, SessionDependencies};
+pub use erasure::HighestErasedOffset;
 pub use grants::attach_grant;
-pub use message::{GlobalConnectionId, LIVE_ORIGIN_NONE, LiveOnlyRows, SessionMessage, send_commit};
+pub use message::{GlobalConnectionId, LIVE_ORIGIN_NONE, NonDurableRowBatch, SessionInboxMessage, send_commit};
 pub use publisher::PublisherSession;
 pub use stream_table::{
-    BrokerPublishLimits, QueueCapacityWaiters, ServedStream, ServedStreamTable, SharedServedStreamTable,
-    StreamSettings, load_end_offset,
+    BrokerPublishLimits, ServedStream, ServedStreamsSnapshot, SharedServedStreams, StreamSettings, WriterQueueWaitList,
+    load_end_offset,
 };
 pub use subscriber::SubscriberSession;
 pub use tls::{

@@ -3,7 +3,7 @@
 use std::sync::{Arc, mpsc};
 
 use streamcast_journal::{AppendOutcome, ReplayPage};
-use streamcast_proto::{FrameBlock, ReplayDecision, RowBatch};
+use streamcast_proto::{EncodedFrameBatch, ReplayDecision, RowBatch};
 use streamcast_shards::{ConnId, ShardCommand, ShardInboxSender};
 
 /// Identifies a connection across all shards of the process.
@@ -11,12 +11,13 @@ use streamcast_shards::{ConnId, ShardCommand, ShardInboxSender};
 pub struct GlobalConnectionId {
     /// Index of the shard that owns the connection.
     pub shard: usize,
-    /// Id of the connection within that shard.
+    /// Id of the connection within the shard that owns it.
     pub conn: ConnId,
 }
 
 impl GlobalConnectionId {
-    /// Packs the token into a `u64`, with the shard index in the high eight bits.
+    /// Packs the shard index (high eight bits) and the connection id into a `u64`, the form that journal writer jobs
+    /// carry.
     #[must_use]
     pub(crate) fn to_word(self) -> u64 {
         (self.shard as u64) << 56 | self.conn.to_word()
@@ -31,10 +32,11 @@ impl GlobalConnectionId {
 
 /// Rows published to a live-only stream, in transit to the one shard that orders that stream's rows.
 #[derive(Debug)]
-pub struct LiveOnlyRows {
-    /// Index of the stream in the stream table.
+pub struct NonDurableRowBatch {
+    /// Index of the stream in the broker's list of served streams.
     pub stream: u32,
-    /// Packed [`GlobalConnectionId`] of the publisher, or [`LIVE_ORIGIN_NONE`].
+    /// The publishing connection that gets the acknowledgement, as a packed [`GlobalConnectionId`];
+    /// [`LIVE_ORIGIN_NONE`] if there is none.
     pub origin: u64,
     /// Validated rows in canonical encoding.
     pub rows: RowBatch,
@@ -42,48 +44,51 @@ pub struct LiveOnlyRows {
     pub ts_us: i64,
 }
 
-/// Origin of live-only rows that the broker generates itself and that need no reply.
+/// Placeholder publisher connection id for live-only rows that the broker generates itself, which need no
+/// acknowledgement.
 pub const LIVE_ORIGIN_NONE: u64 = u64::MAX;
 
 /// A message to the sessions of a shard.
 #[derive(Debug)]
-pub enum SessionMessage {
+pub enum SessionInboxMessage {
     /// New rows were committed (or, for a live-only stream, ordered). The shard fans out the rows before it replies to
     /// their publishers.
     Commit {
         /// The new rows, in batches of encoded WebSocket frames, each with the index of its stream.
-        blocks: Vec<(u32, Arc<FrameBlock>)>,
-        /// For each connection on this shard, the outcome of its oldest unanswered job.
+        blocks: Vec<(u32, Arc<EncodedFrameBatch>)>,
+        /// Results of publishes, by connection on this shard. Each applies to that connection's oldest unacknowledged
+        /// append.
         outcomes: Vec<(ConnId, AppendOutcome)>,
     },
     /// A batch of committed rows was not delivered to this shard, because its inbox is full.
     Skipped {
-        /// Index of the stream in the stream table.
+        /// Index of the stream in the broker's list of served streams.
         stream: u32,
-        /// End offset of the stream after the rows that were not delivered.
+        /// The stream's end offset after the committed rows that this shard missed because its inbox was full.
         end_offset: Option<i64>,
     },
     /// Confirms that the shard receives the stream's new rows from now on. All rows below `end_offset` can be replayed.
     InterestConfirmed {
-        /// Index of the stream in the stream table.
+        /// Index of the stream in the broker's list of served streams.
         stream: u32,
-        /// The frontier; `None` for a live-only stream.
+        /// The stream's end offset when delivery of new rows to this shard began; `None` for a live-only stream.
         end_offset: Option<i64>,
     },
-    /// Another shard starts or stops receiving the blocks of a live-only stream whose home is this shard.
+    /// Another shard asks to start or stop receiving the rows of a live-only stream. Sent to the one shard that orders
+    /// that stream's rows.
     Interest {
-        /// Index of the stream in the stream table.
+        /// Index of the stream in the broker's list of served streams.
         stream: u32,
         /// Index of the requesting shard.
         shard: usize,
         /// `true` if the requesting shard wants to start receiving the stream's rows, `false` to stop.
         on: bool,
     },
-    /// Rows of a live-only stream for this shard to sequence.
-    Live(LiveOnlyRows),
+    /// Rows published to a live-only (non-durable) stream, which the receiving shard must order and distribute.
+    Live(NonDurableRowBatch),
     /// The connection's claim on a publisher id succeeded. Carries the publisher's mark.
     Claimed {
-        /// Connection that now owns the publisher id.
+        /// The connection that now has exclusive use of the publisher id for exactly-once publishing.
         conn: ConnId,
         /// Sequence number of the publisher's last committed row.
         last_seq: u64,
@@ -95,12 +100,12 @@ pub enum SessionMessage {
     ClaimFailed {
         /// Connection that requested the publisher id.
         conn: ConnId,
-        /// Error message to log.
+        /// Description of the failure to read the publisher's last sequence number, for the log.
         detail: String,
     },
-    /// A newer connection has claimed the publisher id.
+    /// A publisher is fenced: a newer connection has taken over its publisher id.
     Superseded {
-        /// Connection that was fenced by a newer one with the same publisher id.
+        /// The old connection to close, because a newer one uses the same publisher id.
         conn: ConnId,
     },
     /// An asynchronous credential check has finished.
@@ -110,21 +115,21 @@ pub enum SessionMessage {
     },
     /// The writer's queue has drained, or fan-out backpressure has lifted; waiting publishers should retry.
     CapacityAvailable {
-        /// Index of the stream in the stream table.
+        /// Index of the stream in the broker's list of served streams.
         stream: u32,
     },
-    /// A reader has resolved the start offset of a replay.
+    /// A replay reader thread has determined the offset at which a subscriber's replay starts, or refused the replay.
     Resolved {
         /// Connection that requested the replay.
         conn: ConnId,
-        /// The start offset, or the reason for refusal.
+        /// The offset at which the requested replay starts, or the reason why the replay is refused.
         resolution: ReplayDecision,
     },
-    /// A reader has produced a replay page.
+    /// A replay reader thread has read the next page of stored rows for a subscriber.
     Page {
-        /// Connection that requested the page.
+        /// The subscriber connection that requested this page of replayed rows.
         conn: ConnId,
-        /// The page's frames, or the read error.
+        /// The replayed rows as WebSocket frames, or the error from reading them.
         page: ReplayPage,
     },
     /// Stop accepting rows, and close publishers once their accepted frames are answered.
@@ -140,26 +145,28 @@ pub enum SessionMessage {
         /// Index of the stream, or `None` for all streams.
         stream: Option<u32>,
     },
-    /// The broker is shutting down: discard further blocks of durable streams, but still deliver replies.
+    /// The broker is shutting down: stop fanning out the committed rows of durable streams, but still acknowledge
+    /// publishers.
     DiscardBlocks,
 }
 
 /// Sends committed blocks and publish outcomes to a shard.
 ///
-/// If more than `max_inbox_bytes` are queued, blocks are replaced by [`SessionMessage::Skipped`]. The shard's
+/// If more than `max_inbox_bytes` are queued, blocks are replaced by [`SessionInboxMessage::Skipped`]. The shard's
 /// subscribers then fall back to replay, or are dropped if their sockets are full.
 pub fn send_commit(
-    inbox: &ShardInboxSender<ShardCommand<SessionMessage>>,
+    inbox: &ShardInboxSender<ShardCommand<SessionInboxMessage>>,
     max_inbox_bytes: u64,
-    mut blocks: Vec<(u32, Arc<FrameBlock>)>,
+    mut blocks: Vec<(u32, Arc<EncodedFrameBatch>)>,
     outcomes: Vec<(ConnId, AppendOutcome)>,
 ) {
     if !blocks.is_empty() && inbox.queued_bytes() > max_inbox_bytes {
-        // Still deliver commits that have no row frames: they use almost no memory, and they report erased offsets.
+        // Even when the shard's inbox is full, deliver commits that contain no rows: they use almost no memory, and
+        // shards need them to learn of erased offsets.
         blocks.retain(|(stream, block)| {
             if !block.frames.is_empty() {
                 inbox.send(
-                    ShardCommand::App(SessionMessage::Skipped { stream: *stream, end_offset: block.end_offset }),
+                    ShardCommand::App(SessionInboxMessage::Skipped { stream: *stream, end_offset: block.end_offset }),
                     0,
                 );
             }
@@ -167,7 +174,7 @@ pub fn send_commit(
         });
     }
     let bytes = blocks.iter().map(|(_, block)| block.frames.len()).sum();
-    inbox.send(ShardCommand::App(SessionMessage::Commit { blocks, outcomes }), bytes);
+    inbox.send(ShardCommand::App(SessionInboxMessage::Commit { blocks, outcomes }), bytes);
 }
 
 #[cfg(test)]
@@ -189,26 +196,33 @@ mod tests {
     #[test]
     fn blocks_are_skipped_when_inbox_is_full() {
         let (sender, inbox) = shard_inbox().unwrap();
-        let block =
-            Arc::new(FrameBlock { frames: vec![0; 4], ends: vec![4], end_offset: Some(8), ..FrameBlock::default() });
+        let block = Arc::new(EncodedFrameBatch {
+            frames: vec![0; 4],
+            ends: vec![4],
+            end_offset: Some(8),
+            ..EncodedFrameBatch::default()
+        });
         let conn = ConnId { index: 1, generation: 1 };
         let send = || {
             let outcomes = vec![(conn, AppendOutcome::Ok { prior: Vec::new(), first: 7, count: 1 })];
             send_commit(&sender, MAX_INBOX_BYTES, vec![(3, Arc::clone(&block))], outcomes);
         };
         let take = || match inbox.take() {
-            Some(ShardCommand::App(SessionMessage::Commit { blocks, outcomes })) => (blocks.len(), outcomes.len()),
+            Some(ShardCommand::App(SessionInboxMessage::Commit { blocks, outcomes })) => (blocks.len(), outcomes.len()),
             _ => panic!("neither blocks nor outcomes"),
         };
-        sender.send(ShardCommand::App(SessionMessage::StopSubscribers { stream: None }), MAX_INBOX_BYTES as usize);
+        sender.send(ShardCommand::App(SessionInboxMessage::StopSubscribers { stream: None }), MAX_INBOX_BYTES as usize);
         send();
         assert_eq!(sender.queued_bytes(), MAX_INBOX_BYTES + 4, "the last block that fits");
         send();
         assert_eq!(sender.queued_bytes(), MAX_INBOX_BYTES + 4);
-        assert!(matches!(inbox.take(), Some(ShardCommand::App(SessionMessage::StopSubscribers { stream: None }))));
+        assert!(matches!(inbox.take(), Some(ShardCommand::App(SessionInboxMessage::StopSubscribers { stream: None }))));
         assert_eq!(take(), (1, 1));
         let skipped = inbox.take();
-        assert!(matches!(skipped, Some(ShardCommand::App(SessionMessage::Skipped { stream: 3, end_offset: Some(8) }))));
+        assert!(matches!(
+            skipped,
+            Some(ShardCommand::App(SessionInboxMessage::Skipped { stream: 3, end_offset: Some(8) }))
+        ));
         assert_eq!(take(), (0, 1), "outcomes are still delivered");
         send();
         assert_eq!(take(), (1, 1), "capacity is available again");
@@ -217,15 +231,20 @@ mod tests {
     #[test]
     fn erasures_are_delivered_when_inbox_is_full() {
         let (sender, inbox) = shard_inbox().unwrap();
-        sender.send(ShardCommand::App(SessionMessage::StopSubscribers { stream: None }), MAX_INBOX_BYTES as usize + 1);
+        sender.send(
+            ShardCommand::App(SessionInboxMessage::StopSubscribers { stream: None }),
+            MAX_INBOX_BYTES as usize + 1,
+        );
         send_commit(
             &sender,
             MAX_INBOX_BYTES,
-            vec![(3, Arc::new(FrameBlock { erased_offsets: vec![7], ..FrameBlock::default() }))],
+            vec![(3, Arc::new(EncodedFrameBatch { erased_offsets: vec![7], ..EncodedFrameBatch::default() }))],
             Vec::new(),
         );
         inbox.take();
-        let Some(ShardCommand::App(SessionMessage::Commit { blocks, .. })) = inbox.take() else { panic!("no commit") };
+        let Some(ShardCommand::App(SessionInboxMessage::Commit { blocks, .. })) = inbox.take() else {
+            panic!("no commit")
+        };
         assert_eq!(
             blocks.iter().map(|(stream, block)| (*stream, &*block.erased_offsets)).collect::<Vec<_>>(),
             [(3, &[7][..])]

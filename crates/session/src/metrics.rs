@@ -3,14 +3,14 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use crate::app::{SessionApp, SessionEngine};
+use crate::app::{PubSubSessionHandler, PubSubShardEngine};
 
 /// A loop iteration longer than this is counted as a stall.
 const STALL_THRESHOLD: Duration = Duration::from_millis(10);
 
-impl SessionApp {
+impl PubSubSessionHandler {
     /// Publishes the shard's metrics at the end of a loop iteration that took `busy_time`.
-    pub(super) fn export_metrics(&self, engine: &SessionEngine, busy_time: Duration) {
+    pub(super) fn export_metrics(&self, engine: &PubSubShardEngine, busy_time: Duration) {
         let totals = engine.counters;
         let counters = self.counters();
         counters.connections.store(engine.connections() as i64, Relaxed);

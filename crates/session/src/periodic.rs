@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use streamcast_journal::WriterJob;
 
-use crate::app::{SessionApp, SessionEngine};
-use crate::hub::ShardSubscriptionState;
-use crate::message::SessionMessage;
+use crate::app::{PubSubSessionHandler, PubSubShardEngine};
+use crate::hub::ShardSubscriptionStatus;
+use crate::message::SessionInboxMessage;
 
 /// Time budget for removing unused filters in one loop iteration.
 const FILTER_CLEANUP_BUDGET: Duration = Duration::from_micros(200);
 
-impl SessionApp {
+impl PubSubSessionHandler {
     /// Registers a stream with the shard's timer callback if it has conflation timers or unused filters. The callback
     /// can run every millisecond, so it must not scan thousands of streams.
     pub(super) fn track_timed_work(&mut self, stream: u32) {
@@ -22,7 +22,7 @@ impl SessionApp {
     }
 
     /// Sends the conflated rows that are due.
-    pub(super) fn send_due(&mut self, engine: &mut SessionEngine) {
+    pub(super) fn send_due(&mut self, engine: &mut PubSubShardEngine) {
         let (now, mut lagging) = (Instant::now(), Vec::new());
         self.timed_streams.retain(|&stream| {
             let hub = &mut self.hubs[stream as usize];
@@ -32,8 +32,9 @@ impl SessionApp {
         self.handle_lagging(engine, lagging);
     }
 
-    /// Removes unused feeds and cancels block delivery for idle streams. Runs once per second.
-    pub(super) fn clean_up_streams(&mut self, engine: &mut SessionEngine) {
+    /// Removes feeds without subscribers, and stops this shard from receiving the new rows of streams that it no longer
+    /// has subscribers for. Runs once per second.
+    pub(super) fn clean_up_streams(&mut self, engine: &mut PubSubShardEngine) {
         let shard = self.context.shard;
         for index in 0..self.hubs.len() {
             let lagging = self.hubs[index].send_conflated(engine, false);
@@ -44,19 +45,19 @@ impl SessionApp {
                 continue;
             }
             let hub = &mut self.hubs[index];
-            hub.interest = ShardSubscriptionState::Off;
+            hub.interest = ShardSubscriptionStatus::Off;
             let stream = index as u32;
             if hub.stream.durable() {
                 self.submit_job(engine, WriterJob::SetInterest { stream, shard, on: false });
             } else if hub.stream.home_shard != shard {
                 let home = hub.stream.home_shard;
-                self.send_to_shard(home, SessionMessage::Interest { stream, shard, on: false }, 0);
+                self.send_to_shard(home, SessionInboxMessage::Interest { stream, shard, on: false }, 0);
             }
         }
     }
 
     /// Samples subscriber lag once per second, so that it is reported even when no rows arrive.
-    pub(super) fn measure_lag(&mut self, engine: &mut SessionEngine) {
+    pub(super) fn measure_lag(&mut self, engine: &mut PubSubShardEngine) {
         let mut worst = 0;
         for hub in &mut self.hubs {
             let lag = hub.measure_lag(engine);
@@ -69,7 +70,7 @@ impl SessionApp {
     }
 
     /// Removes unused filters for a bounded time, and sets an alarm to continue if any remain.
-    pub(super) fn remove_unused_filters(&mut self, engine: &mut SessionEngine) {
+    pub(super) fn remove_unused_filters(&mut self, engine: &mut PubSubShardEngine) {
         let until = Instant::now() + FILTER_CLEANUP_BUDGET;
         for &stream in &self.timed_streams {
             while self.hubs[stream as usize].remove_unused_filter() {

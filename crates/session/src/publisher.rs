@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 
 use streamcast_journal::{AppendOutcome, AppendRequest, WriterJob};
 use streamcast_proto::{
-    CloseReason, GreetingRef, OPCODE_TEXT, PublishFrame, PublishFrameError, PublishMode, PublisherIncarnation,
-    PublisherMarkRef, build_block, push_bad_frame_reply, push_commit_failed_reply, push_frame, push_gap_reply,
-    push_ok_reply, push_rejected_reply,
+    BorrowedGreetingFrame, OPCODE_TEXT, PublishFrame, PublishFrameError, PublishFrameFormat, PublisherProcessIdentity,
+    PublisherResumePositionRef, WebSocketCloseReason, build_block, push_bad_frame_reply, push_commit_failed_reply,
+    push_frame, push_gap_reply, push_ok_reply, push_rejected_reply,
 };
 use streamcast_shards::ConnId;
 use streamcast_sys::now_us;
 
-use crate::app::{ConnectionSession, SessionApp, SessionEngine, text_frame};
+use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine, text_frame};
 use crate::greeting::EncodedGreeting;
-use crate::hub::ShardSubscriptionState;
-use crate::message::{GlobalConnectionId, LIVE_ORIGIN_NONE, LiveOnlyRows, SessionMessage};
+use crate::hub::ShardSubscriptionStatus;
+use crate::message::{GlobalConnectionId, LIVE_ORIGIN_NONE, NonDurableRowBatch, SessionInboxMessage};
 use crate::stream_table::{ServedStream, load_end_offset};
 
 /// Small publish frames can expand greatly when their rows are re-encoded in canonical form. After this many bytes of
@@ -28,28 +28,30 @@ const MAX_EXPANDED_BYTES: usize = 256 * 1024;
 /// Retrying waiting publishers stops after this many failures, because there may be thousands at every commit.
 const MAX_FAILED_RETRIES: usize = 16;
 
-/// The close to perform on a publisher connection once all its replies are queued.
+/// How to close a publisher's connection once the replies to all its publish frames are queued.
 enum PublisherCloseAction {
-    /// Close with the given reason.
-    Close(CloseReason),
+    /// The broker initiates the WebSocket close, with the given reason.
+    Close(WebSocketCloseReason),
     /// Echo the peer's close frame.
     Echo,
 }
 
 /// The reply that a publisher is due for one frame.
-enum PendingReply {
-    /// An encoded reply, waiting for earlier replies.
+enum PendingPublishReply {
+    /// A reply that is already encoded, but must wait so that the publisher gets its replies in order.
     Ready(Vec<u8>),
-    /// A frame with `rows` rows that awaits the writer's outcome.
+    /// The reply is not known yet: a publish frame with `rows` rows is waiting to be committed.
     AwaitingCommit {
         rows: u32,
-        /// Whether the next frame was merged into the same job, so that one outcome covers both.
+        /// Whether the next publish frame was merged into the same journal writer job, so that one commit result
+        /// answers both.
         merged_with_next: bool,
     },
 }
 
-/// A valid publish frame that is waiting for queue capacity or for the publisher's window.
-struct BackpressuredFrame {
+/// A valid publish frame that cannot be submitted yet, because the writer's queue is full or the publisher has too many
+/// unacknowledged frames.
+struct BackpressuredPublishFrame {
     size: PublishFrameSize,
     buffered: BufferedPublishFrame,
 }
@@ -63,7 +65,8 @@ struct PublishFrameSize {
 
 enum BufferedPublishFrame {
     Parsed(PublishFrame),
-    /// The publish frame's unparsed text, kept instead of the parsed rows when it is much smaller.
+    /// The publish frame's raw text, kept while it waits for queue capacity if that takes much less memory than its
+    /// parsed rows.
     Text(Box<[u8]>),
 }
 
@@ -74,18 +77,18 @@ pub struct PublisherSession {
     publisher: Option<Arc<str>>,
     /// Whether the greeting has been queued. It precedes all replies.
     greeted: bool,
-    /// Outstanding replies in frame order. The first always awaits the writer.
-    pending_replies: VecDeque<PendingReply>,
+    /// Replies owed to the publisher, in the order of its publish frames. The first is always waiting for a commit.
+    pending_replies: VecDeque<PendingPublishReply>,
     /// Encoded reply frames that are ready to be queued on the connection.
     replies: Vec<u8>,
     /// A publish frame that is waiting for capacity. The connection is not read until it has been submitted.
-    backpressured: Option<BackpressuredFrame>,
+    backpressured: Option<BackpressuredPublishFrame>,
     /// Whether this connection is in its stream's list of publishers waiting for capacity.
     waits_for_capacity: bool,
-    /// Time at which the backpressured frame first failed to get capacity.
+    /// Time at which this publisher's waiting frame first found the writer's queue full.
     waits_since: Option<Instant>,
-    /// Bytes of rows from publish frames that more than quadrupled when parsed, since this connection last yielded to
-    /// others.
+    /// Parsed size of this publisher's frames that grew more than fourfold when parsed, since the shard last paused it
+    /// to read other connections.
     expanded_bytes: usize,
     ending: Option<PublisherCloseAction>,
     counted: bool,
@@ -100,7 +103,7 @@ impl PublisherSession {
         }
     }
 
-    /// Discards the backpressured frame, if any.
+    /// Discards the publish frame that is waiting for capacity in the writer's queue, if any.
     fn drop_backpressured(&mut self) {
         self.backpressured = None;
         if let Some(since) = self.waits_since.take() {
@@ -113,14 +116,16 @@ impl PublisherSession {
         if self.pending_replies.is_empty() {
             push_frame(&mut self.replies, OPCODE_TEXT, payload);
         } else {
-            self.pending_replies.push_back(PendingReply::Ready(text_frame(payload)));
+            self.pending_replies.push_back(PendingPublishReply::Ready(text_frame(payload)));
         }
     }
 
     /// Completes the oldest outstanding frame and any frames merged with it. `reply` encodes the reply for a frame with
     /// the given row count, or writes nothing.
     fn complete_oldest(&mut self, scratch: &mut Vec<u8>, mut reply: impl FnMut(&mut Vec<u8>, u32)) {
-        while let Some(PendingReply::AwaitingCommit { rows, merged_with_next }) = self.pending_replies.pop_front() {
+        while let Some(PendingPublishReply::AwaitingCommit { rows, merged_with_next }) =
+            self.pending_replies.pop_front()
+        {
             scratch.clear();
             reply(scratch, rows);
             if !scratch.is_empty() {
@@ -130,18 +135,18 @@ impl PublisherSession {
                 break;
             }
         }
-        while let Some(PendingReply::Ready(reply)) = self.pending_replies.front() {
+        while let Some(PendingPublishReply::Ready(reply)) = self.pending_replies.front() {
             self.replies.extend_from_slice(reply);
             self.pending_replies.pop_front();
         }
     }
 
-    fn numbering(&self) -> PublishMode {
-        if self.publisher.is_some() { PublishMode::ExactlyOnce } else { PublishMode::Plain }
+    fn numbering(&self) -> PublishFrameFormat {
+        if self.publisher.is_some() { PublishFrameFormat::ExactlyOnce } else { PublishFrameFormat::Plain }
     }
 
-    /// Whether to keep reading. A publisher whose window is exactly full is still read, so that its pings are answered
-    /// during slow commits.
+    /// Whether the shard should keep reading from this publisher. One that is exactly at its limit of unacknowledged
+    /// frames is still read, so that its pings are answered during slow commits.
     fn may_read(&self) -> bool {
         self.greeted
             && !self.waits_for_capacity
@@ -150,17 +155,17 @@ impl PublisherSession {
     }
 }
 
-impl SessionApp {
+impl PubSubSessionHandler {
     pub(super) fn begin_publisher(
         &mut self,
-        engine: &mut SessionEngine,
+        engine: &mut PubSubShardEngine,
         id: ConnId,
         stream: Arc<ServedStream>,
         publisher: Option<String>,
-        run: PublisherIncarnation,
-    ) -> Result<(), CloseReason> {
+        run: PublisherProcessIdentity,
+    ) -> Result<(), WebSocketCloseReason> {
         if publisher.is_some() && !(stream.settings.exactly_once && stream.durable()) {
-            return Err(CloseReason::ExactlyOnceUnavailable);
+            return Err(WebSocketCloseReason::ExactlyOnceUnavailable);
         }
         stream.counters.publishers.fetch_add(1, Relaxed);
         let publisher: Option<Arc<str>> = publisher.map(Into::into);
@@ -182,8 +187,8 @@ impl SessionApp {
         }
         match (publisher, stream.journal_id) {
             (Some(publisher), Some(journal_id)) => {
-                // Stop reading until the writer has assigned the publisher id to this connection and the greeting is
-                // queued.
+                // Accept no publish frames yet: the journal writer must first assign the publisher id to this
+                // connection, and the greeting must be queued.
                 engine.pause_reading(id);
                 let read_at = Instant::now();
                 let (generation, token, is_disconnected) =
@@ -208,12 +213,12 @@ impl SessionApp {
 
     fn greet_publisher(
         &self,
-        engine: &mut SessionEngine,
+        engine: &mut PubSubShardEngine,
         id: ConnId,
         stream: &ServedStream,
-        mark: Option<PublisherMarkRef<'_>>,
+        mark: Option<PublisherResumePositionRef<'_>>,
     ) {
-        let greeting = GreetingRef {
+        let greeting = BorrowedGreetingFrame {
             end_offset: load_end_offset(&stream.counters.end_offset),
             publisher: mark,
             ..stream.greeting()
@@ -223,7 +228,7 @@ impl SessionApp {
 
     pub(super) fn on_claimed(
         &mut self,
-        engine: &mut SessionEngine,
+        engine: &mut PubSubShardEngine,
         id: ConnId,
         last_seq: u64,
         last_offset: Option<i64>,
@@ -231,19 +236,19 @@ impl SessionApp {
         let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
         let (stream, Some(publisher)) = (Arc::clone(&session.stream), session.publisher.clone()) else { return };
         session.greeted = true;
-        let mark = PublisherMarkRef { id: &publisher, last_seq, last_offset };
+        let mark = PublisherResumePositionRef { id: &publisher, last_seq, last_offset };
         self.greet_publisher(engine, id, &stream, Some(mark));
         engine.resume_reading(id);
     }
 
     /// Handles a publish frame (docs/reference/protocol.md, "Publishing").
-    pub(super) fn publish(&mut self, engine: &mut SessionEngine, id: ConnId, payload: &[u8]) {
+    pub(super) fn publish(&mut self, engine: &mut PubSubShardEngine, id: ConnId, payload: &[u8]) {
         let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
         if session.ending.is_some() {
             return;
         }
-        // The stream's message size limit is checked only on the reassembled message. The broker-wide limit bounds the
-        // fragments buffered before that.
+        // Enforce the stream's message size limit here, on the reassembled WebSocket message. While fragments are
+        // buffered, only the broker-wide limit applies.
         if payload.len() > session.stream.settings.max_message_bytes as usize {
             let reason = self.too_big(&session.stream, payload.len() as u64);
             return self.end_publisher(engine, id, reason);
@@ -251,7 +256,7 @@ impl SessionApp {
         // Check the stream's atomic stop flag, because a lagging shard reads sockets long before it reaches the stop
         // message in its inbox.
         if session.stream.counters.is_stopping.load(Relaxed) {
-            return self.end_publisher(engine, id, CloseReason::StreamStopping);
+            return self.end_publisher(engine, id, WebSocketCloseReason::StreamStopping);
         }
         match self.parser.parse(session.stream.schema.as_ref(), session.numbering(), payload) {
             Ok(frame) => {
@@ -270,7 +275,7 @@ impl SessionApp {
                 } else {
                     BufferedPublishFrame::Parsed(frame)
                 };
-                session.backpressured = Some(BackpressuredFrame { size, buffered });
+                session.backpressured = Some(BackpressuredPublishFrame { size, buffered });
                 engine.pause_reading(id);
             }
             Err(refusal) => {
@@ -281,13 +286,14 @@ impl SessionApp {
                     PublishFrameError::Rejected(detail) => push_rejected_reply(&mut self.scratch, &detail),
                 }
                 session.reply(&self.scratch);
-                // An error reply may have to wait behind earlier replies, and so can fill the publisher's window of
-                // unanswered frames.
+                // An error reply can wait behind earlier replies and counts towards the publisher's limit of unanswered
+                // frames, so pause reading if that limit is exceeded.
                 if !session.may_read() {
                     engine.pause_reading(id);
                 }
-                // Read other connections first: parsing the rejected frame may have produced megabytes, and no queue
-                // limit throttles a publisher whose frames are all rejected.
+                // Serve other connections before this publisher's next frame. Parsing a rejected frame can be
+                // expensive, and rejected frames never reach the writer's queue, so its backpressure would not slow
+                // this publisher down.
                 engine.yield_reading(id);
                 self.after_replies(engine, id);
             }
@@ -295,13 +301,13 @@ impl SessionApp {
     }
 
     /// Close reason for a message above the stream's size limit or the transport limit.
-    pub(super) fn too_big(&self, stream: &ServedStream, size_bytes: u64) -> CloseReason {
+    pub(super) fn too_big(&self, stream: &ServedStream, size_bytes: u64) -> WebSocketCloseReason {
         let limit_bytes = stream.settings.max_message_bytes.min(self.streams.limits.transport_max_bytes);
-        CloseReason::TooBig { size: size_bytes, limit: u64::from(limit_bytes), stream: stream.name.clone() }
+        WebSocketCloseReason::TooBig { size: size_bytes, limit: u64::from(limit_bytes), stream: stream.name.clone() }
     }
 
-    /// Reserves capacity for a frame. Returns `false` if the publisher's window is full, or if the queue is full, in
-    /// which case the publisher is added to the wait list.
+    /// Reserves room in the writer's queue for a publish frame. Returns `false` if the publisher has too many
+    /// unacknowledged frames, or if the queue is full, in which case the publisher is registered for a retry.
     fn reserve_capacity(&mut self, session: &mut PublisherSession, id: ConnId, size: PublishFrameSize) -> bool {
         let stream = &session.stream;
         if session.pending_replies.len() >= stream.settings.max_in_flight_frames as usize {
@@ -331,23 +337,24 @@ impl SessionApp {
         !session.waits_for_capacity
     }
 
-    /// Submits a frame for which capacity has been reserved.
-    fn submit(&mut self, engine: &mut SessionEngine, id: ConnId, frame: PublishFrame) {
+    /// Submits the rows of a publish frame for which capacity has been reserved: to the journal writer or, for a
+    /// live-only stream, to the shard that orders its rows.
+    fn submit(&mut self, engine: &mut PubSubShardEngine, id: ConnId, frame: PublishFrame) {
         let token = self.token(id);
         let shard = self.context.shard;
         let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
         let stream = Arc::clone(&session.stream);
         let bytes = frame.rows.body.len();
         let ts_us = now_us();
-        let pending = PendingReply::AwaitingCommit { rows: frame.rows.count() as u32, merged_with_next: false };
+        let pending = PendingPublishReply::AwaitingCommit { rows: frame.rows.count() as u32, merged_with_next: false };
         let Some(journal_id) = stream.journal_id else {
             session.pending_replies.push_back(pending);
-            let rows = LiveOnlyRows { stream: stream.index, origin: token, rows: frame.rows, ts_us };
+            let rows = NonDurableRowBatch { stream: stream.index, origin: token, rows: frame.rows, ts_us };
             return if stream.home_shard == shard {
                 self.sequence_live_rows(engine, rows);
             } else {
                 stream.add_fanout_bytes(bytes);
-                self.send_to_shard(stream.home_shard, SessionMessage::Live(rows), bytes);
+                self.send_to_shard(stream.home_shard, SessionInboxMessage::Live(rows), bytes);
             };
         };
         self.context.telemetry.writer.queued_bytes.fetch_add(bytes as i64, Relaxed);
@@ -363,7 +370,7 @@ impl SessionApp {
             insert: None,
         };
         let unmerged = match session.pending_replies.back_mut() {
-            Some(PendingReply::AwaitingCommit { merged_with_next, .. }) if stream.settings.group_commit => {
+            Some(PendingPublishReply::AwaitingCommit { merged_with_next, .. }) if stream.settings.group_commit => {
                 self.merge(append).map(|()| *merged_with_next = true).err()
             }
             _ => Some(append),
@@ -385,7 +392,7 @@ impl SessionApp {
 
     /// Retries a stream's waiting publishers, oldest first. A failed retry registers for the next wakeup, on behalf of
     /// the untried ones too.
-    pub(super) fn retry_waiting_publishers(&mut self, engine: &mut SessionEngine, stream: u32) {
+    pub(super) fn retry_waiting_publishers(&mut self, engine: &mut PubSubShardEngine, stream: u32) {
         let stream = stream as usize;
         let mut untried = std::mem::take(&mut self.hubs[stream].waiting_publishers);
         while self.hubs[stream].waiting_publishers.len() < MAX_FAILED_RETRIES
@@ -402,7 +409,7 @@ impl SessionApp {
     }
 
     /// Updates the gauge of bytes waiting for queue capacity.
-    pub(super) fn measure_backpressured(&self, engine: &mut SessionEngine) {
+    pub(super) fn measure_backpressured(&self, engine: &mut PubSubShardEngine) {
         let waiting = self.hubs.iter().flat_map(|hub| &hub.waiting_publishers);
         let sizes = waiting.map(|id| match engine.session(*id) {
             Some(ConnectionSession::Publisher(session)) => {
@@ -417,7 +424,7 @@ impl SessionApp {
     }
 
     /// Submits the backpressured frame if there is capacity; otherwise pauses reading again.
-    pub(super) fn retry_backpressured(&mut self, engine: &mut SessionEngine, id: ConnId) {
+    pub(super) fn retry_backpressured(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
         let is_open = !engine.is_closing(id);
         let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
         let Some(waiting_frame) = session.backpressured.take().filter(|_| is_open) else {
@@ -435,14 +442,15 @@ impl SessionApp {
         };
         match frame {
             Ok(frame) => self.submit(engine, id, frame),
-            // Should not happen: this publish frame was parsed successfully before it was buffered.
-            Err(_) => self.end_publisher(engine, id, CloseReason::InternalError),
+            // Parsing this buffered publish frame succeeded once before, so a failure now is a bug. Close with an
+            // internal error.
+            Err(_) => self.end_publisher(engine, id, WebSocketCloseReason::InternalError),
         }
     }
 
-    /// Resumes reading if allowed. A frame that waited for the window is submitted when reading resumes, so that it
-    /// shares a transaction with the following frames.
-    fn resume_if_allowed(&self, engine: &mut SessionEngine, id: ConnId) {
+    /// Resumes reading from a publisher unless it is still backpressured. A frame that was held back by the limit of
+    /// unacknowledged frames is submitted only then, so that it shares a transaction with the frames after it.
+    fn resume_if_allowed(&self, engine: &mut PubSubShardEngine, id: ConnId) {
         if let Some(ConnectionSession::Publisher(session)) = engine.session(id)
             && session.may_read()
         {
@@ -451,7 +459,7 @@ impl SessionApp {
     }
 
     /// Handles commit outcomes, which arrive in frame order for each connection.
-    pub(super) fn on_outcomes(&mut self, engine: &mut SessionEngine, outcomes: Vec<(ConnId, AppendOutcome)>) {
+    pub(super) fn on_outcomes(&mut self, engine: &mut PubSubShardEngine, outcomes: Vec<(ConnId, AppendOutcome)>) {
         let mut last = None;
         for (id, outcome) in outcomes {
             if last.is_some_and(|last| last != id) {
@@ -475,13 +483,15 @@ impl SessionApp {
                 AppendOutcome::CommitFailed(detail) => {
                     session.complete_oldest(scratch, |out, _| push_commit_failed_reply(out, &detail));
                 }
-                // Another connection now owns the publisher id. Later replies could not be matched to frames, and any
-                // other close code would imply that all frames were answered.
+                // The publisher was fenced by a newer connection with the same id. Drop its pending replies, which it
+                // could no longer match to its frames, and close as superseded: any other close code would imply that
+                // all frames were answered.
                 AppendOutcome::Fenced => {
                     session.pending_replies.clear();
-                    session.ending = Some(PublisherCloseAction::Close(CloseReason::Superseded));
+                    session.ending = Some(PublisherCloseAction::Close(WebSocketCloseReason::Superseded));
                 }
-                // The writer returns these outcomes only for HTTP inserts, never for WebSocket publishers.
+                // The journal writer returns these outcomes only for HTTP inserts, so no WebSocket reply exists for
+                // them.
                 AppendOutcome::Inserted { .. }
                 | AppendOutcome::KeyReused
                 | AppendOutcome::ReceiptsFull
@@ -493,8 +503,9 @@ impl SessionApp {
         }
     }
 
-    /// Queues the ready replies, then closes the connection or resumes reading.
-    fn after_replies(&mut self, engine: &mut SessionEngine, id: ConnId) {
+    /// Queues a publisher's finished replies for sending. Then closes its connection if a close was waiting for them,
+    /// or else resumes reading if allowed.
+    fn after_replies(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
         let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
         let replies = std::mem::take(&mut session.replies);
         let ending = if session.pending_replies.is_empty() { session.ending.take() } else { None };
@@ -512,16 +523,16 @@ impl SessionApp {
     }
 
     /// Stops accepting frames, and closes with `reason` once all accepted frames are answered.
-    pub(super) fn end_publisher(&mut self, engine: &mut SessionEngine, id: ConnId, reason: CloseReason) {
+    pub(super) fn end_publisher(&mut self, engine: &mut PubSubShardEngine, id: ConnId, reason: WebSocketCloseReason) {
         self.end(engine, id, PublisherCloseAction::Close(reason));
     }
 
     /// Handles the peer's close frame. Accepted frames are answered before the close is echoed.
-    pub(super) fn on_publisher_close(&mut self, engine: &mut SessionEngine, id: ConnId) {
+    pub(super) fn on_publisher_close(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
         self.end(engine, id, PublisherCloseAction::Echo);
     }
 
-    fn end(&mut self, engine: &mut SessionEngine, id: ConnId, ending: PublisherCloseAction) {
+    fn end(&mut self, engine: &mut PubSubShardEngine, id: ConnId, ending: PublisherCloseAction) {
         let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
         session.drop_backpressured();
         session.ending.get_or_insert(ending);
@@ -531,7 +542,7 @@ impl SessionApp {
 
     pub(super) fn on_publisher_removed(
         &mut self,
-        engine: &mut SessionEngine,
+        engine: &mut PubSubShardEngine,
         id: ConnId,
         mut publisher: PublisherSession,
     ) {
@@ -546,8 +557,9 @@ impl SessionApp {
         }
     }
 
-    /// Sequences rows of a live-only stream on its home shard, and distributes the block to the interested shards.
-    pub(super) fn sequence_live_rows(&mut self, engine: &mut SessionEngine, live: LiveOnlyRows) {
+    /// Orders and encodes rows published to a live-only stream, and forwards them to every shard that has subscribers.
+    /// Runs on the one shard assigned to the stream.
+    pub(super) fn sequence_live_rows(&mut self, engine: &mut PubSubShardEngine, live: NonDurableRowBatch) {
         let hub = &self.hubs[live.stream as usize];
         let count = live.rows.count() as u32;
         let counters = &hub.stream.counters;
@@ -559,7 +571,7 @@ impl SessionApp {
         counters.last_send_us.store(ts_us, Relaxed);
         counters.last_send_after_us.store(counters.started.1.elapsed().as_micros() as i64, Relaxed);
         let block = Arc::new(block);
-        if hub.interest == ShardSubscriptionState::On {
+        if hub.interest == ShardSubscriptionStatus::On {
             self.append(engine, live.stream, &block);
         }
         let origin = (live.origin != LIVE_ORIGIN_NONE).then(|| GlobalConnectionId::from_word(live.origin));
@@ -581,7 +593,7 @@ impl SessionApp {
             // they cannot be replayed.
             let bytes = if wants { block.frames.len() } else { 0 };
             self.hubs[live.stream as usize].stream.add_fanout_bytes(bytes);
-            self.send_to_shard(shard, SessionMessage::Commit { blocks, outcomes }, bytes);
+            self.send_to_shard(shard, SessionInboxMessage::Commit { blocks, outcomes }, bytes);
         }
         self.check_backpressure(engine, live.stream, block.frames.len());
         if let Some(origin) = origin
@@ -592,7 +604,8 @@ impl SessionApp {
     }
 }
 
-/// Success outcome for rows of a live-only stream, which have no offsets.
+/// Builds the successful publish result for `count` rows of a live-only stream. Such rows have no offsets, so the first
+/// offset is 0.
 fn live_outcome(count: u32) -> AppendOutcome {
     AppendOutcome::Ok { prior: Vec::new(), first: 0, count }
 }

@@ -1,4 +1,5 @@
-//! The table of served streams, shared by all shards, and admission to the writer's queue.
+//! The list of streams that the broker serves, shared by all shards, and admission control for the journal writer's
+//! queue.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
@@ -9,14 +10,14 @@ use crossbeam_channel::{Receiver, Sender};
 use streamcast_proto::Schema;
 use streamcast_sys::StreamCounters;
 
-use crate::erasure::ErasureWatermark;
+use crate::erasure::HighestErasedOffset;
 
 /// A frame that has waited this long for capacity may overshoot the queue limit. Smaller frames could otherwise starve
 /// it indefinitely.
 const STARVATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The fraction 1/N of the writer's queue is reserved for streams that have no rows in it, so that busy streams cannot
-/// starve them.
+/// One part in this many of the journal writer's queue is reserved for streams that have no rows queued, so that busy
+/// streams cannot starve them.
 const IDLE_STREAM_RESERVE_DIVISOR: u64 = 8;
 
 /// Per-stream publishing, replay and backpressure settings.
@@ -46,7 +47,7 @@ pub struct StreamSettings {
 
 /// Configuration and shared runtime state of a stream that the broker serves.
 pub struct ServedStream {
-    /// Index in the [`ServedStreamTable`].
+    /// Index in the [`ServedStreamsSnapshot`].
     pub index: u32,
     /// Name under which the stream is served.
     pub name: String,
@@ -56,7 +57,7 @@ pub struct ServedStream {
     pub journal_id: Option<u32>,
     /// UUID of a durable stream.
     pub stream_id: Option<String>,
-    /// Offset of the stream's first row, past or future.
+    /// Offset at which the stream starts: that of its first row, whether or not that row has been published yet.
     pub first_offset: i64,
     /// Creation time of a durable stream, in microseconds since the Unix epoch.
     pub created_us: i64,
@@ -73,15 +74,15 @@ pub struct ServedStream {
     /// Metrics of the stream.
     pub counters: Arc<StreamCounters>,
     /// Shards to notify when queue capacity becomes available.
-    pub waiting_shards: QueueCapacityWaiters,
-    /// Fan-out backlog of a live-only stream: bytes in transit between shards, plus a fixed amount for each shard that
-    /// is behind.
+    pub waiting_shards: WriterQueueWaitList,
+    /// Bytes that count towards pausing a live-only stream's publishers: rows in transit between shards, plus a fixed
+    /// amount for each shard whose sends are behind.
     pub fanout_bytes: AtomicUsize,
     /// Number of long-poll requests waiting for a new row. Commit notifications are skipped while it is zero.
     pub long_polls: AtomicUsize,
-    /// The stream's latest row erasure, which shards can read here before its message reaches them through their
-    /// inboxes. Shared with the stream's earlier entries in the table.
-    pub erased: Arc<ErasureWatermark>,
+    /// The stream's latest row erasure, which shards can read here before its message reaches their inboxes. Shared
+    /// with the entries from earlier times that the stream was served.
+    pub erased: Arc<HighestErasedOffset>,
     /// Whether the stream has stopped, which wakes long polls. For a deleted stream it is set only after the deletion
     /// is recorded, so that woken requests see it.
     pub is_stopped: AtomicBool,
@@ -122,17 +123,18 @@ impl ServedStream {
 
 /// The set of shards with publishers waiting for queue capacity on one stream.
 #[derive(Default)]
-pub struct QueueCapacityWaiters {
+pub struct WriterQueueWaitList {
     /// Bitset of shard indexes.
     words: [AtomicU64; 4],
-    /// Counter that rotates the wakeup order.
+    /// Counter that rotates which waiting shard is woken first when the writer's queue has room, so that none is always
+    /// last.
     rounds: AtomicUsize,
-    /// Time since which the oldest blocked publish frame has waited for queue capacity, in microseconds since the
-    /// stream started, plus one. It is 0 from when that frame stops waiting until another frame is refused.
+    /// Time at which the stream's longest-waiting publish frame began to wait for the writer's queue, in microseconds
+    /// since the stream started, plus one. Zero means that no wait is recorded.
     oldest_us: AtomicU64,
 }
 
-impl QueueCapacityWaiters {
+impl WriterQueueWaitList {
     /// Adds a shard. Returns `false` if it was already in the set.
     fn add(&self, shard: usize) -> bool {
         let bit = 1 << (shard % 64);
@@ -153,7 +155,7 @@ impl QueueCapacityWaiters {
     }
 }
 
-/// Broker-wide limits and queue state, shared by all versions of the [`ServedStreamTable`].
+/// Broker-wide limits and queue state, shared by all versions of the [`ServedStreamsSnapshot`].
 pub struct BrokerPublishLimits {
     /// Maximum size of any WebSocket message, in bytes.
     pub transport_max_bytes: u32,
@@ -165,7 +167,8 @@ pub struct BrokerPublishLimits {
     pub hidden: fn(&str) -> bool,
     /// Whether close code 4404 lists the served streams. `false` if a registry may know further streams.
     pub lists_names: bool,
-    /// Indexes of the streams waiting for writer queue capacity. A shard sends one request until it is notified.
+    /// Channel of the indexes of streams whose publishers are waiting for room in the writer's queue. A shard sends a
+    /// stream's index once, then waits to be notified.
     capacity_requests: (Sender<u32>, Receiver<u32>),
     /// Round-robin cursor over the streams waiting for writer queue capacity: one past the index of the stream served
     /// last.
@@ -194,23 +197,24 @@ impl BrokerPublishLimits {
     }
 }
 
-/// Immutable snapshot of the served streams. Each change creates a new table, published through [`SharedServedStreamTable`].
+/// Immutable snapshot of the streams that the broker serves. Each change creates a new snapshot, published through
+/// [`SharedServedStreams`].
 #[derive(Clone)]
-pub struct ServedStreamTable {
+pub struct ServedStreamsSnapshot {
     /// Streams by index. A removed stream keeps its entry, so that in-flight messages can still resolve it.
     streams: Vec<Arc<ServedStream>>,
     by_name: HashMap<String, u32>,
     by_journal_id: HashMap<u32, u32>,
     /// Names of streams that are starting or stopping. Clients that request one are asked to retry.
     reserved_names: HashSet<String>,
-    /// Sorted stream names listed in a 4404 close reason.
+    /// Sorted stream names to list in the close reason when a client requests an unknown stream (close code 4404).
     pub listed_names: Vec<String>,
-    /// Broker-wide limits, shared by all versions of the table.
+    /// Broker-wide publish limits, shared by all snapshots of the served streams.
     pub limits: Arc<BrokerPublishLimits>,
 }
 
-impl ServedStreamTable {
-    /// Creates an empty table.
+impl ServedStreamsSnapshot {
+    /// Creates an empty snapshot of the streams that the broker serves.
     #[must_use]
     pub fn new(limits: BrokerPublishLimits) -> Self {
         Self {
@@ -229,8 +233,8 @@ impl ServedStreamTable {
         self.streams.len() as u32
     }
 
-    /// Returns a copy with `streams` added, each replacing any stream of the same name. Their indexes must be
-    /// consecutive from [`ServedStreamTable::next_index`].
+    /// Returns a copy of this snapshot of the served streams with `streams` added, each replacing any stream of the
+    /// same name. Their indexes must be consecutive from [`ServedStreamsSnapshot::next_index`].
     #[must_use]
     pub fn with(&self, streams: impl IntoIterator<Item = Arc<ServedStream>>) -> Self {
         let mut next = self.clone();
@@ -247,7 +251,7 @@ impl ServedStreamTable {
         next
     }
 
-    /// Returns a copy in which `name` no longer resolves to a stream.
+    /// Returns a copy of this snapshot of the served streams in which no stream is served under `name`.
     #[must_use]
     pub fn without(&self, name: &str) -> Self {
         let mut next = self.clone();
@@ -256,8 +260,8 @@ impl ServedStreamTable {
         next
     }
 
-    /// Returns a copy in which a stopped durable stream's entry has no schema or metadata. Entries are never removed,
-    /// and a schema can take hundreds of kilobytes.
+    /// Returns a copy of this snapshot of the served streams in which a stopped durable stream's entry has no schema or
+    /// metadata. This saves memory: entries are never removed, and a schema can take hundreds of kilobytes.
     #[must_use]
     pub fn with_tombstone(&self, stopped: &ServedStream) -> Self {
         let mut next = self.clone();
@@ -271,8 +275,8 @@ impl ServedStreamTable {
             waiting_shards: Default::default(),
             fanout_bytes: AtomicUsize::new(0),
             long_polls: AtomicUsize::new(0),
-            // Keep the record of erased offsets, because a lagging shard may still have rows of the stopped stream in
-            // its inbox.
+            // Keep the stopped stream's highest erased offset: a lagging shard may still have its rows queued, and must
+            // not send erased ones.
             erased: Arc::clone(&stopped.erased),
             is_stopped: AtomicBool::new(true),
             ..*stopped
@@ -280,7 +284,8 @@ impl ServedStreamTable {
         next
     }
 
-    /// Returns a copy with `names` reserved for streams that are starting or stopping.
+    /// Returns a copy of this snapshot of the served streams with `names` marked as starting or stopping, so that
+    /// clients which request them are asked to retry.
     #[must_use]
     pub fn with_reserved(&self, names: &[String]) -> Self {
         let mut next = self.clone();
@@ -288,7 +293,8 @@ impl ServedStreamTable {
         next
     }
 
-    /// Returns a copy in which `name` is no longer reserved.
+    /// Returns a copy of this snapshot of the served streams in which `name` is no longer marked as starting or
+    /// stopping.
     #[must_use]
     pub fn without_reserved(&self, name: &str) -> Self {
         let mut next = self.clone();
@@ -319,13 +325,13 @@ impl ServedStreamTable {
         self.streams.get(index as usize)
     }
 
-    /// Returns the most recently added stream with the given journal id.
+    /// Looks up a stream by its numeric id in the journal. If several entries have that id, returns the newest.
     #[must_use]
     pub fn find_by_journal_id(&self, journal_id: u32) -> Option<&Arc<ServedStream>> {
         self.by_journal_id.get(&journal_id).and_then(|index| self.get(*index))
     }
 
-    /// Returns all entries by index, including streams that are no longer served.
+    /// Returns all streams that this snapshot knows, in index order, including those that are no longer served.
     #[must_use]
     pub fn entries(&self) -> &[Arc<ServedStream>] {
         &self.streams
@@ -336,7 +342,7 @@ impl ServedStreamTable {
         self.streams.iter().filter(|stream| self.by_name.get(&stream.name) == Some(&stream.index))
     }
 
-    /// Requests a [`CapacityAvailable`](crate::SessionMessage::CapacityAvailable) message on `shard` when the writer's
+    /// Requests a [`CapacityAvailable`](crate::SessionInboxMessage::CapacityAvailable) message on `shard` when the writer's
     /// queue drains or fan-out backpressure lifts.
     pub(crate) fn request_capacity(&self, stream: &ServedStream, shard: usize) {
         if stream.waiting_shards.add(shard) && stream.durable() {
@@ -349,7 +355,7 @@ impl ServedStreamTable {
     }
 
     /// Removes and returns the indexes of the streams waiting for writer queue capacity. An index may exist only in a
-    /// newer table.
+    /// newer snapshot of the served streams.
     ///
     /// The order is round-robin, because the stream notified first may take all the capacity.
     #[must_use]
@@ -385,13 +391,15 @@ impl ServedStreamTable {
         self.reserve_fraction(1, stream, rows, bytes, waited)
     }
 
-    /// Like [`ServedStreamTable::reserve`], but halves the queue limits if another publish frame of the stream has
-    /// waited a second longer. Publishers on a faster shard would otherwise always take the freed capacity.
+    /// Reserves room in the writer's queue like [`ServedStreamsSnapshot::reserve`], but halves the limits if another
+    /// publish frame of the stream has waited a second longer than this one. Publishers on a faster shard would
+    /// otherwise always take the freed room.
     pub(super) fn reserve_fairly(&self, stream: &ServedStream, rows: i64, bytes: usize, waited: Duration) -> bool {
         self.reserve_fraction(if stream.has_starving_waiter(waited) { 2 } else { 1 }, stream, rows, bytes, waited)
     }
 
-    /// Reserves capacity in the writer's queue, with its row and byte limits divided by `parts`.
+    /// Tries to reserve room for `rows` in the journal writer's queue, as if its row and byte limits were divided by
+    /// `parts`. Returns whether they fit.
     fn reserve_fraction(&self, parts: u64, stream: &ServedStream, rows: i64, bytes: usize, waited: Duration) -> bool {
         let fits = |queued: i64, more: u64, limit: u64| {
             queued <= 0 || queued as u64 + if waited < STARVATION_TIMEOUT { more } else { 0 } <= limit / parts
@@ -406,21 +414,21 @@ impl ServedStreamTable {
     }
 }
 
-/// Publishes the current [`ServedStreamTable`] to all threads. Readers cache a snapshot and check a version number, so the
+/// Publishes the current [`ServedStreamsSnapshot`] to all threads. Readers cache a snapshot and check a version number, so the
 /// lock is taken only after a change.
 #[expect(clippy::disallowed_types, reason = "a shard takes this lock only after the stream table has changed")]
-pub struct SharedServedStreamTable {
+pub struct SharedServedStreams {
     version: AtomicU64,
-    current: std::sync::Mutex<Arc<ServedStreamTable>>,
+    current: std::sync::Mutex<Arc<ServedStreamsSnapshot>>,
     /// Number of erasures across all streams.
     pub(super) erasures: AtomicU64,
 }
 
-impl SharedServedStreamTable {
-    /// Creates the shared table with its initial contents.
+impl SharedServedStreams {
+    /// Creates the list of served streams that all threads share, starting from the snapshot `table`.
     #[must_use]
     #[expect(clippy::disallowed_types, reason = "creates the lock without taking it")]
-    pub fn new(table: ServedStreamTable) -> Self {
+    pub fn new(table: ServedStreamsSnapshot) -> Self {
         Self {
             version: AtomicU64::new(1),
             current: std::sync::Mutex::new(Arc::new(table)),
@@ -428,23 +436,27 @@ impl SharedServedStreamTable {
         }
     }
 
-    /// Returns the current snapshot.
+    /// Returns the latest snapshot of the streams that the broker serves.
     #[must_use]
-    pub fn current(&self) -> Arc<ServedStreamTable> {
+    pub fn current(&self) -> Arc<ServedStreamsSnapshot> {
         Arc::clone(&self.current.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Replaces the table with the result of `change` and returns it. A thread that later receives a message about a
-    /// new stream finds it after [`SharedServedStreamTable::refresh`].
-    pub fn change(&self, change: impl FnOnce(&ServedStreamTable) -> ServedStreamTable) -> Arc<ServedStreamTable> {
+    /// Updates the list of served streams: `change` builds a new snapshot from the current one, and it is published and
+    /// returned. Other threads see it after [`SharedServedStreams::refresh`].
+    pub fn change(
+        &self,
+        change: impl FnOnce(&ServedStreamsSnapshot) -> ServedStreamsSnapshot,
+    ) -> Arc<ServedStreamsSnapshot> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         *current = Arc::new(change(&current));
         self.version.fetch_add(1, Ordering::Release);
         Arc::clone(&current)
     }
 
-    /// Updates the cached snapshot `seen` and its `version` if the table has changed. Returns whether it had.
-    pub fn refresh(&self, version: &mut u64, seen: &mut Arc<ServedStreamTable>) -> bool {
+    /// Updates a thread's cached snapshot of the served streams, `seen`, and its `version`, if a newer one was
+    /// published. Returns whether it did.
+    pub fn refresh(&self, version: &mut u64, seen: &mut Arc<ServedStreamsSnapshot>) -> bool {
         let latest = self.version.load(Ordering::Acquire);
         if latest == *version {
             return false;
@@ -469,7 +481,7 @@ mod tests {
     fn congestion_needs_many_requests_and_half_full_queue() {
         for (queued_bytes, max_requests, is_crowded) in [(51, 2, true), (51, 3, false), (50, 2, false)] {
             let table =
-                ServedStreamTable::new(BrokerPublishLimits::new(1, 100, Box::new(move || queued_bytes), |_| false));
+                ServedStreamsSnapshot::new(BrokerPublishLimits::new(1, 100, Box::new(move || queued_bytes), |_| false));
             (0..3).for_each(|index| table.limits.capacity_requests.0.send(index).unwrap());
             assert_eq!(table.is_congested(max_requests), is_crowded);
         }
@@ -477,7 +489,7 @@ mod tests {
 
     #[test]
     fn waiting_shards_are_woken_in_rotating_order() {
-        let waiting = QueueCapacityWaiters::default();
+        let waiting = WriterQueueWaitList::default();
         let round = |shards: &[usize]| {
             shards.iter().for_each(|shard| _ = waiting.add(*shard));
             waiting.take().collect::<Vec<_>>()

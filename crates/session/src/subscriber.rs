@@ -7,27 +7,27 @@ use std::time::{Duration, Instant};
 
 use streamcast_journal::{ReplayFilter, ReplayPage, ReplayPageRequest};
 use streamcast_proto::{
-    CloseReason, CompiledFilter, ConflationKey, ConflationParams, GreetingRef, OffsetParam, ReplayDecision,
-    ReplayRefusal, ReplayStartRequest, RequestTarget, RequestedOffset, RowFilter, Schema, frame_bytes_below,
-    offset_of_frame,
+    BorrowedGreetingFrame, CompiledFilter, ConflationKey, ConflationQueryParams, OffsetQueryParam, ParsedRowFilter,
+    ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest, RequestTarget, Schema,
+    WebSocketCloseReason, frame_bytes_below, offset_of_frame,
 };
-use streamcast_shards::{ConnId, LaggingSubscriber, MemoryCharge, REPLAY_PAGE_BYTES, ShardCommand, deflate_page};
-use streamcast_sys::CloseCause;
+use streamcast_shards::{ConnId, LaggingSubscriber, MemoryUsageGuard, REPLAY_PAGE_BYTES, ShardCommand, deflate_page};
+use streamcast_sys::WebSocketCloseCause;
 
-use crate::app::{ConnectionSession, SessionApp, SessionEngine};
+use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine};
 use crate::conflation::{ConflatingRowFilter, ConflationSpec, conflate_page};
 use crate::greeting::EncodedGreeting;
-use crate::hub::{FeedSelector, ShardSubscriptionState};
-use crate::message::SessionMessage;
+use crate::hub::{ShardSubscriptionStatus, SubscriptionFilterSpec};
+use crate::message::SessionInboxMessage;
 use crate::stream_table::{ServedStream, load_end_offset};
 
 /// A replay larger than this, a default socket buffer, runs with `TCP_NOTSENT_LOWAT`. A slow reader's pong would
 /// otherwise be stuck behind megabytes of rows.
 const LONG_REPLAY_BYTES: i64 = 4 << 20;
 
-/// Largest `max_backlog` setting that is enforced during replays. With a larger one, a replaying subscriber whose live
-/// backlog overflows just keeps replaying. Otherwise it can be dropped if its replay has stalled, or was requested less
-/// than [`STRICT_REPLAY_PERIOD`] ago.
+/// If a stream's `max_backlog` setting is at most this many frames, a replaying subscriber that exceeds it can be
+/// dropped: when its socket has stalled, or within [`STRICT_REPLAY_PERIOD`] of its request. With a larger setting, the
+/// subscriber just keeps replaying.
 const STRICT_BACKLOG_FRAMES: u32 = 256;
 const STRICT_REPLAY_PERIOD: Duration = Duration::from_secs(1);
 
@@ -41,17 +41,18 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// State of a connection that receives rows.
 pub struct SubscriberSession {
     stream: Arc<ServedStream>,
-    /// Filter text to echo in the greeting.
+    /// The subscriber's row filter as text, which the broker echoes in the greeting (its first message).
     filter: Option<Box<str>>,
-    conflate: Option<ConflationParams>,
-    selector: FeedSelector,
-    offset: Option<OffsetParam>,
+    conflate: Option<ConflationQueryParams>,
+    selector: SubscriptionFilterSpec,
+    offset: Option<OffsetQueryParam>,
     phase: SubscriberPhase,
     counted: bool,
     /// Whether the subscriber was dropped and already counted as closed. The connection may stay open for a minute to
     /// drain its final frames.
     pub(super) is_dropped: bool,
-    /// Last time at which a multi-page replay was in progress.
+    /// Last time at which this subscriber was in a replay longer than one page. Lag shortly afterwards may be excused,
+    /// since the replay can still fill its socket.
     last_replay_at: Option<Instant>,
 }
 
@@ -59,35 +60,39 @@ enum SubscriberPhase {
     /// Waiting until this shard has received the stream's rows up to `end`, the end offset when the subscriber
     /// connected. The client may already know of those rows through another shard.
     Waiting { end: Option<i64> },
-    /// A reader is resolving the replay's start offset. Dropping the handle cancels the request.
+    /// A replay reader thread is determining the offset at which the subscriber's replay starts. Dropping the handle
+    /// cancels the request.
     Resolving { _request: Arc<()> },
-    /// Rows come from the replay readers.
+    /// The subscriber is catching up on stored rows, which reader threads fetch page by page.
     Replay(ReplayCursor),
-    /// Rows come from a live feed.
+    /// The subscriber receives new rows as they arrive, from a feed shared with other subscribers.
     Live,
 }
 
 struct ReplayCursor {
-    /// Next offset to read.
+    /// Offset of the next row to read for this replay.
     next: i64,
     /// Exclusive end offset of the replay.
     until: i64,
     /// Whether the subscriber has already joined a live feed, which buffers the rows from offset `until` on until the
     /// replay ends.
     attached: bool,
-    /// While a page is being read: its memory reservation, and a handle whose drop cancels the read.
-    reading: Option<(MemoryCharge, Arc<()>)>,
-    /// If set, the page being read is discarded and the replay restarts from this offset.
+    /// Set while a reader thread fetches a page of this replay: the page's memory reservation, and a handle whose drop
+    /// cancels the read.
+    reading: Option<(MemoryUsageGuard, Arc<()>)>,
+    /// If set, the replay page that is being read is discarded on arrival, and the replay restarts from this offset.
     restart_from: Option<i64>,
-    /// Lowest offset erased while the current page was being read, which the page may still contain.
+    /// Lowest row offset that was erased while a replay page was being read. The page may still contain that row, so it
+    /// is truncated there.
     erased: i64,
-    /// Disables page compression, so that pages can be truncated at an erased offset.
+    /// Whether replay pages are read uncompressed, so that a page can be truncated at a row that was erased while it
+    /// was being read.
     uncompressed: bool,
-    /// Whether the subscriber uses permessage-deflate and had received almost all its output when the last replay page
-    /// was ready. If so, its link is not the bottleneck.
+    /// Whether this permessage-deflate subscriber had already received almost all its output when the last replay page
+    /// was ready. If so, its network link is not the bottleneck, and compressing pages gains little.
     peer_is_waiting: bool,
-    /// The subscriber's lag in rows when its replay was last prolonged so that it keeps getting compressed rows. Unless
-    /// its link is the bottleneck, the replay is prolonged again only if the lag has shrunk.
+    /// The subscriber's lag in rows when its switch from replay to live delivery was last postponed to keep its rows
+    /// compressed. Unless its network link is the bottleneck, the switch is postponed again only if the lag has shrunk.
     previous_lag: i64,
     /// Time at which the client requested the replay; `None` for a fallback from a live feed.
     requested_at: Option<Instant>,
@@ -116,16 +121,16 @@ impl SubscriberSession {
     }
 
     /// Close reason for dropping this subscriber as too slow.
-    pub(super) fn too_slow(&self) -> CloseReason {
-        CloseReason::TooSlow { backlog: u64::from(self.stream.settings.max_backlog_frames) }
+    pub(super) fn too_slow(&self) -> WebSocketCloseReason {
+        WebSocketCloseReason::TooSlow { backlog: u64::from(self.stream.settings.max_backlog_frames) }
     }
 
-    /// Next offset to read, if the subscriber is replaying.
+    /// Returns the offset of the next row to replay to this subscriber, or `None` if it is not replaying.
     pub(super) fn replay_offset(&self) -> Option<i64> {
         if let SubscriberPhase::Replay(replay) = &self.phase { Some(replay.next) } else { None }
     }
 
-    /// Whether the subscriber requested conflation.
+    /// Whether the subscriber requested conflation: only the latest row per key in each interval.
     pub(super) fn conflates(&self) -> bool {
         self.conflate.is_some()
     }
@@ -137,7 +142,8 @@ impl SubscriberSession {
         }
     }
 
-    /// Whether the subscriber's lag is due to a replay, and so is no reason to drop it.
+    /// Whether the subscriber is behind because of a current or recent replay, in which case it is not dropped as too
+    /// slow.
     fn is_catching_up(&self, is_stalled: bool) -> bool {
         let is_strict = self.stream.settings.max_backlog_frames <= STRICT_BACKLOG_FRAMES;
         match &self.phase {
@@ -157,19 +163,19 @@ impl SubscriberSession {
     }
 }
 
-impl SessionApp {
+impl PubSubSessionHandler {
     pub(super) fn begin_subscriber(
         &mut self,
-        engine: &mut SessionEngine,
+        engine: &mut PubSubShardEngine,
         id: ConnId,
         stream: Arc<ServedStream>,
         target: RequestTarget,
-    ) -> Result<(), CloseReason> {
+    ) -> Result<(), WebSocketCloseReason> {
         let RequestTarget { offset, filter, conflate, .. } = target;
         let mut selector = feed_selector(filter.as_ref(), conflate.as_ref(), stream.schema.as_ref())
-            .map_err(|detail| CloseReason::BadRequest { detail })?;
+            .map_err(|detail| WebSocketCloseReason::BadRequest { detail })?;
         if offset.is_some() && !stream.durable() {
-            return Err(CloseReason::NotDurable);
+            return Err(WebSocketCloseReason::NotDurable);
         }
         if let Some((filter, predicate)) = filter.as_ref().zip(selector.predicate.as_ref()) {
             let reservation = self.filter_budget.reserve(
@@ -197,7 +203,7 @@ impl SessionApp {
             *session = ConnectionSession::Subscriber(Box::new(subscriber));
             self.hubs[index as usize].subscribers.insert(id);
         }
-        if self.hubs[index as usize].interest == ShardSubscriptionState::On {
+        if self.hubs[index as usize].interest == ShardSubscriptionStatus::On {
             self.attach(engine, id);
         } else {
             self.hubs[index as usize].waiting.push(id);
@@ -208,7 +214,7 @@ impl SessionApp {
 
     /// Starts delivery to a new subscriber: joins it to the live feed or, if it requested a replay, first resolves the
     /// start offset. The shard must already be receiving the stream's new rows.
-    pub(super) fn attach(&mut self, engine: &mut SessionEngine, id: ConnId) {
+    pub(super) fn attach(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
         let stream = Arc::clone(&session.stream);
         let hub = &mut self.hubs[stream.index as usize];
@@ -217,13 +223,13 @@ impl SessionApp {
         }
         let Some(offset) = session.offset.take() else { return self.join(engine, id, None) };
         let (Some(journal_id), Some(frontier)) = (stream.journal_id, hub.frontier) else {
-            return self.close(engine, id, &CloseReason::NotDurable);
+            return self.close(engine, id, &WebSocketCloseReason::NotDurable);
         };
         let request = ReplayStartRequest {
             offset: match offset {
-                OffsetParam::At(0) => RequestedOffset::Earliest,
-                OffsetParam::At(offset) => RequestedOffset::At(offset),
-                OffsetParam::BeyondI64(digits) => RequestedOffset::BeyondI64(digits),
+                OffsetQueryParam::At(0) => ReplayStartPosition::Earliest,
+                OffsetQueryParam::At(offset) => ReplayStartPosition::At(offset),
+                OffsetQueryParam::BeyondI64(digits) => ReplayStartPosition::BeyondI64(digits),
             },
             frontier,
             floor: stream.floor,
@@ -231,15 +237,15 @@ impl SessionApp {
         };
         let inbox = self.context.inboxes[self.context.shard].clone();
         let reply =
-            move |resolution| inbox.send(ShardCommand::App(SessionMessage::Resolved { conn: id, resolution }), 0);
+            move |resolution| inbox.send(ShardCommand::App(SessionInboxMessage::Resolved { conn: id, resolution }), 0);
         session.phase =
             SubscriberPhase::Resolving { _request: self.context.readers.resolve(journal_id, request, Box::new(reply)) };
     }
 
     /// Retries attaching the waiting subscribers after the frontier has been set or advanced.
-    pub(super) fn attach_waiting(&mut self, engine: &mut SessionEngine, stream: u32) {
+    pub(super) fn attach_waiting(&mut self, engine: &mut PubSubShardEngine, stream: u32) {
         let hub = &mut self.hubs[stream as usize];
-        if hub.interest == ShardSubscriptionState::On && !hub.waiting.is_empty() {
+        if hub.interest == ShardSubscriptionStatus::On && !hub.waiting.is_empty() {
             for id in std::mem::take(&mut hub.waiting) {
                 self.attach(engine, id);
             }
@@ -247,7 +253,7 @@ impl SessionApp {
     }
 
     /// Handles the resolved start offset of a replay, or its refusal.
-    pub(super) fn on_resolved(&mut self, engine: &mut SessionEngine, id: ConnId, resolution: ReplayDecision) {
+    pub(super) fn on_resolved(&mut self, engine: &mut PubSubShardEngine, id: ConnId, resolution: ReplayDecision) {
         if !matches!(engine.session(id), Some(ConnectionSession::Subscriber(_))) {
             return;
         }
@@ -256,14 +262,14 @@ impl SessionApp {
             ReplayDecision::Refuse(refusal) => self.refuse(engine, id, &refusal_close_reason(refusal)),
             ReplayDecision::Failed(detail) => {
                 tracing::error!(detail, "replay read failed");
-                self.close(engine, id, &CloseReason::InternalError);
+                self.close(engine, id, &WebSocketCloseReason::InternalError);
             }
         }
     }
 
-    /// Joins the feed and reads the frontier in one step, then sends the greeting (docs/reference/protocol.md,
-    /// "Greeting").
-    fn join(&mut self, engine: &mut SessionEngine, id: ConnId, start: Option<i64>) {
+    /// Starts delivery to a subscriber and sends its greeting (docs/reference/protocol.md, "Greeting"). It joins its
+    /// live feed and reads the stream's end offset in one step, so that no row is missed or sent twice.
+    fn join(&mut self, engine: &mut PubSubShardEngine, id: ConnId, start: Option<i64>) {
         self.flush_conflated_for(engine, id);
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
         let hub = &mut self.hubs[session.stream.index as usize];
@@ -277,7 +283,7 @@ impl SessionApp {
             Some(start) if gap_end != Some(end) => counters.rows_end(end).max(start),
             _ => end,
         };
-        let greeting = GreetingRef {
+        let greeting = BorrowedGreetingFrame {
             end_offset: frontier.map(reported_end),
             replay: replay.map(|(start, end)| (start, reported_end(end))),
             filter: session.filter.as_deref(),
@@ -306,7 +312,7 @@ impl SessionApp {
     }
 
     /// Requests the next replay page, unless enough output is queued.
-    pub(super) fn next_page(&mut self, engine: &mut SessionEngine, id: ConnId) {
+    pub(super) fn next_page(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
         let is_due =
             |phase: &SubscriberPhase| matches!(phase, SubscriberPhase::Replay(replay) if replay.reading.is_none());
         if engine.is_closing(id)
@@ -322,8 +328,8 @@ impl SessionApp {
         let SubscriberPhase::Replay(replay) = &mut session.phase else { return };
         let (_, request) = replay.reading.insert((reservation, Arc::new(())));
         let request = Some(Arc::downgrade(request));
-        // Compressing a replay page costs several times as much as reading it. If the replay is far behind or the
-        // reader threads are busy, compression pays off only on a slow link.
+        // Compressing a replay page costs several times as much as reading it. So if the replay is far behind or the
+        // reader threads are busy, compress only when the subscriber's network link is the bottleneck.
         let has_time = replay.attached && !self.context.readers.is_busy();
         let deflates = accepts_deflate && !replay.uncompressed && (has_time || !replay.peer_is_waiting);
         let conflates = session.selector.conflation.clone().map(|conflation| (conflation, Arc::clone(&session.stream)));
@@ -344,13 +350,13 @@ impl SessionApp {
                     None => page,
                 };
                 let page = if deflates { map_frames(page, deflate_page) } else { page };
-                inbox.send(ShardCommand::App(SessionMessage::Page { conn: id, page }), 0);
+                inbox.send(ShardCommand::App(SessionInboxMessage::Page { conn: id, page }), 0);
             }),
         });
     }
 
     /// Handles a replay page from a reader.
-    pub(super) fn on_page(&mut self, engine: &mut SessionEngine, id: ConnId, page: ReplayPage) {
+    pub(super) fn on_page(&mut self, engine: &mut PubSubShardEngine, id: ConnId, page: ReplayPage) {
         let accepts_deflate = engine.accepts_deflate(id);
         let peer_is_waiting = accepts_deflate && engine.undelivered_bytes(id) < REPLAY_PAGE_BYTES / 4;
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
@@ -365,7 +371,7 @@ impl SessionApp {
         match page {
             ReplayPage::Failed(detail) => {
                 tracing::error!(detail, stream = session.stream.name, "replay read failed");
-                self.close(engine, id, &CloseReason::InternalError);
+                self.close(engine, id, &WebSocketCloseReason::InternalError);
             }
             ReplayPage::Rows { mut frames, next, done, .. } => {
                 let read_to = if done { replay.until } else { next };
@@ -374,7 +380,8 @@ impl SessionApp {
                 let valid_to = read_to.min(erased.max(replay.next));
                 if valid_to < read_to {
                     if accepts_deflate && !std::mem::replace(&mut replay.uncompressed, true) {
-                        // A compressed page cannot be truncated by offset, so read it again uncompressed.
+                        // Some rows of this replay page were erased, and a compressed page cannot be truncated to
+                        // exclude them. Read it again uncompressed.
                         return self.next_page(engine, id);
                     }
                     frames.truncate(frame_bytes_below(&frames, valid_to));
@@ -400,7 +407,7 @@ impl SessionApp {
     }
 
     /// Handles a replay that has reached its end offset: switches to the live feed, or extends the replay.
-    fn on_replay_end(&mut self, engine: &mut SessionEngine, id: ConnId) {
+    fn on_replay_end(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
         self.flush_conflated_for(engine, id);
         let is_late = engine.lags_too_far_for_deflate(id);
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
@@ -410,8 +417,8 @@ impl SessionApp {
         let behind = frontier - replay.next;
         let is_near = behind <= i64::from(session.stream.settings.max_backlog_frames);
         if replay.attached {
-            // Never prolong the replay of a conflated subscription, because it sends far more rows than the live
-            // conflated feed.
+            // Switch a conflated subscriber to live delivery without delay, because a replay sends it far more rows
+            // than its live conflated feed does.
             let keeps_replaying = is_late && is_near && session.conflate.is_none();
             if !keeps_replaying || replay.peer_is_waiting && behind >= replay.previous_lag {
                 session.phase = SubscriberPhase::Live;
@@ -433,10 +440,11 @@ impl SessionApp {
     }
 
     /// Switches a lagging subscriber to replay, or drops it (docs/reference/protocol.md, "Backpressure").
-    pub(super) fn on_subscriber_lagging(&mut self, engine: &mut SessionEngine, lagging: LaggingSubscriber) {
+    pub(super) fn on_subscriber_lagging(&mut self, engine: &mut PubSubShardEngine, lagging: LaggingSubscriber) {
         let id = lagging.conn;
         let stuck = engine.is_stalled(id, STALL_TIMEOUT);
-        // If a lagging subscriber's socket is writable, the lag is caused by the shard rather than by the subscriber.
+        // A lagging subscriber whose socket is writable is not at fault: the shard is the slow side. On a durable
+        // stream, switch it to replay instead of dropping it.
         let is_writable = engine.sendable_bytes(id).is_some();
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
         let settings = &session.stream.settings;
@@ -445,7 +453,7 @@ impl SessionApp {
         } else {
             let reason = session.too_slow();
             if !std::mem::replace(&mut session.is_dropped, true) {
-                self.count_closed(CloseCause::TooSlow);
+                self.count_closed(WebSocketCloseCause::TooSlow);
             }
             engine.drop_lagging(lagging, reason.code(), &reason.reason());
         }
@@ -453,7 +461,7 @@ impl SessionApp {
 
     /// Ensures that erased rows are not sent. Subscribers with unsent rows at or before an `erased` offset continue by
     /// replay, which omits them. `erased` must be sorted.
-    pub(super) fn retract_erased(&mut self, engine: &mut SessionEngine, stream: u32, erased: &[i64]) {
+    pub(super) fn retract_erased(&mut self, engine: &mut PubSubShardEngine, stream: u32, erased: &[i64]) {
         self.send_conflated(engine, stream);
         let first_from = |offset: i64| erased.get(erased.partition_point(|erased| *erased < offset)).copied();
         let is_before = |frame: &[u8]| offset_of_frame(frame).is_some_and(|offset| first_from(offset).is_some());
@@ -484,7 +492,8 @@ impl SessionApp {
             }
             // Replay pages that are queued but unsent may also contain erased rows, so withdraw them too.
             let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { continue };
-            // The subscriber's queued replay pages contain only rows below `read_to`.
+            // The subscriber's queued replay pages contain only offsets below `read_to`, so erasures at higher offsets
+            // do not affect them.
             let read_to = match &session.phase {
                 SubscriberPhase::Replay(replay) => replay.next,
                 _ => i64::MAX,
@@ -505,7 +514,8 @@ impl SessionApp {
                     }
                     self.next_page(engine, id);
                 }
-                // The replay was fully queued and the subscriber is already live.
+                // The subscriber had already switched to live delivery, so put it back into replay to re-read the
+                // withdrawn pages without the erased rows.
                 _ => self.demote(engine, id, Some(from)),
             }
         }
@@ -513,7 +523,7 @@ impl SessionApp {
 
     /// Flushes a conflated feed before a subscriber joins or leaves it, so that the feed is complete up to the
     /// frontier.
-    fn flush_conflated_for(&mut self, engine: &mut SessionEngine, id: ConnId) {
+    fn flush_conflated_for(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
         if let Some(ConnectionSession::Subscriber(session)) = engine.session(id)
             && session.conflates()
         {
@@ -524,7 +534,7 @@ impl SessionApp {
     }
 
     /// Removes a subscriber from its feed and continues by replay, at `from` or else at its first unsent row.
-    pub(super) fn demote(&mut self, engine: &mut SessionEngine, id: ConnId, from: Option<i64>) {
+    pub(super) fn demote(&mut self, engine: &mut PubSubShardEngine, id: ConnId, from: Option<i64>) {
         self.flush_conflated_for(engine, id);
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
         let replaying = matches!(session.phase, SubscriberPhase::Replay(_));
@@ -539,8 +549,8 @@ impl SessionApp {
             return;
         }
         let next = from.or_else(|| frame.as_deref().and_then(offset_of_frame)).unwrap_or(frontier);
-        // The resume offset `next` can exceed the frontier: a conflated feed that ran out of memory contains some of
-        // the rows that are still being appended.
+        // End the replay no earlier than its start offset `next`. That offset can exceed the stream's frontier (its end
+        // offset on this shard) if a conflated feed ran out of memory midway through an append.
         session.phase = SubscriberPhase::Replay(ReplayCursor::new(next, frontier.max(next)));
         self.hubs[session.stream.index as usize].demoted.insert(id);
         self.next_page(engine, id);
@@ -549,19 +559,19 @@ impl SessionApp {
 
 /// Compiles a subscriber's filter and conflation parameters. The error is the detail for a 4400 close.
 fn feed_selector(
-    filter: Option<&RowFilter>,
-    conflate: Option<&ConflationParams>,
+    filter: Option<&ParsedRowFilter>,
+    conflate: Option<&ConflationQueryParams>,
     schema: Option<&Schema>,
-) -> Result<FeedSelector, String> {
+) -> Result<SubscriptionFilterSpec, String> {
     let predicate = filter.map(|filter| CompiledFilter::compile(filter, schema)).transpose();
-    let conflation = |conflate: &ConflationParams| {
+    let conflation = |conflate: &ConflationQueryParams| {
         let key = ConflationKey::new(&conflate.columns, schema).map_err(|error| error.to_string())?;
         Ok::<_, String>(Arc::new(ConflationSpec { key, interval: Duration::from_millis(conflate.every_ms.into()) }))
     };
     let predicate = predicate.map_err(|error| error.to_string())?;
     let conflation = conflate.map(conflation).transpose()?;
     let predicate = predicate.or_else(|| conflation.is_some().then(CompiledFilter::match_all));
-    Ok(FeedSelector { predicate: predicate.map(Arc::new), conflation, reservation: None })
+    Ok(SubscriptionFilterSpec { predicate: predicate.map(Arc::new), conflation, reservation: None })
 }
 
 /// Applies `transform` to the frames of a replay page.
@@ -574,18 +584,18 @@ fn map_frames(page: ReplayPage, transform: impl FnOnce(&[u8]) -> Vec<u8>) -> Rep
     }
 }
 
-/// Converts a replay refusal to a close reason.
-fn refusal_close_reason(refusal: ReplayRefusal) -> CloseReason {
+/// Converts the reason why a replay request was refused into the WebSocket close reason for the subscriber.
+fn refusal_close_reason(refusal: ReplayRefusal) -> WebSocketCloseReason {
     match refusal {
-        ReplayRefusal::Ahead { offset, end_offset } => CloseReason::Ahead {
-            offset: offset.parse().map_or(OffsetParam::BeyondI64(offset), OffsetParam::At),
+        ReplayRefusal::Ahead { offset, end_offset } => WebSocketCloseReason::Ahead {
+            offset: offset.parse().map_or(OffsetQueryParam::BeyondI64(offset), OffsetQueryParam::At),
             end_offset,
         },
-        ReplayRefusal::TooOld { offset, behind, max_replay } => CloseReason::TooOld {
+        ReplayRefusal::TooOld { offset, behind, max_replay } => WebSocketCloseReason::TooOld {
             offset,
             behind: i64::try_from(behind).unwrap_or(i64::MAX),
             max_replay: i64::try_from(max_replay).unwrap_or(i64::MAX),
         },
-        ReplayRefusal::Evicted { offset, earliest } => CloseReason::Evicted { offset, earliest },
+        ReplayRefusal::Evicted { offset, earliest } => WebSocketCloseReason::Evicted { offset, earliest },
     }
 }

@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-/// cgroup v1 reports "unlimited" as a value near `i64::MAX`.
+/// Memory limits of this size or more are treated as no limit, because cgroup v1 reports "unlimited" as a value near
+/// `i64::MAX`.
 const NO_MEMORY_LIMIT: u64 = 1 << 60;
 
 /// CPU bandwidth limit of a cgroup.
@@ -10,16 +11,16 @@ const NO_MEMORY_LIMIT: u64 = 1 << 60;
 pub struct CgroupCpuQuota {
     /// Quota divided by period, in cores.
     pub cores: f64,
-    /// The cgroup file that sets the limit.
+    /// Path of the cgroup control file from which the CPU quota was read.
     pub file: PathBuf,
 }
 
 /// Memory limit of a cgroup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CgroupMemoryLimit {
-    /// Usage above which the process is OOM-killed or throttled.
+    /// The cgroup's memory limit in bytes, above which the process is OOM-killed or throttled.
     pub bytes: u64,
-    /// The cgroup file that sets the limit.
+    /// Path of the cgroup control file from which the memory limit was read.
     pub file: PathBuf,
 }
 
@@ -49,7 +50,7 @@ pub fn cgroup_memory_limit(root: &Path) -> Option<CgroupMemoryLimit> {
 /// Directories of the process's cgroups and their ancestors, relative to `root`, in hierarchies that may have
 /// `controller`.
 fn cgroup_directories(root: &Path, controller: &str) -> Vec<PathBuf> {
-    // Mount points need not be UTF-8.
+    // Decode the `/proc` files lossily, so that a mount point whose name is not UTF-8 does not make the read fail.
     let read = |path: &str| String::from_utf8_lossy(&std::fs::read(root.join(path)).unwrap_or_default()).into_owned();
     let (memberships, mounts) = (read("proc/self/cgroup"), read("proc/self/mountinfo"));
     let found = mounts.lines().filter_map(|line| CgroupMount::parse(line, controller)).filter_map(|mount| {
@@ -61,7 +62,7 @@ fn cgroup_directories(root: &Path, controller: &str) -> Vec<PathBuf> {
 
 /// A mounted cgroup hierarchy.
 struct CgroupMount<'a> {
-    /// The cgroup that appears at the mount point.
+    /// Path, within the cgroup hierarchy, of the cgroup that is the root of this mount.
     root_group: &'a str,
     /// Mount point without the leading slash.
     mount_point: &'a str,
@@ -101,8 +102,8 @@ impl<'a> CgroupMount<'a> {
 
     /// Directories from the process's cgroup up to the mount point.
     fn ancestor_directories(&self, group: &str) -> Vec<PathBuf> {
-        // In a container, the cgroup path may be the host's while the mount is the container's. Only the mount point is
-        // visible then.
+        // In a container, the process's cgroup path may lie outside the mounted part of the hierarchy. In that case,
+        // read the limits from the mount point only.
         let below = Path::new(group).strip_prefix(self.root_group).unwrap_or(Path::new(""));
         let plain = !below.components().any(|part| part == std::path::Component::ParentDir);
         let below = if plain { below } else { Path::new("") };

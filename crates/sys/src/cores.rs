@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 
 /// Core placement options, as given on the command line or in the configuration file.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct CoreOptions {
+pub struct CpuAffinityOptions {
     /// `--cores`: a list such as `0-3,6`, or `all`. Defaults to the first eight allowed cores.
     pub cores: Option<String>,
     /// `--writer-core`: the writer's core. Defaults to the last core of `cores`.
@@ -19,18 +19,19 @@ pub struct CoreOptions {
 
 /// Assignment of threads to CPU cores. All assigned cores are in the process's cpuset, and every role has at least one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CorePlan {
+pub struct ThreadCpuAssignment {
     /// Core of each shard, by shard index.
     pub shards: Vec<usize>,
     /// Core of the journal writer. May also be a shard's core.
     pub writer: usize,
     /// Cores of the background threads.
     pub background: Vec<usize>,
-    /// Requested cores that are outside the process's cpuset.
+    /// CPU cores that were requested in the configuration but are not used, because they are outside the process's
+    /// cpuset.
     pub unavailable: Vec<usize>,
 }
 
-impl CorePlan {
+impl ThreadCpuAssignment {
     /// Whether background threads share a core with a shard or the writer.
     #[must_use]
     pub fn shares_background(&self) -> bool {
@@ -40,16 +41,16 @@ impl CorePlan {
 
 /// The kind of thread that a core option applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CpuAffinityRole {
-    /// Shard threads (`--cores`).
+pub enum PinnedThreadKind {
+    /// The shard (event loop) threads, whose CPU cores are set with `--cores`.
     Shards,
-    /// The journal writer (`--writer-core`).
+    /// The journal writer thread, whose CPU core is set with `--writer-core`.
     Writer,
-    /// Background threads (`--background-cores`).
+    /// The background threads, whose CPU cores are set with `--background-cores`.
     Background,
 }
 
-impl CpuAffinityRole {
+impl PinnedThreadKind {
     /// The configuration key and command-line flag, for error messages.
     const fn names(self) -> &'static str {
         match self {
@@ -62,17 +63,17 @@ impl CpuAffinityRole {
 
 /// Invalid or unsatisfiable core options.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
-pub enum CorePlanError {
-    /// A core list cannot be parsed.
+pub enum CpuAssignmentError {
+    /// Error: a list of CPU cores, such as `0-3,6`, cannot be parsed.
     #[error("invalid core list `{list}`: {reason}")]
     #[diagnostic(code(invalid_core_list), help("Use core numbers and ranges such as `0-3,6`, or `all`."))]
     InvalidList {
         /// The core list as the user wrote it.
         list: String,
-        /// Description of the syntax error.
+        /// Description of the syntax error in the list of CPU cores.
         reason: String,
     },
-    /// None of the requested cores is in the process's cpuset.
+    /// Error: none of the CPU cores requested for one kind of thread is in the process's cpuset.
     #[error("none of the cores {requested} in {} is available (allowed: {allowed})", .role.names())]
     #[diagnostic(
         code(cores_unavailable),
@@ -80,8 +81,8 @@ pub enum CorePlanError {
     )]
     NoneAvailable {
         /// The kind of thread for which no requested core is available.
-        role: CpuAffinityRole,
-        /// Requested cores, as a core list.
+        role: PinnedThreadKind,
+        /// The CPU cores that were requested, formatted like `0-3,6`.
         requested: String,
         /// The process's cpuset, as a core list.
         allowed: String,
@@ -98,13 +99,13 @@ const MAX_CORE: usize = 8191;
 /// duplicates.
 ///
 /// # Errors
-/// [`CorePlanError::InvalidList`] if the syntax is wrong or a number is above 8191.
-pub fn parse_core_list(list: &str, allowed: &[usize]) -> Result<Vec<usize>, CorePlanError> {
-    let bad = |reason: &str| CorePlanError::InvalidList { list: list.to_owned(), reason: reason.to_owned() };
+/// [`CpuAssignmentError::InvalidList`] if the syntax is wrong or a number is above 8191.
+pub fn parse_core_list(list: &str, allowed: &[usize]) -> Result<Vec<usize>, CpuAssignmentError> {
+    let bad = |reason: &str| CpuAssignmentError::InvalidList { list: list.to_owned(), reason: reason.to_owned() };
     if list.trim().eq_ignore_ascii_case("all") {
         return Ok(allowed.to_vec());
     }
-    let number = |text: &str| -> Result<usize, CorePlanError> {
+    let number = |text: &str| -> Result<usize, CpuAssignmentError> {
         let text = text.trim();
         if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
             return Err(bad(&format!("`{text}` is not a number")));
@@ -182,13 +183,13 @@ fn allowed_cores_from_proc() -> Option<Vec<usize>> {
 /// # Examples
 ///
 /// ```
-/// use streamcast_sys::{CoreOptions, plan_cores};
+/// use streamcast_sys::{CpuAffinityOptions, plan_cores};
 ///
-/// let plan = plan_cores(&CoreOptions::default(), &[0, 1, 2, 3])?;
+/// let plan = plan_cores(&CpuAffinityOptions::default(), &[0, 1, 2, 3])?;
 /// assert_eq!((plan.shards, plan.background, plan.writer), (vec![0, 1], vec![2], 3));
-/// # Ok::<(), streamcast_sys::CorePlanError>(())
+/// # Ok::<(), streamcast_sys::CpuAssignmentError>(())
 /// ```
-pub fn plan_cores(request: &CoreOptions, allowed: &[usize]) -> Result<CorePlan, CorePlanError> {
+pub fn plan_cores(request: &CpuAffinityOptions, allowed: &[usize]) -> Result<ThreadCpuAssignment, CpuAssignmentError> {
     let requested = match &request.cores {
         Some(list) => parse_core_list(list, allowed)?,
         None => default_cores(allowed),
@@ -206,17 +207,18 @@ pub fn plan_cores(request: &CoreOptions, allowed: &[usize]) -> Result<CorePlan, 
             })
             .collect()
     };
-    let none = |role, requested: &[usize]| CorePlanError::NoneAvailable {
+    let none = |role, requested: &[usize]| CpuAssignmentError::NoneAvailable {
         role,
         requested: format_core_list(requested),
         allowed: format_core_list(allowed),
     };
     let usable = keep(requested.clone());
-    let Some(&last) = usable.last() else { return Err(none(CpuAffinityRole::Shards, &requested)) };
+    let Some(&last) = usable.last() else { return Err(none(PinnedThreadKind::Shards, &requested)) };
     let (writer, mut shards) = match request.writer_core {
-        // An explicit writer core is not removed from the shard cores. To dedicate it, leave it out of `--cores`.
+        // A core given with `--writer-core` still runs a shard if it is also in `--cores`. To dedicate it to the
+        // writer, the operator must leave it out of `--cores`.
         Some(core) => {
-            (*keep(vec![core]).first().ok_or_else(|| none(CpuAffinityRole::Writer, &[core]))?, usable.clone())
+            (*keep(vec![core]).first().ok_or_else(|| none(PinnedThreadKind::Writer, &[core]))?, usable.clone())
         }
         None if usable.len() == 1 => (last, usable.clone()),
         None => (last, usable.iter().copied().filter(|core| *core != last).collect()),
@@ -226,7 +228,7 @@ pub fn plan_cores(request: &CoreOptions, allowed: &[usize]) -> Result<CorePlan, 
             let requested = parse_core_list(list, allowed)?;
             let kept = keep(requested.clone());
             if kept.is_empty() {
-                return Err(none(CpuAffinityRole::Background, &requested));
+                return Err(none(PinnedThreadKind::Background, &requested));
             }
             kept
         }
@@ -242,7 +244,7 @@ pub fn plan_cores(request: &CoreOptions, allowed: &[usize]) -> Result<CorePlan, 
             }
         }
     };
-    Ok(CorePlan { shards, writer, background, unavailable })
+    Ok(ThreadCpuAssignment { shards, writer, background, unavailable })
 }
 
 /// Default for `--cores`: at most eight cores of the cpuset, so that an unconfigured broker does not occupy a large
@@ -305,7 +307,8 @@ impl BackgroundNiceLevel {
 /// Makes the calling thread a background thread: `SCHED_BATCH`, a short time slice, and a niceness relative
 /// to that of the process. Failure is only logged.
 pub fn lower_thread_priority(class: BackgroundNiceLevel) {
-    // Threads inherit niceness, so record the process's value on the first call, before it is lowered.
+    // Record the process's original niceness on the first call. New threads inherit their parent's niceness, so adding
+    // to the current value could lower a thread's priority twice.
     static PROCESS_NICENESS: OnceLock<libc::c_int> = OnceLock::new();
     let base = *PROCESS_NICENESS.get_or_init(niceness);
     // SAFETY: an all-zero sched_attr is valid.
@@ -313,7 +316,7 @@ pub fn lower_thread_priority(class: BackgroundNiceLevel) {
     attributes.size = size_of::<libc::sched_attr>() as u32;
     // A `SCHED_BATCH` thread does not preempt other threads when it wakes.
     attributes.sched_policy = libc::SCHED_BATCH as u32;
-    // On Linux, niceness is per thread.
+    // On Linux, niceness is per thread, so this lowers the priority of the calling thread only.
     attributes.sched_nice = (base + class.niceness()).min(MAX_NICENESS);
     attributes.sched_runtime = BACKGROUND_SLICE_NS;
     // SAFETY: `attributes` is initialized and holds its own size; 0 is the calling thread.
@@ -459,8 +462,9 @@ mod tests {
         }
     }
 
-    fn planned(cores: &str, allowed: &[usize]) -> CorePlan {
-        plan_cores(&CoreOptions { cores: Some(cores.to_owned()), ..CoreOptions::default() }, allowed).unwrap()
+    fn planned(cores: &str, allowed: &[usize]) -> ThreadCpuAssignment {
+        plan_cores(&CpuAffinityOptions { cores: Some(cores.to_owned()), ..CpuAffinityOptions::default() }, allowed)
+            .unwrap()
     }
 
     #[test]
@@ -473,7 +477,7 @@ mod tests {
     #[test]
     fn default_is_first_eight_allowed_cores() {
         let allowed: Vec<usize> = (2..12).collect();
-        let plan = plan_cores(&CoreOptions::default(), &allowed).unwrap();
+        let plan = plan_cores(&CpuAffinityOptions::default(), &allowed).unwrap();
         assert_eq!((plan.shards, plan.writer, plan.background), (vec![2, 3, 4, 5, 6, 7, 8], 9, vec![10, 11]));
     }
 
@@ -500,7 +504,8 @@ mod tests {
             (8, None, Some("7"), ("0-6", 7, "7")),
             (4, Some(3), None, ("0-3", 3, "3")),
         ] {
-            let options = CoreOptions { cores: None, writer_core, background_cores: background_cores.map(Into::into) };
+            let options =
+                CpuAffinityOptions { cores: None, writer_core, background_cores: background_cores.map(Into::into) };
             let plan = plan_cores(&options, &eight[..count]).unwrap();
             let (shards, background) = (format_core_list(&plan.shards), format_core_list(&plan.background));
             assert_eq!((shards.as_str(), plan.writer, background.as_str()), expected, "{options:?}");
@@ -511,7 +516,7 @@ mod tests {
     fn cores_outside_the_cpuset_are_reported() {
         let plan = planned("0-3", &[0, 1]);
         assert_eq!((plan.shards, plan.writer, plan.unavailable), (vec![0], 1, vec![2, 3]));
-        let request = CoreOptions { cores: Some("8-9".into()), ..CoreOptions::default() };
+        let request = CpuAffinityOptions { cores: Some("8-9".into()), ..CpuAffinityOptions::default() };
         let error = plan_cores(&request, &[0, 1]).unwrap_err().to_string();
         assert!(error.contains("8-9") && error.contains("0-1"), "{error}");
     }
@@ -519,7 +524,7 @@ mod tests {
     #[test]
     fn overrides_are_kept() {
         let request =
-            CoreOptions { cores: Some("0-2".into()), writer_core: Some(0), background_cores: Some("2".into()) };
+            CpuAffinityOptions { cores: Some("0-2".into()), writer_core: Some(0), background_cores: Some("2".into()) };
         let plan = plan_cores(&request, &[0, 1, 2]).unwrap();
         assert_eq!((plan.shards, plan.writer, plan.background), (vec![0, 1, 2], 0, vec![2]));
     }

@@ -1,9 +1,9 @@
 //! Linux primitives shared by the broker's crates. Depends on no other crate of the workspace.
 //!
 //! - CPU placement and priority: [`plan_cores`], [`pin_current_thread`], [`lower_thread_priority`].
-//! - Sharing a core: [`throttle`] for background work, [`SharedCpuCoreSignals`] between a shard and the writer.
+//! - Sharing a core: [`throttle`] for background work, [`ShardWriterYieldFlags`] between a shard and the writer.
 //! - Resource limits: [`cgroup_cpu_quota`], [`cgroup_memory_limit`].
-//! - Files: [`create_dir_durable`], [`remove_durable`], [`WritebackWriter`], and [`failpoint`] for crash tests.
+//! - Files: [`create_dir_durable`], [`remove_durable`], [`IncrementalWritebackWriter`], and [`failpoint`] for crash tests.
 //! - Metrics: [`BrokerTelemetry`], whose counters are atomics that any thread can read.
 //! - TLS: [`load_certificates`], [`tls_client_config`].
 //!
@@ -24,9 +24,9 @@ mod writeback;
 
 pub use cgroup::{CgroupCpuQuota, CgroupMemoryLimit, cgroup_cpu_quota, cgroup_memory_limit};
 pub use cores::{
-    BackgroundNiceLevel, CoreOptions, CorePlan, CorePlanError, CpuAffinityRole, PriorityBoost, allowed_cores,
-    confine_current_thread, format_core_list, lower_thread_priority, parse_core_list, pin_current_thread, plan_cores,
-    request_time_slice, try_pin_current_thread,
+    BackgroundNiceLevel, CpuAffinityOptions, CpuAssignmentError, PinnedThreadKind, PriorityBoost, ThreadCpuAssignment,
+    allowed_cores, confine_current_thread, format_core_list, lower_thread_priority, parse_core_list,
+    pin_current_thread, plan_cores, request_time_slice, try_pin_current_thread,
 };
 pub use disk::{
     chown_to_parent_owner, create_dir_durable, create_dir_durable_below, enospc_hint, ignore_not_found,
@@ -38,12 +38,12 @@ pub use pem::{
     KeyPairError, PemFileError, TlsConfigError, add_trust_anchors, load_certificates, parse_certificates, read_pem_file,
 };
 pub use runtime::{TypeErasedBlockingTask, TypeErasedResult, block_on, spawn_blocking};
-pub use shared_core::SharedCpuCoreSignals;
+pub use shared_core::ShardWriterYieldFlags;
 pub use telemetry::{
-    BrokerTelemetry, CloseCause, FineHistogramBuckets, LOST_LOG_LINES_TOTAL, LakeFileStats, LakeStorageMetrics,
-    Log2Histogram, LogRateLimiter, PanicGuard, PanicMonitor, ShardCounters, StreamCounters, WriterCounters, now_us,
-    should_log_blocker,
+    BrokerTelemetry, LOST_LOG_LINES_TOTAL, Log2Histogram, LogLinearHistogramBuckets, LogRateLimiter, PanicGuard,
+    PanicMonitor, ShardCounters, StreamCounters, StreamParquetFileStats, StreamTableMetrics, WebSocketCloseCause,
+    WriterCounters, now_us, should_log_blocker,
 };
 pub use throttling::{ThrottlePriority, enable_throttle, throttle, with_priority};
 pub use tls_roots::{install_crypto_provider, system_root_certificates, tls_client_config};
-pub use writeback::{IncrementalWriteback, WritebackWriter, copy_with_writeback};
+pub use writeback::{IncrementalWriteback, IncrementalWritebackWriter, copy_with_writeback};

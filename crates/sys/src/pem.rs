@@ -10,7 +10,7 @@ use rustls::{InconsistentKeys, RootCertStore};
 /// Failure to build a TLS configuration.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum TlsConfigError {
-    /// A PEM file is unreadable or does not contain what is expected.
+    /// Error: a PEM file for TLS is unreadable or does not contain the expected certificates, key or revocation lists.
     #[error("{path}: {problem}", path = path.display())]
     #[diagnostic(forward(problem))]
     File {
@@ -19,7 +19,7 @@ pub enum TlsConfigError {
         /// Reason why the PEM file is unusable.
         problem: PemFileError,
     },
-    /// The certificate and private key cannot be used together.
+    /// Error: the server's TLS certificate and private key cannot be used together.
     #[error("{cert} with {key}: {problem}", cert = cert.display(), key = key.display())]
     #[diagnostic(forward(problem))]
     Pair {
@@ -30,7 +30,7 @@ pub enum TlsConfigError {
         /// Reason why rustls rejected the certificate and private key.
         problem: KeyPairError,
     },
-    /// rustls rejected the configuration for outgoing connections.
+    /// Error: rustls rejected the TLS configuration for outgoing connections.
     #[error("cannot configure the TLS client: {0}")]
     #[diagnostic(code(tls_client_config))]
     Client(Box<rustls::Error>),
@@ -39,46 +39,46 @@ pub enum TlsConfigError {
 /// A defect in a PEM file of certificates, private keys or revocation lists.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum PemFileError {
-    /// The file cannot be read.
+    /// Error: the PEM file cannot be read.
     #[error("{0}")]
     #[diagnostic(code(tls_file_unreadable), help("Check that the path is a regular file that this user can read."))]
     Io(io::Error),
-    /// The path is a directory, FIFO or device.
+    /// Error: the path of the PEM file refers to a directory, FIFO or device instead of a regular file.
     #[error("not a regular file")]
     #[diagnostic(code(tls_file_unreadable), help("Check that the path is a regular file that this user can read."))]
     NotRegularFile,
-    /// A PEM section has no `END` line.
+    /// Error: the PEM file is truncated, because one of its sections has no `END` line.
     #[error("truncated PEM: missing END line")]
     #[diagnostic(code(tls_invalid_pem), help("The file is corrupt or not in PEM format. Export it again as PEM."))]
     Truncated,
-    /// The PEM syntax is invalid; holds a description.
+    /// Error: the PEM file has invalid syntax. Holds a description of the problem.
     #[error("invalid PEM: {0}")]
     #[diagnostic(code(tls_invalid_pem), help("The file is corrupt or not in PEM format. Export it again as PEM."))]
     InvalidPem(String),
-    /// The file has no `CERTIFICATE` section.
+    /// Error: the PEM file has no `CERTIFICATE` section.
     #[error("no certificate found")]
     #[diagnostic(code(tls_no_certificate), help("The file must contain at least one certificate in PEM format."))]
     NoCertificate,
-    /// A certificate cannot be parsed; holds its position in the file, starting at 1.
+    /// Error: a certificate in the PEM file cannot be parsed. Holds its position in the file, starting at 1.
     #[error("certificate {0} is corrupt")]
     #[diagnostic(code(tls_corrupt_certificate), help("Replace the certificate with a valid X.509 certificate."))]
     CorruptCertificate(usize),
-    /// The file has no private key section.
+    /// Error: the PEM file has no private key section.
     #[error("no private key found")]
     #[diagnostic(code(tls_no_private_key), help("The file must contain a private key in PEM format."))]
     NoPrivateKey,
-    /// The private key is protected by a password.
+    /// Error: the private key in the PEM file is protected by a password, which is not supported.
     #[error("the private key is encrypted")]
     #[diagnostic(code(tls_key_encrypted), help("Decrypt the key with `openssl pkey -in FILE -out NEW`."))]
     EncryptedKey,
-    /// A certificate revocation list is unusable; holds the parser's error.
+    /// Error: a certificate revocation list in the PEM file is unusable. Holds the parser's error.
     #[error("invalid certificate revocation list: {0}")]
     #[diagnostic(
         code(tls_invalid_crl),
         help("Use a complete version 2 CRL. `openssl ca` writes one if its configuration sets `crlnumber`.")
     )]
     InvalidCrl(String),
-    /// The file has several revocation lists from the same issuer.
+    /// Error: the PEM file has several certificate revocation lists from the same issuer.
     #[error("two certificate revocation lists from one CA")]
     #[diagnostic(code(tls_duplicate_crl), help("Keep only the latest CRL of each CA."))]
     DuplicateCrl,
@@ -87,28 +87,28 @@ pub enum PemFileError {
 /// Reason why a server certificate and private key cannot be used together.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum KeyPairError {
-    /// The private key belongs to another certificate.
+    /// Error: the TLS private key does not match the server certificate.
     #[error("the private key does not match the certificate")]
     #[diagnostic(
         code(tls_key_mismatch),
         help("Use the key of the server's certificate, and put that certificate first in the chain.")
     )]
     Mismatch,
-    /// The first certificate of the chain is not a valid end-entity certificate.
+    /// Error: the first certificate of the server's chain is not a valid end-entity certificate.
     #[error("the first certificate is corrupt or not X.509 version 3")]
     #[diagnostic(
         code(tls_invalid_server_certificate),
         help("Issue the certificate with a subjectAltName extension, which makes it version 3.")
     )]
     InvalidCertificate,
-    /// The private key cannot be parsed.
+    /// Error: the TLS private key is corrupt or of an unsupported type.
     #[error("the private key is corrupt or of an unsupported type")]
     #[diagnostic(
         code(tls_unsupported_key),
         help("Use RSA with 2048 to 4096 bits, ECDSA with P-256 or P-384, or Ed25519.")
     )]
     UnsupportedKey,
-    /// Any other rustls error.
+    /// Error: rustls rejected the server certificate and private key for a reason that has no more specific variant.
     #[error("{0}")]
     #[diagnostic(code(tls_server_config))]
     Other(Box<rustls::Error>),
@@ -148,7 +148,7 @@ impl PemFileError {
 /// # Errors
 /// If `path` is unreadable or not a regular file.
 pub fn read_pem_file(path: &Path) -> Result<Vec<u8>, TlsConfigError> {
-    // A FIFO would block every reload, and a device may never reach EOF.
+    // Accept only regular files: reading a FIFO would block every certificate reload, and a device may never reach EOF.
     if path.metadata().is_ok_and(|found| !found.is_file()) {
         return Err(PemFileError::NotRegularFile.at(path));
     }

@@ -12,7 +12,7 @@ use tokio::task::{JoinError, JoinHandle};
 pub struct TypeErasedResult(Box<dyn Any + Send>);
 
 impl TypeErasedResult {
-    /// Erases the type of `result`.
+    /// Boxes `result` as `dyn Any`, so that results of any type can pass through the same task and channel code.
     pub fn new<T: Send + 'static>(result: T) -> Self {
         Self(Box::new(result))
     }

@@ -10,15 +10,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 /// Flags through which a shard and the journal writer on the same core coordinate.
 #[derive(Debug, Default)]
-pub struct SharedCpuCoreSignals {
+pub struct ShardWriterYieldFlags {
     writer_busy: AtomicBool,
     commit_pending: AtomicBool,
     /// Number of send batches that the shard has completed. Only the shard thread updates it.
     batches: AtomicU64,
 }
 
-impl SharedCpuCoreSignals {
-    /// Marks the writer as having work, even if it is still asleep.
+impl ShardWriterYieldFlags {
+    /// Flags that the journal writer has work, even if it is still asleep, so that a shard on the same CPU core yields
+    /// to it.
     #[inline]
     pub fn set_writer_busy(&self) {
         // The busy flag is usually set already; skipping the redundant store avoids invalidating the cache line on
@@ -28,14 +29,14 @@ impl SharedCpuCoreSignals {
         }
     }
 
-    /// Marks the writer as waiting for work.
+    /// Flags that the journal writer is idle, so that a shard on the same CPU core stops yielding to it.
     #[inline]
     pub fn set_writer_idle(&self) {
         self.writer_busy.store(false, Relaxed);
     }
 
-    /// Signals that the writer has sent newly committed rows to the shard. The shard then interrupts its loop over the
-    /// subscribers, so that those not yet served get the new rows in the same send.
+    /// Signals to a shard that the journal writer has just sent it newly committed rows. The shard then interrupts its
+    /// fan-out, so that subscribers not yet served get the old and the new rows in one socket write.
     #[inline]
     pub fn signal_commit(&self) {
         self.commit_pending.store(true, Relaxed);
@@ -88,7 +89,7 @@ mod tests {
 
     #[test]
     fn signals_are_visible_to_the_other_side() {
-        let core = SharedCpuCoreSignals::default();
+        let core = ShardWriterYieldFlags::default();
         assert!(!core.is_writer_busy() && core.batches() == 0);
         core.set_writer_busy();
         core.set_writer_busy();
@@ -103,7 +104,7 @@ mod tests {
 
     #[test]
     fn shard_yields_only_while_writer_is_busy() {
-        let core = std::sync::Arc::new(SharedCpuCoreSignals::default());
+        let core = std::sync::Arc::new(ShardWriterYieldFlags::default());
         let cpu = crate::cores::allowed_cores()[0];
         let ends = std::sync::Arc::new(AtomicBool::new(false));
         let barrier = std::sync::Arc::new(std::sync::Barrier::new(2));
@@ -120,7 +121,7 @@ mod tests {
         let shard = std::thread::spawn(move || {
             crate::cores::try_pin_current_thread(&[cpu]);
             barrier.wait();
-            let count_switches = |core: &SharedCpuCoreSignals| {
+            let count_switches = |core: &ShardWriterYieldFlags| {
                 let before = switches();
                 (0..1000).for_each(|_| core.yield_to_writer());
                 switches() - before

@@ -56,7 +56,8 @@ pub fn should_log_blocker(cause: &'static str, location: &str) -> bool {
 pub struct PanicMonitor(Arc<OnceLock<&'static str>>);
 
 impl PanicMonitor {
-    /// Returns a guard that `component` must hold for as long as it runs.
+    /// Returns a guard that the thread or task named `component` must hold while it runs. If it panics, dropping the
+    /// guard records the panic in this monitor.
     pub fn guard(&self, component: &'static str) -> PanicGuard {
         PanicGuard { panic_monitor: self.clone(), component }
     }
@@ -160,10 +161,11 @@ pub struct StreamCounters {
     pub started: (SystemTime, Instant),
     /// Offset of the next row; -1 for a live-only stream.
     pub end_offset: AtomicI64,
-    /// Bounds of a trailing run of holes: the offset after the last existing row, and the end of the holes.
+    /// Start and end of the range of erased or skipped offsets at the end of the stream. Readers use it to avoid
+    /// waiting for rows that no longer exist.
     erased_tail: (AtomicI64, AtomicI64),
-    /// End offset of the stream's last hole at the time the broker started serving it, if that hole is a range of
-    /// skipped offsets, as a restore leaves; otherwise 0.
+    /// End offset of the stream's last hole (range of offsets without rows) when the broker started serving the stream,
+    /// if those offsets were skipped, for example by a restore. Otherwise 0.
     pub gap_end: AtomicI64,
     /// Maximum number of rows that a replay may reach back; `u64::MAX` if unlimited.
     pub max_replay: AtomicU64,
@@ -186,16 +188,16 @@ pub struct StreamCounters {
     /// Largest subscriber lag in frames since the console last sampled it. Shards raise it with `fetch_max`; the
     /// console resets it with `swap(0)`.
     pub peak_lag_frames: AtomicI64,
-    /// Largest subscriber lag that the shards sampled (once per second) in the console's current and previous refresh
-    /// interval. Two are kept because the timers are not aligned, so an interval may have no sample.
+    /// Largest subscriber lag in frames, for the current and the previous refresh interval of the console display.
+    /// Shards sample the lag only once per second, so a single interval may have no sample.
     sampled_lag: [AtomicI64; 2],
     /// Metrics of the stream's Parquet files and Iceberg table.
-    pub lake: LakeStorageMetrics,
+    pub lake: StreamTableMetrics,
 }
 
 /// Metrics of one stream's Parquet files, Iceberg table and maintenance.
 #[derive(Default)]
-pub struct LakeStorageMetrics {
+pub struct StreamTableMetrics {
     /// End offset of the sealed rows, plus one; 0 if unknown.
     sealed_end_plus_one: AtomicI64,
     /// End offset of the rows in the Iceberg table, plus one; 0 if unknown.
@@ -220,7 +222,7 @@ pub struct LakeStorageMetrics {
 
 /// Summary of a stream's Parquet files at one point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LakeFileStats {
+pub struct StreamParquetFileStats {
     /// All rows below this offset are sealed into Parquet files.
     pub sealed_end: i64,
     /// All rows below this offset are in the Iceberg table.
@@ -233,9 +235,9 @@ pub struct LakeFileStats {
     pub unpublished_since_us: Option<i64>,
 }
 
-impl LakeStorageMetrics {
+impl StreamTableMetrics {
     /// Updates the stream's Parquet and Iceberg gauges from `stats`.
-    pub fn update(&self, stats: &LakeFileStats) {
+    pub fn update(&self, stats: &StreamParquetFileStats) {
         self.sealed_end_plus_one.store(stats.sealed_end.saturating_add(1), Relaxed);
         self.published_end_plus_one.store(stats.published_end.saturating_add(1), Relaxed);
         self.files.store(stats.files, Relaxed);
@@ -327,7 +329,7 @@ impl StreamCounters {
             queued_rows: AtomicI64::new(0),
             peak_lag_frames: AtomicI64::new(0),
             sampled_lag: Default::default(),
-            lake: LakeStorageMetrics::default(),
+            lake: StreamTableMetrics::default(),
         }
     }
 
@@ -336,8 +338,8 @@ impl StreamCounters {
         self.sampled_lag[0].fetch_max(frames, Relaxed);
     }
 
-    /// Returns and resets the largest lag since the last call. A [sampled](Self::note_lag) lag is reported for two
-    /// calls.
+    /// Returns the largest subscriber lag in frames since the last call, and resets it. A lag recorded with
+    /// [`Self::note_lag`] is reported by two consecutive calls.
     pub fn take_lag(&self) -> i64 {
         let sampled = self.sampled_lag[0].swap(0, Relaxed);
         self.peak_lag_frames.swap(0, Relaxed).max(sampled).max(self.sampled_lag[1].swap(sampled, Relaxed))
@@ -354,47 +356,51 @@ impl StreamCounters {
     #[must_use]
     #[inline]
     pub fn rows_end(&self, end: i64) -> i64 {
-        // The recorded range of trailing holes may already belong to a later erasure, if the calling shard lags or the
-        // writer updates it between the two loads. So compare with `>=` and clamp to `end`.
+        // The stored range of erased offsets at the stream's end may extend beyond `end`, if a later erasure has
+        // already updated it. So compare with `>=` and clamp the result to `end`.
         if self.erased_tail.1.load(Acquire) >= end { self.erased_tail.0.load(Acquire).min(end) } else { end }
     }
 }
 
 /// Reason for the end of a WebSocket connection; the index into [`ShardCounters::closed_total`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CloseCause {
-    /// The peer closed, or its socket failed.
+pub enum WebSocketCloseCause {
+    /// The connection ended because the client closed it or its socket failed.
     Peer,
-    /// The subscriber exceeded its backlog limit (close code 4429).
+    /// The broker closed the connection because the subscriber exceeded its backlog limit (close code 4429).
     TooSlow,
-    /// The peer missed a keepalive or request head timeout (close code 1011).
+    /// The broker closed the connection because the client did not answer a keepalive ping or send its HTTP request
+    /// head in time (close code 1011).
     Keepalive,
-    /// The peer violated the WebSocket protocol or the size limit (close code 1002, 1007 or 1009).
+    /// The broker closed the connection because the client violated the WebSocket protocol or the message size limit
+    /// (close code 1002, 1007 or 1009).
     Protocol,
-    /// The request was refused instead of greeted (close code 44xx).
+    /// The broker closed the connection because it refused the client's subscribe or publish request (close code 44xx).
     Refused,
-    /// A newer connection claimed the publisher id (close code 4409).
+    /// The broker closed a publisher's connection because a newer connection took over its publisher id (close code
+    /// 4409).
     Superseded,
-    /// The stream or the broker is stopping (close code 1001).
+    /// The broker closed the connection because its stream or the broker is stopping (close code 1001).
     Stopping,
-    /// A message stayed incomplete for too long under memory pressure (close code 1013).
+    /// The broker closed the connection because a partly received message held memory for too long under memory
+    /// pressure (close code 1013).
     Unfinished,
-    /// An internal error occurred, such as a failed replay read (close code 1011).
+    /// The broker closed the connection because of an internal error, such as a failed replay read (close code 1011).
     Failed,
 }
 
-impl CloseCause {
-    /// Every cause with its metrics label.
-    pub const ALL: [(CloseCause, &'static str); 9] = [
-        (CloseCause::Peer, "peer"),
-        (CloseCause::TooSlow, "too_slow"),
-        (CloseCause::Keepalive, "keepalive"),
-        (CloseCause::Protocol, "protocol"),
-        (CloseCause::Refused, "refused"),
-        (CloseCause::Superseded, "superseded"),
-        (CloseCause::Stopping, "stopping"),
-        (CloseCause::Unfinished, "unfinished"),
-        (CloseCause::Failed, "failed"),
+impl WebSocketCloseCause {
+    /// Every reason for closing a WebSocket connection, with its label value in the metrics.
+    pub const ALL: [(WebSocketCloseCause, &'static str); 9] = [
+        (WebSocketCloseCause::Peer, "peer"),
+        (WebSocketCloseCause::TooSlow, "too_slow"),
+        (WebSocketCloseCause::Keepalive, "keepalive"),
+        (WebSocketCloseCause::Protocol, "protocol"),
+        (WebSocketCloseCause::Refused, "refused"),
+        (WebSocketCloseCause::Superseded, "superseded"),
+        (WebSocketCloseCause::Stopping, "stopping"),
+        (WebSocketCloseCause::Unfinished, "unfinished"),
+        (WebSocketCloseCause::Failed, "failed"),
     ];
 }
 
@@ -410,8 +416,8 @@ pub struct ShardCounters {
     pub accepted_total: AtomicU64,
     /// Failed `accept` calls, usually for lack of file descriptors.
     pub accept_errors_total: AtomicU64,
-    /// Closed connections, indexed by [`CloseCause`].
-    pub closed_total: [AtomicU64; CloseCause::ALL.len()],
+    /// Closed connections, indexed by [`WebSocketCloseCause`].
+    pub closed_total: [AtomicU64; WebSocketCloseCause::ALL.len()],
     /// Row frames handed to sockets.
     pub delivered_frames_total: AtomicU64,
     /// Bytes handed to sockets.
@@ -428,9 +434,11 @@ pub struct ShardCounters {
     pub undeflated_frames_total: AtomicU64,
     /// Bytes read from sockets.
     pub received_bytes_total: AtomicU64,
-    /// Committed blocks that the shard skipped because its inbox was full.
+    /// Number of committed row batches that were not delivered to this shard because its inbox (incoming queue) was
+    /// full.
     pub skipped_blocks_total: AtomicU64,
-    /// Times that a connection had to wait for a read permit in the middle of a message.
+    /// Number of times that a connection paused reading a partly received message to wait for a read permit, which
+    /// limits the memory used by incoming messages.
     pub read_waits_total: AtomicU64,
     /// Bytes read from sockets and not yet delivered to a session.
     pub incoming_bytes: AtomicI64,
@@ -476,7 +484,7 @@ pub struct WriterCounters {
     pub frames_total: AtomicU64,
     /// Transaction duration in microseconds, from `BEGIN` to the end of the fsync.
     pub commit_us: Log2Histogram,
-    /// Rows per transaction.
+    /// Histogram of the number of rows per journal transaction.
     pub group_rows: Log2Histogram,
     /// Size of the WAL in bytes when last sampled.
     pub wal_bytes: AtomicU64,
@@ -516,23 +524,23 @@ pub struct Log2Histogram {
     pub buckets: [AtomicU64; 32],
     /// Sum of all values recorded in the histogram.
     pub sum: AtomicU64,
-    /// A second histogram of the recorded values, with four buckets per power of two.
-    pub fine: FineHistogramBuckets,
+    /// The same observations as in `buckets` at a finer resolution: four buckets per power of two.
+    pub fine: LogLinearHistogramBuckets,
 }
 
 /// Histogram buckets at four per power of two, not cumulative.
 ///
 /// Bucket `4 * e + s` counts values from `2^e * (1 + s / 4)` up to but excluding `2^e * (1 + (s + 1) / 4)`. The first
 /// bucket also counts 0, and the last counts all larger values.
-pub struct FineHistogramBuckets(pub [AtomicU64; 128]);
+pub struct LogLinearHistogramBuckets(pub [AtomicU64; 128]);
 
-impl Default for FineHistogramBuckets {
+impl Default for LogLinearHistogramBuckets {
     fn default() -> Self {
         Self(std::array::from_fn(|_| AtomicU64::new(0)))
     }
 }
 
-impl FineHistogramBuckets {
+impl LogLinearHistogramBuckets {
     /// Returns the index of the bucket that counts `value`.
     #[must_use]
     #[inline]
@@ -557,7 +565,7 @@ impl Log2Histogram {
     pub fn record(&self, value: u64) {
         let bucket = (64 - value.leading_zeros() as usize).min(self.buckets.len() - 1);
         self.buckets[bucket].fetch_add(1, Relaxed);
-        self.fine.0[FineHistogramBuckets::index(value)].fetch_add(1, Relaxed);
+        self.fine.0[LogLinearHistogramBuckets::index(value)].fetch_add(1, Relaxed);
         self.sum.fetch_add(value, Relaxed);
     }
 
@@ -582,10 +590,10 @@ mod tests {
     #[test]
     fn every_value_is_within_the_bounds_of_its_bucket() {
         for value in (0..3_000).chain((12..31).flat_map(|bits| [(1u64 << bits) - 1, 1 << bits, (1 << bits) + 1])) {
-            let (low, high) = FineHistogramBuckets::bounds(FineHistogramBuckets::index(value));
+            let (low, high) = LogLinearHistogramBuckets::bounds(LogLinearHistogramBuckets::index(value));
             assert!(low <= value as f64 && (value as f64) < high, "{value} is outside {low}..{high}");
             assert!(value < 8 || high <= low * 1.25, "bucket {low}..{high} is too wide");
         }
-        assert_eq!(FineHistogramBuckets::index(u64::MAX), 127);
+        assert_eq!(LogLinearHistogramBuckets::index(u64::MAX), 127);
     }
 }

@@ -14,12 +14,14 @@ const WORK_QUANTUM: Duration = Duration::from_micros(100);
 /// Priority of a thread's background work, which sets how much [`throttle`] slows it down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ThrottlePriority {
-    /// Sleeps 20 µs after each 100 µs of work. For work that a client or a shutdown is waiting for.
+    /// Default throttling: the background thread sleeps 20 µs after each 100 µs of work. For work that a client or a
+    /// shutdown is waiting for.
     #[default]
     Normal,
-    /// Sleeps 100 µs after each 100 µs of work. For work that can be deferred.
+    /// Strong throttling: the background thread sleeps 100 µs after each 100 µs of work. For work that can be deferred.
     Low,
-    /// Never sleeps. For work that has fallen so far behind that it delays publishers.
+    /// No throttling: the background thread never sleeps. For work that has fallen so far behind that it delays
+    /// publishers.
     Unthrottled,
 }
 
@@ -66,10 +68,10 @@ pub fn with_priority<T>(priority: ThrottlePriority, work: impl FnOnce() -> T) ->
 /// # Examples
 ///
 /// ```
-/// use streamcast_sys::{Priority, enable_throttle, throttle, with_priority};
+/// use streamcast_sys::{ThrottlePriority, enable_throttle, throttle, with_priority};
 ///
 /// enable_throttle();
-/// let sum = with_priority(Priority::Low, || (0..1_000_u64).inspect(|_| throttle()).sum::<u64>());
+/// let sum = with_priority(ThrottlePriority::Low, || (0..1_000_u64).inspect(|_| throttle()).sum::<u64>());
 /// assert_eq!(sum, 499_500);
 /// ```
 #[inline]
@@ -78,8 +80,8 @@ pub fn throttle() {
         && let Some(sleep_time) = PRIORITY.get().sleep_time()
         && start.elapsed() >= WORK_QUANTUM
     {
-        // `sched_yield` is not enough: it does not run a thread that has recently exceeded its fair share, such as the
-        // kernel worker that completes an fsync.
+        // Sleep instead of calling `sched_yield`, which would not give the core to a thread that has recently exceeded
+        // its fair share, such as the kernel worker that completes an fsync.
         std::thread::sleep(sleep_time);
         QUANTUM_START.set(Some(Instant::now()));
     }

@@ -37,10 +37,12 @@ impl IncrementalWriteback {
         if !*self.supported.get_or_insert_with(|| sync_file_range(file, 0).is_ok()) {
             return Ok(());
         }
-        // Wrap the error to hide its errno, which some callers would treat as retryable.
+        // Wrap a writeback error to hide its errno. It means that data may be lost, and some callers would otherwise
+        // treat certain errno values as retryable.
         sync_file_range(file, libc::SYNC_FILE_RANGE_WAIT_BEFORE).map_err(io::Error::other)?;
         match sync_file_range(file, libc::SYNC_FILE_RANGE_WRITE) {
-            // Pages that could not be submitted for lack of memory stay dirty until the fsync.
+            // Ignore a failure to start writeback for lack of memory: the pages stay dirty, and the final fsync writes
+            // them.
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOMEM | libc::EAGAIN)) => Ok(()),
             sent => sent.map_err(io::Error::other),
         }
@@ -57,19 +59,19 @@ fn sync_file_range(file: BorrowedFd<'_>, flags: libc::c_uint) -> io::Result<()> 
 
 /// A [`Write`] adapter that applies [`IncrementalWriteback`] to a file.
 #[derive(Debug)]
-pub struct WritebackWriter<F> {
+pub struct IncrementalWritebackWriter<F> {
     file: F,
     writeback: IncrementalWriteback,
 }
 
-impl<F> WritebackWriter<F> {
+impl<F> IncrementalWritebackWriter<F> {
     /// Wraps `file`. Only bytes written through the wrapper count toward the next writeback.
     pub fn new(file: F) -> Self {
         Self { file, writeback: IncrementalWriteback::default() }
     }
 }
 
-impl<F: Write + AsFd> Write for WritebackWriter<F> {
+impl<F: Write + AsFd> Write for IncrementalWritebackWriter<F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = self.file.write(&bytes[..bytes.len().min(WRITEBACK_CHUNK_BYTES)])?;
         self.writeback.on_write(self.file.as_fd(), count)?;
@@ -89,7 +91,8 @@ pub fn copy_with_writeback(from: &File, to: &File) -> io::Result<u64> {
     let mut writeback = IncrementalWriteback::default();
     let mut copied = 0;
     loop {
-        // `io::copy` uses `copy_file_range` where possible.
+        // Copy one chunk at a time with `io::copy`, which uses `copy_file_range` where possible and so avoids a
+        // userspace buffer.
         let count = io::copy(&mut io::Read::take(from, WRITEBACK_CHUNK_BYTES as u64), &mut &*to)?;
         if count == 0 {
             return Ok(copied);
@@ -118,7 +121,7 @@ mod tests {
     fn written_and_copied_data_is_complete() {
         let (path, file) = file("written");
         let bytes: Vec<u8> = (0..3 * WRITEBACK_CHUNK_BYTES + 5).map(|at| (at % 251) as u8).collect();
-        let mut writer = WritebackWriter::new(&file);
+        let mut writer = IncrementalWritebackWriter::new(&file);
         writer.write_all(&bytes[..10]).unwrap();
         writer.write_all(&bytes[10..]).unwrap();
         writer.flush().unwrap();
@@ -143,6 +146,6 @@ mod tests {
         assert_eq!(writeback.supported, Some(false));
         // Write errors such as `ENOSPC` are still reported.
         let full = File::options().write(true).open("/dev/full").unwrap();
-        assert!(WritebackWriter::new(&full).write_all(&[0; 10]).is_err());
+        assert!(IncrementalWritebackWriter::new(&full).write_all(&[0; 10]).is_err());
     }
 }

@@ -12,11 +12,11 @@ pub struct DataFile {
     pub uri: String,
     /// Offset of the file's first row.
     pub start: i64,
-    /// Offset after the file's last row.
+    /// Exclusive end of the Parquet file's stream offsets: the offset of its last row plus one.
     pub end: i64,
     /// Number of rows; less than `end - start` if offsets were skipped or rows purged.
     pub rows: u64,
-    /// Exact file size in bytes.
+    /// Exact size of the Parquet file in bytes.
     pub size_bytes: u64,
     /// Minimum and maximum `streamcast_ts` in microseconds, or [`UNKNOWN_TIMESTAMPS`].
     pub ts_us: (i64, i64),
@@ -33,9 +33,9 @@ pub struct ColumnStats {
     pub field_id: i32,
     /// Compressed size of the column in bytes.
     pub size_bytes: u64,
-    /// Number of values, including nulls.
+    /// Number of values that the Parquet file has in the column, including nulls.
     pub values: u64,
-    /// Number of null values.
+    /// Number of nulls that the Parquet file has in the column.
     pub nulls: u64,
     /// Inclusive lower bound in Iceberg's single-value serialization; top-level primitive columns only.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | Map a stream schema to columns | [`TableLayout`] |
 //! | Write, read and compact Parquet files | [`JsonToParquetWriter`], [`ParquetRowReader`], [`merge_files`] |
-//! | Load CSV, NDJSON, Parquet and Arrow files | [`IngestSource`], [`IngestWriter`] |
+//! | Load CSV, NDJSON, Parquet and Arrow files | [`BulkLoadFileReader`], [`IngestWriter`] |
 //! | Commit files and expire snapshots | [`IcebergTable`] |
 //! | Access local files and S3 by URI | [`ObjectStoreClient`] |
 //!
@@ -58,10 +58,10 @@ mod store;
 
 pub use codec::{
     ArrowStreamEncoder, FileNameFormat, JsonToParquetWriter, LogColumnStats, LogStatistics, MAX_TABLE_NESTING,
-    ParquetCodecError, ParquetRow, ParquetRowReader, ParquetSource, ParquetWriteOptions, RangeReader, RewrittenFile,
-    SequentialReader, StagedFile, StatisticValue, TEMP_FILE_SUFFIX, TableLayout, first_offset_after, log_statistics,
-    merge_files, read_data_file, read_manifest_parquet, read_offset_ranges, rewrite_without_rows,
-    write_manifest_parquet,
+    ParquetCodecError, ParquetRow, ParquetRowReader, ParquetRowRemovalResult, ParquetSource, ParquetWriteOptions,
+    RangeReader, SequentialReader, StagedParquetFile, StatisticValue, TEMP_FILE_SUFFIX, TableLayout,
+    first_offset_after, log_statistics, merge_files, read_data_file, read_manifest_parquet, read_offset_ranges,
+    rewrite_without_rows, write_manifest_parquet,
 };
 pub use data_file::{ColumnStats, DataFile, UNKNOWN_TIMESTAMPS};
 pub use iceberg_table::{
@@ -69,10 +69,13 @@ pub use iceberg_table::{
     SnapshotExpiryResult, TableCommitResult, TableDeletionStats, TableError, TableSpec, delete_stray_data_files,
     delete_table, finish_table_deletion,
 };
-pub use ingest::{IngestChunk, IngestError, IngestFormat, IngestReadAhead, IngestSource, IngestWriter, InputFileError};
+pub use ingest::{
+    BulkLoadFileReader, BulkLoadPrefetcher, BulkLoadRowBatch, IngestError, IngestFormat, IngestWriter, InputFileError,
+};
 pub use owner::{OwnerFencingToken, host_name};
 pub use panic_guard::is_catching_decode_panics;
 pub use store::{
-    ObjectInfo, ObjectListing, ObjectStoreClient, PreconditionSupport, PutOutcome, S3Config, S3Secret, StoreConfig,
-    StoreError, StoreLock, check_mounted, is_missing_path, is_same_directory, local_uri, put_file_if_absent,
+    AdvisoryFileLockGuard, ObjectListing, ObjectMetadata, ObjectStoreClient, PutOutcome, S3ConditionalWriteSupport,
+    S3Config, S3Secret, StoreConfig, StoreError, check_mounted, is_missing_path, is_same_directory, local_uri,
+    put_file_if_absent,
 };

@@ -13,13 +13,13 @@ use super::store::is_same_directory;
 /// owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnerFencingToken {
-    /// Random token of 32 hex digits.
+    /// Random value of 32 hex digits that makes the fencing token unique.
     pub id: String,
     /// Time at which the stream was restored into its new data root, in ISO 8601.
     pub at: String,
     /// Host name of the machine that restored the stream.
     pub host: String,
-    /// Path of the data root on that machine.
+    /// Path of the data root into which the stream was restored, on the machine that restored it.
     pub data_root: String,
 }
 

@@ -3,13 +3,13 @@
 
 use super::replay::{replay_plan, store};
 use super::runner::{
-    BenchmarkCaseRunner, CONNECT_TIMEOUT_S, CaseError, check_server_alive, collect_problems, open_subscribers,
+    BenchmarkCaseError, BenchmarkCaseRunner, CONNECT_TIMEOUT_S, check_server_alive, collect_problems, open_subscribers,
 };
 use super::window_pairs::PairedLatencyHistograms;
 use crate::clock;
 use crate::latency::LatencyRecorder;
 use crate::load::{
-    BackgroundHttpClients, ConnectionRole, ExpectedOffsetOrder, HttpClientCounters, HttpClientScript, LoadDriver,
+    BackgroundHttpClients, ConnectionRole, ExpectedOffsetOrder, HttpClientCounters, HttpClientWorkload, LoadDriver,
     PendingConnection, PublishPacing, SubscriberGroup,
 };
 use crate::results::{BenchmarkCaseResult, median};
@@ -24,7 +24,7 @@ const LIVE: usize = 0;
 const STALLED: usize = 1;
 const REPLAYING: usize = 2;
 
-/// Prefixes of the result names for measurement windows without and with interfering clients.
+/// Prefixes of the benchmark metric names for measurement windows without and with interfering clients.
 const KINDS: [&str; 2] = ["quiet", "disturbed"];
 
 /// Seconds to wait after a window for late messages.
@@ -46,18 +46,20 @@ pub(super) fn measure(
     runner: &BenchmarkCaseRunner<'_>,
     case: &InterferenceBenchmark,
     peer: &str,
-) -> Result<BenchmarkCaseResult, CaseError> {
+) -> Result<BenchmarkCaseResult, BenchmarkCaseError> {
     let mut server = runner.start(peer, true)?;
     let mut load = runner.load(&server)?;
     runner.open_publishers(&mut load, STREAM, 1)?;
     if case.replay {
         if !server.wire().replays() {
-            return Err(CaseError::Unsupported(format!("the generator does not support replay for {peer}")));
+            return Err(BenchmarkCaseError::Unsupported(format!("the generator does not support replay for {peer}")));
         }
         store(&mut load, case.stored_rows)?;
     }
-    // Builds the constant-rate publish schedule, which is restarted after each burst of rows that creates a backlog.
-    let schedule_of = |at| RateSchedule::new(at, case.rate).ok_or_else(|| CaseError::Failed("invalid rate".into()));
+    // Builds a constant-rate publish schedule that starts at `at`. Publishing a burst of rows interrupts the schedule,
+    // so a new one is needed after each burst.
+    let schedule_of =
+        |at| RateSchedule::new(at, case.rate).ok_or_else(|| BenchmarkCaseError::Failed("invalid rate".into()));
     open_subscribers(&mut load, STREAM, case.subscribers, 1)?;
     load.groups.push(SubscriberGroup::new(1_000_003, ExpectedOffsetOrder::Contiguous));
     load.groups.push(SubscriberGroup::new(1_000_003, ExpectedOffsetOrder::Contiguous));
@@ -67,13 +69,13 @@ pub(super) fn measure(
 
     let mut pairs = PairedLatencyHistograms::default();
     let window_ns = clock::seconds_ns(runner.seconds(case.window_s));
-    let mut replays = BackgroundReplays { rows: case.stored_rows, ..BackgroundReplays::default() };
+    let mut replays = BackgroundReplayLoad { rows: case.stored_rows, ..BackgroundReplayLoad::default() };
     let mut http = HttpLoadTotals::default();
     let mut replayed = 0;
     for _ in 0..case.pairs {
         if case.stall {
-            // Publish the same burst of rows before the baseline window too, because the server's background work after
-            // a burst affects latency.
+            // The window with a stalled subscriber is preceded by a burst of rows, whose background work affects
+            // latency. Publish the same burst before the baseline window so that the two are comparable.
             publish_backlog(&mut load, case.subscribers, schedule_of)?;
         }
         let quiet = measure_window(&mut load, window_ns, None)?;
@@ -110,8 +112,8 @@ pub(super) fn measure(
     let expected = case.rate * seconds * case.subscribers as f64;
     for (name, recorder) in KINDS.iter().zip(&sums) {
         let late = 1.0 - recorder.count() as f64 / expected;
-        // Messages too late to be recorded belong to the latency tail being measured, so tolerate only 0.1 % of them
-        // plus one row per window, and at most 1 %.
+        // Messages that arrive too late to be recorded are missing from the latency histogram and make its tail look
+        // better. Flag the result if they exceed 0.1 % plus one row per window, or 1 % in any case.
         if late > (0.001 + 1.0 / (case.rate * runner.seconds(case.window_s))).min(0.01) {
             outcome.problems.push(format!("{:.1} % of the {name} messages were over {GAP_S} s late", late * 100.0));
         }
@@ -125,8 +127,8 @@ pub(super) fn measure(
 fn measure_window(
     load: &mut LoadDriver,
     length_ns: u64,
-    mut replays: Option<&mut BackgroundReplays>,
-) -> Result<LatencyRecorder, CaseError> {
+    mut replays: Option<&mut BackgroundReplayLoad>,
+) -> Result<LatencyRecorder, BenchmarkCaseError> {
     load.run_until(clock::now_ns() + clock::seconds_ns(SETTLE_S), |_| false)?;
     let start = clock::now_ns();
     let end = start + length_ns;
@@ -142,7 +144,7 @@ fn measure_window(
 
 /// Runs back-to-back replays of the stored rows as background load.
 #[derive(Default)]
-struct BackgroundReplays {
+struct BackgroundReplayLoad {
     /// Number of rows in each replay.
     rows: u64,
     /// Duration of each completed replay, in seconds.
@@ -151,10 +153,10 @@ struct BackgroundReplays {
     in_progress: Option<(u64, u64)>,
 }
 
-impl BackgroundReplays {
+impl BackgroundReplayLoad {
     /// Runs the load generator's event loop until `until_ns`. If `more` is set, starts a new background replay whenever
     /// none is running.
-    fn until(&mut self, until_ns: u64, more: bool, load: &mut LoadDriver) -> Result<(), CaseError> {
+    fn until(&mut self, until_ns: u64, more: bool, load: &mut LoadDriver) -> Result<(), BenchmarkCaseError> {
         loop {
             if self.in_progress.is_none() {
                 if !more {
@@ -171,18 +173,18 @@ impl BackgroundReplays {
     }
 
     /// Waits for the running replay, if any, to finish.
-    fn end(&mut self, load: &mut LoadDriver) -> Result<(), CaseError> {
+    fn end(&mut self, load: &mut LoadDriver) -> Result<(), BenchmarkCaseError> {
         let Some((_, expected)) = self.in_progress else { return Ok(()) };
         if self.wait_for_completion(clock::now_ns() + clock::seconds_ns(TIMEOUT_S), load)? {
             return Ok(());
         }
         let left = expected - load.groups[REPLAYING].messages;
-        Err(CaseError::Failed(format!("a replay had {left} rows left {TIMEOUT_S} s after a window")))
+        Err(BenchmarkCaseError::Failed(format!("a replay had {left} rows left {TIMEOUT_S} s after a window")))
     }
 
     /// Runs the load generator's event loop until the background replay completes (`true`) or `until_ns` is reached
     /// (`false`).
-    fn wait_for_completion(&mut self, until_ns: u64, load: &mut LoadDriver) -> Result<bool, CaseError> {
+    fn wait_for_completion(&mut self, until_ns: u64, load: &mut LoadDriver) -> Result<bool, BenchmarkCaseError> {
         let Some((begun_ns, expected)) = self.in_progress else { return Ok(false) };
         if !load.run_until(until_ns, |load| load.groups[REPLAYING].messages >= expected)? {
             return Ok(false);
@@ -194,18 +196,18 @@ impl BackgroundReplays {
     }
 }
 
-/// Publishes more rows than a stalled subscriber's socket can buffer, so that the server must hold the backlog.
-/// Restarts the schedule once the `live` subscribers have received them.
+/// Builds a backlog on the server by publishing more rows than a non-reading subscriber's socket can buffer. Resumes
+/// constant-rate publishing once the `live` reading subscribers have received all of them.
 fn publish_backlog(
     load: &mut LoadDriver,
     live: usize,
-    schedule_of: impl Fn(u64) -> Result<RateSchedule, CaseError>,
-) -> Result<(), CaseError> {
+    schedule_of: impl Fn(u64) -> Result<RateSchedule, BenchmarkCaseError>,
+) -> Result<(), BenchmarkCaseError> {
     let seen = load.groups[LIVE].messages + STALLED_ROWS * live as u64;
     store(load, STALLED_ROWS)?;
     let until = clock::now_ns() + clock::seconds_ns(TIMEOUT_S);
     if !load.run_until(until, |load| load.groups[LIVE].messages >= seen)? {
-        return Err(CaseError::Failed(format!("rows were not delivered within {TIMEOUT_S} s")));
+        return Err(BenchmarkCaseError::Failed(format!("rows were not delivered within {TIMEOUT_S} s")));
     }
     load.set_pace(PublishPacing::Rate(schedule_of(clock::now_ns())?))?;
     Ok(())
@@ -213,14 +215,14 @@ fn publish_backlog(
 
 /// A subscriber that has stopped reading from its socket.
 struct StalledSubscriber {
-    /// Messages that stalled subscribers had received before this one connected; `rows` is the number of rows published
-    /// by then.
+    /// Starting values for counting this subscriber's backlog: messages received by earlier stalled subscribers, and
+    /// (`rows`) rows published, at the time it connected.
     messages: u64,
     rows: u64,
 }
 
 impl StalledSubscriber {
-    fn begin(load: &mut LoadDriver) -> Result<Self, CaseError> {
+    fn begin(load: &mut LoadDriver) -> Result<Self, BenchmarkCaseError> {
         let messages = load.groups[STALLED].messages;
         let request = ConnectRequest::Subscribe { stream: STREAM.to_owned(), offset: None, filter: None };
         load.open([PendingConnection { request, role: ConnectionRole::Subscribe(STALLED) }], CONNECT_TIMEOUT_S)?;
@@ -230,12 +232,12 @@ impl StalledSubscriber {
 
     /// Resumes reading on the stalled subscriber and waits for its backlog. A disconnect by the server only becomes
     /// visible now, because the close frame queues behind the unread data.
-    fn end(self, load: &mut LoadDriver) -> Result<(), CaseError> {
+    fn end(self, load: &mut LoadDriver) -> Result<(), BenchmarkCaseError> {
         let expected = self.messages + load.publishing.acked_rows.saturating_sub(self.rows);
         load.set_stalled(STALLED, false)?;
         let is_over = |load: &LoadDriver| load.groups[STALLED].messages >= expected || load.groups[STALLED].open == 0;
         if !load.run_until(clock::now_ns() + clock::seconds_ns(TIMEOUT_S), is_over)? {
-            return Err(CaseError::Failed(format!(
+            return Err(BenchmarkCaseError::Failed(format!(
                 "a stalled subscriber did not receive its backlog within {TIMEOUT_S} s"
             )));
         }
@@ -262,23 +264,25 @@ impl HttpLoadTotals {
         case: &InterferenceBenchmark,
         server: &ServerUnderTest,
         load: &mut LoadDriver,
-    ) -> Result<(), CaseError> {
+    ) -> Result<(), BenchmarkCaseError> {
         if case.http_readers + case.storms == 0 {
             return Ok(());
         }
         let host = || server.address.to_string();
         let reader = |number: usize| match number % 2 {
-            0 => HttpClientScript::Events { host: host(), stream: STREAM.to_owned() },
-            _ => HttpClientScript::Pages { host: host(), stream: STREAM.to_owned(), after: "head".to_owned() },
+            0 => HttpClientWorkload::Events { host: host(), stream: STREAM.to_owned() },
+            _ => HttpClientWorkload::Pages { host: host(), stream: STREAM.to_owned(), after: "head".to_owned() },
         };
         // Give each client that creates and deletes streams a number that is unique across measurement windows, so that
         // stream names never collide.
         let first = self.windows * case.storms;
         self.windows += 1;
-        let churn = |number: usize| HttpClientScript::churn(host(), first + number, runner.writer.schema());
+        let churn = |number: usize| HttpClientWorkload::churn(host(), first + number, runner.writer.schema());
         let scripts = (0..case.http_readers).map(reader).chain((0..case.storms).map(churn));
         let clients = BackgroundHttpClients::start(server.address, scripts);
-        load.set_http_clients(Some(clients.map_err(|error| CaseError::Io("cannot connect over http", error))?));
+        load.set_http_clients(Some(
+            clients.map_err(|error| BenchmarkCaseError::Io("cannot connect over http", error))?,
+        ));
         self.began_ns = clock::now_ns();
         Ok(())
     }

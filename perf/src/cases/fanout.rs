@@ -2,7 +2,7 @@
 //! delivery.
 
 use super::runner::{
-    BenchmarkCaseRunner, CONNECT_TIMEOUT_S, CaseError, check_server_alive, collect_problems, open_subscribers,
+    BenchmarkCaseError, BenchmarkCaseRunner, CONNECT_TIMEOUT_S, check_server_alive, collect_problems, open_subscribers,
 };
 use super::window::{MeasuredCpuUsage, observe};
 use crate::clock;
@@ -10,8 +10,8 @@ use crate::load::{
     ConnectionRole, ExpectedOffsetOrder, LoadDriver, PendingConnection, PublishPacing, RowPredicate, SubscriberGroup,
 };
 use crate::results::BenchmarkCaseResult;
-use crate::row::{ColumnSpec, IntegerColumnReader};
-use crate::scenario::{FanoutBenchmark, FilterSpec, STREAM};
+use crate::row::{GeneratedColumnSpec, IntegerColumnReader};
+use crate::scenario::{FanoutBenchmark, STREAM, SubscriberFilterSpec};
 use crate::schedule::RateSchedule;
 use crate::server::{CpuUsage, MemoryUsage, ServerUnderTest};
 use crate::wire::ConnectRequest;
@@ -21,7 +21,7 @@ pub(super) fn measure(
     runner: &BenchmarkCaseRunner<'_>,
     case: &FanoutBenchmark,
     peer: &str,
-) -> Result<BenchmarkCaseResult, CaseError> {
+) -> Result<BenchmarkCaseResult, BenchmarkCaseError> {
     let (mut server, mut load) = connect(runner, case, peer)?;
     let times_s = (runner.seconds(case.warm_s), runner.seconds(case.measure_s));
     let measured = run_case(runner, case, &server, &mut load, times_s)?;
@@ -42,10 +42,10 @@ pub(super) fn connect(
     runner: &BenchmarkCaseRunner<'_>,
     case: &FanoutBenchmark,
     peer: &str,
-) -> Result<(ServerUnderTest, LoadDriver), CaseError> {
+) -> Result<(ServerUnderTest, LoadDriver), BenchmarkCaseError> {
     let server = runner.start_with_lake(peer, true, case.lake.as_ref())?;
     if case.filter.is_some() && !server.wire().filters() {
-        return Err(CaseError::Unsupported(format!("{peer} does not support filters")));
+        return Err(BenchmarkCaseError::Unsupported(format!("{peer} does not support filters")));
     }
     let mut load = runner.load(&server)?;
     match &case.filter {
@@ -58,17 +58,23 @@ pub(super) fn connect(
     Ok((server, load))
 }
 
-/// Runs one publishing phase of a `fanout` benchmark case through [`run`], expecting deliveries only for the rows
-/// published in this phase.
+/// Publishes at a `fanout` benchmark's configured rate for a warm-up and one measurement window, and measures the
+/// delivery of those rows; see [`run`].
 pub(super) fn run_case(
     runner: &BenchmarkCaseRunner<'_>,
     case: &FanoutBenchmark,
     server: &ServerUnderTest,
     load: &mut LoadDriver,
     (warm_s, measure_s): (f64, f64),
-) -> Result<FanoutMeasurement, CaseError> {
-    let timing =
-        PublishTiming { rate: case.rate, batch: case.batch, group: 0, warm_s, measure_s, drain_s: case.drain_s };
+) -> Result<FanoutMeasurement, BenchmarkCaseError> {
+    let timing = PublishRateAndDurations {
+        rate: case.rate,
+        batch: case.batch,
+        group: 0,
+        warm_s,
+        measure_s,
+        drain_s: case.drain_s,
+    };
     let of_first = |rows: u64| match &case.filter {
         None => rows * case.subscribers as u64,
         Some(filter) => matching(filter, &runner.scenario.columns, case.subscribers as u64, rows),
@@ -80,7 +86,7 @@ pub(super) fn run_case(
 
 /// Rate and durations of one publishing phase: warm-up, measurement window and drain.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct PublishTiming {
+pub(super) struct PublishRateAndDurations {
     /// Publish frames per second; each frame has `batch` rows.
     pub rate: f64,
     pub batch: u32,
@@ -91,7 +97,7 @@ pub(super) struct PublishTiming {
     pub drain_s: f64,
 }
 
-/// Delivery counts and resource usage of one publishing phase.
+/// Result of one fixed-rate fan-out measurement: delivered, missing and surplus messages, and CPU usage.
 #[derive(Debug)]
 pub(super) struct FanoutMeasurement {
     group: usize,
@@ -107,15 +113,15 @@ pub(super) struct FanoutMeasurement {
 /// counts deliveries. Stops early if the server drops a connection.
 pub(super) fn run(
     load: &mut LoadDriver,
-    timing: &PublishTiming,
+    timing: &PublishRateAndDurations,
     usage: impl Fn() -> CpuUsage,
     expected: impl Fn(u64) -> u64,
-) -> Result<FanoutMeasurement, CaseError> {
+) -> Result<FanoutMeasurement, BenchmarkCaseError> {
     let begin = clock::now_ns() + 20_000_000;
     let start = begin + clock::seconds_ns(timing.warm_s);
     let end = start + clock::seconds_ns(timing.measure_s);
     let mut schedule = RateSchedule::new(begin, timing.rate)
-        .ok_or_else(|| CaseError::Failed(format!("invalid rate: {}", timing.rate)))?;
+        .ok_or_else(|| BenchmarkCaseError::Failed(format!("invalid rate: {}", timing.rate)))?;
     schedule.end_at(end);
     let group = timing.group;
     let (messages, index) = (load.groups[group].messages, load.publishing.next_index);
@@ -183,8 +189,12 @@ impl FanoutMeasurement {
     }
 }
 
-/// Opens the subscribers, assigning the filter's predicates round-robin.
-fn open_filtered(load: &mut LoadDriver, case: &FanoutBenchmark, filter: &FilterSpec) -> Result<(), CaseError> {
+/// Opens the fan-out benchmark's subscriber connections, assigning the row filters generated by `filter` round-robin.
+fn open_filtered(
+    load: &mut LoadDriver,
+    case: &FanoutBenchmark,
+    filter: &SubscriberFilterSpec,
+) -> Result<(), BenchmarkCaseError> {
     let distinct = filter.distinct().min(case.subscribers as u64);
     let predicate = |number| {
         let (column, values) = filter.subscriber_predicate(number);
@@ -205,7 +215,7 @@ fn open_filtered(load: &mut LoadDriver, case: &FanoutBenchmark, filter: &FilterS
 }
 
 /// Returns the total number of deliveries expected when the first `rows` rows go to `subscribers` filtered subscribers.
-fn matching(filter: &FilterSpec, columns: &[ColumnSpec], subscribers: u64, rows: u64) -> u64 {
+fn matching(filter: &SubscriberFilterSpec, columns: &[GeneratedColumnSpec], subscribers: u64, rows: u64) -> u64 {
     // Count how many rows have each value of each filtered column, then add up the counts of the values that each
     // subscriber's filter accepts.
     let counts: Vec<Vec<u64>> =
@@ -219,10 +229,10 @@ fn matching(filter: &FilterSpec, columns: &[ColumnSpec], subscribers: u64, rows:
         .sum()
 }
 
-fn value_counts(name: &str, of: u64, columns: &[ColumnSpec], rows: u64) -> Vec<u64> {
+fn value_counts(name: &str, of: u64, columns: &[GeneratedColumnSpec], rows: u64) -> Vec<u64> {
     let mut counts = vec![0; of as usize];
     let found = columns.iter().find_map(|column| match column {
-        ColumnSpec::Cycle { name: other, of, every, step } if other == name => Some((*of, *every, *step)),
+        GeneratedColumnSpec::Cycle { name: other, of, every, step } if other == name => Some((*of, *every, *step)),
         _ => None,
     });
     if let Some((values, every, step)) = found {
@@ -242,8 +252,8 @@ mod tests {
 
     #[test]
     fn matches_are_counted_exactly() {
-        let columns = [ColumnSpec::Cycle { name: "b".into(), of: 100, every: 1, step: 1 }];
-        let filter = FilterSpec { columns: vec!["b".into()], of: 100, members: 10 };
+        let columns = [GeneratedColumnSpec::Cycle { name: "b".into(), of: 100, every: 1, step: 1 }];
+        let filter = SubscriberFilterSpec { columns: vec!["b".into()], of: 100, members: 10 };
         assert_eq!(matching(&filter, &columns, 1000, 1000), 100_000);
         // Row 0 has the value 0, which matches predicate 0 and predicates 91 to 99.
         assert_eq!(matching(&filter, &columns, 100, 1), 10);

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 
 use socket2::SockRef;
 
-use super::runner::{BenchmarkCaseRunner, CaseError, open_subscribers};
+use super::runner::{BenchmarkCaseError, BenchmarkCaseRunner, open_subscribers};
 use super::window::observe;
 use crate::clock;
 use crate::load::LoadDriver;
@@ -18,7 +18,7 @@ use crate::wire::ProtocolKind;
 
 /// Command-line arguments of the `floor` sender process.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct BaselineSenderArguments {
+pub(crate) struct SocketBenchmarkSenderArgs {
     #[arg(long)]
     pub port: u16,
     #[arg(long)]
@@ -38,9 +38,9 @@ pub(super) fn measure(
     runner: &BenchmarkCaseRunner<'_>,
     case: &SocketSendBenchmark,
     peer: &str,
-) -> Result<BenchmarkCaseResult, CaseError> {
-    let program =
-        std::env::current_exe().map_err(|error| CaseError::Io("cannot locate the current executable", error))?;
+) -> Result<BenchmarkCaseResult, BenchmarkCaseError> {
+    let program = std::env::current_exe()
+        .map_err(|error| BenchmarkCaseError::Io("cannot locate the current executable", error))?;
     let argv = |port: u16| {
         let mut argv = vec![program.display().to_string(), "floor-sender".to_owned()];
         for (key, value) in [
@@ -99,11 +99,11 @@ pub(super) fn measure(
 /// # Errors
 ///
 /// Returns when a socket fails, which is how a measurement normally ends.
-pub(crate) fn run_sender(arguments: &BaselineSenderArguments) -> io::Result<()> {
+pub(crate) fn run_sender(arguments: &SocketBenchmarkSenderArgs) -> io::Result<()> {
     crate::affinity::disable_timer_slack();
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, arguments.port))?;
     if let Some(congestion) = &arguments.congestion {
-        // Accepted sockets inherit the listener's congestion control algorithm.
+        // Set the TCP congestion control algorithm once on the listener; accepted sockets inherit it.
         SockRef::from(&listener).set_tcp_congestion(congestion.as_bytes())?;
     }
     let mut sockets: Vec<TcpStream> = Vec::new();
@@ -113,7 +113,8 @@ pub(crate) fn run_sender(arguments: &BaselineSenderArguments) -> io::Result<()> 
             sockets.push(socket);
         }
         if sockets.len() == arguments.subscribers {
-            // Discard the readiness probe's connection, which has closed by now.
+            // The load generator connects once to check that this process is ready. Drop that closed connection so that
+            // it is not counted as a subscriber.
             sockets.retain(is_open);
         }
     }
@@ -168,8 +169,8 @@ fn is_open(socket: &TcpStream) -> bool {
 /// Appends a WebSocket frame with one row, padded to `bytes` including the header.
 fn push_frame(out: &mut Vec<u8>, bytes: usize, offset: u64, stamp_ns: u64) {
     let start = out.len();
-    // A WebSocket frame of 128 or 129 bytes in total cannot use the minimal length encoding. The load generator accepts
-    // the 16-bit length form for these sizes.
+    // A WebSocket frame of exactly 128 or 129 bytes cannot be built with the shortest length encoding that RFC 6455
+    // requires. Use the 16-bit length form anyway; the load generator accepts it.
     if bytes <= 127 {
         out.extend([0x81, bytes.saturating_sub(2) as u8]);
     } else {

@@ -4,22 +4,23 @@ use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use super::runner::{BenchmarkCaseRunner, CaseError};
+use super::runner::{BenchmarkCaseError, BenchmarkCaseRunner};
 use crate::latency::LatencyRecorder;
 use crate::results::BenchmarkCaseResult;
 use crate::scenario::FsyncBenchmark;
 use crate::server::{AgentClient, AgentRequest};
 use crate::{affinity, clock};
 
-/// Size of the file region that overwrite mode cycles through.
+/// Size of the file region that the fsync benchmark rewrites cyclically when it overwrites instead of appending.
 const RING_BYTES: u64 = 4 << 20;
 
-/// Runs the case on the server's machine, through the agent if there is one.
+/// Runs the fsync benchmark on the server's machine: locally, or through the remote benchmark agent if one is
+/// configured.
 pub(super) fn measure(
     runner: &BenchmarkCaseRunner<'_>,
     case: &FsyncBenchmark,
     peer: &str,
-) -> Result<BenchmarkCaseResult, CaseError> {
+) -> Result<BenchmarkCaseResult, BenchmarkCaseError> {
     let case = FsyncBenchmark { measure_s: runner.seconds(case.measure_s), ..case.clone() };
     let cores = runner.options.run.server_cores.clone();
     let outcome = match &runner.options.agent {
@@ -38,11 +39,12 @@ pub(crate) fn measure_fsync(
     case: &FsyncBenchmark,
     data: &Path,
     cores: &[usize],
-) -> Result<BenchmarkCaseResult, CaseError> {
+) -> Result<BenchmarkCaseResult, BenchmarkCaseError> {
     let path = data.join(format!("{}-fdatasync", std::process::id()));
     let length_ns = clock::seconds_ns(case.measure_s);
-    fs::create_dir_all(data).map_err(|error| CaseError::Io("cannot create the data directory", error))?;
-    // Use a separate thread so that the caller stays pinned to the generator's cores.
+    fs::create_dir_all(data).map_err(|error| BenchmarkCaseError::Io("cannot create the data directory", error))?;
+    // The writes run pinned to the server's cores. Do them on a separate thread so that the calling thread stays pinned
+    // to the load generator's cores.
     let job = || -> std::io::Result<(LatencyRecorder, f64)> {
         affinity::pin(cores)?;
         let file = OpenOptions::new().create(true).truncate(true).write(true).open(&path)?;
@@ -71,8 +73,9 @@ pub(crate) fn measure_fsync(
     };
     let result = std::thread::scope(|scope| scope.spawn(job).join());
     let _ = fs::remove_file(&path);
-    let result = result.map_err(|_| CaseError::Failed("the fsync thread panicked".into()))?;
-    let (recorder, seconds) = result.map_err(|error| CaseError::Io("cannot write to the data directory", error))?;
+    let result = result.map_err(|_| BenchmarkCaseError::Failed("the fsync thread panicked".into()))?;
+    let (recorder, seconds) =
+        result.map_err(|error| BenchmarkCaseError::Io("cannot write to the data directory", error))?;
     let mut outcome = BenchmarkCaseResult::new(&case.name, "");
     outcome.set("syncs_per_s", recorder.count() as f64 / seconds);
     outcome.set_distribution("", recorder.distribution("fdatasync"));

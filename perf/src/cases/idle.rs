@@ -1,8 +1,8 @@
 //! The `idle` case: measures startup time, memory per idle subscriber and connection rate.
 
-use super::fanout::{self, PublishTiming};
+use super::fanout::{self, PublishRateAndDurations};
 use super::runner::{
-    BenchmarkCaseRunner, CaseError, IDLE_STREAM, check_server_alive, collect_problems, open_subscribers,
+    BenchmarkCaseError, BenchmarkCaseRunner, IDLE_STREAM, check_server_alive, collect_problems, open_subscribers,
 };
 use crate::clock;
 use crate::load::LoadDriver;
@@ -19,7 +19,7 @@ pub(super) fn measure(
     runner: &BenchmarkCaseRunner<'_>,
     case: &IdleServerBenchmark,
     peer: &str,
-) -> Result<BenchmarkCaseResult, CaseError> {
+) -> Result<BenchmarkCaseResult, BenchmarkCaseError> {
     let mut outcome = BenchmarkCaseResult::new(&case.name, peer);
     let mut greetings = Vec::new();
     for _ in 1..case.starts {
@@ -47,7 +47,7 @@ pub(super) fn measure(
         let mut active = runner.load(&server)?;
         open_subscribers(&mut active, STREAM, case.active, 1)?;
         runner.open_publishers(&mut active, STREAM, 1)?;
-        let timing = PublishTiming {
+        let timing = PublishRateAndDurations {
             rate: case.rate,
             batch: 1,
             group: 0,
@@ -83,7 +83,7 @@ pub(super) fn measure(
     Ok(outcome)
 }
 
-fn settle(load: &mut LoadDriver) -> Result<(), CaseError> {
+fn settle(load: &mut LoadDriver) -> Result<(), BenchmarkCaseError> {
     load.run_until(clock::now_ns() + clock::seconds_ns(SETTLE_S), |_| false)?;
     Ok(())
 }

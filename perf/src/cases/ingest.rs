@@ -1,9 +1,10 @@
-//! The `ingest` case: measures throughput and peak memory of a bulk load into a stopped stream.
+//! The `ingest` benchmark: measures throughput and peak memory of bulk-loading a file into a stream while no server is
+//! running.
 
 use std::fs;
 use std::path::PathBuf;
 
-use super::runner::{BenchmarkCaseRunner, CaseError};
+use super::runner::{BenchmarkCaseError, BenchmarkCaseRunner};
 use crate::results::{BenchmarkCaseResult, median};
 use crate::scenario::{IngestBenchmark, STREAM};
 use crate::server::{MemoryUsage, OfflineCommand, TempDataRoot};
@@ -20,7 +21,7 @@ pub(super) fn measure(
     runner: &BenchmarkCaseRunner<'_>,
     case: &IngestBenchmark,
     peer: &str,
-) -> Result<BenchmarkCaseResult, CaseError> {
+) -> Result<BenchmarkCaseResult, BenchmarkCaseError> {
     let source = source(runner, case)?;
     let run = &runner.options.run;
     let mut cores: Vec<usize> = run.server_cores.iter().chain(&run.generator_cores).copied().collect();
@@ -49,9 +50,10 @@ pub(super) fn measure(
 
 /// Returns the path of the bulk-load input file, generating it on first use. The file is reused across servers and
 /// benchmark runs.
-fn source(runner: &BenchmarkCaseRunner<'_>, case: &IngestBenchmark) -> Result<PathBuf, CaseError> {
+fn source(runner: &BenchmarkCaseRunner<'_>, case: &IngestBenchmark) -> Result<PathBuf, BenchmarkCaseError> {
     let path = runner.options.data.join(format!("{STREAM}-{}.{}", case.rows, case.format.as_str()));
-    let path = std::path::absolute(path).map_err(|error| CaseError::Io("cannot resolve the input file path", error))?;
+    let path = std::path::absolute(path)
+        .map_err(|error| BenchmarkCaseError::Io("cannot resolve the input file path", error))?;
     if path.exists() {
         return Ok(path);
     }
@@ -61,6 +63,6 @@ fn source(runner: &BenchmarkCaseRunner<'_>, case: &IngestBenchmark) -> Result<Pa
     let made = root.path().join(case.format.as_str());
     let rows = case.rows.to_string();
     command.run("make", &[("rows", rows.as_ref()), ("format", case.format.as_str().as_ref()), ("out", &made)])?;
-    fs::rename(&made, &path).map_err(|error| CaseError::Io("cannot move the input file into place", error))?;
+    fs::rename(&made, &path).map_err(|error| BenchmarkCaseError::Io("cannot move the input file into place", error))?;
     Ok(path)
 }

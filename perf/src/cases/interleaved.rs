@@ -3,7 +3,7 @@
 //! A shared machine's speed can drift by tens of percent between consecutive runs, but changes little between adjacent
 //! slices.
 
-use super::runner::{BenchmarkCaseRunner, CaseError, collect_problems};
+use super::runner::{BenchmarkCaseError, BenchmarkCaseRunner, collect_problems};
 use super::{fanout, publish};
 use crate::clock;
 use crate::latency::LatencyRecorder;
@@ -16,8 +16,8 @@ use crate::server::{PausedProcesses, ServerUnderTest};
 /// all slices equally.
 const SLICE_S: f64 = 0.1;
 
-/// Measured length of a fan-out time slice in seconds. An unmeasured warm-up of `SLICE_S` precedes it to fill the
-/// server's queues.
+/// Seconds for which fan-out is measured on one server before the comparison switches to the other. An unmeasured
+/// warm-up of `SLICE_S` comes first to fill the server's queues.
 const FANOUT_SLICE_S: f64 = 4.0 * SLICE_S;
 
 /// One benchmark metric, compared between a baseline server and a second server.
@@ -37,7 +37,7 @@ pub(crate) struct MetricComparison {
 
 /// A benchmark case that the `compare` command can run on two servers.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum ComparisonBenchmarkCase<'c> {
+pub(crate) enum TwoServerBenchmarkCase<'c> {
     Publish(&'c PublishBenchmark),
     Fanout(&'c FanoutBenchmark),
 }
@@ -48,17 +48,19 @@ type MetricExtractor = (&'static str, fn(&ServerBenchmarkTotals) -> f64);
 /// One server's measurements, summed over all its time slices in a two-server comparison.
 #[derive(Default)]
 struct ServerBenchmarkTotals {
-    /// Rows acknowledged; `took_ns` is the time taken, including the wait for the last acknowledgement.
+    /// Number of rows that the server acknowledged; `took_ns` is the time this took, including the wait for the last
+    /// acknowledgement.
     rows: u64,
     took_ns: u64,
-    /// Frames delivered; `cpu_ns` is the server's CPU time for them.
+    /// Number of frames delivered to subscribers; `cpu_ns` is the CPU time that the server spent on them.
     frames: u64,
     cpu_ns: u64,
     latency: LatencyRecorder,
 }
 
-impl<'c> ComparisonBenchmarkCase<'c> {
-    /// Returns the case if it is a `publish` or `fanout` case.
+impl<'c> TwoServerBenchmarkCase<'c> {
+    /// Converts a scenario's benchmark case for use in a two-server comparison. Returns `None` unless it is a `publish`
+    /// or `fanout` benchmark.
     #[must_use]
     pub(crate) fn of(case_spec: &'c BenchmarkCase) -> Option<Self> {
         match case_spec {
@@ -78,7 +80,7 @@ impl<'c> ComparisonBenchmarkCase<'c> {
         runner: &BenchmarkCaseRunner<'_>,
         peers: [&str; 2],
         repeats: u32,
-    ) -> Result<Vec<MetricComparison>, CaseError> {
+    ) -> Result<Vec<MetricComparison>, BenchmarkCaseError> {
         let (warm_s, measure_s, slice_s) = match self {
             Self::Publish(case) => (case.warm_s, case.measure_s, SLICE_S),
             Self::Fanout(case) => (case.warm_s, case.measure_s, FANOUT_SLICE_S),
@@ -108,29 +110,30 @@ impl<'c> ComparisonBenchmarkCase<'c> {
         }
     }
 
-    fn start(self, runner: &BenchmarkCaseRunner<'_>, peer: &str) -> Result<PausedServer, CaseError> {
+    fn start(self, runner: &BenchmarkCaseRunner<'_>, peer: &str) -> Result<PausedServer, BenchmarkCaseError> {
         let (server, load) = match self {
             Self::Publish(case) => publish::connect(runner, case, peer)?,
             Self::Fanout(case) => fanout::connect(runner, case, peer)?,
         };
         let paused = PausedProcesses::new(server.processes())
-            .map_err(|error| CaseError::Io("cannot pause the server", error))?;
+            .map_err(|error| BenchmarkCaseError::Io("cannot pause the server", error))?;
         Ok(PausedServer { paused, load, server })
     }
 
-    /// Runs the given number of time slices on each server, alternating between them.
+    /// Benchmarks the two servers alternately, `slices` short intervals each, and returns each server's summed
+    /// measurements.
     fn run_slices(
         self,
         runner: &BenchmarkCaseRunner<'_>,
         sides: &mut [PausedServer; 2],
         slices: u64,
-    ) -> Result<[ServerBenchmarkTotals; 2], CaseError> {
+    ) -> Result<[ServerBenchmarkTotals; 2], BenchmarkCaseError> {
         let mut pair = <[ServerBenchmarkTotals; 2]>::default();
         for _ in 0..slices {
             for (PausedServer { paused, load, server }, sums) in sides.iter_mut().zip(&mut pair) {
                 let problems = paused.resume_during(|| self.run_slice(runner, server, load, sums))?;
                 if !problems.is_empty() {
-                    return Err(CaseError::Failed(format!("{}: {}", server.name(), problems.join("; "))));
+                    return Err(BenchmarkCaseError::Failed(format!("{}: {}", server.name(), problems.join("; "))));
                 }
             }
         }
@@ -145,7 +148,7 @@ impl<'c> ComparisonBenchmarkCase<'c> {
         server: &ServerUnderTest,
         load: &mut LoadDriver,
         sums: &mut ServerBenchmarkTotals,
-    ) -> Result<Vec<String>, CaseError> {
+    ) -> Result<Vec<String>, BenchmarkCaseError> {
         let mut problems = Vec::new();
         match self {
             Self::Publish(case) => {
@@ -169,8 +172,8 @@ impl<'c> ComparisonBenchmarkCase<'c> {
     }
 }
 
-/// A paused server and its load driver. Field order matters: the server must be resumed before it can handle SIGTERM on
-/// drop.
+/// A server under test, suspended with SIGSTOP while the other server is measured, and the load generator's connections
+/// to it. Fields drop in order, so the server is resumed before it is sent SIGTERM.
 struct PausedServer {
     paused: PausedProcesses,
     load: LoadDriver,

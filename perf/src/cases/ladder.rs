@@ -1,7 +1,7 @@
 //! The `ladder` case: searches for the highest delivery rate that is sustained within a p99 latency limit.
 
-use super::fanout::{self, PublishTiming};
-use super::runner::{BenchmarkCaseRunner, CaseError, check_server_alive, collect_problems, open_subscribers};
+use super::fanout::{self, PublishRateAndDurations};
+use super::runner::{BenchmarkCaseError, BenchmarkCaseRunner, check_server_alive, collect_problems, open_subscribers};
 use crate::load::LoadDriver;
 use crate::results::{BenchmarkCaseResult, MIN_DELIVERED_FRACTION, RateStepMeasurement};
 use crate::scenario::{MaxRateBenchmark, STREAM};
@@ -16,17 +16,17 @@ pub(super) fn measure(
     runner: &BenchmarkCaseRunner<'_>,
     case: &MaxRateBenchmark,
     peer: &str,
-) -> Result<BenchmarkCaseResult, CaseError> {
+) -> Result<BenchmarkCaseResult, BenchmarkCaseError> {
     let mut server = runner.start(peer, true)?;
     let mut outcome = BenchmarkCaseResult::new(&case.name, peer);
     outcome.version.clone_from(&server.peer.version);
     let mut load = None;
-    let mut search = MaxRateSearch::new(case);
+    let mut search = MaxThroughputSearch::new(case);
     let mut next = Some(search.from);
     while let Some(offered) = next {
         let step = measure_step(runner, case, &server, &mut load, offered, &mut outcome)?;
-        // If a rate was not sustained although the server and the load generator were mostly idle, the likely cause is
-        // a stall of the machine.
+        // A rate that fails while the server and the load generator are mostly idle probably hit a machine stall rather
+        // than a capacity limit, so the search may retry it.
         let is_idle = !step.sustained && step.server_busy_pct < IDLE_PCT && step.generator_busy_pct < IDLE_PCT;
         next = search.next(offered, step.sustained, is_idle);
         outcome.steps.push(step);
@@ -58,7 +58,7 @@ const IDLE_PCT: f64 = 50.0;
 const MAX_IDLE_FAILURES: u32 = 6;
 
 /// State of the search for the highest delivery rate that a server sustains (the `ladder` benchmark case).
-struct MaxRateSearch {
+struct MaxThroughputSearch {
     from: f64,
     to: f64,
     growth: f64,
@@ -68,16 +68,16 @@ struct MaxRateSearch {
     /// Last delivery rate that the server sustained; `bad` is the last one that it failed to sustain.
     good: Option<f64>,
     bad: Option<f64>,
-    /// A rate above the starting rate, tried if the server sustains no lower one. It may still pass, because delivering
-    /// one batch can take close to the latency limit at any rate.
+    /// Delivery rate above the starting rate that the search tries last if the server sustains no lower one. It may
+    /// still pass, because delivering one batch can take close to the latency limit at any rate.
     fallback_rate: Option<f64>,
-    /// Consecutive failed measurements at the current rate. `idle_failures` is the number of retries left for failures
-    /// on a mostly idle machine.
+    /// Number of consecutive measurements in which the server did not sustain the current delivery rate.
+    /// `idle_failures` is the number of retries left for such failures on a mostly idle machine.
     failures: u32,
     idle_failures: u32,
 }
 
-impl MaxRateSearch {
+impl MaxThroughputSearch {
     fn new(case: &MaxRateBenchmark) -> Self {
         let floor = MIN_REQUESTS_PER_S * case.subscribers as f64 * f64::from(case.batch);
         let from = case.from.max(floor).min(case.to);
@@ -98,7 +98,8 @@ impl MaxRateSearch {
     /// Returns the next delivery rate to measure, given whether the server sustained the rate `offered`. Returns `None`
     /// when the search is finished.
     fn next(&mut self, offered: f64, sustained: bool, is_idle: bool) -> Option<f64> {
-        // Retry a failed rate once, because a single machine stall can exceed the latency limit.
+        // If the server did not sustain a delivery rate, measure it once more, because a single machine stall can
+        // exceed the latency limit.
         self.failures = if sustained { 0 } else { self.failures + 1 };
         if is_idle && self.idle_failures > 0 {
             self.idle_failures -= 1;
@@ -118,10 +119,11 @@ impl MaxRateSearch {
             (Some(good), None) if good < self.to => Some((good * self.growth).min(self.to)),
             (Some(good), Some(bad)) if self.refinements > 0 => {
                 self.refinements -= 1;
-                // Bisect on a logarithmic scale (geometric mean).
+                // Next, try the geometric mean of the last sustained and the last failed delivery rate, which bisects
+                // on a logarithmic scale.
                 Some((good * bad).sqrt())
             }
-            // No rate has been sustained yet, so try a lower one.
+            // The server has not sustained any delivery rate tried so far, so try a lower one.
             (None, Some(bad)) if bad < self.from * self.growth && bad / self.growth >= self.floor => {
                 Some(bad / self.growth)
             }
@@ -143,7 +145,7 @@ fn measure_step(
     reusable_load: &mut Option<LoadDriver>,
     offered: f64,
     outcome: &mut BenchmarkCaseResult,
-) -> Result<RateStepMeasurement, CaseError> {
+) -> Result<RateStepMeasurement, BenchmarkCaseError> {
     let mut load = match reusable_load.take() {
         Some(load) => load,
         None => {
@@ -154,7 +156,7 @@ fn measure_step(
         }
     };
     let frames_per_request = case.subscribers as f64 * f64::from(case.batch);
-    let timing = PublishTiming {
+    let timing = PublishRateAndDurations {
         rate: offered / frames_per_request,
         batch: case.batch,
         group: 0,
@@ -184,8 +186,9 @@ fn measure_step(
     if delivered + slack < offered * MIN_DELIVERED_FRACTION {
         why.push(format!("{delivered:.0} deliveries/s of {offered:.0}"));
     }
-    // Invalid messages, rejections and duplicates are errors even under overload. Extra rows are excused only after an
-    // overloaded measurement, whose rows may still be arriving.
+    // Overload only fails this delivery rate, but invalid messages, rejected publishes and surplus messages invalidate
+    // the whole benchmark result. Surplus is tolerated right after an overloaded measurement, whose rows may still be
+    // arriving.
     let has_surplus = measured.surplus > 0 && outcome.steps.last().is_none_or(|before| before.sustained);
     if group.faults > 0 || load.publishing.refused > 0 || has_surplus {
         outcome.problems.push(format!("at {offered:.0} deliveries/s: {}", why.join("; ")));
@@ -213,8 +216,8 @@ fn measure_step(
 mod tests {
     use super::*;
 
-    fn search(refinements: u32) -> MaxRateSearch {
-        MaxRateSearch {
+    fn search(refinements: u32) -> MaxThroughputSearch {
+        MaxThroughputSearch {
             from: 1.0,
             to: 8.0,
             growth: 2.0,
@@ -229,7 +232,7 @@ mod tests {
     }
 
     /// Returns the rates that the search tries, starting at 1, when `holds` decides which are sustained.
-    fn tried(mut search: MaxRateSearch, mut holds: impl FnMut(f64) -> bool) -> Vec<f64> {
+    fn tried(mut search: MaxThroughputSearch, mut holds: impl FnMut(f64) -> bool) -> Vec<f64> {
         let (mut tried, mut next) = (Vec::new(), Some(1.0));
         while let Some(offered) = next {
             tried.push(offered);

@@ -6,9 +6,10 @@
 
 use std::cell::RefCell;
 
-use super::fanout::{self, PublishTiming};
+use super::fanout::{self, PublishRateAndDurations};
 use super::runner::{
-    BenchmarkCaseRunner, CaseError, UNMAINTAINED_STREAM, check_server_alive, collect_problems, open_subscribers,
+    BenchmarkCaseError, BenchmarkCaseRunner, UNMAINTAINED_STREAM, check_server_alive, collect_problems,
+    open_subscribers,
 };
 use super::window_pairs::PairedLatencyHistograms;
 use crate::clock;
@@ -16,19 +17,20 @@ use crate::latency::LatencyRecorder;
 use crate::load::LoadDriver;
 use crate::results::{BenchmarkCaseResult, median};
 use crate::scenario::{MaintenanceBenchmark, STREAM};
-use crate::server::{CpuUsage, IcebergTableState, MemoryUsage, MetricsError, MetricsSnapshot, ServerUnderTest};
+use crate::server::{CpuUsage, IcebergTableStats, MemoryUsage, MetricsError, MetricsSnapshot, ServerUnderTest};
 
 /// Polling interval in seconds while waiting for the server to become idle.
 const POLL_INTERVAL_S: f64 = 0.25;
 
-/// Maximum CPU use, as a fraction of one core, for the server to count as idle. Allows for two 10 ms accounting ticks
-/// of exited child processes per interval.
+/// Maximum CPU use, as a fraction of one core, at which the server counts as idle. It leaves a margin because the CPU
+/// time of exited child processes is counted in 10 ms ticks.
 const IDLE_CPU_FRACTION: f64 = 0.09;
 
 /// Timeout in seconds for the server to become idle.
 const TIMEOUT_S: f64 = 30.0;
 
-/// Result name prefix, stream name and subscriber group index for the measurement windows without and with maintenance.
+/// The benchmark's two configurations, without and with background maintenance, each as (metric name prefix, stream
+/// name, subscriber group index).
 const KINDS: [(&str, &str, usize); 2] = [("still", UNMAINTAINED_STREAM, 0), ("moved", STREAM, 1)];
 const MAINTAINED: usize = 1;
 
@@ -38,10 +40,10 @@ pub(super) fn measure(
     runner: &BenchmarkCaseRunner<'_>,
     case: &MaintenanceBenchmark,
     peer: &str,
-) -> Result<BenchmarkCaseResult, CaseError> {
+) -> Result<BenchmarkCaseResult, BenchmarkCaseError> {
     let mut server = runner.start_with_lake(peer, true, Some(&case.lake))?;
     if server.peer.table.is_none() {
-        return Err(CaseError::Unsupported(format!("{peer} reports no table location")));
+        return Err(BenchmarkCaseError::Unsupported(format!("{peer} reports no table location")));
     }
     let mut load = runner.load(&server)?;
     for (_, stream, group) in KINDS {
@@ -50,16 +52,16 @@ pub(super) fn measure(
         debug_assert_eq!(opened, group);
     }
     let lead_s = runner.seconds(case.lead_s);
-    let warm = PublishTiming { measure_s: lead_s, ..timing(runner, case, 0) };
+    let warm = PublishRateAndDurations { measure_s: lead_s, ..timing(runner, case, 0) };
     let mut outcome = BenchmarkCaseResult::new(&case.name, peer);
     outcome.version.clone_from(&server.peer.version);
     let mut idle_waits = Vec::new();
     for (kind, (_, _, group)) in KINDS.into_iter().enumerate() {
-        window(case, &server, &mut load, kind, &PublishTiming { group, ..warm })?;
+        window(case, &server, &mut load, kind, &PublishRateAndDurations { group, ..warm })?;
         wait_until_idle(case, &server, &mut load)?;
     }
     let mut pairs = PairedLatencyHistograms::default();
-    let mut sums = [BenchmarkWindowTotals::default(), BenchmarkWindowTotals::default()];
+    let mut sums = [SummedWindowMeasurements::default(), SummedWindowMeasurements::default()];
     for pair in 0..case.pairs {
         let mut latencies = [LatencyRecorder::default(), LatencyRecorder::default()];
         for kind in if pair % 2 == 0 { [0, 1] } else { [1, 0] } {
@@ -104,13 +106,13 @@ pub(super) fn measure(
     Ok(outcome)
 }
 
-fn timing(runner: &BenchmarkCaseRunner<'_>, case: &MaintenanceBenchmark, group: usize) -> PublishTiming {
+fn timing(runner: &BenchmarkCaseRunner<'_>, case: &MaintenanceBenchmark, group: usize) -> PublishRateAndDurations {
     let (warm_s, measure_s) = (runner.seconds(case.lead_s), runner.seconds(case.window_s));
-    PublishTiming { rate: case.rate, batch: case.batch, group, warm_s, measure_s, drain_s: case.drain_s }
+    PublishRateAndDurations { rate: case.rate, batch: case.batch, group, warm_s, measure_s, drain_s: case.drain_s }
 }
 
-/// Latency, CPU usage and maintenance work measured in one window.
-struct BenchmarkWindowResult {
+/// Delivery latency, CPU usage and the server's background maintenance work during one benchmark measurement window.
+struct MeasurementWindowResult {
     latency: LatencyRecorder,
     usage: CpuUsage,
     generator_busy: f64,
@@ -119,15 +121,15 @@ struct BenchmarkWindowResult {
     maintained: MaintenanceCounters,
 }
 
-/// Runs one measurement window on the stream with or without maintenance, as selected by `kind`: warms up, measures,
-/// then waits for outstanding deliveries.
+/// Measures fan-out latency for one time window, after a warm-up. `kind` selects the stream with or the stream without
+/// background maintenance.
 fn window(
     case: &MaintenanceBenchmark,
     server: &ServerUnderTest,
     load: &mut LoadDriver,
     kind: usize,
-    timing: &PublishTiming,
-) -> Result<BenchmarkWindowResult, CaseError> {
+    timing: &PublishRateAndDurations,
+) -> Result<MeasurementWindowResult, BenchmarkCaseError> {
     let (_, stream, group) = KINDS[kind];
     load.publishing.publish_to(Some(stream));
     let subscribers = case.subscribers as u64;
@@ -141,9 +143,9 @@ fn window(
     let measured = fanout::run(load, timing, usage, |rows| rows * subscribers)?;
     let mut samples = samples.into_inner().into_iter();
     let (Some(before), Some(after)) = (samples.next(), samples.next()) else {
-        return Err(CaseError::Failed("missing metrics sample at the start or end of a window".into()));
+        return Err(BenchmarkCaseError::Failed("missing metrics sample at the start or end of a window".into()));
     };
-    Ok(BenchmarkWindowResult {
+    Ok(MeasurementWindowResult {
         latency: load.groups[group].latency.clone(),
         usage: measured.observed.usage,
         generator_busy: measured.observed.generator_busy,
@@ -159,7 +161,7 @@ fn wait_until_idle(
     case: &MaintenanceBenchmark,
     server: &ServerUnderTest,
     load: &mut LoadDriver,
-) -> Result<Option<f64>, CaseError> {
+) -> Result<Option<f64>, BenchmarkCaseError> {
     let began = clock::now_ns();
     let until = began + clock::seconds_ns(TIMEOUT_S);
     let (mut since, mut usage, mut progress) = (began, server.usage(), MaintenanceProgress::sample(server)?);
@@ -190,7 +192,7 @@ struct MaintenanceProgress {
     sealed_rows: u64,
     /// Number of files compacted, before or after they were committed to the table.
     merged_files: u64,
-    table: IcebergTableState,
+    table: IcebergTableStats,
 }
 
 impl MaintenanceProgress {
@@ -203,7 +205,7 @@ impl MaintenanceProgress {
             evicted_end: of("streamcast_stream_evicted_end_offset")?,
             sealed_rows: of("streamcast_stream_sealed_rows_total")?,
             merged_files: of("streamcast_stream_merged_files_total")?,
-            table: server.peer.table.as_deref().and_then(IcebergTableState::read).unwrap_or_default(),
+            table: server.peer.table.as_deref().and_then(IcebergTableStats::read).unwrap_or_default(),
         })
     }
 
@@ -227,14 +229,14 @@ impl MaintenanceProgress {
 struct MaintenanceCounters {
     sealed_rows: u64,
     merged_files: u64,
-    /// Iceberg snapshots committed; `replaces` counts those that were compactions.
+    /// Number of Iceberg snapshots that the server committed; `replaces` counts those that were compactions.
     commits: u64,
     replaces: u64,
 }
 
 /// Measurements summed over all windows with maintenance, or over all windows without it.
 #[derive(Debug, Default)]
-struct BenchmarkWindowTotals {
+struct SummedWindowMeasurements {
     windows: u32,
     /// Number of measurement windows in which the server both sealed rows and committed them to the Iceberg table.
     busy_windows: u32,
@@ -245,8 +247,8 @@ struct BenchmarkWindowTotals {
     maintained: MaintenanceCounters,
 }
 
-impl BenchmarkWindowTotals {
-    fn add(&mut self, measured: &BenchmarkWindowResult) {
+impl SummedWindowMeasurements {
+    fn add(&mut self, measured: &MeasurementWindowResult) {
         self.windows += 1;
         self.busy_windows += u32::from(
             measured.maintained.sealed_rows > 0 && measured.maintained.commits > measured.maintained.replaces,
@@ -284,9 +286,9 @@ impl BenchmarkWindowTotals {
 mod tests {
     use super::*;
 
-    fn measured(maintained: MaintenanceCounters) -> BenchmarkWindowResult {
+    fn measured(maintained: MaintenanceCounters) -> MeasurementWindowResult {
         let usage = CpuUsage { process_ns: 5_000, cores_ns: 0 };
-        BenchmarkWindowResult {
+        MeasurementWindowResult {
             latency: LatencyRecorder::default(),
             usage,
             generator_busy: 0.5,
@@ -299,7 +301,7 @@ mod tests {
     #[test]
     fn windows_without_maintenance_are_reported() {
         let busy = MaintenanceCounters { sealed_rows: 90, merged_files: 6, commits: 3, replaces: 1 };
-        let mut sum = BenchmarkWindowTotals::default();
+        let mut sum = SummedWindowMeasurements::default();
         sum.add(&measured(busy));
         sum.add(&measured(busy));
         let mut outcome = BenchmarkCaseResult::new("c", "p");
@@ -313,13 +315,13 @@ mod tests {
             (MaintenanceCounters { commits: 1, ..busy }, "in 1 of 3 windows nothing was sealed and published"),
             (MaintenanceCounters { sealed_rows: 0, ..busy }, "in 1 of 3 windows nothing was sealed and published"),
         ] {
-            let mut sum = BenchmarkWindowTotals::default();
+            let mut sum = SummedWindowMeasurements::default();
             [busy, busy, maintained].iter().for_each(|maintained| sum.add(&measured(*maintained)));
             let mut outcome = BenchmarkCaseResult::new("c", "p");
             sum.report_maintenance(&mut outcome);
             assert_eq!(outcome.problems, [message]);
         }
-        let mut sum = BenchmarkWindowTotals::default();
+        let mut sum = SummedWindowMeasurements::default();
         sum.add(&measured(MaintenanceCounters { replaces: 0, ..busy }));
         let mut outcome = BenchmarkCaseResult::new("c", "p");
         sum.report_maintenance(&mut outcome);
@@ -330,10 +332,10 @@ mod tests {
     fn maintenance_work_is_the_difference_of_two_samples() {
         let before = MaintenanceProgress { sealed_rows: 10, merged_files: 2, ..MaintenanceProgress::default() };
         let before = MaintenanceProgress {
-            table: IcebergTableState { commits: 5, replaced: vec![3], ..IcebergTableState::default() },
+            table: IcebergTableStats { commits: 5, replaced: vec![3], ..IcebergTableStats::default() },
             ..before
         };
-        let table = IcebergTableState { commits: 9, replaced: vec![3, 6, 8], ..IcebergTableState::default() };
+        let table = IcebergTableStats { commits: 9, replaced: vec![3, 6, 8], ..IcebergTableStats::default() };
         let after = MaintenanceProgress {
             end: 40,
             published_end: 40,

@@ -17,7 +17,7 @@ mod steady;
 mod window;
 mod window_pairs;
 
-pub(crate) use floor::{BaselineSenderArguments, run_sender};
+pub(crate) use floor::{SocketBenchmarkSenderArgs, run_sender};
 pub(crate) use fsync::measure_fsync;
-pub(crate) use interleaved::{ComparisonBenchmarkCase, MetricComparison};
-pub(crate) use runner::{BenchmarkCaseRunner, BenchmarkRunnerOptions, CaseError};
+pub(crate) use interleaved::{MetricComparison, TwoServerBenchmarkCase};
+pub(crate) use runner::{BenchmarkCaseError, BenchmarkCaseRunner, BenchmarkRunnerOptions};

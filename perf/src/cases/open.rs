@@ -1,12 +1,12 @@
 //! The `open` case: measures startup, replay and restore of a table with many files.
 
 use super::replay::{TIMEOUT_S, replay_plan, store};
-use super::runner::{BenchmarkCaseRunner, CONNECT_TIMEOUT_S, CaseError, check_server_alive, collect_problems};
+use super::runner::{BenchmarkCaseError, BenchmarkCaseRunner, CONNECT_TIMEOUT_S, check_server_alive, collect_problems};
 use crate::clock;
 use crate::load::{ExpectedOffsetOrder, LoadDriver, SubscriberGroup};
 use crate::results::{BenchmarkCaseResult, median};
 use crate::scenario::{STREAM, TableStartupBenchmark};
-use crate::server::{IcebergTableState, MemoryUsage, OfflineCommand, ServerUnderTest, TempDataRoot};
+use crate::server::{IcebergTableStats, MemoryUsage, OfflineCommand, ServerUnderTest, TempDataRoot};
 
 /// Runs an `open` benchmark case: publishes rows to build an Iceberg table with many files, then measures server
 /// restarts, replays and restores.
@@ -14,11 +14,11 @@ pub(super) fn measure(
     runner: &BenchmarkCaseRunner<'_>,
     case: &TableStartupBenchmark,
     peer: &str,
-) -> Result<BenchmarkCaseResult, CaseError> {
+) -> Result<BenchmarkCaseResult, BenchmarkCaseError> {
     let lake = Some(&case.lake);
     let server = runner.start_with_lake(peer, false, lake)?;
     if !server.wire().replays() {
-        return Err(CaseError::Failed(format!("the generator does not support replay for {peer}")));
+        return Err(BenchmarkCaseError::Failed(format!("the generator does not support replay for {peer}")));
     }
     let mut load = runner.load(&server)?;
     runner.open_publishers(&mut load, STREAM, 1)?;
@@ -28,7 +28,7 @@ pub(super) fn measure(
 
     let mut outcome = BenchmarkCaseResult::new(&case.name, peer);
     outcome.version.clone_from(&server.peer.version);
-    let files = server.peer.table.as_deref().and_then(IcebergTableState::read).map_or(0, |table| table.files);
+    let files = server.peer.table.as_deref().and_then(IcebergTableStats::read).map_or(0, |table| table.files);
     outcome.set("files", files as f64);
     if files < case.files {
         outcome.problems.push(format!("the table has {files} files instead of {}", case.files));
@@ -59,7 +59,7 @@ pub(super) fn measure(
 }
 
 /// Replays all rows once. Returns the milliseconds to the first row and the rows per second.
-fn replay(load: &mut LoadDriver, rows: u64) -> Result<(f64, f64), CaseError> {
+fn replay(load: &mut LoadDriver, rows: u64) -> Result<(f64, f64), BenchmarkCaseError> {
     load.groups.push(SubscriberGroup::new(1_000_003, ExpectedOffsetOrder::Contiguous));
     let group = load.groups.len() - 1;
     let begin = clock::now_ns();
@@ -72,7 +72,7 @@ fn replay(load: &mut LoadDriver, rows: u64) -> Result<(f64, f64), CaseError> {
     if read != rows {
         let mut why = vec![format!("{read} of {rows} rows were read")];
         collect_problems(load, &mut why);
-        return Err(CaseError::Failed(why.join("; ")));
+        return Err(BenchmarkCaseError::Failed(why.join("; ")));
     }
     let seconds = (load.groups[group].last_message_ns - begin) as f64 / 1e9;
     load.close_group(group);
@@ -84,7 +84,7 @@ fn growth(
     runner: &BenchmarkCaseRunner<'_>,
     server: &ServerUnderTest,
     case: &TableStartupBenchmark,
-) -> Result<f64, CaseError> {
+) -> Result<f64, BenchmarkCaseError> {
     let mut load = runner.load(server)?;
     let before = MemoryUsage::mib(server.memory().resident_bytes);
     for _ in 0..case.rounds {
@@ -99,12 +99,12 @@ fn restore(
     server: &ServerUnderTest,
     peer: &str,
     outcome: &mut BenchmarkCaseResult,
-) -> Result<(), CaseError> {
+) -> Result<(), BenchmarkCaseError> {
     let data = server
         .root()
         .join("data")
         .canonicalize()
-        .map_err(|error| CaseError::Io("cannot resolve the data root", error))?;
+        .map_err(|error| BenchmarkCaseError::Io("cannot resolve the data root", error))?;
     let (mut times, mut peak) = (Vec::new(), 0);
     for _ in 0..case.rounds {
         let root = TempDataRoot::empty(runner.root(&format!("{peer}-restored")), &runner.streams(Some(&case.lake)))?;

@@ -1,9 +1,9 @@
 //! The `publish` case: measures durable publish throughput and acknowledgement latency without subscribers.
 
-use super::runner::{BenchmarkCaseRunner, CaseError, check_server_alive, collect_problems};
+use super::runner::{BenchmarkCaseError, BenchmarkCaseRunner, check_server_alive, collect_problems};
 use super::window::observe;
 use crate::clock;
-use crate::load::{LoadDriver, LoadError, PublishPacing};
+use crate::load::{LoadDriver, LoadDriverError, PublishPacing};
 use crate::results::BenchmarkCaseResult;
 use crate::scenario::{PublishBenchmark, STREAM};
 use crate::server::ServerUnderTest;
@@ -13,7 +13,7 @@ pub(super) fn measure(
     runner: &BenchmarkCaseRunner<'_>,
     case: &PublishBenchmark,
     peer: &str,
-) -> Result<BenchmarkCaseResult, CaseError> {
+) -> Result<BenchmarkCaseResult, BenchmarkCaseError> {
     let (mut server, mut load) = connect(runner, case, peer)?;
     let start = clock::now_ns() + clock::seconds_ns(runner.seconds(case.warm_s));
     let end = start + clock::seconds_ns(runner.seconds(case.measure_s));
@@ -40,7 +40,7 @@ pub(super) fn connect(
     runner: &BenchmarkCaseRunner<'_>,
     case: &PublishBenchmark,
     peer: &str,
-) -> Result<(ServerUnderTest, LoadDriver), CaseError> {
+) -> Result<(ServerUnderTest, LoadDriver), BenchmarkCaseError> {
     let server = runner.start(peer, false)?;
     let mut load = runner.load(&server)?;
     runner.open_publishers(&mut load, STREAM, case.publishers)?;
@@ -48,8 +48,9 @@ pub(super) fn connect(
     Ok((server, load))
 }
 
-/// Stops publishing, waits up to 5 s for outstanding acknowledgements and appends any problems.
-pub(super) fn drain(load: &mut LoadDriver, problems: &mut Vec<String>) -> Result<(), LoadError> {
+/// Stops publishing and waits up to 5 s for outstanding acknowledgements. Adds a message to `problems` for
+/// unacknowledged frames and for connection errors.
+pub(super) fn drain(load: &mut LoadDriver, problems: &mut Vec<String>) -> Result<(), LoadDriverError> {
     load.publishing.pace = PublishPacing::Stopped;
     let until = clock::now_ns() + clock::seconds_ns(5.0);
     load.run_until(until, |load| load.publishing.in_flight() == 0 || load.is_broken())?;

@@ -1,6 +1,6 @@
 //! The `replay` case: measures rows per second when subscribers read a stream from the beginning.
 
-use super::runner::{BenchmarkCaseRunner, CONNECT_TIMEOUT_S, CaseError, check_server_alive, collect_problems};
+use super::runner::{BenchmarkCaseError, BenchmarkCaseRunner, CONNECT_TIMEOUT_S, check_server_alive, collect_problems};
 use crate::clock;
 use crate::load::{ConnectionRole, ExpectedOffsetOrder, LoadDriver, PendingConnection, PublishPacing, SubscriberGroup};
 use crate::results::{BenchmarkCaseResult, median};
@@ -17,10 +17,10 @@ pub(super) fn measure(
     runner: &BenchmarkCaseRunner<'_>,
     case: &ReplayBenchmark,
     peer: &str,
-) -> Result<BenchmarkCaseResult, CaseError> {
+) -> Result<BenchmarkCaseResult, BenchmarkCaseError> {
     let mut server = runner.start(peer, false)?;
     if !server.wire().replays() {
-        return Err(CaseError::Unsupported(format!("the generator does not support replay for {peer}")));
+        return Err(BenchmarkCaseError::Unsupported(format!("the generator does not support replay for {peer}")));
     }
     let mut load = runner.load(&server)?;
     runner.open_publishers(&mut load, STREAM, 1)?;
@@ -47,7 +47,7 @@ pub(super) fn measure(
         if read != expected {
             let mut why = vec![format!("{read} of {expected} rows were read")];
             collect_problems(&load, &mut why);
-            return Err(CaseError::Failed(why.join("; ")));
+            return Err(BenchmarkCaseError::Failed(why.join("; ")));
         }
         let seconds = (load.groups[0].last_message_ns - begin) as f64 / 1e9;
         rates.push(expected as f64 / seconds);
@@ -66,7 +66,8 @@ pub(super) fn measure(
     Ok(outcome)
 }
 
-/// Returns a connection plan for a subscriber in `group` that starts at the earliest row.
+/// Describes a subscriber connection, not yet opened, that replays the stream from its earliest row and belongs to
+/// subscriber group `group`.
 pub(super) fn replay_plan(group: usize) -> PendingConnection {
     PendingConnection {
         request: ConnectRequest::Subscribe { stream: STREAM.to_owned(), offset: Some(0), filter: None },
@@ -75,7 +76,7 @@ pub(super) fn replay_plan(group: usize) -> PendingConnection {
 }
 
 /// Publishes `rows` rows in batches and waits until all are acknowledged.
-pub(super) fn store(load: &mut LoadDriver, rows: u64) -> Result<(), CaseError> {
+pub(super) fn store(load: &mut LoadDriver, rows: u64) -> Result<(), BenchmarkCaseError> {
     load.publishing.batch = 100;
     load.publishing.row_limit = load.publishing.next_index + rows;
     let expected = load.publishing.acked_rows + rows;
@@ -90,5 +91,5 @@ pub(super) fn store(load: &mut LoadDriver, rows: u64) -> Result<(), CaseError> {
     }
     let mut why = vec![format!("{} of {expected} rows were stored", load.publishing.acked_rows)];
     collect_problems(load, &mut why);
-    Err(CaseError::Failed(why.join("; ")))
+    Err(BenchmarkCaseError::Failed(why.join("; ")))
 }

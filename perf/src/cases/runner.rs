@@ -7,45 +7,48 @@ use serde_json::{Value, json};
 
 use super::{disturb, fanout, floor, fsync, idle, ingest, ladder, maintenance, open, publish, replay, steady};
 use crate::load::{
-    ConnectionRole, ExpectedOffsetOrder, LoadDriver, LoadError, LoadSettings, PendingConnection, SubscriberGroup,
+    ConnectionRole, ExpectedOffsetOrder, LoadDriver, LoadDriverError, LoadDriverSettings, PendingConnection,
+    SubscriberGroup,
 };
 use crate::results::{BenchmarkCaseResult, BenchmarkRunSettings};
 use crate::row::RowWriter;
-use crate::scenario::{BenchmarkCase, BenchmarkScenario, MaintenanceOverrides, STREAM};
+use crate::scenario::{BenchmarkCase, BenchmarkScenario, MaintenanceConfigOverrides, STREAM};
 use crate::server::{
-    AgentClient, AgentError, MetricsError, OfflineCommand, OfflineCommandError, ServerError, ServerScriptError,
-    ServerStartRequest, ServerUnderTest,
+    AgentClient, AgentError, MetricsError, OfflineCommand, OfflineCommandError, ServerSetupScriptError,
+    ServerStartError, ServerStartRequest, ServerUnderTest,
 };
-use crate::wire::{ConnectRequest, WireError};
+use crate::wire::{ClientConnectionError, ConnectRequest};
 
-/// Directories, remote agent and core assignment used to run cases.
+/// Options for running benchmarks: the script and data directories, the optional remote agent that hosts the servers,
+/// and CPU pinning.
 #[derive(Debug, Clone)]
 pub(crate) struct BenchmarkRunnerOptions {
     /// Directory of the scripts that configure each server under test.
     pub scripts: PathBuf,
     /// Parent directory of the data roots, on the filesystem under test.
     pub data: PathBuf,
-    /// Shell command that starts a remote agent; servers run locally if `None`.
+    /// Shell command, typically ssh, that starts the benchmark agent on the machine that hosts the servers under test.
+    /// They run locally if `None`.
     pub agent: Option<String>,
     pub run: BenchmarkRunSettings,
 }
 
 /// Error that prevented a case from being measured.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CaseError {
+pub(crate) enum BenchmarkCaseError {
     #[error(transparent)]
-    Server(#[from] ServerError),
+    Server(#[from] ServerStartError),
     #[error(transparent)]
     OfflineCommand(#[from] OfflineCommandError),
     #[error(transparent)]
-    Load(#[from] LoadError),
+    Load(#[from] LoadDriverError),
     #[error(transparent)]
-    Wire(#[from] WireError),
+    Wire(#[from] ClientConnectionError),
     #[error(transparent)]
     Metrics(#[from] MetricsError),
     #[error(transparent)]
     Agent(#[from] AgentError),
-    /// The server under test or the benchmark setup does not support this benchmark case.
+    /// Error: the server under test or the benchmark setup does not support the benchmark case.
     #[error("{0}")]
     Unsupported(String),
     #[error("{0}")]
@@ -54,22 +57,24 @@ pub(crate) enum CaseError {
     Io(&'static str, std::io::Error),
 }
 
-impl CaseError {
+impl BenchmarkCaseError {
     /// Whether the server under test is not installed or does not support the benchmark case, as opposed to having
     /// failed.
     #[must_use]
     pub(crate) fn is_unavailable(&self) -> bool {
-        if let Self::Server(ServerError::Agent(AgentError::Refused(refusal))) = self {
+        if let Self::Server(ServerStartError::Agent(AgentError::Refused(refusal))) = self {
             return refusal.is_unavailable;
         }
         matches!(
             self,
             Self::Unsupported(_)
                 | Self::Server(
-                    ServerError::Peer(ServerScriptError::Unavailable(_))
-                        | ServerError::OfflineCommand(OfflineCommandError::Peer(ServerScriptError::Unavailable(_)))
+                    ServerStartError::Peer(ServerSetupScriptError::Unavailable(_))
+                        | ServerStartError::OfflineCommand(OfflineCommandError::Peer(
+                            ServerSetupScriptError::Unavailable(_)
+                        ))
                 )
-                | Self::OfflineCommand(OfflineCommandError::Peer(ServerScriptError::Unavailable(_)))
+                | Self::OfflineCommand(OfflineCommandError::Peer(ServerSetupScriptError::Unavailable(_)))
         )
     }
 }
@@ -100,8 +105,12 @@ impl<'b> BenchmarkCaseRunner<'b> {
     /// # Errors
     ///
     /// Fails if the scenario's columns are invalid.
-    pub(crate) fn new(scenario: &'b BenchmarkScenario, options: &'b BenchmarkRunnerOptions) -> Result<Self, CaseError> {
-        let writer = RowWriter::new(&scenario.columns).map_err(|error| CaseError::Failed(error.to_string()))?;
+    pub(crate) fn new(
+        scenario: &'b BenchmarkScenario,
+        options: &'b BenchmarkRunnerOptions,
+    ) -> Result<Self, BenchmarkCaseError> {
+        let writer =
+            RowWriter::new(&scenario.columns).map_err(|error| BenchmarkCaseError::Failed(error.to_string()))?;
         Ok(Self { scenario, options, writer })
     }
 
@@ -110,9 +119,15 @@ impl<'b> BenchmarkCaseRunner<'b> {
     /// # Errors
     ///
     /// Fails if no measurement was possible. Non-fatal issues are returned in the result's `problems`.
-    pub(crate) fn measure(&self, case_spec: &BenchmarkCase, peer: &str) -> Result<BenchmarkCaseResult, CaseError> {
+    pub(crate) fn measure(
+        &self,
+        case_spec: &BenchmarkCase,
+        peer: &str,
+    ) -> Result<BenchmarkCaseResult, BenchmarkCaseError> {
         if self.options.agent.is_some() && needs_one_machine(case_spec) {
-            return Err(CaseError::Unsupported("this case needs server and generator on one machine".to_owned()));
+            return Err(BenchmarkCaseError::Unsupported(
+                "this case needs server and generator on one machine".to_owned(),
+            ));
         }
         match case_spec {
             BenchmarkCase::Fanout(case) => fanout::measure(self, case, peer),
@@ -142,7 +157,7 @@ impl<'b> BenchmarkCaseRunner<'b> {
     }
 
     /// Builds the stream declarations (`streams.json`) for the scripts that configure the servers under test.
-    pub(super) fn streams(&self, lake: Option<&MaintenanceOverrides>) -> Value {
+    pub(super) fn streams(&self, lake: Option<&MaintenanceConfigOverrides>) -> Value {
         let mut streams = self.scenario.stream_file(&self.writer.schema(), lake);
         let has = |kind: fn(&BenchmarkCase) -> bool| self.scenario.cases.iter().any(kind);
         if let Some(list) = streams["streams"].as_array_mut() {
@@ -182,7 +197,7 @@ impl<'b> BenchmarkCaseRunner<'b> {
     }
 
     /// Starts the server under test named `peer` on an empty data root.
-    pub(super) fn start(&self, peer: &str, fanout: bool) -> Result<ServerUnderTest, CaseError> {
+    pub(super) fn start(&self, peer: &str, fanout: bool) -> Result<ServerUnderTest, BenchmarkCaseError> {
         self.start_with_lake(peer, fanout, None)
     }
 
@@ -191,8 +206,8 @@ impl<'b> BenchmarkCaseRunner<'b> {
         &self,
         peer: &str,
         fanout: bool,
-        lake: Option<&MaintenanceOverrides>,
-    ) -> Result<ServerUnderTest, CaseError> {
+        lake: Option<&MaintenanceConfigOverrides>,
+    ) -> Result<ServerUnderTest, BenchmarkCaseError> {
         let (root, streams) = (self.root(peer), self.streams(lake));
         let request = self.request(peer, fanout, &root, &streams);
         Ok(match &self.options.agent {
@@ -205,8 +220,8 @@ impl<'b> BenchmarkCaseRunner<'b> {
     pub(super) fn restart_flushed(
         &self,
         server: ServerUnderTest,
-        lake: Option<&MaintenanceOverrides>,
-    ) -> Result<ServerUnderTest, CaseError> {
+        lake: Option<&MaintenanceConfigOverrides>,
+    ) -> Result<ServerUnderTest, BenchmarkCaseError> {
         self.restart_with(server, lake, |command| command.run("flush", &[]).map(drop))
     }
 
@@ -214,24 +229,24 @@ impl<'b> BenchmarkCaseRunner<'b> {
     pub(super) fn restart(
         &self,
         server: ServerUnderTest,
-        lake: Option<&MaintenanceOverrides>,
-    ) -> Result<ServerUnderTest, CaseError> {
+        lake: Option<&MaintenanceConfigOverrides>,
+    ) -> Result<ServerUnderTest, BenchmarkCaseError> {
         self.restart_with(server, lake, |_| Ok(()))
     }
 
     fn restart_with(
         &self,
         server: ServerUnderTest,
-        lake: Option<&MaintenanceOverrides>,
+        lake: Option<&MaintenanceConfigOverrides>,
         between: impl FnOnce(&OfflineCommand<'_>) -> Result<(), OfflineCommandError>,
-    ) -> Result<ServerUnderTest, CaseError> {
+    ) -> Result<ServerUnderTest, BenchmarkCaseError> {
         let (name, root, streams) = (server.name().to_owned(), server.root().to_owned(), self.streams(lake));
         Ok(server.restart_with(&self.request(&name, false, &root, &streams), between)?)
     }
 
     /// Creates a load driver for `server`, with no connections yet.
-    pub(super) fn load(&self, server: &ServerUnderTest) -> Result<LoadDriver, CaseError> {
-        let settings = LoadSettings {
+    pub(super) fn load(&self, server: &ServerUnderTest) -> Result<LoadDriver, BenchmarkCaseError> {
+        let settings = LoadDriverSettings {
             address: server.address,
             spin: self.options.run.spin,
             read_bytes: self.options.run.read_bytes,
@@ -243,7 +258,12 @@ impl<'b> BenchmarkCaseRunner<'b> {
     }
 
     /// Opens `count` publisher connections to `stream`.
-    pub(super) fn open_publishers(&self, load: &mut LoadDriver, stream: &str, count: usize) -> Result<(), CaseError> {
+    pub(super) fn open_publishers(
+        &self,
+        load: &mut LoadDriver,
+        stream: &str,
+        count: usize,
+    ) -> Result<(), BenchmarkCaseError> {
         let plan = |number: usize| PendingConnection {
             request: ConnectRequest::Publish {
                 stream: stream.to_owned(),
@@ -279,7 +299,7 @@ pub(super) fn open_subscribers(
     stream: &str,
     count: usize,
     sample_every: u64,
-) -> Result<usize, CaseError> {
+) -> Result<usize, BenchmarkCaseError> {
     let group = load.groups.len();
     load.groups.push(SubscriberGroup::new(sample_every, ExpectedOffsetOrder::Contiguous));
     let request = ConnectRequest::Subscribe { stream: stream.to_owned(), offset: None, filter: None };
@@ -297,8 +317,8 @@ pub(super) fn check_server_alive(server: &mut ServerUnderTest, outcome: &mut Ben
     }
 }
 
-/// Appends the driver's dropped connections, invalid messages, rejected requests and send buffer overflow to
-/// `problems`.
+/// Adds a message to `problems` for each kind of failure that the load generator saw: dropped connections, invalid
+/// messages, rejected requests and send buffer overflow.
 pub(super) fn collect_problems(load: &LoadDriver, problems: &mut Vec<String>) {
     if let (dropped @ 1.., why) = load.drops() {
         problems.push(format!("the server ended {dropped} connections; first: {}", why.unwrap_or("")));

@@ -1,14 +1,14 @@
 //! The `steady` case: publishes at a fixed rate for a long time and samples disk usage, memory and table lag.
 
-use super::runner::{BenchmarkCaseRunner, CaseError, check_server_alive, collect_problems};
+use super::runner::{BenchmarkCaseError, BenchmarkCaseRunner, check_server_alive, collect_problems};
 use crate::clock;
 use crate::load::{LoadDriver, PublishPacing};
 use crate::results::{BenchmarkCaseResult, median};
 use crate::scenario::{STREAM, SteadyStateBenchmark};
 use crate::schedule::RateSchedule;
-use crate::server::{DiskUsage, IcebergTableState, MemoryUsage, ServerUnderTest};
+use crate::server::{DiskUsage, IcebergTableStats, MemoryUsage, ServerUnderTest};
 
-/// Timeout in seconds for the remaining acknowledgements after the last row.
+/// Seconds to wait for outstanding acknowledgements after the last row has been published.
 const DRAIN_S: f64 = 10.0;
 
 /// One sample of the server's disk usage, memory and table lag.
@@ -22,19 +22,20 @@ struct ResourceUsageSample {
     lag_s: f64,
 }
 
-/// Publishes on schedule and samples the data root every `look_every_s` seconds.
+/// Runs the `steady` benchmark: publishes at a constant rate and samples the server's disk usage, memory and Iceberg
+/// table lag every `look_every_s` seconds.
 pub(super) fn measure(
     runner: &BenchmarkCaseRunner<'_>,
     case: &SteadyStateBenchmark,
     peer: &str,
-) -> Result<BenchmarkCaseResult, CaseError> {
+) -> Result<BenchmarkCaseResult, BenchmarkCaseError> {
     let mut server = runner.start_with_lake(peer, false, case.lake.as_ref())?;
     let mut load = runner.load(&server)?;
     runner.open_publishers(&mut load, STREAM, 1)?;
     let begin = clock::now_ns() + 20_000_000;
     let end = begin + clock::seconds_ns(runner.seconds(case.measure_s));
-    let mut schedule =
-        RateSchedule::new(begin, case.rate).ok_or_else(|| CaseError::Failed(format!("invalid rate: {}", case.rate)))?;
+    let mut schedule = RateSchedule::new(begin, case.rate)
+        .ok_or_else(|| BenchmarkCaseError::Failed(format!("invalid rate: {}", case.rate)))?;
     schedule.end_at(end);
     load.publishing.batch = case.batch;
     load.open_window(begin..end);
@@ -74,7 +75,7 @@ pub(super) fn measure(
 }
 
 fn sample(server: &ServerUnderTest, case: &SteadyStateBenchmark, begin_ns: u64, now_ns: u64) -> ResourceUsageSample {
-    let table = server.peer.table.as_deref().and_then(IcebergTableState::read).unwrap_or_default();
+    let table = server.peer.table.as_deref().and_then(IcebergTableStats::read).unwrap_or_default();
     let due_s = (table.rows / u64::from(case.batch)) as f64 / case.rate;
     ResourceUsageSample {
         live_files: table.files,
@@ -102,7 +103,8 @@ fn report(samples: &[ResourceUsageSample], outcome: &mut BenchmarkCaseResult) {
     outcome.set("late_growth", growth.into_iter().fold(0.0, f64::max));
 }
 
-/// Ratio of the maximum in the second half of the samples to the maximum in the first half; 1 means no growth.
+/// Returns how much a resource such as memory kept growing during the run: its maximum in the second half of the
+/// samples divided by its maximum in the first half. 1 means no growth.
 fn late_growth(samples: &[ResourceUsageSample], of: fn(&ResourceUsageSample) -> u64) -> f64 {
     let (first, second) = samples.split_at(samples.len() / 2);
     let max_of = |samples: &[ResourceUsageSample]| samples.iter().map(of).max().unwrap_or(0) as f64;

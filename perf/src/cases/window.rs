@@ -1,7 +1,7 @@
 //! Measures server CPU usage and generator utilization over a time window.
 
 use crate::clock;
-use crate::load::{LoadDriver, LoadError};
+use crate::load::{LoadDriver, LoadDriverError};
 use crate::server::CpuUsage;
 
 /// Duration, server CPU usage and generator utilization (0 to 1) of a measurement window.
@@ -38,7 +38,7 @@ pub(super) fn observe(
     usage: impl Fn() -> CpuUsage,
     (start_ns, end_ns): (u64, u64),
     stop: impl Fn(&LoadDriver) -> bool,
-) -> Result<MeasuredCpuUsage, LoadError> {
+) -> Result<MeasuredCpuUsage, LoadDriverError> {
     load.run_until(start_ns, &stop)?;
     let (before, idle, began) = (usage(), load.idle_ns, clock::now_ns());
     load.run_until(end_ns, &stop)?;

@@ -3,7 +3,8 @@
 use crate::latency::LatencyRecorder;
 use crate::results::{BenchmarkCaseResult, median};
 
-/// Latency quantiles that are compared with the baseline, each with the prefix of its result names.
+/// Latency quantiles that are compared between baseline and loaded measurement windows, as (metric name prefix,
+/// quantile).
 const QUANTILES: [(&str, f64); 3] = [("p50", 0.5), ("p99", 0.99), ("p999", 0.999)];
 
 /// Latency histograms of adjacent measurement windows, as (baseline, under extra load) pairs.
@@ -17,9 +18,9 @@ impl PairedLatencyHistograms {
         self.0.push((base, other));
     }
 
-    /// Adds to the benchmark result the overall latency without and with the extra load (prefixed with `names`), the
-    /// ratios between the two, and the median and interquartile range of those ratios per pair of windows. Returns the
-    /// two merged histograms.
+    /// Records in the benchmark result how extra load changed latency: the latency without and with it (metric names
+    /// prefixed with `names`), their overall ratios, and the median and interquartile range of the ratios per pair of
+    /// measurement windows. Returns the two merged histograms.
     pub(crate) fn report(&self, names: [&str; 2], outcome: &mut BenchmarkCaseResult) -> [LatencyRecorder; 2] {
         let sums = self.sums();
         for (name, sum) in names.iter().zip(&sums) {

@@ -1,4 +1,4 @@
-//! Per-connection state of the load driver.
+//! State that the load generator keeps for each client connection: handshake progress, role and send buffer.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -7,19 +7,22 @@ use crate::net::socket;
 use crate::net::tls::{TlsError, TlsHandshake, TlsRecordLayer};
 use crate::wire::ConnectRequest;
 
-/// The request and role of a connection to be opened.
+/// A client connection that the load generator has yet to open: its handshake request and its role, such as subscriber
+/// or publisher.
 #[derive(Debug, Clone)]
 pub(crate) struct PendingConnection {
     pub request: ConnectRequest,
     pub role: ConnectionRole,
 }
 
-/// The role a connection takes after its handshake.
+/// How the load generator uses a connection after its handshake: as a subscriber, as a publisher, or only to measure
+/// the connection rate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ConnectionRole {
     /// A subscriber connection. Holds the index of the subscriber group whose statistics it contributes to.
     Subscribe(usize),
-    /// A filtered subscriber, with the indexes of its group and of its predicate within that group.
+    /// A subscriber connection with a row filter. Holds the index of its subscriber group and the index of its filter
+    /// in that group.
     Filter { group: usize, predicate: usize },
     /// A publisher in the driver's publisher pool.
     Publish,
@@ -76,12 +79,12 @@ impl LoadConnection {
 pub(super) struct SendBuffer {
     pub bytes: Vec<u8>,
     sent: usize,
-    /// Length of the prefix of `bytes` that is already TLS-encrypted.
+    /// Number of leading bytes in the send buffer that are already TLS-encrypted; the rest is plaintext.
     encrypted: usize,
 }
 
 impl SendBuffer {
-    /// Encrypts the bytes appended since the previous call.
+    /// TLS-encrypts the plaintext that was appended to the send buffer since the previous call.
     pub(crate) fn encrypt(&mut self, channel: &mut TlsRecordLayer) -> Result<(), TlsError> {
         let plain = self.bytes.split_off(self.encrypted);
         channel.encrypt(&plain, &mut self.bytes)?;

@@ -20,11 +20,11 @@ use crate::net::poll::{Epoll, EpollInterest};
 use crate::net::socket;
 use crate::net::tls::{TlsHandshake, TlsRecordLayer};
 use crate::row::{IntegerColumnReader, RowWriter};
-use crate::wire::{ConnectRequest, HandshakeInfo, HandshakeStep, WireError, WireProtocol};
+use crate::wire::{ClientConnectionError, ConnectRequest, HandshakeStartPosition, HandshakeStep, WireProtocol};
 
 /// Server address and I/O settings of a load driver.
 #[derive(Debug, Clone)]
-pub(crate) struct LoadSettings {
+pub(crate) struct LoadDriverSettings {
     pub address: SocketAddr,
     /// Busy-poll the sockets instead of blocking in epoll.
     pub spin: bool,
@@ -36,7 +36,7 @@ pub(crate) struct LoadSettings {
 
 /// Error from opening connections or running the event loop.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LoadError {
+pub(crate) enum LoadDriverError {
     #[error("{failed} of {wanted} connections did not open; first: {first}")]
     Open { failed: usize, wanted: usize, first: String },
     #[error("{waiting} of {wanted} connections did not open within {seconds} s")]
@@ -48,7 +48,7 @@ pub(crate) enum LoadError {
 /// Event loop that owns all publisher and subscriber connections to one server.
 pub(crate) struct LoadDriver {
     wire: Box<dyn WireProtocol>,
-    settings: LoadSettings,
+    settings: LoadDriverSettings,
     /// TLS configuration for new connections; plaintext if `None`.
     tls: Option<Arc<ClientConfig>>,
     /// Background HTTP clients polled on the same thread.
@@ -61,12 +61,13 @@ pub(crate) struct LoadDriver {
     waiting: VecDeque<PendingConnection>,
     opening: usize,
     failures: Vec<String>,
-    /// Connections completed by [`LoadDriver::connect_repeatedly`], which opens new ones until `connect_until_ns`.
+    /// Number of handshakes completed in the connection rate measurement ([`LoadDriver::connect_repeatedly`]), which
+    /// opens new connections until `connect_until_ns`.
     connects: u64,
     connect_until_ns: u64,
     pub groups: Vec<SubscriberGroup>,
     pub publishing: PublisherPool,
-    /// Cached time of the most recent clock read.
+    /// The event loop's cached current time, in monotonic nanoseconds.
     pub now_ns: u64,
     /// Total nanoseconds that the event loop spent waiting in epoll or polling without finding an event.
     pub idle_ns: u64,
@@ -89,9 +90,9 @@ impl LoadDriver {
     /// Fails if the epoll instance cannot be created.
     pub(crate) fn new(
         wire: Box<dyn WireProtocol>,
-        settings: LoadSettings,
+        settings: LoadDriverSettings,
         writer: RowWriter,
-    ) -> Result<Self, LoadError> {
+    ) -> Result<Self, LoadDriverError> {
         Ok(Self {
             stamps: writer.stamps(),
             poll: Epoll::new(EVENTS)?,
@@ -121,7 +122,7 @@ impl LoadDriver {
         self.tls = tls;
     }
 
-    /// Replaces the background HTTP clients and returns the previous ones.
+    /// Sets the HTTP clients that this event loop polls to generate background load, and returns the previous ones.
     pub(crate) fn set_http_clients(
         &mut self,
         http_clients: Option<BackgroundHttpClients>,
@@ -138,17 +139,17 @@ impl LoadDriver {
         &mut self,
         plans: impl IntoIterator<Item = PendingConnection>,
         seconds: f64,
-    ) -> Result<(), LoadError> {
+    ) -> Result<(), LoadDriverError> {
         self.waiting.extend(plans);
         let wanted = self.waiting.len();
         self.failures.clear();
         let until = clock::now_ns() + clock::seconds_ns(seconds);
         let done = self.run_until(until, |load| load.opening == 0 && load.waiting.is_empty())?;
         if let Some(first) = self.failures.first().cloned() {
-            return Err(LoadError::Open { failed: self.failures.len(), wanted, first });
+            return Err(LoadDriverError::Open { failed: self.failures.len(), wanted, first });
         }
         if !done {
-            return Err(LoadError::Timeout { waiting: self.waiting.len() + self.opening, wanted, seconds });
+            return Err(LoadDriverError::Timeout { waiting: self.waiting.len() + self.opening, wanted, seconds });
         }
         Ok(())
     }
@@ -159,7 +160,11 @@ impl LoadDriver {
     /// # Errors
     ///
     /// Fails if there were connection errors and no handshake completed.
-    pub(crate) fn connect_repeatedly(&mut self, request: &ConnectRequest, seconds: f64) -> Result<u64, LoadError> {
+    pub(crate) fn connect_repeatedly(
+        &mut self,
+        request: &ConnectRequest,
+        seconds: f64,
+    ) -> Result<u64, LoadDriverError> {
         self.connects = 0;
         self.failures.clear();
         self.connect_until_ns = clock::now_ns() + clock::seconds_ns(seconds);
@@ -172,7 +177,7 @@ impl LoadDriver {
         self.run_until(until + 1_000_000_000, |load| load.opening == 0)?;
         match self.failures.first().cloned() {
             Some(first) if connects == 0 => {
-                Err(LoadError::Open { failed: self.failures.len(), wanted: self.settings.parallel, first })
+                Err(LoadDriverError::Open { failed: self.failures.len(), wanted: self.settings.parallel, first })
             }
             _ => Ok(connects),
         }
@@ -184,7 +189,7 @@ impl LoadDriver {
         &self.failures
     }
 
-    /// Starts a measurement window for all subscriber groups and publishers.
+    /// Starts recording latency and message counts on all subscribers and publishers for the time range `window`.
     pub(crate) fn open_window(&mut self, window: Range<u64>) {
         for group in &mut self.groups {
             group.open_window(window.clone());
@@ -197,7 +202,7 @@ impl LoadDriver {
     /// # Errors
     ///
     /// Fails if an epoll call fails.
-    pub(crate) fn set_pace(&mut self, pace: PublishPacing) -> Result<(), LoadError> {
+    pub(crate) fn set_pace(&mut self, pace: PublishPacing) -> Result<(), LoadDriverError> {
         self.publishing.set_pace(pace);
         for member in 0..self.publishing.members.len() {
             if self.publishing.refill(&*self.wire, member) {
@@ -212,7 +217,7 @@ impl LoadDriver {
     /// # Errors
     ///
     /// Fails if an epoll call fails.
-    pub(crate) fn set_stalled(&mut self, group: usize, is_stalled: bool) -> Result<(), LoadError> {
+    pub(crate) fn set_stalled(&mut self, group: usize, is_stalled: bool) -> Result<(), LoadDriverError> {
         let interest = if is_stalled { EpollInterest::NONE } else { EpollInterest::READ };
         for (slot, connection) in self.slots.iter().enumerate() {
             if let Some(connection) = connection.as_ref().filter(|connection| connection.is_in(group)) {
@@ -261,7 +266,7 @@ impl LoadDriver {
     /// # Errors
     ///
     /// Fails if an epoll call fails.
-    pub(crate) fn run_until(&mut self, until_ns: u64, stop: impl Fn(&Self) -> bool) -> Result<bool, LoadError> {
+    pub(crate) fn run_until(&mut self, until_ns: u64, stop: impl Fn(&Self) -> bool) -> Result<bool, LoadDriverError> {
         loop {
             if stop(self) {
                 return Ok(true);
@@ -274,7 +279,7 @@ impl LoadDriver {
         }
     }
 
-    fn poll_once(&mut self, until_ns: u64) -> Result<(), LoadError> {
+    fn poll_once(&mut self, until_ns: u64) -> Result<(), LoadDriverError> {
         self.start_waiting()?;
         self.publish_due()?;
         if self.publishing.prebuild_frames(&*self.wire, self.now_ns) {
@@ -301,7 +306,7 @@ impl LoadDriver {
         Ok(())
     }
 
-    fn publish_due(&mut self) -> Result<(), LoadError> {
+    fn publish_due(&mut self) -> Result<(), LoadDriverError> {
         if self.now_ns < self.publishing.next_due_ns() {
             return Ok(());
         }
@@ -314,7 +319,7 @@ impl LoadDriver {
         Ok(())
     }
 
-    fn start_waiting(&mut self) -> Result<(), LoadError> {
+    fn start_waiting(&mut self) -> Result<(), LoadDriverError> {
         while self.opening < self.settings.parallel
             && let Some(plan) = self.waiting.pop_front()
         {
@@ -347,11 +352,11 @@ impl LoadDriver {
         Ok(())
     }
 
-    fn serve(&mut self, slot: usize, readable: bool, writable: bool) -> Result<(), LoadError> {
+    fn serve(&mut self, slot: usize, readable: bool, writable: bool) -> Result<(), LoadDriverError> {
         let result = match self.slots.get(slot).and_then(Option::as_ref).map(|connection| &connection.state) {
             None => Ok(()),
             Some(ConnectionState::Connecting(_)) => self.connected(slot),
-            Some(ConnectionState::Transitioning) => Err(WireError::Ended),
+            Some(ConnectionState::Transitioning) => Err(ClientConnectionError::Ended),
             Some(&ConnectionState::Publisher(member)) if writable => {
                 self.flush(member)?;
                 if readable { self.receive(slot) } else { Ok(()) }
@@ -365,7 +370,7 @@ impl LoadDriver {
         Ok(())
     }
 
-    fn connected(&mut self, slot: usize) -> Result<(), WireError> {
+    fn connected(&mut self, slot: usize) -> Result<(), ClientConnectionError> {
         let Some(connection) = &mut self.slots[slot] else { return Ok(()) };
         socket::connected(&connection.socket)?;
         self.poll.change(connection.socket.as_raw_fd(), slot as u64, EpollInterest::READ)?;
@@ -373,7 +378,7 @@ impl LoadDriver {
     }
 
     /// Starts the TLS or protocol handshake on an established TCP connection.
-    fn begin(&mut self, slot: usize) -> Result<(), WireError> {
+    fn begin(&mut self, slot: usize) -> Result<(), ClientConnectionError> {
         let Some(connection) = &mut self.slots[slot] else { return Ok(()) };
         let ConnectionState::Connecting(plan) =
             std::mem::replace(&mut connection.state, ConnectionState::Transitioning)
@@ -393,7 +398,7 @@ impl LoadDriver {
     }
 
     /// Advances the TLS handshake with the `count` bytes just read.
-    fn advance_tls(&mut self, slot: usize, count: usize) -> Result<(), WireError> {
+    fn advance_tls(&mut self, slot: usize, count: usize) -> Result<(), ClientConnectionError> {
         let Some(connection) = &mut self.slots[slot] else { return Ok(()) };
         let ConnectionState::TlsHandshake { handshake, .. } = &mut connection.state else { return Ok(()) };
         let mut send = Vec::new();
@@ -412,10 +417,10 @@ impl LoadDriver {
         self.receive_bytes(slot, 0)
     }
 
-    fn receive(&mut self, slot: usize) -> Result<(), WireError> {
+    fn receive(&mut self, slot: usize) -> Result<(), ClientConnectionError> {
         let Some(connection) = &self.slots[slot] else { return Ok(()) };
         match self.buffer.receive(connection.socket.as_raw_fd()) {
-            Ok(0) => Err(WireError::Ended),
+            Ok(0) => Err(ClientConnectionError::Ended),
             Ok(count) => {
                 self.now_ns = clock::now_ns();
                 match connection.state {
@@ -428,8 +433,9 @@ impl LoadDriver {
         }
     }
 
-    /// Processes the connection's leftover bytes followed by the `count` bytes just read.
-    fn receive_bytes(&mut self, slot: usize, count: usize) -> Result<(), WireError> {
+    /// Parses the data received on the connection in `slot`: any incomplete message from the previous read, followed by
+    /// the `count` bytes just read.
+    fn receive_bytes(&mut self, slot: usize, count: usize) -> Result<(), ClientConnectionError> {
         let Some(connection) = &mut self.slots[slot] else { return Ok(()) };
         let bytes = match &mut connection.channel {
             None => self.buffer.joined(&connection.carry, count),
@@ -498,7 +504,7 @@ impl LoadDriver {
             _ => {}
         }
         if !buffer::keep(&mut connection.carry, &bytes[used..]) {
-            return Err(WireError::TooLong(buffer::MAX_CARRY_BYTES));
+            return Err(ClientConnectionError::TooLong(buffer::MAX_CARRY_BYTES));
         }
         if !self.control_reply.is_empty() {
             let control_reply = std::mem::take(&mut self.control_reply);
@@ -518,7 +524,9 @@ impl LoadDriver {
         let Some(connection) = &mut self.slots[slot] else { return Ok(()) };
         let publisher = &mut self.publishing.members[member];
         let encrypted = connection.channel.as_mut().map_or(Ok(()), |channel| publisher.out.encrypt(channel));
-        let flushed = encrypted.map_err(WireError::from).and_then(|()| Ok(publisher.out.flush(&connection.socket)?));
+        let flushed = encrypted
+            .map_err(ClientConnectionError::from)
+            .and_then(|()| Ok(publisher.out.flush(&connection.socket)?));
         let all = match flushed {
             Ok(all) => all,
             Err(error) => {
@@ -541,7 +549,7 @@ impl LoadDriver {
         }
     }
 
-    fn handle_disconnect(&mut self, slot: usize, error: &WireError) {
+    fn handle_disconnect(&mut self, slot: usize, error: &ClientConnectionError) {
         let Some(connection) = &self.slots[slot] else { return };
         match &connection.state {
             ConnectionState::Connecting(_) | ConnectionState::TlsHandshake { .. } | ConnectionState::Opening { .. } => {
@@ -565,22 +573,26 @@ impl LoadDriver {
     }
 }
 
-fn send_now(socket: &OwnedFd, bytes: &[u8]) -> Result<(), WireError> {
+fn send_now(socket: &OwnedFd, bytes: &[u8]) -> Result<(), ClientConnectionError> {
     if !bytes.is_empty() && socket::send(socket, bytes)? < bytes.len() {
-        return Err(WireError::Protocol("send buffer full while writing a control message".into()));
+        return Err(ClientConnectionError::Protocol("send buffer full while writing a control message".into()));
     }
     Ok(())
 }
 
 /// Like [`send_now`], but encrypts the bytes first if the connection uses TLS.
-fn send_encrypted(socket: &OwnedFd, channel: Option<&mut TlsRecordLayer>, bytes: &[u8]) -> Result<(), WireError> {
+fn send_encrypted(
+    socket: &OwnedFd,
+    channel: Option<&mut TlsRecordLayer>,
+    bytes: &[u8],
+) -> Result<(), ClientConnectionError> {
     let Some(channel) = channel else { return send_now(socket, bytes) };
     let mut encrypted = Vec::new();
     channel.encrypt(bytes, &mut encrypted)?;
     send_now(socket, &encrypted)
 }
 
-fn exactly_once_seq(request: &ConnectRequest, opened: &HandshakeInfo) -> Option<u64> {
+fn exactly_once_seq(request: &ConnectRequest, opened: &HandshakeStartPosition) -> Option<u64> {
     match request {
         ConnectRequest::Publish { publisher: Some(_), .. } => Some(opened.last_seq + 1),
         _ => None,

@@ -8,7 +8,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 
-use super::http_script::{HttpClientScript, NextRequestTime};
+use super::http_script::{HttpClientWorkload, HttpRequestDelay};
 use crate::clock;
 use crate::net::buffer::ReadBuffer;
 use crate::net::poll::{Epoll, EpollInterest};
@@ -50,7 +50,7 @@ pub(crate) struct BackgroundHttpClients {
 
 struct HttpClient {
     socket: OwnedFd,
-    script: HttpClientScript,
+    script: HttpClientWorkload,
     received: Vec<u8>,
     open: bool,
     /// Last byte received of a server-sent event stream; `None` until the response head has been parsed.
@@ -63,7 +63,10 @@ impl BackgroundHttpClients {
     /// # Errors
     ///
     /// Fails if a socket or the epoll instance cannot be created.
-    pub(crate) fn start(address: SocketAddr, scripts: impl IntoIterator<Item = HttpClientScript>) -> io::Result<Self> {
+    pub(crate) fn start(
+        address: SocketAddr,
+        scripts: impl IntoIterator<Item = HttpClientWorkload>,
+    ) -> io::Result<Self> {
         let poll = Epoll::new(EVENTS_PER_POLL)?;
         let mut clients = Vec::new();
         for script in scripts {
@@ -84,7 +87,7 @@ impl BackgroundHttpClients {
     /// Number of clients that have failed.
     #[must_use]
     pub(crate) fn failed(&self) -> usize {
-        self.clients.iter().filter(|client| matches!(client.script, HttpClientScript::Failed)).count()
+        self.clients.iter().filter(|client| matches!(client.script, HttpClientWorkload::Failed)).count()
     }
 
     /// Sends the delayed requests that are due and handles up to `EVENTS_PER_POLL` socket events, without blocking.
@@ -168,8 +171,8 @@ impl BackgroundHttpClients {
         let next = client.script.handle_response(&response, &mut self.counts)?;
         client.received.clear();
         match next {
-            NextRequestTime::Now => self.send_request(number),
-            NextRequestTime::After(wait_ns) => {
+            HttpRequestDelay::Now => self.send_request(number),
+            HttpRequestDelay::After(wait_ns) => {
                 self.delayed.insert((clock::now_ns() + wait_ns, number));
             }
         }
@@ -179,7 +182,7 @@ impl BackgroundHttpClients {
     fn fail(&mut self, number: usize, why: String) {
         let client = &mut self.clients[number];
         self.first_fault.get_or_insert_with(|| format!("{}: {why}", client.script));
-        client.script = HttpClientScript::Failed;
+        client.script = HttpClientWorkload::Failed;
         // Stop polling the failed client. An error here is harmless, so it is ignored.
         let _ = self.poll.change(client.socket.as_raw_fd(), number as u64, EpollInterest::NONE);
     }

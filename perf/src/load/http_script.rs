@@ -16,29 +16,29 @@ const WAIT_S: u32 = 30;
 
 /// The request sequence that a background HTTP client runs.
 #[derive(Debug)]
-pub(crate) enum HttpClientScript {
+pub(crate) enum HttpClientWorkload {
     /// Tails a stream with server-sent events.
     Events { host: String, stream: String },
     /// Follows a stream by long-polling the HTTP batch API for each next page of rows.
     Pages { host: String, stream: String, after: String },
     /// Loops: declares, serves and stops one stream through the control API, then creates and deletes another through
     /// the batch API.
-    Churn(Box<StreamChurnClient>),
-    /// The client failed and sends no more requests.
+    Churn(Box<StreamCreateDeleteClient>),
+    /// Terminal state of a background HTTP client that hit an error; it sends no more requests.
     Failed,
 }
 
-/// When an HTTP client sends its next request.
+/// How long a background HTTP client waits after a response before it sends its next request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NextRequestTime {
+pub(crate) enum HttpRequestDelay {
     Now,
-    /// Send the next request after this many nanoseconds.
+    /// The HTTP client waits this many nanoseconds before its next request.
     After(u64),
 }
 
 /// State of a client that repeatedly creates, starts, stops and deletes streams.
 #[derive(Debug)]
-pub(crate) struct StreamChurnClient {
+pub(crate) struct StreamCreateDeleteClient {
     host: String,
     number: usize,
     schema: Value,
@@ -61,16 +61,25 @@ enum StreamLifecycleStep {
     Delete,
 }
 
-impl HttpClientScript {
+impl HttpClientWorkload {
     /// Creates a churn client for streams with `schema`. `number` makes its stream names unique.
     #[must_use]
     pub(crate) fn churn(host: String, number: usize, schema: Value) -> Self {
         let step = StreamLifecycleStep::Declare;
         let (round, requests, revision, operation) = (0, 0, String::new(), String::new());
-        Self::Churn(Box::new(StreamChurnClient { host, number, schema, round, step, requests, revision, operation }))
+        Self::Churn(Box::new(StreamCreateDeleteClient {
+            host,
+            number,
+            schema,
+            round,
+            step,
+            requests,
+            revision,
+            operation,
+        }))
     }
 
-    /// Whether the response is an unbounded event stream.
+    /// Whether this HTTP client reads one endless server-sent event response instead of a series of complete responses.
     #[must_use]
     pub(crate) fn is_streaming(&self) -> bool {
         matches!(self, Self::Events { .. })
@@ -101,12 +110,12 @@ impl HttpClientScript {
         &mut self,
         response: &HttpResponse<'_>,
         counts: &mut HttpClientCounters,
-    ) -> Result<NextRequestTime, String> {
+    ) -> Result<HttpRequestDelay, String> {
         match self {
             Self::Pages { after, .. } => {
                 counts.pages += 1;
                 *after = next_cursor(response).ok_or_else(|| unexpected(response))?;
-                Ok(NextRequestTime::Now)
+                Ok(HttpRequestDelay::Now)
             }
             Self::Churn(churn) => churn.handle_response(response, counts),
             Self::Events { .. } | Self::Failed => Err("response without a pending request".into()),
@@ -114,7 +123,7 @@ impl HttpClientScript {
     }
 }
 
-impl fmt::Display for HttpClientScript {
+impl fmt::Display for HttpClientWorkload {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Events { .. } => out.write_str("server-sent events reader"),
@@ -125,7 +134,7 @@ impl fmt::Display for HttpClientScript {
     }
 }
 
-impl StreamChurnClient {
+impl StreamCreateDeleteClient {
     fn name(&self) -> String {
         format!("storm-{}-{}", self.number, self.round)
     }
@@ -176,11 +185,12 @@ impl StreamChurnClient {
         &mut self,
         response: &HttpResponse<'_>,
         counts: &mut HttpClientCounters,
-    ) -> Result<NextRequestTime, String> {
+    ) -> Result<HttpRequestDelay, String> {
         let (status, body) = (response.head.status, serde_json::from_slice::<Value>(response.body).unwrap_or_default());
-        // The server is throttling or has a transition pending: retry after a delay.
+        // Retry the request after a delay if the server is throttling or unavailable, or a state change of the stream
+        // is still in progress.
         if status == 429 || status == 503 || (status == 409 && body["error"]["code"] == "transition_pending") {
-            return Ok(NextRequestTime::After(POLL_INTERVAL_NS));
+            return Ok(HttpRequestDelay::After(POLL_INTERVAL_NS));
         }
         match self.step {
             StreamLifecycleStep::Declare | StreamLifecycleStep::Serve | StreamLifecycleStep::Stop => {
@@ -199,7 +209,7 @@ impl StreamChurnClient {
                         }
                     }
                 };
-                Ok(NextRequestTime::Now)
+                Ok(HttpRequestDelay::Now)
             }
             StreamLifecycleStep::Serving | StreamLifecycleStep::Stopping => match body["status"].as_str() {
                 Some("succeeded") => {
@@ -208,22 +218,22 @@ impl StreamChurnClient {
                     } else {
                         StreamLifecycleStep::Create
                     };
-                    Ok(NextRequestTime::Now)
+                    Ok(HttpRequestDelay::Now)
                 }
-                Some("accepted" | "running") => Ok(NextRequestTime::After(POLL_INTERVAL_NS)),
+                Some("accepted" | "running") => Ok(HttpRequestDelay::After(POLL_INTERVAL_NS)),
                 _ => Err(unexpected(response)),
             },
             StreamLifecycleStep::Create if status == 201 => {
                 counts.changes += 1;
                 self.step = StreamLifecycleStep::Delete;
-                Ok(NextRequestTime::Now)
+                Ok(HttpRequestDelay::Now)
             }
             StreamLifecycleStep::Delete if status == 202 => {
                 counts.changes += 1;
                 counts.rounds += 1;
                 self.round += 1;
                 self.step = StreamLifecycleStep::Declare;
-                Ok(NextRequestTime::Now)
+                Ok(HttpRequestDelay::Now)
             }
             StreamLifecycleStep::Create | StreamLifecycleStep::Delete => Err(unexpected(response)),
         }
@@ -255,16 +265,16 @@ mod tests {
     use crate::net::http;
 
     fn response(
-        script: &mut HttpClientScript,
+        script: &mut HttpClientWorkload,
         counts: &mut HttpClientCounters,
         status: &str,
         body: &str,
-    ) -> Result<NextRequestTime, String> {
+    ) -> Result<HttpRequestDelay, String> {
         let bytes = format!("HTTP/1.1 {status}\r\nETag: \"3\"\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         script.handle_response(&http::response(bytes.as_bytes()).unwrap().unwrap(), counts)
     }
 
-    fn next_request(script: &mut HttpClientScript) -> String {
+    fn next_request(script: &mut HttpClientWorkload) -> String {
         String::from_utf8(script.request().unwrap()).unwrap()
     }
 
@@ -272,10 +282,10 @@ mod tests {
     fn page_requests_follow_the_cursor() {
         let mut counts = HttpClientCounters::default();
         let (host, stream, after) = ("h".to_owned(), "s".to_owned(), "head".to_owned());
-        let mut script = HttpClientScript::Pages { host, stream, after };
+        let mut script = HttpClientWorkload::Pages { host, stream, after };
         assert!(next_request(&mut script).starts_with("GET /v1/streams/s/entries?after=head&wait=30 HTTP/1.1\r\n"));
         let page = r#"{"entries":[{"id":"e","cursor":"cur_1"}],"cursor":"cur_2","head":"cur_3"}"#;
-        assert_eq!(response(&mut script, &mut counts, "200 OK", page), Ok(NextRequestTime::Now));
+        assert_eq!(response(&mut script, &mut counts, "200 OK", page), Ok(HttpRequestDelay::Now));
         assert!(next_request(&mut script).contains("after=cur_2&"));
         assert_eq!(counts.pages, 1);
         assert!(response(&mut script, &mut counts, "410 Gone", "{}").is_err());
@@ -284,31 +294,31 @@ mod tests {
     #[test]
     fn churn_client_completes_a_cycle() {
         let mut counts = HttpClientCounters::default();
-        let mut script = HttpClientScript::churn("h".into(), 7, json!({}));
+        let mut script = HttpClientWorkload::churn("h".into(), 7, json!({}));
         let accepted = r#"{"status":"accepted","operation_id":"op","revision":3}"#;
         for (starts, has, status, body, next) in [
-            ("PUT /control/v1/streams/storm-7-0 ", "If-None-Match: *\r\n", "202 A", "{}", NextRequestTime::Now),
+            ("PUT /control/v1/streams/storm-7-0 ", "If-None-Match: *\r\n", "202 A", "{}", HttpRequestDelay::Now),
             (
                 "PUT /control/v1/streams/storm-7-0/desired ",
                 "If-Match: \"3\"\r\n",
                 "429 T",
                 "{}",
-                NextRequestTime::After(POLL_INTERVAL_NS),
+                HttpRequestDelay::After(POLL_INTERVAL_NS),
             ),
-            ("PUT /control/v1/streams/storm-7-0/desired ", "\"serving\"", "202 A", accepted, NextRequestTime::Now),
+            ("PUT /control/v1/streams/storm-7-0/desired ", "\"serving\"", "202 A", accepted, HttpRequestDelay::Now),
             (
                 "GET /control/v1/operations/op ",
                 "",
                 "200 O",
                 r#"{"status":"running"}"#,
-                NextRequestTime::After(POLL_INTERVAL_NS),
+                HttpRequestDelay::After(POLL_INTERVAL_NS),
             ),
-            ("GET /control/v1/operations/op ", "", "200 O", r#"{"status":"succeeded"}"#, NextRequestTime::Now),
-            ("PUT /control/v1/streams/storm-7-0/desired ", "\"stopped\"", "202 A", accepted, NextRequestTime::Now),
-            ("GET /control/v1/operations/op ", "", "200 O", r#"{"status":"succeeded"}"#, NextRequestTime::Now),
-            ("POST /v1/streams ", "\"made-storm-7-0\"", "201 C", "{}", NextRequestTime::Now),
-            ("DELETE /v1/streams/made-storm-7-0 ", "", "202 A", "{}", NextRequestTime::Now),
-            ("PUT /control/v1/streams/storm-7-1 ", "", "500 E", "{}", NextRequestTime::Now),
+            ("GET /control/v1/operations/op ", "", "200 O", r#"{"status":"succeeded"}"#, HttpRequestDelay::Now),
+            ("PUT /control/v1/streams/storm-7-0/desired ", "\"stopped\"", "202 A", accepted, HttpRequestDelay::Now),
+            ("GET /control/v1/operations/op ", "", "200 O", r#"{"status":"succeeded"}"#, HttpRequestDelay::Now),
+            ("POST /v1/streams ", "\"made-storm-7-0\"", "201 C", "{}", HttpRequestDelay::Now),
+            ("DELETE /v1/streams/made-storm-7-0 ", "", "202 A", "{}", HttpRequestDelay::Now),
+            ("PUT /control/v1/streams/storm-7-1 ", "", "500 E", "{}", HttpRequestDelay::Now),
         ] {
             let sent = next_request(&mut script);
             assert!(sent.starts_with(starts) && sent.contains(has), "{sent}");

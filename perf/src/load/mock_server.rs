@@ -12,9 +12,9 @@ use serde_json::Value;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum InjectedFault {
     None,
-    /// The row with this offset is not delivered to live subscribers.
+    /// Injected fault: the mock server does not deliver the row with this offset to live subscribers.
     Lose(u64),
-    /// All subscribers are closed with code 4429 after the row with this offset.
+    /// Injected fault: the mock server closes all subscriber connections with code 4429 after the row with this offset.
     DropAfter(u64),
     /// The mock server rejects every publish frame.
     Refuse,

@@ -13,8 +13,8 @@ mod subscriber;
 mod tests;
 
 pub(crate) use connection::{ConnectionRole, PendingConnection};
-pub(crate) use driver::{LoadDriver, LoadError, LoadSettings};
+pub(crate) use driver::{LoadDriver, LoadDriverError, LoadDriverSettings};
 pub(crate) use http_clients::{BackgroundHttpClients, HttpClientCounters};
-pub(crate) use http_script::HttpClientScript;
+pub(crate) use http_script::HttpClientWorkload;
 pub(crate) use publisher::PublishPacing;
 pub(crate) use subscriber::{ExpectedOffsetOrder, RowPredicate, SubscriberGroup};

@@ -6,14 +6,14 @@ use std::collections::VecDeque;
 
 /// FIFO queue of serialized frames for one publisher.
 #[derive(Debug, Default)]
-pub(super) struct PrebuiltFrames {
-    /// Serialized frames with their row counts.
+pub(super) struct PreserializedFrameQueue {
+    /// Serialized publish frames waiting to be sent, each with its row count.
     frames: VecDeque<(Vec<u8>, u32)>,
     /// Buffers of sent frames, kept for reuse.
     spare: Vec<Vec<u8>>,
 }
 
-impl PrebuiltFrames {
+impl PreserializedFrameQueue {
     pub(super) fn len(&self) -> usize {
         self.frames.len()
     }

@@ -4,14 +4,14 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::connection::SendBuffer;
-use super::prebuilt_frames::PrebuiltFrames;
+use super::prebuilt_frames::PreserializedFrameQueue;
 use crate::clock;
 use crate::latency::LatencyRecorder;
 use crate::net::mask::MaskKeyGenerator;
 use crate::net::poll::EpollInterest;
 use crate::row::RowWriter;
 use crate::schedule::RateSchedule;
-use crate::wire::{PublishReply, PublishRequest, WireError, WireProtocol};
+use crate::wire::{ClientConnectionError, PublishReply, PublishRequest, WireProtocol};
 
 /// Send buffer limit per publisher. Exceeding it stops publishing, because the server is not keeping up.
 const MAX_WAITING_BYTES: usize = 64 << 20;
@@ -22,7 +22,8 @@ const BYTES_PER_ITERATION: usize = 256 << 10;
 /// Number of rows serialized ahead of time before control returns to the event loop.
 const PREBUILT_ROWS_PER_ITERATION: u32 = 32;
 
-/// Determines when publishers send frames.
+/// How the load generator's publishers pace their frames: stopped, at a fixed rate (open loop) or with a fixed number
+/// in flight (closed loop).
 #[derive(Debug)]
 pub(crate) enum PublishPacing {
     /// The publishers are paused and send no frames.
@@ -37,9 +38,9 @@ pub(crate) enum PublishPacing {
 pub(crate) struct PublisherPool {
     pub(super) members: Vec<PublisherState>,
     pub pace: PublishPacing,
-    /// Rows per frame.
+    /// Number of rows in each publish frame.
     pub batch: u32,
-    /// Maximum total number of rows to send.
+    /// Maximum number of rows that all publishers together may send.
     pub row_limit: u64,
     /// Acknowledgement latency, measured from each frame's scheduled time.
     pub acks: LatencyRecorder,
@@ -60,7 +61,8 @@ pub(crate) struct PublisherPool {
     selected_stream: Option<String>,
     /// Indexes into `members` of the publishers that are currently allowed to send.
     selected: Vec<usize>,
-    /// Publishers whose supply of pre-serialized frames may be smaller than their in-flight limit and needs refilling.
+    /// Indexes of the publishers that need more frames serialized in advance, so that they can send as soon as an
+    /// acknowledgement arrives.
     prebuild_queue: VecDeque<usize>,
     pub(super) writer: RowWriter,
     pub(super) keys: MaskKeyGenerator,
@@ -76,7 +78,7 @@ pub(super) struct PublisherState {
     pub seq: Option<u64>,
     pub open: bool,
     pub interest: EpollInterest,
-    prebuilt: PrebuiltFrames,
+    prebuilt: PreserializedFrameQueue,
     needs_prebuild: bool,
     pending: VecDeque<InFlightRequest>,
 }
@@ -113,7 +115,7 @@ impl PublisherPool {
         }
     }
 
-    /// Starts a measurement window for acknowledgements.
+    /// Starts recording acknowledgement latency and the number of acknowledged rows for the time range `window`.
     pub(crate) fn open_window(&mut self, window: Range<u64>) {
         self.acks.open(window.clone());
         self.window = window;
@@ -140,7 +142,7 @@ impl PublisherPool {
             (0..self.members.len()).filter(|&index| self.is_selected(&self.members[index].stream)).collect();
     }
 
-    /// Whether the publishers of `stream` are currently allowed to send.
+    /// Whether the publishers of `stream` may send. Publishing can be restricted to one stream at a time.
     fn is_selected(&self, stream: &str) -> bool {
         self.selected_stream.as_ref().is_none_or(|selected_stream| selected_stream == stream)
     }
@@ -158,14 +160,15 @@ impl PublisherPool {
             seq,
             open: true,
             interest: EpollInterest::READ,
-            prebuilt: PrebuiltFrames::default(),
+            prebuilt: PreserializedFrameQueue::default(),
             needs_prebuild: false,
             pending,
         });
         self.members.len() - 1
     }
 
-    /// Scheduled time of the next frame, or `u64::MAX` if none is scheduled, as in closed-loop mode.
+    /// Time at which the next publish frame is scheduled to be sent, or `u64::MAX` if publishing is not running at a
+    /// fixed rate.
     pub(super) fn next_due_ns(&self) -> u64 {
         match &self.pace {
             PublishPacing::Rate(schedule) if !self.selected.is_empty() => schedule.next_due_ns().unwrap_or(u64::MAX),
@@ -173,7 +176,8 @@ impl PublisherPool {
         }
     }
 
-    /// Serializes the frames that are due and appends the indexes of the publishers to flush to `touched`.
+    /// Serializes each publish frame whose scheduled time has come into a publisher's send buffer, and appends that
+    /// publisher's index to `touched` so that the caller flushes it.
     pub(super) fn write_due(&mut self, wire: &dyn WireProtocol, now_ns: u64, touched: &mut Vec<usize>) {
         let mut written = 0;
         while written < BYTES_PER_ITERATION {
@@ -190,7 +194,7 @@ impl PublisherPool {
         }
     }
 
-    /// Changes the pacing and discards all prebuilt frames.
+    /// Switches the publishers to a new pacing mode and discards the frames that were serialized in advance.
     pub(super) fn set_pace(&mut self, pace: PublishPacing) {
         self.pace = pace;
         for member in &mut self.members {
@@ -239,7 +243,7 @@ impl PublisherPool {
         written > 0
     }
 
-    /// Whether any publisher is waiting for frames to be prebuilt.
+    /// Whether any closed-loop publisher needs more frames serialized in advance.
     pub(super) fn needs_prebuild(&self) -> bool {
         matches!(self.pace, PublishPacing::Window(_)) && !self.prebuild_queue.is_empty()
     }
@@ -294,13 +298,13 @@ impl PublisherPool {
         bytes: &[u8],
         now_ns: u64,
         control_reply: &mut Vec<u8>,
-    ) -> Result<usize, WireError> {
+    ) -> Result<usize, ClientConnectionError> {
         let mut replies = std::mem::take(&mut self.replies);
         let used = wire.replies(bytes, &mut replies, control_reply)?;
         for reply in replies.drain(..) {
             let member = &mut self.members[number];
             let Some(oldest) = member.pending.front_mut() else {
-                return Err(WireError::Protocol("response without a pending request".into()));
+                return Err(ClientConnectionError::Protocol("response without a pending request".into()));
             };
             oldest.replies_left -= 1;
             if let PublishReply::Refused(text) = reply {

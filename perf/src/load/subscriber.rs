@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::connection::SubscriberState;
 use crate::latency::LatencyRecorder;
 use crate::row::IntegerColumnReader;
-use crate::wire::{MessageScanContext, WireError, WireProtocol};
+use crate::wire::{ClientConnectionError, MessageParserSink, WireProtocol};
 
 /// Maximum bytes of an invalid message quoted in a problem report.
 const SHOWN_BYTES: usize = 200;
@@ -34,7 +34,8 @@ pub(crate) struct SubscriberGroup {
     pub predicates: Vec<RowPredicate>,
     /// Latency of every n-th message; quantiles are computed from this sample.
     pub latency: LatencyRecorder,
-    /// Latency of the first, and therefore oldest, message of each read; gives the exact maximum.
+    /// Latency of the first message of each socket read. It is the oldest message in the read, so this histogram has
+    /// the exact maximum latency even though other messages are only sampled.
     pub oldest: LatencyRecorder,
     every: u64,
     left: u64,
@@ -97,7 +98,8 @@ impl SubscriberGroup {
         self.reads_in_window = 0;
     }
 
-    /// Counts, samples and checks the messages from one read. Returns the bytes consumed.
+    /// Processes the messages that a subscriber received in one socket read: counts them, samples their latency and
+    /// checks their offsets. Returns the bytes consumed.
     pub(super) fn take(
         &mut self,
         wire: &dyn WireProtocol,
@@ -106,14 +108,14 @@ impl SubscriberGroup {
         now_ns: u64,
         stamps: &IntegerColumnReader,
         response: &mut Vec<u8>,
-    ) -> Result<usize, WireError> {
+    ) -> Result<usize, ClientConnectionError> {
         let latency = &mut self.latency;
         let mut sampled = |message: &[u8]| {
             if let Some(stamp) = stamps.read(message) {
                 latency.record(stamp, now_ns);
             }
         };
-        let mut sink = MessageScanContext { left: &mut self.left, every: self.every, sampled: &mut sampled, response };
+        let mut sink = MessageParserSink { left: &mut self.left, every: self.every, sampled: &mut sampled, response };
         let found = wire.messages(bytes, &mut sink)?;
         if found.messages == 0 {
             return Ok(found.used);

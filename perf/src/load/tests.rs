@@ -5,14 +5,15 @@ use std::net::SocketAddr;
 use super::mock_server::{self, InjectedFault};
 use crate::clock;
 use crate::load::{
-    ConnectionRole, ExpectedOffsetOrder, LoadDriver, LoadSettings, PendingConnection, PublishPacing, SubscriberGroup,
+    ConnectionRole, ExpectedOffsetOrder, LoadDriver, LoadDriverSettings, PendingConnection, PublishPacing,
+    SubscriberGroup,
 };
 use crate::row::{RowWriter, trade};
 use crate::schedule::RateSchedule;
 use crate::wire::{self, ConnectRequest, ProtocolKind};
 
 fn load(address: SocketAddr, spin: bool) -> LoadDriver {
-    let settings = LoadSettings { address, spin, read_bytes: 64 << 10, parallel: 8 };
+    let settings = LoadDriverSettings { address, spin, read_bytes: 64 << 10, parallel: 8 };
     let wire = wire::protocol_for(ProtocolKind::Streamcast, address, true);
     LoadDriver::new(wire, settings, RowWriter::new(&trade()).unwrap()).unwrap()
 }

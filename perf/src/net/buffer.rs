@@ -65,7 +65,8 @@ impl ReadBuffer {
     }
 }
 
-/// Saves the unparsed `rest` in `carry` for the next read. Returns `false` if it exceeds [`MAX_CARRY_BYTES`].
+/// Copies `rest`, an incomplete message at the end of a read, to the connection's `carry` buffer so that the next read
+/// can complete it. Returns `false` if it exceeds [`MAX_CARRY_BYTES`].
 #[must_use]
 pub(crate) fn keep(carry: &mut Vec<u8>, rest: &[u8]) -> bool {
     carry.clear();

@@ -3,13 +3,14 @@
 /// Error parsing an HTTP response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum HttpError {
-    /// The status line is not valid HTTP/1.1.
+    /// Error: the response's status line is not valid HTTP/1.1.
     #[error("response is not HTTP/1.1")]
     NotHttp,
-    /// The status line and headers exceed 16 KiB.
+    /// Error: the HTTP response's status line and headers exceed 16 KiB.
     #[error("response head exceeds {MAX_HEAD_BYTES} bytes")]
     HeadTooLarge,
-    /// `Content-Length` is malformed, or the body uses a transfer encoding.
+    /// Error: the HTTP response has a malformed `Content-Length` or uses a transfer encoding, which this parser does
+    /// not support.
     #[error("response has no valid Content-Length")]
     MissingLength,
 }
@@ -23,7 +24,7 @@ pub(crate) struct HttpResponseHead<'b> {
     pub status: u16,
     /// Raw bytes of the status line and headers.
     fields: &'b [u8],
-    /// Size of the head in bytes, which is the offset of the body.
+    /// Size of the HTTP status line and headers in bytes, which is the offset of the body.
     pub size: usize,
 }
 

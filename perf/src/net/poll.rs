@@ -14,7 +14,7 @@ impl EpollInterest {
     pub(crate) const BOTH: Self = Self(Self::READ.0 | Self::WRITE.0);
 }
 
-/// Readiness of the socket registered with `token`.
+/// An epoll event: whether the socket that was registered with `token` is readable or writable.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct EpollEvent {
     pub token: u64,

@@ -32,10 +32,10 @@ const NEW_SESSION_TICKET: u8 = 4;
 /// Error in the TLS setup, handshake or record layer.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// The certificate file could not be loaded. Holds its path and the cause.
+    /// Error: the TLS certificate file could not be loaded. Holds its path and the cause.
     #[error("certificate {0}: {1}")]
     Certificate(String, String),
-    /// The handshake or a record failed.
+    /// Error: the TLS handshake failed, or a TLS record could not be encrypted or decrypted.
     #[error("tls: {0}")]
     Protocol(String),
 }
@@ -281,7 +281,8 @@ pub(crate) mod tests {
                 }
             }
         }
-        // The server has not sent its session tickets yet, so the record layer will have to skip them.
+        // Assert that the TLS server has yet to send its session tickets, so that the tests cover the client skipping
+        // them after the handshake.
         assert!(server.wants_write());
         (server, handshake.finish().unwrap())
     }

@@ -18,13 +18,13 @@ pub(crate) struct WebSocketFrame<'b> {
     pub size: usize,
 }
 
-/// A server frame header that violates RFC 6455.
+/// Error: the server sent a WebSocket frame header that violates RFC 6455.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum FrameError {
-    /// The server sent a masked frame.
+pub enum WebSocketFrameError {
+    /// Error: the server sent a masked WebSocket frame; only clients may mask.
     #[error("the server masked a frame")]
     Masked,
-    /// A reserved bit is set although no extension was negotiated.
+    /// Error: a WebSocket frame has a reserved bit set although no extension was negotiated.
     #[error("a frame has reserved bits set: no extension was negotiated")]
     Reserved,
 }
@@ -34,13 +34,13 @@ pub enum FrameError {
 /// # Errors
 ///
 /// Fails if the frame is masked or has reserved bits set.
-pub(crate) fn first(bytes: &[u8]) -> Result<Option<WebSocketFrame<'_>>, FrameError> {
+pub(crate) fn first(bytes: &[u8]) -> Result<Option<WebSocketFrame<'_>>, WebSocketFrameError> {
     let [head, length, ..] = *bytes else { return Ok(None) };
     if length & 0x80 != 0 {
-        return Err(FrameError::Masked);
+        return Err(WebSocketFrameError::Masked);
     }
     if head & 0x70 != 0 {
-        return Err(FrameError::Reserved);
+        return Err(WebSocketFrameError::Reserved);
     }
     let (header, length): (usize, usize) = match length {
         126 => match bytes.get(2..4) {
@@ -71,8 +71,8 @@ pub(crate) fn scan<'b>(
     left: &mut u64,
     every: u64,
     mut sampled: impl FnMut(&'b [u8]),
-) -> ScannedFrames<'b> {
-    let mut scanned = ScannedFrames { size: 0, frames: 0, first: &[], last: &[] };
+) -> WebSocketScanSummary<'b> {
+    let mut scanned = WebSocketScanSummary { size: 0, frames: 0, first: &[], last: &[] };
     let mut at = 0;
     let mut countdown = *left;
     // Only an unfragmented text frame starts with the byte FIN | TEXT, so one comparison excludes both fragments and
@@ -108,11 +108,11 @@ pub(crate) fn scan<'b>(
 
 /// Summary of the frames consumed by [`scan`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ScannedFrames<'b> {
+pub(crate) struct WebSocketScanSummary<'b> {
     /// Total size of the scanned WebSocket frames, in bytes.
     pub size: usize,
     pub frames: u64,
-    /// Payload of the first frame; `first` and `last` are empty if no frame was consumed.
+    /// Payload of the first WebSocket frame parsed from the buffer. Like `last`, it is empty if no frame was parsed.
     pub first: &'b [u8],
     pub last: &'b [u8],
 }
@@ -129,23 +129,23 @@ pub(crate) fn upgrade_request(host: &str, target: &str) -> Vec<u8> {
 
 /// Result of parsing the server's response to a WebSocket upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum UpgradeResponse<'b> {
-    /// The response head is incomplete.
+pub(crate) enum WebSocketUpgradeResponse<'b> {
+    /// The HTTP response to the WebSocket upgrade has not fully arrived; more bytes are needed.
     Waiting,
-    /// The upgrade succeeded; frames start at this byte offset.
+    /// The server accepted the WebSocket upgrade. Holds the byte offset at which frames start.
     Done(usize),
-    /// The upgrade was rejected; holds the status line.
+    /// The server rejected the WebSocket upgrade. Holds the HTTP status line.
     Refused(&'b [u8]),
 }
 
 /// Parses the response to a WebSocket upgrade request.
 #[must_use]
-pub(crate) fn parse_upgrade_response(bytes: &[u8]) -> UpgradeResponse<'_> {
-    let Some(end) = memchr::memmem::find(bytes, b"\r\n\r\n") else { return UpgradeResponse::Waiting };
+pub(crate) fn parse_upgrade_response(bytes: &[u8]) -> WebSocketUpgradeResponse<'_> {
+    let Some(end) = memchr::memmem::find(bytes, b"\r\n\r\n") else { return WebSocketUpgradeResponse::Waiting };
     if bytes.starts_with(b"HTTP/1.1 101 ") {
-        return UpgradeResponse::Done(end + 4);
+        return WebSocketUpgradeResponse::Done(end + 4);
     }
-    UpgradeResponse::Refused(&bytes[..memchr::memchr(b'\r', bytes).unwrap_or(end)])
+    WebSocketUpgradeResponse::Refused(&bytes[..memchr::memchr(b'\r', bytes).unwrap_or(end)])
 }
 
 #[cfg(test)]
@@ -218,8 +218,8 @@ mod tests {
 
     #[test]
     fn server_frames_must_be_plain() {
-        assert_eq!(first(&[0x81, 0x80]), Err(FrameError::Masked));
-        assert_eq!(first(&[0xc1, 1]), Err(FrameError::Reserved));
+        assert_eq!(first(&[0x81, 0x80]), Err(WebSocketFrameError::Masked));
+        assert_eq!(first(&[0xc1, 1]), Err(WebSocketFrameError::Reserved));
         assert_eq!(first(&[0x81]), Ok(None));
         assert_eq!(first(&[0x81, 127, 0, 0]), Ok(None));
         assert_eq!(first(&[0x81, 127, 255, 255, 255, 255, 255, 255, 255, 255, 0]), Ok(None));
@@ -227,11 +227,14 @@ mod tests {
 
     #[test]
     fn parses_upgrade_responses() {
-        assert_eq!(parse_upgrade_response(b"HTTP/1.1 101 Switching"), UpgradeResponse::Waiting);
-        assert_eq!(parse_upgrade_response(b"HTTP/1.1 101 S\r\nA: b\r\n\r\n\x81\x00"), UpgradeResponse::Done(24));
+        assert_eq!(parse_upgrade_response(b"HTTP/1.1 101 Switching"), WebSocketUpgradeResponse::Waiting);
+        assert_eq!(
+            parse_upgrade_response(b"HTTP/1.1 101 S\r\nA: b\r\n\r\n\x81\x00"),
+            WebSocketUpgradeResponse::Done(24)
+        );
         assert_eq!(
             parse_upgrade_response(b"HTTP/1.1 503 Busy\r\n\r\n"),
-            UpgradeResponse::Refused(b"HTTP/1.1 503 Busy")
+            WebSocketUpgradeResponse::Refused(b"HTTP/1.1 503 Busy")
         );
     }
 

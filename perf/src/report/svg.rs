@@ -7,7 +7,7 @@ use std::fmt::Write;
 pub(super) struct PlotAxis {
     pub label: String,
     pub logarithmic: bool,
-    /// Grid line positions and their labels; derived from the data if empty.
+    /// Grid line positions on a plot axis, with their labels. If empty, they are derived from the plotted data.
     pub ticks: Vec<(f64, String)>,
 }
 
@@ -174,7 +174,8 @@ pub(super) fn lines(title: &str, x: &PlotAxis, y: &PlotAxis, series: &[PlotSerie
     SvgPlot { height: HEIGHT, title: title.to_owned(), body: out }
 }
 
-/// Adjusts the vertical label positions in `wanted` so that no two labels overlap.
+/// Returns vertical positions for a chart's series labels, shifted from the preferred positions `wanted` so that no two
+/// labels overlap.
 fn spread_labels(wanted: Vec<f64>) -> Vec<f64> {
     const LINE: f64 = 14.0;
     let mut order: Vec<usize> = (0..wanted.len()).collect();

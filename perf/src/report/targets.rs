@@ -23,9 +23,11 @@ pub(crate) struct PerformanceTargetResult {
 pub(crate) enum PerformanceTargetStatus {
     Met,
     Missed,
-    /// The performance target was met, but the measurement or its baseline had a problem that makes it unreliable.
+    /// Inconclusive: the performance target was met, but the measurement or its baseline is unreliable, for example
+    /// because messages were lost.
     InDoubt,
-    /// The metric that the performance target checks, or its baseline, is missing from the results.
+    /// The performance target could not be evaluated, because its metric or its baseline is missing from the benchmark
+    /// results.
     NotMeasured,
 }
 
@@ -52,8 +54,8 @@ pub(crate) fn verdicts(run: &BenchmarkRunResult) -> Vec<PerformanceTargetResult>
 fn evaluate(run: &BenchmarkRunResult, target: &PerformanceTarget) -> Option<PerformanceTargetResult> {
     let peer = target.peer.clone().or_else(|| run.scenario.peers.first().cloned())?;
     let mut reached = run.figure(&target.case, &peer, &target.figure);
-    // The performance target's bounds are multiplied by `unit`. If the target is relative to a baseline, `compared`
-    // describes that baseline for the report.
+    // `unit` scales the performance target's bounds and is 1 for an absolute target. For a target relative to another
+    // measurement, `compared` holds the report text that names that baseline.
     let mut unit = Some(1.0);
     let mut compared = None;
     let mut is_in_doubt = run.is_in_doubt(&target.case, &peer);

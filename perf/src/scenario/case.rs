@@ -1,9 +1,10 @@
-//! The case kinds of a scenario file and their parameters.
+//! The kinds of benchmark (fan-out, publish, replay and others) that a TOML scenario file can list, and the parameters
+//! of each.
 
 use serde::{Deserialize, Serialize};
 
 use super::lake::{
-    IngestBenchmark, MaintenanceBenchmark, MaintenanceOverrides, SteadyStateBenchmark, TableStartupBenchmark,
+    IngestBenchmark, MaintenanceBenchmark, MaintenanceConfigOverrides, SteadyStateBenchmark, TableStartupBenchmark,
 };
 
 /// One `[[case]]` of a scenario file, selected by its `kind` key.
@@ -26,7 +27,7 @@ pub enum BenchmarkCase {
     Floor(SocketSendBenchmark),
     /// Baseline cost of fdatasync on the data root's filesystem.
     Fsync(FsyncBenchmark),
-    /// Bulk load of a file into a stopped stream.
+    /// Benchmark of bulk-loading a file into a stream while no server is running.
     Ingest(IngestBenchmark),
     /// Disk usage, memory and table lag during a long run.
     Steady(SteadyStateBenchmark),
@@ -75,9 +76,10 @@ pub struct FanoutBenchmark {
     #[serde(default = "one_row")]
     pub batch: u32,
     /// Server-side filters for the subscribers. Unfiltered if absent.
-    pub filter: Option<FilterSpec>,
-    /// Maintenance settings that override those in `[stream]`.
-    pub lake: Option<MaintenanceOverrides>,
+    pub filter: Option<SubscriberFilterSpec>,
+    /// Settings for the server's background maintenance (sealing, compaction, Iceberg commits) in this benchmark; they
+    /// override those in the scenario's `[stream]` section.
+    pub lake: Option<MaintenanceConfigOverrides>,
     /// Warm-up before the measurement, in seconds. Default 2.
     #[serde(default = "warm")]
     pub warm_s: f64,
@@ -92,12 +94,13 @@ pub struct FanoutBenchmark {
     pub sample_every: u64,
 }
 
-/// Generates subscriber filters over `cycle` columns. Predicate `k` matches `members` consecutive values of column `k /
-/// of`, starting at `k % of` and wrapping around.
+/// Rule that generates the subscribers' row filters in a fan-out benchmark. Filter `k` accepts `members` consecutive
+/// integers in column number `k / of`, starting at `k % of` and wrapping around.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct FilterSpec {
-    /// Names of the `cycle` columns to filter on.
+pub struct SubscriberFilterSpec {
+    /// Names of the columns that subscribers filter on. Each must be a generated column of cycling integers (`fill =
+    /// "cycle"`).
     pub columns: Vec<String>,
     /// Number of distinct values in each column that the subscribers filter on.
     pub of: u64,
@@ -106,7 +109,7 @@ pub struct FilterSpec {
     pub members: u64,
 }
 
-impl FilterSpec {
+impl SubscriberFilterSpec {
     /// Number of distinct subscriber filters that this specification generates.
     #[must_use]
     pub fn distinct(&self) -> u64 {
@@ -213,7 +216,8 @@ pub struct ReplayBenchmark {
     /// Number of times the replay is measured. Default 5.
     #[serde(default = "five")]
     pub rounds: u32,
-    /// Pause between rounds in seconds, to let the server's replay cache expire. Not affected by `--time-scale`.
+    /// Seconds to pause between repeated replays, so that the server's replay cache expires. Not affected by
+    /// `--time-scale`.
     #[serde(default)]
     pub rest_s: f64,
 }
@@ -269,7 +273,7 @@ pub struct InterferenceBenchmark {
     /// Number of HTTP readers in the interfering load; half use server-sent events and half long polling.
     #[serde(default)]
     pub http_readers: usize,
-    /// Number of clients that continuously create, start, stop and delete streams in disturbed windows.
+    /// Number of clients in the interfering load that continuously create, start, stop and delete streams.
     #[serde(default)]
     pub storms: usize,
     /// Number of pairs of measurement windows, one without and one with the interfering load. Default 3.
@@ -327,9 +331,9 @@ fn frame_bytes() -> u32 {
 pub struct FsyncBenchmark {
     /// Case name, unique within the scenario.
     pub name: String,
-    /// Bytes per write.
+    /// Number of bytes that the fsync benchmark writes before each fdatasync.
     pub bytes: u32,
-    /// Whether to overwrite existing file blocks instead of appending.
+    /// Whether the fsync benchmark overwrites existing file blocks instead of appending.
     #[serde(default)]
     pub overwrite: bool,
     /// Duration of the measurement in seconds. Default 5.
@@ -394,7 +398,7 @@ impl BenchmarkCase {
                 .or(count("batch", case.batch.into(), 10_000))
                 .or(count("sample_every", case.sample_every, 1_000_000))
                 .or(seconds(&[case.warm_s, case.measure_s, case.drain_s]))
-                .or_else(|| case.filter.as_ref().and_then(FilterSpec::validation_error)),
+                .or_else(|| case.filter.as_ref().and_then(SubscriberFilterSpec::validation_error)),
             Self::Ladder(case) => count("subscribers", case.subscribers as u64, 60_000)
                 .or(count("batch", case.batch.into(), 10_000))
                 .or(count("sample_every", case.sample_every, 1_000_000))
@@ -450,7 +454,7 @@ impl BenchmarkCase {
     }
 }
 
-impl FilterSpec {
+impl SubscriberFilterSpec {
     fn validation_error(&self) -> Option<String> {
         let fits = !self.columns.is_empty() && (1..=10_000).contains(&self.of) && (1..=self.of).contains(&self.members);
         (!fits).then(|| "a filter needs `columns`, `of` from 1 to 10000 and `members` from 1 to `of`".to_owned())
@@ -463,11 +467,11 @@ mod tests {
 
     #[test]
     fn predicates_wrap_around() {
-        let members = FilterSpec { columns: vec!["bucket".into()], of: 100, members: 3 };
+        let members = SubscriberFilterSpec { columns: vec!["bucket".into()], of: 100, members: 3 };
         assert_eq!(members.distinct(), 100);
         assert_eq!(members.json(98), r#"{"bucket":[98,99,0]}"#);
         assert_eq!(members.json(198), members.json(98));
-        let equal = FilterSpec { columns: vec!["a".into(), "b".into()], of: 10, members: 1 };
+        let equal = SubscriberFilterSpec { columns: vec!["a".into(), "b".into()], of: 10, members: 1 };
         assert_eq!(equal.json(13), r#"{"b":3}"#);
         assert_eq!(equal.json(20), r#"{"a":0}"#);
     }

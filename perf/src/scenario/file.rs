@@ -6,19 +6,19 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::case::{BenchmarkCase, FanoutBenchmark};
-use super::lake::MaintenanceOverrides;
-use crate::row::{self, ColumnSpec, RowError, RowWriter};
+use super::lake::MaintenanceConfigOverrides;
+use crate::row::{self, ColumnSpecError, GeneratedColumnSpec, RowWriter};
 
-/// Name of the stream that cases publish to.
+/// Name of the stream that the benchmarks publish to.
 pub(crate) const STREAM: &str = "trades";
 
 /// A parsed benchmark scenario file (TOML): the servers to measure, the benchmark cases and the performance targets.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BenchmarkScenario {
-    /// Short name, also used as the result file's name.
+    /// Short name of the benchmark scenario, also used as the name of its result file.
     pub name: String,
-    /// One-line description shown in reports.
+    /// One-line description of the benchmark scenario, shown in reports.
     pub title: String,
     /// Servers to measure, in order. Each is the name of a script in the peers directory.
     #[serde(default)]
@@ -29,11 +29,11 @@ pub struct BenchmarkScenario {
     pub repeats: u32,
     /// Settings of the stream under test (`[stream]`).
     #[serde(default)]
-    pub stream: StreamOptions,
+    pub stream: BenchmarkStreamSettings,
     /// Columns of the generated rows. Defaults to a trade record of about 120 bytes per frame.
     #[serde(default = "row::trade")]
-    pub columns: Vec<ColumnSpec>,
-    /// Cases to run, in order (`[[case]]`).
+    pub columns: Vec<GeneratedColumnSpec>,
+    /// Benchmark cases to run, in order (the `[[case]]` sections of the scenario file).
     #[serde(rename = "case")]
     pub cases: Vec<BenchmarkCase>,
     /// Performance targets that reports check (`[[target]]`).
@@ -51,24 +51,27 @@ fn once() -> u32 {
 /// Stream settings applied to each server under test (`[stream]` in a scenario file).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct StreamOptions {
+pub struct BenchmarkStreamSettings {
     /// Whether rows are fsynced before delivery. Default true.
     pub durable: bool,
     /// Whether publishers send sequence numbers for deduplication. Default false.
     pub exactly_once: bool,
     /// Maximum number of rows a replay may go back; unbounded if absent.
     pub max_replay: Option<u64>,
-    /// The stream's `max_backlog` limit, or the server's default if absent.
+    /// Value for the server's `max_backlog` setting, which limits how far a subscriber may fall behind. The server's
+    /// default applies if absent.
     pub max_backlog: Option<u64>,
-    /// The stream's `max_inbound` limit, or the server's default if absent.
+    /// Value for the server's `max_inbound` setting, which limits the received rows that wait to be committed. The
+    /// server's default applies if absent.
     pub max_inbound: Option<u64>,
-    /// The stream's `max_in_flight` limit, or the server's default if absent.
+    /// Value for the server's `max_in_flight` setting, which limits a publisher's unacknowledged frames. The server's
+    /// default applies if absent.
     pub max_in_flight: Option<u64>,
     /// Maintenance settings; the server's defaults if absent.
-    pub lake: Option<MaintenanceOverrides>,
+    pub lake: Option<MaintenanceConfigOverrides>,
 }
 
-impl Default for StreamOptions {
+impl Default for BenchmarkStreamSettings {
     fn default() -> Self {
         Self {
             durable: true,
@@ -96,7 +99,8 @@ pub struct PerformanceTarget {
     pub at_most: Option<f64>,
     /// Lower bound, a multiple of the baseline if `relative_to` is set.
     pub at_least: Option<f64>,
-    /// Another measurement from the same benchmark run. If set, `at_most` and `at_least` are multiples of it.
+    /// Baseline measurement from the same benchmark run. If set, the performance target's bounds `at_most` and
+    /// `at_least` are multiples of it.
     pub relative_to: Option<PerformanceBaseline>,
 }
 
@@ -138,21 +142,21 @@ pub struct OverviewChart {
 /// Error loading or validating a scenario file.
 #[derive(Debug, thiserror::Error)]
 pub enum ScenarioError {
-    /// The file could not be read.
+    /// Error: the benchmark scenario file could not be read.
     #[error("cannot read scenario {0}: {1}")]
     Read(String, std::io::Error),
-    /// The file is not valid TOML or has missing or unknown keys.
+    /// Error: the benchmark scenario file is not valid TOML or has missing or unknown keys.
     #[error("scenario {0}: {1}")]
     Parse(String, Box<toml::de::Error>),
-    /// The column list is invalid.
+    /// Error: the benchmark scenario's definition of the generated columns is invalid.
     #[error("scenario {0}: {1}")]
-    Row(String, RowError),
-    /// A value is out of range or refers to something undefined.
+    Row(String, ColumnSpecError),
+    /// Error: a value in the benchmark scenario file is out of range or refers to something undefined.
     #[error("scenario {file}: {what}")]
     Invalid {
         /// Name of the scenario file.
         file: String,
-        /// Description of the invalid value.
+        /// Message that says which value in the scenario file is invalid.
         what: String,
     },
 }
@@ -208,7 +212,9 @@ impl BenchmarkScenario {
                 return Some(format!("case `{}`: {what}", case.name()));
             }
             let is_cycle = |name: &String| {
-                self.columns.iter().any(|column| matches!(column, ColumnSpec::Cycle { name: has, .. } if has == name))
+                self.columns
+                    .iter()
+                    .any(|column| matches!(column, GeneratedColumnSpec::Cycle { name: has, .. } if has == name))
             };
             if let BenchmarkCase::Fanout(FanoutBenchmark { name, filter: Some(filter), .. }) = case
                 && let Some(column) = filter.columns.iter().find(|column| !is_cycle(column))
@@ -255,7 +261,7 @@ impl BenchmarkScenario {
     /// Builds the JSON stream declaration for the scripts that configure the servers under test. `lake` overrides the
     /// stream's maintenance settings.
     #[must_use]
-    pub fn stream_file(&self, schema: &Value, lake: Option<&MaintenanceOverrides>) -> Value {
+    pub fn stream_file(&self, schema: &Value, lake: Option<&MaintenanceConfigOverrides>) -> Value {
         let limits: serde_json::Map<String, Value> = [
             ("max_backlog", self.stream.max_backlog),
             ("max_inbound", self.stream.max_inbound),

@@ -1,11 +1,11 @@
-//! Parameters of the case kinds that exercise Parquet files and Iceberg tables.
+//! Parameters of the benchmarks that exercise the server's Parquet files and Iceberg tables.
 
 use serde::{Deserialize, Serialize};
 
 /// Maintenance settings passed through to the server, with the keys of streamcast-uring's `[lake]` table.
-pub type MaintenanceOverrides = serde_json::Map<String, serde_json::Value>;
+pub type MaintenanceConfigOverrides = serde_json::Map<String, serde_json::Value>;
 
-/// Parameters of an `ingest` case: a bulk load of a file into a stopped stream.
+/// Parameters of the `ingest` benchmark, which bulk-loads a file into a stream while no server is running.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IngestBenchmark {
@@ -14,8 +14,8 @@ pub struct IngestBenchmark {
     /// Number of rows in the generated input file.
     pub rows: u64,
     /// Format of the input file.
-    pub format: SourceFormat,
-    /// Number of loads, each into a new data root. Default 3.
+    pub format: IngestFileFormat,
+    /// Number of times the bulk load is repeated, each time into a new data root. Default 3.
     #[serde(default = "three")]
     pub rounds: u32,
 }
@@ -23,14 +23,14 @@ pub struct IngestBenchmark {
 /// File format of the input of a bulk load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum SourceFormat {
+pub enum IngestFileFormat {
     /// Parquet with zstd compression.
     Parquet,
     /// Arrow IPC file format.
     Arrow,
 }
 
-impl SourceFormat {
+impl IngestFileFormat {
     /// Returns the format's name, which is also the file extension.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -41,7 +41,8 @@ impl SourceFormat {
     }
 }
 
-/// Parameters of a `steady` case: a long run at a fixed rate that samples disk usage, memory and table lag.
+/// Parameters of the `steady` benchmark, which publishes at a fixed rate for a long time and samples disk usage, memory
+/// and how far the Iceberg table lags behind.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SteadyStateBenchmark {
@@ -57,8 +58,9 @@ pub struct SteadyStateBenchmark {
     /// Sampling interval in seconds. Default 1.
     #[serde(default = "one_second")]
     pub look_every_s: f64,
-    /// Maintenance settings that override those in `[stream]`.
-    pub lake: Option<MaintenanceOverrides>,
+    /// Settings for the server's background maintenance (sealing, compaction, Iceberg commits) in this benchmark; they
+    /// override those in the scenario's `[stream]` section.
+    pub lake: Option<MaintenanceConfigOverrides>,
 }
 
 /// Parameters of a `moving` benchmark case, which compares fan-out latency with and without background maintenance
@@ -82,7 +84,8 @@ pub struct MaintenanceBenchmark {
     pub pairs: u32,
     /// Seconds of publishing before each measurement window, to let background maintenance reach a steady state.
     pub lead_s: f64,
-    /// Window length in seconds; should cover sealing, compaction and a table commit.
+    /// Length of each measurement window in seconds. It should be long enough for the server to seal rows, compact
+    /// files and commit to the Iceberg table.
     pub window_s: f64,
     /// Seconds to wait for outstanding messages after a window. Default 5.
     #[serde(default = "super::case::drain")]
@@ -91,10 +94,11 @@ pub struct MaintenanceBenchmark {
     /// because it does not scale the server's own timers.
     pub rest_s: f64,
     /// Maintenance settings for the one of the benchmark's two streams that has maintenance enabled.
-    pub lake: MaintenanceOverrides,
+    pub lake: MaintenanceConfigOverrides,
 }
 
-/// Parameters of an `open` case: startup, replay and restore of a table with many files.
+/// Parameters of the `open` benchmark, which measures server startup, replay and restore when the Iceberg table has
+/// many files.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TableStartupBenchmark {
@@ -102,13 +106,13 @@ pub struct TableStartupBenchmark {
     pub name: String,
     /// Number of rows to publish before the measurement.
     pub rows: u64,
-    /// Minimum number of data files the table must have for the result to be valid.
+    /// Minimum number of data files that the Iceberg table must have for the benchmark result to be valid.
     pub files: u64,
-    /// Number of restarts, replays and restores. Default 3.
+    /// Number of times the benchmark repeats the server restart, the replay and the restore. Default 3.
     #[serde(default = "three")]
     pub rounds: u32,
     /// Maintenance settings, chosen so that the Iceberg table ends up with at least `files` data files.
-    pub lake: MaintenanceOverrides,
+    pub lake: MaintenanceConfigOverrides,
 }
 
 fn three() -> u32 {

@@ -5,14 +5,14 @@ mod file;
 mod lake;
 
 pub use case::{
-    BenchmarkCase, FanoutBenchmark, FilterSpec, FsyncBenchmark, IdleServerBenchmark, InterferenceBenchmark,
-    MaxRateBenchmark, PublishBenchmark, ReplayBenchmark, SocketSendBenchmark,
+    BenchmarkCase, FanoutBenchmark, FsyncBenchmark, IdleServerBenchmark, InterferenceBenchmark, MaxRateBenchmark,
+    PublishBenchmark, ReplayBenchmark, SocketSendBenchmark, SubscriberFilterSpec,
 };
 pub(crate) use file::STREAM;
 pub use file::{
-    BenchmarkScenario, OverviewChart, PerformanceBaseline, PerformanceTarget, ScenarioError, StreamOptions,
+    BenchmarkScenario, BenchmarkStreamSettings, OverviewChart, PerformanceBaseline, PerformanceTarget, ScenarioError,
 };
 pub use lake::{
-    IngestBenchmark, MaintenanceBenchmark, MaintenanceOverrides, SourceFormat, SteadyStateBenchmark,
+    IngestBenchmark, IngestFileFormat, MaintenanceBenchmark, MaintenanceConfigOverrides, SteadyStateBenchmark,
     TableStartupBenchmark,
 };

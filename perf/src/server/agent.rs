@@ -19,11 +19,12 @@ use crate::scenario::FsyncBenchmark;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum AgentRequest {
-    /// Checks that `cores` exist and returns the agent's [`HostInfo`](crate::host::HostInfo).
+    /// Asks the remote benchmark agent to check that the CPU `cores` exist and to describe its machine as a
+    /// [`HostInfo`](crate::host::HostInfo).
     Host { cores: Vec<usize> },
     /// Runs an `fsync` case and returns its [`BenchmarkCaseResult`](crate::results::BenchmarkCaseResult).
     Fsync { case: FsyncBenchmark, cores: Vec<usize> },
-    /// Starts a server and returns a [`StartedServer`]. The fields match
+    /// Starts a server and returns a [`RemoteServerStartResponse`]. The fields match
     /// [`ServerStartRequest`](super::ServerStartRequest).
     Start { name: String, cores: Vec<usize>, streams: Value, stream: String, fanout: bool, timeout_s: f64 },
     /// Returns the server's [`CpuUsage`](super::CpuUsage).
@@ -38,10 +39,11 @@ pub(crate) enum AgentRequest {
 
 /// The remote benchmark agent's response after it has started a server under test.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct StartedServer {
+pub(crate) struct RemoteServerStartResponse {
     pub peer: ServerLaunchSpec,
     pub address: SocketAddr,
-    /// Milliseconds from exec to the first greeting, measured by the agent.
+    /// Server startup time in milliseconds, from exec until it first greeted a client, as measured on the remote
+    /// machine.
     pub greeting_ms: f64,
     /// Contents of the server's PEM certificate file, if it uses TLS.
     pub certificate: Option<String>,
@@ -50,8 +52,8 @@ pub(crate) struct StartedServer {
 /// An error response from the remote agent.
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 #[error("{why}")]
-pub struct AgentFailure {
-    /// The agent's error message.
+pub struct RemoteAgentErrorResponse {
+    /// Error message sent by the remote benchmark agent.
     pub why: String,
     /// Whether the server under test is not installed on the remote machine or does not support the request.
     pub is_unavailable: bool,
@@ -63,22 +65,22 @@ pub enum AgentError {
     /// The shell for the agent command could not be spawned.
     #[error("cannot run the agent `{0}`: {1}")]
     Run(String, io::Error),
-    /// The agent exited without responding.
+    /// Error: the remote benchmark agent exited without responding.
     #[error("the agent `{0}` exited without a response; it must run `streamcast-perf agent` on the server's machine")]
     Ended(String),
-    /// The agent printed a line that is not a valid response.
+    /// Error: the remote benchmark agent printed a line that is not a valid response.
     #[error(
         "the agent `{command}` printed `{line}`; expected only responses from a `streamcast-perf agent` of this build"
     )]
     InvalidResponse {
         /// Shell command that started the agent.
         command: String,
-        /// First 200 characters of the invalid line.
+        /// First 200 characters of the remote agent's output line that could not be parsed as a response.
         line: String,
     },
-    /// The agent responded with an error.
+    /// The remote benchmark agent answered the request with an error.
     #[error("on the server's machine: {0}")]
-    Refused(#[from] AgentFailure),
+    Refused(#[from] RemoteAgentErrorResponse),
 }
 
 /// Handle to an agent process, usually running on another machine through ssh.
@@ -116,7 +118,7 @@ impl AgentClient {
         if !matches!(self.responses.borrow_mut().read_line(&mut line), Ok(1..)) {
             return Err(AgentError::Ended(self.command.clone()));
         }
-        let response: Result<T, AgentFailure> = serde_json::from_str(&line).map_err(|_| {
+        let response: Result<T, RemoteAgentErrorResponse> = serde_json::from_str(&line).map_err(|_| {
             AgentError::InvalidResponse { command: self.command.clone(), line: line.trim().chars().take(200).collect() }
         })?;
         Ok(response?)

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::peer::{OfflineCommandSpec, ServerScriptError};
+use super::peer::{OfflineCommandLine, ServerSetupScriptError};
 use crate::{affinity, clock};
 
 /// Runs offline commands of a server under test, such as a bulk load, on the data root `root/data` with the stream
@@ -19,17 +19,17 @@ pub(crate) struct OfflineCommand<'t> {
     /// Directory of the setup scripts of the servers under test; `name` selects the script.
     pub scripts: &'t Path,
     pub name: &'t str,
-    /// Working directory that contains the data root.
+    /// Working directory for the offline commands; its `data` subdirectory is the data root.
     pub root: &'t Path,
     pub cores: &'t [usize],
-    /// Timeout per command, in seconds.
+    /// Seconds after which an offline command, such as a bulk load, is killed.
     pub timeout_s: f64,
 }
 
 /// Elapsed time, CPU time and peak memory of an offline command.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct CommandResourceUsage {
-    /// Program version, recorded in the results.
+    /// Version of the benchmarked program, recorded in the benchmark results.
     pub version: String,
     /// Seconds from exec to exit, or the duration that the command reported itself.
     pub seconds: f64,
@@ -42,26 +42,26 @@ pub(crate) struct CommandResourceUsage {
 /// Error running an offline command such as `ingest` or `restore`.
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineCommandError {
-    /// The server's setup script failed or reported the server as unavailable.
+    /// Error: the server's setup script failed or reported the server as unavailable.
     #[error(transparent)]
-    Peer(#[from] ServerScriptError),
-    /// The working directory could not be used, or waiting for the process failed.
+    Peer(#[from] ServerSetupScriptError),
+    /// Error: the offline command's working directory could not be used, or waiting for its process failed.
     #[error("cannot use {0}: {1}")]
     Root(PathBuf, io::Error),
-    /// The program could not be spawned.
+    /// Error: the offline command's process could not be spawned.
     #[error("cannot start {0}: {1}")]
     Start(String, io::Error),
-    /// The command exited unsuccessfully.
+    /// Error: the offline command, such as a bulk load, exited unsuccessfully.
     #[error("{name} failed ({status}); log tail: {log}")]
     Failed {
-        /// Name of the server under test and of the command, such as `ingest`.
+        /// Label for the error message: the name of the server under test and of the failed command, such as `ingest`.
         name: String,
-        /// Wait status of the process.
+        /// Exit status of the failed command's process.
         status: String,
         /// Last five lines of the command's standard error output.
         log: String,
     },
-    /// The command was killed after this many seconds.
+    /// Error: the offline command timed out and was killed. Holds its name and the timeout in seconds.
     #[error("{0} timed out after {1} s")]
     Timeout(String, f64),
 }
@@ -99,9 +99,10 @@ impl Drop for TempDataRoot {
     }
 }
 
-/// Timing that a command may print as its last line, to exclude its startup from the measurement.
+/// Elapsed and CPU time that a benchmarked subprocess may print as JSON on its last output line. They replace the
+/// externally measured times, which include process startup.
 #[derive(Deserialize)]
-struct SelfReportedCommandTiming {
+struct SubprocessTimingReport {
     seconds: f64,
     /// CPU time in seconds, excluding startup.
     cpu_seconds: Option<f64>,
@@ -122,7 +123,7 @@ impl OfflineCommand<'_> {
         let fail = |error| OfflineCommandError::Root(self.root.to_owned(), error);
         let data = self.root.join("data").canonicalize().map_err(fail)?;
         let described =
-            OfflineCommandSpec::query(self.scripts, self.name, verb, &data, &self.root.join("streams.json"), options)?;
+            OfflineCommandLine::query(self.scripts, self.name, verb, &data, &self.root.join("streams.json"), options)?;
         let (out, log) = (self.root.join("task.out"), self.root.join("task.log"));
         let Some((program, arguments)) = described.argv.split_first() else {
             return Err(OfflineCommandError::Start(self.name.to_owned(), io::Error::other("empty command line")));
@@ -150,7 +151,7 @@ impl OfflineCommand<'_> {
         }
         let printed = fs::read_to_string(&out).unwrap_or_default();
         let reported =
-            printed.lines().last().and_then(|line| serde_json::from_str::<SelfReportedCommandTiming>(line).ok());
+            printed.lines().last().and_then(|line| serde_json::from_str::<SubprocessTimingReport>(line).ok());
         let time_ns = |time: libc::timeval| time.tv_sec as u64 * 1_000_000_000 + time.tv_usec as u64 * 1_000;
         Ok(CommandResourceUsage {
             version: described.version,

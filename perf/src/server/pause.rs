@@ -31,7 +31,7 @@ impl PausedProcesses {
         Ok(paused)
     }
 
-    /// Resumes the processes, runs `action` and stops them again.
+    /// Resumes the paused server processes with SIGCONT, runs `action`, and pauses them again with SIGSTOP.
     pub(crate) fn resume_during<T>(&self, action: impl FnOnce() -> T) -> T {
         self.signal(libc::SIGCONT);
         let done = action();

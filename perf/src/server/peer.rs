@@ -34,7 +34,7 @@ pub(crate) struct ServerLaunchSpec {
 /// The JSON object in which a server's setup script prints the command line for an offline command such as `ingest`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct OfflineCommandSpec {
+pub(crate) struct OfflineCommandLine {
     /// Program version, recorded in the results.
     pub version: String,
     /// Program and arguments. The program may report its own timing as a last output line `{"seconds": ...,
@@ -49,20 +49,21 @@ const UNAVAILABLE: i32 = 69;
 
 /// Error running a peer script, which sets up one server under test.
 #[derive(Debug, thiserror::Error)]
-pub enum ServerScriptError {
-    /// There is no server setup script at this path.
+pub enum ServerSetupScriptError {
+    /// Error: there is no server setup script at this path.
     #[error("there is no peer script {0}")]
     Missing(PathBuf),
-    /// The server is not installed or does not support the request (exit status 69).
+    /// Error: the setup script exited with status 69, meaning that its server is not installed or does not support the
+    /// request.
     #[error("{0}")]
     Unavailable(String),
-    /// The script could not be executed.
+    /// Error: the server setup script could not be executed.
     #[error("cannot run {0}: {1}")]
     Run(PathBuf, std::io::Error),
-    /// The script failed. Holds its path and standard error output.
+    /// Error: the server setup script exited unsuccessfully. Holds its path and standard error output.
     #[error("{0} failed: {1}")]
     Failed(PathBuf, String),
-    /// The script's output is not a valid JSON description.
+    /// Error: the server setup script did not print the expected JSON that describes the command to run.
     #[error("{0} printed no peer description: {1}")]
     Output(PathBuf, serde_json::Error),
 }
@@ -80,7 +81,7 @@ impl ServerLaunchSpec {
         address: SocketAddr,
         cores: &str,
         streams: &Path,
-    ) -> Result<Self, ServerScriptError> {
+    ) -> Result<Self, ServerSetupScriptError> {
         let (host, port) = (address.ip().to_string(), address.port().to_string());
         let mut options: Vec<(&str, &OsStr)> = vec![
             ("root", root.as_ref()),
@@ -88,7 +89,8 @@ impl ServerLaunchSpec {
             ("cores", cores.as_ref()),
             ("streams", streams.as_ref()),
         ];
-        // Pass `--host` only when needed, so that loopback-only scripts do not have to support it.
+        // Pass `--host` to the server's setup script only for an address other than 127.0.0.1, so that scripts for
+        // local-only servers need not support the option.
         if address.ip() != Ipv4Addr::LOCALHOST {
             options.push(("host", host.as_ref()));
         }
@@ -96,7 +98,7 @@ impl ServerLaunchSpec {
     }
 }
 
-impl OfflineCommandSpec {
+impl OfflineCommandLine {
     /// Asks the server's setup script for the command line that runs the offline command `verb`, such as `ingest`, on
     /// the data root `root`.
     ///
@@ -110,7 +112,7 @@ impl OfflineCommandSpec {
         root: &Path,
         streams: &Path,
         options: &[(&str, &Path)],
-    ) -> Result<Self, ServerScriptError> {
+    ) -> Result<Self, ServerSetupScriptError> {
         let mut all: Vec<(&str, &OsStr)> = vec![("root", root.as_ref()), ("streams", streams.as_ref())];
         all.extend(options.iter().map(|(option, value)| (*option, value.as_os_str())));
         run_script(scripts, name, verb, &all)
@@ -123,21 +125,23 @@ fn run_script<T: DeserializeOwned>(
     name: &str,
     verb: &str,
     options: &[(&str, &OsStr)],
-) -> Result<T, ServerScriptError> {
+) -> Result<T, ServerSetupScriptError> {
     let script = scripts.join(name);
     if name.contains('/') || !script.is_file() {
-        return Err(ServerScriptError::Missing(script));
+        return Err(ServerSetupScriptError::Missing(script));
     }
     let mut command = process::Command::new(&script);
     command.arg(verb);
     for (option, value) in options {
         command.arg(format!("--{option}")).arg(value);
     }
-    let output = command.output().map_err(|error| ServerScriptError::Run(script.clone(), error))?;
+    let output = command.output().map_err(|error| ServerSetupScriptError::Run(script.clone(), error))?;
     let message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     match output.status.code() {
-        Some(0) => serde_json::from_slice(&output.stdout).map_err(|error| ServerScriptError::Output(script, error)),
-        Some(UNAVAILABLE) => Err(ServerScriptError::Unavailable(message)),
-        _ => Err(ServerScriptError::Failed(script, message)),
+        Some(0) => {
+            serde_json::from_slice(&output.stdout).map_err(|error| ServerSetupScriptError::Output(script, error))
+        }
+        Some(UNAVAILABLE) => Err(ServerSetupScriptError::Unavailable(message)),
+        _ => Err(ServerSetupScriptError::Failed(script, message)),
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustls::{ClientConfig, StreamOwned};
 
 use crate::net::tls;
-use crate::wire::{ConnectRequest, HandshakeStep, WireError, WireProtocol};
+use crate::wire::{ClientConnectionError, ConnectRequest, HandshakeStep, WireProtocol};
 
 /// Opens a connection with `request` and closes it when the protocol handshake completes.
 ///
@@ -21,7 +21,7 @@ pub(crate) fn greet(
     tls: Option<&Arc<ClientConfig>>,
     request: &ConnectRequest,
     timeout: Duration,
-) -> Result<(), WireError> {
+) -> Result<(), ClientConnectionError> {
     let mut socket = TcpStream::connect_timeout(&address, timeout)?;
     socket.set_nodelay(true)?;
     socket.set_read_timeout(Some(timeout))?;
@@ -35,7 +35,7 @@ fn greet_over(
     wire: &dyn WireProtocol,
     socket: &mut (impl Read + Write),
     request: &ConnectRequest,
-) -> Result<(), WireError> {
+) -> Result<(), ClientConnectionError> {
     let mut received = Vec::new();
     let mut step = 0;
     loop {
@@ -49,7 +49,7 @@ fn greet_over(
             HandshakeStep::Wait => {
                 let mut chunk = [0; 8192];
                 match socket.read(&mut chunk)? {
-                    0 => return Err(WireError::Ended),
+                    0 => return Err(ClientConnectionError::Ended),
                     count => received.extend_from_slice(&chunk[..count]),
                 }
             }

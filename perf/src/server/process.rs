@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 use rustls::ClientConfig;
 use serde_json::Value;
 
-use super::agent::{AgentClient, AgentError, AgentRequest, StartedServer};
+use super::agent::{AgentClient, AgentError, AgentRequest, RemoteServerStartResponse};
 use super::offline_command::{OfflineCommand, OfflineCommandError};
-use super::peer::{ServerLaunchSpec, ServerScriptError};
+use super::peer::{ServerLaunchSpec, ServerSetupScriptError};
 use super::probe;
 use super::table::DiskUsage;
 use super::usage::{self, CpuUsage, MemoryUsage};
 use crate::net::tls::{self, TlsError};
-use crate::wire::{self, WireError, WireProtocol};
+use crate::wire::{self, ClientConnectionError, WireProtocol};
 use crate::{affinity, clock};
 
 /// Parameters for starting a server under test.
@@ -38,7 +38,8 @@ pub struct ServerStartRequest<'r> {
     pub streams: &'r Value,
     /// Name of the stream that the readiness probe connects to.
     pub stream: &'r str,
-    /// Whether the case has subscribers. If not, Redis is sent only XADD and no PUBLISH.
+    /// Whether the benchmark has subscribers. If not, a Redis server is asked only to store rows (XADD), not to deliver
+    /// them (PUBLISH).
     pub fanout: bool,
     /// Timeout in seconds for the first greeting.
     pub timeout_s: f64,
@@ -46,49 +47,49 @@ pub struct ServerStartRequest<'r> {
 
 /// Error starting a server under test.
 #[derive(Debug, thiserror::Error)]
-pub enum ServerError {
-    /// The server's setup script failed or reported the server as unavailable.
+pub enum ServerStartError {
+    /// Error: the server's setup script failed or reported the server as unavailable.
     #[error(transparent)]
-    Peer(#[from] ServerScriptError),
-    /// The server's working directory could not be set up.
+    Peer(#[from] ServerSetupScriptError),
+    /// Error: the server's working directory could not be set up.
     #[error("cannot use {0}: {1}")]
     Root(PathBuf, io::Error),
-    /// No free port could be bound on the address.
+    /// Error: no free port for the server could be bound on this IP address.
     #[error("cannot listen on {0}: {1}")]
     Address(IpAddr, io::Error),
-    /// The server program could not be spawned.
+    /// Error: the server program could not be spawned.
     #[error("cannot start {0}: {1}")]
     Start(String, io::Error),
-    /// The server exited before its first greeting.
+    /// Error: the server exited during startup, before it greeted a client.
     #[error("{name} exited during startup ({status}); log tail: {log}")]
     Ended {
         /// Name of the server under test.
         name: String,
         /// Exit status of the server process.
         status: String,
-        /// End of the server's output.
+        /// Last part of the server's log output, included in the error message.
         log: String,
     },
-    /// The server sent no greeting within the timeout.
+    /// Error: the server did not greet a client within the startup timeout.
     #[error("{name} sent no greeting: {error}; log tail: {log}")]
     NoGreeting {
         /// Name of the server under test.
         name: String,
-        /// Error from the last readiness probe.
+        /// Error from the last attempt to connect to the starting server.
         error: String,
-        /// End of the server's output.
+        /// Last part of the server's log output, included in the error message.
         log: String,
     },
-    /// An offline command failed during a restart.
+    /// Error: a command that ran on the data root while the server was stopped for a restart failed.
     #[error(transparent)]
     OfflineCommand(#[from] OfflineCommandError),
-    /// The stream could not be created on the running server.
+    /// Error: the benchmark's stream could not be created on the running server.
     #[error("cannot create the stream on {0}: {1}")]
-    Prepare(String, WireError),
-    /// The server's certificate could not be loaded.
+    Prepare(String, ClientConnectionError),
+    /// Error: the server's TLS certificate could not be loaded.
     #[error("{0}: {1}")]
     Tls(String, TlsError),
-    /// The remote agent failed or reported an error.
+    /// Error: the benchmark agent that runs the server on another machine failed or reported an error.
     #[error(transparent)]
     Agent(#[from] AgentError),
 }
@@ -101,7 +102,7 @@ pub struct ServerUnderTest {
     pub(crate) peer: ServerLaunchSpec,
     /// Address that the server listens on.
     pub address: SocketAddr,
-    /// Milliseconds from exec to the first greeting.
+    /// Server startup time in milliseconds, from exec until it first greeted a client.
     pub greeting_ms: f64,
     process: ServerProcess,
     tls: Option<Arc<ClientConfig>>,
@@ -114,9 +115,9 @@ pub struct ServerUnderTest {
 
 /// Handle to a server process that is either local or managed by a remote agent.
 enum ServerProcess {
-    /// A child process and the cores it is pinned to.
+    /// The server runs locally. Holds its child process and the CPU cores it is pinned to.
     Local(Child, Vec<usize>),
-    /// A process started by an agent on another machine.
+    /// The server runs on another machine, controlled through the benchmark agent there.
     Remote(AgentClient),
 }
 
@@ -126,8 +127,8 @@ impl ServerUnderTest {
     /// # Errors
     ///
     /// Fails if the server cannot be started or does not greet within the timeout.
-    pub(crate) fn start(request: &ServerStartRequest<'_>) -> Result<Self, ServerError> {
-        let fail = |error| ServerError::Root(request.root.to_owned(), error);
+    pub(crate) fn start(request: &ServerStartRequest<'_>) -> Result<Self, ServerStartError> {
+        let fail = |error| ServerStartError::Root(request.root.to_owned(), error);
         empty_root(request.root).map_err(fail)?;
         Self::start_on(request).inspect_err(|_| {
             let _ = fs::remove_dir_all(request.root);
@@ -140,18 +141,19 @@ impl ServerUnderTest {
     /// # Errors
     ///
     /// Fails if the server does not start or the agent does not respond.
-    pub fn start_remote(agent: AgentClient, request: &ServerStartRequest<'_>) -> Result<Self, ServerError> {
+    pub fn start_remote(agent: AgentClient, request: &ServerStartRequest<'_>) -> Result<Self, ServerStartError> {
         let ServerStartRequest { name, fanout, timeout_s, .. } = *request;
-        let StartedServer { peer, address, greeting_ms, certificate } = agent.send_request(&AgentRequest::Start {
-            name: name.to_owned(),
-            cores: request.cores.to_vec(),
-            streams: request.streams.clone(),
-            stream: request.stream.to_owned(),
-            fanout,
-            timeout_s,
-        })?;
+        let RemoteServerStartResponse { peer, address, greeting_ms, certificate } =
+            agent.send_request(&AgentRequest::Start {
+                name: name.to_owned(),
+                cores: request.cores.to_vec(),
+                streams: request.streams.clone(),
+                stream: request.stream.to_owned(),
+                fanout,
+                timeout_s,
+            })?;
         let tls = peer.tls.as_deref().zip(certificate).map(|(file, pem)| tls::client_from_pem(file, pem.as_bytes()));
-        let tls = tls.transpose().map_err(|error| ServerError::Tls(name.to_owned(), error))?;
+        let tls = tls.transpose().map_err(|error| ServerStartError::Tls(name.to_owned(), error))?;
         let (process, name, root) = (ServerProcess::Remote(agent), name.to_owned(), request.root.to_owned());
         Ok(Self { peer, address, greeting_ms, process, tls, root, fanout, name, root_reused: false })
     }
@@ -165,7 +167,7 @@ impl ServerUnderTest {
         mut self,
         request: &ServerStartRequest<'_>,
         between: impl FnOnce(&OfflineCommand<'_>) -> Result<(), OfflineCommandError>,
-    ) -> Result<Self, ServerError> {
+    ) -> Result<Self, ServerStartError> {
         self.stop();
         let ServerStartRequest { scripts, name, root, cores, .. } = *request;
         between(&OfflineCommand { scripts, name, root, cores, timeout_s: COMMAND_TIMEOUT_S })?;
@@ -175,8 +177,8 @@ impl ServerUnderTest {
     }
 
     /// Starts a server on the existing contents of its data root.
-    fn start_on(request: &ServerStartRequest<'_>) -> Result<Self, ServerError> {
-        let fail = |error| ServerError::Root(request.root.to_owned(), error);
+    fn start_on(request: &ServerStartRequest<'_>) -> Result<Self, ServerStartError> {
+        let fail = |error| ServerStartError::Root(request.root.to_owned(), error);
         let data = request.root.join("data").canonicalize().map_err(fail)?;
         let streams = request.root.join("streams.json");
         fs::write(&streams, request.streams.to_string()).map_err(fail)?;
@@ -197,8 +199,8 @@ impl ServerUnderTest {
         cores: &[usize],
         stream: &str,
         describe: impl FnOnce(u16) -> ServerLaunchSpec,
-    ) -> Result<Self, ServerError> {
-        let fail = |error| ServerError::Root(root.to_owned(), error);
+    ) -> Result<Self, ServerStartError> {
+        let fail = |error| ServerStartError::Root(root.to_owned(), error);
         empty_root(root).map_err(fail)?;
         let (scripts, streams, address) = (Path::new(""), &Value::Null, Ipv4Addr::LOCALHOST.into());
         let request =
@@ -211,20 +213,20 @@ impl ServerUnderTest {
         peer: ServerLaunchSpec,
         address: SocketAddr,
         request: &ServerStartRequest<'_>,
-    ) -> Result<Self, ServerError> {
-        let fail = |error| ServerError::Root(request.root.to_owned(), error);
+    ) -> Result<Self, ServerStartError> {
+        let fail = |error| ServerStartError::Root(request.root.to_owned(), error);
         let tls = peer.tls.as_deref().map(tls::client).transpose();
-        let tls = tls.map_err(|error| ServerError::Tls(request.name.to_owned(), error))?;
+        let tls = tls.map_err(|error| ServerStartError::Tls(request.name.to_owned(), error))?;
         let log = File::create(request.root.join("server.log")).map_err(fail)?;
         let errors = log.try_clone().map_err(fail)?;
         let Some((program, arguments)) = peer.argv.split_first() else {
-            return Err(ServerError::Start(request.name.to_owned(), io::Error::other("empty command line")));
+            return Err(ServerStartError::Start(request.name.to_owned(), io::Error::other("empty command line")));
         };
         let mut command = Command::new(program);
         command.args(arguments).envs(&peer.env).stdin(Stdio::null()).stdout(log).stderr(errors);
         affinity::pin_child(&mut command, request.cores);
         let started = clock::now_ns();
-        let child = command.spawn().map_err(|error| ServerError::Start(program.clone(), error))?;
+        let child = command.spawn().map_err(|error| ServerStartError::Start(program.clone(), error))?;
         let mut server = Self {
             peer,
             address,
@@ -241,7 +243,7 @@ impl ServerUnderTest {
         let wire = server.wire();
         let names = request.streams["streams"].as_array().into_iter().flatten();
         for name in names.filter_map(|stream| stream["name"].as_str()) {
-            wire.prepare(address, name).map_err(|error| ServerError::Prepare(request.name.to_owned(), error))?;
+            wire.prepare(address, name).map_err(|error| ServerStartError::Prepare(request.name.to_owned(), error))?;
         }
         Ok(server)
     }
@@ -322,7 +324,7 @@ impl ServerUnderTest {
         String::from_utf8_lossy(tail).trim().replace('\n', " | ")
     }
 
-    fn wait_for_greeting(&mut self, request: &ServerStartRequest<'_>) -> Result<(), ServerError> {
+    fn wait_for_greeting(&mut self, request: &ServerStartRequest<'_>) -> Result<(), ServerStartError> {
         let wire = self.wire();
         let probe_request = wire.probe(request.stream);
         let until = Instant::now() + Duration::from_secs_f64(request.timeout_s);
@@ -336,10 +338,10 @@ impl ServerUnderTest {
             if let ServerProcess::Local(child, _) = &mut self.process
                 && let Ok(Some(status)) = child.try_wait()
             {
-                return Err(ServerError::Ended { name, status: status.to_string(), log: self.log_tail() });
+                return Err(ServerStartError::Ended { name, status: status.to_string(), log: self.log_tail() });
             }
             if Instant::now() > until {
-                return Err(ServerError::NoGreeting { name, error, log: self.log_tail() });
+                return Err(ServerStartError::NoGreeting { name, error, log: self.log_tail() });
             }
             std::thread::sleep(Duration::from_micros(500));
         }
@@ -394,8 +396,8 @@ pub(crate) fn remove_stale_roots(data: &Path) {
     }
 }
 
-fn free_port(address: IpAddr) -> Result<SocketAddr, ServerError> {
+fn free_port(address: IpAddr) -> Result<SocketAddr, ServerStartError> {
     TcpListener::bind((address, 0))
         .and_then(|free| free.local_addr())
-        .map_err(|error| ServerError::Address(address, error))
+        .map_err(|error| ServerStartError::Address(address, error))
 }

@@ -56,7 +56,7 @@ fn directory_usage(directory: &Path) -> (u64, u64) {
 
 /// Row, file and commit counts of an Iceberg table's current snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct IcebergTableState {
+pub(crate) struct IcebergTableStats {
     pub rows: u64,
     pub files: u64,
     /// Sequence number of the last commit, which equals the number of commits.
@@ -65,7 +65,7 @@ pub(crate) struct IcebergTableState {
     pub replaced: Vec<u64>,
 }
 
-impl IcebergTableState {
+impl IcebergTableStats {
     /// Reads the metadata file named by `version-hint.text`. Returns `None` if it is unreadable or has no snapshot.
     #[must_use]
     pub(crate) fn read(table: &Path) -> Option<Self> {
@@ -98,7 +98,7 @@ mod tests {
         let (root, table) = (directory.path(), directory.path().join("t"));
         fs::create_dir_all(table.join("data/sealed")).unwrap();
         fs::create_dir_all(table.join("metadata")).unwrap();
-        assert_eq!(IcebergTableState::read(&table), None);
+        assert_eq!(IcebergTableStats::read(&table), None);
         fs::write(root.join("journal.db"), [0; 100]).unwrap();
         fs::write(table.join("data/sealed/a.parquet"), [0; 10]).unwrap();
         fs::write(table.join("metadata/version-hint.text"), "00002-x\n").unwrap();
@@ -109,8 +109,8 @@ mod tests {
              "summary": {"operation": "replace", "total-records": "20", "total-data-files": "3"}}]}"#;
         fs::write(table.join("metadata/00002-x.metadata.json"), version).unwrap();
         assert_eq!(
-            IcebergTableState::read(&table),
-            Some(IcebergTableState { rows: 20, files: 3, commits: 9, replaced: vec![9] })
+            IcebergTableStats::read(&table),
+            Some(IcebergTableStats { rows: 20, files: 3, commits: 9, replaced: vec![9] })
         );
         let disk = DiskUsage::of(root, Some(&table));
         assert_eq!((disk.journal_bytes, disk.data_files, disk.data_bytes, disk.metadata_files), (100, 1, 10, 2));

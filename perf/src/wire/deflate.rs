@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 
 use super::streamcast::{StreamcastProtocol, scan_messages};
 use super::{
-    ConnectRequest, HandshakeStep, MessageScanContext, PublishReply, PublishRequest, ScannedMessages, WireError,
-    WireProtocol,
+    ClientConnectionError, ConnectRequest, HandshakeStep, MessageParserSink, ParsedMessagesSummary, PublishReply,
+    PublishRequest, WireProtocol,
 };
 use crate::net::mask::MaskKeyGenerator;
 
@@ -35,7 +35,7 @@ impl WireProtocol for StreamcastDeflateProtocol {
         number: u64,
         step: u32,
         received: &[u8],
-    ) -> Result<HandshakeStep, WireError> {
+    ) -> Result<HandshakeStep, ClientConnectionError> {
         let mut opening = self.0.opening(request, number, step, received)?;
         if let (0, HandshakeStep::Next { send, .. }) = (step, &mut opening)
             && !number.is_multiple_of(PLAIN_EVERY)
@@ -53,15 +53,16 @@ impl WireProtocol for StreamcastDeflateProtocol {
     fn messages<'b>(
         &self,
         bytes: &'b [u8],
-        sink: &mut MessageScanContext<'_>,
-    ) -> Result<ScannedMessages<'b>, WireError> {
+        sink: &mut MessageParserSink<'_>,
+    ) -> Result<ParsedMessagesSummary<'b>, ClientConnectionError> {
         let (mut used, mut messages) = (0, 0);
         loop {
             let (size, compressed) = scan_compressed(&bytes[used..]);
             (used, messages) = (used + size, messages + compressed);
             if bytes.get(used).is_none_or(|first| *first == COMPRESSED) {
-                // Compressed payloads are not decoded, so return no first or last message to check.
-                return Ok(ScannedMessages { used, messages, first: &[], last: &[] });
+                // The load generator only counts compressed frames and does not inflate them, so leave the `first` and
+                // `last` payloads empty; the caller then skips its row checks.
+                return Ok(ParsedMessagesSummary { used, messages, first: &[], last: &[] });
             }
             let plain = scan_messages(&bytes[used..], sink)?;
             if messages == 0 && used + plain.used == bytes.len() {
@@ -69,7 +70,7 @@ impl WireProtocol for StreamcastDeflateProtocol {
             }
             (used, messages) = (used + plain.used, messages + plain.messages);
             if plain.used == 0 {
-                return Ok(ScannedMessages { used, messages, first: &[], last: &[] });
+                return Ok(ParsedMessagesSummary { used, messages, first: &[], last: &[] });
             }
         }
     }
@@ -87,7 +88,7 @@ impl WireProtocol for StreamcastDeflateProtocol {
         bytes: &[u8],
         replies: &mut Vec<PublishReply>,
         response: &mut Vec<u8>,
-    ) -> Result<usize, WireError> {
+    ) -> Result<usize, ClientConnectionError> {
         self.0.replies(bytes, replies, response)
     }
 
@@ -121,7 +122,7 @@ mod tests {
         let wire = StreamcastDeflateProtocol::new("127.0.0.1:1".parse().expect("an address"));
         let bytes = frames.concat();
         let (mut left, mut response) = (1, Vec::new());
-        let mut sink = MessageScanContext { left: &mut left, every: 1, sampled: &mut |_| {}, response: &mut response };
+        let mut sink = MessageParserSink { left: &mut left, every: 1, sampled: &mut |_| {}, response: &mut response };
         let found = wire.messages(&bytes, &mut sink).expect("frames");
         (found.used, found.messages, found.last.to_vec())
     }

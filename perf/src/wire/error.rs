@@ -2,41 +2,41 @@
 
 use crate::net::http::HttpError;
 use crate::net::tls::TlsError;
-use crate::net::websocket::FrameError;
+use crate::net::websocket::WebSocketFrameError;
 
 /// Error that closed a connection or prevented it from opening.
 #[derive(Debug, thiserror::Error)]
-pub enum WireError {
-    /// The server rejected the request, or the client does not support it.
+pub enum ClientConnectionError {
+    /// Error: the server rejected the request, or this protocol client does not support it.
     #[error("the server refused the connection: {0}")]
     Refused(String),
-    /// The server sent a WebSocket close frame.
+    /// Error: the server ended the connection with a WebSocket close frame.
     #[error("the server closed with {code} {reason}")]
     Closed {
         /// WebSocket close code, or 1005 if the frame had none.
         code: u16,
-        /// Close reason, escaped and truncated.
+        /// Reason text of the WebSocket close frame, escaped and truncated.
         reason: String,
     },
-    /// The server closed the TCP connection.
+    /// Error: the server closed the TCP connection.
     #[error("the server ended the connection")]
     Ended,
-    /// The server violated its protocol.
+    /// Error: the server sent data that violates its wire protocol.
     #[error("protocol violation: {0}")]
     Protocol(String),
-    /// An incomplete message exceeds this many bytes.
+    /// Error: a partially received message exceeds the size limit. Holds the limit in bytes.
     #[error("a message is longer than {0} bytes")]
     TooLong(usize),
-    /// A WebSocket frame header is invalid.
+    /// Error: the server sent an invalid WebSocket frame header.
     #[error(transparent)]
-    Frame(#[from] FrameError),
-    /// An HTTP response is invalid.
+    Frame(#[from] WebSocketFrameError),
+    /// Error: the server sent an invalid HTTP response.
     #[error(transparent)]
     Http(#[from] HttpError),
-    /// The TLS handshake or a record failed.
+    /// Error: the TLS handshake failed, or a TLS record could not be encrypted or decrypted.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// A socket operation failed.
+    /// Error: a socket operation failed.
     #[error(transparent)]
     Io(#[from] std::io::Error),
 }

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 
 use super::error::excerpt;
 use super::{
-    ConnectRequest, HandshakeInfo, HandshakeStep, MessageScanContext, PublishReply, PublishRequest, ScannedMessages,
-    WireError, WireProtocol,
+    ClientConnectionError, ConnectRequest, HandshakeStartPosition, HandshakeStep, MessageParserSink,
+    ParsedMessagesSummary, PublishReply, PublishRequest, WireProtocol,
 };
 use crate::net::http::{self, HttpResponse};
 use crate::net::mask::MaskKeyGenerator;
@@ -33,11 +33,11 @@ impl WireProtocol for BatchApiProtocol {
         _: u64,
         step: u32,
         received: &[u8],
-    ) -> Result<HandshakeStep, WireError> {
+    ) -> Result<HandshakeStep, ClientConnectionError> {
         match (request, step) {
             // An HTTP publisher needs no handshake.
             (ConnectRequest::Publish { .. }, _) => {
-                Ok(HandshakeStep::Ready { used: 0, opened: HandshakeInfo::default() })
+                Ok(HandshakeStep::Ready { used: 0, opened: HandshakeStartPosition::default() })
             }
             (ConnectRequest::Subscribe { stream, .. }, 0) => {
                 let send = format!("GET /v1/streams/{stream} HTTP/1.1\r\nHost: {}\r\n\r\n", self.host).into_bytes();
@@ -46,18 +46,22 @@ impl WireProtocol for BatchApiProtocol {
             (ConnectRequest::Subscribe { .. }, _) => match http::response(received)? {
                 None => Ok(HandshakeStep::Wait),
                 Some(response) if response.head.status == 200 => {
-                    Ok(HandshakeStep::Ready { used: response.size, opened: HandshakeInfo::default() })
+                    Ok(HandshakeStep::Ready { used: response.size, opened: HandshakeStartPosition::default() })
                 }
-                Some(_) => Err(WireError::Refused(excerpt(received))),
+                Some(_) => Err(ClientConnectionError::Refused(excerpt(received))),
             },
         }
     }
 
-    fn messages<'b>(&self, bytes: &'b [u8], _: &mut MessageScanContext<'_>) -> Result<ScannedMessages<'b>, WireError> {
+    fn messages<'b>(
+        &self,
+        bytes: &'b [u8],
+        _: &mut MessageParserSink<'_>,
+    ) -> Result<ParsedMessagesSummary<'b>, ClientConnectionError> {
         if bytes.is_empty() {
-            return Ok(ScannedMessages::default());
+            return Ok(ParsedMessagesSummary::default());
         }
-        Err(WireError::Protocol("unexpected data: the HTTP client only publishes".into()))
+        Err(ClientConnectionError::Protocol("unexpected data: the HTTP client only publishes".into()))
     }
 
     fn request(&self, out: &mut Vec<u8>, _: &mut MaskKeyGenerator, request: &PublishRequest<'_>) {
@@ -88,7 +92,12 @@ impl WireProtocol for BatchApiProtocol {
         out[length_at..length_at + digits.len()].copy_from_slice(digits);
     }
 
-    fn replies(&self, bytes: &[u8], replies: &mut Vec<PublishReply>, _: &mut Vec<u8>) -> Result<usize, WireError> {
+    fn replies(
+        &self,
+        bytes: &[u8],
+        replies: &mut Vec<PublishReply>,
+        _: &mut Vec<u8>,
+    ) -> Result<usize, ClientConnectionError> {
         let mut used = 0;
         while let Some(response) = http::response(&bytes[used..])? {
             replies.push(reply(&response, &bytes[used..]));
@@ -158,6 +167,9 @@ mod tests {
         assert!(matches!(wire.opening(&request, 0, 0, b""), Ok(HandshakeStep::Next { .. })));
         assert!(matches!(wire.opening(&request, 0, 1, b"HTTP/1.1 200 OK\r\n"), Ok(HandshakeStep::Wait)));
         assert!(matches!(wire.opening(&request, 0, 1, b"HTTP/1.1 200 OK\r\n\r\n"), Ok(HandshakeStep::Ready { .. })));
-        assert!(matches!(wire.opening(&request, 0, 1, b"HTTP/1.1 404 No\r\n\r\n"), Err(WireError::Refused(_))));
+        assert!(matches!(
+            wire.opening(&request, 0, 1, b"HTTP/1.1 404 No\r\n\r\n"),
+            Err(ClientConnectionError::Refused(_))
+        ));
     }
 }

@@ -10,8 +10,8 @@ mod protocol;
 mod redis;
 mod streamcast;
 
-pub use error::WireError;
+pub use error::ClientConnectionError;
 pub(crate) use protocol::{
-    ConnectRequest, HandshakeInfo, HandshakeStep, MessageScanContext, ProtocolKind, PublishReply, PublishRequest,
-    ScannedMessages, WireProtocol, protocol_for,
+    ConnectRequest, HandshakeStartPosition, HandshakeStep, MessageParserSink, ParsedMessagesSummary, ProtocolKind,
+    PublishReply, PublishRequest, WireProtocol, protocol_for,
 };

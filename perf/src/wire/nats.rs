@@ -8,15 +8,15 @@ use serde_json::{Value, json};
 
 use super::error::excerpt;
 use super::{
-    ConnectRequest, HandshakeInfo, HandshakeStep, MessageScanContext, PublishReply, PublishRequest, ScannedMessages,
-    WireError, WireProtocol,
+    ClientConnectionError, ConnectRequest, HandshakeStartPosition, HandshakeStep, MessageParserSink,
+    ParsedMessagesSummary, PublishReply, PublishRequest, WireProtocol,
 };
 use crate::net::mask::MaskKeyGenerator;
 
 /// Storage and delivery mode of a NATS server: core NATS or one of two JetStream setups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum NatsDeliveryMode {
-    /// Core NATS: rows are not stored.
+    /// The server runs as core NATS without JetStream, so rows are delivered but not stored.
     None,
     /// JetStream with one push consumer per subscriber.
     Consumers,
@@ -54,7 +54,7 @@ impl NatsProtocol {
         number: u64,
         step: u32,
         received: &[u8],
-    ) -> Result<HandshakeStep, WireError> {
+    ) -> Result<HandshakeStep, ClientConnectionError> {
         let consumer = self.store == NatsDeliveryMode::Consumers || offset.is_some();
         match (consumer, step) {
             (false, 0) => {
@@ -76,13 +76,14 @@ impl NatsProtocol {
                 }
                 None => Ok(HandshakeStep::Wait),
             },
-            // The consumer tracks messages from its creation, so none is lost before the SUB reaches the server.
-            (true, _) => Ok(HandshakeStep::Ready { used: 0, opened: HandshakeInfo::default() }),
+            // Do not wait for the server to confirm the SUB: the JetStream consumer tracks messages from its creation,
+            // so none can be lost in between.
+            (true, _) => Ok(HandshakeStep::Ready { used: 0, opened: HandshakeStartPosition::default() }),
         }
     }
 }
 
-fn next(send: String) -> Result<HandshakeStep, WireError> {
+fn next(send: String) -> Result<HandshakeStep, ClientConnectionError> {
     Ok(HandshakeStep::Next { used: 0, send: send.into_bytes() })
 }
 
@@ -121,13 +122,13 @@ impl WireProtocol for NatsProtocol {
         number: u64,
         step: u32,
         received: &[u8],
-    ) -> Result<HandshakeStep, WireError> {
+    ) -> Result<HandshakeStep, ClientConnectionError> {
         match (request, step) {
             (ConnectRequest::Subscribe { filter: Some(_), .. }, _) => {
-                Err(WireError::Refused("nats has no filter".into()))
+                Err(ClientConnectionError::Refused("nats has no filter".into()))
             }
             (ConnectRequest::Subscribe { offset: Some(_), .. }, _) if self.store == NatsDeliveryMode::None => {
-                Err(WireError::Refused("core nats has no replay".into()))
+                Err(ClientConnectionError::Refused("core nats has no replay".into()))
             }
             (ConnectRequest::Subscribe { stream, offset, .. }, _) => {
                 self.subscribe(stream, *offset, number, step, received)
@@ -140,9 +141,9 @@ impl WireProtocol for NatsProtocol {
     fn messages<'b>(
         &self,
         bytes: &'b [u8],
-        sink: &mut MessageScanContext<'_>,
-    ) -> Result<ScannedMessages<'b>, WireError> {
-        let mut found = ScannedMessages::default();
+        sink: &mut MessageParserSink<'_>,
+    ) -> Result<ParsedMessagesSummary<'b>, ClientConnectionError> {
+        let mut found = ParsedMessagesSummary::default();
         while let Some(parse_operation) = parse_operation(&bytes[found.used..])? {
             found.used += parse_operation.used;
             match parse_operation.operation {
@@ -197,7 +198,7 @@ impl WireProtocol for NatsProtocol {
         bytes: &[u8],
         replies: &mut Vec<PublishReply>,
         response: &mut Vec<u8>,
-    ) -> Result<usize, WireError> {
+    ) -> Result<usize, ClientConnectionError> {
         let mut used = 0;
         while let Some(parse_operation) = parse_operation(&bytes[used..])? {
             used += parse_operation.used;
@@ -214,7 +215,7 @@ impl WireProtocol for NatsProtocol {
         Ok(used)
     }
 
-    fn prepare(&self, address: SocketAddr, stream: &str) -> Result<(), WireError> {
+    fn prepare(&self, address: SocketAddr, stream: &str) -> Result<(), ClientConnectionError> {
         if self.store == NatsDeliveryMode::None {
             return Ok(());
         }
@@ -238,7 +239,7 @@ impl WireProtocol for NatsProtocol {
         while parse_api_response(&received)?.is_none() {
             let mut chunk = [0; 4096];
             match socket.read(&mut chunk)? {
-                0 => return Err(WireError::Ended),
+                0 => return Err(ClientConnectionError::Ended),
                 count => received.extend_from_slice(&chunk[..count]),
             }
         }
@@ -269,14 +270,14 @@ struct ParsedNatsOperation<'b> {
 }
 
 /// Parses the NATS operation at the start of `bytes`, including its payload; `None` if it is incomplete.
-fn parse_operation(bytes: &[u8]) -> Result<Option<ParsedNatsOperation<'_>>, WireError> {
+fn parse_operation(bytes: &[u8]) -> Result<Option<ParsedNatsOperation<'_>>, ClientConnectionError> {
     let Some(end) = memchr::memchr(b'\n', bytes) else { return Ok(None) };
     let line = &bytes[..end];
     let used = end + 1;
     let simple = |operation| Ok(Some(ParsedNatsOperation { operation, used }));
     match line {
         [b'M', b'S', b'G', ..] | [b'H', b'M', b'S', b'G', ..] => {
-            let length = last_number(line).ok_or_else(|| WireError::Protocol(excerpt(line)))?;
+            let length = last_number(line).ok_or_else(|| ClientConnectionError::Protocol(excerpt(line)))?;
             let stop = used.saturating_add(length);
             let whole = bytes.get(used..stop.saturating_add(2));
             Ok(whole
@@ -284,9 +285,9 @@ fn parse_operation(bytes: &[u8]) -> Result<Option<ParsedNatsOperation<'_>>, Wire
         }
         [b'P', b'I', b'N', b'G', ..] => simple(NatsOperation::Ping),
         [b'P', b'O', b'N', b'G', ..] => simple(NatsOperation::Pong),
-        [b'-', b'E', b'R', b'R', ..] => Err(WireError::Refused(excerpt(line))),
+        [b'-', b'E', b'R', b'R', ..] => Err(ClientConnectionError::Refused(excerpt(line))),
         [b'+', ..] | [b'I', b'N', b'F', b'O', ..] => simple(NatsOperation::Other),
-        _ => Err(WireError::Protocol(excerpt(line))),
+        _ => Err(ClientConnectionError::Protocol(excerpt(line))),
     }
 }
 
@@ -307,20 +308,20 @@ fn last_number(line: &[u8]) -> Option<usize> {
     None
 }
 
-fn until_pong(received: &[u8]) -> Result<HandshakeStep, WireError> {
+fn until_pong(received: &[u8]) -> Result<HandshakeStep, ClientConnectionError> {
     let mut used = 0;
     while let Some(parse_operation) = parse_operation(&received[used..])? {
         used += parse_operation.used;
         if matches!(parse_operation.operation, NatsOperation::Pong) {
-            return Ok(HandshakeStep::Ready { used, opened: HandshakeInfo::default() });
+            return Ok(HandshakeStep::Ready { used, opened: HandshakeStartPosition::default() });
         }
     }
     Ok(HandshakeStep::Wait)
 }
 
-/// Returns the offset just past the first message, which must be a successful JetStream API response; `None` if it is
-/// incomplete.
-fn parse_api_response(received: &[u8]) -> Result<Option<usize>, WireError> {
+/// Parses the reply to a JetStream API request and returns the bytes consumed, or `None` if it is incomplete. Fails if
+/// the reply reports an error.
+fn parse_api_response(received: &[u8]) -> Result<Option<usize>, ClientConnectionError> {
     let mut used = 0;
     while let Some(parse_operation) = parse_operation(&received[used..])? {
         used += parse_operation.used;
@@ -328,7 +329,7 @@ fn parse_api_response(received: &[u8]) -> Result<Option<usize>, WireError> {
             let response: Value = serde_json::from_slice(message).unwrap_or_default();
             return match response.get("error") {
                 None => Ok(Some(used)),
-                Some(error) => Err(WireError::Refused(excerpt(error.to_string().as_bytes()))),
+                Some(error) => Err(ClientConnectionError::Refused(excerpt(error.to_string().as_bytes()))),
             };
         }
     }
@@ -340,11 +341,11 @@ mod tests {
     use super::*;
     use crate::row::{RowWriter, trade};
 
-    fn scan<'b>(bytes: &'b [u8], response: &mut Vec<u8>) -> Result<ScannedMessages<'b>, WireError> {
+    fn scan<'b>(bytes: &'b [u8], response: &mut Vec<u8>) -> Result<ParsedMessagesSummary<'b>, ClientConnectionError> {
         let mut sampled = |_: &[u8]| {};
         let mut left = 1;
         NatsProtocol::core()
-            .messages(bytes, &mut MessageScanContext { left: &mut left, every: 1, sampled: &mut sampled, response })
+            .messages(bytes, &mut MessageParserSink { left: &mut left, every: 1, sampled: &mut sampled, response })
     }
 
     #[test]

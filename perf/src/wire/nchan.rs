@@ -7,12 +7,12 @@ use super::error::excerpt;
 use super::http::reply;
 use super::streamcast::scan_messages;
 use super::{
-    ConnectRequest, HandshakeInfo, HandshakeStep, MessageScanContext, PublishReply, PublishRequest, ScannedMessages,
-    WireError, WireProtocol,
+    ClientConnectionError, ConnectRequest, HandshakeStartPosition, HandshakeStep, MessageParserSink,
+    ParsedMessagesSummary, PublishReply, PublishRequest, WireProtocol,
 };
 use crate::net::http;
 use crate::net::mask::MaskKeyGenerator;
-use crate::net::websocket::{self, UpgradeResponse};
+use crate::net::websocket::{self, WebSocketUpgradeResponse};
 
 /// Client for an Nchan server with `/sub/NAME` and `/pub/NAME` locations.
 pub(crate) struct NchanProtocol {
@@ -33,23 +33,27 @@ impl WireProtocol for NchanProtocol {
         _: u64,
         step: u32,
         received: &[u8],
-    ) -> Result<HandshakeStep, WireError> {
+    ) -> Result<HandshakeStep, ClientConnectionError> {
         match (request, step) {
             (
                 ConnectRequest::Subscribe { offset: Some(_), .. } | ConnectRequest::Subscribe { filter: Some(_), .. },
                 _,
-            ) => Err(WireError::Refused("the generator supports neither replay nor filters for nchan".into())),
+            ) => Err(ClientConnectionError::Refused(
+                "the generator supports neither replay nor filters for nchan".into(),
+            )),
             (ConnectRequest::Subscribe { stream, .. }, 0) => Ok(HandshakeStep::Next {
                 used: 0,
                 send: websocket::upgrade_request(&self.host, &format!("/sub/{stream}")),
             }),
             (ConnectRequest::Subscribe { .. }, _) => match websocket::parse_upgrade_response(received) {
-                UpgradeResponse::Waiting => Ok(HandshakeStep::Wait),
-                UpgradeResponse::Done(used) => Ok(HandshakeStep::Ready { used, opened: HandshakeInfo::default() }),
-                UpgradeResponse::Refused(line) => Err(WireError::Refused(excerpt(line))),
+                WebSocketUpgradeResponse::Waiting => Ok(HandshakeStep::Wait),
+                WebSocketUpgradeResponse::Done(used) => {
+                    Ok(HandshakeStep::Ready { used, opened: HandshakeStartPosition::default() })
+                }
+                WebSocketUpgradeResponse::Refused(line) => Err(ClientConnectionError::Refused(excerpt(line))),
             },
             (ConnectRequest::Publish { .. }, _) => {
-                Ok(HandshakeStep::Ready { used: 0, opened: HandshakeInfo::default() })
+                Ok(HandshakeStep::Ready { used: 0, opened: HandshakeStartPosition::default() })
             }
         }
     }
@@ -57,8 +61,8 @@ impl WireProtocol for NchanProtocol {
     fn messages<'b>(
         &self,
         bytes: &'b [u8],
-        sink: &mut MessageScanContext<'_>,
-    ) -> Result<ScannedMessages<'b>, WireError> {
+        sink: &mut MessageParserSink<'_>,
+    ) -> Result<ParsedMessagesSummary<'b>, ClientConnectionError> {
         scan_messages(bytes, sink)
     }
 
@@ -82,7 +86,12 @@ impl WireProtocol for NchanProtocol {
         rows
     }
 
-    fn replies(&self, bytes: &[u8], replies: &mut Vec<PublishReply>, _: &mut Vec<u8>) -> Result<usize, WireError> {
+    fn replies(
+        &self,
+        bytes: &[u8],
+        replies: &mut Vec<PublishReply>,
+        _: &mut Vec<u8>,
+    ) -> Result<usize, ClientConnectionError> {
         let mut used = 0;
         while let Some(response) = http::response(&bytes[used..])? {
             replies.push(reply(&response, &bytes[used..]));

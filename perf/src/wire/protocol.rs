@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::error::WireError;
+use super::error::ClientConnectionError;
 use super::{deflate, http, nats, nchan, redis, streamcast};
 use crate::net::mask::MaskKeyGenerator;
 use crate::row::RowWriter;
@@ -21,7 +21,7 @@ pub(crate) enum ProtocolKind {
     StreamcastHttp,
     /// Redis: XADD for durability, then PUBLISH for delivery.
     Redis,
-    /// Core NATS: nothing is stored.
+    /// The core NATS publish/subscribe protocol, without JetStream persistence.
     Nats,
     /// JetStream with one push consumer per subscriber.
     Jetstream,
@@ -63,27 +63,31 @@ impl ConnectRequest {
 pub(crate) enum HandshakeStep {
     /// The handshake needs more bytes from the server.
     Wait,
-    /// Consume `used` received bytes, transmit `send` and advance to the next handshake step.
+    /// The protocol handshake continues: the caller consumes `used` received bytes, transmits `send` and advances to
+    /// the next step.
     Next { used: usize, send: Vec<u8> },
-    /// The handshake is complete; messages start after `used` bytes.
-    Ready { used: usize, opened: HandshakeInfo },
+    /// The protocol handshake is complete. Its reply took `used` bytes of the receive buffer; any bytes after those are
+    /// messages.
+    Ready { used: usize, opened: HandshakeStartPosition },
 }
 
-/// Stream position that the server reported during the handshake.
+/// Starting point that the server reported in the handshake: a subscriber's first offset or a publisher's last stored
+/// sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct HandshakeInfo {
+pub(crate) struct HandshakeStartPosition {
     /// Offset of the first message the connection will receive, if the server reports it.
     pub first_offset: Option<u64>,
     /// Last sequence number the server has stored for this exactly-once publisher.
     pub last_seq: u64,
 }
 
-/// Latency sampling state and the reply buffer used while scanning a subscriber's received messages.
-pub(crate) struct MessageScanContext<'s> {
+/// Destinations for the output of parsing a subscriber's received bytes: a callback for the messages sampled for
+/// latency, and a buffer for protocol replies such as pongs.
+pub(crate) struct MessageParserSink<'s> {
     /// Messages remaining until the next latency sample; reset to `every` at zero.
     pub left: &'s mut u64,
     pub every: u64,
-    /// Called with each sampled message.
+    /// Callback that receives the payload of each message chosen as a latency sample.
     pub sampled: &'s mut dyn FnMut(&[u8]),
     /// Buffer for protocol replies that the connection must send, such as a pong.
     pub response: &'s mut Vec<u8>,
@@ -91,11 +95,11 @@ pub(crate) struct MessageScanContext<'s> {
 
 /// Summary of the complete messages found in a receive buffer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct ScannedMessages<'b> {
-    /// Bytes consumed; the remainder is an incomplete message.
+pub(crate) struct ParsedMessagesSummary<'b> {
+    /// Number of bytes parsed from the receive buffer; the remainder is an incomplete message.
     pub used: usize,
     pub messages: u64,
-    /// Payload of the first message; `first` and `last` are empty if no message was decoded.
+    /// Payload of the first message parsed from the receive buffer. Like `last`, it is empty if no message was decoded.
     pub first: &'b [u8],
     pub last: &'b [u8],
 }
@@ -134,7 +138,7 @@ pub(crate) trait WireProtocol {
         number: u64,
         step: u32,
         received: &[u8],
-    ) -> Result<HandshakeStep, WireError>;
+    ) -> Result<HandshakeStep, ClientConnectionError>;
 
     /// Scans the complete messages that a subscriber has received.
     ///
@@ -144,8 +148,8 @@ pub(crate) trait WireProtocol {
     fn messages<'b>(
         &self,
         bytes: &'b [u8],
-        sink: &mut MessageScanContext<'_>,
-    ) -> Result<ScannedMessages<'b>, WireError>;
+        sink: &mut MessageParserSink<'_>,
+    ) -> Result<ParsedMessagesSummary<'b>, ClientConnectionError>;
 
     /// Returns a message's stream offset, if the protocol includes one.
     fn offset(&self, message: &[u8]) -> Option<u64> {
@@ -172,14 +176,14 @@ pub(crate) trait WireProtocol {
         bytes: &[u8],
         replies: &mut Vec<PublishReply>,
         response: &mut Vec<u8>,
-    ) -> Result<usize, WireError>;
+    ) -> Result<usize, ClientConnectionError>;
 
     /// Creates server-side resources needed before connecting, such as a JetStream stream.
     ///
     /// # Errors
     ///
     /// Fails if the server is unreachable or rejects the request.
-    fn prepare(&self, address: SocketAddr, stream: &str) -> Result<(), WireError> {
+    fn prepare(&self, address: SocketAddr, stream: &str) -> Result<(), ClientConnectionError> {
         let _ = (address, stream);
         Ok(())
     }

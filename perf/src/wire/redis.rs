@@ -5,8 +5,8 @@
 
 use super::error::excerpt;
 use super::{
-    ConnectRequest, HandshakeInfo, HandshakeStep, MessageScanContext, PublishReply, PublishRequest, ScannedMessages,
-    WireError, WireProtocol,
+    ClientConnectionError, ConnectRequest, HandshakeStartPosition, HandshakeStep, MessageParserSink,
+    ParsedMessagesSummary, PublishReply, PublishRequest, WireProtocol,
 };
 use crate::net::mask::MaskKeyGenerator;
 
@@ -29,13 +29,15 @@ impl WireProtocol for RedisProtocol {
         _: u64,
         step: u32,
         received: &[u8],
-    ) -> Result<HandshakeStep, WireError> {
-        let ready = |used| Ok(HandshakeStep::Ready { used, opened: HandshakeInfo::default() });
+    ) -> Result<HandshakeStep, ClientConnectionError> {
+        let ready = |used| Ok(HandshakeStep::Ready { used, opened: HandshakeStartPosition::default() });
         match (request, step) {
             (
                 ConnectRequest::Subscribe { offset: Some(_), .. } | ConnectRequest::Subscribe { filter: Some(_), .. },
                 _,
-            ) => Err(WireError::Refused("the generator supports neither replay nor filters for redis".into())),
+            ) => Err(ClientConnectionError::Refused(
+                "the generator supports neither replay nor filters for redis".into(),
+            )),
             (ConnectRequest::Subscribe { stream, .. }, 0) => {
                 let mut send = Vec::new();
                 command(&mut send, &[b"SUBSCRIBE", stream.as_bytes()]);
@@ -47,7 +49,7 @@ impl WireProtocol for RedisProtocol {
                 Ok(HandshakeStep::Next { used: 0, send })
             }
             _ => match value(received, MAX_DEPTH)? {
-                Some(used) if received[0] == b'-' => Err(WireError::Refused(excerpt(&received[..used]))),
+                Some(used) if received[0] == b'-' => Err(ClientConnectionError::Refused(excerpt(&received[..used]))),
                 Some(used) => ready(used),
                 None => Ok(HandshakeStep::Wait),
             },
@@ -57,9 +59,9 @@ impl WireProtocol for RedisProtocol {
     fn messages<'b>(
         &self,
         bytes: &'b [u8],
-        sink: &mut MessageScanContext<'_>,
-    ) -> Result<ScannedMessages<'b>, WireError> {
-        let mut found = ScannedMessages::default();
+        sink: &mut MessageParserSink<'_>,
+    ) -> Result<ParsedMessagesSummary<'b>, ClientConnectionError> {
+        let mut found = ParsedMessagesSummary::default();
         while let Some((message, used)) = message(&bytes[found.used..])? {
             found.used += used;
             if found.messages == 0 {
@@ -92,7 +94,12 @@ impl WireProtocol for RedisProtocol {
         if self.fanout { rows * 2 } else { rows }
     }
 
-    fn replies(&self, bytes: &[u8], replies: &mut Vec<PublishReply>, _: &mut Vec<u8>) -> Result<usize, WireError> {
+    fn replies(
+        &self,
+        bytes: &[u8],
+        replies: &mut Vec<PublishReply>,
+        _: &mut Vec<u8>,
+    ) -> Result<usize, ClientConnectionError> {
         let mut used = 0;
         while let Some(size) = value(&bytes[used..], MAX_DEPTH)? {
             replies.push(match bytes[used] {
@@ -127,37 +134,38 @@ fn command(out: &mut Vec<u8>, words: &[&[u8]]) {
 const MESSAGE: &[u8] = b"*3\r\n$7\r\nmessage\r\n";
 
 /// Parses the pub/sub message at the start of `bytes` and returns its payload and total size.
-fn message(bytes: &[u8]) -> Result<Option<(&[u8], usize)>, WireError> {
+fn message(bytes: &[u8]) -> Result<Option<(&[u8], usize)>, ClientConnectionError> {
     let Some(head) = bytes.get(..MESSAGE.len()) else { return Ok(None) };
     if head != MESSAGE {
-        return Err(WireError::Protocol(excerpt(bytes)));
+        return Err(ClientConnectionError::Protocol(excerpt(bytes)));
     }
     let Some((_, payload_at)) = bulk(bytes, MESSAGE.len())? else { return Ok(None) };
     bulk(bytes, payload_at)
 }
 
 /// Parses the bulk string at offset `at` and returns it with the offset that follows it.
-fn bulk(bytes: &[u8], at: usize) -> Result<Option<(&[u8], usize)>, WireError> {
+fn bulk(bytes: &[u8], at: usize) -> Result<Option<(&[u8], usize)>, ClientConnectionError> {
     let Some((length, start)) = number(bytes, at, b'$')? else { return Ok(None) };
     let end = start.saturating_add(length);
     Ok(bytes.get(..end.saturating_add(2)).map(|whole| (&whole[start..end], end + 2)))
 }
 
-/// Parses the length line with type marker `mark` at offset `at`. Returns the length and the offset of the next line.
-fn number(bytes: &[u8], at: usize, mark: u8) -> Result<Option<(usize, usize)>, WireError> {
+/// Parses a RESP length header, such as `$5`, that starts with the type byte `mark` at offset `at`. Returns the length
+/// and the offset of the next line.
+fn number(bytes: &[u8], at: usize, mark: u8) -> Result<Option<(usize, usize)>, ClientConnectionError> {
     let mut value = 0usize;
     let mut index = at + 1;
     match bytes.get(at) {
         None => return Ok(None),
         Some(&found) if found == mark => {}
-        Some(_) => return Err(WireError::Protocol(excerpt(&bytes[at..]))),
+        Some(_) => return Err(ClientConnectionError::Protocol(excerpt(&bytes[at..]))),
     }
     loop {
         match bytes.get(index) {
             None => return Ok(None),
             Some(digit @ b'0'..=b'9') if index - at < 12 => value = value * 10 + usize::from(digit - b'0'),
             Some(b'\r') if index > at + 1 => return Ok(Some((value, index + 2))),
-            Some(_) => return Err(WireError::Protocol(excerpt(&bytes[at..]))),
+            Some(_) => return Err(ClientConnectionError::Protocol(excerpt(&bytes[at..]))),
         }
         index += 1;
     }
@@ -167,7 +175,7 @@ fn number(bytes: &[u8], at: usize, mark: u8) -> Result<Option<(usize, usize)>, W
 const MAX_DEPTH: u32 = 4;
 
 /// Returns the size of the RESP value at the start of `bytes`; `None` if it is incomplete.
-fn value(bytes: &[u8], depth: u32) -> Result<Option<usize>, WireError> {
+fn value(bytes: &[u8], depth: u32) -> Result<Option<usize>, ClientConnectionError> {
     let Some(mark) = bytes.first() else { return Ok(None) };
     match mark {
         b'+' | b'-' | b':' => Ok(memchr::memchr(b'\n', bytes).map(|end| end + 1)),
@@ -183,7 +191,7 @@ fn value(bytes: &[u8], depth: u32) -> Result<Option<usize>, WireError> {
             }
             Ok(Some(at))
         }
-        _ => Err(WireError::Protocol(excerpt(bytes))),
+        _ => Err(ClientConnectionError::Protocol(excerpt(bytes))),
     }
 }
 
@@ -213,7 +221,7 @@ mod tests {
         let mut seen = Vec::new();
         let mut sampled = |message: &[u8]| seen.push(message.to_vec());
         let (mut left, mut response) = (1, Vec::new());
-        let mut sink = MessageScanContext { left: &mut left, every: 1, sampled: &mut sampled, response: &mut response };
+        let mut sink = MessageParserSink { left: &mut left, every: 1, sampled: &mut sampled, response: &mut response };
         let found = RedisProtocol::new(true).messages(&bytes, &mut sink).unwrap();
         assert_eq!(found.messages, 2);
         assert_eq!((found.first, found.last), (&b"{\"a\":1}"[..], &b""[..]));

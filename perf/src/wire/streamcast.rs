@@ -7,11 +7,11 @@ use serde::Deserialize;
 
 use super::error::excerpt;
 use super::{
-    ConnectRequest, HandshakeInfo, HandshakeStep, MessageScanContext, PublishReply, PublishRequest, ScannedMessages,
-    WireError, WireProtocol,
+    ClientConnectionError, ConnectRequest, HandshakeStartPosition, HandshakeStep, MessageParserSink,
+    ParsedMessagesSummary, PublishReply, PublishRequest, WireProtocol,
 };
 use crate::net::mask::{self, MaskKeyGenerator};
-use crate::net::websocket::{self, UpgradeResponse, opcode};
+use crate::net::websocket::{self, WebSocketUpgradeResponse, opcode};
 use crate::row::leading_number;
 
 /// Client for the streamcast WebSocket protocol.
@@ -33,20 +33,20 @@ impl WireProtocol for StreamcastProtocol {
         _: u64,
         step: u32,
         received: &[u8],
-    ) -> Result<HandshakeStep, WireError> {
+    ) -> Result<HandshakeStep, ClientConnectionError> {
         match step {
             0 => Ok(HandshakeStep::Next { used: 0, send: websocket::upgrade_request(&self.host, &target(request)) }),
             1 => match websocket::parse_upgrade_response(received) {
-                UpgradeResponse::Waiting => Ok(HandshakeStep::Wait),
-                UpgradeResponse::Done(used) => Ok(HandshakeStep::Next { used, send: Vec::new() }),
-                UpgradeResponse::Refused(line) => Err(WireError::Refused(excerpt(line))),
+                WebSocketUpgradeResponse::Waiting => Ok(HandshakeStep::Wait),
+                WebSocketUpgradeResponse::Done(used) => Ok(HandshakeStep::Next { used, send: Vec::new() }),
+                WebSocketUpgradeResponse::Refused(line) => Err(ClientConnectionError::Refused(excerpt(line))),
             },
             _ => greeting(request, received),
         }
     }
 
-    /// Probes as a publisher. After a subscriber disconnects, the server keeps encoding rows for a few seconds, which
-    /// would skew publish cases.
+    /// Checks server readiness by connecting as a publisher. A subscriber connection would skew publish benchmarks,
+    /// because the server keeps encoding rows for a few seconds after it closes.
     fn probe(&self, stream: &str) -> ConnectRequest {
         ConnectRequest::Publish { stream: stream.to_owned(), publisher: None }
     }
@@ -54,8 +54,8 @@ impl WireProtocol for StreamcastProtocol {
     fn messages<'b>(
         &self,
         bytes: &'b [u8],
-        sink: &mut MessageScanContext<'_>,
-    ) -> Result<ScannedMessages<'b>, WireError> {
+        sink: &mut MessageParserSink<'_>,
+    ) -> Result<ParsedMessagesSummary<'b>, ClientConnectionError> {
         scan_messages(bytes, sink)
     }
 
@@ -90,7 +90,7 @@ impl WireProtocol for StreamcastProtocol {
         bytes: &[u8],
         replies: &mut Vec<PublishReply>,
         response: &mut Vec<u8>,
-    ) -> Result<usize, WireError> {
+    ) -> Result<usize, ClientConnectionError> {
         let mut used = 0;
         while let Some(frame) = websocket::first(&bytes[used..])? {
             used += frame.size;
@@ -112,16 +112,17 @@ impl WireProtocol for StreamcastProtocol {
 /// Scans WebSocket messages, using the fast path for row frames and the general parser for all others.
 pub(super) fn scan_messages<'b>(
     bytes: &'b [u8],
-    sink: &mut MessageScanContext<'_>,
-) -> Result<ScannedMessages<'b>, WireError> {
-    let mut found = ScannedMessages::default();
+    sink: &mut MessageParserSink<'_>,
+) -> Result<ParsedMessagesSummary<'b>, ClientConnectionError> {
+    let mut found = ParsedMessagesSummary::default();
     loop {
         let scanned = websocket::scan(&bytes[found.used..], sink.left, sink.every, &mut *sink.sampled);
         add(&mut found, scanned.size, scanned.frames, scanned.first, scanned.last);
         let frame = match websocket::first(&bytes[found.used..]) {
             Ok(Some(frame)) => frame,
             Ok(None) => return Ok(found),
-            // Return the valid messages first; the next call starts at the invalid frame and reports the error.
+            // If valid messages precede an invalid WebSocket frame, return them first. The next call starts at the
+            // invalid frame and reports the error.
             Err(_) if found.used > 0 => return Ok(found),
             Err(error) => return Err(error.into()),
         };
@@ -130,7 +131,7 @@ pub(super) fn scan_messages<'b>(
             continue;
         }
         if !frame.finished {
-            return Err(WireError::Protocol("fragmented message".into()));
+            return Err(ClientConnectionError::Protocol("fragmented message".into()));
         }
         add(&mut found, frame.size, 1, frame.payload, frame.payload);
         *sink.left -= 1;
@@ -141,7 +142,7 @@ pub(super) fn scan_messages<'b>(
     }
 }
 
-fn add<'b>(found: &mut ScannedMessages<'b>, used: usize, messages: u64, first: &'b [u8], last: &'b [u8]) {
+fn add<'b>(found: &mut ParsedMessagesSummary<'b>, used: usize, messages: u64, first: &'b [u8], last: &'b [u8]) {
     found.used += used;
     if messages > 0 {
         if found.messages == 0 {
@@ -153,7 +154,7 @@ fn add<'b>(found: &mut ScannedMessages<'b>, used: usize, messages: u64, first: &
 }
 
 /// Handles a ping, pong or close frame. Returns `false` for a data frame.
-fn control(code: u8, payload: &[u8], response: &mut Vec<u8>) -> Result<bool, WireError> {
+fn control(code: u8, payload: &[u8], response: &mut Vec<u8>) -> Result<bool, ClientConnectionError> {
     match code {
         opcode::PING => {
             mask::push_frame(response, opcode::PONG, &mut MaskKeyGenerator::new(payload.len() as u64), |out| {
@@ -164,9 +165,9 @@ fn control(code: u8, payload: &[u8], response: &mut Vec<u8>) -> Result<bool, Wir
         opcode::PONG => Ok(true),
         opcode::CLOSE => Err(match payload {
             [high, low, reason @ ..] => {
-                WireError::Closed { code: u16::from_be_bytes([*high, *low]), reason: excerpt(reason) }
+                ClientConnectionError::Closed { code: u16::from_be_bytes([*high, *low]), reason: excerpt(reason) }
             }
-            _ => WireError::Closed { code: 1005, reason: String::new() },
+            _ => ClientConnectionError::Closed { code: 1005, reason: String::new() },
         }),
         _ => Ok(false),
     }
@@ -218,26 +219,26 @@ struct ServerGreeting {
     streamcast: Option<u64>,
     end_offset: Option<u64>,
     replay: Option<(u64, u64)>,
-    publisher: Option<PublisherMark>,
+    publisher: Option<GreetingPublisherSequence>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct PublisherMark {
+struct GreetingPublisherSequence {
     last_seq: Option<u64>,
 }
 
 /// Parses the greeting frame that completes the handshake.
-fn greeting(request: &ConnectRequest, received: &[u8]) -> Result<HandshakeStep, WireError> {
+fn greeting(request: &ConnectRequest, received: &[u8]) -> Result<HandshakeStep, ClientConnectionError> {
     let Some(frame) = websocket::first(received)? else { return Ok(HandshakeStep::Wait) };
     let mut send = Vec::new();
     if control(frame.opcode, frame.payload, &mut send)? {
-        // A server that is slow to send its greeting may send a ping first.
+        // A slow server may send a WebSocket ping before its greeting. Answer it and keep waiting for the greeting.
         return Ok(HandshakeStep::Next { used: frame.size, send });
     }
     let parsed: ServerGreeting = serde_json::from_slice(frame.payload).unwrap_or_default();
     if parsed.streamcast.is_none() || !frame.payload.starts_with(b"{") {
-        return Err(WireError::Protocol(format!("expected a greeting, got {}", excerpt(frame.payload))));
+        return Err(ClientConnectionError::Protocol(format!("expected a greeting, got {}", excerpt(frame.payload))));
     }
     let first_offset = match request {
         // Take the first offset from the greeting, since a replay may start later than the requested offset.
@@ -246,7 +247,7 @@ fn greeting(request: &ConnectRequest, received: &[u8]) -> Result<HandshakeStep, 
         _ => None,
     };
     let last_seq = parsed.publisher.and_then(|mark| mark.last_seq).unwrap_or(0);
-    Ok(HandshakeStep::Ready { used: frame.size, opened: HandshakeInfo { first_offset, last_seq } })
+    Ok(HandshakeStep::Ready { used: frame.size, opened: HandshakeStartPosition { first_offset, last_seq } })
 }
 
 #[cfg(test)]
@@ -296,7 +297,7 @@ mod tests {
             HandshakeStep::Next { used: head.len(), send: Vec::new() }
         );
         let hello = frame(0x81, br#"{"streamcast":4,"end_offset":9,"replay":[3,9]}"#);
-        let opened = HandshakeInfo { first_offset: Some(3), last_seq: 0 };
+        let opened = HandshakeStartPosition { first_offset: Some(3), last_seq: 0 };
         assert_eq!(wire().opening(&request, 0, 2, &hello).unwrap(), HandshakeStep::Ready { used: hello.len(), opened });
         assert_eq!(wire().opening(&request, 0, 2, &hello[..9]).unwrap(), HandshakeStep::Wait);
         let close = frame(0x88, b"\x11\x34{}");
@@ -313,7 +314,7 @@ mod tests {
         bytes.extend(frame(0x81, b"cut")[..3].to_vec());
         let (mut left, mut response, mut seen) = (1, Vec::new(), 0);
         let mut sampled = |_: &[u8]| seen += 1;
-        let mut sink = MessageScanContext { left: &mut left, every: 1, sampled: &mut sampled, response: &mut response };
+        let mut sink = MessageParserSink { left: &mut left, every: 1, sampled: &mut sampled, response: &mut response };
         let found = wire().messages(&bytes, &mut sink).unwrap();
         assert_eq!((found.messages, found.used), (3, bytes.len() - 3));
         assert_eq!((wire().offset(found.first), wire().offset(found.last)), (Some(5), Some(7)));

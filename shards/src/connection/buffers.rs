@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 
 use super::state::{ConnId, Connection, ConnectionPhase};
 use crate::engine::ShardEngine;
-use crate::meter::{MemoryCharge, MemoryMeter};
+use crate::meter::{MemoryUsageCounter, MemoryUsageGuard};
 
 /// Size of socket reads and replay pages while the shard is over its buffer memory limit. Messages up to this size
 /// never have to wait for memory.
@@ -26,12 +26,12 @@ pub const REPLAY_PAGE_BYTES: usize = 256 * 1024;
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionBufferBudget {
     /// Bytes read from sockets and not yet delivered to the application.
-    pub(crate) incoming: MemoryMeter,
-    /// Bytes in private output queues, plus reservations for replay pages being read.
-    pub(crate) outgoing: MemoryMeter,
+    pub(crate) incoming: MemoryUsageCounter,
+    /// Bytes in the output queues of all connections, plus memory reserved for replay pages that are being read.
+    pub(crate) outgoing: MemoryUsageCounter,
     /// Memory promised to the connections that hold a read permit (permission to finish reading a large message under
     /// memory pressure): the sum of their message size limits.
-    read_permits: MemoryMeter,
+    read_permits: MemoryUsageCounter,
     /// FIFO of connections waiting for permission to finish reading a large message under memory pressure. Entries may
     /// be stale.
     waiting: VecDeque<ConnId>,
@@ -40,11 +40,11 @@ pub(crate) struct ConnectionBufferBudget {
 /// Input memory accounting of one connection: its share of [`ConnectionBufferBudget::incoming`], and its permit to read
 /// a large message under memory pressure.
 #[derive(Debug)]
-pub(crate) struct ReadBufferState {
-    buffered: MemoryCharge,
+pub(crate) struct ReadBufferAccounting {
+    buffered: MemoryUsageGuard,
     /// Memory reserved so that this connection can finish reading a large message under memory pressure; zero if it has
     /// no such permit.
-    permit: MemoryCharge,
+    permit: MemoryUsageGuard,
     /// Whether the large message for which this connection reserved memory has been received in full.
     message_complete: bool,
     pub(crate) awaits_permit: bool,
@@ -52,24 +52,25 @@ pub(crate) struct ReadBufferState {
     last_message_bytes: u32,
     /// Timer wheel second since which the current message has been incomplete, excluding pauses.
     pub(crate) partial_since_s: u32,
-    /// Second at which the shard deferred this connection to read others. Deferred time does not count towards the
-    /// message timeout.
+    /// Time, in timer wheel seconds, at which the shard stopped reading this connection to serve others. That pause
+    /// does not count towards the timeout for an incomplete message.
     deferred_at_s: Option<u32>,
-    /// Number of deferrals during the current message.
+    /// Number of times that the shard has stopped reading this connection to serve others during the current incoming
+    /// message.
     deferrals: u32,
 }
 
-impl ReadBufferState {
-    /// Records that the connection used up its read quota with data still pending.
+impl ReadBufferAccounting {
+    /// Suspends the timeout for a connection's incomplete message while the shard reads other connections.
     ///
-    /// The timeout is suspended only for as many deferrals as a maximum-size message needs, because a peer can
-    /// interleave unlimited control frames between fragments.
+    /// The timeout is suspended only as often as a maximum-size message needs, because a peer could otherwise extend it
+    /// forever by sending control frames between fragments.
     pub(crate) fn defer(&mut self, now_s: u32, limit_bytes: u32) {
         self.deferrals = self.deferrals.saturating_add(1);
         self.deferred_at_s = (self.deferrals <= limit_bytes.div_ceil(SMALL_IO_BYTES as u32)).then_some(now_s);
     }
 
-    /// Resumes the message timeout after a deferral.
+    /// Resumes the timeout for a connection's incomplete message when the shard returns to reading it.
     pub(crate) fn end_deferral(&mut self, now_s: u32) {
         if let Some(deferred_at_s) = self.deferred_at_s.take() {
             self.partial_since_s = now_s.min(self.partial_since_s + (now_s - deferred_at_s));
@@ -78,9 +79,9 @@ impl ReadBufferState {
 }
 
 impl ConnectionBufferBudget {
-    pub(crate) fn new_read_state(&self) -> ReadBufferState {
+    pub(crate) fn new_read_state(&self) -> ReadBufferAccounting {
         let (buffered, permit) = (self.incoming.charge(0), self.read_permits.charge(0));
-        ReadBufferState {
+        ReadBufferAccounting {
             buffered,
             permit,
             message_complete: false,
@@ -96,11 +97,11 @@ impl ConnectionBufferBudget {
 /// Thresholds on the size of one connection's private output queue.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct OutputWatermarks {
-    /// Above this queue size, the shard stops reading from the peer.
+    /// Size of a connection's output queue above which the shard stops reading from that connection.
     pub(crate) high_bytes: usize,
-    /// At or above this queue size, no further replay page is read.
+    /// Size of a connection's output queue at which the shard stops fetching further replay pages for it.
     pub(crate) read_ahead_bytes: usize,
-    /// Below this size, the output queue counts as drained.
+    /// Size below which a connection's output queue counts as drained.
     pub(crate) low_bytes: usize,
     page_bytes: usize,
 }
@@ -142,7 +143,7 @@ impl<S> ShardEngine<S> {
     /// Reserves memory for the next replay page and returns its maximum size. Keep the charge until the page is queued.
     ///
     /// Returns `None` if enough output is queued already; [`crate::App::drained`] is called when it is time to retry.
-    pub fn reserve_page(&mut self, id: ConnId) -> Option<(usize, MemoryCharge)> {
+    pub fn reserve_page(&mut self, id: ConnId) -> Option<(usize, MemoryUsageGuard)> {
         let marks = self.watermarks();
         let conn = self.conn_mut(id)?;
         conn.want_drained = conn.out_bytes >= marks.read_ahead_bytes;
@@ -181,8 +182,8 @@ impl<S> ShardEngine<S> {
         }
         read_state.buffered.set(buffered_bytes);
         read_state.awaits_permit &= buffered_bytes > SMALL_IO_BYTES;
-        // Release the memory reservation once its message is complete, even if much is still buffered: with TLS, one
-        // read can also return a large part of the next message.
+        // Release the memory reserved for reading a large message as soon as that message is complete. Waiting for the
+        // buffer to empty is not enough: with TLS, one read can also return much of the next message.
         if buffered_bytes <= SMALL_IO_BYTES || (read_state.message_complete && !*paused) {
             read_state.permit.set(0);
         }
@@ -230,14 +231,14 @@ impl<S> ShardEngine<S> {
         }
     }
 
-    /// Returns the connections whose incomplete message has timed out. Empty unless a connection is waiting for a read
-    /// permit.
+    /// Returns the connections that have taken too long to finish sending a large message. The timeout applies only
+    /// while some connection is waiting for input buffer memory.
     pub(crate) fn stalled_partial_messages(&self) -> Vec<ConnId> {
         if self.buffers.waiting.is_empty() {
             return Vec::new();
         }
         let is_late = |conn: &Connection<S>| {
-            let ReadBufferState { buffered, partial_since_s, deferred_at_s, .. } = &conn.read_state;
+            let ReadBufferAccounting { buffered, partial_since_s, deferred_at_s, .. } = &conn.read_state;
             let is_over = deferred_at_s.unwrap_or(self.now_s()) > partial_since_s + self.settings.head_timeout_s;
             !conn.is_read_suspended() && buffered.bytes() > SMALL_IO_BYTES && is_over
         };

@@ -18,7 +18,8 @@ pub(crate) enum OutputQueueEntry {
     Spliced(Box<SharedTextFrame>),
     /// A replay page. Control frames may overtake it until its first byte is sent.
     Page(Vec<u8>),
-    /// Frames from a feed that the connection has left. Control frames may overtake them, like a replay page.
+    /// Unsent row frames from a feed that the connection is no longer subscribed to. WebSocket control frames may be
+    /// sent ahead of them.
     Feed(FrameSegmentSlice),
 }
 
@@ -31,7 +32,8 @@ pub(crate) struct SharedTextFrame {
 }
 
 impl SharedTextFrame {
-    /// Returns the contiguous bytes starting at frame offset `from`.
+    /// Returns this frame's bytes from position `from` to the end of the part (prefix, shared text or suffix) that
+    /// contains that position.
     fn part_from(&self, mut from: usize) -> &[u8] {
         for part in [&self.before, self.shared_text.as_bytes(), &self.after] {
             if from < part.len() {
@@ -71,7 +73,7 @@ impl OutputQueueEntry {
         }
     }
 
-    /// Bytes of this chunk that are not shared with other connections.
+    /// Size of this output queue entry, excluding bytes that it shares with other connections.
     pub(crate) fn private_bytes(&self) -> usize {
         match self {
             OutputQueueEntry::Private(bytes) | OutputQueueEntry::Page(bytes) => bytes.len(),

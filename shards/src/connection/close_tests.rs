@@ -6,10 +6,10 @@ use std::os::unix::net::UnixStream;
 use streamcast_proto::{OPCODE_PONG, push_close_frame};
 
 use super::state::{ConnId, ConnectionPhase};
-use crate::engine::{FeedId, FeedLimits, ShardEngine, ShardSettings};
+use crate::engine::{FeedId, ShardEngine, ShardSettings, SubscriberBacklogLimits};
 use crate::test_support::flush;
 
-const LIMITS: FeedLimits = FeedLimits { max_backlog_frames: 20, max_backlog_bytes: 16 << 20 };
+const LIMITS: SubscriberBacklogLimits = SubscriberBacklogLimits { max_backlog_frames: 20, max_backlog_bytes: 16 << 20 };
 
 /// Size of each test frame. Test frames are filler bytes without a WebSocket header.
 const FRAME_BYTES: usize = 1_000;

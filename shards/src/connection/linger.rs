@@ -21,17 +21,18 @@ const MAX_LINGERING: usize = 1024;
 
 /// Half-closed sockets waiting to be closed, ordered by their next check.
 #[derive(Debug, Default)]
-pub(crate) struct LingerQueue(VecDeque<LingeringSocket>);
+pub(crate) struct LingeringCloseQueue(VecDeque<LingeringSocket>);
 
 #[derive(Debug)]
 struct LingeringSocket {
     socket: OwnedFd,
-    /// Timer wheel seconds of the next check and of the unconditional close.
+    /// Times, in timer wheel seconds, at which this half-closed socket is next checked for unacknowledged data, and at
+    /// which it is closed regardless.
     check_at_s: u32,
     deadline_s: u32,
 }
 
-impl LingerQueue {
+impl LingeringCloseQueue {
     /// Shuts down the sending side of a socket and schedules its close.
     pub(crate) fn push(&mut self, socket: OwnedFd, now_s: u32) {
         // SAFETY: the descriptor is open.
@@ -40,7 +41,7 @@ impl LingerQueue {
         self.0.push_back(LingeringSocket { socket, check_at_s: now_s + LINGER_S, deadline_s: now_s + MAX_LINGER_S });
     }
 
-    /// Closes the sockets due next until at most `max_len` remain.
+    /// Closes lingering sockets early, soonest due first, until at most `max_len` remain.
     pub(crate) fn shrink_to(&mut self, max_len: usize) {
         self.0.drain(..self.0.len().saturating_sub(max_len));
     }
@@ -67,7 +68,7 @@ mod tests {
     use crate::test_support::pair;
 
     /// Whether the queue empties well before the maximum linger time. Sleeps between ticks to allow for delayed ACKs.
-    fn is_gone_early(lingering: &mut LingerQueue, now_s: u32) -> bool {
+    fn is_gone_early(lingering: &mut LingeringCloseQueue, now_s: u32) -> bool {
         (now_s..now_s + MAX_LINGER_S / 2).any(|now_s| {
             std::thread::sleep(Duration::from_millis(100));
             lingering.tick(now_s);
@@ -76,8 +77,8 @@ mod tests {
     }
 
     /// Returns a queue with one socket that has a full send buffer, the bytes written, and the peer.
-    fn with_backlog() -> (LingerQueue, usize, TcpStream) {
-        let (mut lingering, (mut socket, peer), mut bytes) = (LingerQueue::default(), pair(), 0);
+    fn with_backlog() -> (LingeringCloseQueue, usize, TcpStream) {
+        let (mut lingering, (mut socket, peer), mut bytes) = (LingeringCloseQueue::default(), pair(), 0);
         socket.set_nonblocking(true).unwrap();
         while let Ok(taken) = socket.write(&[b'x'; 65_536]) {
             bytes += taken;
@@ -104,7 +105,7 @@ mod tests {
 
     #[test]
     fn final_bytes_arrive_despite_input_and_queue_is_bounded() {
-        let mut lingering = LingerQueue::default();
+        let mut lingering = LingeringCloseQueue::default();
         let (mut socket, mut peer) = pair();
         peer.write_all(b"unread").unwrap();
         socket.write_all(b"farewell").unwrap();

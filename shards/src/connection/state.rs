@@ -5,11 +5,11 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
-use super::buffers::{ConnectionBufferBudget, ReadBufferState};
+use super::buffers::{ConnectionBufferBudget, ReadBufferAccounting};
 use super::chunk::{MAX_COALESCED_BYTES, OutputQueueEntry};
 use crate::fanout::slow_start::TcpSlowStartGracePeriod;
-use crate::meter::MemoryCharge;
-use crate::tls::cipher::UserspaceTlsState;
+use crate::meter::MemoryUsageGuard;
+use crate::tls::cipher::UserspaceTlsConnection;
 use crate::tls::ktls::KtlsKeyUsage;
 use crate::websocket::decoder::WebSocketDecoder;
 
@@ -40,7 +40,8 @@ impl ConnId {
 /// Width of the slab index in a packed `ConnId`. The generation has the same width.
 const INDEX_BITS: u32 = 28;
 
-/// Largest connection generation; the counter wraps after it.
+/// Largest value of the generation counter in a connection id, which distinguishes connections that reuse a slab index.
+/// The counter then wraps.
 pub(crate) const MAX_GENERATION: u32 = (1 << 28) - 1;
 
 /// Length of the replay page prefix that callers inspect to identify its first frame.
@@ -64,7 +65,7 @@ pub enum DisconnectCause {
     Peer,
     /// The server closed the connection with this WebSocket close code.
     Closed(u16),
-    /// A pong or the complete request head did not arrive in time.
+    /// The connection timed out waiting for a keepalive pong or for the complete HTTP request head.
     TimedOut,
     /// The socket was handed to the HTTP server.
     HandedOff,
@@ -74,9 +75,9 @@ pub(crate) struct Connection<S> {
     pub(crate) generation: u32,
     pub(crate) socket: OwnedFd,
     pub(crate) phase: ConnectionPhase,
-    /// The last send was short; the shard is waiting for the socket to become writable.
+    /// Whether the socket's send buffer is full, so that the shard must wait for it to become writable.
     pub(crate) blocked: bool,
-    /// `TCP_NOTSENT_LOWAT` is set on the socket.
+    /// Whether `TCP_NOTSENT_LOWAT` is set on the socket, to limit the unsent data that a pong can be stuck behind.
     pub(crate) limits_unsent: bool,
     /// A `POLLOUT` poll is registered with the reactor.
     pub(crate) polls_writable: bool,
@@ -84,42 +85,44 @@ pub(crate) struct Connection<S> {
     pub(crate) in_read_queue: bool,
     /// The socket may have unread data.
     pub(crate) readable: bool,
-    /// The last read triggered no response that would carry a TCP ACK: a partial message or TLS record, a pong, or a
-    /// subscriber's message.
+    /// Whether the shard should send a TCP ACK explicitly, because the last input (such as a partial message or a pong)
+    /// caused no response that would carry one.
     pub(crate) needs_ack: bool,
     /// The peer has shut down its sending side; EOF follows the readable data.
     pub(crate) hung_up: bool,
-    /// The connection is in the engine's `woken` list.
+    /// Whether the connection is already queued for the event loop to resume reading it or to poll it for writability.
     pub(crate) woken: bool,
-    /// The application has paused reading.
+    /// Whether the application has paused reading from this connection.
     pub(crate) paused: bool,
-    /// The application resumed reading; `App::resumed` has yet to be called.
+    /// Whether the application has resumed reading from this connection and is still owed the `App::resumed` callback.
     pub(crate) resumed: bool,
-    /// Other connections are read before this connection's next message.
+    /// Whether the shard must serve other connections before it decodes this connection's next message.
     pub(crate) yields: bool,
-    /// The decoder stopped early and may have whole messages buffered.
+    /// Whether the WebSocket decoder stopped early, so that complete messages may be buffered even if the socket has no
+    /// new data.
     pub(crate) decode_pending: bool,
     /// Further input is discarded, after a protocol violation or a kTLS key update.
     pub(crate) discards_input: bool,
     /// The connection is in the shard's queue of connections that have output of their own (replies, control frames,
     /// replay pages) to send.
     pub(crate) in_send_queue: bool,
-    /// The connection is in the replay page queue. It may also be in the send queue, for a pong or close that precedes
-    /// the page.
+    /// Whether the connection is in the shard's queue of connections with a replay page to send. It may be in the
+    /// ordinary send queue too, for a pong or close frame that precedes the page.
     pub(crate) in_page_queue: bool,
-    /// The application is waiting for `App::drained`.
+    /// Whether the application must be notified through `App::drained` when this connection's output queue drains.
     pub(crate) want_drained: bool,
     /// A keepalive ping is unanswered.
     pub(crate) awaiting_pong: bool,
     /// The connection is closing because of a pong timeout. Close code 1011 alone cannot show that, since the
     /// application also uses it.
     pub(crate) missed_pong: bool,
-    /// Bytes read since the last timer deadline.
+    /// Bytes read from this connection since its timer last expired. A peer that is busy uploading gets more time for
+    /// its pong.
     pub(crate) recent_read_bytes: u32,
-    /// The ping had not reached the peer at the last deadline.
+    /// Whether the keepalive ping was still on its way to a slowly reading peer when the pong timeout last expired.
     pub(crate) ping_in_transit: bool,
-    /// Value that the socket's count of TCP-acknowledged bytes will have once the peer has received the keepalive ping,
-    /// and that count at the last check.
+    /// Detects whether the keepalive ping has reached the peer: the socket's total of TCP-acknowledged bytes at which
+    /// it has, and that total at the last check.
     pub(crate) ping_end: u64,
     pub(crate) last_acked_bytes: u64,
     /// Close code received from the peer; 1005 if its close frame had none.
@@ -130,9 +133,11 @@ pub(crate) struct Connection<S> {
     pub(crate) sent_close: Option<u16>,
     /// Reading is suspended because the output queue is above the high watermark.
     pub(crate) output_full: bool,
-    /// The request head timeout was extended once, because unread data was waiting for the shard.
+    /// Whether the timeout for the HTTP request head has had its one extension, granted when the shard itself was late
+    /// reading the socket.
     pub(crate) head_timeout_extended: bool,
-    /// Consecutive close timeouts without send progress, and the lowest undelivered byte count seen at any of them.
+    /// Progress tracking while a closing connection drains: consecutive close timeouts in which nothing was delivered,
+    /// and the fewest undelivered bytes seen so far.
     pub(crate) stalled_checks: u8,
     pub(crate) min_undelivered_bytes: usize,
     /// Next timer deadline, in timer wheel seconds.
@@ -140,23 +145,23 @@ pub(crate) struct Connection<S> {
     pub(crate) limit_bytes: u32,
     pub(crate) session: Option<S>,
     pub(crate) decoder: WebSocketDecoder,
-    pub(crate) read_state: ReadBufferState,
+    pub(crate) read_state: ReadBufferAccounting,
     /// Userspace TLS state, if the shard encrypts this connection.
-    pub(crate) tls: Option<Box<UserspaceTlsState>>,
+    pub(crate) tls: Option<Box<UserspaceTlsConnection>>,
     /// Key usage tracking, if the kernel encrypts this connection.
     pub(crate) ktls: Option<KtlsKeyUsage>,
     pub(crate) out: VecDeque<OutputQueueEntry>,
-    /// Bytes of the first output chunk that have been sent.
+    /// Bytes already sent of the first entry in the connection's output queue.
     pub(crate) out_sent: usize,
     pub(crate) out_bytes: usize,
     /// This connection's share of [`ConnectionBufferBudget::outgoing`].
-    output_charge: MemoryCharge,
+    output_charge: MemoryUsageGuard,
     /// Number of entries at the front of the output queue that hold the rest of a partially sent WebSocket frame.
     pub(crate) partial_frame_chunks: usize,
     /// For a subscriber dropped as too slow during its replay: the last live rows and the close frame, to be queued
     /// after the replay.
     pub(crate) final_chunks: Option<Box<[OutputQueueEntry]>>,
-    /// Index of the subscribed feed, and of this connection's slot in it.
+    /// If the connection is subscribed: the index of its feed, and its index in that feed's subscriber list.
     pub(crate) subscription: Option<(u32, u32)>,
     /// Slow-start grace period for catching up with the feed.
     pub(crate) grace: Option<TcpSlowStartGracePeriod>,
@@ -235,7 +240,8 @@ impl<S> Connection<S> {
             && !(self.phase == ConnectionPhase::Closing && self.is_idle())
     }
 
-    /// Bytes in the private output queue, plus pending ciphertext.
+    /// Returns the bytes waiting in userspace for this connection: its output queue, plus encrypted TLS data that the
+    /// socket has not accepted yet.
     pub(crate) fn queued_bytes(&self) -> usize {
         self.out_bytes + self.tls.as_ref().map_or(0, |tls| tls.pending().len())
     }
@@ -251,12 +257,14 @@ impl<S> Connection<S> {
         if self.phase == ConnectionPhase::Closing { self.output_charge.bytes() } else { self.out_bytes }
     }
 
-    /// Encrypts the next private output, unless ciphertext is already pending.
+    /// Moves up to `limit_bytes` from the connection's output queue into its TLS ciphertext buffer, unless that buffer
+    /// still holds unsent data.
     pub(crate) fn encrypt_next(&mut self, limit_bytes: usize) {
-        self.consume_next(limit_bytes, UserspaceTlsState::encrypt);
+        self.consume_next(limit_bytes, UserspaceTlsConnection::encrypt);
     }
 
-    /// Like [`Connection::encrypt_next`], but appends to `batch` and returns the range written.
+    /// Encrypts up to `limit_bytes` from the connection's output queue and appends the TLS records to `batch`. Returns
+    /// their range in `batch`.
     pub(crate) fn encrypt_next_into(&mut self, limit_bytes: usize, batch: &mut Vec<u8>) -> Option<Range<usize>> {
         self.consume_next(limit_bytes, |tls, bytes| tls.encrypt_into(bytes, batch))
     }
@@ -264,7 +272,7 @@ impl<S> Connection<S> {
     fn consume_next<R>(
         &mut self,
         limit_bytes: usize,
-        encrypt: impl FnOnce(&mut UserspaceTlsState, &[u8]) -> R,
+        encrypt: impl FnOnce(&mut UserspaceTlsConnection, &[u8]) -> R,
     ) -> Option<R> {
         let tls = self.tls.as_mut().filter(|tls| tls.pending().is_empty())?;
         let chunk = self.out.front()?;
@@ -358,8 +366,8 @@ impl<S> Connection<S> {
         }
     }
 
-    /// Index of the first output queue entry that holds rows and has not begun to be sent. It starts at a frame
-    /// boundary and precedes any close frame.
+    /// Returns the index of the first entry in the connection's output queue that holds rows and is entirely unsent. A
+    /// control frame can safely be inserted there.
     pub(crate) fn first_unstarted_rows(&self) -> Option<usize> {
         let started = self.started_chunks();
         self.out.iter().skip(started).position(OutputQueueEntry::has_rows).map(|index| started + index)
@@ -400,7 +408,8 @@ impl<S> Connection<S> {
         Some(first)
     }
 
-    /// Number of leading chunks that must be sent in full to keep the framing intact.
+    /// Returns how many entries at the front of the output queue must not be discarded, because that would cut off a
+    /// partially sent WebSocket frame.
     fn started_chunks(&self) -> usize {
         self.partial_frame_chunks.max(usize::from(self.out_sent > 0))
     }

@@ -2,14 +2,14 @@
 //!
 //! The wheel stores only keys. Owners keep the actual deadline and re-insert a key that fires early.
 
-/// Span of the wheel in seconds. A later deadline fires early and must be set again.
+/// Number of one-second slots in the timer wheel. A timer set further ahead fires early and must be set again.
 const SLOTS: usize = 64;
 
 /// Hashed timer wheel of keys, with one-second resolution.
 #[derive(Debug)]
 pub(crate) struct TimerWheel<K> {
     slots: Vec<Vec<K>>,
-    /// Seconds since the wheel was created.
+    /// The timer wheel's current time, in seconds since it was created.
     now_s: u32,
 }
 

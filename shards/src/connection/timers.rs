@@ -11,8 +11,8 @@ const PING_TIMEOUT_REASON: &str = "keepalive ping timeout";
 /// Payload of keepalive pings. Pongs with another payload are unsolicited (RFC 6455 section 5.5.3).
 const PING_PAYLOAD: &[u8] = b"here";
 
-/// A peer that sends this much within the pong timeout gets an extension: on a slow link, its pong may be queued behind
-/// the upload.
+/// A peer that uploads this many bytes during the pong timeout gets more time: on a slow link, its pong may be queued
+/// behind the upload.
 const UPLOAD_BYTES: u32 = 64 << 10;
 
 /// Consecutive close timeouts without progress after which a connection with undelivered output is dropped.
@@ -37,8 +37,8 @@ impl<S> ShardEngine<S> {
         let ShardSettings { ping_s, pong_timeout_s: timeout_s, close_timeout_s, head_timeout_s, .. } = self.settings;
         let Some(conn) = self.conn_mut(id) else { return };
         if now_s < conn.deadline_s {
-            // The connection's deadline has not passed. Check again within one ping interval, because a pong can make
-            // the deadline earlier.
+            // The timer fired before the connection's deadline, so set it again. Wait at most one ping interval,
+            // because a pong can move the deadline earlier.
             let deadline_s = conn.deadline_s.min(now_s + ping_s);
             return self.wheel.set(id, deadline_s);
         }
@@ -50,7 +50,8 @@ impl<S> ShardEngine<S> {
             && !conn.is_read_suspended()
             && (is_ping_in_transit(conn) || uploading);
         match conn.phase {
-            // The request head is complete, but the admission decision is still pending.
+            // The HTTP request head arrived, but the application did not decide on the WebSocket upgrade in time. Queue
+            // the connection for hand-off to the HTTP server.
             ConnectionPhase::Head if conn.paused => self.admission_timeouts.push(id),
             ConnectionPhase::Head if has_unread_input && !conn.head_timeout_extended => {
                 (conn.head_timeout_extended, conn.deadline_s) = (true, now_s + head_timeout_s);
@@ -58,9 +59,9 @@ impl<S> ShardEngine<S> {
             }
             ConnectionPhase::Head => self.remove(id, DisconnectCause::TimedOut),
             ConnectionPhase::Closing if conn.undelivered_bytes() > 0 && conn.stalled_checks < MAX_STALLED_CHECKS => {
-                // Let a dropped subscriber drain its final frames, including those in the socket buffer: after a close,
-                // its next packet would trigger a reset. Give up only without progress. Pongs add output, so compare
-                // with the minimum seen.
+                // Extend the close timeout while the peer is still receiving its last frames, because closing the
+                // socket now could reset the connection and lose them. Progress is measured against the smallest
+                // backlog seen, since pongs add new output.
                 let undelivered = conn.undelivered_bytes().min(conn.min_undelivered_bytes);
                 conn.stalled_checks =
                     if undelivered == conn.min_undelivered_bytes { conn.stalled_checks + 1 } else { 0 };
@@ -81,13 +82,15 @@ impl<S> ShardEngine<S> {
                 self.wheel.set(id, now_s + timeout_s);
             }
             ConnectionPhase::Open if conn.awaiting_pong => {
-                // The peer is unlikely to read queued frames, so discard them and close promptly.
+                // The peer missed its pong and is unlikely to read anything, so discard its queued output and close
+                // promptly.
                 conn.discard_queued(false);
                 conn.missed_pong = true;
                 self.close(id, 1011, PING_TIMEOUT_REASON);
             }
             ConnectionPhase::Open => {
-                // A partially sent frame must be completed before the ping.
+                // Queue the rest of any partially sent WebSocket frame first, so that the ping is not inserted in the
+                // middle of it.
                 self.finish_partial_frame(id);
                 let Some(conn) = self.conn_mut(id) else { return };
                 conn.awaiting_pong = true;
@@ -95,7 +98,8 @@ impl<S> ShardEngine<S> {
                 conn.last_acked_bytes = conn.acked_bytes().unwrap_or(0);
                 conn.ping_end = conn.last_acked_bytes + (conn.undelivered_bytes() + PING_PAYLOAD.len()) as u64;
                 conn.deadline_s = now_s + timeout_s;
-                // The next ping may be due before this pong timeout expires.
+                // Wake up after at most one ping interval: if the pong arrives quickly, the next ping can be due before
+                // the pong timeout.
                 self.wheel.set(id, now_s + timeout_s.min(ping_s));
                 self.push_control(id, OPCODE_PING, PING_PAYLOAD);
             }

@@ -10,19 +10,19 @@
 
 use std::collections::VecDeque;
 
-use super::deflate::DeflateFeedState;
+use super::deflate::FeedCompressor;
 use super::pace::BroadcastFeed;
 use crate::connection::state::ConnId;
-use crate::engine::{BLOCKED, FeedId, HELD, LaggingSubscriber, PRIVATE_OUTPUT, ShardEngine, SubscriberSlot};
+use crate::engine::{BLOCKED, FeedId, FeedSubscriberEntry, HELD, LaggingSubscriber, PRIVATE_OUTPUT, ShardEngine};
 
-/// Byte ranges of a feed, in order, that were each appended at once and alone exceed a subscriber's
+/// Byte ranges in a feed, in order, of the row batches that each have more frames than a subscriber's backlog limit,
 /// `max_backlog_frames`.
 #[derive(Debug, Default)]
 pub(crate) struct OversizedBatchRanges(VecDeque<(u64, u64)>);
 
 impl OversizedBatchRanges {
-    /// Returns the unsent byte range, for a subscriber at `position`, of the first append that alone exceeded the
-    /// backlog frame limit.
+    /// Finds the next row batch that by itself exceeds the backlog frame limit, and returns the byte range of it that a
+    /// subscriber at feed position `position` has not been sent.
     fn next_remaining_range(&self, position: u64) -> Option<(u64, u64)> {
         let next = self.0.partition_point(|(_, end)| *end <= position);
         self.0.get(next).map(|(start, end)| (position.max(*start), *end))
@@ -42,7 +42,7 @@ impl BroadcastFeed {
         }
         let frames = waiting + ends.len();
         let retained_bytes =
-            self.ring.retained_bytes() + self.deflated.as_ref().map_or(0, |_| DeflateFeedState::overhead_bytes(frames));
+            self.ring.retained_bytes() + self.deflated.as_ref().map_or(0, |_| FeedCompressor::overhead_bytes(frames));
         if frames <= limits.max_backlog_frames && retained_bytes <= limits.max_backlog_bytes {
             return Vec::new();
         }
@@ -53,7 +53,7 @@ impl BroadcastFeed {
     /// Bytes retained for a subscriber at `position`, including the per-frame overhead of a compressed feed.
     pub(crate) fn backlog_bytes_at(&self, position: u64) -> u64 {
         let overhead =
-            self.deflated.as_ref().map_or(0, |_| DeflateFeedState::overhead_bytes(self.ring.lag_frames(position)));
+            self.deflated.as_ref().map_or(0, |_| FeedCompressor::overhead_bytes(self.ring.lag_frames(position)));
         self.ring.end() - position + overhead
     }
 
@@ -66,7 +66,7 @@ impl BroadcastFeed {
         self.slots.iter().map(|slot| slot.position).min().unwrap_or(self.ring.end())
     }
 
-    fn exceeds_backlog(&self, slot: &SubscriberSlot, offered: u64) -> bool {
+    fn exceeds_backlog(&self, slot: &FeedSubscriberEntry, offered: u64) -> bool {
         let held = slot.flags & HELD != 0;
         if slot.position >= offered && !held {
             return false;
@@ -85,7 +85,7 @@ impl BroadcastFeed {
 
     /// Bytes of the feed that could be sent to the subscriber now; `None` if it is still replaying or its socket is
     /// full.
-    fn sendable_bytes(&self, slot: &SubscriberSlot) -> Option<u64> {
+    fn sendable_bytes(&self, slot: &FeedSubscriberEntry) -> Option<u64> {
         (slot.flags & (HELD | BLOCKED) == 0).then(|| self.ring.end() - slot.position)
     }
 
@@ -110,7 +110,7 @@ impl BroadcastFeed {
         if let Some(deflated) = &self.deflated {
             return deflated.with_prefix(self.ring.lag_frames(boundary), read);
         }
-        // A frame never spans two segments.
+        // A frame is never split across the feed's buffer segments, so the first range holds the whole frame.
         let run = self.ring.ranges(boundary, self.ring.advance(boundary, 1)).into_iter().next()?;
         Some(run.segment.with_bytes(run.start, (run.end - run.start) as usize, read))
     }
@@ -168,7 +168,7 @@ impl<S> ShardEngine<S> {
         let mut waiting = Vec::new();
         for found in self.with_deflate_feed(feed) {
             let is_waiting =
-                |slot: &&SubscriberSlot| found.with_next_frame(slot.position, &mut matches_frame).unwrap_or(false);
+                |slot: &&FeedSubscriberEntry| found.with_next_frame(slot.position, &mut matches_frame).unwrap_or(false);
             waiting.extend(found.slots.iter().filter(is_waiting).map(|slot| slot.conn));
         }
         waiting
@@ -182,13 +182,14 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use streamcast_proto::OPCODE_PONG;
-    use streamcast_sys::SharedCpuCoreSignals;
+    use streamcast_sys::ShardWriterYieldFlags;
 
     use crate::connection::state::{ConnId, ConnectionPhase};
-    use crate::engine::{FeedId, FeedLimits, ShardEngine, ShardSettings};
-    use crate::fanout::shedding::LoadSheddingState;
+    use crate::engine::{FeedId, ShardEngine, ShardSettings, SubscriberBacklogLimits};
+    use crate::fanout::shedding::LoadSheddingThreshold;
 
-    const LIMITS: FeedLimits = FeedLimits { max_backlog_frames: 20, max_backlog_bytes: 16 << 20 };
+    const LIMITS: SubscriberBacklogLimits =
+        SubscriberBacklogLimits { max_backlog_frames: 20, max_backlog_bytes: 16 << 20 };
 
     struct TestSubscriber {
         id: ConnId,
@@ -262,7 +263,7 @@ mod tests {
         let feed = engine.create_feed(LIMITS);
         let mut peers: Vec<_> = (0..40).map(|_| TestSubscriber::subscribed(&mut engine, feed)).collect();
         // Interrupt the fan-out pass after one batch of sends.
-        let shared = SharedCpuCoreSignals::default();
+        let shared = ShardWriterYieldFlags::default();
         assert_eq!(append(&mut engine, feed, 1, 10), []);
         shared.signal_commit();
         engine.flush(Instant::now() + Duration::from_secs(60), Some(&shared)).unwrap();
@@ -315,7 +316,7 @@ mod tests {
     #[test]
     fn byte_limit_applies_to_every_subscriber_with_backlog() {
         let mut engine = ShardEngine::new(ShardSettings::default()).unwrap();
-        let feed = engine.create_feed(FeedLimits { max_backlog_bytes: 10_000, ..LIMITS });
+        let feed = engine.create_feed(SubscriberBacklogLimits { max_backlog_bytes: 10_000, ..LIMITS });
         let peer = TestSubscriber::subscribed(&mut engine, feed);
         assert_eq!(append(&mut engine, feed, 1, 20_000), [], "a caught-up subscriber accepts any batch");
         assert_eq!(append(&mut engine, feed, 1, 10), [peer.id]);
@@ -323,7 +324,7 @@ mod tests {
 
     /// Runs the shedding loop as an application would and returns the dropped subscribers.
     fn shed_backlog(engine: &mut ShardEngine<()>) -> Vec<ConnId> {
-        let (mut shedding, mut dropped) = (LoadSheddingState::default(), Vec::new());
+        let (mut shedding, mut dropped) = (LoadSheddingThreshold::default(), Vec::new());
         while let Some(lagging) = engine.shed(&mut shedding) {
             for lagging in lagging {
                 engine.drop_lagging(lagging, 4429, "");
@@ -335,7 +336,7 @@ mod tests {
 
     /// Creates a subscriber with a full socket on its own feed of `frames` frames of 100,000 bytes.
     fn lagging_subscriber(engine: &mut ShardEngine<()>, frames: usize) -> TestSubscriber {
-        let feed = engine.create_feed(FeedLimits { max_backlog_frames: 1_000, ..LIMITS });
+        let feed = engine.create_feed(SubscriberBacklogLimits { max_backlog_frames: 1_000, ..LIMITS });
         let peer = TestSubscriber::subscribed(engine, feed);
         assert_eq!(append(engine, feed, frames, 100_000), []);
         flush(engine);

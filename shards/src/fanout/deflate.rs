@@ -15,12 +15,12 @@ use streamcast_sys::throttle;
 use super::pace::BroadcastFeed;
 use crate::connection::chunk::OutputQueueEntry;
 use crate::connection::state::ConnId;
-use crate::engine::{ACCEPTS_DEFLATE, FeedId, HELD, LaggingSubscriber, ShardEngine, SubscriberSlot};
-use crate::meter::MemoryCharge;
+use crate::engine::{ACCEPTS_DEFLATE, FeedId, FeedSubscriberEntry, HELD, LaggingSubscriber, ShardEngine};
+use crate::meter::MemoryUsageGuard;
 use crate::websocket::extension::WINDOW_BITS;
 
-/// Frames between compressor resets, at which new subscribers can join. Sample trade data compresses 3.8:1; a four
-/// times longer interval gives only 3.9:1.
+/// Number of frames between resets of a feed's shared deflate compressor; new subscribers can join the compressed feed
+/// only at a reset. Sample trade data compresses 3.8:1, and only 3.9:1 with a four times longer interval.
 const RESET_INTERVAL_FRAMES: u32 = 256;
 
 /// Maximum number of compressors per shard, at about 200 KiB each. Further feeds are sent uncompressed.
@@ -42,15 +42,16 @@ const SLOW_FEED_MAX_BYTES: usize = 64 * 1024;
 const MAX_HIGH_LEVEL_FRAME_BYTES: usize = 2 * 1024;
 const MAX_COMPRESSED_FRAME_BYTES: usize = 64 * 1024;
 
-/// Frames (or bytes) compressed between two checks of the time budget.
+/// The shard checks its CPU time budget for compression after compressing this many frames, or `CLOCK_CHECK_BYTES`
+/// bytes.
 const CLOCK_CHECK_FRAMES: usize = 64;
 const CLOCK_CHECK_BYTES: usize = 8 * 1024;
 
 /// A subscriber switches to the compressed feed only if it is at most this many bytes behind.
 const MAX_SWITCH_LAG_BYTES: u64 = 64 * 1024;
 
-/// While a subscriber is waiting to switch, the compressor also resets after this many bytes. With wide rows it would
-/// otherwise fall too far behind.
+/// While a subscriber waits for a compressor reset so that it can join a compressed feed, a reset is also forced after
+/// this many bytes. With large rows, it would otherwise fall too far behind to join.
 const RESET_INTERVAL_BYTES: usize = MAX_SWITCH_LAG_BYTES as usize / 2;
 
 /// The RSV1 header bit, which marks a compressed message (RFC 7692 section 6).
@@ -163,7 +164,7 @@ impl BroadcastFeed {
     /// Subscribers that can switch to the compressed feed now.
     fn subscribers_ready_to_switch(&self) -> Vec<ConnId> {
         let end = self.ring.end();
-        let joins = |slot: &&SubscriberSlot| {
+        let joins = |slot: &&FeedSubscriberEntry| {
             slot.flags & (ACCEPTS_DEFLATE | HELD) == ACCEPTS_DEFLATE && end - slot.position <= MAX_SWITCH_LAG_BYTES
         };
         self.slots.iter().filter(joins).map(|slot| slot.conn).collect()
@@ -171,24 +172,24 @@ impl BroadcastFeed {
 }
 
 /// Additional state of a feed that holds compressed frames.
-pub(crate) struct DeflateFeedState {
+pub(crate) struct FeedCompressor {
     compressor: FrameCompressor,
     /// The first uncompressed bytes of each frame in the compressed feed, kept so that its row offset can be read
     /// without inflating it.
     prefixes: VecDeque<[u8; FRAME_PREFIX_BYTES]>,
-    /// Memory accounting for the uncompressed first bytes kept of each frame, which can total several times the size of
-    /// the compressed frames.
-    charge: MemoryCharge,
+    /// Counts the uncompressed frame prefixes against the shard's backlog memory limit. They can take several times as
+    /// much memory as the compressed frames.
+    charge: MemoryUsageGuard,
 }
 
-impl DeflateFeedState {
+impl FeedCompressor {
     /// Memory needed to keep the first uncompressed bytes, which contain the row offset, of `frames` compressed frames.
     pub(crate) fn overhead_bytes(frames: usize) -> u64 {
         (frames * FRAME_PREFIX_BYTES) as u64
     }
 
-    /// Calls `read` with the first uncompressed bytes, which contain the row offset, of the frame that is `behind`
-    /// frames from the end of the compressed feed.
+    /// Calls `read` with the uncompressed prefix of a frame in a compressed feed, so that the caller can find its row
+    /// offset. `behind` counts frames back from the end of the feed.
     pub(crate) fn with_prefix<R>(&self, behind: usize, read: impl FnOnce(&[u8]) -> R) -> Option<R> {
         let at = self.prefixes.len().checked_sub(behind)?;
         self.prefixes.get(at).map(|prefix| read(prefix))
@@ -230,15 +231,15 @@ impl CompressionTimeBudget {
 }
 
 /// Compression state shared by all compressed feeds of a shard.
-pub(crate) struct ShardDeflateState {
+pub(crate) struct ShardCompressionResources {
     feeds: usize,
     budget: CompressionTimeBudget,
-    /// Scratch buffers for compressed frames and their end positions.
+    /// Reusable buffers for a batch of compressed WebSocket frames and the end position of each.
     frames: Vec<u8>,
     ends: Vec<u32>,
 }
 
-impl ShardDeflateState {
+impl ShardCompressionResources {
     pub(crate) fn new(now: Instant) -> Self {
         let budget = CompressionTimeBudget { left_ns: MAX_BURST_NS, updated_at: now };
         Self { feeds: 0, budget, frames: Vec::new(), ends: Vec::new() }
@@ -252,9 +253,9 @@ impl<S> ShardEngine<S> {
         self.conn(id).is_some_and(|conn| conn.accepts_deflate)
     }
 
-    /// Returns whether a replaying subscriber with permessage-deflate is so far behind its live feed that it might
-    /// never switch to the compressed copy of that feed. On a link that can carry the stream only compressed, it would
-    /// then never catch up.
+    /// Returns whether a replaying permessage-deflate subscriber is too far behind to be sure of joining the compressed
+    /// copy of its live feed. If its replay ended now it might get uncompressed rows, and on a slow link never catch
+    /// up.
     #[must_use]
     pub fn lags_too_far_for_deflate(&self, id: ConnId) -> bool {
         self.conn(id).filter(|conn| conn.accepts_deflate).and_then(|conn| conn.subscription).is_some_and(
@@ -292,7 +293,7 @@ impl<S> ShardEngine<S> {
         let deflate_feed = match found.deflate_feed {
             Some(deflate_feed) => deflate_feed,
             None => {
-                let deflated = DeflateFeedState {
+                let deflated = FeedCompressor {
                     compressor: FrameCompressor::new(now),
                     prefixes: VecDeque::new(),
                     charge: self.meter.charge(0),
@@ -333,7 +334,7 @@ impl<S> ShardEngine<S> {
     /// Compresses frames and appends them to a compressed feed; see [`ShardEngine::append`].
     pub(crate) fn append_deflated(&mut self, deflate_feed: u32, bytes: &[u8], ends: &[u32]) -> Vec<LaggingSubscriber> {
         let Some(deflated) = &mut self.feeds[deflate_feed as usize].deflated else { return Vec::new() };
-        let ShardDeflateState { budget, frames, ends: packed_ends, .. } = &mut self.deflate;
+        let ShardCompressionResources { budget, frames, ends: packed_ends, .. } = &mut self.deflate;
         let (mut start, mut checked_at) = (0, (0, 0));
         let mut has_time = budget.update(Instant::now(), false);
         for (number, end) in ends.iter().map(|end| *end as usize).enumerate() {

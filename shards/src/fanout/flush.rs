@@ -6,12 +6,12 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use streamcast_sys::SharedCpuCoreSignals;
+use streamcast_sys::ShardWriterYieldFlags;
 
 use crate::connection::chunk::OutputQueueEntry;
 use crate::connection::state::{ConnId, ConnectionPhase, DisconnectCause};
 use crate::driver::ITERATION_BUDGET;
-use crate::engine::{BLOCKED, HELD, KERNEL_TLS, PRIVATE_OUTPUT, ShardEngine, SubscriberSlot, USERSPACE_TLS};
+use crate::engine::{BLOCKED, FeedSubscriberEntry, HELD, KERNEL_TLS, PRIVATE_OUTPUT, ShardEngine, USERSPACE_TLS};
 use crate::net::batch_sender::{MAX_BATCH_SENDS, SATURATED_BATCH_SENDS, SHARED_BATCH_SENDS, SendOutcome};
 use crate::net::sendfile;
 use crate::tls::cipher::MAX_CIPHERTEXT_BATCH_BYTES;
@@ -24,14 +24,14 @@ pub(crate) const MAX_SEND_BYTES: usize = 60 * 1024;
 /// pass is committed while the pass continues.
 const MIN_SEND_TIME: Duration = Duration::from_micros(100);
 
-/// Number and size of replay page sends per loop iteration while feeds have output. A send cannot be interrupted, and
-/// live rows have priority.
+/// Limits on the number and size of replay page sends per event loop iteration while live rows are waiting. A send
+/// cannot be interrupted, so larger limits would delay live subscribers.
 const PAGES_PER_ITERATION: usize = 2;
 const PAGE_SEND_BYTES: usize = 32 * 1024;
 
-/// One send from a connection's private output queue. `ciphertext` is its range in the batch buffer, if it was
-/// encrypted there.
-struct OutputQueueSend {
+/// Result of one socket send from a connection's own output queue. Under userspace TLS, `ciphertext` locates the
+/// encrypted bytes in the shard's shared send buffer.
+struct QueuedOutputSendResult {
     id: ConnId,
     offered: usize,
     ciphertext: Option<Range<usize>>,
@@ -40,17 +40,17 @@ struct OutputQueueSend {
 
 /// One send of feed bytes to a subscriber. `offered` is the plaintext length; `ciphertext` is the range in the batch
 /// buffer under userspace TLS.
-pub(crate) struct FeedSubscriberSend {
+pub(crate) struct FanoutSendResult {
     slot: u32,
     offered: usize,
     ciphertext: Option<Range<usize>>,
     sent: SendOutcome,
 }
 
-/// Whether enough non-TLS subscribers in the next batch of sends need the same bytes as `slots[0]` to justify
-/// `sendfile`.
-fn has_enough_same_position(slots: &[SubscriberSlot]) -> bool {
-    let is_same = |slot: &&SubscriberSlot| {
+/// Returns whether `sendfile` is worthwhile: enough of the next non-TLS subscribers in `slots` need the same bytes as
+/// the first one.
+fn has_enough_same_position(slots: &[FeedSubscriberEntry]) -> bool {
+    let is_same = |slot: &&FeedSubscriberEntry| {
         slot.position == slots[0].position
             && slot.flags & (HELD | BLOCKED | PRIVATE_OUTPUT | USERSPACE_TLS | KERNEL_TLS) == 0
     };
@@ -65,15 +65,16 @@ impl<S> ShardEngine<S> {
 
     /// Sends for a loop iteration that started at `since`. Feeds get at least as much time as the iteration has used so
     /// far; otherwise they would fill faster than they drain.
-    pub(crate) fn send_phase(&mut self, since: Instant, shared: Option<&SharedCpuCoreSignals>) -> std::io::Result<()> {
+    pub(crate) fn send_phase(&mut self, since: Instant, shared: Option<&ShardWriterYieldFlags>) -> std::io::Result<()> {
         self.flush_replies()?;
         let (now, min_time) =
             (Instant::now(), if self.pacer.is_saturated() { ITERATION_BUDGET } else { MIN_SEND_TIME });
         self.flush(now + min_time.max(now - since), shared)
     }
 
-    /// Sends until no output is ready, `deadline` passes, or the writer on the `shared` core reports a commit.
-    pub(crate) fn flush(&mut self, deadline: Instant, shared: Option<&SharedCpuCoreSignals>) -> std::io::Result<()> {
+    /// Sends pending output until none is ready or `deadline` passes. If the journal writer shares this core
+    /// (`shared`), a new commit can also end the sending early.
+    pub(crate) fn flush(&mut self, deadline: Instant, shared: Option<&ShardWriterYieldFlags>) -> std::io::Result<()> {
         self.resume_delayed_feeds(Instant::now());
         let mut pages = PAGES_PER_ITERATION;
         while self.has_output() {
@@ -139,8 +140,8 @@ impl<S> ShardEngine<S> {
         self.send_private(ready, MAX_SEND_BYTES)
     }
 
-    /// Makes one send each for a batch of connections in the page queue. While feeds have output, `pages` limits their
-    /// number.
+    /// Sends replay data to a batch of connections, one send each. While live rows are waiting, at most `pages` sends
+    /// are made, and they are deducted from it.
     fn flush_pages(&mut self, pages: &mut usize) -> std::io::Result<()> {
         let live = !self.ready_feeds.is_empty();
         let (max_sends, limit_bytes) = if live { (*pages, PAGE_SEND_BYTES) } else { (MAX_BATCH_SENDS, MAX_SEND_BYTES) };
@@ -158,11 +159,11 @@ impl<S> ShardEngine<S> {
         self.send_private(ready, limit_bytes)
     }
 
-    /// Makes one send of at most `limit_bytes` of private output for each connection. `ready` must not contain
+    /// Sends up to `limit_bytes` from the output queue of each connection in `ready`, which must not contain
     /// duplicates.
     fn send_private(&mut self, ready: Vec<ConnId>, limit_bytes: usize) -> std::io::Result<()> {
         let mut ready = ready.into_iter();
-        let mut results: Vec<OutputQueueSend> = Vec::with_capacity(ready.len().min(MAX_BATCH_SENDS));
+        let mut results: Vec<QueuedOutputSendResult> = Vec::with_capacity(ready.len().min(MAX_BATCH_SENDS));
         while ready.len() > 0 {
             results.clear();
             self.ciphertext.clear();
@@ -178,7 +179,7 @@ impl<S> ShardEngine<S> {
                     continue;
                 }
                 if let Some(ciphertext) = conn.encrypt_next_into(limit_bytes, &mut self.ciphertext) {
-                    results.push(OutputQueueSend {
+                    results.push(QueuedOutputSendResult {
                         id,
                         offered: ciphertext.len(),
                         ciphertext: Some(ciphertext),
@@ -198,7 +199,7 @@ impl<S> ShardEngine<S> {
                     (None, Some(chunk)) => chunk.with_bytes(conn.out_sent, limit_bytes, push),
                     (None, None) => continue,
                 };
-                results.push(OutputQueueSend { id, offered, ciphertext: None, sent: SendOutcome::Full });
+                results.push(QueuedOutputSendResult { id, offered, ciphertext: None, sent: SendOutcome::Full });
             }
             for (tag, send) in results.iter().enumerate() {
                 if let Some(ciphertext) = &send.ciphertext
@@ -331,7 +332,7 @@ impl<S> ShardEngine<S> {
         &mut self,
         feed: u32,
         deadline: Instant,
-        shared: Option<&SharedCpuCoreSignals>,
+        shared: Option<&ShardWriterYieldFlags>,
     ) -> std::io::Result<bool> {
         let found = &self.feeds[feed as usize];
         // If one io_uring submission covers all of the feed's subscribers, the fan-out is too short to be worth
@@ -365,12 +366,7 @@ impl<S> ShardEngine<S> {
                     let (offered, ciphertext) = segment.with_bytes(slot.position, MAX_SEND_BYTES, |bytes| {
                         (bytes.len(), tls.map(|tls| tls.encrypt_into(bytes, &mut self.ciphertext)))
                     });
-                    results.push(FeedSubscriberSend {
-                        slot: index as u32,
-                        offered,
-                        ciphertext,
-                        sent: SendOutcome::Full,
-                    });
+                    results.push(FanoutSendResult { slot: index as u32, offered, ciphertext, sent: SendOutcome::Full });
                 }
                 index += 1;
             }
@@ -383,7 +379,7 @@ impl<S> ShardEngine<S> {
             if index >= self.feeds[feed as usize].slots.len() {
                 break true;
             }
-            let has_commit = preemptible.is_some_and(SharedCpuCoreSignals::take_commit);
+            let has_commit = preemptible.is_some_and(ShardWriterYieldFlags::take_commit);
             if has_commit || Instant::now() >= deadline {
                 more = true;
                 break false;
@@ -400,7 +396,7 @@ impl<S> ShardEngine<S> {
 
     /// Performs a batch of sends and records each result. Large sends common to many subscribers use `sendfile`; the
     /// rest share one io_uring submission.
-    fn send_batch(&mut self, feed: u32, sends: &mut [FeedSubscriberSend]) -> std::io::Result<()> {
+    fn send_batch(&mut self, feed: u32, sends: &mut [FanoutSendResult]) -> std::io::Result<()> {
         let found = &self.feeds[feed as usize];
         for (tag, send) in sends.iter_mut().enumerate() {
             let from_here = &found.slots[send.slot as usize..];
@@ -432,7 +428,7 @@ impl<S> ShardEngine<S> {
 
     /// Applies the results of a batch of sends to a feed's subscribers. Returns `true` if the feed needs another round
     /// of sends.
-    fn on_feed_sent(&mut self, feed: u32, results: &[FeedSubscriberSend]) -> bool {
+    fn on_feed_sent(&mut self, feed: u32, results: &[FanoutSendResult]) -> bool {
         let mut more = false;
         let mut full = Vec::new();
         let mut failed = Vec::new();
@@ -488,8 +484,8 @@ impl<S> ShardEngine<S> {
         for id in exhausted {
             self.charge_key_usage(id, 0);
         }
-        // Removing a subscriber moves the feed's last subscriber to its index, where this round of sends may miss it,
-        // so request another round.
+        // Removing a failed subscriber reorders the feed's subscriber list, so another subscriber could be skipped.
+        // Request another round of sends to cover it.
         more |= !failed.is_empty();
         for id in failed {
             self.remove(id, DisconnectCause::Peer);
@@ -504,7 +500,8 @@ impl<S> ShardEngine<S> {
         match (&conn.tls, conn.out.front()) {
             (Some(tls), _) if !tls.pending().is_empty() => return Some(send(tls.pending())),
             (None, Some(chunk)) => return Some(chunk.with_bytes(conn.out_sent, MAX_SEND_BYTES, send)),
-            // Feed frames for a userspace TLS connection are sent by the next fan-out pass.
+            // Do not send feed frames directly to a userspace TLS connection. They must be encrypted, which happens the
+            // next time its feed is sent to all subscribers.
             (Some(_), _) => return None,
             (None, None) => {}
         }

@@ -8,17 +8,17 @@
 use std::time::{Duration, Instant};
 
 use super::backlog::OversizedBatchRanges;
-use super::deflate::DeflateFeedState;
+use super::deflate::FeedCompressor;
 use super::ring::FrameRing;
-use crate::engine::{FeedLimits, SubscriberSlot};
-use crate::meter::MemoryMeter;
+use crate::engine::{FeedSubscriberEntry, SubscriberBacklogLimits};
+use crate::meter::MemoryUsageCounter;
 
-/// Minimum time between the starts of two passes over one feed on a saturated shard. The average added latency, half of
-/// this, roughly equals the time of the passes saved.
+/// On a CPU-saturated shard, the minimum time between the starts of two fan-out passes (rounds of sends to all
+/// subscribers of a feed). It adds half this latency on average, about as much as the saved passes would take.
 const PASS_INTERVAL: Duration = Duration::from_millis(6);
 
-/// On a saturated shard, the gap between two fan-out passes over a feed's subscribers is at least `PASS_INTERVAL`
-/// divided by this. Long passes would otherwise use the whole core at any row rate.
+/// On a CPU-saturated shard, the pause between two rounds of sends to a feed's subscribers is at least `PASS_INTERVAL`
+/// divided by this. Long rounds would otherwise run back to back and use the whole core.
 const MIN_GAP_DIVISOR: u32 = 6;
 
 /// Sending a feed to its subscribers is not delayed once this many new bytes are pending, because larger sends save
@@ -28,8 +28,8 @@ const FULL_SEND_BYTES: u64 = 48 * 1024;
 /// Minimum average frames per send at which pacing is worthwhile.
 const MIN_FRAMES_PER_SEND: u64 = 3;
 
-/// Fan-out pacing is used only if at least this many frames per send arrive while the shard is sending. Frames that
-/// arrive during the pacing delay do not show that the delay is needed.
+/// A shard delays sends to batch more rows only if at least this many frames per send arrive while it is actually
+/// sending. Frames that arrive during the delay itself are not counted, or the delay would justify itself.
 const MIN_FRAMES_DURING_PASS: u64 = 2;
 
 /// Length of the sampling window for saturation detection.
@@ -105,19 +105,20 @@ impl FanoutPacer {
 /// A sequence of encoded frames (a stream or a filtered view of it) and the subscribers that receive it.
 pub(crate) struct BroadcastFeed {
     pub(crate) ring: FrameRing,
-    pub(crate) slots: Vec<SubscriberSlot>,
+    pub(crate) slots: Vec<FeedSubscriberEntry>,
     pub(crate) oversized: OversizedBatchRanges,
-    pub(crate) limits: FeedLimits,
-    /// The feed is in the engine's ready or delayed list.
+    pub(crate) limits: SubscriberBacklogLimits,
+    /// Whether the feed is already queued to be sent to its subscribers, now or after a pacing delay.
     pub(crate) scheduled: bool,
     /// Index of the subscriber at which an interrupted fan-out pass over this feed resumes.
     pub(crate) cursor: usize,
     pass: FanoutPassStats,
-    /// Index of the compressed companion feed, and whether any subscriber is waiting to switch to it.
+    /// Index of the feed that holds a compressed copy of this feed's frames, and whether any subscriber is waiting to
+    /// switch to that copy.
     pub(crate) deflate_feed: Option<u32>,
     pub(crate) has_deflate_subscribers: bool,
     /// Compression state, if this is a compressed companion feed.
-    pub(crate) deflated: Option<Box<DeflateFeedState>>,
+    pub(crate) deflated: Option<Box<FeedCompressor>>,
 }
 
 /// Timing and size of a feed's most recent fan-out pass, which makes one send to each subscriber.
@@ -136,7 +137,7 @@ struct FanoutPassStats {
 }
 
 impl BroadcastFeed {
-    pub(crate) fn new(limits: FeedLimits, meter: MemoryMeter) -> Self {
+    pub(crate) fn new(limits: SubscriberBacklogLimits, meter: MemoryUsageCounter) -> Self {
         let (ring, oversized, pass) =
             (FrameRing::new(meter), OversizedBatchRanges::default(), FanoutPassStats::default());
         Self {
@@ -153,7 +154,8 @@ impl BroadcastFeed {
         }
     }
 
-    /// Returns the time until which the next pass is delayed, if pacing applies.
+    /// Returns the time until which a CPU-saturated shard postpones sending this feed, to batch more frames per send;
+    /// `None` if no delay applies.
     pub(crate) fn delayed_until(&self, pacer: &FanoutPacer) -> Option<Instant> {
         let is_delayed = pacer.is_saturated()
             && self.cursor == 0
@@ -170,8 +172,8 @@ impl BroadcastFeed {
         if self.delayed_until(pacer).is_some() { self.pass.end } else { self.ring.end() }
     }
 
-    /// Whether the feed has accumulated enough to skip the pacing delay: a full-size send, or half of a subscriber's
-    /// backlog limit.
+    /// Whether the feed has enough new frames to be sent without a batching delay: a full-size send, or half of a
+    /// subscriber's backlog limit.
     fn is_full(&self) -> bool {
         let bytes = self.ring.end() - self.pass.end;
         let frames = self.ring.frames_total() - self.pass.end_frames;
@@ -187,7 +189,8 @@ impl BroadcastFeed {
         self.pass.left_backlog = false;
         let (end, end_frames) = (self.ring.end(), self.ring.frames_total());
         if end == self.pass.end {
-            // The feed has no new frames, so this fan-out pass only sends what the previous one left unsent.
+            // The feed has no new frames and this round of sends only finishes the previous one, so keep the previous
+            // round's pacing statistics.
             return;
         }
         let frames = end_frames - self.pass.end_frames;

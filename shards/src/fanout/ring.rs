@@ -9,23 +9,22 @@ use std::rc::Rc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use crate::meter::{MemoryCharge, MemoryMeter};
+use crate::meter::{MemoryUsageCounter, MemoryUsageGuard};
 
 /// Maximum size of a segment in bytes. A larger frame gets a segment of its own.
 pub(crate) const SEGMENT_BYTES: usize = 256 * 1024;
 
 /// A contiguous buffer of whole frames in a [`FrameRing`].
 #[derive(Debug)]
-pub(crate) struct FrameSegment {
-    /// Byte position in the feed at which this segment starts.
+pub(crate) struct FrameBufferSegment {
+    /// Position of this buffer segment's first byte, in bytes since the feed was created.
     start: u64,
     bytes: RefCell<Vec<u8>>,
-    /// Counts this buffer against the shard's backlog limit for as long as a feed or a [`FrameSegmentSlice`] references
-    /// it.
-    charge: MemoryCharge,
+    /// Counts this segment's bytes against the shard's backlog memory limit until the segment is freed.
+    charge: MemoryUsageGuard,
 }
 
-impl FrameSegment {
+impl FrameBufferSegment {
     fn extend(&self, frames: &[u8]) {
         self.bytes.borrow_mut().extend_from_slice(frames);
         self.charge.add(frames.len());
@@ -52,24 +51,24 @@ impl FrameSegment {
 #[derive(Debug, Clone)]
 pub(crate) struct FrameSegmentSlice {
     /// Reference-counted frame buffer that contains the byte range.
-    pub segment: Rc<FrameSegment>,
-    /// Feed position of the first byte.
+    pub segment: Rc<FrameBufferSegment>,
+    /// Start of the slice, in bytes since the feed was created.
     pub start: u64,
-    /// Feed position after the last byte.
+    /// Exclusive end of the slice, in bytes since the feed was created.
     pub end: u64,
 }
 
 /// A queue of segments with an index of frame boundaries. Positions are byte counts since the feed was created.
 #[derive(Debug, Default)]
 pub(crate) struct FrameRing {
-    segments: VecDeque<Rc<FrameSegment>>,
+    segments: VecDeque<Rc<FrameBufferSegment>>,
     /// End position of each retained frame, ascending.
     ends: VecDeque<u64>,
     /// Number of frames freed from the front of the ring since it was created.
     dropped_frames: u64,
     start: u64,
     end: u64,
-    meter: MemoryMeter,
+    meter: MemoryUsageCounter,
     id: FrameRingId,
 }
 
@@ -87,7 +86,7 @@ impl Default for FrameRingId {
 impl FrameRing {
     /// Creates an empty ring that charges its memory to `meter`.
     #[must_use]
-    pub(crate) fn new(meter: MemoryMeter) -> Self {
+    pub(crate) fn new(meter: MemoryUsageCounter) -> Self {
         Self { meter, ..Self::default() }
     }
 
@@ -97,19 +96,19 @@ impl FrameRing {
         self.id.0
     }
 
-    /// Feed position after the last frame.
+    /// Returns the feed's end position: the total bytes appended since it was created.
     #[must_use]
     pub(crate) fn end(&self) -> u64 {
         self.end
     }
 
-    /// Bytes between the first retained frame and the end.
+    /// Returns the total size in bytes of the frames that the feed still buffers.
     #[must_use]
     pub(crate) fn retained_bytes(&self) -> u64 {
         self.end - self.start
     }
 
-    /// Number of frames not yet trimmed.
+    /// Returns the number of frames that the feed still buffers.
     #[must_use]
     pub(crate) fn retained_frames(&self) -> usize {
         self.ends.len()
@@ -147,7 +146,8 @@ impl FrameRing {
                 ends.next();
             }
             if take == 0 {
-                // Caller bug: bytes beyond the last frame end. Release builds treat them as one frame.
+                // The caller passed bytes beyond the last frame end in `ends`, which is a bug. Debug builds panic;
+                // release builds treat those bytes as one frame.
                 debug_assert!(false, "frames without ends");
                 take = bytes.len() - done;
                 self.ends.push_back(base + take as u64);
@@ -155,7 +155,11 @@ impl FrameRing {
             if take > available {
                 let min_capacity = if self.segments.is_empty() { 0 } else { SEGMENT_BYTES / 4 };
                 let bytes = RefCell::new(Vec::with_capacity(take.max(min_capacity)));
-                self.segments.push_back(Rc::new(FrameSegment { start: self.end, bytes, charge: self.meter.charge(0) }));
+                self.segments.push_back(Rc::new(FrameBufferSegment {
+                    start: self.end,
+                    bytes,
+                    charge: self.meter.charge(0),
+                }));
             }
             if let Some(segment) = self.segments.back() {
                 segment.extend(&bytes[done..done + take]);
@@ -179,12 +183,12 @@ impl FrameRing {
         }
     }
 
-    /// Remaining capacity of the last segment.
+    /// Returns how many more bytes fit in the feed's newest buffer segment.
     fn free_bytes(&self) -> usize {
         self.segments.back().map_or(0, |segment| SEGMENT_BYTES.saturating_sub(segment.bytes.borrow().len()))
     }
 
-    /// Number of retained frames that end at or before `position`.
+    /// Returns how many of the feed's buffered frames end at or before byte `position`.
     fn frames_before(&self, position: u64) -> usize {
         // Skip the binary search in the common cases: most subscribers are at the start or the end of the ring.
         if position >= self.end {
@@ -213,13 +217,14 @@ impl FrameRing {
         before > 0 && self.ends[before - 1] == position
     }
 
-    /// The first frame boundary at or after `position`.
+    /// Rounds a byte position in the feed up to the nearest frame boundary.
     #[must_use]
     pub(crate) fn boundary_after(&self, position: u64) -> u64 {
         if self.is_boundary(position) { position } else { self.ends[self.frames_before(position)] }
     }
 
-    /// Returns the position `frames` frames after the first boundary at or after `position`, clamped to the end.
+    /// Rounds a byte position in the feed up to a frame boundary, then moves it forward by `frames` frames, at most to
+    /// the end of the feed.
     #[must_use]
     pub(crate) fn advance(&self, position: u64, frames: usize) -> u64 {
         let boundary = self.boundary_after(position);
@@ -231,7 +236,7 @@ impl FrameRing {
 
     /// Returns the segment that contains `position`, or `None` if that position is not retained.
     #[must_use]
-    pub(crate) fn segment_at(&self, position: u64) -> Option<&Rc<FrameSegment>> {
+    pub(crate) fn segment_at(&self, position: u64) -> Option<&Rc<FrameBufferSegment>> {
         let last = self.segments.back()?;
         if position >= last.start {
             return (position < self.end).then_some(last);
@@ -358,7 +363,7 @@ mod tests {
     #[test]
     fn small_constant_backlog_stays_contiguous() {
         const BEHIND: u64 = 100_000;
-        let (meter, mut model) = (MemoryMeter::default(), Vec::new());
+        let (meter, mut model) = (MemoryUsageCounter::default(), Vec::new());
         let mut ring = FrameRing::new(meter.clone());
         for number in 0..1_000u32 {
             let frame = number.to_le_bytes().repeat(250);

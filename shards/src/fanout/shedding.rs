@@ -11,13 +11,14 @@ use crate::engine::{LaggingSubscriber, ShardEngine};
 /// would stay allocated anyway.
 const MIN_SHED_BACKLOG_BYTES: u64 = 2 * SEGMENT_BYTES as u64;
 
-/// Backlog threshold carried between successive calls of [`ShardEngine::shed`].
+/// Backlog size above which subscribers are dropped to free memory, carried from one call of [`ShardEngine::shed`] to
+/// the next.
 #[derive(Debug)]
-pub struct LoadSheddingState {
+pub struct LoadSheddingThreshold {
     allowed_bytes: u64,
 }
 
-impl Default for LoadSheddingState {
+impl Default for LoadSheddingThreshold {
     fn default() -> Self {
         Self { allowed_bytes: u64::MAX }
     }
@@ -30,7 +31,8 @@ impl<S> ShardEngine<S> {
         self.meter.bytes()
     }
 
-    /// Returns the limit on [`ShardEngine::backlog_bytes`].
+    /// Returns the limit on the memory of all subscriber backlogs on this shard, as measured by
+    /// [`ShardEngine::backlog_bytes`].
     #[must_use]
     pub fn max_shard_backlog_bytes(&self) -> u64 {
         self.settings.max_shard_backlog_bytes
@@ -42,7 +44,7 @@ impl<S> ShardEngine<S> {
     /// it. Also discards equally large backlogs of subscribers that were dropped earlier. Handle the result as for
     /// [`ShardEngine::append`] and call again until it is `None`: the shard's backlog is then within the limit, or no
     /// subscriber is far behind.
-    pub fn shed(&mut self, shedding: &mut LoadSheddingState) -> Option<Vec<LaggingSubscriber>> {
+    pub fn shed(&mut self, shedding: &mut LoadSheddingThreshold) -> Option<Vec<LaggingSubscriber>> {
         // If the last scan found no subscriber far enough behind to shed, do not scan again until the shard's backlog
         // has grown.
         self.unsheddable_bytes = self.unsheddable_bytes.min(self.backlog_bytes());

@@ -15,10 +15,11 @@ const MIN_REMOTE_RTT: Duration = Duration::from_micros(500);
 const GRACE_ROUND_TRIPS: u32 = 32;
 const MAX_GRACE: Duration = Duration::from_secs(10);
 
-/// Deadline given to a remote subscriber when it exceeded the backlog frame limit.
+/// Time given to a high-latency subscriber to catch up after it exceeds its backlog frame limit, because TCP slow start
+/// may be the cause.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TcpSlowStartGracePeriod {
-    /// End position of the feed when the grace period began.
+    /// Byte position at which the subscriber's feed ended when its TCP slow-start grace period began.
     end: u64,
     until: Instant,
 }

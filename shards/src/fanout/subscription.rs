@@ -5,16 +5,17 @@ use std::time::{Duration, Instant};
 use super::pace::BroadcastFeed;
 use crate::connection::state::{ConnId, Connection, ConnectionPhase};
 use crate::engine::{
-    ACCEPTS_DEFLATE, BLOCKED, FeedId, FeedLimits, HELD, KERNEL_TLS, LaggingSubscriber, PRIVATE_OUTPUT, ShardEngine,
-    SubscriberSlot, USERSPACE_TLS,
+    ACCEPTS_DEFLATE, BLOCKED, FeedId, FeedSubscriberEntry, HELD, KERNEL_TLS, LaggingSubscriber, PRIVATE_OUTPUT,
+    ShardEngine, SubscriberBacklogLimits, USERSPACE_TLS,
 };
 
-/// Value of `TCP_NOTSENT_LOWAT` set by [`ShardEngine::set_unsent_limit`].
+/// Limit on the unsent bytes in a socket's kernel buffer (`TCP_NOTSENT_LOWAT`), applied by
+/// [`ShardEngine::set_unsent_limit`].
 const UNSENT_LIMIT_BYTES: u32 = 256 * 1024;
 
 impl<S> ShardEngine<S> {
     /// Creates an empty feed.
-    pub fn create_feed(&mut self, limits: FeedLimits) -> FeedId {
+    pub fn create_feed(&mut self, limits: SubscriberBacklogLimits) -> FeedId {
         FeedId(self.feeds.insert(BroadcastFeed::new(limits, self.meter.clone())) as u32)
     }
 
@@ -38,7 +39,7 @@ impl<S> ShardEngine<S> {
         }
     }
 
-    /// Iterates over a feed and its compressed companion, if it has one.
+    /// Iterates over a feed and, if it has one, the feed that holds a compressed copy of its frames.
     pub(crate) fn with_deflate_feed(&self, feed: FeedId) -> impl Iterator<Item = &BroadcastFeed> {
         let found = self.feeds.get(feed.0 as usize);
         let deflate_feed = found.and_then(|found| self.feeds.get(found.deflate_feed? as usize));
@@ -75,7 +76,7 @@ impl<S> ShardEngine<S> {
         found.has_deflate_subscribers |= conn.accepts_deflate;
         conn.subscription = Some((feed.0, found.slots.len() as u32));
         conn.grace = None;
-        found.slots.push(SubscriberSlot {
+        found.slots.push(FeedSubscriberEntry {
             conn: id,
             fd: conn.fd(),
             flags,
@@ -106,8 +107,8 @@ impl<S> ShardEngine<S> {
         }
     }
 
-    /// Unsubscribes at a frame boundary. Returns the first frame that was not sent (for a compressed feed, its
-    /// uncompressed prefix), if there is one.
+    /// Removes a connection from its feed, completing any partially sent frame. Returns the first frame that it was not
+    /// sent, if any; for a compressed feed, only that frame's uncompressed prefix.
     pub fn leave(&mut self, id: ConnId) -> Option<Vec<u8>> {
         self.finish_partial_frame(id);
         let (feed, slot) = self.conn(id)?.subscription?;
@@ -155,8 +156,8 @@ impl<S> ShardEngine<S> {
         {
             conn.subscription = Some((feed, slot));
         }
-        // Schedule a fan-out pass, which frees the frames retained only for the departed subscriber. It visits every
-        // subscriber, so skip it if the feed retains nothing.
+        // Schedule the feed for sending, which also frees the frames kept only for the removed subscriber. That visits
+        // every subscriber, so skip it if the feed buffers nothing.
         if self.feeds[feed as usize].ring.retained_bytes() > 0 {
             self.schedule_feed(feed);
         }
@@ -170,7 +171,7 @@ impl<S> ShardEngine<S> {
     /// Only the byte limit applies to a subscriber whose socket is writable. A subscriber that was caught up and is not
     /// held accepts a batch of any size. A remote subscriber gets a grace period for TCP slow start.
     pub fn append(&mut self, feed: FeedId, bytes: &[u8], ends: &[u32]) -> Vec<LaggingSubscriber> {
-        // Subscribers switch to the compressed feed before these frames are appended.
+        // Move waiting subscribers to the feed's compressed copy first, so that they receive the new frames compressed.
         let deflate_feed = self.prepare_deflate_feed(feed.0);
         let mut lagging = self.append_to(feed.0, bytes, ends);
         if let Some(deflate_feed) = deflate_feed {

@@ -15,8 +15,8 @@ use io_uring::{IoUring, opcode, squeue, types};
 /// call is 1 % of the cost.
 pub const MAX_BATCH_SENDS: usize = 32;
 
-/// Feed sends per submission while the writer is busy on the same core. A commit needs the core four times for a few
-/// microseconds, and waits half a submission each time.
+/// Socket sends per io_uring submission while the journal writer is busy on the same core. The batch is small because a
+/// commit needs the core four times, and each time waits for the running submission to finish.
 pub(crate) const SHARED_BATCH_SENDS: usize = 8;
 
 /// Socket sends per io_uring submission when the shard is saturated and shares its core with the writer. A send can
@@ -30,7 +30,7 @@ pub enum SendOutcome {
     Bytes(usize),
     /// The socket buffer is full; nothing was sent.
     Full,
-    /// The connection failed with this errno.
+    /// The send failed with this errno.
     Failed(i32),
 }
 
@@ -60,7 +60,7 @@ impl BatchedSocketSender {
         self.queued == MAX_BATCH_SENDS
     }
 
-    /// Whether the batch has no sends.
+    /// Returns whether no socket sends are waiting to be submitted.
     #[must_use]
     pub(crate) fn is_empty(&self) -> bool {
         self.queued == 0

@@ -15,7 +15,7 @@ const LISTEN_FDS_START: RawFd = 3;
 /// Failure to set up the listening sockets.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum ListenError {
-    /// Another socket is listening on the address.
+    /// Error: another socket is already listening on the requested address.
     #[error("{address} is already in use")]
     #[diagnostic(
         code(address_in_use),
@@ -25,7 +25,7 @@ pub enum ListenError {
         /// Requested listen address.
         address: SocketAddr,
     },
-    /// Creating, binding or listening on a socket failed.
+    /// Error: creating, binding or listening on a socket failed.
     #[error("cannot listen on {address}: {source}")]
     #[diagnostic(
         code(listen_failed),
@@ -34,19 +34,19 @@ pub enum ListenError {
     Io {
         /// Requested listen address.
         address: SocketAddr,
-        /// Error from the system call.
+        /// The OS error from creating, binding or listening on the socket.
         source: io::Error,
     },
-    /// A descriptor passed by socket activation is not a listening TCP socket.
+    /// Error: a descriptor passed by systemd socket activation is not a listening TCP socket.
     #[error("descriptor {fd} from the service manager is not a listening TCP socket: {source}")]
     #[diagnostic(
         code(invalid_inherited_socket),
         help("Use `ListenStream=` with a TCP address and `Accept=no` in the systemd socket unit.")
     )]
     Inherited {
-        /// Number of the inherited descriptor.
+        /// The invalid file descriptor that systemd socket activation passed.
         fd: RawFd,
-        /// Error from the system call.
+        /// The error from checking the socket inherited from systemd.
         source: io::Error,
     },
 }

@@ -5,7 +5,7 @@ use std::io;
 /// Reason why io_uring cannot be used by this process.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum IoUringProbeError {
-    /// `kernel.io_uring_disabled` or a seccomp filter denies io_uring.
+    /// Error: the `kernel.io_uring_disabled` sysctl or a seccomp filter denies io_uring to this process.
     #[error("io_uring is forbidden for this process")]
     #[diagnostic(
         code(io_uring_forbidden),
@@ -15,7 +15,8 @@ pub enum IoUringProbeError {
         )
     )]
     Forbidden,
-    /// `ENOSYS`: the kernel is too old or built without io_uring, or a container's seccomp profile hides it.
+    /// Error: io_uring setup returned `ENOSYS`. The kernel is too old or built without io_uring, or a container's
+    /// seccomp profile hides it.
     #[error("io_uring is not available")]
     #[diagnostic(
         code(io_uring_unavailable),
@@ -25,21 +26,21 @@ pub enum IoUringProbeError {
         )
     )]
     Missing,
-    /// `RLIMIT_MEMLOCK` is too low to create a ring.
+    /// Error: `RLIMIT_MEMLOCK` is too low to create an io_uring instance.
     #[error("the memlock limit is too low for io_uring rings")]
     #[diagnostic(
         code(io_uring_memlock),
         help("Raise the limit with `ulimit -l 65536`, or with `LimitMEMLOCK=64M` in the systemd unit.")
     )]
     Memlock,
-    /// The kernel lacks an io_uring operation that shards need.
+    /// Error: the kernel lacks an io_uring operation that shards need.
     #[error("this kernel's io_uring does not support {operation}")]
     #[diagnostic(code(io_uring_too_old), help("Use Linux 5.19 or newer."))]
     Unsupported {
-        /// Name of the missing operation.
+        /// Name of the io_uring operation that the kernel lacks.
         operation: &'static str,
     },
-    /// Ring setup failed for another reason.
+    /// Error: creating or probing an io_uring instance failed with an unexpected OS error.
     #[error("cannot set up io_uring: {0}")]
     #[diagnostic(code(io_uring_setup_failed))]
     Other(#[from] io::Error),
@@ -56,7 +57,8 @@ pub fn probe_io_uring() -> Result<(), IoUringProbeError> {
         Some(libc::ENOMEM) => IoUringProbeError::Memlock,
         _ => IoUringProbeError::Other(error),
     })?;
-    // Multishot polls cannot be probed directly. Resource tagging was added in the same release, Linux 5.13.
+    // io_uring has no feature flag for multishot polls, so test for resource tagging, which was added in the same
+    // release (Linux 5.13).
     if !ring.params().is_feature_resource_tagging() {
         return Err(IoUringProbeError::Unsupported { operation: "multishot polls" });
     }

@@ -45,8 +45,8 @@ pub(crate) enum ReactorEvent {
     Writable {
         /// Connection that became writable.
         id: ConnId,
-        /// The peer has shut down its sending side. This completes any one-shot poll immediately, even if the socket is
-        /// still full.
+        /// Whether the peer has shut down its sending side. If so, a one-shot write poll on the socket completes
+        /// immediately, even while its send buffer is still full.
         hung_up: bool,
         /// Whether the io_uring write poll stays registered after this event.
         still_armed: bool,
@@ -61,7 +61,7 @@ pub(crate) enum ReactorEvent {
 /// An io_uring used for readiness polling by one shard.
 pub(crate) struct IoUringReactor {
     ring: IoUring,
-    /// Entries that did not fit in the submission queue, in order.
+    /// io_uring entries that did not fit in the submission queue and wait here, in order, to be submitted.
     overflow: VecDeque<squeue::Entry>,
 }
 
@@ -119,8 +119,8 @@ impl IoUringReactor {
             if unsafe { self.ring.submission().push(entry) }.is_ok() {
                 self.overflow.pop_front();
             } else if self.ring.submit().is_err() {
-                // The submission queue is full, and the kernel is out of memory or completion queue space. The
-                // reactor's next wait submits the remaining entries.
+                // The io_uring submission failed because the kernel is out of memory or completion queue space. Keep
+                // the remaining entries; the reactor's next wait retries them.
                 return;
             }
         }
@@ -173,9 +173,9 @@ fn decode_event(entry: &cqueue::Entry) -> Option<ReactorEvent> {
     let id = ConnId::from_word(entry.user_data());
     let (result, still_armed) = (entry.result(), cqueue::more(entry.flags()));
     match entry.user_data() >> KIND_BITS {
-        // The poll was cancelled.
+        // A cancelled socket poll produces no readiness event.
         READ | WRITE if result == -libc::ECANCELED => None,
-        // Other errors surface on the next read or write.
+        // Report a failed poll as readiness, so that the next read or write on the socket returns the actual error.
         READ => {
             let ends = i32::from(libc::POLLRDHUP | libc::POLLHUP | libc::POLLERR);
             Some(ReactorEvent::Readable { id, hung_up: result < 0 || result & ends != 0, still_armed })

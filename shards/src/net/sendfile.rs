@@ -22,7 +22,7 @@ pub(crate) const MIN_SENDFILE_BYTES: usize = 20 * 1024;
 /// Minimum number of recipients that justifies refilling the memfd, which costs as much as a few copies.
 pub(crate) const MIN_SENDFILE_SOCKETS: usize = 8;
 
-/// The memfd is truncated and refilled rather than grown beyond this size.
+/// Maximum size of the memfd that is used for `sendfile`. At this size it is truncated and refilled.
 const MAX_FILE_BYTES: u64 = 512 * 1024;
 
 /// Largest acceptable memfd page size. A socket that references one byte pins the whole page.
@@ -36,7 +36,7 @@ pub struct SendfileBuffer {
     source: u64,
     /// Byte range of the source feed that the memfd currently holds.
     range: Range<u64>,
-    /// Whether the buffer was used since the last tick.
+    /// Whether the `sendfile` buffer was used since the last periodic check, which empties an unused buffer.
     is_used: bool,
 }
 
@@ -93,14 +93,15 @@ impl SendfileBuffer {
         match error.raw_os_error() {
             Some(libc::EAGAIN) => return Some(SendOutcome::Full),
             Some(libc::ENOSYS | libc::EPERM | libc::EINVAL) => self.disable(&error),
-            // If the connection itself has failed, the fallback send reports it.
+            // On any other `sendfile` error, the caller falls back to a plain send, which reports the error if the
+            // connection is broken.
             _ => {}
         }
         None
     }
 
-    /// Truncates the file if it was unused since the last call, so that rows which may later be erased do not stay in
-    /// memory.
+    /// Empties the `sendfile` memfd if it was unused since the last call, so that copies of rows, which may later be
+    /// erased, do not stay in memory.
     pub(crate) fn tick(&mut self) {
         if !std::mem::take(&mut self.is_used)
             && !self.range.is_empty()

@@ -39,9 +39,10 @@ pub enum TlsMode {
     Plaintext,
     /// TLS records are encrypted and decrypted on the shard thread, by the given record layer.
     Userspace(Box<dyn TlsRecordLayer>),
-    /// In the kernel (kTLS); the keys are already installed on the socket.
+    /// The kernel encrypts and decrypts the connection (kTLS); the keys are already installed on the socket.
     Kernel {
-        /// Remaining key usage in 16-byte blocks. Each record costs one extra block.
+        /// Number of 16-byte cipher blocks that the TLS keys may still safely encrypt. Each TLS record counts as one
+        /// extra block.
         blocks: u64,
     },
 }
@@ -53,13 +54,13 @@ const MAX_IDLE_BUFFER_BYTES: usize = 4 * 1024;
 pub(crate) const MAX_CIPHERTEXT_BATCH_BYTES: usize = 192 * 1024;
 
 /// A connection's TLS record layer and the ciphertext that its socket has not accepted yet.
-pub(crate) struct UserspaceTlsState {
+pub(crate) struct UserspaceTlsConnection {
     cipher: Box<dyn TlsRecordLayer>,
     ciphertext: Vec<u8>,
     sent: usize,
 }
 
-impl UserspaceTlsState {
+impl UserspaceTlsConnection {
     pub(crate) fn new(cipher: Box<dyn TlsRecordLayer>) -> Self {
         Self { cipher, ciphertext: Vec::new(), sent: 0 }
     }
@@ -81,8 +82,8 @@ impl UserspaceTlsState {
         }
     }
 
-    /// Encrypts onto the end of the pending ciphertext. On error nothing is sent; the next read detects the broken
-    /// session.
+    /// Encrypts `plaintext` and appends it to the connection's unsent TLS data. An encryption error is ignored here,
+    /// because the next read detects the broken session.
     pub(crate) fn encrypt(&mut self, plaintext: &[u8]) {
         let _ = self.cipher.encrypt(plaintext, &mut self.ciphertext);
     }
@@ -120,7 +121,7 @@ impl<S> ShardEngine<S> {
         match encryption {
             TlsMode::Plaintext => {}
             TlsMode::Userspace(cipher) => {
-                conn.tls = Some(Box::new(UserspaceTlsState::new(cipher)));
+                conn.tls = Some(Box::new(UserspaceTlsConnection::new(cipher)));
                 self.counters.tls_shard_connections += 1;
             }
             TlsMode::Kernel { blocks } => {
@@ -138,7 +139,8 @@ pub(crate) fn send_close_notify<S>(conn: &mut Connection<S>) {
         return super::ktls::close_notify(fd);
     }
     let Some(tls) = conn.tls.as_mut() else { return };
-    // Pending ciphertext may be a fatal alert, which replaces `close_notify`.
+    // Add a `close_notify` alert only if no TLS data is pending, since that data may be a fatal alert, which takes its
+    // place.
     if tls.pending().is_empty() {
         tls.close_notify();
     }

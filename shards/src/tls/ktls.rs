@@ -30,19 +30,20 @@ const KEYS_CHANGED_REASON: &str = "keys changed";
 /// Remaining usage allowance of a kTLS connection's keys.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KtlsKeyUsage {
-    /// Number of 16-byte blocks that may still be encrypted.
+    /// Number of 16-byte cipher blocks that the kTLS keys may still encrypt before they reach their usage limit.
     blocks: u64,
     /// The peer has sent a key update, so its records can no longer be decrypted.
     pub(crate) changed: bool,
 }
 
 impl KtlsKeyUsage {
-    /// Creates an allowance of `blocks` 16-byte blocks. Each record costs one extra block.
+    /// Starts tracking kTLS keys that may encrypt `blocks` more 16-byte cipher blocks. Each TLS record counts as one
+    /// extra block.
     pub(crate) fn new(blocks: u64) -> Self {
         Self { blocks, changed: false }
     }
 
-    /// Charges one send of `bytes`. Returns `true` if the keys are exhausted.
+    /// Counts a send of `bytes` against the kTLS keys' usage limit. Returns `true` if the limit is reached.
     pub(crate) fn spend(&mut self, bytes: usize) -> bool {
         let bytes = bytes as u64;
         self.blocks = self.blocks.saturating_sub(bytes.div_ceil(16) + bytes.div_ceil(RECORD_BYTES));
@@ -77,13 +78,13 @@ impl<S> ShardEngine<S> {
 /// Result of one read from a socket, by TLS record type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReceivedTlsRecord {
-    /// Application data of this length; zero means EOF.
+    /// The read returned this many bytes of application data; zero means EOF.
     Data(usize),
     /// A TLS alert: `close_notify` or an error.
     Alert,
     /// A handshake message, usually a key update. Later records cannot be decrypted.
     Handshake,
-    /// A record of an unexpected content type.
+    /// The kTLS read returned a record that is not application data, an alert or a handshake message.
     Other,
 }
 
@@ -151,7 +152,7 @@ mod tests {
 
     use super::*;
     use crate::connection::state::ConnectionPhase;
-    use crate::engine::{FeedId, FeedLimits, ShardSettings};
+    use crate::engine::{FeedId, ShardSettings, SubscriberBacklogLimits};
     use crate::test_support::{flush, pair};
     use crate::tls::cipher::TlsMode;
 
@@ -181,7 +182,8 @@ mod tests {
 
     fn engine() -> (ShardEngine<()>, FeedId) {
         let mut engine = ShardEngine::new(ShardSettings::default()).unwrap();
-        let feed = engine.create_feed(FeedLimits { max_backlog_frames: usize::MAX, max_backlog_bytes: u64::MAX });
+        let feed =
+            engine.create_feed(SubscriberBacklogLimits { max_backlog_frames: usize::MAX, max_backlog_bytes: u64::MAX });
         (engine, feed)
     }
 

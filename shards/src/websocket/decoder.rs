@@ -29,19 +29,21 @@ pub enum WebSocketMessage<'a> {
 /// A WebSocket protocol or limit violation that ends the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WebSocketViolation {
-    /// Invalid framing; close code 1002.
+    /// Error: the peer sent an invalid WebSocket frame; close code 1002.
     #[error("{0}")]
     Protocol(&'static str),
-    /// A text message or close reason is not valid UTF-8; close code 1007.
+    /// Error: a text message or close reason is not valid UTF-8; close code 1007.
     #[error("invalid UTF-8 in a text message")]
     NotUtf8,
-    /// A message exceeds the size limit; close code 1009. Detected from the frame header, before the payload arrives.
+    /// Error: a WebSocket message exceeds the size limit; close code 1009. Detected from the frame header, before the
+    /// payload arrives.
     #[error("message of {size_bytes} bytes exceeds the size limit")]
     TooBig {
-        /// Message size in bytes, summed over the fragments announced so far.
+        /// Size in bytes of the oversized WebSocket message, summed over the fragment headers received so far.
         size_bytes: u64,
     },
-    /// A large message stayed incomplete for too long under memory pressure; close code 1013.
+    /// Error: the peer took too long to finish a large message while the shard was short of buffer memory; close code
+    /// 1013.
     #[error("incomplete message timed out")]
     Unfinished,
 }
@@ -73,7 +75,8 @@ pub enum DecoderControlFlow {
 const MAX_HEADER_BYTES: usize = 14;
 
 impl WebSocketDecoder {
-    /// Returns whether undecoded input is buffered. After [`DecoderControlFlow::Stop`], it may contain whole messages.
+    /// Returns whether the WebSocket decoder holds input that it has not decoded yet. If decoding was stopped early,
+    /// that input may contain whole messages.
     #[must_use]
     pub(crate) fn has_pending(&self) -> bool {
         !self.pending.is_empty()
@@ -147,7 +150,8 @@ impl WebSocketDecoder {
         }
         let mut pending = std::mem::take(&mut self.pending);
         if let Some(missing) = missing_bytes(&pending)?.filter(|missing| *missing <= bytes.len()) {
-            // Only the partial frame needs copying; the following frames are decoded in place.
+            // Copy only the bytes that complete the buffered partial WebSocket frame. The frames after it are decoded
+            // in place, without a copy.
             let (first, rest) = bytes.split_at_mut(missing);
             pending.extend_from_slice(first);
             let (_, flow) = self.decode_frames(&mut pending, limit_bytes, &mut on_message)?;
@@ -288,8 +292,8 @@ fn read_header(bytes: &[u8]) -> Result<Option<(FrameHeader, usize, u64)>, WebSoc
     }
 }
 
-/// Bytes needed to complete the partial frame in `pending`; `None` if its header is incomplete or `pending` extends
-/// past the frame.
+/// Returns how many more bytes the partial WebSocket frame in `pending` needs; `None` if its header is incomplete or
+/// `pending` holds more than that frame.
 fn missing_bytes(pending: &[u8]) -> Result<Option<usize>, WebSocketViolation> {
     let Some((_, header_bytes, length)) = read_header(pending)? else { return Ok(None) };
     let frame_bytes = usize::try_from(length).ok().and_then(|length| length.checked_add(header_bytes));

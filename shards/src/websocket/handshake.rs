@@ -14,21 +14,21 @@ const MAX_HEADERS: usize = 64;
 
 /// Opaque authentication result, carried with an upgrade request from the authenticator to the session.
 #[derive(Clone)]
-pub struct UpgradeAuthContext(pub Arc<dyn Any + Send + Sync>);
+pub struct OpaqueUpgradeAuthorization(pub Arc<dyn Any + Send + Sync>);
 
-impl fmt::Debug for UpgradeAuthContext {
+impl fmt::Debug for OpaqueUpgradeAuthorization {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Pass")
     }
 }
 
-impl PartialEq for UpgradeAuthContext {
+impl PartialEq for OpaqueUpgradeAuthorization {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
-impl Eq for UpgradeAuthContext {}
+impl Eq for OpaqueUpgradeAuthorization {}
 
 /// The target and headers of a WebSocket upgrade request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub struct UpgradeRequest {
     /// All headers as (name, value), in the order received.
     pub headers: Vec<(String, Vec<u8>)>,
     /// Authentication result attached by the application.
-    pub auth: Option<UpgradeAuthContext>,
+    pub auth: Option<OpaqueUpgradeAuthorization>,
     /// Negotiated `Sec-WebSocket-Extensions` response value; see [`crate::negotiate_deflate`].
     pub extension: Option<&'static str>,
 }
@@ -60,7 +60,7 @@ pub enum ParsedRequestHead {
     Upgrade {
         /// Length of the request head in bytes.
         length: usize,
-        /// The parsed request.
+        /// Target and headers of the WebSocket upgrade request.
         head: UpgradeRequest,
         /// The complete 101 response that accepts the upgrade.
         response: Vec<u8>,

@@ -7,7 +7,7 @@ use rustix::fs::{Access, PROC_SUPER_MAGIC, access, statfs};
 use streamcast_lake::file_uri_to_path;
 
 use crate::broker::error::{BrokerError, UnusableSettingError};
-use crate::config::{BrokerConfig, ConfigKey, SettingError};
+use crate::config::{BrokerConfig, ConfigKey, ConfigValueError};
 
 /// `f_type` of sysfs in statfs(2).
 const SYSFS_MAGIC: rustix::fs::FsWord = 0x6265_6572;
@@ -72,8 +72,9 @@ pub(crate) fn check_directories(config: &BrokerConfig) -> Result<(), BrokerError
     Ok(())
 }
 
-/// Lists the directories that the current user cannot write. The broker may run as a different user.
-pub(crate) fn unwritable_directories(config: &BrokerConfig) -> impl Iterator<Item = SettingError> {
+/// Lists the configured directories that the current user cannot write to. This need not be fatal, because the broker
+/// may be run as a different user.
+pub(crate) fn unwritable_directories(config: &BrokerConfig) -> impl Iterator<Item = ConfigValueError> {
     directories(config).filter_map(|ConfiguredDirectory { key, path, role }| {
         let source = check_writable(&path).err()?;
         Some(UnusableSettingError::NotWritable { path, role, source }.for_key(key))

@@ -4,7 +4,7 @@ use std::sync::RwLock;
 use std::thread;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use streamcast_sys::CorePlan;
+use streamcast_sys::ThreadCpuAssignment;
 
 use crate::broker::error::BrokerError;
 use crate::config::BrokerConfig;
@@ -12,12 +12,12 @@ use crate::config::BrokerConfig;
 /// Lowest `RLIMIT_MEMLOCK` with which a glommio executor starts, however little it locks.
 const MIN_LOCKED_BYTES: u64 = 512 << 10;
 
-/// Memory locked per shard: a 64 KiB buffer registered with three rings, plus the rings, which newer kernels also
-/// count.
+/// Locked memory (`RLIMIT_MEMLOCK`) that one shard needs: a 64 KiB buffer registered with each of its three io_uring
+/// rings, plus the rings themselves, which newer kernels also count.
 const SHARD_LOCKED_BYTES: u64 = 340 << 10;
 
-/// File descriptors per shard: five rings, a listener, three wake-up descriptors, the sendfile buffer, and one
-/// connection over the limit.
+/// File descriptors reserved for one shard thread: five io_uring rings, a listener, three wake-up descriptors, the
+/// `sendfile` buffer, and one connection beyond the connection limit.
 const SHARD_DESCRIPTORS: u64 = 11;
 
 /// Threads per shard: the executor and glommio's blocking thread.
@@ -26,7 +26,8 @@ const SHARD_THREADS: usize = 2;
 /// Default number of replay reader threads, given enough background cores.
 const DEFAULT_MAX_READERS: usize = 2;
 
-/// Threads other than shards and readers. About two thirds are permanent; the rest are spawned for blocking work.
+/// Number of threads that a broker needs besides its shards and replay readers, for the thread limit check. About two
+/// thirds are permanent; the rest are spawned for blocking work.
 const OTHER_THREADS: usize = 22;
 
 /// Stack size of the idle threads that probe the thread limit.
@@ -53,7 +54,7 @@ pub(crate) fn raise_rlimits(shards: usize) -> Result<(), BrokerError> {
 }
 
 /// Number of replay reader threads.
-pub(crate) fn reader_threads(config: &BrokerConfig, plan: &CorePlan) -> usize {
+pub(crate) fn reader_threads(config: &BrokerConfig, plan: &ThreadCpuAssignment) -> usize {
     config
         .reader_threads
         .map_or_else(|| plan.background.len().clamp(1, DEFAULT_MAX_READERS), |threads| threads as usize)
@@ -66,7 +67,7 @@ pub(crate) fn reader_threads(config: &BrokerConfig, plan: &CorePlan) -> usize {
 ///
 /// # Errors
 /// [`BrokerError::ThreadLimit`] if a thread cannot be spawned.
-pub(crate) fn check_thread_limit(config: &BrokerConfig, plan: &CorePlan) -> Result<(), BrokerError> {
+pub(crate) fn check_thread_limit(config: &BrokerConfig, plan: &ThreadCpuAssignment) -> Result<(), BrokerError> {
     let needed = plan.shards.len() * SHARD_THREADS + reader_threads(config, plan) + OTHER_THREADS;
     let gate = RwLock::new(());
     thread::scope(|scope| {
@@ -74,7 +75,8 @@ pub(crate) fn check_thread_limit(config: &BrokerConfig, plan: &CorePlan) -> Resu
         let start = |_| thread::Builder::new().stack_size(PROBE_STACK_BYTES).spawn_scoped(scope, || drop(gate.read()));
         let started: Vec<_> = (0..needed).map(start).collect();
         drop(closed);
-        // Join explicitly: a thread scope does not wait until the OS has released the threads.
+        // Join the probe threads explicitly: a thread scope can return before the OS has released them, and they would
+        // still count against the thread limit.
         started.into_iter().try_for_each(|thread| thread.map(|thread| drop(thread.join())))
     })
     .map_err(|source| BrokerError::ThreadLimit { needed, source })

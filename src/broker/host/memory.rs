@@ -32,8 +32,8 @@ pub(crate) fn configure_malloc_arenas() {
     }
 }
 
-/// The default arena count, capped to a quarter of the address space. Without a cap, glibc creates arenas until no
-/// addresses are left for a new thread's stack.
+/// glibc's default number of malloc arenas, capped so that they use at most a quarter of the address space limit.
+/// Without a cap, glibc creates arenas until no addresses are left for a new thread's stack.
 fn arenas_within(address_bytes: u64) -> libc::c_int {
     let default = allowed_cores().len() as u64 * DEFAULT_ARENAS_PER_CORE;
     (address_bytes / 4 / ARENA_BYTES).min(default).max(1) as libc::c_int

@@ -18,7 +18,8 @@ pub(crate) fn notify(state: NotifyState<'_>) {
     }
 }
 
-/// Sends `state` to a socket in the abstract namespace, which the `sd-notify` crate does not support.
+/// Sends a systemd notification to a Unix socket in the abstract namespace, which the `sd-notify` crate does not
+/// support.
 fn notify_abstract(name: &str, state: &NotifyState<'_>) -> io::Result<()> {
     let address = SocketAddr::from_abstract_name(name)?;
     UnixDatagram::unbound()?.send_to_addr(state.to_string().as_bytes(), &address).map(drop)

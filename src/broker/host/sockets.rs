@@ -14,19 +14,20 @@ use crate::config::BrokerConfig;
 pub(crate) struct BoundSockets {
     /// The distinct addresses on which streams are served; never empty.
     pub(crate) addresses: Vec<SocketAddr>,
-    origin: ListenerSource,
+    origin: InheritedOrBoundListeners,
     control: Option<BoundListeners>,
 }
 
-enum ListenerSource {
-    /// Listeners from socket activation, which outlive the broker.
+enum InheritedOrBoundListeners {
+    /// Listening sockets inherited through systemd socket activation; they stay open after the broker exits.
     Inherited(Vec<TcpListener>),
     Bound(BoundListeners),
 }
 
 /// Listening sockets, ready to be handed to the shards and the HTTP server.
 pub(crate) struct ListeningSockets {
-    /// Listeners per shard: at least one, and more if a service manager passed more sockets than there are shards.
+    /// The TCP listeners of each shard thread: at least one, and more if systemd passed more sockets than there are
+    /// shards.
     pub(crate) shards: Vec<Vec<TcpListener>>,
     /// The control API's listener, if it has a separate address.
     pub(crate) control: Option<TcpListener>,
@@ -51,12 +52,12 @@ impl BoundSockets {
                         addresses.push(address);
                     }
                 }
-                ListenerSource::Inherited(listeners)
+                InheritedOrBoundListeners::Inherited(listeners)
             }
             None => {
                 let bound = bind_listeners(config.listen, shards)?;
                 addresses.push(bound.address());
-                ListenerSource::Bound(bound)
+                InheritedOrBoundListeners::Bound(bound)
             }
         };
         security::check_addresses(config, addresses.iter().copied().chain(config.control_listen))?;
@@ -79,10 +80,10 @@ impl BoundSockets {
     /// # Errors
     /// Fails if another process began to listen on the address first.
     pub(crate) fn listen(self, shards: usize) -> Result<ListeningSockets, BrokerError> {
-        let are_inherited = matches!(self.origin, ListenerSource::Inherited(_));
+        let are_inherited = matches!(self.origin, InheritedOrBoundListeners::Inherited(_));
         let listeners = match self.origin {
-            ListenerSource::Inherited(listeners) => listeners,
-            ListenerSource::Bound(bound) => bound.listen()?,
+            InheritedOrBoundListeners::Inherited(listeners) => listeners,
+            InheritedOrBoundListeners::Bound(bound) => bound.listen()?,
         };
         let control = self.control.map(BoundListeners::listen).transpose().map_err(BrokerError::ControlAddress)?;
         Ok(ListeningSockets {

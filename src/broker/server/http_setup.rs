@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_api::{
-    BatchService, HttpServerHandle, HttpSettings, HttpUpgradeRequest, StreamRegistry, start_http_server,
+    HttpBatchApiBackend, HttpServerHandle, HttpSettings, HttpUpgradeRequest, StreamRegistry, start_http_server,
 };
 use streamcast_auth::{AuthAction, Authenticator};
-use streamcast_session::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, SessionMessage, attach_grant};
-use streamcast_shards::{HttpHandoff, ShardCommand, ShardHandle, UpgradeRequest, choose_shard};
-use streamcast_sys::{BackgroundNiceLevel, BrokerTelemetry, CorePlan};
+use streamcast_session::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, SessionInboxMessage, attach_grant};
+use streamcast_shards::{HttpHandoffCallback, ShardCommand, ShardHandle, UpgradeRequest, choose_shard};
+use streamcast_sys::{BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment};
 
 use super::enter_background;
 use crate::broker::error::BrokerError;
@@ -19,8 +19,8 @@ use crate::broker::host::limits;
 use crate::broker::security;
 use crate::config::BrokerConfig;
 
-/// WebSockets that the control address accepts beyond `max_connections`, so that the console works on a saturated
-/// broker.
+/// Number of WebSocket connections that the control API's address accepts beyond `max_connections`, so that the web
+/// console works on a saturated broker.
 const CONTROL_WEBSOCKETS: usize = 16;
 
 /// Starts the HTTP server. Connections that it upgrades to WebSockets are sent to a shard.
@@ -28,10 +28,10 @@ pub(super) fn start_http(
     config: &BrokerConfig,
     registry: &StreamRegistry,
     telemetry: &Arc<BrokerTelemetry>,
-    plan: &CorePlan,
-    peers: &[ShardHandle<SessionMessage>],
+    plan: &ThreadCpuAssignment,
+    peers: &[ShardHandle<SessionInboxMessage>],
     (authenticator, certificates, ktls): (&Authenticator, &Option<ReloadableTlsConfig>, Option<KernelTls>),
-    batches: Arc<BatchService>,
+    batches: Arc<HttpBatchApiBackend>,
 ) -> Result<HttpServerHandle, BrokerError> {
     let counts: Vec<_> = peers.iter().map(|peer| Arc::clone(&peer.connections)).collect();
     let max_connections = limits::max_connections(config, peers.len()) + CONTROL_WEBSOCKETS;
@@ -80,7 +80,7 @@ pub(super) fn start_http(
 }
 
 /// The callback with which a shard passes a non-WebSocket connection to the HTTP server.
-pub(super) fn handoff(http: &HttpServerHandle) -> HttpHandoff {
+pub(super) fn handoff(http: &HttpServerHandle) -> HttpHandoffCallback {
     let http = http.clone();
     Arc::new(move |stream: TcpStream, bytes: Vec<u8>| {
         if let Err(error) = http.adopt(stream, bytes) {

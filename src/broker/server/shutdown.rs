@@ -6,9 +6,9 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use streamcast_api::{REGISTRY_FILE, StreamRegistry};
-use streamcast_lake::{CATALOG_FILE, LakeService, UnflushedStream};
-use streamcast_proto::ErrorExt as _;
-use streamcast_session::SessionMessage;
+use streamcast_lake::{CATALOG_FILE, TableMaintenanceService, UnflushedStream};
+use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_session::SessionInboxMessage;
 use streamcast_shards::{ShardCommand, ShardHandle};
 
 use super::{Broker, BrokerError, join_shards};
@@ -43,7 +43,7 @@ impl Broker {
             tracing::warn!("timed out delivering the last rows; closing subscribers without them (see stop_timeout_s)");
         }
         for peer in &self.peers {
-            peer.inbox.send(ShardCommand::App(SessionMessage::StopSubscribers { stream: None }), 0);
+            peer.inbox.send(ShardCommand::App(SessionInboxMessage::StopSubscribers { stream: None }), 0);
         }
         self.streams.end_watches();
         // Clients get half of the remaining shutdown time to disconnect; the rest is kept for the writer's final
@@ -64,7 +64,8 @@ impl Broker {
             tracing::warn!("a registry operation is unfinished and will resume at the next start");
         }
         self.flush_tables(deadline);
-        // An open read connection would block the final WAL checkpoint.
+        // Close the replay readers first: an open SQLite read connection would block the journal's final WAL
+        // checkpoint.
         drop(self.readers);
         // The file catalog and the stream registry have too many shared handles to be closed here, so their SQLite WALs
         // are checkpointed explicitly.
@@ -94,8 +95,8 @@ impl Broker {
 
     /// Seals and publishes all committed rows before `deadline`.
     fn flush_tables(&self, deadline: Instant) {
-        // Close all streams in the writer, because HTTP connections are still open and could insert more rows. Rows
-        // that are already queued are committed first.
+        // Make the journal writer reject further rows before the final flush, because HTTP connections are still open
+        // and could insert more. Rows that are already queued are committed first.
         let timeout = deadline.saturating_duration_since(Instant::now());
         if let Err(error) = self.streams.on_writer_within(timeout, |writer| writer.close_all()) {
             tracing::warn!(error = %error.coded(), "the last rows may not be published before the next start");
@@ -127,7 +128,7 @@ impl Broker {
 
 /// Checkpoints the WALs of the catalog and the registry, as far as time and other readers allow. SQLite would replay a
 /// leftover WAL into any database restored to the same path.
-fn checkpoint_databases(lake: Arc<LakeService>, registry: StreamRegistry, timeout: Duration) {
+fn checkpoint_databases(lake: Arc<TableMaintenanceService>, registry: StreamRegistry, timeout: Duration) {
     let (done, finished) = mpsc::channel();
     // Use a separate thread, so that a hung disk cannot block shutdown.
     let _ = std::thread::Builder::new().name("stop".to_owned()).spawn(move || {
@@ -159,7 +160,7 @@ fn checkpoint_until_done<E: miette::Diagnostic>(database: &str, checkpoint: impl
     }
 }
 
-fn close_listener(peer: &ShardHandle<SessionMessage>) -> mpsc::Receiver<()> {
+fn close_listener(peer: &ShardHandle<SessionInboxMessage>) -> mpsc::Receiver<()> {
     let (done, closed) = mpsc::channel();
     peer.inbox.send_urgent(ShardCommand::CloseListener(done));
     closed

@@ -1,4 +1,4 @@
-//! Implements the batch API's [`StreamDirectory`]: creating, deleting and retaining streams over HTTP.
+//! Implements the batch API's [`BrokerStreamManager`]: creating, deleting and retaining streams over HTTP.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,15 +7,16 @@ use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use miette::Diagnostic;
 use serde_json::Value;
 use streamcast_api::{
-    BatchApiError, InitialValidator, RegistryRecord, RetentionStatus, StreamCreationOutcome, StreamDirectory,
+    BatchApiError, BrokerStreamManager, NewStreamValidator, RetentionStatus, StreamCreationOutcome,
+    StreamRegistryRecord,
 };
 use streamcast_journal::{DeletedStream, JournalError};
 use streamcast_lake::{
     LifecycleError, MaintenanceError, MetadataError, StreamDeletionRequest, check_stream_deletable,
     delete_published_data, set_retention,
 };
-use streamcast_proto::{CompiledFilter, ErrorExt as _, StreamRecord};
-use streamcast_session::{ServedStream, ServedStreamTable};
+use streamcast_proto::{CompiledFilter, DiagnosticDisplayExt as _, JournalStreamMetadata};
+use streamcast_session::{ServedStream, ServedStreamsSnapshot};
 use streamcast_sys::now_us;
 use streamcast_table::TableError;
 
@@ -41,12 +42,12 @@ pub(crate) struct CreateStreamRequest {
     validator: Option<String>,
 }
 
-impl StreamDirectory for StreamManager {
+impl BrokerStreamManager for StreamManager {
     fn allows_local_admin(&self) -> bool {
         !self.config().auth.is_enabled() && self.config().listen.ip().to_canonical().is_loopback()
     }
 
-    fn catalog(&self) -> Arc<ServedStreamTable> {
+    fn catalog(&self) -> Arc<ServedStreamsSnapshot> {
         self.table()
     }
 
@@ -54,10 +55,11 @@ impl StreamDirectory for StreamManager {
         &self,
         name: &str,
         schema: Option<&Value>,
-        validator: Option<InitialValidator>,
+        validator: Option<NewStreamValidator>,
     ) -> Result<StreamCreationOutcome, BatchApiError> {
         let taken = || BatchApiError::new(409, "stream_exists", format!("stream {name:?} already exists"));
-        // Wait for a concurrent deletion of a stream with this name to finish.
+        // Lock the stream's name, so that creating the stream waits for a concurrent deletion of the same name to
+        // finish.
         let _name_lock = self.lock_name_for_request(name)?;
         // A name declared through the control API is taken even while its stream is not served. Errors from reading the
         // declarations are ignored: they block only irreversible operations, and creating a stream is reversible.
@@ -70,14 +72,15 @@ impl StreamDirectory for StreamManager {
         let declared = StreamConfig { durable: true, ..StreamConfig::new(name, schema.cloned()) };
         let request = CreateStreamRequest { declared, validator: validator.as_ref().map(|first| first.source.clone()) };
         if self.record(name).map_err(|error| change_failed(&error))?.is_some() {
-            // A stream that is in the journal but not served was stopped on purpose, unless its creation failed midway.
+            // The journal has this stream, but it is not served. If an earlier request to create it failed midway,
+            // complete that request; otherwise it was stopped on purpose and its name is taken.
             let first = self.unfinished().get(name).cloned().ok_or_else(taken)?;
             let served = self.start_locked(&first.declared, None).map_err(|error| change_failed(&error))?;
             self.unfinished().remove(name);
             return if first == request { Ok(StreamCreationOutcome::Served(served)) } else { Err(taken()) };
         }
-        // A name listed in `[registry.history_guards]` is reserved for an existing stream with its full history, so a
-        // new stream must not take it.
+        // Refuse a name listed in `[registry.history_guards]`: the configuration reserves it for an existing stream
+        // whose rows must all be kept.
         self.check_unguarded(name)?;
         let started = self.start_locked(&request.declared, validator).map_err(|error| match error {
             BrokerError::AlreadyServed { .. } => taken(),
@@ -137,12 +140,12 @@ impl StreamDirectory for StreamManager {
             return Err(BatchApiError::new(409, "stream_not_durable", "the stream has no log"));
         };
         let _name_lock = self.lock_served_stream(stream)?;
-        let is_bound = |record: RegistryRecord| record.stream_id == stream.stream_id;
+        let is_bound = |record: StreamRegistryRecord| record.stream_id == stream.stream_id;
         let ignored_declaration = lake_setup::ignored_declaration(self.config(), name)
             .map_err(|error| change_failed(&BrokerError::from(error)))?;
         if self.is_managed(name) || ignored_declaration.is_some_and(is_bound) {
-            // Deleting the stream would leave its control API declaration pointing at a missing stream, which would
-            // block the name.
+            // Refuse to delete a stream that is declared through the control API: the declaration would point at a
+            // missing stream and keep the name from being reused.
             return Err(BatchApiError::new(
                 409,
                 "stream_is_declared",
@@ -168,8 +171,8 @@ impl StreamDirectory for StreamManager {
         // Reserve the stream's name, so that clients see "unavailable" instead of "unknown stream" until the deletion
         // is committed or the stream is served again.
         self.hold(std::slice::from_ref(name));
-        // This closes only WebSocket clients. The caller wakes long-polling HTTP readers once the deletion's outcome is
-        // committed.
+        // Disconnect the WebSocket clients of the stream being deleted. Long-polling HTTP readers are woken by the
+        // caller, once the deletion's outcome is committed.
         self.disconnect_clients(stream);
         wait_for_disconnect(stream, DELETE_DRAIN_TIMEOUT);
         let deleted =
@@ -192,8 +195,8 @@ impl StreamDirectory for StreamManager {
         self.release_resources(stream);
         outcome.map_err(|error| change_failed(&error))?;
         tracing::info!(stream = name, "stream deleted");
-        // The deletion is committed, so a cleanup failure is only logged. Creating a stream of the same name retries
-        // the cleanup.
+        // The stream's deletion is already committed, so a failure to move its files to the trash is only logged.
+        // Creating a stream of the same name retries the move.
         if let Err(error) = self.vacate_name(name) {
             tracing::warn!(error = %error.coded(), stream = name, "cannot move the files of a deleted stream to the trash");
         }
@@ -202,8 +205,8 @@ impl StreamDirectory for StreamManager {
 
     fn reopen(&self, name: &str) -> Result<(), BatchApiError> {
         let _name_lock = self.lock_name_for_request(name)?;
-        // Skip a stream that the control API manages. It may have been declared while this call waited for the lock on
-        // its name.
+        // Do not reopen a stream that the control API manages. It may have been declared there while this call waited
+        // for the lock on its name.
         if self.is_managed(name) {
             return Ok(());
         }
@@ -211,8 +214,8 @@ impl StreamDirectory for StreamManager {
             self.release(name);
             return Ok(());
         };
-        // After a rejected deletion the stream may still be served; otherwise restart it. The caller logs a failed
-        // restart.
+        // After a rejected deletion the stream may still be served; restart it only if it is not. The caller logs a
+        // failed restart.
         if self.find(name).is_none() {
             self.start_recorded(record).map_err(|error| unavailable(&error))?;
         }
@@ -316,8 +319,8 @@ impl StreamDirectory for StreamManager {
         cleanup::remove_trash(&trash, &deleted.name)
             .map_err(|source| MetadataError::Io { action: "delete", path: trash.clone(), source })
             .map_err(|error| unavailable(&error))?;
-        // The catalog holds each file's minimum and maximum values, so it must be purged too. That comes last, because
-        // on a full disk it needs the space freed by deleting the files.
+        // Remove the deleted stream from the file catalog too, because per-file minimum and maximum column values are
+        // user data. Do this last: on a full disk it needs the space freed by deleting the files.
         let name_lock = self.lock_name_for_request(&deleted.name)?;
         if self.record(&deleted.name).map_err(|error| change_failed(&error))?.is_none() {
             cleanup::remove_from_catalog(self.lake().catalog(), deleted).map_err(|error| change_failed(&error))?;
@@ -329,9 +332,9 @@ impl StreamDirectory for StreamManager {
 }
 
 impl StreamManager {
-    /// Starts a stream that exists in the journal with the settings that a broker start would use. The caller holds the
-    /// name lock.
-    fn start_recorded(&self, record: StreamRecord) -> Result<Arc<ServedStream>, BrokerError> {
+    /// Starts serving a stream that exists in the journal, with the settings that it would get at broker startup. The
+    /// caller holds the lock on the stream's name.
+    fn start_recorded(&self, record: JournalStreamMetadata) -> Result<Arc<ServedStream>, BrokerError> {
         let record = super::lifecycle::current_record(self, record)?;
         let Some(configured) = self.config().streams.iter().find(|declared| declared.name == record.name) else {
             return self.start_locked(&build::config_from_record(record)?, None);
@@ -355,7 +358,8 @@ impl StreamManager {
         if is_same_stream {
             return Ok(name_lock);
         }
-        // Distinguish a deleted stream from one that was only stopped or whose deletion failed.
+        // The stream is no longer served. Look it up in the journal to choose the error: "not served" if it was only
+        // stopped or its deletion failed, "not found" if it was deleted.
         let record = self.record(&stream.name).map_err(|error| change_failed(&error))?;
         let is_recorded = record.is_some_and(|record| stream.stream_id.as_ref() == Some(&record.stream_id));
         Err(if is_recorded { BatchApiError::not_served() } else { BatchApiError::stream_not_found(&stream.name) })
@@ -363,8 +367,8 @@ impl StreamManager {
 }
 
 fn change_failed(error: &BrokerError) -> BatchApiError {
-    // A stopped writer is not logged: it is normal during shutdown, when the HTTP server outlives the writer, and a
-    // writer crash is reported elsewhere.
+    // Do not log an error if the journal writer has stopped: that is normal during shutdown, when the HTTP server
+    // outlives the writer, and a writer crash is reported elsewhere.
     if matches!(error, BrokerError::WriterStopped) {
         return BatchApiError::unavailable("the broker is shutting down");
     }

@@ -9,25 +9,28 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use streamcast_api::{CONSOLE_STREAM, is_internal_stream};
 use streamcast_journal::Journal;
-use streamcast_lake::LakeService;
-use streamcast_proto::{ErrorExt as _, FIRST_OFFSET, Schema, StreamRecord, StreamSpec, check_durable_name, json};
-use streamcast_session::{BrokerPublishLimits, ServedStream, ServedStreamTable, StreamSettings};
+use streamcast_lake::TableMaintenanceService;
+use streamcast_proto::{
+    DiagnosticDisplayExt as _, DurableStreamSpec, FIRST_OFFSET, JournalStreamMetadata, Schema, check_durable_name, json,
+};
+use streamcast_session::{BrokerPublishLimits, ServedStream, ServedStreamsSnapshot, StreamSettings};
 use streamcast_sys::{BrokerTelemetry, StreamCounters};
 use streamcast_table::TableLayout;
 
-use super::lake_setup::{StreamMaintenanceSetup, StreamMetadataSummary, has_metadata};
-use super::validate::{StartupMigrationPhase, ValidatedStream, validate_stream, validate_streams};
+use super::lake_setup::{StreamMaintenanceRegistrar, StreamMetadataSummary, has_metadata};
+use super::validate::{StartupMigrationPhase, ValidatedStreamConfig, validate_stream, validate_streams};
 use crate::broker::error::BrokerError;
-use crate::config::{BrokerConfig, SlowSubscriberMode, StreamConfig};
+use crate::config::{BrokerConfig, SlowSubscriberPolicy, StreamConfig};
 
 /// Per-subscriber backlog limit of the internal console stream, in bytes.
 const CONSOLE_BACKLOG_BYTES: u64 = 4 << 20;
 
 /// The streams that a broker serves at startup.
 pub(crate) struct StartupStreams {
-    pub(crate) table: ServedStreamTable,
+    pub(crate) table: ServedStreamsSnapshot,
     pub(crate) console_index: u32,
-    /// Streams whose creation or migration cannot be completed because the disk is full.
+    /// Names of the streams that are not served at startup, because a full disk prevents completing their creation or
+    /// migration.
     pub(crate) unserved: Vec<String>,
 }
 
@@ -41,7 +44,7 @@ pub(crate) fn build_initial_streams(
     managed: Option<&[String]>,
     behind: &[String],
     journal: &mut Journal,
-    lake: &LakeService,
+    lake: &TableMaintenanceService,
     telemetry: &Arc<BrokerTelemetry>,
     shards: usize,
 ) -> Result<StartupStreams, BrokerError> {
@@ -62,12 +65,13 @@ pub(crate) fn build_initial_streams(
             validated.push(validate_stream(Cow::Owned(recorded), journal, lake.store(), false)?);
         }
     }
-    // Open existing streams before new ones. Opening one may reveal that the data root is a stale copy, and a start
-    // that fails for this reason must not have reserved a table location for a new stream.
+    // Open existing streams before new ones. Opening one may reveal that the data root is an outdated copy (an old
+    // backup, say), and a start that fails for this reason must not have reserved an Iceberg table location for a new
+    // stream.
     let mut ordered: Vec<_> = validated.into_iter().enumerate().collect();
     ordered.sort_by_cached_key(|(_, validated)| has_no_table_location(journal, &validated.declared.name));
     let mut ready = Vec::new();
-    for (position, ValidatedStream { declared: config_entry, schema }) in ordered {
+    for (position, ValidatedStreamConfig { declared: config_entry, schema }) in ordered {
         let declared = &*config_entry;
         let record = match spec(declared, schema.as_ref()) {
             Some(spec) => Some(declare_in_journal(journal, spec)?),
@@ -82,7 +86,7 @@ pub(crate) fn build_initial_streams(
         let counters = new_counters(declared, record.as_ref());
         let metadata = match (&record, &schema) {
             (Some(record), Some(schema)) => {
-                let setup = StreamMaintenanceSetup { config, declared, root: journal.root() };
+                let setup = StreamMaintenanceRegistrar { config, declared, root: journal.root() };
                 match setup.attach(lake, record, schema, &counters) {
                     Err(error) if error.is_disk_full() && may_be_incomplete(config, record) => {
                         tracing::warn!(error = %error.coded(), stream = declared.name, "disk full; this stream will be served once space is available");
@@ -94,7 +98,7 @@ pub(crate) fn build_initial_streams(
             }
             _ => None,
         };
-        ready.push((position, config_entry, ServedStreamParts { schema, record, metadata, counters }));
+        ready.push((position, config_entry, ServedStreamConstructorArgs { schema, record, metadata, counters }));
     }
     ready.sort_by_key(|(position, ..)| *position);
     for (_, declared, parts) in ready {
@@ -108,19 +112,19 @@ pub(crate) fn build_initial_streams(
     let console = streams.len() as u32;
     streams.push(Arc::new(console_stream(console, config)));
     Ok(StartupStreams {
-        table: ServedStreamTable::new(limits).with(streams).with_reserved(&unserved),
+        table: ServedStreamsSnapshot::new(limits).with(streams).with_reserved(&unserved),
         console_index: console,
         unserved,
     })
 }
 
-/// Runs the checks of [`build_initial_streams`] on existing streams, using their stored schemas. A full disk is not an
-/// error here.
+/// Runs the startup checks of [`build_initial_streams`] on the streams that the data root already has, using their
+/// stored schemas. A full disk does not fail the check.
 pub(crate) fn check_existing_streams(
     config: &BrokerConfig,
     managed: &[String],
     journal: &Journal,
-    lake: &LakeService,
+    lake: &TableMaintenanceService,
 ) -> Result<(), BrokerError> {
     let others = undeclared(config, managed, journal)?;
     for declared in
@@ -128,7 +132,7 @@ pub(crate) fn check_existing_streams(
     {
         let Some(record) = journal.record(&declared.name) else { continue };
         let Some(schema) = compile_schema(&config_from_record(record.clone())?, false)? else { continue };
-        let setup = StreamMaintenanceSetup { config, declared, root: journal.root() };
+        let setup = StreamMaintenanceRegistrar { config, declared, root: journal.root() };
         if let Err(error) = setup.attach(lake, record, &schema, &new_counters(declared, Some(record)))
             && !error.is_disk_full()
         {
@@ -146,16 +150,19 @@ fn has_no_table_location(journal: &Journal, name: &str) -> bool {
         .is_none_or(|record| record.end_offset == record.first_offset && !has_metadata(journal.root(), record))
 }
 
-/// Whether a stream's creation or migration may have been interrupted: either its current log follows a migration and
-/// is empty, or the stream is not configured and has never had a row.
-fn may_be_incomplete(config: &BrokerConfig, record: &StreamRecord) -> bool {
+/// Whether a stream's creation or schema migration may have been interrupted: either it has had no row since its last
+/// migration, or it is not in the configuration and has never had a row.
+fn may_be_incomplete(config: &BrokerConfig, record: &JournalStreamMetadata) -> bool {
     let is_configured = || config.streams.iter().any(|declared| declared.name == record.name);
     record.floor == Some(record.end_offset) || (record.end_offset == record.first_offset && !is_configured())
 }
 
 /// Creates or opens a stream in the journal. `exactly_once` may change at every start, so it is updated instead of
 /// compared.
-fn declare_in_journal(journal: &mut Journal, mut spec: StreamSpec) -> Result<StreamRecord, BrokerError> {
+fn declare_in_journal(
+    journal: &mut Journal,
+    mut spec: DurableStreamSpec,
+) -> Result<JournalStreamMetadata, BrokerError> {
     let exactly_once = spec.exactly_once;
     if let Some(existing) = journal.record(&spec.name) {
         spec.exactly_once = existing.exactly_once;
@@ -164,7 +171,7 @@ fn declare_in_journal(journal: &mut Journal, mut spec: StreamSpec) -> Result<Str
     if record.exactly_once != exactly_once {
         journal.set_exactly_once(record.id, exactly_once)?;
     }
-    Ok(StreamRecord { exactly_once, ..record })
+    Ok(JournalStreamMetadata { exactly_once, ..record })
 }
 
 /// Streams that exist in the journal but in neither the configuration nor the registry, such as those from the `create`
@@ -173,7 +180,7 @@ fn undeclared(config: &BrokerConfig, managed: &[String], journal: &Journal) -> R
     let mut named: HashSet<&str> = config.streams.iter().map(|stream| stream.name.as_str()).collect();
     named.extend(managed.iter().map(String::as_str));
     let recorded = journal.streams().into_iter().filter(|record| !named.contains(record.name.as_str()));
-    let is_valid = |record: &StreamRecord| {
+    let is_valid = |record: &JournalStreamMetadata| {
         let is_valid = check_durable_name(&record.name).is_ok();
         if !is_valid {
             tracing::warn!(stream = record.name, "not serving a stream whose name is reserved");
@@ -184,7 +191,7 @@ fn undeclared(config: &BrokerConfig, managed: &[String], journal: &Journal) -> R
 }
 
 /// Builds a stream configuration from the stream's journal record.
-pub(crate) fn config_from_record(record: StreamRecord) -> Result<StreamConfig, BrokerError> {
+pub(crate) fn config_from_record(record: JournalStreamMetadata) -> Result<StreamConfig, BrokerError> {
     let schema = json::deserialize(&record.schema_canonical)
         .map_err(|error| BrokerError::InvalidStoredSchema { name: record.name.clone(), detail: error.to_string() })?;
     Ok(StreamConfig {
@@ -209,7 +216,8 @@ pub(crate) fn compile_schema(declared: &StreamConfig, is_new: bool) -> Result<Op
     let compile = |document| Schema::compile(document, declared.durable).map_err(fail);
     let schema = match &declared.schema {
         Some(document) => Some(compile(document)?),
-        // A durable stream without a schema accepts any JSON object.
+        // A durable stream needs a schema for storage, so one configured without gets the schema that accepts any JSON
+        // object.
         None => declared.durable.then(Schema::any_object),
     };
     if let Some(schema) = schema.as_ref().filter(|_| declared.durable) {
@@ -223,9 +231,9 @@ pub(crate) fn compile_schema(declared: &StreamConfig, is_new: bool) -> Result<Op
 }
 
 /// The journal specification of a durable stream, or `None` for a live-only stream.
-pub(crate) fn spec(declared: &StreamConfig, schema: Option<&Schema>) -> Option<StreamSpec> {
+pub(crate) fn spec(declared: &StreamConfig, schema: Option<&Schema>) -> Option<DurableStreamSpec> {
     let schema = schema.filter(|_| declared.durable)?;
-    Some(StreamSpec {
+    Some(DurableStreamSpec {
         name: declared.name.clone(),
         schema_canonical: schema.canonical().to_owned(),
         sort_by: declared.sort_by.clone(),
@@ -235,25 +243,26 @@ pub(crate) fn spec(declared: &StreamConfig, schema: Option<&Schema>) -> Option<S
 }
 
 /// Creates the telemetry counters of a stream that enters service.
-pub(crate) fn new_counters(declared: &StreamConfig, record: Option<&StreamRecord>) -> Arc<StreamCounters> {
+pub(crate) fn new_counters(declared: &StreamConfig, record: Option<&JournalStreamMetadata>) -> Arc<StreamCounters> {
     Arc::new(StreamCounters::new(&declared.name, record.is_some(), record.map(|record| record.end_offset)))
 }
 
-/// The components from which a [`ServedStream`] is assembled.
-pub(crate) struct ServedStreamParts {
+/// The schema, journal record, metadata and counters from which a [`ServedStream`] is built.
+pub(crate) struct ServedStreamConstructorArgs {
     pub(crate) schema: Option<Schema>,
-    pub(crate) record: Option<StreamRecord>,
+    pub(crate) record: Option<JournalStreamMetadata>,
     pub(crate) metadata: Option<StreamMetadataSummary>,
     pub(crate) counters: Arc<StreamCounters>,
 }
 
-/// Builds the runtime state ([`ServedStream`]) of a stream, for position `index` in the table of served streams.
+/// Builds the in-memory state ([`ServedStream`]) that connections use for one stream. `index` is its position in the
+/// list of served streams.
 pub(crate) fn served(
     declared: &StreamConfig,
     settings: StreamSettings,
     index: u32,
     shards: usize,
-    parts: ServedStreamParts,
+    parts: ServedStreamConstructorArgs,
 ) -> ServedStream {
     let record = parts.record.as_ref();
     parts.counters.max_replay.store(settings.max_replay.unwrap_or(u64::MAX), Relaxed);
@@ -285,7 +294,7 @@ pub(crate) fn settings(config: &BrokerConfig, declared: &StreamConfig) -> Stream
         exactly_once: declared.exactly_once == Some(true),
         group_commit: declared.group_commit,
         max_replay: declared.max_replay,
-        replay_when_slow: declared.slow == SlowSubscriberMode::Replay,
+        replay_when_slow: declared.slow == SlowSubscriberPolicy::Replay,
         max_backlog_frames: declared.limits.max_backlog_frames,
         max_backlog_bytes: config.memory.max_backlog_bytes(),
         max_inbound_rows: declared.limits.max_inbound_rows,
@@ -295,7 +304,7 @@ pub(crate) fn settings(config: &BrokerConfig, declared: &StreamConfig) -> Stream
     }
 }
 
-/// The live-only stream that feeds the console page.
+/// Builds the internal, non-durable stream from which the web console page gets its live updates.
 fn console_stream(index: u32, config: &BrokerConfig) -> ServedStream {
     let declared = StreamConfig::new(CONSOLE_STREAM, None);
     let settings = StreamSettings {
@@ -305,6 +314,6 @@ fn console_stream(index: u32, config: &BrokerConfig) -> ServedStream {
         ..settings(config, &declared)
     };
     let counters = Arc::new(StreamCounters::new(CONSOLE_STREAM, false, None));
-    let parts = ServedStreamParts { schema: None, record: None, metadata: None, counters };
+    let parts = ServedStreamConstructorArgs { schema: None, record: None, metadata: None, counters };
     ServedStream { home_shard: 0, ..served(&declared, settings, index, 1, parts) }
 }

@@ -8,17 +8,17 @@ use std::{fs, io};
 
 use streamcast_journal::{DeletedStream, Journal};
 use streamcast_lake::{
-    FileCatalog, LakeService, MaintenanceError, MetadataError, MetadataStore, StreamMetadata, TABLE_SUBDIRS,
-    check_stream_directory_owner, file_uri_to_path, join_uri, vacate_stream_directory,
+    MaintenanceError, MetadataError, MetadataStore, ParquetFileCatalog, StreamMetadata, TABLE_SUBDIRS,
+    TableMaintenanceService, check_stream_directory_owner, file_uri_to_path, join_uri, vacate_stream_directory,
 };
-use streamcast_proto::{ErrorExt as _, TRASH_DIRECTORY};
+use streamcast_proto::{DiagnosticDisplayExt as _, TRASH_DIRECTORY};
 use streamcast_sys::{block_on, ignore_not_found, may_exist, remove_durable, sync_directory};
 use streamcast_table::{ObjectStoreClient, StoreConfig};
 
 use crate::broker::error::BrokerError;
 use crate::config::BrokerConfig;
 
-/// Name of a trashed stream directory while it is being removed.
+/// Temporary name that a deleted stream's directory gets in the trash directory while its files are being removed.
 const REMOVING_DIR: &str = ".doomed";
 
 /// The trash directory of a deleted stream: `<root>/.deleted/<stream id>`.
@@ -26,11 +26,11 @@ pub(crate) fn trash(root: &Path, deleted: &DeletedStream) -> PathBuf {
     root.join(TRASH_DIRECTORY).join(&deleted.stream_id)
 }
 
-/// Makes a stream name reusable: removes deleted streams of that name from the file catalog and moves their directory
-/// to the trash. If the journal already has a new stream of that name (`is_recorded`), the catalog is left alone.
+/// Makes the name of a deleted stream reusable: removes the stream from the file catalog and moves its directory to the
+/// trash. If the journal already has a new stream of the same name (`is_recorded`), the catalog is left alone.
 pub(crate) fn vacate_name<'a>(
     root: &Path,
-    catalog: &FileCatalog,
+    catalog: &ParquetFileCatalog,
     deletions: impl IntoIterator<Item = &'a DeletedStream>,
     is_recorded: bool,
 ) -> Result<(), BrokerError> {
@@ -43,7 +43,7 @@ pub(crate) fn vacate_name<'a>(
 
 /// Removes a deleted stream's logs from the file catalog. They are matched by stream id, because after a restore of an
 /// older journal the catalog may also hold logs of a newer stream with the same name.
-pub(crate) fn remove_from_catalog(catalog: &FileCatalog, deleted: &DeletedStream) -> Result<(), BrokerError> {
+pub(crate) fn remove_from_catalog(catalog: &ParquetFileCatalog, deleted: &DeletedStream) -> Result<(), BrokerError> {
     for log in catalog.logs_of(&deleted.name, &deleted.stream_id) {
         catalog.remove_log(log.id).map_err(MaintenanceError::from)?;
     }
@@ -121,7 +121,7 @@ fn contains_new_table(metadata: &StreamMetadata, published: &str) -> bool {
 /// that `config` declares; others are logged.
 pub(crate) fn vacate_all_names(
     config: &BrokerConfig,
-    lake: &LakeService,
+    lake: &TableMaintenanceService,
     journal: &Journal,
     deletions: &[DeletedStream],
 ) -> Result<(), BrokerError> {
@@ -156,8 +156,8 @@ pub(crate) fn warn_of_orphaned_streams(journal: &Journal, deletions: &[DeletedSt
     }
 }
 
-/// Moves the directory of a deleted stream to the trash, unless it already belongs to a newer stream. In a running
-/// broker the caller holds the name lock.
+/// Moves the directory of a deleted stream to the trash directory, unless it already belongs to a newer stream of the
+/// same name. In a running broker the caller holds the lock on the stream's name.
 ///
 /// # Errors
 /// Fails on I/O errors, and if the directory holds tables owned by another data root.
@@ -170,8 +170,8 @@ pub(crate) fn move_to_trash<'a>(
     let Some(&DeletedStream { name, .. }) = unfinished.peek() else { return Ok(()) };
     let owner = match MetadataStore::read_local_if_valid(root, name) {
         Ok(Some(metadata)) => unfinished.find(|deleted| deleted.stream_id == metadata.stream_id),
-        // Without stream metadata, attribute the directory to the most recently deleted stream of this name: the
-        // directories of earlier ones were moved to the trash before the name was reused.
+        // No valid stream metadata says which stream owns the directory, so assume the most recently deleted stream of
+        // this name: the directories of earlier ones were moved to the trash before the name was reused.
         _ => unfinished.max_by_key(|deleted| deleted.stream).filter(|_| !is_recorded),
     };
     let Some(trash) = owner.map(|deleted| trash(root, deleted)).filter(|trash| !trash.join(name).exists()) else {
@@ -179,8 +179,8 @@ pub(crate) fn move_to_trash<'a>(
     };
     let failed = |source| MetadataError::Io { action: "move", path: root.join(name), source };
     if may_exist(&root.join(name)) && !root.join(name).is_file() {
-        // Do not trash tables that another data root has taken over by restoring the stream. The ownership check reads
-        // only local files, so it needs no S3 settings.
+        // Do not move Iceberg tables to the trash if another broker's data root has taken them over with `restore`. The
+        // ownership check reads only local files, so it needs no S3 settings.
         block_on(check_stream_directory_owner(&ObjectStoreClient::new(StoreConfig::default()), root, name))
             .map_err(failed)??;
     }
@@ -189,8 +189,8 @@ pub(crate) fn move_to_trash<'a>(
 
 /// Durably removes a deleted stream's directory from the trash, where [`move_to_trash`] put it.
 pub(crate) fn remove_trash(trash: &Path, name: &str) -> io::Result<()> {
-    // Rename first so that the metadata disappears atomically. Partly deleted metadata would look corrupt to every
-    // retry.
+    // Rename the deleted stream's directory before removing its files, so that its metadata disappears atomically.
+    // After a crash, partly deleted metadata would look corrupt to every retry.
     let removing = trash.join(REMOVING_DIR);
     ignore_not_found(fs::remove_dir_all(&removing))?;
     ignore_not_found(fs::rename(trash.join(name), &removing).and_then(|()| sync_directory(trash)))?;

@@ -1,17 +1,18 @@
-//! Connects configured streams to the lake: stream metadata, startup migrations and maintenance settings.
+//! Connects configured streams to Parquet and Iceberg storage: writes stream metadata, runs schema migrations at
+//! startup and builds the maintenance settings.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use streamcast_api::{REGISTRY_FILE, RegistryError, RegistryRecord, read_declaration, read_declarations};
+use streamcast_api::{REGISTRY_FILE, StreamRegistryError, StreamRegistryRecord, read_declaration, read_declarations};
 use streamcast_journal::JOURNAL_FILE;
 use streamcast_lake::{
-    DataLossReport, LakeService, LakeSettings, LifecycleError, MaintenanceSettings, MetadataBackend,
-    MetadataInitOptions, MetadataStore, MigrationOutcome, OfflineDataRoot, OfflineStreamSettings, PendingMigration,
-    StreamRegistration, ensure_metadata, metadata_uris,
+    DataLossReport, LifecycleError, MaintenanceRuntimeSettings, MaintenanceSettings, MetadataBackend,
+    MetadataInitOptions, MetadataStore, MigrationOutcome, OfflineDataRoot, OfflineStreamSettings,
+    SchemaMigrationStatus, StreamMaintenanceParams, TableMaintenanceService, ensure_metadata, metadata_uris,
 };
-use streamcast_proto::{ErrorExt as _, Schema, StreamRecord};
-use streamcast_sys::{CorePlan, StreamCounters};
+use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema};
+use streamcast_sys::{StreamCounters, ThreadCpuAssignment};
 use streamcast_table::{S3Config, StoreConfig};
 
 use super::validate::{StartupMigrationPhase, validate_streams};
@@ -21,25 +22,25 @@ use crate::config::{self, BrokerConfig, ConfigKey, StreamConfig};
 
 /// The parts of a stream's metadata that client sessions need.
 pub(crate) struct StreamMetadataSummary {
-    /// URIs of the metadata file and of its version hint.
+    /// URIs of the stream's metadata file, and of the version hint file that names the latest metadata version.
     pub(crate) uris: (String, String),
     /// Retirement time in Unix microseconds and the final end offset, if the stream is retired.
     pub(crate) retired: Option<(i64, i64)>,
 }
 
 /// The configuration needed to write one stream's metadata and register the stream for Parquet and Iceberg maintenance.
-pub(crate) struct StreamMaintenanceSetup<'a> {
+pub(crate) struct StreamMaintenanceRegistrar<'a> {
     pub(crate) config: &'a BrokerConfig,
     pub(crate) declared: &'a StreamConfig,
     pub(crate) root: &'a Path,
 }
 
-impl StreamMaintenanceSetup<'_> {
+impl StreamMaintenanceRegistrar<'_> {
     /// Creates or verifies the stream's metadata and registers the stream for maintenance.
     pub(crate) fn attach(
         &self,
-        lake: &LakeService,
-        record: &StreamRecord,
+        lake: &TableMaintenanceService,
+        record: &JournalStreamMetadata,
         schema: &Schema,
         counters: &Arc<StreamCounters>,
     ) -> Result<StreamMetadataSummary, BrokerError> {
@@ -56,13 +57,14 @@ impl StreamMaintenanceSetup<'_> {
         let live = &metadata.live_log;
         let retired = metadata.retirement.is_some();
         let settings = maintenance_settings(self.declared.lake.as_ref().unwrap_or(&self.config.lake));
-        lake.register(&StreamRegistration {
+        lake.register(&StreamMaintenanceParams {
             record,
             schema,
             published: live.published.as_deref().unwrap_or_default(),
             start_offset: live.start_offset,
             replay_published: self.declared.replay_published || retired,
-            // A retired stream needs no maintenance, except purging erased rows.
+            // Turn off table maintenance for a retired (read-only) stream, which gets no new rows. Erased rows are
+            // still purged from its files.
             settings: MaintenanceSettings { maintain: settings.maintain && !retired, ..settings },
             counters: Arc::clone(counters),
         })?;
@@ -74,7 +76,7 @@ impl StreamMaintenanceSetup<'_> {
 }
 
 /// Whether the data root has metadata for this stream id. Unreadable metadata counts as present.
-pub(crate) fn has_metadata(root: &Path, record: &StreamRecord) -> bool {
+pub(crate) fn has_metadata(root: &Path, record: &JournalStreamMetadata) -> bool {
     if root.join(&record.name).is_file() {
         // A regular file is at the path of the stream's directory, so the stream cannot have metadata.
         return false;
@@ -90,8 +92,8 @@ pub(crate) fn migrate_declared(config: &BrokerConfig) -> Result<(), BrokerError>
         return Ok(());
     }
     let mut root = match open_data_root(&config.root, config) {
-        // On a full disk, skip the startup migrations, so that streams that need none can still be served. A stream
-        // whose schema differs then fails the start, as it does without `migrate = true`.
+        // On a full disk, skip the schema migrations at startup, so that streams that need none can still be served. A
+        // stream whose schema differs then fails the start, as it does without `migrate = true`.
         Err(LifecycleError::Journal(error)) if error.is_disk_full() => {
             tracing::warn!(error = %error.coded(), "disk full; skipping migrations at this start");
             return Ok(());
@@ -103,17 +105,17 @@ pub(crate) fn migrate_declared(config: &BrokerConfig) -> Result<(), BrokerError>
         let Some(schema) = build::compile_schema(declared, false)? else { continue };
         let pending = root.pending_migration(&declared.name, &schema, declared.sort_order())?;
         match pending {
-            PendingMigration::UpToDate => continue,
-            PendingMigration::MaybeInterrupted => {}
-            PendingMigration::NewLog if config.has_history_guard(&declared.name) => {
+            SchemaMigrationStatus::UpToDate => continue,
+            SchemaMigrationStatus::MaybeInterrupted => {}
+            SchemaMigrationStatus::NewLog if config.has_history_guard(&declared.name) => {
                 let error = UnusableSettingError::MigrationGuarded { name: declared.name.clone() };
                 return Err(error.for_key(ConfigKey::stream(&declared.name, "migrate")).into());
             }
-            PendingMigration::NewLog if ignored_declaration(config, &declared.name)?.is_some() => {
+            SchemaMigrationStatus::NewLog if ignored_declaration(config, &declared.name)?.is_some() => {
                 let error = UnusableSettingError::MigrationNeedsRegistry { name: declared.name.clone() };
                 return Err(error.for_key(ConfigKey::stream(&declared.name, "migrate")).into());
             }
-            PendingMigration::NewLog => begins_log = true,
+            SchemaMigrationStatus::NewLog => begins_log = true,
         }
         due.push((declared, schema, pending));
     }
@@ -126,8 +128,9 @@ pub(crate) fn migrate_declared(config: &BrokerConfig) -> Result<(), BrokerError>
             if has_registry { registry_runtime::open_registry(config, journal.root())?.names() } else { Vec::new() };
         cleanup::vacate_all_names(config, lake, journal, &journal.recorded()?.deleted)?;
         validate_streams(config, &[], journal, lake.store(), StartupMigrationPhase::Pending)?;
-        // Check all streams before migrating any, because any of them may reveal that the data root is a stale copy.
-        // Migrating a stale copy would close a log without the rows that only the newer copy has.
+        // Check all streams before migrating any, because any of them may reveal that the data root is an outdated
+        // copy, such as an old backup. Migrating there would finalise the old schema's table without the rows that only
+        // the newer copy has.
         build::check_existing_streams(config, &names, journal, lake)?;
     }
     for (declared, schema, pending) in due {
@@ -136,9 +139,9 @@ pub(crate) fn migrate_declared(config: &BrokerConfig) -> Result<(), BrokerError>
                 tracing::info!(stream = declared.name, log, offset, "migrated to the configured schema");
             }
             Ok(_) => {}
-            // The schema is already migrated, so a failed cleanup, such as on tables now owned by another data root,
-            // does not fail the start.
-            Err(error) if pending == PendingMigration::MaybeInterrupted => {
+            // The schema was migrated earlier and only the cleanup was being retried. Its failure, for example on
+            // tables now owned by another data root, is logged and does not fail broker startup.
+            Err(error) if pending == SchemaMigrationStatus::MaybeInterrupted => {
                 tracing::warn!(stream = declared.name, error = %error.coded(), help = error.help_text(), "cannot complete the cleanup of the last migration");
             }
             Err(error) => return Err(error.into()),
@@ -152,7 +155,7 @@ pub(crate) fn migrate_declared(config: &BrokerConfig) -> Result<(), BrokerError>
 pub(crate) fn ignored_declaration(
     config: &BrokerConfig,
     stream: &str,
-) -> Result<Option<RegistryRecord>, RegistryError> {
+) -> Result<Option<StreamRegistryRecord>, StreamRegistryError> {
     if config.registry.is_some() { Ok(None) } else { read_declaration(&config.root, stream) }
 }
 
@@ -192,14 +195,15 @@ fn with_stream_settings(root: OfflineDataRoot, config: &BrokerConfig) -> Offline
     root.with_settings(managed.into_iter().chain(configured).collect(), maintenance_settings(&config.lake))
 }
 
-/// Table locations of the streams declared through the control API, taken from their storage profiles.
+/// Looks up the Iceberg table location of each stream declared through the control API, in the `[registry.profiles]`
+/// entry that its declaration names.
 fn profile_settings(root: &Path, config: &BrokerConfig) -> Vec<(String, OfflineStreamSettings)> {
     let Some(registry) = &config.registry else { return Vec::new() };
     let records = read_declarations(root).unwrap_or_else(|error| {
         tracing::warn!(error = %error.coded(), "cannot read the registry; a declared stream without metadata gets its table in the data root");
         Vec::new()
     });
-    let configured = |record: RegistryRecord| {
+    let configured = |record: StreamRegistryRecord| {
         let profile = registry.profile(&record.definition.storage_profile)?;
         Some((
             record.name,
@@ -212,11 +216,12 @@ fn profile_settings(root: &Path, config: &BrokerConfig) -> Vec<(String, OfflineS
     records.into_iter().filter_map(configured).collect()
 }
 
-/// Converts the `[lake]` configuration to maintenance settings.
-pub(crate) fn maintenance_settings(lake: &config::LakeMaintenanceConfig) -> MaintenanceSettings {
+/// Converts the `[lake]` configuration section to the settings of Parquet and Iceberg table maintenance.
+pub(crate) fn maintenance_settings(lake: &config::TableMaintenanceConfig) -> MaintenanceSettings {
     MaintenanceSettings {
         maintain: lake.maintain,
-        // Physical removal of erased rows stays automatic even with `maintain = false`.
+        // Rewriting files to remove erased rows stays automatic, even if `maintain = false` turns off other table
+        // maintenance.
         purge: true,
         flush_every: lake.flush_every,
         seal_every: lake.seal_every,
@@ -243,13 +248,13 @@ pub(crate) fn s3_config(config: &BrokerConfig) -> S3Config {
 
 /// Builds the Parquet and Iceberg maintenance settings that all streams share. Offline commands pass no CPU core `plan`
 /// and may use all cores.
-pub(crate) fn lake_settings(config: &BrokerConfig, plan: Option<&CorePlan>) -> LakeSettings {
+pub(crate) fn lake_settings(config: &BrokerConfig, plan: Option<&ThreadCpuAssignment>) -> MaintenanceRuntimeSettings {
     let (cores, shares_cores) =
         plan.map_or_else(Default::default, |plan| (plan.background.clone(), plan.shares_background()));
     // A running broker has already scaled its memory budgets to the cgroup limit; an offline command does that here.
     let memory =
         plan.map_or_else(|| crate::broker::host::memory::effective_limits(config, 1), |_| config.memory.clone());
-    LakeSettings {
+    MaintenanceRuntimeSettings {
         store: StoreConfig { s3: s3_config(config) },
         cores,
         shares_cores,

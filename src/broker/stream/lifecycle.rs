@@ -3,25 +3,26 @@
 
 use std::sync::Arc;
 
-use streamcast_journal::{JournalError, RestoredStreamDescriptor, WriterContext};
+use streamcast_journal::{JournalError, RestoredStreamDescriptor, WriterAdminHandle};
 use streamcast_lake::{
-    JournalAdmin, LakeFlusher, LifecycleContext, LifecycleError, LiveLog, MetadataStore, MetadataVersion,
-    evict_finished_logs, is_journal_behind, migrate_stream, reconcile_stream, register_unserved_stream, retire_stream,
+    JournalAdminOperations, JournalToTableFlusher, LifecycleError, LiveLogMetadata, MetadataStore, MetadataVersion,
+    StreamLifecycleDependencies, evict_finished_logs, is_journal_behind, migrate_stream, reconcile_stream,
+    register_unserved_stream, retire_stream,
 };
-use streamcast_proto::{ErrorExt as _, Schema, StreamRecord};
+use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema};
 
 use super::lake_setup::maintenance_settings;
 use super::manager::StreamManager;
 use crate::broker::error::BrokerError;
 
 /// Gives lifecycle operations access to the journal of a running broker, through its writer thread.
-struct RunningBrokerJournalAdmin<'a>(&'a StreamManager);
+struct WriterThreadJournalAccess<'a>(&'a StreamManager);
 
-impl RunningBrokerJournalAdmin<'_> {
+impl WriterThreadJournalAccess<'_> {
     /// Runs `work` on the writer thread between two transactions.
     fn on_writer<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut WriterContext<'_>) -> Result<T, JournalError> + Send + 'static,
+        work: impl FnOnce(&mut WriterAdminHandle<'_>) -> Result<T, JournalError> + Send + 'static,
     ) -> Result<T, JournalError> {
         self.0.on_writer(work).map_err(|error| JournalError::Unavailable { reason: error.coded().to_string() })?
     }
@@ -32,8 +33,8 @@ impl RunningBrokerJournalAdmin<'_> {
     }
 }
 
-impl JournalAdmin for RunningBrokerJournalAdmin<'_> {
-    fn record(&mut self, stream: &str) -> Result<Option<StreamRecord>, JournalError> {
+impl JournalAdminOperations for WriterThreadJournalAccess<'_> {
+    fn record(&mut self, stream: &str) -> Result<Option<JournalStreamMetadata>, JournalError> {
         let stream = stream.to_owned();
         self.on_writer(move |writer| writer.record(&stream))
     }
@@ -75,9 +76,12 @@ impl JournalAdmin for RunningBrokerJournalAdmin<'_> {
     }
 }
 
-/// Returns the up-to-date journal record of a stream about to be served. If the stream metadata shows a new log that
+/// Returns the up-to-date journal record of a stream about to be served. If the stream metadata shows a migration that
 /// the journal failed to record, for example on a full disk, the journal is updated first.
-pub(crate) fn current_record(streams: &StreamManager, record: StreamRecord) -> Result<StreamRecord, BrokerError> {
+pub(crate) fn current_record(
+    streams: &StreamManager,
+    record: JournalStreamMetadata,
+) -> Result<JournalStreamMetadata, BrokerError> {
     match MetadataStore::read_local(streams.root(), &record.name)? {
         Some(current) if is_journal_behind(&record, &current.metadata) => Ok(catch_up(streams, &record, current)?.0),
         _ => Ok(record),
@@ -88,17 +92,17 @@ pub(crate) fn current_record(streams: &StreamManager, record: StreamRecord) -> R
 /// metadata.
 fn catch_up(
     streams: &StreamManager,
-    record: &StreamRecord,
+    record: &JournalStreamMetadata,
     current: MetadataVersion,
-) -> Result<(StreamRecord, MetadataVersion), BrokerError> {
-    let current = reconcile_stream(streams.root(), &mut RunningBrokerJournalAdmin(streams), record, current)?;
+) -> Result<(JournalStreamMetadata, MetadataVersion), BrokerError> {
+    let current = reconcile_stream(streams.root(), &mut WriterThreadJournalAccess(streams), record, current)?;
     let record =
         streams.record(&record.name)?.ok_or_else(|| LifecycleError::StreamNotFound { stream: record.name.clone() })?;
     evict_finished_logs(streams.root(), streams.lake().catalog(), &record)?;
     Ok((record, current))
 }
 
-/// Retires a stopped stream.
+/// Retires a stream that is no longer served: makes it read-only and publishes its remaining rows to its Iceberg table.
 pub(crate) fn retire(streams: &Arc<StreamManager>, name: &str) -> Result<(), BrokerError> {
     run_lifecycle_operation(streams, name, async |context| retire_stream(context, name).await.map(|_| true))
 }
@@ -118,8 +122,8 @@ pub(crate) fn migrate(
 /// Reads the stored JSON of one row of a stopped stream, from the journal or from its Parquet files.
 pub(crate) fn row(
     streams: &Arc<StreamManager>,
-    record: &StreamRecord,
-    live: &LiveLog,
+    record: &JournalStreamMetadata,
+    live: &LiveLogMetadata,
     offset: i64,
 ) -> Result<Option<String>, BrokerError> {
     let lake = streams.lake();
@@ -130,11 +134,12 @@ pub(crate) fn row(
 }
 
 /// Runs the lifecycle operation `work`, such as a migration or retirement, on a stopped stream. If `work` returns
-/// `true`, the stream's current log has ended, and its rows are evicted locally and remain only in the Iceberg table.
+/// `true`, the stream's current log (schema generation) has ended: its local rows are evicted and remain only in the
+/// Iceberg table.
 fn run_lifecycle_operation(
     streams: &Arc<StreamManager>,
     name: &str,
-    work: impl AsyncFnOnce(&mut LifecycleContext<'_>) -> Result<bool, LifecycleError>,
+    work: impl AsyncFnOnce(&mut StreamLifecycleDependencies<'_>) -> Result<bool, LifecycleError>,
 ) -> Result<(), BrokerError> {
     let lake = Arc::clone(streams.lake());
     let missing = || LifecycleError::StreamNotFound { stream: name.to_owned() };
@@ -148,10 +153,10 @@ fn run_lifecycle_operation(
         &maintenance_settings(&streams.config().lake),
         false,
     )?;
-    let flusher = LakeFlusher(Arc::clone(&lake));
-    let mut context = LifecycleContext {
+    let flusher = JournalToTableFlusher(Arc::clone(&lake));
+    let mut context = StreamLifecycleDependencies {
         storage: lake.storage(),
-        journal: &mut RunningBrokerJournalAdmin(streams),
+        journal: &mut WriterThreadJournalAccess(streams),
         flusher: &flusher,
     };
     let outcome = lake

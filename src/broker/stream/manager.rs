@@ -1,8 +1,8 @@
 //! Starts and stops streams while the broker runs.
 //!
-//! To start a stream, the writer attaches it, its metadata is written, and finally it is added to the stream table,
-//! where connections find it. Stopping reverses this: the stream leaves the table, publishers and then subscribers are
-//! closed, and the writer detaches it.
+//! To start a stream, it is registered with the journal writer, its metadata is written, and finally it is added to the
+//! list of served streams, where connections find it. Stopping reverses this: the stream leaves the list, publishers
+//! and then subscribers are closed, and it is unregistered from the writer.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -11,19 +11,20 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
-use streamcast_api::{CommitWaiters, InitialValidator, StreamRegistry};
+use streamcast_api::{CommitWaiters, NewStreamValidator, StreamRegistry};
 use streamcast_journal::{
-    AdminCommand, DeletedStream, JobSender, ReaderPoolHandle, ReplayPage, ReplayPageRequest, WriterContext, WriterJob,
+    AdminCommand, DeletedStream, JobSender, ReaderPoolHandle, ReplayPage, ReplayPageRequest, WriterAdminHandle,
+    WriterJob,
 };
-use streamcast_lake::{LakeService, check_new_stream_location, may_own_directory_claim};
-use streamcast_proto::{ErrorExt as _, StreamRecord, row_of_frame};
-use streamcast_session::{ServedStream, ServedStreamTable, SessionMessage, SharedServedStreamTable};
+use streamcast_lake::{TableMaintenanceService, check_new_stream_location, may_own_directory_claim};
+use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, row_of_frame};
+use streamcast_session::{ServedStream, ServedStreamsSnapshot, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ShardCommand, ShardInboxSender};
 use streamcast_sys::{BrokerTelemetry, TypeErasedResult};
 
 use super::batch_api::CreateStreamRequest;
-use super::build::{self, ServedStreamParts};
-use super::lake_setup::StreamMaintenanceSetup;
+use super::build::{self, ServedStreamConstructorArgs};
+use super::lake_setup::StreamMaintenanceRegistrar;
 use super::name_locks::{StreamNameLockGuard, StreamNameLocks};
 use super::throttle::{AdminOperationPermit, AdminOperationThrottle};
 use super::{cleanup, lake_setup};
@@ -33,7 +34,8 @@ use crate::config::{BrokerConfig, StreamConfig};
 /// Timeout for reading a single row through the reader pool.
 const ROW_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Maximum time that a stopping stream's subscribers stay open for the last rows to reach their shards.
+/// When a stream is stopped, the maximum time to wait for its last rows to reach the shards before its subscribers are
+/// disconnected.
 const LAST_ROWS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval at which a stopping stream is polled for remaining clients.
@@ -44,12 +46,12 @@ const STOP_POLL: Duration = Duration::from_millis(2);
 pub(crate) struct StreamManager {
     config: BrokerConfig,
     root: PathBuf,
-    table: Arc<SharedServedStreamTable>,
+    table: Arc<SharedServedStreams>,
     jobs: JobSender,
-    inboxes: Vec<ShardInboxSender<ShardCommand<SessionMessage>>>,
+    inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
     telemetry: Arc<BrokerTelemetry>,
     readers: ReaderPoolHandle,
-    lake: Arc<LakeService>,
+    lake: Arc<TableMaintenanceService>,
     /// Number of streams started in this process.
     started: AtomicU64,
     /// The registry of streams declared through the control API; set at startup, before those streams are started.
@@ -71,12 +73,12 @@ impl std::fmt::Debug for StreamManager {
 impl StreamManager {
     pub(crate) fn new(
         config: BrokerConfig,
-        table: Arc<SharedServedStreamTable>,
+        table: Arc<SharedServedStreams>,
         jobs: JobSender,
-        inboxes: Vec<ShardInboxSender<ShardCommand<SessionMessage>>>,
+        inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
         telemetry: Arc<BrokerTelemetry>,
         readers: ReaderPoolHandle,
-        lake: Arc<LakeService>,
+        lake: Arc<TableMaintenanceService>,
     ) -> Self {
         let started = AtomicU64::new(config.streams.len() as u64);
         let root = lake.root().to_owned();
@@ -101,7 +103,7 @@ impl StreamManager {
     }
 
     /// Streams whose creation over HTTP failed after the journal recorded them, by name. A retry of the request,
-    /// `StreamDirectory::reopen` or the next broker start completes the creation.
+    /// `BrokerStreamManager::reopen` or the next broker start completes the creation.
     pub(crate) fn unfinished(&self) -> MutexGuard<'_, HashMap<String, CreateStreamRequest>> {
         self.unfinished.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -109,14 +111,14 @@ impl StreamManager {
     /// Attaches the control API's stream registry. From then on, the HTTP batch API cannot create or delete the streams
     /// declared there.
     pub(crate) fn set_registry(&self, registry: &StreamRegistry) {
-        // A broker has one registry, so this is set only once.
+        // Ignore the "already set" error: a broker has one stream registry and attaches it once.
         let _already_set = self.registry.set(registry.clone());
     }
 
     /// Attaches the set of HTTP requests that wait for rows or commits, so that they can be woken when their stream
     /// stops.
     pub(crate) fn set_waiters(&self, waiters: &CommitWaiters) {
-        // A broker has a single `CommitWaiters`, so the `OnceLock` cannot be set already.
+        // Ignore the "already set" error: a broker has one set of waiting HTTP requests and attaches it once.
         let _already_set = self.waiters.set(waiters.clone());
     }
 
@@ -141,8 +143,9 @@ impl StreamManager {
         self.started.load(Relaxed)
     }
 
-    /// Marks names as temporarily unavailable: until they are served or released, connections are closed with 1001
-    /// instead of 4404 (docs/reference/protocol.md#close-codes).
+    /// Reserves stream names as temporarily unavailable. Until a name is served or released, WebSocket connections to
+    /// it are closed with the retryable code 1001 instead of 4404, unknown stream
+    /// (docs/reference/protocol.md#close-codes).
     pub(crate) fn hold(&self, names: &[String]) {
         self.table.change(|table| table.with_reserved(names));
     }
@@ -157,7 +160,7 @@ impl StreamManager {
     ///
     /// # Errors
     /// Fails if the writer has stopped or the journal cannot be read.
-    pub(crate) fn record(&self, name: &str) -> Result<Option<StreamRecord>, BrokerError> {
+    pub(crate) fn record(&self, name: &str) -> Result<Option<JournalStreamMetadata>, BrokerError> {
         let name = name.to_owned();
         Ok(self.on_writer(move |writer| writer.record(&name))??)
     }
@@ -177,7 +180,7 @@ impl StreamManager {
             filter: None,
             requester: None,
             reply: Box::new(move |page| {
-                // The send fails only if the caller has timed out waiting for the row.
+                // Ignore a failed reply: it only means that the caller has timed out waiting for the row.
                 let _ = reply_tx.send(page);
             }),
         });
@@ -190,9 +193,9 @@ impl StreamManager {
         }
     }
 
-    /// A snapshot of the streams in service.
+    /// Returns a snapshot of the list of streams that the broker is serving.
     #[must_use]
-    pub(crate) fn table(&self) -> Arc<ServedStreamTable> {
+    pub(crate) fn table(&self) -> Arc<ServedStreamsSnapshot> {
         self.table.current()
     }
 
@@ -204,7 +207,7 @@ impl StreamManager {
 
     /// The service that maintains the streams' Parquet files and Iceberg tables.
     #[must_use]
-    pub(crate) fn lake(&self) -> &Arc<LakeService> {
+    pub(crate) fn lake(&self) -> &Arc<TableMaintenanceService> {
         &self.lake
     }
 
@@ -256,7 +259,7 @@ impl StreamManager {
     pub(crate) fn start_locked(
         &self,
         declared: &StreamConfig,
-        validator: Option<InitialValidator>,
+        validator: Option<NewStreamValidator>,
     ) -> Result<Arc<ServedStream>, BrokerError> {
         build::check_name(declared)?;
         let _permit = self.admin_permit();
@@ -291,7 +294,7 @@ impl StreamManager {
             }
         };
         let opened = record.as_ref().zip(schema.as_ref()).map(|(record, schema)| {
-            let setup = StreamMaintenanceSetup { config: &self.config, declared, root: &self.root };
+            let setup = StreamMaintenanceRegistrar { config: &self.config, declared, root: &self.root };
             setup.attach(&self.lake, record, schema, &counters)
         });
         let metadata = match opened.transpose() {
@@ -316,15 +319,15 @@ impl StreamManager {
                 return Err(error);
             }
         };
-        let parts = ServedStreamParts { schema, record, metadata, counters: Arc::clone(&counters) };
+        let parts = ServedStreamConstructorArgs { schema, record, metadata, counters: Arc::clone(&counters) };
         let settings = build::settings(&self.config, declared);
         let table = self.table.change(|table| {
             let index = table.next_index();
             let mut served = build::served(declared, settings, index, self.inboxes.len(), parts);
             let before = served.journal_id.and_then(|id| table.find_by_journal_id(id));
             if let Some(before) = before.filter(|before| before.stream_id == served.stream_id) {
-                // A restarted stream keeps its record of erased rows, because a slow shard's inbox may still hold such
-                // rows from before the restart.
+                // A restarted stream inherits the record of which rows were erased, because a slow shard's inbox may
+                // still hold such rows from before the restart.
                 served.erased = Arc::clone(&before.erased);
             }
             table.with([Arc::new(served)])
@@ -336,7 +339,11 @@ impl StreamManager {
     }
 
     /// Stores the `exactly_once` setting of a stream that is about to be served.
-    pub(crate) fn set_exactly_once(&self, record: &StreamRecord, exactly_once: bool) -> Result<(), BrokerError> {
+    pub(crate) fn set_exactly_once(
+        &self,
+        record: &JournalStreamMetadata,
+        exactly_once: bool,
+    ) -> Result<(), BrokerError> {
         let id = record.id;
         if record.exactly_once != exactly_once {
             self.on_writer(move |writer| writer.set_exactly_once(id, exactly_once))??;
@@ -398,16 +405,17 @@ impl StreamManager {
     /// Removes a stream from the set of served streams and closes its connections.
     pub(crate) fn disconnect_clients(&self, stream: &ServedStream) {
         self.table.change(|table| table.without(&stream.name));
-        // Flag the stream as stopping for HTTP inserts that looked it up earlier and are still reading their request
-        // bodies.
+        // Flag the stream as stopping, so that HTTP inserts that looked it up earlier and are still reading their
+        // request bodies notice the stop.
         stream.counters.is_stopping.store(true, SeqCst);
         if !self.stop_publishers(Some(stream), LAST_ROWS_TIMEOUT) && stream.durable() {
-            // The publishers' last rows were not delivered in time, so wait for the writer: with a slow disk the stream
-            // cannot stop sooner anyway. A stopped writer acknowledges nothing, so its error is ignored.
+            // The publishers' last rows did not reach the shards in time, so wait for the journal writer before closing
+            // the subscribers; with a slow disk the stream cannot stop sooner anyway. An error means that the writer
+            // has stopped and acknowledges nothing more, so it is ignored.
             let _ = self.on_writer(|_| ());
         }
         for inbox in &self.inboxes {
-            inbox.send(ShardCommand::App(SessionMessage::StopSubscribers { stream: Some(stream.index) }), 0);
+            inbox.send(ShardCommand::App(SessionInboxMessage::StopSubscribers { stream: Some(stream.index) }), 0);
         }
     }
 
@@ -424,12 +432,13 @@ impl StreamManager {
             let _ = self.jobs.send(WriterJob::Drain { stream: stream.and_then(|stream| stream.journal_id) });
         }
         let stream = stream.map(|stream| stream.index);
-        // Run a barrier across the shards and the writer twice. After the first, published rows have reached the writer
-        // or the shard that owns their live-only stream; after the second, they have been forwarded to all shards.
+        // To flush in-flight rows, send a barrier message to all shards and the journal writer, twice. After the first,
+        // published rows have reached the writer (or, for a live-only stream, the shard that owns it); after the
+        // second, they have been forwarded to all shards.
         let round = || {
             let (done, all_done) = mpsc::channel();
             for inbox in &self.inboxes {
-                inbox.send(ShardCommand::App(SessionMessage::StopPublishers { stream, done: done.clone() }), 0);
+                inbox.send(ShardCommand::App(SessionInboxMessage::StopPublishers { stream, done: done.clone() }), 0);
             }
             let _ = self.jobs.send(WriterJob::Admin(AdminCommand::new(move |_| drop(done))));
             all_done.recv_timeout(deadline.saturating_duration_since(Instant::now()))
@@ -460,7 +469,7 @@ impl StreamManager {
     /// [`BrokerError::WriterStopped`] if the writer has stopped.
     pub(crate) fn on_writer<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut WriterContext<'_>) -> T + Send + 'static,
+        work: impl FnOnce(&mut WriterAdminHandle<'_>) -> T + Send + 'static,
     ) -> Result<T, BrokerError> {
         self.on_writer_within(Duration::MAX, work)
     }
@@ -470,11 +479,11 @@ impl StreamManager {
     pub(crate) fn on_writer_within<T: Send + 'static>(
         &self,
         timeout: Duration,
-        work: impl FnOnce(&mut WriterContext<'_>) -> T + Send + 'static,
+        work: impl FnOnce(&mut WriterAdminHandle<'_>) -> T + Send + 'static,
     ) -> Result<T, BrokerError> {
         let (reply_tx, reply_rx) = mpsc::sync_channel(1);
         let command = AdminCommand::new(move |writer| {
-            // The send fails only if the caller has timed out waiting for the writer.
+            // Ignore a failed reply: it only means that the caller has timed out waiting for the journal writer.
             let _ = reply_tx.send(TypeErasedResult::new(work(writer)));
         });
         self.jobs.send(WriterJob::Admin(command)).map_err(|_| BrokerError::WriterStopped)?;

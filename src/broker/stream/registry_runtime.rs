@@ -1,4 +1,4 @@
-//! Implements the registry's [`StreamRuntime`]: applies control API decisions to the streams of a running broker.
+//! Implements the registry's [`StreamLifecycleController`]: applies control API decisions to the streams of a running broker.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -7,18 +7,19 @@ use std::time::Duration;
 
 use miette::Diagnostic;
 use streamcast_api::{
-    ControlApiError, DeclaredStreamSpec, FullHistoryRequirement, REGISTRY_FILE, RegistrySettings, StartedStream,
-    StorageProfile, StreamDefinition, StreamReadWriteAccess, StreamRegistry, StreamRuntime, TransitionError,
+    ControlApiError, FullHistoryRequirement, OpenStreamParams, REGISTRY_FILE, StartedStreamIdentity, StorageProfile,
+    StreamDefinition, StreamLifecycleController, StreamReadWriteAccess, StreamRegistry, StreamRegistrySettings,
+    StreamStateChangeError,
 };
 use streamcast_journal::{JOURNAL_FILE, JournalRowReader};
 use streamcast_lake::{MetadataStore, StreamMetadata, check_migration, check_published_prefix, is_journal_behind};
 use streamcast_proto::json::JsonValue;
-use streamcast_proto::{ErrorExt as _, Schema, StreamRecord, is_s3_uri, json};
+use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, is_s3_uri, json};
 use streamcast_sys::StreamCounters;
 use streamcast_table::TableLayout;
 
 use super::batch_api::NAME_LOCK_TIMEOUT;
-use super::lake_setup::StreamMaintenanceSetup;
+use super::lake_setup::StreamMaintenanceRegistrar;
 use super::lifecycle;
 use super::manager::StreamManager;
 use crate::broker::error::BrokerError;
@@ -29,7 +30,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Opens the data root's stream registry, or a disabled one if the configuration has no `[registry]`.
 pub(crate) fn open_registry(config: &BrokerConfig, root: &Path) -> Result<StreamRegistry, BrokerError> {
-    let mut settings = RegistrySettings::new(config.transport_max_bytes);
+    let mut settings = StreamRegistrySettings::new(config.transport_max_bytes);
     settings.static_names = config.streams.iter().map(|stream| stream.name.clone()).collect::<BTreeSet<_>>();
     let Some(registry_config) = &config.registry else {
         if root.join(REGISTRY_FILE).exists() {
@@ -65,15 +66,15 @@ pub(crate) fn warn_of_unused_guards(config: &BrokerConfig, declared: &[String]) 
     }
 }
 
-fn history_guard(guard: &config::HistoryCheckConfig) -> FullHistoryRequirement {
-    // Re-parsing serde_json output cannot fail. If it did, `Null` would match no stored row, so the history check would
-    // fail safely.
+fn history_guard(guard: &config::StreamCompletenessCheckConfig) -> FullHistoryRequirement {
+    // Convert the row that the history check expects to the broker's JSON type. Re-parsing serde_json output cannot
+    // fail; if it did, `Null` would match no stored row and the stream would not be served.
     let known_row = json::parse(guard.known_row.to_string().as_bytes()).unwrap_or(JsonValue::Null);
     FullHistoryRequirement { stream_id: guard.stream_id.clone(), known_offset: guard.known_offset, known_row }
 }
 
-/// Starts the streams declared through the control API, and the registry's worker thread. The worker first calls
-/// `init_thread` and holds its result until it exits.
+/// Starts the streams declared through the control API, and the worker thread that runs control API operations. The
+/// thread first calls `init_thread` and keeps the returned guard until it exits.
 pub(crate) fn recover_registry<ThreadGuard>(
     registry: &StreamRegistry,
     streams: &Arc<StreamManager>,
@@ -81,7 +82,7 @@ pub(crate) fn recover_registry<ThreadGuard>(
 ) -> Result<(), BrokerError> {
     if registry.is_managed() {
         streams.set_registry(registry);
-        registry.recover(Arc::new(ControlApiStreamRuntime { streams: Arc::clone(streams) }), init_thread)?;
+        registry.recover(Arc::new(ControlApiOperationExecutor { streams: Arc::clone(streams) }), init_thread)?;
     }
     Ok(())
 }
@@ -115,19 +116,20 @@ enum DeclaredStreamError {
     NotDurable { name: String },
 }
 
-/// Wraps an error as a failed stream state transition, which the control API's registry logs.
-fn transition_error(error: impl Diagnostic) -> TransitionError {
-    TransitionError::new(error.with_help())
+/// Wraps an error as the failure of a control API operation (start, stop, retire or migrate a stream), for the registry
+/// to log.
+fn transition_error(error: impl Diagnostic) -> StreamStateChangeError {
+    StreamStateChangeError::new(error.with_help())
 }
 
 /// Carries out the control API's stream operations (start, stop, retire, migrate) through the [`StreamManager`].
-struct ControlApiStreamRuntime {
+struct ControlApiOperationExecutor {
     streams: Arc<StreamManager>,
 }
 
-impl ControlApiStreamRuntime {
+impl ControlApiOperationExecutor {
     /// Reads a stream's journal record and checks that its stream id is the one stored in the control API declaration.
-    fn record(&self, stream: &DeclaredStreamSpec) -> Result<Option<StreamRecord>, TransitionError> {
+    fn record(&self, stream: &OpenStreamParams) -> Result<Option<JournalStreamMetadata>, StreamStateChangeError> {
         let record = self.streams.record(&stream.name).map_err(transition_error)?;
         let Some(bound) = stream.stream_id.clone() else { return Ok(record) };
         let name = stream.name.clone();
@@ -149,10 +151,10 @@ impl ControlApiStreamRuntime {
     /// has every row from offset 1, and is configured to keep them all.
     fn check_history(
         &self,
-        stream: &DeclaredStreamSpec,
-        record: &StreamRecord,
+        stream: &OpenStreamParams,
+        record: &JournalStreamMetadata,
         guard: &FullHistoryRequirement,
-    ) -> Result<(), TransitionError> {
+    ) -> Result<(), StreamStateChangeError> {
         let fail = |problem| Err(guard_violated(stream, problem));
         if record.stream_id != guard.stream_id {
             return fail("has a different stream_id than its guard");
@@ -180,8 +182,8 @@ impl ControlApiStreamRuntime {
             return fail("has holes from an erasure, `restore` or `accept-loss`");
         }
         let row = match lifecycle::row(&self.streams, record, &metadata.live_log, guard.known_offset) {
-            // The stream ends before the offset of the row that the history check expects, for example after an old
-            // backup was restored.
+            // The stream ends before the sample row configured in `[registry.history_guards]`, for example after an old
+            // backup was restored. Report the row as missing rather than as a read error.
             Err(_) if guard.known_offset >= record.end_offset => None,
             read => read.map_err(transition_error)?,
         };
@@ -192,7 +194,7 @@ impl ControlApiStreamRuntime {
     }
 }
 
-impl StreamRuntime for ControlApiStreamRuntime {
+impl StreamLifecycleController for ControlApiOperationExecutor {
     fn hold(&self, names: &[String]) {
         self.streams.hold(names);
     }
@@ -238,7 +240,8 @@ impl StreamRuntime for ControlApiStreamRuntime {
         }
         let Some(metadata) = metadata else { return Ok(()) };
         let order = metadata.live_log.sort_by.as_ref();
-        // An empty `sort_by` means "keep the stored order".
+        // A declaration whose sort order differs from the stored one needs a migration. An empty `sort_by` keeps the
+        // stored order, so it never conflicts.
         if !definition.sort_by.is_empty() && order.is_some_and(|existing| *existing != definition.sort_by) {
             return Err(ControlApiError::MigrationRequired);
         }
@@ -268,7 +271,7 @@ impl StreamRuntime for ControlApiStreamRuntime {
             .is_some_and(|location| is_s3_uri(&location))
     }
 
-    fn start(&self, stream: &DeclaredStreamSpec) -> Result<StartedStream, TransitionError> {
+    fn start(&self, stream: &OpenStreamParams) -> Result<StartedStreamIdentity, StreamStateChangeError> {
         // Lock the stream's name, so that no other admin operation changes the stream between checking and starting it.
         let _name_lock = self.streams.lock_name(&stream.name);
         let record = self.record(stream)?.map(|record| lifecycle::current_record(&self.streams, record));
@@ -287,26 +290,26 @@ impl StreamRuntime for ControlApiStreamRuntime {
         let served = self.streams.start_locked(&stream_config(stream), None).map_err(transition_error)?;
         let not_durable = || transition_error(DeclaredStreamError::NotDurable { name: stream.name.clone() });
         let stream_id = served.stream_id.clone().ok_or_else(not_durable)?;
-        Ok(StartedStream { stream_id, generation: self.streams.started() })
+        Ok(StartedStreamIdentity { stream_id, generation: self.streams.started() })
     }
 
-    fn stop(&self, name: &str) -> Result<(), TransitionError> {
+    fn stop(&self, name: &str) -> Result<(), StreamStateChangeError> {
         if self.streams.find(name).is_none() {
             return Ok(());
         }
         self.streams.stop(name, STOP_TIMEOUT).map_err(transition_error)
     }
 
-    fn finish_stop(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
+    fn finish_stop(&self, stream: &OpenStreamParams) -> Result<(), StreamStateChangeError> {
         let (Some(record), Some(metadata)) = (self.record(stream)?, self.metadata(&stream.name)) else { return Ok(()) };
         if is_journal_behind(&record, &metadata) {
-            // The stream metadata is ahead of the journal, so a migration has already published all rows of this log
-            // and there is nothing to flush.
+            // The stream metadata records a migration that the journal does not have yet. That migration already
+            // published all of the stream's rows to the Iceberg table, so there is nothing to flush.
             return Ok(());
         }
         let schema = Schema::compile(&metadata.live_log.schema, true).map_err(transition_error)?;
         let counters = Arc::new(StreamCounters::new(&record.name, true, Some(record.end_offset)));
-        let setup = StreamMaintenanceSetup {
+        let setup = StreamMaintenanceRegistrar {
             config: self.streams.config(),
             declared: &stream_config(stream),
             root: self.streams.root(),
@@ -316,11 +319,11 @@ impl StreamRuntime for ControlApiStreamRuntime {
         lake.flush_and_unregister(record.id, STOP_TIMEOUT).map_err(transition_error)
     }
 
-    fn verify(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
+    fn verify(&self, stream: &OpenStreamParams) -> Result<(), StreamStateChangeError> {
         self.record(stream).map(drop)
     }
 
-    fn retire(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
+    fn retire(&self, stream: &OpenStreamParams) -> Result<(), StreamStateChangeError> {
         self.record(stream)?;
         if stream.guard.is_some() && !self.is_retired(&stream.name) {
             return Err(guarded_error(stream, "retire"));
@@ -328,10 +331,10 @@ impl StreamRuntime for ControlApiStreamRuntime {
         lifecycle::retire(&self.streams, &stream.name).map_err(transition_error)
     }
 
-    fn migrate(&self, stream: &DeclaredStreamSpec, target: &StreamDefinition) -> Result<(), TransitionError> {
+    fn migrate(&self, stream: &OpenStreamParams, target: &StreamDefinition) -> Result<(), StreamStateChangeError> {
         self.record(stream)?;
-        // A stream listed in `[registry.history_guards]` must not be migrated, but a migration that has already created
-        // its new log is allowed to finish.
+        // Refuse to migrate a stream listed in `[registry.history_guards]`, unless the migration has already switched
+        // the stream to its new schema and only needs to finish.
         if stream.guard.is_some() && self.metadata(&stream.name).is_none_or(|it| it.sealed_logs.is_empty()) {
             return Err(guarded_error(stream, "migrate"));
         }
@@ -351,11 +354,11 @@ impl StreamRuntime for ControlApiStreamRuntime {
 
 /// The error for a pending retirement or migration of a stream that was added to `[registry.history_guards]` after the
 /// operation was accepted.
-fn guarded_error(stream: &DeclaredStreamSpec, operation: &'static str) -> TransitionError {
+fn guarded_error(stream: &OpenStreamParams, operation: &'static str) -> StreamStateChangeError {
     transition_error(DeclaredStreamError::OperationGuarded { name: stream.name.clone(), operation })
 }
 
-fn guard_violated(stream: &DeclaredStreamSpec, problem: &'static str) -> TransitionError {
+fn guard_violated(stream: &OpenStreamParams, problem: &'static str) -> StreamStateChangeError {
     transition_error(DeclaredStreamError::GuardViolated { name: stream.name.clone(), problem })
 }
 
@@ -364,10 +367,12 @@ fn changed_order<'t>(present: &StreamDefinition, target: &'t StreamDefinition) -
     (target.sort_by != present.sort_by).then_some(&target.sort_by)
 }
 
-/// Converts a registry declaration to the broker's stream configuration.
-fn stream_config(stream: &DeclaredStreamSpec) -> StreamConfig {
+/// Converts a stream declared through the control API to the same configuration type that a `[[stream]]` section
+/// produces.
+fn stream_config(stream: &OpenStreamParams) -> StreamConfig {
     let definition = &stream.definition;
-    // Clamping row and frame limits to `u32::MAX` is harmless, because the byte limits are reached long before.
+    // Clamp the declared row and frame count limits to `u32::MAX`. This is harmless, because the byte limits are
+    // reached long before.
     let count = |limit: i64| u32::try_from(limit).unwrap_or(u32::MAX);
     StreamConfig {
         exactly_once: Some(definition.exactly_once),
@@ -388,7 +393,7 @@ fn stream_config(stream: &DeclaredStreamSpec) -> StreamConfig {
 
 /// The canonical schema with which a stream will be served: the journal's, or the stream metadata's if that records a
 /// migration that the journal does not have yet.
-fn effective_schema(record: StreamRecord, metadata: Option<&StreamMetadata>) -> Option<String> {
+fn effective_schema(record: JournalStreamMetadata, metadata: Option<&StreamMetadata>) -> Option<String> {
     match metadata.filter(|metadata| is_journal_behind(&record, metadata)) {
         Some(later) => Some(Schema::compile(&later.live_log.schema, true).ok()?.canonical().to_owned()),
         None => Some(record.schema_canonical),

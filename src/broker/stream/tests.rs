@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use streamcast_api::{BatchApiError, StreamCreationOutcome, StreamDirectory};
+use streamcast_api::{BatchApiError, BrokerStreamManager, StreamCreationOutcome};
 use streamcast_client::{
     ClientError, ConnectionOptions, PublishReply, PublisherConnection, StreamAddress, SubscriberConnection,
 };
@@ -20,7 +20,7 @@ use crate::config::{self, BrokerConfig, StreamConfig};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn delete(streams: &dyn StreamDirectory, served: &ServedStream) -> Result<DeletedStream, BatchApiError> {
+fn delete(streams: &dyn BrokerStreamManager, served: &ServedStream) -> Result<DeletedStream, BatchApiError> {
     streams.delete(served, Box::new(|_| {}))
 }
 
@@ -134,7 +134,7 @@ fn writer_panic_is_detected_and_fails_the_stop() {
 fn deletion_waits_for_a_stalled_writer() {
     let running = TestBroker::start();
     let streams = running.streams();
-    let Ok(StreamCreationOutcome::Served(served)) = StreamDirectory::create(streams, "h", None, None) else {
+    let Ok(StreamCreationOutcome::Served(served)) = BrokerStreamManager::create(streams, "h", None, None) else {
         panic!("not created")
     };
     let stall = AdminCommand::new(|_| std::thread::sleep(Duration::from_secs(31)));
@@ -277,7 +277,7 @@ fn deletion_removes_only_the_streams_own_table() {
     let other = elsewhere.path().join("x/other.txt");
     std::fs::write(&other, "mine").expect("written");
     let served = running.streams().find("x").expect("served");
-    let streams: &dyn StreamDirectory = running.streams();
+    let streams: &dyn BrokerStreamManager = running.streams();
     let deleted = delete(streams, &served).expect("deleted");
     assert!(table_exists("x"), "the table is deleted asynchronously");
     let again = running.streams().start(&declared("x"));
@@ -306,7 +306,7 @@ fn stream_is_served_again_after_failed_deletion() {
     running.streams().start(&declared("x")).expect("started");
     running.publish("x", 1);
     let served = running.streams().find("x").expect("served");
-    let streams: &dyn StreamDirectory = running.streams();
+    let streams: &dyn BrokerStreamManager = running.streams();
     // Holding SQLite's write lock makes every commit fail.
     let other = rusqlite::Connection::open(running.streams().root().join("journal.db")).expect("opens");
     other.execute_batch("BEGIN IMMEDIATE").expect("locked");
@@ -326,7 +326,7 @@ fn leftover_directory_does_not_block_name_reuse() {
     let root = running.streams().root().to_owned();
     // Simulates a crash or a full disk: the deletion is committed, but the directory was not moved.
     let leave = |running: &TestBroker| {
-        let (streams, served): (&dyn StreamDirectory, _) =
+        let (streams, served): (&dyn BrokerStreamManager, _) =
             (running.streams(), running.streams().find("x").expect("served"));
         let deleted = delete(streams, &served).expect("deleted");
         std::fs::rename(root.join(".deleted").join(&deleted.stream_id).join("x"), root.join("x")).expect("moved back");
@@ -383,7 +383,7 @@ fn deletion_does_not_seal_rows() {
     for name in ["x", "y"] {
         // Disable time-based sealing.
         let lake =
-            Some(config::LakeMaintenanceConfig { flush_every: None, ..config::LakeMaintenanceConfig::default() });
+            Some(config::TableMaintenanceConfig { flush_every: None, ..config::TableMaintenanceConfig::default() });
         streams.start(&StreamConfig { lake, ..declared(name) }).expect("started");
         running.publish(name, 1);
     }

@@ -22,14 +22,15 @@ const MAX_EXCLUSIVE_TIME: Duration = Duration::from_millis(200);
 /// Commit rate from which the writer counts as busy.
 const BUSY_COMMITS_PER_S: f64 = 100.0;
 
-/// Decides when the next admin operation may begin.
+/// Throttle that decides when the next stream create, stop or delete operation may begin, so that these do not delay
+/// writes.
 pub(crate) struct AdminOperationThrottle {
     telemetry: Arc<BrokerTelemetry>,
-    state: Mutex<AdminThrottleState>,
+    state: Mutex<AdminThrottleTimestamps>,
     finished: Condvar,
 }
 
-struct AdminThrottleState {
+struct AdminThrottleTimestamps {
     paused_until: Instant,
     /// Start time of the most recent admin operation that is still running.
     running_since: Option<Instant>,
@@ -44,7 +45,7 @@ pub(crate) struct AdminOperationPermit<'a> {
 
 impl AdminOperationThrottle {
     pub(crate) fn new(telemetry: Arc<BrokerTelemetry>) -> Self {
-        let state = Mutex::new(AdminThrottleState { paused_until: Instant::now(), running_since: None });
+        let state = Mutex::new(AdminThrottleTimestamps { paused_until: Instant::now(), running_since: None });
         Self { telemetry, state, finished: Condvar::new() }
     }
 

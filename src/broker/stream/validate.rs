@@ -10,7 +10,7 @@ use streamcast_lake::{
     MetadataError, MetadataInitOptions, MetadataStore, check_migration, check_published_prefix,
     prepare_new_stream_location,
 };
-use streamcast_proto::{Schema, StreamRecord, StreamSpec};
+use streamcast_proto::{DurableStreamSpec, JournalStreamMetadata, Schema};
 use streamcast_table::ObjectStoreClient;
 
 use super::build::{check_name, compile_schema, config_from_record, spec};
@@ -19,7 +19,7 @@ use crate::broker::error::BrokerError;
 use crate::config::{BrokerConfig, StreamConfig};
 
 /// A stream configuration that is compatible with the data root, with its compiled schema.
-pub(crate) struct ValidatedStream<'c> {
+pub(crate) struct ValidatedStreamConfig<'c> {
     pub(crate) declared: Cow<'c, StreamConfig>,
     pub(crate) schema: Option<Schema>,
 }
@@ -33,15 +33,15 @@ pub(crate) enum StartupMigrationPhase {
     Done,
 }
 
-/// Validates the configured streams against the data root. Skips those named in `behind`, whose journal record is older
-/// than their stream metadata.
+/// Validates the configured streams against the data root. Skips the streams named in `behind`, whose last migration is
+/// in their stream metadata but not yet in the journal.
 pub(crate) fn validate_streams<'c>(
     config: &'c BrokerConfig,
     behind: &[String],
     journal: &Journal,
     store: &ObjectStoreClient,
     migrations: StartupMigrationPhase,
-) -> Result<Vec<ValidatedStream<'c>>, BrokerError> {
+) -> Result<Vec<ValidatedStreamConfig<'c>>, BrokerError> {
     let mut names = HashSet::new();
     let each = |declared: &'c StreamConfig| {
         if !names.insert(declared.name.as_str()) {
@@ -59,7 +59,7 @@ pub(crate) fn validate_stream<'c>(
     journal: &Journal,
     store: &ObjectStoreClient,
     migrates: bool,
-) -> Result<ValidatedStream<'c>, BrokerError> {
+) -> Result<ValidatedStreamConfig<'c>, BrokerError> {
     check_name(&declared)?;
     let (root, name, published) = (journal.root(), &declared.name, declared.published.as_deref());
     let record = journal.record(name);
@@ -68,7 +68,7 @@ pub(crate) fn validate_stream<'c>(
         match record {
             Some(_) if migrates => check_migration(root, name, schema, declared.sort_order())?,
             // The `exactly_once` setting may change at every broker start, so it is not compared with the stored value.
-            Some(record) => journal.check(&StreamSpec { exactly_once: record.exactly_once, ..spec })?,
+            Some(record) => journal.check(&DurableStreamSpec { exactly_once: record.exactly_once, ..spec })?,
             None => {
                 journal.check(&spec)?;
                 if let Some(published) = published
@@ -95,20 +95,20 @@ pub(crate) fn validate_stream<'c>(
         }
         if published.is_some()
             && let Some(current) = MetadataStore::read_local(root, name)?
-            // Stream metadata in the oldest format does not record a table location, so there is nothing to compare
-            // `published` with until one is filled in.
+            // Check that the configured table location (`published`) is unchanged only if the stream metadata records
+            // one; the oldest metadata format does not.
             && current.metadata.live_log.published.is_some()
         {
             check_published_prefix(&current.metadata, published)?;
         }
     }
-    Ok(ValidatedStream { declared, schema })
+    Ok(ValidatedStreamConfig { declared, schema })
 }
 
 /// Fills in the stored schema if the configuration gives none. A stream that has a log is always served as durable.
 pub(crate) fn with_stored_schema<'c>(
     declared: &'c StreamConfig,
-    record: Option<&StreamRecord>,
+    record: Option<&JournalStreamMetadata>,
 ) -> Result<Cow<'c, StreamConfig>, BrokerError> {
     let Some(record) = record else { return Ok(Cow::Borrowed(declared)) };
     if !declared.durable && !declared.durable_unspecified {

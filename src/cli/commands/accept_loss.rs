@@ -5,7 +5,7 @@ use streamcast_lake::DataLossReport;
 use crate::broker::accept_loss;
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
-use crate::cli::offline::{OfflineArgs, lifecycle_failure};
+use crate::cli::offline::{OfflineCommandCommonArgs, lifecycle_failure};
 use crate::cli::print::{print_stderr, print_stdout};
 
 /// Continue without acknowledged rows that the journal has lost
@@ -14,13 +14,13 @@ use crate::cli::print::{print_stderr, print_stdout};
 /// are never reused: the stream continues 2^40 offsets later. A healthy data root is left unchanged.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["accept-loss --root data"]))]
-pub(crate) struct AcceptLossArgs {
+pub(crate) struct AcceptDataLossCommandArgs {
     #[command(flatten)]
-    root: OfflineArgs,
+    root: OfflineCommandCommonArgs,
 }
 
 /// Runs `accept-loss` and prints the lost offset range of each stream.
-pub(crate) fn run(args: AcceptLossArgs) -> CliResult {
+pub(crate) fn run(args: AcceptDataLossCommandArgs) -> CliResult {
     let config = args.root.load_config()?;
     let mut printed = None;
     let accepted = accept_loss(&config, &mut |loss| printed = Some(print_stdout(describe_loss(loss))));

@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use streamcast_api::{RegistryRecord, read_declaration};
+use streamcast_api::{StreamRegistryRecord, read_declaration};
 use streamcast_journal::{Journal, JournalError, JournalSettings, open_journal};
 use streamcast_lake::{DeclaredTableLayout, MetadataInitOptions, check_directory_unused, prepare_new_stream_location};
-use streamcast_proto::{StreamSpec, check_durable_name};
+use streamcast_proto::{DurableStreamSpec, check_durable_name};
 use streamcast_table::TableLayout;
 
 use crate::broker::vacate_name_offline;
@@ -15,7 +15,7 @@ use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::help::examples;
 use crate::cli::offline::{compile_schema_file, configured_layout, ensure_not_guarded};
 use crate::cli::print::print_stdout;
-use crate::error_report::ErrorReport;
+use crate::error_report::TypeErasedDiagnostic;
 
 /// Create a durable stream
 ///
@@ -23,7 +23,7 @@ use crate::error_report::ErrorReport;
 /// options, also name the stream in the configuration file; the schema need not be repeated.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["create trades --schema trades.json --exactly-once"]))]
-pub(crate) struct CreateArgs {
+pub(crate) struct CreateStreamCommandArgs {
     /// Stream name, 1 to 128 bytes
     name: String,
     /// JSON Schema of a row; property order is column order
@@ -40,17 +40,19 @@ pub(crate) struct CreateArgs {
 }
 
 /// Runs `create`. Creating an identical stream again succeeds and changes nothing.
-pub(crate) fn run(args: CreateArgs) -> CliResult {
+pub(crate) fn run(args: CreateStreamCommandArgs) -> CliResult {
     let schema = compile_schema_file(&args.schema)?;
     let layout = TableLayout::for_new_log(&schema);
-    layout.map_err(|error| ErrorReport::new(&error).context(args.schema.display())).or_exit(CliExitCode::Usage)?;
+    layout
+        .map_err(|error| TypeErasedDiagnostic::new(&error).context(args.schema.display()))
+        .or_exit(CliExitCode::Usage)?;
     if let Some((column, reason)) = schema.invalid_sort_column(&args.sort_by) {
         let (column, reason) = (column.to_owned(), reason.to_string());
         return Err(CliExitCode::Usage.report(&CliError::InvalidSortColumn { column, reason }));
     }
     // Validate the name first, so that an invalid name does not leave an empty data root behind.
     check_durable_name(&args.name).or_exit(CliExitCode::Usage)?;
-    let spec = StreamSpec {
+    let spec = DurableStreamSpec {
         name: args.name,
         schema_canonical: schema.canonical().to_owned(),
         sort_by: args.sort_by,
@@ -75,7 +77,7 @@ pub(crate) fn run(args: CreateArgs) -> CliResult {
 }
 
 /// Checks that the new stream's name and table location are unused, and prepares its metadata directory.
-fn prepare(location: &DataRootArgs, root: &Path, journal: &Journal, spec: &StreamSpec) -> CliResult {
+fn prepare(location: &DataRootArgs, root: &Path, journal: &Journal, spec: &DurableStreamSpec) -> CliResult {
     let published = check_declared(location, root, spec)?;
     vacate_name_offline(journal, &spec.name, published.as_deref()).or_exit(CliExitCode::File)?;
     if let Some(published) = &published {
@@ -86,13 +88,13 @@ fn prepare(location: &DataRootArgs, root: &Path, journal: &Journal, spec: &Strea
 
 /// Fails if the new stream conflicts with its declaration in the configuration or the control API. Returns the
 /// configured table location, if any.
-fn check_declared(location: &DataRootArgs, root: &Path, spec: &StreamSpec) -> CliResult<Option<String>> {
+fn check_declared(location: &DataRootArgs, root: &Path, spec: &DurableStreamSpec) -> CliResult<Option<String>> {
     let name = &spec.name;
     let check = |source_name, layout: &DeclaredTableLayout| {
         let Some(difference) = layout.describe_mismatch(&spec.schema_canonical, &spec.sort_by) else { return Ok(()) };
         Err(CliExitCode::Usage.report(&CliError::DeclaredDifferently { stream: name.clone(), source_name, difference }))
     };
-    if let Some(RegistryRecord { definition, .. }) = read_declaration(root, name).or_exit(CliExitCode::File)? {
+    if let Some(StreamRegistryRecord { definition, .. }) = read_declaration(root, name).or_exit(CliExitCode::File)? {
         check(
             "through the control API",
             &DeclaredTableLayout::new(Some(&definition.schema_value()), definition.sort_by, None),

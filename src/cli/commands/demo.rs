@@ -12,7 +12,7 @@ use crate::cli::help::examples;
 use crate::cli::options::{CpuCoreArgs, LogFormatArg, start_logging};
 use crate::cli::runtime::{ShutdownSignals, client_runtime};
 use crate::config::{self, BrokerConfig, LogLevel, LoggingConfig};
-use crate::demo::{self, DEFAULT_RATE_ROWS_PER_S, DemoDataRoot, DemoError, DemoOptions, RunningBrokerInfo};
+use crate::demo::{self, DEFAULT_RATE_ROWS_PER_S, DemoBrokerHandle, DemoDataRoot, DemoError, DemoOptions};
 
 /// Interval at which the demo checks for a shutdown signal or a failed broker thread.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -22,7 +22,7 @@ const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Serves two streams: `trades`, a simulated market, and `host`, this machine's telemetry.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["demo", "demo --rate 5000 --root demo-data"]))]
-pub(crate) struct DemoArgs {
+pub(crate) struct DemoCommandArgs {
     /// Data root to keep; must be new or from an earlier demo [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
@@ -49,7 +49,7 @@ pub(crate) struct DemoArgs {
 }
 
 /// Runs `demo` until a shutdown signal arrives.
-pub(crate) fn run(args: DemoArgs) -> CliResult {
+pub(crate) fn run(args: DemoCommandArgs) -> CliResult {
     let log = LoggingConfig { level: args.log, json: args.log_format.map(|format| format == LogFormatArg::Json) };
     let mut options = DemoOptions {
         root: args.root,
@@ -68,10 +68,10 @@ pub(crate) fn run(args: DemoArgs) -> CliResult {
     // Install the signal handlers before the temporary data root exists, so that a signal cannot leave it behind. The
     // broker's runtime delivers signals that arrive in between.
     let signals = client_runtime()?.block_on(async { ShutdownSignals::listen().with_hangup() });
-    let serve = |config: BrokerConfig, root: Arc<DemoDataRoot>, ready: Box<dyn FnOnce(RunningBrokerInfo) + Send>| {
+    let serve = |config: BrokerConfig, root: Arc<DemoDataRoot>, ready: Box<dyn FnOnce(DemoBrokerHandle) + Send>| {
         let mut broker = Broker::start(&config)?;
         let runtime = broker.runtime().clone();
-        ready(RunningBrokerInfo { address: broker.address(), runtime: runtime.clone() });
+        ready(DemoBrokerHandle { address: broker.address(), runtime: runtime.clone() });
         let shutdown = runtime.spawn(wait_for_shutdown(signals, root));
         while !shutdown.is_finished() && broker.failed_component().is_none() {
             std::thread::sleep(SHUTDOWN_POLL_INTERVAL);

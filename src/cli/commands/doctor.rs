@@ -12,7 +12,7 @@ mod report;
 use streamcast_sys::{allowed_cores, plan_cores};
 
 use self::host::ProcSysfsReader;
-use self::report::{DoctorFinding, DoctorFindingSeverity};
+use self::report::{DoctorCheckResult, DoctorCheckSeverity};
 use crate::cli::data_root::DataRootArgs;
 use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
@@ -27,7 +27,7 @@ use crate::config::BrokerConfig;
 /// configured bucket.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["doctor --root /var/lib/streamcast --cores 0-7"]))]
-pub(crate) struct DoctorArgs {
+pub(crate) struct DoctorCommandArgs {
     #[command(flatten)]
     location: DataRootArgs,
     #[command(flatten)]
@@ -38,19 +38,19 @@ pub(crate) struct DoctorArgs {
 }
 
 /// Runs `doctor` and prints the findings.
-pub(crate) fn run(args: DoctorArgs) -> CliResult {
+pub(crate) fn run(args: DoctorCommandArgs) -> CliResult {
     let mut config = args.location.config()?;
     args.cores.apply(&mut config.cores);
     let findings = run_checks(&ProcSysfsReader::new("/"), &config);
     let printed =
         if args.json { print_stdout(report::as_json(&findings)) } else { print_stdout(report::as_text(&findings)) };
     match report::worst(&findings) {
-        DoctorFindingSeverity::Fail => Err(CliExitCode::Failed),
-        DoctorFindingSeverity::Ok | DoctorFindingSeverity::Warn => printed,
+        DoctorCheckSeverity::Fail => Err(CliExitCode::Failed),
+        DoctorCheckSeverity::Ok | DoctorCheckSeverity::Warn => printed,
     }
 }
 
-fn run_checks(host: &ProcSysfsReader, config: &BrokerConfig) -> Vec<DoctorFinding> {
+fn run_checks(host: &ProcSysfsReader, config: &BrokerConfig) -> Vec<DoctorCheckResult> {
     let allowed = allowed_cores();
     let mut findings = kernel::check(host);
     // Ignore an invalid core list here; the CPU checks of `doctor` report it.

@@ -2,24 +2,24 @@
 
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
-use crate::cli::offline::{OfflineArgs, lifecycle_failure};
+use crate::cli::offline::{OfflineCommandCommonArgs, lifecycle_failure};
 use crate::cli::print::print_stdout;
 
 /// Publish all rows of a stream to its Iceberg table
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["flush trades"]))]
-pub(crate) struct FlushArgs {
+pub(crate) struct FlushCommandArgs {
     /// Stream name
     name: String,
     /// Keep the rows only in the published table; replaying them then needs `replay_published`
     #[arg(long)]
     evict: bool,
     #[command(flatten)]
-    root: OfflineArgs,
+    root: OfflineCommandCommonArgs,
 }
 
 /// Runs `flush` and prints the number of published rows.
-pub(crate) fn run(FlushArgs { name, evict, root }: FlushArgs) -> CliResult {
+pub(crate) fn run(FlushCommandArgs { name, evict, root }: FlushCommandArgs) -> CliResult {
     let mut root = root.open()?;
     let published = root.flush(&name, evict).map_err(lifecycle_failure)?;
     match published.rows {

@@ -13,7 +13,7 @@ use streamcast_table::IngestFormat;
 use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
-use crate::cli::offline::{OfflineArgs, lifecycle_failure};
+use crate::cli::offline::{OfflineCommandCommonArgs, lifecycle_failure};
 use crate::cli::print::{print_stderr, print_stdout};
 use crate::cli::progress::progress_bar;
 use crate::cli::runtime::{ShutdownSignals, client_runtime};
@@ -25,7 +25,7 @@ use crate::cli::runtime::{ShutdownSignals, client_runtime};
 /// a file twice duplicates its rows.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["ingest trades january.parquet february.csv"]))]
-pub(crate) struct IngestArgs {
+pub(crate) struct IngestCommandArgs {
     /// Stream name
     name: String,
     /// Files to load, in order
@@ -41,7 +41,7 @@ pub(crate) struct IngestArgs {
     #[arg(long)]
     quiet: bool,
     #[command(flatten)]
-    root: OfflineArgs,
+    root: OfflineCommandCommonArgs,
 }
 
 /// Value of `ingest --format`.
@@ -67,7 +67,7 @@ impl From<IngestFormatArg> for IngestFormat {
 }
 
 /// Runs `ingest`. After a failure, prints which rows were loaded and how to resume.
-pub(crate) fn run(args: IngestArgs) -> CliResult {
+pub(crate) fn run(args: IngestCommandArgs) -> CliResult {
     let mut root = args.root.open()?;
     args.root.ensure_not_retired(&args.name)?;
     let load = BulkLoadRequest {
@@ -91,7 +91,7 @@ pub(crate) fn run(args: IngestArgs) -> CliResult {
         if interrupted.load(Relaxed) {
             // The bulk load has no cancellation API, so cancel it by unwinding from its progress callback.
             // `resume_unwind` skips the panic hook, and the stream is left as after an error.
-            resume_unwind(Box::new(IngestInterrupted));
+            resume_unwind(Box::new(IngestCancelPanicPayload));
         }
     };
     let outcome = catch_unwind(AssertUnwindSafe(|| root.ingest(&load, &mut progress)));
@@ -119,7 +119,7 @@ pub(crate) fn run(args: IngestArgs) -> CliResult {
             }
             Err(lifecycle_failure(*error.cause))
         }
-        Err(cause) if cause.is::<IngestInterrupted>() => {
+        Err(cause) if cause.is::<IngestCancelPanicPayload>() => {
             report_partial_load(&args, loaded);
             Err(CliExitCode::Interrupted.report(&CliError::Interrupted))
         }
@@ -127,8 +127,8 @@ pub(crate) fn run(args: IngestArgs) -> CliResult {
     }
 }
 
-/// Unwind payload that cancels a load after a shutdown signal.
-struct IngestInterrupted;
+/// Panic payload with which `ingest` unwinds out of a bulk load after a shutdown signal.
+struct IngestCancelPanicPayload;
 
 /// Returns a flag that the first shutdown signal sets. A second signal exits the process.
 fn watch_for_interrupt() -> CliResult<Arc<AtomicBool>> {
@@ -151,7 +151,7 @@ fn watch_for_interrupt() -> CliResult<Arc<AtomicBool>> {
     Ok(flag)
 }
 
-/// Summary of a load that assigned the offsets `start..end`, which may be empty.
+/// Formats the summary line of a bulk load whose rows got the offsets `start..end`, which may be empty.
 fn loaded_text(start: i64, end: i64, seconds: f64) -> String {
     match end - start {
         0 => "no rows to load".to_owned(),
@@ -161,7 +161,7 @@ fn loaded_text(start: i64, end: i64, seconds: f64) -> String {
 }
 
 /// Prints which rows an incomplete load has stored, and the options that resume it.
-fn report_partial_load(args: &IngestArgs, loaded: Option<CommittedBulkLoadRange>) {
+fn report_partial_load(args: &IngestCommandArgs, loaded: Option<CommittedBulkLoadRange>) {
     let Some(loaded) = loaded.filter(|loaded| loaded.end > loaded.start) else {
         print_stderr("nothing was loaded");
         return;

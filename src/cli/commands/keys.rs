@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use streamcast_auth::{
     ApiKeyFile, ApiKeyRecord, GrantsConfig, StringOrList, api_key_id, check_password, hash_password, unix_seconds,
 };
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 
 use crate::cli::data_root::config_path;
 use crate::cli::error::CliError;
@@ -24,23 +24,23 @@ const RELOAD_HINT: &str = "help: Send SIGHUP to a running broker to reload the k
 /// A running broker reloads the key file on SIGHUP.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["keys add dashboard --grant 'data.read=trades.*' --expires 90d", "keys list"]))]
-pub(crate) struct KeysArgs {
+pub(crate) struct ApiKeysCommandArgs {
     #[command(subcommand)]
-    action: KeysSubcommand,
+    action: ApiKeysSubcommand,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum KeysSubcommand {
-    Add(AddKeyArgs),
-    List(ListKeysArgs),
-    Revoke(RevokeKeyArgs),
+enum ApiKeysSubcommand {
+    Add(AddApiKeyCommandArgs),
+    List(ListApiKeysCommandArgs),
+    Revoke(RevokeApiKeyCommandArgs),
     Password(HashPasswordArgs),
 }
 
 /// Create an API key and print it once; only its hash is stored
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["keys add dashboard --grant 'data.read=trades.*' --expires 90d"]))]
-struct AddKeyArgs {
+struct AddApiKeyCommandArgs {
     /// Name of the principal that uses the key
     name: String,
     /// Grant an action (data.read, data.publish, stats.read, control.read, control.mutate, control.migrate, data.*) on
@@ -51,28 +51,28 @@ struct AddKeyArgs {
     #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
     expires: Option<Duration>,
     #[command(flatten)]
-    file: KeyFileArgs,
+    file: ApiKeyFileCliArgs,
 }
 
 /// List API keys, without their secrets
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["keys list --json"]))]
-struct ListKeysArgs {
+struct ListApiKeysCommandArgs {
     /// Print one JSON object per line
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    file: KeyFileArgs,
+    file: ApiKeyFileCliArgs,
 }
 
 /// Revoke an API key
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["keys revoke KEY_ID"]))]
-struct RevokeKeyArgs {
+struct RevokeApiKeyCommandArgs {
     /// Key id (the part between the underscores), or the whole key
     id: String,
     #[command(flatten)]
-    file: KeyFileArgs,
+    file: ApiKeyFileCliArgs,
 }
 
 /// Hash a password from stdin for the policy file
@@ -82,7 +82,7 @@ struct HashPasswordArgs {}
 
 /// Options that locate the API key file.
 #[derive(Debug, clap::Args)]
-struct KeyFileArgs {
+struct ApiKeyFileCliArgs {
     /// API key file [default: `auth.keys` of the configuration, else keys.json]
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
@@ -91,7 +91,7 @@ struct KeyFileArgs {
     config: Option<PathBuf>,
 }
 
-impl KeyFileArgs {
+impl ApiKeyFileCliArgs {
     fn path(self) -> CliResult<PathBuf> {
         if let Some(path) = self.file {
             return Ok(path);
@@ -103,12 +103,16 @@ impl KeyFileArgs {
 }
 
 /// Runs a `keys` subcommand.
-pub(crate) fn run(args: KeysArgs) -> CliResult {
+pub(crate) fn run(args: ApiKeysCommandArgs) -> CliResult {
     match args.action {
-        KeysSubcommand::Add(AddKeyArgs { name, grants, expires, file }) => add(&name, grants, expires, &file.path()?),
-        KeysSubcommand::List(ListKeysArgs { json, file }) => list(&file.path()?, json),
-        KeysSubcommand::Revoke(RevokeKeyArgs { id, file }) => revoke(api_key_id(&id).unwrap_or(&id), &file.path()?),
-        KeysSubcommand::Password(_) => password(),
+        ApiKeysSubcommand::Add(AddApiKeyCommandArgs { name, grants, expires, file }) => {
+            add(&name, grants, expires, &file.path()?)
+        }
+        ApiKeysSubcommand::List(ListApiKeysCommandArgs { json, file }) => list(&file.path()?, json),
+        ApiKeysSubcommand::Revoke(RevokeApiKeyCommandArgs { id, file }) => {
+            revoke(api_key_id(&id).unwrap_or(&id), &file.path()?)
+        }
+        ApiKeysSubcommand::Password(_) => password(),
     }
 }
 

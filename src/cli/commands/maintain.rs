@@ -2,7 +2,7 @@
 
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
-use crate::cli::offline::{OfflineArgs, lifecycle_failure};
+use crate::cli::offline::{OfflineCommandCommonArgs, lifecycle_failure};
 use crate::cli::print::print_stdout;
 
 /// Run one maintenance pass: seal, publish, compact and delete expired data
@@ -10,18 +10,18 @@ use crate::cli::print::print_stdout;
 /// Use this if the broker runs with `maintain = false`, or before archiving a data root.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["maintain", "maintain trades --dry-run"]))]
-pub(crate) struct MaintainArgs {
+pub(crate) struct MaintainCommandArgs {
     /// Stream name [default: all streams]
     name: Option<String>,
     /// Print what would be deleted and change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    root: OfflineArgs,
+    root: OfflineCommandCommonArgs,
 }
 
 /// Runs `maintain`. A failure in one stream does not stop the others.
-pub(crate) fn run(args: MaintainArgs) -> CliResult {
+pub(crate) fn run(args: MaintainCommandArgs) -> CliResult {
     let mut root = args.root.open()?;
     let names = match &args.name {
         Some(name) => vec![name.clone()],

@@ -6,7 +6,7 @@ use streamcast_lake::{DeclaredTableLayout, OfflineDataRoot};
 
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
-use crate::cli::offline::{OfflineArgs, compile_schema_file, lifecycle_failure};
+use crate::cli::offline::{OfflineCommandCommonArgs, compile_schema_file, lifecycle_failure};
 use crate::cli::options::SortOrderArgs;
 use crate::cli::print::print_stdout;
 use crate::config::StreamConfig;
@@ -17,7 +17,7 @@ use crate::config::StreamConfig;
 /// nullability, but never change type. Offsets and publisher marks carry over. Safe to rerun after a crash.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["migrate trades --schema trades-v2.json"]))]
-pub(crate) struct MigrateArgs {
+pub(crate) struct MigrateSchemaCommandArgs {
     /// Stream name
     name: String,
     /// New JSON Schema of a row
@@ -26,11 +26,11 @@ pub(crate) struct MigrateArgs {
     #[command(flatten)]
     order: SortOrderArgs,
     #[command(flatten)]
-    root: OfflineArgs,
+    root: OfflineCommandCommonArgs,
 }
 
 /// Runs `migrate` and prints the new log and its first offset.
-pub(crate) fn run(args: MigrateArgs) -> CliResult {
+pub(crate) fn run(args: MigrateSchemaCommandArgs) -> CliResult {
     let schema = compile_schema_file(&args.schema)?;
     let mut root = args.root.open()?;
     args.root.ensure_not_managed(&args.name)?;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use streamcast_client::{
-    InputBatcher, PublishBatchLimits, PublishError, PublishEvent, PublishOptions, StreamAddress, publish_input,
+    PublishBatchLimits, PublishError, PublishEvent, PublishInputBatcher, PublishOptions, StreamAddress, publish_input,
     read_lines,
 };
 
@@ -23,7 +23,7 @@ use crate::cli::help::examples_and_exit_codes;
 use crate::cli::options::{ClientTlsArgs, parse_seconds};
 use crate::cli::print::{pluralize, print_stderr};
 use crate::cli::runtime::{ShutdownSignals, block_on_and_shut_down, client_runtime};
-use crate::error_report::ErrorReport;
+use crate::error_report::TypeErasedDiagnostic;
 
 /// Publish rows to a stream, one JSON object per line
 ///
@@ -38,7 +38,7 @@ use crate::error_report::ErrorReport;
     "publish ws://127.0.0.1:8765/trades rows.ndjson",
     "publish ws://127.0.0.1:8765/trades rows.ndjson --publisher import-1 --refused rejected.ndjson",
 ]))]
-pub(crate) struct PublishArgs {
+pub(crate) struct PublishCommandArgs {
     /// Stream URL, `ws[s]://[USER:PASSWORD@]HOST:PORT/STREAM`; STREAMCAST_TOKEN supplies a bearer token
     #[arg(value_name = "URL")]
     uri: String,
@@ -82,7 +82,7 @@ pub(crate) struct PublishArgs {
 }
 
 /// Runs `publish` until the input is acknowledged, an error is fatal, or a signal arrives.
-pub(crate) fn run(args: PublishArgs) -> CliResult {
+pub(crate) fn run(args: PublishCommandArgs) -> CliResult {
     let mut address = StreamAddress::parse(&args.uri).map_err(CliExitCode::client)?.with_token(ClientTlsArgs::token()?);
     let connection = args.tls.options(address.is_secure())?;
     let publisher = validate_options(&args, &mut address).or_exit(CliExitCode::Usage)?;
@@ -108,7 +108,7 @@ pub(crate) fn run(args: PublishArgs) -> CliResult {
     };
     let runtime = client_runtime()?;
     let lines = read_lines(input).map_err(CliExitCode::startup_failed)?;
-    let mut batches = InputBatcher::new(lines, limits, std::mem::take(&mut dead_letters.rejected_earlier));
+    let mut batches = PublishInputBatcher::new(lines, limits, std::mem::take(&mut dead_letters.rejected_earlier));
     let mut progress = PublishProgress::new(args.quiet);
     let mut write_error = None;
     let result = block_on_and_shut_down(runtime, async {
@@ -129,8 +129,9 @@ pub(crate) fn run(args: PublishArgs) -> CliResult {
     exit_status(result, &options, &progress, batches.remaining_skip())
 }
 
-/// Checks that the options and the URL's parameters agree. Returns the publisher id, which it removes from `address`.
-fn validate_options(args: &PublishArgs, address: &mut StreamAddress) -> Result<Option<String>, CliError> {
+/// Checks that the options of `publish` do not conflict with the query parameters of the stream URL. Returns the
+/// publisher id, which it removes from `address`.
+fn validate_options(args: &PublishCommandArgs, address: &mut StreamAddress) -> Result<Option<String>, CliError> {
     if address.offset.is_some() || address.filter.is_some() {
         return Err(CliError::SubscriberParameter);
     }
@@ -205,8 +206,8 @@ fn handle_event(
     ControlFlow::Continue(())
 }
 
-/// Prints how `publish` ended and returns its exit status. `result` is `None` after a signal. `remaining_skip` is the
-/// number of rows that the broker already has from this publisher beyond the end of the input.
+/// Prints how `publish` ended and returns its exit status. `result` is `None` after a signal. `remaining_skip` is how
+/// many more rows the broker had already stored for this publisher id than the input contains.
 fn exit_status(
     result: Option<Result<(), PublishError>>,
     options: &PublishOptions,
@@ -226,7 +227,7 @@ fn exit_status(
                 "run the same input again"
             };
             let help = format!("Fix the row and {rerun}. To skip rejected rows instead, pass --refused FILE.");
-            CliExitCode::Failed.report(&ErrorReport::new(&error).suggest(help))
+            CliExitCode::Failed.report(&TypeErasedDiagnostic::new(&error).suggest(help))
         }
         Some(Err(error @ PublishError::Unlisted { .. })) => CliExitCode::Failed.report(&error),
         Some(Err(PublishError::Client(error)))

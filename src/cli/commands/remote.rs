@@ -7,17 +7,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use streamcast_client::{ClientError, ControlClient, ControlResponse, Method, RevisionPrecondition, percent_encode};
+use streamcast_client::{
+    ClientError, ControlApiClient, ControlApiResponse, Method, RevisionPrecondition, percent_encode,
+};
 use tokio::time::Instant;
 
-use self::error::{RemoteError, invalid_declaration, rejection};
+use self::error::{ControlApiOperationError, invalid_declaration, rejection};
 use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
 use crate::cli::options::{ClientTlsArgs, SortOrderArgs};
 use crate::cli::print::print_stdout;
 use crate::cli::runtime::{block_on_and_shut_down, client_runtime};
 use crate::config::load_schema;
-use crate::error_report::ErrorReport;
+use crate::error_report::TypeErasedDiagnostic;
 
 /// Interval between two status requests for a pending operation.
 const OPERATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -41,7 +43,7 @@ const DECLARATION_TIMEOUT: Duration = Duration::from_secs(60);
     "remote create orders --schema orders.json",
     "remote streams --broker https://broker:8765",
 ]))]
-pub(crate) struct RemoteArgs {
+pub(crate) struct RemoteAdminCommandArgs {
     /// Broker URL, `http[s]://[USER:PASSWORD@]HOST[:PORT]`; STREAMCAST_TOKEN supplies a bearer token
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:8765", global = true)]
     broker: String,
@@ -52,11 +54,11 @@ pub(crate) struct RemoteArgs {
     #[command(flatten)]
     tls: ClientTlsArgs,
     #[command(subcommand)]
-    subcommand: RemoteSubcommand,
+    subcommand: RemoteAdminSubcommand,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum RemoteSubcommand {
+enum RemoteAdminSubcommand {
     /// List declared streams, or show one as JSON
     #[command(after_help = examples(&["remote streams"]))]
     Streams {
@@ -126,54 +128,54 @@ enum RemoteSubcommand {
 }
 
 /// Reason that a `remote` subcommand failed.
-enum RemoteCommandFailure {
+enum RemoteAdminCommandError {
     /// The request did not reach the broker, or the response was malformed.
     Client(ClientError),
-    /// The broker rejected the request, or the operation failed or timed out.
-    Rejected(ErrorReport),
+    /// Error: the broker rejected the control API request, or the requested operation failed or timed out.
+    Rejected(TypeErasedDiagnostic),
     /// A client-side error that has already been printed; only its exit status remains.
     Reported(CliExitCode),
 }
 
-impl From<ClientError> for RemoteCommandFailure {
+impl From<ClientError> for RemoteAdminCommandError {
     fn from(error: ClientError) -> Self {
         Self::Client(error)
     }
 }
 
-impl From<RemoteError> for RemoteCommandFailure {
-    fn from(error: RemoteError) -> Self {
-        Self::Rejected(ErrorReport::new(&error))
+impl From<ControlApiOperationError> for RemoteAdminCommandError {
+    fn from(error: ControlApiOperationError) -> Self {
+        Self::Rejected(TypeErasedDiagnostic::new(&error))
     }
 }
 
 /// Runs a `remote` subcommand.
-pub(crate) fn run(args: RemoteArgs) -> CliResult {
+pub(crate) fn run(args: RemoteAdminCommandArgs) -> CliResult {
     let trust = args.tls.trust(args.broker.starts_with("https://"))?;
-    let control = ControlClient::new(&args.broker, ClientTlsArgs::token()?, trust).map_err(CliExitCode::client)?;
-    let session = ControlApiSession { control, wait: Duration::from_secs(args.wait) };
+    let control = ControlApiClient::new(&args.broker, ClientTlsArgs::token()?, trust).map_err(CliExitCode::client)?;
+    let session = PollingControlApiClient { control, wait: Duration::from_secs(args.wait) };
     block_on_and_shut_down(client_runtime()?, session.run(args.subcommand)).map_err(|failure| match failure {
-        RemoteCommandFailure::Client(error) => CliExitCode::client(error),
-        RemoteCommandFailure::Rejected(report) => CliExitCode::Broker.report(&report),
-        RemoteCommandFailure::Reported(exit) => exit,
+        RemoteAdminCommandError::Client(error) => CliExitCode::client(error),
+        RemoteAdminCommandError::Rejected(report) => CliExitCode::Broker.report(&report),
+        RemoteAdminCommandError::Reported(exit) => exit,
     })
 }
 
 /// A control API client together with the time to wait for each operation.
-struct ControlApiSession {
-    control: ControlClient,
+struct PollingControlApiClient {
+    control: ControlApiClient,
     wait: Duration,
 }
 
-impl ControlApiSession {
-    async fn run(&self, subcommand: RemoteSubcommand) -> Result<(), RemoteCommandFailure> {
+impl PollingControlApiClient {
+    async fn run(&self, subcommand: RemoteAdminSubcommand) -> Result<(), RemoteAdminCommandError> {
         match subcommand {
-            RemoteSubcommand::Streams { name: None } => self.list().await,
-            RemoteSubcommand::Streams { name: Some(name) } => {
+            RemoteAdminSubcommand::Streams { name: None } => self.list().await,
+            RemoteAdminSubcommand::Streams { name: Some(name) } => {
                 let response = self.read(&path(&name)).await?;
                 print_line(&format!("{:#}", response.body))
             }
-            RemoteSubcommand::Create {
+            RemoteAdminSubcommand::Create {
                 name,
                 schema,
                 profile,
@@ -195,8 +197,8 @@ impl ControlApiSession {
                 if let Some(rows) = max_replay {
                     declaration["max_replay"] = rows;
                 }
-                // The request to serve the stream can be sent only after its declaration has completed, so wait for the
-                // declaration even with `--wait 0`.
+                // `remote create` first declares the stream and then asks the broker to serve it. The second request
+                // needs the first to have completed, so wait for the declaration even with `--wait 0`.
                 let wait = if self.wait.is_zero() && !stopped { DECLARATION_TIMEOUT } else { self.wait };
                 let declaring = Self { control: self.control.clone(), wait };
                 declaring.change(Method::PUT, &name, "", RevisionPrecondition::New, &declaration, "declared").await?;
@@ -204,18 +206,18 @@ impl ControlApiSession {
                     return Ok(());
                 }
                 self.set_desired_state(&name, "serving", "served").await.map_err(|failure| match failure {
-                    RemoteCommandFailure::Rejected(report) if open_existing => {
-                        RemoteCommandFailure::Rejected(report.also_suggest(&format!(
+                    RemoteAdminCommandError::Rejected(report) if open_existing => {
+                        RemoteAdminCommandError::Rejected(report.also_suggest(&format!(
                             "If stream {name} does not exist, stop the broker and run `create` first."
                         )))
                     }
                     other => other,
                 })
             }
-            RemoteSubcommand::Serve { name } => self.set_desired_state(&name, "serving", "served").await,
-            RemoteSubcommand::Stop { name } => self.set_desired_state(&name, "stopped", "stopped").await,
-            RemoteSubcommand::Retire { name } => self.set_desired_state(&name, "retired", "retired").await,
-            RemoteSubcommand::Migrate { name, schema, order } => {
+            RemoteAdminSubcommand::Serve { name } => self.set_desired_state(&name, "serving", "served").await,
+            RemoteAdminSubcommand::Stop { name } => self.set_desired_state(&name, "stopped", "stopped").await,
+            RemoteAdminSubcommand::Retire { name } => self.set_desired_state(&name, "retired", "retired").await,
+            RemoteAdminSubcommand::Migrate { name, schema, order } => {
                 let schema = read_schema(&schema)?;
                 let view = self.read(&path(&name)).await?;
                 let sort_by = order.columns().map_or_else(|| view.body["definition"]["sort_by"].clone(), Value::from);
@@ -226,7 +228,7 @@ impl ControlApiSession {
         }
     }
 
-    async fn list(&self) -> Result<(), RemoteCommandFailure> {
+    async fn list(&self) -> Result<(), RemoteAdminCommandError> {
         let (mut lines, mut next, mut attempt) = (Vec::new(), String::new(), 1);
         loop {
             let response = self.control.get(&format!("/control/v1/streams?limit={LIST_PAGE_SIZE}{next}")).await?;
@@ -248,13 +250,13 @@ impl ControlApiSession {
         }
     }
 
-    async fn set_desired_state(&self, name: &str, state: &str, done: &str) -> Result<(), RemoteCommandFailure> {
+    async fn set_desired_state(&self, name: &str, state: &str, done: &str) -> Result<(), RemoteAdminCommandError> {
         let view = self.read(&path(name)).await?;
         let precondition = RevisionPrecondition::Revision(view.revision.unwrap_or_default());
         self.change(Method::PUT, name, "/desired", precondition, &json!({"state": state}), done).await
     }
 
-    async fn read(&self, path: &str) -> Result<ControlResponse, RemoteCommandFailure> {
+    async fn read(&self, path: &str) -> Result<ControlApiResponse, RemoteAdminCommandError> {
         accepted(self.control.get(path).await?)
     }
 
@@ -267,10 +269,10 @@ impl ControlApiSession {
         precondition: RevisionPrecondition,
         body: &Value,
         done: &str,
-    ) -> Result<(), RemoteCommandFailure> {
+    ) -> Result<(), RemoteAdminCommandError> {
         let response = self.control.change(method, &format!("{}{suffix}", path(name)), precondition, body).await?;
         if response.code() == Some("invalid_declaration") {
-            return Err(RemoteCommandFailure::Rejected(invalid_declaration(body)));
+            return Err(RemoteAdminCommandError::Rejected(invalid_declaration(body)));
         }
         let response = accepted(response)?;
         let id = response.body["operation_id"]
@@ -284,7 +286,7 @@ impl ControlApiSession {
             match self.status_of(&id, name, revision.as_u64(), started.elapsed()).await {
                 Some("succeeded") => return print_line(&format!("{done}, revision {revision}")),
                 Some("failed") => {
-                    let mut report = ErrorReport::new(&RemoteError::OperationFailed { id });
+                    let mut report = TypeErasedDiagnostic::new(&ControlApiOperationError::OperationFailed { id });
                     if body["state"] == "serving" {
                         // Suggest `remote serve` as the retry. This also applies to a failed `remote create`, which
                         // cannot be repeated once the stream is declared.
@@ -293,14 +295,14 @@ impl ControlApiSession {
                              run `undeclare NAME` to abandon the operation.",
                         );
                     }
-                    return Err(RemoteCommandFailure::Rejected(report));
+                    return Err(RemoteAdminCommandError::Rejected(report));
                 }
                 _ if self.wait.is_zero() => {
                     return print_line(&format!("accepted, revision {revision}; operation {id} is running"));
                 }
                 _ if Instant::now() >= deadline => {
                     let (revision, waited_s) = (revision.clone(), self.wait.as_secs());
-                    return Err(RemoteError::OperationPending { id, revision, waited_s }.into());
+                    return Err(ControlApiOperationError::OperationPending { id, revision, waited_s }.into());
                 }
                 _ => tokio::time::sleep(OPERATION_POLL_INTERVAL).await,
             }
@@ -314,17 +316,18 @@ impl ControlApiSession {
         match (response.status, response.body["status"].as_str()) {
             (200, Some("succeeded")) => Some("succeeded"),
             (200, Some("failed")) => Some("failed"),
-            // Reading an operation's status needs permission on all streams. Without it, infer the status from the
-            // state of this one stream.
+            // Reading a control API operation's status needs permission on all streams. On a 403, infer the status from
+            // the state of the affected stream instead.
             (403, _) => {
                 let view = self.control.get(&path(name)).await.ok().filter(|view| view.status == 200)?.body;
-                // Until our operation starts, the stream's state still shows the result of the previous one. Other
-                // server implementations show that result under the new revision, so a grace period must pass too.
+                // Until the requested operation starts, the stream's state still shows the previous operation's result,
+                // so wait for the new revision. Other server implementations show the old result under the new
+                // revision, so also wait for a grace period.
                 let has_begun = view["observed"]["revision"].as_u64() >= revision && since >= OPERATION_START_GRACE;
                 match (view["pending"].as_str(), view["observed"]["state"].as_str()) {
                     (Some(_), Some("error")) if has_begun => Some("failed"),
-                    // While any operation is pending on the stream, ours has not necessarily succeeded: the pending one
-                    // may be its retry.
+                    // Keep polling while any operation is pending on the stream: it may be a retry of the requested
+                    // operation, which then has not succeeded yet.
                     (Some(_), _) => None,
                     (None, _) => Some("succeeded"),
                 }
@@ -334,17 +337,17 @@ impl ControlApiSession {
     }
 }
 
-fn accepted(response: ControlResponse) -> Result<ControlResponse, RemoteCommandFailure> {
+fn accepted(response: ControlApiResponse) -> Result<ControlApiResponse, RemoteAdminCommandError> {
     match response.status {
         200 | 202 => Ok(response),
-        404 if response.body["error"].is_null() => Err(RemoteError::NoControlApi.into()),
-        status => Err(RemoteCommandFailure::Rejected(rejection(status, response.code()))),
+        404 if response.body["error"].is_null() => Err(ControlApiOperationError::NoControlApi.into()),
+        status => Err(RemoteAdminCommandError::Rejected(rejection(status, response.code()))),
     }
 }
 
 /// Error for a successful response whose body does not follow the control API.
-fn protocol_error(detail: &str) -> RemoteCommandFailure {
-    RemoteCommandFailure::Client(ClientError::Protocol(detail.to_owned()))
+fn protocol_error(detail: &str) -> RemoteAdminCommandError {
+    RemoteAdminCommandError::Client(ClientError::Protocol(detail.to_owned()))
 }
 
 /// Parses `--max-replay` into its JSON form: a number, or `null` for unbounded.
@@ -355,8 +358,8 @@ fn parse_max_replay(text: &str) -> Result<Value, &'static str> {
     }
 }
 
-fn read_schema(path: &Path) -> Result<Value, RemoteCommandFailure> {
-    load_schema(path).map_err(|error| RemoteCommandFailure::Reported(CliExitCode::config(error)))
+fn read_schema(path: &Path) -> Result<Value, RemoteAdminCommandError> {
+    load_schema(path).map_err(|error| RemoteAdminCommandError::Reported(CliExitCode::config(error)))
 }
 
 /// The control API path of a stream.
@@ -379,6 +382,6 @@ fn as_text(view: &Value) -> String {
     )
 }
 
-fn print_line(line: &str) -> Result<(), RemoteCommandFailure> {
-    print_stdout(line).map_err(RemoteCommandFailure::Reported)
+fn print_line(line: &str) -> Result<(), RemoteAdminCommandError> {
+    print_stdout(line).map_err(RemoteAdminCommandError::Reported)
 }

@@ -1,11 +1,11 @@
 //! The `restore` command: rebuilds a stream from its published tables and metadata.
 
-use streamcast_api::{RegistryRecord, rebind_stream};
+use streamcast_api::{StreamRegistryRecord, rebind_stream};
 use streamcast_lake::{DeclaredTableLayout, OfflineDataRoot, RestoreOptions, RestoreOutcome};
 
 use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::help::examples;
-use crate::cli::offline::{OfflineArgs, configured_layout, lifecycle_failure};
+use crate::cli::offline::{OfflineCommandCommonArgs, configured_layout, lifecycle_failure};
 use crate::cli::print::{pluralize, print_stderr, print_stdout};
 
 /// Restore a stream from its published tables
@@ -14,7 +14,7 @@ use crate::cli::print::{pluralize, print_stderr, print_stdout};
 /// reused. The old broker is fenced off from the tables. Also restores streams of the Python server.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["restore trades --published s3://bucket/prefix"]))]
-pub(crate) struct RestoreArgs {
+pub(crate) struct RestoreCommandArgs {
     /// Stream name
     name: String,
     /// Location of the stream metadata: the s3:// or file:// prefix it was published to, or file:// of the old data
@@ -35,13 +35,13 @@ pub(crate) struct RestoreArgs {
     #[arg(long)]
     table_only: bool,
     #[command(flatten)]
-    root: OfflineArgs,
+    root: OfflineCommandCommonArgs,
 }
 
 /// The schema, sort order and table location that the configuration or the control API declares for the stream. They
 /// are checked before restoring, so that a restore that could not be served does not fence off the broker that owns the
 /// tables.
-fn declared(args: &RestoreArgs) -> CliResult<DeclaredTableLayout> {
+fn declared(args: &RestoreCommandArgs) -> CliResult<DeclaredTableLayout> {
     if args.revive {
         args.root.ensure_not_retired(&args.name)?;
     }
@@ -49,7 +49,7 @@ fn declared(args: &RestoreArgs) -> CliResult<DeclaredTableLayout> {
     // may already have changed the tables.
     let record =
         args.root.declared(&args.name)?.filter(|record| record.stream_id.is_none() || record.pending.is_none());
-    if let Some(RegistryRecord { definition, .. }) = record {
+    if let Some(StreamRegistryRecord { definition, .. }) = record {
         let published = args.root.profile_location(&definition.storage_profile)?;
         return Ok(DeclaredTableLayout::new(Some(&definition.schema_value()), definition.sort_by, published));
     }
@@ -57,7 +57,7 @@ fn declared(args: &RestoreArgs) -> CliResult<DeclaredTableLayout> {
 }
 
 /// Runs `restore`. If the restore fails, a data root that it created is removed again.
-pub(crate) fn run(args: RestoreArgs) -> CliResult {
+pub(crate) fn run(args: RestoreCommandArgs) -> CliResult {
     let (mut root, is_new) = args.root.open_or_create()?;
     let restored = restore(&args, &mut root);
     if restored.is_err() && is_new {
@@ -67,9 +67,9 @@ pub(crate) fn run(args: RestoreArgs) -> CliResult {
     rebound.and(print_summary(&args, &restored))
 }
 
-/// Restores the stream and stores the restored stream id in its control API declaration, if it has one. The second
-/// value is the result of that update; its failure does not undo the restore.
-fn restore(args: &RestoreArgs, root: &mut OfflineDataRoot) -> CliResult<(RestoreOutcome, CliResult)> {
+/// Restores the stream from its published tables, then updates the stream id in its control API declaration, if it has
+/// one. Returns both results, because a failed update does not undo the restore.
+fn restore(args: &RestoreCommandArgs, root: &mut OfflineDataRoot) -> CliResult<(RestoreOutcome, CliResult)> {
     let declared = declared(args)?;
     let options = RestoreOptions {
         stream: &args.name,
@@ -91,7 +91,7 @@ fn restore(args: &RestoreArgs, root: &mut OfflineDataRoot) -> CliResult<(Restore
 }
 
 /// Prints what was restored, and warns about the state that a restore cannot bring back.
-fn print_summary(args: &RestoreArgs, restored: &RestoreOutcome) -> CliResult {
+fn print_summary(args: &RestoreCommandArgs, restored: &RestoreOutcome) -> CliResult {
     if let Some(former) = &restored.former_root {
         print_stderr(format_args!(
             "warning: the old data root {} still exists. Unpublished rows are only there, or in files beside local \

@@ -5,7 +5,8 @@ use streamcast_lake::RetentionOutcome;
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
 use crate::cli::offline::{
-    MaxAgeArg, OfflineArgs, ensure_not_guarded, lifecycle_failure, open_offline_root, parse_max_age,
+    OfflineCommandCommonArgs, RetentionMaxAgeArg, ensure_not_guarded, lifecycle_failure, open_offline_root,
+    parse_max_age,
 };
 use crate::cli::print::{print_stderr, print_stdout};
 use crate::cli::time_format::format_retention;
@@ -17,25 +18,25 @@ use crate::cli::time_format::format_retention;
 /// see the rows.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["retain trades --max-age 30d", "retain trades --dry-run"]))]
-pub(crate) struct RetainArgs {
+pub(crate) struct RetentionCommandArgs {
     /// Stream name
     name: String,
     /// Maximum row age, such as 30d, 12h or 90s; none keeps rows forever [default: the current setting, with --dry-run]
     #[arg(long, value_name = "DURATION", value_parser = parse_max_age, required_unless_present = "dry_run")]
-    max_age: Option<MaxAgeArg>,
+    max_age: Option<RetentionMaxAgeArg>,
     /// Print what would expire now and change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    root: OfflineArgs,
+    root: OfflineCommandCommonArgs,
 }
 
-/// Runs `retain`.
-pub(crate) fn run(args: RetainArgs) -> CliResult {
+/// Runs the `retain` command, which sets or previews a stream's retention period.
+pub(crate) fn run(args: RetentionCommandArgs) -> CliResult {
     let config = args.root.load_config()?;
     let mut root = open_offline_root(&config)?;
     let window_us =
-        args.max_age.map(|MaxAgeArg(age)| age.map(|age| i64::try_from(age.as_micros()).unwrap_or(i64::MAX)));
+        args.max_age.map(|RetentionMaxAgeArg(age)| age.map(|age| i64::try_from(age.as_micros()).unwrap_or(i64::MAX)));
     if args.dry_run {
         let preview = root.preview_retention(&args.name, window_us).map_err(lifecycle_failure)?;
         return print_stdout(describe_preview(&args.name, &preview));

@@ -2,17 +2,17 @@
 
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
-use crate::cli::offline::{OfflineArgs, lifecycle_failure};
+use crate::cli::offline::{OfflineCommandCommonArgs, lifecycle_failure};
 use crate::cli::print::print_stdout;
 
 /// Make a stream read-only and publish its remaining rows
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["retire trades"]))]
-pub(crate) struct RetireArgs {
+pub(crate) struct RetireStreamCommandArgs {
     /// Stream name
     name: String,
     #[command(flatten)]
-    root: OfflineArgs,
+    root: OfflineCommandCommonArgs,
 }
 
 /// Make a retired stream writable again
@@ -21,15 +21,15 @@ pub(crate) struct RetireArgs {
 /// at 1.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["revive trades"]))]
-pub(crate) struct ReviveArgs {
+pub(crate) struct ReviveStreamCommandArgs {
     /// Stream name
     name: String,
     #[command(flatten)]
-    root: OfflineArgs,
+    root: OfflineCommandCommonArgs,
 }
 
 /// Runs `retire` and prints the stream's end offset.
-pub(crate) fn retire(RetireArgs { name, root: args }: RetireArgs) -> CliResult {
+pub(crate) fn retire(RetireStreamCommandArgs { name, root: args }: RetireStreamCommandArgs) -> CliResult {
     let mut root = args.open()?;
     args.ensure_not_managed(&name)?;
     let retirement = root.retire(&name).map_err(lifecycle_failure)?;
@@ -37,7 +37,7 @@ pub(crate) fn retire(RetireArgs { name, root: args }: RetireArgs) -> CliResult {
 }
 
 /// Runs `revive` and prints the new log and its first offset.
-pub(crate) fn revive(ReviveArgs { name, root: args }: ReviveArgs) -> CliResult {
+pub(crate) fn revive(ReviveStreamCommandArgs { name, root: args }: ReviveStreamCommandArgs) -> CliResult {
     let mut root = args.open()?;
     args.ensure_not_retired(&name)?;
     let log = root.revive(&name).map_err(lifecycle_failure)?;

@@ -3,18 +3,18 @@
 use std::path::{Path, PathBuf};
 
 use streamcast_api::{is_internal_stream, is_reserved_path};
-use streamcast_proto::{ErrorExt as _, Schema};
-use streamcast_sys::{CorePlanError, allowed_cores, format_core_list, plan_cores};
+use streamcast_proto::{DiagnosticDisplayExt as _, Schema};
+use streamcast_sys::{CpuAssignmentError, allowed_cores, format_core_list, plan_cores};
 
 use crate::broker::{self, BrokerError};
 use crate::cli::data_root::config_path;
 use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
-use crate::cli::options::{ConfigOverrideArgs, start_logging};
+use crate::cli::options::{ConfigOverrideCliArgs, start_logging};
 use crate::cli::print::{pluralize, print_stderr, print_stdout};
 use crate::config::{
-    BrokerConfig, ConfigError, ConfigFile, ConfigKey, ConfigProblem, EXAMPLE_CONFIG, SettingError, SlowSubscriberMode,
-    StreamConfig,
+    BrokerConfig, ConfigError, ConfigErrorKind, ConfigFile, ConfigKey, ConfigValueError, EXAMPLE_CONFIG,
+    SlowSubscriberPolicy, StreamConfig,
 };
 
 /// Run the broker (the default command)
@@ -26,12 +26,12 @@ use crate::config::{
     "serve --config streamcast.toml --check",
     "serve --print-config > streamcast.toml",
 ]))]
-pub(crate) struct ServeArgs {
+pub(crate) struct ServeCommandArgs {
     /// Configuration file [default: streamcast.toml, if present]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]
-    overrides: ConfigOverrideArgs,
+    overrides: ConfigOverrideCliArgs,
     /// Check the configuration and the files it names, without opening the journal, and exit
     #[arg(long)]
     check: bool,
@@ -41,14 +41,14 @@ pub(crate) struct ServeArgs {
 }
 
 /// Runs `serve` until the broker shuts down.
-pub(crate) fn run(args: ServeArgs) -> CliResult {
+pub(crate) fn run(args: ServeCommandArgs) -> CliResult {
     if args.print_config {
         return print_stdout(EXAMPLE_CONFIG);
     }
     let file = config_path(args.config).map(|path| ConfigFile::read(&path)).transpose().map_err(CliExitCode::config)?;
     let mut config = file.as_ref().map(ConfigFile::config).cloned().unwrap_or_default();
     args.overrides.apply(&mut config);
-    let locate = |error: SettingError| {
+    let locate = |error: ConfigValueError| {
         file.as_ref().and_then(|file| file.locate(&error, &config)).unwrap_or_else(|| ConfigError::new(&error))
     };
     check_settings(&config).map_err(locate).map_err(CliExitCode::config)?;
@@ -68,23 +68,23 @@ pub(crate) fn run(args: ServeArgs) -> CliResult {
 }
 
 /// Validates the merged configuration and the files that it names, without touching the data root.
-fn check_settings(config: &BrokerConfig) -> Result<(), SettingError> {
+fn check_settings(config: &BrokerConfig) -> Result<(), ConfigValueError> {
     config.check_files()?;
     config.check()?;
     if let Some(StreamConfig { name, .. }) = config.streams.iter().find(|stream| is_internal_stream(&stream.name)) {
-        return Err(SettingError::new(
+        return Err(ConfigValueError::new(
             ConfigKey::stream(name, "name"),
             &BrokerError::ReservedName { name: name.clone() },
         ));
     }
     if let Some(path) = config.stats.path().filter(|path| is_reserved_path(path)) {
-        return Err(SettingError::new(ConfigKey::Stats, &ConfigProblem::StatsPathTaken(path.to_owned())));
+        return Err(ConfigValueError::new(ConfigKey::Stats, &ConfigErrorKind::StatsPathTaken(path.to_owned())));
     }
     Ok(())
 }
 
 /// Describes which cores the shards, the writer and background work would use on this host.
-fn describe_cores(config: &BrokerConfig) -> Result<String, CorePlanError> {
+fn describe_cores(config: &BrokerConfig) -> Result<String, CpuAssignmentError> {
     let plan = plan_cores(&config.cores, &allowed_cores())?;
     let list = format_core_list;
     let missing =
@@ -146,7 +146,7 @@ fn describe_stream(stream: &StreamConfig) -> String {
         let rows = stream.max_replay.map_or_else(|| "unbounded".to_owned(), |rows| format!("at most {rows} rows"));
         facts.push(format!("replay {rows}"));
     }
-    if stream.slow == SlowSubscriberMode::Replay {
+    if stream.slow == SlowSubscriberPolicy::Replay {
         facts.push("slow subscribers replay".to_owned());
     }
     facts.join(", ")

@@ -1,11 +1,11 @@
 //! The `show` command: prints the storage details of one stream.
 
 use serde_json::{Value, json};
-use streamcast_lake::{LogReport, StreamReport};
+use streamcast_lake::{LogStatusReport, StreamStatusReport};
 
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
-use crate::cli::offline::{OfflineArgs, lifecycle_failure};
+use crate::cli::offline::{OfflineCommandCommonArgs, lifecycle_failure};
 use crate::cli::print::{pluralize, print_stdout};
 use crate::cli::time_format::{format_retention, format_timestamp};
 use crate::logging::printable;
@@ -13,24 +13,24 @@ use crate::logging::printable;
 /// Show a stream's logs, offsets, files and tables
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["show trades --json"]))]
-pub(crate) struct ShowArgs {
+pub(crate) struct ShowStreamCommandArgs {
     /// Stream name
     name: String,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    root: OfflineArgs,
+    root: OfflineCommandCommonArgs,
 }
 
-/// Runs `show`.
-pub(crate) fn run(args: ShowArgs) -> CliResult {
+/// Runs the `show` command, which prints the storage details of one stream as text or JSON.
+pub(crate) fn run(args: ShowStreamCommandArgs) -> CliResult {
     let root = args.root.open()?;
     let report = root.report(&args.name).map_err(lifecycle_failure)?;
     if args.json { print_stdout(as_json(&report)) } else { print_stdout(as_text(&report)) }
 }
 
-fn as_text(report: &StreamReport) -> String {
+fn as_text(report: &StreamStatusReport) -> String {
     let mut text = format!("{}  stream id {}\n", report.name, report.stream_id);
     let state = match report.retired_us {
         Some(at_us) => format!("retired at {}", format_timestamp(at_us)),
@@ -60,7 +60,7 @@ fn as_text(report: &StreamReport) -> String {
     text
 }
 
-fn as_json(report: &StreamReport) -> Value {
+fn as_json(report: &StreamStatusReport) -> Value {
     json!({
         "name": report.name,
         "stream_id": report.stream_id,
@@ -74,7 +74,7 @@ fn as_json(report: &StreamReport) -> Value {
     })
 }
 
-fn log_json(log: &LogReport) -> Value {
+fn log_json(log: &LogStatusReport) -> Value {
     let files = log.files.as_ref().map(|files| {
         json!({
             "files": files.files,

@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use streamcast_journal::{JournalSettings, open_journal};
 use streamcast_lake::{LifecycleError, MetadataStore};
-use streamcast_proto::{StreamRecord, json};
+use streamcast_proto::{JournalStreamMetadata, json};
 
 use crate::cli::data_root::{DataRootArgs, ensure_data_root_exists};
 use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
@@ -17,7 +17,7 @@ use crate::cli::print::print_stdout;
 /// A running broker locks its data root; query its /stats endpoint instead.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["streams --root data"]))]
-pub(crate) struct StreamsArgs {
+pub(crate) struct ListStreamsCommandArgs {
     /// Show only this stream, with its schema [default: all streams]
     name: Option<String>,
     #[command(flatten)]
@@ -27,8 +27,8 @@ pub(crate) struct StreamsArgs {
     json: bool,
 }
 
-/// Runs `streams`.
-pub(crate) fn run(args: StreamsArgs) -> CliResult {
+/// Runs the `streams` command, which lists the durable streams of a data root.
+pub(crate) fn run(args: ListStreamsCommandArgs) -> CliResult {
     let root = args.location.root()?;
     ensure_data_root_exists(&root)?;
     let journal = open_journal(&root, JournalSettings::default()).or_exit(CliExitCode::File)?;
@@ -57,7 +57,7 @@ fn retired_us(root: &Path, stream: &str) -> Option<i64> {
     current.metadata.retirement.map(|retirement| retirement.at)
 }
 
-fn as_text(stream: &StreamRecord, retired_us: Option<i64>) -> String {
+fn as_text(stream: &JournalStreamMetadata, retired_us: Option<i64>) -> String {
     let rows = format!("offsets {} to {}", stream.first_offset, stream.end_offset - 1);
     let rows = if stream.end_offset > stream.first_offset { rows } else { "no rows".to_owned() };
     let once = if stream.exactly_once { ", exactly once" } else { "" };
@@ -65,7 +65,7 @@ fn as_text(stream: &StreamRecord, retired_us: Option<i64>) -> String {
     format!("{:<24} {rows}{once}{retired}, stream id {}", stream.name, stream.stream_id)
 }
 
-fn as_json(stream: &StreamRecord, retired_us: Option<i64>) -> Value {
+fn as_json(stream: &JournalStreamMetadata, retired_us: Option<i64>) -> Value {
     let schema = json::deserialize(&stream.schema_canonical).unwrap_or(Value::Null);
     json!({
         "name": stream.name,

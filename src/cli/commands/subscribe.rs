@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use streamcast_client::{
-    ClientError, CursorFile, CursorPosition, Greeting, ResumingSubscriber, RowFrame, StreamAddress, SubscribeOptions,
-    SubscriberEvent,
+    ClientError, GreetingFrame, ResumingSubscriber, ResumingSubscriberOptions, RowFrame, SavedConsumerOffset,
+    SavedOffsetFile, StreamAddress, SubscriberEvent,
 };
-use streamcast_proto::{ErrorExt as _, json};
+use streamcast_proto::{DiagnosticDisplayExt as _, json};
 use tokio::sync::watch;
 
-use self::row_output::{RowOutput, RowOutputError, StdoutRowBatch};
+use self::row_output::{StdoutRowBatch, StdoutWriterError, StdoutWriterThreadHandle};
 use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::help::examples_and_exit_codes;
@@ -38,7 +38,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
     "subscribe ws://127.0.0.1:8765/trades --offset earliest --limit 10",
     r#"subscribe ws://127.0.0.1:8765/trades --where '{"symbol":"ES"}' --cursor trades.cursor"#,
 ]))]
-pub(crate) struct SubscribeArgs {
+pub(crate) struct SubscribeCommandArgs {
     /// Stream URL, `ws[s]://[USER:PASSWORD@]HOST:PORT/STREAM`; STREAMCAST_TOKEN supplies a bearer token
     #[arg(value_name = "URL")]
     uri: String,
@@ -71,16 +71,16 @@ pub(crate) struct SubscribeArgs {
 }
 
 /// Runs `subscribe` until the row limit, a signal, a closed stdout or a fatal error.
-pub(crate) fn run(args: SubscribeArgs) -> CliResult {
+pub(crate) fn run(args: SubscribeCommandArgs) -> CliResult {
     let mut address = StreamAddress::parse(&args.uri).map_err(CliExitCode::client)?.with_token(ClientTlsArgs::token()?);
     let connection = args.tls.options(address.is_secure())?;
     let offset = merge_url_parameter("offset", args.offset, address.offset.take(), parse_offset)?;
     let filter = merge_url_parameter("where", args.filter, address.filter.take(), parse_filter)?;
-    let cursor = args.cursor.as_deref().map(CursorFile::new);
-    let _lock = cursor.as_ref().map(CursorFile::lock).transpose().or_exit(CliExitCode::File)?;
-    let saved = cursor.as_ref().map(CursorFile::load).transpose().or_exit(CliExitCode::File)?.flatten();
+    let cursor = args.cursor.as_deref().map(SavedOffsetFile::new);
+    let _lock = cursor.as_ref().map(SavedOffsetFile::lock).transpose().or_exit(CliExitCode::File)?;
+    let saved = cursor.as_ref().map(SavedOffsetFile::load).transpose().or_exit(CliExitCode::File)?.flatten();
     let saved_offset = saved.as_ref().map(|position| position.offset.saturating_add(1));
-    let options = SubscribeOptions {
+    let options = ResumingSubscriberOptions {
         address,
         offset: saved_offset.or(offset),
         filter,
@@ -99,7 +99,7 @@ pub(crate) fn run(args: SubscribeArgs) -> CliResult {
         printed: 0,
     };
     let runtime = client_runtime()?;
-    let output = RowOutput::start(cursor).map_err(CliExitCode::startup_failed)?;
+    let output = StdoutWriterThreadHandle::start(cursor).map_err(CliExitCode::startup_failed)?;
     let (result, written) = block_on_and_shut_down(runtime, async {
         let mut signals = ShutdownSignals::listen();
         let mut subscriber = ResumingSubscriber::new(options);
@@ -114,7 +114,7 @@ pub(crate) fn run(args: SubscribeArgs) -> CliResult {
     });
     match (written, result) {
         (None, _) => Err(CliExitCode::Interrupted.report(&CliError::InterruptedOutput)),
-        (Some(Err(RowOutputError::Closed)), _) => Ok(()),
+        (Some(Err(StdoutWriterError::Closed)), _) => Ok(()),
         (Some(Err(error)), _) => Err(CliExitCode::File.report(&error)),
         (Some(Ok(())), Err(error)) => Err(CliExitCode::client(error)),
         (Some(Ok(())), Ok(SubscribeStopReason::Signal)) => args.limit.map_or(Ok(()), |limit| {
@@ -180,7 +180,7 @@ impl RowPrinter {
     async fn run(
         &mut self,
         subscriber: &mut ResumingSubscriber,
-        output: &RowOutput,
+        output: &StdoutWriterThreadHandle,
         signals: &mut ShutdownSignals,
     ) -> Result<SubscribeStopReason, ClientError> {
         let mut output_ended = std::pin::pin!(output.finished());
@@ -227,7 +227,8 @@ impl RowPrinter {
             if self.with_cursor
                 && let Some(offset) = subscriber.position().and_then(|next| next.checked_sub(1))
             {
-                lines.position = Some(CursorPosition { offset, stream_id: subscriber.stream_id().map(str::to_owned) });
+                lines.position =
+                    Some(SavedConsumerOffset { offset, stream_id: subscriber.stream_id().map(str::to_owned) });
             }
             let is_open = output.send(lines).await;
             match ended {
@@ -249,7 +250,7 @@ impl RowPrinter {
         self.printed += 1;
     }
 
-    fn connected(&mut self, greeting: &Greeting) {
+    fn connected(&mut self, greeting: &GreetingFrame) {
         let from = match (greeting.replay, greeting.end_offset) {
             (Some((start, end)), _) => format!("offset {start}, live from {end}"),
             (None, Some(end)) => format!("offset {end}"),
@@ -277,7 +278,8 @@ fn parse_offset(text: &str) -> Result<u64, String> {
 }
 
 fn parse_filter(text: &str) -> Result<String, String> {
-    // Use the broker's JSON parser, which accepts integers of any size.
+    // Validate the `--filter` value with the broker's own JSON parser, which accepts integers of any size, so that no
+    // valid filter is rejected here.
     match json::parse(text.as_bytes()) {
         Ok(json::JsonValue::Object(_)) => Ok(text.to_owned()),
         Ok(_) => Err("a filter must be a JSON object, such as {\"symbol\": \"ES\"}".to_owned()),

@@ -5,7 +5,7 @@ use streamcast_api::undeclare_stream;
 use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::help::examples;
-use crate::cli::offline::{OfflineArgs, ensure_not_guarded, open_offline_root};
+use crate::cli::offline::{OfflineCommandCommonArgs, ensure_not_guarded, open_offline_root};
 use crate::cli::print::print_stdout;
 
 /// Remove a stream's control API declaration, keeping its rows
@@ -14,20 +14,20 @@ use crate::cli::print::print_stdout;
 /// made it, even if it was stopped. A migration or retirement is not undone.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["undeclare orders"]))]
-pub(crate) struct UndeclareArgs {
+pub(crate) struct UndeclareStreamCommandArgs {
     /// Stream name
     name: String,
     #[command(flatten)]
-    root: OfflineArgs,
+    root: OfflineCommandCommonArgs,
 }
 
-/// Runs `undeclare`.
-pub(crate) fn run(UndeclareArgs { name, root }: UndeclareArgs) -> CliResult {
+/// Runs the `undeclare` command, which removes a stream from the control API's registry and keeps its rows.
+pub(crate) fn run(UndeclareStreamCommandArgs { name, root }: UndeclareStreamCommandArgs) -> CliResult {
     let config = root.load_config()?;
-    // A stream listed in `[registry.history_guards]` must stay declared, because only declared streams have their
-    // history verified before they are served.
+    // Refuse to undeclare a stream listed in `[registry.history_guards]`: the broker checks for missing rows only in
+    // streams declared through the control API.
     ensure_not_guarded(&config, &name)?;
-    // Holding the data root's lock keeps a broker from starting while the registry changes.
+    // Hold the data root's lock, so that no broker starts while the stream's declaration is being removed.
     let locked_root = open_offline_root(&config)?;
     if !undeclare_stream(&config.root, &name).or_exit(CliExitCode::File)? {
         return Err(CliExitCode::Failed.report(&CliError::NotDeclared(name)));

@@ -1,4 +1,4 @@
-//! Computes a `host` row from two samples.
+//! Computes one row of the demo's host metrics stream from two samples of the kernel's counters.
 
 use serde_json::{Value, json};
 
@@ -39,10 +39,10 @@ pub(super) fn row(event_us: i64, elapsed_s: f64, before: &KernelCountersSample, 
     })
 }
 
-/// The fraction of the interval in which a core was not idle.
+/// CPU utilisation of one core between two samples, from 0 to 1.
 fn busy(before: CpuTicks, after: CpuTicks) -> f64 {
     let all = after.total.saturating_sub(before.total);
-    // The kernel's idle counter can go backwards by a tick.
+    // Clamp the idle time to the interval, because the kernel's idle counter can go backwards by a tick.
     let idle = after.idle.saturating_sub(before.idle).min(all);
     if all == 0 { 0.0 } else { (all - idle) as f64 / all as f64 }
 }

@@ -35,7 +35,7 @@ pub(super) struct KernelCountersSample {
     pub cores: Vec<CpuTicks>,
     pub switches: u64,
     pub run_queue: Option<RunQueueStats>,
-    /// Sum over all interfaces except loopback.
+    /// Network byte and packet counters, summed over all interfaces except loopback.
     pub network: NetworkCounters,
     pub loopback: NetworkCounters,
     pub memory_used_bytes: u64,
@@ -65,7 +65,7 @@ impl KernelCountersSample {
 fn parse_stat(text: &str) -> (Vec<CpuTicks>, u64) {
     let ticks = |cpu: &CpuTime| {
         let idle = cpu.idle + cpu.iowait.unwrap_or(0);
-        // Guest time is already included in `user` and `nice`.
+        // Leave guest time out of the CPU total: /proc/stat already includes it in `user` and `nice`.
         let other: u64 = [cpu.irq, cpu.softirq, cpu.steal].into_iter().flatten().sum();
         CpuTicks { idle, total: idle + cpu.user + cpu.nice + cpu.system + other }
     };
@@ -91,7 +91,7 @@ fn parse_schedstat(text: &str) -> Option<RunQueueStats> {
 /// Sums the scheduler statistics of this process's threads, which many kernels provide even without /proc/schedstat.
 fn own_threads() -> Option<RunQueueStats> {
     let mut sum: Option<RunQueueStats> = None;
-    // Threads that exit during the scan are skipped.
+    // Threads that exit while /proc is being read are left out of the scheduler statistics.
     for stats in Process::myself().ok()?.tasks().ok()?.filter_map(|task| task.ok()?.schedstat().ok()) {
         let total = sum.get_or_insert_default();
         total.waited_ns += stats.run_delay;
@@ -121,7 +121,8 @@ fn parse_meminfo(text: &str) -> u64 {
 
 /// Parses the `some` total of a /proc/pressure file, in microseconds.
 fn parse_pressure(text: &str) -> Option<u64> {
-    // `procfs::CpuPressure` requires a `full` line, which kernels before 5.13 do not write.
+    // Parse only the `some` line of the pressure file, because `procfs::CpuPressure` also requires a `full` line, which
+    // kernels before 5.13 do not write.
     let some = text.lines().find(|line| line.starts_with("some "))?;
     procfs::parse_pressure_record(some).ok().map(|record| record.total)
 }

@@ -4,7 +4,7 @@
 //! news is decaying shot noise, and every trade adds to the excitement. `base` is chosen so that the long-run mean
 //! equals the requested rate.
 
-use super::random::MarketRng;
+use super::random::MarketSimulationRng;
 
 /// Time step of the trade arrival simulation, in seconds. The market's activity level and news intensity are constant
 /// within a step.
@@ -19,7 +19,7 @@ const NEWS_DECAY_S: f64 = 1.2;
 /// Mean number of further trades that one trade triggers.
 const BRANCHING_RATIO: f64 = 0.45;
 
-/// State of the arrival process at the time of the last trade.
+/// Random process that generates the times of the demo's simulated trades; holds its state as of the last trade.
 pub(super) struct TradeArrivalProcess {
     base_per_s: f64,
     now_s: f64,
@@ -47,8 +47,8 @@ impl TradeArrivalProcess {
         }
     }
 
-    /// Advances to the next trade and returns its time, in seconds since the start.
-    pub(super) fn next(&mut self, random: &mut MarketRng) -> f64 {
+    /// Advances the simulation to the next trade and returns its time, in seconds since the simulation began.
+    pub(super) fn next(&mut self, random: &mut MarketSimulationRng) -> f64 {
         loop {
             // Draw the next trade time by thinning (rejection sampling). The trade rate only decays within a time step,
             // so the current rate is an upper bound.
@@ -82,7 +82,7 @@ impl TradeArrivalProcess {
         self.excitement_per_s *= (-seconds * self.decay_per_s).exp();
     }
 
-    fn step(&mut self, random: &mut MarketRng) {
+    fn step(&mut self, random: &mut MarketSimulationRng) {
         self.now_s = self.step_ends_s;
         self.step_ends_s += STEP_S;
         let kept = (-STEP_S / ACTIVITY_DECAY_S).exp();

@@ -6,18 +6,18 @@ pub(super) const VENUES: [&str; 4] = ["NORTH", "HARBOR", "MERIDIAN", "DELTA"];
 /// Simulation parameters of one traded instrument.
 pub(super) struct TradedInstrument {
     pub symbol: &'static str,
-    /// Opening price.
+    /// Price of the instrument at the start of the market simulation.
     pub price: f64,
     /// Tick size, in units of the price's last decimal place.
     pub tick_units: i64,
     pub price_decimals: i32,
     pub amount_decimals: i32,
     pub median_amount: f64,
-    /// Standard deviation of the daily return.
+    /// Volatility of the simulated instrument: the standard deviation of its daily return.
     pub daily_volatility: f64,
-    /// Correlation with the market-wide factor, from 0 to 1.
+    /// Correlation of the instrument's price moves with those of the whole simulated market, from 0 to 1.
     pub common_share: f64,
-    /// Relative trading frequency.
+    /// How often the simulation trades this instrument, relative to the others.
     pub weight: f64,
     pub venue_weights: [f64; VENUES.len()],
 }
@@ -31,7 +31,8 @@ impl TradedInstrument {
     /// Rounds a price to the nearest tick, and to at least one tick.
     pub(super) fn to_tick(&self, price: f64) -> f64 {
         let ticks = (price / self.tick()).round().max(1.0);
-        // A single division of integers yields the float nearest to the decimal value, which prints as that decimal.
+        // Compute the rounded price with a single division of whole numbers, which yields the float nearest to the
+        // decimal value, so that it prints without rounding noise.
         ticks * self.tick_units as f64 / 10f64.powi(self.price_decimals)
     }
 

@@ -1,17 +1,17 @@
 //! Price model: a jump diffusion with GARCH-like variance and weak mean reversion to the opening price.
 
-use super::random::MarketRng;
+use super::random::MarketSimulationRng;
 
 const DAY_S: f64 = 86_400.0;
-/// Rate at which the variance reverts to its baseline.
+/// Rate per second at which a simulated price's variance reverts to its baseline.
 const VARIANCE_REVERSION_PER_S: f64 = 1.0 / 240.0;
 const VARIANCE_OF_VARIANCE: f64 = 0.06;
-/// Bounds of the variance, as multiples of its baseline.
+/// Lower and upper bound of a simulated price's variance, as multiples of its baseline.
 const VARIANCE_BOUNDS: (f64, f64) = (0.08, 40.0);
 /// Mean number of price jumps per second.
 const JUMPS_PER_S: f64 = 1.0 / 900.0;
 const JUMP_MINUTE_DEVIATIONS: (f64, f64) = (2.0, 6.0);
-/// Rate at which the price reverts to its opening value.
+/// Rate per second at which a simulated price reverts to its opening value.
 const PRICE_REVERSION_PER_S: f64 = 1.0 / (8.0 * 3_600.0);
 /// Longest simulated time step, in seconds.
 const MAX_STEP_S: f64 = 30.0;
@@ -28,7 +28,7 @@ pub(super) struct SimulatedPrice {
 
 impl SimulatedPrice {
     /// Creates a simulated price that opens at `price`, with a random initial variance.
-    pub(super) fn new(price: f64, daily_volatility: f64, random: &mut MarketRng) -> Self {
+    pub(super) fn new(price: f64, daily_volatility: f64, random: &mut MarketSimulationRng) -> Self {
         let baseline_variance = daily_volatility * daily_volatility / DAY_S;
         let variance = baseline_variance * (0.5 * random.normal()).exp();
         Self { opening_log: price.ln(), log_price: price.ln(), at_s: 0.0, baseline_variance, variance }
@@ -36,7 +36,14 @@ impl SimulatedPrice {
 
     /// Advances the price to time `at_s`. `common` is this instrument's share of the market-wide Brownian increment,
     /// `common_share` its correlation with the market, and `stress` scales the variance up during news.
-    pub(super) fn advance(&mut self, random: &mut MarketRng, at_s: f64, common: f64, common_share: f64, stress: f64) {
+    pub(super) fn advance(
+        &mut self,
+        random: &mut MarketSimulationRng,
+        at_s: f64,
+        common: f64,
+        common_share: f64,
+        stress: f64,
+    ) {
         let passed_s = (at_s - self.at_s).max(0.0);
         self.at_s = at_s;
         let seconds = passed_s.min(MAX_STEP_S);
@@ -59,7 +66,7 @@ impl SimulatedPrice {
             self.variance.clamp(self.baseline_variance * VARIANCE_BOUNDS.0, self.baseline_variance * VARIANCE_BOUNDS.1);
     }
 
-    /// The mid price.
+    /// The simulated mid price, halfway between bid and ask.
     pub(super) fn price(&self) -> f64 {
         self.log_price.exp()
     }

@@ -1,12 +1,12 @@
 //! Seeded random numbers and the distributions that the market simulation needs.
 
 /// Deterministic random number generator for the market simulation.
-pub(super) struct MarketRng {
+pub(super) struct MarketSimulationRng {
     rng: fastrand::Rng,
     spare_normal: Option<f64>,
 }
 
-impl MarketRng {
+impl MarketSimulationRng {
     /// Creates a generator from any seed.
     pub(super) fn new(seed: u64) -> Self {
         Self { rng: fastrand::Rng::with_seed(seed), spare_normal: None }
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn numbers_follow_their_distributions_and_their_seed() {
-        let mut random = MarketRng::new(7);
+        let mut random = MarketSimulationRng::new(7);
         let count = 100_000;
         let normals: Vec<f64> = (0..count).map(|_| random.normal()).collect();
         let mean = normals.iter().sum::<f64>() / f64::from(count);
@@ -86,7 +86,7 @@ mod tests {
         assert!((waited / f64::from(count) - 1.0).abs() < 0.02);
         let thirds = (0..count).filter(|_| random.weighted_index(&[1.0, 2.0]) == Some(0)).count();
         assert!((thirds as f64 / f64::from(count) - 1.0 / 3.0).abs() < 0.01);
-        let first = |seed| MarketRng::new(seed).uniform();
+        let first = |seed| MarketSimulationRng::new(seed).uniform();
         assert_eq!(first(1), first(1));
         assert_ne!(first(1), first(2));
     }

@@ -7,7 +7,7 @@ use super::*;
 const START_US: i64 = 1_795_000_000_000_000;
 
 fn trades(seed: u64, rate: f64, count: usize) -> Vec<SimulatedTrade> {
-    let mut market = MarketSimulator::new(seed, START_US, rate);
+    let mut market = DemoMarketSimulator::new(seed, START_US, rate);
     (0..count).map(|_| market.next_trade()).collect()
 }
 
@@ -16,7 +16,7 @@ fn seed_and_start_time_determine_the_trades() {
     let first = trades(3, 500.0, 5_000);
     assert_eq!(first, trades(3, 500.0, 5_000));
     assert_ne!(first, trades(4, 500.0, 5_000));
-    let mut later = MarketSimulator::new(3, START_US + 1, 500.0);
+    let mut later = DemoMarketSimulator::new(3, START_US + 1, 500.0);
     assert_ne!(first[0].price, later.next_trade().price);
 }
 
@@ -46,7 +46,7 @@ fn mean_rate_matches_the_requested_rate() {
     // Bursts average out over an hour. At the highest rate the test simulates only seconds, so the tolerance is wide
     // and the seed is one without an early burst of news.
     for (rate, seconds, within) in [(1.0, 8_000, 0.12), (50.0, 4_000, 0.12), (100_000.0, 4, 0.7)] {
-        let mut market = MarketSimulator::new(17, START_US, rate);
+        let mut market = DemoMarketSimulator::new(17, START_US, rate);
         let mut count = 0;
         while market.next_at_us() < START_US + seconds * 1_000_000 {
             market.next_trade();
@@ -59,7 +59,7 @@ fn mean_rate_matches_the_requested_rate() {
 
 #[test]
 fn trades_come_in_bursts() {
-    let mut market = MarketSimulator::new(2, START_US, 50.0);
+    let mut market = DemoMarketSimulator::new(2, START_US, 50.0);
     let mut per_second: BTreeMap<i64, u32> = BTreeMap::new();
     while market.next_at_us() < START_US + 1_000 * 1_000_000 {
         *per_second.entry((market.next_at_us() - START_US) / 1_000_000).or_default() += 1;
@@ -75,7 +75,7 @@ fn trades_come_in_bursts() {
 
 #[test]
 fn volatility_clusters_and_returns_have_a_heavy_tail() {
-    let mut market = MarketSimulator::new(9, START_US, 20.0);
+    let mut market = DemoMarketSimulator::new(9, START_US, 20.0);
     let mut closes = Vec::new();
     let mut last = 0.0;
     while closes.len() < 6_000 {
@@ -116,8 +116,8 @@ fn sizes_have_a_heavy_tail_and_signs_persist() {
 
 #[test]
 fn a_row_is_json_in_the_order_of_the_columns() {
-    let mut market = MarketSimulator::new(1, START_US, 10.0);
-    let expected = MarketSimulator::new(1, START_US, 10.0).next_trade();
+    let mut market = DemoMarketSimulator::new(1, START_US, 10.0);
+    let expected = DemoMarketSimulator::new(1, START_US, 10.0).next_trade();
     let mut row = String::new();
     market.write_row(&mut row);
     let value: serde_json::Value = serde_json::from_str(&row).expect("json");
@@ -129,7 +129,7 @@ fn a_row_is_json_in_the_order_of_the_columns() {
 
 #[test]
 fn skip_to_drops_overdue_rows() {
-    let mut market = MarketSimulator::new(1, START_US, 10.0);
+    let mut market = DemoMarketSimulator::new(1, START_US, 10.0);
     let now_us = START_US + 60_000_000;
     market.skip_to(now_us);
     assert_eq!(market.next_at_us(), now_us);

@@ -12,9 +12,9 @@ use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 use super::error::BatchApiError;
 
 /// Concurrency limit for one kind of blocking work, so that it cannot starve the other kinds of threads.
-pub(crate) struct BlockingPool(Arc<Semaphore>);
+pub(crate) struct BlockingTaskLimiter(Arc<Semaphore>);
 
-impl BlockingPool {
+impl BlockingTaskLimiter {
     pub(crate) fn new(max_tasks: usize) -> Self {
         Self(Arc::new(Semaphore::new(max_tasks)))
     }
@@ -27,7 +27,8 @@ impl BlockingPool {
         let permit = Arc::clone(&self.0).acquire_owned().await;
         let Ok(permit) = permit else { return Err(BatchApiError::unavailable("the broker is shutting down")) };
         let work = move || {
-            // The permit is held until the work ends, even if the request is cancelled.
+            // Move the concurrency permit into the blocking task, so that the task counts against the limit until it
+            // ends, even if the HTTP request is cancelled.
             let _permit = permit;
             work()
         };
@@ -56,8 +57,8 @@ pub(crate) fn try_spawn_blocking<T: Send + 'static>(
 fn spawn_erased(work: TypeErasedBlockingTask) -> Option<JoinHandle<TypeErasedResult>> {
     let (sender, receiver) = sync_channel::<TypeErasedBlockingTask>(1);
     let task = move || {
-        // If `spawn_blocking` failed, this queued task gets no closure to run. Its join handle was never returned, so
-        // it can simply unwind.
+        // If tokio could not start a thread, this task stays queued but is never sent a closure to run. No caller holds
+        // its join handle, so it can exit by unwinding.
         let Ok(work) = receiver.recv() else { resume_unwind(Box::new(())) };
         work()
     };

@@ -7,7 +7,9 @@ use std::collections::HashSet;
 
 use serde_json::Value;
 use streamcast_proto::json::JsonValue;
-use streamcast_proto::{PublishFrameError, PublishFrameParser, PublishMode, RowBatch, Schema, json, truncate_detail};
+use streamcast_proto::{
+    PublishFrameError, PublishFrameFormat, PublishFrameParser, RowBatch, Schema, json, truncate_detail,
+};
 
 use super::error::BatchApiError;
 use super::limits::{MAX_ENTRIES, MAX_ENTRY_BYTES, MAX_ENTRY_LEVELS, MAX_FAILURES, MAX_KEY_CHARS, MAX_STORED_BYTES};
@@ -18,12 +20,12 @@ const CHUNK_BYTES: usize = 48 << 10;
 
 /// A parsed and schema-checked insert request.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct InsertBody {
-    /// The `idempotencyKey` member, if given.
+pub(crate) struct ParsedInsertRequest {
+    /// The `idempotencyKey` from the JSON request body, used to deduplicate retries of the insert.
     pub key: Option<String>,
     /// Whether the response lists the id, cursor and offset of every entry.
     pub return_entry_ids: bool,
-    /// The entries as canonical rows, ready for the writer.
+    /// The rows to insert, normalized to the stream's canonical JSON encoding and ready for the journal writer.
     pub rows: RowBatch,
 }
 
@@ -40,7 +42,7 @@ pub(crate) fn parse_insert(
     body: &[u8],
     schema: Option<&Schema>,
     parser: &mut PublishFrameParser,
-) -> Result<InsertBody, BatchApiError> {
+) -> Result<ParsedInsertRequest, BatchApiError> {
     match parse_insert_partial(body, schema, parser)? {
         (insert, invalid) if invalid.is_empty() => Ok(insert),
         (_, invalid) => Err(BatchApiError::validation_failed(&invalid, false)),
@@ -56,9 +58,9 @@ pub(crate) fn parse_insert_partial(
     body: &[u8],
     schema: Option<&Schema>,
     parser: &mut PublishFrameParser,
-) -> Result<(InsertBody, InvalidEntries), BatchApiError> {
+) -> Result<(ParsedInsertRequest, InvalidEntries), BatchApiError> {
     let mut scanner = JsonScanner::new(body);
-    let mut insert = InsertBody { key: None, return_entry_ids: true, rows: RowBatch::default() };
+    let mut insert = ParsedInsertRequest { key: None, return_entry_ids: true, rows: RowBatch::default() };
     let mut entries = None;
     for_each_member(body, &mut scanner, |key, scanner| {
         match key {
@@ -73,7 +75,7 @@ pub(crate) fn parse_insert_partial(
                 if scanner.peek() != Some(b'[') {
                     return Err(BatchApiError::invalid("entries must be an array"));
                 }
-                let mut entry_parser = EntryParser::new(body, schema, parser);
+                let mut entry_parser = InsertEntriesParser::new(body, schema, parser);
                 entry_parser.parse_array(scanner)?;
                 entries = Some(entry_parser.finish()?);
             }
@@ -98,7 +100,8 @@ pub(super) fn for_each_member<'a>(
     mut visit: impl FnMut(&str, &mut JsonScanner<'a>) -> Result<(), BatchApiError>,
 ) -> Result<(), BatchApiError> {
     if scanner.peek() != Some(b'{') {
-        // Parse the body only to distinguish invalid JSON from a value that is not an object.
+        // The request body does not start with `{` and will be rejected. Parse it only to choose the error: invalid
+        // JSON, or valid JSON that is not an object.
         parse_span(body, JsonSpan { start: 0, end: body.len(), depth: 0 })?;
         return Err(BatchApiError::invalid("the body must be a JSON object"));
     }
@@ -147,20 +150,20 @@ pub(super) fn syntax_error(error: JsonSyntaxError) -> BatchApiError {
 }
 
 /// Incremental parser that turns the `entries` array of an insert into canonical rows.
-struct EntryParser<'a> {
+struct InsertEntriesParser<'a> {
     body: &'a [u8],
     schema: Option<&'a Schema>,
     parser: &'a mut PublishFrameParser,
     rows: RowBatch,
-    /// Byte ranges of the JSON entries that were located but not yet parsed. `first` is the first one's index in the
-    /// batch.
+    /// Byte ranges of the elements of the request's `entries` array that were located but not yet parsed. `first` is
+    /// the array index of the first of them.
     pending: Vec<JsonSpan>,
     first: usize,
     chunk: Vec<u8>,
     failures: InvalidEntries,
 }
 
-impl<'a> EntryParser<'a> {
+impl<'a> InsertEntriesParser<'a> {
     fn new(body: &'a [u8], schema: Option<&'a Schema>, parser: &'a mut PublishFrameParser) -> Self {
         Self {
             body,
@@ -212,7 +215,8 @@ impl<'a> EntryParser<'a> {
         self.chunk.push(b'[');
         self.chunk.extend_from_slice(&self.body[first.start..last.end]);
         self.chunk.push(b']');
-        let parsed = if deep { None } else { self.parser.parse(self.schema, PublishMode::Plain, &self.chunk).ok() };
+        let parsed =
+            if deep { None } else { self.parser.parse(self.schema, PublishFrameFormat::Plain, &self.chunk).ok() };
         match parsed {
             Some(frame) if frame.rows.count() == self.pending.len() => append(&mut self.rows, &frame.rows),
             _ => self.parse_individually()?,
@@ -230,7 +234,8 @@ impl<'a> EntryParser<'a> {
         Ok(())
     }
 
-    /// Parses each pending entry on its own to find the invalid ones. Stops early at the batch's size or failure limit.
+    /// Parses the buffered elements of an insert's `entries` array one at a time to find the invalid ones. Stops early
+    /// at the limit on batch size or on reported errors.
     fn parse_individually(&mut self) -> Result<(), BatchApiError> {
         for (index, span) in self.pending.iter().enumerate() {
             if self.rows.body.len() > MAX_STORED_BYTES || self.failures.len() >= MAX_FAILURES {
@@ -241,7 +246,7 @@ impl<'a> EntryParser<'a> {
                 format!("nesting exceeds {MAX_ENTRY_LEVELS} levels")
             } else {
                 match parse_span(self.body, *span)? {
-                    JsonValue::Object(_) => match self.parser.parse(self.schema, PublishMode::Plain, text) {
+                    JsonValue::Object(_) => match self.parser.parse(self.schema, PublishFrameFormat::Plain, text) {
                         Ok(frame) => {
                             append(&mut self.rows, &frame.rows);
                             continue;
@@ -260,7 +265,8 @@ impl<'a> EntryParser<'a> {
 
     fn finish(self) -> Result<(RowBatch, InvalidEntries), BatchApiError> {
         if self.rows.count() + self.failures.len() != self.first {
-            // Unreachable by construction: every scanned entry yields exactly one row or one failure.
+            // Defensive check that cannot trigger: every element of the request's `entries` array yields exactly one
+            // row or one validation error.
             return Err(BatchApiError::invalid_json("malformed entries array"));
         }
         Ok((self.rows, self.failures))
@@ -303,7 +309,7 @@ mod tests {
         .expect("a schema")
     }
 
-    fn insert(body: &str) -> Result<InsertBody, BatchApiError> {
+    fn insert(body: &str) -> Result<ParsedInsertRequest, BatchApiError> {
         parse_insert(body.as_bytes(), Some(&schema()), &mut PublishFrameParser::new())
     }
 
@@ -408,7 +414,7 @@ mod tests {
                 .map(|(id, length)| format!(r#"{{"id":{id},"name":"{}"}}"#, "é\\n".repeat(*length / 4)))
                 .collect();
             let frame = format!("[{}]", entries.join(","));
-            let whole = PublishFrameParser::new().parse(Some(&schema()), PublishMode::Plain, frame.as_bytes()).expect("valid");
+            let whole = PublishFrameParser::new().parse(Some(&schema()), PublishFrameFormat::Plain, frame.as_bytes()).expect("valid");
             let body = format!(r#"{{"entries":{frame}}}"#);
             prop_assert_eq!(insert(&body).expect("valid").rows, whole.rows);
         }

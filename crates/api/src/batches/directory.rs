@@ -7,37 +7,37 @@ use futures_util::future::BoxFuture;
 use serde_json::Value;
 use streamcast_journal::DeletedStream;
 use streamcast_proto::CompiledFilter;
-use streamcast_session::{ServedStream, ServedStreamTable};
+use streamcast_session::{ServedStream, ServedStreamsSnapshot};
 
 use super::error::BatchApiError;
 use super::write::retention::RetentionStatus;
 
 /// Validator that is stored together with a new stream.
-pub struct InitialValidator {
-    /// CEL source of the validator, already known to compile.
+pub struct NewStreamValidator {
+    /// Source of the CEL expression that inserted rows must satisfy. It has already been compiled successfully.
     pub source: String,
-    /// Called with the new stream's journal id once the stream and its validator (as version 1) are durable, before
-    /// clients can see the stream.
+    /// Callback that receives the new stream's numeric journal id. It runs once the stream and its row validator (as
+    /// version 1) are durable, before clients can see the stream.
     pub on_recorded: Box<dyn FnOnce(u32) + Send>,
 }
 
-/// Result of a stream creation that reached the journal.
+/// Outcome of creating a stream once it has been stored in the journal: the stream either opened or failed to open.
 pub enum StreamCreationOutcome {
-    /// The stream was created and is being served.
+    /// Success: the new stream is open and accepts clients.
     Served(Arc<ServedStream>),
-    /// The stream is in the journal but could not be opened. Repeating the request or calling
-    /// [`StreamDirectory::reopen`] completes the creation.
+    /// Partial failure: the new stream is stored in the journal but could not be opened. Repeating the request or
+    /// calling [`BrokerStreamManager::reopen`] completes the creation.
     NotServed(BatchApiError),
 }
 
 /// Operations on the broker's streams that the batch API needs. Implemented by the broker.
-pub trait StreamDirectory: Send + Sync {
-    /// Returns true if the broker is reachable only from this host and has no policy, so local callers may manage
-    /// streams.
+pub trait BrokerStreamManager: Send + Sync {
+    /// Returns true if local clients may create and delete streams without credentials, which is the case when the
+    /// broker has no access policy and is reachable only from this host.
     fn allows_local_admin(&self) -> bool;
 
     /// Returns a snapshot of the streams being served.
-    fn catalog(&self) -> Arc<ServedStreamTable>;
+    fn catalog(&self) -> Arc<ServedStreamsSnapshot>;
 
     /// Creates a stream and serves it, with its validator in force from the first insert. Without a schema the stream
     /// accepts any JSON object. Blocks on disk I/O.
@@ -48,7 +48,7 @@ pub trait StreamDirectory: Send + Sync {
         &self,
         name: &str,
         schema: Option<&Value>,
-        validator: Option<InitialValidator>,
+        validator: Option<NewStreamValidator>,
     ) -> Result<StreamCreationOutcome, BatchApiError>;
 
     /// Deletes a stream and calls `on_recorded` as soon as the deletion is durable. Then waits for running work on the
@@ -68,7 +68,8 @@ pub trait StreamDirectory: Send + Sync {
     /// 409 `history_is_guarded`.
     fn check_unguarded(&self, name: &str) -> Result<(), BatchApiError>;
 
-    /// Opens a stream that is in the journal but was left unserved by a failed creation, deletion or start.
+    /// Reopens a stream that exists in the journal but is closed to clients because its creation, deletion or startup
+    /// failed.
     ///
     /// # Errors
     /// Fails on a disk error.

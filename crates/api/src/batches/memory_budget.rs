@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::error::BatchApiError;
 use super::limits::{MAX_QUEUE_WAIT, MAX_RESPONSE_MEMORY_WAIT, UNMETERED_RESPONSE_BYTES};
 
-/// Bytes represented by one semaphore permit.
+/// Granularity of the memory budget: each permit of its semaphore stands for this many bytes.
 const UNIT_BYTES: usize = 1 << 10;
 
 /// A fixed amount of memory that concurrent requests reserve from.
@@ -51,12 +51,13 @@ impl MemoryBudget {
         Arc::clone(&self.free).try_acquire_many_owned(self.units(bytes) as u32).map_err(|_| exhausted())
     }
 
-    /// Converts bytes to permits, capped at the whole budget.
+    /// Returns the number of semaphore permits needed to reserve `bytes` of memory, capped at the size of the whole
+    /// budget.
     fn units(&self, bytes: usize) -> usize {
         bytes.div_ceil(UNIT_BYTES).min(self.total_units)
     }
 
-    /// Starts an empty reservation for a response.
+    /// Creates an empty memory reservation, which grows as the rows of an HTTP response are read.
     pub(crate) fn begin(&self) -> GrowableMemoryReservation<'_> {
         GrowableMemoryReservation { budget: self, permit: None }
     }
@@ -107,7 +108,7 @@ impl GrowableMemoryReservation<'_> {
         Ok(self.permit.map(Arc::new))
     }
 
-    /// Number of permits currently reserved.
+    /// Size of this memory reservation, in units of [`UNIT_BYTES`].
     fn units_held(&self) -> usize {
         self.permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
     }
@@ -124,7 +125,7 @@ fn exhausted() -> BatchApiError {
     BatchApiError::busy("too many large requests are in progress; retry later")
 }
 
-/// Shrinks a reservation to `bytes` and releases the rest.
+/// Shrinks a memory reservation to `bytes` and returns the excess to the memory budget.
 pub(crate) fn shrink_to(mut permit: OwnedSemaphorePermit, bytes: usize) -> Option<OwnedSemaphorePermit> {
     let units = bytes.div_ceil(UNIT_BYTES).min(permit.num_permits());
     permit.split(units)

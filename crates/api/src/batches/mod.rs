@@ -1,7 +1,7 @@
 //! The transport-independent part of the batch API: cursors, inserts, validators, reads and erasures
 //! (`docs/reference/http-api.md`).
 //!
-//! [`BatchService`] connects the pure parsing and rendering modules to the journal's writer and readers. Entries are
+//! [`HttpBatchApiBackend`] connects the pure parsing and rendering modules to the journal's writer and readers. Entries are
 //! ordinary rows: an insert is appended like a publish frame, and a read is a replay.
 
 pub(crate) mod blocking;
@@ -21,10 +21,10 @@ pub(crate) mod waiters;
 pub(crate) mod write;
 
 pub(crate) use blocking::try_spawn_blocking;
-pub use directory::{InitialValidator, StreamCreationOutcome, StreamDirectory};
+pub use directory::{BrokerStreamManager, NewStreamValidator, StreamCreationOutcome};
 pub use error::BatchApiError;
 pub(crate) use service::BatchApiStreamHandle;
-pub use service::BatchService;
+pub use service::HttpBatchApiBackend;
 pub use waiters::{CommitEvent, CommitWaiters, HTTP_SHARD_ID};
 pub(crate) use write::erase::erasure_view;
 pub use write::retention::RetentionStatus;

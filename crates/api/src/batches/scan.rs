@@ -7,7 +7,7 @@
 pub(super) struct JsonSpan {
     pub start: usize,
     pub end: usize,
-    /// Maximum nesting depth of arrays and objects; 0 for a scalar.
+    /// Nesting depth of the JSON value's arrays and objects; 0 for a scalar.
     pub depth: usize,
 }
 
@@ -61,7 +61,7 @@ impl<'a> JsonScanner<'a> {
         if self.peek().is_none() { Ok(()) } else { self.fail("trailing characters after the value") }
     }
 
-    /// Skips an object key and returns its span, including the quotes.
+    /// Advances the scanner past a JSON object key and returns the key's byte range, including the quotes.
     pub(super) fn string(&mut self) -> Result<JsonSpan, JsonSyntaxError> {
         if self.peek() != Some(b'"') {
             return self.fail("expected a key in double quotes");
@@ -71,7 +71,7 @@ impl<'a> JsonScanner<'a> {
         Ok(JsonSpan { start, end: self.at, depth: 0 })
     }
 
-    /// Skips the string whose opening quote is at the current position.
+    /// Advances the scanner past the JSON string that starts at the current position.
     fn skip_string(&mut self) -> Result<(), JsonSyntaxError> {
         self.at += 1;
         loop {

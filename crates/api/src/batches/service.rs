@@ -8,17 +8,17 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use bytes::Bytes;
 use serde_json::json;
 use streamcast_journal::{
-    AdminCommand, HttpApiStartupState, IdempotentOperation, JobSender, JournalError, ReaderPoolHandle, WriterContext,
-    WriterJob,
+    AdminCommand, IdempotentRequestKind, JobSender, JournalError, ReaderPoolHandle, StreamAdminMetadataSnapshot,
+    WriterAdminHandle, WriterJob,
 };
-use streamcast_proto::{ErrorExt as _, json};
+use streamcast_proto::{DiagnosticDisplayExt as _, json};
 use streamcast_session::ServedStream;
 use streamcast_sys::BrokerTelemetry;
 use streamcast_table::{ParquetCodecError, TableLayout};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
 
-use super::blocking::{BlockingPool, panic_error};
-use super::directory::StreamDirectory;
+use super::blocking::{BlockingTaskLimiter, panic_error};
+use super::directory::BrokerStreamManager;
 use super::error::BatchApiError;
 use super::limits::{
     INLINE_BODY_BYTES, MAX_COMPILING, MAX_CREATING, MAX_DELETING, MAX_LARGE_ERASURES, MAX_PARSING, MAX_REMOVING,
@@ -31,7 +31,7 @@ use super::token::CursorCodec;
 use super::validator::CelValidator;
 use super::waiters::CommitWaiters;
 use super::write::fingerprint::RequestFingerprint;
-use super::write::purge::PurgeTasks;
+use super::write::purge::ErasedRowPurgeTasks;
 
 /// A served durable stream together with its batch API state (ids, validator, concurrency limits).
 pub(crate) struct BatchApiStreamHandle {
@@ -43,29 +43,31 @@ pub(crate) struct BatchApiStreamHandle {
     pub id: String,
     /// Encodes and decodes the stream's cursors, entry ids and batch ids.
     pub codec: CursorCodec,
-    retained: Arc<StreamValidatorAndHoleCount>,
+    retained: Arc<PerStreamSharedMetadata>,
     pub(super) commit_rate: CommitRateTracker,
     /// Arrow layout of the stream's columns. Computed on first use, because that is slow for deeply nested schemas.
     pub(super) layout: OnceLock<Result<TableLayout, ParquetCodecError>>,
     /// Counts the inserts that wait for this stream's Iceberg commit.
     pub(super) waiting_inserts: Arc<Semaphore>,
-    /// Limits this stream's share of the validation threads.
+    /// Limits how many threads may run this stream's CEL row validator at once, so that one stream cannot occupy them
+    /// all.
     pub(super) validation_slots: Arc<Semaphore>,
-    /// Held while an erasure searches the stream for rows that match its filter.
+    /// Serializes this stream's erase-by-filter requests: held while one of them searches for the matching rows.
     pub(super) search_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// A stream's validator and its count of offsets without an entry. Shared by the handles from before and after the
-/// stream is restarted, so that an update through an old handle is not lost.
-struct StreamValidatorAndHoleCount {
-    validator: RwLock<Arc<VersionedValidator>>,
-    /// Number of offsets below the end offset that hold no entry, such as erased rows and erasure markers.
+/// A stream's CEL row validator and hole count (offsets without a row). Handles from before and after a restart of the
+/// stream share them, so that an update through an old handle is not lost.
+struct PerStreamSharedMetadata {
+    validator: RwLock<Arc<VersionedRowValidator>>,
+    /// Number of holes in the stream: offsets below its end that hold no readable row, such as those of erased rows and
+    /// of the markers that record erasures.
     skipped_offsets: AtomicI64,
 }
 
 /// One version of a stream's validator, compiled on demand.
-pub(crate) struct VersionedValidator {
-    /// Incremented on every change; 0 if the stream has never had a validator.
+pub(crate) struct VersionedRowValidator {
+    /// Version number of the stream's row validator, incremented on every change; 0 if the stream has never had one.
     pub version: u64,
     /// CEL source, or `None` if the stream has no validator.
     pub source: Option<String>,
@@ -73,7 +75,7 @@ pub(crate) struct VersionedValidator {
     pub(super) compiled: OnceCell<Result<Arc<CelValidator>, String>>,
 }
 
-impl VersionedValidator {
+impl VersionedRowValidator {
     /// Creates a validator version. Pass `validator` if `source` has already been compiled.
     pub(super) fn new(version: u64, source: Option<String>, validator: Option<CelValidator>) -> Self {
         let compiled = validator.map(|validator| Ok(Arc::new(validator)));
@@ -89,7 +91,7 @@ impl BatchApiStreamHandle {
 
     /// Returns the current version of the stream's validator.
     #[must_use]
-    pub(crate) fn validator(&self) -> Arc<VersionedValidator> {
+    pub(crate) fn validator(&self) -> Arc<VersionedRowValidator> {
         Arc::clone(&self.retained.validator.read().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -100,7 +102,7 @@ impl BatchApiStreamHandle {
     }
 
     /// Installs a validator for subsequent inserts, unless a newer version is already installed.
-    pub(super) fn update_validator(&self, validator: &Arc<VersionedValidator>) {
+    pub(super) fn update_validator(&self, validator: &Arc<VersionedRowValidator>) {
         let mut current = self.retained.validator.write().unwrap_or_else(PoisonError::into_inner);
         if validator.version > current.version {
             *current = Arc::clone(validator);
@@ -113,12 +115,12 @@ impl BatchApiStreamHandle {
         (self.end() - self.served.first_offset - self.skipped_offsets()).max(0)
     }
 
-    /// Number of offsets below the end offset that hold no entry.
+    /// Returns the number of holes in the stream: offsets below its end that hold no readable row.
     pub(super) fn skipped_offsets(&self) -> i64 {
         self.retained.skipped_offsets.load(Acquire)
     }
 
-    /// Adds `offsets` to the stream's count of offsets that hold no entry, after an erasure.
+    /// Adds `offsets` to the stream's count of holes (offsets without a readable row) after rows were erased.
     pub(super) fn add_skipped_offsets(&self, offsets: i64) {
         self.retained.skipped_offsets.fetch_add(offsets, Release);
     }
@@ -137,59 +139,61 @@ impl BatchApiStreamHandle {
 }
 
 /// The batch API of one broker: stream management, inserts, reads and erasures, independent of HTTP.
-pub struct BatchService {
-    pub(super) directory: Arc<dyn StreamDirectory>,
+pub struct HttpBatchApiBackend {
+    pub(super) directory: Arc<dyn BrokerStreamManager>,
     pub(super) jobs: JobSender,
     pub(super) readers: ReaderPoolHandle,
     pub(super) waiters: CommitWaiters,
     pub(super) telemetry: Arc<BrokerTelemetry>,
     streams: RwLock<HashMap<u32, Arc<BatchApiStreamHandle>>>,
-    pub(super) recorded: Mutex<HttpApiStartupState>,
-    pub(super) purges: PurgeTasks,
+    pub(super) recorded: Mutex<StreamAdminMetadataSnapshot>,
+    pub(super) purges: ErasedRowPurgeTasks,
     /// Memory budget for request bodies.
     body_budget: MemoryBudget,
-    /// Memory budget for the canonical rows parsed from bodies.
+    /// Memory budget for rows that have been parsed from insert requests.
     pub(super) row_budget: MemoryBudget,
     /// Memory budget for responses that have been read but not yet sent. Pages get shorter when it runs out.
     pub(super) response_budget: MemoryBudget,
     /// Memory budget for large `where` filters.
     pub(super) filter_budget: MemoryBudget,
     pub(super) waiting_inserts: Arc<Semaphore>,
-    parse_pool: BlockingPool,
+    parse_pool: BlockingTaskLimiter,
     /// Limits the number of slow CEL validator runs across all streams, leaving one parsing thread for other requests.
     pub(super) validation_slots: Arc<Semaphore>,
-    /// Parses large erasure bodies. A filter with millions of values takes seconds.
-    pub(super) erasure_pool: BlockingPool,
+    /// Thread pool for parsing large requests to erase rows, since a filter with millions of values takes seconds to
+    /// parse.
+    pub(super) erasure_pool: BlockingTaskLimiter,
     /// Compiles validators. A short regex can take seconds if it case-folds all of Unicode.
-    pub(super) compile_pool: BlockingPool,
+    pub(super) compile_pool: BlockingTaskLimiter,
     /// Creates and reopens streams, which waits for the disk and must not queue behind body parsing.
-    pub(super) create_pool: BlockingPool,
+    pub(super) create_pool: BlockingTaskLimiter,
     /// Thread pool for stream deletions. They can wait a long time for background maintenance, so they do not share the
     /// pool for creations.
-    pub(super) delete_pool: BlockingPool,
-    /// Runs table and metadata I/O on local disks. An erasure can search for minutes, and a mount can hang.
-    disk_pool: BlockingPool,
-    bucket_pool: BlockingPool,
+    pub(super) delete_pool: BlockingTaskLimiter,
+    /// Thread pool for Iceberg table and metadata I/O on local disks. It is separate because a search for rows to erase
+    /// can take minutes, and a mount can hang.
+    disk_pool: BlockingTaskLimiter,
+    bucket_pool: BlockingTaskLimiter,
     /// Removes the storage of deleted streams, whose bucket may be unreachable.
-    pub(super) removal_pool: BlockingPool,
-    /// Admits one fsyncing admin command at a time to the writer's queue, so that appends never wait behind many of
-    /// them.
+    pub(super) removal_pool: BlockingTaskLimiter,
+    /// Semaphore that lets only one admin command that needs an fsync into the journal writer's queue at a time, so
+    /// that appends never wait behind many fsyncs.
     write_permit: Arc<Semaphore>,
     pub(super) read_cache: ReadCache,
     pub(super) ticker: ReaderWakeupTimer,
 }
 
-impl BatchService {
+impl HttpBatchApiBackend {
     /// Creates the service. `recorded` is the batch API state loaded from the journal at startup. Bodies, parsed rows,
     /// responses and filters each get a memory budget of `budget_bytes`.
     #[must_use]
     pub fn new(
-        directory: Arc<dyn StreamDirectory>,
+        directory: Arc<dyn BrokerStreamManager>,
         jobs: JobSender,
         readers: ReaderPoolHandle,
         waiters: CommitWaiters,
         telemetry: Arc<BrokerTelemetry>,
-        recorded: HttpApiStartupState,
+        recorded: StreamAdminMetadataSnapshot,
         budget_bytes: usize,
     ) -> Self {
         Self {
@@ -200,21 +204,21 @@ impl BatchService {
             telemetry,
             streams: RwLock::default(),
             recorded: Mutex::new(recorded),
-            purges: PurgeTasks::default(),
+            purges: ErasedRowPurgeTasks::default(),
             body_budget: MemoryBudget::new(budget_bytes),
             row_budget: MemoryBudget::new(budget_bytes),
             response_budget: MemoryBudget::new(budget_bytes),
             filter_budget: MemoryBudget::new(budget_bytes),
             waiting_inserts: Arc::new(Semaphore::new(MAX_WAITING_INSERTS)),
-            parse_pool: BlockingPool::new(MAX_PARSING),
+            parse_pool: BlockingTaskLimiter::new(MAX_PARSING),
             validation_slots: Arc::new(Semaphore::new(MAX_PARSING - 1)),
-            erasure_pool: BlockingPool::new(MAX_LARGE_ERASURES),
-            compile_pool: BlockingPool::new(MAX_COMPILING),
-            create_pool: BlockingPool::new(MAX_CREATING),
-            delete_pool: BlockingPool::new(MAX_DELETING),
-            disk_pool: BlockingPool::new(MAX_STORE_TASKS),
-            bucket_pool: BlockingPool::new(MAX_STORE_TASKS),
-            removal_pool: BlockingPool::new(MAX_REMOVING),
+            erasure_pool: BlockingTaskLimiter::new(MAX_LARGE_ERASURES),
+            compile_pool: BlockingTaskLimiter::new(MAX_COMPILING),
+            create_pool: BlockingTaskLimiter::new(MAX_CREATING),
+            delete_pool: BlockingTaskLimiter::new(MAX_DELETING),
+            disk_pool: BlockingTaskLimiter::new(MAX_STORE_TASKS),
+            bucket_pool: BlockingTaskLimiter::new(MAX_STORE_TASKS),
+            removal_pool: BlockingTaskLimiter::new(MAX_REMOVING),
             write_permit: Arc::new(Semaphore::new(1)),
             read_cache: ReadCache::default(),
             ticker: ReaderWakeupTimer::default(),
@@ -258,7 +262,8 @@ impl BatchService {
                 return Err(BatchApiError::not_served());
             }
         }
-        // A configured stream can have a name shaped like an id. Such a name is tried only if no stream has that id.
+        // Fall back to a lookup by name, because a stream in the configuration file can have a name that looks like a
+        // `str_` id.
         let served = catalog.find(name).filter(|stream| !(catalog.limits.hidden)(&stream.name));
         let absent = || {
             if catalog.is_reserved(name) { BatchApiError::not_served() } else { BatchApiError::stream_not_found(name) }
@@ -330,8 +335,8 @@ impl BatchService {
             None => self.load_retained_state(journal_id),
         };
         let mut known = self.streams.write().unwrap_or_else(PoisonError::into_inner);
-        // Another thread may have added this stream to the map while the lock was released; if so, share its validator
-        // state.
+        // Another thread may have cached a handle for this stream while the lock was released. If so, reuse its row
+        // validator and hole count, so that all handles see the same updates.
         let retained = known.get(&journal_id).map_or(retained, |stream| Arc::clone(&stream.retained));
         let stream = Arc::new(BatchApiStreamHandle {
             served: Arc::clone(served),
@@ -349,16 +354,16 @@ impl BatchService {
         Ok(stream)
     }
 
-    /// Builds a stream's validator and its count of offsets without an entry from the values loaded from the journal at
+    /// Builds a stream's row validator and hole count (offsets without a row) from the values read from the journal at
     /// startup.
-    fn load_retained_state(&self, journal_id: u32) -> Arc<StreamValidatorAndHoleCount> {
+    fn load_retained_state(&self, journal_id: u32) -> Arc<PerStreamSharedMetadata> {
         let (version, source, skipped_offsets) = {
             let recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
             let (version, source) = recorded.validators.get(&journal_id).cloned().unwrap_or_default();
             (version, source, recorded.hole_counts.get(&journal_id).copied().unwrap_or_default())
         };
-        let validator = VersionedValidator::new(version, source, None);
-        Arc::new(StreamValidatorAndHoleCount {
+        let validator = VersionedRowValidator::new(version, source, None);
+        Arc::new(PerStreamSharedMetadata {
             validator: RwLock::new(Arc::new(validator)),
             skipped_offsets: AtomicI64::new(skipped_offsets),
         })
@@ -376,7 +381,7 @@ impl BatchService {
     /// Computes the idempotency fingerprint of a body that has a key. Large bodies are hashed on a blocking thread.
     pub(super) async fn fingerprint(
         &self,
-        operation: IdempotentOperation,
+        operation: IdempotentRequestKind,
         body: Bytes,
     ) -> Result<Option<RequestFingerprint>, BatchApiError> {
         let inline = body.len() <= INLINE_BODY_BYTES;
@@ -417,7 +422,7 @@ impl BatchService {
     /// Runs `work` on the writer thread between two transactions and returns its result.
     pub(super) async fn run_command<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut WriterContext<'_>) -> Result<T, JournalError> + Send + 'static,
+        work: impl FnOnce(&mut WriterAdminHandle<'_>) -> Result<T, JournalError> + Send + 'static,
     ) -> Result<T, BatchApiError> {
         let (sender, receiver) = oneshot::channel();
         let command = AdminCommand::with_completion(work, move |done| {
@@ -437,11 +442,11 @@ impl BatchService {
         }
     }
 
-    /// Like [`BatchService::run_command`], for `work` that fsyncs. Only one such command enters the writer's queue at a
+    /// Like [`HttpBatchApiBackend::run_command`], for `work` that fsyncs. Only one such command enters the writer's queue at a
     /// time, so that an append never waits behind many fsyncs.
     pub(super) async fn run_write_command<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut WriterContext<'_>) -> Result<T, JournalError> + Send + 'static,
+        work: impl FnOnce(&mut WriterAdminHandle<'_>) -> Result<T, JournalError> + Send + 'static,
     ) -> Result<T, BatchApiError> {
         let permit = Arc::clone(&self.write_permit).acquire_owned().await;
         self.run_command(move |writer| {
@@ -452,7 +457,7 @@ impl BatchService {
     }
 
     /// Returns a handle to the broker's stream directory.
-    pub(super) fn directory(&self) -> Arc<dyn StreamDirectory> {
+    pub(super) fn directory(&self) -> Arc<dyn BrokerStreamManager> {
         Arc::clone(&self.directory)
     }
 }

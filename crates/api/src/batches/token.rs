@@ -17,7 +17,8 @@ const ENTRY_PREFIX: &str = "ent_";
 /// Length of 16 bytes in unpadded base64.
 const CODE_CHARS: usize = 22;
 
-/// Number of batch id bits derived from the stream, which distinguish equal batches of different streams.
+/// Number of bits in a batch id (a UUIDv7) that are derived from the stream, to distinguish batches of different
+/// streams with the same timestamp and offset.
 const STREAM_BITS: u32 = 11;
 
 /// Encodes and decodes the cursors, entry ids and batch ids of one stream.
@@ -55,7 +56,7 @@ impl CursorCodec {
         self.push_code(out, 2, offset);
     }
 
-    /// Returns the cursor that points just before `offset`.
+    /// Returns the opaque pagination cursor from which a read resumes at the row with this offset.
     #[must_use]
     pub(crate) fn cursor(&self, offset: i64) -> String {
         ascii_string(|out| self.push_cursor(out, offset))
@@ -84,7 +85,8 @@ impl CursorCodec {
     /// Returns the id of the batch that starts at `offset` and was committed at `ts_us`.
     #[must_use]
     pub(crate) fn batch_id(&self, ts_us: i64, offset: i64) -> String {
-        // 48 bits of milliseconds, then the 74 free bits of a UUIDv7: 63 for the offset and 11 for the stream.
+        // Layout of the UUIDv7 batch id: a 48-bit millisecond timestamp, then, in place of the 74 random bits, 63 bits
+        // of row offset and 11 bits derived from the stream.
         let millis = (ts_us.max(0) as u64 / 1000) & ((1 << 48) - 1);
         let offset = offset.max(0) as u64;
         let high = millis << 16 | 7 << 12 | offset >> 51;

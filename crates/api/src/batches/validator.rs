@@ -99,26 +99,27 @@ static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| {
     Arc::new(env)
 });
 
-/// Limit on expression nodes times body bytes for validating on the HTTP thread.
+/// An insert is validated directly on the HTTP thread only if the CEL expression's node count times the request body's
+/// size in bytes is within this limit.
 const INLINE_STEPS: u64 = 64 << 10;
 
 /// A compiled CEL expression that inserted entries must satisfy.
 #[derive(Debug)]
 pub(crate) struct CelValidator {
     program: Program,
-    complexity: ExpressionComplexity,
+    complexity: CelExpressionComplexity,
     patterns: Arc<CompiledRegexes>,
 }
 
 /// Static cost properties of a CEL expression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct ExpressionComplexity {
+struct CelExpressionComplexity {
     nodes: u64,
     /// Maximum nesting depth of comprehensions.
     loop_depth: u32,
-    /// True if the expression calls `matches`.
+    /// True if the CEL expression calls the regex function `matches`.
     uses_regex: bool,
-    /// True if the expression builds values larger than a scalar.
+    /// True if the CEL expression constructs non-scalar values, such as lists, and so can allocate memory.
     allocates: bool,
 }
 
@@ -148,7 +149,8 @@ impl CelValidator {
         let program = ENVIRONMENT
             .compile(source)
             .map_err(|error| invalid(format!("the validator does not compile: {}", truncated(&error))))?;
-        let mut analyzer = ExpressionAnalyzer { scope: vec![VARIABLE.to_owned()], ..ExpressionAnalyzer::default() };
+        let mut analyzer =
+            CelExpressionAnalyzer { scope: vec![VARIABLE.to_owned()], ..CelExpressionAnalyzer::default() };
         analyzer.visit(program.expression(), 0);
         if let Some(problem) = analyzer.problem {
             return Err(invalid(format!("the validator {problem}")));
@@ -167,7 +169,7 @@ impl CelValidator {
 
     /// Returns true if validating a body of this size is fast enough to run on the HTTP thread.
     pub(crate) fn can_run_inline(&self, body_bytes: usize) -> bool {
-        let ExpressionComplexity { nodes, loop_depth, uses_regex, .. } = self.complexity;
+        let CelExpressionComplexity { nodes, loop_depth, uses_regex, .. } = self.complexity;
         loop_depth == 0 && !uses_regex && nodes.saturating_mul(body_bytes as u64) <= INLINE_STEPS
     }
 
@@ -220,7 +222,8 @@ impl CelValidator {
         BatchApiError::validation_failed(&failures, more)
     }
 
-    /// Returns up to [`MAX_FAILURES`] failing rows by index, and whether unchecked rows remain.
+    /// Evaluates the CEL validator on `rows`. Returns the indexes and reasons of up to [`MAX_FAILURES`] rejected rows,
+    /// and true if it stopped before checking all rows.
     fn find_failures(&self, rows: &RowBatch, deadline: Instant) -> Result<(InvalidEntries, bool), BatchApiError> {
         pattern::with_patterns(&self.patterns, deadline, || self.check_rows(rows, deadline))
     }
@@ -309,16 +312,16 @@ fn value(json: JsonValue) -> Value {
 
 /// Syntax tree visitor that measures a CEL expression and rejects unknown names.
 #[derive(Default)]
-struct ExpressionAnalyzer {
-    complexity: ExpressionComplexity,
-    /// Sources of the regex literals in the expression.
+struct CelExpressionAnalyzer {
+    complexity: CelExpressionComplexity,
+    /// The regex patterns that appear as string literals in the CEL expression.
     patterns: Vec<String>,
     /// Names of the CEL variables in scope at the node being visited.
     scope: Vec<String>,
     problem: Option<String>,
 }
 
-impl ExpressionAnalyzer {
+impl CelExpressionAnalyzer {
     fn visit(&mut self, expression: &IdedExpr, depth: u32) {
         self.complexity.nodes += 1;
         match &expression.expr {

@@ -17,33 +17,34 @@ pub const HTTP_SHARD_ID: u64 = 255;
 
 const SHARD_SHIFT: u32 = 56;
 
-/// The parts of one committed transaction that HTTP requests wait for.
+/// Notification from the journal writer to the HTTP thread after a commit: the outcomes of HTTP inserts, and the
+/// streams whose waiting readers must be woken.
 #[derive(Debug, Default)]
 pub struct CommitEvent {
     outcomes: Vec<(u64, AppendOutcome)>,
     /// Journal ids of the streams that gained rows while a reader was waiting on them.
     pub advanced_streams: Vec<u32>,
-    /// True for the final event, sent when the writer has stopped.
+    /// True if the journal writer has stopped and will send no further commit notifications.
     is_last: bool,
 }
 
 /// Registry of HTTP requests that wait for an insert to commit or for new rows. Clones share the same state.
 #[derive(Clone)]
-pub struct CommitWaiters(Arc<CommitWaitersState>);
+pub struct CommitWaiters(Arc<CommitWaiterRegistry>);
 
-struct CommitWaitersState {
+struct CommitWaiterRegistry {
     sender: mpsc::UnboundedSender<CommitEvent>,
     receiver: Mutex<Option<mpsc::UnboundedReceiver<CommitEvent>>>,
     next_token: AtomicU64,
     waiting: Mutex<HashMap<u64, oneshot::Sender<AppendOutcome>>>,
     /// Number of requests currently waiting for new rows, across all streams.
     watchers: AtomicUsize,
-    watched: Mutex<HashMap<u32, StreamWatchers>>,
+    watched: Mutex<HashMap<u32, NewRowsNotifier>>,
     /// Set at shutdown, after which no request may wait for new rows.
     is_stopping: AtomicBool,
 }
 
-struct StreamWatchers {
+struct NewRowsNotifier {
     advanced: Arc<Notify>,
     watchers: usize,
 }
@@ -57,7 +58,7 @@ impl std::fmt::Debug for CommitWaiters {
 impl Default for CommitWaiters {
     fn default() -> Self {
         let (sender, receiver) = mpsc::unbounded_channel();
-        Self(Arc::new(CommitWaitersState {
+        Self(Arc::new(CommitWaiterRegistry {
             sender,
             receiver: Mutex::new(Some(receiver)),
             next_token: AtomicU64::new(0),
@@ -154,13 +155,14 @@ impl CommitWaiters {
         self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&token);
     }
 
-    /// Registers interest in a stream: [`StreamWatch::advanced`] is notified whenever the stream gains rows.
-    pub(crate) fn watch(&self, stream: u32) -> StreamWatch {
+    /// Subscribes to new rows of a stream: [`NewRowsSubscription::advanced`] is notified whenever rows are committed to
+    /// it.
+    pub(crate) fn watch(&self, stream: u32) -> NewRowsSubscription {
         let mut watched = self.0.watched.lock().unwrap_or_else(PoisonError::into_inner);
-        let entry = watched.entry(stream).or_insert_with(|| StreamWatchers { advanced: Arc::default(), watchers: 0 });
+        let entry = watched.entry(stream).or_insert_with(|| NewRowsNotifier { advanced: Arc::default(), watchers: 0 });
         entry.watchers += 1;
         self.0.watchers.fetch_add(1, Relaxed);
-        StreamWatch { waiters: self.clone(), stream, advanced: Arc::clone(&entry.advanced) }
+        NewRowsSubscription { waiters: self.clone(), stream, advanced: Arc::clone(&entry.advanced) }
     }
 
     /// Number of requests currently waiting for new rows, across all streams.
@@ -170,13 +172,13 @@ impl CommitWaiters {
 }
 
 /// One request's subscription to new-row notifications of a stream. Unregisters on drop.
-pub(crate) struct StreamWatch {
+pub(crate) struct NewRowsSubscription {
     pub(crate) waiters: CommitWaiters,
     stream: u32,
     pub(crate) advanced: Arc<Notify>,
 }
 
-impl Drop for StreamWatch {
+impl Drop for NewRowsSubscription {
     fn drop(&mut self) {
         let inner = &self.waiters.0;
         inner.watchers.fetch_sub(1, Relaxed);

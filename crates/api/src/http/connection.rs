@@ -25,18 +25,18 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
-use self::activity::ConnectionActivity;
+use self::activity::ConnectionTimeoutTracker;
 use self::chunked_body::limit_chunk_size;
 use self::drain::track_body;
-use self::escape::QueryEscapingSocket;
+use self::escape::UrlQueryEscapingSocket;
 use self::limiter::ConnectionPermit;
 use self::socket::SocketWithPrereadBytes;
 use self::upgrade::is_websocket_upgrade;
 use super::auth::caller::PeerAddress;
-use super::routes::HttpApp;
+use super::routes::HttpRequestDispatcher;
 
 /// A connection handed from a shard or the control listener to the HTTP thread.
-pub(crate) struct AdoptedConnection {
+pub(crate) struct IncomingHttpConnection {
     pub socket: TcpStream,
     pub already_read: Vec<u8>,
     pub permit: ConnectionPermit,
@@ -45,15 +45,15 @@ pub(crate) struct AdoptedConnection {
 }
 
 /// The limit that a connection currently counts against: TLS handshakes or HTTP connections.
-enum ConnectionPermitKind {
+enum TlsHandshakeOrHttpPermit {
     Handshake(Arc<ConnectionPermit>),
     Http { _permit: ConnectionPermit },
 }
 
-impl ConnectionPermitKind {
+impl TlsHandshakeOrHttpPermit {
     /// Counts the connection against the HTTP connection limit, and returns false if that limit is reached. A TLS
     /// connection whose first request is a WebSocket upgrade stays under the handshake limit instead.
-    fn admit<B>(&mut self, app: &HttpApp, peer: Option<IpAddr>, request: &mut Request<B>) -> bool {
+    fn admit<B>(&mut self, app: &HttpRequestDispatcher, peer: Option<IpAddr>, request: &mut Request<B>) -> bool {
         if let Self::Handshake(permit) = self
             && is_websocket_upgrade(request)
         {
@@ -63,9 +63,9 @@ impl ConnectionPermitKind {
         self.ensure_http_permit(app, peer)
     }
 
-    /// Moves the connection from the TLS handshake limit to the HTTP connection limit, if not yet done. Returns false
-    /// if the HTTP limit is reached.
-    fn ensure_http_permit(&mut self, app: &HttpApp, peer: Option<IpAddr>) -> bool {
+    /// Counts the connection against the limit on HTTP connections instead of the limit on TLS handshakes, if not yet
+    /// done. Returns false if the HTTP limit is reached.
+    fn ensure_http_permit(&mut self, app: &HttpRequestDispatcher, peer: Option<IpAddr>) -> bool {
         if matches!(self, Self::Handshake(_)) {
             let Some(permit) = app.connection_limiter.try_acquire(peer) else { return false };
             *self = Self::Http { _permit: permit };
@@ -80,19 +80,23 @@ pub(crate) struct ControlListenerRequestMarker;
 
 /// Response extension that marks a response that continues until the client disconnects.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct LongLivedResponse;
+pub(crate) struct LongLivedResponseMarker;
 
 /// Serves a connection until it closes, upgrades or times out, or the broker shuts down.
-pub(crate) async fn serve(app: Arc<HttpApp>, adopted: AdoptedConnection, stopping: watch::Receiver<Option<Duration>>) {
+pub(crate) async fn serve(
+    app: Arc<HttpRequestDispatcher>,
+    adopted: IncomingHttpConnection,
+    stopping: watch::Receiver<Option<Duration>>,
+) {
     let limits = app.settings.limits;
     let peer = adopted.socket.peer_addr().ok().map(|address| address.ip());
-    // The peer has reset the connection, but its request is still readable. Drop it, since failed logins and mutations
-    // could not be attributed to an address.
+    // The peer's address is unknown because it has already reset the connection. Do not serve its buffered request,
+    // since failed logins and changes could not be attributed to an address.
     if peer.is_none() && app.settings.authenticator.has_policy() {
         return;
     }
     let origin = (peer, adopted.is_control_listener);
-    let activity = Arc::new(ConnectionActivity::new(!adopted.already_read.is_empty(), Instant::now()));
+    let activity = Arc::new(ConnectionTimeoutTracker::new(!adopted.already_read.is_empty(), Instant::now()));
     let socket = match SocketWithPrereadBytes::new(adopted.socket, adopted.already_read, activity.clone(), &limits) {
         Ok(socket) => socket,
         Err(error) => {
@@ -105,16 +109,16 @@ pub(crate) async fn serve(app: Arc<HttpApp>, adopted: AdoptedConnection, stoppin
             app,
             socket,
             origin,
-            ConnectionPermitKind::Http { _permit: adopted.permit },
+            TlsHandshakeOrHttpPermit::Http { _permit: adopted.permit },
             activity,
             stopping,
         )
         .await;
     };
-    // The TLS handshake runs under the header timeout.
+    // The timeout for receiving HTTP request headers also limits the duration of the TLS handshake.
     let handshake = async {
-        // A TLS alert is written only once, and the bytes already read can trigger one immediately, so wait until the
-        // socket is writable.
+        // Wait until the socket is writable before starting the TLS handshake. Bytes already received can trigger a TLS
+        // alert immediately, and the alert gets only one write attempt.
         socket.writable().await?;
         TlsAcceptor::from(certificates.current()).accept(socket.with_tls_records()).await
     };
@@ -131,7 +135,7 @@ pub(crate) async fn serve(app: Arc<HttpApp>, adopted: AdoptedConnection, stoppin
                 app,
                 tls_stream,
                 origin,
-                ConnectionPermitKind::Handshake(Arc::new(adopted.permit)),
+                TlsHandshakeOrHttpPermit::Handshake(Arc::new(adopted.permit)),
                 activity,
                 stopping,
             )
@@ -146,18 +150,18 @@ pub(crate) async fn serve(app: Arc<HttpApp>, adopted: AdoptedConnection, stoppin
 async fn shutdown_requested(stopping: &mut watch::Receiver<Option<Duration>>) {
     // A closed shutdown channel also means shutdown, so ignore the error.
     let _ = stopping.wait_for(Option::is_some).await;
-    // Let tokio poll the sockets once. `yield_now` waits for that poll only if nothing else wakes the task, and this
-    // task may have a wake-up pending, so yield in a fresh task.
+    // Let tokio poll the sockets once before shutting down, so that requests that just arrived are seen. Yield in a new
+    // task: a pending wake-up of this task would end `yield_now` before that poll.
     let _ = tokio::spawn(tokio::task::yield_now()).await;
 }
 
 /// Runs the HTTP/1 request loop on a plain or TLS connection.
 async fn serve_requests<S>(
-    app: Arc<HttpApp>,
+    app: Arc<HttpRequestDispatcher>,
     socket: S,
     (peer, is_control_listener): (Option<IpAddr>, bool),
-    permit_kind: ConnectionPermitKind,
-    activity: Arc<ConnectionActivity>,
+    permit_kind: TlsHandshakeOrHttpPermit,
+    activity: Arc<ConnectionTimeoutTracker>,
     mut stopping: watch::Receiver<Option<Duration>>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -196,10 +200,10 @@ async fn serve_requests<S>(
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             let is_long_lived =
-                response.extensions().get::<LongLivedResponse>().is_some() && !response.body().is_end_stream();
+                response.extensions().get::<LongLivedResponseMarker>().is_some() && !response.body().is_end_stream();
             activity.set_long_lived(is_long_lived);
             if !supports_chunked && response.body().size_hint().exact().is_none() {
-                activity.is_close_delimited();
+                activity.mark_close_delimited();
             }
             activity.on_response_ready(Instant::now());
             response.map(limit_chunk_size)
@@ -220,7 +224,7 @@ async fn serve_requests<S>(
         .header_read_timeout(None)
         // Many clients shut down their write side after the request and still expect the response.
         .half_close(true)
-        .serve_connection(TokioIo::new(QueryEscapingSocket::new(socket, Arc::clone(&activity))), service)
+        .serve_connection(TokioIo::new(UrlQueryEscapingSocket::new(socket, Arc::clone(&activity))), service)
         .with_upgrades();
     let mut connection = pin!(connection);
     let mut is_shutting_down = false;

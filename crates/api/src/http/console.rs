@@ -12,7 +12,7 @@ use streamcast_sys::BrokerTelemetry;
 use tokio::runtime::Handle;
 use tokio::time::MissedTickBehavior;
 
-pub(crate) use self::history::{HISTORY_PATH, SampleHistory};
+pub(crate) use self::history::{HISTORY_PATH, TelemetrySampleHistory};
 pub(crate) use self::sample::{PreviousTelemetrySample, sample};
 
 /// Name of the built-in stream that carries the console's telemetry samples. It is not durable and appears in no
@@ -33,7 +33,7 @@ pub fn is_internal_stream(name: &str) -> bool {
 pub(crate) fn spawn_sampler(
     runtime: &Handle,
     telemetry: Arc<BrokerTelemetry>,
-    history: Arc<SampleHistory>,
+    history: Arc<TelemetrySampleHistory>,
     stats_path: Option<String>,
     publish: impl Fn(Vec<u8>) + Send + 'static,
 ) {

@@ -35,7 +35,8 @@ where
     let is_preflight =
         method == Method::OPTIONS && request.headers().contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
     if !is_preflight {
-        // `CorsLayer` takes every OPTIONS request for a preflight, so hide the method until the request has passed it.
+        // `CorsLayer` treats every OPTIONS request as a CORS preflight. Pass other requests through it as GET and
+        // restore their method afterwards, so that they reach the handler.
         *request.method_mut() = Method::GET;
     }
     let inner = service_fn(|mut request: Request<B>| {

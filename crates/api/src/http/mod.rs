@@ -26,5 +26,5 @@ mod tests;
 pub use console::{CONSOLE_STREAM, is_internal_stream};
 pub use response::HttpServerError;
 pub use routes::is_reserved_path;
-pub use server::{AdoptError, HttpServerHandle, start_http_server};
+pub use server::{HttpConnectionRejectedError, HttpServerHandle, start_http_server};
 pub use settings::{HttpLimits, HttpSettings, HttpUpgradeRequest, UpgradeCallback};

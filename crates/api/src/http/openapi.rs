@@ -13,9 +13,9 @@ use utoipa::openapi::{
     SecurityRequirement,
 };
 
-use super::auth::access::AccessApiDoc;
-use super::batches::BatchApiDoc;
-use super::control::ControlApiDoc;
+use super::auth::access::AccessRoutesOpenApiDoc;
+use super::batches::BatchRoutesOpenApiDoc;
+use super::control::ControlRoutesOpenApiDoc;
 use super::response::{internal_error, json};
 
 /// Path of the OpenAPI document.
@@ -35,9 +35,9 @@ async fn document() -> Response<Body> {
 
 /// Merges the descriptions of the control, batch and access APIs into one OpenAPI document.
 fn build_document() -> Document {
-    let mut document = ControlApiDoc::openapi();
-    document.merge(BatchApiDoc::openapi());
-    document.merge(AccessApiDoc::openapi());
+    let mut document = ControlRoutesOpenApiDoc::openapi();
+    document.merge(BatchRoutesOpenApiDoc::openapi());
+    document.merge(AccessRoutesOpenApiDoc::openapi());
     document.info = InfoBuilder::new()
         .title("streamcast-uring")
         .version(env!("CARGO_PKG_VERSION"))
@@ -117,7 +117,7 @@ mod tests {
         let names = |document: Document| -> BTreeSet<String> {
             document.components.map(|parts| parts.schemas.into_keys().collect()).unwrap_or_default()
         };
-        let (control, batches) = (names(ControlApiDoc::openapi()), names(BatchApiDoc::openapi()));
+        let (control, batches) = (names(ControlRoutesOpenApiDoc::openapi()), names(BatchRoutesOpenApiDoc::openapi()));
         assert!(!control.is_empty() && !batches.is_empty());
         assert_eq!(control.intersection(&batches).collect::<Vec<_>>(), Vec::<&String>::new());
     }

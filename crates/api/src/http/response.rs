@@ -9,14 +9,14 @@ use axum::http::{HeaderName, HeaderValue, Response, StatusCode};
 /// Failure to start or stop the HTTP server.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum HttpServerError {
-    /// The HTTP thread or its tokio runtime could not be created.
+    /// Error: the HTTP server's thread or its tokio runtime could not be created.
     #[error("cannot start the HTTP thread: {0}")]
     #[diagnostic(
         code(http_thread_start),
         help("Raise the limits on processes and open files (`ulimit -u`, `ulimit -n`).")
     )]
     Start(#[from] std::io::Error),
-    /// The HTTP thread panicked.
+    /// Error: the HTTP server's thread panicked.
     #[error("the HTTP thread panicked")]
     #[diagnostic(
         code(http_thread_panicked),

@@ -19,13 +19,13 @@ use streamcast_sys::BrokerTelemetry;
 use tower::ServiceExt;
 
 use super::auth::access::ACCESS_PATH;
-use super::auth::caller::HttpCaller;
+use super::auth::caller::AuthenticatedHttpCaller;
 use super::auth::{access, audit};
-use super::connection::activity::ConnectionActivity;
+use super::connection::activity::ConnectionTimeoutTracker;
 use super::connection::drain::DrainableBody;
 use super::connection::limiter::ConnectionLimiter;
 use super::connection::{ControlListenerRequestMarker, upgrade};
-use super::monitoring::health::{BrokerReadiness, ReadinessState};
+use super::monitoring::health::{BrokerReadiness, BrokerReadinessChannel};
 use super::monitoring::{metrics, stats};
 use super::response::{
     HttpServerError, authentication_required, error_envelope, internal_error, json, json_chunked, method_not_allowed,
@@ -42,23 +42,23 @@ const DEFAULT_STATS_PATH: &str = "/stats";
 const TICKETS_PATH: &str = "/v1/tickets";
 
 /// State shared by all HTTP connections: settings, limits, counters and the router.
-pub(crate) struct HttpApp {
+pub(crate) struct HttpRequestDispatcher {
     pub settings: HttpSettings,
     pub telemetry: Arc<BrokerTelemetry>,
-    pub health: ReadinessState,
+    pub health: BrokerReadinessChannel,
     /// Limits open HTTP connections. TLS connections count against `handshake_limiter` instead until their first plain
     /// HTTP request.
     pub connection_limiter: ConnectionLimiter,
     /// Limits TLS connections until they move to a shard or send a plain HTTP request.
     pub handshake_limiter: ConnectionLimiter,
     /// Recent telemetry samples for the console.
-    pub history: Arc<console::SampleHistory>,
+    pub history: Arc<console::TelemetrySampleHistory>,
     responses_total: IntCounterVec,
     refused_total: prometheus::IntCounter,
     router: Router,
 }
 
-impl HttpApp {
+impl HttpRequestDispatcher {
     /// Builds the router and the counters. Readiness starts as `Starting`.
     ///
     /// # Errors
@@ -80,9 +80,9 @@ impl HttpApp {
         let refused_total = prometheus::IntCounter::new("streamcast_http_refused_total", help).map_err(start_error)?;
         let connection_limiter = ConnectionLimiter::new(settings.limits.max_http_connections);
         let handshake_limiter = ConnectionLimiter::new(settings.limits.max_handshakes);
-        let health = ReadinessState::default();
+        let health = BrokerReadinessChannel::default();
         Ok(Arc::new_cyclic(|app| {
-            let router = router(&settings).with_state(WeakHttpApp(app.clone()));
+            let router = router(&settings).with_state(WeakHttpDispatcherRef(app.clone()));
             let history = Arc::default();
             Self {
                 settings,
@@ -114,14 +114,15 @@ impl HttpApp {
         let route = self.route_label(&request);
         let deferred = upgrade::WebSocketUpgradeRejection::of(&request);
         let response = if cors::is_allowed_origin(&request, &self.settings.authenticator) {
-            // Boxed, so that this rare path does not enlarge the future of every request.
+            // Box the future for cross-origin requests, which are rare, so that it does not enlarge the future of every
+            // request.
             Box::pin(cors::serve(request, |request| self.authenticate_and_serve(request))).await
         } else {
             tokio::select! {
                 biased;
                 response = self.authenticate_and_serve(request) => response,
-                // Shutdown does not wait for a slow credential check, so reject a pending WebSocket upgrade now instead
-                // of dropping it.
+                // Shutdown does not wait for a slow credential check. If it begins during one, reject the WebSocket
+                // upgrade explicitly rather than let the connection be dropped.
                 () = self.health.draining(), if deferred.is_some() => text(StatusCode::SERVICE_UNAVAILABLE, ""),
             }
         };
@@ -150,10 +151,11 @@ impl HttpApp {
         }
         // Authenticate before any lookup, so that responses reveal nothing to unauthenticated clients.
         let record = audit::AuditRecord::of(&request, &self.settings.authenticator);
-        let (caller, rejection) = match HttpCaller::authenticate(&self.settings.authenticator, &request).await {
-            Ok(caller) => (caller, None),
-            Err(rejection) => (HttpCaller::unauthenticated(), Some(rejection)),
-        };
+        let (caller, rejection) =
+            match AuthenticatedHttpCaller::authenticate(&self.settings.authenticator, &request).await {
+                Ok(caller) => (caller, None),
+                Err(rejection) => (AuthenticatedHttpCaller::unauthenticated(), Some(rejection)),
+            };
         let audit_guard = record.map(|record| record.begin(&caller));
         let response = match rejection {
             Some(rejection) if !self.is_public(&request) => rejection,
@@ -170,7 +172,8 @@ impl HttpApp {
     fn is_public<B>(&self, request: &Request<B>) -> bool {
         let has_no_credentials = || !request.headers().contains_key(AUTHORIZATION) && request.uri().query().is_none();
         match request.uri().path() {
-            // The path of a WebSocket upgrade is a stream name, even if it equals an HTTP route.
+            // WebSocket upgrades always go through authentication: their path names a stream, even if it equals a
+            // public route such as `/healthz`.
             _ if upgrade::is_websocket_upgrade(request) => false,
             "/healthz" | "/readyz" => true,
             _ if !matches!(*request.method(), Method::GET | Method::HEAD) => false,
@@ -180,7 +183,7 @@ impl HttpApp {
         }
     }
 
-    async fn serve(&self, mut request: Request<DrainableBody>, caller: HttpCaller) -> Response<Body> {
+    async fn serve(&self, mut request: Request<DrainableBody>, caller: AuthenticatedHttpCaller) -> Response<Body> {
         if upgrade::is_websocket_upgrade(&request) {
             return upgrade::respond(request, &caller, &self.settings);
         }
@@ -195,7 +198,7 @@ impl HttpApp {
             request.extensions_mut().insert(caller);
             let activity = request
                 .extensions()
-                .get::<Arc<ConnectionActivity>>()
+                .get::<Arc<ConnectionTimeoutTracker>>()
                 .filter(|_| is_batch_api_path(request.uri().path()))
                 .cloned();
             let response = self.dispatch(request.map(Body::new));
@@ -224,9 +227,10 @@ impl HttpApp {
     }
 
     /// Resolves to a 503 for a batch API request shortly before its connection would time out.
-    async fn timeout_response(&self, activity: &ConnectionActivity) -> Response<Body> {
+    async fn timeout_response(&self, activity: &ConnectionTimeoutTracker) -> Response<Body> {
         let mut limits = self.settings.limits;
-        // Leave time to drain the request body before the response is sent.
+        // Time out the request early enough to discard its unread body and send the 503 before the connection itself
+        // times out.
         limits.request_timeout = limits.request_timeout.saturating_sub(2 * limits.drain_timeout);
         activity.expired(&limits).await;
         BatchApiError::unavailable(
@@ -243,7 +247,7 @@ impl HttpApp {
         }
     }
 
-    fn stats(&self, method: &Method, caller: &HttpCaller) -> Response<Body> {
+    fn stats(&self, method: &Method, caller: &AuthenticatedHttpCaller) -> Response<Body> {
         if method != Method::GET {
             return method_not_allowed("GET");
         }
@@ -258,7 +262,7 @@ impl HttpApp {
     }
 
     /// Issues a ticket with which the caller can open one WebSocket (`docs/reference/policy-file.md`, "Tickets").
-    fn ticket(&self, caller: &HttpCaller) -> Response<Body> {
+    fn ticket(&self, caller: &AuthenticatedHttpCaller) -> Response<Body> {
         if !self.settings.authenticator.has_policy() {
             return error_envelope(StatusCode::NOT_FOUND, "not_found");
         }
@@ -378,12 +382,12 @@ fn is_batch_api_path(path: &str) -> bool {
     path.strip_prefix(batches::BATCH_API_PREFIX).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Router state: a weak reference to the [`HttpApp`] that owns the router. Upgrading fails only during shutdown.
+/// Router state: a weak reference to the [`HttpRequestDispatcher`] that owns the router. Upgrading fails only during shutdown.
 #[derive(Clone)]
-struct WeakHttpApp(std::sync::Weak<HttpApp>);
+struct WeakHttpDispatcherRef(std::sync::Weak<HttpRequestDispatcher>);
 
-impl WeakHttpApp {
-    fn with_app(&self, make: impl FnOnce(&HttpApp) -> Response<Body>) -> Response<Body> {
+impl WeakHttpDispatcherRef {
+    fn with_app(&self, make: impl FnOnce(&HttpRequestDispatcher) -> Response<Body>) -> Response<Body> {
         match self.0.upgrade() {
             Some(app) => make(&app),
             None => error_envelope(StatusCode::SERVICE_UNAVAILABLE, "broker_unavailable"),
@@ -391,31 +395,34 @@ impl WeakHttpApp {
     }
 }
 
-fn router(settings: &HttpSettings) -> Router<WeakHttpApp> {
+fn router(settings: &HttpSettings) -> Router<WeakHttpDispatcherRef> {
     let mut router = Router::new()
         .route(
             "/metrics",
-            get(|State(app): State<WeakHttpApp>, caller: HttpCaller| async move {
+            get(|State(app): State<WeakHttpDispatcherRef>, caller: AuthenticatedHttpCaller| async move {
                 match caller.require_all(AuthAction::StatsRead) {
-                    Ok(()) => app.with_app(HttpApp::metrics),
+                    Ok(()) => app.with_app(HttpRequestDispatcher::metrics),
                     Err(rejection) => rejection,
                 }
             }),
         )
         .route(
             TICKETS_PATH,
-            post(|State(app): State<WeakHttpApp>, caller: HttpCaller| async move {
+            post(|State(app): State<WeakHttpDispatcherRef>, caller: AuthenticatedHttpCaller| async move {
                 app.with_app(|app| app.ticket(&caller))
             })
             .fallback(|| async { method_not_allowed("POST") }),
         )
         .route("/healthz", get(|| async { json(StatusCode::OK, r#"{"status":"ok"}"#) }))
-        .route("/readyz", get(|State(app): State<WeakHttpApp>| async move { app.with_app(HttpApp::ready) }));
+        .route(
+            "/readyz",
+            get(|State(app): State<WeakHttpDispatcherRef>| async move { app.with_app(HttpRequestDispatcher::ready) }),
+        );
     let managed = settings.registry.is_managed();
     if settings.console {
         router = router.route("/", get(move || async move { page::console(managed) })).route(
             console::HISTORY_PATH,
-            get(|State(app): State<WeakHttpApp>, caller: HttpCaller| async move {
+            get(|State(app): State<WeakHttpDispatcherRef>, caller: AuthenticatedHttpCaller| async move {
                 match caller.require_all(AuthAction::StatsRead) {
                     Ok(()) => app.with_app(|app| no_store(json_chunked(app.history.json_chunks()))),
                     Err(rejection) => rejection,

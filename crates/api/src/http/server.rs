@@ -6,17 +6,17 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::{BrokerTelemetry, LogRateLimiter};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{mpsc, watch};
 
 use super::connection::upgrade::immediate_upgrade_reject;
-use super::connection::{AdoptedConnection, serve};
+use super::connection::{IncomingHttpConnection, serve};
 use super::console;
 use super::monitoring::health::BrokerReadiness;
 use super::response::HttpServerError;
-use super::routes::HttpApp;
+use super::routes::HttpRequestDispatcher;
 use super::settings::HttpSettings;
 
 /// Response to a connection over the limit. It fits in the empty socket buffer, so writing it never blocks.
@@ -32,11 +32,11 @@ const STACK_BYTES: usize = 4 << 20;
 
 /// Handle to the running HTTP server. Cheap to clone and usable from any thread.
 #[derive(Clone)]
-pub struct HttpServerHandle(Arc<HttpServerState>);
+pub struct HttpServerHandle(Arc<RunningHttpServer>);
 
-struct HttpServerState {
-    app: Arc<HttpApp>,
-    adopted: mpsc::UnboundedSender<AdoptedConnection>,
+struct RunningHttpServer {
+    app: Arc<HttpRequestDispatcher>,
+    adopted: mpsc::UnboundedSender<IncomingHttpConnection>,
     stopping: watch::Sender<Option<Duration>>,
     runtime: Handle,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -44,18 +44,18 @@ struct HttpServerState {
 
 /// Reason why the HTTP server rejected and closed a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
-pub enum AdoptError {
-    /// The connection limit is reached, in total or for the peer's address.
+pub enum HttpConnectionRejectedError {
+    /// Error: the limit on HTTP connections is reached, in total or for the client's address.
     #[error("connection limit of {max_http_connections} reached, in total or for this address")]
     #[diagnostic(
         code(http_connection_limit),
         help("Reuse connections, or retry later. One address may hold seven eighths of the limit.")
     )]
     Full {
-        /// The maximum number of connections that was in force when this one was rejected.
+        /// The configured limit on HTTP connections, for the error message.
         max_http_connections: usize,
     },
-    /// The HTTP server has stopped.
+    /// Error: the connection was rejected because the HTTP server has stopped.
     #[error("the HTTP server has stopped")]
     #[diagnostic(code(http_server_stopped))]
     Stopped,
@@ -71,7 +71,7 @@ pub fn start_http_server(
     telemetry: Arc<BrokerTelemetry>,
     init_thread: impl FnOnce() + Send + 'static,
 ) -> Result<HttpServerHandle, HttpServerError> {
-    let app = HttpApp::new(settings, telemetry)?;
+    let app = HttpRequestDispatcher::new(settings, telemetry)?;
     let (adopted, incoming) = mpsc::unbounded_channel();
     let (stopping, stop) = watch::channel(None);
     let runtime = Builder::new_current_thread().thread_stack_size(STACK_BYTES).enable_all().build()?;
@@ -82,7 +82,7 @@ pub fn start_http_server(
         runtime.block_on(run(served, incoming, stop));
         runtime.shutdown_background();
     })?;
-    Ok(HttpServerHandle(Arc::new(HttpServerState {
+    Ok(HttpServerHandle(Arc::new(RunningHttpServer {
         app,
         adopted,
         stopping,
@@ -97,7 +97,7 @@ impl HttpServerHandle {
     /// # Errors
     /// Fails and closes the socket if the server has stopped or is at its limit. At the limit a plain connection first
     /// gets a 503, or for a WebSocket upgrade a 101 and a close frame.
-    pub fn adopt(&self, socket: TcpStream, already_read: Vec<u8>) -> Result<(), AdoptError> {
+    pub fn adopt(&self, socket: TcpStream, already_read: Vec<u8>) -> Result<(), HttpConnectionRejectedError> {
         self.enqueue(socket, already_read, false)
     }
 
@@ -106,7 +106,7 @@ impl HttpServerHandle {
         mut socket: TcpStream,
         already_read: Vec<u8>,
         is_control_listener: bool,
-    ) -> Result<(), AdoptError> {
+    ) -> Result<(), HttpConnectionRejectedError> {
         let inner = &*self.0;
         let peer = socket.peer_addr().ok().map(|address| address.ip());
         let is_encrypted = inner.app.settings.certificates.is_some();
@@ -118,10 +118,10 @@ impl HttpServerHandle {
             if !is_encrypted && socket.set_nonblocking(true).is_ok() {
                 let _ = socket.write(immediate_upgrade_reject(&already_read).as_deref().unwrap_or(BUSY_RESPONSE));
             }
-            return Err(AdoptError::Full { max_http_connections: limiter.max });
+            return Err(HttpConnectionRejectedError::Full { max_http_connections: limiter.max });
         };
-        let adopted = AdoptedConnection { socket, already_read, permit, is_control_listener };
-        inner.adopted.send(adopted).map_err(|_| AdoptError::Stopped)
+        let adopted = IncomingHttpConnection { socket, already_read, permit, is_control_listener };
+        inner.adopted.send(adopted).map_err(|_| HttpConnectionRejectedError::Stopped)
     }
 
     /// Accepts connections on the control API's separate listener until the server stops.
@@ -219,8 +219,8 @@ impl HttpServerHandle {
 
 /// Serves incoming connections until `stopping` carries a timeout, then lets them finish for that long.
 async fn run(
-    app: Arc<HttpApp>,
-    mut incoming: mpsc::UnboundedReceiver<AdoptedConnection>,
+    app: Arc<HttpRequestDispatcher>,
+    mut incoming: mpsc::UnboundedReceiver<IncomingHttpConnection>,
     mut stopping: watch::Receiver<Option<Duration>>,
 ) {
     let stop_signal = stopping.clone();
@@ -248,8 +248,8 @@ async fn run(
             _ = stopping.wait_for(Option::is_some) => break,
         }
     }
-    // Shutdown has begun. Serve the connections that are still queued, and start the shutdown timeout only now, as this
-    // thread may have been descheduled for a while.
+    // Graceful shutdown: first serve the connections that are still queued. The shutdown timeout starts only now, so
+    // that time for which this thread was descheduled does not count against it.
     incoming.close();
     while let Some(adopted) = incoming.recv().await {
         connections.spawn(serve(app.clone(), adopted, stop_signal.clone()));

@@ -7,8 +7,8 @@ use std::time::Duration;
 use streamcast_auth::{Authenticator, WebSocketAuthorization};
 use streamcast_session::{EstablishedTlsSession, ReloadableTlsConfig};
 
-use crate::batches::BatchService;
-use crate::registry::{RegistrySettings, StreamRegistry};
+use crate::batches::HttpBatchApiBackend;
+use crate::registry::{StreamRegistry, StreamRegistrySettings};
 
 /// Callback that returns a connection to a shard after it has upgraded from HTTP to WebSocket.
 ///
@@ -24,7 +24,7 @@ pub struct HttpUpgradeRequest {
     pub target: String,
     /// Lower-case header names and their values. Invalid UTF-8 is replaced.
     pub headers: Vec<(String, String)>,
-    /// The principal, action and stream that were authorized.
+    /// Result of authorizing the WebSocket upgrade: the principal, and the action that it may perform on the stream.
     pub grant: WebSocketAuthorization,
     /// The `Sec-WebSocket-Extensions` response value, if compression was negotiated.
     pub extension: Option<&'static str>,
@@ -38,7 +38,7 @@ pub struct HttpSettings {
     pub console: bool,
     /// Limits on connections, request sizes and timeouts.
     pub limits: HttpLimits,
-    /// Authenticates every request.
+    /// Verifies the credentials of incoming HTTP requests.
     pub authenticator: Authenticator,
     /// The stream registry behind `/control/v1`.
     pub registry: StreamRegistry,
@@ -46,7 +46,7 @@ pub struct HttpSettings {
     /// [`HttpServerHandle::listen_for_control`](crate::HttpServerHandle::listen_for_control).
     pub has_control_listener: bool,
     /// The batch API; `None` disables it.
-    pub batches: Option<Arc<BatchService>>,
+    pub batches: Option<Arc<HttpBatchApiBackend>>,
     /// TLS certificates. If set, every connection must use TLS.
     pub certificates: Option<ReloadableTlsConfig>,
     /// Whether `permessage-deflate` is negotiated with subscribers that offer it.
@@ -70,7 +70,7 @@ impl HttpSettings {
             console: true,
             limits: HttpLimits::default(),
             authenticator: Authenticator::public(),
-            registry: StreamRegistry::disabled(RegistrySettings::new(1 << 20)),
+            registry: StreamRegistry::disabled(StreamRegistrySettings::new(1 << 20)),
             has_control_listener: false,
             batches: None,
             certificates: None,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use streamcast_session::{ReloadableTlsConfig, TlsFiles};
 use streamcast_sys::{BrokerTelemetry, StreamCounters};
 
-use super::server::AdoptError;
+use super::server::HttpConnectionRejectedError;
 use super::{HttpServerError, HttpServerHandle, HttpSettings, HttpUpgradeRequest, start_http_server};
 
 type UpgradedConnection = (TcpStream, HttpUpgradeRequest, Vec<u8>);
@@ -18,7 +18,7 @@ struct TestServer {
     address: SocketAddr,
     handle: HttpServerHandle,
     upgraded: mpsc::Receiver<UpgradedConnection>,
-    rejections: mpsc::Receiver<AdoptError>,
+    rejections: mpsc::Receiver<HttpConnectionRejectedError>,
 }
 
 /// Starts a server whose connections are handed off after up to `read_first` bytes have been read.
@@ -241,7 +241,7 @@ fn connections_over_the_limit_get_503() {
     let mut third = connect(&test_server);
     assert_eq!(status(&read_response(&mut third)), 503);
     let refused = test_server.rejections.recv_timeout(Duration::from_secs(60)).expect("refused");
-    assert_eq!(refused, AdoptError::Full { max_http_connections: 2 });
+    assert_eq!(refused, HttpConnectionRejectedError::Full { max_http_connections: 2 });
     drop(held);
     let deadline = Instant::now() + Duration::from_secs(60);
     while status(&get(&test_server, "/healthz")) != 200 {
@@ -261,7 +261,7 @@ fn handshakes_over_the_limit_are_closed_silently() {
     let held: Vec<TcpStream> = (0..2).map(|_| connect(&test_server)).collect();
     assert_eq!(connect(&test_server).read(&mut [0]).expect("closed"), 0);
     let refused = test_server.rejections.recv_timeout(Duration::from_secs(60)).expect("refused");
-    assert_eq!(refused, AdoptError::Full { max_http_connections: 2 });
+    assert_eq!(refused, HttpConnectionRejectedError::Full { max_http_connections: 2 });
     drop(held);
     let deadline = Instant::now() + Duration::from_secs(60);
     while test_server.handle.handshakes() > 0 {

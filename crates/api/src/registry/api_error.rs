@@ -3,79 +3,81 @@
 /// Reason why a control API request is rejected. Clients get only the status and code, never internal details.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ControlApiError {
-    /// The request has no valid credentials.
+    /// Error: the request has no valid credentials.
     AuthenticationRequired,
-    /// The principal lacks the required grant.
+    /// Error: the authenticated caller does not have permission for this request.
     Forbidden,
-    /// The broker is starting or shutting down, or a disk write or thread spawn failed.
+    /// Error: the broker is starting or shutting down, or could not write to disk or spawn a thread.
     BrokerUnavailable,
-    /// A mutation has a query string. None is supported, and ignoring one could defeat a safeguard the client intended.
+    /// Error: a request to change a stream has a query string. None is supported, and silently ignoring an option such
+    /// as a dry run would be unsafe.
     QueryNotAllowed,
-    /// A mutation has no `Idempotency-Key` header.
+    /// Error: a request to change a stream has no `Idempotency-Key` header.
     IdempotencyKeyRequired,
-    /// The idempotency key is not 1 to 128 visible ASCII characters.
+    /// Error: the `Idempotency-Key` header is not 1 to 128 visible ASCII characters.
     InvalidIdempotencyKey,
-    /// The `Content-Type` is not `application/json`.
+    /// Error: the request's `Content-Type` is not `application/json`.
     JsonRequired,
-    /// The body has a `Content-Encoding` other than `identity`.
+    /// Error: the request body has a `Content-Encoding` other than `identity`.
     IdentityEncodingRequired,
-    /// The body is larger than `control_max_bytes`.
+    /// Error: the request body is larger than the `control_max_bytes` setting.
     BodyTooLarge,
-    /// The body is not valid JSON or has a duplicate key.
+    /// Error: the request body is not valid JSON or has a duplicate key.
     InvalidJson,
-    /// `max_pending` mutations are already being processed.
+    /// Error: the limit on concurrent requests to change streams (`max_pending`) is reached.
     ControlBusy,
-    /// The registry accepts no more mutations because the broker is shutting down.
+    /// Error: the control API accepts no more changes, because the broker is shutting down.
     ControlEnded,
-    /// The name belongs to a stream in the configuration file.
+    /// Error: the stream is defined in the configuration file and so cannot be managed through the control API.
     StaticStream,
-    /// The broker has no registry configured.
+    /// Error: streams cannot be managed through the control API, because the broker has no stream registry configured.
     ManagementDisabled,
-    /// The idempotency key was already used for a different request.
+    /// Error: the idempotency key was already used for a different request.
     IdempotencyMismatch,
-    /// Shutdown began while the mutation was being validated.
+    /// Error: the broker began shutting down while the request was being validated.
     BrokerStopping,
-    /// The name is not valid for a declared stream.
+    /// Error: the stream name in the request is invalid.
     InvalidName,
-    /// No stream with this name is declared.
+    /// Error: no stream with this name has been declared through the control API.
     UnknownStream,
-    /// No operation has this id.
+    /// Error: the requested control API operation id is unknown.
     UnknownOperation,
-    /// The mutation lacks the required `If-Match` or `If-None-Match` header.
+    /// Error: a request to change a stream lacks the required `If-Match` or `If-None-Match` header.
     PreconditionRequired,
-    /// The precondition header does not match the stream's current revision.
+    /// Error: the `If-Match` or `If-None-Match` condition does not hold for the stream's current ETag.
     PreconditionFailed,
-    /// The stream has an operation in progress, or a failed one that must be retried first.
+    /// Error: an earlier change to the stream is still in progress, or has failed and must be retried first.
     TransitionPending,
-    /// The declaration has an unknown key or an invalid value.
+    /// Error: the submitted stream declaration has an unknown key or an invalid value.
     InvalidDeclaration,
-    /// The stream has a history guard and cannot be recreated, migrated or retired.
+    /// Error: the stream is configured to keep its full history and so cannot be recreated, migrated or retired.
     HistoryPrefixProtected,
-    /// The change requires the stream to be stopped.
+    /// Error: the stream must be stopped before the requested change can be made.
     MustBeStopped,
-    /// The schema or sort order can be changed only by a migration.
+    /// Error: the request would change a stream's schema or sort order, which only a migration request may do.
     MigrationRequired,
-    /// The storage location of an existing stream cannot be changed.
+    /// Error: the request would change the storage location of an existing stream.
     ImmutableStorage,
-    /// The body is not a valid desired state.
+    /// Error: the body of a request to start, stop or retire a stream is invalid.
     InvalidDesired,
-    /// A retired stream cannot be set to another state.
+    /// Error: the stream is retired (permanently read-only), so its state cannot be changed.
     RetiredStream,
-    /// The stream cannot be retired because it has never been served.
+    /// Error: the stream cannot be retired, because it has never been started.
     UnboundStream,
-    /// The body is not a valid migration request.
+    /// Error: the body of a schema migration request is invalid.
     InvalidMigration,
-    /// The stream's UUID differs from the expected one.
+    /// Error: the stream's UUID differs from the one given in the request.
     IdentityMismatch,
-    /// `max_pending` other streams already have a pending operation.
+    /// Error: too many other streams (`max_pending`) already have a change pending.
     OperationQueueFull,
-    /// A listing parameter is unknown or out of range.
+    /// Error: a pagination parameter is unknown or out of range.
     InvalidPagination,
-    /// The set of declarations has changed since the cursor was issued.
+    /// Error: the pagination cursor is stale, because the list of declared streams has changed since it was issued.
     CollectionChanged,
-    /// The stream's storage profile was removed from the configuration or has a different revision.
+    /// Error: the stream's storage profile (a named storage location) was removed from the configuration or now has a
+    /// different revision.
     ProfileRevisionChanged,
-    /// A bug, or an unexpected database error.
+    /// Error: the request failed because of a bug or an unexpected database error.
     InternalError,
 }
 

@@ -6,7 +6,8 @@ use streamcast_proto::json::JsonValue;
 
 use super::definition::text;
 
-/// Position in the list of declared streams, valid for one revision of the collection.
+/// Pagination cursor for listing the streams declared through the control API. Any change to a declaration invalidates
+/// it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StreamListCursor {
     /// Version of the list of declared streams when this pagination cursor was issued.
@@ -29,8 +30,8 @@ impl StreamListCursor {
         let bytes = BASE64URL.decode(cursor.as_bytes().get(..padded)?).ok()?;
         match json::parse(&bytes).ok()? {
             JsonValue::Array(parts) => match parts.as_slice() {
-                // A negative version in the cursor becomes `u64::MAX`, which never matches the stream list's current
-                // version.
+                // Map a negative list version in the pagination cursor to `u64::MAX`, so that the cursor is rejected as
+                // stale rather than as malformed.
                 [JsonValue::Int(collection), JsonValue::String(after)] => {
                     Some(Self { collection: u64::try_from(*collection).unwrap_or(u64::MAX), after: after.clone() })
                 }

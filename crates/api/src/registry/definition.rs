@@ -11,16 +11,16 @@ use super::profile::StorageProfile;
 /// Default value of `max_replay`.
 const DEFAULT_MAX_REPLAY_ROWS: u64 = 100_000;
 
-/// Whether serving a declared stream may create it.
+/// Policy for starting a declared stream that does not exist on disk: fail, or create it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StreamInitializationMode {
-    /// The stream must already exist in the data root.
+pub enum StreamCreationPolicy {
+    /// Never create the stream: starting it fails unless it already exists in the data root.
     OpenExisting,
-    /// The stream is created the first time it is served, and never recreated.
+    /// Create the stream if it does not exist when it is first started. If it is lost later, it is not recreated.
     CreateIfAbsent,
 }
 
-impl StreamInitializationMode {
+impl StreamCreationPolicy {
     fn as_str(self) -> &'static str {
         match self {
             Self::OpenExisting => "open_existing",
@@ -52,10 +52,10 @@ pub struct StreamDefinition {
     /// Name of a storage profile in the broker's configuration.
     pub storage_profile: String,
     /// Whether the stream must already exist or is created when it is first started.
-    pub initialization: StreamInitializationMode,
+    pub initialization: StreamCreationPolicy,
     /// Whether publishers may use ids and sequence numbers (`docs/reference/protocol.md`, "Exactly once").
     pub exactly_once: bool,
-    /// Whether replays may read from the Iceberg table.
+    /// Whether subscribers that replay old rows may be served from the stream's Iceberg table.
     pub replay_published: bool,
     /// Whether frames of several publishers may share a transaction.
     pub group_commit: bool,
@@ -90,7 +90,7 @@ impl StreamDefinition {
         StreamDefinitionParser { body, rules: None }.parse()
     }
 
-    /// Returns the schema as a serde value, preserving key order.
+    /// Returns the stream's JSON Schema as a `serde_json::Value`, preserving key order.
     #[must_use]
     pub fn schema_value(&self) -> serde_json::Value {
         self.schema.to_value()
@@ -140,8 +140,8 @@ impl StreamDefinition {
                 _ => {}
             }
         }
-        // Keep the stream's message size limit even if `transport_max_bytes` has been lowered since it was declared;
-        // connections use the smaller of the two.
+        // Do not recheck the stream's message size limit against the broker's `transport_max_bytes`, so that lowering
+        // that setting cannot block a migration. Connections use the smaller of the two limits.
         Self::parse(
             &JsonValue::Object(members),
             &StreamDeclarationConstraints { transport_max_bytes: u32::MAX, ..rules.clone() },
@@ -149,8 +149,8 @@ impl StreamDefinition {
     }
 }
 
-/// The keys of a declaration. All are stored, so adding one needs a new registry format: older versions would report
-/// the row as corrupt.
+/// The JSON keys of a stream declaration. Adding one requires a new format version of the registry database, because
+/// older brokers would report stored declarations as corrupt.
 const KEYS: [&str; 9] = [
     "schema",
     "sort_by",
@@ -213,14 +213,12 @@ impl StreamDefinitionParser<'_> {
         Some(columns).filter(|columns| schema.is_none_or(|schema| schema.invalid_sort_column(columns).is_none()))
     }
 
-    fn initialization(&self) -> Option<StreamInitializationMode> {
+    fn initialization(&self) -> Option<StreamCreationPolicy> {
         match self.get("initialization") {
-            None => Some(StreamInitializationMode::OpenExisting),
-            Some(JsonValue::String(word)) => {
-                [StreamInitializationMode::OpenExisting, StreamInitializationMode::CreateIfAbsent]
-                    .into_iter()
-                    .find(|candidate| candidate.as_str() == word)
-            }
+            None => Some(StreamCreationPolicy::OpenExisting),
+            Some(JsonValue::String(word)) => [StreamCreationPolicy::OpenExisting, StreamCreationPolicy::CreateIfAbsent]
+                .into_iter()
+                .find(|candidate| candidate.as_str() == word),
             Some(_) => None,
         }
     }

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 /// Failure to open, read or write the registry.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
-pub enum RegistryError {
-    /// An SQLite call failed.
+pub enum StreamRegistryError {
+    /// Error: an SQLite call on the stream registry's database failed.
     #[error("registry {}: cannot {action}: {source}", .path.display())]
     #[diagnostic(
         code(registry_io),
@@ -19,11 +19,11 @@ pub enum RegistryError {
         /// The error that SQLite returned.
         source: rusqlite::Error,
     },
-    /// The WAL left by the previous process could not be made durable.
+    /// Error: the registry database's WAL, left by the previous process, could not be synced to disk.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Unsynced(#[from] streamcast_journal::WalSyncError),
-    /// The registry file is not an SQLite database.
+    /// Error: the stream registry's file is not an SQLite database.
     #[error("registry {} is not an SQLite database", .path.display())]
     #[diagnostic(
         code(registry_not_a_database),
@@ -33,14 +33,14 @@ pub enum RegistryError {
         /// Path of the registry database.
         path: PathBuf,
     },
-    /// The registry file is an SQLite database of another application.
+    /// Error: the stream registry's file is an SQLite database of another application.
     #[error("registry {} is a database of another program", .path.display())]
     #[diagnostic(code(registry_foreign_database), help("Check the data root path, or move the file aside."))]
     ForeignDatabase {
         /// Path of the registry database.
         path: PathBuf,
     },
-    /// The registry was written by a newer version of the broker.
+    /// Error: the registry database was written by a newer version of the broker.
     #[error("registry {} has format {found}, newer than the supported format {supported}", .path.display())]
     #[diagnostic(
         code(registry_format_too_new),
@@ -49,12 +49,12 @@ pub enum RegistryError {
     FormatTooNew {
         /// Path of the registry database.
         path: PathBuf,
-        /// Format version stored in the file.
+        /// Format version found in the registry database.
         found: i32,
         /// Newest format version that this build can read.
         supported: i32,
     },
-    /// The registry was created by a broker with a different `broker_id`.
+    /// Error: the registry database was created by a broker with a different `broker_id`.
     #[error("registry {} belongs to broker {recorded:?}, but broker_id is {configured:?}", .path.display())]
     #[diagnostic(
         code(broker_id_mismatch),
@@ -68,16 +68,16 @@ pub enum RegistryError {
         /// The `broker_id` in the configuration.
         configured: String,
     },
-    /// A row of the registry cannot be parsed or refers to a missing row.
+    /// Error: the registry database is corrupt; a row cannot be parsed or refers to a missing row.
     #[error("registry {} is corrupt: {detail}", .path.display())]
     #[diagnostic(code(registry_corrupt), help("Restore registry.db from a backup."))]
     Corrupt {
         /// Path of the registry database.
         path: PathBuf,
-        /// Description of the corrupt row.
+        /// Description of the corrupt database row, for the error message.
         detail: String,
     },
-    /// A stream is declared both in the configuration file and in the registry.
+    /// Error: the same stream is defined both in the configuration file and through the control API.
     #[error("stream {name:?} is declared in both the configuration and the registry")]
     #[diagnostic(
         code(stream_configured_and_declared),
@@ -87,7 +87,8 @@ pub enum RegistryError {
         /// Name of the stream.
         name: String,
     },
-    /// The configuration no longer has the storage profile revision under which a stream was declared.
+    /// Error: a stream was declared with a revision of a storage profile (a named storage location) that is no longer
+    /// in the configuration.
     #[error("storage profile {profile:?} with revision {revision:?} is not configured (stream ETag: {etag})")]
     #[diagnostic(
         code(storage_profile_missing),
@@ -103,7 +104,7 @@ pub enum RegistryError {
         /// Current entity tag of the stream, for the `If-Match` header of a new declaration.
         etag: String,
     },
-    /// The registry's worker thread could not be started.
+    /// Error: the stream registry's worker thread could not be started.
     #[error("cannot start the registry thread: {0}")]
     #[diagnostic(code(registry_thread_start), help("Raise the process limit (TasksMax, `ulimit -u`)."))]
     Thread(std::io::Error),

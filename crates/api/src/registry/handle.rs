@@ -1,4 +1,5 @@
-//! The registry's public handle: answers queries and accepts mutations, which the worker then carries out.
+//! Public interface of the stream registry. It answers control API queries and accepts changes to streams, which a
+//! worker thread then applies.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -8,21 +9,22 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use sha2::{Digest as _, Sha256};
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_proto::json::JsonValue;
 
 use super::api_error::ControlApiError;
 use super::definition::{object, text};
-use super::error::RegistryError;
+use super::error::StreamRegistryError;
 use super::profile::StorageProfile;
 use super::record::{
-    self, ControlOperation, ObservedStreamState, OperationKind, OperationStatus, RegistryRecord, number,
+    self, ObservedStreamState, StreamChangeKind, StreamChangeOperation, StreamChangeStatus, StreamRegistryRecord,
+    number,
 };
-use super::runtime::StreamRuntime;
-use super::settings::RegistrySettings;
-use super::state::RegistryState;
-use super::store::{MutationReceipt, ReceiptKey, RegistryStore};
-use super::validate::{AcceptedMutation, MutationValidationContext, StreamMutation, validate_mutation};
+use super::runtime::StreamLifecycleController;
+use super::settings::StreamRegistrySettings;
+use super::state::InMemoryStreamRegistry;
+use super::store::{IdempotencyKeyAndDigest, StoredIdempotentResponse, StreamRegistryDatabase};
+use super::validate::{StreamChangeRequest, StreamChangeValidationInputs, ValidatedStreamChange, validate_mutation};
 
 /// Delay before an accepted operation starts, so that an immediate GET sees it pending, as with the Python server.
 const OPERATION_START_DELAY: Duration = Duration::from_millis(20);
@@ -36,7 +38,7 @@ const MAX_LISTED_SCHEMA_BYTES: usize = 8 << 20;
 
 /// A control API mutation with the identity under which its idempotency receipt is stored.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct MutationRequest<'a> {
+pub(crate) struct IdempotentStreamChangeRequest<'a> {
     /// Name of the calling principal.
     pub principal: &'a str,
     /// Validated value of the `Idempotency-Key` header.
@@ -44,7 +46,7 @@ pub(crate) struct MutationRequest<'a> {
     /// HTTP method of the request.
     pub method: &'a str,
     /// The requested change to the stream.
-    pub mutation: StreamMutation<'a>,
+    pub mutation: StreamChangeRequest<'a>,
 }
 
 /// Handle to the registry of streams declared through the control API. Clones share the same state.
@@ -52,43 +54,45 @@ pub(crate) struct MutationRequest<'a> {
 pub struct StreamRegistry(pub(super) Arc<StreamRegistryInner>);
 
 pub(super) struct StreamRegistryInner {
-    pub(super) settings: RegistrySettings,
+    pub(super) settings: StreamRegistrySettings,
     pub(super) boot_id: String,
-    /// Locked while a mutation is validated and stored, which serializes mutations. `None` if the registry is disabled.
-    pub(super) store: Option<Mutex<RegistryStore>>,
-    /// Locked only briefly. Lock order: `store` before `state`.
-    pub(super) state: Mutex<RegistryState>,
-    pub(super) queue: Mutex<OperationQueue>,
+    /// The registry's SQLite database; `None` if the registry is disabled. Its lock is held while a change to a stream
+    /// is validated and stored, which serializes changes.
+    pub(super) store: Option<Mutex<StreamRegistryDatabase>>,
+    /// In-memory copy of the stream registry. Hold its lock only briefly, and take the `store` lock first if both are
+    /// needed.
+    pub(super) state: Mutex<InMemoryStreamRegistry>,
+    pub(super) queue: Mutex<StreamChangeQueue>,
     pub(super) queued: Condvar,
     pub(super) in_flight: AtomicUsize,
-    /// The broker, set once recovery has finished.
-    runtime: OnceLock<Arc<dyn StreamRuntime>>,
+    /// Interface to the broker for starting and stopping streams. Set once startup recovery has finished.
+    runtime: OnceLock<Arc<dyn StreamLifecycleController>>,
 }
 
 /// Work queue and lifecycle flags of the registry's worker thread.
 #[derive(Default)]
-pub(super) struct OperationQueue {
-    /// Ids of the queued operations in acceptance order, each with its earliest start time.
+pub(super) struct StreamChangeQueue {
+    /// Ids of the queued control API operations in the order they were accepted, each with its earliest start time.
     pub(super) waiting: VecDeque<(String, Instant)>,
-    /// True once recovery has finished and requests are accepted.
+    /// True once the stream registry has finished startup recovery and accepts requests.
     pub(super) open: bool,
     pub(super) closing: bool,
-    /// True if a failed commit may still be in the registry database's WAL and reappear after a restart. The worker
-    /// thread then overwrites those WAL frames.
+    /// True if a transaction whose commit failed may still be in the registry database's WAL, where a restart could
+    /// recover it as committed. The worker thread must then overwrite those WAL frames.
     pub(super) needs_wal_overwrite: bool,
     /// Operations that finished during startup but could not be written to the database. The worker retries the write.
-    pub(super) unpersisted: Vec<ControlOperation>,
-    /// True once a stream has been started, which also starts maintenance.
+    pub(super) unpersisted: Vec<StreamChangeOperation>,
+    /// True once the registry has started a stream, which also starts the broker's background maintenance.
     pub(super) maintenance_started: bool,
-    /// True while no worker thread is running.
+    /// True while the stream registry's worker thread is not running.
     pub(super) idle: bool,
 }
 
 impl StreamRegistry {
     /// Returns a registry without a database, which answers queries and rejects all mutations.
     #[must_use]
-    pub fn disabled(settings: RegistrySettings) -> Self {
-        Self::new(settings, None, RegistryState::default())
+    pub fn disabled(settings: StreamRegistrySettings) -> Self {
+        Self::new(settings, None, InMemoryStreamRegistry::default())
     }
 
     /// Opens or creates the registry in the data root `root`. Requests are rejected until [`StreamRegistry::recover`]
@@ -96,20 +100,24 @@ impl StreamRegistry {
     ///
     /// # Errors
     /// Fails if the database cannot be opened, or if one of its streams is also in the configuration.
-    pub fn open(root: &Path, settings: RegistrySettings) -> Result<Self, RegistryError> {
-        let (store, loaded) = RegistryStore::open(root, &settings.broker_id)?;
+    pub fn open(root: &Path, settings: StreamRegistrySettings) -> Result<Self, StreamRegistryError> {
+        let (store, loaded) = StreamRegistryDatabase::open(root, &settings.broker_id)?;
         if let Some(duplicate) = loaded.records.iter().find(|record| settings.static_names.contains(&record.name)) {
-            return Err(RegistryError::DuplicateStream { name: duplicate.name.clone() });
+            return Err(StreamRegistryError::DuplicateStream { name: duplicate.name.clone() });
         }
         let now = Instant::now();
         let waiting = loaded.pending.iter().map(|operation| (operation.id.clone(), now)).collect();
-        let registry = Self::new(settings, Some(store), RegistryState::new(loaded));
+        let registry = Self::new(settings, Some(store), InMemoryStreamRegistry::new(loaded));
         registry.0.queue().waiting = waiting;
         Ok(registry)
     }
 
-    fn new(settings: RegistrySettings, store: Option<RegistryStore>, state: RegistryState) -> Self {
-        let queue = OperationQueue { open: store.is_none(), idle: true, ..OperationQueue::default() };
+    fn new(
+        settings: StreamRegistrySettings,
+        store: Option<StreamRegistryDatabase>,
+        state: InMemoryStreamRegistry,
+    ) -> Self {
+        let queue = StreamChangeQueue { open: store.is_none(), idle: true, ..StreamChangeQueue::default() };
         Self(Arc::new(StreamRegistryInner {
             settings,
             boot_id: uuid::Uuid::new_v4().simple().to_string(),
@@ -124,7 +132,7 @@ impl StreamRegistry {
 
     /// The settings that the registry was opened with.
     #[must_use]
-    pub(crate) fn settings(&self) -> &RegistrySettings {
+    pub(crate) fn settings(&self) -> &StreamRegistrySettings {
         &self.0.settings
     }
 
@@ -163,9 +171,9 @@ impl StreamRegistry {
     /// Fails if the worker thread cannot be started.
     pub fn recover<Guard>(
         &self,
-        runtime: Arc<dyn StreamRuntime>,
+        runtime: Arc<dyn StreamLifecycleController>,
         init_thread: impl FnOnce() -> Guard + Send + 'static,
-    ) -> Result<(), RegistryError> {
+    ) -> Result<(), StreamRegistryError> {
         super::worker::recover(&self.0, &runtime);
         // `recover` is called only once, so the `runtime` cell cannot already be set.
         let _already_set = self.0.runtime.set(Arc::clone(&runtime));
@@ -193,7 +201,7 @@ impl StreamRegistry {
     ///
     /// # Errors
     /// Fails on an SQLite or disk error.
-    pub fn truncate_wal(&self) -> Result<bool, RegistryError> {
+    pub fn truncate_wal(&self) -> Result<bool, StreamRegistryError> {
         self.0.store().map_or(Ok(true), |store| store.truncate_wal())
     }
 
@@ -264,7 +272,7 @@ impl StreamRegistry {
         }
         let after = cursor.map_or(Unbounded, |cursor| Excluded(cursor.after.as_str()));
         let mut listed = state.records.range::<str, _>((after, Unbounded)).filter(|(name, _)| visible(name));
-        let (mut page, mut schema_bytes) = (Vec::<&RegistryRecord>::new(), 0);
+        let (mut page, mut schema_bytes) = (Vec::<&StreamRegistryRecord>::new(), 0);
         while page.len() < limit
             && schema_bytes < MAX_LISTED_SCHEMA_BYTES
             && let Some((_, record)) = listed.next()
@@ -309,12 +317,15 @@ impl StreamRegistry {
     ///
     /// # Errors
     /// The error of the first check that fails.
-    pub(crate) fn mutate(&self, request: MutationRequest<'_>) -> Result<MutationReceipt, ControlApiError> {
+    pub(crate) fn mutate(
+        &self,
+        request: IdempotentStreamChangeRequest<'_>,
+    ) -> Result<StoredIdempotentResponse, ControlApiError> {
         let deadline = Instant::now() + PENDING_WAIT_TIMEOUT;
         loop {
             match self.try_mutate(request) {
-                // Most operations finish quickly, so wait briefly instead of making a client poll between consecutive
-                // mutations.
+                // An earlier change to this stream is still pending. Most finish quickly, so wait briefly and retry
+                // instead of returning the error to the client.
                 Err(ControlApiError::TransitionPending)
                     if Instant::now() < deadline && self.0.expedite_pending(request.mutation.name) =>
                 {
@@ -325,12 +336,15 @@ impl StreamRegistry {
         }
     }
 
-    fn try_mutate(&self, request: MutationRequest<'_>) -> Result<MutationReceipt, ControlApiError> {
+    fn try_mutate(
+        &self,
+        request: IdempotentStreamChangeRequest<'_>,
+    ) -> Result<StoredIdempotentResponse, ControlApiError> {
         let inner = &*self.0;
         if inner.queue().closing {
             return Err(ControlApiError::ControlEnded);
         }
-        let _in_flight = InFlightMutationGuard::new(&inner.in_flight, inner.settings.max_pending)
+        let _in_flight = InFlightRequestGuard::new(&inner.in_flight, inner.settings.max_pending)
             .ok_or(ControlApiError::ControlBusy)?;
         let name = request.mutation.name;
         if inner.settings.static_names.contains(name) {
@@ -349,7 +363,7 @@ impl StreamRegistry {
         let (accepted, is_first) = {
             let state = inner.state();
             let record = state.records.get(name);
-            let context = MutationValidationContext {
+            let context = StreamChangeValidationInputs {
                 rules: &inner.settings.rules,
                 has_history_guard: inner.settings.history_guards.contains_key(name),
                 record,
@@ -361,11 +375,11 @@ impl StreamRegistry {
             };
             (validate_mutation(request.mutation, context, id)?, record.is_none())
         };
-        // On a stream's first declaration, reserve its name until the declaration is stored, so that the batch API
-        // cannot create or delete that stream after the check below.
+        // When a stream is first declared through the control API, lock its name until the declaration is stored.
+        // Otherwise the batch API could create or delete a stream of that name after the check below.
         let _reserved = inner.runtime.get().filter(|_| is_first).map(|runtime| runtime.reserve(name)).transpose()?;
         inner.check(&accepted)?;
-        let key = ReceiptKey { principal: request.principal, key: request.key, digest };
+        let key = IdempotencyKeyAndDigest { principal: request.principal, key: request.key, digest };
         if let Err(error) = store.accept(&accepted.record, &accepted.operation, key, accepted.no_op) {
             if !store.overwrite_failed_commit() {
                 inner.queue().needs_wal_overwrite = true;
@@ -373,7 +387,7 @@ impl StreamRegistry {
             }
             return Err(storage_error(&error));
         }
-        let receipt = MutationReceipt {
+        let receipt = StoredIdempotentResponse {
             no_op: accepted.no_op,
             operation_id: accepted.operation.id.clone(),
             revision: accepted.record.revision,
@@ -392,21 +406,21 @@ impl StreamRegistry {
 impl StreamRegistryInner {
     /// Rejects a well-formed mutation that could never succeed given the stream's existing data on disk. May block on
     /// I/O.
-    fn check(&self, accepted: &AcceptedMutation) -> Result<(), ControlApiError> {
-        let AcceptedMutation { record, operation, .. } = accepted;
-        if operation.kind != OperationKind::Definition {
+    fn check(&self, accepted: &ValidatedStreamChange) -> Result<(), ControlApiError> {
+        let ValidatedStreamChange { record, operation, .. } = accepted;
+        if operation.kind != StreamChangeKind::Definition {
             // If the stream's storage profile has changed in the configuration, the stream must be declared again
             // before any other change.
             self.profile(record)?;
         }
         let Some(runtime) = self.runtime.get() else { return Ok(()) };
-        if operation.kind == OperationKind::Definition {
+        if operation.kind == StreamChangeKind::Definition {
             return match record.stream_id {
                 None => runtime.check_adoptable(&record.name, &record.definition, self.profile(record)?),
                 Some(_) => runtime.check_location(&record.name, self.profile(record)?),
             };
         }
-        if operation.kind == OperationKind::Migration
+        if operation.kind == StreamChangeKind::Migration
             && !runtime.can_migrate(
                 &record.name,
                 &record.definition,
@@ -418,13 +432,14 @@ impl StreamRegistryInner {
         Ok(())
     }
 
-    /// Returns true if the stream has a queued or running operation, and cancels the start delay of a queued one.
+    /// Returns true if a change to the stream is queued or being applied, and makes a queued one start without its
+    /// usual delay.
     fn expedite_pending(&self, name: &str) -> bool {
         let id = {
             let state = self.state();
             let pending = state.records.get(name).and_then(|record| state.pending_of(record));
             pending
-                .filter(|operation| operation.status != OperationStatus::Failed)
+                .filter(|operation| operation.status != StreamChangeStatus::Failed)
                 .map(|operation| operation.id.clone())
         };
         let Some(id) = id else { return false };
@@ -436,15 +451,15 @@ impl StreamRegistryInner {
         true
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, RegistryState> {
+    pub(super) fn state(&self) -> MutexGuard<'_, InMemoryStreamRegistry> {
         self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    pub(super) fn queue(&self) -> MutexGuard<'_, OperationQueue> {
+    pub(super) fn queue(&self) -> MutexGuard<'_, StreamChangeQueue> {
         self.queue.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    pub(super) fn store(&self) -> Option<MutexGuard<'_, RegistryStore>> {
+    pub(super) fn store(&self) -> Option<MutexGuard<'_, StreamRegistryDatabase>> {
         Some(self.store.as_ref()?.lock().unwrap_or_else(|poisoned| poisoned.into_inner()))
     }
 
@@ -452,31 +467,35 @@ impl StreamRegistryInner {
     ///
     /// # Errors
     /// [`ControlApiError::ProfileRevisionChanged`] if the profile was removed or has another revision.
-    pub(super) fn profile(&self, record: &RegistryRecord) -> Result<&StorageProfile, ControlApiError> {
+    pub(super) fn profile(&self, record: &StreamRegistryRecord) -> Result<&StorageProfile, ControlApiError> {
         let profile = self.settings.rules.profiles.get(&record.definition.storage_profile);
         profile
             .filter(|profile| profile.revision == record.profile_revision)
             .ok_or(ControlApiError::ProfileRevisionChanged)
     }
 
-    fn view(&self, state: &RegistryState, record: &RegistryRecord) -> Result<JsonValue, ControlApiError> {
+    fn view(
+        &self,
+        state: &InMemoryStreamRegistry,
+        record: &StreamRegistryRecord,
+    ) -> Result<JsonValue, ControlApiError> {
         let profile = self.profile(record)?;
         let observed = state.observed.get(&record.name).ok_or(ControlApiError::InternalError)?;
         Ok(record::view(record, profile, observed, &self.boot_id))
     }
 }
 
-/// Counts one mutation against the concurrency limit until dropped.
-pub(super) struct InFlightMutationGuard<'a>(&'a AtomicUsize);
+/// Counts one control API request against the limit on concurrent changes until it is dropped.
+pub(super) struct InFlightRequestGuard<'a>(&'a AtomicUsize);
 
-impl<'a> InFlightMutationGuard<'a> {
+impl<'a> InFlightRequestGuard<'a> {
     pub(super) fn new(in_flight: &'a AtomicUsize, limit: usize) -> Option<Self> {
         let entered = in_flight.fetch_update(SeqCst, SeqCst, |in_flight| (in_flight < limit).then_some(in_flight + 1));
         entered.ok().map(|_| Self(in_flight))
     }
 }
 
-impl Drop for InFlightMutationGuard<'_> {
+impl Drop for InFlightRequestGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, SeqCst);
     }
@@ -484,7 +503,7 @@ impl Drop for InFlightMutationGuard<'_> {
 
 /// Hashes the parts of a request that a retry must repeat: method, name, kind, body (including key order) and
 /// preconditions.
-fn digest(request: &MutationRequest<'_>) -> [u8; 32] {
+fn digest(request: &IdempotentStreamChangeRequest<'_>) -> [u8; 32] {
     let change = &request.mutation;
     let tag = |tag: Option<&str>| tag.map_or(JsonValue::Null, text);
     let parts = JsonValue::Array(vec![
@@ -498,12 +517,13 @@ fn digest(request: &MutationRequest<'_>) -> [u8; 32] {
     Sha256::digest(parts.to_text()).into()
 }
 
-fn storage_error(error: &RegistryError) -> ControlApiError {
+fn storage_error(error: &StreamRegistryError) -> ControlApiError {
     use rusqlite::ErrorCode::{DiskFull, ReadOnly, SystemIoFailure};
     tracing::error!(error = %error.coded(), "control request failed");
     match error {
-        // A disk error is transient, so a retry with the same key may succeed.
-        RegistryError::Sql { source, .. }
+        // Report disk errors as retryable: they may be transient, so the client can repeat the request with the same
+        // idempotency key.
+        StreamRegistryError::Sql { source, .. }
             if matches!(source.sqlite_error_code(), Some(DiskFull | ReadOnly | SystemIoFailure)) =>
         {
             ControlApiError::BrokerUnavailable

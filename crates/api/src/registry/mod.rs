@@ -1,7 +1,7 @@
 //! The registry of streams declared at run time through the control API, stored in its own SQLite database.
 //!
 //! A mutation is validated, stored with its idempotency receipt and acknowledged. A worker thread then carries it out
-//! by calling the broker through [`StreamRuntime`].
+//! by calling the broker through [`StreamLifecycleController`].
 
 pub(crate) mod api_error;
 pub(crate) mod cursor;
@@ -21,17 +21,17 @@ pub(crate) mod worker;
 
 pub use api_error::ControlApiError;
 pub(crate) use cursor::StreamListCursor;
-pub use definition::{
-    StreamDeclarationConstraints, StreamDefinition, StreamDefinitionLimits, StreamInitializationMode,
-};
-pub use error::RegistryError;
-pub(crate) use handle::MutationRequest;
+pub use definition::{StreamCreationPolicy, StreamDeclarationConstraints, StreamDefinition, StreamDefinitionLimits};
+pub use error::StreamRegistryError;
+pub(crate) use handle::IdempotentStreamChangeRequest;
 pub use handle::StreamRegistry;
 pub use profile::{FullHistoryRequirement, StorageProfile};
-pub(crate) use record::OperationKind;
-pub use record::{DesiredStreamState, RegistryRecord};
-pub use runtime::{DeclaredStreamSpec, StartedStream, StreamReadWriteAccess, StreamRuntime, TransitionError};
-pub use settings::RegistrySettings;
-pub(crate) use store::MutationReceipt;
+pub(crate) use record::StreamChangeKind;
+pub use record::{DesiredStreamState, StreamRegistryRecord};
+pub use runtime::{
+    OpenStreamParams, StartedStreamIdentity, StreamLifecycleController, StreamReadWriteAccess, StreamStateChangeError,
+};
+pub use settings::StreamRegistrySettings;
+pub(crate) use store::StoredIdempotentResponse;
 pub use store::{REGISTRY_FILE, read_declaration, read_declarations, rebind_stream, undeclare_stream};
-pub(crate) use validate::{StreamMutation, revision_etag};
+pub(crate) use validate::{StreamChangeRequest, revision_etag};

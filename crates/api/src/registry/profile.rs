@@ -14,7 +14,7 @@ pub struct StorageProfile {
 }
 
 impl StorageProfile {
-    /// Returns a profile that stores everything in the data root.
+    /// Returns a storage profile that keeps a stream's Iceberg tables in the broker's local data root.
     #[must_use]
     #[cfg(test)]
     pub(crate) fn new(revision: impl Into<String>) -> Self {
@@ -34,7 +34,7 @@ impl StorageProfile {
 }
 
 impl std::fmt::Debug for StorageProfile {
-    /// Omits the storage location, because this output ends up in logs.
+    /// Formats a storage profile without its storage location, because `Debug` output ends up in logs.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Profile").field("revision", &self.revision).finish_non_exhaustive()
     }

@@ -11,11 +11,11 @@ use super::profile::StorageProfile;
 /// The state that a client has requested for a declared stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DesiredStreamState {
-    /// Open to publishers and subscribers.
+    /// Requested state: the stream accepts both publishers and subscribers.
     Serving,
-    /// The stream is closed to publishers and subscribers.
+    /// Requested state: the stream is closed to publishers and subscribers.
     Stopped,
-    /// Open to subscribers and permanently closed to publishers.
+    /// Requested state: the stream is permanently read-only, so it accepts subscribers but no publishers.
     Retired,
 }
 
@@ -39,12 +39,12 @@ impl DesiredStreamState {
 
 /// The registry's persistent record of a declared stream.
 #[derive(Debug, Clone, PartialEq)]
-pub struct RegistryRecord {
+pub struct StreamRegistryRecord {
     /// Name of the stream.
     pub name: String,
     /// The stream's current declaration.
     pub definition: StreamDefinition,
-    /// The state that was last requested.
+    /// The state (serving, stopped or retired) that a client last requested for the stream.
     pub desired: DesiredStreamState,
     /// Incremented by every accepted change, and used as the ETag.
     pub revision: u64,
@@ -56,7 +56,7 @@ pub struct RegistryRecord {
     pub profile_revision: String,
 }
 
-impl RegistryRecord {
+impl StreamRegistryRecord {
     /// Returns the declaration that results from applying the migration request `target`.
     ///
     /// # Errors
@@ -72,18 +72,18 @@ impl RegistryRecord {
     }
 }
 
-/// The aspect of a stream that a control operation changes.
+/// The kind of change that a control API request makes to a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OperationKind {
-    /// Creates or replaces the declaration.
+pub(crate) enum StreamChangeKind {
+    /// The operation creates or replaces the stream's declaration (schema, storage and limits).
     Definition,
-    /// Sets the desired state.
+    /// The operation starts, stops or retires the stream.
     DesiredStreamState,
     /// Migrates the stream to another schema or sort order by starting a new log with its own Iceberg table.
     Migration,
 }
 
-impl OperationKind {
+impl StreamChangeKind {
     /// Returns the kind's name in the API and the database.
     #[must_use]
     pub(crate) fn as_str(self) -> &'static str {
@@ -101,18 +101,19 @@ impl OperationKind {
 
 /// Progress of a control operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OperationStatus {
-    /// The operation is stored but has not started.
+pub(crate) enum StreamChangeStatus {
+    /// The requested change to the stream is stored in the registry database, but has not started.
     Accepted,
     /// The registry's worker thread is executing the operation.
     Running,
-    /// The operation completed successfully.
+    /// The requested change to the stream was applied successfully.
     Succeeded,
-    /// Failed. The stream stays pending until the same request is retried.
+    /// The requested change to the stream failed. Other changes to the stream are rejected until the same request is
+    /// retried.
     Failed,
 }
 
-impl OperationStatus {
+impl StreamChangeStatus {
     /// Returns the status's name in the API and the database.
     #[must_use]
     pub(crate) fn as_str(self) -> &'static str {
@@ -133,22 +134,22 @@ impl OperationStatus {
 
 /// An accepted control API mutation and its progress.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct ControlOperation {
-    /// Unique id of 32 hexadecimal digits.
+pub(crate) struct StreamChangeOperation {
+    /// Unique id of the control API operation: 32 hexadecimal digits.
     pub id: String,
     /// Name of the affected stream.
     pub name: String,
     /// Whether the operation changes the declaration or the desired state, or migrates the stream.
-    pub kind: OperationKind,
-    /// Revision of the stream after the mutation.
+    pub kind: StreamChangeKind,
+    /// Revision number (ETag) of the stream's declaration after this operation's change.
     pub revision: u64,
     /// Body of the request that started the operation.
     pub target: JsonValue,
     /// Current progress of the operation.
-    pub status: OperationStatus,
+    pub status: StreamChangeStatus,
 }
 
-impl ControlOperation {
+impl StreamChangeOperation {
     /// Serializes the operation as the API returns it.
     #[must_use]
     pub(crate) fn to_json(&self) -> JsonValue {
@@ -159,7 +160,10 @@ impl ControlOperation {
             ("revision", number(self.revision)),
             ("target", self.target.clone()),
             ("status", text(self.status.as_str())),
-            ("error", if self.status == OperationStatus::Failed { text("transition_failed") } else { JsonValue::Null }),
+            (
+                "error",
+                if self.status == StreamChangeStatus::Failed { text("transition_failed") } else { JsonValue::Null },
+            ),
         ])
     }
 }
@@ -167,30 +171,31 @@ impl ControlOperation {
 /// The actual state of a declared stream (`docs/reference/http-api.md`, "Stream states").
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ObservedStreamState {
-    /// Not yet examined since the broker started or the stream was declared.
+    /// The stream's state is unknown: it has not been checked since the broker started or since it was declared.
     Unknown,
-    /// The stream is closed to publishers and subscribers.
+    /// The stream is currently stopped, and so closed to publishers and subscribers.
     Stopped,
-    /// The stream is being opened.
+    /// The stream is starting and does not accept clients yet.
     Starting,
-    /// Open to publishers and subscribers.
+    /// The stream is currently running and accepts publishers and subscribers.
     Serving,
-    /// The stream is being closed.
+    /// The broker is in the process of stopping the stream.
     Stopping,
     /// The stream is being migrated to a new schema or sort order.
     Migrating,
     /// The stream is being retired, which makes it permanently read-only.
     Retiring,
-    /// Retired, and open to subscribers only.
+    /// The stream is retired: it is permanently read-only and accepts only subscribers.
     Retired,
-    /// The stream's last operation failed.
+    /// Error state: the last change requested for the stream through the control API failed.
     TransitionFailed,
-    /// The stream could not be brought to its desired state at startup.
+    /// Error state: at startup, the broker could not bring the stream to its requested state.
     RecoveryFailed,
 }
 
 impl ObservedStreamState {
-    /// Returns the API's `state` value, and its `error` value for the two failed states.
+    /// Returns the values of the `state` and `error` fields with which the control API reports this stream state.
+    /// `error` is set only for the two failure states.
     #[must_use]
     pub(crate) fn state_and_error(self) -> (&'static str, Option<&'static str>) {
         match self {
@@ -207,7 +212,7 @@ impl ObservedStreamState {
         }
     }
 
-    /// Returns true if this state is the one that `desired` asks for.
+    /// Returns true if the stream's actual state matches the `desired` state that a client requested.
     #[must_use]
     pub(crate) fn satisfies(self, desired: DesiredStreamState) -> bool {
         matches!(
@@ -222,18 +227,18 @@ impl ObservedStreamState {
 /// The observed state of a declared stream at one point in time.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct StreamStatusSnapshot {
-    /// The state that was observed.
+    /// The stream's lifecycle state, such as serving or stopped, at the time of this snapshot.
     pub state: ObservedStreamState,
     /// Sequence number that this process assigned when it started the stream, counted across all streams; `None` while
     /// the stream is not served.
     pub generation: Option<u64>,
-    /// Revision of the stream's record at the time of the observation.
+    /// Revision number of the stream's declaration at the time of this status snapshot.
     pub revision: u64,
     /// Time of the observation in seconds since the Unix epoch.
     pub at_s: f64,
     /// Whether the stream accepted subscribers at the time of this snapshot.
     pub read_admission: bool,
-    /// Whether publishers were admitted.
+    /// Whether the stream accepted publishers at the time of this status snapshot.
     pub write_admission: bool,
     /// Whether background maintenance was running at the time of this snapshot.
     pub children_ready: bool,
@@ -262,7 +267,7 @@ impl StreamStatusSnapshot {
 /// Serializes a declared stream as the API returns it.
 #[must_use]
 pub(super) fn view(
-    record: &RegistryRecord,
+    record: &StreamRegistryRecord,
     profile: &StorageProfile,
     observed: &StreamStatusSnapshot,
     boot_id: &str,

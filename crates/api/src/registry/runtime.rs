@@ -6,27 +6,29 @@ use super::profile::{FullHistoryRequirement, StorageProfile};
 
 /// Everything the broker needs to open a declared stream.
 #[derive(Debug, Clone, PartialEq)]
-pub struct DeclaredStreamSpec {
+pub struct OpenStreamParams {
     /// Name under which the stream is served.
     pub name: String,
     /// The stream's declaration.
     pub definition: StreamDefinition,
     /// Storage profile that locates the stream's tables.
     pub profile: StorageProfile,
-    /// UUID to which the declaration was bound when first served. A stream with another UUID must not be opened.
+    /// UUID recorded when the stream was first started. If the stream on disk has a different UUID, it must not be
+    /// opened.
     pub stream_id: Option<String>,
     /// Whether to create the stream if it does not exist. Never true once `stream_id` is set.
     pub create: bool,
-    /// If true, subscribers are served and publishers are closed with code 4410.
+    /// True if the stream is retired (permanently read-only): subscribers are served, and publisher connections are
+    /// closed with code 4410.
     pub retired: bool,
-    /// History guard to verify before admitting clients: the stream must be complete from offset 1, never migrated,
-    /// retained forever and contain the known row.
+    /// If set, the broker verifies before accepting clients that the stream's history is intact: complete from offset
+    /// 1, never migrated, retained forever and containing the configured sample row.
     pub guard: Option<FullHistoryRequirement>,
 }
 
 /// Identity of a stream that the broker has started serving.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StartedStream {
+pub struct StartedStreamIdentity {
     /// UUID of the stream.
     pub stream_id: String,
     /// Sequence number that this process assigned when it started the stream, counted across all streams, including
@@ -34,12 +36,12 @@ pub struct StartedStream {
     pub generation: u64,
 }
 
-/// The kinds of client that a served stream admits.
+/// Whether a running stream accepts subscribers (reads) and publishers (writes).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamReadWriteAccess {
-    /// True if subscribers are admitted.
+    /// True if the stream accepts subscribers.
     pub read: bool,
-    /// True if publishers are admitted.
+    /// True if the stream accepts publishers.
     pub write: bool,
 }
 
@@ -47,9 +49,9 @@ pub struct StreamReadWriteAccess {
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 #[error("{0}")]
 #[diagnostic(code(transition_failed), help("Fix the cause that the broker logged, then repeat the same request."))]
-pub struct TransitionError(pub String);
+pub struct StreamStateChangeError(pub String);
 
-impl TransitionError {
+impl StreamStateChangeError {
     /// Creates a transition error from the message of any other error.
     pub fn new(error: impl std::fmt::Display) -> Self {
         Self(error.to_string())
@@ -58,19 +60,19 @@ impl TransitionError {
 
 /// The broker operations that the registry uses to carry out state changes. Every method blocks until it is done.
 ///
-/// Checks such as [`StreamRuntime::check_adoptable`] and [`StreamRuntime::can_migrate`] may be called from any thread.
+/// Checks such as [`StreamLifecycleController::check_adoptable`] and [`StreamLifecycleController::can_migrate`] may be called from any thread.
 /// Transitions are called one at a time and must be idempotent, because the last one is repeated after a crash.
-pub trait StreamRuntime: Send + Sync {
+pub trait StreamLifecycleController: Send + Sync {
     /// Marks these streams as temporarily unavailable until they are started or released: their connections are closed
     /// with code 1001 (`stream stopping`) instead of 4404 (unknown stream), so that clients keep reconnecting. Called
     /// at startup and before every state change.
     fn hold(&self, names: &[String]);
 
-    /// Undoes [`StreamRuntime::hold`] for a stream that is not served, so that connections to it are closed with code
+    /// Undoes [`StreamLifecycleController::hold`] for a stream that is not served, so that connections to it are closed with code
     /// 4404 (unknown stream).
     fn release(&self, name: &str);
 
-    /// Calls [`StreamRuntime::release`] after a state change, unless the stream is now served.
+    /// Calls [`StreamLifecycleController::release`] after a state change, unless the stream is now served.
     fn release_unless_served(&self, name: &str) {
         if self.admission(name).is_none() {
             self.release(name);
@@ -99,10 +101,11 @@ pub trait StreamRuntime: Send + Sync {
         Ok(())
     }
 
-    /// Checks that a stream's existing tables are where `profile` puts them. Reads only the local disk.
+    /// Checks that a stream's existing Iceberg tables are at the storage location configured in `profile`. Reads only
+    /// the local disk.
     ///
     /// # Errors
-    /// [`ControlApiError::ImmutableStorage`].
+    /// [`ControlApiError::ImmutableStorage`] if they are elsewhere.
     fn check_location(&self, _name: &str, _profile: &StorageProfile) -> Result<(), ControlApiError> {
         Ok(())
     }
@@ -129,21 +132,21 @@ pub trait StreamRuntime: Send + Sync {
     /// # Errors
     /// Fails if the stream is missing and `create` is false, if its UUID differs from `stream_id`, or if its schema,
     /// sort order, history or metadata do not match. The stream is not served then.
-    fn start(&self, stream: &DeclaredStreamSpec) -> Result<StartedStream, TransitionError>;
+    fn start(&self, stream: &OpenStreamParams) -> Result<StartedStreamIdentity, StreamStateChangeError>;
 
     /// Stops serving a stream: closes its connections with 1001 (`stream stopping`), then commits and publishes its
     /// rows. Does nothing if the stream is not served.
     ///
     /// # Errors
     /// Fails if the rows cannot be committed or published. The stream is stopped regardless.
-    fn stop(&self, name: &str) -> Result<(), TransitionError>;
+    fn stop(&self, name: &str) -> Result<(), StreamStateChangeError>;
 
     /// Completes a failed or interrupted stop of the stream: writes its remaining rows to the Iceberg table and purges
     /// its erased rows.
     ///
     /// # Errors
     /// Fails if that work still cannot be done.
-    fn finish_stop(&self, _stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
+    fn finish_stop(&self, _stream: &OpenStreamParams) -> Result<(), StreamStateChangeError> {
         Ok(())
     }
 
@@ -151,24 +154,24 @@ pub trait StreamRuntime: Send + Sync {
     ///
     /// # Errors
     /// Fails if the stream is missing or has another UUID.
-    fn verify(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError>;
+    fn verify(&self, stream: &OpenStreamParams) -> Result<(), StreamStateChangeError>;
 
     /// Retires a stopped stream, so that no row can ever be appended. Succeeds if it is already retired.
     ///
     /// # Errors
     /// Fails if the rows cannot be published or the stream metadata cannot be written.
-    fn retire(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError>;
+    fn retire(&self, stream: &OpenStreamParams) -> Result<(), StreamStateChangeError>;
 
-    /// Starts a new log for a stopped stream with the schema and sort order of `target`. Succeeds if that log already
-    /// exists from before a crash.
+    /// Migrates a stopped stream to the schema and sort order of `target` by starting a new log (schema generation).
+    /// Succeeds if that log was already created before a crash.
     ///
     /// # Errors
     /// Fails if the new log cannot be created.
-    fn migrate(&self, stream: &DeclaredStreamSpec, target: &StreamDefinition) -> Result<(), TransitionError>;
+    fn migrate(&self, stream: &OpenStreamParams, target: &StreamDefinition) -> Result<(), StreamStateChangeError>;
 
     /// Returns the kinds of client that the stream admits, or `None` if it is not served.
     fn admission(&self, name: &str) -> Option<StreamReadWriteAccess>;
 
-    /// Returns true if maintenance is running.
+    /// Returns true if the broker's background maintenance of Parquet files and Iceberg tables is running.
     fn maintenance_ready(&self) -> bool;
 }

@@ -7,7 +7,7 @@ use super::profile::FullHistoryRequirement;
 
 /// Identity, limits and storage profiles of the control API.
 #[derive(Debug, Clone)]
-pub struct RegistrySettings {
+pub struct StreamRegistrySettings {
     /// Name of this broker. A registry can be opened only with the id that created it.
     pub broker_id: String,
     /// Maximum size of a control request body in bytes.
@@ -22,7 +22,7 @@ pub struct RegistrySettings {
     pub static_names: BTreeSet<String>,
 }
 
-impl RegistrySettings {
+impl StreamRegistrySettings {
     /// Returns the defaults for a broker without a registry: the id `static` and no storage profiles.
     #[must_use]
     pub fn new(transport_max_bytes: u32) -> Self {

@@ -4,32 +4,33 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
 use super::record::{
-    ControlOperation, ObservedStreamState, OperationStatus, RegistryRecord, StreamStatusSnapshot, now_s,
+    ObservedStreamState, StreamChangeOperation, StreamChangeStatus, StreamRegistryRecord, StreamStatusSnapshot, now_s,
 };
 use super::runtime::StreamReadWriteAccess;
-use super::store::RegistryContents;
-use super::validate::AcceptedMutation;
+use super::store::LoadedStreamRegistry;
+use super::validate::ValidatedStreamChange;
 
-/// Time that a failed operation counts towards `max_pending`. It stays pending until a retry succeeds, so without this
-/// limit a few bad declarations would block changes to all other streams.
+/// Time for which a failed change to a stream counts towards the `max_pending` limit on pending changes. It stays
+/// pending until a retry succeeds, so without this expiry a few failures would block changes to all other streams.
 pub(super) const FAILURE_PENDING_PERIOD: Duration = Duration::from_mins(1);
 
 /// In-memory view of all declared streams and their pending operations.
 #[derive(Default)]
-pub(super) struct RegistryState {
-    pub(super) records: BTreeMap<String, RegistryRecord>,
+pub(super) struct InMemoryStreamRegistry {
+    pub(super) records: BTreeMap<String, StreamRegistryRecord>,
     pub(super) observed: HashMap<String, StreamStatusSnapshot>,
     /// Pending operations by id.
-    pub(super) pending: HashMap<String, ControlOperation>,
+    pub(super) pending: HashMap<String, StreamChangeOperation>,
     /// Time of each stream's last failed operation, by stream name.
     pub(super) failed_at: HashMap<String, Instant>,
     /// Version of the list of declared streams, incremented by every accepted change to any of them.
     pub(super) collection: u64,
 }
 
-impl RegistryState {
-    /// Builds the state from a freshly opened database. Every stream starts as `Unknown`.
-    pub(super) fn new(loaded: RegistryContents) -> Self {
+impl InMemoryStreamRegistry {
+    /// Builds the in-memory stream registry from the contents of its database. Every stream's observed state starts as
+    /// `Unknown`.
+    pub(super) fn new(loaded: LoadedStreamRegistry) -> Self {
         let mut state = Self { collection: loaded.collection, ..Self::default() };
         for operation in loaded.pending {
             state.pending.insert(operation.id.clone(), operation);
@@ -46,24 +47,24 @@ impl RegistryState {
         self.observed.get(name).map_or(ObservedStreamState::Unknown, |observed| observed.state)
     }
 
-    pub(super) fn pending_of(&self, record: &RegistryRecord) -> Option<&ControlOperation> {
+    pub(super) fn pending_of(&self, record: &StreamRegistryRecord) -> Option<&StreamChangeOperation> {
         self.pending.get(record.pending.as_deref()?)
     }
 
     /// Number of streams other than `name` with an operation that is queued, running, or failed within
     /// [`FAILURE_PENDING_PERIOD`].
     pub(super) fn others_pending(&self, name: &str) -> usize {
-        let counts = |operation: &&ControlOperation| {
-            operation.status != OperationStatus::Failed
+        let counts = |operation: &&StreamChangeOperation| {
+            operation.status != StreamChangeStatus::Failed
                 || self.failed_at.get(&operation.name).is_some_and(|at| at.elapsed() < FAILURE_PENDING_PERIOD)
         };
         self.pending.values().filter(|operation| operation.name != name).filter(counts).count()
     }
 
-    /// Applies an accepted mutation to the in-memory registry state. `children_ready` (whether background maintenance
-    /// is running) is used for the initial status of a newly declared stream.
-    pub(super) fn accept(&mut self, accepted: AcceptedMutation, children_ready: bool) {
-        let AcceptedMutation { record, operation, no_op } = accepted;
+    /// Applies an accepted control API change to the in-memory stream registry. `children_ready` says whether
+    /// background maintenance is running, for the initial status of a new stream.
+    pub(super) fn accept(&mut self, accepted: ValidatedStreamChange, children_ready: bool) {
+        let ValidatedStreamChange { record, operation, no_op } = accepted;
         let name = record.name.clone();
         let before = self.records.insert(name.clone(), record);
         if let Some(replaced) = before.and_then(|before| before.pending) {
@@ -74,10 +75,10 @@ impl RegistryState {
         }
         self.pending.insert(operation.id.clone(), operation);
         self.collection += 1;
-        // Record the stream's observed state again, so that it carries the declaration's new revision.
+        // Refresh the stream's status snapshot, so that it reports the new revision number of the stream's declaration.
         match self.observed.get(&name).cloned() {
-            // A failed stream's status keeps its old revision number, or clients would take it for a failure of the new
-            // operation.
+            // If the stream is in an error state, keep the old revision number in its status. Otherwise clients would
+            // attribute the old failure to the change just accepted.
             Some(StreamStatusSnapshot {
                 state: ObservedStreamState::TransitionFailed | ObservedStreamState::RecoveryFailed,
                 ..
@@ -92,14 +93,14 @@ impl RegistryState {
     }
 
     /// Updates a stream's registry record in memory, and the status of its control operation if one is given.
-    pub(super) fn update(&mut self, record: RegistryRecord, operation: Option<ControlOperation>) {
+    pub(super) fn update(&mut self, record: StreamRegistryRecord, operation: Option<StreamChangeOperation>) {
         self.records.insert(record.name.clone(), record);
         if let Some(operation) = operation {
-            if operation.status == OperationStatus::Failed {
+            if operation.status == StreamChangeStatus::Failed {
                 self.failed_at.insert(operation.name.clone(), Instant::now());
             }
             match operation.status {
-                OperationStatus::Succeeded => {
+                StreamChangeStatus::Succeeded => {
                     self.pending.remove(&operation.id);
                 }
                 _ => {

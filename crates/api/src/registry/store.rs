@@ -14,8 +14,10 @@ use streamcast_proto::json::JsonValue;
 use streamcast_sys::may_exist;
 
 use super::definition::StreamDefinition;
-use super::error::RegistryError;
-use super::record::{ControlOperation, DesiredStreamState, OperationKind, OperationStatus, RegistryRecord};
+use super::error::StreamRegistryError;
+use super::record::{
+    DesiredStreamState, StreamChangeKind, StreamChangeOperation, StreamChangeStatus, StreamRegistryRecord,
+};
 
 /// File name of the registry database in the data root.
 pub const REGISTRY_FILE: &str = "registry.db";
@@ -61,18 +63,19 @@ const SCHEMA_SQL: &str = "
 
 /// The response to an accepted mutation, stored so that a retry with the same idempotency key gets the same response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct MutationReceipt {
-    /// True if nothing had to change, which makes the status 200 instead of 202.
+pub(crate) struct StoredIdempotentResponse {
+    /// True if the stream was already in the requested state, in which case the HTTP status is 200 instead of 202.
     pub no_op: bool,
     /// Id of the operation that the mutation created.
     pub operation_id: String,
-    /// Revision of the stream after the mutation.
+    /// Revision number (ETag) of the stream's declaration after the requested change.
     pub revision: u64,
 }
 
-/// The lookup key of an idempotency receipt, and the digest of its request.
+/// The principal and idempotency key under which a response is stored, and a hash of the request to detect reuse of the
+/// key for a different request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ReceiptKey<'a> {
+pub(crate) struct IdempotencyKeyAndDigest<'a> {
     /// Name of the calling principal.
     pub principal: &'a str,
     /// Value of the `Idempotency-Key` header.
@@ -82,27 +85,27 @@ pub(crate) struct ReceiptKey<'a> {
 }
 
 /// The records and pending operations read from the registry database at startup.
-pub(crate) struct RegistryContents {
+pub(crate) struct LoadedStreamRegistry {
     /// Declared streams, sorted by name.
-    pub records: Vec<RegistryRecord>,
-    /// Pending operations in acceptance order.
-    pub pending: Vec<ControlOperation>,
+    pub records: Vec<StreamRegistryRecord>,
+    /// Control API operations that have not succeeded yet, in the order they were accepted.
+    pub pending: Vec<StreamChangeOperation>,
     /// Version of the list of declared streams, incremented by every accepted change to any of them.
     pub collection: u64,
 }
 
 /// An open connection to the registry database.
-pub(crate) struct RegistryStore {
+pub(crate) struct StreamRegistryDatabase {
     connection: Connection,
     path: PathBuf,
 }
 
-impl RegistryStore {
+impl StreamRegistryDatabase {
     /// Opens or creates the registry database in the data root `root` and loads its contents.
     ///
     /// # Errors
     /// Fails on an SQLite error, or if the file is corrupt, is not a registry or belongs to another broker.
-    pub(crate) fn open(root: &Path, broker_id: &str) -> Result<(Self, RegistryContents), RegistryError> {
+    pub(crate) fn open(root: &Path, broker_id: &str) -> Result<(Self, LoadedStreamRegistry), StreamRegistryError> {
         let path = root.join(REGISTRY_FILE);
         let mut store = Self { connection: connect(&path, open_sqlite_database)?, path };
         chown_database_to_parent(&store.path);
@@ -111,9 +114,9 @@ impl RegistryStore {
         Ok((store, loaded))
     }
 
-    fn prepare(&mut self, broker_id: &str) -> Result<(), RegistryError> {
+    fn prepare(&mut self, broker_id: &str) -> Result<(), StreamRegistryError> {
         let path = self.path.clone();
-        let fail = move |source| RegistryError::Sql { action: "read the header", path: path.clone(), source };
+        let fail = move |source| StreamRegistryError::Sql { action: "read the header", path: path.clone(), source };
         let format = read_format_version(&self.connection, &self.path)?;
         self.connection.pragma_update(None, "journal_mode", "wal").map_err(&fail)?;
         self.connection.pragma_update(None, "temp_store", "memory").map_err(&fail)?;
@@ -129,7 +132,7 @@ impl RegistryStore {
         let recorded: String =
             self.connection.query_row("SELECT broker_id FROM broker", [], |row| row.get(0)).map_err(&fail)?;
         if recorded != broker_id {
-            return Err(RegistryError::BrokerIdMismatch {
+            return Err(StreamRegistryError::BrokerIdMismatch {
                 path: self.path.clone(),
                 recorded,
                 configured: broker_id.to_owned(),
@@ -142,15 +145,15 @@ impl RegistryStore {
     ///
     /// # Errors
     /// Fails on an SQLite or disk error.
-    pub(crate) fn truncate_wal(&self) -> Result<bool, RegistryError> {
-        let fail = |source| RegistryError::Sql { action: "truncate the WAL", path: self.path.clone(), source };
+    pub(crate) fn truncate_wal(&self) -> Result<bool, StreamRegistryError> {
+        let fail = |source| StreamRegistryError::Sql { action: "truncate the WAL", path: self.path.clone(), source };
         let is_empty = checkpoint_with_timeout(&self.connection, "TRUNCATE", Duration::ZERO).map_err(fail)?;
         sync_wal(&self.path)?;
         Ok(is_empty)
     }
 
-    fn load(&self) -> Result<RegistryContents, RegistryError> {
-        let fail = |source| RegistryError::Sql { action: "read the streams", path: self.path.clone(), source };
+    fn load(&self) -> Result<LoadedStreamRegistry, StreamRegistryError> {
+        let fail = |source| StreamRegistryError::Sql { action: "read the streams", path: self.path.clone(), source };
         let mut statement = self.connection.prepare(SELECT_RECORDS_SQL).map_err(fail)?;
         let rows = statement.query_map([], |row| Ok((row.get::<_, String>(0)?, read_record(row)?))).map_err(fail)?;
         let mut records = Vec::new();
@@ -178,7 +181,7 @@ impl RegistryStore {
         let collection =
             self.connection.query_row("SELECT collection FROM broker", [], |row| row.get::<_, i64>(0)).map_err(fail)?;
         let collection = u64::try_from(collection).unwrap_or(0);
-        Ok(RegistryContents { records, pending, collection })
+        Ok(LoadedStreamRegistry { records, pending, collection })
     }
 
     /// Returns the request digest and receipt stored under a principal's idempotency key.
@@ -189,13 +192,13 @@ impl RegistryStore {
         &self,
         principal: &str,
         key: &str,
-    ) -> Result<Option<([u8; 32], MutationReceipt)>, RegistryError> {
+    ) -> Result<Option<([u8; 32], StoredIdempotentResponse)>, StreamRegistryError> {
         self.connection
             .prepare_cached("SELECT digest, no_op, id, revision FROM operations WHERE principal = ?1 AND key = ?2")
             .and_then(|mut statement| {
                 statement
                     .query_row([principal, key], |row| {
-                        let receipt = MutationReceipt {
+                        let receipt = StoredIdempotentResponse {
                             no_op: row.get(1)?,
                             operation_id: row.get(2)?,
                             revision: unsigned(row, 3)?,
@@ -211,7 +214,7 @@ impl RegistryStore {
     ///
     /// # Errors
     /// Fails on an SQLite error or a corrupt row.
-    pub(crate) fn operation(&self, id: &str) -> Result<Option<ControlOperation>, RegistryError> {
+    pub(crate) fn operation(&self, id: &str) -> Result<Option<StreamChangeOperation>, StreamRegistryError> {
         let found = self
             .connection
             .prepare_cached("SELECT id, name, kind, revision, target, status FROM operations WHERE id = ?1")
@@ -230,11 +233,11 @@ impl RegistryStore {
     /// Fails on an SQLite error, and the transaction is rolled back.
     pub(crate) fn accept(
         &mut self,
-        record: &RegistryRecord,
-        operation: &ControlOperation,
-        receipt: ReceiptKey<'_>,
+        record: &StreamRegistryRecord,
+        operation: &StreamChangeOperation,
+        receipt: IdempotencyKeyAndDigest<'_>,
         no_op: bool,
-    ) -> Result<(), RegistryError> {
+    ) -> Result<(), StreamRegistryError> {
         let path = self.path.clone();
         let write = |transaction: &Transaction<'_>| {
             put_record(transaction, record)?;
@@ -265,7 +268,7 @@ impl RegistryStore {
             }
             Ok(())
         };
-        self.transact(write).map_err(|source| RegistryError::Sql { action: "store a mutation", path, source })
+        self.transact(write).map_err(|source| StreamRegistryError::Sql { action: "store a mutation", path, source })
     }
 
     /// Writes a stream's registry record to the database, with the new status of its control operation if one is given.
@@ -274,9 +277,9 @@ impl RegistryStore {
     /// Fails on an SQLite error, and the transaction is rolled back.
     pub(crate) fn update(
         &mut self,
-        record: &RegistryRecord,
-        operation: Option<&ControlOperation>,
-    ) -> Result<(), RegistryError> {
+        record: &StreamRegistryRecord,
+        operation: Option<&StreamChangeOperation>,
+    ) -> Result<(), StreamRegistryError> {
         let path = self.path.clone();
         let write = |transaction: &Transaction<'_>| {
             put_record(transaction, record)?;
@@ -288,7 +291,7 @@ impl RegistryStore {
             }
             Ok(())
         };
-        self.transact(write).map_err(|source| RegistryError::Sql { action: "update a stream", path, source })
+        self.transact(write).map_err(|source| StreamRegistryError::Sql { action: "update a stream", path, source })
     }
 
     fn transact(&mut self, write: impl FnOnce(&Transaction<'_>) -> rusqlite::Result<()>) -> rusqlite::Result<()> {
@@ -305,56 +308,60 @@ impl RegistryStore {
         self.connection.pragma_update(None, "user_version", FORMAT_VERSION).is_ok()
     }
 
-    fn sql(&self, action: &'static str, source: rusqlite::Error) -> RegistryError {
-        RegistryError::Sql { action, path: self.path.clone(), source }
+    fn sql(&self, action: &'static str, source: rusqlite::Error) -> StreamRegistryError {
+        StreamRegistryError::Sql { action, path: self.path.clone(), source }
     }
 
-    fn corrupt(&self, detail: String) -> RegistryError {
-        RegistryError::Corrupt { path: self.path.clone(), detail }
+    fn corrupt(&self, detail: String) -> StreamRegistryError {
+        StreamRegistryError::Corrupt { path: self.path.clone(), detail }
     }
 }
 
-fn connect(path: &Path, open: fn(&Path) -> rusqlite::Result<Connection>) -> Result<Connection, RegistryError> {
-    let fail = |source| RegistryError::Sql { action: "open the database", path: path.to_owned(), source };
+fn connect(path: &Path, open: fn(&Path) -> rusqlite::Result<Connection>) -> Result<Connection, StreamRegistryError> {
+    let fail = |source| StreamRegistryError::Sql { action: "open the database", path: path.to_owned(), source };
     let connection = open(path).map_err(fail)?;
     connection.busy_timeout(Duration::from_secs(2)).map_err(fail)?;
-    // Disable SQLite's checkpoint on close until the file has been validated. If it is rejected, its WAL must stay
-    // intact for the database that the operator will restore.
+    // Disable SQLite's checkpoint on close until the registry database has been validated. If the file turns out to be
+    // invalid, its WAL must stay intact, since it may belong to the correct file that the operator will restore.
     keep_wal_on_close(&connection, true).map_err(fail)?;
     Ok(connection)
 }
 
 /// Enables full syncs and checkpoint on close, and rewrites the existing WAL so that it is known to be durable.
-fn enable_durable_writes(connection: &Connection, path: &Path) -> Result<(), RegistryError> {
-    let fail = |source| RegistryError::Sql { action: "configure the connection", path: path.to_owned(), source };
+fn enable_durable_writes(connection: &Connection, path: &Path) -> Result<(), StreamRegistryError> {
+    let fail = |source| StreamRegistryError::Sql { action: "configure the connection", path: path.to_owned(), source };
     keep_wal_on_close(connection, false).map_err(fail)?;
     connection.pragma_update(None, "synchronous", "full").map_err(fail)?;
     Ok(rewrite_wal(connection, path)?)
 }
 
 /// Returns the registry's format version, or 0 for an empty database. Rejects other files and newer formats.
-fn read_format_version(connection: &Connection, path: &Path) -> Result<i32, RegistryError> {
-    let fail = |source| RegistryError::Sql { action: "read the header", path: path.to_owned(), source };
+fn read_format_version(connection: &Connection, path: &Path) -> Result<i32, StreamRegistryError> {
+    let fail = |source| StreamRegistryError::Sql { action: "read the header", path: path.to_owned(), source };
     let pragma = |name: &str| connection.query_row(&format!("PRAGMA {name}"), [], |row| row.get::<_, i32>(0));
     let (application, format) = match (pragma("application_id"), pragma("user_version")) {
         (Ok(application), Ok(format)) => (application, format),
         (Err(error), _) | (_, Err(error)) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::NotADatabase) => {
-            return Err(RegistryError::NotADatabase { path: path.to_owned() });
+            return Err(StreamRegistryError::NotADatabase { path: path.to_owned() });
         }
         (Err(error), _) | (_, Err(error)) => return Err(fail(error)),
     };
     let tables: i64 = connection.query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0)).map_err(fail)?;
     if application != APPLICATION_ID && (application != 0 || format != 0 || tables != 0) {
-        return Err(RegistryError::ForeignDatabase { path: path.to_owned() });
+        return Err(StreamRegistryError::ForeignDatabase { path: path.to_owned() });
     }
     if format > FORMAT_VERSION {
-        return Err(RegistryError::FormatTooNew { path: path.to_owned(), found: format, supported: FORMAT_VERSION });
+        return Err(StreamRegistryError::FormatTooNew {
+            path: path.to_owned(),
+            found: format,
+            supported: FORMAT_VERSION,
+        });
     }
     Ok(format)
 }
 
 /// Opens the registry for an offline command. Returns `None` if the data root has none.
-fn open_offline(path: &Path) -> Result<Option<Connection>, RegistryError> {
+fn open_offline(path: &Path) -> Result<Option<Connection>, StreamRegistryError> {
     if !may_exist(path) {
         return Ok(None);
     }
@@ -371,40 +378,40 @@ fn open_offline(path: &Path) -> Result<Option<Connection>, RegistryError> {
 ///
 /// # Errors
 /// Fails if the database cannot be opened or read.
-pub fn read_declarations(root: &Path) -> Result<Vec<RegistryRecord>, RegistryError> {
+pub fn read_declarations(root: &Path) -> Result<Vec<StreamRegistryRecord>, StreamRegistryError> {
     Ok(read_rows(root)?.into_iter().filter_map(|(_, record)| record).collect())
 }
 
 /// Returns the name of every declared stream with its record, or `None` in place of a corrupt record.
-fn read_rows(root: &Path) -> Result<Vec<(String, Option<RegistryRecord>)>, RegistryError> {
+fn read_rows(root: &Path) -> Result<Vec<(String, Option<StreamRegistryRecord>)>, StreamRegistryError> {
     let path = root.join(REGISTRY_FILE);
     let Some(connection) = open_offline(&path)? else { return Ok(Vec::new()) };
     let read = || {
         let mut statement = connection.prepare(SELECT_RECORDS_SQL)?;
         statement.query_map([], |row| Ok((row.get(0)?, read_record(row)?)))?.collect::<rusqlite::Result<_>>()
     };
-    read().map_err(|source| RegistryError::Sql { action: "read the streams", path: path.clone(), source })
+    read().map_err(|source| StreamRegistryError::Sql { action: "read the streams", path: path.clone(), source })
 }
 
 /// Returns the record of `stream` in the data root `root`, if it is declared.
 ///
 /// # Errors
 /// As [`read_declarations`], and if the stream's record is corrupt.
-pub fn read_declaration(root: &Path, stream: &str) -> Result<Option<RegistryRecord>, RegistryError> {
+pub fn read_declaration(root: &Path, stream: &str) -> Result<Option<StreamRegistryRecord>, StreamRegistryError> {
     let Some((_, record)) = read_rows(root)?.into_iter().find(|(name, _)| name == stream) else { return Ok(None) };
     let detail = format!("invalid record of stream {stream:?}");
-    record.map(Some).ok_or_else(|| RegistryError::Corrupt { path: root.join(REGISTRY_FILE), detail })
+    record.map(Some).ok_or_else(|| StreamRegistryError::Corrupt { path: root.join(REGISTRY_FILE), detail })
 }
 
 /// Binds a declared stream to the UUID that it has after a restore. A stream that was never served stays unbound.
 ///
 /// # Errors
 /// Fails if the database cannot be opened or written.
-pub fn rebind_stream(root: &Path, stream: &str, stream_id: &str) -> Result<(), RegistryError> {
+pub fn rebind_stream(root: &Path, stream: &str, stream_id: &str) -> Result<(), StreamRegistryError> {
     let path = root.join(REGISTRY_FILE);
     let Some(connection) = open_offline(&path)? else { return Ok(()) };
     let sql = "UPDATE streams SET stream_id = ?2 WHERE name = ?1 AND stream_id IS NOT NULL AND stream_id <> ?2";
-    connection.execute(sql, [stream, stream_id]).map(drop).map_err(|source| RegistryError::Sql {
+    connection.execute(sql, [stream, stream_id]).map(drop).map_err(|source| StreamRegistryError::Sql {
         action: "rebind a stream",
         path: path.clone(),
         source,
@@ -416,16 +423,16 @@ pub fn rebind_stream(root: &Path, stream: &str, stream_id: &str) -> Result<(), R
 ///
 /// # Errors
 /// Fails if the database cannot be opened or written; nothing is changed then.
-pub fn undeclare_stream(root: &Path, stream: &str) -> Result<bool, RegistryError> {
+pub fn undeclare_stream(root: &Path, stream: &str) -> Result<bool, StreamRegistryError> {
     let path = root.join(REGISTRY_FILE);
     let Some(connection) = open_offline(&path)? else { return Ok(false) };
-    let mut store = RegistryStore { connection, path };
+    let mut store = StreamRegistryDatabase { connection, path };
     let mut existed = false;
     let outcome = store.transact(|transaction| {
         existed = transaction.execute("DELETE FROM streams WHERE name = ?1", [stream])? > 0;
         if existed {
-            // Delete the stream's idempotency receipts too, or declaring it again with the same key would be
-            // acknowledged without effect.
+            // Also delete the stream's operations and their idempotency keys. Otherwise a request that declares the
+            // stream again with the same key would be treated as a retry and do nothing.
             transaction.execute("DELETE FROM operations WHERE name = ?1", [stream])?;
             transaction.execute("UPDATE broker SET collection = collection + 1", [])?;
         }
@@ -434,7 +441,7 @@ pub fn undeclare_stream(root: &Path, stream: &str) -> Result<bool, RegistryError
     outcome.map(|()| existed).map_err(|source| store.sql("remove a declaration", source))
 }
 
-fn put_record(transaction: &Transaction<'_>, record: &RegistryRecord) -> rusqlite::Result<usize> {
+fn put_record(transaction: &Transaction<'_>, record: &StreamRegistryRecord) -> rusqlite::Result<usize> {
     transaction.execute(
         "INSERT OR REPLACE INTO streams VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)",
         params![
@@ -449,16 +456,16 @@ fn put_record(transaction: &Transaction<'_>, record: &RegistryRecord) -> rusqlit
     )
 }
 
-/// Selects the columns that [`read_record`] expects.
+/// SQL query for all declared streams, with the columns in the order that [`read_record`] expects.
 const SELECT_RECORDS_SQL: &str =
     "SELECT name, definition, desired, revision, stream_id, pending, profile_revision FROM streams ORDER BY name";
 
-fn read_record(row: &Row<'_>) -> rusqlite::Result<Option<RegistryRecord>> {
+fn read_record(row: &Row<'_>) -> rusqlite::Result<Option<StreamRegistryRecord>> {
     let definition = parse(&row.get::<_, String>(1)?).as_ref().and_then(StreamDefinition::parse_stored);
     let (Some(definition), Some(desired)) = (definition, DesiredStreamState::parse(&row.get::<_, String>(2)?)) else {
         return Ok(None);
     };
-    Ok(Some(RegistryRecord {
+    Ok(Some(StreamRegistryRecord {
         name: row.get(0)?,
         definition,
         desired,
@@ -469,13 +476,13 @@ fn read_record(row: &Row<'_>) -> rusqlite::Result<Option<RegistryRecord>> {
     }))
 }
 
-fn read_operation(row: &Row<'_>) -> rusqlite::Result<Option<ControlOperation>> {
-    let kind = OperationKind::parse(&row.get::<_, String>(2)?);
+fn read_operation(row: &Row<'_>) -> rusqlite::Result<Option<StreamChangeOperation>> {
+    let kind = StreamChangeKind::parse(&row.get::<_, String>(2)?);
     let target = parse(&row.get::<_, String>(4)?);
-    let status = OperationStatus::parse(&row.get::<_, String>(5)?);
+    let status = StreamChangeStatus::parse(&row.get::<_, String>(5)?);
     let (Some(kind), Some(target), Some(status)) = (kind, target, status) else { return Ok(None) };
     let (id, name, revision) = (row.get(0)?, row.get(1)?, unsigned(row, 3)?);
-    Ok(Some(ControlOperation { id, name, kind, revision, target, status }))
+    Ok(Some(StreamChangeOperation { id, name, kind, revision, target, status }))
 }
 
 fn parse(text: &str) -> Option<JsonValue> {

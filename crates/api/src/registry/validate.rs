@@ -7,7 +7,8 @@ use streamcast_proto::json::JsonValue;
 use super::api_error::ControlApiError;
 use super::definition::{StreamDeclarationConstraints, StreamDefinition, json_member};
 use super::record::{
-    ControlOperation, DesiredStreamState, ObservedStreamState, OperationKind, OperationStatus, RegistryRecord,
+    DesiredStreamState, ObservedStreamState, StreamChangeKind, StreamChangeOperation, StreamChangeStatus,
+    StreamRegistryRecord,
 };
 
 /// Maximum JSON nesting depth of a new schema. Listings return schemas verbatim, and many clients' parsers have low
@@ -16,11 +17,11 @@ const MAX_SCHEMA_DEPTH: usize = 128;
 
 /// An authorized, syntactically valid request to change one stream.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct StreamMutation<'a> {
+pub(crate) struct StreamChangeRequest<'a> {
     /// Name of the stream.
     pub name: &'a str,
     /// Whether the request changes the declaration or the desired state, or migrates the stream.
-    pub kind: OperationKind,
+    pub kind: StreamChangeKind,
     /// Parsed request body.
     pub body: &'a JsonValue,
     /// Value of the `If-Match` header, if sent.
@@ -31,16 +32,16 @@ pub(crate) struct StreamMutation<'a> {
 
 /// Snapshot of the registry state against which a mutation is validated.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct MutationValidationContext<'a> {
+pub(crate) struct StreamChangeValidationInputs<'a> {
     /// Storage profiles and size limit from the configuration.
     pub rules: &'a StreamDeclarationConstraints,
     /// True if the stream may not be recreated, migrated or retired.
     pub has_history_guard: bool,
-    /// The stream's record, if it is declared.
-    pub record: Option<&'a RegistryRecord>,
-    /// The stream's pending operation, if any.
-    pub pending: Option<&'a ControlOperation>,
-    /// The stream's last observed state.
+    /// The stream's current record in the registry; `None` if the stream has not been declared yet.
+    pub record: Option<&'a StreamRegistryRecord>,
+    /// An earlier change to the stream that is queued, running or failed, if there is one.
+    pub pending: Option<&'a StreamChangeOperation>,
+    /// The stream's last observed lifecycle state, such as serving or stopped.
     pub state: ObservedStreamState,
     /// Number of other streams with a pending control operation, not counting operations that failed long ago.
     pub others_pending: usize,
@@ -50,13 +51,14 @@ pub(crate) struct MutationValidationContext<'a> {
     pub closing: bool,
 }
 
-/// The record and operation that result from a valid mutation.
+/// A control API change that passed validation: the stream's updated registry record, and the operation that will apply
+/// the change.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct AcceptedMutation {
-    /// The stream's record after the mutation.
-    pub record: RegistryRecord,
-    /// The operation that carries out the mutation.
-    pub operation: ControlOperation,
+pub(crate) struct ValidatedStreamChange {
+    /// The stream's registry record with the requested change applied.
+    pub record: StreamRegistryRecord,
+    /// The operation that the registry's worker thread runs to apply the change to the stream.
+    pub operation: StreamChangeOperation,
     /// True if the stream is already in the requested state, so that nothing has to run.
     pub no_op: bool,
 }
@@ -66,10 +68,10 @@ pub(crate) struct AcceptedMutation {
 /// # Errors
 /// The error of the first check that fails.
 pub(crate) fn validate_mutation(
-    mutation: StreamMutation<'_>,
-    context: MutationValidationContext<'_>,
+    mutation: StreamChangeRequest<'_>,
+    context: StreamChangeValidationInputs<'_>,
     operation_id: String,
-) -> Result<AcceptedMutation, ControlApiError> {
+) -> Result<ValidatedStreamChange, ControlApiError> {
     if context.closing {
         return Err(ControlApiError::BrokerStopping);
     }
@@ -84,7 +86,7 @@ pub(crate) fn validate_mutation(
     if context.others_pending >= context.max_pending {
         return Err(ControlApiError::OperationQueueFull);
     }
-    let no_op = mutation.kind != OperationKind::Migration
+    let no_op = mutation.kind != StreamChangeKind::Migration
         && context.state.satisfies(record.desired)
         && context.record.is_some_and(|before| {
             before.desired == record.desired && same_text(&before.definition.to_json(), &record.definition.to_json())
@@ -93,22 +95,22 @@ pub(crate) fn validate_mutation(
         record.revision = before.revision;
     }
     record.pending = (!no_op).then(|| operation_id.clone());
-    let operation = ControlOperation {
+    let operation = StreamChangeOperation {
         id: operation_id,
         name: record.name.clone(),
         kind: mutation.kind,
         revision: record.revision,
         target: mutation.body.clone(),
-        status: if no_op { OperationStatus::Succeeded } else { OperationStatus::Accepted },
+        status: if no_op { StreamChangeStatus::Succeeded } else { StreamChangeStatus::Accepted },
     };
-    Ok(AcceptedMutation { record, operation, no_op })
+    Ok(ValidatedStreamChange { record, operation, no_op })
 }
 
 fn create(
-    mutation: StreamMutation<'_>,
-    context: MutationValidationContext<'_>,
-) -> Result<RegistryRecord, ControlApiError> {
-    if mutation.kind != OperationKind::Definition {
+    mutation: StreamChangeRequest<'_>,
+    context: StreamChangeValidationInputs<'_>,
+) -> Result<StreamRegistryRecord, ControlApiError> {
+    if mutation.kind != StreamChangeKind::Definition {
         return Err(ControlApiError::UnknownStream);
     }
     match (mutation.if_none_match, mutation.if_match) {
@@ -117,7 +119,7 @@ fn create(
         _ => return Err(ControlApiError::PreconditionFailed),
     }
     let definition = read_definition(mutation, context)?;
-    Ok(RegistryRecord {
+    Ok(StreamRegistryRecord {
         name: mutation.name.to_owned(),
         profile_revision: profile_revision(&definition, context)?,
         definition,
@@ -129,47 +131,48 @@ fn create(
 }
 
 fn update(
-    mutation: StreamMutation<'_>,
-    context: MutationValidationContext<'_>,
-    mut record: RegistryRecord,
-) -> Result<RegistryRecord, ControlApiError> {
+    mutation: StreamChangeRequest<'_>,
+    context: StreamChangeValidationInputs<'_>,
+    mut record: StreamRegistryRecord,
+) -> Result<StreamRegistryRecord, ControlApiError> {
     match (mutation.if_match, mutation.if_none_match) {
         (None, _) => return Err(ControlApiError::PreconditionRequired),
         (Some(tag), None) if tag == revision_etag(record.revision) => {}
         _ => return Err(ControlApiError::PreconditionFailed),
     }
     if let Some(pending) = context.pending {
-        // A failed operation may be half done, so only an identical retry is accepted.
-        let is_retry = pending.status == OperationStatus::Failed
+        // A failed change to the stream may be partly applied, so accept only an identical retry of it.
+        let is_retry = pending.status == StreamChangeStatus::Failed
             && pending.kind == mutation.kind
             && same_text(&pending.target, mutation.body);
-        // If the stream's storage profile has changed, retrying the failed operation cannot succeed, so a new
-        // declaration is allowed too.
-        let redeclares = pending.status == OperationStatus::Failed
-            && pending.kind == OperationKind::DesiredStreamState
-            && mutation.kind == OperationKind::Definition
+        // Exception to the rule that a failed change must be retried first: if the stream's storage profile has changed
+        // in the configuration, the retry cannot succeed, so a new declaration is accepted too.
+        let redeclares = pending.status == StreamChangeStatus::Failed
+            && pending.kind == StreamChangeKind::DesiredStreamState
+            && mutation.kind == StreamChangeKind::Definition
             && profile_revision(&record.definition, context).is_ok_and(|revision| revision != record.profile_revision);
         if !(is_retry || redeclares) {
             return Err(ControlApiError::TransitionPending);
         }
         if is_retry {
-            // A retried operation uses the current revision of the stream's storage profile.
+            // When a failed change is retried, bind the stream to the revision of its storage profile that is
+            // configured now.
             record.profile_revision = profile_revision(&record.definition, context)?;
         }
     }
     match mutation.kind {
-        OperationKind::Definition => define(mutation, context, &mut record)?,
-        OperationKind::DesiredStreamState => record.desired = parse_desired(mutation, context, &record)?,
-        OperationKind::Migration => migrate(mutation, context, &record)?,
+        StreamChangeKind::Definition => define(mutation, context, &mut record)?,
+        StreamChangeKind::DesiredStreamState => record.desired = parse_desired(mutation, context, &record)?,
+        StreamChangeKind::Migration => migrate(mutation, context, &record)?,
     }
     record.revision += 1;
     Ok(record)
 }
 
 fn define(
-    mutation: StreamMutation<'_>,
-    context: MutationValidationContext<'_>,
-    record: &mut RegistryRecord,
+    mutation: StreamChangeRequest<'_>,
+    context: StreamChangeValidationInputs<'_>,
+    record: &mut StreamRegistryRecord,
 ) -> Result<(), ControlApiError> {
     let definition = read_definition(mutation, context)?;
     let before = &record.definition;
@@ -190,9 +193,9 @@ fn define(
 }
 
 fn parse_desired(
-    mutation: StreamMutation<'_>,
-    context: MutationValidationContext<'_>,
-    record: &RegistryRecord,
+    mutation: StreamChangeRequest<'_>,
+    context: StreamChangeValidationInputs<'_>,
+    record: &StreamRegistryRecord,
 ) -> Result<DesiredStreamState, ControlApiError> {
     let desired = match mutation.body {
         JsonValue::Object(members) if members.len() == 1 => match json_member(mutation.body, "state") {
@@ -215,9 +218,9 @@ fn parse_desired(
 }
 
 fn migrate(
-    mutation: StreamMutation<'_>,
-    context: MutationValidationContext<'_>,
-    record: &RegistryRecord,
+    mutation: StreamChangeRequest<'_>,
+    context: StreamChangeValidationInputs<'_>,
+    record: &StreamRegistryRecord,
 ) -> Result<(), ControlApiError> {
     if context.has_history_guard {
         return Err(ControlApiError::HistoryPrefixProtected);
@@ -244,12 +247,13 @@ fn migrate(
 }
 
 fn check_schema_depth(
-    mutation: StreamMutation<'_>,
-    context: MutationValidationContext<'_>,
+    mutation: StreamChangeRequest<'_>,
+    context: StreamChangeValidationInputs<'_>,
 ) -> Result<(), ControlApiError> {
-    // Apply the nesting limit only to new schemas: a redeclaration keeps its schema, and a failed migration must stay
-    // retryable.
-    let is_new = context.record.is_none() || (mutation.kind == OperationKind::Migration && context.pending.is_none());
+    // Limit the JSON nesting depth only for new stream schemas. A schema that was already accepted must pass again when
+    // its stream is redeclared or a failed migration is retried.
+    let is_new =
+        context.record.is_none() || (mutation.kind == StreamChangeKind::Migration && context.pending.is_none());
     let levels = json_member(mutation.body, "schema").filter(|_| is_new).map_or(0, JsonValue::depth);
     if levels > MAX_SCHEMA_DEPTH {
         // Log why the schema was rejected, because the error response carries only a code.
@@ -264,13 +268,11 @@ fn check_schema_depth(
 }
 
 fn read_definition(
-    mutation: StreamMutation<'_>,
-    context: MutationValidationContext<'_>,
+    mutation: StreamChangeRequest<'_>,
+    context: StreamChangeValidationInputs<'_>,
 ) -> Result<StreamDefinition, ControlApiError> {
     let definition = StreamDefinition::parse(mutation.body, context.rules)?;
-    if context.has_history_guard
-        && definition.initialization != super::definition::StreamInitializationMode::OpenExisting
-    {
+    if context.has_history_guard && definition.initialization != super::definition::StreamCreationPolicy::OpenExisting {
         return Err(ControlApiError::HistoryPrefixProtected);
     }
     Ok(definition)
@@ -278,7 +280,7 @@ fn read_definition(
 
 fn profile_revision(
     definition: &StreamDefinition,
-    context: MutationValidationContext<'_>,
+    context: StreamChangeValidationInputs<'_>,
 ) -> Result<String, ControlApiError> {
     let profile = context.rules.profiles.get(&definition.storage_profile).ok_or(ControlApiError::InvalidDeclaration)?;
     Ok(profile.revision.clone())

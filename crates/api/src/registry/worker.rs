@@ -7,22 +7,23 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamcast_proto::{ErrorExt as _, is_s3_uri};
+use streamcast_proto::{DiagnosticDisplayExt as _, is_s3_uri};
 
-use super::error::RegistryError;
+use super::error::StreamRegistryError;
 use super::handle::StreamRegistryInner;
 use super::record::{
-    ControlOperation, DesiredStreamState, ObservedStreamState, OperationKind, OperationStatus, RegistryRecord,
+    DesiredStreamState, ObservedStreamState, StreamChangeKind, StreamChangeOperation, StreamChangeStatus,
+    StreamRegistryRecord,
 };
-use super::runtime::{DeclaredStreamSpec, StreamRuntime, TransitionError};
+use super::runtime::{OpenStreamParams, StreamLifecycleController, StreamStateChangeError};
 use super::validate::revision_etag;
 
 /// Delay before a failed write to the registry database is retried.
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Startup recovery: runs the pending operations, then brings all other streams to their desired state.
-pub(super) fn recover(shared: &Arc<StreamRegistryInner>, runtime: &Arc<dyn StreamRuntime>) {
-    let runner = OperationRunner { shared, runtime: &**runtime, booting: true };
+pub(super) fn recover(shared: &Arc<StreamRegistryInner>, runtime: &Arc<dyn StreamLifecycleController>) {
+    let runner = StreamChangeExecutor { shared, runtime: &**runtime, booting: true };
     let pending: Vec<_> = shared.queue().waiting.drain(..).collect();
     let mut deferred = HashSet::new();
     for (id, begin) in pending {
@@ -30,16 +31,16 @@ pub(super) fn recover(shared: &Arc<StreamRegistryInner>, runtime: &Arc<dyn Strea
             runner.run(&id);
             continue;
         };
-        // This operation needs the object store, which may be unreachable. No client is admitted until startup recovery
-        // ends, so defer the operation to the worker thread.
+        // This pending change to a stream needs the object store, which may be unreachable. Leave it to the worker
+        // thread, so that it cannot block startup and keep all clients out.
         runtime.hold(std::slice::from_ref(&operation.name));
-        if operation.status == OperationStatus::Failed {
+        if operation.status == StreamChangeStatus::Failed {
             runner.observe(&operation.name, ObservedStreamState::TransitionFailed, None);
         }
         shared.queue().waiting.push_back((id, begin));
         deferred.insert(operation.name);
     }
-    let records: Vec<RegistryRecord> = shared.state().records.values().cloned().collect();
+    let records: Vec<StreamRegistryRecord> = shared.state().records.values().cloned().collect();
     for mut record in records {
         if deferred.contains(&record.name)
             || shared.state().observed_state(&record.name) != ObservedStreamState::Unknown
@@ -55,38 +56,39 @@ pub(super) fn recover(shared: &Arc<StreamRegistryInner>, runtime: &Arc<dyn Strea
     shared.queue().open = true;
 }
 
-/// Starts the worker thread, which calls `init_thread` first and holds the result until it exits.
+/// Starts the stream registry's worker thread. The thread first calls `init_thread` and keeps the returned guard until
+/// it exits.
 pub(super) fn start<Guard>(
     shared: Arc<StreamRegistryInner>,
-    runtime: Arc<dyn StreamRuntime>,
+    runtime: Arc<dyn StreamLifecycleController>,
     init_thread: impl FnOnce() -> Guard + Send + 'static,
-) -> Result<(), RegistryError> {
+) -> Result<(), StreamRegistryError> {
     shared.queue().idle = false;
     let work = shared.clone();
     let started = std::thread::Builder::new().name("registry".to_owned()).spawn(move || {
         let _exit_guard = WorkerExitGuard(&work);
         let _guard = init_thread();
         while let Some(id) = next(&work) {
-            OperationRunner { shared: &work, runtime: &*runtime, booting: false }.run(&id);
+            StreamChangeExecutor { shared: &work, runtime: &*runtime, booting: false }.run(&id);
         }
     });
     if let Err(error) = started {
         shared.queue().idle = true;
-        return Err(RegistryError::Thread(error));
+        return Err(StreamRegistryError::Thread(error));
     }
     Ok(())
 }
 
-/// Runs all queued operations on the current thread.
+/// Test helper that runs all queued control API operations on the current thread instead of the worker thread.
 #[cfg(test)]
-pub(super) fn run_queued(shared: &StreamRegistryInner, runtime: &dyn StreamRuntime) {
+pub(super) fn run_queued(shared: &StreamRegistryInner, runtime: &dyn StreamLifecycleController) {
     loop {
         let Some((id, _)) = shared.queue().waiting.pop_front() else { return };
-        OperationRunner { shared, runtime, booting: false }.run(&id);
+        StreamChangeExecutor { shared, runtime, booting: false }.run(&id);
     }
 }
 
-/// Marks the worker as exited on drop, including after a panic.
+/// Drop guard that marks the stream registry's worker thread as stopped when it exits, including by a panic.
 struct WorkerExitGuard<'a>(&'a StreamRegistryInner);
 
 impl Drop for WorkerExitGuard<'_> {
@@ -129,32 +131,32 @@ fn next(shared: &StreamRegistryInner) -> Option<String> {
     }
 }
 
-/// Stores the result of an operation that could not be written during startup, with the stream's current record.
-/// Returns false if the write fails.
-fn persist_deferred(shared: &StreamRegistryInner, operation: &ControlOperation) -> bool {
+/// Retries writing the result of a control API operation to the registry database, after that write failed during
+/// startup. Returns false if it fails again.
+fn persist_deferred(shared: &StreamRegistryInner, operation: &StreamChangeOperation) -> bool {
     let Some(mut store) = shared.store() else { return true };
     let record = shared.state().records.get(&operation.name).cloned();
     record.is_none_or(|record| store.update(&record, Some(operation)).is_ok())
 }
 
-/// Carries out control operations by calling the broker's [`StreamRuntime`].
-struct OperationRunner<'a> {
+/// Carries out control operations by calling the broker's [`StreamLifecycleController`].
+struct StreamChangeExecutor<'a> {
     shared: &'a StreamRegistryInner,
-    runtime: &'a dyn StreamRuntime,
+    runtime: &'a dyn StreamLifecycleController,
     /// True during startup recovery, when maintenance may not be running yet.
     booting: bool,
 }
 
-impl OperationRunner<'_> {
+impl StreamChangeExecutor<'_> {
     /// Returns a pending operation and the record of its stream.
-    fn pending(&self, id: &str) -> Option<(ControlOperation, RegistryRecord)> {
+    fn pending(&self, id: &str) -> Option<(StreamChangeOperation, StreamRegistryRecord)> {
         let state = self.shared.state();
         let operation = state.pending.get(id)?;
         Some((operation.clone(), state.records.get(&operation.name)?.clone()))
     }
 
     /// Returns the pending control operation `id` if running it could block on the object store.
-    fn needing_bucket(&self, id: &str) -> Option<ControlOperation> {
+    fn needing_bucket(&self, id: &str) -> Option<StreamChangeOperation> {
         let (operation, record) = self.pending(id)?;
         let published = self.shared.profile(&record).ok()?.published.as_deref();
         let uses_bucket = published.map_or_else(|| self.runtime.has_bucket(&record.name), is_s3_uri);
@@ -166,33 +168,33 @@ impl OperationRunner<'_> {
         // Lock the registry database, because a concurrent request may be replacing this stream's failed operation.
         let store_lock = self.shared.store();
         let Some((mut operation, mut record)) = self.pending(id) else { return };
-        // The `Running` status is kept only in memory: after a crash, started and queued operations are both run from
-        // the beginning.
-        operation.status = OperationStatus::Running;
+        // Mark the operation as `Running` in memory only. Persisting that is unnecessary: after a crash, started and
+        // queued operations are both run from the beginning.
+        operation.status = StreamChangeStatus::Running;
         self.shared.state().update(record.clone(), Some(operation.clone()));
         drop(store_lock);
         self.runtime.hold(std::slice::from_ref(&record.name));
-        // If a new declaration replaced a failed stop operation, the stream is not fully stopped yet and the stop has
-        // to be completed.
+        // Note whether the stream is fully stopped. If this operation is a new declaration that replaced a failed stop
+        // request, it must complete that stop first.
         let was_stopped = self.shared.state().observed_state(&record.name) == ObservedStreamState::Stopped;
         let outcome = match operation.kind {
-            OperationKind::Migration => self.migrate(&mut record, &operation),
-            OperationKind::DesiredStreamState if record.desired == DesiredStreamState::Stopped => {
+            StreamChangeKind::Migration => self.migrate(&mut record, &operation),
+            StreamChangeKind::DesiredStreamState if record.desired == DesiredStreamState::Stopped => {
                 self.stop(&mut record)
             }
-            OperationKind::Definition if record.desired == DesiredStreamState::Stopped && !was_stopped => {
+            StreamChangeKind::Definition if record.desired == DesiredStreamState::Stopped && !was_stopped => {
                 self.stop(&mut record)
             }
-            OperationKind::Definition | OperationKind::DesiredStreamState => self.reconcile(&mut record),
+            StreamChangeKind::Definition | StreamChangeKind::DesiredStreamState => self.reconcile(&mut record),
         };
         match outcome {
             Ok(()) => {
-                operation.status = OperationStatus::Succeeded;
+                operation.status = StreamChangeStatus::Succeeded;
                 record.pending = None;
             }
             Err(error) => {
                 tracing::error!(stream = record.name, operation = operation.id, %error, "control operation failed");
-                operation.status = OperationStatus::Failed;
+                operation.status = StreamChangeStatus::Failed;
                 if let Err(error) = self.runtime.stop(&record.name) {
                     tracing::warn!(stream = record.name, %error, "stream did not stop cleanly");
                 }
@@ -203,9 +205,9 @@ impl OperationRunner<'_> {
         self.persist(&record, Some(&operation));
     }
 
-    /// Decides how connections to an unserved stream are closed: with code 4404, which stops clients from reconnecting,
-    /// or with the retryable 1001 if only its storage profile is missing.
-    fn update_hold(&self, record: &RegistryRecord) {
+    /// Sets the WebSocket close code for clients of a stream that is not running: 1001 (reconnect later) if only its
+    /// storage profile is missing, otherwise 4404 (unknown stream, do not reconnect).
+    fn update_hold(&self, record: &StreamRegistryRecord) {
         if record.desired != DesiredStreamState::Stopped && self.shared.profile(record).is_err() {
             self.runtime.hold(std::slice::from_ref(&record.name));
         } else {
@@ -213,7 +215,7 @@ impl OperationRunner<'_> {
         }
     }
 
-    fn stop(&self, record: &mut RegistryRecord) -> Result<(), TransitionError> {
+    fn stop(&self, record: &mut StreamRegistryRecord) -> Result<(), StreamStateChangeError> {
         if record.stream_id.is_some() && self.runtime.admission(&record.name).is_none() {
             self.observe(&record.name, ObservedStreamState::Stopping, None);
             // Only log a failure to write the last rows to the Iceberg table. A stream must be stoppable while its
@@ -226,22 +228,27 @@ impl OperationRunner<'_> {
         self.reconcile(record)
     }
 
-    fn migrate(&self, record: &mut RegistryRecord, operation: &ControlOperation) -> Result<(), TransitionError> {
+    fn migrate(
+        &self,
+        record: &mut StreamRegistryRecord,
+        operation: &StreamChangeOperation,
+    ) -> Result<(), StreamStateChangeError> {
         self.ensure_stopped(record)?;
         self.observe(&record.name, ObservedStreamState::Migrating, None);
-        let target = record.migrated(&operation.target, &self.shared.settings.rules).map_err(TransitionError::new)?;
+        let target =
+            record.migrated(&operation.target, &self.shared.settings.rules).map_err(StreamStateChangeError::new)?;
         self.runtime.migrate(&self.stream_spec(record)?, &target)?;
         record.definition = target;
         self.observe(&record.name, ObservedStreamState::Stopped, None);
         Ok(())
     }
 
-    fn reconcile(&self, record: &mut RegistryRecord) -> Result<(), TransitionError> {
+    fn reconcile(&self, record: &mut StreamRegistryRecord) -> Result<(), StreamStateChangeError> {
         self.ensure_stopped(record)?;
         match record.desired {
             DesiredStreamState::Stopped => {
-                // If the registry has recorded a UUID for the stream, check that the stream still exists even while
-                // stopped, because a lost stream is never recreated.
+                // A stream with a recorded UUID has been started before. Verify that it still exists on disk even
+                // though it stays stopped, so that its loss is reported; it is never recreated.
                 match self.stream_spec(record) {
                     stream if record.stream_id.is_some() => self.runtime.verify(&stream?)?,
                     Err(error) => tracing::warn!(stream = record.name, %error, "declared stream is unavailable"),
@@ -253,8 +260,8 @@ impl OperationRunner<'_> {
             DesiredStreamState::Serving => self.observe(&record.name, ObservedStreamState::Starting, None),
             DesiredStreamState::Retired => {
                 self.observe(&record.name, ObservedStreamState::Retiring, None);
-                // At startup, skip retiring a stream that is already retired locally, to avoid waiting for the object
-                // store. Any missing upload happens later.
+                // At startup, do not retire a stream again if local storage already records it as retired, since that
+                // would wait for the object store. Any outstanding upload happens later.
                 if !(self.booting && self.runtime.is_retired(&record.name)) {
                     self.runtime.retire(&self.stream_spec(record)?)?;
                 }
@@ -264,7 +271,7 @@ impl OperationRunner<'_> {
         if record.stream_id.as_ref() != Some(&started.stream_id) {
             record.stream_id = Some(started.stream_id);
             if !self.persist(record, None) {
-                return Err(TransitionError("the broker is shutting down".to_owned()));
+                return Err(StreamStateChangeError("the broker is shutting down".to_owned()));
             }
         }
         self.shared.queue().maintenance_started = true;
@@ -277,29 +284,29 @@ impl OperationRunner<'_> {
         Ok(())
     }
 
-    fn ensure_stopped(&self, record: &RegistryRecord) -> Result<(), TransitionError> {
+    fn ensure_stopped(&self, record: &StreamRegistryRecord) -> Result<(), StreamStateChangeError> {
         if self.runtime.admission(&record.name).is_some() {
             self.observe(&record.name, ObservedStreamState::Stopping, None);
         }
         self.runtime.stop(&record.name)
     }
 
-    fn stream_spec(&self, record: &RegistryRecord) -> Result<DeclaredStreamSpec, TransitionError> {
+    fn stream_spec(&self, record: &StreamRegistryRecord) -> Result<OpenStreamParams, StreamStateChangeError> {
         let profile = self.shared.profile(record).map_err(|_| {
-            let error = RegistryError::ProfileMissing {
+            let error = StreamRegistryError::ProfileMissing {
                 profile: record.definition.storage_profile.clone(),
                 revision: record.profile_revision.clone(),
                 etag: revision_etag(record.revision),
             };
-            TransitionError(format!("{}; help: {}", error.coded(), error.help_text().unwrap_or_default()))
+            StreamStateChangeError(format!("{}; help: {}", error.coded(), error.help_text().unwrap_or_default()))
         })?;
-        Ok(DeclaredStreamSpec {
+        Ok(OpenStreamParams {
             name: record.name.clone(),
             definition: record.definition.clone(),
             profile: profile.clone(),
             stream_id: record.stream_id.clone(),
             create: record.stream_id.is_none()
-                && record.definition.initialization == super::definition::StreamInitializationMode::CreateIfAbsent,
+                && record.definition.initialization == super::definition::StreamCreationPolicy::CreateIfAbsent,
             retired: record.desired == DesiredStreamState::Retired,
             guard: self.shared.settings.history_guards.get(&record.name).cloned(),
         })
@@ -314,18 +321,18 @@ impl OperationRunner<'_> {
 
     /// Writes a stream's record and its operation's status to the registry database, retrying until that succeeds.
     /// Returns false if the broker shuts down first.
-    fn persist(&self, record: &RegistryRecord, operation: Option<&ControlOperation>) -> bool {
+    fn persist(&self, record: &StreamRegistryRecord, operation: Option<&StreamChangeOperation>) -> bool {
         let mut is_logged = false;
         loop {
-            // The database is always present here, because a disabled registry has no worker thread.
+            // `store()` cannot return `None` here: only a disabled registry has no database, and it runs no operations.
             let Some(mut store) = self.shared.store() else { return false };
             match store.update(record, operation) {
                 Ok(()) => {
                     self.shared.state().update(record.clone(), operation.cloned());
                     return true;
                 }
-                // Do not delay startup for a failing disk. The worker thread retries this registry write, or the next
-                // start repeats the operation.
+                // Do not block startup on a failing write to the registry database. The worker thread retries the write
+                // later; if it never succeeds, the operation is repeated at the next start.
                 Err(error) if self.booting => {
                     tracing::error!(error = %error.coded(), "cannot store operation progress, will retry after startup");
                     drop(store);

@@ -41,9 +41,9 @@ fn fixture(more: &str) -> AuthFixture {
     AuthFixture { directory, authenticator, runtime }
 }
 
-fn sources(directory: &tempfile::TempDir) -> PolicySources {
+fn sources(directory: &tempfile::TempDir) -> AuthPolicyPaths {
     let path = |name: &str| -> Option<PathBuf> { Some(directory.path().join(name)) };
-    PolicySources { policy: path("policy.toml"), keys: path("keys.json") }
+    AuthPolicyPaths { policy: path("policy.toml"), keys: path("keys.json") }
 }
 
 fn basic(user: &str, password: &str) -> String {
@@ -447,8 +447,9 @@ fn correct_guess_cannot_join_another_clients_verification() {
         else {
             panic!("known")
         };
-        let done: VerificationCallback =
-            Box::new(move |checked| sender.send((peer, matches!(checked, VerificationOutcome::Valid(_)))).unwrap());
+        let done: VerificationCallback = Box::new(move |checked| {
+            sender.send((peer, matches!(checked, CredentialVerificationResult::Valid(_)))).unwrap()
+        });
         assert!(fixture.authenticator.0.verify(check, done));
     };
     request("pw", "10.0.0.1");

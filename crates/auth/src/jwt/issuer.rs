@@ -18,16 +18,18 @@ const MAX_NAME_BYTES: usize = 512;
 /// Reason why a credential failed verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CredentialError {
-    /// The credential is invalid. Counts as a failed attempt.
+    /// Error: the password or JWT is invalid. It counts towards the client's limit of failed logins.
     Invalid,
-    /// The token's signature is valid, but it has expired or has the wrong audience. Does not count as a failed
-    /// attempt.
+    /// Error: the JWT is correctly signed, but has expired or has the wrong audience. It does not count towards the
+    /// client's limit of failed logins.
     Expired,
-    /// The token's signing key is not in the issuer's JWKS.
+    /// Error: the JWT's signing key is not in its issuer's key set (JWKS).
     UnknownKey,
-    /// The token's signing key is unknown and a JWKS refresh is in progress. Verify again after the refresh.
+    /// The JWT cannot be verified yet: its signing key is unknown and the issuer's key set (JWKS) is being refreshed.
+    /// The caller should retry after the refresh.
     JwksPending,
-    /// The token's signing key is unknown and the last JWKS refresh failed, so the token may be valid.
+    /// Error: the JWT may be valid but cannot be verified, because its signing key is unknown and the last refresh of
+    /// the issuer's key set (JWKS) failed.
     JwksUnavailable,
 }
 
@@ -151,7 +153,8 @@ fn claim_contains(name: &str, claim: &Value, value: &str) -> bool {
 
 /// Verifies a JWT against the issuer named in its `iss` claim, and returns its principal.
 pub(crate) fn verify(issuers: &[JwtIssuer], token: &str, now: Instant) -> Result<Principal, CredentialError> {
-    // The unverified `iss` claim only selects the keys to verify with.
+    // Reading the JWT's `iss` claim before checking the signature is safe, because it only selects the issuer whose
+    // keys verify the token.
     let (header, issuer_name) = unverified::parse_unverified(token).ok_or(CredentialError::Invalid)?;
     let issuer = issuers.iter().find(|issuer| issuer.config.issuer == issuer_name).ok_or(CredentialError::Invalid)?;
     issuer.verify(token, &header, now)

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use jsonwebtoken::jwk::{AlgorithmParameters, Jwk, JwkSet, PublicKeyUse};
 use jsonwebtoken::{Algorithm, DecodingKey};
-use streamcast_proto::{ErrorExt as _, json};
+use streamcast_proto::{DiagnosticDisplayExt as _, json};
 use streamcast_sys::{LogRateLimiter, block_on};
 
 use crate::policy::file::{IssuerConfig, read_limited};
@@ -39,13 +39,13 @@ enum JwksSource {
 pub(crate) struct JwksCache {
     source: JwksSource,
     refresh_interval: Duration,
-    state: Mutex<JwksState>,
-    /// Held during a refresh, so that only one thread refreshes at a time.
+    state: Mutex<CachedJwks>,
+    /// Mutex that lets only one thread at a time fetch a JWT issuer's key set (JWKS).
     refresh_lock: Mutex<()>,
 }
 
 #[derive(Default)]
-struct JwksState {
+struct CachedJwks {
     keys: Arc<Vec<JwtVerificationKey>>,
     last_refresh: Option<Instant>,
     /// Duration of the last JWKS refresh.
@@ -60,7 +60,7 @@ pub(crate) struct JwtVerificationKey {
     pub id: Option<String>,
     /// Algorithm that the JWK restricts the key to (`alg`), if any.
     pub algorithm: Option<String>,
-    /// Decoded public key.
+    /// Public key, in the form that `jsonwebtoken` needs to verify JWT signatures.
     pub key: DecodingKey,
 }
 
@@ -159,8 +159,8 @@ impl JwksCache {
                 (state.keys, state.log_limiter) = (Arc::new(keys), LogRateLimiter::default());
             }
             Ok(keys) => {
-                // The new JWKS has no usable key. It still replaces the cached keys, because the issuer has revoked
-                // those.
+                // Replace the cached JWT signing keys even though the fetched key set has no usable key: the issuer has
+                // revoked the old keys by omitting them.
                 state.keys = Arc::new(keys);
                 if state.log_limiter.is_due(now) {
                     drop(state);
@@ -180,7 +180,7 @@ impl JwksCache {
         }
     }
 
-    /// Makes the next refresh due immediately.
+    /// Test helper: marks the cached JWT signing keys as stale, so that a refresh is due immediately.
     #[cfg(test)]
     pub(crate) fn expire(&self) {
         self.state.lock().unwrap().last_refresh = None;

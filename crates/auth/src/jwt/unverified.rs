@@ -8,7 +8,7 @@ use streamcast_proto::json;
 /// The JOSE header of a JWT (RFC 7515 section 4).
 #[derive(Debug, PartialEq, Deserialize)]
 pub(crate) struct JwtHeader {
-    /// Name of the signature algorithm.
+    /// Name of the algorithm that signed the JWT, such as `RS256`.
     pub alg: String,
     /// Id of the signing key.
     pub kid: Option<String>,

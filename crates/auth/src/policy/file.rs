@@ -63,9 +63,9 @@ pub struct PolicyFile {
     pub trusted_proxies: Vec<IpRange>,
     /// Rate limits and verification settings.
     #[serde(default)]
-    pub limits: AuthLimits,
+    pub limits: AuthLimitsConfig,
     /// Grants for requests without credentials.
-    pub anonymous: Option<AnonymousConfig>,
+    pub anonymous: Option<AnonymousAccessConfig>,
     /// Named principals, which authenticate with a password or an API key.
     #[serde(default, rename = "principal")]
     pub principals: Vec<PrincipalConfig>,
@@ -77,7 +77,7 @@ pub struct PolicyFile {
 /// The policy's `[limits]` table: failure rate limit, verification threads and cache lifetime.
 #[derive(Debug, Clone, Copy, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields, default)]
-pub struct AuthLimits {
+pub struct AuthLimitsConfig {
     /// Burst of failed attempts allowed per client address before it is blocked.
     pub failures: u32,
     /// Seconds after which one failed attempt is no longer counted.
@@ -88,7 +88,7 @@ pub struct AuthLimits {
     pub remember_s: u32,
 }
 
-impl Default for AuthLimits {
+impl Default for AuthLimitsConfig {
     fn default() -> Self {
         Self { failures: 20, failure_s: 6, threads: 2, remember_s: 300 }
     }
@@ -97,7 +97,7 @@ impl Default for AuthLimits {
 /// The policy's `[anonymous]` table.
 #[derive(Debug, Clone, Deserialize, PartialEq)]
 #[serde(deny_unknown_fields)]
-pub struct AnonymousConfig {
+pub struct AnonymousAccessConfig {
     /// Grants for requests without credentials.
     pub grants: GrantsConfig,
 }
@@ -148,9 +148,10 @@ pub struct IssuerConfig {
 #[derive(Debug, Clone, Deserialize, PartialEq)]
 #[serde(deny_unknown_fields)]
 pub struct RoleConfig {
-    /// Name of the claim. Its value is a string or a list of strings; `scope` and `scp` are split at spaces.
+    /// Name of the JWT claim that decides whether a token has this role. The claim holds a string or a list of strings;
+    /// `scope` and `scp` are split at spaces.
     pub claim: String,
-    /// Value that the claim must equal or contain.
+    /// Value that the JWT claim must equal or contain for a token to get the role's permissions.
     pub value: String,
     /// Grants added for matching tokens.
     pub grants: GrantsConfig,
@@ -193,7 +194,7 @@ impl StringOrList {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged, expecting = "expected \"*\", or a table from actions to streams")]
 pub enum GrantsConfig {
-    /// The string `"*"`, which grants every action on every resource.
+    /// Permissions configured as the string `"*"`, which allows every action on every resource.
     All(String),
     /// Resource patterns by action name.
     Some(BTreeMap<String, StringOrList>),
@@ -208,15 +209,15 @@ impl Default for GrantsConfig {
 /// Error returned when the grants in a policy file, key file or `--grant` option are invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 pub enum GrantError {
-    /// The grants are a string other than `"*"`.
+    /// Error: the `grants` setting is a string other than `"*"`; it must be `"*"` or a table of actions.
     #[error("grants must be \"*\" or a table, found {0:?}")]
     #[diagnostic(code(invalid_grants))]
     NotATable(String),
-    /// The action name or action wildcard is unknown.
+    /// Error: a permission grant names an unknown action or action wildcard.
     #[error("unknown action {0:?}, expected one of {known}", known = AuthAction::ALL.map(AuthAction::as_str).join(", "))]
     #[diagnostic(code(unknown_grant_action))]
     UnknownAction(String),
-    /// A stream pattern starts with a slash.
+    /// Error: a stream name pattern in a permission grant starts with a slash.
     #[error("resource {0:?} starts with a slash")]
     #[diagnostic(code(invalid_grant_resource), help("Write stream names without the leading slash."))]
     LeadingSlash(String),
@@ -402,8 +403,8 @@ fn check_hash(text: &str) -> Result<(), &'static str> {
 
 /// Returns an Argon2 hasher with the algorithm, version and parameters of `hash`.
 pub(crate) fn hasher_for(hash: &PasswordHash<'_>) -> Result<Argon2<'static>, password_hash::Error> {
-    // `v=` was introduced in version 19. The reference implementation treats a hash without it as version 16, whereas
-    // the argon2 crate assumes 19.
+    // Treat an Argon2 hash string without a `v=` field as version 16, as the reference implementation does. The argon2
+    // crate would assume version 19 and reject the correct password.
     let version = hash.version.map_or(Ok(Version::V0x10), Version::try_from)?;
     Ok(Argon2::new(hash.algorithm.try_into()?, version, hash.try_into()?))
 }

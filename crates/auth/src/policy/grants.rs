@@ -5,14 +5,15 @@ use crate::action::{AuthAction, AuthResource};
 /// A pattern in a grant that selects resources.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum ResourcePattern {
-    /// `*`: every stream, and the collection of streams.
+    /// The permission pattern `*`, which matches every stream and also requests that do not address a single stream.
     Everything,
-    /// The pattern `/`, which matches only requests that do not address a single stream. No stream name starts with a
-    /// slash.
+    /// The permission pattern `/`, which matches only requests that do not address a single stream. It cannot be
+    /// confused with a stream name, since none starts with a slash.
     Collection,
-    /// `trades.*`: every stream whose name starts with the prefix.
+    /// A permission pattern with a trailing wildcard, such as `trades.*`, which matches every stream whose name starts
+    /// with the text before the `*`.
     Prefix(String),
-    /// The stream with exactly this name.
+    /// A permission pattern without a wildcard, which matches only the stream with exactly this name.
     Exact(String),
 }
 

@@ -9,12 +9,12 @@ use argon2::password_hash::rand_core::OsRng;
 use argon2::password_hash::{self, Output, Salt, SaltString};
 use argon2::{Argon2, Block, PasswordHash, PasswordHasher};
 
-use super::file::{AuthLimits, GrantError, IpRange, PolicyFile, StringOrList, hasher_for};
+use super::file::{AuthLimitsConfig, GrantError, IpRange, PolicyFile, StringOrList, hasher_for};
 use super::grants::GrantSet;
 use super::lints;
-use super::overview::{ApiKeyView, IssuerView, PolicyOverview, PrincipalView, grants_view};
+use super::overview::{ApiKeySummary, AuthPolicySummary, JwtIssuerSummary, PrincipalSummary, grants_view};
 use crate::api_key::{self, ApiKeyFile, ApiKeyRecord};
-use crate::error::{AuthError, AuthFileProblem};
+use crate::error::{AuthConfigFileError, AuthError};
 use crate::jwt::issuer::{self, CredentialError, JwtIssuer};
 use crate::principal::{ANONYMOUS_PRINCIPAL, AuthMethod, Principal};
 use crate::request::credential::{Credential, PasswordError};
@@ -23,14 +23,14 @@ use crate::verify::limiter::AuthFailureRateLimit;
 
 /// Paths of the files that make up the policy.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct PolicySources {
+pub struct AuthPolicyPaths {
     /// Path of the TOML policy file.
     pub policy: Option<PathBuf>,
     /// Path of the JSON file of API keys.
     pub keys: Option<PathBuf>,
 }
 
-impl PolicySources {
+impl AuthPolicyPaths {
     /// Returns whether a policy file or a key file is configured.
     #[must_use]
     pub fn is_configured(&self) -> bool {
@@ -40,15 +40,15 @@ impl PolicySources {
 
 /// Parsed contents of the policy file and the key file.
 #[derive(Clone, PartialEq)]
-pub(crate) struct PolicyFiles {
+pub(crate) struct ParsedAuthFiles {
     policy: PolicyFile,
     keys: ApiKeyFile,
 }
 
-impl PolicyFiles {
+impl ParsedAuthFiles {
     /// Reloads both files and returns the first error alongside the result. A file that fails to load keeps its
     /// previous contents, so it does not block changes to the other.
-    pub(crate) fn reload(&self, sources: &PolicySources) -> (Self, Result<(), AuthError>) {
+    pub(crate) fn reload(&self, sources: &AuthPolicyPaths) -> (Self, Result<(), AuthError>) {
         let mut reloaded = self.clone();
         let policy = reload_file(sources.policy.as_deref(), PolicyFile::load, &mut reloaded.policy);
         let checked = |path: &Path| {
@@ -63,19 +63,19 @@ fn reload_file<T>(path: Option<&Path>, load: fn(&Path) -> Result<T, AuthError>, 
     let Some(path) = path else { return Ok(()) };
     // Only regular files can be reloaded: reading a pipe a second time would block or yield nothing.
     if path.metadata().is_ok_and(|found| !found.is_file()) {
-        return Err(AuthError::unusable_file(path, AuthFileProblem::NotReloadable));
+        return Err(AuthError::unusable_file(path, AuthConfigFileError::NotReloadable));
     }
     *into = load(path)?;
     Ok(())
 }
 
 /// A policy compiled for authentication, with its credential cache and issuer keys.
-pub(crate) struct LoadedPolicy {
-    pub(crate) files: PolicyFiles,
+pub(crate) struct CompiledAuthPolicy {
+    pub(crate) files: ParsedAuthFiles,
     /// Cached verification results for this policy.
     pub cache: CredentialCache,
     /// Rate limits and verification settings.
-    pub limits: AuthLimits,
+    pub limits: AuthLimitsConfig,
     /// Browser origins allowed to make cross-origin requests.
     pub origins: Vec<String>,
     /// Proxy addresses whose `X-Forwarded-For` header is trusted.
@@ -83,33 +83,33 @@ pub(crate) struct LoadedPolicy {
     /// Trusted JWT issuers.
     pub issuers: Vec<JwtIssuer>,
     anonymous: Option<Principal>,
-    users: HashMap<String, PrincipalEntry>,
+    users: HashMap<String, UserPasswordsAndGrants>,
     keys: HashMap<String, (ApiKeyRecord, Principal)>,
     /// Hash that the password of an unknown user is verified against, so that timing does not reveal which users exist.
     dummy_hash: String,
 }
 
-struct PrincipalEntry {
+struct UserPasswordsAndGrants {
     hashes: Vec<Arc<str>>,
     grants: GrantSet,
 }
 
-impl LoadedPolicy {
+impl CompiledAuthPolicy {
     /// Loads the policy file, the key file and each issuer's JWKS.
     ///
     /// # Errors
     /// [`AuthError`] if the policy or key file is unreadable or invalid. JWKS failures are only logged.
-    pub(crate) fn load(sources: &PolicySources) -> Result<Self, AuthError> {
+    pub(crate) fn load(sources: &AuthPolicyPaths) -> Result<Self, AuthError> {
         let policy = sources.policy.as_deref().map(PolicyFile::load).transpose()?.unwrap_or_default();
         let keys = sources.keys.as_deref().map(ApiKeyFile::load).transpose()?.unwrap_or_default();
-        Self::from_files(PolicyFiles { policy, keys }, sources, None)
+        Self::from_files(ParsedAuthFiles { policy, keys }, sources, None)
     }
 
     /// Compiles parsed files into a policy. An issuer whose JWKS cannot be loaded keeps its keys from `previous`, if
     /// the source is unchanged.
     pub(crate) fn from_files(
-        files: PolicyFiles,
-        sources: &PolicySources,
+        files: ParsedAuthFiles,
+        sources: &AuthPolicyPaths,
         previous: Option<&Self>,
     ) -> Result<Self, AuthError> {
         let file = &files.policy;
@@ -122,7 +122,7 @@ impl LoadedPolicy {
                 config.password.iter().flat_map(StringOrList::as_slice).map(|hash| Arc::from(hash.as_str())).collect();
             users.insert(
                 config.name.clone(),
-                PrincipalEntry { hashes, grants: config.grants.compile().map_err(invalid)? },
+                UserPasswordsAndGrants { hashes, grants: config.grants.compile().map_err(invalid)? },
             );
         }
         let keys = match &sources.keys {
@@ -146,7 +146,7 @@ impl LoadedPolicy {
             }
             None => None,
         };
-        let first = users.values().find_map(|entry: &PrincipalEntry| entry.hashes.first());
+        let first = users.values().find_map(|entry: &UserPasswordsAndGrants| entry.hashes.first());
         let dummy_hash = match first {
             Some(hash) => hash.to_string(),
             None => hash_password("").map_err(|error| AuthError::invalid_file(policy_path, error.to_string()))?,
@@ -173,16 +173,16 @@ impl LoadedPolicy {
 
     /// Returns a summary of the policy without secrets.
     #[must_use]
-    pub(crate) fn overview(&self, now: SystemTime) -> PolicyOverview {
+    pub(crate) fn overview(&self, now: SystemTime) -> AuthPolicySummary {
         let now_s = api_key::unix_seconds(now);
         let mut key_counts: HashMap<&str, usize> = HashMap::new();
         for (key, _) in self.keys.values() {
             *key_counts.entry(&key.name).or_default() += 1;
         }
-        let mut principals: Vec<PrincipalView> = self
+        let mut principals: Vec<PrincipalSummary> = self
             .users
             .iter()
-            .map(|(name, entry)| PrincipalView {
+            .map(|(name, entry)| PrincipalSummary {
                 name: name.clone(),
                 passwords: entry.hashes.len(),
                 keys: key_counts.get(name.as_str()).copied().unwrap_or(0),
@@ -190,10 +190,10 @@ impl LoadedPolicy {
             })
             .collect();
         principals.sort_by(|one, other| one.name.cmp(&other.name));
-        let mut keys: Vec<ApiKeyView> = self
+        let mut keys: Vec<ApiKeySummary> = self
             .keys
             .values()
-            .map(|(key, principal)| ApiKeyView {
+            .map(|(key, principal)| ApiKeySummary {
                 id: key.id.clone(),
                 name: key.name.clone(),
                 created: key.created,
@@ -204,11 +204,11 @@ impl LoadedPolicy {
             })
             .collect();
         keys.sort_by(|one, other| one.id.cmp(&other.id));
-        let issuers = self.issuers.iter().map(|issuer| IssuerView {
+        let issuers = self.issuers.iter().map(|issuer| JwtIssuerSummary {
             issuer: issuer.config.issuer.clone(),
             grants: issuer.config.grants.compile().map(|grants| grants_view(&grants)).unwrap_or_default(),
         });
-        PolicyOverview {
+        AuthPolicySummary {
             anonymous: self.anonymous.as_ref().map(|anonymous| grants_view(anonymous.grants())),
             issuers: issuers.collect(),
             principals,
@@ -296,7 +296,8 @@ impl LoadedPolicy {
                 Some(updated.with_method(principal.method().clone()))
             }
         };
-        // The reload may have changed an API key's expiry time.
+        // Check the principal's expiry time again, because reloading the API key file may have shortened a key's
+        // lifetime.
         updated.filter(|updated| updated.expires().is_none_or(|expires| now < expires))
     }
 }
@@ -304,7 +305,7 @@ impl LoadedPolicy {
 fn index_keys(
     path: &Path,
     file: &ApiKeyFile,
-    users: &HashMap<String, PrincipalEntry>,
+    users: &HashMap<String, UserPasswordsAndGrants>,
 ) -> Result<HashMap<String, (ApiKeyRecord, Principal)>, AuthError> {
     let mut keys = HashMap::new();
     for key in &file.keys {

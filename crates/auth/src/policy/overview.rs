@@ -8,24 +8,24 @@ use super::grants::GrantSet;
 use crate::action::AuthAction;
 
 /// Grants in policy file syntax: resource patterns by action name.
-pub type GrantsView = BTreeMap<&'static str, Vec<String>>;
+pub type GrantPatternsByAction = BTreeMap<&'static str, Vec<String>>;
 
 /// Summary of the current policy, without secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct PolicyOverview {
+pub struct AuthPolicySummary {
     /// Grants for requests without credentials; `None` if anonymous access is not configured.
-    pub anonymous: Option<GrantsView>,
+    pub anonymous: Option<GrantPatternsByAction>,
     /// Trusted JWT issuers.
-    pub issuers: Vec<IssuerView>,
+    pub issuers: Vec<JwtIssuerSummary>,
     /// Principals of the policy file, sorted by name.
-    pub principals: Vec<PrincipalView>,
+    pub principals: Vec<PrincipalSummary>,
     /// API keys, sorted by id.
-    pub keys: Vec<ApiKeyView>,
+    pub keys: Vec<ApiKeySummary>,
 }
 
 /// Summary of a principal defined in the policy file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct PrincipalView {
+pub struct PrincipalSummary {
     /// Name of the principal.
     pub name: String,
     /// Number of password hashes configured for the principal.
@@ -33,21 +33,21 @@ pub struct PrincipalView {
     /// Number of API keys with the principal's name.
     pub keys: usize,
     /// Grants of the principal.
-    pub grants: GrantsView,
+    pub grants: GrantPatternsByAction,
 }
 
 /// Summary of a trusted JWT issuer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct IssuerView {
+pub struct JwtIssuerSummary {
     /// Required value of the token's `iss` claim.
     pub issuer: String,
     /// Grants for every token of the issuer, excluding role grants.
-    pub grants: GrantsView,
+    pub grants: GrantPatternsByAction,
 }
 
 /// Summary of an API key, without its hash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct ApiKeyView {
+pub struct ApiKeySummary {
     /// Public identifier of the key.
     pub id: String,
     /// Name of the principal that the key authenticates as.
@@ -61,12 +61,12 @@ pub struct ApiKeyView {
     /// Whether the key has its own grants rather than inheriting the principal's.
     pub own_grants: bool,
     /// Effective grants of the key.
-    pub grants: GrantsView,
+    pub grants: GrantPatternsByAction,
 }
 
 /// Renders grants in policy file syntax, omitting actions without resources.
 #[must_use]
-pub fn grants_view(grants: &GrantSet) -> GrantsView {
+pub fn grants_view(grants: &GrantSet) -> GrantPatternsByAction {
     let of = |action: AuthAction| {
         grants.patterns(action).iter().map(super::grants::ResourcePattern::to_text).collect::<Vec<_>>()
     };

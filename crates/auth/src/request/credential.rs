@@ -18,7 +18,7 @@ const MAX_TOKEN_BYTES: usize = 15 * 1024;
 pub(crate) enum Credential {
     /// User name and password from HTTP Basic authentication (RFC 7617).
     Password {
-        /// User name, matched against the policy's principals.
+        /// User name from HTTP Basic authentication, which is looked up in the access policy.
         user: String,
         /// Plaintext password.
         password: String,
@@ -34,11 +34,12 @@ pub(crate) enum Credential {
 /// Result of extracting the credential from a request.
 #[derive(PartialEq, Eq)]
 pub(crate) enum PresentedCredential {
-    /// The request has no credential.
+    /// The HTTP request carries no password, API key, JWT or ticket.
     Missing,
-    /// The `Authorization` header cannot be parsed, or a header that must be unique is repeated.
+    /// No credential can be extracted from the request: its `Authorization` header cannot be parsed, or a header that
+    /// must be unique is repeated.
     Malformed,
-    /// A well-formed credential, not yet verified.
+    /// The HTTP request carries a well-formed credential, which has not been verified yet.
     Credential(Credential),
 }
 
@@ -90,19 +91,19 @@ fn parse(header: &[u8]) -> Option<Credential> {
 /// Error returned when a new password is unusable or cannot be hashed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 pub enum PasswordError {
-    /// The password has the form of an API key, and would be authenticated as one.
+    /// Error: the new password looks like an API key, so at login it would be checked as a key and not as a password.
     #[error("password has the form of an API key (sck_ID_SECRET)")]
     #[diagnostic(code(password_looks_like_key), help("Choose a password that does not start with `sck_`."))]
     LooksLikeApiKey,
-    /// The password is longer than 1,024 bytes.
+    /// Error: the new password is longer than 1,024 bytes.
     #[error("password exceeds {MAX_PASSWORD_BYTES} bytes")]
     #[diagnostic(code(password_too_long))]
     TooLong,
-    /// The password contains a control character.
+    /// Error: the new password contains a control character.
     #[error("password contains a control character")]
     #[diagnostic(code(password_control_character), help("Enter the password without tabs or arrow keys."))]
     ControlCharacter,
-    /// Argon2 rejected the input. Holds its error message.
+    /// Error: Argon2 could not hash the new password. Holds Argon2's error message.
     #[error("cannot hash the password: {0}")]
     #[diagnostic(code(password_hash_failed))]
     Hash(String),

@@ -10,20 +10,20 @@ use std::time::{Duration, Instant};
 const MAX_ADDRESSES: usize = 65_536;
 
 /// Leaky-bucket counter of authentication failures per client address.
-pub(crate) struct FailureLimiter {
+pub(crate) struct FailedLoginRateLimiter {
     table: Mutex<HashMap<IpAddr, (f64, Instant)>>,
 }
 
 /// Leaky-bucket parameters for authentication failures.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AuthFailureRateLimit {
-    /// Number of failures allowed in a burst.
+    /// Number of failed logins that a client IP address may make in a burst before it is blocked.
     pub burst: u32,
     /// Time after which one failure is no longer counted.
     pub decay_interval: Duration,
 }
 
-impl FailureLimiter {
+impl FailedLoginRateLimiter {
     /// Creates a limiter with no recorded failures.
     pub(crate) fn new() -> Self {
         Self { table: Mutex::default() }
@@ -42,7 +42,8 @@ impl FailureLimiter {
         rate: AuthFailureRateLimit,
         now: Instant,
     ) -> bool {
-        // Failures decay continuously, so an address may try again once a whole failure has decayed.
+        // The failed-login count decays continuously, so block the IP address until one more whole failure fits under
+        // the burst limit.
         self.failure_count(address, rate, now) + additional + 1.0 > f64::from(rate.burst)
     }
 
@@ -114,7 +115,7 @@ mod tests {
 
     #[test]
     fn address_is_blocked_until_a_failure_decays() {
-        let (limiter, now) = (FailureLimiter::new(), Instant::now());
+        let (limiter, now) = (FailedLoginRateLimiter::new(), Instant::now());
         let me = ip("10.0.0.1");
         assert_eq!([(); 3].map(|()| limiter.record_failure(me, RATE, now)), [false, false, true]);
         assert!(limiter.is_blocked(me, RATE, now) && limiter.is_blocked(me, RATE, now + Duration::from_secs(9)));
@@ -127,7 +128,7 @@ mod tests {
 
     #[test]
     fn ipv4_mapped_addresses_and_ipv6_subnets_share_a_bucket() {
-        let (limiter, now) = (FailureLimiter::new(), Instant::now());
+        let (limiter, now) = (FailedLoginRateLimiter::new(), Instant::now());
         for address in ["10.0.0.1", "::ffff:10.0.0.1", "10.0.0.1"] {
             limiter.record_failure(ip(address), RATE, now);
         }
@@ -147,7 +148,7 @@ mod tests {
 
     #[test]
     fn table_size_is_bounded() {
-        let (limiter, now) = (FailureLimiter::new(), Instant::now());
+        let (limiter, now) = (FailedLoginRateLimiter::new(), Instant::now());
         for number in 0..MAX_ADDRESSES as u32 + 100 {
             limiter.record_failure(IpAddr::from(number.to_be_bytes()), RATE, now);
         }

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender, bounded, select_biased};
 use streamcast_sys::PanicMonitor;
 
-use super::limiter::{AuthFailureRateLimit, FailureLimiter, rate_limit_key};
+use super::limiter::{AuthFailureRateLimit, FailedLoginRateLimiter, rate_limit_key};
 use crate::error::AuthError;
 use crate::jwt::issuer::CredentialError;
-use crate::policy::loaded::LoadedPolicy;
+use crate::policy::loaded::CompiledAuthPolicy;
 use crate::principal::Principal;
 use crate::request::credential::{Credential, CredentialFingerprint};
 
@@ -27,25 +27,25 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Result of verifying a credential on the thread pool.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum VerificationOutcome {
+pub(crate) enum CredentialVerificationResult {
     /// The credential is valid and authenticates this principal.
     Valid(Principal),
-    /// The credential is invalid.
+    /// Verification found the password or JWT to be invalid.
     Invalid,
-    /// The client address is rate-limited, so the credential was not verified.
+    /// The credential was not verified, because the client's IP address is blocked after too many failed logins.
     Blocked,
-    /// The token cannot be verified, because its issuer's keys are unavailable.
+    /// Verification was inconclusive, because the signing keys of the JWT's issuer are unavailable.
     Undecided,
 }
 
-impl VerificationOutcome {
+impl CredentialVerificationResult {
     fn from_error(error: CredentialError) -> Self {
         if error.is_undecided() { Self::Undecided } else { Self::Invalid }
     }
 }
 
 /// Callback that runs on the verification thread with the result.
-pub(crate) type VerificationCallback = Box<dyn FnOnce(&VerificationOutcome) + Send>;
+pub(crate) type VerificationCallback = Box<dyn FnOnce(&CredentialVerificationResult) + Send>;
 
 /// Key by which concurrent verifications of one credential are deduplicated: its fingerprint, a pointer to the policy
 /// and, only for a client that is close to its limit of failed logins, that client's IP address or IPv6 /64.
@@ -54,14 +54,14 @@ type VerificationDedupKey = (CredentialFingerprint, usize, Option<IpAddr>);
 /// A queued credential verification.
 struct VerificationJob {
     id: VerificationDedupKey,
-    policy: Arc<LoadedPolicy>,
+    policy: Arc<CompiledAuthPolicy>,
     credential: Credential,
     /// Client IP address against which a failed verification is counted for rate limiting.
     peer: Option<IpAddr>,
 }
 
 /// Requests from one client IP address (or IPv6 /64) that wait for the same credential to be verified.
-struct VerificationWaiters {
+struct RequestsAwaitingVerification {
     /// Client IP address of the first request that waits for the credential's verification.
     peer: Option<IpAddr>,
     /// Client IP address (or IPv6 /64) against which the password guess counts while it awaits verification; `None` for
@@ -71,30 +71,30 @@ struct VerificationWaiters {
 }
 
 /// All requests that wait for one credential to be verified, grouped by client IP address (or IPv6 /64).
-type VerificationWaitersByIp = HashMap<Option<IpAddr>, VerificationWaiters>;
+type VerificationWaitersByIp = HashMap<Option<IpAddr>, RequestsAwaitingVerification>;
 
 /// Thread pool for verifying passwords and tokens. The threads exit when the pool is dropped.
-pub(crate) struct VerificationPool {
+pub(crate) struct CredentialVerifierPool {
     tokens: Sender<Box<VerificationJob>>,
     passwords: Sender<Box<VerificationJob>>,
-    shared: Arc<VerificationPoolState>,
+    shared: Arc<CredentialVerifierQueues>,
 }
 
-struct VerificationPoolState {
+struct CredentialVerifierQueues {
     waiting: Mutex<HashMap<VerificationDedupKey, VerificationWaitersByIp>>,
-    limiter: Arc<FailureLimiter>,
+    limiter: Arc<FailedLoginRateLimiter>,
     /// Number of passwords awaiting verification, per client IP address (or IPv6 /64). Zero counts are removed.
     pending_attempts: Mutex<HashMap<IpAddr, u32>>,
-    /// Per-client count of password attempts dropped because the verification queue was full. They may be correct, so
-    /// they never block a client. They still count as guesses awaiting verification, because the client has learned
-    /// that they are not cached passwords.
-    overflowed: FailureLimiter,
+    /// Per-client count of logins that were dropped because the password verification queue was full. They never block
+    /// a client, since the passwords may be correct. They still count as pending guesses, because being dropped reveals
+    /// that a password is not in the cache of valid ones.
+    overflowed: FailedLoginRateLimiter,
     /// Token verifications parked while another thread fetches the issuer's JWKS, so that the worker can continue with
     /// other jobs.
     parked: Mutex<VecDeque<VerificationJob>>,
 }
 
-impl VerificationPool {
+impl CredentialVerifierPool {
     /// Spawns the verification threads, each of which calls `init_thread` first. `current` returns the policy whose
     /// JWKS the threads refresh.
     ///
@@ -104,18 +104,18 @@ impl VerificationPool {
         threads: u32,
         init_thread: impl Fn() + Send + Clone + 'static,
         panic_monitor: &PanicMonitor,
-        limiter: Arc<FailureLimiter>,
-        current: impl Fn() -> Option<Arc<LoadedPolicy>> + Send + Clone + 'static,
+        limiter: Arc<FailedLoginRateLimiter>,
+        current: impl Fn() -> Option<Arc<CompiledAuthPolicy>> + Send + Clone + 'static,
     ) -> Result<Self, AuthError> {
         let ((tokens, token_queue), (passwords, password_queue)) =
             (bounded(MAX_QUEUED_TOKENS), bounded(MAX_QUEUED_PASSWORDS));
         let queues = [token_queue, password_queue];
         let (waiting, pending_attempts, parked) = Default::default();
-        let shared = Arc::new(VerificationPoolState {
+        let shared = Arc::new(CredentialVerifierQueues {
             waiting,
             limiter,
             pending_attempts,
-            overflowed: FailureLimiter::new(),
+            overflowed: FailedLoginRateLimiter::new(),
             parked,
         });
         for number in 0..threads {
@@ -139,7 +139,7 @@ impl VerificationPool {
     #[must_use]
     pub(crate) fn submit(
         &self,
-        policy: &Arc<LoadedPolicy>,
+        policy: &Arc<CompiledAuthPolicy>,
         credential: Credential,
         fingerprint: CredentialFingerprint,
         peer: Option<IpAddr>,
@@ -165,13 +165,13 @@ impl VerificationPool {
                 return false;
             }
         }
-        // A password guess counts as awaiting verification for its client even if it shares the verification that
-        // another client started.
+        // Count a password guess towards each client's pending login attempts, even when several clients sent the same
+        // password and it is hashed only once.
         let waiters = waiting.entry(id).or_default().entry(peer.map(rate_limit_key)).or_insert_with(|| {
             if let Some(attempt_key) = attempt_key {
                 *self.shared.pending_attempts().entry(attempt_key).or_default() += 1;
             }
-            VerificationWaiters { peer, attempt_key, callbacks: Vec::new() }
+            RequestsAwaitingVerification { peer, attempt_key, callbacks: Vec::new() }
         });
         waiters.callbacks.push(done);
         true
@@ -187,8 +187,8 @@ impl VerificationPool {
 
 fn run(
     [tokens, passwords]: &[Receiver<Box<VerificationJob>>; 2],
-    shared: &VerificationPoolState,
-    current: &impl Fn() -> Option<Arc<LoadedPolicy>>,
+    shared: &CredentialVerifierQueues,
+    current: &impl Fn() -> Option<Arc<CompiledAuthPolicy>>,
 ) {
     loop {
         let next = select_biased! {
@@ -212,7 +212,7 @@ fn run(
     }
 }
 
-impl VerificationPoolState {
+impl CredentialVerifierQueues {
     fn pending_attempts(&self) -> MutexGuard<'_, HashMap<IpAddr, u32>> {
         self.pending_attempts.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -225,8 +225,10 @@ impl VerificationPoolState {
         while let Some(outcome) = self.verify(&job) {
             let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
             let mut all = waiting.remove(&id).unwrap_or_default();
-            let answered: Vec<VerificationWaiters> = match outcome {
-                VerificationOutcome::Blocked => all.remove(&job.peer.map(rate_limit_key)).into_iter().collect(),
+            let answered: Vec<RequestsAwaitingVerification> = match outcome {
+                CredentialVerificationResult::Blocked => {
+                    all.remove(&job.peer.map(rate_limit_key)).into_iter().collect()
+                }
                 _ => all.drain().map(|(_, waiters)| waiters).collect(),
             };
             let next = all.values().next().map(|waiters| waiters.peer);
@@ -239,7 +241,7 @@ impl VerificationPoolState {
         self.parked.lock().unwrap_or_else(PoisonError::into_inner).push_back(job);
     }
 
-    fn notify(&self, waiters: VerificationWaiters, outcome: &VerificationOutcome) {
+    fn notify(&self, waiters: RequestsAwaitingVerification, outcome: &CredentialVerificationResult) {
         if let Some(attempt_key) = waiters.attempt_key
             && let Entry::Occupied(mut count) = self.pending_attempts().entry(attempt_key)
         {
@@ -259,16 +261,18 @@ impl VerificationPoolState {
     }
 
     /// Verifies a queued credential, consulting the cache first. Returns `None` if it must wait for a JWKS refresh.
-    fn verify(&self, job: &VerificationJob) -> Option<VerificationOutcome> {
+    fn verify(&self, job: &VerificationJob) -> Option<CredentialVerificationResult> {
         let (policy, (fingerprint, ..), now) = (&job.policy, job.id, Instant::now());
         // Check the rate limit again: the client may have been blocked for failed logins while its credential was
         // queued.
         let is_blocked = job.peer.is_some_and(|peer| self.limiter.is_blocked(peer, policy.failure_rate(), now));
         let is_password = matches!(job.credential, Credential::Password { .. });
         match policy.cache.get(&fingerprint, now) {
-            Some(Err(error)) => return Some(VerificationOutcome::from_error(error)),
-            Some(Ok(principal)) if !(is_blocked && is_password) => return Some(VerificationOutcome::Valid(principal)),
-            _ if is_blocked => return Some(VerificationOutcome::Blocked),
+            Some(Err(error)) => return Some(CredentialVerificationResult::from_error(error)),
+            Some(Ok(principal)) if !(is_blocked && is_password) => {
+                return Some(CredentialVerificationResult::Valid(principal));
+            }
+            _ if is_blocked => return Some(CredentialVerificationResult::Blocked),
             _ => {}
         }
         let found = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| policy.verify(&job.credential, now)));
@@ -283,7 +287,7 @@ impl VerificationPoolState {
             self.limiter.record_and_log(peer, policy.failure_rate(), now);
         }
         policy.cache.insert(fingerprint, found.clone(), Instant::now());
-        Some(found.map_or_else(VerificationOutcome::from_error, VerificationOutcome::Valid))
+        Some(found.map_or_else(CredentialVerificationResult::from_error, CredentialVerificationResult::Valid))
     }
 }
 
@@ -294,14 +298,19 @@ mod tests {
     use streamcast_sys::{allowed_cores, try_pin_current_thread};
 
     use super::*;
-    use crate::policy::loaded::PolicySources;
+    use crate::policy::loaded::AuthPolicyPaths;
 
     #[test]
     fn tokens_have_a_separate_higher_priority_queue() {
-        let policy = Arc::new(LoadedPolicy::load(&PolicySources::default()).unwrap());
-        let pool =
-            VerificationPool::start(1, || (), &PanicMonitor::default(), Arc::new(FailureLimiter::new()), || None)
-                .unwrap();
+        let policy = Arc::new(CompiledAuthPolicy::load(&AuthPolicyPaths::default()).unwrap());
+        let pool = CredentialVerifierPool::start(
+            1,
+            || (),
+            &PanicMonitor::default(),
+            Arc::new(FailedLoginRateLimiter::new()),
+            || None,
+        )
+        .unwrap();
         // A rendezvous channel blocks the worker until the test receives the result.
         let (sender, receiver) = bounded(0);
         let check = |credential, number: usize| {
@@ -320,13 +329,18 @@ mod tests {
 
     #[test]
     fn full_token_queue_accepts_only_duplicate_requests() {
-        let policy = Arc::new(LoadedPolicy::load(&PolicySources::default()).unwrap());
+        let policy = Arc::new(CompiledAuthPolicy::load(&AuthPolicyPaths::default()).unwrap());
         // The worker blocks in its initializer until the test ends.
         let (_running, over) = bounded::<()>(0);
         let init_thread = move || over.recv().unwrap_or(());
-        let pool =
-            VerificationPool::start(1, init_thread, &PanicMonitor::default(), Arc::new(FailureLimiter::new()), || None)
-                .unwrap();
+        let pool = CredentialVerifierPool::start(
+            1,
+            init_thread,
+            &PanicMonitor::default(),
+            Arc::new(FailedLoginRateLimiter::new()),
+            || None,
+        )
+        .unwrap();
         let check = |number: usize| {
             let mut fingerprint = [0; 32];
             fingerprint[..size_of::<usize>()].copy_from_slice(&number.to_le_bytes());
@@ -340,23 +354,28 @@ mod tests {
     #[test]
     fn jwks_refresh_is_polled_under_load() {
         const CHECKS: u8 = 50;
-        let policy = Arc::new(LoadedPolicy::load(&PolicySources::default()).unwrap());
+        let policy = Arc::new(CompiledAuthPolicy::load(&AuthPolicyPaths::default()).unwrap());
         let (polls, receiver) = (Arc::new(AtomicUsize::new(0)), crossbeam_channel::unbounded());
         let counted = Arc::clone(&polls);
         let current = move || {
             counted.fetch_add(1, Ordering::Relaxed);
             None
         };
-        let pool =
-            VerificationPool::start(1, || (), &PanicMonitor::default(), Arc::new(FailureLimiter::new()), current)
-                .unwrap();
+        let pool = CredentialVerifierPool::start(
+            1,
+            || (),
+            &PanicMonitor::default(),
+            Arc::new(FailedLoginRateLimiter::new()),
+            current,
+        )
+        .unwrap();
         for number in 0..CHECKS {
             let sender = receiver.0.clone();
             let done: VerificationCallback = Box::new(move |outcome| sender.send(outcome.clone()).unwrap());
             assert!(pool.submit(&policy, Credential::Token(number.to_string()), [number; 32], None, done));
         }
         for _ in 0..CHECKS {
-            assert_eq!(receiver.1.recv_timeout(Duration::from_secs(60)), Ok(VerificationOutcome::Invalid));
+            assert_eq!(receiver.1.recv_timeout(Duration::from_secs(60)), Ok(CredentialVerificationResult::Invalid));
         }
         assert!(polls.load(Ordering::Relaxed) >= usize::from(CHECKS) - 1);
     }
@@ -364,8 +383,10 @@ mod tests {
     #[test]
     fn worker_panic_is_reported() {
         let (policy, panic_monitor) =
-            (Arc::new(LoadedPolicy::load(&PolicySources::default()).unwrap()), PanicMonitor::default());
-        let pool = VerificationPool::start(1, || (), &panic_monitor, Arc::new(FailureLimiter::new()), || None).unwrap();
+            (Arc::new(CompiledAuthPolicy::load(&AuthPolicyPaths::default()).unwrap()), PanicMonitor::default());
+        let pool =
+            CredentialVerifierPool::start(1, || (), &panic_monitor, Arc::new(FailedLoginRateLimiter::new()), || None)
+                .unwrap();
         let done: VerificationCallback = Box::new(|_| panic!("for this test"));
         assert!(pool.submit(&policy, Credential::Token(String::new()), [0; 32], None, done));
         assert_eq!(panic_monitor.wait_for_panic(), "credential verification thread");
@@ -379,9 +400,14 @@ mod tests {
             None
         };
         let init_thread = move || try_pin_current_thread(&[core]);
-        let _pool =
-            VerificationPool::start(1, init_thread, &PanicMonitor::default(), Arc::new(FailureLimiter::new()), current)
-                .unwrap();
+        let _pool = CredentialVerifierPool::start(
+            1,
+            init_thread,
+            &PanicMonitor::default(),
+            Arc::new(FailedLoginRateLimiter::new()),
+            current,
+        )
+        .unwrap();
         assert_eq!(receiver.recv().unwrap(), [core]);
     }
 }

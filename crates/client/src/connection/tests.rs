@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::{SinkExt, StreamExt};
-use streamcast_proto::CloseKind;
+use streamcast_proto::DecodedCloseReason;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_tungstenite::accept_async;
@@ -52,7 +52,7 @@ fn fast_ping_options() -> ConnectionOptions {
         pong_timeout: Duration::from_secs(60),
         close_timeout: Duration::from_millis(500),
         max_message_bytes: 8 << 20,
-        trust: TrustStore::default(),
+        trust: TlsTrustStore::default(),
         run: None,
     }
 }
@@ -61,7 +61,7 @@ async fn open(address: &StreamAddress, options: &ConnectionOptions) -> Result<Br
     BrokerConnection::open(address, "/r", options).await.map(|(connection, _)| connection)
 }
 
-fn closed(error: &ClientError) -> Option<&CloseKind> {
+fn closed(error: &ClientError) -> Option<&DecodedCloseReason> {
     match error {
         ClientError::Closed(closed) => Some(&closed.kind),
         _ => None,

@@ -24,32 +24,33 @@ pub struct PublishBatchLimits {
 /// sequence number.
 pub type DeadLetterLines = HashMap<u64, Vec<String>>;
 
-/// Rejection detail for a dead-lettered line whose text has changed since the earlier run.
+/// Error text for an input line that an earlier publish attempt wrote to the dead-letter file, and whose text has
+/// changed since.
 const DEAD_LETTER_CHANGED: &str = "this line has changed since an earlier run rejected it, and later rows may already hold its \
     sequence number; publish it separately, without this publisher id. If lines were added or removed, rows will be \
     skipped or stored twice";
 
-/// The next item produced by an [`InputBatcher`].
+/// The next item produced by an [`PublishInputBatcher`].
 #[derive(Debug, PartialEq, Eq)]
-pub enum InputBatcherEvent {
-    /// A non-empty batch of rows.
+pub enum PublishInputEvent {
+    /// The next batch of input rows to publish; never empty.
     Batch(Vec<InputLine>),
     /// An input line that is not a valid row.
     Rejected(RejectedLine),
-    /// Number of an invalid line among the already published rows that is missing from the dead-letter file. The input
-    /// probably differs from the earlier run's.
+    /// Error: while skipping already published rows, an invalid line was found that the dead-letter file does not list.
+    /// The input has probably changed since it was first published. Holds the line number.
     Unlisted(u64),
-    /// The input is exhausted.
+    /// The input has ended, and no more batches follow.
     End,
-    /// Reading the input failed with this error message.
+    /// Error: the input to publish could not be read. Holds the error message.
     Failed(String),
 }
 
 /// Groups input lines into publish batches, skipping rows that earlier runs have published or dead-lettered.
-pub struct InputBatcher {
+pub struct PublishInputBatcher {
     input: mpsc::Receiver<Vec<JsonLinesItem>>,
     limits: PublishBatchLimits,
-    /// Input lines received but not processed yet.
+    /// Lines received from the reader thread that have not been batched yet.
     pending: VecDeque<JsonLinesItem>,
     batch: Vec<InputLine>,
     bytes: usize,
@@ -57,13 +58,13 @@ pub struct InputBatcher {
     ended: bool,
     /// Lines to omit because an earlier run dead-lettered them.
     dead_letters: DeadLetterLines,
-    /// Number of already published rows that remain to be skipped.
+    /// Number of input rows still to be skipped because the broker has already stored them.
     skip: u64,
 }
 
-impl InputBatcher {
-    /// Creates a batcher over `input` that omits the lines in `dead_letters`. A dead-lettered line whose text has
-    /// changed is rejected.
+impl PublishInputBatcher {
+    /// Creates a batcher that groups the lines of `input` for publishing. It skips the lines in `dead_letters`, which
+    /// an earlier attempt rejected, and rejects such a line again if its text has changed.
     #[must_use]
     pub fn new(
         input: mpsc::Receiver<Vec<JsonLinesItem>>,
@@ -97,7 +98,7 @@ impl InputBatcher {
     }
 
     /// Returns the next batch, rejected line or end of input. Cancel-safe.
-    pub async fn next(&mut self) -> InputBatcherEvent {
+    pub async fn next(&mut self) -> PublishInputEvent {
         loop {
             if let Some(next) = self.drain_pending() {
                 return next;
@@ -127,7 +128,7 @@ impl InputBatcher {
     }
 
     /// Processes received lines until an event is ready. Returns `None` if more input is needed.
-    fn drain_pending(&mut self) -> Option<InputBatcherEvent> {
+    fn drain_pending(&mut self) -> Option<PublishInputEvent> {
         while let Some(input) = self.pending.pop_front() {
             let Some(input) = self.filter_dead_letter(input) else { continue };
             match input {
@@ -145,30 +146,32 @@ impl InputBatcher {
                     }
                     self.deadline = self.deadline.or_else(|| Some(Instant::now() + self.limits.linger));
                 }
-                // Flush the preceding rows first, so that events are reported in input order.
+                // Emit the partial batch before the rejected line or read error that follows it, so that events stay in
+                // input order.
                 other if !self.batch.is_empty() => {
                     self.pending.push_front(other);
                     return Some(self.flush());
                 }
-                // The input differs from the earlier run's. Dead-lettering this line would shift the sequence numbers
-                // and skip the wrong rows.
+                // An invalid line among the already published rows should be in the dead-letter file. If it is not, the
+                // input has changed, so stop: continuing would shift the sequence numbers and skip the wrong rows.
                 JsonLinesItem::Rejected(RejectedLine { line, .. })
                     if self.skip > 0 && !self.dead_letters.contains_key(&line.number) =>
                 {
-                    return Some(InputBatcherEvent::Unlisted(line.number));
+                    return Some(PublishInputEvent::Unlisted(line.number));
                 }
-                JsonLinesItem::Rejected(rejected) => return Some(InputBatcherEvent::Rejected(rejected)),
-                JsonLinesItem::Failed(error) => return Some(InputBatcherEvent::Failed(error)),
+                JsonLinesItem::Rejected(rejected) => return Some(PublishInputEvent::Rejected(rejected)),
+                JsonLinesItem::Failed(error) => return Some(PublishInputEvent::Failed(error)),
             }
         }
         match (self.ended, self.batch.is_empty()) {
-            (true, true) => Some(InputBatcherEvent::End),
+            (true, true) => Some(PublishInputEvent::End),
             (true, false) => Some(self.flush()),
             (false, _) => None,
         }
     }
 
-    /// Drops a line that was dead-lettered with the same text, and rejects one whose text has changed.
+    /// Checks an input line against the dead-letter file. A line listed there is skipped if its text is unchanged, and
+    /// rejected otherwise.
     fn filter_dead_letter(&self, input: JsonLinesItem) -> Option<JsonLinesItem> {
         let (JsonLinesItem::Row(line) | JsonLinesItem::Rejected(RejectedLine { line, .. })) = &input else {
             return Some(input);
@@ -185,10 +188,10 @@ impl InputBatcher {
         }
     }
 
-    fn flush(&mut self) -> InputBatcherEvent {
+    fn flush(&mut self) -> PublishInputEvent {
         self.bytes = 0;
         self.deadline = None;
-        InputBatcherEvent::Batch(std::mem::take(&mut self.batch))
+        PublishInputEvent::Batch(std::mem::take(&mut self.batch))
     }
 }
 
@@ -207,17 +210,17 @@ mod tests {
         })
     }
 
-    async fn all(mut batches: InputBatcher) -> Vec<String> {
+    async fn all(mut batches: PublishInputBatcher) -> Vec<String> {
         let mut seen = Vec::new();
         loop {
             seen.push(match batches.next().await {
-                InputBatcherEvent::Batch(lines) => {
+                PublishInputEvent::Batch(lines) => {
                     lines.iter().map(|line| line.number.to_string()).collect::<Vec<_>>().join(" ")
                 }
-                InputBatcherEvent::Rejected(rejected) => format!("!{}", rejected.line.number),
-                InputBatcherEvent::Unlisted(line) => format!("?{line}"),
-                InputBatcherEvent::Failed(error) => error,
-                InputBatcherEvent::End => return seen,
+                PublishInputEvent::Rejected(rejected) => format!("!{}", rejected.line.number),
+                PublishInputEvent::Unlisted(line) => format!("?{line}"),
+                PublishInputEvent::Failed(error) => error,
+                PublishInputEvent::End => return seen,
             });
         }
     }
@@ -237,7 +240,10 @@ mod tests {
             sender.send((1..=3).map(row).collect()).await.expect("capacity");
             sender.send((4..=5).map(row).collect()).await.expect("capacity");
             drop(sender);
-            assert_eq!(all(InputBatcher::new(receiver, limits(rows, bytes), DeadLetterLines::new())).await, expected);
+            assert_eq!(
+                all(PublishInputBatcher::new(receiver, limits(rows, bytes), DeadLetterLines::new())).await,
+                expected
+            );
         }
     }
 
@@ -257,7 +263,7 @@ mod tests {
         sender.send(chunk).await.expect("capacity");
         drop(sender);
         let dead_letters = DeadLetterLines::from([(2, vec!["{}".to_owned()]), (3, vec![String::new()])]);
-        let mut batches = InputBatcher::new(receiver, limits(10, 1_000), dead_letters);
+        let mut batches = PublishInputBatcher::new(receiver, limits(10, 1_000), dead_letters);
         batches.skip(2);
         assert_eq!(all(batches).await, ["!5", "6 7", "gone"]);
     }
@@ -269,7 +275,7 @@ mod tests {
         sender.send((1..=4).map(row).collect()).await.expect("capacity");
         drop(sender);
         let dead_letters = DeadLetterLines::from([(2, vec!["{\"a\":1}".to_owned()])]);
-        let mut batches = InputBatcher::new(receiver, limits(10, 1_000), dead_letters);
+        let mut batches = PublishInputBatcher::new(receiver, limits(10, 1_000), dead_letters);
         batches.skip(2);
         assert_eq!(all(batches).await, ["!2", "4"]);
     }
@@ -279,8 +285,11 @@ mod tests {
         let (sender, receiver) = mpsc::channel(4);
         sender.send(vec![rejected(1), rejected(2), row(3), rejected(4)]).await.expect("capacity");
         drop(sender);
-        let mut batches =
-            InputBatcher::new(receiver, limits(10, 1_000), DeadLetterLines::from([(1, vec!["junk".to_owned()])]));
+        let mut batches = PublishInputBatcher::new(
+            receiver,
+            limits(10, 1_000),
+            DeadLetterLines::from([(1, vec!["junk".to_owned()])]),
+        );
         batches.skip(1);
         assert_eq!(all(batches).await, ["!1", "?2", "!4"]);
     }
@@ -288,10 +297,10 @@ mod tests {
     #[tokio::test]
     async fn partial_batch_is_flushed_after_linger() {
         let (sender, receiver) = mpsc::channel(4);
-        let mut batches = InputBatcher::new(receiver, limits(10, 1_000), DeadLetterLines::new());
+        let mut batches = PublishInputBatcher::new(receiver, limits(10, 1_000), DeadLetterLines::new());
         sender.send(vec![row(1)]).await.expect("capacity");
-        assert!(matches!(batches.next().await, InputBatcherEvent::Batch(lines) if lines.len() == 1));
+        assert!(matches!(batches.next().await, PublishInputEvent::Batch(lines) if lines.len() == 1));
         drop(sender);
-        assert_eq!(batches.next().await, InputBatcherEvent::End);
+        assert_eq!(batches.next().await, PublishInputEvent::End);
     }
 }

@@ -1,7 +1,7 @@
 //! A single publisher connection, which sends frames and receives their replies in order
 //! (docs/reference/protocol.md#publishing).
 
-use streamcast_proto::{Greeting, PublishReply, PublisherMark};
+use streamcast_proto::{GreetingFrame, PublishReply, PublisherResumePosition};
 
 use crate::address::StreamAddress;
 use crate::connection::{BrokerConnection, ConnectionOptions};
@@ -11,7 +11,7 @@ use crate::error::ClientError;
 /// frames.
 pub struct PublisherConnection {
     connection: BrokerConnection,
-    greeting: Greeting,
+    greeting: GreetingFrame,
 }
 
 impl PublisherConnection {
@@ -36,13 +36,13 @@ impl PublisherConnection {
 
     /// Returns the greeting received on connect.
     #[must_use]
-    pub fn greeting(&self) -> &Greeting {
+    pub fn greeting(&self) -> &GreetingFrame {
         &self.greeting
     }
 
     /// Returns the publisher's mark from the greeting; `None` without exactly-once.
     #[must_use]
-    pub fn mark(&self) -> Option<&PublisherMark> {
+    pub fn mark(&self) -> Option<&PublisherResumePosition> {
         self.greeting.publisher.as_ref()
     }
 

@@ -11,7 +11,7 @@ use super::window::{InputLine, RejectedLine};
 pub const MAX_LINE_BYTES: usize = 16 << 20;
 /// Maximum number of lines per chunk sent to the publisher.
 const CHUNK_LINES: usize = 256;
-/// A chunk is sent once it holds this many bytes.
+/// The input reader thread passes its buffered lines to the publisher once they reach this many bytes.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Number of chunks buffered between the reader thread and the publisher.
 const CHANNEL_CAPACITY: usize = 8;
@@ -19,11 +19,11 @@ const CHANNEL_CAPACITY: usize = 8;
 /// One item of JSON Lines input: a row, a rejected line or a read error.
 #[derive(Debug, PartialEq, Eq)]
 pub enum JsonLinesItem {
-    /// A line that holds one JSON object.
+    /// An input line that holds one JSON object and can be published as a row.
     Row(InputLine),
-    /// A line that is too long, not UTF-8 or not a JSON object.
+    /// An input line that cannot be published, because it is too long, not UTF-8 or not a JSON object.
     Rejected(RejectedLine),
-    /// Reading failed with this error message. No further items follow.
+    /// Error: the input could not be read, and no further lines follow. Holds the error message.
     Failed(String),
 }
 
@@ -38,7 +38,7 @@ pub fn read_lines(input: Box<dyn Read + Send>) -> io::Result<mpsc::Receiver<Vec<
         let mut number = 0;
         loop {
             let (chunk, more) = chunk(&mut reader, &mut number);
-            // Stop if the receiver was dropped.
+            // End the reader thread at the end of the input, or when the channel's receiver has been dropped.
             if (!chunk.is_empty() && sender.blocking_send(chunk).is_err()) || !more {
                 return;
             }
@@ -47,7 +47,8 @@ pub fn read_lines(input: Box<dyn Read + Send>) -> io::Result<mpsc::Receiver<Vec<
     Ok(receiver)
 }
 
-/// Reads lines until the chunk is full or another read might block. Also returns whether more input may follow.
+/// Reads a group of input lines, stopping at the size limit or when another read might block. Also returns whether more
+/// input may follow.
 fn chunk(reader: &mut BufReader<impl Read>, number: &mut u64) -> (Vec<JsonLinesItem>, bool) {
     let mut chunk = Vec::new();
     let mut bytes = 0;
@@ -84,8 +85,8 @@ fn chunk(reader: &mut BufReader<impl Read>, number: &mut u64) -> (Vec<JsonLinesI
     }
 }
 
-/// Classifies a line as a row or a rejection; `None` for a blank line. A row must be exactly one JSON object, because
-/// rows are concatenated into arrays.
+/// Checks whether an input line can be published; returns `None` for a blank line. The line must be exactly one JSON
+/// object, because a batch is built by joining lines into a JSON array.
 #[expect(clippy::disallowed_methods, reason = "the target type contains no `serde_json::Value`")]
 fn classify_line(line: Vec<u8>, number: u64) -> Option<JsonLinesItem> {
     let rejected = |text: String, detail: &str| {
@@ -95,7 +96,8 @@ fn classify_line(line: Vec<u8>, number: u64) -> Option<JsonLinesItem> {
         Ok(text) => text,
         Err(error) => return rejected(String::from_utf8_lossy(error.as_bytes()).into_owned(), "not UTF-8"),
     };
-    // Trim JSON whitespace, and a byte order mark on the first line.
+    // Trim JSON whitespace from each input line, and a byte order mark from the first, so that neither causes a
+    // rejection.
     let row = text.trim_matches(|c| matches!(c, ' ' | '\t' | '\r' | '\n'));
     let row = if number == 1 { row.trim_start_matches('\u{feff}') } else { row };
     if row.is_empty() {

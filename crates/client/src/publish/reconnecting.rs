@@ -5,20 +5,22 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use streamcast_proto::{CloseKind, ErrorExt as _, Greeting, PublisherIncarnation, ReceivedClose};
+use streamcast_proto::{
+    DecodedCloseReason, DiagnosticDisplayExt as _, GreetingFrame, PublisherProcessIdentity, ReceivedCloseFrame,
+};
 use tokio::time::{Instant, sleep_until};
 
-use super::batch::{InputBatcher, InputBatcherEvent};
+use super::batch::{PublishInputBatcher, PublishInputEvent};
 use super::connection::PublisherConnection;
-use super::window::{PublishReplyOutcome, PublishWindow, RejectedLine};
+use super::window::{PublishReplyOutcome, PublishSlidingWindow, RejectedLine};
 use crate::address::StreamAddress;
 use crate::backoff::RetryBackoff;
 use crate::connection::ConnectionOptions;
 use crate::error::{ClientError, PublisherMarkMismatch};
 
-/// Run id of every publishing run (one attempt to publish an input) that starts at the input's first row. Such runs
-/// assign the same sequence numbers to the same rows, so one may resume another. A run that continues with new rows
-/// needs its own id.
+/// Fixed id sent in the `streamcast-run` header by every process that publishes its input from the first row. Such
+/// processes give the same rows the same sequence numbers, so one may resume another's work. A process that appends new
+/// rows uses a random id instead.
 const FROM_START_RUN_ID: u64 = u64::MAX;
 
 /// Destination and retry settings for publishing an input.
@@ -30,8 +32,8 @@ pub struct PublishOptions {
     pub publisher: Option<String>,
     /// UUID of the stream that earlier runs published this input to, if known.
     pub stream_id: Option<String>,
-    /// Whether the input holds new rows that follow the publisher's mark. If false, the input starts at sequence number
-    /// 1 and rows up to the mark are skipped.
+    /// If true, the whole input is new and is numbered after the publisher's last stored sequence number. If false, the
+    /// input starts at sequence number 1, and the rows that the broker already has are skipped.
     pub continued: bool,
     /// Maximum number of unacknowledged frames.
     pub window_frames: usize,
@@ -47,26 +49,27 @@ pub struct PublishOptions {
 /// Progress event reported while publishing an input.
 #[derive(Debug)]
 pub enum PublishEvent<'e> {
-    /// A connection was established. Holds the broker's greeting.
-    Connected(&'e Greeting),
-    /// The broker already has this many leading rows of the input, which are skipped.
+    /// The publisher has connected. Holds the broker's greeting, its first frame.
+    Connected(&'e GreetingFrame),
+    /// The publisher skips this many rows at the start of the input, because the broker has already stored them.
     AlreadyStored(u64),
-    /// The broker acknowledged rows.
+    /// The broker has acknowledged published rows.
     Stored {
         /// Number of rows acknowledged.
         rows: u64,
         /// Number of acknowledged rows that were duplicates.
         dup: u64,
     },
-    /// A row was rejected and not stored. Returning `Break` from the callback ends the run.
+    /// An input row was rejected and not stored. The progress callback can return `Break` to stop publishing.
     Rejected(&'e RejectedLine),
     /// A commit failed or the connection was lost, and the publisher will retry.
     Retrying {
-        /// Message and code of the error.
+        /// Message and code of the error that caused the retry.
         error: &'e str,
-        /// Delay before the next attempt.
+        /// Time that the publisher waits before retrying.
         delay: Duration,
-        /// Number of rows that will be resent although they may already be stored. Always 0 with exactly-once.
+        /// Number of unacknowledged rows that will be resent and may thus be stored twice. Always 0 for an exactly-once
+        /// publisher.
         possible_duplicates: u64,
     },
 }
@@ -74,22 +77,24 @@ pub enum PublishEvent<'e> {
 /// Error that ends publishing before the end of the input.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum PublishError {
-    /// Connecting to or communicating with the broker failed.
+    /// Error: connecting to or communicating with the broker failed.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Client(#[from] ClientError),
-    /// Reading the input failed.
+    /// Error: the input to publish could not be read.
     #[error("cannot read the input: {0}")]
     #[diagnostic(code(publish_input_io))]
     Input(String),
-    /// The callback stopped the run at a rejected row. All earlier rows were acknowledged or rejected.
+    /// Error: the caller's progress callback stopped publishing at a rejected row. All earlier rows were acknowledged
+    /// or rejected.
     #[error("stopped at the rejected row in line {line}")]
     #[diagnostic(code(publish_row_rejected))]
     Stopped {
         /// Line number of the rejected row in the input.
         line: u64,
     },
-    /// An invalid line lies among the rows that the broker already has, but is missing from the dead-letter file.
+    /// Error: the input seems to have changed since an earlier attempt to publish it. Its already published part has an
+    /// invalid line that the dead-letter file does not list.
     #[error("line {line} is not a valid row and is missing from the dead-letter file")]
     #[diagnostic(
         code(publish_input_changed),
@@ -113,19 +118,21 @@ fn random_run_id() -> u64 {
 /// State of one publishing run across reconnects.
 struct ReconnectingPublisher<'f, F> {
     options: &'f PublishOptions,
-    batches: &'f mut InputBatcher,
-    window: PublishWindow,
+    batches: &'f mut PublishInputBatcher,
+    window: PublishSlidingWindow,
     backoff: RetryBackoff,
     has_connected: bool,
-    /// Distinguishes this run from runs that send different rows under the same publisher id.
+    /// Id sent in the `streamcast-run` header, so that the broker can distinguish this process from others that send
+    /// different rows under the same publisher id.
     run_id: u64,
     /// UUID of the stream that the sequence numbers refer to.
     stream_id: Option<String>,
-    /// Time at which the connection was established, if no rows were pending and no reply has arrived since.
+    /// Connect time of a connection that had no rows to send, used to update the retry backoff. Cleared by the broker's
+    /// first reply.
     idle_since: Option<Instant>,
-    /// Whether the run has stopped reading input.
+    /// Whether the publisher has stopped reading its input.
     ended: bool,
-    /// Error to return once the rows in flight are acknowledged, if input stopped early.
+    /// Error that made the publisher stop reading its input. It is returned once the rows in flight are acknowledged.
     stopped: Option<PublishError>,
     report: F,
 }
@@ -140,14 +147,14 @@ struct ReconnectingPublisher<'f, F> {
 /// stored.
 pub async fn publish_input<F>(
     options: &PublishOptions,
-    batches: &mut InputBatcher,
+    batches: &mut PublishInputBatcher,
     interrupted: impl Future<Output = ()>,
     report: F,
 ) -> Option<Result<(), PublishError>>
 where
     F: FnMut(PublishEvent<'_>) -> ControlFlow<()>,
 {
-    let window = PublishWindow::new(options.publisher.is_some(), options.window_frames);
+    let window = PublishSlidingWindow::new(options.publisher.is_some(), options.window_frames);
     let backoff = RetryBackoff::new(Some(options.connect_retry_timeout));
     let mut run = ReconnectingPublisher {
         options,
@@ -182,7 +189,8 @@ impl<F> ReconnectingPublisher<'_, F>
 where
     F: FnMut(PublishEvent<'_>) -> ControlFlow<()>,
 {
-    /// Publishes and reconnects until all rows are acknowledged. Returns the last connection if it is still open.
+    /// Publishes the input, reconnecting as needed, until all rows are acknowledged. Returns the last connection if it
+    /// is still open.
     async fn run_to_completion(&mut self) -> Result<Option<PublisherConnection>, PublishError> {
         loop {
             let error = match self.connect().await {
@@ -201,7 +209,7 @@ where
     async fn connect(&mut self) -> Result<PublisherConnection, ClientError> {
         let PublishOptions { address, connection, publisher, .. } = self.options;
         let after = self.has_connected.then_some(self.window.last_acked_seq());
-        let run = publisher.is_some().then_some(PublisherIncarnation { id: self.run_id, after });
+        let run = publisher.is_some().then_some(PublisherProcessIdentity { id: self.run_id, after });
         let options = ConnectionOptions { run, ..connection.clone() };
         let publisher = PublisherConnection::open(address, &options, publisher.as_deref()).await?;
         if let Some(found) = publisher.mark().and(publisher.greeting().stream_id.as_ref())
@@ -221,13 +229,15 @@ where
                     let _ = (self.report)(PublishEvent::AlreadyStored(mark.last_seq));
                 }
             }
-            // Detect a competing publisher here, because not every broker supports the run header.
+            // A stored sequence number in the middle of one of our batches means that another process uses this
+            // publisher id. Check on the client, because not every broker detects such a conflict.
             (Some(mark), true) if self.options.continued && self.window.is_inside_batch(mark.last_seq) => {
                 return Err(PublisherMarkMismatch::InsideBatch { last_seq: mark.last_seq }.into());
             }
             (Some(mark), true) => match self.window.resume(mark.last_seq)? {
                 0 => {}
-                // These rows were stored, but their acknowledgements were lost with the connection.
+                // The broker stored some rows whose acknowledgements were lost with the previous connection. Report
+                // them as stored now.
                 rows => {
                     self.backoff.reset();
                     let _ = (self.report)(PublishEvent::Stored { rows, dup: 0 });
@@ -267,17 +277,17 @@ where
         }
     }
 
-    /// Handles the next event from the input batcher.
-    fn accept(&mut self, next: InputBatcherEvent) {
+    /// Queues the next input batch for sending, or handles a rejected line, a read error or the end of the input.
+    fn accept(&mut self, next: PublishInputEvent) {
         match next {
-            InputBatcherEvent::Batch(lines) => {
+            PublishInputEvent::Batch(lines) => {
                 let rejected = self.window.push(lines);
                 self.report_rejected(&rejected);
             }
-            InputBatcherEvent::Rejected(rejected) => self.report_rejected(&[rejected]),
-            InputBatcherEvent::Unlisted(line) => self.stop(PublishError::Unlisted { line }),
-            InputBatcherEvent::End => self.ended = true,
-            InputBatcherEvent::Failed(error) => self.stop(PublishError::Input(error)),
+            PublishInputEvent::Rejected(rejected) => self.report_rejected(&[rejected]),
+            PublishInputEvent::Unlisted(line) => self.stop(PublishError::Unlisted { line }),
+            PublishInputEvent::End => self.ended = true,
+            PublishInputEvent::Failed(error) => self.stop(PublishError::Input(error)),
         }
     }
 
@@ -285,7 +295,8 @@ where
         (self.ended, self.stopped) = (true, Some(cause));
     }
 
-    /// Handles the outcome of a reply. After a failed commit, returns the time until which sending is paused.
+    /// Reports progress and updates the retry backoff after a reply from the broker. If the broker failed to commit,
+    /// returns the time until which sending is paused.
     fn handle_outcome(&mut self, outcome: PublishReplyOutcome) -> Result<Option<Instant>, ClientError> {
         // If the connection was opened with no rows to send, its first reply shows that it works, so reset the retry
         // backoff.
@@ -318,7 +329,8 @@ where
         }
     }
 
-    /// Reports rejected rows in line order, and stops the run at the first for which the callback returns `Break`.
+    /// Passes rejected rows to the progress callback in line order, and stops publishing at the first for which it
+    /// returns `Break`.
     fn report_rejected(&mut self, rejected: &[RejectedLine]) {
         if let Some(rejected) =
             rejected.iter().find(|rejected| (self.report)(PublishEvent::Rejected(rejected)).is_break())
@@ -340,7 +352,7 @@ where
         if is_drained && (self.ended || self.batches.exhausted().now_or_never().is_some()) {
             return Ok(ControlFlow::Break(()));
         }
-        if let ClientError::Closed(ReceivedClose { kind: CloseKind::TooBig { limit, .. }, .. }) = &error {
+        if let ClientError::Closed(ReceivedCloseFrame { kind: DecodedCloseReason::TooBig { limit, .. }, .. }) = &error {
             if self.window.is_drained() {
                 return Err(error.into());
             }

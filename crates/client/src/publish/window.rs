@@ -1,6 +1,6 @@
 //! The publisher's sliding window: queued batches in order, with a bounded number of unacknowledged frames.
 //!
-//! A state machine without I/O: [`PublishWindow::next_frame`] yields frames and [`PublishWindow::handle_reply`]
+//! A state machine without I/O: [`PublishSlidingWindow::next_frame`] yields frames and [`PublishSlidingWindow::handle_reply`]
 //! consumes replies. With exactly-once, all frames in flight after a rejected one get `gap` replies and are resent with
 //! new sequence numbers (docs/reference/protocol.md#marks).
 
@@ -23,27 +23,28 @@ pub struct InputLine {
 /// An input line that the client or the broker rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RejectedLine {
-    /// The rejected line and its number.
+    /// Text and line number of the rejected input line.
     pub line: InputLine,
-    /// Reason for the rejection.
+    /// Explanation of why the input line was rejected.
     pub detail: String,
 }
 
 /// Effect of one broker reply on the publish window.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PublishReplyOutcome {
-    /// The broker acknowledged the oldest batch.
+    /// The broker acknowledged the oldest batch in flight.
     Stored {
         /// Number of rows acknowledged.
         rows: u64,
         /// Number of acknowledged rows that were duplicates.
         dup: u64,
     },
-    /// A row was rejected permanently.
+    /// The broker rejected a row as invalid, so it will not be resent.
     Rejected(RejectedLine),
-    /// The frame's rows were requeued and will be resent; there is nothing to report.
+    /// A batch was not stored and has been queued for resending; the caller need not act.
     Requeued,
-    /// The broker's commit failed. Back off before calling [`PublishWindow::next_frame`] again.
+    /// The broker failed to commit a batch, which has been queued for resending. The caller should back off before
+    /// sending again.
     RetryLater(String),
     /// The publisher's sequence numbers disagree with the broker's. Reconnect to learn the last one that the broker has
     /// stored.
@@ -52,32 +53,36 @@ pub enum PublishReplyOutcome {
 
 /// Sliding window over a publisher's batches, which tracks unacknowledged frames and resends them after failures.
 #[derive(Debug)]
-pub struct PublishWindow {
-    /// Whether frames carry sequence numbers.
+pub struct PublishSlidingWindow {
+    /// Whether publishing is exactly-once, in which case publish frames carry sequence numbers.
     exactly_once: bool,
     /// Maximum number of unacknowledged frames.
     max_frames: usize,
-    /// Unacknowledged batches. The first `sent` of them are in flight.
+    /// Batches of rows that the broker has not acknowledged, oldest first. The first `sent` are in flight, and the rest
+    /// wait to be sent.
     queue: VecDeque<Vec<InputLine>>,
     sent: usize,
-    /// Number of rows in the batches that are in flight.
+    /// Total number of rows that have been sent to the broker and await acknowledgement.
     sent_rows: u64,
-    /// Number of outstanding replies. Differs from `sent` only while draining.
+    /// Number of replies that the broker still owes. Equals the number of batches in flight, except while replies are
+    /// being discarded before a resend.
     awaited_replies: usize,
-    /// Whether outstanding replies are being discarded, because their frames will be resent.
+    /// Whether the broker's outstanding replies are being discarded. After an exactly-once batch fails, all later
+    /// batches in flight fail too and are resent.
     draining: bool,
-    /// Number of replies still due for frames that were in flight when the broker reported a failed commit. If those
-    /// frames fail too, the retry backoff does not grow again.
+    /// Number of replies still due for batches that were already in flight when the broker reported a failed commit.
+    /// Their failures count as the same failure, so that the retry backoff grows only once.
     replies_before_failure: usize,
     /// Sequence number of the last acknowledged row.
     acked_seq: u64,
-    /// Number of rows that may have been stored although no reply arrived.
+    /// Number of rows that were unacknowledged when a connection was lost, and that the broker may or may not have
+    /// stored.
     in_doubt_rows: u64,
     /// Frame size limit learned from the broker, in bytes.
     max_frame_bytes: usize,
 }
 
-impl PublishWindow {
+impl PublishSlidingWindow {
     /// Creates a window of at most `max_frames` unacknowledged frames.
     #[must_use]
     pub fn new(exactly_once: bool, max_frames: usize) -> Self {
@@ -96,7 +101,7 @@ impl PublishWindow {
         }
     }
 
-    /// Sets the sequence number of the last stored row, from the first greeting.
+    /// Starts numbering rows after `last_seq`, the last sequence number that the broker has stored for this publisher.
     ///
     /// # Panics
     /// If a batch is already queued.
@@ -123,8 +128,8 @@ impl PublishWindow {
         self.queue.is_empty() && self.awaited_replies == 0
     }
 
-    /// Queues a batch, splitting it if it exceeds the broker's frame size limit. Returns the rows that exceed the limit
-    /// on their own.
+    /// Queues a batch of rows for sending, split if needed to fit the broker's frame size limit. Returns as rejected
+    /// any row that alone exceeds the limit.
     pub fn push(&mut self, batch: Vec<InputLine>) -> Vec<RejectedLine> {
         let mut rejected = Vec::new();
         let mut pieces = Vec::new();
@@ -206,11 +211,11 @@ impl PublishWindow {
         }
     }
 
-    /// Requeues all unacknowledged frames after a disconnect. Returns the number of rows that may or may not have been
-    /// stored.
+    /// Queues all unacknowledged batches for resending after a disconnect. Returns the number of rows that the broker
+    /// may already have stored.
     pub fn disconnected(&mut self) -> u64 {
-        // While replies are being discarded after a rejection, the frames in flight are known not to be stored, so none
-        // is in doubt. Taking the maximum preserves the count of in-doubt rows across failed reconnects.
+        // Count the rows in flight as possibly stored, unless they follow a failed exactly-once batch, in which case
+        // the broker refused them. Keep the highest count, so that a failed reconnect does not reset it to zero.
         let in_doubt = if self.draining { 0 } else { self.sent_rows };
         self.in_doubt_rows = self.in_doubt_rows.max(in_doubt);
         self.sent = 0;
@@ -221,8 +226,8 @@ impl PublishWindow {
         in_doubt
     }
 
-    /// Returns whether `last_seq` falls strictly inside a queued batch. Frames are stored atomically, so such a mark
-    /// must come from another publisher.
+    /// Returns whether the broker's last stored sequence number, `last_seq`, is in the middle of a queued batch.
+    /// Batches are stored atomically, so this means that another client uses the same publisher id.
     #[must_use]
     pub fn is_inside_batch(&self, last_seq: u64) -> bool {
         let mut end = self.acked_seq;
@@ -233,11 +238,11 @@ impl PublishWindow {
         })
     }
 
-    /// Applies the mark from a new connection's greeting, dropping the rows it covers. Returns the number of those
-    /// rows.
+    /// After a reconnect, removes from the send queue the rows up to `last_seq`, the last sequence number that the
+    /// broker has stored. Returns the number of rows removed.
     ///
     /// # Errors
-    /// [`PublisherMarkMismatch`] if the mark is below the acknowledged rows or above the rows that were sent.
+    /// [`PublisherMarkMismatch`] if `last_seq` is below the last acknowledged row or above the last row sent.
     pub fn resume(&mut self, last_seq: u64) -> Result<u64, PublisherMarkMismatch> {
         let Some(stored) = last_seq.checked_sub(self.acked_seq) else {
             return Err(PublisherMarkMismatch::RowsLost { last_seq, acknowledged: self.acked_seq });
@@ -262,7 +267,7 @@ impl PublishWindow {
     }
 
     /// Handles close code 1009 by splitting the queued batches to fit `limit`, the broker's frame size limit if known.
-    /// Returns the rows that exceed the limit on their own. Call after [`PublishWindow::disconnected`].
+    /// Returns the rows that exceed the limit on their own. Call after [`PublishSlidingWindow::disconnected`].
     pub fn shrink(&mut self, limit: Option<u64>) -> Vec<RejectedLine> {
         let (mut rows, mut largest) = (0, 0);
         for batch in &self.queue {
@@ -270,8 +275,8 @@ impl PublishWindow {
             rows += batch.len() as u64;
         }
         let unknown = largest.saturating_sub(1);
-        // If every queued frame already fits the size limit that the broker reported, ignore that limit and assume that
-        // the largest frame was too big.
+        // The broker closed the connection because a frame was too big. If the limit that it reported would admit every
+        // queued frame, use one byte less than the largest frame instead, so that the resend is smaller.
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).filter(|limit| *limit < largest);
         self.max_frame_bytes = self.max_frame_bytes.min(limit.unwrap_or(unknown));
         let mut rejected = Vec::new();
@@ -289,7 +294,8 @@ impl PublishWindow {
         self.max_frame_bytes = usize::MAX;
     }
 
-    /// Returns the sequence number of the row queued after `rows` others; `None` without exactly-once.
+    /// Returns the sequence number of the row at zero-based position `rows` in the send queue; `None` unless publishing
+    /// is exactly-once.
     fn sequence_after(&self, rows: u64) -> Option<u64> {
         self.exactly_once.then(|| self.acked_seq + 1 + rows)
     }
@@ -301,8 +307,8 @@ impl PublishWindow {
         batch
     }
 
-    /// Requeues batches for resending. Exactly-once batches go to the front, to keep sequence numbers contiguous. Other
-    /// batches go after those in flight, in line order.
+    /// Puts failed batches back in the send queue. Exactly-once batches go to the front, to keep sequence numbers
+    /// contiguous. Other batches go behind those in flight, in input order.
     fn requeue(&mut self, batches: Vec<Vec<InputLine>>) {
         let first_line = |batch: &Vec<InputLine>| batch.first().map(|line| line.number);
         let is_earlier = |batch: &&Vec<InputLine>| first_line(batch) < batches.first().and_then(first_line);
@@ -316,8 +322,8 @@ impl PublishWindow {
         }
     }
 
-    /// With exactly-once, frames in flight after a rejected one get `gap` replies. Discard those replies, then resend
-    /// from the front of the queue.
+    /// Prepares to resend all queued batches after an exactly-once batch has failed. The broker refuses the later
+    /// batches in flight because of the gap in sequence numbers, so their replies are discarded first.
     fn start_draining(&mut self) {
         if self.exactly_once {
             self.sent = 0;

@@ -1,6 +1,6 @@
 //! A single subscriber connection.
 
-use streamcast_proto::{DecodedRow, Greeting};
+use streamcast_proto::{DecodedRow, GreetingFrame};
 use tokio_tungstenite::tungstenite::Utf8Bytes;
 
 use crate::address::StreamAddress;
@@ -13,7 +13,7 @@ pub type RowFrame = DecodedRow<Utf8Bytes>;
 /// A WebSocket connection that receives a stream's rows in offset order. It does not reconnect.
 pub struct SubscriberConnection {
     connection: BrokerConnection,
-    greeting: Greeting,
+    greeting: GreetingFrame,
     last_offset: Option<u64>,
 }
 
@@ -39,7 +39,7 @@ impl SubscriberConnection {
 
     /// Returns the greeting received on connect.
     #[must_use]
-    pub fn greeting(&self) -> &Greeting {
+    pub fn greeting(&self) -> &GreetingFrame {
         &self.greeting
     }
 

@@ -19,7 +19,7 @@ const MAX_LINKS: usize = 40;
 
 /// A consumer's position as stored in a cursor file.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct CursorPosition {
+pub struct SavedConsumerOffset {
     /// Offset of the last processed row. Resume at the following offset.
     pub offset: u64,
     /// UUID of the stream that the offset belongs to, if known.
@@ -28,8 +28,8 @@ pub struct CursorPosition {
 
 /// Error from reading, writing or locking a cursor file.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
-pub enum CursorError {
-    /// Reading the cursor file failed.
+pub enum SavedOffsetFileError {
+    /// Error: the cursor file, which stores a consumer's offset, could not be read.
     #[error("cannot read cursor file {}: {source}", .path.display())]
     #[diagnostic(
         code(cursor_io),
@@ -41,7 +41,7 @@ pub enum CursorError {
         /// Underlying I/O error.
         source: io::Error,
     },
-    /// Writing the cursor file failed.
+    /// Error: the cursor file, which stores a consumer's offset, could not be written.
     #[error("cannot write cursor file {}: {source}", .path.display())]
     #[diagnostic(
         code(cursor_io),
@@ -53,35 +53,35 @@ pub enum CursorError {
         /// Underlying I/O error.
         source: io::Error,
     },
-    /// Another client holds the cursor file's lock.
+    /// Error: another client has locked the cursor file, which stores a consumer's offset.
     #[error("cursor file {} is in use by another client", .path.display())]
     #[diagnostic(code(cursor_in_use), help("Give each client its own cursor file."))]
     InUse {
         /// Path of the cursor file.
         path: PathBuf,
     },
-    /// The file does not contain a cursor position.
+    /// Error: the cursor file does not contain a valid consumer offset.
     #[error("{} is not a cursor file", .path.display())]
     #[diagnostic(code(cursor_malformed), help("Choose another path, or remove the file to start over."))]
     Malformed {
         /// Path of the cursor file.
         path: PathBuf,
     },
-    /// The cursor's stream id file exists but is empty.
+    /// Error: the `.id` file, which records the stream that a saved offset belongs to, exists but is empty.
     #[error("stream id file {} is empty", .path.display())]
     #[diagnostic(
         code(cursor_stream_id_empty),
         help("The cursor cannot be matched to a stream. Remove the empty file to resume on the current stream.")
     )]
     EmptyStreamId {
-        /// Path of the stream id file.
+        /// Path of the empty `.id` file, which should hold the stream's UUID.
         path: PathBuf,
     },
 }
 
 /// A file that stores a consumer's position in a stream.
 #[derive(Debug, Clone)]
-pub struct CursorFile {
+pub struct SavedOffsetFile {
     path: PathBuf,
     stream_id_path: PathBuf,
     temporary: PathBuf,
@@ -90,22 +90,22 @@ pub struct CursorFile {
 
 /// Exclusive lock on a cursor file, released on drop or process exit. A lock file left by a crash is harmless.
 #[derive(Debug)]
-pub struct CursorLock {
+pub struct SavedOffsetFileLock {
     path: PathBuf,
     file: File,
 }
 
-impl Drop for CursorLock {
+impl Drop for SavedOffsetFileLock {
     fn drop(&mut self) {
-        // Remove the lock file while still holding the lock. A non-empty file was not created by this client and is
-        // kept.
+        // Delete the lock file before releasing the lock, so that a file locked by another client is never deleted.
+        // Lock files are empty, so a non-empty file is unrelated and is kept.
         if self.file.metadata().is_ok_and(|found| found.len() == 0) {
             let _ = fs::remove_file(&self.path);
         }
     }
 }
 
-impl CursorFile {
+impl SavedOffsetFile {
     /// Creates a handle for the cursor file at `path`, resolving symlinks. Does not read or write the file.
     #[must_use]
     pub fn new(path: &Path) -> Self {
@@ -123,21 +123,22 @@ impl CursorFile {
     /// because every save replaces the cursor file itself.
     ///
     /// # Errors
-    /// [`CursorError::InUse`] if another client holds the lock, or [`CursorError::Write`] if the lock file cannot be
+    /// [`SavedOffsetFileError::InUse`] if another client holds the lock, or [`SavedOffsetFileError::Write`] if the lock file cannot be
     /// created.
-    pub fn lock(&self) -> Result<CursorLock, CursorError> {
-        let failed = |source| CursorError::Write { path: self.path.clone(), source };
+    pub fn lock(&self) -> Result<SavedOffsetFileLock, SavedOffsetFileError> {
+        let failed = |source| SavedOffsetFileError::Write { path: self.path.clone(), source };
         loop {
             let file = write_options().open(&self.lock).map_err(failed)?;
             match file.try_lock() {
-                Err(TryLockError::WouldBlock) => return Err(CursorError::InUse { path: self.path.clone() }),
-                // On a file system without locks, continue unlocked.
+                Err(TryLockError::WouldBlock) => return Err(SavedOffsetFileError::InUse { path: self.path.clone() }),
+                // If the file system does not support locks, continue without one rather than fail.
                 Ok(()) | Err(TryLockError::Error(_)) => {}
             }
-            // The previous holder may have deleted the lock file after it was opened here.
+            // The previous lock holder may have deleted the lock file after we opened it. Retry unless the path still
+            // names the inode that we locked.
             let locked = file.metadata().map_err(failed)?;
             if fs::metadata(&self.lock).is_ok_and(|found| (found.dev(), found.ino()) == (locked.dev(), locked.ino())) {
-                return Ok(CursorLock { path: self.lock.clone(), file });
+                return Ok(SavedOffsetFileLock { path: self.lock.clone(), file });
             }
         }
     }
@@ -145,35 +146,36 @@ impl CursorFile {
     /// Loads the saved position; `None` if the file does not exist. Also accepts the JSON format of earlier versions.
     ///
     /// # Errors
-    /// [`CursorError`] if the file is unreadable or malformed.
-    pub fn load(&self) -> Result<Option<CursorPosition>, CursorError> {
+    /// [`SavedOffsetFileError`] if the file is unreadable or malformed.
+    pub fn load(&self) -> Result<Option<SavedConsumerOffset>, SavedOffsetFileError> {
         let Some(text) = read(&self.path)? else { return Ok(None) };
         if let Ok(offset) = text.parse() {
             let stream_id = read(&self.stream_id_path)?;
             if stream_id.as_deref() == Some("") {
-                return Err(CursorError::EmptyStreamId { path: self.stream_id_path.clone() });
+                return Err(SavedOffsetFileError::EmptyStreamId { path: self.stream_id_path.clone() });
             }
-            return Ok(Some(CursorPosition { offset, stream_id }));
+            return Ok(Some(SavedConsumerOffset { offset, stream_id }));
         }
         let object = text.starts_with('{').then(|| json::deserialize(&text).ok()).flatten();
-        object.map(Some).ok_or_else(|| CursorError::Malformed { path: self.path.clone() })
+        object.map(Some).ok_or_else(|| SavedOffsetFileError::Malformed { path: self.path.clone() })
     }
 
     /// Atomically replaces the saved position and syncs it to disk.
     ///
     /// # Errors
-    /// [`CursorError`] if writing or syncing fails. The file then holds either the old or the new position.
-    pub fn save(&self, position: &CursorPosition) -> Result<(), CursorError> {
-        // Write the stream id first, so that the new offset is never paired with the stale id of a deleted cursor.
+    /// [`SavedOffsetFileError`] if writing or syncing fails. The file then holds either the old or the new position.
+    pub fn save(&self, position: &SavedConsumerOffset) -> Result<(), SavedOffsetFileError> {
+        // Update the file with the stream's UUID before the offset file. Otherwise a crash in between could pair the
+        // new offset with a leftover UUID of another stream.
         if read(&self.stream_id_path)? != position.stream_id {
             let changed = match &position.stream_id {
                 Some(id) => self.replace(&self.stream_id_path, id),
                 None => fs::remove_file(&self.stream_id_path),
             };
-            changed.map_err(|source| CursorError::Write { path: self.stream_id_path.clone(), source })?;
+            changed.map_err(|source| SavedOffsetFileError::Write { path: self.stream_id_path.clone(), source })?;
         }
         let replaced = self.replace(&self.path, &position.offset.to_string());
-        replaced.map_err(|source| CursorError::Write { path: self.path.clone(), source })
+        replaced.map_err(|source| SavedOffsetFileError::Write { path: self.path.clone(), source })
     }
 
     fn replace(&self, path: &Path, line: &str) -> io::Result<()> {
@@ -206,12 +208,12 @@ pub fn sync_parent_directory(path: &Path) -> io::Result<()> {
 }
 
 /// Reads a small text file and trims whitespace; `None` if the file does not exist.
-fn read(path: &Path) -> Result<Option<String>, CursorError> {
+fn read(path: &Path) -> Result<Option<String>, SavedOffsetFileError> {
     let mut bytes = Vec::new();
     match File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)) {
         Ok(_) => Ok(Some(String::from_utf8_lossy(&bytes).trim().to_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(CursorError::Read { path: path.to_owned(), source }),
+        Err(source) => Err(SavedOffsetFileError::Read { path: path.to_owned(), source }),
     }
 }
 
@@ -222,24 +224,27 @@ mod tests {
     #[test]
     fn symlinked_cursor_stays_a_symlink() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (link, position) = (directory.path().join("link"), CursorPosition { offset: 7, stream_id: None });
+        let (link, position) = (directory.path().join("link"), SavedConsumerOffset { offset: 7, stream_id: None });
         std::os::unix::fs::symlink("c", &link).expect("linked");
-        CursorFile::new(&link).save(&position).expect("saved");
+        SavedOffsetFile::new(&link).save(&position).expect("saved");
         assert!(link.is_symlink());
-        assert_eq!(CursorFile::new(&directory.path().join("c")).load().expect("read"), Some(position));
+        assert_eq!(SavedOffsetFile::new(&directory.path().join("c")).load().expect("read"), Some(position));
     }
 
     #[test]
     fn sibling_symlinks_are_not_followed() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (cursor, other) = (CursorFile::new(&directory.path().join("c")), directory.path().join("other"));
+        let (cursor, other) = (SavedOffsetFile::new(&directory.path().join("c")), directory.path().join("other"));
         for link in [&cursor.lock, &cursor.temporary] {
             std::os::unix::fs::symlink(&other, link).expect("linked");
         }
-        assert!(matches!(cursor.lock(), Err(CursorError::Write { .. })));
+        assert!(matches!(cursor.lock(), Err(SavedOffsetFileError::Write { .. })));
         assert!(!other.exists());
         fs::write(&other, "kept").expect("written");
-        assert!(matches!(cursor.save(&CursorPosition { offset: 1, stream_id: None }), Err(CursorError::Write { .. })));
+        assert!(matches!(
+            cursor.save(&SavedConsumerOffset { offset: 1, stream_id: None }),
+            Err(SavedOffsetFileError::Write { .. })
+        ));
         assert_eq!(fs::read_to_string(&other).expect("read"), "kept");
     }
 
@@ -247,16 +252,16 @@ mod tests {
     fn position_round_trips() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("c");
-        let cursor = CursorFile::new(&path);
+        let cursor = SavedOffsetFile::new(&path);
         assert_eq!(cursor.load().expect("no file is fine"), None);
         for (offset, stream_id) in [(0, None), (41, Some("x".to_owned())), (7, None)] {
-            let position = CursorPosition { offset, stream_id };
+            let position = SavedConsumerOffset { offset, stream_id };
             cursor.save(&position).expect("saved");
             assert_eq!(cursor.load().expect("loaded"), Some(position));
             assert_eq!(fs::read_to_string(&path).expect("read"), format!("{offset}\n"));
         }
         fs::write(&path, "400").expect("written");
-        assert_eq!(cursor.load().expect("a plain number"), Some(CursorPosition { offset: 400, stream_id: None }));
+        assert_eq!(cursor.load().expect("a plain number"), Some(SavedConsumerOffset { offset: 400, stream_id: None }));
         let left: Vec<_> = fs::read_dir(directory.path()).expect("listed").collect();
         assert_eq!(left.len(), 1);
     }
@@ -265,8 +270,8 @@ mod tests {
     fn stream_id_survives_external_offset_update_but_not_deletion() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("c");
-        let cursor = CursorFile::new(&path);
-        let at = |offset, id: &str| CursorPosition { offset, stream_id: Some(id.to_owned()) };
+        let cursor = SavedOffsetFile::new(&path);
+        let at = |offset, id: &str| SavedConsumerOffset { offset, stream_id: Some(id.to_owned()) };
         fs::write(&path, r#"{"offset":3,"stream_id":"x"}"#).expect("written");
         assert_eq!(cursor.load().expect("an earlier version's"), Some(at(3, "x")));
         cursor.save(&at(4, "x")).expect("saved");
@@ -281,22 +286,24 @@ mod tests {
     #[test]
     fn empty_stream_id_file_is_an_error() {
         let directory = tempfile::tempdir().expect("a directory");
-        let cursor = CursorFile::new(&directory.path().join("c"));
-        cursor.save(&CursorPosition { offset: 4, stream_id: Some("x".to_owned()) }).expect("saved");
+        let cursor = SavedOffsetFile::new(&directory.path().join("c"));
+        cursor.save(&SavedConsumerOffset { offset: 4, stream_id: Some("x".to_owned()) }).expect("saved");
         fs::write(&cursor.stream_id_path, "").expect("emptied");
-        assert!(matches!(cursor.load(), Err(CursorError::EmptyStreamId { path }) if path == cursor.stream_id_path));
+        assert!(
+            matches!(cursor.load(), Err(SavedOffsetFileError::EmptyStreamId { path }) if path == cursor.stream_id_path)
+        );
         fs::remove_file(&cursor.stream_id_path).expect("removed");
-        assert_eq!(cursor.load().expect("read"), Some(CursorPosition { offset: 4, stream_id: None }));
+        assert_eq!(cursor.load().expect("read"), Some(SavedConsumerOffset { offset: 4, stream_id: None }));
     }
 
     #[test]
     fn lock_is_exclusive() {
         let directory = tempfile::tempdir().expect("a directory");
-        let cursor = CursorFile::new(&directory.path().join("c"));
+        let cursor = SavedOffsetFile::new(&directory.path().join("c"));
         for _ in 0..2 {
             let lock = cursor.lock().expect("free");
-            cursor.save(&CursorPosition { offset: 1, stream_id: None }).expect("saved");
-            assert!(matches!(cursor.lock(), Err(CursorError::InUse { .. })));
+            cursor.save(&SavedConsumerOffset { offset: 1, stream_id: None }).expect("saved");
+            assert!(matches!(cursor.lock(), Err(SavedOffsetFileError::InUse { .. })));
             drop(lock);
             assert_eq!(fs::read_dir(directory.path()).expect("listed").count(), 1);
         }
@@ -314,10 +321,13 @@ mod tests {
         let path = directory.path().join("c");
         for bad in ["", "-1", "{}", "1.5", "[1]", "trades\n", "{\"offset\":-1}"] {
             fs::write(&path, bad).expect("written");
-            assert!(matches!(CursorFile::new(&path).load(), Err(CursorError::Malformed { .. })), "{bad}");
+            assert!(matches!(SavedOffsetFile::new(&path).load(), Err(SavedOffsetFileError::Malformed { .. })), "{bad}");
         }
-        assert!(matches!(CursorFile::new(directory.path()).load(), Err(CursorError::Read { .. })));
-        let nowhere = CursorFile::new(&directory.path().join("no/such"));
-        assert!(matches!(nowhere.save(&CursorPosition { offset: 1, stream_id: None }), Err(CursorError::Write { .. })));
+        assert!(matches!(SavedOffsetFile::new(directory.path()).load(), Err(SavedOffsetFileError::Read { .. })));
+        let nowhere = SavedOffsetFile::new(&directory.path().join("no/such"));
+        assert!(matches!(
+            nowhere.save(&SavedConsumerOffset { offset: 1, stream_id: None }),
+            Err(SavedOffsetFileError::Write { .. })
+        ));
     }
 }

@@ -10,32 +10,32 @@ use streamcast_proto::json;
 
 use super::connection::RowFrame;
 use crate::address::StreamAddress;
-use crate::control::{ControlClient, RawHttpResponse};
+use crate::control::{ControlApiClient, RawHttpResponse};
 use crate::error::{ClientError, HttpStatusError};
-use crate::tls::TrustStore;
+use crate::tls::TlsTrustStore;
 
-/// Maximum number of consecutive pages whose cursor does not advance. A broker that stalls for seconds can return such
-/// a page.
+/// A paginated HTTP read of rows fails after too many consecutive pages that make no progress. This is the limit; it
+/// allows a few, because a briefly stalled broker can return such a page.
 const MAX_IDLE_PAGES: usize = 5;
 
 type HttpPageRequestFuture = Pin<Box<dyn Future<Output = Result<RawHttpResponse, ClientError>> + Send>>;
 
 /// Reads a stream's rows over HTTP, page by page, from an offset up to the frontier.
 pub(crate) struct HttpRowPageReader {
-    control: ControlClient,
-    /// Request target for all pages, without the start position.
+    control: ControlApiClient,
+    /// URL path and query shared by all page requests. Each request adds its own start position.
     target: String,
     /// The page request in flight. Stored here so that cancelling `next` does not restart the request.
     fetch: Option<HttpPageRequestFuture>,
-    /// Rows received but not yet returned.
+    /// Rows fetched over HTTP that have not been returned to the caller yet.
     rows: VecDeque<RowFrame>,
     /// Query parameter with the next page's start position; `None` after the last page.
     next: Option<String>,
-    /// The stream's frontier when reading started.
+    /// Offset at which the HTTP read ends: the stream's frontier (end offset) when reading started.
     end: u64,
-    /// Lowest offset that the next row may have.
+    /// Lowest offset accepted for the next row read over HTTP, since offsets must increase.
     min_offset: u64,
-    /// Number of consecutive pages whose cursor did not advance.
+    /// Number of consecutive HTTP responses whose pagination cursor did not advance.
     idle_pages: usize,
     /// Earliest available offset, if the broker reported that the requested rows were evicted.
     earliest: Option<u64>,
@@ -63,13 +63,13 @@ impl HttpRowPageReader {
     /// Creates a reader for the rows in `offset..end` that match `filter`, on the stream with UUID `id`.
     pub(crate) fn new(
         address: &StreamAddress,
-        trust: &TrustStore,
+        trust: &TlsTrustStore,
         id: &str,
         (offset, end): (u64, u64),
         filter: Option<&str>,
     ) -> Result<Self, ClientError> {
         Ok(Self {
-            control: ControlClient::for_address(address.clone(), trust)?,
+            control: ControlApiClient::for_address(address.clone(), trust)?,
             target: StreamAddress::page_target(id, filter),
             fetch: None,
             rows: VecDeque::new(),
@@ -88,7 +88,7 @@ impl HttpRowPageReader {
         Self { conflate: columns, ..self }
     }
 
-    /// Returns the frontier at the start of reading. All rows below it have been returned once `next` yields `None`.
+    /// Returns the exclusive end offset of the HTTP read, which is the stream's frontier when reading started.
     pub(crate) fn end(&self) -> u64 {
         self.end
     }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use streamcast_proto::{CloseKind, Greeting, NotReplayableReason, ReceivedClose};
+use streamcast_proto::{DecodedCloseReason, GreetingFrame, NotReplayableReason, ReceivedCloseFrame};
 
 use super::connection::{RowFrame, SubscriberConnection};
 use super::pages::HttpRowPageReader;
@@ -13,7 +13,7 @@ use crate::error::ClientError;
 
 /// Stream, start position and retry settings of a [`ResumingSubscriber`].
 #[derive(Debug, Clone)]
-pub struct SubscribeOptions {
+pub struct ResumingSubscriberOptions {
     /// URL of the stream to subscribe to.
     pub address: StreamAddress,
     /// First offset to receive; 0 means the earliest row, and `None` only new rows.
@@ -30,9 +30,9 @@ pub struct SubscribeOptions {
     pub connection: ConnectionOptions,
 }
 
-impl SubscribeOptions {
+impl ResumingSubscriberOptions {
     /// Opens a short-lived subscription to read the stream's current greeting, and checks the stream id.
-    async fn fetch_greeting(&self) -> Result<Greeting, ClientError> {
+    async fn fetch_greeting(&self) -> Result<GreetingFrame, ClientError> {
         let subscription =
             SubscriberConnection::open(&self.address, &self.connection, None, self.filter.as_deref()).await?;
         let greeting = subscription.greeting().clone();
@@ -44,33 +44,33 @@ impl SubscribeOptions {
 /// Event yielded by a [`ResumingSubscriber`].
 #[derive(Debug)]
 pub enum SubscriberEvent {
-    /// A connection was established. Holds the broker's greeting.
-    Connected(Box<Greeting>),
-    /// A row was received.
+    /// The subscriber has connected. Holds the broker's greeting, its first frame.
+    Connected(Box<GreetingFrame>),
+    /// The subscriber received the stream's next row.
     Row(RowFrame),
-    /// The offset is too old for a replay, so the subscriber first catches up over HTTP.
+    /// The subscriber is too far behind for a WebSocket replay, so it first reads the older rows over HTTP.
     CatchingUp {
-        /// First offset to read over HTTP.
+        /// Offset of the first row that the subscriber reads over HTTP to catch up.
         from: u64,
-        /// The stream's frontier when the catch-up started.
+        /// Offset at which the HTTP catch-up ends: the stream's frontier when the catch-up started.
         end: u64,
     },
     /// Connecting failed or the connection was lost, and the subscriber will retry.
     Retrying {
-        /// Cause of the failure.
+        /// Error that made the connection fail.
         error: ClientError,
-        /// Delay before the next attempt.
+        /// Time that the subscriber waits before reconnecting.
         delay: Duration,
     },
 }
 
 /// A subscriber that reconnects after failures and resumes at the next offset.
 pub struct ResumingSubscriber {
-    options: SubscribeOptions,
+    options: ResumingSubscriberOptions,
     subscription: Option<SubscriberConnection>,
     /// HTTP reader for rows that are too old for a replay, while catching up.
     pages: Option<HttpRowPageReader>,
-    /// Whether any connection has succeeded so far.
+    /// Whether the subscriber has connected to the broker at least once.
     has_connected: bool,
     /// Time at which the current connection was established; cleared when it delivers its first row.
     connected_at: Option<Instant>,
@@ -83,7 +83,7 @@ pub struct ResumingSubscriber {
 impl ResumingSubscriber {
     /// Creates a subscriber. It connects on the first call to [`ResumingSubscriber::next`].
     #[must_use]
-    pub fn new(options: SubscribeOptions) -> Self {
+    pub fn new(options: ResumingSubscriberOptions) -> Self {
         let backoff = RetryBackoff::new(Some(options.connect_retry_timeout));
         let next = options.offset;
         Self {
@@ -118,8 +118,9 @@ impl ResumingSubscriber {
                     Err(error) => {
                         self.pages = None;
                         return self.on_error(match error {
-                            // The stream was stopped, migrated or trimmed while its old rows were being read over HTTP.
-                            // Resubscribing reveals which.
+                            // HTTP 404 or 410 during catch-up means that the stream was stopped or migrated, or that
+                            // its old rows were deleted. Treat it as a lost connection, so that resubscribing yields
+                            // the exact cause.
                             ClientError::Http(error) if matches!(error.status(), 404 | 410) => {
                                 ClientError::ConnectionLost(format!("catch-up ended with HTTP {}", error.status()))
                             }
@@ -172,28 +173,28 @@ impl ResumingSubscriber {
             tokio::time::sleep_until(until).await;
             self.retry_at = None;
         }
-        let SubscribeOptions { address, connection, filter, .. } = &self.options;
+        let ResumingSubscriberOptions { address, connection, filter, .. } = &self.options;
         let opened = SubscriberConnection::open(address, connection, self.next, filter.as_deref()).await;
         match opened.and_then(|subscription| self.accept_subscription(subscription)) {
             Ok(greeting) => Ok(SubscriberEvent::Connected(Box::new(greeting))),
-            Err(ClientError::Closed(refusal @ ReceivedClose { kind: CloseKind::NotReplayable(_), .. })) => {
-                self.handle_replay_refusal(refusal).await
-            }
+            Err(ClientError::Closed(
+                refusal @ ReceivedCloseFrame { kind: DecodedCloseReason::NotReplayable(_), .. },
+            )) => self.handle_replay_refusal(refusal).await,
             Err(error) => self.on_error(error),
         }
     }
 
     /// Handles close code 4416. Reports a stream id mismatch if that is the cause, and falls back to HTTP if the offset
     /// is only too old.
-    async fn handle_replay_refusal(&mut self, mut refusal: ReceivedClose) -> Result<SubscriberEvent, ClientError> {
+    async fn handle_replay_refusal(&mut self, mut refusal: ReceivedCloseFrame) -> Result<SubscriberEvent, ClientError> {
         let greeting = match self.options.fetch_greeting().await {
             Ok(greeting) => greeting,
             Err(error) => return self.on_error(error),
         };
-        let SubscribeOptions { address, connection, filter, .. } = &self.options;
-        let is_too_old = matches!(refusal.kind, CloseKind::NotReplayable(NotReplayableReason::TooOld { .. }));
-        // Catch up over HTTP only if the next offset is below the stream's end. Otherwise the read returns nothing, and
-        // resubscribing would be refused again in a busy loop.
+        let ResumingSubscriberOptions { address, connection, filter, .. } = &self.options;
+        let is_too_old = matches!(refusal.kind, DecodedCloseReason::NotReplayable(NotReplayableReason::TooOld { .. }));
+        // Catch up over HTTP only if the subscriber's next offset is below the stream's end offset. Otherwise there is
+        // nothing to read, and the client would spin between empty reads and refused subscriptions.
         let behind = self.next.filter(|next| Some(*next) < greeting.end_offset);
         let (true, Some(from), Some((end, id))) =
             (is_too_old, behind, greeting.end_offset.zip(greeting.stream_id.as_ref()))
@@ -206,16 +207,21 @@ impl ResumingSubscriber {
             Ok(()) => {}
             Err(error) if error.is_retryable() => return self.on_error(error),
             Err(_) => {
-                // The broker also refuses an evicted offset as "too old" if many rows follow it. Report the eviction
-                // instead, since raising `max_replay` would not help.
+                // The broker may refuse a replay as "too old" although its rows are no longer available at all. If the
+                // HTTP read shows that, report the rows as evicted, since the advice to raise `max_replay` would not
+                // help.
                 if let earliest @ Some(_) = pages.earliest() {
-                    refusal.kind =
-                        CloseKind::NotReplayable(NotReplayableReason::Evicted { offset: Some(from), earliest });
+                    refusal.kind = DecodedCloseReason::NotReplayable(NotReplayableReason::Evicted {
+                        offset: Some(from),
+                        earliest,
+                    });
                 }
                 return match self.options.fetch_greeting().await.and_then(|now| check_stream_id(Some(id), &now)) {
-                    // The broker does not serve HTTP reads, or not to this client.
+                    // The stream is unchanged, so this client cannot use HTTP reads to catch up. Report the broker's
+                    // original refusal of the replay.
                     Ok(()) => Err(refusal.into()),
-                    // The stream was deleted or replaced after the broker refused the subscription.
+                    // The stream may have been deleted or replaced since the broker refused the replay, so handle this
+                    // newer error instead of the refusal.
                     Err(error) => self.on_error(error),
                 };
             }
@@ -228,7 +234,7 @@ impl ResumingSubscriber {
 
     /// Makes a newly opened subscription the current one, after checking the stream id and replay start offset in its
     /// greeting.
-    fn accept_subscription(&mut self, subscription: SubscriberConnection) -> Result<Greeting, ClientError> {
+    fn accept_subscription(&mut self, subscription: SubscriberConnection) -> Result<GreetingFrame, ClientError> {
         let greeting = subscription.greeting().clone();
         check_stream_id(self.options.stream_id.as_deref(), &greeting)?;
         if self.options.stream_id.is_none() {
@@ -258,7 +264,7 @@ impl ResumingSubscriber {
         self.connected_at = Some(Instant::now());
     }
 
-    /// Resets the backoff when a connection delivers its first row.
+    /// Resets the reconnect backoff when a connection delivers its first row.
     fn on_row(&mut self) {
         if self.connected_at.take().is_some() {
             self.backoff.reset();
@@ -280,7 +286,7 @@ impl ResumingSubscriber {
 }
 
 /// Fails if the greeting's stream id differs from the `expected` one.
-fn check_stream_id(expected: Option<&str>, greeting: &Greeting) -> Result<(), ClientError> {
+fn check_stream_id(expected: Option<&str>, greeting: &GreetingFrame) -> Result<(), ClientError> {
     match (expected, greeting.stream_id.as_deref()) {
         (Some(expected), Some(found)) if expected != found => {
             Err(ClientError::StreamIdMismatch { expected: expected.to_owned(), found: found.to_owned() })

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rusqlite::Connection;
-use streamcast_proto::{FrameBlock, StreamRecord, StreamSpec, check_durable_name};
+use streamcast_proto::{DurableStreamSpec, EncodedFrameBatch, JournalStreamMetadata, check_durable_name};
 use streamcast_sys::StreamCounters;
 
 use super::deletion::record_validator;
@@ -25,12 +25,12 @@ use crate::writer::plan::WriterStreamState;
 type CompletionCallback = Option<Box<dyn FnOnce()>>;
 
 /// A closure that runs on the writer thread between two transactions.
-pub struct AdminCommand(Box<dyn FnOnce(&mut WriterContext<'_>) -> CompletionCallback + Send>);
+pub struct AdminCommand(Box<dyn FnOnce(&mut WriterAdminHandle<'_>) -> CompletionCallback + Send>);
 
 impl AdminCommand {
     /// Creates a command from `work`, which must not block and returns results through what it captures.
-    pub fn new(work: impl FnOnce(&mut WriterContext<'_>) + Send + 'static) -> Self {
-        Self(Box::new(move |context: &mut WriterContext<'_>| -> CompletionCallback {
+    pub fn new(work: impl FnOnce(&mut WriterAdminHandle<'_>) + Send + 'static) -> Self {
+        Self(Box::new(move |context: &mut WriterAdminHandle<'_>| -> CompletionCallback {
             work(context);
             None
         }))
@@ -38,16 +38,16 @@ impl AdminCommand {
 
     /// Creates a command whose result is passed to `on_complete` only after the shards were notified of its erasures.
     pub fn with_completion<T: 'static>(
-        work: impl FnOnce(&mut WriterContext<'_>) -> T + Send + 'static,
+        work: impl FnOnce(&mut WriterAdminHandle<'_>) -> T + Send + 'static,
         on_complete: impl FnOnce(T) + Send + 'static,
     ) -> Self {
-        Self(Box::new(move |context: &mut WriterContext<'_>| -> CompletionCallback {
+        Self(Box::new(move |context: &mut WriterAdminHandle<'_>| -> CompletionCallback {
             let result = work(context);
             Some(Box::new(move || on_complete(result)))
         }))
     }
 
-    pub(crate) fn run(self, context: &mut WriterContext<'_>) -> CompletionCallback {
+    pub(crate) fn run(self, context: &mut WriterAdminHandle<'_>) -> CompletionCallback {
         (self.0)(context)
     }
 }
@@ -59,7 +59,7 @@ impl std::fmt::Debug for AdminCommand {
 }
 
 /// The writer's state, lent to an [`AdminCommand`] while it runs.
-pub struct WriterContext<'a> {
+pub struct WriterAdminHandle<'a> {
     pub(crate) connection: &'a mut Connection,
     pub(crate) path: &'a Path,
     pub(crate) streams: &'a mut Vec<WriterStreamState>,
@@ -67,23 +67,23 @@ pub struct WriterContext<'a> {
     pub(crate) checkpointer: &'a mut WalCheckpointer,
     pub(crate) preallocator: &'a mut WalPreallocator,
     pub(crate) high_watermarks: &'a mut HighWatermarkFile,
-    /// Whether [`WriterContext::close_all`] was called.
+    /// Whether [`WriterAdminHandle::close_all`] was called.
     pub(crate) is_closed: &'a mut bool,
     /// Set when a `COMMIT` failed and its WAL frames could not be overwritten, so crash recovery might still apply it.
     pub(crate) commit_failed: &'a mut bool,
     pub(crate) receipts: &'a receipts::IdempotencyReceiptCounter,
-    /// Streams whose end offset an admin command advanced without adding rows: the stream id, a frameless message with
-    /// the new end offset for the shards, and the timestamp.
-    pub(crate) advanced_streams: &'a mut Vec<(u32, FrameBlock, i64)>,
+    /// Notifications to send to the shards for streams whose end offset an admin command advanced without adding rows,
+    /// as a row erasure does. Each holds the stream id, a message with the new end offset, and the timestamp.
+    pub(crate) advanced_streams: &'a mut Vec<(u32, EncodedFrameBatch, i64)>,
 }
 
-impl std::fmt::Debug for WriterContext<'_> {
+impl std::fmt::Debug for WriterAdminHandle<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("WriterContext").field("path", &self.path).field("streams", &self.streams.len()).finish()
+        f.debug_struct("WriterAdminHandle").field("path", &self.path).field("streams", &self.streams.len()).finish()
     }
 }
 
-impl WriterContext<'_> {
+impl WriterAdminHandle<'_> {
     /// Creates the stream or loads its record, and starts accepting its rows. A re-attached stream reloads its marks
     /// from the database. A new stream and its `validator` are committed in one transaction.
     ///
@@ -91,10 +91,10 @@ impl WriterContext<'_> {
     /// Fails if the name is invalid for a durable stream, the declaration differs from the record, or SQLite fails.
     pub fn attach(
         &mut self,
-        spec: &StreamSpec,
+        spec: &DurableStreamSpec,
         validator: Option<&str>,
-        counters: impl FnOnce(&StreamRecord) -> Arc<StreamCounters>,
-    ) -> Result<StreamRecord, JournalError> {
+        counters: impl FnOnce(&JournalStreamMetadata) -> Arc<StreamCounters>,
+    ) -> Result<JournalStreamMetadata, JournalError> {
         let (record, last_ts_us) = match stream_records::find(self.connection, self.path, &spec.name)? {
             Some((record, last_ts_us)) => {
                 stream_records::check_declaration(spec, &record)?;
@@ -134,7 +134,8 @@ impl WriterContext<'_> {
     /// Stops accepting rows for a stream. Later frames are rejected.
     pub fn detach(&mut self, stream: u32) {
         if let Some(position) = self.index.remove(&stream) {
-            // `swap_remove` moves the last stream into the gap, so its index entry must be updated.
+            // `swap_remove` moves the last stream of `streams` into the freed position, so the id-to-position map must
+            // be updated for that stream.
             self.streams.swap_remove(position);
             if let Some(swapped) = self.streams.get(position) {
                 self.index.insert(swapped.id, position);
@@ -163,7 +164,7 @@ impl WriterContext<'_> {
     ///
     /// # Errors
     /// Fails if SQLite fails or the record is corrupt.
-    pub fn record(&self, name: &str) -> Result<Option<StreamRecord>, JournalError> {
+    pub fn record(&self, name: &str) -> Result<Option<JournalStreamMetadata>, JournalError> {
         Ok(stream_records::find(self.connection, self.path, name)?.map(|(record, _)| record))
     }
 }

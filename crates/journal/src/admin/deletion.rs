@@ -2,7 +2,7 @@
 
 use rusqlite::{Connection, Transaction, params};
 
-use super::context::WriterContext;
+use super::context::WriterAdminHandle;
 use crate::error::JournalError;
 use crate::storage::database;
 use crate::storage::eviction::ONLINE_STEP;
@@ -69,7 +69,7 @@ pub(crate) fn record_validator(
     Ok(version as u64)
 }
 
-impl WriterContext<'_> {
+impl WriterAdminHandle<'_> {
     /// Replaces or removes a stream's validator and returns the new version. Queued inserts that were checked against
     /// an older version get [`AppendOutcome::StaleValidator`](crate::AppendOutcome::StaleValidator).
     ///
@@ -85,14 +85,15 @@ impl WriterContext<'_> {
     }
 
     /// Deletes the record of a detached stream and writes its tombstone. The name becomes free; the id is never reused.
-    /// Rows, receipts, marks, holes and erasures remain until [`WriterContext::purge_deleted`] removes them.
+    /// Rows, receipts, marks, holes and erasures remain until [`WriterAdminHandle::purge_deleted`] removes them.
     ///
     /// # Errors
     /// Fails if SQLite fails.
     pub fn delete(&mut self, deleted: &DeletedStream) -> Result<(), JournalError> {
         let DeletedStream { stream_id, stream, name, deleted_us, .. } = deleted;
         self.transact("delete a stream", |connection| {
-            // A tombstone already exists if the stream was deleted before and then restored from a backup.
+            // Use `OR REPLACE`, because the stream already has a tombstone if it was deleted before and then restored
+            // from a backup.
             connection.execute(
                 "INSERT OR REPLACE INTO deleted (stream_id, stream, name, deleted_us) VALUES (?1, ?2, ?3, ?4)",
                 params![stream_id, stream, name, deleted_us],
@@ -138,7 +139,8 @@ impl WriterContext<'_> {
             if connection.execute(&sql, [batches_per_step(connection, stream)?])? > 0 {
                 return Ok(true);
             }
-            // Holes are deleted after the rows; otherwise a replay still in progress would return erased rows.
+            // Delete the stream's holes (erased offset ranges) only after its rows. Readers use the holes to skip
+            // erased rows, so a replay still in progress would otherwise return them.
             if delete_some_holes(connection, stream)? {
                 return Ok(true);
             }
@@ -161,8 +163,8 @@ impl WriterContext<'_> {
     }
 }
 
-/// Number of leading batches to delete in one step. Commit latency depends on the bytes deleted, so the eviction byte
-/// budget applies.
+/// Returns how many of a deleted stream's oldest row batches to remove in one transaction. Their total size is limited
+/// as for eviction, because large deletes delay the commits of other streams.
 fn batches_per_step(connection: &Connection, stream: u32) -> rusqlite::Result<i64> {
     let sql = format!(
         "SELECT count(*) FROM

@@ -5,9 +5,9 @@
 //! the [purge](super::purge).
 
 use rusqlite::{Connection, OptionalExtension as _, params};
-use streamcast_proto::{CommitProof, ErasureRecord, FrameBlock};
+use streamcast_proto::{CommitProof, EncodedFrameBatch, RowErasureRecord};
 
-use super::context::WriterContext;
+use super::context::WriterAdminHandle;
 use super::transaction::{TransactionFailure, in_transaction};
 use crate::error::JournalError;
 use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotencyReceiptCounter};
@@ -28,7 +28,7 @@ pub(crate) const TABLES: &str = "
 
 /// Record of a committed row erasure. Each erasure consumes one stream offset, called its marker, which identifies it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ErasureMarker {
+pub struct CommittedRowErasure {
     /// Offset assigned to the erasure itself.
     pub offset: i64,
     /// Number of rows erased.
@@ -41,22 +41,23 @@ pub struct ErasureMarker {
     pub duplicate: bool,
 }
 
-/// Result of [`WriterContext::erase`].
+/// Result of [`WriterAdminHandle::erase`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ErasureOutcome {
-    /// The erasure is committed.
-    Recorded(ErasureMarker),
-    /// The idempotency key was already used with a different request body.
+pub enum RowErasureOutcome {
+    /// Success: the request to erase rows is committed to the journal.
+    Recorded(CommittedRowErasure),
+    /// The erasure request is rejected because its idempotency key was already used with a different request body.
     KeyReused,
-    /// The idempotency key is new, and the receipt table is full.
+    /// The erasure request is rejected because the table of idempotency receipts has no space for its new key.
     ReceiptsFull,
-    /// The stream is detached or stopping.
+    /// The erasure request is rejected because the stream is stopping or is no longer attached to the journal writer.
     NotServed,
-    /// The stream's offsets are exhausted, so the erasure cannot be assigned one.
+    /// The erasure request is rejected because each erasure consumes one offset, and the stream has reached the maximum
+    /// offset.
     OffsetsExhausted,
 }
 
-impl WriterContext<'_> {
+impl WriterAdminHandle<'_> {
     /// Looks up the unexpired receipt for an idempotency key, without comparing body hashes.
     ///
     /// # Errors
@@ -80,15 +81,21 @@ impl WriterContext<'_> {
         stream: u32,
         idempotency_key: &IdempotencyKey,
         now_us: i64,
-    ) -> Result<Option<ErasureOutcome>, JournalError> {
+    ) -> Result<Option<RowErasureOutcome>, JournalError> {
         let Some(receipt) = self.receipt(stream, idempotency_key, now_us)? else { return Ok(None) };
         if receipt.body_hash != idempotency_key.body_hash {
-            return Ok(Some(ErasureOutcome::KeyReused));
+            return Ok(Some(RowErasureOutcome::KeyReused));
         }
         let fail = |source| JournalError::sql("read an erasure", self.path, source);
         let purged_us = self.purged_us(stream, receipt.first_offset).map_err(fail)?;
         let IdempotencyReceipt { first_offset: offset, count: records, ts_us, .. } = receipt;
-        Ok(Some(ErasureOutcome::Recorded(ErasureMarker { offset, records, ts_us, purged_us, duplicate: true })))
+        Ok(Some(RowErasureOutcome::Recorded(CommittedRowErasure {
+            offset,
+            records,
+            ts_us,
+            purged_us,
+            duplicate: true,
+        })))
     }
 
     /// Erases the rows at `offsets`, which must be in ascending order. Offsets that hold no row are ignored.
@@ -102,22 +109,22 @@ impl WriterContext<'_> {
         offsets: &[i64],
         idempotency_key: Option<&IdempotencyKey>,
         now_us: i64,
-    ) -> Result<ErasureOutcome, JournalError> {
-        let Some(position) = self.index.get(&stream).copied() else { return Ok(ErasureOutcome::NotServed) };
+    ) -> Result<RowErasureOutcome, JournalError> {
+        let Some(position) = self.index.get(&stream).copied() else { return Ok(RowErasureOutcome::NotServed) };
         if let Some(idempotency_key) = idempotency_key
             && let Some(erased) = self.find_earlier_erasure(stream, idempotency_key, now_us)?
         {
             return Ok(erased);
         }
         if self.streams[position].is_stopping() {
-            return Ok(ErasureOutcome::NotServed);
+            return Ok(RowErasureOutcome::NotServed);
         }
         if idempotency_key.is_some() && !self.receipts.has_capacity(self.connection, 0, now_us) {
-            return Ok(ErasureOutcome::ReceiptsFull);
+            return Ok(RowErasureOutcome::ReceiptsFull);
         }
         self.ensure_can_commit("erase rows")?;
         let state = &mut self.streams[position];
-        let Some(marker) = state.end.assign(1) else { return Ok(ErasureOutcome::OffsetsExhausted) };
+        let Some(marker) = state.end.assign(1) else { return Ok(RowErasureOutcome::OffsetsExhausted) };
         let ts_us = now_us.max(state.last_ts_us);
         let receipts = self.receipts.get();
         let written =
@@ -136,17 +143,19 @@ impl WriterContext<'_> {
         state.last_ts_us = ts_us;
         if let Some(counters) = &state.counters {
             let end = state.end.durable();
-            // Use a fallback if the query fails: the erasure is already committed, and the position of the last row
-            // matters only to readers that wait for that row.
+            // If the query for the stream's last remaining row fails, use the erasure's own offset instead of returning
+            // an error, because the erasure is already committed.
             let rows_end = state.trailing_holes.rows_end(self.connection, stream, end).unwrap_or(marker.get());
             counters.note_erased_tail(rows_end, end);
             counters.end_offset.store(end, std::sync::atomic::Ordering::Release);
         }
-        // Notify the shards of the new end offset and the erased offsets through a `FrameBlock` that contains no rows.
+        // Queue a message without rows for the shards, so that they learn the stream's new end offset and which offsets
+        // were erased.
         let erased_offsets = if records > 0 { offsets.to_vec() } else { Vec::new() };
-        let block = FrameBlock { end_offset: Some(state.end.durable()), erased_offsets, ..FrameBlock::default() };
+        let block =
+            EncodedFrameBatch { end_offset: Some(state.end.durable()), erased_offsets, ..EncodedFrameBatch::default() };
         self.advanced_streams.push((stream, block, ts_us));
-        Ok(ErasureOutcome::Recorded(ErasureMarker {
+        Ok(RowErasureOutcome::Recorded(CommittedRowErasure {
             offset: marker.get(),
             records,
             ts_us,
@@ -159,7 +168,7 @@ impl WriterContext<'_> {
     ///
     /// # Errors
     /// Fails if SQLite fails.
-    pub fn erasures(&self, stream: u32, limit: u32) -> Result<Vec<ErasureMarker>, JournalError> {
+    pub fn erasures(&self, stream: u32, limit: u32) -> Result<Vec<CommittedRowErasure>, JournalError> {
         let fail = |source| JournalError::sql("read erasures", self.path, source);
         let mut statement = self
             .connection
@@ -169,7 +178,7 @@ impl WriterContext<'_> {
             .map_err(fail)?;
         let rows = statement
             .query_map(params![stream, limit], |row| {
-                Ok(ErasureMarker {
+                Ok(CommittedRowErasure {
                     offset: row.get(0)?,
                     records: row.get(1)?,
                     ts_us: row.get(2)?,
@@ -199,7 +208,7 @@ fn write(
 ) -> Result<u32, TransactionFailure> {
     let stream = state.id;
     in_transaction(connection, |connection| {
-        let mut holes = holes::HoleCursor::new(connection, stream);
+        let mut holes = holes::OffsetHoleCursor::new(connection, stream);
         let mut new_holes: Vec<(i64, i64)> = Vec::new();
         let mut records = 0;
         for &offset in offsets.iter().filter(|offset| **offset < marker) {
@@ -233,11 +242,11 @@ fn write(
 }
 
 /// Reads all erasures of a stream in marker order.
-pub(crate) fn all(connection: &Connection, stream: u32) -> rusqlite::Result<Vec<ErasureRecord>> {
+pub(crate) fn all(connection: &Connection, stream: u32) -> rusqlite::Result<Vec<RowErasureRecord>> {
     let mut statement =
         connection.prepare_cached("SELECT marker, records, ts_us FROM erasures WHERE stream = ?1 ORDER BY marker")?;
     let erasures = statement.query_map([stream], |row| {
-        Ok(ErasureRecord { marker: row.get(0)?, records: row.get(1)?, ts_us: row.get(2)? })
+        Ok(RowErasureRecord { marker: row.get(0)?, records: row.get(1)?, ts_us: row.get(2)? })
     })?;
     erasures.collect()
 }

@@ -1,9 +1,9 @@
 //! Log rollover: the journal changes made by migrating, retiring or reviving a stream.
 
 use rusqlite::{Connection, OptionalExtension as _, params};
-use streamcast_proto::StreamRecord;
+use streamcast_proto::JournalStreamMetadata;
 
-use super::context::WriterContext;
+use super::context::WriterAdminHandle;
 use super::deletion::delete_some_marks;
 use crate::error::JournalError;
 use crate::storage::eviction::StreamEndPosition;
@@ -11,7 +11,7 @@ use crate::storage::{eviction, stream_records};
 
 /// Switches a stream to a new log (schema generation) by storing the log name, schema and sort order from `changed`. If
 /// the stream still has rows in the journal, changes nothing and returns their first offset.
-pub(crate) fn begin_log(connection: &Connection, changed: &StreamRecord) -> rusqlite::Result<Option<i64>> {
+pub(crate) fn begin_log(connection: &Connection, changed: &JournalStreamMetadata) -> rusqlite::Result<Option<i64>> {
     let first_remaining = eviction::first_stored_offset(connection, changed.id)?;
     if first_remaining.is_none() {
         let sort_by = stream_records::sort_by_text(&changed.sort_by);
@@ -23,7 +23,7 @@ pub(crate) fn begin_log(connection: &Connection, changed: &StreamRecord) -> rusq
     Ok(first_remaining)
 }
 
-impl WriterContext<'_> {
+impl WriterAdminHandle<'_> {
     /// Runs one step of [`Journal::evict`](crate::Journal::evict) for a detached stream. Returns true while more
     /// batches remain.
     ///
@@ -51,7 +51,7 @@ impl WriterContext<'_> {
         floor: Option<i64>,
     ) -> Result<(), JournalError> {
         let (record, _) = self.require_record(name)?;
-        let changed = StreamRecord {
+        let changed = JournalStreamMetadata {
             log: log.to_owned(),
             schema_canonical: schema_canonical.to_owned(),
             sort_by: sort_by.to_vec(),

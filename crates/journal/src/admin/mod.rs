@@ -1,6 +1,6 @@
 //! Admin operations on a running writer.
 //!
-//! An [`AdminCommand`](context::AdminCommand) receives a [`WriterContext`](context::WriterContext) between two
+//! An [`AdminCommand`](context::AdminCommand) receives a [`WriterAdminHandle`](context::WriterAdminHandle) between two
 //! transactions. Each file of this module implements one group of that type's operations.
 
 pub(crate) mod context;

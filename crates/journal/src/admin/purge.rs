@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use rusqlite::{Connection, OptionalExtension as _, params};
 
-use super::context::WriterContext;
+use super::context::WriterAdminHandle;
 use super::transaction::{TransactionFailure, in_transaction};
 use crate::error::JournalError;
 use crate::storage::{checksum, holes};
@@ -38,7 +38,7 @@ const WAL_RESET_TIMEOUT: Duration = Duration::from_millis(50);
 /// Position at which the incremental purge of a stream's erased rows resumes. The default starts at the first batch and
 /// covers all erasures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct PurgeCursor {
+pub struct ErasedRowPurgeCursor {
     /// Marker (identifying offset) of the oldest erasure whose rows this purge removes.
     since: i64,
     /// Phase of the purge: false while erased rows are being overwritten, true while fully erased batches are being
@@ -48,7 +48,7 @@ pub struct PurgeCursor {
     from: i64,
 }
 
-impl PurgeCursor {
+impl ErasedRowPurgeCursor {
     /// Returns a cursor that purges, from the start of the stream, the erasure at offset `marker` and all later
     /// erasures.
     #[must_use]
@@ -57,10 +57,10 @@ impl PurgeCursor {
     }
 }
 
-/// Result of [`WriterContext::reset_wal`].
+/// Result of [`WriterAdminHandle::reset_wal`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WalResetOutcome {
-    /// The WAL was truncated.
+    /// Success: the WAL was checkpointed and truncated.
     Done,
     /// The WAL reset was not attempted because a checkpoint is running or an fsync has failed. Retrying is cheap.
     CheckpointPending,
@@ -68,7 +68,7 @@ pub enum WalResetOutcome {
     BlockedByReader,
 }
 
-impl WriterContext<'_> {
+impl WriterAdminHandle<'_> {
     /// Returns the markers of a stream's oldest and newest unpurged erasures, and the timestamp of the oldest in
     /// microseconds. If given, `from` is a marker below which all erasures are known to be purged. Returns `None` for a
     /// deleted stream, whose rows are removed anyway.
@@ -89,7 +89,11 @@ impl WriterContext<'_> {
     ///
     /// # Errors
     /// Fails if SQLite fails. The step can be retried.
-    pub fn purge_step(&mut self, stream: u32, cursor: PurgeCursor) -> Result<Option<PurgeCursor>, JournalError> {
+    pub fn purge_step(
+        &mut self,
+        stream: u32,
+        cursor: ErasedRowPurgeCursor,
+    ) -> Result<Option<ErasedRowPurgeCursor>, JournalError> {
         self.with_secure_delete("purge erased rows", |connection| purge(connection, stream, cursor))
     }
 
@@ -112,7 +116,8 @@ impl WriterContext<'_> {
         if !self.checkpointer.can_reset_wal() {
             return Ok(WalResetOutcome::CheckpointPending);
         }
-        // Readers normally take milliseconds, and commits must not wait for a slower one.
+        // Use a short timeout for the checkpoint: it blocks all commits while it waits for readers, which normally
+        // finish within milliseconds.
         match checkpoint_with_timeout(self.connection, "TRUNCATE", WAL_RESET_TIMEOUT) {
             Ok(true) => self.preallocator.begin().map(|()| WalResetOutcome::Done),
             Ok(false) => Ok(WalResetOutcome::BlockedByReader),
@@ -146,7 +151,8 @@ impl WriterContext<'_> {
         self.ensure_can_commit(action)?;
         self.connection.pragma_update(None, "secure_delete", true).map_err(self.sql_error(action))?;
         let done = step(self.connection);
-        // Full `secure_delete` is too expensive for ordinary deletes.
+        // Switch SQLite's `secure_delete` back to `FAST`, because zeroing every freed page is too expensive for
+        // ordinary deletes.
         self.connection.pragma_update(None, "secure_delete", "FAST").map_err(self.sql_error(action))?;
         done.map_err(|failed| self.record_failure(action, failed))
     }
@@ -162,9 +168,10 @@ fn is_busy(error: &rusqlite::Error) -> bool {
 fn purge(
     connection: &mut Connection,
     stream: u32,
-    mut cursor: PurgeCursor,
-) -> Result<Option<PurgeCursor>, TransactionFailure> {
-    let next_phase = if cursor.is_deleting { None } else { Some(PurgeCursor { is_deleting: true, from: 0, ..cursor }) };
+    mut cursor: ErasedRowPurgeCursor,
+) -> Result<Option<ErasedRowPurgeCursor>, TransactionFailure> {
+    let next_phase =
+        if cursor.is_deleting { None } else { Some(ErasedRowPurgeCursor { is_deleting: true, from: 0, ..cursor }) };
     in_transaction(connection, |connection| {
         let mut bytes = 0;
         for _ in 0..STEP_LOOKUPS {
@@ -192,8 +199,8 @@ fn purge(
     })
 }
 
-/// Returns the first offset at or above `offset` whose row is erased but not yet purged. `since` identifies the oldest
-/// unpurged erasure.
+/// Returns the first offset at or above `offset` whose row is logically erased but still physically stored. Only the
+/// erasure recorded at offset `since` and later erasures are considered.
 fn next_erased(connection: &Connection, stream: u32, offset: i64, since: i64) -> rusqlite::Result<Option<i64>> {
     let mut statement = connection.prepare_cached(
         "SELECT max(first_offset, ?2) FROM skipped WHERE stream = ?1 AND end_offset > ?2 AND marker >= ?3 AND first_offset >=
@@ -244,7 +251,8 @@ fn blank_erased_rows(connection: &Connection, stream: u32, first_offset: i64, en
     if is_changed {
         let sum = checksum::recompute_for_body(row, &body)?;
         drop(rows);
-        // The blanked batch has the same size as before, so SQLite overwrites it in place.
+        // The erased rows were overwritten with spaces, so the batch keeps its size. SQLite therefore updates it in
+        // place and leaves no copy of the old bytes.
         let sql = format!("UPDATE batches_{stream} SET body = ?2, checksum = ?3 WHERE first_offset = ?1");
         connection.prepare_cached(&sql)?.execute(params![first_offset, store::UncheckedUtf8SqlText(&body), sum])?;
     }
@@ -281,8 +289,8 @@ fn scrub(connection: &Connection, first: bool) -> rusqlite::Result<bool> {
     if zeros_table.is_none() {
         return Ok(false);
     }
-    // A sentinel row with id -1 records that filling has ended, so that pages freed by deleting the filler rows are not
-    // filled again.
+    // Insert a sentinel row with id -1 to record that all free pages have been overwritten with zero-filled rows.
+    // Otherwise the pages freed by deleting those rows would be filled again, endlessly.
     connection.execute("INSERT OR IGNORE INTO zeros (id) VALUES (-1)", [])?;
     let sql = "DELETE FROM zeros WHERE id IN (SELECT id FROM zeros WHERE id > 0 LIMIT ?1)";
     if connection.execute(sql, [STEP_ZERO_ROWS])? > 0 {

@@ -3,7 +3,7 @@
 
 use rusqlite::{Connection, Transaction, TransactionBehavior, ffi};
 
-use super::context::WriterContext;
+use super::context::WriterAdminHandle;
 use crate::error::JournalError;
 use crate::wal::checkpointer::SYNC_FAILED_MESSAGE;
 use crate::writer::store::VOID_COMMIT_SQL;
@@ -39,7 +39,7 @@ pub(crate) fn in_transaction<T>(
     }
 }
 
-impl WriterContext<'_> {
+impl WriterAdminHandle<'_> {
     /// Runs `work` in a transaction. If the commit fails, its WAL frames are overwritten so that crash recovery cannot
     /// apply them; until that succeeds, nothing else is committed.
     pub(crate) fn transact<T>(

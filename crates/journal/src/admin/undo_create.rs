@@ -1,9 +1,9 @@
 //! Rollback of a stream creation that failed before the stream was served.
 
-use super::context::WriterContext;
+use super::context::WriterAdminHandle;
 use crate::error::JournalError;
 
-impl WriterContext<'_> {
+impl WriterAdminHandle<'_> {
     /// Detaches a newly created stream that never had a row, and removes its record and its table.
     ///
     /// # Errors

@@ -2,7 +2,7 @@
 //! rows.
 
 use rusqlite::{Connection, params};
-use streamcast_proto::{ErasureRecord, OffsetHole, StreamRecord, check_durable_name};
+use streamcast_proto::{EmptyOffsetRange, JournalStreamMetadata, RowErasureRecord, check_durable_name};
 use streamcast_sys::now_us;
 
 use super::Journal;
@@ -14,7 +14,7 @@ use crate::storage::{database, stream_records};
 pub struct RestoredStreamDescriptor {
     /// Name of the stream.
     pub name: String,
-    /// UUID of the stream, which adoption preserves.
+    /// UUID of the restored stream, the same as in the data root that originally wrote it.
     pub stream_id: String,
     /// Name of the stream's current log.
     pub log: String,
@@ -29,9 +29,10 @@ pub struct RestoredStreamDescriptor {
     /// First offset of the current log, if the stream was migrated.
     pub floor: Option<i64>,
     /// Offset ranges below `end_offset` that contain no row.
-    pub holes: Vec<OffsetHole>,
-    /// Erasures that created some of the holes. They are recorded as unpurged, so the purge runs again.
-    pub erasures: Vec<ErasureRecord>,
+    pub holes: Vec<EmptyOffsetRange>,
+    /// Row erasures of the restored stream. They are recorded as not yet purged, so that the physical removal of the
+    /// erased rows runs again.
+    pub erasures: Vec<RowErasureRecord>,
     /// Offset that the next row will get.
     pub end_offset: i64,
     /// Timestamp of the last known row in microseconds; a lower bound for the timestamps of new rows.
@@ -45,7 +46,7 @@ impl Journal {
     /// # Errors
     /// Fails if the name is invalid for a durable stream, if a stream of that name already has rows, or if SQLite
     /// fails.
-    pub fn adopt(&mut self, adopted: &RestoredStreamDescriptor) -> Result<StreamRecord, JournalError> {
+    pub fn adopt(&mut self, adopted: &RestoredStreamDescriptor) -> Result<JournalStreamMetadata, JournalError> {
         check_durable_name(&adopted.name)?;
         let path = self.path.clone();
         let fail = |source| JournalError::sql("adopt a stream", &path, source);
@@ -101,7 +102,12 @@ impl Journal {
     ///
     /// # Errors
     /// Fails if the stream is unknown or SQLite fails.
-    pub fn advance_end(&mut self, stream: u32, end: i64, last_ts_us: i64) -> Result<StreamRecord, JournalError> {
+    pub fn advance_end(
+        &mut self,
+        stream: u32,
+        end: i64,
+        last_ts_us: i64,
+    ) -> Result<JournalStreamMetadata, JournalError> {
         let name = self.stream_name(stream)?;
         let fail = |source| JournalError::sql("advance a stream's end offset", &self.path, source);
         advance_stream_end(&self.connection, stream, end, Some(last_ts_us)).map_err(fail)?;
@@ -122,7 +128,7 @@ impl Journal {
     }
 
     /// Refreshes the cached record of a stream from the database.
-    pub(crate) fn reload(&mut self, name: &str) -> Result<StreamRecord, JournalError> {
+    pub(crate) fn reload(&mut self, name: &str) -> Result<JournalStreamMetadata, JournalError> {
         let found = stream_records::find(&self.connection, &self.path, name)?;
         let (record, last_ts_us) = found.ok_or(JournalError::UnknownStream { stream: 0 })?;
         if let Some(ts_us) = last_ts_us {
@@ -148,18 +154,18 @@ pub(crate) fn advance_stream_end(
 pub(crate) fn write_holes(
     connection: &Connection,
     id: i64,
-    holes: &[OffsetHole],
-    erasures: &[ErasureRecord],
+    holes: &[EmptyOffsetRange],
+    erasures: &[RowErasureRecord],
 ) -> rusqlite::Result<()> {
     let mut hole = connection.prepare_cached(
         "INSERT OR REPLACE INTO skipped (stream, first_offset, end_offset, marker) VALUES (?1, ?2, ?3, ?4)",
     )?;
-    for OffsetHole { first, end, marker } in holes {
+    for EmptyOffsetRange { first, end, marker } in holes {
         hole.execute(params![id, first, end, marker])?;
     }
     let mut erasure = connection
         .prepare_cached("INSERT OR REPLACE INTO erasures (stream, marker, records, ts_us) VALUES (?1, ?2, ?3, ?4)")?;
-    for ErasureRecord { marker, records, ts_us } in erasures {
+    for RowErasureRecord { marker, records, ts_us } in erasures {
         erasure.execute(params![id, marker, records, ts_us])?;
     }
     Ok(())
@@ -167,7 +173,7 @@ pub(crate) fn write_holes(
 
 #[cfg(test)]
 mod tests {
-    use streamcast_proto::StreamSpec;
+    use streamcast_proto::DurableStreamSpec;
 
     use super::*;
     use crate::{JournalSettings, open_journal};
@@ -183,10 +189,10 @@ mod tests {
             first_offset: 1,
             floor: Some(5),
             holes: vec![
-                OffsetHole { first: 3, end: 5, marker: Some(8) },
-                OffsetHole { first: 9, end: end_offset.max(10), marker: None },
+                EmptyOffsetRange { first: 3, end: 5, marker: Some(8) },
+                EmptyOffsetRange { first: 9, end: end_offset.max(10), marker: None },
             ],
-            erasures: vec![ErasureRecord { marker: 8, records: 2, ts_us: 70 }],
+            erasures: vec![RowErasureRecord { marker: 8, records: 2, ts_us: 70 }],
             end_offset,
             last_ts_us: Some(77),
         }
@@ -196,7 +202,7 @@ mod tests {
     fn adopted_stream_continues_at_its_end_offset() {
         let dir = tempfile::tempdir().expect("create temp dir");
         let mut journal = open_journal(dir.path(), JournalSettings::default()).expect("open");
-        let spec = StreamSpec {
+        let spec = DurableStreamSpec {
             name: "t".to_owned(),
             schema_canonical: "{}".to_owned(),
             sort_by: vec![],

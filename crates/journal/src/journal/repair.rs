@@ -1,22 +1,23 @@
 //! Detection of lost acknowledged rows, and the repair that lets a stream continue without them.
 
-use streamcast_proto::{ErasureRecord, OffsetHole};
+use streamcast_proto::{EmptyOffsetRange, RowErasureRecord};
 
 use super::Journal;
 use super::adopt::{advance_stream_end, write_holes};
 use crate::admin::transaction::in_transaction;
 use crate::error::JournalError;
-use crate::storage::high_watermark::LostOffsets;
+use crate::storage::high_watermark::LostAcknowledgedOffsetRange;
 use crate::storage::{database, high_watermark};
 
 /// Input to [`Journal::repair_loss`]: the holes and the end offset with which a stream continues after committed rows
 /// were lost.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DataLossRepairPlan {
-    /// Offset ranges without rows, added to the holes already recorded.
-    pub holes: Vec<OffsetHole>,
+    /// Offset ranges that the data loss repair records as holes (offsets without rows), in addition to the stream's
+    /// existing holes.
+    pub holes: Vec<EmptyOffsetRange>,
     /// Row erasures that account for some of the offset ranges in `holes`.
-    pub erasures: Vec<ErasureRecord>,
+    pub erasures: Vec<RowErasureRecord>,
     /// Offset that the next row will get.
     pub end_offset: i64,
     /// Timestamp of the last known row, in microseconds.
@@ -28,7 +29,7 @@ impl Journal {
     ///
     /// # Errors
     /// Fails if the high-watermark file cannot be read.
-    pub fn lost_offsets(&self) -> Result<Vec<LostOffsets>, JournalError> {
+    pub fn lost_offsets(&self) -> Result<Vec<LostAcknowledgedOffsetRange>, JournalError> {
         high_watermark::lost(self.root(), &self.streams)
     }
 

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use crate::round_robin::RoundRobinQueues;
 
-/// Maximum reader time by which short requests can be ahead of long ones in the fair queue's accounting. Without the
-/// cap, one stalled short request would starve all short requests for as long again.
+/// Short and long read requests share the reader threads' time equally. This caps the excess time charged to short
+/// requests, so that one stalled short read does not starve later ones for as long as it took.
 const MAX_SHORT_DEBT: Duration = Duration::from_millis(100);
 
 /// Identifies the queue (lane) in which a read request waits. Short and long requests form two classes; within a class,
 /// lanes are served round-robin.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(crate) struct ReadSchedulingKey {
+pub(crate) struct ReadRequestQueueKey {
     pub is_long: bool,
     pub stream: u32,
     /// Whether the replay has a row filter. Filtered reads may scan far more than they return, so they queue
@@ -26,9 +26,10 @@ pub(crate) struct ReadSchedulingKey {
 
 /// Queue that divides reader time equally between short and long requests.
 pub(crate) struct FairQueue<T> {
-    short: RoundRobinQueues<ReadSchedulingKey, T>,
-    long: RoundRobinQueues<ReadSchedulingKey, T>,
-    /// Reader time spent on short and on long requests since both kinds have been queued.
+    short: RoundRobinQueues<ReadRequestQueueKey, T>,
+    long: RoundRobinQueues<ReadRequestQueueKey, T>,
+    /// Time that the reader threads have spent on short and on long read requests. Both are reset when either queue is
+    /// empty.
     short_time: Duration,
     long_time: Duration,
 }
@@ -43,18 +44,18 @@ impl<T> FairQueue<T> {
         }
     }
 
-    pub(crate) fn push(&mut self, lane: ReadSchedulingKey, request: T) {
+    pub(crate) fn push(&mut self, lane: ReadRequestQueueKey, request: T) {
         if lane.is_long { &mut self.long } else { &mut self.short }.push(lane, request);
     }
 
     /// Iterates over the queued read requests that have the scheduling key `lane`, oldest first.
-    pub(crate) fn waiting_in(&self, lane: ReadSchedulingKey) -> impl Iterator<Item = &T> {
+    pub(crate) fn waiting_in(&self, lane: ReadRequestQueueKey) -> impl Iterator<Item = &T> {
         if lane.is_long { &self.long } else { &self.short }.iter_key(lane)
     }
 
-    /// Adds a finished read's duration to the time used by short or by long requests, which decides the kind served
-    /// next.
-    pub(crate) fn charge(&mut self, lane: ReadSchedulingKey, elapsed: Duration) {
+    /// Charges the duration of a finished read to its class, short or long requests. The class that has used less time
+    /// is served next.
+    pub(crate) fn charge(&mut self, lane: ReadRequestQueueKey, elapsed: Duration) {
         *if lane.is_long { &mut self.long_time } else { &mut self.short_time } += elapsed;
         self.short_time = self.short_time.min(self.long_time + MAX_SHORT_DEBT);
     }
@@ -82,7 +83,7 @@ impl<T> RemoteReadConcurrencyLimiter<T> {
 
     /// Returns `request` if the remote `location` is below its limit of reader threads, and queues it otherwise. After
     /// serving the request, the caller must call [`Self::next`] until it returns `None`.
-    pub(crate) fn enter(&mut self, location: &str, lane: ReadSchedulingKey, request: T) -> Option<T> {
+    pub(crate) fn enter(&mut self, location: &str, lane: ReadRequestQueueKey, request: T) -> Option<T> {
         let (threads, waiting) = self.locations.entry(location.to_owned()).or_insert_with(|| (0, FairQueue::new()));
         if *threads >= self.max_threads {
             waiting.push(lane, request);
@@ -94,7 +95,7 @@ impl<T> RemoteReadConcurrencyLimiter<T> {
 
     /// Records the duration of a finished read and returns the next request waiting for the remote `location`. After
     /// `None`, the calling thread no longer counts against that location's concurrency limit.
-    pub(crate) fn next(&mut self, location: &str, (lane, elapsed): (ReadSchedulingKey, Duration)) -> Option<T> {
+    pub(crate) fn next(&mut self, location: &str, (lane, elapsed): (ReadRequestQueueKey, Duration)) -> Option<T> {
         let (threads, waiting) = self.locations.get_mut(location)?;
         waiting.charge(lane, elapsed);
         let next = waiting.pop();
@@ -113,7 +114,7 @@ mod tests {
     /// Returns the order in which `requests` are served. A letter is a 3 ms long request of that stream, filtered if
     /// upper case; any other character is a 1 ms short request.
     fn service_order(queue: &mut FairQueue<char>, requests: &str) -> String {
-        let lane = |it: char| ReadSchedulingKey {
+        let lane = |it: char| ReadRequestQueueKey {
             is_long: it.is_alphabetic(),
             stream: it.to_ascii_lowercase() as u32,
             is_filtered: it.is_uppercase(),
@@ -137,7 +138,7 @@ mod tests {
     #[test]
     fn debt_from_a_stall_is_capped() {
         let mut queue = FairQueue::new();
-        queue.charge(ReadSchedulingKey::default(), Duration::from_secs(2));
+        queue.charge(ReadRequestQueueKey::default(), Duration::from_secs(2));
         assert_eq!(service_order(&mut queue, &format!(".{}", "a".repeat(1_000))).find('.'), Some(34));
     }
 
@@ -145,13 +146,13 @@ mod tests {
     fn location_limit_is_enforced_and_idle_locations_are_removed() {
         let mut limiter = RemoteReadConcurrencyLimiter::new(2);
         let entered = [("a", 1), ("a", 2), ("a", 3), ("b", 4)]
-            .map(|(location, it)| limiter.enter(location, ReadSchedulingKey::default(), it));
+            .map(|(location, it)| limiter.enter(location, ReadRequestQueueKey::default(), it));
         assert_eq!(entered, [Some(1), Some(2), None, Some(4)]);
         let next =
-            ["b", "a", "a"].map(|location| limiter.next(location, (ReadSchedulingKey::default(), Duration::ZERO)));
+            ["b", "a", "a"].map(|location| limiter.next(location, (ReadRequestQueueKey::default(), Duration::ZERO)));
         assert_eq!(next, [None, Some(3), None]);
-        assert_eq!([5, 6].map(|it| limiter.enter("a", ReadSchedulingKey::default(), it)), [Some(5), None]);
-        let next = ["a"; 3].map(|location| limiter.next(location, (ReadSchedulingKey::default(), Duration::ZERO)));
+        assert_eq!([5, 6].map(|it| limiter.enter("a", ReadRequestQueueKey::default(), it)), [Some(5), None]);
+        let next = ["a"; 3].map(|location| limiter.next(location, (ReadRequestQueueKey::default(), Duration::ZERO)));
         assert_eq!((next, limiter.locations.len()), ([Some(6), None, None], 0));
     }
 }

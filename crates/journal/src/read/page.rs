@@ -2,14 +2,14 @@
 
 use rusqlite::{Connection, OptionalExtension as _};
 use streamcast_proto::{
-    DurableOffset, LogOffsetLookup, ReplayDecision, ReplayRefusal, ReplayStartRequest, RowFramer, resolve_replay,
+    DurableOffset, LogOffsetLookup, ReplayDecision, ReplayRefusal, ReplayStartRequest, RowFrameEncoder, resolve_replay,
 };
 use streamcast_sys::throttle;
 
 use super::archive::{ArchiveReadError, RowArchive};
-use super::request::{ReplayFilter, ReplayPage, ResponseBudget};
+use super::request::{RemainingResponseLimits, ReplayFilter, ReplayPage};
 use super::scan::{BatchScanError, scan};
-use crate::storage::holes::HoleCursor;
+use crate::storage::holes::OffsetHoleCursor;
 use crate::storage::{database, holes};
 
 /// Maximum rows scanned per page, so that a filter that matches nothing cannot monopolise a reader.
@@ -31,10 +31,10 @@ const MAX_RESOLVE_ATTEMPTS: usize = 8;
 /// Error from reading a replay page or resolving a start offset.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PageReadError {
-    /// A SQLite query failed.
+    /// Error: a SQLite query on the journal failed while serving a replay.
     #[error(transparent)]
     Sql(#[from] rusqlite::Error),
-    /// The rows are missing or corrupt.
+    /// Error: the rows that a replay requested are missing or corrupt.
     #[error("{0}")]
     Unreadable(String),
 }
@@ -70,7 +70,7 @@ pub(crate) struct ReplayPageQuery<'a> {
     pub from: i64,
     pub until: i64,
     pub max_bytes: usize,
-    pub budget: Option<ResponseBudget>,
+    pub budget: Option<RemainingResponseLimits>,
     pub filter: Option<&'a ReplayFilter>,
 }
 
@@ -81,15 +81,16 @@ pub(crate) fn resolve(
     stream: u32,
     request: &ReplayStartRequest,
 ) -> Result<ReplayDecision, PageReadError> {
-    // One transaction gives all queries the same snapshot of the journal. The archive is not covered by it.
+    // Run all queries in one transaction so that they see the same snapshot of the journal. Rows archived in Parquet
+    // files are outside that snapshot and can change meanwhile.
     let attempt = || -> Result<ReplayDecision, PageReadError> {
         let transaction = connection.unchecked_transaction()?;
-        let resolution = resolve_replay(request, &mut StartOffsetLookup { connection, archive, stream })?;
+        let resolution = resolve_replay(request, &mut ReplayStartOffsetLookup { connection, archive, stream })?;
         transaction.finish()?;
         Ok(resolution)
     };
-    // A concurrent purge or retention run can remove archived rows after the snapshot was taken. So report rows as
-    // evicted only once a later transaction gives the same result.
+    // A concurrent purge or retention run can remove archived rows during the lookup and make its result wrong. So
+    // refuse a replay because its rows are gone only after a retry gives the same result.
     let mut resolution = attempt()?;
     for _ in 1..MAX_RESOLVE_ATTEMPTS {
         if !matches!(resolution, ReplayDecision::Refuse(ReplayRefusal::Evicted { .. })) {
@@ -104,14 +105,15 @@ pub(crate) fn resolve(
     Ok(resolution)
 }
 
-/// Answers the queries of start offset resolution from the journal and the archive.
-struct StartOffsetLookup<'a> {
+/// Provides the offset lookups that determine where a replay starts, using both the journal and the archived Parquet
+/// files.
+struct ReplayStartOffsetLookup<'a> {
     connection: &'a Connection,
     archive: &'a dyn RowArchive,
     stream: u32,
 }
 
-impl LogOffsetLookup for StartOffsetLookup<'_> {
+impl LogOffsetLookup for ReplayStartOffsetLookup<'_> {
     type Error = PageReadError;
 
     fn first_row_at_or_above(&mut self, offset: i64, frontier: i64) -> Result<Option<i64>, PageReadError> {
@@ -142,13 +144,14 @@ impl LogOffsetLookup for StartOffsetLookup<'_> {
     }
 }
 
-impl StartOffsetLookup<'_> {
+impl ReplayStartOffsetLookup<'_> {
     /// Offset of the first archived row in `[offset, below)`.
     fn archived_at_or_above(&self, mut offset: i64, below: i64) -> Result<Option<i64>, PageReadError> {
         while let Some((start, end)) =
             self.archive.range_at_or_above(self.stream, offset)?.filter(|(start, _)| *start < below)
         {
-            // An archived range can contain holes.
+            // Skip erased or skipped offsets (holes), because an archived offset range need not have a row at every
+            // offset.
             offset = holes::first_outside(self.connection, self.stream, offset.max(start), end)?;
             if offset < end {
                 return Ok(Some(offset).filter(|offset| *offset < below));
@@ -169,7 +172,8 @@ pub(crate) fn read(
     let mut builder = ReplayPageBuilder::new(connection, query);
     let take = |offset, ts_us, line: &[u8]| builder.push_row(offset, ts_us, line);
     match scan(connection, query.stream, query.from, query.until, take) {
-        // Return the rows before the corrupt batch. The page that starts at that batch reports the error.
+        // The scan hit a corrupt batch after the start of this replay page. Return the rows before that batch; the
+        // request for the next page reports the error.
         Err(BatchScanError::Corrupt(offset)) if offset > query.from => builder.full |= builder.skip_to(offset),
         scanned => scanned?,
     }
@@ -196,8 +200,8 @@ pub(crate) fn read(
 struct ReplayPageBuilder<'a> {
     connection: &'a Connection,
     query: &'a ReplayPageQuery<'a>,
-    holes: HoleCursor<'a>,
-    framer: RowFramer,
+    holes: OffsetHoleCursor<'a>,
+    framer: RowFrameEncoder,
     frames: Vec<u8>,
     rows: u32,
     next: i64,
@@ -212,8 +216,8 @@ impl<'a> ReplayPageBuilder<'a> {
         Self {
             connection,
             query,
-            holes: HoleCursor::new(connection, query.stream),
-            framer: RowFramer::default(),
+            holes: OffsetHoleCursor::new(connection, query.stream),
+            framer: RowFrameEncoder::default(),
             frames: Vec::with_capacity(query.max_bytes.min(MAX_SCANNED_BYTES) + SPARE_BYTES),
             rows: 0,
             next: query.from,
@@ -232,17 +236,19 @@ impl<'a> ReplayPageBuilder<'a> {
             && self.scanned_bytes < MAX_SCANNED_BYTES
     }
 
-    /// Whether the row at the page's start offset was assigned but is not in the journal.
+    /// Whether the replay page's first row should exist but is not in the journal, so that it must be read from the
+    /// archived Parquet files.
     fn is_first_row_missing(&mut self) -> bool {
         if self.failure.is_none() && self.next == self.query.from && !self.full {
-            // The journal scan found no row, which is valid only if every requested offset lies in a hole.
+            // The journal scan found no row. That is an error unless all requested offsets were erased or skipped,
+            // which `skip_to` checks.
             self.skip_to(self.query.until);
         }
         self.next == self.query.from && matches!(self.failure, Some(PageReadError::Unreadable(_)))
     }
 
-    /// Advances the read position to `offset` if all skipped offsets are in holes. Otherwise rows are missing: records
-    /// the error and returns false.
+    /// Advances the replay page's read position to `offset`, provided that all offsets in between are holes (erased or
+    /// skipped). Otherwise rows are missing: records an error and returns false.
     fn skip_to(&mut self, offset: i64) -> bool {
         if offset <= self.next {
             return true;
@@ -268,7 +274,7 @@ impl<'a> ReplayPageBuilder<'a> {
         }
     }
 
-    /// Adds one row to the page. Returns false when the page accepts no more rows.
+    /// Adds one row to the replay page being built. Returns false when the page accepts no more rows.
     #[inline]
     #[expect(clippy::disallowed_methods, reason = "the rows were read from committed storage")]
     fn push_row(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> bool {
@@ -277,7 +283,7 @@ impl<'a> ReplayPageBuilder<'a> {
         }
         match self.holes.contains(offset) {
             Ok(false) => {}
-            // The row is erased but not purged yet.
+            // Leave the row out of the replay: it has been erased, although its bytes are still stored.
             Ok(true) => {
                 self.next = offset + 1;
                 self.scanned_rows += 1;
@@ -312,8 +318,8 @@ impl<'a> ReplayPageBuilder<'a> {
 
     fn finish(self) -> Result<ReplayPage, PageReadError> {
         match self.failure {
-            // Rows read before an error are valid and are returned. The read fails only if it did not advance past its
-            // start offset.
+            // If an error occurred partway through the replay page, return the rows read before it. Return the error
+            // only if the read made no progress.
             Some(failure) if self.next == self.query.from => Err(failure),
             _ => Ok(ReplayPage::Rows {
                 frames: self.frames,
@@ -356,7 +362,7 @@ mod tests {
                 }
                 next = end;
             }
-            let mut facts = StartOffsetLookup { connection: &connection, archive: &EmptyArchive, stream: 1 };
+            let mut facts = ReplayStartOffsetLookup { connection: &connection, archive: &EmptyArchive, stream: 1 };
             for frontier in 1..=next {
                 for offset in [i64::MIN].into_iter().chain(0..=next + 1) {
                     let first = rows.iter().copied().find(|row| (offset..frontier).contains(row));

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
-use streamcast_proto::{FilterCandidateRows, RowValueIndex, iter_frames, row_of_frame};
+use streamcast_proto::{FilterCandidateRows, RowsByColumnValueIndex, iter_frames, row_of_frame};
 use streamcast_sys::{BrokerTelemetry, throttle};
 
 use super::page::{MAX_SCANNED_BYTES, PageReadError, ReplayPageQuery};
@@ -32,31 +32,33 @@ const MAX_BYTES: usize = 16 << 20;
 /// searched linearly.
 const MIN_CHARGED_BYTES: usize = 16 << 10;
 
-/// Size of the frames in a page that is read for sharing between filtered replays.
+/// Size in bytes of an unfiltered replay page that is read into the cache so that several filtered replays can share
+/// it.
 const FILTERED_PAGE_BYTES: usize = 1 << 20;
 
-/// Minimum number of rows before the next hole for a filtered replay to use the page cache. With fewer it reads the
-/// journal directly, since a direct read continues past the hole.
+/// A filtered replay uses the replay page cache only if at least this many rows precede the next hole (range of missing
+/// offsets). Cached reads stop at a hole, while direct journal reads continue past it.
 const MIN_SHARED_FILTERED_ROWS: i64 = 256;
 
 /// Bytes of frames scanned between two calls to the background throttle.
 const THROTTLE_INTERVAL_BYTES: usize = 4 << 10;
 
 /// A cached replay page: the WebSocket frames of all rows at offsets `[from, next)` of one stream.
-struct CachedPage {
+struct CachedReplayPage {
     stream: u32,
     from: i64,
     next: i64,
     frames: Vec<u8>,
     read_at: Instant,
-    /// Start position of each frame, plus the end of the last. Empty unless the page was read for filtered replays.
+    /// Byte position of each WebSocket frame in `frames`, followed by the end of the last frame. Only filtered replays
+    /// need this random access; otherwise the list is empty.
     bounds: Vec<u32>,
-    value_index: Mutex<RowValueIndex>,
+    value_index: Mutex<RowsByColumnValueIndex>,
 }
 
-impl CachedPage {
+impl CachedReplayPage {
     fn charged_bytes(&self) -> usize {
-        (self.frames.len() + self.bounds.len() * (size_of::<u32>() + RowValueIndex::MAX_BYTES_PER_ROW))
+        (self.frames.len() + self.bounds.len() * (size_of::<u32>() + RowsByColumnValueIndex::MAX_BYTES_PER_ROW))
             .max(MIN_CHARGED_BYTES)
     }
 
@@ -64,8 +66,8 @@ impl CachedPage {
         &self.frames[self.bounds[number as usize] as usize..self.bounds[number as usize + 1] as usize]
     }
 
-    /// Returns the row in the cached page's frame `number`. Adds the frame's size to `scanned_bytes`, and periodically
-    /// lets the background throttle pause the thread.
+    /// Returns the row at index `number` of this cached replay page. Adds its size to `scanned_bytes`, and periodically
+    /// calls the background throttle, which may pause the thread.
     fn row(&self, number: u32, scanned_bytes: &Cell<usize>) -> &[u8] {
         let frame = self.frame(number);
         if scanned_bytes.replace(scanned_bytes.get() + frame.len()) / THROTTLE_INTERVAL_BYTES
@@ -96,15 +98,15 @@ impl CachedPage {
 }
 
 #[derive(Default)]
-struct CachedPageList {
+struct CachedReplayPageList {
     /// Cached pages, oldest first.
-    list: VecDeque<Arc<CachedPage>>,
+    list: VecDeque<Arc<CachedReplayPage>>,
     charged_bytes: usize,
 }
 
 /// Cache of recently read replay pages, shared by the reader threads.
 pub(crate) struct ReplayPageCache {
-    pages: Mutex<CachedPageList>,
+    pages: Mutex<CachedReplayPageList>,
     telemetry: Arc<BrokerTelemetry>,
 }
 
@@ -113,7 +115,7 @@ impl ReplayPageCache {
         Self { pages: Mutex::default(), telemetry }
     }
 
-    fn pages(&self) -> MutexGuard<'_, CachedPageList> {
+    fn pages(&self) -> MutexGuard<'_, CachedReplayPageList> {
         self.pages.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -127,7 +129,7 @@ impl ReplayPageCache {
     }
 
     /// Caches a page together with its frame boundaries, which filtered replays need for random access.
-    fn insert_indexed(&self, query: &ReplayPageQuery<'_>, page: ReplayPage) -> Option<Arc<CachedPage>> {
+    fn insert_indexed(&self, query: &ReplayPageQuery<'_>, page: ReplayPage) -> Option<Arc<CachedReplayPage>> {
         let (next, ReplayPage::Rows { mut frames, .. }) = (dense_end(query, &page)?, page) else { return None };
         frames.shrink_to_fit();
         let ends = iter_frames(&frames).scan(0, |end, frame| {
@@ -144,10 +146,10 @@ impl ReplayPageCache {
         next: i64,
         frames: Vec<u8>,
         bounds: Vec<u32>,
-    ) -> Arc<CachedPage> {
+    ) -> Arc<CachedReplayPage> {
         let read_at = Instant::now();
         let cached =
-            Arc::new(CachedPage { stream, from, next, frames, read_at, bounds, value_index: Mutex::default() });
+            Arc::new(CachedReplayPage { stream, from, next, frames, read_at, bounds, value_index: Mutex::default() });
         let mut pages = self.pages();
         pages.charged_bytes += cached.charged_bytes();
         pages.list.push_back(Arc::clone(&cached));
@@ -156,9 +158,9 @@ impl ReplayPageCache {
         cached
     }
 
-    /// Finds the cached page that contains `offset` and extends furthest.
-    fn find(&self, stream: u32, offset: i64, is_filtered: bool) -> Option<Arc<CachedPage>> {
-        let contains_offset = |page: &&Arc<CachedPage>| {
+    /// Finds a cached replay page of `stream` that contains `offset`, preferring the one with the highest end offset.
+    fn find(&self, stream: u32, offset: i64, is_filtered: bool) -> Option<Arc<CachedReplayPage>> {
+        let contains_offset = |page: &&Arc<CachedReplayPage>| {
             page.stream == stream
                 && (page.from..page.next).contains(&offset)
                 && !(is_filtered && page.bounds.is_empty())
@@ -168,7 +170,7 @@ impl ReplayPageCache {
 
     /// Drops pages that have expired or exceed the capacity.
     pub(crate) fn expire(&self, now: Instant) {
-        let CachedPageList { list, charged_bytes } = &mut *self.pages();
+        let CachedReplayPageList { list, charged_bytes } = &mut *self.pages();
         while let Some(oldest) = list.pop_front_if(|it| *charged_bytes > MAX_BYTES || now >= it.read_at + CACHE_TTL) {
             *charged_bytes -= oldest.charged_bytes();
         }
@@ -220,7 +222,8 @@ impl ReplayPageCache {
         let (mut frames, mut rows, mut next, scanned_bytes) = (Vec::new(), 0, from, Cell::new(0));
         'pages: while let Some(cached) = found {
             let (count, row) = ((cached.next - cached.from) as u32, |number| cached.row(number, &scanned_bytes));
-            // Conflate only if the whole page is in range: the superseding row must be among the rows returned.
+            // Apply conflation (keeping only the latest row per key) only if the replay covers the cached page to its
+            // end. Otherwise a row could be dropped in favour of a later row that is never sent.
             let latest_by = filter.latest_by().filter(|_| cached.next <= valid_until);
             let FilterCandidateRows { row_numbers, is_exact } = cached
                 .value_index
@@ -241,8 +244,8 @@ impl ReplayPageCache {
                 rows += 1;
             }
             next = cached.next.min(valid_until);
-            // Count the filter's size as scanned bytes, because a large filter costs time on every cached page
-            // regardless of the row count.
+            // Charge the size of the filter expression against this request's scan limit, because a large filter takes
+            // time on every cached page, however few rows the page has.
             scanned_bytes.update(|bytes| bytes + 16 * predicate.key().len());
             throttle();
             found = (next < valid_until && scanned_bytes.get() < MAX_SCANNED_BYTES)
@@ -263,8 +266,9 @@ fn dense_end(query: &ReplayPageQuery<'_>, page: &ReplayPage) -> Option<i64> {
         .then_some(next)
 }
 
-/// Returns the offset at which the queried range ends or reaches its first hole; cached rows are valid up to there.
-/// `None` if the first offset is in a hole or the stream was deleted.
+/// Returns the offset up to which a replay query may be served from the cache: the end of the query or the start of its
+/// first hole, since cached pages may hold rows that were erased later. `None` if the query starts in a hole or the
+/// stream was deleted.
 fn valid_until(
     connection: &Connection,
     &ReplayPageQuery { stream, from, until, .. }: &ReplayPageQuery<'_>,
@@ -284,7 +288,7 @@ fn is_unfiltered(query: &ReplayPageQuery<'_>) -> bool {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use streamcast_proto::{CompiledFilter, RowFilter};
+    use streamcast_proto::{CompiledFilter, ParsedRowFilter};
 
     use super::*;
     use crate::read::archive::EmptyArchive;
@@ -345,7 +349,7 @@ mod tests {
             let mut has_no_holes = true;
             for (requested, texts, has_peers, erased) in steps {
                 let texts: Vec<_> = texts.iter().map(|row| "x".repeat(row * 7)).collect();
-                let filter = RowFilter::parse(&format!("{{\"t\":{texts:?}}}")).expect("a filter");
+                let filter = ParsedRowFilter::parse(&format!("{{\"t\":{texts:?}}}")).expect("a filter");
                 let filter: ReplayFilter = Arc::new(CompiledFilter::compile(&filter, None).expect("compiled"));
                 let requested = ReplayPageQuery { filter: Some(&filter), ..query(requested) };
                 let shared_read = has_peers.then_some(|all: &ReplayPageQuery<'_>| Ok(Some(read(&connection, all))));

@@ -19,7 +19,7 @@ use streamcast_proto::{ReplayDecision, ReplayStartRequest};
 use streamcast_sys::BrokerTelemetry;
 
 use super::archive::RowArchive;
-use super::fair_queue::{FairQueue, ReadSchedulingKey, RemoteReadConcurrencyLimiter};
+use super::fair_queue::{FairQueue, ReadRequestQueueKey, RemoteReadConcurrencyLimiter};
 use super::page::{self, PageReadError};
 use super::page_cache::{CACHE_TTL, ReplayPageCache};
 use super::request::{ReplayPage, ReplayPageRequest};
@@ -99,17 +99,17 @@ impl ReaderRequest {
             .is_some()
     }
 
-    fn lane(&self) -> ReadSchedulingKey {
+    fn lane(&self) -> ReadRequestQueueKey {
         let page = match self {
-            Self::Stop => return ReadSchedulingKey::default(),
+            Self::Stop => return ReadRequestQueueKey::default(),
             Self::Resolve { stream, .. } => {
-                return ReadSchedulingKey { stream: *stream, ..ReadSchedulingKey::default() };
+                return ReadRequestQueueKey { stream: *stream, ..ReadRequestQueueKey::default() };
             }
             Self::Page(page) => page,
         };
         let is_short = page.until.abs_diff(page.from) <= SHORT_ROWS as u64
             || (page.filter.is_none() && page.budget.is_some_and(|remaining| remaining.rows <= SHORT_ROWS));
-        ReadSchedulingKey { is_long: !is_short, stream: page.stream, is_filtered: page.filter.is_some() }
+        ReadRequestQueueKey { is_long: !is_short, stream: page.stream, is_filtered: page.filter.is_some() }
     }
 }
 
@@ -117,7 +117,7 @@ impl ReaderRequest {
 struct ReaderRequestQueue {
     incoming: Receiver<ReaderRequest>,
     fair_queue: FairQueue<ReaderRequest>,
-    /// Time at which a thread last took a request.
+    /// Time at which a reader thread last took a request from this queue. Used to detect stalled reader threads.
     last_dequeue: Instant,
     /// Queue of the local reader threads. The object store reader threads take over its requests while all local
     /// threads are stalled.
@@ -138,11 +138,11 @@ impl ReaderRequestQueue {
         )
     }
 
-    /// If the reader threads that serve `queue` have stopped taking requests, moves its requests to `others` and
-    /// returns true.
+    /// Fails over from stalled reader threads: if no request has been taken from `queue` for too long, moves its
+    /// requests to `others` and returns true.
     fn take_over(queue: &Mutex<Self>, others: &mut FairQueue<ReaderRequest>) -> bool {
-        // An idle reader thread holds the queue's lock while it waits for requests, so a locked queue has a thread that
-        // is not stalled.
+        // Treat a locked queue as healthy: an idle reader thread holds the lock while it waits for requests, so at
+        // least one thread is not stalled.
         let stuck = queue.try_lock().ok().filter(|queue| queue.last_dequeue.elapsed() >= LOCAL_STALL_TIMEOUT);
         let Some(mut stuck) = stuck else { return false };
         let Self { incoming, fair_queue, .. } = &mut *stuck;
@@ -154,12 +154,12 @@ impl ReaderRequestQueue {
         true
     }
 
-    /// Records the duration of the previous read for fair scheduling and waits for the next request, expiring cached
-    /// pages meanwhile. Also returns whether enough queued requests are near its offset to share a page. Returns `None`
-    /// once all senders are gone.
+    /// Blocks until the next read request is available, after charging the previous read's duration to the fair queue.
+    /// Expires cached replay pages while waiting. Also returns whether enough queued requests have nearby offsets to
+    /// share a cached page. Returns `None` once all senders are gone.
     fn next(
         queue: &Mutex<Self>,
-        (lane, elapsed): (ReadSchedulingKey, Duration),
+        (lane, elapsed): (ReadRequestQueueKey, Duration),
         cache: &ReplayPageCache,
     ) -> Option<(ReaderRequest, bool)> {
         let Self { incoming, fair_queue, last_dequeue, backup_for } =
@@ -194,7 +194,7 @@ pub struct ReaderPool {
     handle: ReaderPoolHandle,
     threads: Vec<JoinHandle<()>>,
     remote_threads: Vec<JoinHandle<()>>,
-    /// Set on shutdown, after which all requests are rejected.
+    /// Set when the reader pool shuts down, after which all read requests are rejected.
     closing: Arc<AtomicBool>,
 }
 
@@ -267,13 +267,13 @@ impl ReaderPool {
             readers.threads.push(start(format!("sc-reader-{index}"), reader)?);
         }
         for index in 0..REMOTE_THREADS {
-            // Remote threads open their connections lazily.
+            // The threads that read from object stores start without a SQLite connection and open one on first use.
             readers.remote_threads.push(start(format!("sc-far-{index}"), reader(None, &remote_queue, None))?);
         }
         Ok(readers)
     }
 
-    /// Returns a handle for submitting requests.
+    /// Returns a handle for submitting read requests to the reader pool.
     #[must_use]
     pub fn handle(&self) -> ReaderPoolHandle {
         self.handle.clone()
@@ -287,8 +287,8 @@ impl Drop for ReaderPool {
             self.handle.send(ReaderRequest::Stop);
         }
         if wait_for_exit(&self.threads, LOCAL_STALL_TIMEOUT) {
-            // The remote queue closes when the local threads exit. A thread blocked on a bucket is left until the
-            // process exits.
+            // The object store reader threads stop once the local reader threads have exited. Wait only briefly for
+            // them, so that an unresponsive bucket cannot block shutdown.
             wait_for_exit(&self.remote_threads, REMOTE_SHUTDOWN_TIMEOUT);
         } else {
             tracing::warn!("a reader thread is blocked on an unresponsive disk; shutting down without it");
@@ -377,7 +377,7 @@ struct ReaderThread {
 impl ReaderThread {
     fn run(mut self) {
         let _panic_guard = self.telemetry.panic_monitor.guard("journal reader");
-        let mut last = (ReadSchedulingKey::default(), Duration::ZERO);
+        let mut last = (ReadRequestQueueKey::default(), Duration::ZERO);
         while let Some((request, has_peers)) = ReaderRequestQueue::next(&self.queue, last, &self.cache) {
             last = match &request {
                 ReaderRequest::Stop => break,
@@ -389,9 +389,9 @@ impl ReaderThread {
         }
     }
 
-    /// Serves `request` and then the requests queued for the same location. If the location is at its thread limit,
-    /// queues `request` instead.
-    fn serve_remote(&mut self, location: &str, request: ReaderRequest) -> (ReadSchedulingKey, Duration) {
+    /// Serves a read `request` for the object store `location`, and then the requests waiting for the same location. If
+    /// the maximum number of threads is already reading from it, queues `request` instead.
+    fn serve_remote(&mut self, location: &str, request: ReaderRequest) -> (ReadRequestQueueKey, Duration) {
         let limiter = Arc::clone(&self.limiter);
         let limiter = || limiter.lock().unwrap_or_else(PoisonError::into_inner);
         let mut last = (request.lane(), Duration::ZERO);
@@ -404,7 +404,7 @@ impl ReaderThread {
     }
 
     /// Serves one read request, and returns its scheduling key and duration for the fair queue's accounting.
-    fn serve(&mut self, request: ReaderRequest, has_peers: bool) -> (ReadSchedulingKey, Duration) {
+    fn serve(&mut self, request: ReaderRequest, has_peers: bool) -> (ReadRequestQueueKey, Duration) {
         self.waiting.fetch_sub(1, Relaxed);
         let (lane, started) = (request.lane(), Instant::now());
         match request {
@@ -422,7 +422,8 @@ impl ReaderThread {
         (lane, started.elapsed())
     }
 
-    /// Replies with a page, or forwards the request to the remote threads.
+    /// Reads one replay page and passes it to the request's callback. If the rows are only in an object store, a local
+    /// reader thread forwards the request to the object store reader threads instead.
     fn read_page(&mut self, request: ReplayPageRequest, has_peers: bool) {
         let ReplayPageRequest { stream, from, until, max_bytes, budget, .. } = request;
         let query = page::ReplayPageQuery { stream, from, until, max_bytes, budget, filter: request.filter.as_ref() };

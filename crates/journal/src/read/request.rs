@@ -44,10 +44,10 @@ impl RowMatcher for CompiledFilter {
 /// Applying the limit while reading matters: truncating a page afterwards would leave the Parquet reader past the
 /// resume offset, and the next request would have to fetch and decode the file again.
 #[derive(Debug, Clone, Copy)]
-pub struct ResponseBudget {
-    /// Maximum number of rows.
+pub struct RemainingResponseLimits {
+    /// Number of rows that may still be added to the response.
     pub rows: usize,
-    /// Maximum number of bytes, including the per-row overhead.
+    /// Number of bytes that may still be added to the response, including the per-row overhead.
     pub bytes: usize,
     /// Bytes that each row counts against the response's size limit in addition to its frame.
     pub row_overhead_bytes: usize,
@@ -55,7 +55,7 @@ pub struct ResponseBudget {
     pub always_allow_first: bool,
 }
 
-impl ResponseBudget {
+impl RemainingResponseLimits {
     /// Whether `rows` rows whose frames total `frame_bytes` fit within the response's row and byte limits.
     #[must_use]
     pub fn covers(&self, rows: usize, frame_bytes: usize) -> bool {
@@ -76,13 +76,13 @@ pub struct ReplayPageRequest {
     pub max_bytes: usize,
     /// Remaining row and byte limit of a response that spans several pages. Unlike `max_bytes`, it can result in an
     /// empty page.
-    pub budget: Option<ResponseBudget>,
+    pub budget: Option<RemainingResponseLimits>,
     /// Filter for the rows; `None` returns all rows.
     pub filter: Option<ReplayFilter>,
     /// Cancellation token: the read is skipped if no strong reference remains. Peers can reconnect faster than pages
     /// are read.
     pub requester: Option<Weak<()>>,
-    /// Receives the page. Called exactly once, normally on a reader thread.
+    /// Callback that receives the requested replay page. Called exactly once, normally on a reader thread.
     pub reply: Box<dyn FnOnce(ReplayPage) + Send>,
 }
 
@@ -111,6 +111,6 @@ pub enum ReplayPage {
         /// Whether this is the last page: the replay has reached its requested end offset.
         done: bool,
     },
-    /// The rows could not be read, with a message for the operator.
+    /// Error: the rows of the replay page could not be read. Holds a message for the operator.
     Failed(String),
 }

@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, OptionalExtension as _};
-use streamcast_proto::{ErasureRecord, OffsetHole};
+use streamcast_proto::{EmptyOffsetRange, RowErasureRecord};
 
 use super::scan::{BatchScanError, scan};
 use crate::admin::erase;
 use crate::error::JournalError;
-use crate::storage::holes::HoleCursor;
+use crate::storage::holes::OffsetHoleCursor;
 use crate::storage::{database, eviction, holes};
 
 /// Read-only connection for bulk reads of the journal. Each call is one short transaction.
@@ -47,10 +47,10 @@ impl JournalRowReader {
         until: i64,
         mut visit: impl FnMut(i64, i64, &[u8]) -> bool,
     ) -> Result<(), JournalError> {
-        let mut holes = HoleCursor::new(&self.connection, stream);
+        let mut holes = OffsetHoleCursor::new(&self.connection, stream);
         let mut failed = None;
         let scanned = scan(&self.connection, stream, from, until, |offset, ts_us, line| match holes.contains(offset) {
-            // Skip rows that are erased but not purged yet.
+            // Skip rows that are logically erased but still physically stored, so that the caller never sees them.
             Ok(erased) => erased || visit(offset, ts_us, line),
             Err(error) => {
                 failed = Some(error);
@@ -111,7 +111,7 @@ impl JournalRowReader {
 
     /// Returns a function that tests whether an offset is in a hole. Offsets must be passed in ascending order.
     pub fn in_hole(&self, stream: u32) -> impl FnMut(i64) -> Result<bool, JournalError> + use<'_> {
-        let mut holes = HoleCursor::new(&self.connection, stream);
+        let mut holes = OffsetHoleCursor::new(&self.connection, stream);
         move |offset| holes.contains(offset).map_err(|source| self.sql_error(source))
     }
 
@@ -131,7 +131,8 @@ impl JournalRowReader {
     /// # Errors
     /// Fails if SQLite fails.
     pub fn last_unpurged(&self, stream: u32) -> Result<Option<i64>, JournalError> {
-        // Erasures are purged oldest first, so checking the newest is enough.
+        // Erased rows are physically removed (purged) in the order of their erasures, so if the newest erasure is
+        // purged, all are.
         let sql = "SELECT marker, purged_us IS NULL FROM erasures WHERE stream = ?1 ORDER BY marker DESC LIMIT 1";
         let last = self.connection.query_row(sql, [stream], |row| Ok((row.get(0)?, row.get::<_, bool>(1)?)));
         let last = last.optional().map_err(|source| self.sql_error(source))?;
@@ -142,7 +143,7 @@ impl JournalRowReader {
     ///
     /// # Errors
     /// Fails if SQLite fails.
-    pub fn holes(&self, stream: u32) -> Result<(Vec<OffsetHole>, Vec<ErasureRecord>), JournalError> {
+    pub fn holes(&self, stream: u32) -> Result<(Vec<EmptyOffsetRange>, Vec<RowErasureRecord>), JournalError> {
         let read = || -> rusqlite::Result<_> {
             let transaction = self.connection.unchecked_transaction()?;
             let holes = holes::all(&transaction, stream)?;

@@ -9,10 +9,11 @@ use crate::storage::timestamps::TimestampRun;
 /// Error from scanning the batches of a stream.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BatchScanError {
-    /// A SQLite query failed.
+    /// Error: the SQLite query that scans a stream's row batches failed.
     #[error(transparent)]
     Sql(#[from] rusqlite::Error),
-    /// The batch at this offset fails its checksum or contradicts its row count.
+    /// Error: the stored row batch that starts at this offset is corrupt. Its checksum or its row count does not match
+    /// its contents.
     #[error("journal batch at offset {0} is corrupt")]
     Corrupt(i64),
 }

@@ -148,8 +148,9 @@ pub(crate) fn empty_wal(connection: &Connection, path: &Path, settings: &Journal
     // Always truncate a WAL that is far above its configured size, since it may be what filled the disk.
     let is_oversized = std::fs::metadata(wal_path(path)).is_ok_and(|log| log.len() > 2 * settings.wal_reserve_bytes);
     if !is_oversized && preallocation::require_free_space(path, settings.wal_reserve_bytes).is_err() {
-        // After a `RESTART` checkpoint the old WAL frames stay valid until the next commit, so make a dummy commit.
-        // After a failed fsync the disk may hold only older frames, which crash recovery would apply over newer pages.
+        // A `RESTART` checkpoint leaves the old WAL frames valid until the next commit, so make a dummy commit to
+        // invalidate them. If an fsync had failed, crash recovery could otherwise apply outdated frames over newer
+        // database pages.
         if !checkpoint("RESTART")? || connection.execute(VOID_COMMIT_SQL, []).is_ok() {
             return Ok(());
         }
@@ -232,7 +233,7 @@ fn enable_stable_query_plans(connection: &Connection) -> rusqlite::Result<()> {
 fn configure_writer(connection: &Connection, settings: &JournalSettings) -> rusqlite::Result<()> {
     enable_stable_query_plans(connection)?;
     connection.busy_timeout(Duration::from_millis(settings.busy_timeout_ms))?;
-    // The page size applies only to a new database.
+    // SQLite applies `page_size` only when it creates the database, so an existing journal keeps its page size.
     connection.pragma_update(None, "page_size", settings.page_size_bytes)?;
     connection.pragma_update_and_check(None, "journal_mode", "WAL", |_| Ok(()))?;
     // Every commit must be synced before it is acknowledged. The WAL coalescing shim also relies on this sync.
@@ -242,7 +243,7 @@ fn configure_writer(connection: &Connection, settings: &JournalSettings) -> rusq
     // Keep the WAL file's size after a reset, so that commits overwrite it instead of extending it.
     connection.pragma_update_and_check(None, "journal_size_limit", -1, |_| Ok(()))?;
     connection.pragma_update(None, "cache_size", -((settings.cache_bytes / 1024).max(64) as i64))?;
-    // Zero deleted content within pages that are being written anyway.
+    // `secure_delete = FAST` makes SQLite zero deleted content only where that needs no extra I/O.
     connection.pragma_update_and_check(None, "secure_delete", "FAST", |_| Ok(()))?;
     // Keep statement journals in memory: `/tmp` may not exist, and erased rows must not leave the data root.
     connection.pragma_update(None, "temp_store", "MEMORY")?;

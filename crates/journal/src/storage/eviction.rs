@@ -14,7 +14,8 @@ use super::holes;
 /// the work runs anyway so that it is not starved.
 pub const WRITE_BURST_GRACE: Duration = Duration::from_secs(10);
 
-/// Seal backlog at which the writer sleeps as long as it works.
+/// Scale of the write throttle: when the rows waiting to be sealed into Parquet files exceed their limit by this many
+/// bytes, the writer sleeps for as long as it works.
 const EQUAL_PAUSE_BACKLOG_BYTES: i64 = 256 << 20;
 
 /// Longest throttling pause between two transactions.
@@ -36,16 +37,17 @@ const OVERDUE_STEP_INTERVAL: Duration = Duration::from_millis(4);
 /// Maximum batches and bytes that one eviction transaction deletes from the journal. This bounds the delay of the next
 /// commit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct EvictionBudget {
+pub(crate) struct EvictionTransactionLimits {
     pub batches: u32,
     pub bytes: u64,
 }
 
 /// Limit of one eviction transaction while the writer is running: about one millisecond of work.
-pub(crate) const ONLINE_STEP: EvictionBudget = EvictionBudget { batches: 512, bytes: 1 << 20 };
+pub(crate) const ONLINE_STEP: EvictionTransactionLimits = EvictionTransactionLimits { batches: 512, bytes: 1 << 20 };
 
 /// Limit of one eviction transaction before the writer starts, and the upper limit when eviction has fallen behind.
-pub(crate) const OFFLINE_STEP: EvictionBudget = EvictionBudget { batches: 16_384, bytes: 32 << 20 };
+pub(crate) const OFFLINE_STEP: EvictionTransactionLimits =
+    EvictionTransactionLimits { batches: 16_384, bytes: 32 << 20 };
 
 /// The batches and bytes deleted by one eviction step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -61,13 +63,15 @@ pub(crate) struct EvictionProgress {
 /// Queue of pending evictions, and the policy for when and how much the writer evicts.
 #[derive(Default)]
 pub(crate) struct EvictionScheduler {
-    /// Pairs of stream id and offset to evict below, in processing order.
+    /// Queued eviction requests in processing order. Each is a stream id and the offset below which that stream's rows
+    /// are to be deleted from the journal.
     pending: VecDeque<(u32, i64)>,
     /// Time since which evictions have been pending without interruption.
     pending_since: Option<Instant>,
     last_step: Option<Instant>,
-    /// Committed batches and bytes with which eviction has yet to catch up.
-    debt: EvictionBudget,
+    /// Number of batches and bytes recently committed to the journal. When eviction falls behind, its transactions grow
+    /// in proportion, so that deletes keep pace with writes.
+    debt: EvictionTransactionLimits,
 }
 
 impl EvictionScheduler {
@@ -84,32 +88,33 @@ impl EvictionScheduler {
         self.pending.pop_front()
     }
 
-    /// Counts a commit's batches and bytes toward the volume with which eviction must keep up.
+    /// Records the size of a commit, so that eviction transactions can be sized to keep pace with writes.
     pub(crate) fn record_commit(&mut self, batches: usize, bytes: u64) {
         self.debt.batches = self.debt.batches.saturating_add(batches as u32);
         self.debt.bytes += bytes;
     }
 
-    /// Returns the committed volume with which eviction must catch up; zero unless eviction is overdue.
-    fn current_debt(&self) -> EvictionBudget {
-        if self.is_overdue() { self.debt } else { EvictionBudget::default() }
+    /// Returns the committed batches and bytes that eviction must make up for with larger transactions. Zero unless
+    /// eviction requests have been pending for too long.
+    fn current_debt(&self) -> EvictionTransactionLimits {
+        if self.is_overdue() { self.debt } else { EvictionTransactionLimits::default() }
     }
 
-    /// Returns the limits of the next eviction transaction. Once eviction is overdue, it deletes twice the volume
-    /// committed meanwhile, so it keeps up with commits of any size.
-    pub(crate) fn budget(&self) -> EvictionBudget {
-        let EvictionBudget { batches, bytes } = self.current_debt();
-        EvictionBudget {
+    /// Returns the size limits of the next eviction transaction. If eviction has fallen behind, they grow to twice the
+    /// volume committed meanwhile, up to a cap, so that deletes outpace writes.
+    pub(crate) fn budget(&self) -> EvictionTransactionLimits {
+        let EvictionTransactionLimits { batches, bytes } = self.current_debt();
+        EvictionTransactionLimits {
             batches: batches.saturating_mul(2).clamp(ONLINE_STEP.batches, OFFLINE_STEP.batches),
             bytes: (2 * bytes).clamp(ONLINE_STEP.bytes, OFFLINE_STEP.bytes),
         }
     }
 
-    /// Records a finished eviction transaction and reduces the volume with which eviction must catch up. Any remainder
-    /// carries over to the next transactions.
+    /// Records a finished eviction transaction, and reduces the backlog of committed batches and bytes that determines
+    /// the size of the next one.
     pub(crate) fn record_step(&mut self, step: EvictionProgress) {
-        let EvictionBudget { batches, bytes } = self.current_debt();
-        self.debt = EvictionBudget {
+        let EvictionTransactionLimits { batches, bytes } = self.current_debt();
+        self.debt = EvictionTransactionLimits {
             batches: batches.saturating_sub(step.batches as u32 / 2),
             bytes: bytes.saturating_sub(step.bytes / 2),
         };
@@ -150,10 +155,10 @@ pub(crate) fn step(
     stream: u32,
     below: i64,
     end: StreamEndPosition,
-    budget: EvictionBudget,
+    budget: EvictionTransactionLimits,
 ) -> rusqlite::Result<EvictionProgress> {
-    // Extend the eviction bound over any holes that follow it. No Parquet file covers erased offsets, so their batch
-    // would otherwise stay until a later row is sealed, which may never happen.
+    // Also evict erased offsets that directly follow `below`. They are never sealed into a Parquet file, so their batch
+    // would otherwise stay in the journal until a later row is sealed, which may never happen.
     let below = holes::first_outside(connection, stream, below, end.offset)?;
     let mut step = EvictionProgress::default();
     let mut evicted_below = None;
@@ -216,11 +221,11 @@ mod tests {
         evictions.record_commit(1_000, 8 << 20);
         assert_eq!(evictions.budget(), ONLINE_STEP, "no debt accrues during a burst");
         evictions.pending_since = Instant::now().checked_sub(WRITE_BURST_GRACE);
-        assert_eq!(evictions.budget(), EvictionBudget { batches: 2_000, bytes: 16 << 20 });
+        assert_eq!(evictions.budget(), EvictionTransactionLimits { batches: 2_000, bytes: 16 << 20 });
         evictions.record_step(EvictionProgress { batches: 2, bytes: 2 << 20, ..EvictionProgress::default() });
         assert_eq!(
             evictions.budget(),
-            EvictionBudget { batches: 1_998, bytes: 14 << 20 },
+            EvictionTransactionLimits { batches: 1_998, bytes: 14 << 20 },
             "a small step leaves most of the debt"
         );
         evictions.record_commit(1 << 20, 1 << 30);

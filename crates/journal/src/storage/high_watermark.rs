@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use memmap2::MmapRaw;
-use streamcast_proto::StreamRecord;
+use streamcast_proto::JournalStreamMetadata;
 use streamcast_sys::{chown_to_parent_owner, nofollow_options};
 
 use crate::error::JournalError;
@@ -27,13 +27,13 @@ pub const HIGH_WATERMARK_FILE: &str = "journal.ends";
 
 /// A stream's record in the high-watermark file, indexed by stream id: the end offset, the end offset XOR the
 /// [`StreamUuidHash`], the file's [`identity`], and padding.
-type WatermarkSlot = [[u8; 8]; 4];
+type HighWatermarkFileRecord = [[u8; 8]; 4];
 
 /// The first two words of a stream's slot in the high-watermark file: the end offset and its check word. A commit
 /// updates only these.
-type WatermarkOffsetWords = [[u8; 8]; 2];
+type EndOffsetWithChecksumBytes = [[u8; 8]; 2];
 
-const SLOT_BYTES: usize = size_of::<WatermarkSlot>();
+const SLOT_BYTES: usize = size_of::<HighWatermarkFileRecord>();
 
 /// Granularity in which the high-watermark file grows.
 const GROWTH_BYTES: usize = 4096;
@@ -47,11 +47,11 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 pub(crate) struct StreamUuidHash(i64);
 
 impl StreamUuidHash {
-    pub(crate) fn of(record: &StreamRecord) -> Self {
+    pub(crate) fn of(record: &JournalStreamMetadata) -> Self {
         Self(i64::from(crc32fast::hash(record.stream_id.as_bytes())) << 1 | 1)
     }
 
-    fn slot(self, end: i64, identity: i64) -> WatermarkSlot {
+    fn slot(self, end: i64, identity: i64) -> HighWatermarkFileRecord {
         [end, end ^ self.0, identity, 0].map(i64::to_le_bytes)
     }
 }
@@ -67,8 +67,8 @@ fn identity(file: &File) -> io::Result<i64> {
 
 /// Reads the end offset and the file identity from a stream's slot in the high-watermark file; `None` if the slot is
 /// missing or invalid.
-fn read_slot(file: &File, record: &StreamRecord) -> io::Result<Option<(i64, i64)>> {
-    let mut slot = WatermarkSlot::default();
+fn read_slot(file: &File, record: &JournalStreamMetadata) -> io::Result<Option<(i64, i64)>> {
+    let mut slot = HighWatermarkFileRecord::default();
     match file.read_exact_at(slot.as_flattened_mut(), u64::from(record.id) * SLOT_BYTES as u64) {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
         read => read?,
@@ -80,14 +80,14 @@ fn read_slot(file: &File, record: &StreamRecord) -> io::Result<Option<(i64, i64)
 /// Whether this data root may be an outdated copy, with the stream's Iceberg table ahead of the journal. True until the
 /// two have been compared in this very data root.
 #[must_use]
-pub fn may_be_stale_copy(root: &Path, record: &StreamRecord) -> bool {
+pub fn may_be_stale_copy(root: &Path, record: &JournalStreamMetadata) -> bool {
     let Ok(file) = File::open(root.join(HIGH_WATERMARK_FILE)) else { return true };
     !matches!((read_slot(&file, record), identity(&file)), (Ok(Some((_, recorded))), Ok(now)) if recorded == now)
 }
 
-/// Records that the stream's Iceberg table is not ahead of this data root, so later starts can skip the check. The
-/// stream must not accept rows during the call.
-pub fn mark_not_stale(root: &Path, record: &StreamRecord) {
+/// Records that this data root is not an outdated copy: the stream's Iceberg table has no rows beyond the journal's
+/// end. Later startups then skip that comparison. The stream must not accept rows during the call.
+pub fn mark_not_stale(root: &Path, record: &JournalStreamMetadata) {
     write_slot(root, record.id, |file, position| {
         let end = read_slot(file, record)?.map_or(record.end_offset, |(end, _)| end);
         file.write_all_at(StreamUuidHash::of(record).slot(end, identity(file)?).as_flattened(), position)
@@ -98,7 +98,7 @@ pub fn mark_not_stale(root: &Path, record: &StreamRecord) {
 /// writer updates in the high-watermark file.
 pub fn mark_not_stale_while_serving(root: &Path, stream: u32) {
     write_slot(root, stream, |file, position| {
-        file.write_all_at(&identity(file)?.to_le_bytes(), position + size_of::<WatermarkOffsetWords>() as u64)
+        file.write_all_at(&identity(file)?.to_le_bytes(), position + size_of::<EndOffsetWithChecksumBytes>() as u64)
     });
 }
 
@@ -116,7 +116,7 @@ fn write_slot(root: &Path, stream: u32, write: impl FnOnce(&File, u64) -> io::Re
 
 /// A range of acknowledged offsets that is missing from the journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LostOffsets {
+pub struct LostAcknowledgedOffsetRange {
     /// Journal id of the stream.
     pub stream: u32,
     /// Name of the stream.
@@ -127,14 +127,17 @@ pub struct LostOffsets {
     pub end: i64,
 }
 
-impl std::fmt::Display for LostOffsets {
+impl std::fmt::Display for LostAcknowledgedOffsetRange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "offsets {} to {} of stream {:?}", self.first, self.end - 1, self.name)
     }
 }
 
 /// Compares `streams` with the high-watermark file and returns the acknowledged offsets beyond their ends.
-pub(crate) fn lost(root: &Path, streams: &[StreamRecord]) -> Result<Vec<LostOffsets>, JournalError> {
+pub(crate) fn lost(
+    root: &Path,
+    streams: &[JournalStreamMetadata],
+) -> Result<Vec<LostAcknowledgedOffsetRange>, JournalError> {
     let path = root.join(HIGH_WATERMARK_FILE);
     let fail = |source| JournalError::Io { action: "read", path: path.clone(), source };
     match path.metadata() {
@@ -146,7 +149,12 @@ pub(crate) fn lost(root: &Path, streams: &[StreamRecord]) -> Result<Vec<LostOffs
     let mut lost = Vec::new();
     for record in streams {
         if let Some((end, _)) = read_slot(&file, record).map_err(fail)?.filter(|(end, _)| *end > record.end_offset) {
-            lost.push(LostOffsets { stream: record.id, name: record.name.clone(), first: record.end_offset, end });
+            lost.push(LostAcknowledgedOffsetRange {
+                stream: record.id,
+                name: record.name.clone(),
+                first: record.end_offset,
+                end,
+            });
         }
     }
     Ok(lost)
@@ -164,13 +172,14 @@ pub(crate) struct HighWatermarkFile {
 impl HighWatermarkFile {
     /// Memory-maps the high-watermark file and initialises a slot for each of `streams` that has none. The end offsets
     /// of `streams` must be durable.
-    pub(crate) fn open(root: &Path, streams: &[StreamRecord]) -> Self {
+    pub(crate) fn open(root: &Path, streams: &[JournalStreamMetadata]) -> Self {
         let mut ends = Self { path: root.join(HIGH_WATERMARK_FILE), map: None, failed_at: None };
         ends.slot(streams.iter().map(|record| record.id).max().unwrap_or(0));
         let Ok(file) = File::open(&ends.path) else { return ends };
         for record in streams.iter().filter(|record| matches!(read_slot(&file, record), Ok(None))) {
-            // A file identity of 0 means that the stream was not yet compared with its Iceberg table. Even an empty
-            // stream needs that check, as another data root may have written rows.
+            // Initialise the slot with file identity 0, which forces a check of whether the stream's Iceberg table is
+            // ahead of this data root. Even an empty stream needs that check, as another data root may have written
+            // rows.
             if let Some(slot) = ends.slot(record.id) {
                 // SAFETY: the slot lies within the mapping, to which no Rust reference exists.
                 unsafe { slot.write_volatile(StreamUuidHash::of(record).slot(record.end_offset, 0)) };
@@ -184,11 +193,11 @@ impl HighWatermarkFile {
         if let Some(slot) = self.slot(stream) {
             let [end, check, ..] = tag.slot(end, 0);
             // SAFETY: the slot lies within the mapping, to which no Rust reference exists.
-            unsafe { slot.cast::<WatermarkOffsetWords>().write_volatile([end, check]) };
+            unsafe { slot.cast::<EndOffsetWithChecksumBytes>().write_volatile([end, check]) };
         }
     }
 
-    fn slot(&mut self, stream: u32) -> Option<*mut WatermarkSlot> {
+    fn slot(&mut self, stream: u32) -> Option<*mut HighWatermarkFileRecord> {
         let position = stream as usize * SLOT_BYTES;
         let covers_slot = |map: &&MmapRaw| position + SLOT_BYTES <= map.len();
         if self.map.as_ref().filter(covers_slot).is_none()
@@ -238,8 +247,8 @@ fn open_with_length(path: &Path, bytes: usize) -> io::Result<File> {
 mod tests {
     use super::*;
 
-    fn record(id: u32, stream_id: &str) -> StreamRecord {
-        StreamRecord {
+    fn record(id: u32, stream_id: &str) -> JournalStreamMetadata {
+        JournalStreamMetadata {
             id,
             name: "t".to_owned(),
             log: "t".to_owned(),
@@ -254,7 +263,7 @@ mod tests {
         }
     }
 
-    fn lost_ends(root: &Path, streams: &[StreamRecord]) -> Vec<i64> {
+    fn lost_ends(root: &Path, streams: &[JournalStreamMetadata]) -> Vec<i64> {
         lost(root, streams).unwrap().iter().map(|lost| lost.end).collect()
     }
 
@@ -290,7 +299,10 @@ mod tests {
         let streams = [record(1, "a"), record(2, "b"), record(3, "never served")];
         let copied = |root: &Path| streams.each_ref().map(|record| may_be_stale_copy(root, record));
         assert_eq!(copied(original.path()), [true; 3]);
-        HighWatermarkFile::open(original.path(), &[StreamRecord { end_offset: 1, ..record(1, "a") }, record(2, "b")]);
+        HighWatermarkFile::open(
+            original.path(),
+            &[JournalStreamMetadata { end_offset: 1, ..record(1, "a") }, record(2, "b")],
+        );
         assert_eq!(copied(original.path()), [true; 3], "an empty stream may have rows in another data root");
         streams[..2].iter().for_each(|record| mark_not_stale(original.path(), record));
         fs::copy(original.path().join(HIGH_WATERMARK_FILE), copy.path().join(HIGH_WATERMARK_FILE)).unwrap();

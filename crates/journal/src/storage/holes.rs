@@ -4,10 +4,10 @@
 use std::ops::Range;
 
 use rusqlite::{Connection, OptionalExtension as _, params};
-use streamcast_proto::OffsetHole;
+use streamcast_proto::EmptyOffsetRange;
 
 /// Tests ascending offsets of a stream for membership in a hole, with one query per hole.
-pub(crate) struct HoleCursor<'c> {
+pub(crate) struct OffsetHoleCursor<'c> {
     connection: &'c Connection,
     stream: u32,
     /// The current or next hole; `None` if no further hole exists.
@@ -15,7 +15,7 @@ pub(crate) struct HoleCursor<'c> {
     is_loaded: bool,
 }
 
-impl<'c> HoleCursor<'c> {
+impl<'c> OffsetHoleCursor<'c> {
     pub(crate) fn new(connection: &'c Connection, stream: u32) -> Self {
         Self { connection, stream, next: None, is_loaded: false }
     }
@@ -31,7 +31,8 @@ impl<'c> HoleCursor<'c> {
     }
 }
 
-/// Returns the hole that contains `offset`, or else the first hole above it.
+/// Returns the stream's hole (range of offsets without rows) that contains `offset`, or else the first hole above
+/// `offset`.
 pub(crate) fn at_or_above(connection: &Connection, stream: u32, offset: i64) -> rusqlite::Result<Option<(i64, i64)>> {
     let mut statement = connection.prepare_cached(
         "SELECT first_offset, end_offset FROM skipped WHERE stream = ?1 AND end_offset > ?2 AND first_offset >=
@@ -86,23 +87,25 @@ pub(crate) fn is_erased(connection: &Connection, stream: u32, offset: i64) -> ru
     Ok(statement.query_row(params![stream, offset], |row| row.get(0)).optional()?.unwrap_or(false))
 }
 
-/// Returns the end offset of the stream's last hole if that hole is a range of skipped offsets, as a restore leaves.
-/// Returns 0 if an erasure created it or there are no holes.
+/// Returns the end offset of the stream's last hole (range of offsets without rows) if the offsets were skipped, for
+/// example by a restore. Returns 0 if that hole comes from a row erasure or the stream has no holes.
 pub(crate) fn gap_end(connection: &Connection, stream: u32) -> rusqlite::Result<i64> {
     let sql =
         "SELECT iif(marker IS NULL, end_offset, 0) FROM skipped WHERE stream = ?1 ORDER BY first_offset DESC LIMIT 1";
     Ok(connection.query_row(sql, [stream], |row| row.get(0)).optional()?.unwrap_or(0))
 }
 
-/// Minimum number of adjacent holes at the end of a stream for their combined offset range to be cached.
+/// Minimum number of adjacent holes (erased or skipped offset ranges) at the end of a stream that are cached as one
+/// range, to speed up finding the stream's last row.
 const LONG_TAIL_HOLES: usize = 64;
 
-/// Cache of long runs of adjacent holes at the end of a stream, in ascending order. Without it, a stream used as a
-/// queue would scan all its holes each time it is emptied.
+/// Caches long runs of adjacent holes (erased or skipped offset ranges) at the end of a stream, in ascending order.
+/// Without it, finding the last row of a stream whose rows are all erased after use, as in a work queue, would scan
+/// every hole.
 #[derive(Default)]
-pub(crate) struct TrailingHoleCache(Vec<Range<i64>>);
+pub(crate) struct TrailingOffsetHoleCache(Vec<Range<i64>>);
 
-impl TrailingHoleCache {
+impl TrailingOffsetHoleCache {
     /// Returns the offset after the last row of a stream whose end offset is `end`. `end` must not decrease between
     /// calls.
     pub(crate) fn rows_end(&mut self, connection: &Connection, stream: u32, end: i64) -> rusqlite::Result<i64> {
@@ -130,12 +133,13 @@ impl TrailingHoleCache {
 }
 
 /// Reads all holes of a stream in offset order.
-pub(crate) fn all(connection: &Connection, stream: u32) -> rusqlite::Result<Vec<OffsetHole>> {
+pub(crate) fn all(connection: &Connection, stream: u32) -> rusqlite::Result<Vec<EmptyOffsetRange>> {
     let mut statement = connection.prepare_cached(
         "SELECT first_offset, end_offset, marker FROM skipped WHERE stream = ?1 ORDER BY first_offset",
     )?;
-    let holes = statement
-        .query_map([stream], |row| Ok(OffsetHole { first: row.get(0)?, end: row.get(1)?, marker: row.get(2)? }))?;
+    let holes = statement.query_map([stream], |row| {
+        Ok(EmptyOffsetRange { first: row.get(0)?, end: row.get(1)?, marker: row.get(2)? })
+    })?;
     holes.collect()
 }
 

@@ -21,7 +21,8 @@ pub(crate) const MAX_RECEIPTS: u64 = 4_000_000;
 /// requests with a new key are rejected.
 pub(crate) const RECEIPT_MIN_RETENTION_US: i64 = 3600 * 1_000_000;
 
-/// A transaction deletes up to this many expired receipts per receipt written, plus [`EXPIRED_PER_TRANSACTION`].
+/// Limits the cleanup of expired idempotency receipts: a transaction deletes at most this many for each receipt that it
+/// writes, plus [`EXPIRED_PER_TRANSACTION`].
 const EXPIRED_PER_WRITE: u64 = 4;
 const EXPIRED_PER_TRANSACTION: u64 = 64;
 
@@ -51,18 +52,18 @@ pub(crate) const TABLES: &str = "
 
 /// The kind of request that an idempotency key applies to. Each kind has its own key space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum IdempotentOperation {
-    /// A batch insert.
+pub enum IdempotentRequestKind {
+    /// The idempotency key belongs to an HTTP request that inserts a batch of rows.
     Insert = 1,
-    /// An erasure.
+    /// The idempotency key belongs to a request that erases rows.
     Erase = 2,
 }
 
 /// A request's idempotency key, with the body hash that detects reuse of the key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IdempotencyKey {
-    /// Kind of the request.
-    pub operation: IdempotentOperation,
+    /// Whether the idempotency key was sent with an insert or with a row erasure.
+    pub operation: IdempotentRequestKind,
     /// Key chosen by the client.
     pub key: String,
     /// SHA-256 of the request body.
@@ -82,8 +83,8 @@ pub struct IdempotencyReceipt {
     pub ts_us: i64,
 }
 
-/// A receipt that the transaction being planned will write.
-pub(crate) struct PendingReceipt {
+/// An idempotency receipt (the stored result of a request) that the next transaction will write.
+pub(crate) struct PendingIdempotencyReceipt {
     pub body_hash: [u8; 32],
     pub first: AssignedOffset,
     pub count: u32,
@@ -91,13 +92,13 @@ pub(crate) struct PendingReceipt {
 }
 
 /// Uncommitted receipts, keyed by stream id, operation and idempotency key.
-pub(crate) type PendingReceipts = HashMap<(u32, IdempotentOperation, String), PendingReceipt>;
+pub(crate) type PendingIdempotencyReceipts = HashMap<(u32, IdempotentRequestKind, String), PendingIdempotencyReceipt>;
 
 /// Looks up the receipt for a key, ignoring expired receipts.
 pub(crate) fn find(
     connection: &Connection,
     stream: u32,
-    operation: IdempotentOperation,
+    operation: IdempotentRequestKind,
     key: &str,
     now_us: i64,
 ) -> rusqlite::Result<Option<IdempotencyReceipt>> {
@@ -120,7 +121,7 @@ pub(crate) fn find(
 /// Writes a receipt, replacing an expired receipt with the same key.
 pub(crate) fn write(
     connection: &Connection,
-    (stream, operation, key): (u32, IdempotentOperation, &str),
+    (stream, operation, key): (u32, IdempotentRequestKind, &str),
     receipt: &IdempotencyReceipt,
     now_us: i64,
 ) -> rusqlite::Result<()> {
@@ -187,7 +188,7 @@ impl IdempotencyReceiptCounter {
         Ok(())
     }
 
-    /// Subtracts receipts that were deleted with their stream.
+    /// Lowers the cached count of idempotency receipts after receipts of a deleted stream were removed.
     pub(crate) fn remove(&self, deleted: u64) {
         self.receipts.set(self.get().saturating_sub(deleted));
     }
@@ -261,8 +262,8 @@ mod tests {
         connection.execute_batch(TABLES).expect("tables");
         let receipt = IdempotencyReceipt { body_hash: [0; 32], first_offset: 1, count: 1, ts_us: 0 };
         let put =
-            |key, at_us| write(&connection, (1, IdempotentOperation::Insert, key), &receipt, at_us).expect("written");
-        let has = |key| find(&connection, 1, IdempotentOperation::Insert, key, NOW_US).expect("read").is_some();
+            |key, at_us| write(&connection, (1, IdempotentRequestKind::Insert, key), &receipt, at_us).expect("written");
+        let has = |key| find(&connection, 1, IdempotentRequestKind::Insert, key, NOW_US).expect("read").is_some();
         let counter = IdempotencyReceiptCounter::new(&connection).expect("counted");
         counter.receipts.set(MAX_RECEIPTS);
         put("a little ahead", NOW_US + RECEIPT_MIN_RETENTION_US / 2);

@@ -108,7 +108,7 @@ impl Drop for DataRootLock {
     }
 }
 
-/// Reads the process id from the lock file for the error message.
+/// Reads the id of the process that holds the data root lock from the lock file, for use in an error message.
 fn holder(file: &mut File) -> String {
     let mut text = String::new();
     match file.take(32).read_to_string(&mut text) {

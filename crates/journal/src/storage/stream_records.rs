@@ -4,14 +4,14 @@ use std::path::Path;
 
 use rusqlite::{Connection, OptionalExtension as _, Row, Transaction, params};
 use serde_json::{Map, Value};
-use streamcast_proto::{FIRST_OFFSET, StreamRecord, StreamSpec, json};
+use streamcast_proto::{DurableStreamSpec, FIRST_OFFSET, JournalStreamMetadata, json};
 use streamcast_sys::now_us;
 
 use super::{database, timestamps};
 use crate::error::JournalError;
 
 /// A stream's record and the timestamp of its last row in microseconds.
-pub(crate) type StreamRecordWithLastTimestamp = (StreamRecord, Option<i64>);
+pub(crate) type StreamRecordWithLastTimestamp = (JournalStreamMetadata, Option<i64>);
 
 const COLUMNS: &str = "id, name, stream_id, schema, sort_by, exactly_once, first_offset, floor, end_offset,
                        created_us, log, last_ts_us";
@@ -70,9 +70,9 @@ fn with_checked_end(
     Ok((record, last_ts_us))
 }
 
-/// Checks that no publisher mark points beyond the stream's end. Runs only at startup, because there is one mark for
-/// every publisher id ever used.
-fn check_marks(connection: &Connection, path: &Path, record: &StreamRecord) -> Result<(), JournalError> {
+/// Checks that no publisher's mark (its last committed sequence number and offset) points beyond the stream's end. Runs
+/// only at startup, because it scans one mark for every publisher id ever used.
+fn check_marks(connection: &Connection, path: &Path, record: &JournalStreamMetadata) -> Result<(), JournalError> {
     let highest = connection
         .query_row("SELECT max(last_offset) FROM marks WHERE stream = ?1", [record.id], |row| {
             row.get::<_, Option<i64>>(0)
@@ -90,8 +90,11 @@ fn check_marks(connection: &Connection, path: &Path, record: &StreamRecord) -> R
 }
 
 /// Inserts the record of a new stream and creates its batch table. The caller has validated the name.
-pub(crate) fn create(transaction: &Transaction<'_>, spec: &StreamSpec) -> rusqlite::Result<StreamRecord> {
-    let mut record = StreamRecord {
+pub(crate) fn create(
+    transaction: &Transaction<'_>,
+    spec: &DurableStreamSpec,
+) -> rusqlite::Result<JournalStreamMetadata> {
+    let mut record = JournalStreamMetadata {
         id: 0,
         name: spec.name.clone(),
         log: spec.name.clone(),
@@ -132,7 +135,8 @@ struct LastBatchMetadata {
     ts_us: i64,
     stamps: Option<String>,
     body_rows: u32,
-    /// End offset of the preceding batch, if there is one.
+    /// End offset of the stream's second-to-last batch, if there is one. Used to check that the last batch does not
+    /// overlap it.
     previous_end: Option<i64>,
 }
 
@@ -191,12 +195,12 @@ fn read_last_batch(connection: &Connection, stream: u32) -> rusqlite::Result<Opt
     Ok(Some(tail))
 }
 
-fn read_record(row: &Row<'_>) -> rusqlite::Result<StreamRecord> {
+fn read_record(row: &Row<'_>) -> rusqlite::Result<JournalStreamMetadata> {
     let sort_by: String = row.get(4)?;
     let sort_by = json::deserialize(&sort_by)
         .map_err(|error| rusqlite::Error::FromSqlConversionFailure(4, rusqlite::types::Type::Text, Box::new(error)))?;
     let name: String = row.get(1)?;
-    Ok(StreamRecord {
+    Ok(JournalStreamMetadata {
         id: row.get(0)?,
         log: row.get::<_, Option<String>>(10)?.unwrap_or_else(|| name.clone()),
         name,
@@ -253,7 +257,10 @@ fn schema_differences(one: &str, other: &str) -> (String, String) {
 
 /// Rejects a stream declaration that differs from the stream's record in the journal. An empty `sort_by` matches any
 /// recorded order, which a migration may have set since the declaration was written.
-pub(crate) fn check_declaration(spec: &StreamSpec, recorded: &StreamRecord) -> Result<(), JournalError> {
+pub(crate) fn check_declaration(
+    spec: &DurableStreamSpec,
+    recorded: &JournalStreamMetadata,
+) -> Result<(), JournalError> {
     let mismatch = |field, declared: String, recorded: String| JournalError::DeclarationMismatch {
         name: spec.name.clone(),
         field,

@@ -3,10 +3,10 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use proptest::prelude::*;
-use streamcast_proto::StreamSpec;
+use streamcast_proto::DurableStreamSpec;
 
 use super::support::{SinkEvent, TestJournal, rows, settings, spec};
-use crate::writer::group::{BackfillQueue, CommitGroup};
+use crate::writer::group::{DeferredBulkPublishQueue, GroupCommitJobBatch};
 use crate::{AdminCommand, AppendOutcome, AppendRequest, JournalSettings, WriterJob};
 
 /// Collects the connection tokens of each transaction until `count` frames were answered.
@@ -75,7 +75,7 @@ fn ungrouped_frames_are_limited_during_a_backfill() {
     let small_groups = JournalSettings { max_group_rows: 4, ..settings() };
     let rig = TestJournal::start_with(
         dir.path(),
-        &[spec("a"), StreamSpec { group_commit: false, ..spec("b") }],
+        &[spec("a"), DurableStreamSpec { group_commit: false, ..spec("b") }],
         small_groups,
     );
     let held = rig.hold();
@@ -118,16 +118,16 @@ fn claim_waits_for_a_backfill_and_admin_command_only_when_draining() {
 
 #[test]
 fn backfill_transactions_are_capped_only_under_contention() {
-    let mut backfill = BackfillQueue::new();
-    let frames_of_next = |backfill: &mut BackfillQueue| {
-        let mut group = CommitGroup::new(&settings());
+    let mut backfill = DeferredBulkPublishQueue::new();
+    let frames_of_next = |backfill: &mut DeferredBulkPublishQueue| {
+        let mut group = GroupCommitJobBatch::new(&settings());
         backfill.fill(&mut group, |group, job| {
             group.bytes += 1 << 20;
             group.jobs.push(job);
         });
         group.jobs.len()
     };
-    let mut full = CommitGroup::new(&settings());
+    let mut full = GroupCommitJobBatch::new(&settings());
     full.bytes = 8 << 20;
     backfill.fill(&mut full, |_, _| {});
     let rows = rows(&large(32));
@@ -152,7 +152,7 @@ proptest! {
     ) {
         let dir = tempfile::tempdir().expect("create temp dir");
         let small_groups = JournalSettings { max_group_rows: 6, ..settings() };
-        let rig = TestJournal::start_with(dir.path(), &[spec("a"), spec("b"), StreamSpec { group_commit: false, ..spec("c") }], small_groups);
+        let rig = TestJournal::start_with(dir.path(), &[spec("a"), spec("b"), DurableStreamSpec { group_commit: false, ..spec("c") }], small_groups);
         let (held, mut ends, mut expected) = (rig.hold(), [1; 4], Vec::new());
         for (stream, kib, kind) in jobs {
             match kind {

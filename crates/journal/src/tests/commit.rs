@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 use streamcast_faults::{FaultyCall, inject_fault_after};
-use streamcast_proto::{SequenceNumber, StreamSpec};
-use streamcast_sys::SharedCpuCoreSignals;
+use streamcast_proto::{DurableStreamSpec, SequenceNumber};
+use streamcast_sys::ShardWriterYieldFlags;
 
 use super::support::{
     SinkEvent, TEST_TIMEOUT, TestJournal, UNSUBSCRIBED_STREAM, block_texts, ok, rows, run_admin, settings, spec,
@@ -67,7 +67,7 @@ fn shared_core_reports_writer_activity() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let core = rig.writer.core();
-    let is_working = |core: Arc<SharedCpuCoreSignals>| run_admin(&rig, move |_| core.is_writer_busy());
+    let is_working = |core: Arc<ShardWriterYieldFlags>| run_admin(&rig, move |_| core.is_writer_busy());
     assert!(is_working(Arc::clone(&core)) && !core.take_commit());
     rig.append(1, 1, 0, &["{}"]);
     rig.outcomes(1);
@@ -163,7 +163,7 @@ fn transaction_stops_at_the_row_limit() {
 #[test]
 fn stream_without_group_commit_commits_each_frame() {
     let dir = tempfile::tempdir().expect("create temp dir");
-    let rig = TestJournal::start(dir.path(), &[spec("a"), StreamSpec { group_commit: false, ..spec("b") }]);
+    let rig = TestJournal::start(dir.path(), &[spec("a"), DurableStreamSpec { group_commit: false, ..spec("b") }]);
     occupy_writer(&rig);
     for token in 0..40 {
         rig.append(2, token, 0, &["{}", "{}"]);
@@ -221,7 +221,7 @@ fn interest_change_follows_delivery_and_splits_no_transaction() {
 #[test]
 fn each_admin_command_admits_one_ungrouped_frame() {
     let dir = tempfile::tempdir().expect("create temp dir");
-    let rig = TestJournal::start(dir.path(), &[spec("a"), StreamSpec { group_commit: false, ..spec("b") }]);
+    let rig = TestJournal::start(dir.path(), &[spec("a"), DurableStreamSpec { group_commit: false, ..spec("b") }]);
     let held = rig.hold();
     (0..100).for_each(|token| rig.append(2, token, 0, &["{}"]));
     (0..5).for_each(|_| rig.send(WriterJob::Admin(AdminCommand::new(|_| ()))));

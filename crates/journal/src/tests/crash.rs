@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use streamcast_faults::power;
-use streamcast_proto::StreamSpec;
+use streamcast_proto::DurableStreamSpec;
 
 use super::support::{SinkEvent, TestJournal, block_texts, settings, spec, texts};
 use crate::{AppendOutcome, JournalSettings, open_journal};
@@ -20,8 +20,8 @@ fn frequent_checkpoints() -> JournalSettings {
     JournalSettings { wal_step_bytes: 1 << 16, wal_checkpoint_bytes: 1 << 18, max_batch_bytes: 4096, ..settings() }
 }
 
-fn specs() -> [StreamSpec; 2] {
-    [spec("once"), StreamSpec { group_commit: false, ..spec("plain") }]
+fn specs() -> [DurableStreamSpec; 2] {
+    [spec("once"), DurableStreamSpec { group_commit: false, ..spec("plain") }]
 }
 
 /// Xorshift generator; the tests only need sequences that differ between runs.

@@ -1,7 +1,7 @@
 //! Tests of declaring streams and of opening invalid journals.
 
 use rusqlite::Connection;
-use streamcast_proto::{StreamRecord, StreamSpec};
+use streamcast_proto::{DurableStreamSpec, JournalStreamMetadata};
 
 use super::support::{TestJournal, settings, spec};
 use crate::{JOURNAL_FILE, JournalError, open_journal};
@@ -18,7 +18,7 @@ fn stream_keeps_its_id_and_uuid() {
     drop(journal);
     let mut journal = open_journal(dir.path(), settings()).expect("reopen");
     assert_eq!(journal.streams(), [first.clone(), second]);
-    assert_eq!(journal.declare(&StreamSpec { group_commit: false, ..spec("a") }).expect("open"), first);
+    assert_eq!(journal.declare(&DurableStreamSpec { group_commit: false, ..spec("a") }).expect("open"), first);
 }
 
 #[test]
@@ -27,9 +27,9 @@ fn mismatched_declaration_is_rejected_with_the_field_name() {
     let mut journal = open_journal(dir.path(), settings()).expect("open");
     journal.declare(&spec("a")).expect("created");
     let others = [
-        ("schema", StreamSpec { schema_canonical: "{}".to_owned(), ..spec("a") }),
-        ("sort_by", StreamSpec { sort_by: vec!["x".to_owned()], ..spec("a") }),
-        ("exactly_once", StreamSpec { exactly_once: false, ..spec("a") }),
+        ("schema", DurableStreamSpec { schema_canonical: "{}".to_owned(), ..spec("a") }),
+        ("sort_by", DurableStreamSpec { sort_by: vec!["x".to_owned()], ..spec("a") }),
+        ("exactly_once", DurableStreamSpec { exactly_once: false, ..spec("a") }),
     ];
     for (what, other) in others {
         let error = journal.declare(&other).expect_err("declaration mismatch");
@@ -50,9 +50,9 @@ fn exactly_once_setting_is_persisted() {
     assert!(matches!(journal.set_exactly_once(9, false), Err(JournalError::UnknownStream { stream: 9 })));
     drop(journal);
     let mut journal = open_journal(dir.path(), settings()).expect("reopen");
-    let plain = StreamRecord { exactly_once: false, ..record };
+    let plain = JournalStreamMetadata { exactly_once: false, ..record };
     assert_eq!(journal.record("a"), Some(&plain));
-    assert_eq!(journal.declare(&StreamSpec { exactly_once: false, ..spec("a") }).expect("open"), plain);
+    assert_eq!(journal.declare(&DurableStreamSpec { exactly_once: false, ..spec("a") }).expect("open"), plain);
     assert_eq!(journal.record("b"), None);
 }
 

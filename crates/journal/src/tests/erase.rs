@@ -4,30 +4,30 @@ use std::path::Path;
 
 use proptest::prelude::*;
 use rusqlite::Connection;
-use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset};
+use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest};
 
 use super::support::{SinkEvent, TestJournal, run_admin, settings, spec, texts};
 use crate::{
-    DeletedStream, ErasureMarker, ErasureOutcome, IdempotencyKey, IdempotentOperation, JOURNAL_FILE, JournalRowReader,
-    PurgeCursor, ReplayPage, WalResetOutcome, WriterJob, open_journal,
+    CommittedRowErasure, DeletedStream, ErasedRowPurgeCursor, IdempotencyKey, IdempotentRequestKind, JOURNAL_FILE,
+    JournalRowReader, ReplayPage, RowErasureOutcome, WalResetOutcome, WriterJob, open_journal,
 };
 
-fn erase(rig: &TestJournal, offsets: &[i64], key: Option<(&str, u8)>) -> ErasureMarker {
+fn erase(rig: &TestJournal, offsets: &[i64], key: Option<(&str, u8)>) -> CommittedRowErasure {
     let idempotency_key = key.map(|(key, body)| IdempotencyKey {
-        operation: IdempotentOperation::Erase,
+        operation: IdempotentRequestKind::Erase,
         key: key.to_owned(),
         body_hash: [body; 32],
     });
     let offsets = offsets.to_vec();
     match run_admin(rig, move |context| context.erase(1, &offsets, idempotency_key.as_ref(), 5)).expect("recorded") {
-        ErasureOutcome::Recorded(marker) => marker,
+        RowErasureOutcome::Recorded(marker) => marker,
         other => panic!("{other:?}"),
     }
 }
 
 /// Purges the rows of the erasure `since` and of all later erasures.
-fn purge(rig: &TestJournal, since: ErasureMarker) {
-    let mut from = Some(PurgeCursor::since(since.offset));
+fn purge(rig: &TestJournal, since: CommittedRowErasure) {
+    let mut from = Some(ErasedRowPurgeCursor::since(since.offset));
     while let Some(at) = from {
         from = run_admin(rig, move |context| context.purge_step(1, at)).expect("purged");
     }
@@ -58,13 +58,13 @@ fn erasure_consumes_an_offset_and_announces_the_new_end() {
     assert_eq!((commit.blocks[0].1.count(), commit.blocks[0].1.end_offset), (0, Some(8)));
     publish(&rig, &mut 8, &[1]);
     assert_eq!(texts(&rig.replay(1, 1, 9, 1 << 20).0), [row(1), row(4), row(6), row(8)]);
-    assert_eq!(erase(&rig, &[2, 3, 5], Some(("k", 1))), ErasureMarker { duplicate: true, ..marker });
+    assert_eq!(erase(&rig, &[2, 3, 5], Some(("k", 1))), CommittedRowErasure { duplicate: true, ..marker });
     let reused = run_admin(&rig, |context| {
         let idempotency_key =
-            IdempotencyKey { operation: IdempotentOperation::Erase, key: "k".to_owned(), body_hash: [2; 32] };
+            IdempotencyKey { operation: IdempotentRequestKind::Erase, key: "k".to_owned(), body_hash: [2; 32] };
         context.erase(1, &[1], Some(&idempotency_key), 60)
     });
-    assert_eq!(reused.expect("query"), ErasureOutcome::KeyReused);
+    assert_eq!(reused.expect("query"), RowErasureOutcome::KeyReused);
     assert_eq!(erase(&rig, &[3, 4, 4], None).records, 1, "erased and repeated offsets are not counted");
     rig.stop();
 }
@@ -147,28 +147,28 @@ fn replay_from_an_erased_offset_resumes_at_the_next_row() {
             |offset, max_replay| rig.resolve(1, ReplayStartRequest { offset, frontier: 7, floor: None, max_replay });
         for offset in [3, 6, 7] {
             assert_eq!(
-                resolve(RequestedOffset::At(offset), None),
+                resolve(ReplayStartPosition::At(offset), None),
                 ReplayDecision::Serve { start: offset },
                 "{offset} at {step}"
             );
             assert_eq!(
-                resolve(RequestedOffset::After(offset), None),
+                resolve(ReplayStartPosition::After(offset), None),
                 ReplayDecision::Serve { start: offset },
                 "{offset} at {step}"
             );
         }
         assert_eq!(
-            resolve(RequestedOffset::At(3), Some(2)),
+            resolve(ReplayStartPosition::At(3), Some(2)),
             ReplayDecision::Serve { start: 3 },
             "only two rows remain after this offset"
         );
         assert_eq!(
-            resolve(RequestedOffset::At(3), Some(1)),
+            resolve(ReplayStartPosition::At(3), Some(1)),
             ReplayDecision::Serve { start: 3 },
             "an erased offset cannot be resumed from the Iceberg table"
         );
         assert!(matches!(
-            resolve(RequestedOffset::At(2), Some(2)),
+            resolve(ReplayStartPosition::At(2), Some(2)),
             ReplayDecision::Refuse(ReplayRefusal::TooOld { .. })
         ));
         assert_eq!(texts(&rig.replay(1, 3, 7, 1 << 20).0), [row(4), row(5)]);

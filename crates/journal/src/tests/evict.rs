@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset};
+use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest};
 
 use super::support::{SinkEvent, TEST_TIMEOUT, TestJournal, block_texts, rows, settings, spec, texts};
 use crate::{
@@ -111,7 +111,7 @@ fn evicted_rows_are_replayed_from_the_archive() {
         rig.resolve(
             1,
             ReplayStartRequest {
-                offset: RequestedOffset::At(offset),
+                offset: ReplayStartPosition::At(offset),
                 frontier: 281,
                 floor: None,
                 max_replay: Some(250),

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_faults::{FaultyCall, inject_fault};
-use streamcast_proto::StreamRecord;
+use streamcast_proto::JournalStreamMetadata;
 use streamcast_sys::StreamCounters;
 
 use super::support::{SinkEvent, TEST_TIMEOUT, TestJournal, ok, run_admin, settings, spec, texts, wait_for_checkpoint};
-use crate::{AppendOutcome, DeletedStream, JOURNAL_FILE, Journal, JournalSettings, PurgeCursor, open_journal};
+use crate::{AppendOutcome, DeletedStream, ErasedRowPurgeCursor, JOURNAL_FILE, Journal, JournalSettings, open_journal};
 
 const ALWAYS: usize = usize::MAX;
 
@@ -111,7 +111,7 @@ fn stream_and_first_validator_are_created_atomically() {
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let create = || {
         run_admin(&rig, |context| {
-            let counters = |record: &StreamRecord| Arc::new(StreamCounters::new(&record.name, true, None));
+            let counters = |record: &JournalStreamMetadata| Arc::new(StreamCounters::new(&record.name, true, None));
             context.attach(&spec("checked"), Some("1 > 0"), counters)
         })
     };
@@ -225,7 +225,7 @@ fn failed_main_file_sync_keeps_the_wal() {
     assert!(failed(&rig.outcomes(1)), "commits stay disabled after the disk recovers");
     let rejected = run_admin(&rig, |context| {
         let (chosen, erased) = (context.set_exactly_once(1, true).err(), context.erase(1, &[1], None, 0).err());
-        [chosen, erased, context.purge_step(1, PurgeCursor::default()).err(), context.scrub_step(true).err()]
+        [chosen, erased, context.purge_step(1, ErasedRowPurgeCursor::default()).err(), context.scrub_step(true).err()]
     });
     for error in rejected {
         let text = error.expect("admin commits fail too").to_string();

@@ -7,7 +7,7 @@ use streamcast_faults::{FaultyCall, inject_fault};
 
 use super::support::{SinkEvent, TestJournal, ok, rows, run_admin, settings, spec};
 use crate::{
-    AppendOutcome, AppendRequest, HttpInsertPreconditions, IdempotencyKey, IdempotentOperation, JOURNAL_FILE,
+    AppendOutcome, AppendRequest, HttpInsertPreconditions, IdempotencyKey, IdempotentRequestKind, JOURNAL_FILE,
     WriterJob, open_journal,
 };
 
@@ -23,7 +23,7 @@ fn request(
     validator_version: u64,
 ) -> AppendRequest {
     let idempotency_key = key.map(|(key, body)| IdempotencyKey {
-        operation: IdempotentOperation::Insert,
+        operation: IdempotentRequestKind::Insert,
         key: key.to_owned(),
         body_hash: [body; 32],
     });
@@ -151,7 +151,7 @@ fn receipts_of_a_transaction_that_failed_are_not_counted() {
     let _fault = fail_once();
     let counted = run_admin(&rig, |context| {
         let idempotency_key =
-            IdempotencyKey { operation: IdempotentOperation::Erase, key: "lost".to_owned(), body_hash: [0; 32] };
+            IdempotencyKey { operation: IdempotentRequestKind::Erase, key: "lost".to_owned(), body_hash: [0; 32] };
         (context.erase(1, &[1], Some(&idempotency_key), 0).is_err(), context.receipts.get())
     });
     assert_eq!(counted, (true, 1));
@@ -165,7 +165,7 @@ fn receipt_count_includes_erasures_and_drops_on_purge() {
     insert(&rig, 1, Some(("k", 1)), 1, 0);
     let counts = run_admin(&rig, |context| {
         let idempotency_key =
-            IdempotencyKey { operation: IdempotentOperation::Erase, key: "k".to_owned(), body_hash: [0; 32] };
+            IdempotencyKey { operation: IdempotentRequestKind::Erase, key: "k".to_owned(), body_hash: [0; 32] };
         context.erase(1, &[1], Some(&idempotency_key), 0).expect("erased");
         let before = context.receipts.get();
         context.purge_deleted(1).expect("a step");
@@ -187,10 +187,10 @@ fn receipt_is_kept_for_seven_days_while_others_are_written() {
         let idempotency_key =
             |operation, key: &str| IdempotencyKey { operation, key: key.to_owned(), body_hash: [1; 32] };
         let (inserted, erased) =
-            (idempotency_key(IdempotentOperation::Insert, "k"), idempotency_key(IdempotentOperation::Erase, "k"));
+            (idempotency_key(IdempotentRequestKind::Insert, "k"), idempotency_key(IdempotentRequestKind::Erase, "k"));
         let last_us = ts_us + WEEK_US - 1;
         context.erase(1, &[1], Some(&erased), ts_us).expect("erased");
-        context.erase(1, &[2], Some(&idempotency_key(IdempotentOperation::Erase, "later")), last_us).expect("erased");
+        context.erase(1, &[2], Some(&idempotency_key(IdempotentRequestKind::Erase, "later")), last_us).expect("erased");
         [(&inserted, last_us), (&erased, last_us), (&erased, last_us + 1)].map(|(idempotency_key, now_us)| {
             context.receipt(1, idempotency_key, now_us).expect("read").map(|found| found.first_offset)
         })

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{bounded, unbounded};
 use rusqlite::Connection;
-use streamcast_proto::{ReplayDecision, ReplayStartRequest, RequestedOffset, StreamSpec};
+use streamcast_proto::{DurableStreamSpec, ReplayDecision, ReplayStartPosition, ReplayStartRequest};
 use streamcast_sys::BrokerTelemetry;
 
 use super::support::{
@@ -14,7 +14,7 @@ use super::support::{
 };
 use crate::read::pool::MAX_QUEUED_READS;
 use crate::{
-    AdminCommand, AppendRequest, CommitSink, GroupCommitResult, JOURNAL_FILE, JournalError, JournalSettings,
+    AdminCommand, AppendRequest, CommitResultListener, GroupCommitResult, JOURNAL_FILE, JournalError, JournalSettings,
     ReplayPage, ReplayPageRequest, WriterJob, open_journal,
 };
 
@@ -124,7 +124,7 @@ fn step_of_a_deletion_is_bounded_by_bytes() {
 #[test]
 fn ungrouped_frames_do_not_block_other_streams() {
     let dir = tempfile::tempdir().expect("create temp dir");
-    let ungrouped = |name| StreamSpec { group_commit: false, ..spec(name) };
+    let ungrouped = |name| DurableStreamSpec { group_commit: false, ..spec(name) };
     let rig = TestJournal::start(dir.path(), &[spec("a"), ungrouped("b"), ungrouped("c")]);
     let (release, held) = bounded::<()>(0);
     rig.send(WriterJob::Admin(AdminCommand::new(move |_| held.recv().unwrap_or_default())));
@@ -142,7 +142,7 @@ fn ungrouped_frames_do_not_block_other_streams() {
 #[test]
 fn claim_waits_only_for_ungrouped_frames_of_its_publisher() {
     let dir = tempfile::tempdir().expect("create temp dir");
-    let rig = TestJournal::start(dir.path(), &[StreamSpec { group_commit: false, ..spec("a") }]);
+    let rig = TestJournal::start(dir.path(), &[DurableStreamSpec { group_commit: false, ..spec("a") }]);
     let others = |count| (0..count).for_each(|_| rig.append(1, 0, 0, &["{}"]));
     let held = rig.hold();
     rig.claim("p", 1);
@@ -168,7 +168,8 @@ fn claim_waits_only_for_ungrouped_frames_of_its_publisher() {
 #[test]
 fn overtaking_claims_do_not_reorder_ungrouped_frames() {
     let dir = tempfile::tempdir().expect("create temp dir");
-    let rig = TestJournal::start(dir.path(), &["a", "b"].map(|name| StreamSpec { group_commit: false, ..spec(name) }));
+    let rig =
+        TestJournal::start(dir.path(), &["a", "b"].map(|name| DurableStreamSpec { group_commit: false, ..spec(name) }));
     let held = rig.hold();
     (0..20).for_each(|token| rig.append(1 + token as u32 % 2, token, 0, &["{}"]));
     (0..20).for_each(|token| rig.claim(&token.to_string(), token));
@@ -180,7 +181,8 @@ fn overtaking_claims_do_not_reorder_ungrouped_frames() {
 #[test]
 fn admin_command_waits_for_draining_streams_and_stop_for_all() {
     let dir = tempfile::tempdir().expect("create temp dir");
-    let rig = TestJournal::start(dir.path(), &["a", "b"].map(|name| StreamSpec { group_commit: false, ..spec(name) }));
+    let rig =
+        TestJournal::start(dir.path(), &["a", "b"].map(|name| DurableStreamSpec { group_commit: false, ..spec(name) }));
     let counters = [0, 1].map(|stream| Arc::clone(&rig.counters[stream]));
     let rows = move || counters.each_ref().map(|counters| counters.rows_total.load(Relaxed));
     let (release, held) = bounded::<()>(0);
@@ -221,7 +223,7 @@ fn cancelled_resolve_request_is_skipped() {
     turn.send(()).expect("the reader is busy");
     let (sender, answer) = bounded(1);
     let reply = Box::new(move |resolution| sender.send(resolution).unwrap_or_default());
-    let request = ReplayStartRequest { offset: RequestedOffset::At(1), frontier: 1, floor: None, max_replay: None };
+    let request = ReplayStartRequest { offset: ReplayStartPosition::At(1), frontier: 1, floor: None, max_replay: None };
     drop(rig.reader.resolve(1, request, reply));
     drop(turn);
     assert!(matches!(answer.recv_timeout(TEST_TIMEOUT), Ok(ReplayDecision::Failed(_))));
@@ -263,7 +265,7 @@ fn full_read_queue_rejects_requests() {
 /// Commit sink that calls a closure on every delivery.
 struct CallbackSink<F: FnMut() + Send>(F);
 
-impl<F: FnMut() + Send> CommitSink for CallbackSink<F> {
+impl<F: FnMut() + Send> CommitResultListener for CallbackSink<F> {
     fn wants_frames(&self, _: u32) -> bool {
         true
     }

@@ -4,11 +4,11 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use streamcast_proto::{ErrorExt as _, OffsetHole};
+use streamcast_proto::{DiagnosticDisplayExt as _, EmptyOffsetRange};
 
 use super::support::{TestJournal, ok, run_admin, settings, spec, texts};
 use crate::{
-    DataLossRepairPlan, HIGH_WATERMARK_FILE, JOURNAL_FILE, JournalError, LostOffsets, open_journal,
+    DataLossRepairPlan, HIGH_WATERMARK_FILE, JOURNAL_FILE, JournalError, LostAcknowledgedOffsetRange, open_journal,
     open_journal_for_repair,
 };
 
@@ -49,7 +49,7 @@ fn three_commits(rig: &TestJournal) {
 fn lost_ranges(root: &Path) -> Vec<(String, i64, i64)> {
     match open_journal(root, settings()) {
         Err(JournalError::RowsLost { lost, .. }) => {
-            lost.into_iter().map(|LostOffsets { name, first, end, .. }| (name, first, end)).collect()
+            lost.into_iter().map(|LostAcknowledgedOffsetRange { name, first, end, .. }| (name, first, end)).collect()
         }
         other => panic!("{other:?}"),
     }
@@ -99,7 +99,7 @@ fn repair_skips_the_lost_offsets() {
         .repair_loss(
             1,
             &DataLossRepairPlan {
-                holes: vec![OffsetHole { first: 2, end: 100, marker: None }],
+                holes: vec![EmptyOffsetRange { first: 2, end: 100, marker: None }],
                 end_offset: 100,
                 ..DataLossRepairPlan::default()
             },

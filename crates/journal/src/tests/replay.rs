@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use crossbeam_channel::{bounded, unbounded};
-use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset};
+use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest};
 
 use super::support::{SinkEvent, TEST_TIMEOUT, TestJournal, request, settings, spec, texts};
 use crate::{JournalSettings, ReplayPage, open_journal};
@@ -102,20 +102,20 @@ fn offset_is_resolved_against_the_log() {
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let resolve =
         |offset, frontier, max_replay| rig.resolve(1, ReplayStartRequest { offset, frontier, floor: None, max_replay });
-    assert_eq!(resolve(RequestedOffset::Earliest, 1, Some(3)), ReplayDecision::Serve { start: 1 });
+    assert_eq!(resolve(ReplayStartPosition::Earliest, 1, Some(3)), ReplayDecision::Serve { start: 1 });
     rig.append(1, 1, 0, &["{}", "{}"]);
     rig.append(1, 1, 0, &["{}", "{}"]);
     rig.outcomes(2);
     let too_old = ReplayRefusal::TooOld { offset: 1, behind: 4, max_replay: 3 };
-    assert_eq!(resolve(RequestedOffset::Earliest, 5, Some(3)), ReplayDecision::Refuse(too_old));
-    assert_eq!(resolve(RequestedOffset::At(2), 5, Some(3)), ReplayDecision::Serve { start: 2 });
-    assert_eq!(resolve(RequestedOffset::At(5), 5, Some(0)), ReplayDecision::Serve { start: 5 });
+    assert_eq!(resolve(ReplayStartPosition::Earliest, 5, Some(3)), ReplayDecision::Refuse(too_old));
+    assert_eq!(resolve(ReplayStartPosition::At(2), 5, Some(3)), ReplayDecision::Serve { start: 2 });
+    assert_eq!(resolve(ReplayStartPosition::At(5), 5, Some(0)), ReplayDecision::Serve { start: 5 });
     let ahead = ReplayRefusal::Ahead { offset: "6".to_owned(), end_offset: 5 };
-    assert_eq!(resolve(RequestedOffset::At(6), 5, None), ReplayDecision::Refuse(ahead));
+    assert_eq!(resolve(ReplayStartPosition::At(6), 5, None), ReplayDecision::Refuse(ahead));
     assert!(matches!(
         rig.resolve(
             9,
-            ReplayStartRequest { offset: RequestedOffset::At(1), frontier: 5, floor: None, max_replay: None }
+            ReplayStartRequest { offset: ReplayStartPosition::At(1), frontier: 5, floor: None, max_replay: None }
         ),
         ReplayDecision::Failed(_)
     ));
@@ -142,7 +142,12 @@ fn skipped_offsets_are_a_hole_that_replays_pass() {
     let resolve = |offset, frontier| {
         rig.resolve(
             1,
-            ReplayStartRequest { offset: RequestedOffset::At(offset), frontier, floor: None, max_replay: Some(100) },
+            ReplayStartRequest {
+                offset: ReplayStartPosition::At(offset),
+                frontier,
+                floor: None,
+                max_replay: Some(100),
+            },
         )
     };
     assert_eq!(resolve(1, END), ReplayDecision::Serve { start: 1 });
@@ -257,7 +262,7 @@ fn deleted_stream_is_not_reported_as_corruption() {
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let is_missing = "the stream has been deleted".to_owned();
     assert_eq!(rig.page(7, 1, 2, 1 << 20, None), ReplayPage::Failed(is_missing.clone()));
-    let request = ReplayStartRequest { offset: RequestedOffset::At(1), frontier: 2, floor: None, max_replay: None };
+    let request = ReplayStartRequest { offset: ReplayStartPosition::At(1), frontier: 2, floor: None, max_replay: None };
     assert_eq!(rig.resolve(7, request), ReplayDecision::Failed(is_missing));
     rig.stop();
 }

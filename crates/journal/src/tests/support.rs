@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use streamcast_proto::{
-    FrameBlock, PublisherIncarnation, ReplayDecision, ReplayStartRequest, RowBatch, SequenceNumber, StreamSpec,
-    frame_payload, split_first_frame,
+    DurableStreamSpec, EncodedFrameBatch, PublisherProcessIdentity, ReplayDecision, ReplayStartRequest, RowBatch,
+    SequenceNumber, frame_payload, split_first_frame,
 };
 use streamcast_sys::{BrokerTelemetry, StreamCounters};
 
 use crate::{
-    AdminCommand, AppendOutcome, AppendRequest, CommitSink, EmptyArchive, GroupCommitResult, JobSender, Journal,
-    JournalSettings, JournalWriter, ReaderPool, ReaderPoolHandle, ReplayFilter, ReplayPage, ReplayPageRequest,
-    RowArchive, WriterContext, WriterJob, open_journal,
+    AdminCommand, AppendOutcome, AppendRequest, CommitResultListener, EmptyArchive, GroupCommitResult, JobSender,
+    Journal, JournalSettings, JournalWriter, ReaderPool, ReaderPoolHandle, ReplayFilter, ReplayPage, ReplayPageRequest,
+    RowArchive, WriterAdminHandle, WriterJob, open_journal,
 };
 
 /// Generous timeout that only a failing test reaches.
@@ -36,7 +36,7 @@ pub(super) const UNSUBSCRIBED_STREAM: u32 = 7;
 
 pub(super) struct RecordingSink(pub Sender<SinkEvent>);
 
-impl CommitSink for RecordingSink {
+impl CommitResultListener for RecordingSink {
     fn wants_frames(&self, stream: u32) -> bool {
         stream != UNSUBSCRIBED_STREAM
     }
@@ -62,8 +62,8 @@ impl CommitSink for RecordingSink {
     }
 }
 
-pub(super) fn spec(name: &str) -> StreamSpec {
-    StreamSpec {
+pub(super) fn spec(name: &str) -> DurableStreamSpec {
+    DurableStreamSpec {
         name: name.to_owned(),
         schema_canonical: r#"{"type":"object","properties":{},"required":[]}"#.to_owned(),
         sort_by: Vec::new(),
@@ -75,7 +75,7 @@ pub(super) fn spec(name: &str) -> StreamSpec {
 /// Runs `work` as an admin command and returns its result.
 pub(super) fn run_admin<T: Send + 'static>(
     rig: &TestJournal,
-    work: impl FnOnce(&mut WriterContext<'_>) -> T + Send + 'static,
+    work: impl FnOnce(&mut WriterAdminHandle<'_>) -> T + Send + 'static,
 ) -> T {
     let (answer, answered) = bounded(1);
     rig.send(WriterJob::Admin(AdminCommand::new(move |context| answer.send(work(context)).unwrap_or_default())));
@@ -125,18 +125,18 @@ pub(super) struct TestJournal {
 
 impl TestJournal {
     /// Starts a journal at `root` with `specs` as streams 1, 2 and so on.
-    pub(crate) fn start(root: &Path, specs: &[StreamSpec]) -> Self {
+    pub(crate) fn start(root: &Path, specs: &[DurableStreamSpec]) -> Self {
         Self::start_with(root, specs, settings())
     }
 
-    pub(crate) fn start_with(root: &Path, specs: &[StreamSpec], settings: JournalSettings) -> Self {
+    pub(crate) fn start_with(root: &Path, specs: &[DurableStreamSpec], settings: JournalSettings) -> Self {
         Self::start_with_archive(root, specs, settings, Arc::new(EmptyArchive))
     }
 
     /// Starts a journal whose readers fall back to `archive` for evicted rows.
     pub(crate) fn start_with_archive(
         root: &Path,
-        specs: &[StreamSpec],
+        specs: &[DurableStreamSpec],
         settings: JournalSettings,
         archive: Arc<dyn RowArchive>,
     ) -> Self {
@@ -225,7 +225,7 @@ impl TestJournal {
             token,
             is_disconnected: false,
             read_at: std::time::Instant::now(),
-            run: PublisherIncarnation::default(),
+            run: PublisherProcessIdentity::default(),
         });
     }
 
@@ -314,7 +314,7 @@ pub(super) fn texts(mut bytes: &[u8]) -> Vec<String> {
     texts
 }
 
-pub(super) fn block_texts(block: &FrameBlock) -> Vec<String> {
+pub(super) fn block_texts(block: &EncodedFrameBatch) -> Vec<String> {
     (0..block.count())
         .map(|index| String::from_utf8(frame_payload(block.frame(index)).to_vec()).expect("text"))
         .collect()

@@ -44,11 +44,12 @@ pub(crate) struct CheckpointBuffer {
     /// Offset in the main database file directly after the last page that SQLite wrote. Used to detect sequential
     /// writes.
     next_page_offset: i64,
-    /// The preallocated range of the main file.
+    /// Byte range of the main database file for which disk space has been preallocated during this checkpoint.
     allocated: Range<i64>,
-    /// Preallocation failed and is not attempted again in this checkpoint.
+    /// Set if preallocating disk space for the main database file failed, so that it is not attempted again in this
+    /// checkpoint.
     allocation_failed: bool,
-    /// WAL contents starting at `read_ahead_offset`.
+    /// Read-ahead buffer: the bytes of the WAL file starting at `read_ahead_offset`.
     read_ahead: Vec<u8>,
     read_ahead_offset: i64,
     /// WAL offset at which the previous read ended.
@@ -147,7 +148,8 @@ impl CheckpointBuffer {
                 into.copy_from_slice(&self.read_ahead[..into.len()]);
                 return ffi::SQLITE_OK;
             }
-            // The read-ahead may have run past the end of the WAL.
+            // The read-ahead failed, possibly because it ran past the end of the WAL. Discard it and read only the
+            // requested bytes.
             self.read_ahead.clear();
         }
         let code = read(into, offset);

@@ -74,7 +74,8 @@ pub(crate) fn vfs() -> Option<&'static CStr> {
     *REGISTERED.get_or_init(|| shim::register(VFS_NAME, on_open))
 }
 
-/// Throttles the calling checkpointer thread between writes, except while `is_awaited` is set.
+/// Makes the calling checkpoint thread pause between writes to leave CPU time to other threads, except while
+/// `is_awaited` shows that a thread is waiting for the checkpoint.
 pub(crate) fn throttle_unless(is_awaited: Arc<AtomicBool>) {
     CHECKPOINT_IO.with_borrow_mut(|io| io.is_awaited = is_awaited);
     enable_throttle();
@@ -167,7 +168,8 @@ impl CheckpointDestinationFile for MainDatabaseFile<'_> {
         let Some(writeback) = self.writeback.as_mut().filter(|_| code == ffi::SQLITE_OK) else { return code };
         match writeback.on_write(self.descriptor, bytes.len()) {
             Ok(()) => code,
-            // The kernel reports a writeback error only once, so this error counts as a failed sync.
+            // Report a writeback error to SQLite as a failed fsync. The kernel reports the error only once, so a later
+            // fsync could succeed although data was lost.
             Err(error) => {
                 tracing::error!(%error, "writeback of the journal failed");
                 ffi::SQLITE_IOERR_FSYNC

@@ -59,7 +59,8 @@ impl ReadAheadBuffer {
         }
         self.buffer.resize(MAX_READ_BYTES, 0);
         if read(&mut self.buffer[..bytes], offset) != ffi::SQLITE_OK {
-            // A short read or an I/O error in the read-ahead range need not affect this page, so read the page alone.
+            // The read-ahead failed or hit the end of the file. The requested database page may still be readable, so
+            // retry with that page only.
             (self.valid_bytes, self.run_bytes) = (0, 0);
             return read(page, offset);
         }

@@ -42,7 +42,7 @@ pub(crate) struct VfsFileShim<T> {
 }
 
 /// Heap-allocated state of a shimmed file, to which the pointer at [`STATE_OFFSET`] refers.
-type ShimFileState<T> = (&'static ShimMethodTables, T);
+type VfsShimPerFileData<T> = (&'static ShimMethodTables, T);
 
 /// Byte offset of two pointers appended to the default VFS's file structure: one to the shim state and one to the file
 /// name.
@@ -106,7 +106,7 @@ impl<T: Default> VfsFileShim<T> {
 
 /// # Safety
 /// `file` was opened through a shim VFS.
-unsafe fn slot<T>(file: SqliteFilePtr) -> Option<*mut *mut ShimFileState<T>> {
+unsafe fn slot<T>(file: SqliteFilePtr) -> Option<*mut *mut VfsShimPerFileData<T>> {
     // SAFETY: the file structure has the size given at registration, and the slot is aligned because SQLite aligns
     // files to eight bytes.
     STATE_OFFSET.get().map(|at| unsafe { file.byte_add(*at) }.cast())
@@ -165,8 +165,9 @@ pub(crate) fn register(name: &'static CStr, on_open: VfsFileOpenedCallback) -> O
     // SAFETY: the pointer is null or refers to a registered VFS, which is never freed.
     let default = unsafe { base_vfs.as_ref() }?;
     let base_bytes = default.szOsFile as usize;
-    // The shim's pointers must lie after the default VFS's file structure. This can fail only if the default VFS
-    // changed after the first shim was registered.
+    // The VFS shim stores its own pointers after the default VFS's `sqlite3_file` structure, at an offset shared by all
+    // shims. Give up if the structure would overlap them, which happens only if the default VFS changed after the first
+    // shim was registered.
     let state_offset =
         Some(*STATE_OFFSET.get_or_init(|| base_bytes.next_multiple_of(8))).filter(|at| *at >= base_bytes)?;
     let data = ShimVfsData { base_vfs, open: default.xOpen?, on_open };

@@ -52,7 +52,7 @@ struct WalWriteBuffer {
     /// Position in the write buffer reserved for the WAL frame header of the last page. SQLite writes no header when a
     /// page overwrites a frame of the same transaction; the header already in the file must then be preserved.
     header_gap: Option<usize>,
-    /// Time at which the next truncation check is due.
+    /// Time of the next check for whether another process has truncated the WAL file.
     next_check: Instant,
 }
 
@@ -95,7 +95,8 @@ impl<'a> BufferedWalFile<'a> {
         Some(Self { calls, file, buffer })
     }
 
-    /// Writes the buffer, and empties it even on failure: SQLite then rewrites the frames or aborts the transaction.
+    /// Writes the buffered WAL frames to the file. The buffer is emptied even on failure, because SQLite then rewrites
+    /// the frames or aborts the transaction.
     fn flush(&mut self) -> c_int {
         let (until, from) =
             self.buffer.header_gap.take().map_or((0, 0), |header_gap| (header_gap, header_gap + HEADER_BYTES));
@@ -179,8 +180,8 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
     // SAFETY: SQLite calls this method only for WALs on which `on_open` installed the shim.
     let Some(mut wal) = (unsafe { BufferedWalFile::of(file) }) else { return ffi::SQLITE_IOERR_FSYNC };
     let now = Instant::now();
-    // Syncs of buffered writes check for a truncated WAL only periodically. The sync that starts a checkpoint always
-    // checks, because the write buffer is empty then (except right after an aborted transaction).
+    // To keep commits cheap, check only periodically whether the WAL file was truncated externally. A sync with an
+    // empty write buffer, which normally precedes a checkpoint, always checks.
     if !wal.buffer.bytes.is_empty() && now < wal.buffer.next_check {
         // SAFETY: the file is an open WAL, and SQLite's arguments are forwarded unchanged.
         return wal.flush_then(|_, file| unsafe { truncation_guard::sync_unchecked(file, flags) });

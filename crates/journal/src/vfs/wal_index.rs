@@ -88,8 +88,8 @@ unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
     unsafe { libc::unlink(path) }
 }
 
-/// Zeroes a WAL index, writing at least one whole region. SQLite itself would leave the file sparse where blocks are
-/// smaller than memory pages.
+/// Overwrites the WAL index (the `-shm` file) with zeros, covering at least one whole region, so that all its disk
+/// blocks are allocated. SQLite itself would leave the file sparse if file system blocks are smaller than memory pages.
 fn clear(index: &File) -> io::Result<()> {
     let zeros = vec![0; REGION_BYTES as usize];
     (0..index.metadata()?.len().max(1)).step_by(zeros.len()).try_for_each(|at| index.write_all_at(&zeros, at))

@@ -25,7 +25,8 @@ use crate::thread::CHECKPOINT_SLICE_NS;
 use crate::vfs::truncation_guard::exit_if_truncated;
 use crate::vfs::{checkpoint_io, shim, wal_index};
 
-/// Largest remainder of the WAL that the writer checkpoints inline, below the WAL size limit.
+/// The writer finishes a checkpoint on its own thread only if at most this many bytes of the WAL remain to be copied,
+/// or if the WAL has exceeded its size limit.
 const MAX_INLINE_BYTES: u64 = 512 << 10;
 
 /// WAL size at which a reader that blocks the WAL reset is first logged.
@@ -37,7 +38,8 @@ const RETRY_GROWTH_BYTES: u64 = 64 << 10;
 /// Runs a non-blocking (`PASSIVE`) checkpoint. Returns the number of pages in the WAL and how many of them are
 /// checkpointed.
 pub(crate) fn checkpoint_passive(connection: &Connection) -> rusqlite::Result<(u64, u64)> {
-    // Check for truncation first, because the checkpoint may rewrite the file header.
+    // Check whether the database file was truncated externally before checkpointing, because the checkpoint may rewrite
+    // the file header and hide the damage.
     shim::call_on_main_file(connection, |file, methods| {
         // SAFETY: `methods` belongs to this open file, which no other thread uses.
         unsafe { exit_if_truncated(file, methods, || "journal.db".to_owned()) };
@@ -69,25 +71,25 @@ impl CheckpointProgress {
 
 /// Flags and counters shared by the writer and the checkpoint thread.
 #[derive(Default)]
-struct CheckpointerState {
+struct CheckpointThreadStatus {
     running: AtomicBool,
     /// Set while a thread waits for the running checkpoint.
     is_awaited: Arc<AtomicBool>,
     /// A sync of the main file failed, so the WAL must never be reset again.
     sync_failed: AtomicBool,
-    /// The writer recovered from a failed WAL sync. The checkpointer must reopen its connection, or its old descriptor
-    /// would report the same error again.
+    /// Set after the writer has recovered from a failed WAL sync, to make the checkpoint thread reopen its connection.
+    /// Its old file descriptor would report the same error again.
     needs_reopen: AtomicBool,
-    /// The WAL file was unlinked, so commits not checkpointed before shutdown are lost.
+    /// Set if the WAL file was deleted while open. Commits that are not checkpointed before shutdown are then lost.
     wal_deleted: AtomicBool,
-    /// The last checkpoint failed and the failure was logged.
+    /// Set once a checkpoint failure has been logged, until a checkpoint succeeds again.
     failing: AtomicBool,
     checkpointed: AtomicU64,
     checkpoint_count: AtomicU64,
 }
 
 /// Handle to the checkpointer's failure flags for threads other than the writer.
-pub(crate) struct CheckpointerHealth(Arc<CheckpointerState>);
+pub(crate) struct CheckpointerHealth(Arc<CheckpointThreadStatus>);
 
 impl CheckpointerHealth {
     /// Whether a sync of the main database file has failed.
@@ -101,7 +103,7 @@ impl CheckpointerHealth {
     }
 }
 
-impl CheckpointerState {
+impl CheckpointThreadStatus {
     fn record_failure(&self, error: &rusqlite::Error) {
         if is_failed_sync(error) {
             self.sync_failed.store(true, Ordering::Release);
@@ -131,7 +133,7 @@ fn is_failed_sync(error: &rusqlite::Error) -> bool {
 
 /// The writer's handle to the checkpoint thread, with the state that decides when to checkpoint.
 pub(crate) struct WalCheckpointer {
-    shared: Arc<CheckpointerState>,
+    shared: Arc<CheckpointThreadStatus>,
     request: Option<Sender<u32>>,
     done: Receiver<()>,
     thread: Option<JoinHandle<()>>,
@@ -155,7 +157,7 @@ pub(crate) struct WalCheckpointer {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum CheckpointAction {
     Continue,
-    /// Checkpoint the remaining pages on the writer thread.
+    /// The writer must checkpoint the remaining WAL pages on its own thread before the next commit.
     FinishInline,
 }
 
@@ -163,7 +165,7 @@ impl WalCheckpointer {
     pub(crate) fn start(path: &Path, cores: &[usize]) -> Result<Self, JournalError> {
         let fail = |source| JournalError::sql("open the file for checkpoints", path, source);
         let connection = database::open_checkpointer(path).map_err(fail)?;
-        let shared = Arc::new(CheckpointerState::default());
+        let shared = Arc::new(CheckpointThreadStatus::default());
         let (request, requests) = bounded(1);
         let (finished, done) = bounded(1);
         let name = "sc-checkpoint".to_owned();
@@ -220,7 +222,8 @@ impl WalCheckpointer {
         } else if self.is_running() || pages * page_bytes < self.tried_at_pages * page_bytes + RETRY_GROWTH_BYTES {
             return CheckpointAction::Continue;
         }
-        // The sync result of a background checkpoint is known only after that checkpoint has ended.
+        // Do not checkpoint after a failed fsync of the database file. Test for that only here, because the result of a
+        // background checkpoint is known only once it has ended.
         if self.has_sync_failed() {
             return CheckpointAction::Continue;
         }
@@ -282,7 +285,8 @@ impl WalCheckpointer {
 
     /// Whether the WAL may be reset now: no checkpoint is running and no sync has failed.
     pub(crate) fn can_reset_wal(&self) -> bool {
-        // The order matters: a checkpoint sets `sync_failed` before it clears `running`.
+        // Read `running` before `sync_failed`. The checkpoint thread sets `sync_failed` before it clears `running`, so
+        // this order cannot miss a failure.
         !self.is_running() && !self.has_sync_failed()
     }
 
@@ -303,7 +307,7 @@ impl WalCheckpointer {
         self.request = None;
         self.shared.is_awaited.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // A panic of the checkpoint thread was already printed.
+            // Ignore the join error: if the checkpoint thread panicked, the panic message was already printed.
             let _ = thread.join();
         }
     }
@@ -355,7 +359,7 @@ fn run(
     path: &Path,
     requests: &Receiver<u32>,
     finished: &Sender<()>,
-    shared: &CheckpointerState,
+    shared: &CheckpointThreadStatus,
 ) {
     for wal_generation in requests {
         let mut reopened = Ok(());
@@ -364,8 +368,8 @@ fn run(
                 .map(|opened| connection = opened)
                 .inspect_err(|_| shared.needs_reopen.store(true, Ordering::Release));
         }
-        // SQLite syncs the main file only in the checkpoint that copies the last page, which runs on the writer.
-        // Syncing here keeps that sync short.
+        // Sync the database file on this background thread. SQLite itself syncs it only in the checkpoint that copies
+        // the last WAL page; that one runs on the writer thread, where a long sync would delay commits.
         let checkpointed = reopened.and_then(|()| {
             let (_, checkpointed) = checkpoint_passive(&connection)?;
             sync_file(&connection).map(|()| checkpointed)
@@ -377,8 +381,8 @@ fn run(
                 shared.record_success();
             }
             Err(error) => {
-                // On the checkpointer's connection, a write can also report a failed fsync. Reset SQLite's count of
-                // checkpointed frames before recording the failure, because recording it makes the process exit.
+                // After a failed fsync, the copied pages may not be on disk, so reset SQLite's count of checkpointed
+                // frames to have them copied again. Do so before recording the failure, which makes the process exit.
                 if is_failed_sync(&error) {
                     wal_index::reset_backfill_count(&connection);
                 }

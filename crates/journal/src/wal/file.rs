@@ -74,8 +74,8 @@ pub(crate) fn check_database_writable(database: &Path) -> Result<(), (PathBuf, i
         if accessat(CWD, &path, Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS) {
             return Err((path, Errno::ACCESS.into()));
         }
-        // Check the attributes separately: `accessat` accepts an append-only file, and its `EPERM` may come from a
-        // seccomp filter.
+        // Detect immutable and append-only files with `statx`. `accessat` is not enough: it reports an append-only file
+        // as writable, and its `EPERM` may come from a seccomp filter.
         let read_only_attributes = StatxAttributes::IMMUTABLE | StatxAttributes::APPEND;
         if statx(CWD, &path, AtFlags::empty(), StatxFlags::empty())
             .is_ok_and(|it| it.stx_attributes.intersects(read_only_attributes))

@@ -50,8 +50,8 @@ impl WalPreallocator {
         begun.map_err(|source| JournalError::Io { action: "preallocate the WAL", path: self.wal.clone(), source })
     }
 
-    /// Runs the next step between two transactions; returns false if none was due. A failed step ends the
-    /// preallocation.
+    /// Appends the next chunk of zeros to preallocate the WAL file; returns false if there was nothing to do. Called
+    /// between two transactions. An error ends the preallocation.
     pub(crate) fn step(&mut self) -> bool {
         let was_due = self.is_due;
         if was_due && let Err(error) = self.extend() {
@@ -82,7 +82,8 @@ impl WalPreallocator {
             }
             appended => appended.map(|()| missing > STEP_BYTES)?,
         };
-        // Sync even if nothing was appended: a killed process may have left unsynced frames.
+        // Sync the WAL even if no zeros were appended, because a previous process that was killed may have left
+        // unsynced frames in it.
         file.sync_all()?;
         self.is_due = has_more;
         Ok(())

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::WriterThread;
 use super::commit_delay::GroupCommitDelay;
-use super::group::CommitGroup;
+use super::group::GroupCommitJobBatch;
 use super::job::WriterJob;
 use super::sender::WriterMessage;
 
@@ -15,7 +15,7 @@ pub(super) enum WriterJobOrStop {
 }
 
 impl WriterThread {
-    /// Returns the next queued item without blocking.
+    /// Returns the writer's next queued job or stop signal without blocking.
     pub(super) fn try_next(&mut self) -> Option<WriterJobOrStop> {
         loop {
             if let Some(job) = self.backlog.pop_front() {
@@ -58,8 +58,8 @@ impl WriterThread {
 
     /// Collects queued jobs up to the limits of one transaction. Half of the capacity is reserved for deferred backfill
     /// jobs, if there are any.
-    pub(super) fn collect(&mut self, first: Option<WriterJobOrStop>) -> CommitGroup {
-        let mut group = CommitGroup::new(&self.store.settings);
+    pub(super) fn collect(&mut self, first: Option<WriterJobOrStop>) -> GroupCommitJobBatch {
+        let mut group = GroupCommitJobBatch::new(&self.store.settings);
         let mut next = first;
         while let Some(item) = next {
             self.route(&mut group, item);
@@ -81,7 +81,7 @@ impl WriterThread {
         group
     }
 
-    fn route(&mut self, group: &mut CommitGroup, next: WriterJobOrStop) {
+    fn route(&mut self, group: &mut GroupCommitJobBatch, next: WriterJobOrStop) {
         match next {
             WriterJobOrStop::Stop => group.stop = true,
             WriterJobOrStop::Job(WriterJob::SetInterest { stream, shard, on }) => {
@@ -91,8 +91,8 @@ impl WriterThread {
             WriterJobOrStop::Job(WriterJob::Drain { stream }) => {
                 let stopping = self.streams.iter_mut().filter(|state| stream.is_none_or(|stream| state.id == stream));
                 stopping.for_each(|state| state.is_draining = true);
-                // Requeue all deferred jobs, so that those of the stopping streams can join a group commit. Jobs of
-                // other streams are deferred again.
+                // Requeue all jobs that were deferred for fairness between streams, so that the jobs of the stopping
+                // streams can finish quickly in a group commit. Jobs of other streams are deferred again.
                 self.backlog =
                     self.ungrouped.drain().chain(self.backfill.drain()).chain(self.backlog.drain(..)).collect();
             }
@@ -117,7 +117,7 @@ impl WriterThread {
 }
 
 /// Adds a job to the group commit being collected, and updates the group's frame, row and byte totals.
-fn add_to_group(group: &mut CommitGroup, commit_delay: &mut GroupCommitDelay, job: WriterJob) {
+fn add_to_group(group: &mut GroupCommitJobBatch, commit_delay: &mut GroupCommitDelay, job: WriterJob) {
     if let WriterJob::Append(append) = &job {
         group.frames += append.frames as usize;
         group.rows += append.rows.ends.len();

@@ -9,21 +9,23 @@
 
 use std::time::{Duration, Instant};
 
-/// Maximum number of connections to wait for. A transaction with more is already large enough.
+/// Maximum number of publisher connections whose next frames a group commit waits for. With more publishers,
+/// transactions are large enough without a delay.
 const MAX_AWAITED: usize = 64;
 
 /// Upper limit on a measured commit duration, so that one slow commit cannot cause long group-commit delays.
 const MAX_COMMIT_TIME: Duration = Duration::from_millis(5);
 
-/// Maximum credit, the score that allows group-commit delays while it is positive. It grows by one for each delay that
-/// saved more latency than it added.
+/// Upper limit of the score that enables the group-commit delay. The score rises by one whenever delaying a commit
+/// saved more latency than it added, and commits are delayed while it is positive.
 const MAX_CREDIT: u8 = 8;
 
-/// Amount subtracted from the group-commit delay's credit score when a delay did not save more latency than it added.
+/// Penalty for a commit delay that did not save more latency than it added. It is subtracted from the score that
+/// enables the adaptive group-commit delay.
 const MISS_PENALTY: u8 = 2;
 
-/// While group-commit delays are disabled for not paying off, one is tried after this many were skipped, to detect a
-/// change in the workload.
+/// While the adaptive group-commit delay is switched off for being ineffective, it is retried after this many skipped
+/// delays, to detect a change in the workload.
 const PROBE_INTERVAL: u8 = 64;
 
 /// State of the adaptive group-commit delay: the connections to wait for, and whether waiting has paid off.
@@ -31,12 +33,13 @@ const PROBE_INTERVAL: u8 = 64;
 pub(crate) struct GroupCommitDelay {
     /// Connections with frames in the transaction being collected.
     current: Vec<u64>,
-    /// Connections acknowledged by the last transaction that have not sent another frame yet.
+    /// Publisher connections that the next group commit may wait for: they were acknowledged by the last transaction
+    /// and have not sent another frame yet.
     awaited: Vec<u64>,
     acknowledged_at: Option<Instant>,
     /// Exponentially weighted moving average of the commit duration.
     commit_time: Duration,
-    /// The delay in progress, if any.
+    /// The group-commit delay that is in progress, if the writer is currently waiting for more frames.
     wait: Option<ActiveGroupCommitDelay>,
     credit: u8,
     /// Number of group-commit delays skipped in a row because recent delays did not pay off.
@@ -104,14 +107,14 @@ impl GroupCommitDelay {
             wait.frames = frames;
             wait.last_arrival = now;
         }
-        // Wait no longer than the break-even time: each frame that misses this transaction waits one whole commit,
-        // while the delay adds latency to every frame already collected.
+        // Limit the group-commit delay to the point where its cost equals its gain: waiting delays every frame already
+        // collected, while a frame that misses this transaction is delayed by one whole commit.
         let break_even = self.commit_time * self.awaited.len() as u32 / frames.max(1) as u32;
         Some(limit.min(wait.last_arrival + break_even.min(self.commit_time))).filter(|until| *until > now)
     }
 
-    /// Ends the group-commit delay as a transaction of `frames` starts. Raises the credit for future delays if this one
-    /// saved more latency than it added, and lowers it otherwise.
+    /// Ends the group-commit delay when a transaction with `frames` publish frames starts. Raises the score that
+    /// enables future delays if this delay saved more latency than it added, and lowers it otherwise.
     pub(crate) fn on_begin(&mut self, frames: usize, now: impl FnOnce() -> Instant) {
         self.awaited.clear();
         let Some(wait) = self.wait.take() else { return };
@@ -121,7 +124,8 @@ impl GroupCommitDelay {
             if saved > cost { MAX_CREDIT.min(self.credit + 1) } else { self.credit.saturating_sub(MISS_PENALTY) };
     }
 
-    /// Records that the transaction was acknowledged at `now` after a commit of duration `elapsed`.
+    /// Records a commit that took `elapsed` and was acknowledged at `now`. The next group commit may wait for further
+    /// frames from the same publishers.
     pub(crate) fn on_acknowledged(&mut self, elapsed: Duration, now: Instant) {
         std::mem::swap(&mut self.awaited, &mut self.current);
         self.current.clear();

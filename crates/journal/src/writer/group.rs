@@ -8,15 +8,16 @@ use crate::admin::context::AdminCommand;
 use crate::round_robin::RoundRobinQueues;
 use crate::settings::JournalSettings;
 
-/// Maximum frames without group commit per writer iteration. Each takes a sync, which delays other streams.
+/// Maximum number of publish frames per writer iteration from streams that have group commit disabled. Each such frame
+/// needs its own fsync, which delays other streams.
 const MAX_UNGROUPED_FRAMES: usize = 16;
 
-/// Maximum number of individually committed frames per writer iteration while a backfill (bulk publish) is waiting. It
-/// is lower because the backfill gets only one short transaction per iteration.
+/// Reduced maximum of publish frames committed without group commit per writer iteration, used while a bulk publish is
+/// waiting. The bulk publish gets only one transaction per iteration, so long iterations would starve it.
 const MAX_UNGROUPED_FRAMES_DURING_BACKFILL: usize = 4;
 
-/// Bytes per transaction that a stream may submit to a saturated writer before its further jobs are deferred as a
-/// backfill. Each row counts [`ROW_OVERHEAD_BYTES`] extra.
+/// While the writer is saturated, a stream may add this many bytes to a transaction directly; its further jobs are
+/// deferred so that other streams do not queue behind them. Each row counts [`ROW_OVERHEAD_BYTES`] extra.
 const BYPASS_BYTES: usize = 32 << 10;
 const ROW_OVERHEAD_BYTES: usize = 32;
 
@@ -25,13 +26,13 @@ const ROW_OVERHEAD_BYTES: usize = 32;
 const QUANTUM_BYTES: usize = 256 << 10;
 const MAX_BACKFILL_BYTES: usize = 2 << 20;
 
-/// Number of transactions (a few seconds' worth) for which [`MAX_BACKFILL_BYTES`] keeps limiting a backfill after
-/// another stream has submitted a job.
+/// After jobs from different streams have arrived, bulk publishes stay limited to [`MAX_BACKFILL_BYTES`] per
+/// transaction for this many transactions (a few seconds), to keep latency low for the other streams.
 const CONTENTION_TRANSACTIONS: u32 = 256;
 
-/// The jobs that the writer processes in one iteration.
+/// The jobs that the journal writer has collected from its queue for one group commit.
 #[derive(Default)]
-pub(crate) struct CommitGroup {
+pub(crate) struct GroupCommitJobBatch {
     pub jobs: Vec<WriterJob>,
     /// Number of publish frames in the group commit; `rows` and `bytes` are their totals.
     pub frames: usize,
@@ -45,7 +46,7 @@ pub(crate) struct CommitGroup {
     max_bytes: usize,
 }
 
-impl CommitGroup {
+impl GroupCommitJobBatch {
     pub(crate) fn new(settings: &JournalSettings) -> Self {
         Self { max_rows: settings.max_group_rows as usize, max_bytes: settings.max_group_bytes, ..Self::default() }
     }
@@ -58,19 +59,20 @@ impl CommitGroup {
 
 /// Deferred jobs of streams that publish faster than the writer commits. Keeps live rows of other streams from queueing
 /// behind a backfill. FIFO within a stream, round-robin between streams.
-pub(crate) struct BackfillQueue {
+pub(crate) struct DeferredBulkPublishQueue {
     waiting: RoundRobinQueues<u32, WriterJob>,
     /// Whether the last transaction was full or left deferred jobs behind.
     is_saturated: bool,
     /// Bytes that each stream submitted for the current transaction while the writer is saturated.
     submitted_bytes: HashMap<u32, usize>,
-    /// Stream of the most recent job. If no other stream submits a job for `contention_left` more transactions, this
-    /// stream counts as the only active one.
+    /// Id of the stream that submitted the writer's most recent job. If no other stream submits a job for
+    /// `contention_left` more transactions, this stream counts as the only active one, and the extra size limit on its
+    /// bulk publish is lifted.
     last_stream: u32,
     contention_left: u32,
 }
 
-impl BackfillQueue {
+impl DeferredBulkPublishQueue {
     pub(crate) fn new() -> Self {
         Self {
             waiting: RoundRobinQueues::new(),
@@ -92,7 +94,8 @@ impl BackfillQueue {
         }
     }
 
-    /// Defers `job`, or returns it if it can join the current transaction.
+    /// Returns `job` if it can join the current transaction. Queues it for a later transaction instead if the writer is
+    /// saturated and the job's stream has used up its share.
     pub(crate) fn defer(&mut self, stream: u32, job: WriterJob) -> Option<WriterJob> {
         if !self.is_saturated {
             return Some(job);
@@ -115,16 +118,21 @@ impl BackfillQueue {
         std::iter::from_fn(|| self.waiting.pop())
     }
 
-    /// Moves deferred backfill jobs, at least one, into `group` through `add`. If an admin command is waiting, adds
-    /// only about [`QUANTUM_BYTES`], because hundreds of commands may follow, each after a transaction of its own.
-    pub(crate) fn fill(&mut self, group: &mut CommitGroup, mut add: impl FnMut(&mut CommitGroup, WriterJob)) {
+    /// Moves deferred bulk publish jobs, at least one, into the group commit through `add`. If an admin command is
+    /// waiting, adds only about [`QUANTUM_BYTES`], because hundreds of commands may be queued and each waits for one
+    /// such transaction.
+    pub(crate) fn fill(
+        &mut self,
+        group: &mut GroupCommitJobBatch,
+        mut add: impl FnMut(&mut GroupCommitJobBatch, WriterJob),
+    ) {
         let byte_limit = match (&group.admin_command, self.contention_left) {
             (Some(_), _) => group.bytes + QUANTUM_BYTES,
             (None, 0) => usize::MAX,
             (None, _) => group.bytes + MAX_BACKFILL_BYTES,
         };
         self.contention_left = self.contention_left.saturating_sub(1);
-        let has_capacity = |group: &CommitGroup| group.bytes < byte_limit && !group.is_filled_to(1);
+        let has_capacity = |group: &GroupCommitJobBatch| group.bytes < byte_limit && !group.is_filled_to(1);
         while !self.is_empty() {
             let quantum_end = group.bytes + QUANTUM_BYTES;
             self.waiting.pop_while(|job| {
@@ -142,9 +150,9 @@ impl BackfillQueue {
 
 /// Deferred jobs of streams without group commit. Each of their frames needs its own sync, so other streams must not
 /// queue behind them. FIFO within a stream, round-robin between streams.
-pub(crate) struct PerFrameCommitQueue(RoundRobinQueues<u32, WriterJob>);
+pub(crate) struct NonGroupCommitJobQueue(RoundRobinQueues<u32, WriterJob>);
 
-impl PerFrameCommitQueue {
+impl NonGroupCommitJobQueue {
     pub(crate) fn new() -> Self {
         Self(RoundRobinQueues::new())
     }
@@ -153,9 +161,9 @@ impl PerFrameCommitQueue {
         self.0.is_empty()
     }
 
-    /// Defers `job`, or returns it if it can run now. A claim or release of a publisher id waits only for jobs of that
-    /// publisher, since its mark depends on nothing else. Waiting for other publishers' frames could stall the claiming
-    /// connection for minutes.
+    /// Queues a job of a stream that has group commit disabled, or returns the job if it can run now. A request to
+    /// claim or release a publisher id waits only behind jobs of the same publisher, because waiting for other
+    /// publishers' frames could take minutes.
     pub(crate) fn defer(&mut self, stream: u32, job: WriterJob) -> Option<WriterJob> {
         match &job {
             WriterJob::Claim { publisher, .. } | WriterJob::Release { publisher, .. } => {
@@ -177,7 +185,7 @@ impl PerFrameCommitQueue {
     /// Moves deferred jobs of streams without group commit into `group`; all of them on shutdown. If an admin command
     /// is waiting, moves only one frame, because hundreds of commands may follow and all other streams wait behind
     /// them.
-    pub(crate) fn fill(&mut self, group: &mut CommitGroup, backfill: &BackfillQueue) {
+    pub(crate) fn fill(&mut self, group: &mut GroupCommitJobBatch, backfill: &DeferredBulkPublishQueue) {
         let limit = match (&group.admin_command, backfill.is_empty()) {
             (Some(_), _) => 1,
             (None, false) => MAX_UNGROUPED_FRAMES_DURING_BACKFILL,
@@ -194,7 +202,7 @@ impl PerFrameCommitQueue {
 }
 
 /// The amounts that an append added to the queue gauges, to be subtracted once its outcome is known.
-pub(crate) struct QueueGaugeIncrement {
+pub(crate) struct QueuedAppendSize {
     pub stream: usize,
     /// Rows added to the stream's `queued_rows` gauge. Zero if the stream was restarted after the append was queued,
     /// because the old gauge no longer exists.
@@ -202,7 +210,7 @@ pub(crate) struct QueueGaugeIncrement {
     pub bytes: usize,
 }
 
-impl QueueGaugeIncrement {
+impl QueuedAppendSize {
     pub(crate) fn new(stream: usize, append: &AppendRequest, is_current_generation: bool) -> Self {
         let (rows, bytes) = (if is_current_generation { append.rows.ends.len() } else { 0 }, append.rows.body.len());
         Self { stream, rows, bytes }

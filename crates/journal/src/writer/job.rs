@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use streamcast_proto::{FrameBlock, PublisherIncarnation, RowBatch, SequenceNumber};
+use streamcast_proto::{EncodedFrameBatch, PublisherProcessIdentity, RowBatch, SequenceNumber};
 
 use super::plan::insert::HttpInsertPreconditions;
 use crate::admin::context::AdminCommand;
@@ -18,10 +18,10 @@ pub type SharedPublisherId = Arc<str>;
 /// commits is ordered only relative to jobs of that stream.
 #[derive(Debug)]
 pub enum WriterJob {
-    /// Commits rows to a stream.
+    /// Asks the journal writer to append rows to a stream and commit them.
     Append(AppendRequest),
     /// Claims a publisher id for a connection and fences the previous holder from this point in the queue
-    /// (docs/reference/protocol.md, "Publisher fencing"). Answered through [`CommitSink::claimed`].
+    /// (docs/reference/protocol.md, "Publisher fencing"). Answered through [`CommitResultListener::claimed`].
     Claim {
         /// Journal id of the stream.
         stream: u32,
@@ -29,36 +29,38 @@ pub enum WriterJob {
         generation: u64,
         /// The publisher id to claim.
         publisher: SharedPublisherId,
-        /// Token of the claiming connection.
+        /// Identifier of the connection that asks for the publisher id.
         token: u64,
-        /// Whether the publisher disconnected before its claim on the publisher id was queued. Such a claim never
-        /// displaces the current holder and is reported as [superseded](CommitSink::superseded) instead.
+        /// Whether the connection that asks for the publisher id had already closed when this job was queued. It then
+        /// never takes the id from the current holder, and is reported as fenced instead.
         is_disconnected: bool,
-        /// Time at which the shard read the publisher's connection request, before it checked for a disconnect. If the
-        /// current holder of the publisher id connected later, it keeps the id.
+        /// Time at which the shard read the request of the connection that asks for the publisher id. It orders
+        /// competing connections: if the current holder of the id connected later, the holder keeps the id.
         read_at: Instant,
         /// The publisher's run (incarnation), which stays the same across reconnects. A reconnecting run is fenced if
         /// another run holds the publisher id or has committed rows under it.
-        run: PublisherIncarnation,
+        run: PublisherProcessIdentity,
     },
-    /// Releases a publisher id if the connection still holds it. Not answered.
+    /// Asks the journal writer to release a publisher id if the given connection still holds it. The writer sends no
+    /// reply.
     Release {
         /// Journal id of the stream.
         stream: u32,
         /// The publisher id to release.
         publisher: SharedPublisherId,
-        /// Token of the releasing connection.
+        /// Identifier of the connection that gives up the publisher id.
         token: u64,
     },
-    /// Deletes sealed batches in small steps between transactions. A batch that extends to `below` or beyond is kept.
-    /// Not answered; a failed step is not retried until the next request.
+    /// Asks the journal writer to delete a stream's row batches that are already sealed into Parquet files, in small
+    /// transactions. A batch that extends to `below` or beyond is kept. There is no reply, and a failure is not retried
+    /// until the next request.
     Evict {
         /// Journal id of the stream.
         stream: u32,
         /// Offset below which all rows are sealed.
         below: i64,
     },
-    /// Changes a shard's interest in a stream through [`CommitSink::set_interest`]. Takes effect between two
+    /// Changes a shard's interest in a stream through [`CommitResultListener::set_interest`]. Takes effect between two
     /// transactions: after all committed rows were delivered, and before any later job. Does not wait for queued
     /// frames, so it costs no transaction.
     SetInterest {
@@ -69,8 +71,9 @@ pub enum WriterJob {
         /// Whether the shard is sent the stream's newly committed rows from now on.
         on: bool,
     },
-    /// Prepares one stream or all streams for stopping. Their deferred and future frames use group commit, since one
-    /// fsync per frame could take minutes, and later jobs no longer overtake them. The writer sends no reply.
+    /// Asks the journal writer to finish the queued jobs of one stream or all streams quickly before they stop. Their
+    /// frames use group commit from now on, since one fsync per frame could take minutes, and later jobs no longer
+    /// overtake them. The writer sends no reply.
     Drain {
         /// Journal id of the stream, or `None` for all streams.
         stream: Option<u32>,
@@ -111,7 +114,8 @@ pub struct AppendRequest {
     /// Generation of the stream against whose schema the rows were validated. The writer rejects the rows if the stream
     /// was restarted since.
     pub generation: u64,
-    /// Token of the publishing connection, returned with the outcome.
+    /// Identifier of the publishing connection. The writer returns it with the append's outcome so that the reply can
+    /// be routed.
     pub token: u64,
     /// Publisher id claimed by the connection; `None` unless it is exactly-once.
     pub claim: Option<SharedPublisherId>,
@@ -119,7 +123,8 @@ pub struct AppendRequest {
     pub first_seq: Option<SequenceNumber>,
     /// Validated rows in canonical encoding.
     pub rows: RowBatch,
-    /// Number of frames merged into this request. If above 1, `claim` and `insert` are `None`.
+    /// Number of publish frames merged into this append request. Frames of exactly-once publishers and HTTP inserts are
+    /// never merged.
     pub frames: u32,
     /// Time at which the frame was validated, in microseconds. Ignored for inserts, which get their commit time.
     pub ts_us: i64,
@@ -130,25 +135,26 @@ pub struct AppendRequest {
 /// Result of an [`AppendRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AppendOutcome {
-    /// All rows of the frame are durable.
+    /// Success: all rows of the publish frame are durable.
     Ok {
-        /// Offsets of the leading rows that were duplicates; `None` where the offset is no longer known.
+        /// For rows at the start of the publish frame that were resent duplicates: the offsets at which they were first
+        /// stored, or `None` where that offset is no longer known.
         prior: Vec<Option<i64>>,
         /// Offset of the first newly appended row; meaningless if `count` is 0.
         first: i64,
-        /// Number of newly appended rows.
+        /// Number of rows that the append stored, excluding duplicates.
         count: u32,
     },
-    /// The frame's sequence number leaves a gap after the publisher's last row; nothing was stored.
+    /// The publish frame was rejected because it skips sequence numbers after the publisher's last stored row.
     Gap {
         /// The sequence number that the writer expected: one above the publisher's last stored row.
         expected: u64,
-        /// The frame's first sequence number.
+        /// Sequence number of the first row in the rejected publish frame.
         got: SequenceNumber,
     },
-    /// The commit failed for the given reason; nothing was stored.
+    /// The append failed for the given reason, and none of its rows were stored.
     CommitFailed(String),
-    /// The rows of an HTTP batch insert are durable.
+    /// Success: the rows of an HTTP batch insert are durable.
     Inserted {
         /// Offset of the first inserted row.
         first: i64,
@@ -159,14 +165,14 @@ pub enum AppendOutcome {
         /// Whether an earlier request with the same idempotency key inserted the rows.
         duplicate: bool,
     },
-    /// The idempotency key was already used with a different request body; nothing was stored.
+    /// The HTTP insert was rejected because its idempotency key was already used with a different request body.
     KeyReused,
-    /// The receipt table is full; nothing was stored.
+    /// The HTTP insert was rejected because the table of idempotency receipts is full.
     ReceiptsFull,
-    /// The stream's validator changed after the rows were validated; nothing was stored.
+    /// The HTTP insert was rejected because the stream's row validation rule changed after its rows were checked.
     StaleValidator,
-    /// Another connection has claimed the publisher id. The frame gets no reply, because its connection is being closed
-    /// with code 4409.
+    /// The publish frame was rejected because another connection has taken over its publisher id (fencing). No reply is
+    /// sent, because the fenced connection is being closed with code 4409.
     Fenced,
 }
 
@@ -174,21 +180,25 @@ pub enum AppendOutcome {
 #[derive(Debug, Default)]
 pub struct GroupCommitResult {
     /// One entry per stream that advanced: stream id, encoded frames, row count, and timestamp of the last row.
-    pub blocks: Vec<(u32, Arc<FrameBlock>, u32, i64)>,
-    /// One entry per append, in queue order: connection token, stream id and outcome.
+    pub blocks: Vec<(u32, Arc<EncodedFrameBatch>, u32, i64)>,
+    /// The outcome of each append request in the transaction, in queue order, with the identifier of its connection and
+    /// its stream id.
     pub outcomes: Vec<(u64, u32, AppendOutcome)>,
 }
 
 /// Receiver of the writer's results. Called on the writer thread, so methods must not block.
-pub trait CommitSink: Send {
-    /// Whether the stream has subscribers. If not, its blocks carry only the end offset.
+pub trait CommitResultListener: Send {
+    /// Whether the stream has subscribers. If not, the writer skips encoding its committed rows as WebSocket frames and
+    /// reports only the new end offset.
     fn wants_frames(&self, stream: u32) -> bool;
 
-    /// Receives the result of a committed or failed transaction. Blocks must be passed to subscribers before publishers
-    /// are acknowledged.
+    /// Receives the result of a committed or failed transaction. Implementations must pass the new rows on to
+    /// subscribers before they acknowledge the publishers.
     fn deliver(&mut self, commit: GroupCommitResult);
 
-    /// Reports a successful [`WriterJob::Claim`]. The mark covers every row that the previous holder had queued.
+    /// Reports that connection `token` now holds the publisher id that it asked for with [`WriterJob::Claim`].
+    /// `last_seq` and `last_offset` identify the last row committed under that id, including rows that the previous
+    /// holder had queued.
     fn claimed(&mut self, stream: u32, token: u64, last_seq: u64, last_offset: Option<i64>);
 
     /// Reports that a [`WriterJob::Claim`] failed because the stream has stopped or the mark could not be read.

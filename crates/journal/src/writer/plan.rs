@@ -10,16 +10,16 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::Instant;
 
 use streamcast_proto::{
-    AssignedOffset, CommitProof, DedupDecision, OffsetAllocator, PublisherMarkCache, PublisherSequenceMark, RowBatch,
-    SequenceNumber, StreamRecord,
+    AssignedOffset, CommitProof, DedupDecision, JournalStreamMetadata, OffsetAllocator, PublisherMarkCache,
+    PublisherSequenceMark, RowBatch, SequenceNumber,
 };
 use streamcast_sys::StreamCounters;
 
 use super::job::{AppendOutcome, AppendRequest, SharedPublisherId};
 use crate::storage::checksum;
 use crate::storage::high_watermark::StreamUuidHash;
-use crate::storage::holes::TrailingHoleCache;
-use crate::storage::receipts::PendingReceipts;
+use crate::storage::holes::TrailingOffsetHoleCache;
+use crate::storage::receipts::PendingIdempotencyReceipts;
 use crate::storage::timestamps::{TimestampRun, push_run};
 
 /// A warning is logged if a stream's last timestamp is this far ahead of the wall clock.
@@ -48,7 +48,7 @@ pub(crate) struct WriterStreamState {
     /// Whether the warning about timestamps ahead of the clock was already logged.
     pub warned_clock_skew: bool,
     pub marks: PublisherMarkCache,
-    pub trailing_holes: TrailingHoleCache,
+    pub trailing_holes: TrailingOffsetHoleCache,
     pub claims: HashMap<SharedPublisherId, PublisherIdHolder>,
     pub counters: Option<Arc<StreamCounters>>,
     pub insert_sql: String,
@@ -60,7 +60,7 @@ pub(crate) struct WriterStreamState {
 
 impl WriterStreamState {
     pub(crate) fn new(
-        record: &StreamRecord,
+        record: &JournalStreamMetadata,
         last_ts_us: Option<i64>,
         group_commit: bool,
         counters: Option<Arc<StreamCounters>>,
@@ -78,7 +78,7 @@ impl WriterStreamState {
             last_ts_us: last_ts_us.unwrap_or(i64::MIN),
             warned_clock_skew: false,
             marks: PublisherMarkCache::default(),
-            trailing_holes: TrailingHoleCache::default(),
+            trailing_holes: TrailingOffsetHoleCache::default(),
             claims: HashMap::new(),
             counters,
             insert_sql: format!(
@@ -105,8 +105,9 @@ impl WriterStreamState {
         }
     }
 
-    /// Whether the stream has not been restarted since a frame was validated under `generation`. Stopping a stream does
-    /// not wait indefinitely for in-flight frames, and afterwards it may have another schema or be retired.
+    /// Whether a publish frame validated under `generation` is still valid, meaning that its stream has not been
+    /// restarted since. Frames can stay queued across a restart, after which the stream may have another schema or be
+    /// retired.
     pub(crate) fn is_generation(&self, generation: u64) -> bool {
         self.counters.as_ref().is_none_or(|counters| counters.generation == generation)
     }
@@ -121,7 +122,7 @@ impl WriterStreamState {
 pub(crate) const STREAM_STOPPED_MESSAGE: &str = "the stream went out of service before the commit";
 
 /// The rows that one transaction appends to one stream.
-pub(crate) struct PlannedBatch {
+pub(crate) struct UncommittedRowBatch {
     /// Index into the writer's list of streams.
     pub stream: usize,
     pub first: AssignedOffset,
@@ -129,7 +130,7 @@ pub(crate) struct PlannedBatch {
     pub runs: Vec<TimestampRun>,
 }
 
-impl PlannedBatch {
+impl UncommittedRowBatch {
     pub(crate) fn count(&self) -> u32 {
         self.rows.ends.len() as u32
     }
@@ -154,14 +155,15 @@ pub(crate) enum PendingAppendOutcome {
     Fenced,
     Failed(String),
     Inserted {
-        first: InsertOffset,
+        first: HttpInsertFirstOffset,
         count: u32,
         ts_us: i64,
         duplicate: bool,
     },
-    /// The idempotency key belongs to a different insert, whose rows start at `by`.
+    /// The HTTP insert is rejected because an insert with a different body already used its idempotency key. `by` is
+    /// the first offset of that earlier insert.
     KeyReused {
-        by: InsertOffset,
+        by: HttpInsertFirstOffset,
     },
     ReceiptsFull,
     StaleValidator,
@@ -169,17 +171,17 @@ pub(crate) enum PendingAppendOutcome {
 
 /// First offset of an insert, and whether that insert is already committed.
 #[derive(Clone, Copy)]
-pub(crate) enum InsertOffset {
-    /// The insert is part of the transaction being planned.
+pub(crate) enum HttpInsertFirstOffset {
+    /// First offset of an HTTP insert that is part of the transaction being planned, and so is not durable yet.
     Uncommitted(AssignedOffset),
-    /// The insert was committed by an earlier transaction.
+    /// First offset of an HTTP insert that an earlier transaction committed.
     Committed(i64),
 }
 
 /// Result of executing a planned transaction.
 enum TransactionResult<'a> {
     Committed(&'a CommitProof),
-    /// No transaction ran, because there was nothing to write.
+    /// No SQLite transaction was run, because all append requests were duplicates or were rejected.
     Empty,
     Failed(&'a str),
 }
@@ -192,12 +194,12 @@ impl PendingAppendOutcome {
             (Self::Failed(detail), _) => AppendOutcome::CommitFailed(detail),
             (Self::ReceiptsFull, _) => AppendOutcome::ReceiptsFull,
             (Self::StaleValidator, _) => AppendOutcome::StaleValidator,
-            (Self::Inserted { first: InsertOffset::Committed(first), count, ts_us, duplicate }, _) => {
+            (Self::Inserted { first: HttpInsertFirstOffset::Committed(first), count, ts_us, duplicate }, _) => {
                 AppendOutcome::Inserted { first, count, ts_us, duplicate }
             }
-            (Self::KeyReused { by: InsertOffset::Committed(_) }, _) => AppendOutcome::KeyReused,
-            // A failed transaction also fails outcomes that depended on it, such as a key conflict with an uncommitted
-            // insert.
+            (Self::KeyReused { by: HttpInsertFirstOffset::Committed(_) }, _) => AppendOutcome::KeyReused,
+            // If the transaction failed, report that failure for every remaining append. Even a rejection may have
+            // depended on uncommitted data, such as an idempotency key used by an insert that was rolled back.
             (_, TransactionResult::Failed(detail)) => failed(detail),
             (Self::KeyReused { .. }, _) => AppendOutcome::KeyReused,
             (Self::Gap { expected, got }, _) => AppendOutcome::Gap { expected, got },
@@ -209,7 +211,7 @@ impl PendingAppendOutcome {
             }
             (Self::Appended { prior, .. }, TransactionResult::Empty) => AppendOutcome::Ok { prior, first: 0, count: 0 },
             (
-                Self::Inserted { first: InsertOffset::Uncommitted(first), count, ts_us, duplicate },
+                Self::Inserted { first: HttpInsertFirstOffset::Uncommitted(first), count, ts_us, duplicate },
                 TransactionResult::Committed(proof),
             ) => AppendOutcome::Inserted { first: first.into_durable(proof).get(), count, ts_us, duplicate },
             (Self::Inserted { .. }, TransactionResult::Empty) => failed("rows were not written"),
@@ -220,16 +222,17 @@ impl PendingAppendOutcome {
 /// The batches, marks and receipts that one transaction will write, and the pending outcome of each append.
 #[derive(Default)]
 pub(crate) struct TransactionPlan {
-    pub batches: Vec<PlannedBatch>,
+    pub batches: Vec<UncommittedRowBatch>,
     pending_outcomes: Vec<(u64, u32, PendingAppendOutcome)>,
     /// Receipts to write in this transaction.
-    pub receipts: PendingReceipts,
+    pub receipts: PendingIdempotencyReceipts,
     /// Maps an index in the writer's list of streams to that stream's position in `batches`.
     batch_by_stream: HashMap<usize, usize>,
-    /// Indexes of the streams whose marks change.
+    /// Streams in which this transaction advances a publisher's mark (last committed sequence number), as indexes into
+    /// the writer's list of streams.
     streams_with_marks: Vec<usize>,
-    /// Number of stored publish frames that share the [`AppendRequest`] of a preceding frame and so have no outcome of
-    /// their own.
+    /// Number of additional publish frames that were merged into this transaction's append requests. Added to the
+    /// number of requests to count the frames committed.
     merged_frames: usize,
 }
 
@@ -245,13 +248,18 @@ impl TransactionPlan {
             matches!(
                 pending,
                 PendingAppendOutcome::Appended { first: Some(_), .. }
-                    | PendingAppendOutcome::Inserted { first: InsertOffset::Uncommitted(_), duplicate: false, .. }
+                    | PendingAppendOutcome::Inserted {
+                        first: HttpInsertFirstOffset::Uncommitted(_),
+                        duplicate: false,
+                        ..
+                    }
             )
         };
         self.pending_outcomes.iter().filter(|(_, _, pending)| is_stored(pending)).count() + self.merged_frames
     }
 
-    /// Indexes of the streams whose marks the transaction must write.
+    /// Returns the streams whose publisher marks (last committed sequence numbers) the transaction must write, as
+    /// indexes into the writer's list of streams.
     pub(crate) fn streams_with_marks(&self) -> &[usize] {
         &self.streams_with_marks
     }
@@ -377,7 +385,7 @@ impl TransactionPlan {
                     rows = rest;
                 }
                 self.batch_by_stream.insert(stream, self.batches.len());
-                self.batches.push(PlannedBatch {
+                self.batches.push(UncommittedRowBatch {
                     stream,
                     first,
                     rows,
@@ -388,12 +396,13 @@ impl TransactionPlan {
         Ok(Some((first, ts_us)))
     }
 
-    /// Makes the tentative offsets and marks final after a commit. Returns the batches and the outcomes.
+    /// After a successful commit, marks the streams' new end offsets and publisher sequence numbers as durable. Returns
+    /// the committed row batches and the outcome of each append.
     pub(crate) fn settle(
         self,
         streams: &mut [WriterStreamState],
         proof: &CommitProof,
-    ) -> (Vec<PlannedBatch>, Vec<(u64, u32, AppendOutcome)>) {
+    ) -> (Vec<UncommittedRowBatch>, Vec<(u64, u32, AppendOutcome)>) {
         for batch in &self.batches {
             let state = &mut streams[batch.stream];
             state.end.commit(proof);

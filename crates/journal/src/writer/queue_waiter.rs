@@ -12,7 +12,7 @@
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Select};
-use streamcast_sys::{PriorityBoost, SharedCpuCoreSignals};
+use streamcast_sys::{PriorityBoost, ShardWriterYieldFlags};
 
 /// Maximum number of `sched_yield` calls before the idle writer sleeps; 5 to 20 µs in total on an idle core.
 const MAX_YIELDS: usize = 16;
@@ -20,8 +20,9 @@ const MAX_YIELDS: usize = 16;
 /// A yield that takes at least this long lost the core to another process.
 const SLOW_YIELD: Duration = Duration::from_millis(1);
 
-/// Leak interval of the leaky bucket that counts slow `sched_yield` calls. Sealing and hypervisor pauses cause up to
-/// five slow calls per second, a competing busy process over forty.
+/// The writer counts slow `sched_yield` calls in a leaky bucket to detect a process competing for its core; one call
+/// leaks out per this interval. Normal operation causes up to five slow calls per second, a competing busy process over
+/// forty.
 const SLOW_YIELD_DECAY: Duration = Duration::from_millis(50);
 
 /// Capacity of the leaky bucket that counts slow `sched_yield` calls. Exceeding it indicates that another process
@@ -53,7 +54,7 @@ impl YieldingQueueReceiver {
         &mut self,
         queue: &Receiver<T>,
         deadline: Instant,
-        core: &SharedCpuCoreSignals,
+        core: &ShardWriterYieldFlags,
     ) -> Result<T, RecvTimeoutError> {
         let mut now = Instant::now();
         for _ in 0..MAX_YIELDS {
@@ -131,7 +132,7 @@ mod tests {
             let mut waiter = YieldingQueueReceiver::new(has_own_core);
             for (backoff, is_boosted) in [(100 * YIELD_BACKOFF, has_own_core), (Duration::ZERO, false)] {
                 waiter.backoff_until = Some(Instant::now() + backoff);
-                assert!(waiter.receive(&queue, Instant::now(), &SharedCpuCoreSignals::default()).is_err());
+                assert!(waiter.receive(&queue, Instant::now(), &ShardWriterYieldFlags::default()).is_err());
                 assert_eq!(waiter.priority_boost.is_some(), is_boosted);
             }
         }
@@ -142,7 +143,7 @@ mod tests {
         for backoff_until in [None, Some(Instant::now() + 100 * YIELD_BACKOFF)] {
             let (mut waiter, core) = (
                 YieldingQueueReceiver { backoff_until, ..YieldingQueueReceiver::default() },
-                SharedCpuCoreSignals::default(),
+                ShardWriterYieldFlags::default(),
             );
             let (sender, queue) = crossbeam_channel::unbounded();
             let mut receive = |timeout| waiter.receive(&queue, Instant::now() + timeout, &core);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crossbeam_channel::Sender;
-use streamcast_sys::SharedCpuCoreSignals;
+use streamcast_sys::ShardWriterYieldFlags;
 
 use super::job::WriterJob;
 
@@ -21,7 +21,7 @@ pub(crate) enum WriterMessage {
 pub struct JobSender {
     pub(crate) queue: Sender<WriterMessage>,
     /// Signals a shard on the writer's core that the writer has work.
-    pub(crate) core: Arc<SharedCpuCoreSignals>,
+    pub(crate) core: Arc<ShardWriterYieldFlags>,
 }
 
 impl std::fmt::Debug for JobSender {

@@ -16,7 +16,7 @@ use rusqlite::types::{Assign, ValueRef};
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, ToSql, params};
 use streamcast_proto::{CommitProof, PublisherSequenceMark};
 
-use super::plan::{PlannedBatch, TransactionPlan, WriterStreamState};
+use super::plan::{TransactionPlan, UncommittedRowBatch, WriterStreamState};
 use crate::error::JournalError;
 use crate::settings::JournalSettings;
 use crate::storage::eviction::{EvictionProgress, StreamEndPosition};
@@ -32,7 +32,7 @@ pub(crate) const VOID_COMMIT_SQL: &str = "UPDATE voided SET commits = commits + 
 const VOID_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The writer's SQLite connection, with its failed-commit recovery state.
-pub(crate) struct JournalStore {
+pub(crate) struct JournalWriteConnection {
     connection: Connection,
     pub path: PathBuf,
     pub settings: JournalSettings,
@@ -61,7 +61,7 @@ impl ToSql for UncheckedUtf8SqlText<'_> {
     }
 }
 
-impl JournalStore {
+impl JournalWriteConnection {
     pub(crate) fn new(connection: Connection, path: PathBuf, settings: JournalSettings) -> Result<Self, JournalError> {
         let fail = |source| JournalError::sql("read the page size", &path, source);
         let page_bytes = connection.pragma_query_value(None, "page_size", |row| row.get::<_, u32>(0)).map_err(fail)?;
@@ -86,7 +86,8 @@ impl JournalStore {
         (self.wal_pages.load(Relaxed), self.wal_page_bytes)
     }
 
-    /// Reads the mark of `publisher`, or the default mark if it has none.
+    /// Reads a publisher's mark (its last committed sequence number and offset) from the journal. Returns the default
+    /// mark for an unknown publisher.
     pub(crate) fn read_mark(&self, stream: u32, publisher: &str) -> rusqlite::Result<PublisherSequenceMark> {
         let mut statement = self
             .connection
@@ -184,8 +185,9 @@ impl JournalStore {
         }
     }
 
-    /// Returns the transaction's only batch if one `INSERT` statement can write the whole transaction.
-    fn single_statement_batch<'a>(&self, plan: &'a TransactionPlan) -> Option<&'a PlannedBatch> {
+    /// Returns the planned transaction's only row batch if a single autocommitted `INSERT` can write the whole
+    /// transaction, so that `BEGIN` and `COMMIT` are unnecessary.
+    fn single_statement_batch<'a>(&self, plan: &'a TransactionPlan) -> Option<&'a UncommittedRowBatch> {
         let [batch] = plan.batches.as_slice() else { return None };
         let whole = batch.rows.body.len() <= self.settings.max_batch_bytes;
         (whole && plan.streams_with_marks().is_empty() && plan.receipts.is_empty()).then_some(batch)
@@ -211,7 +213,7 @@ impl JournalStore {
         &mut self,
         state: &WriterStreamState,
         below: i64,
-        budget: eviction::EvictionBudget,
+        budget: eviction::EvictionTransactionLimits,
     ) -> rusqlite::Result<EvictionProgress> {
         if self.in_doubt {
             self.void_failed_commit()?;
@@ -229,8 +231,8 @@ impl JournalStore {
             }
         };
         if let Err(error) = self.run("COMMIT") {
-            // Whether this eviction took effect does not matter, but the WAL frames of its failed commit must be
-            // overwritten before the next commit.
+            // The eviction's `COMMIT` failed. Losing the eviction is harmless, but the frames that it may have left in
+            // the WAL must be overwritten before the next commit.
             self.roll_back();
             self.in_doubt = true;
             self.void_failed_commit()?;
@@ -277,7 +279,7 @@ impl JournalStore {
     }
 
     /// Inserts one stream's batch, split into several SQL rows if it exceeds `max_batch_bytes`.
-    fn insert(&self, state: &WriterStreamState, batch: &PlannedBatch) -> rusqlite::Result<()> {
+    fn insert(&self, state: &WriterStreamState, batch: &UncommittedRowBatch) -> rusqlite::Result<()> {
         let mut statement = self.connection.prepare_cached(&state.insert_sql)?;
         for chunk in BatchChunks::new(batch, self.settings.max_batch_bytes) {
             let stamps = (chunk.runs.len() > 1).then(|| timestamps::format(&chunk.runs));
@@ -323,8 +325,9 @@ impl JournalStore {
         if !is_visible {
             return Ok(None);
         }
-        // The failed commit's rows are in the database, and the dummy commit after it was synced. Checkpoint as well,
-        // because a successful fsync does not guarantee that the pages of an earlier failed fsync reached the disk.
+        // The `COMMIT` reported an error, but its rows are visible in the database. Run a checkpoint before
+        // acknowledging them, because a later successful fsync does not guarantee that pages from a failed fsync
+        // reached the disk.
         let (busy, pages, checkpointed) = self.connection.query_row("PRAGMA wal_checkpoint(FULL)", [], |row| {
             Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?, row.get::<_, i64>(2)?))
         })?;
@@ -403,16 +406,17 @@ struct BatchChunk<'a> {
 
 /// Iterator that splits a batch at row boundaries into chunks of at most `max_bytes`. A larger row forms its own chunk.
 struct BatchChunks<'a> {
-    batch: &'a PlannedBatch,
+    batch: &'a UncommittedRowBatch,
     max_bytes: usize,
     next_row: usize,
     run: usize,
-    /// Number of rows with the current timestamp that earlier chunks of the batch already contain.
+    /// When a row batch is split into chunks: how many rows of the current run of equal timestamps are already in
+    /// earlier chunks.
     run_rows_used: u32,
 }
 
 impl<'a> BatchChunks<'a> {
-    fn new(batch: &'a PlannedBatch, max_bytes: usize) -> Self {
+    fn new(batch: &'a UncommittedRowBatch, max_bytes: usize) -> Self {
         Self { batch, max_bytes, next_row: 0, run: 0, run_rows_used: 0 }
     }
 

@@ -79,7 +79,8 @@ impl CatalogConnection {
     /// Preallocates WAL space. Freeing a full disk requires catalog writes: a file is deleted only after it is recorded
     /// as published and then as trash.
     pub(super) fn reserve_wal_space(&mut self) {
-        // Space released by truncating the WAL is reclaimed without leaving the usual free-space margin.
+        // Normally preallocate only if the disk keeps a free-space margin. Skip the margin when taking back space that
+        // truncating the WAL has just released.
         let reserved =
             reserve_wal_space(&self.path, WAL_RESERVE_BYTES, if self.wal_reserved { 0 } else { WAL_RESERVE_BYTES });
         self.wal_reserved = reserved.is_ok();

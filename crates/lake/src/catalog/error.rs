@@ -8,7 +8,7 @@ use streamcast_journal::WalSyncError;
 /// Failure to read or write the file catalog (`lake.db`).
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum CatalogError {
-    /// A SQLite statement failed and changed nothing.
+    /// Error: a SQLite statement failed and changed nothing.
     #[error("cannot {action} in catalog {}: {source}", .path.display())]
     #[diagnostic(code(catalog_sql), help("Check the permissions, free space and health of the disk."))]
     Sql {
@@ -19,7 +19,7 @@ pub enum CatalogError {
         /// Underlying SQLite error.
         source: rusqlite::Error,
     },
-    /// SQLite reports that the catalog database is corrupt.
+    /// Error: SQLite reports that the catalog database is corrupt.
     #[error("cannot {action} in catalog {}: {source}", .path.display())]
     #[diagnostic(
         code(catalog_corrupt),
@@ -36,7 +36,7 @@ pub enum CatalogError {
         /// Underlying SQLite error.
         source: rusqlite::Error,
     },
-    /// A commit failed and could not be durably rolled back, so crash recovery may still apply the transaction.
+    /// Error: a commit failed and could not be durably rolled back, so crash recovery may still apply the transaction.
     #[error("cannot {action} in catalog {}, and the commit is in doubt: {source}", .path.display())]
     #[diagnostic(
         code(catalog_commit_in_doubt),
@@ -50,11 +50,11 @@ pub enum CatalogError {
         /// SQLite error returned by the COMMIT.
         source: rusqlite::Error,
     },
-    /// The catalog's WAL could not be synced to disk.
+    /// Error: the catalog's WAL could not be synced to disk.
     #[error(transparent)]
     #[diagnostic(transparent)]
     WalSync(#[from] WalSyncError),
-    /// The catalog was written by a newer version of the broker.
+    /// Error: the catalog was written by a newer version of the broker.
     #[error("catalog {} has format {found}, newest supported is {known}", .path.display())]
     #[diagnostic(
         code(catalog_unsupported_format),
@@ -68,7 +68,7 @@ pub enum CatalogError {
         /// Highest format version this build supports.
         known: usize,
     },
-    /// The SQLite database belongs to another application.
+    /// Error: the SQLite database belongs to another application.
     #[error("{} is not a catalog (application id {application_id:#x}, format {format})", .path.display())]
     #[diagnostic(code(not_a_catalog), help("The database belongs to another application. Move the file away."))]
     NotACatalog {
@@ -79,7 +79,7 @@ pub enum CatalogError {
         /// Value of `PRAGMA user_version`.
         format: i32,
     },
-    /// The catalog has no entry for the requested log.
+    /// Error: the catalog has no entry for the requested log.
     #[error("catalog has no log {log:?} of stream {stream:?}")]
     #[diagnostic(code(catalog_log_not_found))]
     LogNotFound {
@@ -88,7 +88,7 @@ pub enum CatalogError {
         /// Name of the requested log.
         log: String,
     },
-    /// A Parquet file's offset range is empty or conflicts with the files already recorded.
+    /// Error: a Parquet file's offset range is empty or conflicts with the files already recorded.
     #[error("invalid file range {start}..{end} for log {log:?}: {reason}")]
     #[diagnostic(code(catalog_invalid_file_range))]
     InvalidFileRange {
@@ -98,10 +98,10 @@ pub enum CatalogError {
         start: i64,
         /// Exclusive end offset of the rejected range.
         end: i64,
-        /// Description of the conflict.
+        /// Reason why the offset range was rejected.
         reason: String,
     },
-    /// A file path is not UTF-8 and cannot be stored in the catalog.
+    /// Error: a file path is not UTF-8 and cannot be stored in the catalog.
     #[error("file path {} is not UTF-8", .0.display())]
     #[diagnostic(code(catalog_non_utf8_path), help("Use a directory whose path is valid UTF-8."))]
     NonUtf8Path(PathBuf),

@@ -1,24 +1,24 @@
-//! [`FileCatalog`]: transactional updates of the catalog and the in-memory views derived from them.
+//! [`ParquetFileCatalog`]: transactional updates of the catalog and the in-memory views derived from them.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use rusqlite::{Connection, OptionalExtension as _, Params, Transaction, params};
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::now_us;
 use streamcast_table::{DataFile, local_uri};
 
 use super::connection::CatalogConnection;
 use super::error::CatalogError;
-use super::log_view::{LogId, LogView, ParquetFileOrigin};
+use super::log_view::{LogFileListView, LogId, ParquetFileOrigin};
 use super::row_mapping;
 use super::row_mapping::FILE_COLUMNS;
 use super::schema::CATALOG_FILE;
 
 /// A Parquet file to add to the catalog.
 #[derive(Debug, Clone)]
-pub(crate) struct NewCatalogFile {
+pub(crate) struct NewParquetFileEntry {
     /// Offsets, size and statistics. `uri` is the file's current or future location in the Iceberg table.
     pub file: DataFile,
     /// Local path, or `None` if the file exists only in the table's store.
@@ -40,7 +40,7 @@ pub(crate) struct FileWriteIntent {
     pub tier: ParquetFileOrigin,
     /// Final local path. The file may not exist yet.
     pub path: PathBuf,
-    /// Half-open offset range that the file covers or replaces.
+    /// Half-open range of row offsets that the new Parquet file holds or, for a compaction or purge, replaces.
     pub range: (i64, i64),
     /// File statistics, set once the file is complete and about to be committed to the Iceberg table.
     pub file: Option<DataFile>,
@@ -52,8 +52,8 @@ pub(crate) struct FileWriteIntent {
 
 /// In-memory cache of the current view of every log.
 #[derive(Default)]
-struct LogViewCache {
-    by_id: HashMap<LogId, Arc<LogView>>,
+struct LogFileListCache {
+    by_id: HashMap<LogId, Arc<LogFileListView>>,
     /// Index by stream name. Startup looks up the logs of each of thousands of streams.
     by_stream: BTreeSet<(String, LogId)>,
 }
@@ -61,22 +61,22 @@ struct LogViewCache {
 /// SQLite catalog of each log's Parquet files, write intents and trash.
 ///
 /// One instance is shared by all tasks. The data root lock excludes other processes.
-pub struct FileCatalog {
+pub struct ParquetFileCatalog {
     pub(super) root: PathBuf,
     database: Mutex<CatalogConnection>,
-    logs: RwLock<LogViewCache>,
+    logs: RwLock<LogFileListCache>,
     writer_epoch: u64,
     /// Paths of the write intents that existed when the catalog was opened.
     inherited_intents: HashSet<PathBuf>,
 }
 
-impl std::fmt::Debug for FileCatalog {
+impl std::fmt::Debug for ParquetFileCatalog {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Catalog").field("root", &self.root).finish_non_exhaustive()
     }
 }
 
-impl FileCatalog {
+impl ParquetFileCatalog {
     /// Opens or creates the catalog in the data root `root` (an absolute path) and starts a new writer epoch.
     ///
     /// # Errors
@@ -121,13 +121,13 @@ impl FileCatalog {
 
     /// Returns the current view of a log.
     #[must_use]
-    pub(crate) fn log(&self, id: LogId) -> Option<Arc<LogView>> {
+    pub(crate) fn log(&self, id: LogId) -> Option<Arc<LogFileListView>> {
         self.logs.read().unwrap_or_else(|poisoned| poisoned.into_inner()).by_id.get(&id).cloned()
     }
 
     /// Returns the current views of all logs recorded under a stream name, oldest first.
     #[must_use]
-    pub(crate) fn logs(&self, stream: &str) -> Vec<Arc<LogView>> {
+    pub(crate) fn logs(&self, stream: &str) -> Vec<Arc<LogFileListView>> {
         let logs = self.logs.read().unwrap_or_else(|poisoned| poisoned.into_inner());
         let ids = logs.by_stream.range((stream.to_owned(), LogId(i64::MIN))..).take_while(|(name, _)| name == stream);
         let mut found: Vec<_> = ids.filter_map(|(_, id)| logs.by_id.get(id)).cloned().collect();
@@ -136,7 +136,7 @@ impl FileCatalog {
     }
 
     /// Returns the logs of the stream with this name and UUID, excluding those of an earlier stream with the same name.
-    pub fn logs_of(&self, stream: &str, stream_id: &str) -> impl Iterator<Item = Arc<LogView>> {
+    pub fn logs_of(&self, stream: &str, stream_id: &str) -> impl Iterator<Item = Arc<LogFileListView>> {
         self.logs(stream).into_iter().filter(move |log| log.belongs_to(stream_id))
     }
 
@@ -144,7 +144,7 @@ impl FileCatalog {
     ///
     /// # Errors
     /// [`CatalogError::LogNotFound`] if the catalog has no such log.
-    pub(crate) fn find(&self, stream: &str, log: &str) -> Result<Arc<LogView>, CatalogError> {
+    pub(crate) fn find(&self, stream: &str, log: &str) -> Result<Arc<LogFileListView>, CatalogError> {
         let found = self.logs(stream).into_iter().find(|view| view.name == log);
         found.ok_or_else(|| CatalogError::LogNotFound { stream: stream.to_owned(), log: log.to_owned() })
     }
@@ -220,10 +220,14 @@ impl FileCatalog {
     ///
     /// # Errors
     /// Fails if SQLite fails, or if a file is empty or starts below the sealed offset.
-    pub(crate) fn append(&self, log: LogId, files: &[NewCatalogFile]) -> Result<Arc<LogView>, CatalogError> {
+    pub(crate) fn append(
+        &self,
+        log: LogId,
+        files: &[NewParquetFileEntry],
+    ) -> Result<Arc<LogFileListView>, CatalogError> {
         let view = self.log(log);
         let mut end = view.as_ref().map_or(i64::MIN, |view| view.sealed_end);
-        for NewCatalogFile { file, .. } in files {
+        for NewParquetFileEntry { file, .. } in files {
             if file.start < end || file.end <= file.start {
                 let name = view.as_ref().map_or_else(String::new, |view| view.name.clone());
                 let reason = format!("offsets below {end} are already sealed");
@@ -255,9 +259,9 @@ impl FileCatalog {
         &self,
         log: LogId,
         range: (i64, i64),
-        new: &[NewCatalogFile],
+        new: &[NewParquetFileEntry],
         due_us: i64,
-    ) -> Result<Arc<LogView>, CatalogError> {
+    ) -> Result<Arc<LogFileListView>, CatalogError> {
         let Some(view) = self.log(log) else {
             return Err(CatalogError::LogNotFound { stream: String::new(), log: format!("{}", log.0) });
         };
@@ -293,7 +297,7 @@ impl FileCatalog {
         log: LogId,
         starts: &[i64],
         published_end: i64,
-    ) -> Result<Arc<LogView>, CatalogError> {
+    ) -> Result<Arc<LogFileListView>, CatalogError> {
         self.update_log(log, starts.iter().copied(), "mark files as published", |transaction| {
             let mut statement = transaction.prepare_cached(
                 "UPDATE files SET published = 1, description = NULL WHERE log = ?1 AND start_offset = ?2",
@@ -309,7 +313,7 @@ impl FileCatalog {
     ///
     /// # Errors
     /// Fails if the SQLite transaction fails.
-    pub(crate) fn skip_to_offset(&self, log: LogId, end: i64) -> Result<Arc<LogView>, CatalogError> {
+    pub(crate) fn skip_to_offset(&self, log: LogId, end: i64) -> Result<Arc<LogFileListView>, CatalogError> {
         self.update_log(log, [], "record skipped offsets", |transaction| {
             transaction
                 .execute("UPDATE logs SET sealed_end = max(sealed_end, ?2) WHERE id = ?1", params![log.0, end])?;
@@ -322,7 +326,11 @@ impl FileCatalog {
     ///
     /// # Errors
     /// Fails if the SQLite transaction fails.
-    pub(crate) fn mark_unpublished(&self, log: LogId, files: &[(i64, DataFile)]) -> Result<Arc<LogView>, CatalogError> {
+    pub(crate) fn mark_unpublished(
+        &self,
+        log: LogId,
+        files: &[(i64, DataFile)],
+    ) -> Result<Arc<LogFileListView>, CatalogError> {
         self.update_log(log, files.iter().map(|(start, _)| *start), "mark files as unpublished", |transaction| {
             let sql = "UPDATE files SET published = 0, description = ?3 WHERE log = ?1 AND start_offset = ?2";
             for (start, file) in files {
@@ -339,7 +347,12 @@ impl FileCatalog {
     ///
     /// # Errors
     /// Fails if the SQLite transaction fails.
-    pub(crate) fn evict_local(&self, log: LogId, starts: &[i64], due_us: i64) -> Result<Arc<LogView>, CatalogError> {
+    pub(crate) fn evict_local(
+        &self,
+        log: LogId,
+        starts: &[i64],
+        due_us: i64,
+    ) -> Result<Arc<LogFileListView>, CatalogError> {
         let view = self.log(log);
         let files = view.iter().flat_map(|view| &view.files);
         let named: HashSet<_> = starts.iter().collect();
@@ -364,7 +377,7 @@ impl FileCatalog {
     ///
     /// # Errors
     /// Fails if the SQLite transaction fails.
-    pub(crate) fn remove_files(&self, log: LogId, starts: &[i64]) -> Result<Arc<LogView>, CatalogError> {
+    pub(crate) fn remove_files(&self, log: LogId, starts: &[i64]) -> Result<Arc<LogFileListView>, CatalogError> {
         self.update_log(log, starts.iter().copied(), "remove files", |transaction| {
             let sql = "DELETE FROM files WHERE log = ?1 AND start_offset = ?2";
             let mut statement = transaction.prepare_cached(sql)?;
@@ -410,10 +423,11 @@ impl FileCatalog {
         starts: impl IntoIterator<Item = i64>,
         action: &'static str,
         update_log: impl FnOnce(&Transaction<'_>) -> rusqlite::Result<()>,
-    ) -> Result<Arc<LogView>, CatalogError> {
+    ) -> Result<Arc<LogFileListView>, CatalogError> {
         let mut database = self.lock();
         let (low, high) = starts.into_iter().fold((i64::MAX, i64::MIN), |(low, high), at| (at.min(low), at.max(high)));
-        // Load the view inside the transaction, so that nothing can fail after the commit.
+        // Reload the log's in-memory file list inside the transaction, so that no read error can leave the list
+        // outdated after the commit.
         let mut view = database.write(action, |transaction| {
             update_log(transaction).and_then(|()| self.load_view_range(transaction, log, (low, high)))
         })?;
@@ -424,11 +438,11 @@ impl FileCatalog {
         Ok(self.install_view(view))
     }
 
-    fn insert(&self, transaction: &Transaction<'_>, log: LogId, new: &NewCatalogFile) -> rusqlite::Result<()> {
-        let NewCatalogFile { file, path, tier, local, published } = new;
+    fn insert(&self, transaction: &Transaction<'_>, log: LogId, new: &NewParquetFileEntry) -> rusqlite::Result<()> {
+        let NewParquetFileEntry { file, path, tier, local, published } = new;
         if let Some(path) = path {
-            // A repeated restore reuses the files that the previous attempt downloaded, which may be in the trash by
-            // now.
+            // Cancel any scheduled deletion of the file being added: a repeated restore reuses the files that the
+            // previous attempt downloaded, and those may be in the trash by now.
             transaction.prepare_cached("DELETE FROM trash WHERE uri = ?1")?.execute([local_uri(path)])?;
         }
         let path = path.as_deref().and_then(|path| row_mapping::relative_path(&self.root, path));
@@ -481,7 +495,7 @@ impl FileCatalog {
     }
 
     /// Replaces the cached view of a log.
-    pub(super) fn install_view(&self, view: LogView) -> Arc<LogView> {
+    pub(super) fn install_view(&self, view: LogFileListView) -> Arc<LogFileListView> {
         let view = Arc::new(view);
         let mut logs = self.logs.write().unwrap_or_else(|poisoned| poisoned.into_inner());
         if logs.by_id.insert(view.id, Arc::clone(&view)).is_none() {
@@ -491,7 +505,7 @@ impl FileCatalog {
     }
 
     /// Loads a log and all its files from the database.
-    pub(super) fn load_view(&self, connection: &Connection, log: LogId) -> rusqlite::Result<LogView> {
+    pub(super) fn load_view(&self, connection: &Connection, log: LogId) -> rusqlite::Result<LogFileListView> {
         self.load_view_range(connection, log, (i64::MIN, i64::MAX))
     }
 
@@ -501,14 +515,14 @@ impl FileCatalog {
         connection: &Connection,
         log: LogId,
         (low, high): (i64, i64),
-    ) -> rusqlite::Result<LogView> {
+    ) -> rusqlite::Result<LogFileListView> {
         let mut view = connection
             .prepare_cached(
                 "SELECT stream, stream_id, name, location, start_offset, sealed_end, published_end FROM logs
                      WHERE id = ?1",
             )?
             .query_row([log.0], |row| {
-                Ok(LogView {
+                Ok(LogFileListView {
                     id: log,
                     stream: row.get(0)?,
                     stream_id: row.get(1)?,

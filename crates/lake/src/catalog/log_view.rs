@@ -10,11 +10,11 @@ pub struct LogId(pub i64);
 /// Operation that produced a Parquet file. Determines the file's subdirectory of `data/`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ParquetFileOrigin {
-    /// Written from journal rows by a seal.
+    /// The Parquet file was written from journal rows by a seal.
     Sealed,
-    /// Written from other Parquet files by a compaction or a purge.
+    /// The Parquet file was written from other Parquet files by a compaction or a purge.
     Compacted,
-    /// Written by a bulk load.
+    /// The Parquet file was written by a bulk load.
     Ingested,
 }
 
@@ -42,7 +42,7 @@ impl ParquetFileOrigin {
 
 /// Catalog entry of one Parquet file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CatalogFile {
+pub struct ParquetFileEntry {
     /// Offset of the file's first row.
     pub start: i64,
     /// Offset after the file's last row.
@@ -63,11 +63,11 @@ pub struct CatalogFile {
     pub published: bool,
     /// Operation that produced the file.
     pub tier: ParquetFileOrigin,
-    /// Time at which the entry was recorded, in Unix microseconds.
+    /// Time at which the file was added to the catalog, in Unix microseconds.
     pub created_us: i64,
 }
 
-impl CatalogFile {
+impl ParquetFileEntry {
     /// Whether the local file is the Iceberg table's own data file rather than a copy of an object in a bucket.
     ///
     /// Decided by URI scheme, not by comparing paths: a symlink to a moved data root gives one file two paths.
@@ -79,7 +79,7 @@ impl CatalogFile {
 
 /// Immutable snapshot of a log's offsets and Parquet files.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LogView {
+pub struct LogFileListView {
     /// Primary key of the log in the catalog.
     pub id: LogId,
     /// Name of the stream.
@@ -97,10 +97,10 @@ pub struct LogView {
     /// All rows below this offset have been committed to the Iceberg table. Retention may have deleted some since.
     pub published_end: i64,
     /// Parquet files in offset order, without overlaps.
-    pub files: Vec<Arc<CatalogFile>>,
+    pub files: Vec<Arc<ParquetFileEntry>>,
 }
 
-impl LogView {
+impl LogFileListView {
     /// Whether the log belongs to the stream with this UUID. A log without a recorded UUID matches any stream.
     #[must_use]
     pub(crate) fn belongs_to(&self, stream_id: &str) -> bool {
@@ -111,8 +111,8 @@ impl LogView {
     pub(crate) fn file_at_or_above(
         &self,
         offset: i64,
-        readable: impl Fn(&CatalogFile) -> bool,
-    ) -> Option<(usize, &Arc<CatalogFile>)> {
+        readable: impl Fn(&ParquetFileEntry) -> bool,
+    ) -> Option<(usize, &Arc<ParquetFileEntry>)> {
         let first = self.files.partition_point(|file| file.end <= offset);
         self.files.iter().enumerate().skip(first).find(|(_, file)| readable(file))
     }

@@ -9,12 +9,12 @@ use streamcast_sys::now_us;
 use streamcast_table::local_uri;
 
 use super::error::CatalogError;
-use super::file_catalog::{FileCatalog, insert_trash};
-use super::log_view::{LogId, LogView};
+use super::file_catalog::{ParquetFileCatalog, insert_trash};
+use super::log_view::{LogFileListView, LogId};
 
 /// Description of a log to record in the catalog.
 #[derive(Debug, Clone)]
-pub(crate) struct LogRegistration<'a> {
+pub(crate) struct NewCatalogLogEntry<'a> {
     /// Name of the stream.
     pub stream: &'a str,
     /// UUID of the stream.
@@ -27,7 +27,7 @@ pub(crate) struct LogRegistration<'a> {
     pub start_offset: i64,
 }
 
-impl FileCatalog {
+impl ParquetFileCatalog {
     /// Returns the catalog entry of a log, creating it or updating its location as needed.
     ///
     /// Logs of an earlier stream with the same name are removed, and local copies of their published files move to the
@@ -35,7 +35,7 @@ impl FileCatalog {
     ///
     /// # Errors
     /// Fails if the SQLite transaction fails.
-    pub(crate) fn ensure_log(&self, log: &LogRegistration<'_>) -> Result<Arc<LogView>, CatalogError> {
+    pub(crate) fn ensure_log(&self, log: &NewCatalogLogEntry<'_>) -> Result<Arc<LogFileListView>, CatalogError> {
         let mut database = self.lock();
         let known = self.logs(log.stream);
         // Fast path: the log is already recorded, so no transaction is needed.
@@ -73,8 +73,8 @@ impl FileCatalog {
 fn upsert_log(
     transaction: &Transaction<'_>,
     root: &Path,
-    log: &LogRegistration<'_>,
-    others: &[&Arc<LogView>],
+    log: &NewCatalogLogEntry<'_>,
+    others: &[&Arc<LogFileListView>],
 ) -> rusqlite::Result<LogId> {
     for other in others {
         for file in other.files.iter().filter(|file| file.published && !file.is_in_local_table()) {
@@ -86,7 +86,8 @@ fn upsert_log(
     }
     // Backfill `stream_id` for logs recorded before the column existed.
     transaction.execute("UPDATE logs SET stream_id = ?2 WHERE stream = ?1", [log.stream, log.stream_id])?;
-    // If the data root moved before the table was created, the URIs of unpublished files move with it.
+    // If the data root was moved before the Iceberg table was created, point the URIs of unpublished files at the new
+    // path.
     transaction.execute(
         "UPDATE files SET uri = ?4 || '/' || path WHERE NOT published AND uri LIKE 'file://%' AND path NOT LIKE '/%'
          AND log IN (SELECT id FROM logs WHERE stream = ?1 AND name = ?2 AND location <> ?3)",

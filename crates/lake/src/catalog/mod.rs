@@ -2,7 +2,7 @@
 //!
 //! The journal holds unsealed rows and the Iceberg table holds what readers see; the catalog is authoritative for the
 //! files in between (docs/internals/storage-format.md#catalog). Every change is one synced transaction. Readers use
-//! immutable [`LogView`] snapshots, so a replay never waits for a compaction.
+//! immutable [`LogFileListView`] snapshots, so a replay never waits for a compaction.
 
 pub(crate) mod connection;
 pub(crate) mod error;
@@ -15,10 +15,10 @@ pub(crate) mod schema;
 pub(crate) mod trash;
 
 pub use error::CatalogError;
-pub use file_catalog::FileCatalog;
-pub(crate) use file_catalog::{FileWriteIntent, NewCatalogFile};
-pub use log_view::{CatalogFile, LogId, LogView, ParquetFileOrigin};
-pub(crate) use logs::LogRegistration;
+pub use file_catalog::ParquetFileCatalog;
+pub(crate) use file_catalog::{FileWriteIntent, NewParquetFileEntry};
+pub use log_view::{LogFileListView, LogId, ParquetFileEntry, ParquetFileOrigin};
+pub(crate) use logs::NewCatalogLogEntry;
 pub use schema::CATALOG_FILE;
 pub(crate) use trash::TrashEntry;
 

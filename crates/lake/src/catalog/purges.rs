@@ -3,7 +3,7 @@
 use rusqlite::{OptionalExtension as _, params};
 
 use super::error::CatalogError;
-use super::file_catalog::FileCatalog;
+use super::file_catalog::ParquetFileCatalog;
 use super::log_view::LogId;
 
 pub(super) const TABLES: &str = "
@@ -19,7 +19,7 @@ pub(super) const TABLES: &str = "
     ) STRICT, WITHOUT ROWID;
 ";
 
-impl FileCatalog {
+impl ParquetFileCatalog {
     /// Returns a log's purge progress: the offset of the latest erasure whose rows are gone from the log's live Parquet
     /// files. Obsolete files that may still hold those rows are already recorded for deletion.
     ///
@@ -99,7 +99,7 @@ impl FileCatalog {
     /// # Errors
     /// Fails if the checkpoint or the sync fails.
     pub fn truncate_wal(&self) -> Result<bool, CatalogError> {
-        // Seals and other catalog users block on this lock during the checkpoint.
+        // Seals and all other catalog writes wait for the connection lock until the WAL checkpoint is done.
         self.lock().truncate_wal()
     }
 }

@@ -6,14 +6,14 @@ use rusqlite::Row;
 use streamcast_proto::json;
 use streamcast_table::DataFile;
 
-use super::log_view::{CatalogFile, ParquetFileOrigin};
+use super::log_view::{ParquetFileEntry, ParquetFileOrigin};
 
 /// Column list of the `files` table in the order that [`file_from_row`] expects.
 pub(super) const FILE_COLUMNS: &str = "start_offset, end_offset, row_count, size_bytes, min_ts_us, max_ts_us, uri, \
                                        path, local, published, tier, created_us";
 
-pub(super) fn file_from_row(root: &Path, row: &Row<'_>) -> rusqlite::Result<CatalogFile> {
-    Ok(CatalogFile {
+pub(super) fn file_from_row(root: &Path, row: &Row<'_>) -> rusqlite::Result<ParquetFileEntry> {
+    Ok(ParquetFileEntry {
         start: row.get(0)?,
         end: row.get(1)?,
         rows: row.get::<_, i64>(2)?.max(0) as u64,

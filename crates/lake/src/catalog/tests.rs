@@ -11,9 +11,9 @@ use streamcast_table::DataFile;
 use super::*;
 use crate::catalog::connection;
 
-fn file(root: &Path, start: i64, end: i64) -> NewCatalogFile {
+fn file(root: &Path, start: i64, end: i64) -> NewParquetFileEntry {
     let path = root.join(format!("t/t/published/t/data/sealed/{start}-{end}.parquet"));
-    NewCatalogFile {
+    NewParquetFileEntry {
         file: DataFile {
             uri: format!("file://{}", path.display()),
             start,
@@ -32,26 +32,26 @@ fn file(root: &Path, start: i64, end: i64) -> NewCatalogFile {
 }
 
 /// Returns a file with a local copy and a table URI in a bucket.
-fn bucket_file(root: &Path, start: i64, end: i64) -> NewCatalogFile {
+fn bucket_file(root: &Path, start: i64, end: i64) -> NewParquetFileEntry {
     let mut new = file(root, start, end);
     new.file.uri = format!("s3://bucket/t/t/data/sealed/{start}-{end}.parquet");
     new
 }
 
-fn open(root: &Path) -> (FileCatalog, LogId) {
-    let catalog = FileCatalog::open(root).expect("opens");
+fn open(root: &Path) -> (ParquetFileCatalog, LogId) {
+    let catalog = ParquetFileCatalog::open(root).expect("opens");
     let log = ensure_log(&catalog, root, "a", "t");
     (catalog, log.id)
 }
 
 /// Records a log of the stream named `t` with the given UUID.
-fn ensure_log(catalog: &FileCatalog, root: &Path, stream_id: &str, name: &str) -> Arc<LogView> {
+fn ensure_log(catalog: &ParquetFileCatalog, root: &Path, stream_id: &str, name: &str) -> Arc<LogFileListView> {
     let location = format!("file://{}/t/{name}/published/{name}", root.display());
-    let log = LogRegistration { stream: "t", stream_id, name, location: &location, start_offset: 1 };
+    let log = NewCatalogLogEntry { stream: "t", stream_id, name, location: &location, start_offset: 1 };
     catalog.ensure_log(&log).expect("recorded")
 }
 
-fn ranges(view: &LogView) -> Vec<(i64, i64, bool, bool)> {
+fn ranges(view: &LogFileListView) -> Vec<(i64, i64, bool, bool)> {
     view.files.iter().map(|file| (file.start, file.end, file.local, file.published)).collect()
 }
 
@@ -62,12 +62,12 @@ fn update_reloads_only_changed_files_and_matches_database() {
     let at = |start, end| bucket_file(dir.path(), start, end);
     let files: Vec<_> = (1..=9).map(|number| at(10 * number, 10 * number + 10)).collect();
     let mut before = catalog.append(log, &files).expect("recorded");
-    let mut check = |after: Result<Arc<LogView>, CatalogError>| {
+    let mut check = |after: Result<Arc<LogFileListView>, CatalogError>| {
         let after = after.expect("changed");
         assert_eq!(*after, catalog.lock().read("read", |connection| catalog.load_view(connection, log)).expect("read"));
         assert_ne!(after, before);
         for start in [10, 90] {
-            let of = |view: &LogView| Arc::clone(view.file_at_or_above(start, |_| true).expect("present").1);
+            let of = |view: &LogFileListView| Arc::clone(view.file_at_or_above(start, |_| true).expect("present").1);
             assert!(Arc::ptr_eq(&of(&before), &of(&after)), "{start} was read again");
         }
         before = after;
@@ -123,7 +123,7 @@ fn replace_requires_whole_files_and_trashes_inputs() {
     }
     catalog.mark_published(log, &[1], 5).expect("marked");
     let merged =
-        NewCatalogFile { tier: ParquetFileOrigin::Compacted, published: true, ..bucket_file(dir.path(), 1, 9) };
+        NewParquetFileEntry { tier: ParquetFileOrigin::Compacted, published: true, ..bucket_file(dir.path(), 1, 9) };
     let path = merged.path.clone().expect("local");
     catalog.record_intent(log, ParquetFileOrigin::Compacted, &path, (1, 9)).expect("recorded");
     catalog.describe_intent(&path, &merged.file).expect("described");
@@ -165,7 +165,7 @@ fn eviction_skips_unpublished_files_and_keeps_table_files() {
     assert_eq!(view.files[0].path, None);
     assert!(view.files[1].is_in_local_table());
     assert_eq!(catalog.due_trash(10).expect("read").len(), 1);
-    let readable = |file: &CatalogFile| file.local;
+    let readable = |file: &ParquetFileEntry| file.local;
     assert_eq!(view.file_at_or_above(1, readable).map(|(index, _)| index), Some(2));
     assert_eq!(view.file_at_or_above(6, |_| true).map(|(index, _)| index), Some(1));
     assert_eq!(view.file_at_or_above(13, |_| true), None);
@@ -200,7 +200,7 @@ fn reused_stream_name_starts_with_empty_state() {
     catalog.append(next.id, &[copy]).expect("appended again");
     assert_eq!(catalog.due_trash(10).expect("read"), []);
     drop(catalog);
-    let catalog = FileCatalog::open(dir.path()).expect("opens");
+    let catalog = ParquetFileCatalog::open(dir.path()).expect("opens");
     assert_eq!(catalog.logs("t").iter().map(|log| log.id).collect::<Vec<_>>(), [next.id]);
 }
 
@@ -260,7 +260,7 @@ fn ten_thousand_files_open_within_a_second() {
     catalog.append(log, &files).expect("recorded");
     drop(catalog);
     let before = thread_cpu_time();
-    let catalog = FileCatalog::open(dir.path()).expect("opens");
+    let catalog = ParquetFileCatalog::open(dir.path()).expect("opens");
     let took = thread_cpu_time() - before;
     assert_eq!(catalog.log(log).expect("present").files.len(), 10_000);
     assert!(took < Duration::from_secs(1), "{took:?}");
@@ -277,16 +277,16 @@ fn foreign_database_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
     let connection = rusqlite::Connection::open(dir.path().join(CATALOG_FILE)).expect("opens");
     connection.execute_batch("CREATE TABLE x (y)").expect("created");
-    assert!(matches!(FileCatalog::open(dir.path()), Err(CatalogError::NotACatalog { .. })));
+    assert!(matches!(ParquetFileCatalog::open(dir.path()), Err(CatalogError::NotACatalog { .. })));
 }
 
 #[test]
 fn newer_format_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
-    drop(FileCatalog::open(dir.path()).expect("created"));
+    drop(ParquetFileCatalog::open(dir.path()).expect("created"));
     let connection = rusqlite::Connection::open(dir.path().join(CATALOG_FILE)).expect("opens");
     connection.pragma_update(None, "user_version", 99).expect("set");
-    assert!(matches!(FileCatalog::open(dir.path()), Err(CatalogError::UnsupportedFormat { found: 99, .. })));
+    assert!(matches!(ParquetFileCatalog::open(dir.path()), Err(CatalogError::UnsupportedFormat { found: 99, .. })));
 }
 
 /// Returns the log's file ranges as a new process would see them if this one were killed now.
@@ -295,7 +295,7 @@ fn ranges_after_crash(root: &Path, log: LogId) -> Vec<(i64, i64)> {
     for name in [CATALOG_FILE, "lake.db-wal"] {
         std::fs::copy(root.join(name), copy.path().join(name)).expect("copied");
     }
-    let view = FileCatalog::open(copy.path()).expect("opens").log(log).expect("present");
+    let view = ParquetFileCatalog::open(copy.path()).expect("opens").log(log).expect("present");
     view.files.iter().map(|file| (file.start, file.end)).collect()
 }
 

@@ -4,7 +4,7 @@ use rusqlite::params;
 use streamcast_sys::now_us;
 
 use super::error::CatalogError;
-use super::file_catalog::FileCatalog;
+use super::file_catalog::ParquetFileCatalog;
 use super::log_view::LogId;
 
 /// Maximum deletion delay, in microseconds. A deadline further in the future was set by a clock that ran ahead, and
@@ -16,11 +16,11 @@ const MAX_TRASH_DELAY_US: i64 = 600_000_000;
 pub(crate) struct TrashEntry {
     /// URI of the file to delete.
     pub uri: String,
-    /// Log the file belonged to.
+    /// Log that the trashed file belonged to.
     pub log: LogId,
 }
 
-impl FileCatalog {
+impl ParquetFileCatalog {
     /// Returns up to `count` trash entries that are due for deletion, earliest deadline first.
     ///
     /// # Errors

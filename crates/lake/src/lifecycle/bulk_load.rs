@@ -8,13 +8,13 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{
-    FileNameFormat, IngestChunk, IngestFormat, IngestReadAhead, IngestSource, IngestWriter, ObjectStoreClient,
-    ParquetCodecError, ParquetWriteOptions, TableLayout,
+    BulkLoadFileReader, BulkLoadPrefetcher, BulkLoadRowBatch, FileNameFormat, IngestFormat, IngestWriter,
+    ObjectStoreClient, ParquetCodecError, ParquetWriteOptions, TableLayout,
 };
 
 use super::error::LifecycleError;
-use crate::catalog::{FileCatalog, LogView, NewCatalogFile, ParquetFileOrigin};
-use crate::metadata::{LiveLog, data_directory};
+use crate::catalog::{LogFileListView, NewParquetFileEntry, ParquetFileCatalog, ParquetFileOrigin};
+use crate::metadata::{LiveLogMetadata, data_directory};
 
 /// Input files and options of a bulk load.
 #[derive(Debug, Clone)]
@@ -51,7 +51,7 @@ pub struct CommittedBulkLoadRange {
     pub end: i64,
     /// Index of the first input file that is not fully loaded, or the number of files if all are.
     pub source: usize,
-    /// Rows of that input file that are loaded or skipped.
+    /// Number of rows already loaded or skipped in the first input file that is not fully loaded.
     pub source_rows: u64,
 }
 
@@ -62,7 +62,7 @@ pub struct CommittedBulkLoadRange {
 pub struct BulkLoadError {
     /// Offset range that the bulk load committed before it failed, or `None` if it failed before it started.
     pub loaded: Option<CommittedBulkLoadRange>,
-    /// Error that stopped the load.
+    /// Error that stopped the bulk load.
     pub cause: Box<LifecycleError>,
 }
 
@@ -75,10 +75,10 @@ impl<E: Into<LifecycleError>> From<E> for BulkLoadError {
 /// The log that a bulk load writes to, with its file size limits.
 pub(crate) struct BulkLoadTarget<'a> {
     pub root: &'a Path,
-    pub catalog: &'a FileCatalog,
+    pub catalog: &'a ParquetFileCatalog,
     pub store: &'a ObjectStoreClient,
-    pub log: &'a LogView,
-    pub live: &'a LiveLog,
+    pub log: &'a LogFileListView,
+    pub live: &'a LiveLogMetadata,
     pub layout: &'a TableLayout,
     pub max_row_group_bytes: u64,
     /// Size on disk at which an output file is closed.
@@ -92,7 +92,7 @@ pub(crate) struct BulkLoadTarget<'a> {
 /// Validates the columns of every input file before loading starts, and returns their total size in bytes. Each file is
 /// closed again, since there may be more files than descriptors.
 pub(crate) fn validate_sources(load: &BulkLoadRequest<'_>, layout: &TableLayout) -> Result<u64, LifecycleError> {
-    load.sources.iter().map(|path| Ok(IngestSource::open(path, load.format, layout)?.bytes_total())).sum()
+    load.sources.iter().map(|path| Ok(BulkLoadFileReader::open(path, load.format, layout)?.bytes_total())).sum()
 }
 
 /// Loads the input files. Calls `committed` with the end offset and timestamp of each Parquet file recorded in the
@@ -151,10 +151,10 @@ impl BulkLoader<'_> {
         let mut report = BulkLoadProgress { bytes_total, ..BulkLoadProgress::default() };
         let mut skip = load.skip_rows;
         for (index, path) in load.sources.iter().enumerate() {
-            let source = IngestSource::open(path, load.format, self.target.layout)?;
+            let source = BulkLoadFileReader::open(path, load.format, self.target.layout)?;
             let (before, size, read) = (report.bytes, source.bytes_total(), source.bytes_read());
             let mut rows = 0;
-            let reader = IngestReadAhead::start(source).map_err(|error| LifecycleError::TaskFailed {
+            let reader = BulkLoadPrefetcher::start(source).map_err(|error| LifecycleError::TaskFailed {
                 stream: load.stream.to_owned(),
                 reason: error.to_string(),
             })?;
@@ -187,7 +187,7 @@ impl BulkLoader<'_> {
         self.commit((load.sources.len(), 0), committed)
     }
 
-    fn append_chunk(&mut self, chunk: &IngestChunk) -> Result<(), LifecycleError> {
+    fn append_chunk(&mut self, chunk: &BulkLoadRowBatch) -> Result<(), LifecycleError> {
         let writer = match &mut self.writer {
             Some(writer) => writer,
             None => {
@@ -225,8 +225,13 @@ impl BulkLoader<'_> {
         let mut file = staged.persist(&name)?;
         failpoint("load: file written");
         file.uri = format!("{}/data/{}/{name}", log.location, ParquetFileOrigin::Ingested.as_str());
-        let new =
-            NewCatalogFile { file, path: Some(path), tier: ParquetFileOrigin::Ingested, local: true, published: false };
+        let new = NewParquetFileEntry {
+            file,
+            path: Some(path),
+            tier: ParquetFileOrigin::Ingested,
+            local: true,
+            published: false,
+        };
         catalog.append(log.id, &[new])?;
         failpoint("load: catalog updated");
         self.loaded.end = end;

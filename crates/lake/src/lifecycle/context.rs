@@ -5,12 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use streamcast_proto::StreamRecord;
+use streamcast_proto::JournalStreamMetadata;
 use streamcast_table::ObjectStoreClient;
 
 use super::error::LifecycleError;
-use super::journal_admin::JournalAdmin;
-use crate::catalog::FileCatalog;
+use super::journal_admin::JournalAdminOperations;
+use crate::catalog::ParquetFileCatalog;
 use crate::metadata::{MetadataStore, MetadataVersion};
 
 /// Flushes a stream's journal rows to its Iceberg table on behalf of a lifecycle operation.
@@ -21,35 +21,35 @@ pub trait StreamFlusher: Debug + Send + Sync {
 
 /// Borrowed handles to the data root, the object store and the catalog.
 #[derive(Debug, Clone, Copy)]
-pub struct LakeStorage<'a> {
+pub struct DataRootStorageHandles<'a> {
     /// Absolute path of the data root.
     pub root: &'a Path,
     /// Store that holds the Iceberg tables.
     pub store: &'a ObjectStoreClient,
     /// Catalog of each log's Parquet files.
-    pub catalog: &'a FileCatalog,
+    pub catalog: &'a ParquetFileCatalog,
     /// Names of streams that are exempt from retention, even if a retention period was set earlier.
     pub guarded_streams: &'a [String],
 }
 
 /// Dependencies of a lifecycle operation. The caller must keep the affected stream from accepting rows while the
 /// operation runs.
-pub struct LifecycleContext<'a> {
+pub struct StreamLifecycleDependencies<'a> {
     /// Data root, object store and catalog.
-    pub storage: LakeStorage<'a>,
+    pub storage: DataRootStorageHandles<'a>,
     /// Administrative access to the journal.
-    pub journal: &'a mut dyn JournalAdmin,
+    pub journal: &'a mut dyn JournalAdminOperations,
     /// Seals and publishes a stream's pending rows.
     pub flusher: &'a dyn StreamFlusher,
 }
 
-impl Debug for LifecycleContext<'_> {
+impl Debug for StreamLifecycleDependencies<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Estate").field("grounds", &self.storage).finish_non_exhaustive()
     }
 }
 
-impl LakeStorage<'_> {
+impl DataRootStorageHandles<'_> {
     /// Returns the metadata store of `stream`.
     #[must_use]
     pub fn metadata_store(&self, stream: &str) -> MetadataStore {
@@ -57,12 +57,12 @@ impl LakeStorage<'_> {
     }
 }
 
-impl LifecycleContext<'_> {
+impl StreamLifecycleDependencies<'_> {
     /// Returns the stream's journal record, metadata store and current metadata version.
     pub(crate) async fn load_stream(
         &mut self,
         stream: &str,
-    ) -> Result<(StreamRecord, MetadataStore, MetadataVersion), LifecycleError> {
+    ) -> Result<(JournalStreamMetadata, MetadataStore, MetadataVersion), LifecycleError> {
         let missing = || LifecycleError::StreamNotFound { stream: stream.to_owned() };
         let record = self.journal.record(stream)?.ok_or_else(missing)?;
         let metadata_store = self.storage.metadata_store(stream);

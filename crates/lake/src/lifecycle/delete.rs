@@ -102,8 +102,8 @@ pub async fn delete_published_data(
     let is_claimed_by_other = metadata.is_claimed_by_other(deleted.root)?;
     let (mut owned, mut owns_all) = (Vec::new(), true);
     for (prefix, log) in metadata.tables() {
-        // Skip tables inside the stream's log directories. They were removed with those directories, and a new stream
-        // may use the paths by now.
+        // Do not delete tables that were inside the deleted stream's log directories. They were removed with those
+        // directories, and a new stream may use the same paths by now.
         let is_missing = || file_uri_to_path(prefix).is_some_and(|path| !may_exist(&path));
         let moved = is_inside_log_dir(&format!("{prefix}/{log}"), deleted.root, deleted.stream)
             || is_inside(prefix, deleted.root, deleted.stream) && is_missing();
@@ -208,14 +208,14 @@ async fn mark_table_if_owned(
 ) -> Result<bool, LifecycleError> {
     match IcebergTable::open_partial(store, location).await? {
         Some(table) if table.check_owner(owner).is_err() => return Ok(false),
-        // Marking the table as retired needs its Iceberg version hint file, which an interrupted deletion may have
-        // removed.
+        // Recreate the table's Iceberg version hint file first: an interrupted deletion may have removed it, and the
+        // table cannot be marked as retired without it.
         Some(table) if table.retired().is_none() => {
             table.restore_hint().await?;
             mark_table_retired(store, location, owner, 0, now_us()).await?;
         }
         Some(_) => {}
-        // No table exists, but data files may have been uploaded for one.
+        // No Iceberg table exists, so delete any data files that were uploaded before it could be created.
         None => delete_stray_data_files(store, location).await?,
     }
     Ok(true)

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use streamcast_journal::JournalError;
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_table::{IngestError, ParquetCodecError, StoreError, TableError};
 
 use crate::MetadataError;
@@ -13,36 +13,36 @@ use crate::maintenance::MaintenanceError;
 /// Failure of a lifecycle operation such as migrate, retire, restore or bulk load.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum LifecycleError {
-    /// A journal operation failed.
+    /// Error: a journal operation failed.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Journal(#[from] JournalError),
-    /// The stream metadata could not be read, validated or committed.
+    /// Error: the stream metadata could not be read, validated or committed.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Metadata(#[from] MetadataError),
-    /// The data root has no stream with this name.
+    /// Error: the data root has no stream with this name.
     #[error("stream {stream:?} does not exist in the data root")]
     #[diagnostic(code(stream_not_in_data_root), help("List the existing streams with the `streams` command."))]
     StreamNotFound {
         /// Name of the requested stream.
         stream: String,
     },
-    /// The operation requires an active stream, but the stream is retired.
+    /// Error: the operation requires an active stream, but the stream is retired.
     #[error("stream {stream:?} is retired")]
     #[diagnostic(code(stream_is_retired), help("Run `revive` first."))]
     Retired {
         /// Name of the stream.
         stream: String,
     },
-    /// A flush was requested for a retired stream, whose rows are all published already.
+    /// Error: a flush was requested for a retired stream, whose rows are all published already.
     #[error("stream {stream:?} is retired and has nothing to flush")]
     #[diagnostic(code(nothing_to_flush))]
     NothingToFlush {
         /// Name of the stream.
         stream: String,
     },
-    /// The change was committed to the data root, but a later step failed.
+    /// Error: a lifecycle operation committed its metadata change, so the change is in effect, but a later step failed.
     #[error("change of stream {stream:?} is committed, but a later step failed: {}", .cause.coded())]
     #[diagnostic(
         code(change_partially_applied),
@@ -51,26 +51,26 @@ pub enum LifecycleError {
     PartiallyApplied {
         /// Name of the stream.
         stream: String,
-        /// Error of the step that failed.
+        /// Error of the step that failed after the metadata commit.
         cause: Box<LifecycleError>,
     },
-    /// A revival was requested for a stream that is not retired.
+    /// Error: a revival was requested for a stream that is not retired.
     #[error("cannot revive stream {stream:?}: it is not retired")]
     #[diagnostic(code(stream_not_retired))]
     NotRetired {
         /// Name of the stream.
         stream: String,
     },
-    /// The schema is invalid or cannot be stored in an Iceberg table.
+    /// Error: the schema is invalid or cannot be stored in an Iceberg table.
     #[error("invalid schema for stream {stream:?}: {reason}")]
     #[diagnostic(code(invalid_log_schema))]
     InvalidSchema {
         /// Name of the stream.
         stream: String,
-        /// Validation message.
+        /// Reason why the schema is invalid.
         reason: String,
     },
-    /// A sort column is invalid for the schema.
+    /// Error: a sort column is invalid for the schema.
     #[error("stream {stream:?} cannot be sorted by {column:?}, which {reason}")]
     #[diagnostic(code(invalid_migration_sort_column), help("Choose the sort columns with `--sort-by`."))]
     InvalidSortColumn {
@@ -78,10 +78,10 @@ pub enum LifecycleError {
         stream: String,
         /// Name of the rejected sort column.
         column: String,
-        /// Rule that the column violates.
+        /// Reason why the column cannot be a sort column.
         reason: &'static str,
     },
-    /// A migration would change the type of a column that an earlier log has.
+    /// Error: a migration would change the type of a column that an earlier log has.
     #[error("column {column:?} of stream {stream:?} has type {before} in log {log:?} and cannot become {after}")]
     #[diagnostic(
         code(column_type_change),
@@ -92,38 +92,38 @@ pub enum LifecycleError {
         stream: String,
         /// Name of the column.
         column: String,
-        /// Log that already has the column.
+        /// Name of the earlier log in which the column has a different type.
         log: String,
         /// Existing type, as JSON schema text.
         before: String,
         /// Requested type, as JSON schema text.
         after: String,
     },
-    /// An Iceberg table operation failed.
+    /// Error: an Iceberg table operation failed.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Table(#[from] TableError),
-    /// An object store operation failed.
+    /// Error: an object store operation failed.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Store(#[from] StoreError),
-    /// A catalog operation failed.
+    /// Error: a catalog operation failed.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Catalog(#[from] CatalogError),
-    /// A Parquet file could not be read or written.
+    /// Error: a Parquet file could not be read or written.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Parquet(#[from] ParquetCodecError),
-    /// Sealing or publishing failed.
+    /// Error: sealing or publishing failed.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Maintenance(#[from] MaintenanceError),
-    /// An input file of a bulk load is unreadable or invalid.
+    /// Error: an input file of a bulk load is unreadable or invalid.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Ingest(#[from] IngestError),
-    /// A background task or thread could not start, panicked or was cancelled.
+    /// Error: a background task or thread could not start, panicked or was cancelled.
     #[error("background task for {stream:?} failed: {reason}")]
     #[diagnostic(code(lifecycle_task_failed))]
     TaskFailed {
@@ -132,7 +132,7 @@ pub enum LifecycleError {
         /// Error message of the task.
         reason: String,
     },
-    /// After a flush, the Iceberg table has fewer rows than the catalog.
+    /// Error: after a flush, the Iceberg table has fewer rows than the catalog.
     #[error("table {location} has {published} rows, expected {sealed}")]
     #[diagnostic(code(table_row_count_mismatch), help("Nothing was changed. Retry the operation."))]
     RowCountMismatch {
@@ -143,7 +143,7 @@ pub enum LifecycleError {
         /// Number of rows in the catalog's files.
         sealed: u64,
     },
-    /// The Iceberg table of a finished log does not exist.
+    /// Error: the Iceberg table of a finished log does not exist.
     #[error("table {location} of a finished log is missing")]
     #[diagnostic(
         code(finished_table_missing),
@@ -153,7 +153,8 @@ pub enum LifecycleError {
         /// Expected URI of the table.
         location: String,
     },
-    /// `accept-loss` found that the whole data root is an outdated backup, not just a journal with lost commits.
+    /// Error: the `accept-loss` command repairs only a journal with lost commits, but the whole data root is an
+    /// outdated backup.
     #[error("stale data root: the metadata copy of stream {stream:?} is newer")]
     #[diagnostic(
         code(accept_loss_stale_data_root),
@@ -166,7 +167,7 @@ pub enum LifecycleError {
         /// Name of the stream.
         stream: String,
     },
-    /// The declared schema or sort order differs from that of the tables being restored.
+    /// Error: the declared schema or sort order differs from that of the tables being restored.
     #[error("stream {stream:?} is declared with other columns or another sort order than its tables have")]
     #[diagnostic(
         code(restore_declaration_mismatch),
@@ -179,7 +180,8 @@ pub enum LifecycleError {
         /// Name of the stream.
         stream: String,
     },
-    /// The restore source describes a deleted stream whose table location now belongs to a newer stream.
+    /// Error: the stream to restore was deleted, and its table location now belongs to a newer stream with the same
+    /// name.
     #[error("table location {published} now belongs to another stream named {stream:?}")]
     #[diagnostic(
         code(restore_stream_replaced),
@@ -191,7 +193,7 @@ pub enum LifecycleError {
         /// Table prefix of the newer stream.
         published: String,
     },
-    /// The restore source has no metadata for the stream.
+    /// Error: no stream metadata was found at the location to restore from.
     #[error("no metadata of stream {stream:?} found at or under {published}")]
     #[diagnostic(
         code(restore_metadata_not_found),
@@ -203,10 +205,11 @@ pub enum LifecycleError {
     MetadataNotFound {
         /// Name of the stream.
         stream: String,
-        /// Prefix that was searched.
+        /// URI prefix that was searched for stream metadata.
         published: String,
     },
-    /// The table to restore was moved or copied away from the location it records.
+    /// Error: the Iceberg table to restore from was moved or copied, so the absolute file paths in it do not match its
+    /// location.
     #[error("table at {found} was created at {recorded}")]
     #[diagnostic(
         code(restore_table_moved),
@@ -218,7 +221,7 @@ pub enum LifecycleError {
         /// URI recorded in the table's metadata.
         recorded: String,
     },
-    /// The metadata to restore was moved, and no table exists at the location it records.
+    /// Error: the stream metadata to restore from was moved, and no Iceberg table exists at the location it records.
     #[error("metadata at {published} references table {table}, which does not exist")]
     #[diagnostic(
         code(restore_table_not_found),
@@ -228,19 +231,20 @@ pub enum LifecycleError {
         )
     )]
     TableNotAtRecordedPath {
-        /// Prefix at which the metadata was found.
+        /// URI prefix at which the restore found the stream metadata.
         published: String,
         /// Table URI recorded in the metadata.
         table: String,
     },
-    /// The data root already has rows of a stream with the name being restored.
+    /// Error: the data root already has rows of a stream with the name being restored.
     #[error("stream {stream:?} already exists in the data root")]
     #[diagnostic(code(restore_stream_exists), help("Restore into a new data root with `--root`."))]
     StreamExists {
         /// Name of the stream.
         stream: String,
     },
-    /// A deletion of the stream is still pending, and would remove the restored tables.
+    /// Error: a stream cannot be restored while its deletion is pending, because the deletion would remove the restored
+    /// tables.
     #[error("stream {stream:?} has a pending deletion in this data root")]
     #[diagnostic(
         code(restore_deletion_pending),
@@ -253,14 +257,15 @@ pub enum LifecycleError {
         /// Name of the stream.
         stream: String,
     },
-    /// The stream to restore is retired and no revival was requested.
+    /// Error: the stream to restore is retired, and `--revive` was not given.
     #[error("stream {stream:?} is retired")]
     #[diagnostic(code(restore_source_retired), help("Pass `--revive` to restore and revive it."))]
     SourceRetired {
         /// Name of the stream.
         stream: String,
     },
-    /// The location of the next log already has a table with rows.
+    /// Error: a migration or revival cannot start a new log, because an Iceberg table with rows already exists at that
+    /// log's location.
     #[error("table {location} has rows of a log that the stream does not list")]
     #[diagnostic(
         code(next_log_table_exists),
@@ -273,7 +278,8 @@ pub enum LifecycleError {
         /// URI of the table.
         location: String,
     },
-    /// The table to restore is marked as retired, but the metadata lists its log as live.
+    /// Error: the Iceberg table to restore from is marked as retired, but the stream metadata says that its log still
+    /// accepts rows.
     #[error("table {location} is marked as finished, but the metadata lists its log as live")]
     #[diagnostic(
         code(restore_log_half_finished),
@@ -286,16 +292,16 @@ pub enum LifecycleError {
         /// URI of the table.
         location: String,
     },
-    /// An Iceberg table contradicts the stream metadata.
+    /// Error: an Iceberg table contradicts the stream metadata.
     #[error("table {location} does not match the stream metadata: {reason}")]
     #[diagnostic(code(restore_table_mismatch))]
     TableMismatch {
         /// URI of the table.
         location: String,
-        /// Description of the mismatch.
+        /// Description of how the Iceberg table differs from the stream metadata.
         reason: String,
     },
-    /// The restore source has a replica of the Python server's buffer, which may hold unpublished rows.
+    /// Error: the restore found a replica of the Python server's row buffer, whose unpublished rows would be lost.
     #[error("stream {stream:?} has a buffer replica at {uri}, which may hold unpublished rows")]
     #[diagnostic(
         code(restore_buffer_replica),
@@ -307,10 +313,11 @@ pub enum LifecycleError {
     BufferReplicaFound {
         /// Name of the stream.
         stream: String,
-        /// URI of the replica.
+        /// URI of the replica of the Python server's row buffer.
         uri: String,
     },
-    /// The Python server's buffer has, or may have, rows that are not in the table.
+    /// Error: the restore found that the Python server's row buffer has, or may have, rows that are not in the Iceberg
+    /// table.
     #[error("buffer {} of stream {stream:?} {reason}", .path.display())]
     #[diagnostic(
         code(restore_unpublished_buffer),
@@ -324,7 +331,8 @@ pub enum LifecycleError {
         /// Reason why the Python server's row buffer may hold unpublished rows.
         reason: String,
     },
-    /// `accept-loss` found that the catalog has lost commits too: the table has rows beyond the sealed offset.
+    /// Error: the `accept-loss` command cannot repair the journal, because the catalog has lost commits too: the
+    /// Iceberg table has rows that the catalog does not list.
     #[error(
         "table of stream {stream:?} has rows up to offset {}, but lake.db has none from {sealed_end} on",
         .end - 1
@@ -344,7 +352,8 @@ pub enum LifecycleError {
         /// Offset after the table's last row.
         end: i64,
     },
-    /// `accept-loss` found that the catalog has lost commits too: an unrecorded Parquet file has newer rows.
+    /// Error: the `accept-loss` command cannot repair the journal, because the catalog has lost commits too: a Parquet
+    /// file with newer rows is missing from it.
     #[error("{} has rows of stream {stream:?} up to offset {last}, but is not in lake.db", .file.display())]
     #[diagnostic(
         code(accept_loss_uncataloged_file),
@@ -356,12 +365,12 @@ pub enum LifecycleError {
     UncatalogedFile {
         /// Name of the stream.
         stream: String,
-        /// Path of the unrecorded file.
+        /// Path of the Parquet file that the catalog does not list.
         file: PathBuf,
         /// Last offset in the file.
         last: i64,
     },
-    /// The data root being restored from is in use by a running process.
+    /// Error: the data root being restored from is in use by a running process.
     #[error("data root {} of stream {stream:?} is in use", .root.display())]
     #[diagnostic(
         code(restore_source_in_use),
@@ -373,16 +382,16 @@ pub enum LifecycleError {
         /// Path of the data root in use.
         root: PathBuf,
     },
-    /// A bulk load was asked to skip more rows than its input files contain.
+    /// Error: a bulk load was asked to skip more rows than its input files contain.
     #[error("--skip-rows is {skipped}, but the files have {rows} rows")]
     #[diagnostic(code(skip_exceeds_input), help("`--skip-rows` counts from the start of the first file."))]
     SkipExceedsInput {
-        /// Number of rows to skip.
+        /// Number of input rows that the bulk load was asked to skip.
         skipped: u64,
         /// Number of rows in the input files.
         rows: u64,
     },
-    /// The stream's next offset would overflow `i64`.
+    /// Error: the stream's next offset would overflow `i64`.
     #[error("stream {stream:?} has no offsets left")]
     #[diagnostic(code(stream_offsets_exhausted))]
     OffsetsExhausted {

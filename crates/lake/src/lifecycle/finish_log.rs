@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use streamcast_proto::{ErrorExt as _, StreamRecord};
+use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata};
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{
     DataFile, IcebergTable, LogRetirementMarker, LogStatistics, ObjectStoreClient, OwnerFencingToken, StoreError,
     TableLayout, TableSpec, UNKNOWN_TIMESTAMPS, log_statistics, read_manifest_parquet, write_manifest_parquet,
 };
 
-use super::context::{LakeStorage, LifecycleContext};
+use super::context::{DataRootStorageHandles, StreamLifecycleDependencies};
 use super::error::LifecycleError;
 use super::timestamp;
-use crate::metadata::{LiveLog, ManifestUpdate, MetadataStore, MetadataVersion, StreamMetadata};
+use crate::metadata::{LiveLogMetadata, MetadataStore, MetadataVersion, StatisticsManifestUpdate, StreamMetadata};
 
 /// End offset and statistics of a log whose rows are all published.
 #[derive(Debug, Clone, PartialEq)]
@@ -21,14 +21,14 @@ pub(crate) struct FinishedLogSummary {
     pub end: i64,
     /// Minimum and maximum row timestamp in Unix microseconds, if known.
     pub ts_us: Option<(i64, i64)>,
-    /// The log's row for the statistics manifest.
+    /// Statistics of the finished log, stored as one row of the stream's statistics manifest.
     pub statistics: LogStatistics,
 }
 
 /// Publishes all rows of the live log, creates its table if needed, and verifies the table's row count.
 pub(crate) async fn finish_live_log(
-    context: &mut LifecycleContext<'_>,
-    record: &StreamRecord,
+    context: &mut StreamLifecycleDependencies<'_>,
+    record: &JournalStreamMetadata,
     metadata: &StreamMetadata,
 ) -> Result<FinishedLogSummary, LifecycleError> {
     let live = &metadata.live_log;
@@ -84,7 +84,7 @@ pub(crate) async fn finish_live_log(
 
 /// Opens or creates the Iceberg table of the live log. Fails if another data root owns it.
 pub(crate) async fn open_live_table(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     metadata: &StreamMetadata,
     layout: &TableLayout,
 ) -> Result<IcebergTable, LifecycleError> {
@@ -93,11 +93,12 @@ pub(crate) async fn open_live_table(
         Some(table) => table,
         None => {
             let metadata_store = storage.metadata_store(&metadata.stream);
-            // The table may be missing because another data root restored the stream and its retention deleted the
-            // table. Check ownership first, since a recreated table would never be deleted.
+            // Check that this data root still owns the stream before creating the missing table. Another data root may
+            // have restored the stream and expired the table, and a recreated one would never be deleted.
             metadata_store.check_location_owner(metadata).await?;
-            // Update the metadata copy first: once the table exists, publishing no longer waits for the copy, and a
-            // restore would miss those rows.
+            // Update the copy of the stream metadata next to the tables before creating the table. Once the table
+            // exists, rows are published without waiting for that copy, and a restore from an outdated copy would miss
+            // them.
             metadata_store.sync_copies().await?;
             IcebergTable::create_or_open(store, &table_spec(layout, live)?).await?
         }
@@ -106,7 +107,8 @@ pub(crate) async fn open_live_table(
     Ok(table)
 }
 
-/// Number of missing files that are verified individually. Beyond this the directory listing is trusted.
+/// Maximum number of data files absent from a directory listing that are looked up one by one. Further absent files are
+/// assumed to be missing.
 const MAX_VERIFIED_MISSING: usize = 16;
 
 /// Returns the data files of the table at `location` that are missing or have the wrong size.
@@ -140,7 +142,7 @@ pub(crate) async fn manifest_with(
     metadata_store: &MetadataStore,
     current: &MetadataVersion,
     statistics: LogStatistics,
-) -> Result<ManifestUpdate, LifecycleError> {
+) -> Result<StatisticsManifestUpdate, LifecycleError> {
     let mut rows = manifest_rows(metadata_store, current).await?;
     rows.retain(|row| row.log != statistics.log);
     rows.push(statistics);
@@ -162,14 +164,14 @@ pub(crate) async fn manifest_rows(
 pub(crate) fn manifest_update(
     metadata: &StreamMetadata,
     mut rows: Vec<LogStatistics>,
-) -> Result<ManifestUpdate, LifecycleError> {
+) -> Result<StatisticsManifestUpdate, LifecycleError> {
     if rows.is_empty() {
-        return Ok(ManifestUpdate::Clear);
+        return Ok(StatisticsManifestUpdate::Clear);
     }
     if let Some((expired_log, _)) = partly_expired_log(metadata) {
         set_count(&mut rows, expired_log, None);
     }
-    Ok(ManifestUpdate::Replace(write_manifest_parquet(&rows)?))
+    Ok(StatisticsManifestUpdate::Replace(write_manifest_parquet(&rows)?))
 }
 
 /// Returns the name and table URI of the log whose first rows are expired but not deleted yet.
@@ -232,13 +234,13 @@ pub(crate) async fn mark_finished_table(
 }
 
 /// Returns the Parquet column layout of a log.
-pub(crate) fn layout(stream: &str, live: &LiveLog) -> Result<TableLayout, LifecycleError> {
+pub(crate) fn layout(stream: &str, live: &LiveLogMetadata) -> Result<TableLayout, LifecycleError> {
     TableLayout::from_stream_metadata(&live.schema, &live.system_schema)
         .map_err(|error| LifecycleError::InvalidSchema { stream: stream.to_owned(), reason: error.to_string() })
 }
 
 /// Returns the specification for creating a log's Iceberg table.
-pub(crate) fn table_spec(layout: &TableLayout, live: &LiveLog) -> Result<TableSpec, LifecycleError> {
+pub(crate) fn table_spec(layout: &TableLayout, live: &LiveLogMetadata) -> Result<TableSpec, LifecycleError> {
     Ok(TableSpec {
         location: live.table(),
         schema: layout.iceberg_schema()?,

@@ -3,23 +3,23 @@
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, FutureExt as _};
-use streamcast_proto::{Schema, StreamRecord};
+use streamcast_proto::{JournalStreamMetadata, Schema};
 use streamcast_sys::{StreamCounters, spawn_blocking};
 
 use super::context::StreamFlusher;
 use super::error::LifecycleError;
-use crate::maintenance::{LakeService, MaintenanceSettings, StreamRegistration};
-use crate::metadata::LiveLog;
+use crate::maintenance::{MaintenanceSettings, StreamMaintenanceParams, TableMaintenanceService};
+use crate::metadata::LiveLogMetadata;
 
-/// [`StreamFlusher`] backed by a [`LakeService`] with which the stream is registered.
+/// [`StreamFlusher`] backed by a [`TableMaintenanceService`] with which the stream is registered.
 #[derive(Debug)]
-pub struct LakeFlusher(pub Arc<LakeService>);
+pub struct JournalToTableFlusher(pub Arc<TableMaintenanceService>);
 
-impl StreamFlusher for LakeFlusher {
+impl StreamFlusher for JournalToTableFlusher {
     fn flush<'a>(&'a self, stream: &'a str) -> BoxFuture<'a, Result<(), LifecycleError>> {
         let (lake, name) = (Arc::clone(&self.0), stream.to_owned());
         async move {
-            // `LakeService` methods block, so run them on the blocking pool.
+            // `TableMaintenanceService` methods block, so run them on the blocking pool.
             match spawn_blocking(move || lake.verify_published(&name).and_then(|()| lake.flush(&name))).await {
                 Ok(flushed) => Ok(flushed.map(|_| ())?),
                 Err(error) => Err(LifecycleError::TaskFailed { stream: stream.to_owned(), reason: error.to_string() }),
@@ -35,15 +35,15 @@ impl StreamFlusher for LakeFlusher {
 /// # Errors
 /// Fails if the schema cannot be stored in a table or the registration fails.
 pub fn register_unserved_stream(
-    lake: &LakeService,
-    record: &StreamRecord,
-    live: &LiveLog,
+    lake: &TableMaintenanceService,
+    record: &JournalStreamMetadata,
+    live: &LiveLogMetadata,
     settings: &MaintenanceSettings,
     replay_published: bool,
 ) -> Result<(), LifecycleError> {
     let invalid_schema = |reason: String| LifecycleError::InvalidSchema { stream: record.name.clone(), reason };
     let schema = Schema::compile(&live.schema, true).map_err(|error| invalid_schema(error.to_string()))?;
-    Ok(lake.register(&StreamRegistration {
+    Ok(lake.register(&StreamMaintenanceParams {
         record,
         schema: &schema,
         published: live.published.as_deref().unwrap_or_default(),

@@ -2,15 +2,15 @@
 //! broker they are forwarded to the writer thread.
 
 use streamcast_journal::{Journal, JournalError, RestoredStreamDescriptor};
-use streamcast_proto::StreamRecord;
+use streamcast_proto::JournalStreamMetadata;
 
 /// Administrative journal operations. Each change is idempotent, and durable when the call returns.
-pub trait JournalAdmin: Send {
+pub trait JournalAdminOperations: Send {
     /// Returns the journal record of the stream with this name.
     ///
     /// # Errors
     /// Fails if the journal cannot be read.
-    fn record(&mut self, stream: &str) -> Result<Option<StreamRecord>, JournalError>;
+    fn record(&mut self, stream: &str) -> Result<Option<JournalStreamMetadata>, JournalError>;
 
     /// Deletes the stream's rows below the offset `below`, which must already be sealed.
     ///
@@ -44,8 +44,8 @@ pub trait JournalAdmin: Send {
     fn adopt(&mut self, adopted: &RestoredStreamDescriptor) -> Result<(), JournalError>;
 }
 
-impl JournalAdmin for Journal {
-    fn record(&mut self, stream: &str) -> Result<Option<StreamRecord>, JournalError> {
+impl JournalAdminOperations for Journal {
+    fn record(&mut self, stream: &str) -> Result<Option<JournalStreamMetadata>, JournalError> {
         Ok(self.streams().into_iter().find(|record| record.name == stream))
     }
 

@@ -6,10 +6,10 @@ use streamcast_proto::Schema;
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{IcebergTable, TableLayout};
 
-use super::context::LifecycleContext;
+use super::context::StreamLifecycleDependencies;
 use super::error::LifecycleError;
 use super::{finish_log, migration_plan, reconciliation};
-use crate::metadata::{MetadataCommitOrder, MetadataStore, StreamMetadata};
+use crate::metadata::{MetadataCopyWriteOrder, MetadataStore, StreamMetadata};
 
 /// Result of a schema migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,14 +51,15 @@ pub fn check_migration(
 /// # Errors
 /// Fails if the stream is missing or retired, the change is not allowed, or a step fails.
 pub async fn migrate_stream(
-    context: &mut LifecycleContext<'_>,
+    context: &mut StreamLifecycleDependencies<'_>,
     stream: &str,
     schema: &Schema,
     sort_by: Option<&[String]>,
 ) -> Result<MigrationOutcome, LifecycleError> {
     let (record, metadata_store, current) = context.load_stream(stream).await?;
     let Some(plan) = migration_plan::plan_migration(&current.metadata, schema, sort_by, record.end_offset)? else {
-        // Complete an earlier migration that was interrupted after its metadata commit.
+        // The schema is unchanged, but an earlier migration may have crashed after committing the stream metadata, so
+        // repeat its remaining steps.
         metadata_store.sync_copies().await?;
         reconciliation::apply_metadata(context.journal, &record, &current.metadata)?;
         finish_log::mark_finished_table(context.storage.store, &current.metadata, now_us()).await?;
@@ -85,7 +86,7 @@ pub async fn migrate_stream(
     metadata.sealed_logs.push(live.seal(finished.end, ts_range.map(|ts| ts.0), ts_range.map(|ts| ts.1)));
     metadata.live_log = next;
     let committed =
-        metadata_store.commit(metadata, manifest, Some(&current), MetadataCommitOrder::DataRootFirst).await?;
+        metadata_store.commit(metadata, manifest, Some(&current), MetadataCopyWriteOrder::DataRootFirst).await?;
     failpoint("metadata committed");
     reconciliation::apply_metadata(context.journal, &record, &committed.metadata)?;
     failpoint("journal updated");

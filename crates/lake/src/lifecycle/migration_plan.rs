@@ -6,13 +6,13 @@ use serde_json::Value;
 use streamcast_proto::{Schema, json};
 
 use super::error::LifecycleError;
-use crate::metadata::{LiveLog, StreamMetadata, system_schema};
+use crate::metadata::{LiveLogMetadata, StreamMetadata, system_schema};
 
 /// Plan of a migration that starts a new log.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct MigrationPlan {
     /// Metadata of the log that the migration starts. Its table prefix (`published`) is not set yet.
-    pub live_log: LiveLog,
+    pub live_log: LiveLogMetadata,
 }
 
 /// Plans a migration to `schema` and `sort_by` (`None` keeps the sort order), starting at the offset `start`. Returns
@@ -32,7 +32,7 @@ pub(crate) fn plan_migration(
     let live = &metadata.live_log;
     let present = live.sort_by.clone().unwrap_or_default();
     let sort_by = sort_by.map_or_else(|| present.clone(), <[String]>::to_vec);
-    // Compare as text, because column order is part of the schema.
+    // Compare the schemas as text: JSON value equality ignores key order, but column order is part of a schema.
     let (before, after) = (live.schema.to_string(), requested.to_string());
     if before == after && sort_by == present {
         return Ok(None);
@@ -44,7 +44,7 @@ pub(crate) fn plan_migration(
     if let Some((column, reason)) = schema.invalid_sort_column(&sort_by) {
         return Err(LifecycleError::InvalidSortColumn { stream, column: column.to_owned(), reason });
     }
-    let live_log = LiveLog {
+    let live_log = LiveLogMetadata {
         name: metadata.next_log_name()?,
         published: None,
         start_offset: start,
@@ -63,7 +63,8 @@ fn check_types(metadata: &StreamMetadata, requested: &Value) -> Result<(), Lifec
     for (log, schema) in metadata.schemas() {
         for (name, property) in schema["properties"].as_object().into_iter().flatten() {
             let Some(new) = columns.get(&name.to_ascii_lowercase()) else { continue };
-            // Compare as text, because the field order of an object is part of its type.
+            // Compare the column types as text: JSON value equality ignores key order, but field order is part of an
+            // object type.
             let (before, after) = (base_type(property).to_string(), base_type(new).to_string());
             if before != after {
                 return Err(LifecycleError::TypeChange {
@@ -114,7 +115,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::metadata::StreamRetirement;
+    use crate::metadata::RetiredStreamMetadata;
 
     fn schema(properties: Value) -> Schema {
         let required: Vec<&String> = properties
@@ -130,7 +131,7 @@ mod tests {
 
     fn metadata_with(properties: Value) -> StreamMetadata {
         let schema = serde_json::from_str(schema(properties).canonical()).expect("JSON");
-        let live = LiveLog {
+        let live = LiveLogMetadata {
             name: "t".to_owned(),
             published: None,
             start_offset: 1,
@@ -189,7 +190,7 @@ mod tests {
         // The rule also covers columns that exist only in a finished log.
         let old = now.live_log.clone().seal(7, None, None);
         now.sealed_logs.push(old);
-        now.live_log = LiveLog {
+        now.live_log = LiveLogMetadata {
             name: "t-v2".to_owned(),
             start_offset: 7,
             schema: serde_json::from_str(schema(json!({"id": {"type": "integer"}})).canonical()).expect("JSON"),
@@ -209,7 +210,7 @@ mod tests {
         assert!(plan_migration(&now, &without, Some(&["old".to_owned()]), 7).expect("allowed").is_some());
         let twice = ["old".to_owned(), "old".to_owned()];
         assert!(plan_migration(&now, &without, Some(&twice), 7).expect_err("refused").to_string().contains("twice"));
-        let retirement = StreamRetirement { at: 1, end_offset: 7, sort_by: None, start_ts: None, end_ts: None };
+        let retirement = RetiredStreamMetadata { at: 1, end_offset: 7, sort_by: None, start_ts: None, end_ts: None };
         let retired = StreamMetadata { retirement: Some(retirement), ..now };
         assert!(matches!(plan_migration(&retired, &without, None, 7), Err(LifecycleError::Retired { .. })));
     }

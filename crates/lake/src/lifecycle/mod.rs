@@ -26,15 +26,15 @@ pub(crate) mod statistics;
 pub(crate) mod timestamp;
 
 pub use bulk_load::{BulkLoadError, BulkLoadProgress, BulkLoadRequest, CommittedBulkLoadRange};
-pub use context::{LakeStorage, LifecycleContext, StreamFlusher};
+pub use context::{DataRootStorageHandles, StreamFlusher, StreamLifecycleDependencies};
 pub use delete::{StreamDeletionRequest, check_stream_deletable, check_stream_directory_owner, delete_published_data};
 pub use error::LifecycleError;
 pub(crate) use finish_log::mark_finished_table;
-pub use flusher::{LakeFlusher, register_unserved_stream};
-pub use journal_admin::JournalAdmin;
+pub use flusher::{JournalToTableFlusher, register_unserved_stream};
+pub use journal_admin::JournalAdminOperations;
 pub use migration::{MigrationOutcome, check_migration, migrate_stream};
-pub use offline::data_root::{OfflineDataRoot, OfflineStreamSettings, PendingMigration, PublishedTableSummary};
-pub use offline::report::{LogFilesReport, LogReport, StreamReport};
+pub use offline::data_root::{OfflineDataRoot, OfflineStreamSettings, PublishedTableSummary, SchemaMigrationStatus};
+pub use offline::report::{LogFileTotals, LogStatusReport, StreamStatusReport};
 pub use reconciliation::{
     evict_finished_logs, is_journal_behind, reconcile_journal_for_serving, reconcile_stream, reconcile_with_catalog,
 };

@@ -3,14 +3,14 @@
 use std::path::Path;
 
 use streamcast_journal::{Journal, JournalRowReader};
-use streamcast_proto::{ErrorExt as _, Schema, StreamRecord, check_durable_name};
+use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, check_durable_name};
 use streamcast_sys::now_us;
 use streamcast_table::UNKNOWN_TIMESTAMPS;
 
 use super::error::LifecycleError;
-use super::journal_admin::JournalAdmin;
+use super::journal_admin::JournalAdminOperations;
 use super::recovery::restore::RESTORE_OFFSET_GAP;
-use crate::catalog::{FileCatalog, LogView, ParquetFileOrigin};
+use crate::catalog::{LogFileListView, ParquetFileCatalog, ParquetFileOrigin};
 use crate::metadata::error::MetadataError;
 use crate::metadata::{MetadataStore, MetadataVersion, StreamMetadata, block_on_local, check_matches_journal};
 
@@ -69,8 +69,9 @@ pub fn reconcile_journal_for_serving(root: &Path, journal: &mut Journal) -> Resu
 }
 
 /// Reads the stream's metadata from the data root, if its UUID matches `record`.
-fn metadata_of(root: &Path, record: &StreamRecord) -> Result<Option<MetadataVersion>, LifecycleError> {
-    // A stream named like one of the broker's own files is not served and has no metadata.
+fn metadata_of(root: &Path, record: &JournalStreamMetadata) -> Result<Option<MetadataVersion>, LifecycleError> {
+    // A stream with a reserved name (that of one of the broker's own files) is never served, so it has no metadata to
+    // read.
     if check_durable_name(&record.name).is_err() {
         return Ok(None);
     }
@@ -85,13 +86,14 @@ fn metadata_of(root: &Path, record: &StreamRecord) -> Result<Option<MetadataVers
 /// or the journal cannot be written.
 pub fn reconcile_stream(
     root: &Path,
-    journal: &mut dyn JournalAdmin,
-    record: &StreamRecord,
+    journal: &mut dyn JournalAdminOperations,
+    record: &JournalStreamMetadata,
     current: MetadataVersion,
 ) -> Result<MetadataVersion, LifecycleError> {
     check_matches_journal(&current, record)?;
     let metadata_store = MetadataStore::new(root, &record.name, None);
-    // Check ownership first: a copied data root must not modify the original's data.
+    // Check that this data root owns the stream before changing anything: a copy of a data root must not modify the
+    // original's data.
     let current = block_on_local(metadata_store.relocate(root, record, current)).map_err(|source| {
         MetadataError::Io { action: "wait for the metadata lock in", path: root.to_owned(), source }
     })??;
@@ -104,7 +106,7 @@ pub fn reconcile_stream(
 
 /// Whether the journal record names a different live log than the stream's metadata.
 #[must_use]
-pub fn is_journal_behind(record: &StreamRecord, metadata: &StreamMetadata) -> bool {
+pub fn is_journal_behind(record: &JournalStreamMetadata, metadata: &StreamMetadata) -> bool {
     metadata.stream_id == record.stream_id && metadata.live_log.name != record.log
 }
 
@@ -112,12 +114,16 @@ pub fn is_journal_behind(record: &StreamRecord, metadata: &StreamMetadata) -> bo
 ///
 /// # Errors
 /// Fails if metadata is unreadable or the journal cannot be written.
-pub fn reconcile_with_catalog(root: &Path, catalog: &FileCatalog, journal: &mut Journal) -> Result<(), LifecycleError> {
+pub fn reconcile_with_catalog(
+    root: &Path,
+    catalog: &ParquetFileCatalog,
+    journal: &mut Journal,
+) -> Result<(), LifecycleError> {
     for record in journal.streams() {
         evict_finished_logs(root, catalog, &record)?;
         let Ok(log) = catalog.find(&record.name, &record.log) else { continue };
         if !log.belongs_to(&record.stream_id) {
-            // The log belongs to an earlier stream with the same name.
+            // Skip a catalog entry left by an earlier stream with the same name.
             continue;
         }
         record_restore_gap(catalog, journal, &log, &record)?;
@@ -140,10 +146,15 @@ pub fn reconcile_with_catalog(root: &Path, catalog: &FileCatalog, journal: &mut 
 ///
 /// # Errors
 /// Fails if metadata is unreadable, or on a catalog error other than a full disk.
-pub fn evict_finished_logs(root: &Path, catalog: &FileCatalog, record: &StreamRecord) -> Result<(), LifecycleError> {
+pub fn evict_finished_logs(
+    root: &Path,
+    catalog: &ParquetFileCatalog,
+    record: &JournalStreamMetadata,
+) -> Result<(), LifecycleError> {
     for log in catalog.logs_of(&record.name, &record.stream_id) {
         let starts: Vec<i64> = log.files.iter().filter(|file| file.local).map(|file| file.start).collect();
-        // Finished logs, and the last log of a retired stream, are read from their tables.
+        // Evict the local files of finished logs and of a retired stream's last log, because their rows are read from
+        // the Iceberg tables.
         if !starts.is_empty() && (log.name != record.log || is_retired(root, record)?) {
             match catalog.evict_local(log.id, &starts, now_us()) {
                 Err(error) if error.is_disk_full() => {
@@ -163,13 +174,13 @@ pub fn evict_finished_logs(root: &Path, catalog: &FileCatalog, record: &StreamRe
 
 /// Records a restore's offset gap in the catalog, if the restore was interrupted before doing so.
 fn record_restore_gap(
-    catalog: &FileCatalog,
+    catalog: &ParquetFileCatalog,
     journal: &Journal,
-    log: &LogView,
-    record: &StreamRecord,
+    log: &LogFileListView,
+    record: &JournalStreamMetadata,
 ) -> Result<(), LifecycleError> {
     let (from, end) = (log.sealed_end, record.end_offset);
-    // Advance the sealed offset only if the skipped range contains no rows, because rows below the sealed offset are
+    // Record the offsets that a restore skipped as sealed only if none of them has a row, because sealed rows are
     // deleted from the journal.
     if end - from >= RESTORE_OFFSET_GAP
         && log.files.iter().all(|file| file.published)
@@ -188,26 +199,26 @@ fn record_restore_gap(
 
 /// Whether the log has sealed (not bulk-loaded) files beyond the journal's end offset, which means the journal has lost
 /// commits.
-pub(crate) fn is_catalog_ahead(log: &LogView, record: &StreamRecord) -> bool {
+pub(crate) fn is_catalog_ahead(log: &LogFileListView, record: &JournalStreamMetadata) -> bool {
     let mut beyond = log.files.iter().rev().take_while(|file| file.end > record.end_offset);
     log.belongs_to(&record.stream_id) && beyond.any(|file| file.tier != ParquetFileOrigin::Ingested)
 }
 
 /// Whether the stream's metadata marks it as retired. A stream with a reserved name has no metadata.
-fn is_retired(root: &Path, record: &StreamRecord) -> Result<bool, LifecycleError> {
+fn is_retired(root: &Path, record: &JournalStreamMetadata) -> Result<bool, LifecycleError> {
     let has_ended = |metadata: &StreamMetadata| metadata.stream_id == record.stream_id && metadata.retirement.is_some();
     Ok(check_durable_name(&record.name).is_ok()
         && MetadataStore::read_local(root, &record.name)?.is_some_and(|current| has_ended(&current.metadata)))
 }
 
-/// Applies a migration, revival or retirement from the metadata to the journal. The metadata must have passed
-/// `check_matches_journal`. Evicting rows is safe, because finished logs are fully published.
+/// Updates the journal to reflect a migration, revival or retirement that the stream metadata records. The metadata
+/// must have passed `check_matches_journal`. Deletes the finished log's journal rows, which are all published.
 ///
 /// # Errors
 /// Fails if the journal cannot be written.
 pub(crate) fn apply_metadata(
-    journal: &mut dyn JournalAdmin,
-    record: &StreamRecord,
+    journal: &mut dyn JournalAdminOperations,
+    record: &JournalStreamMetadata,
     metadata: &StreamMetadata,
 ) -> Result<(), LifecycleError> {
     let live = &metadata.live_log;

@@ -11,7 +11,7 @@ use streamcast_sys::{failpoint, now_us, remove_durable, should_log_blocker};
 use streamcast_table::{CommitOptions, IcebergTable, TableLayout, delete_table};
 
 use super::conflict_retry::retry_on_conflict;
-use super::context::LakeStorage;
+use super::context::DataRootStorageHandles;
 use super::delete::belongs_to_successor_stream;
 use super::error::LifecycleError;
 use super::finish_log::{manifest_rows, manifest_update, mark_table_retired, partly_expired_log, set_count};
@@ -19,25 +19,25 @@ use super::retention_floor::{first_offset_newer_than, live_log_floor};
 use super::timestamp::format_iso8601;
 use crate::MetadataError;
 use crate::metadata::{
-    DroppedLog, ManifestUpdate, MetadataCommitOrder, MetadataStore, MetadataVersion, PendingDeletion, SealedLog,
-    StreamMetadata, file_uri_to_path, is_inside,
+    ExpiredLogAwaitingDeletion, FinishedLogMetadata, MetadataCopyWriteOrder, MetadataStore, MetadataVersion,
+    PendingRetentionDeletion, StatisticsManifestUpdate, StreamMetadata, file_uri_to_path, is_inside,
 };
 
 /// Result of one retention pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RetentionOutcome {
-    /// No rows expired and no deletion was due.
+    /// Retention changed nothing: no rows expired and no files were due for deletion.
     Unchanged,
     /// The retention floor advanced. Rows below it are hidden from readers but not deleted yet.
     Expired {
-        /// First offset that is kept.
+        /// First offset that retention keeps.
         floor: i64,
         /// Names of the logs that expired completely.
         dropped: Vec<String>,
     },
     /// The files of previously expired rows were deleted.
     Deleted {
-        /// First offset that is kept.
+        /// First offset that retention keeps.
         floor: i64,
         /// Names of the logs that were deleted completely.
         dropped: Vec<String>,
@@ -69,12 +69,15 @@ async fn update_metadata(
         change(&mut metadata);
         if metadata == current.metadata {
             metadata_store.fsync_local()?;
-            // Nothing changes locally, but an earlier failed change may have reached the metadata copy in the bucket.
-            // Syncing the copy reverts that change.
+            // The data root already has the requested retention period, but an earlier failed request may have written
+            // another one to the metadata copy in the bucket. Sync the copy to undo that.
             return Ok(metadata_store.sync_copies().await?);
         }
-        // Write the data root last, so a bucket failure changes nothing locally and the request can be retried.
-        metadata_store.commit(metadata, ManifestUpdate::Keep, Some(&current), MetadataCommitOrder::CopyFirst).await?;
+        // Write the stream metadata to the bucket before the data root, so that a bucket failure changes nothing
+        // locally and the request can be retried.
+        metadata_store
+            .commit(metadata, StatisticsManifestUpdate::Keep, Some(&current), MetadataCopyWriteOrder::CopyFirst)
+            .await?;
         Ok(())
     })
     .await
@@ -84,7 +87,10 @@ async fn update_metadata(
 ///
 /// # Errors
 /// Fails if the metadata cannot be read.
-pub(crate) async fn read_retention(storage: LakeStorage<'_>, stream: &str) -> Result<Option<i64>, LifecycleError> {
+pub(crate) async fn read_retention(
+    storage: DataRootStorageHandles<'_>,
+    stream: &str,
+) -> Result<Option<i64>, LifecycleError> {
     Ok(storage.metadata_store(stream).current().await?.and_then(|current| current.metadata.retention))
 }
 
@@ -94,7 +100,7 @@ pub(crate) async fn read_retention(storage: LakeStorage<'_>, stream: &str) -> Re
 /// # Errors
 /// Fails on a metadata, table or I/O error. The next pass continues the work.
 pub(crate) async fn run_retention(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     stream: &str,
     now_us: i64,
 ) -> Result<RetentionOutcome, LifecycleError> {
@@ -106,7 +112,7 @@ pub(crate) async fn run_retention(
 /// # Errors
 /// See [`run_retention`].
 pub(crate) async fn expire_rows(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     stream: &str,
     now_us: i64,
 ) -> Result<RetentionOutcome, LifecycleError> {
@@ -118,7 +124,7 @@ pub(crate) async fn expire_rows(
 /// # Errors
 /// See [`run_retention`].
 pub(crate) async fn delete_expired_files(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     stream: &str,
     now_us: i64,
 ) -> Result<RetentionOutcome, LifecycleError> {
@@ -127,7 +133,7 @@ pub(crate) async fn delete_expired_files(
 
 /// Runs a retention pass if the stream's metadata satisfies `condition`.
 async fn run_retention_if(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     stream: &str,
     now_us: i64,
     condition: impl Fn(&StreamMetadata) -> bool,
@@ -149,7 +155,7 @@ async fn run_retention_if(
 /// # Errors
 /// As [`run_retention`], or if the stream does not exist.
 pub(crate) async fn preview_retention(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     stream: &str,
     window_us: Option<Option<i64>>,
     now_us: i64,
@@ -164,7 +170,7 @@ pub(crate) async fn preview_retention(
 }
 
 async fn run_pass(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     metadata_store: &MetadataStore,
     current: &MetadataVersion,
     now_us: i64,
@@ -175,8 +181,8 @@ async fn run_pass(
         if pending.is_due(now_us) {
             return delete_pending(storage, metadata_store, current, pending, dry_run).await;
         }
-        // A pending deletion timestamped by a clock that ran ahead would block all later retention passes. Its rows are
-        // older than now, so cap its timestamp at one retention period from now.
+        // If the clock was ahead when rows were expired, their deletion is scheduled too far in the future and would
+        // block all later retention. Cap the recorded expiry time at one retention period from now.
         let latest_us = now_us.saturating_add(current.metadata.retention.unwrap_or(i64::MAX));
         let stream = current.metadata.stream.as_str();
         if current.metadata.retention.is_none() && pending.at > now_us && should_log_blocker("future expiry", stream) {
@@ -189,11 +195,11 @@ async fn run_pass(
         }
         if pending.at > latest_us && !dry_run {
             let metadata = StreamMetadata {
-                pending: Some(PendingDeletion { at: latest_us, ..pending }),
+                pending: Some(PendingRetentionDeletion { at: latest_us, ..pending }),
                 ..current.metadata.clone()
             };
             metadata_store
-                .commit(metadata, ManifestUpdate::Keep, Some(current), MetadataCommitOrder::DataRootFirst)
+                .commit(metadata, StatisticsManifestUpdate::Keep, Some(current), MetadataCopyWriteOrder::DataRootFirst)
                 .await?;
         }
         return Ok(RetentionOutcome::Unchanged);
@@ -206,7 +212,7 @@ async fn run_pass(
 }
 
 async fn advance_floor(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     metadata_store: &MetadataStore,
     current: &MetadataVersion,
     now_us: i64,
@@ -221,7 +227,7 @@ async fn advance_floor(
         floor = first_retained_offset(storage, &metadata.sealed_logs[0], cutoff_us).await?;
         if floor.is_none() {
             let log = metadata.sealed_logs.remove(0);
-            dropped.push(DroppedLog { name: log.name, published: log.published });
+            dropped.push(ExpiredLogAwaitingDeletion { name: log.name, published: log.published });
         }
     }
     let floor = match floor {
@@ -241,17 +247,17 @@ async fn advance_floor(
     if dry_run {
         return Ok(RetentionOutcome::Expired { floor, dropped: dropped_names });
     }
-    metadata.pending = Some(PendingDeletion { floor, at: now_us, dropped });
+    metadata.pending = Some(PendingRetentionDeletion { floor, at: now_us, dropped });
     let manifest = manifest_update(&metadata, rows)?;
-    metadata_store.commit(metadata, manifest, Some(current), MetadataCommitOrder::CopyFirst).await?;
+    metadata_store.commit(metadata, manifest, Some(current), MetadataCopyWriteOrder::CopyFirst).await?;
     failpoint("floor committed");
     Ok(RetentionOutcome::Expired { floor, dropped: dropped_names })
 }
 
 /// Returns the first unexpired offset of a finished log, or `None` if the whole log has expired.
 async fn first_retained_offset(
-    storage: LakeStorage<'_>,
-    log: &SealedLog,
+    storage: DataRootStorageHandles<'_>,
+    log: &FinishedLogMetadata,
     cutoff_us: i64,
 ) -> Result<Option<i64>, LifecycleError> {
     if log.start_offset == log.end_offset || log.end_ts.is_some_and(|end_ts| end_ts <= cutoff_us) {
@@ -267,22 +273,23 @@ async fn first_retained_offset(
     let files = table.files().await?;
     let layout = TableLayout::from_stream_metadata(&log.schema, &log.system_schema)?;
     let first = first_offset_newer_than(storage.store, &layout, &files, cutoff_us).await?;
-    // Rows that a rolled-back table lacks must not be treated as expired.
+    // If the Iceberg table was rolled back and lacks the log's last rows, stop expiring at the first missing row: its
+    // age is unknown.
     let end = files.last().map_or(log.start_offset, |file| file.end);
     let first_missing = (log.end_ts.is_some() && end < log.end_offset).then_some(end);
     Ok(first.or(first_missing).map(|offset| offset.max(log.start_offset)))
 }
 
 /// Whether the log has the `streamcast_ts` column.
-fn has_timestamps(log: &SealedLog) -> bool {
+fn has_timestamps(log: &FinishedLogMetadata) -> bool {
     log.system_schema["properties"].get("streamcast_ts").is_some()
 }
 
 async fn delete_pending(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     metadata_store: &MetadataStore,
     current: &MetadataVersion,
-    pending: PendingDeletion,
+    pending: PendingRetentionDeletion,
     dry_run: bool,
 ) -> Result<RetentionOutcome, LifecycleError> {
     let dropped_names: Vec<String> = pending.dropped.iter().map(|log| log.name.clone()).collect();
@@ -306,29 +313,30 @@ async fn delete_pending(
     failpoint("table truncated");
     metadata.pending = None;
     let manifest = manifest_update(&metadata, rows)?;
-    metadata_store.commit(metadata, manifest, Some(current), MetadataCommitOrder::CopyFirst).await?;
+    metadata_store.commit(metadata, manifest, Some(current), MetadataCopyWriteOrder::CopyFirst).await?;
     Ok(RetentionOutcome::Deleted { floor, dropped: dropped_names })
 }
 
 /// Deletes a fully expired log: its table, its directory and its catalog entries.
 async fn drop_log(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     metadata: &StreamMetadata,
-    log: &DroppedLog,
+    log: &ExpiredLogAwaitingDeletion,
     through: i64,
     at_us: i64,
 ) -> Result<(), LifecycleError> {
     let (stream, published) = (&metadata.stream, log.published.as_deref().unwrap_or_default());
     if !belongs_to_successor_stream(storage.store, metadata, published, &log.name).await? {
-        // Only a table marked as retired can be deleted, and a crash may have left this one unmarked.
+        // Mark the expired log's Iceberg table as retired, in case a crash prevented that: only marked tables can be
+        // deleted.
         mark_table_retired(storage.store, &log.table(), metadata.owner.as_ref(), through, at_us).await?;
         delete_table(storage.store, &log.table(), false).await?;
     }
     failpoint("table deleted");
     let own = format!("{stream}/{}", log.name);
     let is_inside = |prefix: &str| is_inside(prefix, storage.root, &own);
-    // Keep the directory if it contains the tables of later logs, as it does after a restore or a move of the data
-    // root.
+    // Keep the expired log's directory if it contains the tables of later logs, as it does after a restore or a move of
+    // the data root.
     let has_others = metadata.tables().any(|(prefix, other)| other != log.name && is_inside(prefix))
         || may_have_other_entries(&storage.root.join(&own).join("published"), &log.name);
     if log.name.starts_with(stream) && (file_uri_to_path(published).is_none() || is_inside(published)) && !has_others {
@@ -355,7 +363,7 @@ fn may_have_other_entries(directory: &Path, name: &str) -> bool {
 
 /// Removes the files that lie entirely below `floor` from the catalog and the table. Returns the remaining row count.
 async fn truncate_table(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     metadata: &StreamMetadata,
     location: &str,
     log: &str,
@@ -365,10 +373,11 @@ async fn truncate_table(
         return Ok(None);
     };
     table.check_owner(metadata.owner.as_ref())?;
-    // Update the catalog first: a cataloged file missing from the table would be considered lost and published again.
+    // Remove expired files from the catalog before removing them from the Iceberg table. In the other order they would
+    // look lost and be published again.
     if let Ok(known) = storage.catalog.find(&metadata.stream, log) {
-        // After an interrupted purge the table has a rewritten file, which may end at a lower offset than the catalog
-        // entry.
+        // Also remove a catalog entry whose replacement from an interrupted purge has expired. The replacement lacks
+        // the erased rows, so it may end below the retention floor while the entry does not.
         let (table_files, mut purged) = (table.files().await?, storage.catalog.intents()?);
         let is_expired = |uri: &str| table_files.iter().any(|file| file.uri == uri && file.end <= floor);
         purged

@@ -2,11 +2,11 @@
 
 use streamcast_table::{DataFile, IcebergTable, ObjectStoreClient, TableLayout, first_offset_after};
 
-use super::context::LakeStorage;
+use super::context::DataRootStorageHandles;
 use super::error::LifecycleError;
 use super::file_reader::read_data_file;
 use super::finish_log::layout;
-use crate::metadata::{LiveLog, StreamMetadata};
+use crate::metadata::{LiveLogMetadata, StreamMetadata};
 
 /// Returns the lowest offset in `files` (in offset order) whose timestamp is above `cutoff_us`. Normally reads at most
 /// one file; files without timestamp bounds are all read until a match is found.
@@ -31,11 +31,11 @@ pub(crate) async fn first_offset_newer_than(
 
 /// Returns the retention floor of the live log, or its published offset if no published row is newer than the cutoff.
 pub(crate) async fn live_log_floor(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     metadata: &StreamMetadata,
     cutoff_us: i64,
 ) -> Result<i64, LifecycleError> {
-    let (stream, live): (&str, &LiveLog) = (&metadata.stream, &metadata.live_log);
+    let (stream, live): (&str, &LiveLogMetadata) = (&metadata.stream, &metadata.live_log);
     let layout = layout(stream, live)?;
     // Never expire rows that the catalog considers unpublished, even if the table has them: they would be published
     // again after deletion.

@@ -3,11 +3,14 @@
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::IcebergTable;
 
-use super::context::{LakeStorage, LifecycleContext};
+use super::context::{DataRootStorageHandles, StreamLifecycleDependencies};
 use super::delete::check_stream_directory_owner;
 use super::error::LifecycleError;
 use super::{finish_log, reconciliation};
-use crate::metadata::{LiveLog, ManifestUpdate, MetadataCommitOrder, StreamMetadata, StreamRetirement, system_schema};
+use crate::metadata::{
+    LiveLogMetadata, MetadataCopyWriteOrder, RetiredStreamMetadata, StatisticsManifestUpdate, StreamMetadata,
+    system_schema,
+};
 
 /// Retires a stream, so that it accepts no more rows. Idempotent.
 ///
@@ -17,12 +20,13 @@ use crate::metadata::{LiveLog, ManifestUpdate, MetadataCommitOrder, StreamMetada
 /// # Errors
 /// Fails if the stream does not exist or a step fails.
 pub async fn retire_stream(
-    context: &mut LifecycleContext<'_>,
+    context: &mut StreamLifecycleDependencies<'_>,
     stream: &str,
-) -> Result<StreamRetirement, LifecycleError> {
+) -> Result<RetiredStreamMetadata, LifecycleError> {
     let (record, metadata_store, current) = context.load_stream(stream).await?;
     if let Some(retirement) = &current.metadata.retirement {
-        // Complete an earlier retirement that was interrupted after its metadata commit.
+        // The stream is already retired, but that operation may have crashed after committing the stream metadata, so
+        // repeat its remaining steps.
         metadata_store.sync_copies().await?;
         reconciliation::apply_metadata(context.journal, &record, &current.metadata)?;
         finish_log::mark_finished_table(context.storage.store, &current.metadata, now_us()).await?;
@@ -31,7 +35,7 @@ pub async fn retire_stream(
     let live = current.metadata.live_log.clone();
     let finished = finish_log::finish_live_log(context, &record, &current.metadata).await?;
     let manifest = finish_log::manifest_with(&metadata_store, &current, finished.statistics).await?;
-    let retirement = StreamRetirement {
+    let retirement = RetiredStreamMetadata {
         at: now_us(),
         end_offset: finished.end,
         sort_by: live.sort_by.clone().filter(|columns| !columns.is_empty()),
@@ -40,7 +44,7 @@ pub async fn retire_stream(
     };
     let metadata = StreamMetadata { retirement: Some(retirement.clone()), ..current.metadata.clone() };
     let committed =
-        metadata_store.commit(metadata, manifest, Some(&current), MetadataCommitOrder::DataRootFirst).await?;
+        metadata_store.commit(metadata, manifest, Some(&current), MetadataCopyWriteOrder::DataRootFirst).await?;
     failpoint("metadata committed");
     reconciliation::apply_metadata(context.journal, &record, &committed.metadata)?;
     failpoint("journal updated");
@@ -54,12 +58,16 @@ pub async fn retire_stream(
 /// # Errors
 /// Fails if the stream is missing, not retired or fenced, the new log's location has a table with rows, or the metadata
 /// cannot be written.
-pub(crate) async fn revive_stream(context: &mut LifecycleContext<'_>, stream: &str) -> Result<LiveLog, LifecycleError> {
+pub(crate) async fn revive_stream(
+    context: &mut StreamLifecycleDependencies<'_>,
+    stream: &str,
+) -> Result<LiveLogMetadata, LifecycleError> {
     let (record, metadata_store, current) = context.load_stream(stream).await?;
     // Check the fencing token of every table in the stream's directory. A data root that restored the stream may have
     // expired the table it took over, but its later tables carry the token too.
     check_stream_directory_owner(context.storage.store, context.storage.root, stream).await?;
-    // Complete any interrupted retirement or revival now, so that it cannot block the new log later.
+    // Finish the steps of any interrupted retirement or revival first, so that they cannot block the revived stream's
+    // new log later.
     metadata_store.sync_copies().await?;
     finish_log::mark_finished_table(context.storage.store, &current.metadata, now_us()).await?;
     let metadata = revived_metadata(context.storage, &current.metadata)?;
@@ -72,13 +80,14 @@ pub(crate) async fn revive_stream(context: &mut LifecycleContext<'_>, stream: &s
         }
     }
     if metadata.has_copy(context.storage.root) {
-        // Create the new log's table before committing the metadata. If the metadata copy next to the tables is never
-        // updated, the table is a later restore's only evidence that offsets may have been assigned.
+        // Create the new log's Iceberg table before committing the revival. If the metadata copy next to the tables is
+        // never updated, only this table shows a later restore that the stream was revived and may have assigned more
+        // offsets.
         let layout = finish_log::layout(stream, &metadata.live_log)?;
         finish_log::open_live_table(context.storage, &metadata, &layout).await?;
     }
     let committed = metadata_store
-        .commit(metadata, ManifestUpdate::Keep, Some(&current), MetadataCommitOrder::DataRootFirst)
+        .commit(metadata, StatisticsManifestUpdate::Keep, Some(&current), MetadataCopyWriteOrder::DataRootFirst)
         .await?;
     failpoint("metadata committed");
     reconciliation::apply_metadata(context.journal, &record, &committed.metadata)?;
@@ -88,7 +97,7 @@ pub(crate) async fn revive_stream(context: &mut LifecycleContext<'_>, stream: &s
 
 /// Returns the metadata of a retired stream with a new live log appended.
 pub(crate) fn revived_metadata(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     metadata: &StreamMetadata,
 ) -> Result<StreamMetadata, LifecycleError> {
     let stream = &metadata.stream;
@@ -99,7 +108,7 @@ pub(crate) fn revived_metadata(
     let old = metadata.live_log.clone();
     let name = metadata.next_log_name()?;
     let published = metadata.next_prefix(storage.root, &name)?;
-    next.live_log = LiveLog {
+    next.live_log = LiveLogMetadata {
         name,
         published: Some(published),
         start_offset: retirement.end_offset,

@@ -4,16 +4,22 @@ use streamcast_sys::failpoint;
 use streamcast_table::{IcebergTable, log_statistics, read_manifest_parquet};
 
 use super::conflict_retry::retry_on_conflict;
-use super::context::LakeStorage;
+use super::context::DataRootStorageHandles;
 use super::error::LifecycleError;
 use super::finish_log::{layout, manifest_rows, manifest_update};
-use crate::metadata::{LiveLog, ManifestUpdate, MetadataCommitOrder, MetadataStore, MetadataVersion};
+use crate::metadata::{
+    LiveLogMetadata, MetadataCopyWriteOrder, MetadataStore, MetadataVersion, StatisticsManifestUpdate,
+};
 
 /// Sets a log's row count in the statistics manifest to unknown, before a purge reduces it.
 ///
 /// # Errors
 /// Fails if the metadata cannot be read or written.
-pub(crate) async fn clear_row_count(storage: LakeStorage<'_>, stream: &str, log: &str) -> Result<(), LifecycleError> {
+pub(crate) async fn clear_row_count(
+    storage: DataRootStorageHandles<'_>,
+    stream: &str,
+    log: &str,
+) -> Result<(), LifecycleError> {
     let metadata_store = storage.metadata_store(stream);
     retry_on_conflict(|| async {
         let Some(current) = metadata_store.current().await? else { return Ok(()) };
@@ -37,22 +43,22 @@ pub(crate) async fn clear_row_count(storage: LakeStorage<'_>, stream: &str, log:
 /// # Errors
 /// Fails if the metadata or the table cannot be read or written.
 pub(crate) async fn refresh_log_statistics(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     stream: &str,
     log: &str,
 ) -> Result<(), LifecycleError> {
     retry_on_conflict(|| refresh_once(storage, stream, log)).await
 }
 
-async fn refresh_once(storage: LakeStorage<'_>, stream: &str, log: &str) -> Result<(), LifecycleError> {
+async fn refresh_once(storage: DataRootStorageHandles<'_>, stream: &str, log: &str) -> Result<(), LifecycleError> {
     let metadata_store = storage.metadata_store(stream);
     let Some(current) = metadata_store.current().await? else { return Ok(()) };
     let mut rows = manifest_rows(&metadata_store, &current).await?;
     let Some(index) = rows.iter().position(|row| row.log == log) else { return Ok(()) };
     let metadata = &current.metadata;
     let sealed = metadata.sealed_logs.iter().find(|sealed| sealed.name == log);
-    let found: LiveLog = match sealed {
-        Some(sealed) => LiveLog {
+    let found: LiveLogMetadata = match sealed {
+        Some(sealed) => LiveLogMetadata {
             name: sealed.name.clone(),
             published: sealed.published.clone(),
             start_offset: sealed.start_offset,
@@ -68,8 +74,8 @@ async fn refresh_once(storage: LakeStorage<'_>, stream: &str, log: &str) -> Resu
     let files = table.files_with_columns().await?;
     let (start, end) = (rows[index].start_offset, rows[index].end_offset);
     let counted = log_statistics(&layout(stream, &found)?, log, start, end, &files);
-    // A purge clears a log's recorded row count before it removes rows, so a recorded count above the table's means
-    // rows were lost. Keep that count, so readers can detect the loss.
+    // If the Iceberg table has fewer rows than the statistics manifest records, keep the recorded count so that readers
+    // can detect the loss. A purge cannot cause this, because it clears the count before removing rows.
     if rows[index].record_count > counted.record_count {
         return Ok(());
     }
@@ -78,7 +84,7 @@ async fn refresh_once(storage: LakeStorage<'_>, stream: &str, log: &str) -> Resu
     let manifest = manifest_update(metadata, rows)?;
     // Encode and decode the new statistics manifest before comparing it with the old one, because encoding reorders
     // columns and omits some.
-    if let ManifestUpdate::Replace(bytes) = &manifest
+    if let StatisticsManifestUpdate::Replace(bytes) = &manifest
         && read_manifest_parquet(log, bytes.clone().into())? != before
     {
         commit_manifest(&metadata_store, &current, manifest).await?;
@@ -90,10 +96,10 @@ async fn refresh_once(storage: LakeStorage<'_>, stream: &str, log: &str) -> Resu
 async fn commit_manifest(
     metadata_store: &MetadataStore,
     current: &MetadataVersion,
-    manifest: ManifestUpdate,
+    manifest: StatisticsManifestUpdate,
 ) -> Result<(), LifecycleError> {
     // Update the metadata copy next to the tables first, so table readers never see a row count that includes rows
     // about to be purged.
-    metadata_store.commit(current.metadata.clone(), manifest, Some(current), MetadataCommitOrder::CopyFirst).await?;
+    metadata_store.commit(current.metadata.clone(), manifest, Some(current), MetadataCopyWriteOrder::CopyFirst).await?;
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use serde_json::{Value, json};
 use streamcast_journal::{JournalError, JournalSettings, open_journal};
-use streamcast_proto::{Schema, StreamRecord, StreamSpec};
+use streamcast_proto::{DurableStreamSpec, JournalStreamMetadata, Schema};
 use streamcast_sys::now_us;
 use streamcast_table::{IcebergTable, UNKNOWN_TIMESTAMPS};
 
@@ -20,10 +20,10 @@ use super::*;
 use crate::MetadataError;
 use crate::lifecycle::finish_log;
 use crate::lifecycle::recovery::restore;
-use crate::maintenance::{LakeSettings, MaintenanceSettings};
+use crate::maintenance::{MaintenanceRuntimeSettings, MaintenanceSettings};
 use crate::metadata::{
-    ManifestUpdate, MetadataCommitOrder, MetadataInitOptions, MetadataStore, MetadataVersion, PendingDeletion,
-    StreamMetadata, ensure_metadata,
+    MetadataCopyWriteOrder, MetadataInitOptions, MetadataStore, MetadataVersion, PendingRetentionDeletion,
+    StatisticsManifestUpdate, StreamMetadata, ensure_metadata,
 };
 
 fn schema(properties: Value) -> Schema {
@@ -53,10 +53,10 @@ fn root_with_metadata() -> (tempfile::TempDir, PathBuf) {
 }
 
 /// Creates a data root with a stream that is in the journal but has no metadata yet.
-fn root_without_metadata() -> (tempfile::TempDir, PathBuf, StreamRecord) {
+fn root_without_metadata() -> (tempfile::TempDir, PathBuf, JournalStreamMetadata) {
     let dir = tempfile::tempdir().expect("a directory");
     let mut journal = open_journal(&dir.path().join("root"), JournalSettings::default()).expect("opened");
-    let spec = StreamSpec {
+    let spec = DurableStreamSpec {
         name: "r".to_owned(),
         schema_canonical: first_schema().canonical().to_owned(),
         sort_by: vec![],
@@ -68,7 +68,7 @@ fn root_without_metadata() -> (tempfile::TempDir, PathBuf, StreamRecord) {
 }
 
 fn open(root: &Path) -> OfflineDataRoot {
-    OfflineDataRoot::open(root, &LakeSettings::default()).expect("opened")
+    OfflineDataRoot::open(root, &MaintenanceRuntimeSettings::default()).expect("opened")
 }
 
 fn load(
@@ -140,7 +140,7 @@ fn copied_data_root_is_rejected_and_moved_one_works() {
     assert!(!path.exists() && moved.join("r/r/published/r/metadata").exists());
     let copied = dir.path().join("copied");
     copy_dir(&moved, &copied);
-    let refused = OfflineDataRoot::open(&copied, &LakeSettings::default());
+    let refused = OfflineDataRoot::open(&copied, &MaintenanceRuntimeSettings::default());
     assert!(matches!(refused, Err(LifecycleError::Metadata(MetadataError::DataRootCopied { .. }))), "{refused:?}");
     load(&mut open(&moved), &file, 4..6).expect("the original goes on");
 }
@@ -158,7 +158,7 @@ fn journal_is_reconciled_with_metadata_after_crash() {
     metadata.sealed_logs.push(metadata.live_log.clone().seal(1, None, None));
     metadata.live_log = next;
     let committed = metadata_store
-        .commit(metadata, ManifestUpdate::Clear, Some(&current), MetadataCommitOrder::DataRootFirst)
+        .commit(metadata, StatisticsManifestUpdate::Clear, Some(&current), MetadataCopyWriteOrder::DataRootFirst)
         .now_or_never();
     committed.expect("ready").expect("committed");
     let mut journal = open_journal(&path, JournalSettings::default()).expect("opened");
@@ -215,7 +215,7 @@ fn update_metadata(path: &Path, change: impl FnOnce(&mut StreamMetadata)) {
     let mut metadata = current.metadata.clone();
     change(&mut metadata);
     let committed = metadata_store
-        .commit(metadata, ManifestUpdate::Keep, Some(&current), MetadataCommitOrder::DataRootFirst)
+        .commit(metadata, StatisticsManifestUpdate::Keep, Some(&current), MetadataCopyWriteOrder::DataRootFirst)
         .now_or_never();
     committed.expect("ready").expect("committed");
 }
@@ -227,7 +227,7 @@ fn manifest_omits_row_count_while_deletion_is_pending() {
     for rows in [1..6, 6..9] {
         load(&mut root, &dir.path().join("rows.ndjson"), rows).expect("loaded");
     }
-    let pending = |at| Some(PendingDeletion { floor: 6, at, dropped: Vec::new() });
+    let pending = |at| Some(PendingRetentionDeletion { floor: 6, at, dropped: Vec::new() });
     update_metadata(&path, |metadata| (metadata.live_log.start_offset, metadata.pending) = (6, pending(now_us())));
     let recorded_counts = || {
         let metadata_store = MetadataStore::new(&path, "r", None);
@@ -248,7 +248,7 @@ fn manifest_omits_row_count_while_deletion_is_pending() {
             before.metadata.clone(),
             manifest,
             Some(before),
-            MetadataCommitOrder::DataRootFirst,
+            MetadataCopyWriteOrder::DataRootFirst,
         ))
         .expect("committed");
     };
@@ -283,7 +283,7 @@ fn outdated_metadata_is_rejected_and_recreated_metadata_finds_table() {
     drop(root);
     update_metadata(&path, |metadata| *metadata = earlier.clone());
     assert!(matches!(
-        OfflineDataRoot::open(&path, &LakeSettings::default()),
+        OfflineDataRoot::open(&path, &MaintenanceRuntimeSettings::default()),
         Err(LifecycleError::Metadata(crate::MetadataError::OlderThanJournal { .. }))
     ));
     fs::remove_dir_all(path.join("r/r.metadata"))

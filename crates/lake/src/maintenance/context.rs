@@ -13,10 +13,10 @@ use tokio::sync::Semaphore;
 use super::consistency::startup_check::StalenessCheckTimeBudget;
 use super::error::MaintenanceError;
 use super::replay_archive::ReplayCursorCache;
-use super::settings::LakeSettings;
-use super::stream_state::MaintainedStream;
-use crate::catalog::{FileCatalog, LogId};
-use crate::lifecycle::LakeStorage;
+use super::settings::MaintenanceRuntimeSettings;
+use super::stream_state::StreamMaintenanceState;
+use crate::catalog::{LogId, ParquetFileCatalog};
+use crate::lifecycle::DataRootStorageHandles;
 
 /// Maximum number of idle journal read connections kept in the pool.
 const MAX_IDLE_READERS: usize = 4;
@@ -39,12 +39,12 @@ pub(crate) struct BucketConcurrencyLimits {
 }
 
 /// Catalog, object store, registered streams and concurrency limits shared by all maintenance tasks.
-pub(crate) struct MaintenanceContext {
+pub(crate) struct SharedMaintenanceResources {
     pub root: PathBuf,
     pub journal: PathBuf,
-    pub catalog: FileCatalog,
+    pub catalog: ParquetFileCatalog,
     pub store: ObjectStoreClient,
-    pub streams: RwLock<HashMap<u32, Arc<MaintainedStream>>>,
+    pub streams: RwLock<HashMap<u32, Arc<StreamMaintenanceState>>>,
     /// Channel to the journal writer. Unset in offline commands.
     pub jobs: OnceLock<JobSender>,
     pub telemetry: OnceLock<Arc<BrokerTelemetry>>,
@@ -65,7 +65,7 @@ pub(crate) struct MaintenanceContext {
     /// Held by the one task that empties the shared trash. Maps each log to its first undeletable file, the only one
     /// that is reported.
     pub trash_lock: tokio::sync::Mutex<HashMap<LogId, String>>,
-    /// Number of running seals that report the backlog to the writer.
+    /// Number of running seals that may throttle the journal writer by reporting how many bytes are still unsealed.
     pub throttle_guards: Mutex<usize>,
     pub bucket_wait_budget: Mutex<StalenessCheckTimeBudget>,
     pub cursors: ReplayCursorCache,
@@ -75,12 +75,16 @@ pub(crate) struct MaintenanceContext {
     seal_locks: Mutex<HashMap<LogId, Arc<Mutex<()>>>>,
 }
 
-impl MaintenanceContext {
-    pub(crate) fn open(root: &Path, journal: &Path, settings: &LakeSettings) -> Result<Self, MaintenanceError> {
+impl SharedMaintenanceResources {
+    pub(crate) fn open(
+        root: &Path,
+        journal: &Path,
+        settings: &MaintenanceRuntimeSettings,
+    ) -> Result<Self, MaintenanceError> {
         Ok(Self {
             root: root.to_owned(),
             journal: journal.to_owned(),
-            catalog: FileCatalog::open(root)?,
+            catalog: ParquetFileCatalog::open(root)?,
             store: ObjectStoreClient::new(settings.store.clone()),
             streams: RwLock::default(),
             jobs: OnceLock::new(),
@@ -121,8 +125,8 @@ impl MaintenanceContext {
         )
     }
 
-    /// Runs `write` with the compaction permit. `write` must not wait for a table or bucket, which would stall all
-    /// other streams.
+    /// Runs `write` while holding the semaphore permit that allows one compaction at a time. `write` must not wait for
+    /// an Iceberg table or a bucket, which would stall the compactions of all other streams.
     pub(crate) async fn with_merge_permit<T>(&self, write: impl Future<Output = T>) -> T {
         // panics: never, the semaphore is never closed
         let _permit = self.merge_permits.acquire().await.expect("the semaphore is never closed");
@@ -137,8 +141,8 @@ impl MaintenanceContext {
     }
 
     /// Returns the storage handles that lifecycle operations need.
-    pub(crate) fn storage(&self) -> LakeStorage<'_> {
-        LakeStorage {
+    pub(crate) fn storage(&self) -> DataRootStorageHandles<'_> {
+        DataRootStorageHandles {
             root: &self.root,
             store: &self.store,
             catalog: &self.catalog,
@@ -146,17 +150,17 @@ impl MaintenanceContext {
         }
     }
 
-    pub(crate) fn stream(&self, id: u32) -> Option<Arc<MaintainedStream>> {
+    pub(crate) fn stream(&self, id: u32) -> Option<Arc<StreamMaintenanceState>> {
         self.streams.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
     }
 
-    pub(crate) fn stream_by_name(&self, name: &str) -> Result<Arc<MaintainedStream>, MaintenanceError> {
+    pub(crate) fn stream_by_name(&self, name: &str) -> Result<Arc<StreamMaintenanceState>, MaintenanceError> {
         let streams = self.streams.read().unwrap_or_else(PoisonError::into_inner);
         let found = streams.values().find(|stream| stream.name == name);
         found.cloned().ok_or_else(|| MaintenanceError::StreamNotRegistered(name.to_owned()))
     }
 
-    pub(crate) fn all_streams(&self) -> Vec<Arc<MaintainedStream>> {
+    pub(crate) fn all_streams(&self) -> Vec<Arc<StreamMaintenanceState>> {
         let mut streams: Vec<_> =
             self.streams.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect();
         streams.sort_by_key(|stream| stream.id);
@@ -200,11 +204,12 @@ impl MaintenanceContext {
 
     /// Asks the writer to evict journal rows below `below`, if it has not already. Without a writer the caller evicts
     /// them.
-    pub(crate) fn evict_journal(&self, stream: &MaintainedStream, below: i64) {
+    pub(crate) fn evict_journal(&self, stream: &StreamMaintenanceState, below: i64) {
         if let Some(jobs) = self.jobs.get()
             && stream.counters.lake.evicted_end().is_none_or(|end| end < below)
         {
-            // If the writer has stopped, the rows are evicted after the next startup.
+            // Ignore a send error: if the journal writer has stopped, the sealed rows are deleted from the journal
+            // after the next startup.
             let _ = jobs.send(WriterJob::Evict { stream: stream.id, below });
         }
     }

@@ -13,27 +13,27 @@ use crate::lifecycle::LifecycleError;
 /// Failure of a maintenance step. Completed steps remain valid, and a retry continues from there.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum MaintenanceError {
-    /// A journal operation failed.
+    /// Error: a journal operation failed.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Journal(#[from] JournalError),
-    /// A catalog operation failed.
+    /// Error: a catalog operation failed.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Catalog(#[from] CatalogError),
-    /// A Parquet file could not be read or written.
+    /// Error: a Parquet file could not be read or written.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Parquet(#[from] ParquetCodecError),
-    /// An Iceberg table operation failed.
+    /// Error: an Iceberg table operation failed.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Table(#[from] TableError),
-    /// An object store operation failed.
+    /// Error: an object store operation failed.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Store(#[from] StoreError),
-    /// Acknowledged rows are in neither the journal nor any cataloged file.
+    /// Error: acknowledged rows are in neither the journal nor any cataloged file.
     #[error("stream {stream:?} has no rows from offset {from} to {to} in the journal or in lake.db")]
     #[diagnostic(
         code(journal_rows_missing),
@@ -47,22 +47,22 @@ pub enum MaintenanceError {
         /// Offset after the last missing row.
         to: i64,
     },
-    /// The output of a compaction does not match its inputs.
+    /// Error: the output of a compaction does not match its inputs.
     #[error("compacting {parts} files of log {log:?} at offsets {start}..{end} produced {problem}")]
     #[diagnostic(code(compaction_mismatch), help("Nothing was changed. One of the input files may be corrupt."))]
     MergeMismatch {
         /// Name of the log.
         log: String,
-        /// First offset of the inputs.
+        /// First offset of the compaction's input files.
         start: i64,
-        /// Offset after the last row of the inputs.
+        /// Offset after the last row of the compaction's input files.
         end: i64,
         /// Number of input files.
         parts: usize,
-        /// Description of the unexpected output.
+        /// Description of how the compacted file differs from its inputs.
         problem: String,
     },
-    /// The Iceberg table no longer has published rows, and no local file has them either.
+    /// Error: published rows have disappeared from the Iceberg table, and no local file has them either.
     #[error("table {location} has lost the rows from offset {from} to {to}, and no local file has them")]
     #[diagnostic(
         code(table_lost_rows),
@@ -80,7 +80,7 @@ pub enum MaintenanceError {
         /// Offset after the last lost row.
         to: i64,
     },
-    /// A sealed file is missing or truncated before it was published.
+    /// Error: a sealed Parquet file cannot be published, because it is missing or truncated.
     #[error("unpublished file {uri} is missing or truncated")]
     #[diagnostic(
         code(unpublished_file_missing),
@@ -93,7 +93,7 @@ pub enum MaintenanceError {
         /// URI of the file.
         uri: String,
     },
-    /// A table's metadata is gone, but data files that may contain erased rows remain.
+    /// Error: a table's metadata is gone, but data files that may contain erased rows remain.
     #[error("no readable table at {location}, but {uri} may contain erased rows")]
     #[diagnostic(code(files_without_table), help("Restore the table's metadata, or delete its remaining data files."))]
     FilesWithoutTable {
@@ -102,7 +102,7 @@ pub enum MaintenanceError {
         /// URI of one remaining data file.
         uri: String,
     },
-    /// The table has erased rows in a file that the catalog does not know, so they cannot be purged.
+    /// Error: the table has erased rows in a file that the catalog does not know, so they cannot be purged.
     #[error("{uri} contains erased rows, but is not in lake.db (possibly a stale data root)")]
     #[diagnostic(
         code(unpurgeable_file),
@@ -115,7 +115,7 @@ pub enum MaintenanceError {
         /// URI of the unknown file.
         uri: String,
     },
-    /// Too many purge attempts have table commits in doubt; further attempts wait until those are resolved.
+    /// Error: purging is paused, because too many of its Iceberg commits have an unknown outcome.
     #[error("{attempts} purge commits to table {location} are in doubt")]
     #[diagnostic(
         code(purge_in_doubt),
@@ -124,10 +124,11 @@ pub enum MaintenanceError {
     PurgeInDoubt {
         /// URI of the table.
         location: String,
-        /// Number of unresolved attempts.
+        /// Number of purge commits whose outcome is unknown.
         attempts: usize,
     },
-    /// The data root is stale: the table records offsets that the journal has not assigned yet.
+    /// Error: the data root is an outdated backup, since the table records offsets that the journal has not assigned
+    /// yet.
     #[error("stale data root: table {location} has offsets up to {issued}, but the next offset here is {end}")]
     #[diagnostic(
         code(stale_journal),
@@ -145,7 +146,8 @@ pub enum MaintenanceError {
         /// Next offset the journal would assign.
         end: i64,
     },
-    /// The data root is stale: an uncataloged Parquet file has offsets that the journal has not assigned yet.
+    /// Error: the data root is an outdated backup, since an uncataloged Parquet file has offsets that the journal has
+    /// not assigned yet.
     #[error("stale data root: {} has offsets up to {issued}, but the next offset here is {end}", .file.display())]
     #[diagnostic(
         code(stale_newer_file),
@@ -163,7 +165,7 @@ pub enum MaintenanceError {
         /// Next offset the journal would assign.
         end: i64,
     },
-    /// An uncataloged file cannot be read, so the staleness check cannot rule out that it has newer offsets.
+    /// Error: an uncataloged file cannot be read, so the staleness check cannot rule out that it has newer offsets.
     #[error("cannot read {}, which is not in lake.db and may have newer offsets", .file.display())]
     #[diagnostic(
         code(uncataloged_file_unreadable),
@@ -173,7 +175,8 @@ pub enum MaintenanceError {
         /// Path of the unreadable file.
         file: PathBuf,
     },
-    /// The data root is stale: its live log has already been migrated or retired.
+    /// Error: the data root is an outdated backup, in which a log still accepts rows although it was since ended by a
+    /// migration or retirement.
     #[error("stale data root: the log of table {location} was already migrated or retired")]
     #[diagnostic(
         code(stale_log_ended),
@@ -186,7 +189,7 @@ pub enum MaintenanceError {
         /// URI of the log's table.
         location: String,
     },
-    /// The data root is stale: an older backup was copied over a data root into which the stream had been restored.
+    /// Error: the stream was restored into this data root, but an older backup was later copied over the data root.
     #[error("stale data root: table {location} was restored at {at} into another data root at this path")]
     #[diagnostic(
         code(stale_after_restore),
@@ -201,12 +204,13 @@ pub enum MaintenanceError {
         /// Time of the restore, in ISO 8601.
         at: String,
     },
-    /// The table location no longer belongs to the stream: [`MetadataError::StreamReplaced`] or
+    /// Error: the table location no longer belongs to the stream: [`MetadataError::StreamReplaced`] or
     /// [`MetadataError::DeletedByNewOwner`].
     #[error(transparent)]
     #[diagnostic(transparent)]
     LocationLost(Box<MetadataError>),
-    /// The data root may be a copy, and the table that would show whether it is stale is on an unmounted volume.
+    /// Error: the data root may be an outdated backup, and the Iceberg table needed to check that is on an unmounted
+    /// volume.
     #[error(
         "cannot check this possibly copied data root against table {location}: {} is missing",
         .directory.display()
@@ -224,7 +228,8 @@ pub enum MaintenanceError {
         /// URI of the table.
         location: String,
     },
-    /// An earlier check marked the data root as stale, and the table cannot be read to check again.
+    /// Error: an earlier run found the data root to be an outdated backup, and the Iceberg table cannot be read to
+    /// check again.
     #[error("stale data root: marked by {}, and table {location} cannot be checked again", .marker.display())]
     #[diagnostic(
         code(stale_marker_present),
@@ -239,7 +244,7 @@ pub enum MaintenanceError {
         /// Path of the stale marker file.
         marker: PathBuf,
     },
-    /// The catalog's sealed offset is beyond the journal's end, so the journal is older than the catalog.
+    /// Error: the catalog's sealed offset is beyond the journal's end, so the journal is older than the catalog.
     #[error(
         "lake.db has stream {stream:?} sealed below offset {sealed_end}, but the next offset in journal.db is {end}"
     )]
@@ -258,7 +263,8 @@ pub enum MaintenanceError {
         /// Next offset the journal would assign.
         end: i64,
     },
-    /// Rows have left the journal for files that the catalog does not know, so the catalog is older than the journal.
+    /// Error: the catalog is older than the journal, which has already deleted rows that were sealed into files the
+    /// catalog does not list.
     #[error(
         "rows of stream {stream:?} from offset {from} to {to} are in files unknown to lake.db, such as {}",
         .file.display()
@@ -280,7 +286,7 @@ pub enum MaintenanceError {
         /// Path of one uncataloged file.
         file: PathBuf,
     },
-    /// The table location is neither a `file://` nor an `s3://` URI.
+    /// Error: the table location is neither a `file://` nor an `s3://` URI.
     #[error("table location {location:?} of stream {stream:?} {reason}")]
     #[diagnostic(code(invalid_table_location))]
     InvalidLocation {
@@ -288,17 +294,17 @@ pub enum MaintenanceError {
         stream: String,
         /// Rejected table location.
         location: String,
-        /// Rule that the location violates.
+        /// Reason why the table location is invalid.
         reason: &'static str,
     },
-    /// The rows were not published before the caller's deadline.
+    /// Error: the rows were not published before the caller's deadline.
     #[error("timed out waiting for the rows of stream {stream:?} to be published")]
     #[diagnostic(code(publish_wait_timeout))]
     PublishTimeout {
         /// Name of the stream.
         stream: String,
     },
-    /// The table's bucket stopped responding during a final flush.
+    /// Error: the table's bucket stopped responding while a stream's remaining rows were being published.
     #[error("bucket of {location} did not respond for {seconds} s")]
     #[diagnostic(
         code(bucket_unresponsive),
@@ -310,11 +316,11 @@ pub enum MaintenanceError {
         /// Timeout that elapsed, in seconds.
         seconds: u64,
     },
-    /// The stream is not registered with the lake service.
+    /// Error: the stream is not registered for table maintenance.
     #[error("stream {0:?} is not registered for maintenance")]
     #[diagnostic(code(stream_not_registered), help("Declare the stream first."))]
     StreamNotRegistered(String),
-    /// A file system operation failed.
+    /// Error: a file system operation failed.
     #[error("cannot {action} {}: {source}{}", .path.display(), enospc_hint(.source))]
     #[diagnostic(code(maintenance_io), help("Check the permissions, free space and health of the disk."))]
     Io {
@@ -325,22 +331,22 @@ pub enum MaintenanceError {
         /// Underlying I/O error.
         source: std::io::Error,
     },
-    /// The stream metadata could not be read or written.
+    /// Error: the stream metadata could not be read or written.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Metadata(Box<MetadataError>),
-    /// Updating the statistics or the retired mark of a finished log failed.
+    /// Error: updating the statistics or the retired mark of a finished log failed.
     #[error(transparent)]
     #[diagnostic(transparent)]
     FinishedLog(Box<LifecycleError>),
-    /// The stream has finished logs, but its metadata, which lists them, is missing.
+    /// Error: the stream has finished logs, but its metadata, which lists them, is missing.
     #[error("metadata of stream {stream:?} is missing, so its earlier logs are unknown")]
     #[diagnostic(code(earlier_logs_unknown), help("Restore the stream's metadata from a backup."))]
     EarlierLogsUnknown {
         /// Name of the stream.
         stream: String,
     },
-    /// The catalog has files of a log that the stream metadata does not list.
+    /// Error: the catalog has files of a log that the stream metadata does not list.
     #[error("stream metadata does not list log {log:?} with table {table}")]
     #[diagnostic(
         code(log_not_in_metadata),
@@ -352,14 +358,14 @@ pub enum MaintenanceError {
         /// URI of the log's table.
         table: String,
     },
-    /// The shutdown deadline passed before the work was done.
+    /// Error: the shutdown deadline passed before all rows were published and all erased rows purged.
     #[error("shutdown timeout expired")]
     #[diagnostic(
         code(shutdown_flush_timeout),
         help("The remaining work is done after the next startup. Raise `stop_timeout_s` to allow more time.")
     )]
     ShutdownTimeout,
-    /// A maintenance task panicked, was cancelled, or found a violated invariant.
+    /// Error: a maintenance task panicked, was cancelled, or found a violated invariant.
     #[error("maintenance aborted: {0}")]
     #[diagnostic(code(maintenance_aborted))]
     Aborted(String),

@@ -5,7 +5,7 @@ use std::path::Path;
 use streamcast_table::{ObjectStoreClient, ParquetCodecError, ParquetSource};
 use tokio::runtime::Handle;
 
-use crate::catalog::CatalogFile;
+use crate::catalog::ParquetFileEntry;
 use crate::object_reader;
 
 /// Opens a cataloged Parquet file from its local path if it has one, else from the object store. Object reads run on
@@ -13,7 +13,7 @@ use crate::object_reader;
 pub(crate) fn open_source(
     store: &ObjectStoreClient,
     handle: Option<&Handle>,
-    file: &CatalogFile,
+    file: &ParquetFileEntry,
 ) -> Result<ParquetSource, ParquetCodecError> {
     match (&file.path, handle) {
         (Some(path), _) => ParquetSource::from_path(path),

@@ -20,10 +20,10 @@ pub(crate) mod tasks;
 
 pub(crate) use consistency::newer_files::find_newer_file;
 pub use error::MaintenanceError;
-pub use service::{FlushOutcome, LakeService};
-pub use settings::{LakeSettings, MaintenanceSettings};
+pub use service::{FlushOutcome, TableMaintenanceService};
+pub use settings::{MaintenanceRuntimeSettings, MaintenanceSettings};
 pub use shutdown::UnflushedStream;
-pub use stream_state::StreamRegistration;
+pub use stream_state::StreamMaintenanceParams;
 
 #[cfg(test)]
 mod tests;

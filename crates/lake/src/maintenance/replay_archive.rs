@@ -9,14 +9,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use streamcast_journal::{ArchiveReadError, RowArchive};
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_table::{ParquetCodecError, ParquetRowReader};
 use tokio::runtime::Handle;
 
-use super::context::MaintenanceContext;
+use super::context::SharedMaintenanceResources;
 use super::file_source::open_source;
-use super::stream_state::MaintainedStream;
-use crate::catalog::{CatalogFile, LogView};
+use super::stream_state::StreamMaintenanceState;
+use crate::catalog::{LogFileListView, ParquetFileEntry};
 
 /// Maximum number of cached replay positions.
 pub(crate) const MAX_CURSORS: usize = 256;
@@ -47,8 +47,8 @@ const MAX_IDLE: Duration = Duration::from_secs(30);
 const EXTERNAL_DIRECTORIES_KEY: &str = "/";
 
 /// [`RowArchive`] implementation over the Parquet files of all registered streams.
-pub(crate) struct ParquetArchive {
-    context: Arc<MaintenanceContext>,
+pub(crate) struct ParquetReplayReader {
+    context: Arc<SharedMaintenanceResources>,
     /// Runtime that performs object store reads for the blocking reader threads.
     handle: Option<Handle>,
 }
@@ -60,7 +60,7 @@ struct ReplayFileCursor {
     /// Offset at which this replay cursor is exhausted: the end of its Parquet file, or of its buffered rows if the
     /// file was closed.
     end: i64,
-    file: Arc<CatalogFile>,
+    file: Arc<ParquetFileEntry>,
     rows: ParquetRowReader,
     /// Whether the replay has read more than one page through this cursor.
     is_resumed: bool,
@@ -128,7 +128,7 @@ impl ReplayCursorCache {
             .is_some()
     }
 
-    /// Whether another file with `bytes` of decoded rows may stay open.
+    /// Whether the replay cursor cache has room to keep one more Parquet file open, with `bytes` of decoded rows.
     fn has_capacity(&self, bytes: usize) -> bool {
         let positions = self.positions();
         let open = positions.iter().filter_map(|position| position.cursor.as_ref()?.rows.decoded_bytes());
@@ -138,12 +138,14 @@ impl ReplayCursorCache {
 
     fn save(&self, mut cursor: ReplayFileCursor) {
         let (stream, next) = (cursor.stream, cursor.next);
-        // Do not evict the least recently used cursor: with replays in round-robin, that one is needed next.
+        // To make space, close only cursors that have served a single page. LRU eviction would fail here: concurrent
+        // replays take turns, so the least recently used cursor is needed next.
         let has_capacity = || cursor.rows.decoded_bytes().is_none_or(|bytes| self.has_capacity(bytes));
         while cursor.is_resumed && !has_capacity() && self.close_first_page() {}
         let fits = has_capacity();
         if !fits && cursor.is_resumed {
-            // On a read error, drop the cursor; the page that reaches the corrupt row reports it.
+            // If reading ahead in the Parquet file fails, just drop the replay cursor. The error is reported when the
+            // replay reaches the corrupt row.
             let Ok(rest) = cursor.rows.release_file(self.read_ahead_bytes()) else { return };
             cursor.end = rest.unwrap_or(cursor.end);
         }
@@ -180,12 +182,12 @@ impl ReplayCursorCache {
     }
 }
 
-impl ParquetArchive {
-    pub(crate) fn new(context: Arc<MaintenanceContext>, handle: Option<Handle>) -> Self {
+impl ParquetReplayReader {
+    pub(crate) fn new(context: Arc<SharedMaintenanceResources>, handle: Option<Handle>) -> Self {
         Self { context, handle }
     }
 
-    fn view(&self, stream: u32) -> Option<(Arc<MaintainedStream>, Arc<LogView>)> {
+    fn view(&self, stream: u32) -> Option<(Arc<StreamMaintenanceState>, Arc<LogFileListView>)> {
         let stream = self.context.stream(stream)?;
         let view = self.context.catalog.log(stream.log)?;
         Some((stream, view))
@@ -215,7 +217,8 @@ impl ParquetArchive {
                     let (end, file) = (file.end, Arc::clone(file));
                     return Ok(Some(ReplayFileCursor { stream, next: from, end, file, rows, is_resumed }));
                 }
-                // The file may have been compacted or evicted meanwhile, so retry with a fresh view.
+                // The Parquet file may have been compacted or evicted since it was looked up, so retry with the log's
+                // current file list.
                 Err(error) => failure = error.coded().to_string(),
             }
         }
@@ -224,8 +227,8 @@ impl ParquetArchive {
 
     fn open(
         &self,
-        state: &MaintainedStream,
-        file: &CatalogFile,
+        state: &StreamMaintenanceState,
+        file: &ParquetFileEntry,
         from: i64,
     ) -> Result<ParquetRowReader, ParquetCodecError> {
         let source = open_source(&self.context.store, self.handle.as_ref(), file)?;
@@ -234,12 +237,12 @@ impl ParquetArchive {
 }
 
 /// Returns a predicate for the files that replays may read: the local tier, or all files with `replay_published`.
-pub(crate) fn replayable_filter(stream: &MaintainedStream) -> impl Fn(&CatalogFile) -> bool + use<> {
+pub(crate) fn replayable_filter(stream: &StreamMaintenanceState) -> impl Fn(&ParquetFileEntry) -> bool + use<> {
     let published = stream.replay_published.load(Relaxed);
     move |file| file.local || published
 }
 
-impl RowArchive for ParquetArchive {
+impl RowArchive for ParquetReplayReader {
     fn range_at_or_above(&self, stream: u32, offset: i64) -> Result<Option<(i64, i64)>, ArchiveReadError> {
         let Some((state, view)) = self.view(stream) else { return Ok(None) };
         Ok(view.file_at_or_above(offset, replayable_filter(&state)).map(|(_, file)| (file.start, file.end)))
@@ -255,7 +258,7 @@ impl RowArchive for ParquetArchive {
         match view.file_at_or_above(offset, replayable_filter(&state)) {
             Some((_, file)) if file.path.is_none() => state.bucket().unwrap_or(EXTERNAL_DIRECTORIES_KEY).to_owned(),
             Some(_) if !state.seals_in_data_root => EXTERNAL_DIRECTORIES_KEY.to_owned(),
-            // An empty location means that the rows are read from the data root's own disk.
+            // Return an empty string for rows that are read from the data root's own disk rather than remote storage.
             _ => String::new(),
         }
     }

@@ -1,4 +1,4 @@
-//! [`LakeService`]: the entry point to maintenance for one data root.
+//! [`TableMaintenanceService`]: the entry point to maintenance for one data root.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -6,29 +6,29 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use streamcast_journal::{JobSender, JournalRowReader, RowArchive};
-use streamcast_proto::{CompiledFilter, ErrorExt as _, StreamRecord};
+use streamcast_proto::{CompiledFilter, DiagnosticDisplayExt as _, JournalStreamMetadata};
 use streamcast_sys::BrokerTelemetry;
 use streamcast_table::{ObjectStoreClient, OrphanScanResult, UNKNOWN_TIMESTAMPS};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::compaction::intent_recovery::WriteIntentRecoveryMode;
+use super::compaction::intent_recovery::WriteIntentRecoveryScope;
 use super::compaction::{intent_recovery, merge};
 use super::consistency::startup_check;
-use super::context::MaintenanceContext;
+use super::context::SharedMaintenanceResources;
 use super::erasure::{purging, search};
 use super::error::MaintenanceError;
 use super::gc::{cleanup, eviction, finished_tables};
 use super::pipeline::{metadata_sync, publish_wait, publishing, republish, sealing};
-use super::replay_archive::ParquetArchive;
-use super::settings::LakeSettings;
+use super::replay_archive::ParquetReplayReader;
+use super::settings::MaintenanceRuntimeSettings;
 use super::shutdown::{TASK_GRACE, UnflushedStream};
-use super::stream_state::{MaintainedStream, StreamRegistration};
+use super::stream_state::{StreamMaintenanceParams, StreamMaintenanceState};
 use super::{runtime, shutdown, tasks};
 use crate::boxed::{boxed, boxed_local};
-use crate::catalog::{FileCatalog, LogView};
-use crate::lifecycle::LakeStorage;
+use crate::catalog::{LogFileListView, ParquetFileCatalog};
+use crate::lifecycle::DataRootStorageHandles;
 
 /// Time that a running maintenance step gets to finish when its stream is unregistered.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,21 +37,21 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// demand for offline commands.
 ///
 /// Methods block. Call them from threads that may block, never from the service's own tasks.
-pub struct LakeService {
-    context: Arc<MaintenanceContext>,
+pub struct TableMaintenanceService {
+    context: Arc<SharedMaintenanceResources>,
     runtime: Option<Runtime>,
     stop: watch::Sender<bool>,
     /// Background tasks of each stream, keyed by its journal id.
     tasks: Mutex<Vec<(u32, Vec<JoinHandle<()>>)>>,
 }
 
-impl std::fmt::Debug for LakeService {
+impl std::fmt::Debug for TableMaintenanceService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Lake").field("root", &self.context.root).finish_non_exhaustive()
     }
 }
 
-/// Result of [`LakeService::flush`].
+/// Result of [`TableMaintenanceService::flush`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlushOutcome {
     /// All rows below this offset are sealed.
@@ -62,14 +62,14 @@ pub struct FlushOutcome {
     pub rows: u64,
 }
 
-impl LakeService {
+impl TableMaintenanceService {
     /// Opens the catalog in the data root `root` and starts the maintenance runtime, without any tasks. `root` is
     /// absolute and locked by the caller; `journal` is the path of the journal database.
     ///
     /// # Errors
     /// Fails if the catalog cannot be opened or the runtime cannot start.
-    pub fn open(root: &Path, journal: &Path, settings: &LakeSettings) -> Result<Self, MaintenanceError> {
-        let context = Arc::new(MaintenanceContext::open(root, journal, settings)?);
+    pub fn open(root: &Path, journal: &Path, settings: &MaintenanceRuntimeSettings) -> Result<Self, MaintenanceError> {
+        let context = Arc::new(SharedMaintenanceResources::open(root, journal, settings)?);
         let runtime = runtime::start_runtime(&settings.cores, settings.shares_cores).map_err(|source| {
             MaintenanceError::Io { action: "start the maintenance runtime for", path: root.to_owned(), source }
         })?;
@@ -80,29 +80,29 @@ impl LakeService {
     /// Registers a stream, or registers it again after its log or settings changed.
     ///
     /// Runs the consistency check and cleans up files left by a crash. Cleanup that needs a bucket is deferred to the
-    /// background tasks, if the stream has any. The tasks start immediately if [`LakeService::start`] was called.
+    /// background tasks, if the stream has any. The tasks start immediately if [`TableMaintenanceService::start`] was called.
     ///
     /// # Errors
     /// Fails if the data root is stale, the schema cannot be stored in a table, or on a catalog or journal error.
-    pub fn register(&self, stream: &StreamRegistration<'_>) -> Result<(), MaintenanceError> {
+    pub fn register(&self, stream: &StreamMaintenanceParams<'_>) -> Result<(), MaintenanceError> {
         self.unregister(stream.record.id);
-        let state = Arc::new(MaintainedStream::new(&self.context, stream)?);
+        let state = Arc::new(StreamMaintenanceState::new(&self.context, stream)?);
         let view = state.view(&self.context.catalog)?;
         startup_check::check_catalog(&self.context, &state, stream.record)?;
         state.counters.lake.update(&sealing::view_metrics(&view));
         sealing::measure_unsealed(&self.context, &state)?;
         self.block_on(async {
             startup_check::check_before_serving(&self.context, &state, stream.record).await?;
-            // Look for uncataloged Parquet files that are newer than the journal. For a local table,
-            // `check_before_serving` has already done so.
+            // Fail if a local Parquet file that the catalog does not list has rows newer than the journal. For a local
+            // table, `check_before_serving` has already checked this.
             if !state.is_local() {
                 startup_check::check_no_newer_files(&self.context, &state, stream.record.end_offset)?;
             }
             cleanup::sweep_local(&self.context, &state, Duration::ZERO, false).await?;
             let mode = if state.has_tasks() && !state.is_local() {
-                WriteIntentRecoveryMode::LocalOnly
+                WriteIntentRecoveryScope::LocalOnly
             } else {
-                WriteIntentRecoveryMode::CheckTable
+                WriteIntentRecoveryScope::CheckTable
             };
             // If recovering write intents fails on a corrupt table or a full disk, still serve the stream; the
             // compaction task retries. An offline command tolerates a corrupt table unless a compaction's commit has an
@@ -168,7 +168,7 @@ impl LakeService {
     /// streams that may stay unserved for a long time.
     ///
     /// # Errors
-    /// As [`LakeService::flush`], or [`MaintenanceError::BucketUnresponsive`]. The stream is unregistered either way.
+    /// As [`TableMaintenanceService::flush`], or [`MaintenanceError::BucketUnresponsive`]. The stream is unregistered either way.
     pub fn flush_and_unregister(&self, stream: u32, purge_timeout: Duration) -> Result<(), MaintenanceError> {
         let Some(state) = self.context.stream(stream) else { return Ok(()) };
         let flushed = match state.settings.maintain {
@@ -180,14 +180,15 @@ impl LakeService {
         let is_unresponsive = matches!(flushed, Err(MaintenanceError::BucketUnresponsive { .. }));
         let within = |time| Instant::now() + if is_unresponsive { Duration::ZERO } else { time };
         let purged_by = within(purge_timeout);
-        // Stop the tasks first, so the final purge does not run concurrently with the purge task.
+        // Stop the stream's background tasks first, so that the final purge of erased rows does not run concurrently
+        // with the periodic one.
         self.unregister_by(stream, within(STEP_TIMEOUT));
         if state.settings.purge {
             self.block_on(shutdown::finish_purging(&self.context, &state, purged_by));
         }
         match flushed {
-            // Ignore an unresponsive bucket if all rows are already published: the flush had nothing to do and only
-            // waited behind other work.
+            // Ignore an unresponsive bucket if all rows are already published: the flush had nothing to upload and
+            // timed out only while waiting for other tasks.
             Err(_) if is_unresponsive && shutdown::is_fully_published(&self.context, &state)? => Ok(()),
             flushed => flushed,
         }
@@ -209,7 +210,7 @@ impl LakeService {
 
     /// Whether the stream's directory is missing from the data root although it held the only copy of some rows.
     #[must_use]
-    pub fn has_missing_files(&self, record: &StreamRecord) -> bool {
+    pub fn has_missing_files(&self, record: &JournalStreamMetadata) -> bool {
         let stream_dir = self.root().join(&record.name);
         let is_in_stream_dir = |path: &Path| path.starts_with(&stream_dir);
         !stream_dir.exists()
@@ -222,14 +223,14 @@ impl LakeService {
 
     /// Returns the table URI that the catalog recorded for the stream's live log.
     #[must_use]
-    pub fn table_location(&self, record: &StreamRecord) -> Option<String> {
+    pub fn table_location(&self, record: &JournalStreamMetadata) -> Option<String> {
         let view = self.context.catalog.find(&record.name, &record.log).ok()?;
         view.belongs_to(&record.stream_id).then(|| view.location.clone())
     }
 
     /// Returns the timestamp of the live log's first row in Unix microseconds, if it can be determined.
     #[must_use]
-    pub fn first_ts_us(&self, record: &StreamRecord) -> Option<i64> {
+    pub fn first_ts_us(&self, record: &JournalStreamMetadata) -> Option<i64> {
         let view = self.context.catalog.find(&record.name, &record.log).ok();
         let own = view.as_ref().filter(|view| view.belongs_to(&record.stream_id));
         if let Some(first) = own.and_then(|view| view.files.first()) {
@@ -237,8 +238,8 @@ impl LakeService {
         }
         let from = record.floor.unwrap_or(record.first_offset);
         if from >= record.end_offset {
-            // Skip the journal for an empty log: after each new stream, a reader would reload the definitions of all
-            // tables.
+            // Do not query the journal for an empty log. After each new stream is created, a query would make SQLite
+            // reload the schema of all its tables.
             return None;
         }
         let read = |reader: &JournalRowReader| {
@@ -257,7 +258,8 @@ impl LakeService {
 
     /// Starts the background tasks of all registered streams. `jobs` is used to ask the writer to evict sealed rows.
     pub fn start(&self, jobs: JobSender, telemetry: Arc<BrokerTelemetry>) {
-        // If the service is started twice, it keeps the telemetry and job sender from the first call.
+        // If maintenance is started twice, keep the telemetry and the channel to the journal writer from the first
+        // call.
         let _ = self.context.telemetry.set(telemetry);
         let _ = self.context.jobs.set(jobs);
         self.context.housekeeping();
@@ -270,12 +272,12 @@ impl LakeService {
     #[must_use]
     pub fn archive(&self) -> Arc<dyn RowArchive> {
         let handle = self.runtime.as_ref().map(|runtime| runtime.handle().clone());
-        Arc::new(ParquetArchive::new(Arc::clone(&self.context), handle))
+        Arc::new(ParquetReplayReader::new(Arc::clone(&self.context), handle))
     }
 
     /// Returns the catalog of Parquet files.
     #[must_use]
-    pub fn catalog(&self) -> &FileCatalog {
+    pub fn catalog(&self) -> &ParquetFileCatalog {
         &self.context.catalog
     }
 
@@ -293,7 +295,7 @@ impl LakeService {
 
     /// Returns the storage handles that lifecycle operations need.
     #[must_use]
-    pub fn storage(&self) -> LakeStorage<'_> {
+    pub fn storage(&self) -> DataRootStorageHandles<'_> {
         self.context.storage()
     }
 
@@ -307,7 +309,7 @@ impl LakeService {
     ///
     /// # Errors
     /// Fails if the stream is not registered.
-    pub(crate) fn view(&self, stream: &str) -> Result<Arc<LogView>, MaintenanceError> {
+    pub(crate) fn view(&self, stream: &str) -> Result<Arc<LogFileListView>, MaintenanceError> {
         self.context.stream_by_name(stream)?.view(&self.context.catalog)
     }
 
@@ -320,7 +322,7 @@ impl LakeService {
         self.block_on(self.flush_stream(&self.context.stream_by_name(stream)?))
     }
 
-    async fn flush_stream(&self, stream: &Arc<MaintainedStream>) -> Result<FlushOutcome, MaintenanceError> {
+    async fn flush_stream(&self, stream: &Arc<StreamMaintenanceState>) -> Result<FlushOutcome, MaintenanceError> {
         let rows = sealing::seal_all(&self.context, stream, i64::MAX, true).await?;
         publishing::publish(&self.context, stream).await?;
         metadata_sync::publish_holes(&self.context, stream).await?;
@@ -340,7 +342,7 @@ impl LakeService {
     /// Opens the table and marks published files that it no longer contains as unpublished.
     ///
     /// # Errors
-    /// See [`LakeService::flush`].
+    /// See [`TableMaintenanceService::flush`].
     pub(crate) fn detect_lost_files(&self, stream: &str) -> Result<(), MaintenanceError> {
         let stream = self.context.stream_by_name(stream)?;
         self.block_on(async { republish::open_table(&self.context, &stream, &mut *stream.table.lock().await).await })
@@ -350,7 +352,7 @@ impl LakeService {
     /// Also drops catalog entries of files that a purge removed from the table.
     ///
     /// # Errors
-    /// See [`LakeService::flush`].
+    /// See [`TableMaintenanceService::flush`].
     pub(crate) fn verify_published(&self, stream: &str) -> Result<(), MaintenanceError> {
         let stream = self.context.stream_by_name(stream)?;
         self.block_on(async {
@@ -363,16 +365,16 @@ impl LakeService {
     /// Publishes all sealed files.
     ///
     /// # Errors
-    /// See [`LakeService::flush`].
+    /// See [`TableMaintenanceService::flush`].
     pub(crate) fn publish(&self, stream: &str) -> Result<(), MaintenanceError> {
         let stream = self.context.stream_by_name(stream)?;
         self.block_on(publishing::publish(&self.context, &stream))
     }
 
-    /// Creates the live log's table if [`LakeService::detect_lost_files`] found none and nothing was published since.
+    /// Creates the live log's table if [`TableMaintenanceService::detect_lost_files`] found none and nothing was published since.
     ///
     /// # Errors
-    /// See [`LakeService::flush`].
+    /// See [`TableMaintenanceService::flush`].
     pub(crate) fn ensure_table(&self, stream: &str) -> Result<(), MaintenanceError> {
         let stream = self.context.stream_by_name(stream)?;
         self.block_on(async {
@@ -385,10 +387,10 @@ impl LakeService {
         })
     }
 
-    /// Compacts files until the plan finds nothing more to merge.
+    /// Compacts a stream's Parquet files until none are left to merge.
     ///
     /// # Errors
-    /// See [`LakeService::flush`].
+    /// See [`TableMaintenanceService::flush`].
     pub(crate) fn compact(&self, stream: &str) -> Result<(), MaintenanceError> {
         let stream = self.context.stream_by_name(stream)?;
         self.block_on(async {
@@ -401,7 +403,7 @@ impl LakeService {
     /// `replay_published`.
     ///
     /// # Errors
-    /// See [`LakeService::flush`].
+    /// See [`TableMaintenanceService::flush`].
     pub fn evict(&self, stream: &str) -> Result<usize, MaintenanceError> {
         let stream = self.context.stream_by_name(stream)?;
         self.block_on(eviction::evict_all(&self.context, &stream))
@@ -411,14 +413,14 @@ impl LakeService {
     /// logs.
     ///
     /// # Errors
-    /// See [`LakeService::flush`].
+    /// See [`TableMaintenanceService::flush`].
     pub(crate) fn clean(&self, stream: &str) -> Result<(), MaintenanceError> {
         let stream = self.context.stream_by_name(stream)?;
         self.block_on(async {
             eviction::evict_by_policy(&self.context, &stream).await?;
             loop {
                 match cleanup::empty_trash(&self.context).await? {
-                    cleanup::TrashPassOutcome { first_error: Some(error), .. } => return Err(error.into()),
+                    cleanup::TrashDeletionOutcome { first_error: Some(error), .. } => return Err(error.into()),
                     summary if !summary.more => break,
                     _ => {}
                 }
@@ -432,7 +434,7 @@ impl LakeService {
     /// Brings the metadata copy up to date, as a broker does after startup.
     ///
     /// # Errors
-    /// See [`LakeService::flush`].
+    /// See [`TableMaintenanceService::flush`].
     pub(crate) fn sync_metadata(&self, stream: &str) -> Result<(), MaintenanceError> {
         let stream = self.context.stream_by_name(stream)?;
         self.block_on(metadata_sync::sync_metadata(&self.context, &stream))
@@ -442,12 +444,12 @@ impl LakeService {
     /// contain erased rows still await deletion.
     ///
     /// # Errors
-    /// See [`LakeService::flush`].
+    /// See [`TableMaintenanceService::flush`].
     pub(crate) fn purge(&self, stream: &str) -> Result<bool, MaintenanceError> {
         let stream = self.context.stream_by_name(stream)?;
         self.block_on(async {
             metadata_sync::publish_holes(&self.context, &stream).await?;
-            purging::purge(&self.context, &stream, purging::ObsoleteFileAction::ExpireSnapshots).await
+            purging::purge(&self.context, &stream, purging::ObsoleteFileCleanupLevel::ExpireSnapshots).await
         })
     }
 
@@ -488,7 +490,7 @@ impl LakeService {
     /// those in finished logs or only in the table. May block on the object store.
     ///
     /// # Errors
-    /// As [`LakeService::flush`], or if a file is corrupt.
+    /// As [`TableMaintenanceService::flush`], or if a file is corrupt.
     pub fn find_unreplayable(
         &self,
         stream: u32,
@@ -502,20 +504,20 @@ impl LakeService {
 
     /// Returns the state shared by all maintenance tasks.
     #[cfg(test)]
-    pub(crate) fn context(&self) -> Arc<MaintenanceContext> {
+    pub(crate) fn context(&self) -> Arc<SharedMaintenanceResources> {
         Arc::clone(&self.context)
     }
 
     /// Returns the maintenance state of a registered stream.
     #[cfg(test)]
-    pub(crate) fn stream_state(&self, stream: &str) -> Arc<MaintainedStream> {
+    pub(crate) fn stream_state(&self, stream: &str) -> Arc<StreamMaintenanceState> {
         self.context.stream_by_name(stream).expect("present")
     }
 
     /// Finds orphan files in the table and on the local disk, and deletes them unless `dry_run` is set.
     ///
     /// # Errors
-    /// See [`LakeService::flush`].
+    /// See [`TableMaintenanceService::flush`].
     pub(crate) fn sweep(
         &self,
         stream: &str,
@@ -563,7 +565,7 @@ impl LakeService {
         unfinished
     }
 
-    fn start_tasks(&self, stream: &Arc<MaintainedStream>) {
+    fn start_tasks(&self, stream: &Arc<StreamMaintenanceState>) {
         if !stream.has_tasks() {
             return;
         }
@@ -583,7 +585,7 @@ impl LakeService {
     }
 }
 
-impl Drop for LakeService {
+impl Drop for TableMaintenanceService {
     fn drop(&mut self) {
         self.stop.send_replace(true);
         if let Some(runtime) = self.runtime.take() {

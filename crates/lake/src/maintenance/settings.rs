@@ -58,9 +58,9 @@ impl Default for MaintenanceSettings {
     }
 }
 
-/// Settings shared by all streams of a [`LakeService`](crate::maintenance::LakeService).
+/// Settings shared by all streams of a [`TableMaintenanceService`](crate::maintenance::TableMaintenanceService).
 #[derive(Debug, Clone, Default)]
-pub struct LakeSettings {
+pub struct MaintenanceRuntimeSettings {
     /// Object store endpoint and credentials.
     pub store: StoreConfig,
     /// CPU cores for maintenance threads. Unpinned if empty.

@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{RecvTimeoutError, bounded};
 use futures_util::StreamExt as _;
 use futures_util::future::{AbortHandle, Abortable, join_all};
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout, timeout_at};
 
-use super::context::MaintenanceContext;
+use super::context::SharedMaintenanceResources;
 use super::erasure::purging;
 use super::error::MaintenanceError;
 use super::pipeline::{metadata_sync, publishing, sealing};
-use super::stream_state::MaintainedStream;
+use super::stream_state::StreamMaintenanceState;
 use crate::boxed::boxed_local;
 
 /// Time beyond the shutdown deadline that a running task gets before it is aborted.
@@ -50,10 +50,11 @@ pub struct UnflushedStream {
     pub error: String,
 }
 
-/// Streams whose tables share a bucket or are all local, with their tasks.
+/// Streams that are flushed together at shutdown, because their tables share a bucket or are all local, and their
+/// background tasks.
 #[derive(Default)]
-struct ShutdownStreamGroup {
-    streams: Vec<Arc<MaintainedStream>>,
+struct StreamsToFlushAtShutdown {
+    streams: Vec<Arc<StreamMaintenanceState>>,
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -62,7 +63,7 @@ struct ShutdownStreamGroup {
 /// threads have reduced priority.
 pub(crate) fn finish_with_watchdog(
     runtime: &Handle,
-    context: &Arc<MaintenanceContext>,
+    context: &Arc<SharedMaintenanceResources>,
     tasks: Vec<(u32, Vec<JoinHandle<()>>)>,
     deadline: Instant,
 ) -> Vec<UnflushedStream> {
@@ -76,7 +77,7 @@ pub(crate) fn finish_with_watchdog(
     let Ok(thread) = std::thread::Builder::new().name("sc-lake-stop".to_owned()).spawn(run) else {
         return runtime.block_on(boxed_local(finish_all(context, tasks, deadline)));
     };
-    // The thread is blocked on this channel, so the send cannot fail.
+    // The send cannot fail, because the shutdown thread just spawned is waiting to receive from this channel.
     let _ = task_sender.send(tasks);
     let answer = result_receiver.recv_deadline(deadline.max(Instant::now()) + HANG_TIMEOUT);
     if !matches!(answer, Err(RecvTimeoutError::Timeout)) {
@@ -96,12 +97,12 @@ pub(crate) fn finish_with_watchdog(
 
 /// Finishes each bucket's streams concurrently, so an unresponsive bucket delays only its own streams.
 pub(crate) async fn finish_all(
-    context: &Arc<MaintenanceContext>,
+    context: &Arc<SharedMaintenanceResources>,
     tasks: Vec<(u32, Vec<JoinHandle<()>>)>,
     deadline: Instant,
 ) -> Vec<UnflushedStream> {
-    let bucket = |stream: &MaintainedStream| stream.bucket().map(str::to_owned);
-    let mut groups: BTreeMap<Option<String>, ShutdownStreamGroup> = BTreeMap::new();
+    let bucket = |stream: &StreamMaintenanceState| stream.bucket().map(str::to_owned);
+    let mut groups: BTreeMap<Option<String>, StreamsToFlushAtShutdown> = BTreeMap::new();
     for stream in context.all_streams() {
         groups.entry(bucket(&stream)).or_default().streams.push(stream);
     }
@@ -112,13 +113,13 @@ pub(crate) async fn finish_all(
 }
 
 async fn finish_group(
-    context: &Arc<MaintenanceContext>,
-    ShutdownStreamGroup { streams, tasks }: ShutdownStreamGroup,
+    context: &Arc<SharedMaintenanceResources>,
+    StreamsToFlushAtShutdown { streams, tasks }: StreamsToFlushAtShutdown,
     deadline: Instant,
 ) -> Vec<UnflushedStream> {
     join_or_abort(tasks, deadline).await;
-    // If the shutdown deadline has passed, these streams share one short extension, which suffices to flush local
-    // tables.
+    // Give the final flush a short minimum time even if the shutdown deadline has passed. That is enough to publish to
+    // local tables.
     let last = deadline.max(Instant::now() + MIN_FLUSH_TIME);
     let maintained = streams.iter().filter(|stream| stream.settings.maintain);
     let finishing = futures_util::stream::iter(maintained)
@@ -133,8 +134,8 @@ async fn finish_group(
 /// Runs `work` for as long as the stream's bucket answers HEAD probes in time, however long uploads take. Sequential
 /// request timeouts would take minutes to detect an outage.
 pub(crate) async fn unless_bucket_unresponsive<T>(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
     work: impl Future<Output = Result<T, MaintenanceError>>,
 ) -> Result<T, MaintenanceError> {
     let watchdog = async {
@@ -166,12 +167,13 @@ pub(crate) async fn join_or_abort(tasks: Vec<JoinHandle<()>>, deadline: Instant)
 }
 
 async fn final_flush(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     deadline: Instant,
 ) -> Result<(), MaintenanceError> {
     let work = async {
-        // Without `flush_every` only full files are sealed, even at shutdown.
+        // Seal the remaining journal rows at shutdown only if `flush_every` is set. Without that setting, a stream
+        // never seals a partly filled file.
         if stream.settings.flush_every.is_some() && stream.has_unsealed() {
             sealing::seal_all(context, stream, i64::MAX, true).await?;
         }
@@ -182,8 +184,8 @@ async fn final_flush(
 }
 
 fn unflushed_report(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
     error: &MaintenanceError,
 ) -> Option<UnflushedStream> {
     let end_offset = stream.counters.rows_end(stream.counters.end_offset.load(Acquire));
@@ -200,8 +202,8 @@ fn unflushed_report(
 
 /// Whether all rows of the stream are published and all erasures are purged.
 pub(crate) fn is_fully_published(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
 ) -> Result<bool, MaintenanceError> {
     let view = stream.view(&context.catalog)?;
     let is_published = !stream.has_unsealed() && view.files.iter().all(|file| file.published);
@@ -210,13 +212,13 @@ pub(crate) fn is_fully_published(
 
 /// Purges pending erasures until `deadline`. The remainder is purged after the next startup.
 pub(crate) async fn finish_purging(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     deadline: Instant,
 ) {
     let Err(error) = purge_by(context, stream, deadline).await else { return };
-    // If no erasure awaits purging, only the write of `holes.json` was pending. A restore also adds a hole to that
-    // file.
+    // Choose the warning by what is left undone. If no erased rows await purging, only the write of `holes.json`
+    // failed; that file also changes after a restore.
     if matches!(context.read_journal(|reader| Ok(reader.last_unpurged(stream.id)?)), Ok(None)) {
         tracing::warn!(
             stream = stream.name,
@@ -235,8 +237,8 @@ pub(crate) async fn finish_purging(
 }
 
 async fn purge_by(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     deadline: Instant,
 ) -> Result<(), MaintenanceError> {
     let left = deadline.saturating_duration_since(Instant::now());
@@ -246,7 +248,7 @@ async fn purge_by(
     }
     let work = async {
         metadata_sync::publish_holes(context, stream).await?;
-        purging::purge(context, stream, purging::ObsoleteFileAction::Skip).await.map(drop)
+        purging::purge(context, stream, purging::ObsoleteFileCleanupLevel::Skip).await.map(drop)
     };
     timeout(left, boxed_local(work)).await.unwrap_or_else(|_| Err(MaintenanceError::ShutdownTimeout))
 }

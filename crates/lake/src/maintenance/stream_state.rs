@@ -9,25 +9,25 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
 use streamcast_journal::may_be_stale_copy;
-use streamcast_proto::{Schema, StreamRecord, is_s3_uri, split_s3_uri};
+use streamcast_proto::{JournalStreamMetadata, Schema, is_s3_uri, split_s3_uri};
 use streamcast_sys::{StreamCounters, is_missing_or_empty};
 use streamcast_table::{IcebergTable, OwnerFencingToken, ParquetWriteOptions, TableLayout, TableSpec};
 use tokio::task::JoinHandle;
 
-use super::compaction::merge::UnreadableFiles;
+use super::compaction::merge::UnreadableCompactionInputs;
 use super::consistency::startup_check::read_stale_marker;
-use super::context::MaintenanceContext;
+use super::context::SharedMaintenanceResources;
 use super::dirty_flag::DirtyFlag;
 use super::error::MaintenanceError;
 use super::settings::MaintenanceSettings;
 use crate::MetadataError;
-use crate::catalog::{FileCatalog, LogId, LogRegistration, LogView, ParquetFileOrigin};
+use crate::catalog::{LogFileListView, LogId, NewCatalogLogEntry, ParquetFileCatalog, ParquetFileOrigin};
 use crate::metadata::{MetadataStore, data_directory, file_uri_to_path, is_inside, join_uri};
 
-/// Parameters for registering a stream with the lake service.
-pub struct StreamRegistration<'a> {
+/// Parameters for registering a stream for table maintenance.
+pub struct StreamMaintenanceParams<'a> {
     /// The stream's journal record.
-    pub record: &'a StreamRecord,
+    pub record: &'a JournalStreamMetadata,
     /// Schema of the live log.
     pub schema: &'a Schema,
     /// Table prefix of the live log, from the stream metadata.
@@ -38,12 +38,12 @@ pub struct StreamRegistration<'a> {
     pub replay_published: bool,
     /// Maintenance settings of the stream.
     pub settings: MaintenanceSettings,
-    /// Metrics and end offset, shared with the writer.
+    /// The stream's metrics and end offset, shared with the journal writer.
     pub counters: Arc<StreamCounters>,
 }
 
 /// Maintenance state of one log of a registered stream: settings, locks, cached table and progress.
-pub(crate) struct MaintainedStream {
+pub(crate) struct StreamMaintenanceState {
     pub id: u32,
     pub name: String,
     pub stream_id: String,
@@ -64,13 +64,13 @@ pub(crate) struct MaintainedStream {
     /// Value of the stream's `frame_bytes_total` counter up to which rows are sealed; the difference is the unsealed
     /// bytes. Starts negative if the journal has unsealed rows at registration.
     pub sealed_frame_bytes: AtomicI64,
-    /// Held while a file is sealed.
+    /// Lock held while journal rows are sealed into a Parquet file, so a log has one seal at a time.
     pub seal_lock: Arc<Mutex<()>>,
-    /// Held during a flush that a client is waiting for.
+    /// Lock held during a flush that a client is waiting for. Later clients queue on it and share the next flush.
     pub awaited_flush_lock: Arc<tokio::sync::Mutex<()>>,
     /// Task of the current awaited flush, joined when the stream is unregistered.
     pub awaited_flush_task: Mutex<Option<JoinHandle<()>>>,
-    /// Held while files are compacted, purged, expired or evicted.
+    /// Lock that serializes compaction, purging, retention and eviction of the stream's Parquet files.
     pub rewrite_lock: tokio::sync::Mutex<()>,
     /// Cached Iceberg table, locked during commits. `None` until opened and after an error.
     pub table: tokio::sync::Mutex<Option<IcebergTable>>,
@@ -78,8 +78,8 @@ pub(crate) struct MaintainedStream {
     /// catalog lists them as unpublished, so they must not be merged before publishing. Initially covers all files
     /// sealed by earlier processes.
     pub commit_attempted_end: AtomicI64,
-    /// The stream's end offset at registration, or `i64::MAX` once the data root is verified not to be an outdated
-    /// backup.
+    /// End offset that the staleness check compares with the Iceberg table: the stream's end at registration, or
+    /// `i64::MAX` once the data root is known not to be an outdated backup.
     unverified_end: AtomicI64,
     /// Offsets that, at registration, were in neither the journal nor any cataloged file.
     pub uncataloged_range: OnceLock<Range<i64>>,
@@ -96,7 +96,7 @@ pub(crate) struct MaintainedStream {
     pub purged_through: AtomicI64,
     /// Names of finished logs whose garbage this process has fully collected.
     collected_logs: Mutex<HashSet<String>>,
-    unreadable: Mutex<UnreadableFiles>,
+    unreadable: Mutex<UnreadableCompactionInputs>,
     /// Wakes the purge task.
     pub purge_wakeup: tokio::sync::Notify,
     /// Whether the stream keeps a metadata copy next to its tables.
@@ -117,8 +117,11 @@ pub(crate) struct MaintainedStream {
     pub unregistered: tokio::sync::Notify,
 }
 
-impl MaintainedStream {
-    pub(crate) fn new(context: &MaintenanceContext, stream: &StreamRegistration<'_>) -> Result<Self, MaintenanceError> {
+impl StreamMaintenanceState {
+    pub(crate) fn new(
+        context: &SharedMaintenanceResources,
+        stream: &StreamMaintenanceParams<'_>,
+    ) -> Result<Self, MaintenanceError> {
         let (root, catalog, record) = (&context.root, &context.catalog, stream.record);
         let log_name = &record.log;
         let location = join_uri(stream.published, log_name);
@@ -127,7 +130,7 @@ impl MaintainedStream {
             return Err(MaintenanceError::InvalidLocation { stream: record.name.clone(), location, reason });
         }
         let data_dir = data_directory(root, &record.name, log_name, &location);
-        let view = catalog.ensure_log(&LogRegistration {
+        let view = catalog.ensure_log(&NewCatalogLogEntry {
             stream: &record.name,
             stream_id: &record.stream_id,
             name: log_name,
@@ -198,7 +201,7 @@ impl MaintainedStream {
 
     /// Fails if the stream's directory is missing or empty, as with an unmounted volume. Files sealed into the mount
     /// point would be hidden by a later mount.
-    pub(crate) fn check_directory_mounted(&self, context: &MaintenanceContext) -> Result<(), MaintenanceError> {
+    pub(crate) fn check_directory_mounted(&self, context: &SharedMaintenanceResources) -> Result<(), MaintenanceError> {
         let stream_dir = context.root.join(&self.name);
         if self.seals_in_data_root && is_missing_or_empty(&stream_dir) {
             return Err(MaintenanceError::metadata(MetadataError::StreamDirectoryMissing {
@@ -250,7 +253,7 @@ impl MaintainedStream {
     }
 
     /// Locks the set of files that compaction could not read.
-    pub(crate) fn unreadable(&self) -> MutexGuard<'_, UnreadableFiles> {
+    pub(crate) fn unreadable(&self) -> MutexGuard<'_, UnreadableCompactionInputs> {
         self.unreadable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -270,7 +273,8 @@ impl MaintainedStream {
         format!("{}/data/{}/{name}", self.location, origin.as_str())
     }
 
-    /// Schedules a rewrite of the metadata copy, which may differ from the data root.
+    /// Schedules a rewrite of the stream metadata copy next to the tables, for when it may differ from the metadata in
+    /// the data root.
     pub(crate) fn mark_metadata_dirty(&self) {
         if self.has_copy {
             self.metadata_dirty.set();
@@ -287,7 +291,7 @@ impl MaintainedStream {
         split_s3_uri(&self.location).map(|(bucket, _)| bucket)
     }
 
-    pub(crate) fn view(&self, catalog: &FileCatalog) -> Result<Arc<LogView>, MaintenanceError> {
+    pub(crate) fn view(&self, catalog: &ParquetFileCatalog) -> Result<Arc<LogFileListView>, MaintenanceError> {
         catalog.log(self.log).ok_or_else(|| MaintenanceError::StreamNotRegistered(self.name.clone()))
     }
 

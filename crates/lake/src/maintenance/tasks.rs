@@ -9,19 +9,19 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::FutureExt as _;
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::LogRateLimiter;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::compaction::{merge, pre_publish};
-use super::context::MaintenanceContext;
+use super::context::SharedMaintenanceResources;
 use super::erasure::purging;
-use super::erasure::purging::ObsoleteFileAction;
+use super::erasure::purging::ObsoleteFileCleanupLevel;
 use super::error::MaintenanceError;
 use super::gc::{cleanup, eviction, finished_tables};
 use super::pipeline::{metadata_sync, publishing, sealing};
-use super::stream_state::MaintainedStream;
+use super::stream_state::StreamMaintenanceState;
 use crate::boxed::boxed;
 
 /// Retry delays after consecutive failures. The last one repeats.
@@ -48,10 +48,11 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(4 * 3600);
 /// Name of the seal task in logs and in the stream's status.
 pub(crate) const SEAL_TASK: &str = "sealing";
 
-/// Name of the purge task, the only one that can be woken early.
+/// Name of the background task that purges erased rows. It is the only periodic task that can be woken before its
+/// interval ends.
 const PURGE_TASK: &str = "purging";
 
-/// While a purge waits for deletions, one in this many checks also sweeps orphan files.
+/// While a purge waits for files with erased rows to be deleted, every Nth check also runs orphan file removal.
 const PURGE_CHECKS_PER_SWEEP: u32 = 10;
 
 /// Bounds of the interval between retention passes, which is a twelfth of the retention period.
@@ -59,8 +60,8 @@ const RETENTION_INTERVAL_RANGE: RangeInclusive<Duration> = Duration::from_secs(6
 
 /// Spawns all background tasks of a stream. They exit when `stop` becomes true.
 pub(crate) fn start(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     stop: &watch::Receiver<bool>,
 ) -> Vec<JoinHandle<()>> {
     let every = &stream.settings;
@@ -107,7 +108,8 @@ pub(crate) fn start(
                 swept = None;
             }
             let requested = stream.retention_due.swap(false, Relaxed);
-            // Failed retention has its own retry interval.
+            // When a failed cleanup run is retried, apply retention again unless retention itself is failing; in that
+            // case it is retried at its own interval.
             let was_skipped = is_retry && !stream.counters.lake.is_failing(cleanup::RETENTION_TASK);
             let retain = is_due(&mut retained, retention_interval(&stream)) || requested || was_skipped;
             let stop_signal = stop_signal.clone();
@@ -138,8 +140,8 @@ pub(crate) fn start(
 /// Spawns the task that purges erased rows, syncs metadata and collects garbage in finished logs. It also runs for
 /// streams with `maintain` off.
 pub(crate) fn start_purging(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     stop: &watch::Receiver<bool>,
 ) -> JoinHandle<()> {
     let every = &stream.settings;
@@ -160,7 +162,8 @@ pub(crate) fn start_purging(
                 context.housekeeping();
                 publishing::update_lag_metrics(&context, &stream)?;
             }
-            // For a local table, a failed metadata sync must not block purging or freeing disk space.
+            // If the table is local, continue after a failed sync of the stream metadata, so that erased rows are still
+            // purged and disk space is freed.
             let completed = match metadata_sync::sync_metadata(&context, &stream).await {
                 Err(error) if !stream.is_local() => return Err(error),
                 Ok(()) if check => metadata_sync::sync_local_copy(&context, &stream).await,
@@ -177,9 +180,9 @@ pub(crate) fn start_purging(
                 finished_tables::collect_garbage(&context, &stream).await;
             }
             let action = match (sweep, check) {
-                (true, _) => ObsoleteFileAction::SweepOrphans,
-                (false, true) => ObsoleteFileAction::ExpireSnapshots,
-                (false, false) => ObsoleteFileAction::Skip,
+                (true, _) => ObsoleteFileCleanupLevel::SweepOrphans,
+                (false, true) => ObsoleteFileCleanupLevel::ExpireSnapshots,
+                (false, false) => ObsoleteFileCleanupLevel::Skip,
             };
             purging::purge(&context, &stream, action).await?;
             completed
@@ -188,19 +191,19 @@ pub(crate) fn start_purging(
 }
 
 /// Resolves when the stream is unregistered or the service stops.
-async fn wait_for_stop(stream: &MaintainedStream, mut stop: watch::Receiver<bool>) {
+async fn wait_for_stop(stream: &StreamMaintenanceState, mut stop: watch::Receiver<bool>) {
     tokio::select! {
         () = stream.wait_unregistered() => {}
         () = stop.wait_for(|stop| *stop).map(drop) => {}
     }
 }
 
-fn expire_every(stream: &MaintainedStream) -> Duration {
+fn expire_every(stream: &StreamMaintenanceState) -> Duration {
     let every = stream.settings.snapshot_retention / EXPIRIES_PER_RETENTION;
     every.clamp(*EXPIRY_INTERVAL_RANGE.start(), *EXPIRY_INTERVAL_RANGE.end())
 }
 
-fn retention_interval(stream: &MaintainedStream) -> Duration {
+fn retention_interval(stream: &StreamMaintenanceState) -> Duration {
     match u64::try_from(stream.retention_us.load(Relaxed)) {
         _ if stream.counters.lake.is_failing(cleanup::RETENTION_TASK) => *RETENTION_INTERVAL_RANGE.start(),
         Ok(period_us) if period_us > 0 => Duration::from_micros(period_us / 12)
@@ -248,8 +251,8 @@ impl FlushSchedule {
 /// Runs `pass` at the interval `every`, with backoff after an error or panic, until the stream stops. After a failure
 /// `pass` gets `true` and must redo all its steps, or it could skip the failing one and report success.
 fn spawn_periodic<F, P>(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     stop: &watch::Receiver<bool>,
     task_name: &'static str,
     every: Duration,
@@ -257,7 +260,7 @@ fn spawn_periodic<F, P>(
 ) -> JoinHandle<()>
 where
     F: Future<Output = Result<(), MaintenanceError>> + Send + 'static,
-    P: FnMut(Arc<MaintenanceContext>, Arc<MaintainedStream>, bool) -> F + Send + 'static,
+    P: FnMut(Arc<SharedMaintenanceResources>, Arc<StreamMaintenanceState>, bool) -> F + Send + 'static,
 {
     spawn_periodic_if(context, stream, stop, task_name, every, move |context, stream, is_retry| {
         Some(pass(context, stream, is_retry))
@@ -266,8 +269,8 @@ where
 
 /// Like [`spawn_periodic`], but `pass` returns `None` when it has no work, which avoids spawning a task.
 fn spawn_periodic_if<F, P>(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     stop: &watch::Receiver<bool>,
     task_name: &'static str,
     every: Duration,
@@ -275,11 +278,12 @@ fn spawn_periodic_if<F, P>(
 ) -> JoinHandle<()>
 where
     F: Future<Output = Result<(), MaintenanceError>> + Send + 'static,
-    P: FnMut(Arc<MaintenanceContext>, Arc<MaintainedStream>, bool) -> Option<F> + Send + 'static,
+    P: FnMut(Arc<SharedMaintenanceResources>, Arc<StreamMaintenanceState>, bool) -> Option<F> + Send + 'static,
 {
     let (context, stream, mut stop) = (Arc::clone(context), Arc::clone(stream), stop.clone());
     tokio::spawn(async move {
-        // Each pass runs in its own task and may panic. A panic of this loop would end maintenance, so report it.
+        // Each run of the periodic task is spawned separately, so its panics are caught. A panic in this scheduling
+        // loop would silently end the task, so report it to the panic monitor.
         let _panic_guard = context.telemetry.get().map(|telemetry| telemetry.panic_monitor.guard("a maintenance task"));
         let mut backoff = FailureBackoff::default();
         let mut began: Option<Instant> = None;
@@ -290,7 +294,8 @@ where
         // A `JoinSet` aborts the running pass if this task is aborted.
         let mut running = JoinSet::new();
         while !stream.stopped.load(SeqCst) {
-            // Wake early at most once per interval; each pass handles all pending erasures.
+            // Let an erasure wake the purge task early at most once per interval, since each run handles all pending
+            // erasures.
             let may_wake_early = task_name == PURGE_TASK && began.is_none_or(|at| at.elapsed() >= every);
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
@@ -326,9 +331,14 @@ struct FailureBackoff {
 }
 
 impl FailureBackoff {
-    fn failed(&mut self, stream: &MaintainedStream, task_name: &'static str, error: &MaintenanceError) -> Duration {
+    fn failed(
+        &mut self,
+        stream: &StreamMaintenanceState,
+        task_name: &'static str,
+        error: &MaintenanceError,
+    ) -> Duration {
         stream.counters.lake.record_failure(task_name, error.with_help().to_string());
-        // Errors are expected while a stream is being deleted, so do not log them.
+        // Do not log maintenance errors while the stream is being deleted, because they are expected then.
         if !stream.counters.is_stopping.load(Relaxed) && self.log_limiter.is_due(Instant::now()) {
             tracing::warn!(
                 stream = stream.name,
@@ -342,7 +352,7 @@ impl FailureBackoff {
         BACKOFF[(self.failures - 1).min(BACKOFF.len() - 1)]
     }
 
-    fn succeeded(&mut self, stream: &MaintainedStream, task_name: &'static str) {
+    fn succeeded(&mut self, stream: &StreamMaintenanceState, task_name: &'static str) {
         if self.failures > 0 {
             tracing::info!(stream = stream.name, times = self.failures, "{task_name} recovered");
             stream.counters.lake.record_success(task_name);

@@ -7,12 +7,12 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use crossbeam_channel::{bounded, unbounded};
 use streamcast_journal::{
-    AppendRequest, CommitSink, GroupCommitResult, Journal, JournalSettings, ReaderPool, ReplayPage, ReplayPageRequest,
-    WriterJob, open_journal,
+    AppendRequest, CommitResultListener, GroupCommitResult, Journal, JournalSettings, ReaderPool, ReplayPage,
+    ReplayPageRequest, WriterJob, open_journal,
 };
 use streamcast_proto::{
-    CompiledFilter, ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset, RowBatch, Schema, StreamRecord,
-    StreamSpec,
+    CompiledFilter, DurableStreamSpec, JournalStreamMetadata, ReplayDecision, ReplayRefusal, ReplayStartPosition,
+    ReplayStartRequest, RowBatch, Schema,
 };
 use streamcast_sys::{BrokerTelemetry, StreamCounters};
 use streamcast_table::{IcebergTable, TableError};
@@ -40,8 +40,8 @@ fn schema() -> Schema {
     Schema::compile(&serde_json::from_str(SCHEMA).expect("json"), true).expect("a schema")
 }
 
-fn spec(name: &str, sort_by: &[&str]) -> StreamSpec {
-    StreamSpec {
+fn spec(name: &str, sort_by: &[&str]) -> DurableStreamSpec {
+    DurableStreamSpec {
         name: name.to_owned(),
         schema_canonical: schema().canonical().to_owned(),
         sort_by: sort_by.iter().map(|column| (*column).to_owned()).collect(),
@@ -52,7 +52,7 @@ fn spec(name: &str, sort_by: &[&str]) -> StreamSpec {
 
 struct CountingSink(crossbeam_channel::Sender<usize>);
 
-impl CommitSink for CountingSink {
+impl CommitResultListener for CountingSink {
     fn wants_frames(&self, _: u32) -> bool {
         false
     }
@@ -65,7 +65,7 @@ impl CommitSink for CountingSink {
     fn set_interest(&mut self, _: u32, _: usize, _: bool) {}
 }
 
-fn journal(root: &Path, sort_by: &[&str]) -> (Journal, StreamRecord) {
+fn journal(root: &Path, sort_by: &[&str]) -> (Journal, JournalStreamMetadata) {
     let mut journal = open_journal(root, JournalSettings { wal_reserve_bytes: 1 << 20, ..JournalSettings::default() })
         .expect("opens");
     let record = journal.declare(&spec("t", sort_by)).expect("declared");
@@ -119,8 +119,8 @@ fn settings() -> MaintenanceSettings {
 
 struct LakeFixture {
     journal: Journal,
-    record: StreamRecord,
-    lake: LakeService,
+    record: JournalStreamMetadata,
+    lake: TableMaintenanceService,
 }
 
 fn fixture(root: &Path, sort_by: &[&str], published: Option<&str>, replay_published: bool) -> LakeFixture {
@@ -138,19 +138,20 @@ fn fixture_with(
     let root = journal.root().to_owned();
     let declared = metadata::MetadataInitOptions { published, ..metadata::MetadataInitOptions::default() };
     let metadata = metadata::ensure_metadata(&root, &record, &declared).expect("metadata");
-    let lake = LakeService::open(&root, journal.path(), &LakeSettings::default()).expect("opens");
+    let lake =
+        TableMaintenanceService::open(&root, journal.path(), &MaintenanceRuntimeSettings::default()).expect("opens");
     register(&lake, &record, &metadata.live_log, replay_published, settings).expect("added");
     LakeFixture { journal, record, lake }
 }
 
 fn register(
-    lake: &LakeService,
-    record: &StreamRecord,
-    live: &metadata::LiveLog,
+    lake: &TableMaintenanceService,
+    record: &JournalStreamMetadata,
+    live: &metadata::LiveLogMetadata,
     replay_published: bool,
     settings: MaintenanceSettings,
 ) -> Result<(), MaintenanceError> {
-    lake.register(&StreamRegistration {
+    lake.register(&StreamMaintenanceParams {
         record,
         schema: &schema(),
         published: live.published.as_deref().expect("a prefix"),
@@ -161,7 +162,7 @@ fn register(
     })
 }
 
-impl LakeService {
+impl TableMaintenanceService {
     /// Opens the Iceberg table of a stream's live log. Returns `None` if it does not exist yet.
     fn table(&self, stream: &str) -> Result<Option<IcebergTable>, TableError> {
         self.block_on(IcebergTable::open_for_read(self.store(), &self.stream_state(stream).location))
@@ -223,7 +224,7 @@ impl LakeFixture {
 
     fn resolve(&self, offset: i64) -> ReplayDecision {
         let (reply, answer) = bounded(1);
-        let offset = if offset == 0 { RequestedOffset::Earliest } else { RequestedOffset::At(offset) };
+        let offset = if offset == 0 { ReplayStartPosition::Earliest } else { ReplayStartPosition::At(offset) };
         let request =
             ReplayStartRequest { offset, frontier: self.record.end_offset, floor: None, max_replay: Some(5_000) };
         let readers = self.readers();
@@ -391,7 +392,8 @@ fn lost_catalog_is_rejected_instead_of_deleting_files() {
     for name in ["lake.db", "lake.db-wal", "lake.db-shm"] {
         let _ = std::fs::remove_file(root.join(name));
     }
-    let lake = LakeService::open(&root, &root.join("journal.db"), &LakeSettings::default()).expect("opens");
+    let lake = TableMaintenanceService::open(&root, &root.join("journal.db"), &MaintenanceRuntimeSettings::default())
+        .expect("opens");
     let live = metadata::MetadataStore::read_local(&root, "t").expect("read").expect("present").metadata.live_log;
     let refused = register(&lake, &record, &live, false, settings()).expect_err("rows 1 to 10 would be lost");
     assert!(

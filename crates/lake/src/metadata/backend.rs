@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::path::Path;
 
 use futures_util::future::{BoxFuture, FutureExt as _, ready};
-use streamcast_table::{ObjectInfo, ObjectStoreClient, PutOutcome};
+use streamcast_table::{ObjectMetadata, ObjectStoreClient, PutOutcome};
 
 use super::error::MetadataError;
 use super::files;
@@ -87,7 +87,7 @@ impl MetadataBackend for ObjectStoreClient {
     fn list_names<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Result<Vec<String>, MetadataError>> {
         async move {
             let mut names = Vec::new();
-            let collect_name = |object: ObjectInfo| {
+            let collect_name = |object: ObjectMetadata| {
                 let below = object.uri.strip_prefix(directory).and_then(|rest| rest.strip_prefix('/'));
                 names.extend(below.filter(|name| !name.is_empty() && !name.contains('/')).map(str::to_owned));
             };

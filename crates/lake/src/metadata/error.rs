@@ -8,7 +8,7 @@ use streamcast_table::{OwnerFencingToken, StoreError};
 /// Failure to read, validate or commit stream metadata.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum MetadataError {
-    /// A file system operation failed.
+    /// Error: a file system operation failed.
     #[error("cannot {action} {}: {source}{}", .path.display(), enospc_hint(.source))]
     #[diagnostic(code(metadata_io), help("Check the permissions, free space and health of the disk."))]
     Io {
@@ -19,7 +19,7 @@ pub enum MetadataError {
         /// Underlying I/O error.
         source: std::io::Error,
     },
-    /// The data root's path cannot be used in a table URI.
+    /// Error: the data root's path cannot be used in a table URI.
     #[error("data root path {} {reason}", .root.display())]
     #[diagnostic(
         code(invalid_data_root_path),
@@ -28,10 +28,10 @@ pub enum MetadataError {
     InvalidDataRoot {
         /// Path of the data root.
         root: PathBuf,
-        /// Rule that the path violates.
+        /// Reason why the data root path cannot be used in a URI.
         reason: &'static str,
     },
-    /// A metadata file cannot be parsed or is inconsistent.
+    /// Error: a metadata file cannot be parsed or is inconsistent.
     #[error("metadata file {} is corrupt: {reason}", .path.display())]
     #[diagnostic(
         code(metadata_corrupt),
@@ -46,7 +46,7 @@ pub enum MetadataError {
         /// Description of the corruption.
         reason: String,
     },
-    /// A metadata file has a format version newer than this build supports. Such a file is never overwritten.
+    /// Error: a metadata file has a format version newer than this build supports. Such a file is never overwritten.
     #[error("metadata file {} has format {found}, newest supported is {known}", .path.display())]
     #[diagnostic(code(metadata_unsupported_format), help("The file was written by a newer release. Run that release."))]
     UnsupportedFormat {
@@ -57,7 +57,7 @@ pub enum MetadataError {
         /// Highest format version this build supports.
         known: u32,
     },
-    /// The data root has metadata for a stream that the journal does not know.
+    /// Error: the data root has metadata for a stream that the journal does not know.
     #[error("{} describes stream {stream:?}, which is not in the journal", .path.display())]
     #[diagnostic(
         code(metadata_not_in_journal),
@@ -72,7 +72,7 @@ pub enum MetadataError {
         /// Path of the existing metadata.
         path: PathBuf,
     },
-    /// A new stream's directory or table location already contains a file that would be mistaken for its data.
+    /// Error: a new stream's directory or table location already contains a file that would be mistaken for its data.
     #[error("cannot create stream {stream:?}: {} already exists in its data directory", .path.display())]
     #[diagnostic(code(stream_path_occupied), help("Move the file away, or choose another stream name."))]
     PathOccupied {
@@ -81,8 +81,8 @@ pub enum MetadataError {
         /// Path of the conflicting file.
         path: PathBuf,
     },
-    /// An existing stream's directory is missing or empty, as with an unmounted volume. Files written there now would
-    /// be hidden by a later mount.
+    /// Error: an existing stream's directory is missing or empty, as with an unmounted volume. It is not recreated,
+    /// because a later mount would hide the new files.
     #[error("directory {} of existing stream {stream:?} is missing or empty", .path.display())]
     #[diagnostic(
         code(stream_directory_missing),
@@ -98,7 +98,7 @@ pub enum MetadataError {
         /// Path of the stream's directory.
         path: PathBuf,
     },
-    /// An existing stream has no metadata in the data root.
+    /// Error: an existing stream has no metadata in the data root.
     #[error("stream metadata in {} is missing", .path.display())]
     #[diagnostic(
         code(metadata_missing),
@@ -112,7 +112,7 @@ pub enum MetadataError {
         /// Path of the stream's directory.
         path: PathBuf,
     },
-    /// A metadata file belongs to another stream, possibly an earlier one with the same name.
+    /// Error: a metadata file belongs to another stream, possibly an earlier one with the same name.
     #[error("metadata file {} has {field} {found}, but the journal records {recorded}", .path.display())]
     #[diagnostic(
         code(metadata_stream_mismatch),
@@ -123,12 +123,13 @@ pub enum MetadataError {
         path: PathBuf,
         /// Name of the mismatched field.
         field: &'static str,
-        /// Value found in the file.
+        /// Value of the mismatched field in the metadata file.
         found: String,
-        /// Value recorded in the journal.
+        /// Value of the mismatched field in the journal.
         recorded: String,
     },
-    /// The metadata predates the journal's live log, so it was restored from an older backup.
+    /// Error: the stream metadata does not list the log that the journal is writing, so it was restored from an older
+    /// backup.
     #[error("metadata of stream {stream:?} predates its log {log:?}")]
     #[diagnostic(
         code(metadata_older_than_journal),
@@ -143,28 +144,28 @@ pub enum MetadataError {
         /// Live log according to the journal.
         log: String,
     },
-    /// No next log can be named, because a log already has the highest possible number.
+    /// Error: a new log cannot be created, because the number in its name (`<stream>-vN`) would overflow.
     #[error("stream {stream:?} has no log number left")]
     #[diagnostic(code(log_number_overflow))]
     LogNumberOverflow {
         /// Name of the stream.
         stream: String,
     },
-    /// A concurrent commit changed the metadata. The operation can be retried.
+    /// Error: a concurrent commit changed the metadata. The operation can be retried.
     #[error("metadata of stream {stream:?} was changed concurrently")]
     #[diagnostic(code(metadata_conflict), help("Retry the operation."))]
     Conflict {
         /// Name of the stream.
         stream: String,
     },
-    /// The stream's tables are in a bucket, but no object store is configured.
+    /// Error: the stream's tables are in a bucket, but no object store is configured.
     #[error("stream {stream:?} has its tables in a bucket, but no object store is configured")]
     #[diagnostic(code(no_object_store))]
     NoObjectStore {
         /// Name of the stream.
         stream: String,
     },
-    /// The configured table prefix is invalid.
+    /// Error: the configured table prefix is invalid.
     #[error("published location {prefix:?} {reason}")]
     #[diagnostic(
         code(invalid_published_location),
@@ -175,12 +176,12 @@ pub enum MetadataError {
         )
     )]
     InvalidPrefix {
-        /// Rejected prefix.
+        /// The invalid table prefix.
         prefix: String,
-        /// Rule that the prefix violates.
+        /// Reason why the table prefix is invalid.
         reason: &'static str,
     },
-    /// The configured table prefix differs from the one the stream was created with.
+    /// Error: the configured table prefix differs from the one the stream was created with.
     #[error("stream {stream:?} is declared to publish to {declared}, but its tables are at {recorded}")]
     #[diagnostic(
         code(published_location_changed),
@@ -197,7 +198,7 @@ pub enum MetadataError {
         /// Prefix recorded in the metadata.
         recorded: String,
     },
-    /// A new stream's table location already has a table, possibly of an earlier stream with the same name.
+    /// Error: a new stream's table location already has a table, possibly of an earlier stream with the same name.
     #[error("cannot create stream {stream:?}: another stream has a table at {published}")]
     #[diagnostic(
         code(published_location_in_use),
@@ -209,11 +210,11 @@ pub enum MetadataError {
     TableExists {
         /// Name of the new stream.
         stream: String,
-        /// Prefix that is already in use.
+        /// Table prefix that another stream already uses.
         published: String,
     },
-    /// A new stream's bucket prefix contains only another stream's plain metadata copy, possibly written after that
-    /// stream was deleted.
+    /// Error: a stream cannot be created, because its bucket prefix has another stream's unversioned metadata file,
+    /// possibly written after that stream was deleted.
     #[error("cannot create stream {stream:?}: found metadata of another stream at {copy}")]
     #[diagnostic(
         code(stray_metadata_copy),
@@ -225,10 +226,10 @@ pub enum MetadataError {
     StrayCopy {
         /// Name of the new stream.
         stream: String,
-        /// URI of the stray copy.
+        /// URI of the other stream's metadata file.
         copy: String,
     },
-    /// A stream of another data root has claimed the table directory.
+    /// Error: the table directory's `.claim` ownership file names a stream of another data root.
     #[error(
         "table directory of stream {stream:?} is claimed by data root {} on host {host:?} in {}",
         .data_root.display(), .path.display()
@@ -240,14 +241,14 @@ pub enum MetadataError {
     DirectoryClaimed {
         /// Name of the stream.
         stream: String,
-        /// Path of the claim file.
+        /// Path of the `.claim` file that records the owner of the table directory.
         path: PathBuf,
         /// Host of the stream that owns the table directory, as recorded in its `.claim` file.
         host: String,
         /// Data root of the stream that owns the table directory, as recorded in its `.claim` file.
         data_root: PathBuf,
     },
-    /// The data root was moved together with its tables, which reference their files by absolute path.
+    /// Error: the data root was moved together with its tables, which reference their files by absolute path.
     #[error("data root of stream {stream:?} was moved from {} to {}", .original.display(), .current.display())]
     #[diagnostic(
         code(data_root_moved),
@@ -264,7 +265,7 @@ pub enum MetadataError {
         /// Current path of the data root.
         current: PathBuf,
     },
-    /// This data root is a copy of another one that still exists and writes the same tables.
+    /// Error: this data root is a copy of another one that still exists and writes the same tables.
     #[error(
         "data root {} is a copy of {}, which writes the tables of stream {stream:?}",
         .current.display(), .original.display()
@@ -284,7 +285,7 @@ pub enum MetadataError {
         /// Data root that was being opened.
         current: PathBuf,
     },
-    /// Another data root has restored the stream, so this one may no longer write it.
+    /// Error: another data root has restored the stream, so this one may no longer write it.
     #[error("stream {stream:?} belongs to {owner}")]
     #[diagnostic(
         code(stream_fenced),
@@ -300,7 +301,7 @@ pub enum MetadataError {
         /// Fencing token of the new owner.
         owner: Box<OwnerFencingToken>,
     },
-    /// The table location now belongs to a different stream with the same name.
+    /// Error: the table location now belongs to a different stream with the same name.
     #[error("table location {location} belongs to another stream of the same name (possibly a stale data root)")]
     #[diagnostic(
         code(stream_replaced),
@@ -314,7 +315,7 @@ pub enum MetadataError {
         /// URI of the table.
         location: String,
     },
-    /// Another data root has restored the stream and then deleted it.
+    /// Error: another data root has restored the stream and then deleted it.
     #[error("stream {stream:?} was deleted by {by} (tombstone {path})")]
     #[diagnostic(
         code(stream_deleted_by_new_owner),
@@ -331,7 +332,8 @@ pub enum MetadataError {
         /// Path or URI of the tombstone.
         path: String,
     },
-    /// The metadata copy records a migration, a retirement or a newer stream that the data root does not know.
+    /// Error: the data root is an outdated backup. The metadata copy next to the tables records a migration, a
+    /// retirement or a newer stream that the data root does not know.
     #[error("stale data root: the metadata copy shows that log {log:?} of stream {stream:?} has ended")]
     #[diagnostic(
         code(stale_metadata),
@@ -343,10 +345,11 @@ pub enum MetadataError {
     StaleDataRoot {
         /// Name of the stream.
         stream: String,
-        /// Live log according to the data root.
+        /// Name of the log that the outdated data root still considers live.
         log: String,
     },
-    /// The data root has lost its metadata, and the copy has another owner or is ahead of the journal.
+    /// Error: the data root has lost its stream metadata, and the copy next to the tables cannot replace it because it
+    /// has another owner or is ahead of the journal.
     #[error("stream {stream:?} has no metadata in the data root and cannot adopt {copy}: {reason}")]
     #[diagnostic(
         code(metadata_copy_not_adoptable),
@@ -360,10 +363,10 @@ pub enum MetadataError {
         stream: String,
         /// Path or URI of the metadata copy.
         copy: String,
-        /// Reason the copy cannot be adopted.
+        /// Reason why the metadata copy cannot replace the lost metadata.
         reason: String,
     },
-    /// An object store operation failed.
+    /// Error: an object store operation failed.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Store(#[from] StoreError),

@@ -31,13 +31,13 @@ pub(crate) const MANIFEST_SUFFIX: &str = ".manifest.parquet";
 pub(crate) const TEMP_SUFFIX: &str = ".tmp";
 /// Name prefix of the directory that holds a local metadata copy.
 pub(crate) const COPY_DIR_PREFIX: &str = ".documents-";
-/// Name suffix of the versions directory.
+/// Name suffix of the directory that holds a stream's metadata versions.
 pub(crate) const VERSIONS_DIR_SUFFIX: &str = ".metadata";
 
 /// Paths of one stream's metadata files under a directory or bucket prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MetadataPaths {
-    /// Directory that holds the versions and the version hint.
+    /// Directory that holds the stream's metadata versions and the hint file that names the current one.
     pub versions: String,
     /// Path of the version hint, the file that names the current stream metadata version.
     pub hint: String,
@@ -157,7 +157,7 @@ pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<(), MetadataError> {
         fs::rename(&temporary, path)
     };
     if let Err(source) = fill() {
-        // Report the write error, not a failure to clean up.
+        // Ignore a failure to delete the temporary file, so that the original write error is the one returned.
         let _ = fs::remove_file(&temporary);
         return Err(MetadataError::Io { action: "write", path: path.to_owned(), source });
     }

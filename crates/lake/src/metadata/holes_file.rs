@@ -4,7 +4,7 @@
 //! The file is stored in the versions directory of each metadata location and is replaced atomically.
 
 use serde::{Deserialize, Serialize};
-use streamcast_proto::{ErasureRecord, OffsetHole};
+use streamcast_proto::{EmptyOffsetRange, RowErasureRecord};
 use streamcast_sys::failpoint;
 
 use super::error::MetadataError;
@@ -13,7 +13,7 @@ use super::location::MetadataLocation;
 use super::model::StreamMetadata;
 use super::store::{MetadataStore, MetadataVersion};
 
-/// File name within the versions directory.
+/// File name within the directory that holds the stream's metadata versions.
 pub(crate) const HOLES_FILE: &str = "holes.json";
 
 /// The only supported format version of `holes.json`.
@@ -22,24 +22,24 @@ const FORMAT_FIELD: FormatVersionField = FormatVersionField { key: "streamcast_h
 
 /// Contents of `holes.json`: the holes and erasures of a stream, each in ascending offset order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct HolesFile {
+pub(crate) struct OffsetHolesFile {
     /// UUID of the stream.
     pub stream_id: String,
     /// Non-overlapping offset ranges that hold no rows.
-    pub holes: Vec<OffsetHole>,
+    pub holes: Vec<EmptyOffsetRange>,
     /// Erasures, ordered by the offset of their marker.
-    pub erasures: Vec<ErasureRecord>,
+    pub erasures: Vec<RowErasureRecord>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct HolesFileJson {
+struct OffsetHolesFileJson {
     streamcast_holes: u32,
     stream_id: String,
     holes: Vec<(i64, i64, Option<i64>)>,
     erasures: Vec<(i64, u32, i64)>,
 }
 
-impl HolesFile {
+impl OffsetHolesFile {
     /// Returns the offset after the last hole. Each erasure or data loss appends a hole, so of two files the newer has
     /// the higher end.
     #[must_use]
@@ -50,7 +50,7 @@ impl HolesFile {
     /// Serializes the holes to the on-disk JSON format.
     #[must_use]
     pub(crate) fn to_json(&self) -> String {
-        let written = HolesFileJson {
+        let written = OffsetHolesFileJson {
             streamcast_holes: FORMAT,
             stream_id: self.stream_id.clone(),
             holes: self.holes.iter().map(|hole| (hole.first, hole.end, hole.marker)).collect(),
@@ -66,7 +66,7 @@ impl HolesFile {
     /// Fails if the JSON is invalid, the format version is unsupported, or the holes are out of order.
     #[expect(clippy::disallowed_methods, reason = "the target type contains no `serde_json::Value`")]
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let written: HolesFileJson = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
+        let written: OffsetHolesFileJson = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
         if written.streamcast_holes != FORMAT {
             return Err(format!("unsupported format {}, expected {FORMAT}", written.streamcast_holes));
         }
@@ -77,8 +77,8 @@ impl HolesFile {
             }
             end = *next;
         }
-        let hole = |(first, end, marker)| OffsetHole { first, end, marker };
-        let erasure = |(marker, records, ts_us)| ErasureRecord { marker, records, ts_us };
+        let hole = |(first, end, marker)| EmptyOffsetRange { first, end, marker };
+        let erasure = |(marker, records, ts_us)| RowErasureRecord { marker, records, ts_us };
         Ok(Self {
             stream_id: written.stream_id,
             holes: written.holes.into_iter().map(hole).collect(),
@@ -93,7 +93,11 @@ impl MetadataStore {
     ///
     /// # Errors
     /// Fails if a location cannot be written or another data root has restored the stream.
-    pub(crate) async fn write_holes(&self, metadata: &StreamMetadata, holes: &HolesFile) -> Result<(), MetadataError> {
+    pub(crate) async fn write_holes(
+        &self,
+        metadata: &StreamMetadata,
+        holes: &OffsetHolesFile,
+    ) -> Result<(), MetadataError> {
         let bytes = holes.to_json().into_bytes();
         let bucket = metadata.bucket_prefix().map(|prefix| self.location_at_prefix(prefix)).transpose()?;
         for location in [self.local_location()?].into_iter().chain(bucket) {
@@ -119,11 +123,11 @@ impl MetadataStore {
     ///
     /// # Errors
     /// Fails if the file is unreadable, corrupt or belongs to another stream.
-    pub(crate) async fn read_holes(&self, current: &MetadataVersion) -> Result<Option<HolesFile>, MetadataError> {
+    pub(crate) async fn read_holes(&self, current: &MetadataVersion) -> Result<Option<OffsetHolesFile>, MetadataError> {
         let (uri, bytes) = self.read_sidecar(current, HOLES_FILE).await?;
         let Some(bytes) = bytes else { return Ok(None) };
         let path = std::path::PathBuf::from(&uri);
-        let holes = HolesFile::parse(&bytes).map_err(|reason| {
+        let holes = OffsetHolesFile::parse(&bytes).map_err(|reason| {
             FORMAT_FIELD
                 .newer_format_error(&uri, &bytes)
                 .unwrap_or_else(|| MetadataError::Corrupt { path: path.clone(), reason })
@@ -166,20 +170,20 @@ mod tests {
 
     #[test]
     fn holes_file_round_trips_and_rejects_invalid_input() {
-        let holes = HolesFile {
+        let holes = OffsetHolesFile {
             stream_id: "x".to_owned(),
             holes: vec![
-                OffsetHole { first: 3, end: 5, marker: Some(9) },
-                OffsetHole { first: 9, end: 10, marker: Some(9) },
-                OffsetHole { first: 12, end: 1 << 40, marker: None },
+                EmptyOffsetRange { first: 3, end: 5, marker: Some(9) },
+                EmptyOffsetRange { first: 9, end: 10, marker: Some(9) },
+                EmptyOffsetRange { first: 12, end: 1 << 40, marker: None },
             ],
-            erasures: vec![ErasureRecord { marker: 9, records: 2, ts_us: 7 }],
+            erasures: vec![RowErasureRecord { marker: 9, records: 2, ts_us: 7 }],
         };
-        assert_eq!(HolesFile::parse(holes.to_json().as_bytes()), Ok(holes.clone()));
+        assert_eq!(OffsetHolesFile::parse(holes.to_json().as_bytes()), Ok(holes.clone()));
         let newer = holes.to_json().replace("\"streamcast_holes\":1", "\"streamcast_holes\":2");
-        assert!(HolesFile::parse(newer.as_bytes()).expect_err("newer").contains("unsupported format 2"));
+        assert!(OffsetHolesFile::parse(newer.as_bytes()).expect_err("newer").contains("unsupported format 2"));
         let across = holes.to_json().replace("[9,10,9]", "[4,10,9]");
-        assert!(HolesFile::parse(across.as_bytes()).expect_err("overlap").contains("from 4 to 10"));
-        assert!(HolesFile::parse(b"{}").is_err());
+        assert!(OffsetHolesFile::parse(across.as_bytes()).expect_err("overlap").contains("from 4 to 10"));
+        assert!(OffsetHolesFile::parse(b"{}").is_err());
     }
 }

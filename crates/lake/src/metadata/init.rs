@@ -7,20 +7,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
-use streamcast_proto::{ErrorExt as _, StreamRecord, is_s3_uri, json};
+use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, is_s3_uri, json};
 use streamcast_sys::{block_on, create_dir_durable, is_empty_directory, is_missing_or_empty};
 use streamcast_table::{StoreError, local_uri};
 
 use super::backend::MetadataBackend;
 use super::error::MetadataError;
 use super::files::block_on_local;
-use super::model::{LiveLog, StreamMetadata, system_schema};
+use super::model::{LiveLogMetadata, StreamMetadata, system_schema};
 use super::ownership::directory_claim::check_claim;
 use super::ownership::relocation::{
     TABLE_VERSION_HINT, check_sibling_directories, external_prefix, has_table, is_inside_foreign_log_dir,
     relocate_if_verifiable,
 };
-use super::store::{ManifestUpdate, MetadataCommitOrder, MetadataStore, MetadataVersion};
+use super::store::{MetadataCopyWriteOrder, MetadataStore, MetadataVersion, StatisticsManifestUpdate};
 use super::stream_directory::{find_conflicting_file, find_nonempty_file};
 use super::uri::file_uri_to_path;
 use crate::boxed::boxed;
@@ -57,7 +57,7 @@ pub struct MetadataInitOptions<'a> {
 /// or empty directory of an existing stream.
 pub fn ensure_metadata(
     root: &Path,
-    stream: &StreamRecord,
+    stream: &JournalStreamMetadata,
     options: &MetadataInitOptions<'_>,
 ) -> Result<StreamMetadata, MetadataError> {
     ensure_with_timeout(root, stream, options, BUCKET_TIMEOUT)
@@ -65,7 +65,7 @@ pub fn ensure_metadata(
 
 fn ensure_with_timeout(
     root: &Path,
-    stream: &StreamRecord,
+    stream: &JournalStreamMetadata,
     options: &MetadataInitOptions<'_>,
     time_limit: Duration,
 ) -> Result<StreamMetadata, MetadataError> {
@@ -115,7 +115,7 @@ fn block_on_bucket<T: Send>(
 /// Async body of [`ensure_metadata`].
 async fn ensure_async(
     root: &Path,
-    stream: &StreamRecord,
+    stream: &JournalStreamMetadata,
     options: &MetadataInitOptions<'_>,
 ) -> Result<StreamMetadata, MetadataError> {
     let store = MetadataStore::new(root, &stream.name, options.bucket.clone());
@@ -129,7 +129,7 @@ async fn ensure_async(
             check_copy_adoptable(root, copy, stream)?;
             let manifest = store.carry_over_manifest(copy).await?;
             found =
-                Some(store.commit(copy.metadata.clone(), manifest, None, MetadataCommitOrder::DataRootFirst).await?);
+                Some(store.commit(copy.metadata.clone(), manifest, None, MetadataCopyWriteOrder::DataRootFirst).await?);
         }
     }
     let Some(found) = found else {
@@ -144,8 +144,8 @@ async fn ensure_async(
             && !directory.starts_with(root)
             && is_missing_or_empty(&directory)
         {
-            // The volume with the metadata copy is not mounted. Mounting it later would hide files sealed into a
-            // directory created now.
+            // Fail instead of creating new metadata: the volume with the tables and the metadata copy is not mounted,
+            // and mounting it later would hide any files written now.
             return Err(StoreError::DirectoryMissing { directory }.into());
         } else {
             tracing::warn!(
@@ -162,7 +162,7 @@ async fn ensure_async(
             metadata.has_directory = true;
         }
         return Ok(store
-            .commit(metadata, ManifestUpdate::Clear, None, MetadataCommitOrder::DataRootFirst)
+            .commit(metadata, StatisticsManifestUpdate::Clear, None, MetadataCopyWriteOrder::DataRootFirst)
             .await?
             .metadata);
     };
@@ -192,8 +192,8 @@ async fn ensure_async(
         store.repair_local(&found).await.map(|()| metadata)
     };
     match result {
-        // Tolerate a full disk so that reads can be served: the failed write would only have added optional metadata
-        // fields and unversioned duplicates.
+        // Start despite a full disk, so that reads can be served. The failed metadata write was not essential: it only
+        // adds optional fields and refreshes the unversioned copies.
         Err(error) if error.is_disk_full() && found.version.is_some() && location_unchanged => {
             tracing::warn!(
                 stream = stream.name,
@@ -210,7 +210,7 @@ async fn ensure_async(
 /// Builds the first metadata version of a stream without writing it.
 pub(crate) fn initial_metadata(
     root: &Path,
-    stream: &StreamRecord,
+    stream: &JournalStreamMetadata,
     options: &MetadataInitOptions<'_>,
 ) -> Result<StreamMetadata, MetadataError> {
     let published = match options.published {
@@ -226,7 +226,7 @@ pub(crate) fn initial_metadata(
 fn upgrade_metadata(
     metadata: &mut StreamMetadata,
     root: &Path,
-    stream: &StreamRecord,
+    stream: &JournalStreamMetadata,
     options: &MetadataInitOptions<'_>,
 ) -> Result<(), MetadataError> {
     let live = &mut metadata.live_log;
@@ -245,7 +245,10 @@ fn upgrade_metadata(
 }
 
 /// Rejects metadata that belongs to another stream or predates the journal's live log.
-pub(crate) fn check_matches_journal(found: &MetadataVersion, stream: &StreamRecord) -> Result<(), MetadataError> {
+pub(crate) fn check_matches_journal(
+    found: &MetadataVersion,
+    stream: &JournalStreamMetadata,
+) -> Result<(), MetadataError> {
     let metadata = &found.metadata;
     for (field, in_metadata, recorded) in
         [("stream", &metadata.stream, &stream.name), ("stream_id", &metadata.stream_id, &stream.stream_id)]
@@ -269,7 +272,11 @@ pub(crate) fn check_matches_journal(found: &MetadataVersion, stream: &StreamReco
 ///
 /// Adopting another owner's copy would let this data root modify that owner's tables. Adopting a copy in which the live
 /// log has ended would make the journal drop unpublished rows.
-fn check_copy_adoptable(root: &Path, copy: &MetadataVersion, stream: &StreamRecord) -> Result<(), MetadataError> {
+fn check_copy_adoptable(
+    root: &Path,
+    copy: &MetadataVersion,
+    stream: &JournalStreamMetadata,
+) -> Result<(), MetadataError> {
     check_matches_journal(copy, stream)?;
     let StreamMetadata { owner, live_log, retirement, .. } = &copy.metadata;
     let reason = if let Some(owner) = owner.as_ref().filter(|owner| !owner.was_at(root)) {
@@ -454,7 +461,8 @@ fn validate_prefix(prefix: &str) -> Result<String, MetadataError> {
         Some(path) if !path.starts_with('/') => "has no absolute path after file://",
         Some(path) if path.contains('%') => "contains a percent sign",
         None if !is_s3_uri(prefix) => "is neither file:///path nor s3://bucket/prefix",
-        // The following checks apply only to new streams; existing streams keep their prefix.
+        // The remaining rules for table prefixes apply only to new streams, because an existing stream cannot change
+        // its prefix.
         _ if prefix.contains(['#', '?']) => "contains `#` or `?`, which ends the path of a URI",
         _ if prefix.contains(|character: char| character == '"' || character.is_control()) => {
             "contains `\"` or a control character, which table readers cannot handle"
@@ -464,12 +472,16 @@ fn validate_prefix(prefix: &str) -> Result<String, MetadataError> {
     Err(MetadataError::InvalidPrefix { prefix: prefix.to_owned(), reason })
 }
 
-fn live_log(stream: &StreamRecord, published: String, start_ts: Option<i64>) -> Result<LiveLog, MetadataError> {
+fn live_log(
+    stream: &JournalStreamMetadata,
+    published: String,
+    start_ts: Option<i64>,
+) -> Result<LiveLogMetadata, MetadataError> {
     let schema: Value = json::deserialize(&stream.schema_canonical).map_err(|error| MetadataError::Corrupt {
         path: "journal.db".into(),
         reason: format!("the recorded schema of stream {:?} is not JSON: {error}", stream.name),
     })?;
-    Ok(LiveLog {
+    Ok(LiveLogMetadata {
         name: stream.log.clone(),
         published: Some(published),
         start_offset: stream.floor.unwrap_or(stream.first_offset),

@@ -14,10 +14,11 @@ use super::store::MetadataVersion;
 /// Number of metadata versions kept in each location.
 const RETAINED_VERSIONS: usize = 10;
 
-/// Contents that the version hint must still have for a commit to succeed (compare-and-swap).
+/// Compare-and-swap condition of a metadata commit: the required contents of the version hint, the file that names the
+/// current metadata version.
 #[derive(Debug, Clone)]
-pub(super) enum ExpectedVersionHint {
-    /// Unconditional write, for locations that no other data root writes.
+pub(super) enum VersionHintPrecondition {
+    /// Overwrite the version hint file unconditionally. For locations that no other data root writes.
     Any,
     /// The version hint file must not exist yet. Creating it reserves the bucket prefix for the stream.
     Missing,
@@ -29,8 +30,8 @@ pub(super) enum ExpectedVersionHint {
 pub(crate) struct MetadataLocation<'a> {
     pub(crate) backend: &'a dyn MetadataBackend,
     pub(crate) paths: MetadataPaths,
-    /// Precondition for replacing the version hint.
-    pub(super) hint: ExpectedVersionHint,
+    /// Contents that the version hint file must still have for a metadata commit to this location to succeed.
+    pub(super) hint: VersionHintPrecondition,
 }
 
 /// Checks that this data root's metadata (`ours`) may overwrite the `existing` copy next to the tables. The copy must
@@ -90,7 +91,7 @@ impl MetadataLocation<'_> {
     pub(crate) async fn current_or_plain(&self, stream: &str) -> Result<Option<MetadataVersion>, MetadataError> {
         match self.current(stream).await {
             Err(error @ MetadataError::Corrupt { .. }) => {
-                let plain = Self { hint: ExpectedVersionHint::Missing, ..self.clone() };
+                let plain = Self { hint: VersionHintPrecondition::Missing, ..self.clone() };
                 plain.current(stream).await?.ok_or(error).map(Some)
             }
             found => found,
@@ -118,9 +119,9 @@ impl MetadataLocation<'_> {
             Ok(metadata)
         };
         let hint = match &self.hint {
-            ExpectedVersionHint::Any => self.backend.get(&self.paths.hint).await?,
-            ExpectedVersionHint::Missing => None,
-            ExpectedVersionHint::Bytes(bytes) => Some(bytes.clone()),
+            VersionHintPrecondition::Any => self.backend.get(&self.paths.hint).await?,
+            VersionHintPrecondition::Missing => None,
+            VersionHintPrecondition::Bytes(bytes) => Some(bytes.clone()),
         };
         if let Some(hint) = hint {
             let corrupt = |reason| MetadataError::Corrupt { path: PathBuf::from(&self.paths.hint), reason };
@@ -165,11 +166,11 @@ impl MetadataLocation<'_> {
 
     async fn write_hint(&self, version: &str, metadata: &StreamMetadata) -> Result<(), MetadataError> {
         let (previous, conflict) = match &self.hint {
-            ExpectedVersionHint::Any => return self.backend.put(&self.paths.hint, version.into()).await,
-            ExpectedVersionHint::Missing => {
+            VersionHintPrecondition::Any => return self.backend.put(&self.paths.hint, version.into()).await,
+            VersionHintPrecondition::Missing => {
                 (None, MetadataError::StreamReplaced { location: metadata.live_log.table() })
             }
-            ExpectedVersionHint::Bytes(previous) => {
+            VersionHintPrecondition::Bytes(previous) => {
                 (Some(&previous[..]), MetadataError::Conflict { stream: metadata.stream.clone() })
             }
         };
@@ -220,7 +221,8 @@ impl MetadataLocation<'_> {
         let mut named = Vec::new();
         for name in kept.iter().map(|(_, name)| *name).chain([current]) {
             let Some(bytes) = self.backend.get(&self.paths.in_versions_dir(name)).await? else { continue };
-            // A corrupt metadata version may reference any statistics manifest, so delete no manifest.
+            // If a retained metadata version is corrupt, delete no statistics manifest at all, because that version may
+            // reference any of them.
             let Ok(text) = String::from_utf8(bytes) else { return Ok(()) };
             let Ok(metadata) = StreamMetadata::parse(&text) else { return Ok(()) };
             named.extend(metadata.manifest);

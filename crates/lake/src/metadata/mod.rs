@@ -23,18 +23,21 @@ pub(crate) mod uri;
 pub use backend::MetadataBackend;
 pub use error::MetadataError;
 pub(crate) use files::block_on_local;
-pub(crate) use holes_file::HolesFile;
+pub(crate) use holes_file::OffsetHolesFile;
 pub use init::{
     MetadataInitOptions, TABLE_SUBDIRS, check_directory_unused, check_new_stream_location, check_published_prefix,
     default_table_prefix, ensure_metadata, join_uri, prepare_new_stream_location,
 };
 pub(crate) use init::{check_matches_journal, initial_metadata};
-pub use model::{DroppedLog, LiveLog, PendingDeletion, SealedLog, StreamMetadata, StreamRetirement};
+pub use model::{
+    ExpiredLogAwaitingDeletion, FinishedLogMetadata, LiveLogMetadata, PendingRetentionDeletion, RetiredStreamMetadata,
+    StreamMetadata,
+};
 pub(crate) use model::{log_number, system_schema};
 pub use ownership::directory_claim::may_own_directory_claim;
 pub(crate) use ownership::relocation::{data_root_has_stream, has_table, is_inside, is_inside_log_dir};
 pub(crate) use ownership::staleness::{MetadataStaleness, ignore_corrupt_metadata};
-pub(crate) use store::{ManifestUpdate, MetadataCommitOrder};
+pub(crate) use store::{MetadataCopyWriteOrder, StatisticsManifestUpdate};
 pub use store::{MetadataStore, MetadataVersion};
 pub use stream_directory::vacate_stream_directory;
 pub(crate) use stream_directory::{find_conflicting_file, stale_marker_path};

@@ -24,9 +24,9 @@ pub struct StreamMetadata {
     /// UUID assigned when the stream was created.
     pub stream_id: String,
     /// Finished logs, oldest first.
-    pub sealed_logs: Vec<SealedLog>,
+    pub sealed_logs: Vec<FinishedLogMetadata>,
     /// Log that accepts rows, or the last log of a retired stream.
-    pub live_log: LiveLog,
+    pub live_log: LiveLogMetadata,
     /// File name of the Parquet manifest with the statistics of finished logs, relative to this version.
     #[serde(default)]
     pub manifest: Option<String>,
@@ -35,10 +35,10 @@ pub struct StreamMetadata {
     pub retention: Option<i64>,
     /// Rows that retention has expired but not deleted yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pending: Option<PendingDeletion>,
+    pub pending: Option<PendingRetentionDeletion>,
     /// Final state of the stream, if it is retired.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub retirement: Option<StreamRetirement>,
+    pub retirement: Option<RetiredStreamMetadata>,
     /// Absolute path of the data root that writes the stream. Absent in older metadata.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_root: Option<String>,
@@ -56,7 +56,7 @@ pub struct StreamMetadata {
 
 /// Metadata of a finished log, which accepts no more rows.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct SealedLog {
+pub struct FinishedLogMetadata {
     /// Name of the log. Its Iceberg table is at `<published>/<name>`.
     pub name: String,
     /// URI prefix of the log's Iceberg table.
@@ -81,7 +81,7 @@ pub struct SealedLog {
     pub sort_by: Option<Vec<String>>,
 }
 
-impl SealedLog {
+impl FinishedLogMetadata {
     /// Returns the URI of the log's Iceberg table.
     #[must_use]
     pub(crate) fn table(&self) -> String {
@@ -91,7 +91,7 @@ impl SealedLog {
 
 /// Metadata of a stream's newest log.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct LiveLog {
+pub struct LiveLogMetadata {
     /// Name of the log. Its Iceberg table is at `<published>/<name>`.
     pub name: String,
     /// URI prefix of the log's Iceberg table.
@@ -113,16 +113,16 @@ pub struct LiveLog {
 
 /// Rows that retention has expired and whose files are deleted after a one-hour grace period.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PendingDeletion {
+pub struct PendingRetentionDeletion {
     /// Retention floor: the first offset that is kept.
     pub floor: i64,
     /// Time at which the floor was committed, in Unix microseconds.
     pub at: i64,
     /// Logs that expired completely and were removed from `sealed_logs`.
-    pub dropped: Vec<DroppedLog>,
+    pub dropped: Vec<ExpiredLogAwaitingDeletion>,
 }
 
-impl PendingDeletion {
+impl PendingRetentionDeletion {
     /// Delay between committing a retention floor and deleting the files below it, in microseconds.
     const GRACE_US: i64 = 3_600_000_000;
 
@@ -135,14 +135,14 @@ impl PendingDeletion {
 
 /// A log that retention has expired completely but whose files still exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DroppedLog {
+pub struct ExpiredLogAwaitingDeletion {
     /// Name of the log.
     pub name: String,
     /// URI prefix of the log's Iceberg table.
     pub published: Option<String>,
 }
 
-impl DroppedLog {
+impl ExpiredLogAwaitingDeletion {
     /// Returns the URI of the log's Iceberg table.
     #[must_use]
     pub(crate) fn table(&self) -> String {
@@ -152,7 +152,7 @@ impl DroppedLog {
 
 /// Final state of a retired stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StreamRetirement {
+pub struct RetiredStreamMetadata {
     /// Time of the retirement, in Unix microseconds.
     pub at: i64,
     /// Offset after the stream's last row.
@@ -168,7 +168,7 @@ pub struct StreamRetirement {
 impl StreamMetadata {
     /// Creates the metadata of a new stream with a single log.
     #[must_use]
-    pub(crate) fn new(stream: &str, stream_id: &str, live_log: LiveLog) -> Self {
+    pub(crate) fn new(stream: &str, stream_id: &str, live_log: LiveLogMetadata) -> Self {
         Self {
             streamcast_metadata: FORMAT,
             stream: stream.to_owned(),
@@ -308,7 +308,7 @@ pub(crate) fn log_number(stream: &str, name: &str) -> Option<u64> {
     digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())?
 }
 
-impl LiveLog {
+impl LiveLogMetadata {
     /// Returns the URI of the log's Iceberg table.
     #[must_use]
     pub(crate) fn table(&self) -> String {
@@ -317,8 +317,8 @@ impl LiveLog {
 
     /// Converts the live log into a finished log that ends at `end_offset`.
     #[must_use]
-    pub(crate) fn seal(self, end_offset: i64, start_ts: Option<i64>, end_ts: Option<i64>) -> SealedLog {
-        SealedLog {
+    pub(crate) fn seal(self, end_offset: i64, start_ts: Option<i64>, end_ts: Option<i64>) -> FinishedLogMetadata {
+        FinishedLogMetadata {
             name: self.name,
             published: self.published,
             start_offset: self.start_offset,
@@ -346,8 +346,8 @@ pub(crate) fn system_schema() -> Value {
 mod tests {
     use super::*;
 
-    pub(crate) fn live(name: &str, start_offset: i64) -> LiveLog {
-        LiveLog {
+    pub(crate) fn live(name: &str, start_offset: i64) -> LiveLogMetadata {
+        LiveLogMetadata {
             name: name.to_owned(),
             published: Some("s3://b/pre/t".to_owned()),
             start_offset,
@@ -363,8 +363,11 @@ mod tests {
         let mut metadata = StreamMetadata::new("t", "fe0a68ae-5f92-4e01-82e8-427adb08b71d", live("t-v2", 21));
         metadata.sealed_logs.push(live("t", 1).seal(21, None, None));
         metadata.retention = Some(7);
-        metadata.pending =
-            Some(PendingDeletion { floor: 3, at: 9, dropped: vec![DroppedLog { name: "t".into(), published: None }] });
+        metadata.pending = Some(PendingRetentionDeletion {
+            floor: 3,
+            at: 9,
+            dropped: vec![ExpiredLogAwaitingDeletion { name: "t".into(), published: None }],
+        });
         metadata.others.insert("of_others".to_owned(), json!([1]));
         assert_eq!(StreamMetadata::parse(&metadata.to_json()), Ok(metadata.clone()));
         let value: Value = serde_json::from_str(&metadata.to_json()).expect("JSON");
@@ -376,7 +379,7 @@ mod tests {
         );
         assert_eq!(value["streamcast_metadata"], 2);
         metadata.retirement =
-            Some(StreamRetirement { at: 1, end_offset: 21, sort_by: None, start_ts: None, end_ts: None });
+            Some(RetiredStreamMetadata { at: 1, end_offset: 21, sort_by: None, start_ts: None, end_ts: None });
         let value: Value = serde_json::from_str(&metadata.to_json()).expect("JSON");
         assert_eq!(value["streamcast_metadata"], 3);
         assert_eq!(value["retirement"]["sort_by"], Value::Null);
@@ -393,10 +396,10 @@ mod tests {
         metadata.sealed_logs.clear();
         metadata.live_log = live("t-v3", 2);
         assert_eq!(metadata.next_log_name().expect("a name"), "t-v4");
-        metadata.pending = Some(PendingDeletion {
+        metadata.pending = Some(PendingRetentionDeletion {
             floor: 3,
             at: 9,
-            dropped: vec![DroppedLog { name: "t-v9".into(), published: None }],
+            dropped: vec![ExpiredLogAwaitingDeletion { name: "t-v9".into(), published: None }],
         });
         assert_eq!(metadata.next_log_name().expect("a name"), "t-v10");
         assert_eq!(metadata.floor(), Some(2));

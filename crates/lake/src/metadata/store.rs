@@ -8,20 +8,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::future::FutureExt as _;
-use streamcast_proto::{ErrorExt as _, is_s3_uri};
+use streamcast_proto::{DiagnosticDisplayExt as _, is_s3_uri};
 use streamcast_sys::may_exist;
 use streamcast_table::read_manifest_parquet;
 
 use super::backend::{LocalDiskBackend, MetadataBackend};
 use super::error::MetadataError;
 use super::files::{self, MetadataPaths};
-use super::location::{ExpectedVersionHint, MetadataLocation, check_may_replace};
+use super::location::{MetadataLocation, VersionHintPrecondition, check_may_replace};
 use super::model::StreamMetadata;
 use super::ownership::staleness::ignore_corrupt_metadata;
 
 /// Order in which a metadata commit writes the data root and the copy next to the tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MetadataCommitOrder {
+pub(crate) enum MetadataCopyWriteOrder {
     /// Write the stream metadata to the data root first, then to its copy next to the tables.
     DataRootFirst,
     /// Write the metadata copy next to the tables first. Used for changes that hide rows from table readers.
@@ -33,12 +33,12 @@ pub(crate) enum MetadataCommitOrder {
 
 /// Effect of a metadata commit on the manifest that holds the statistics of finished logs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum ManifestUpdate {
-    /// Reference the same manifest as the current version.
+pub(crate) enum StatisticsManifestUpdate {
+    /// The new metadata version keeps the current version's manifest of per-log statistics.
     Keep,
-    /// The new metadata version references no statistics manifest.
+    /// The new metadata version has no manifest of per-log statistics.
     Clear,
-    /// Write a new manifest with these Parquet bytes.
+    /// The new metadata version gets a new manifest of per-log statistics, a Parquet file with these contents.
     Replace(Vec<u8>),
 }
 
@@ -47,7 +47,7 @@ pub(crate) enum ManifestUpdate {
 pub struct MetadataVersion {
     /// File name of the version, or `None` if the plain (unversioned) copy was read.
     pub version: Option<String>,
-    /// Parsed contents of the version.
+    /// Stream metadata parsed from this version's file.
     pub metadata: StreamMetadata,
     /// Path or URI of the file that was read.
     pub source: String,
@@ -154,13 +154,16 @@ impl MetadataStore {
         Ok(Some(bytes))
     }
 
-    /// Returns a [`ManifestUpdate`] that copies the statistics manifest of `current` into a new metadata version, which
+    /// Returns a [`StatisticsManifestUpdate`] that copies the statistics manifest of `current` into a new metadata version, which
     /// may be in a different location.
     ///
     /// # Errors
     /// See [`Self::manifest`].
-    pub(crate) async fn carry_over_manifest(&self, current: &MetadataVersion) -> Result<ManifestUpdate, MetadataError> {
-        Ok(self.manifest(current).await?.map_or(ManifestUpdate::Clear, ManifestUpdate::Replace))
+    pub(crate) async fn carry_over_manifest(
+        &self,
+        current: &MetadataVersion,
+    ) -> Result<StatisticsManifestUpdate, MetadataError> {
+        Ok(self.manifest(current).await?.map_or(StatisticsManifestUpdate::Clear, StatisticsManifestUpdate::Replace))
     }
 
     /// Commits `metadata` as the next version. If `expected` is given, the commit succeeds only while that version is
@@ -172,9 +175,9 @@ impl MetadataStore {
     pub(crate) async fn commit(
         &self,
         mut metadata: StreamMetadata,
-        manifest: ManifestUpdate,
+        manifest: StatisticsManifestUpdate,
         expected: Option<&MetadataVersion>,
-        order: MetadataCommitOrder,
+        order: MetadataCopyWriteOrder,
     ) -> Result<MetadataVersion, MetadataError> {
         let local = self.local_location()?;
         let versions = Path::new(&local.paths.versions);
@@ -191,31 +194,31 @@ impl MetadataStore {
         {
             return Err(changed());
         }
-        let may_lag = order == MetadataCommitOrder::CopyFirst && metadata.bucket_prefix().is_none();
+        let may_lag = order == MetadataCopyWriteOrder::CopyFirst && metadata.bucket_prefix().is_none();
         let copy = self.copy_to_replace(current.as_ref().map_or(&metadata, |current| &current.metadata)).await;
         let (copy, existing) = self.tolerate_copy_failure(may_lag, copy)?.unzip();
         let (version, manifest_name) = next_names([current.as_ref(), existing.flatten().as_ref()]);
         let mut bytes = None;
         match manifest {
-            ManifestUpdate::Clear => metadata.manifest = None,
-            ManifestUpdate::Replace(new) => {
+            StatisticsManifestUpdate::Clear => metadata.manifest = None,
+            StatisticsManifestUpdate::Replace(new) => {
                 metadata.manifest = Some(manifest_name);
                 bytes = Some(new);
             }
-            ManifestUpdate::Keep => {
+            StatisticsManifestUpdate::Keep => {
                 metadata.manifest = current.as_ref().and_then(|current| current.metadata.manifest.clone());
                 if let Some(current) = &current {
                     bytes = self.manifest(current).await?;
                 }
             }
         }
-        if order == MetadataCommitOrder::DataRootFirst {
+        if order == MetadataCopyWriteOrder::DataRootFirst {
             local.write(&version, &metadata, bytes.as_deref()).await?;
         }
         if let Some(copy) = copy {
             self.tolerate_copy_failure(may_lag, copy.write(&version, &metadata, bytes.as_deref()).await)?;
         }
-        if order == MetadataCommitOrder::CopyFirst {
+        if order == MetadataCopyWriteOrder::CopyFirst {
             local.write(&version, &metadata, bytes.as_deref()).await?;
         }
         Ok(MetadataVersion { source: local.paths.in_versions_dir(&version), version: Some(version), metadata })
@@ -282,15 +285,15 @@ impl MetadataStore {
     pub(crate) async fn commit_local(
         &self,
         mut metadata: StreamMetadata,
-        manifest: ManifestUpdate,
+        manifest: StatisticsManifestUpdate,
         after: Option<&MetadataVersion>,
     ) -> Result<MetadataVersion, MetadataError> {
         let local = self.local_location()?;
         let _lock = files::lock(Path::new(&local.paths.versions)).await?;
         let (version, manifest_name) = next_names([local.current(&self.stream).await?.as_ref(), after]);
         let bytes = match manifest {
-            ManifestUpdate::Replace(bytes) => Some(bytes),
-            ManifestUpdate::Keep | ManifestUpdate::Clear => None,
+            StatisticsManifestUpdate::Replace(bytes) => Some(bytes),
+            StatisticsManifestUpdate::Keep | StatisticsManifestUpdate::Clear => None,
         };
         metadata.manifest = bytes.as_ref().map(|_| manifest_name);
         local.write(&version, &metadata, bytes.as_deref()).await?;
@@ -345,8 +348,8 @@ impl MetadataStore {
         let manifest = self.manifest(current).await?;
         local.write_plain_copies(&current.metadata, manifest.as_deref()).await?;
         let Some((copy, existing)) = self.copy_to_replace(&current.metadata).await? else { return Ok(()) };
-        // The metadata copy is up to date only if its version file name matches too, because staleness checks compare
-        // versions by name.
+        // Rewrite the metadata copy next to the tables if its version file name differs, even if the contents are
+        // equal, because the check for an outdated data root compares versions by name.
         if existing.is_some_and(|existing| existing.metadata == current.metadata && existing.version == current.version)
         {
             copy.write_plain_copies(&current.metadata, manifest.as_deref()).await?;
@@ -370,7 +373,7 @@ impl MetadataStore {
             .backend
             .get(&location.paths.hint)
             .await?
-            .map_or(ExpectedVersionHint::Missing, ExpectedVersionHint::Bytes);
+            .map_or(VersionHintPrecondition::Missing, VersionHintPrecondition::Bytes);
         Ok(Some(MetadataLocation { hint, ..location }))
     }
 
@@ -411,7 +414,7 @@ impl MetadataStore {
         Ok(MetadataLocation {
             backend: &LocalDiskBackend,
             paths: MetadataPaths::new(text, &self.stream),
-            hint: ExpectedVersionHint::Any,
+            hint: VersionHintPrecondition::Any,
         })
     }
 
@@ -420,7 +423,7 @@ impl MetadataStore {
         Ok(MetadataLocation {
             backend,
             paths: MetadataPaths::new(directory, &self.stream),
-            hint: ExpectedVersionHint::Any,
+            hint: VersionHintPrecondition::Any,
         })
     }
 

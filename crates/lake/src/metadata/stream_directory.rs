@@ -60,7 +60,8 @@ pub fn vacate_stream_directory(root: &Path, stream: &str, trash: &Path) -> io::R
     let (stream_dir, target) = (root.join(stream), trash.join(stream));
     let (partial, complete) = (trash.join(PARTIAL_COPY_DIR), trash.join(COMPLETE_COPY_DIR));
     let entries = match entries(root, stream) {
-        // A dangling symlink is an error: its target may be on an unmounted volume.
+        // Treat a missing stream directory as empty, but fail on a dangling symlink, whose target may be on an
+        // unmounted volume.
         Err(error) if error.kind() == ErrorKind::NotFound && !stream_dir.is_symlink() => Vec::new(),
         Err(error) if error.kind() == ErrorKind::NotADirectory => Vec::new(),
         entries => entries?,
@@ -71,7 +72,7 @@ pub fn vacate_stream_directory(root: &Path, stream: &str, trash: &Path) -> io::R
     }
     let remove_logs = || all(StreamDirEntryKind::Log).try_for_each(|log| remove(log));
     match create_dir_durable(trash) {
-        // On a full disk, delete the logs first to make space for the trash directory.
+        // On a full disk, delete the stream's log directories first to make space for the trash directory.
         Err(error) if error.kind() == ErrorKind::StorageFull => {
             remove_logs().and_then(|()| create_dir_durable(trash))?
         }
@@ -85,7 +86,8 @@ pub fn vacate_stream_directory(root: &Path, stream: &str, trash: &Path) -> io::R
         );
     } else if !stream_dir.is_symlink() && !complete.exists() {
         match fs::rename(&stream_dir, &target) {
-            // A mount point or a directory in a lower overlayfs layer cannot be renamed; copy instead.
+            // If the stream directory is a mount point or in a lower overlayfs layer, it cannot be renamed into the
+            // trash, so fall through to copying its metadata.
             Err(error) if matches!(error.kind(), ErrorKind::ResourceBusy | ErrorKind::CrossesDevices) => {}
             moved => return moved.and_then(|()| sync_directory(trash)).and_then(|()| sync_directory(root)),
         }
@@ -101,7 +103,8 @@ pub fn vacate_stream_directory(root: &Path, stream: &str, trash: &Path) -> io::R
         sync_directory(&stream_dir)?;
     }
     fs::rename(&complete, &target).and_then(|()| sync_directory(trash))?;
-    // Best effort: if the directory cannot be removed, it no longer contains any file of the stream.
+    // Ignore a failure to remove the directory: the deleted stream's files are already gone, and unrelated files may
+    // remain.
     let _ = fs::remove_dir(&stream_dir);
     Ok(())
 }

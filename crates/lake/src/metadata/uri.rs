@@ -59,10 +59,10 @@ fn percent_encode(bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::model::LiveLog;
+    use crate::metadata::model::LiveLogMetadata;
 
     fn document(name: &str, published: &str) -> StreamMetadata {
-        let live = LiveLog {
+        let live = LiveLogMetadata {
             name: name.to_owned(),
             published: Some(published.to_owned()),
             start_offset: 1,

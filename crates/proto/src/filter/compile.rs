@@ -6,22 +6,22 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use super::parse::{FilterError, RowFilter};
+use super::parse::{FilterError, ParsedRowFilter};
 use crate::json::{JsonValue, push_f64, push_string};
 use crate::row::index;
 use crate::row::index::{RawJsonKeyValue, RowFieldIndex};
-use crate::schema::{BinaryEncoding, Column, ColumnKind, Schema};
+use crate::schema::{BinaryTextEncoding, Column, ColumnDataType, Schema};
 
 /// Maximum number of column conditions (terms) in one `where=` filter. It exceeds what fits in the Python server's 8
 /// KiB URL limit.
 const MAX_TERMS: usize = 2_048;
 
-/// Filters with up to this many terms look up each term in the row. Larger filters look up each key of the row among
-/// the terms: `null` matches every absent column, so the cost would otherwise grow with the filter rather than the row.
+/// A filter with at most this many column conditions is evaluated by looking up each condition's column in the row. A
+/// larger filter iterates over the row's keys instead, so that the cost is bounded by the row's size.
 const LINEAR_SEARCH_MAX_TERMS: usize = 8;
 
-/// Floats of at least this magnitude may overflow an `i128`. Printing all their digits takes up to 45 µs, so their
-/// number per filter is limited.
+/// Numbers in a filter that have at least this magnitude may overflow an `i128` and take up to 45 µs each to format, so
+/// a filter may contain only a limited number of them.
 const HUGE_NUMBER_THRESHOLD: f64 = 1e38;
 const MAX_HUGE_NUMBERS: usize = 64;
 
@@ -33,9 +33,10 @@ const VALUE_OVERHEAD_BYTES: usize = 160;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CompiledFilter {
     terms: Vec<FilterTerm>,
-    /// Maps column names to positions in `terms`. Empty unless there are more than [`LINEAR_SEARCH_MAX_TERMS`] terms.
+    /// Maps a column name to the position of the filter's condition on that column. Built only for filters with more
+    /// than [`LINEAR_SEARCH_MAX_TERMS`] conditions.
     by_name: HashMap<Box<[u8]>, usize>,
-    /// Number of filter terms that reject a row in which their column is absent.
+    /// Number of the filter's column conditions that do not accept null, and so require their column to be present.
     required_terms: usize,
     key: String,
 }
@@ -45,20 +46,20 @@ pub struct CompiledFilter {
 pub(crate) struct FilterTerm {
     /// Column name as a canonical JSON string, with quotes.
     pub(crate) name: Box<[u8]>,
-    /// Position of the column in the schema; `None` without a schema.
+    /// Position of the filtered column in the stream's schema; `None` if the stream has no schema.
     pub(crate) position: Option<usize>,
     /// Canonical JSON texts of the accepted values, sorted.
     pub(crate) texts: Vec<Box<[u8]>>,
-    /// Whether a null or absent value matches.
+    /// Whether this filter condition accepts a row in which the column is null or absent.
     pub(crate) matches_null: bool,
 }
 
 impl FilterTerm {
-    /// Rewrites a term compiled without a schema to the canonical encoding (such as lower-case hex) of a binary column
-    /// in `old_schema`.
+    /// If this filter condition is on a binary column of `old_schema`, rewrites its values to the canonical encoding
+    /// (such as lower-case hex), so that they compare equal to the stored rows.
     fn canonicalize_binary_values(&mut self, old_schema: &Schema) {
         let is_same_column = |column: &&Column| quoted(&column.name) == self.name;
-        if let Some(&Column { kind: ColumnKind::Binary { encoding, .. }, .. }) =
+        if let Some(&Column { kind: ColumnDataType::Binary { encoding, .. }, .. }) =
             old_schema.columns().iter().find(is_same_column)
         {
             self.texts = self.texts.iter().filter_map(|text| transcode(text, encoding, encoding)).collect();
@@ -84,7 +85,7 @@ impl CompiledFilter {
     /// # Errors
     /// [`FilterError::TooMany`] if a limit is exceeded, otherwise [`FilterError::Column`] for the first invalid term
     /// (docs/reference/protocol.md#filters).
-    pub fn compile(filter: &RowFilter, schema: Option<&Schema>) -> Result<CompiledFilter, FilterError> {
+    pub fn compile(filter: &ParsedRowFilter, schema: Option<&Schema>) -> Result<CompiledFilter, FilterError> {
         let values = filter.terms.iter().flat_map(|(_, value)| members(value));
         if values.filter(|value| is_huge(value)).count() > MAX_HUGE_NUMBERS {
             return Err(FilterError::TooMany(MAX_HUGE_NUMBERS, "numbers with more than 38 digits"));
@@ -140,14 +141,14 @@ impl CompiledFilter {
             if let Some(position) = term.position {
                 term.name = quoted(&old_schema.columns()[position].name);
             }
-            let ColumnKind::Binary { encoding, .. } = column.kind else { continue };
+            let ColumnDataType::Binary { encoding, .. } = column.kind else { continue };
             match term.position.map(|position| &old_schema.columns()[position].kind) {
-                Some(ColumnKind::Binary { encoding: old, .. }) => {
+                Some(ColumnDataType::Binary { encoding: old, .. }) => {
                     term.texts = term.texts.iter().filter_map(|text| transcode(text, encoding, *old)).collect();
                 }
-                // The pre-migration schema has no such column, so its hex strings were stored as published and may be
-                // upper case. Match that spelling too.
-                None if encoding == BinaryEncoding::Base16 => {
+                // Rows written before the schema migration had no declared type for this binary column, so their hex
+                // strings were not normalized. Make the filter match upper-case hex too.
+                None if encoding == BinaryTextEncoding::Base16 => {
                     let uppercase = term.texts.iter().filter(|text| text.starts_with(b"\""));
                     let uppercase: Vec<Box<[u8]>> = uppercase.map(|text| text.to_ascii_uppercase().into()).collect();
                     term.texts.extend(uppercase);
@@ -199,7 +200,7 @@ impl CompiledFilter {
         self.terms.iter().all(|term| term.matches(index.value(row, term.position, &term.name)))
     }
 
-    /// Evaluates the filter by iterating over a row's members. The row's keys must be unique.
+    /// Returns whether a row matches the filter, given the row's key-value pairs. The keys must be unique.
     fn matches_members<'r>(&self, mut members: impl Iterator<Item = RawJsonKeyValue<'r>>) -> bool {
         let (mut remaining_terms, mut required) = (self.terms.len(), self.required_terms);
         while remaining_terms > 0
@@ -226,7 +227,7 @@ impl CompiledFilter {
 }
 
 /// Encodes `bytes` as a canonical JSON string.
-fn quoted_bytes(bytes: &[u8], encoding: BinaryEncoding) -> Box<[u8]> {
+fn quoted_bytes(bytes: &[u8], encoding: BinaryTextEncoding) -> Box<[u8]> {
     let mut quoted = vec![b'"'];
     encoding.encode(bytes, &mut quoted);
     quoted.push(b'"');
@@ -234,13 +235,13 @@ fn quoted_bytes(bytes: &[u8], encoding: BinaryEncoding) -> Box<[u8]> {
 }
 
 /// Converts a quoted binary value from one text encoding to another. Returns `None` if `text` does not decode.
-fn transcode(text: &[u8], from: BinaryEncoding, to: BinaryEncoding) -> Option<Box<[u8]>> {
+fn transcode(text: &[u8], from: BinaryTextEncoding, to: BinaryTextEncoding) -> Option<Box<[u8]>> {
     let mut bytes = Vec::new();
     from.decode(str::from_utf8(text.strip_prefix(b"\"")?.strip_suffix(b"\"")?).ok()?, &mut bytes)?;
     Some(quoted_bytes(&bytes, to))
 }
 
-/// Returns the values of a filter term: the items of an array, or the single value.
+/// Returns the values that a filter accepts for one column: the items of an array, or else the single value.
 fn members(value: &JsonValue) -> &[JsonValue] {
     if let JsonValue::Array(items) = value { items } else { std::slice::from_ref(value) }
 }
@@ -273,10 +274,10 @@ impl FilterTerm {
     fn compile(
         column: &str,
         position: Option<usize>,
-        kind: Option<&ColumnKind>,
+        kind: Option<&ColumnDataType>,
         value: &JsonValue,
     ) -> Result<FilterTerm, &'static str> {
-        if kind.is_some_and(ColumnKind::is_nested) {
+        if kind.is_some_and(ColumnDataType::is_nested) {
             return Err("structs, lists and maps cannot be compared");
         }
         let mut texts = BTreeSet::new();
@@ -284,7 +285,7 @@ impl FilterTerm {
         for value in members(value) {
             match (kind, value) {
                 (_, JsonValue::Null) => matches_null = true,
-                (Some(ColumnKind::Binary { encoding, .. }), JsonValue::String(text)) => {
+                (Some(ColumnDataType::Binary { encoding, .. }), JsonValue::String(text)) => {
                     let mut bytes = Vec::new();
                     encoding.decode(text, &mut bytes).ok_or("invalid encoding for a binary column")?;
                     texts.insert(quoted_bytes(&bytes, *encoding));

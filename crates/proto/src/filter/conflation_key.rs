@@ -50,7 +50,8 @@ impl ConflationKey {
     pub fn push(&self, row: &[u8], index: &RowFieldIndex, out: &mut Vec<u8>) {
         for (position, name) in &self.columns {
             out.extend_from_slice(index.value(row, *position, name).unwrap_or(b"null"));
-            // Newline is a safe separator, because canonical JSON never contains one.
+            // Separate the key's column values with newlines. Canonical JSON never contains one, so distinct keys
+            // cannot collide.
             out.push(b'\n');
         }
     }

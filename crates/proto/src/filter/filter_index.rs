@@ -12,7 +12,7 @@ use crate::row::index::RowFieldIndex;
 /// Inverted index from column values to the subscriber filters of one stream.
 #[derive(Debug, Default)]
 pub struct FilterIndex {
-    columns: Vec<ColumnPostings>,
+    columns: Vec<FilterIdsByColumnValue>,
     /// Maps a column name to its position in `columns`. On a stream without a schema, each filter may add a new column.
     column_positions: HashMap<Box<[u8]>, usize>,
     /// Ids of filters without terms, which match every row.
@@ -24,11 +24,11 @@ pub struct FilterIndex {
 
 /// Posting lists of one column: for each value, the ids of the filters indexed under it, ascending.
 #[derive(Debug)]
-struct ColumnPostings {
+struct FilterIdsByColumnValue {
     name: Box<[u8]>,
     schema_position: Option<usize>,
     by_text: HashMap<Box<[u8]>, Vec<u32>>,
-    /// Ids of filters that match a null or absent value.
+    /// Ids of the filters that accept a null or absent value in this column.
     null: Vec<u32>,
 }
 
@@ -47,7 +47,7 @@ impl FilterIndex {
         self.indexed_terms.insert(filter_id, at);
         let term = &predicate.terms()[at];
         let position = *self.column_positions.entry(term.name.clone()).or_insert_with(|| {
-            let column = ColumnPostings {
+            let column = FilterIdsByColumnValue {
                 name: term.name.clone(),
                 schema_position: term.position,
                 by_text: HashMap::new(),
@@ -65,8 +65,8 @@ impl FilterIndex {
         }
     }
 
-    /// Chooses the term of `predicate` to index it under: the one whose values have the fewest filters indexed under
-    /// them on average. Ties go to the term with fewer values.
+    /// Chooses the column condition under which the filter `predicate` is indexed: the one whose values are shared with
+    /// the fewest other filters on average. Ties go to the condition with fewer values.
     fn most_selective_term(&self, predicate: &CompiledFilter) -> Option<usize> {
         let terms = predicate.terms();
         if terms.len() == 1 {
@@ -100,7 +100,7 @@ impl FilterIndex {
                 column.by_text.remove(text);
             }
         }
-        // Shrink the map, so that a few remaining filters do not pin the capacity of thousands of removed values.
+        // Shrink the hash map when it is mostly empty, so that the memory of removed filters is released.
         if column.by_text.capacity() > 8 * column.by_text.len() + 64 {
             column.by_text.shrink_to(2 * column.by_text.len());
         }
@@ -145,7 +145,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::filter::parse::RowFilter;
+    use crate::filter::parse::ParsedRowFilter;
     use crate::schema::Schema;
 
     fn schema() -> Schema {
@@ -161,7 +161,7 @@ mod tests {
         for form in [r#"{"a":N,"b":"eu"}"#, r#"{"b":"eu","a":[N,-N]}"#, r#"{"a":null,"c":true,"b":"N"}"#] {
             let (mut filter_index, mut index) = (FilterIndex::new(), RowFieldIndex::new());
             for filter_id in 2..1_000 {
-                let filter = RowFilter::parse(&form.replace('N', &filter_id.to_string())).expect("a filter");
+                let filter = ParsedRowFilter::parse(&form.replace('N', &filter_id.to_string())).expect("a filter");
                 filter_index.insert(filter_id, &CompiledFilter::compile(&filter, Some(&schema)).expect("it compiles"));
             }
             for row in [&br#"{"a":7,"b":"eu","c":true}"#[..], br#"{"a":null,"b":"7","c":true}"#] {
@@ -176,7 +176,7 @@ mod tests {
     #[test]
     fn removing_a_large_filter_releases_capacity() {
         let compile = |text: String| {
-            CompiledFilter::compile(&RowFilter::parse(&text).expect("a filter"), None).expect("it compiles")
+            CompiledFilter::compile(&ParsedRowFilter::parse(&text).expect("a filter"), None).expect("it compiles")
         };
         let (short, long) =
             (compile(json!({"a": -1}).to_string()), compile(json!({"a": Vec::from_iter(0..10_000)}).to_string()));
@@ -209,7 +209,7 @@ mod tests {
             let mut filter_index = FilterIndex::new();
             let mut predicates = Vec::new();
             for (filter_id, text) in filters.iter().enumerate() {
-                let predicate = CompiledFilter::compile(&RowFilter::parse(text).expect("a filter"), schema).expect("it compiles");
+                let predicate = CompiledFilter::compile(&ParsedRowFilter::parse(text).expect("a filter"), schema).expect("it compiles");
                 filter_index.insert(filter_id as u32, &predicate);
                 predicates.push((filter_id as u32, predicate));
             }

@@ -5,11 +5,11 @@ use crate::json::{JsonError, JsonValue, parse};
 /// Error returned when a `where=` filter is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 pub enum FilterError {
-    /// The filter is not valid JSON.
+    /// Error: the `where=` filter is not valid JSON.
     #[error("where: {0}")]
     #[diagnostic(code(filter_not_json))]
     NotJson(#[from] JsonError),
-    /// The filter is valid JSON but not an object.
+    /// Error: the `where=` filter is valid JSON but not an object.
     #[error("where must be a JSON object, found {0}")]
     #[diagnostic(
         code(filter_not_object),
@@ -20,7 +20,7 @@ pub enum FilterError {
     #[error("where exceeds the limit of {0} {1}")]
     #[diagnostic(code(filter_too_large), help("Split the filter among several subscriptions."))]
     TooMany(usize, &'static str),
-    /// A filter term is invalid for the stream's schema.
+    /// Error: the `where=` filter has an invalid condition on one column.
     #[error("where column {column}: {reason}")]
     #[diagnostic(
         code(invalid_filter_term),
@@ -29,7 +29,7 @@ pub enum FilterError {
     Column {
         /// Name of the column in the invalid term.
         column: String,
-        /// Description of the violated rule.
+        /// Explanation of why the filter's condition on the column is invalid.
         reason: &'static str,
     },
 }
@@ -37,22 +37,22 @@ pub enum FilterError {
 /// A parsed `where=` filter, not yet checked against a schema. Terms are in request order; for a duplicate column the
 /// last value wins.
 #[derive(Debug, Clone, PartialEq)]
-pub struct RowFilter {
+pub struct ParsedRowFilter {
     pub(crate) terms: Vec<(String, JsonValue)>,
     text: String,
 }
 
-impl RowFilter {
+impl ParsedRowFilter {
     /// Parses the value of the `where=` query parameter.
     ///
     /// # Errors
     /// [`FilterError::NotJson`] or [`FilterError::NotAnObject`]. The terms are validated later, by
     /// [`CompiledFilter::compile`](crate::CompiledFilter::compile).
-    pub fn parse(text: &str) -> Result<RowFilter, FilterError> {
+    pub fn parse(text: &str) -> Result<ParsedRowFilter, FilterError> {
         let value = parse(text.as_bytes())?;
         let text = value.to_text();
         match value {
-            JsonValue::Object(terms) => Ok(RowFilter { terms, text }),
+            JsonValue::Object(terms) => Ok(ParsedRowFilter { terms, text }),
             other => Err(FilterError::NotAnObject(other.kind())),
         }
     }

@@ -3,23 +3,23 @@
 use proptest::prelude::*;
 
 use super::compile::CompiledFilter;
-use super::parse::RowFilter;
+use super::parse::ParsedRowFilter;
 use crate::json::JsonValue;
 use crate::row::encode::{push_canonical_row, push_canonical_value};
 use crate::row::index::RowFieldIndex;
-use crate::row::node::JsonView;
-use crate::schema::{ColumnKind, Schema};
+use crate::row::node::JsonValueView;
+use crate::schema::{ColumnDataType, Schema};
 use crate::{json, strategies};
 
 fn compile(filter: &str, schema: Option<&Schema>) -> Result<CompiledFilter, String> {
-    let filter = RowFilter::parse(filter).map_err(|error| error.to_string())?;
+    let filter = ParsedRowFilter::parse(filter).map_err(|error| error.to_string())?;
     CompiledFilter::compile(&filter, schema).map_err(|error| error.to_string())
 }
 
 /// Returns the canonical JSON of `row`, or `None` if the row is invalid.
 fn canonical(schema: Option<&Schema>, row: &str) -> Option<Vec<u8>> {
     let value = json::parse(row.as_bytes()).ok()?;
-    let JsonView::Object(entries) = crate::row::node::JsonNode::view(&value) else { return None };
+    let JsonValueView::Object(entries) = crate::row::node::JsonNode::view(&value) else { return None };
     let mut out = Vec::new();
     match schema {
         Some(schema) => push_canonical_row::<&JsonValue>(&mut out, schema, entries, false, usize::MAX).ok()?,
@@ -57,11 +57,11 @@ fn exact_decimal(value: &JsonValue) -> Option<(bool, String, i64)> {
     if leading.is_empty() { Some((false, String::new(), 0)) } else { Some((negative, leading.to_owned(), point)) }
 }
 
-fn equal(kind: Option<&ColumnKind>, term: &JsonValue, value: &JsonValue) -> bool {
+fn equal(kind: Option<&ColumnDataType>, term: &JsonValue, value: &JsonValue) -> bool {
     match (term, value) {
         (JsonValue::Null, JsonValue::Null) => true,
         (JsonValue::String(term), JsonValue::String(value)) => match kind {
-            Some(ColumnKind::Binary { encoding, .. }) => {
+            Some(ColumnDataType::Binary { encoding, .. }) => {
                 let (mut one, mut other) = (Vec::new(), Vec::new());
                 encoding.decode(term, &mut one).unwrap();
                 encoding.decode(value, &mut other).unwrap();
@@ -274,7 +274,7 @@ fn schemaless_filter_matches_binary_column_of_earlier_log() {
 
 #[test]
 fn filter_text_preserves_key_order_and_number_types() {
-    let echo = |text: &str| RowFilter::parse(text).unwrap().text().to_owned();
+    let echo = |text: &str| ParsedRowFilter::parse(text).unwrap().text().to_owned();
     assert_eq!(
         echo(r#" { "b" : 1.0 , "a" : [ "\u00e9", 1e2, true ], "b" : 2 } "#),
         "{\"b\":2,\"a\":[\"\u{e9}\",100.0,true]}"

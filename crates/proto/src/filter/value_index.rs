@@ -28,10 +28,11 @@ const CACHE_ENTRY_OVERHEAD_BYTES: usize = 96;
 
 /// Lazily built hash index over the column values of a fixed set of canonical JSON rows.
 #[derive(Debug, Default)]
-pub struct RowValueIndex {
+pub struct RowsByColumnValueIndex {
     /// The columns indexed so far, as pairs of the column name (canonical JSON) and its hash index.
     columns: Vec<(Box<[u8]>, ValueHashPostingList)>,
-    /// Cached matching rows, keyed by the conflation columns and [`CompiledFilter::key`].
+    /// Cache of filter results (matching row numbers), keyed by the subscriber's conflation columns and normalized
+    /// filter ([`CompiledFilter::key`]).
     cached_results: HashMap<Vec<u8>, Arc<[u32]>>,
     cached_bytes: usize,
 }
@@ -39,14 +40,14 @@ pub struct RowValueIndex {
 /// Result of an index lookup: a superset of the rows that a filter selects.
 #[derive(Debug, PartialEq, Eq)]
 pub struct FilterCandidateRows {
-    /// Zero-based row numbers, ascending.
+    /// Zero-based positions of the rows that may match the filter, ascending.
     pub row_numbers: Arc<[u32]>,
     /// Whether all rows in `row_numbers` are known to match the filter. If false, the caller must evaluate the filter
     /// on each row.
     pub is_exact: bool,
 }
 
-impl RowValueIndex {
+impl RowsByColumnValueIndex {
     /// Upper bound on the index's memory use, in bytes per row.
     pub const MAX_BYTES_PER_ROW: usize = MAX_COLUMNS * size_of::<(u32, u32)>() + CACHE_BYTES_PER_ROW;
 
@@ -62,7 +63,8 @@ impl RowValueIndex {
         row: impl Fn(u32) -> &'r [u8],
     ) -> FilterCandidateRows {
         let names = conflation_key.into_iter().flat_map(ConflationKey::names);
-        // Newline is a safe separator, because canonical JSON never contains one.
+        // Join the parts of the cache key with newlines. Canonical JSON never contains one, so distinct keys cannot
+        // collide.
         let cache_key = names.chain([predicate.key().as_bytes()]).collect::<Vec<_>>().join(&b'\n');
         if let Some(numbers) = self.cached_results.get(&cache_key) {
             return FilterCandidateRows { row_numbers: Arc::clone(numbers), is_exact: true };
@@ -100,7 +102,8 @@ impl RowValueIndex {
         count: u32,
         row: impl Fn(u32) -> &'r [u8],
     ) -> Option<Vec<u32>> {
-        // For a term with more values than there are rows, a full scan is cheaper.
+        // Do not use the index for a filter condition that lists more values than there are rows, because scanning the
+        // rows is cheaper.
         let terms = || {
             predicate
                 .terms()
@@ -128,7 +131,7 @@ impl RowValueIndex {
         let smallest = found.min_by_key(|ranges| ranges.iter().map(|run| run.len()).sum::<usize>())?;
         let mut numbers: Vec<u32> = smallest.into_iter().flatten().map(|(_, number)| *number).collect();
         numbers.sort();
-        // Hash collisions between two values can list a row twice.
+        // Remove duplicate row numbers, which occur when two of the filter's values have the same hash.
         numbers.dedup();
         Some(numbers)
     }
@@ -145,8 +148,8 @@ fn value<'r>(row: &'r [u8], name: &[u8]) -> &'r [u8] {
     index::members(row).find(|(key, _)| *key == name).map_or(NULL_TEXT, |(_, value)| value)
 }
 
-/// Returns, for each value that the filter term accepts, the entries of a column's hash index that have that value's
-/// hash.
+/// Looks up each value that a filter condition accepts in a column's hash index, and returns one slice of `(hash, row
+/// number)` entries per value.
 fn posting_ranges<'l>(postings: &'l ValueHashPostingList, term: &FilterTerm) -> Vec<&'l [(u32, u32)]> {
     let texts = term.texts.iter().map(|text| &**text).chain(term.matches_null.then_some(NULL_TEXT));
     let run = |hash| &postings[postings.partition_point(|it| it.0 < hash)..postings.partition_point(|it| it.0 <= hash)];
@@ -159,7 +162,7 @@ mod tests {
     use proptest::sample::select;
 
     use super::*;
-    use crate::filter::parse::RowFilter;
+    use crate::filter::parse::ParsedRowFilter;
 
     /// Generates JSON objects with a subset of six columns, holding the given values.
     fn objects(values: &'static [&'static str]) -> impl Strategy<Value = String> {
@@ -170,7 +173,7 @@ mod tests {
     }
 
     fn compile(filter: &str) -> CompiledFilter {
-        CompiledFilter::compile(&RowFilter::parse(filter).expect("a filter"), None).expect("compiled")
+        CompiledFilter::compile(&ParsedRowFilter::parse(filter).expect("a filter"), None).expect("compiled")
     }
 
     proptest! {
@@ -179,7 +182,7 @@ mod tests {
             rows in prop::collection::vec(objects(&["null", "1", "1.0", "true", "\"1\"", "\"null\"", "{\"c0\":1}"]), 0..80),
             filters in prop::collection::vec(objects(&["null", "1", "\"1\"", "\"null\"", "[null,1]", "[2,\"1\"]"]), 1..8),
         ) {
-            let mut index = RowValueIndex::default();
+            let mut index = RowsByColumnValueIndex::default();
             for predicate in filters.iter().chain(&filters).map(|filter| compile(filter)) {
                 let (count, row) = (rows.len() as u32, |number: u32| rows[number as usize].as_bytes());
                 let FilterCandidateRows { row_numbers: numbers, is_exact } = index.select(&predicate, None, count, row);
@@ -195,7 +198,7 @@ mod tests {
     #[test]
     fn index_and_cache_limit_row_reads() {
         let rows: Vec<_> = (0..100).map(|number| format!("{{\"side\":{},\"id\":{number}}}", number % 2)).collect();
-        let (mut index, reads) = (RowValueIndex::default(), std::cell::Cell::new(0));
+        let (mut index, reads) = (RowsByColumnValueIndex::default(), std::cell::Cell::new(0));
         let row = |number: u32| {
             reads.set(reads.get() + 1);
             rows[number as usize].as_bytes()
@@ -219,7 +222,7 @@ mod tests {
     fn conflation_keeps_last_matching_row_per_key() {
         let rows: Vec<_> =
             (0..200).map(|id| format!("{{\"a\":{},\"b\":{},\"is\":{}}}", id % 2, id % 3, id < 100)).collect();
-        let mut index = RowValueIndex::default();
+        let mut index = RowsByColumnValueIndex::default();
         let mut select = |filter: &str, names: &[&str]| {
             let by =
                 ConflationKey::new(&names.iter().map(ToString::to_string).collect::<Vec<_>>(), None).expect("columns");

@@ -24,7 +24,7 @@ pub fn push_f64(out: &mut Vec<u8>, value: f64) {
     if value.abs() < EXPONENT_THRESHOLD {
         out.extend_from_slice(buffer.format_finite(value).as_bytes());
     } else if value.is_finite() {
-        // The canonical format follows ryu, which omits the `+` of a positive exponent.
+        // Strip the `+` from a positive exponent, because canonical JSON writes floats as the ryu crate does (`1e21`).
         out.extend(buffer.format_finite(value).bytes().filter(|&byte| byte != b'+'));
     } else {
         out.extend_from_slice(b"null");

@@ -1,7 +1,7 @@
 //! Strict reference JSON parser (docs/reference/protocol.md#publishing). It favours exactness over speed: it parses all
 //! filters, but publish frames only when the SIMD parser fails.
 
-use super::value::{JsonValue, ObjectBuilder};
+use super::value::{JsonObjectBuilder, JsonValue};
 
 /// Maximum nesting depth of arrays and objects, equal to that of the Python server.
 pub const MAX_DEPTH: usize = 984;
@@ -14,7 +14,7 @@ pub const MAX_INTEGER_DIGITS: usize = 4300;
 #[error("invalid JSON at byte {position}: {reason}")]
 #[diagnostic(code(json_syntax))]
 pub struct JsonError {
-    /// Position of the offending byte, or the input length if the input ends early.
+    /// Byte position of the syntax error in the JSON text, or the text's length if it ends early.
     pub position: usize,
     /// Description of the syntax error.
     pub reason: &'static str,
@@ -55,7 +55,7 @@ struct JsonParser<'a> {
     text: &'a str,
     position: usize,
     depth: usize,
-    /// Whether a duplicate object key is an error.
+    /// Whether the parser rejects JSON objects with duplicate keys.
     unique_keys: bool,
 }
 
@@ -134,7 +134,7 @@ impl JsonParser<'_> {
 
     fn object(&mut self) -> Result<JsonValue, JsonError> {
         self.enter()?;
-        let mut members = ObjectBuilder::default();
+        let mut members = JsonObjectBuilder::default();
         if !self.eat(b'}') {
             loop {
                 self.skip_whitespace();

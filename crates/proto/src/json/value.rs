@@ -85,7 +85,8 @@ impl JsonValue {
     pub fn to_text(&self) -> String {
         let mut out = Vec::new();
         self.push_text(&mut out);
-        // Cannot fail: the buffer holds only `str` contents and ASCII literals.
+        // The UTF-8 conversion cannot fail, because the JSON text was built only from `str` contents and ASCII
+        // literals.
         String::from_utf8(out).unwrap_or_default()
     }
 
@@ -119,12 +120,12 @@ const HASH_KEYS_THRESHOLD: usize = 16;
 
 /// Builder for a JSON object. A duplicate key keeps its first position and takes the last value.
 #[derive(Debug, Default)]
-pub struct ObjectBuilder {
+pub struct JsonObjectBuilder {
     list: Vec<(String, JsonValue)>,
     positions: Option<HashMap<String, usize>>,
 }
 
-impl ObjectBuilder {
+impl JsonObjectBuilder {
     /// Inserts a member or replaces the value of an existing key. Returns whether the key was new.
     pub(crate) fn insert(&mut self, key: String, value: JsonValue) -> bool {
         match self.find(&key) {

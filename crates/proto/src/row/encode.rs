@@ -8,9 +8,9 @@ use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
 
 use self::RowEncodeError::{Invalid, TooLarge};
-use super::node::{BigInteger, JsonNode, JsonView};
+use super::node::{BigInteger, JsonNode, JsonValueView};
 use crate::json::{push_f64, push_i64, push_plain_string, push_string};
-use crate::schema::{BinaryEncoding, ColumnKind, ColumnSet, ElementType, Schema};
+use crate::schema::{BinaryTextEncoding, ColumnDataType, ListOrMapElementType, OrderedColumns, Schema};
 
 /// Largest integer accepted by a 64-bit float column: all integers up to 2^53 are exactly representable.
 pub(crate) const FLOAT64_MAX_EXACT_INTEGER: u64 = 1 << 53;
@@ -28,13 +28,14 @@ const STACK_SLOTS: usize = 32;
 /// Error returned when a row cannot be encoded as canonical JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RowEncodeError {
-    /// The row does not match the schema (docs/reference/column-types.md#accepted-values).
+    /// Error: the row does not match the stream's schema (docs/reference/column-types.md#accepted-values).
     Invalid,
-    /// The encoded row exceeds the size limit.
+    /// Error: the row's canonical JSON exceeds the output size limit.
     TooLarge,
 }
 
-/// Whether a value is a top-level column or nested. Only top-level values are coerced between booleans and numbers.
+/// Position of a value in a row: directly in a top-level column, or inside a struct, map or list. The encoder converts
+/// between booleans and numbers only at the top level.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ValueNestingLevel {
     Top,
@@ -46,7 +47,7 @@ enum ValueNestingLevel {
 struct RowEncoder<'w> {
     out: &'w mut Vec<u8>,
     escape_free: bool,
-    /// Encoding fails once `out` is longer than this many bytes.
+    /// Size limit of the output buffer, in bytes. Encoding a row fails once the buffer exceeds it.
     max_bytes: usize,
     /// Size in bits that the row's list items and map values occupy in Arrow arrays.
     item_bits: u64,
@@ -80,7 +81,7 @@ impl RowEncoder<'_> {
     #[inline]
     fn columns<'a, N: JsonNode<'a>>(
         &mut self,
-        columns: &ColumnSet,
+        columns: &OrderedColumns,
         entries: N::Entries,
         level: ValueNestingLevel,
     ) -> Result<(), RowEncodeError> {
@@ -96,7 +97,7 @@ impl RowEncoder<'_> {
     #[inline]
     fn columns_with_slots<'a, N: JsonNode<'a>>(
         &mut self,
-        columns: &ColumnSet,
+        columns: &OrderedColumns,
         entries: N::Entries,
         level: ValueNestingLevel,
         slots: &mut [Option<N>],
@@ -126,46 +127,46 @@ impl RowEncoder<'_> {
     #[inline]
     fn value<'a, N: JsonNode<'a>>(
         &mut self,
-        kind: &ColumnKind,
+        kind: &ColumnDataType,
         nullable: bool,
         value: N,
         level: ValueNestingLevel,
     ) -> Result<(), RowEncodeError> {
         match (kind, value.view()) {
-            (ColumnKind::Int64, JsonView::Int(value)) => push_i64(self.out, value),
-            (ColumnKind::Float64, JsonView::Float(value)) => push_f64(self.out, value),
-            (ColumnKind::String, JsonView::String(text)) => self.string(text),
-            (ColumnKind::Int32, JsonView::Int(value)) => {
+            (ColumnDataType::Int64, JsonValueView::Int(value)) => push_i64(self.out, value),
+            (ColumnDataType::Float64, JsonValueView::Float(value)) => push_f64(self.out, value),
+            (ColumnDataType::String, JsonValueView::String(text)) => self.string(text),
+            (ColumnDataType::Int32, JsonValueView::Int(value)) => {
                 i32::try_from(value).map_err(|_| Invalid)?;
                 push_i64(self.out, value);
             }
-            (_, JsonView::Null) => {
+            (_, JsonValueView::Null) => {
                 if !nullable {
                     return Err(Invalid);
                 }
                 self.out.extend_from_slice(b"null");
             }
-            (ColumnKind::Bool, JsonView::Bool(value)) => self.bool(value),
-            (ColumnKind::Float64, JsonView::Int(value)) => {
+            (ColumnDataType::Bool, JsonValueView::Bool(value)) => self.bool(value),
+            (ColumnDataType::Float64, JsonValueView::Int(value)) => {
                 self.float(value.unsigned_abs() <= FLOAT64_MAX_EXACT_INTEGER, value as f64)?;
             }
-            (ColumnKind::Float32, JsonView::Float(value)) => {
+            (ColumnDataType::Float32, JsonValueView::Float(value)) => {
                 self.float(value.abs() <= FLOAT32_LIMIT, f64::from(value as f32))?;
             }
-            (ColumnKind::Float32, JsonView::Int(value)) => {
+            (ColumnDataType::Float32, JsonValueView::Int(value)) => {
                 self.float(value.unsigned_abs() <= FLOAT32_MAX_EXACT_INTEGER, value as f64)?;
             }
-            (ColumnKind::Binary { encoding, width_bytes }, JsonView::String(text)) => {
+            (ColumnDataType::Binary { encoding, width_bytes }, JsonValueView::String(text)) => {
                 let bytes = self.binary(*encoding, text).ok_or(Invalid)?;
                 if width_bytes.is_some_and(|width| width as usize != bytes) {
                     return Err(Invalid);
                 }
             }
-            (ColumnKind::Struct(fields), JsonView::Object(entries)) => {
+            (ColumnDataType::Struct(fields), JsonValueView::Object(entries)) => {
                 self.columns::<N>(fields, entries, ValueNestingLevel::Nested)?;
             }
-            (ColumnKind::Map(values), JsonView::Object(entries)) => self.map::<N>(values, entries)?,
-            (ColumnKind::List(items), JsonView::Array(list)) => {
+            (ColumnDataType::Map(values), JsonValueView::Object(entries)) => self.map::<N>(values, entries)?,
+            (ColumnDataType::List(items), JsonValueView::Array(list)) => {
                 self.out.push(b'[');
                 for (index, item) in list.enumerate() {
                     if index > 0 {
@@ -181,7 +182,7 @@ impl RowEncoder<'_> {
         Ok(())
     }
 
-    fn item<'a, N: JsonNode<'a>>(&mut self, element: &ElementType, value: N) -> Result<(), RowEncodeError> {
+    fn item<'a, N: JsonNode<'a>>(&mut self, element: &ListOrMapElementType, value: N) -> Result<(), RowEncodeError> {
         self.item_bits = self.item_bits.saturating_add(element.kind.slot_bits());
         if self.item_bits / 8 > self.max_bytes as u64 {
             return Err(TooLarge);
@@ -190,18 +191,26 @@ impl RowEncoder<'_> {
     }
 
     /// Applies the coercions allowed for top-level columns: booleans to numbers, and 0 or 1 to booleans.
-    fn coerced<'a, N: JsonNode<'a>>(&mut self, kind: &ColumnKind, view: JsonView<'a, N>) -> Result<(), RowEncodeError> {
+    fn coerced<'a, N: JsonNode<'a>>(
+        &mut self,
+        kind: &ColumnDataType,
+        view: JsonValueView<'a, N>,
+    ) -> Result<(), RowEncodeError> {
         match (kind, view) {
-            (ColumnKind::Bool, JsonView::Int(value @ (0 | 1))) => self.bool(value == 1),
-            (ColumnKind::Int32 | ColumnKind::Int64, JsonView::Bool(value)) => push_i64(self.out, i64::from(value)),
-            (ColumnKind::Float32 | ColumnKind::Float64, JsonView::Bool(value)) => push_f64(self.out, f64::from(value)),
+            (ColumnDataType::Bool, JsonValueView::Int(value @ (0 | 1))) => self.bool(value == 1),
+            (ColumnDataType::Int32 | ColumnDataType::Int64, JsonValueView::Bool(value)) => {
+                push_i64(self.out, i64::from(value))
+            }
+            (ColumnDataType::Float32 | ColumnDataType::Float64, JsonValueView::Bool(value)) => {
+                push_f64(self.out, f64::from(value))
+            }
             _ => return Err(Invalid),
         }
         Ok(())
     }
 
     /// Appends a binary value in its canonical encoding and returns its decoded length; `None` if `text` is invalid.
-    fn binary(&mut self, encoding: BinaryEncoding, text: &str) -> Option<usize> {
+    fn binary(&mut self, encoding: BinaryTextEncoding, text: &str) -> Option<usize> {
         if let Some(bytes) = encoding.canonical_decoded_len(text.as_bytes()) {
             push_plain_string(self.out, text);
             return Some(bytes);
@@ -222,7 +231,11 @@ impl RowEncoder<'_> {
         Ok(())
     }
 
-    fn map<'a, N: JsonNode<'a>>(&mut self, values: &ElementType, entries: N::Entries) -> Result<(), RowEncodeError> {
+    fn map<'a, N: JsonNode<'a>>(
+        &mut self,
+        values: &ListOrMapElementType,
+        entries: N::Entries,
+    ) -> Result<(), RowEncodeError> {
         self.out.push(b'{');
         for_each_unique_key(entries, |index, key, value| {
             if index > 0 {
@@ -238,16 +251,16 @@ impl RowEncoder<'_> {
 
     fn any<'a, N: JsonNode<'a>>(&mut self, value: N) {
         match value.view() {
-            JsonView::Null => self.out.extend_from_slice(b"null"),
-            JsonView::Bool(value) => self.bool(value),
-            JsonView::Int(value) => push_i64(self.out, value),
-            JsonView::BigInt(BigInteger::Unsigned(value)) => {
+            JsonValueView::Null => self.out.extend_from_slice(b"null"),
+            JsonValueView::Bool(value) => self.bool(value),
+            JsonValueView::Int(value) => push_i64(self.out, value),
+            JsonValueView::BigInt(BigInteger::Unsigned(value)) => {
                 self.out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());
             }
-            JsonView::BigInt(BigInteger::Digits(digits)) => self.out.extend_from_slice(digits.as_bytes()),
-            JsonView::Float(value) => push_f64(self.out, value),
-            JsonView::String(text) => self.string(text),
-            JsonView::Array(items) => {
+            JsonValueView::BigInt(BigInteger::Digits(digits)) => self.out.extend_from_slice(digits.as_bytes()),
+            JsonValueView::Float(value) => push_f64(self.out, value),
+            JsonValueView::String(text) => self.string(text),
+            JsonValueView::Array(items) => {
                 self.out.push(b'[');
                 for (index, item) in items.enumerate() {
                     if index > 0 {
@@ -257,7 +270,7 @@ impl RowEncoder<'_> {
                 }
                 self.out.push(b']');
             }
-            JsonView::Object(entries) => {
+            JsonValueView::Object(entries) => {
                 self.out.push(b'{');
                 let Ok(()) = for_each_unique_key(entries, |index, key, value| {
                     if index > 0 {

@@ -7,7 +7,7 @@
 
 use super::encode::{FLOAT32_LIMIT, FLOAT32_MAX_EXACT_INTEGER, FLOAT64_MAX_EXACT_INTEGER};
 use crate::json::JsonValue;
-use crate::schema::{ColumnKind, ColumnSet, OFFSET_COLUMN, Schema, TIMESTAMP_COLUMN};
+use crate::schema::{ColumnDataType, OFFSET_COLUMN, OrderedColumns, Schema, TIMESTAMP_COLUMN};
 
 /// The members of a JSON row, with unique keys.
 type RowKeyValuePairs = [(String, JsonValue)];
@@ -16,7 +16,7 @@ type RowKeyValuePairs = [(String, JsonValue)];
 struct SchemaViolation {
     /// Path of the value within the row, such as `book[0].price`.
     path: String,
-    /// Description of the violated rule.
+    /// Explanation of how the value violates the schema.
     reason: String,
 }
 
@@ -41,8 +41,8 @@ impl SchemaViolation {
 /// Describes the first schema violation in `rows`, naming the column. Returns `None` if all rows are valid.
 #[must_use]
 pub(crate) fn explain_invalid_rows(schema: &Schema, rows: &[impl AsRef<RowKeyValuePairs>]) -> Option<String> {
-    // The protocol fixes which error is reported first: these three checks run on every row of the publish frame before
-    // any other check runs.
+    // The protocol specifies which of several schema violations is reported. So check all rows for bad binary
+    // encodings, non-object maps and the reserved timestamp column before running any other check.
     let frame_rules: [fn(&Schema, &RowKeyValuePairs) -> Option<SchemaViolation>; 3] =
         [check_binary_encoding, check_map_is_object, check_no_timestamp];
     let frame_violation = frame_rules.iter().find_map(|rule| first_violation(schema, rows, rule));
@@ -66,13 +66,13 @@ fn get<'a>(row: &'a RowKeyValuePairs, name: &str) -> Option<&'a JsonValue> {
 }
 
 /// Returns the declared type of the column or field `key`.
-fn kind<'c>(columns: &'c ColumnSet, key: &str) -> Option<&'c ColumnKind> {
+fn kind<'c>(columns: &'c OrderedColumns, key: &str) -> Option<&'c ColumnDataType> {
     columns.find(key).map(|position| &columns.as_slice()[position].kind)
 }
 
 fn check_binary_encoding(schema: &Schema, row: &RowKeyValuePairs) -> Option<SchemaViolation> {
     check_declared_values(&schema.columns, row, &|kind, value| match (kind, value) {
-        (ColumnKind::Binary { encoding, .. }, JsonValue::String(text)) => {
+        (ColumnDataType::Binary { encoding, .. }, JsonValue::String(text)) => {
             match encoding.decode(text, &mut Vec::new()) {
                 Some(()) => None,
                 None => Some(SchemaViolation::new(format!("is not valid {}", encoding.name()))),
@@ -84,8 +84,10 @@ fn check_binary_encoding(schema: &Schema, row: &RowKeyValuePairs) -> Option<Sche
 
 fn check_map_is_object(schema: &Schema, row: &RowKeyValuePairs) -> Option<SchemaViolation> {
     check_declared_values(&schema.columns, row, &|kind, value| match (kind, value) {
-        (ColumnKind::Map(_), JsonValue::Object(_) | JsonValue::Null) => None,
-        (ColumnKind::Map(_), other) => Some(SchemaViolation::new(format!("must be an object, found {}", other.kind()))),
+        (ColumnDataType::Map(_), JsonValue::Object(_) | JsonValue::Null) => None,
+        (ColumnDataType::Map(_), other) => {
+            Some(SchemaViolation::new(format!("must be an object, found {}", other.kind())))
+        }
         _ => None,
     })
 }
@@ -94,11 +96,11 @@ fn check_no_timestamp(_schema: &Schema, row: &RowKeyValuePairs) -> Option<Schema
     get(row, TIMESTAMP_COLUMN).map(|_| SchemaViolation::new("is reserved for the broker").in_key(TIMESTAMP_COLUMN))
 }
 
-type ValueValidationRule<'r> = &'r dyn Fn(&ColumnKind, &JsonValue) -> Option<SchemaViolation>;
+type ValueValidationRule<'r> = &'r dyn Fn(&ColumnDataType, &JsonValue) -> Option<SchemaViolation>;
 
 /// Applies `rule` recursively to every value that has a declared type, and returns the first violation.
 fn check_declared_values(
-    columns: &ColumnSet,
+    columns: &OrderedColumns,
     row: &RowKeyValuePairs,
     rule: ValueValidationRule<'_>,
 ) -> Option<SchemaViolation> {
@@ -107,16 +109,20 @@ fn check_declared_values(
     })
 }
 
-fn check_recursively(kind: &ColumnKind, value: &JsonValue, rule: ValueValidationRule<'_>) -> Option<SchemaViolation> {
+fn check_recursively(
+    kind: &ColumnDataType,
+    value: &JsonValue,
+    rule: ValueValidationRule<'_>,
+) -> Option<SchemaViolation> {
     if let Some(violation) = rule(kind, value) {
         return Some(violation);
     }
     match (kind, value) {
-        (ColumnKind::Struct(fields), JsonValue::Object(entries)) => check_declared_values(fields, entries, rule),
-        (ColumnKind::Map(values), JsonValue::Object(entries)) => {
+        (ColumnDataType::Struct(fields), JsonValue::Object(entries)) => check_declared_values(fields, entries, rule),
+        (ColumnDataType::Map(values), JsonValue::Object(entries)) => {
             check_entries(entries, |value| check_recursively(&values.kind, value, rule))
         }
-        (ColumnKind::List(items), JsonValue::Array(list)) => {
+        (ColumnDataType::List(items), JsonValue::Array(list)) => {
             check_items(list, |item| check_recursively(&items.kind, item, rule))
         }
         _ => None,
@@ -161,8 +167,9 @@ fn check_row(schema: &Schema, row: &RowKeyValuePairs) -> Option<SchemaViolation>
 }
 
 /// Returns the required columns that are null or absent in `row`, in declaration order.
-fn missing<'a>(columns: &'a ColumnSet, row: &RowKeyValuePairs) -> Vec<&'a str> {
-    // Fast path for wide schemas: keys are unique, so counting the required keys shows that none is missing.
+fn missing<'a>(columns: &'a OrderedColumns, row: &RowKeyValuePairs) -> Vec<&'a str> {
+    // Fast path for wide schemas: a row's keys are unique, so no required column is missing if the row has as many
+    // non-null required keys as the schema has required columns.
     let is_required = |key: &str| columns.find(key).is_some_and(|position| !columns.as_slice()[position].nullable);
     if row.iter().filter(|(key, value)| *value != JsonValue::Null && is_required(key)).count() == columns.required_count
     {
@@ -179,73 +186,76 @@ fn missing<'a>(columns: &'a ColumnSet, row: &RowKeyValuePairs) -> Vec<&'a str> {
 }
 
 /// Checks the value of a top-level scalar column, allowing coercion between booleans and numbers.
-fn check_top_level(kind: &ColumnKind, value: &JsonValue) -> Option<SchemaViolation> {
+fn check_top_level(kind: &ColumnDataType, value: &JsonValue) -> Option<SchemaViolation> {
     match (kind, value) {
         (_, JsonValue::Null) => None,
-        (ColumnKind::Bool, JsonValue::Int(0 | 1)) => None,
-        (ColumnKind::Int32 | ColumnKind::Int64 | ColumnKind::Float32 | ColumnKind::Float64, JsonValue::Bool(_)) => None,
+        (ColumnDataType::Bool, JsonValue::Int(0 | 1)) => None,
+        (
+            ColumnDataType::Int32 | ColumnDataType::Int64 | ColumnDataType::Float32 | ColumnDataType::Float64,
+            JsonValue::Bool(_),
+        ) => None,
         _ => check_type(kind, value),
     }
 }
 
 /// Checks the type and range of a non-null value, without coercion.
-fn check_type(kind: &ColumnKind, value: &JsonValue) -> Option<SchemaViolation> {
+fn check_type(kind: &ColumnDataType, value: &JsonValue) -> Option<SchemaViolation> {
     let is_valid = match (kind, value) {
-        (ColumnKind::Bool, JsonValue::Bool(_)) | (ColumnKind::Int64, JsonValue::Int(_)) => true,
-        (ColumnKind::Int32, JsonValue::Int(value)) => i32::try_from(*value).is_ok(),
-        (ColumnKind::Float64, JsonValue::Float(_)) => true,
-        (ColumnKind::Float64, JsonValue::Int(value)) => value.unsigned_abs() <= FLOAT64_MAX_EXACT_INTEGER,
-        (ColumnKind::Float32, JsonValue::Float(value)) => value.abs() <= FLOAT32_LIMIT,
-        (ColumnKind::Float32, JsonValue::Int(value)) => value.unsigned_abs() <= FLOAT32_MAX_EXACT_INTEGER,
-        (ColumnKind::String, JsonValue::String(_)) => true,
-        (ColumnKind::Binary { encoding, width_bytes }, JsonValue::String(text)) => {
+        (ColumnDataType::Bool, JsonValue::Bool(_)) | (ColumnDataType::Int64, JsonValue::Int(_)) => true,
+        (ColumnDataType::Int32, JsonValue::Int(value)) => i32::try_from(*value).is_ok(),
+        (ColumnDataType::Float64, JsonValue::Float(_)) => true,
+        (ColumnDataType::Float64, JsonValue::Int(value)) => value.unsigned_abs() <= FLOAT64_MAX_EXACT_INTEGER,
+        (ColumnDataType::Float32, JsonValue::Float(value)) => value.abs() <= FLOAT32_LIMIT,
+        (ColumnDataType::Float32, JsonValue::Int(value)) => value.unsigned_abs() <= FLOAT32_MAX_EXACT_INTEGER,
+        (ColumnDataType::String, JsonValue::String(_)) => true,
+        (ColumnDataType::Binary { encoding, width_bytes }, JsonValue::String(text)) => {
             let mut bytes = Vec::new();
             encoding.decode(text, &mut bytes).is_some()
                 && width_bytes.is_none_or(|width| u32::try_from(bytes.len()) == Ok(width))
         }
-        (ColumnKind::Struct(_) | ColumnKind::Map(_), JsonValue::Object(_))
-        | (ColumnKind::List(_), JsonValue::Array(_)) => true,
+        (ColumnDataType::Struct(_) | ColumnDataType::Map(_), JsonValue::Object(_))
+        | (ColumnDataType::List(_), JsonValue::Array(_)) => true,
         _ => false,
     };
     if is_valid {
         return None;
     }
     let expected = match kind {
-        ColumnKind::Bool => "a boolean".to_owned(),
-        ColumnKind::Int32 => "a 32-bit integer".to_owned(),
-        ColumnKind::Int64 => "a 64-bit integer".to_owned(),
-        ColumnKind::Float32 => "a 32-bit float or an integer up to 2^24".to_owned(),
-        ColumnKind::Float64 => "a number with a fraction or exponent, or an integer up to 2^53".to_owned(),
-        ColumnKind::String => "a string".to_owned(),
-        ColumnKind::Binary { encoding, width_bytes: None } => format!("{} text", encoding.name()),
-        ColumnKind::Binary { encoding, width_bytes: Some(width) } => {
+        ColumnDataType::Bool => "a boolean".to_owned(),
+        ColumnDataType::Int32 => "a 32-bit integer".to_owned(),
+        ColumnDataType::Int64 => "a 64-bit integer".to_owned(),
+        ColumnDataType::Float32 => "a 32-bit float or an integer up to 2^24".to_owned(),
+        ColumnDataType::Float64 => "a number with a fraction or exponent, or an integer up to 2^53".to_owned(),
+        ColumnDataType::String => "a string".to_owned(),
+        ColumnDataType::Binary { encoding, width_bytes: None } => format!("{} text", encoding.name()),
+        ColumnDataType::Binary { encoding, width_bytes: Some(width) } => {
             format!("{} text of {width} bytes", encoding.name())
         }
-        ColumnKind::Struct(_) | ColumnKind::Map(_) => "an object".to_owned(),
-        ColumnKind::List(_) => "an array".to_owned(),
+        ColumnDataType::Struct(_) | ColumnDataType::Map(_) => "an object".to_owned(),
+        ColumnDataType::List(_) => "an array".to_owned(),
     };
     let got = match value {
-        JsonValue::String(_) if matches!(kind, ColumnKind::Binary { .. }) => "a value of a different length",
-        JsonValue::Int(_) | JsonValue::BigInt(_) if !matches!(kind, ColumnKind::Bool) && is_number(kind) => {
+        JsonValue::String(_) if matches!(kind, ColumnDataType::Binary { .. }) => "a value of a different length",
+        JsonValue::Int(_) | JsonValue::BigInt(_) if !matches!(kind, ColumnDataType::Bool) && is_number(kind) => {
             "an integer out of range"
         }
-        JsonValue::Float(_) if matches!(kind, ColumnKind::Float32) => "a number out of range",
+        JsonValue::Float(_) if matches!(kind, ColumnDataType::Float32) => "a number out of range",
         other => other.kind(),
     };
     Some(SchemaViolation::new(format!("must be {expected}, found {got}")))
 }
 
-fn is_number(kind: &ColumnKind) -> bool {
-    matches!(kind, ColumnKind::Int32 | ColumnKind::Int64 | ColumnKind::Float32 | ColumnKind::Float64)
+fn is_number(kind: &ColumnDataType) -> bool {
+    matches!(kind, ColumnDataType::Int32 | ColumnDataType::Int64 | ColumnDataType::Float32 | ColumnDataType::Float64)
 }
 
 /// Recursively checks a non-null value of, or within, a struct, map or list column.
-fn check_nested(kind: &ColumnKind, value: &JsonValue) -> Option<SchemaViolation> {
+fn check_nested(kind: &ColumnDataType, value: &JsonValue) -> Option<SchemaViolation> {
     if let Some(violation) = check_type(kind, value) {
         return Some(violation);
     }
     match (kind, value) {
-        (ColumnKind::Struct(fields), JsonValue::Object(entries)) => {
+        (ColumnDataType::Struct(fields), JsonValue::Object(entries)) => {
             if let Some((name, _)) = entries.iter().find(|(name, _)| fields.find(name).is_none()) {
                 return Some(SchemaViolation::new("is not declared").in_key(name));
             }
@@ -257,17 +267,17 @@ fn check_nested(kind: &ColumnKind, value: &JsonValue) -> Option<SchemaViolation>
                 value => check_nested(self::kind(fields, key)?, value).map(|violation| violation.in_key(key)),
             })
         }
-        (ColumnKind::Map(values), JsonValue::Object(entries)) => {
+        (ColumnDataType::Map(values), JsonValue::Object(entries)) => {
             check_entries(entries, |value| check_element(&values.kind, values.nullable, value))
         }
-        (ColumnKind::List(items), JsonValue::Array(list)) => {
+        (ColumnDataType::List(items), JsonValue::Array(list)) => {
             check_items(list, |item| check_element(&items.kind, items.nullable, item))
         }
         _ => None,
     }
 }
 
-fn check_element(kind: &ColumnKind, nullable: bool, value: &JsonValue) -> Option<SchemaViolation> {
+fn check_element(kind: &ColumnDataType, nullable: bool, value: &JsonValue) -> Option<SchemaViolation> {
     match value {
         JsonValue::Null if nullable => None,
         JsonValue::Null => Some(SchemaViolation::new("must not be null")),

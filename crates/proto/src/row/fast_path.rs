@@ -8,7 +8,7 @@
 
 use super::encode::FLOAT32_LIMIT;
 use crate::json::push_f64;
-use crate::schema::{BinaryEncoding, Column, ColumnKind, ElementType, Schema};
+use crate::schema::{BinaryTextEncoding, Column, ColumnDataType, ListOrMapElementType, Schema};
 
 /// Decimal digits of `i64::MAX` and `i32::MAX`. The minimum values have a larger magnitude and are left to the general
 /// parser.
@@ -25,7 +25,8 @@ const FLOAT32_DIGITS: usize = 7;
 /// Maximum zeros directly after `0.` in a float's canonical text. Smaller floats are written with an exponent.
 const FLOAT64_ZEROS: usize = 4;
 
-/// Maximum number of reformatted floats and filled-in nulls per row. Above this count the general parser is faster.
+/// Maximum number of values per row (non-canonical floats and omitted nulls) that the copying fast path rewrites. A row
+/// with more goes to the general JSON parser, which is then faster.
 const MAX_REWRITTEN_VALUES: u8 = 8;
 
 /// Maximum length of a number literal on the fast path. `str::parse` ignores excess exponent digits, which matters only
@@ -91,7 +92,7 @@ impl<'t> CanonicalJsonScanner<'t> {
     /// row.
     #[inline]
     pub(crate) fn copy_row(&mut self, schema: &Schema, out: &mut Vec<u8>, max_bytes: usize) -> Option<()> {
-        let mut row = CanonicalRowCopier {
+        let mut row = FastPathRowEncoder {
             uncopied: self.rest,
             out,
             max_bytes,
@@ -129,8 +130,8 @@ impl<'t> CanonicalJsonScanner<'t> {
         self.consumed_since(text)
     }
 
-    /// Advances to the first byte that the SWAR `matcher` flags. The matcher must flag zero bytes, which pad the end of
-    /// the input.
+    /// Scans the input eight bytes at a time (SWAR) and stops at the first byte whose high bit `matcher` sets.
+    /// `matcher` must match zero bytes, because the end of the input is padded with zeros.
     #[inline(always)]
     fn skip_to(&mut self, matcher: impl Fn(u64) -> u64) {
         while let Some(lanes) = self.rest.first_chunk() {
@@ -184,7 +185,8 @@ impl<'t> CanonicalJsonScanner<'t> {
         if !self.skip(b'"') {
             return None;
         }
-        // Most strings are printable ASCII, for which this scan stops at the closing quote.
+        // Fast path: scan to the first quote, backslash, control or non-ASCII byte. In most JSON strings that is the
+        // closing quote, and no further validation is needed.
         self.skip_to(|lanes| special_byte_mask(lanes) | lanes & HIGH_BITS);
         if self.skip(b'"') { Some(()) } else { Self::end_of_string(self.rest).map(|rest| *self = rest) }
     }
@@ -206,7 +208,7 @@ impl<'t> CanonicalJsonScanner<'t> {
     }
 
     /// Consumes a binary value if it is canonically encoded and has the required length.
-    fn binary(&mut self, encoding: BinaryEncoding, width_bytes: Option<u32>) -> Option<()> {
+    fn binary(&mut self, encoding: BinaryTextEncoding, width_bytes: Option<u32>) -> Option<()> {
         let quoted = self.rest.strip_prefix(b"\"")?;
         let end = memchr::memchr(b'"', quoted)?;
         self.rest = &quoted[end + 1..];
@@ -218,9 +220,9 @@ impl<'t> CanonicalJsonScanner<'t> {
 /// Copies a row to the output in contiguous runs, rewriting only the non-canonical parts between them.
 ///
 /// Methods take and return the scanner by value, which keeps it in registers.
-struct CanonicalRowCopier<'t, 'o> {
-    /// Input from the first byte that has not been copied to `out` yet. Copying is deferred so that unchanged spans are
-    /// copied in bulk.
+struct FastPathRowEncoder<'t, 'o> {
+    /// Remainder of the input JSON that has not been copied to the output yet. Copying is deferred so that unchanged
+    /// spans are copied in bulk.
     uncopied: &'t [u8],
     out: &'o mut Vec<u8>,
     /// Output size limit in bytes, applied as in the general encoder.
@@ -229,9 +231,9 @@ struct CanonicalRowCopier<'t, 'o> {
     rewrites_left: u8,
 }
 
-impl<'t> CanonicalRowCopier<'t, '_> {
-    /// Copies the pending input up to `from` to the output and skips the input between `from` and `to`. Returns the
-    /// output buffer, to which the caller appends the replacement text.
+impl<'t> FastPathRowEncoder<'t, '_> {
+    /// Starts replacing the input text between `from` and `to`: copies the input before `from` to the output and skips
+    /// ahead to `to`. Returns the output buffer, to which the caller appends the replacement.
     #[inline]
     fn replace(&mut self, from: CanonicalJsonScanner<'t>, to: CanonicalJsonScanner<'t>) -> &mut Vec<u8> {
         self.out.extend_from_slice(from.consumed_since(self.uncopied));
@@ -239,7 +241,7 @@ impl<'t> CanonicalRowCopier<'t, '_> {
         self.out
     }
 
-    /// Omits the next byte from the output if it is a space.
+    /// Drops one optional space at the current input position, since canonical JSON has no whitespace between tokens.
     #[inline]
     fn drop_space(&mut self, from: CanonicalJsonScanner<'t>) -> CanonicalJsonScanner<'t> {
         let mut text = from;
@@ -253,8 +255,8 @@ impl<'t> CanonicalRowCopier<'t, '_> {
     /// Returns `None` if a key is out of order.
     #[inline(always)]
     fn object(&mut self, mut text: CanonicalJsonScanner<'t>, columns: &[Column]) -> Option<CanonicalJsonScanner<'t>> {
-        // Require the opening brace explicitly. Otherwise input starting with a comma would pass as an object whose
-        // first column is omitted.
+        // Check for the row's opening `{` up front. Otherwise invalid JSON such as `,"b":1}` would be accepted as a row
+        // that omits its first column.
         text.rest.first().filter(|first| **first == b'{')?;
         let mut separator = b'{';
         for column in columns {
@@ -303,16 +305,16 @@ impl<'t> CanonicalRowCopier<'t, '_> {
     fn value(
         &mut self,
         from: CanonicalJsonScanner<'t>,
-        kind: &ColumnKind,
+        kind: &ColumnDataType,
         nullable: bool,
     ) -> Option<CanonicalJsonScanner<'t>> {
         let mut text = from;
         match kind {
             _ if nullable && text.rest.first() == Some(&b'n') => text.token(b"null")?,
-            ColumnKind::Int64 => text.integer(INT64_MAX)?,
-            ColumnKind::Float64 if text.shortest_float() => {}
-            ColumnKind::String => text.string()?,
-            ColumnKind::Int32 => text.integer(INT32_MAX)?,
+            ColumnDataType::Int64 => text.integer(INT64_MAX)?,
+            ColumnDataType::Float64 if text.shortest_float() => {}
+            ColumnDataType::String => text.string()?,
+            ColumnDataType::Int32 => text.integer(INT32_MAX)?,
             _ => return self.other_value(from, kind),
         }
         Some(text)
@@ -322,20 +324,23 @@ impl<'t> CanonicalRowCopier<'t, '_> {
     fn other_value(
         &mut self,
         mut text: CanonicalJsonScanner<'t>,
-        kind: &ColumnKind,
+        kind: &ColumnDataType,
     ) -> Option<CanonicalJsonScanner<'t>> {
         match kind {
-            ColumnKind::Bool => text.token(b"true").or_else(|| text.token(b"false")).map(|()| text),
-            ColumnKind::Float32 | ColumnKind::Float64 => self.float(text, matches!(kind, ColumnKind::Float32)),
-            ColumnKind::Binary { encoding, width_bytes } => text.binary(*encoding, *width_bytes).map(|()| text),
-            ColumnKind::Struct(fields) => self.object(text, fields.as_slice()),
-            ColumnKind::List(items) => self.list(text, items),
-            // Maps need a check for duplicate keys, which is left to the general parser.
-            ColumnKind::Map(_) | ColumnKind::Int32 | ColumnKind::Int64 | ColumnKind::String => None,
+            ColumnDataType::Bool => text.token(b"true").or_else(|| text.token(b"false")).map(|()| text),
+            ColumnDataType::Float32 | ColumnDataType::Float64 => {
+                self.float(text, matches!(kind, ColumnDataType::Float32))
+            }
+            ColumnDataType::Binary { encoding, width_bytes } => text.binary(*encoding, *width_bytes).map(|()| text),
+            ColumnDataType::Struct(fields) => self.object(text, fields.as_slice()),
+            ColumnDataType::List(items) => self.list(text, items),
+            // The fast path does not handle map columns, because it cannot detect duplicate keys. Return `None` to fall
+            // back to the general JSON parser.
+            ColumnDataType::Map(_) | ColumnDataType::Int32 | ColumnDataType::Int64 | ColumnDataType::String => None,
         }
     }
 
-    /// Rewrites a number to the canonical form of a float column.
+    /// Consumes a JSON number in a float column and writes it in canonical form, such as `1.0` for `1`.
     fn float(&mut self, from: CanonicalJsonScanner<'t>, is_float32: bool) -> Option<CanonicalJsonScanner<'t>> {
         let mut text = from;
         text.skip(b'-');
@@ -354,7 +359,11 @@ impl<'t> CanonicalRowCopier<'t, '_> {
         Some(text)
     }
 
-    fn list(&mut self, mut text: CanonicalJsonScanner<'t>, items: &ElementType) -> Option<CanonicalJsonScanner<'t>> {
+    fn list(
+        &mut self,
+        mut text: CanonicalJsonScanner<'t>,
+        items: &ListOrMapElementType,
+    ) -> Option<CanonicalJsonScanner<'t>> {
         text.token(b"[")?;
         if text.skip(b']') {
             return Some(text);
@@ -402,7 +411,7 @@ fn is_shortest(whole: &[u8], fraction: &[u8]) -> bool {
     no_trailing_zero && significant <= FLOAT64_DIGITS
 }
 
-/// Loads the last bytes of the input (fewer than eight) as a zero-padded little-endian word.
+/// Loads the final bytes of the JSON input (fewer than eight) into a zero-padded little-endian `u64` for SWAR scanning.
 #[cold]
 fn last_lanes(rest: &[u8]) -> u64 {
     rest.iter().rfold(0, |lanes, byte| lanes << 8 | u64::from(*byte))

@@ -22,7 +22,7 @@ pub struct RowFieldIndex {
     /// Byte ranges of the quoted keys; empty if the row has exactly the declared columns.
     keys: Vec<ByteSpan>,
     searches: Cell<usize>,
-    /// Indexes into `keys`, sorted by key text for binary search in wide rows. Built lazily.
+    /// Positions of the row's keys, sorted by key text. Built lazily, to allow binary search in rows with many keys.
     sorted: OnceCell<Vec<u32>>,
 }
 
@@ -43,7 +43,8 @@ impl RowFieldIndex {
         }
     }
 
-    /// Indexes `row` by column position. Returns false unless the row has exactly the declared columns.
+    /// Records the byte range of each value in `row`, in the schema's column order. Returns false unless the row has
+    /// exactly the schema's columns.
     fn scan_declared(&mut self, schema: &Schema, row: &[u8]) -> bool {
         self.keys.clear();
         self.values.clear();
@@ -70,7 +71,8 @@ impl RowFieldIndex {
         }
     }
 
-    /// Returns the row's keys and values, or `None` if the row was indexed by column position.
+    /// Iterates over the JSON keys and values of `row`. Returns `None` if this index recorded no keys, because the row
+    /// has exactly the schema's columns.
     #[inline]
     pub(crate) fn members<'r>(&self, row: &'r [u8]) -> Option<impl Iterator<Item = RawJsonKeyValue<'r>>> {
         let spans = self.keys.iter().zip(&self.values);
@@ -185,7 +187,7 @@ fn nested_end(row: &[u8], at: usize) -> usize {
 mod tests {
     use super::*;
     use crate::filter::compile::CompiledFilter;
-    use crate::filter::parse::RowFilter;
+    use crate::filter::parse::ParsedRowFilter;
 
     #[test]
     fn wide_filter_does_not_search_the_row_per_column() {
@@ -193,7 +195,7 @@ mod tests {
             let members: Vec<String> = (0..count).map(|at| format!(r#""{name}{at}":{value}"#)).collect();
             format!("{{{}}}", members.join(","))
         };
-        let filter = RowFilter::parse(&object("absent", 256, "null")).expect("a filter");
+        let filter = ParsedRowFilter::parse(&object("absent", 256, "null")).expect("a filter");
         let (row, mut index) = (object("key", LINEAR_SEARCH_LIMIT + 1, "1"), RowFieldIndex::new());
         index.scan(None, row.as_bytes());
         assert!(CompiledFilter::compile(&filter, None).expect("it compiles").matches_indexed(row.as_bytes(), &index));

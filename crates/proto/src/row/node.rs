@@ -2,7 +2,7 @@
 
 use simd_json::StaticNode;
 
-use crate::json::{JsonValue, ObjectBuilder};
+use crate::json::{JsonObjectBuilder, JsonValue};
 
 /// A JSON integer outside the `i64` range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub enum BigInteger<'a> {
 
 /// Borrowed view of one parsed JSON value, independent of the parser.
 #[derive(Debug)]
-pub enum JsonView<'a, N: JsonNode<'a>> {
+pub enum JsonValueView<'a, N: JsonNode<'a>> {
     /// JSON `null`.
     Null,
     /// JSON `true` or `false`.
@@ -35,27 +35,27 @@ pub enum JsonView<'a, N: JsonNode<'a>> {
     Object(N::Entries),
 }
 
-impl<'a, N: JsonNode<'a>> JsonView<'a, N> {
+impl<'a, N: JsonNode<'a>> JsonValueView<'a, N> {
     /// Copies the value into an owned JSON tree.
     #[must_use]
     pub(crate) fn into_json(self) -> JsonValue {
         match self {
-            JsonView::Null => JsonValue::Null,
-            JsonView::Bool(value) => JsonValue::Bool(value),
-            JsonView::Int(value) => JsonValue::Int(value),
-            JsonView::BigInt(BigInteger::Unsigned(value)) => JsonValue::BigInt(value.to_string()),
-            JsonView::BigInt(BigInteger::Digits(digits)) => JsonValue::BigInt(digits.to_owned()),
-            JsonView::Float(value) => JsonValue::Float(value),
-            JsonView::String(text) => JsonValue::String(text.to_owned()),
-            JsonView::Array(items) => JsonValue::Array(items.map(|item| item.view().into_json()).collect()),
-            JsonView::Object(entries) => JsonValue::Object(collect_members::<N>(entries)),
+            JsonValueView::Null => JsonValue::Null,
+            JsonValueView::Bool(value) => JsonValue::Bool(value),
+            JsonValueView::Int(value) => JsonValue::Int(value),
+            JsonValueView::BigInt(BigInteger::Unsigned(value)) => JsonValue::BigInt(value.to_string()),
+            JsonValueView::BigInt(BigInteger::Digits(digits)) => JsonValue::BigInt(digits.to_owned()),
+            JsonValueView::Float(value) => JsonValue::Float(value),
+            JsonValueView::String(text) => JsonValue::String(text.to_owned()),
+            JsonValueView::Array(items) => JsonValue::Array(items.map(|item| item.view().into_json()).collect()),
+            JsonValueView::Object(entries) => JsonValue::Object(collect_members::<N>(entries)),
         }
     }
 }
 
 /// Collects the entries of a JSON object into owned members with unique keys.
 pub(crate) fn collect_members<'a, N: JsonNode<'a>>(entries: N::Entries) -> Vec<(String, JsonValue)> {
-    let mut members = ObjectBuilder::default();
+    let mut members = JsonObjectBuilder::default();
     for (key, value) in entries {
         members.insert(key.to_owned(), value.view().into_json());
     }
@@ -70,23 +70,23 @@ pub trait JsonNode<'a>: Copy + Sized {
     type Entries: ExactSizeIterator<Item = (&'a str, Self)> + Clone;
 
     /// Returns the value's type and contents.
-    fn view(self) -> JsonView<'a, Self>;
+    fn view(self) -> JsonValueView<'a, Self>;
 }
 
 impl<'a> JsonNode<'a> for &'a JsonValue {
     type Items = std::slice::Iter<'a, JsonValue>;
     type Entries = JsonObjectIter<'a>;
 
-    fn view(self) -> JsonView<'a, Self> {
+    fn view(self) -> JsonValueView<'a, Self> {
         match self {
-            JsonValue::Null => JsonView::Null,
-            JsonValue::Bool(value) => JsonView::Bool(*value),
-            JsonValue::Int(value) => JsonView::Int(*value),
-            JsonValue::BigInt(digits) => JsonView::BigInt(BigInteger::Digits(digits)),
-            JsonValue::Float(value) => JsonView::Float(*value),
-            JsonValue::String(text) => JsonView::String(text),
-            JsonValue::Array(items) => JsonView::Array(items.iter()),
-            JsonValue::Object(entries) => JsonView::Object(JsonObjectIter(entries.iter())),
+            JsonValue::Null => JsonValueView::Null,
+            JsonValue::Bool(value) => JsonValueView::Bool(*value),
+            JsonValue::Int(value) => JsonValueView::Int(*value),
+            JsonValue::BigInt(digits) => JsonValueView::BigInt(BigInteger::Digits(digits)),
+            JsonValue::Float(value) => JsonValueView::Float(*value),
+            JsonValue::String(text) => JsonValueView::String(text),
+            JsonValue::Array(items) => JsonValueView::Array(items.iter()),
+            JsonValue::Object(entries) => JsonValueView::Object(JsonObjectIter(entries.iter())),
         }
     }
 }
@@ -138,22 +138,22 @@ impl<'a> JsonNode<'a> for SimdJsonNode<'a> {
     type Entries = SimdJsonObjectIter<'a>;
 
     #[inline]
-    fn view(self) -> JsonView<'a, Self> {
+    fn view(self) -> JsonValueView<'a, Self> {
         match self.rest[0] {
-            simd_json::Node::Static(StaticNode::Null) => JsonView::Null,
-            simd_json::Node::Static(StaticNode::Bool(value)) => JsonView::Bool(value),
-            simd_json::Node::Static(StaticNode::I64(value)) => JsonView::Int(value),
+            simd_json::Node::Static(StaticNode::Null) => JsonValueView::Null,
+            simd_json::Node::Static(StaticNode::Bool(value)) => JsonValueView::Bool(value),
+            simd_json::Node::Static(StaticNode::I64(value)) => JsonValueView::Int(value),
             simd_json::Node::Static(StaticNode::U64(value)) => match i64::try_from(value) {
-                Ok(value) => JsonView::Int(value),
-                Err(_) => JsonView::BigInt(BigInteger::Unsigned(value)),
+                Ok(value) => JsonValueView::Int(value),
+                Err(_) => JsonValueView::BigInt(BigInteger::Unsigned(value)),
             },
-            simd_json::Node::Static(StaticNode::F64(value)) => JsonView::Float(value),
-            simd_json::Node::String(text) => JsonView::String(text),
+            simd_json::Node::Static(StaticNode::F64(value)) => JsonValueView::Float(value),
+            simd_json::Node::String(text) => JsonValueView::String(text),
             simd_json::Node::Array { len, .. } => {
-                JsonView::Array(SimdJsonArrayIter { rest: &self.rest[1..], remaining: len })
+                JsonValueView::Array(SimdJsonArrayIter { rest: &self.rest[1..], remaining: len })
             }
             simd_json::Node::Object { len, .. } => {
-                JsonView::Object(SimdJsonObjectIter { rest: &self.rest[1..], remaining: len })
+                JsonValueView::Object(SimdJsonObjectIter { rest: &self.rest[1..], remaining: len })
             }
         }
     }

@@ -7,11 +7,11 @@ use super::encode::{push_canonical_row, push_canonical_value};
 use super::explain::explain_invalid_rows;
 use super::fast_path::CanonicalJsonScanner;
 use crate::json::JsonValue;
-use crate::schema::{BinaryEncoding, ColumnKind, ColumnSet, Schema};
+use crate::schema::{BinaryTextEncoding, ColumnDataType, OrderedColumns, Schema};
 use crate::{json, strategies};
 
 /// Reference implementation of the canonical JSON of a valid row.
-fn reference_text(columns: &ColumnSet, row: &[(String, JsonValue)]) -> String {
+fn reference_text(columns: &OrderedColumns, row: &[(String, JsonValue)]) -> String {
     let members: Vec<String> = columns
         .as_slice()
         .iter()
@@ -23,35 +23,35 @@ fn reference_text(columns: &ColumnSet, row: &[(String, JsonValue)]) -> String {
     format!("{{{}}}", members.join(","))
 }
 
-fn reference_value(kind: &ColumnKind, value: &JsonValue) -> String {
+fn reference_value(kind: &ColumnDataType, value: &JsonValue) -> String {
     match (kind, value) {
         (_, JsonValue::Null) => "null".to_owned(),
-        (ColumnKind::Bool, JsonValue::Int(value)) => (*value == 1).to_string(),
-        (ColumnKind::Int32 | ColumnKind::Int64, JsonValue::Bool(value)) => i64::from(*value).to_string(),
-        (ColumnKind::Float32, value) => JsonValue::Float(f64::from(number(value) as f32)).to_text(),
-        (ColumnKind::Float64, value) => JsonValue::Float(number(value)).to_text(),
-        (ColumnKind::Binary { encoding, .. }, JsonValue::String(text)) => {
+        (ColumnDataType::Bool, JsonValue::Int(value)) => (*value == 1).to_string(),
+        (ColumnDataType::Int32 | ColumnDataType::Int64, JsonValue::Bool(value)) => i64::from(*value).to_string(),
+        (ColumnDataType::Float32, value) => JsonValue::Float(f64::from(number(value) as f32)).to_text(),
+        (ColumnDataType::Float64, value) => JsonValue::Float(number(value)).to_text(),
+        (ColumnDataType::Binary { encoding, .. }, JsonValue::String(text)) => {
             let mut bytes = Vec::new();
             encoding.decode(text, &mut bytes).unwrap();
             match encoding {
-                BinaryEncoding::Base16 => {
+                BinaryTextEncoding::Base16 => {
                     format!("\"{}\"", bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
                 }
-                BinaryEncoding::Base64 => {
+                BinaryTextEncoding::Base64 => {
                     let mut out = Vec::new();
                     encoding.encode(&bytes, &mut out);
                     format!("\"{}\"", String::from_utf8(out).unwrap())
                 }
             }
         }
-        (ColumnKind::Struct(fields), JsonValue::Object(entries)) => reference_text(fields, entries),
-        (ColumnKind::Map(values), JsonValue::Object(entries)) => {
+        (ColumnDataType::Struct(fields), JsonValue::Object(entries)) => reference_text(fields, entries),
+        (ColumnDataType::Map(values), JsonValue::Object(entries)) => {
             let entry = |(key, value): &(String, JsonValue)| {
                 format!("{}:{}", JsonValue::String(key.clone()).to_text(), reference_value(&values.kind, value))
             };
             format!("{{{}}}", entries.iter().map(entry).collect::<Vec<_>>().join(","))
         }
-        (ColumnKind::List(items), JsonValue::Array(list)) => {
+        (ColumnDataType::List(items), JsonValue::Array(list)) => {
             format!("[{}]", list.iter().map(|item| reference_value(&items.kind, item)).collect::<Vec<_>>().join(","))
         }
         (_, value) => value.to_text(),
@@ -72,7 +72,7 @@ fn number(value: &JsonValue) -> f64 {
 fn check(schema: &Schema, text: &str) -> Result<bool, TestCaseError> {
     let Ok(JsonValue::Object(row)) = json::parse(text.as_bytes()) else { return Ok(false) };
     let document = JsonValue::Object(row.clone());
-    let super::node::JsonView::Object(entries) = super::node::JsonNode::view(&document) else { unreachable!() };
+    let super::node::JsonValueView::Object(entries) = super::node::JsonNode::view(&document) else { unreachable!() };
     let mut out = Vec::new();
     let encoded = push_canonical_row::<&JsonValue>(&mut out, schema, entries, false, usize::MAX);
     match explain_invalid_rows(schema, &[row.as_slice()]) {

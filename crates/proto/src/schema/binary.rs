@@ -6,20 +6,20 @@ use data_encoding::{BASE64, BASE64_NOPAD, HEXLOWER, HEXLOWER_PERMISSIVE};
 
 /// Text encoding of a binary column's values in JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum BinaryEncoding {
+pub enum BinaryTextEncoding {
     /// Hexadecimal digits; the canonical form is lower case.
     Base16,
     /// Padded base64 (RFC 4648 section 4); the canonical form has zero trailing bits.
     Base64,
 }
 
-impl BinaryEncoding {
+impl BinaryTextEncoding {
     /// Returns the encoding's name, as used in the schema keyword `contentEncoding`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            BinaryEncoding::Base16 => "base16",
-            BinaryEncoding::Base64 => "base64",
+            BinaryTextEncoding::Base16 => "base16",
+            BinaryTextEncoding::Base64 => "base64",
         }
     }
 
@@ -29,8 +29,8 @@ impl BinaryEncoding {
     #[must_use]
     pub fn decode(self, text: &str, out: &mut Vec<u8>) -> Option<()> {
         match self {
-            BinaryEncoding::Base16 => decode_base16(text.as_bytes(), out),
-            BinaryEncoding::Base64 => decode_base64(text.as_bytes(), out),
+            BinaryTextEncoding::Base16 => decode_base16(text.as_bytes(), out),
+            BinaryTextEncoding::Base64 => decode_base64(text.as_bytes(), out),
         }
     }
 
@@ -38,12 +38,13 @@ impl BinaryEncoding {
     #[must_use]
     pub(crate) fn canonical_decoded_len(self, text: &[u8]) -> Option<usize> {
         match self {
-            BinaryEncoding::Base16 => {
+            BinaryTextEncoding::Base16 => {
                 let is_digit = |byte: u8| byte.is_ascii_digit() | matches!(byte, b'a'..=b'f');
                 (text.len().is_multiple_of(2) && all_bytes(text, is_digit)).then_some(text.len() / 2)
             }
-            BinaryEncoding::Base64 => {
-                // The last digit before the padding must have zero trailing bits.
+            BinaryTextEncoding::Base64 => {
+                // Canonical base64 requires the unused bits of the last character before `=` to be zero, so only
+                // certain characters may appear there.
                 let (data, has_valid_padding) = match text {
                     [.., last, b'=', b'='] => (&text[..text.len() - 2], b"AQgw".contains(last)),
                     [.., last, b'='] => (&text[..text.len() - 1], b"AEIMQUYcgkosw048".contains(last)),
@@ -61,8 +62,8 @@ impl BinaryEncoding {
     #[inline]
     pub fn encode(self, bytes: &[u8], out: &mut Vec<u8>) {
         let encoding = match self {
-            BinaryEncoding::Base16 => &HEXLOWER,
-            BinaryEncoding::Base64 => &BASE64,
+            BinaryTextEncoding::Base16 => &HEXLOWER,
+            BinaryTextEncoding::Base64 => &BASE64,
         };
         let start = out.len();
         out.resize(start + encoding.encode_len(bytes.len()), 0);
@@ -118,7 +119,7 @@ mod tests {
 
     use super::*;
 
-    fn canonical(encoding: BinaryEncoding, text: &str) -> Option<String> {
+    fn canonical(encoding: BinaryTextEncoding, text: &str) -> Option<String> {
         let mut bytes = Vec::new();
         encoding.decode(text, &mut bytes)?;
         let mut out = Vec::new();
@@ -131,10 +132,10 @@ mod tests {
         let table =
             [("", ""), ("00ff", "00ff"), ("AbCd", "abcd"), (" ab cd ", "abcd"), ("ab\tcd\n", "abcd"), ("  ", "")];
         for (text, expected) in table {
-            assert_eq!(canonical(BinaryEncoding::Base16, text).as_deref(), Some(expected), "{text:?}");
+            assert_eq!(canonical(BinaryTextEncoding::Base16, text).as_deref(), Some(expected), "{text:?}");
         }
         for text in ["a", "abc", "a b", "a bc", "0xab", "zz", "ab-cd", "ab\u{a0}cd", "\u{e9}", "+1"] {
-            assert_eq!(canonical(BinaryEncoding::Base16, text), None, "{text:?}");
+            assert_eq!(canonical(BinaryTextEncoding::Base16, text), None, "{text:?}");
         }
     }
 
@@ -153,14 +154,14 @@ mod tests {
             ("AQID====", "AQID"),
         ];
         for (text, expected) in table {
-            assert_eq!(canonical(BinaryEncoding::Base64, text).as_deref(), Some(expected), "{text:?}");
+            assert_eq!(canonical(BinaryTextEncoding::Base64, text).as_deref(), Some(expected), "{text:?}");
         }
         let refused = [
             "A", "AQ", "AQ=", "A=", "A==", "A===", "===", "====", "A-_D", "AQ\n==", "AQ ==", "\u{e9}", "AQ==AQ==",
             "AQ=A", "AQI=AQID", "AQ===", "AQI==", "=", "==",
         ];
         for text in refused {
-            assert_eq!(canonical(BinaryEncoding::Base64, text), None, "{text:?}");
+            assert_eq!(canonical(BinaryTextEncoding::Base64, text), None, "{text:?}");
         }
     }
 
@@ -173,7 +174,7 @@ mod tests {
             if !changed.is_empty() {
                 *other.1.get_mut(&mut changed) = other.0;
             }
-            for (encoding, text) in [BinaryEncoding::Base16, BinaryEncoding::Base64].into_iter().flat_map(|it| [(it, text.as_bytes()), (it, &changed)]) {
+            for (encoding, text) in [BinaryTextEncoding::Base16, BinaryTextEncoding::Base64].into_iter().flat_map(|it| [(it, text.as_bytes()), (it, &changed)]) {
                 let mut bytes = Vec::new();
                 let same = str::from_utf8(text).ok().filter(|text| canonical(encoding, text).as_deref() == Some(text));
                 let expected = same.and_then(|text| encoding.decode(text, &mut bytes)).map(|()| bytes.len());
@@ -183,7 +184,7 @@ mod tests {
 
         #[test]
         fn encoding_and_decoding_are_inverse(bytes in proptest::collection::vec(any::<u8>(), 0..50)) {
-            for encoding in [BinaryEncoding::Base16, BinaryEncoding::Base64] {
+            for encoding in [BinaryTextEncoding::Base16, BinaryTextEncoding::Base64] {
                 let mut text = Vec::new();
                 encoding.encode(&bytes, &mut text);
                 let mut back = Vec::new();

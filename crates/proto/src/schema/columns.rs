@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use super::binary::BinaryEncoding;
+use super::binary::BinaryTextEncoding;
 use crate::json::push_string;
 
 /// Column lookup by name is a linear search up to this many columns, and uses a hash map above.
@@ -11,7 +11,7 @@ const LINEAR_SEARCH_MAX_COLUMNS: usize = 12;
 
 /// Data type of a column, struct field, list item or map value.
 #[derive(Debug, Clone, PartialEq)]
-pub enum ColumnKind {
+pub enum ColumnDataType {
     /// JSON `true` or `false`.
     Bool,
     /// A signed 32-bit integer.
@@ -26,20 +26,20 @@ pub enum ColumnKind {
     String,
     /// A byte string, encoded as text in JSON.
     Binary {
-        /// Text encoding of the bytes in JSON.
-        encoding: BinaryEncoding,
+        /// Text encoding (hex or base64) that represents the binary column's values in JSON.
+        encoding: BinaryTextEncoding,
         /// Required length in bytes of a fixed-size column; `None` for variable length.
         width_bytes: Option<u32>,
     },
     /// A JSON object with declared fields.
-    Struct(ColumnSet),
+    Struct(OrderedColumns),
     /// A JSON object with arbitrary keys and values of one type.
-    Map(Box<ElementType>),
+    Map(Box<ListOrMapElementType>),
     /// A JSON array with items of one type.
-    List(Box<ElementType>),
+    List(Box<ListOrMapElementType>),
 }
 
-impl ColumnKind {
+impl ColumnDataType {
     /// Returns the fixed size in bits of one value in an Arrow array, validity bit included. A null takes the same
     /// space.
     #[inline]
@@ -59,15 +59,15 @@ impl ColumnKind {
     #[inline]
     #[must_use]
     pub fn is_nested(&self) -> bool {
-        matches!(self, ColumnKind::Struct(_) | ColumnKind::Map(_) | ColumnKind::List(_))
+        matches!(self, ColumnDataType::Struct(_) | ColumnDataType::Map(_) | ColumnDataType::List(_))
     }
 }
 
 /// Type of a map's values or a list's items.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ElementType {
+pub struct ListOrMapElementType {
     /// Data type of each element.
-    pub kind: ColumnKind,
+    pub kind: ColumnDataType,
     /// Whether elements may be null.
     pub nullable: bool,
 }
@@ -78,7 +78,7 @@ pub struct Column {
     /// Name of the column, used as its key in JSON rows.
     pub name: String,
     /// Data type of the column's values.
-    pub kind: ColumnKind,
+    pub kind: ColumnDataType,
     /// Whether the value may be null or omitted.
     pub nullable: bool,
     /// Precomputed text before the column's value in a canonical row: `{"name":` for the first column, `,"name":` for
@@ -98,17 +98,17 @@ impl Column {
 
 /// The columns of a schema or the fields of a struct, in declaration order and indexed by name.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ColumnSet {
+pub struct OrderedColumns {
     list: Vec<Column>,
     by_name: HashMap<String, usize>,
-    /// Cached sum of [`ColumnKind::slot_bits`] over all columns.
+    /// Cached fixed size of one row of these columns in Arrow arrays, in bits.
     slot_bits: u64,
     pub(crate) required_count: usize,
 }
 
-impl ColumnSet {
+impl OrderedColumns {
     /// Builds a column set from `(name, kind, nullable)` tuples. Names must be unique.
-    pub(crate) fn new(parts: Vec<(String, ColumnKind, bool)>) -> Self {
+    pub(crate) fn new(parts: Vec<(String, ColumnDataType, bool)>) -> Self {
         let mut list = Vec::with_capacity(parts.len());
         for (name, kind, nullable) in parts {
             let mut key_prefix = vec![if list.is_empty() { b'{' } else { b',' }];
@@ -123,7 +123,7 @@ impl ColumnSet {
         };
         let slot_bits = list.iter().map(|column| column.kind.slot_bits()).sum();
         let required_count = list.iter().filter(|column| !column.nullable).count();
-        ColumnSet { list, by_name, slot_bits, required_count }
+        OrderedColumns { list, by_name, slot_bits, required_count }
     }
 
     /// Returns the columns in declaration order.
@@ -148,7 +148,7 @@ impl ColumnSet {
 /// Compiled schema of a stream: its columns and their canonical JSON Schema text.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Schema {
-    pub(crate) columns: ColumnSet,
+    pub(crate) columns: OrderedColumns,
     pub(crate) canonical: Arc<str>,
 }
 
@@ -162,11 +162,11 @@ impl Schema {
     /// Rows are not checked against columns, and the table stores each row as JSON text in the column `entry`.
     #[must_use]
     pub fn any_object() -> Self {
-        let columns = ColumnSet::new(vec![("entry".to_owned(), ColumnKind::String, false)]);
+        let columns = OrderedColumns::new(vec![("entry".to_owned(), ColumnDataType::String, false)]);
         Schema { columns, canonical: ANY_OBJECT_SCHEMA.into() }
     }
 
-    /// Returns whether this is the schema built by [`Schema::any_object`].
+    /// Returns whether this is the special schema that accepts any JSON object as a row ([`Schema::any_object`]).
     #[inline]
     #[must_use]
     pub fn is_any_object(&self) -> bool {
@@ -187,7 +187,8 @@ impl Schema {
         self.columns.find(name)
     }
 
-    /// Returns the sum of [`ColumnKind::slot_bits`] over the top-level columns.
+    /// Returns the fixed size of one row in Arrow arrays, in bits: the sum of [`ColumnDataType::slot_bits`] over the
+    /// top-level columns.
     #[inline]
     #[must_use]
     pub fn slot_bits(&self) -> u64 {
@@ -231,15 +232,15 @@ impl Schema {
     }
 }
 
-fn max_null_fill_bytes(columns: &ColumnSet) -> usize {
+fn max_null_fill_bytes(columns: &OrderedColumns) -> usize {
     let nullable_columns = columns.as_slice().iter().filter(|column| column.nullable);
     let own = nullable_columns.map(|column| column.key_prefix.len() + b"null".len()).sum();
-    let nested_bytes = |kind: &ColumnKind| {
+    let nested_bytes = |kind: &ColumnDataType| {
         let mut kind = kind;
         loop {
             kind = match kind {
-                ColumnKind::List(element) | ColumnKind::Map(element) => &element.kind,
-                ColumnKind::Struct(fields) => return max_null_fill_bytes(fields),
+                ColumnDataType::List(element) | ColumnDataType::Map(element) => &element.kind,
+                ColumnDataType::Struct(fields) => return max_null_fill_bytes(fields),
                 _ => return 0,
             };
         }

@@ -5,8 +5,8 @@ use std::collections::HashSet;
 
 use serde_json::{Map, Value};
 
-use super::binary::BinaryEncoding;
-use super::columns::{ANY_OBJECT_SCHEMA, Column, ColumnKind, ColumnSet, ElementType, Schema};
+use super::binary::BinaryTextEncoding;
+use super::columns::{ANY_OBJECT_SCHEMA, Column, ColumnDataType, ListOrMapElementType, OrderedColumns, Schema};
 use super::keywords;
 use crate::json;
 use crate::json::{RESERVED_KEY, push_string};
@@ -29,18 +29,18 @@ pub(crate) const OFFSET_COLUMN: &str = "litelink_offset";
 /// Error returned when a JSON Schema document cannot be compiled.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 pub enum SchemaError {
-    /// The schema text is not valid JSON.
+    /// Error: the text of the stream's schema is not valid JSON.
     #[error("schema is not valid JSON: {0}")]
     #[diagnostic(code(schema_not_json))]
     NotJson(String),
-    /// The root object of the schema is invalid.
+    /// Error: the JSON Schema document is invalid as a whole, rather than in one column.
     #[error("schema {0}")]
     #[diagnostic(
         code(invalid_schema),
         help("See docs/reference/column-types.md for the supported keywords and types.")
     )]
     Root(String),
-    /// The definition of a column, struct field, map value or list item is invalid.
+    /// Error: the schema's definition of a column, struct field, map value or list item is invalid.
     #[error("column {path}: {reason}")]
     #[diagnostic(
         code(invalid_schema),
@@ -49,7 +49,7 @@ pub enum SchemaError {
     Column {
         /// Path of the invalid definition, such as `book.bids[]`.
         path: String,
-        /// Description of the violated rule.
+        /// Explanation of why the column's definition is invalid.
         reason: String,
     },
 }
@@ -165,7 +165,7 @@ impl SchemaCompiler {
             }
         })?;
         self.check_names(&parts)?;
-        let columns = ColumnSet::new(parts);
+        let columns = OrderedColumns::new(parts);
         let mut canonical = Vec::new();
         push_object(&mut canonical, &columns, "\"object\"");
         canonical.push(b'}');
@@ -175,14 +175,15 @@ impl SchemaCompiler {
                 canonical.len()
             )));
         }
-        // Cannot fail: the buffer holds only `str` contents and ASCII literals.
+        // The UTF-8 conversion cannot fail, because the schema text was built only from `str` contents and ASCII
+        // literals.
         let canonical = String::from_utf8(canonical).map_err(|_| root_error("has a name that is not UTF-8"))?;
         Ok(Schema { columns, canonical: canonical.into() })
     }
 
     /// Rejects reserved column names and names that a table cannot store or distinguish, so that the declaration fails
     /// rather than the first write.
-    fn check_names(self, parts: &[(String, ColumnKind, bool)]) -> Result<(), SchemaError> {
+    fn check_names(self, parts: &[(String, ColumnDataType, bool)]) -> Result<(), SchemaError> {
         if self.names == ColumnNameRules::Any {
             return Ok(());
         }
@@ -208,7 +209,7 @@ impl SchemaCompiler {
         self,
         object: &Map<String, Value>,
         depth: usize,
-    ) -> Result<Vec<(String, ColumnKind, bool)>, NestedSchemaError> {
+    ) -> Result<Vec<(String, ColumnDataType, bool)>, NestedSchemaError> {
         let properties = match object.get("properties") {
             Some(Value::Object(properties)) if !properties.is_empty() => properties,
             _ if object.contains_key("$ref") => return Err(nested_error(REF_UNSUPPORTED)),
@@ -247,7 +248,7 @@ impl SchemaCompiler {
     }
 
     /// Compiles the definition of a column, struct field, map value or list item to its type and nullability.
-    fn element(self, spec: &Value, depth: usize) -> Result<(ColumnKind, bool), NestedSchemaError> {
+    fn element(self, spec: &Value, depth: usize) -> Result<(ColumnDataType, bool), NestedSchemaError> {
         let Value::Object(spec) = spec else { return Err(nested_error("the definition must be an object")) };
         if depth > MAX_SCHEMA_NESTING {
             return Err(nested_error(format!("is nested more than {MAX_SCHEMA_NESTING} levels deep")));
@@ -258,17 +259,17 @@ impl SchemaCompiler {
         }
         let kind = match type_name {
             "boolean" => match format(spec) {
-                None => ColumnKind::Bool,
+                None => ColumnDataType::Bool,
                 Some(other) => return Err(unknown_format(type_name, other)),
             },
             "integer" => match format(spec) {
-                None | Some("int64") => ColumnKind::Int64,
-                Some("int32") => ColumnKind::Int32,
+                None | Some("int64") => ColumnDataType::Int64,
+                Some("int32") => ColumnDataType::Int32,
                 Some(other) => return Err(unknown_format(type_name, other)),
             },
             "number" => match format(spec) {
-                None | Some("double") => ColumnKind::Float64,
-                Some("float") => ColumnKind::Float32,
+                None | Some("double") => ColumnDataType::Float64,
+                Some("float") => ColumnDataType::Float32,
                 Some(other) => return Err(unknown_format(type_name, other)),
             },
             "string" => string_kind(spec)?,
@@ -276,7 +277,7 @@ impl SchemaCompiler {
             "array" => match spec.get("items") {
                 Some(items @ Value::Object(_)) => {
                     let (kind, nullable) = self.element(items, depth + 1).map_err(|error| error.prepend_path("[]"))?;
-                    ColumnKind::List(Box::new(ElementType { kind, nullable }))
+                    ColumnDataType::List(Box::new(ListOrMapElementType { kind, nullable }))
                 }
                 _ => return Err(nested_error("an array needs an \"items\" schema")),
             },
@@ -288,16 +289,16 @@ impl SchemaCompiler {
         Ok((kind, nullable))
     }
 
-    fn object_kind(self, spec: &Map<String, Value>, depth: usize) -> Result<ColumnKind, NestedSchemaError> {
+    fn object_kind(self, spec: &Map<String, Value>, depth: usize) -> Result<ColumnDataType, NestedSchemaError> {
         let fields = matches!(spec.get("properties"), Some(Value::Object(properties)) if !properties.is_empty());
         match (fields, spec.get("additionalProperties")) {
             (true, Some(Value::Object(_))) => {
                 Err(nested_error("has both \"properties\" and an \"additionalProperties\" schema"))
             }
-            (true, _) => Ok(ColumnKind::Struct(ColumnSet::new(self.properties(spec, depth + 1)?))),
+            (true, _) => Ok(ColumnDataType::Struct(OrderedColumns::new(self.properties(spec, depth + 1)?))),
             (false, Some(values @ Value::Object(_))) => {
                 let (kind, nullable) = self.element(values, depth + 1).map_err(|error| error.prepend_path("{}"))?;
-                Ok(ColumnKind::Map(Box::new(ElementType { kind, nullable })))
+                Ok(ColumnDataType::Map(Box::new(ListOrMapElementType { kind, nullable })))
             }
             (false, _) => Err(nested_error(
                 "an object needs non-empty \"properties\" (a struct) or an object \"additionalProperties\" (a map)",
@@ -345,18 +346,18 @@ fn unknown_format(type_name: &str, format: &str) -> NestedSchemaError {
     nested_error(format!("unknown format \"{format}\" for type {type_name}, expected {known}"))
 }
 
-fn string_kind(spec: &Map<String, Value>) -> Result<ColumnKind, NestedSchemaError> {
+fn string_kind(spec: &Map<String, Value>) -> Result<ColumnDataType, NestedSchemaError> {
     let encoding = match spec.get("contentEncoding") {
         None => match format(spec) {
-            None => return Ok(ColumnKind::String),
+            None => return Ok(ColumnDataType::String),
             Some(other) => {
                 return Err(nested_error(format!(
                     "unsupported format \"{other}\" for a string without \"contentEncoding\""
                 )));
             }
         },
-        Some(Value::String(type_name)) if type_name == "base16" => BinaryEncoding::Base16,
-        Some(Value::String(type_name)) if type_name == "base64" => BinaryEncoding::Base64,
+        Some(Value::String(type_name)) if type_name == "base16" => BinaryTextEncoding::Base16,
+        Some(Value::String(type_name)) if type_name == "base64" => BinaryTextEncoding::Base64,
         Some(other) => {
             return Err(nested_error(format!("unknown contentEncoding {other}, expected \"base16\" or \"base64\"")));
         }
@@ -372,10 +373,10 @@ fn string_kind(spec: &Map<String, Value>) -> Result<ColumnKind, NestedSchemaErro
             }
         },
     };
-    Ok(ColumnKind::Binary { encoding, width_bytes })
+    Ok(ColumnDataType::Binary { encoding, width_bytes })
 }
 
-/// Parses `N` from the format `bytesN`.
+/// Parses the width of a fixed-size binary column from its schema `format`, such as 16 from `bytes16`.
 fn parse_byte_width(format: &str) -> Option<u32> {
     let digits = format.strip_prefix("bytes")?;
     if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -384,8 +385,9 @@ fn parse_byte_width(format: &str) -> Option<u32> {
     digits.parse::<i32>().ok()?.try_into().ok()
 }
 
-/// Appends `{"type":…,"properties":{…},"required":[…]`. The caller adds the closing brace.
-fn push_object(out: &mut Vec<u8>, columns: &ColumnSet, type_text: &str) {
+/// Appends the canonical JSON Schema of an object with the given columns: `{"type":…,"properties":{…},"required":[…]`.
+/// The caller adds the closing brace.
+fn push_object(out: &mut Vec<u8>, columns: &OrderedColumns, type_text: &str) {
     out.extend_from_slice(b"{\"type\":");
     out.extend_from_slice(type_text.as_bytes());
     out.extend_from_slice(b",\"properties\":");
@@ -405,33 +407,33 @@ fn push_object(out: &mut Vec<u8>, columns: &ColumnSet, type_text: &str) {
     out.push(b']');
 }
 
-fn push_element(out: &mut Vec<u8>, kind: &ColumnKind, nullable: bool) {
+fn push_element(out: &mut Vec<u8>, kind: &ColumnDataType, nullable: bool) {
     let type_text =
         |type_name: &str| if nullable { format!("[\"{type_name}\",\"null\"]") } else { format!("\"{type_name}\"") };
     let plain = |type_name: &str, more: &str| format!("{{\"type\":{}{more}", type_text(type_name));
     match kind {
-        ColumnKind::Bool => out.extend_from_slice(plain("boolean", "").as_bytes()),
-        ColumnKind::Int32 => out.extend_from_slice(plain("integer", ",\"format\":\"int32\"").as_bytes()),
-        ColumnKind::Int64 => out.extend_from_slice(plain("integer", ",\"format\":\"int64\"").as_bytes()),
-        ColumnKind::Float32 => out.extend_from_slice(plain("number", ",\"format\":\"float\"").as_bytes()),
-        ColumnKind::Float64 => out.extend_from_slice(plain("number", ",\"format\":\"double\"").as_bytes()),
-        ColumnKind::String => out.extend_from_slice(plain("string", "").as_bytes()),
-        ColumnKind::Binary { encoding, width_bytes } => {
+        ColumnDataType::Bool => out.extend_from_slice(plain("boolean", "").as_bytes()),
+        ColumnDataType::Int32 => out.extend_from_slice(plain("integer", ",\"format\":\"int32\"").as_bytes()),
+        ColumnDataType::Int64 => out.extend_from_slice(plain("integer", ",\"format\":\"int64\"").as_bytes()),
+        ColumnDataType::Float32 => out.extend_from_slice(plain("number", ",\"format\":\"float\"").as_bytes()),
+        ColumnDataType::Float64 => out.extend_from_slice(plain("number", ",\"format\":\"double\"").as_bytes()),
+        ColumnDataType::String => out.extend_from_slice(plain("string", "").as_bytes()),
+        ColumnDataType::Binary { encoding, width_bytes } => {
             let mut more = format!(",\"contentEncoding\":\"{}\"", encoding.name());
             if let Some(width) = width_bytes {
                 more.push_str(&format!(",\"format\":\"bytes{width}\""));
             }
             out.extend_from_slice(plain("string", &more).as_bytes());
         }
-        ColumnKind::Struct(fields) => {
+        ColumnDataType::Struct(fields) => {
             push_object(out, fields, &type_text("object"));
             out.extend_from_slice(b",\"additionalProperties\":false");
         }
-        ColumnKind::Map(values) => {
+        ColumnDataType::Map(values) => {
             out.extend_from_slice(plain("object", ",\"additionalProperties\":").as_bytes());
             push_element(out, &values.kind, values.nullable);
         }
-        ColumnKind::List(items) => {
+        ColumnDataType::List(items) => {
             out.extend_from_slice(plain("array", ",\"items\":").as_bytes());
             push_element(out, &items.kind, items.nullable);
         }

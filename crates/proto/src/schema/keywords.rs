@@ -22,7 +22,7 @@ pub(crate) fn check_root(document: &Map<String, Value>) -> Result<(), String> {
     }
 }
 
-/// Rejects keywords that do not apply to a definition of type `type_name`.
+/// Rejects JSON Schema keywords that have no effect on a value of JSON type `type_name`.
 pub(crate) fn check_element(spec: &Map<String, Value>, type_name: &str) -> Result<(), String> {
     let allowed: &[&str] = match type_name {
         "object" => &OBJECT_KEYWORDS,

@@ -8,7 +8,7 @@ mod keywords;
 #[cfg(test)]
 mod tests;
 
-pub use binary::BinaryEncoding;
-pub use columns::{Column, ColumnKind, ColumnSet, ElementType, Schema};
+pub use binary::BinaryTextEncoding;
+pub use columns::{Column, ColumnDataType, ListOrMapElementType, OrderedColumns, Schema};
 pub use compile::{MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING, SchemaError};
 pub(crate) use compile::{OFFSET_COLUMN, TIMESTAMP_COLUMN};

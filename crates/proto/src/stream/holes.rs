@@ -1,20 +1,22 @@
-//! Holes and erasures, as stored in the journal and in the stream metadata (docs/internals/storage-format.md#holes).
+//! Records of holes (offset ranges without rows) and of row erasures, as stored in the journal and the stream metadata
+//! (docs/internals/storage-format.md#holes).
 
-/// A hole: a range of offsets `[first, end)` that holds no rows.
+/// A hole in a stream: a range of offsets `[first, end)` whose rows were erased or never existed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct OffsetHole {
-    /// First offset of the hole.
+pub struct EmptyOffsetRange {
+    /// First offset of the range that holds no rows.
     pub first: i64,
-    /// Exclusive end offset of the hole.
+    /// Exclusive end of the offset range that holds no rows.
     pub end: i64,
-    /// Offset of the erasure marker that removed the rows; `None` if the offsets never held rows.
+    /// If the rows in this range were erased, the offset of the marker that records the erasure in the stream; `None`
+    /// if the range never held rows.
     pub marker: Option<i64>,
 }
 
 /// Stored record of one erasure of rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ErasureRecord {
-    /// Offset of the erasure's own marker in the stream.
+pub struct RowErasureRecord {
+    /// Offset of the marker that was appended to the stream to record this erasure.
     pub marker: i64,
     /// Number of rows erased.
     pub records: u32,

@@ -22,21 +22,23 @@ pub struct PublisherSequenceMark {
     pub last_seq: u64,
     /// Offset of the publisher's last row; `None` while `last_seq` is 0.
     pub last_offset: Option<i64>,
-    /// Id of the publisher run that sent the last row (docs/reference/protocol.md#runs); 0 if none was given.
+    /// Id of the publishing process that sent the last row, from its `streamcast-run` header
+    /// (docs/reference/protocol.md#runs); 0 if it sent no header.
     pub run: u64,
 }
 
-/// Result of checking an exactly-once frame against the publisher's mark.
+/// Result of deduplicating an exactly-once publish frame against the publisher's last stored sequence number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DedupDecision {
-    /// The frame skips sequence numbers, so none of its rows may be appended.
+    /// The publish frame is refused because it skips sequence numbers; none of its rows may be appended.
     Gap {
         /// Next sequence number expected from the publisher.
         expected: u64,
     },
-    /// The first `prior.len()` rows are duplicates; the remaining rows must be appended.
+    /// The publish frame is accepted. Its first `prior.len()` rows are duplicates of stored rows, and only the rest
+    /// must be appended.
     Accept {
-        /// Offsets of the duplicate rows; `None` for each offset that is no longer cached.
+        /// Offsets at which the duplicate rows were first stored; `None` where that offset is no longer cached.
         prior: Vec<Option<i64>>,
     },
 }
@@ -50,8 +52,8 @@ struct AppendedRowRange {
 }
 
 impl AppendedRowRange {
-    /// Writes the stream offset of each row in this range into `prior`, whose entry `i` stands for sequence number
-    /// `first_seq + i`. Rows outside `prior` are ignored.
+    /// Fills in the original offsets of resent rows that belong to this range of appended rows. `prior[i]` receives the
+    /// offset of the row with sequence number `first_seq + i`.
     fn fill_offsets(&self, first_seq: u64, prior: &mut [Option<i64>]) {
         let start = self.first_seq.max(first_seq);
         let end = (self.first_seq + u64::from(self.rows)).min(first_seq + prior.len() as u64);
@@ -63,7 +65,7 @@ impl AppendedRowRange {
 
 /// Cached state of one exactly-once publisher: its committed mark and any change by the open transaction.
 #[derive(Debug)]
-struct PublisherState {
+struct PublisherDedupCacheEntry {
     mark: PublisherSequenceMark,
     ranges: VecDeque<AppendedRowRange>,
     last_used: u64,
@@ -76,7 +78,7 @@ struct UncommittedPublisherMark {
     ranges: VecDeque<AppendedRowRange>,
 }
 
-impl PublisherState {
+impl PublisherDedupCacheEntry {
     fn current(&self) -> PublisherSequenceMark {
         self.uncommitted.as_ref().map_or(self.mark, |uncommitted| uncommitted.mark)
     }
@@ -113,7 +115,7 @@ fn push_range(ranges: &mut VecDeque<AppendedRowRange>, range: AppendedRowRange) 
 #[derive(Debug)]
 pub struct PublisherMarkCache {
     capacity: usize,
-    entries: HashMap<Arc<str>, PublisherState>,
+    entries: HashMap<Arc<str>, PublisherDedupCacheEntry>,
     /// Publisher ids ordered by last use; the first entry is evicted first.
     lru: BTreeMap<u64, Arc<str>>,
     clock: u64,
@@ -134,8 +136,8 @@ impl PublisherMarkCache {
         Self { capacity: capacity.max(1), entries: HashMap::new(), lru: BTreeMap::new(), clock: 0, dirty: Vec::new() }
     }
 
-    /// Returns the committed mark of `publisher`. On a cache miss, read the mark from the journal and call
-    /// [`PublisherMarkCache::insert`].
+    /// Returns the mark (last committed sequence number and offset) of `publisher`. On a cache miss, the caller must
+    /// read the mark from the journal and call [`PublisherMarkCache::insert`].
     pub fn committed(&mut self, publisher: &str) -> Option<PublisherSequenceMark> {
         self.touch(publisher);
         self.entries.get(publisher).map(|entry| entry.mark)
@@ -149,10 +151,10 @@ impl PublisherMarkCache {
         self.lru.insert(self.clock, Arc::clone(&publisher));
         self.entries.insert(
             publisher,
-            PublisherState { mark, ranges: VecDeque::new(), last_used: self.clock, uncommitted: None },
+            PublisherDedupCacheEntry { mark, ranges: VecDeque::new(), last_used: self.clock, uncommitted: None },
         );
-        // Publishers changed by the open transaction cannot be evicted, and each insert would scan them again, so defer
-        // LRU eviction until the transaction ends.
+        // Defer LRU eviction while a transaction has uncommitted cache entries. Those cannot be evicted, and every
+        // insert would scan past them again.
         if self.dirty.is_empty() {
             self.evict_excess();
         }
@@ -165,7 +167,7 @@ impl PublisherMarkCache {
         let entry = self.entries.get(publisher)?;
         let expected = entry.current().last_seq + 1;
         let first_seq = match first_seq {
-            // Sequence number 0 was already rejected as `bad_frame` by the parser.
+            // Sequence number 0 needs no case of its own, because the publish frame parser has already rejected it.
             SequenceNumber::Small(seq) if (1..=expected).contains(seq) => *seq,
             SequenceNumber::Small(_) | SequenceNumber::Huge(_) => return Some(DedupDecision::Gap { expected }),
         };
@@ -198,12 +200,14 @@ impl PublisherMarkCache {
         };
     }
 
-    /// Returns the marks that the open transaction has changed and must write to the journal.
+    /// Returns the publishers whose marks (last sequence number and offset) changed in the open transaction, with the
+    /// new marks to write to the journal.
     pub fn dirty(&self) -> impl Iterator<Item = (&str, PublisherSequenceMark)> {
         self.dirty.iter().filter_map(|publisher| Some((&**publisher, self.entries.get(publisher)?.current())))
     }
 
-    /// Makes the open transaction's marks the committed ones.
+    /// Makes the pending updates of publishers' sequence numbers permanent in the cache, after the journal transaction
+    /// has committed.
     pub fn commit(&mut self, _proof: &CommitProof) {
         for publisher in self.dirty.drain(..) {
             let Some(entry) = self.entries.get_mut(&publisher) else { continue };
@@ -217,7 +221,7 @@ impl PublisherMarkCache {
         self.evict_excess();
     }
 
-    /// Discards the marks of a failed transaction.
+    /// Discards the pending updates of publishers' sequence numbers after the journal transaction has failed.
     pub fn rollback(&mut self) {
         for publisher in self.dirty.drain(..) {
             if let Some(entry) = self.entries.get_mut(&publisher) {
@@ -237,7 +241,8 @@ impl PublisherMarkCache {
         }
     }
 
-    /// Evicts least recently used publishers down to the capacity, skipping those with uncommitted marks.
+    /// Evicts the least recently used publishers until the cache is within its capacity. Publishers with uncommitted
+    /// changes are kept.
     fn evict_excess(&mut self) {
         let excess = self.entries.len().saturating_sub(self.capacity);
         if excess == 0 {

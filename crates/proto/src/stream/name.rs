@@ -31,11 +31,11 @@ const CONSOLE_STREAM: &str = "_console";
 /// Error returned when a name is not valid for a durable stream.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 pub enum StreamNameError {
-    /// The name is empty.
+    /// Error: the stream name is empty.
     #[error("a durable stream needs a name")]
     #[diagnostic(code(stream_name_empty), help("Give the stream a name, or set `durable = false`."))]
     Empty,
-    /// The name is longer than [`MAX_STREAM_NAME_BYTES`].
+    /// Error: the stream name is longer than [`MAX_STREAM_NAME_BYTES`].
     #[error("stream name {name:?} has {bytes} bytes, the limit is {MAX_STREAM_NAME_BYTES}")]
     #[diagnostic(
         code(invalid_stream_name),
@@ -50,7 +50,7 @@ pub enum StreamNameError {
         /// Length of the name in bytes.
         bytes: usize,
     },
-    /// The name starts with a dot, which would hide the stream's directory or escape the data root.
+    /// Error: the stream name starts with a dot, which would hide the stream's directory or escape the data root.
     #[error("stream name {name:?} starts with a dot")]
     #[diagnostic(
         code(invalid_stream_name),
@@ -63,7 +63,7 @@ pub enum StreamNameError {
         /// The rejected stream name.
         name: String,
     },
-    /// The name is reserved for a file in the data root or for an internal stream.
+    /// Error: the stream name is reserved for a file in the data root or for an internal stream.
     #[error("stream name {name:?} is reserved")]
     #[diagnostic(
         code(stream_name_reserved),
@@ -76,7 +76,7 @@ pub enum StreamNameError {
         /// The rejected stream name.
         name: String,
     },
-    /// The name contains a character that is unsafe in a directory name or a metadata URI.
+    /// Error: the stream name contains a character that is unsafe in a directory name or a URI.
     #[error("stream name {name:?} contains the invalid character {character:?}")]
     #[diagnostic(
         code(invalid_stream_name),

@@ -90,7 +90,7 @@ impl OffsetAllocator {
         Some(AssignedOffset(first))
     }
 
-    /// Marks all assigned offsets as durable after a commit.
+    /// Records that the journal transaction has committed, so all offsets assigned so far are durable.
     #[inline]
     pub fn commit(&mut self, _proof: &CommitProof) {
         self.durable = self.assigned;

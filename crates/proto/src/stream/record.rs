@@ -2,7 +2,7 @@
 
 /// Declared configuration of a durable stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StreamSpec {
+pub struct DurableStreamSpec {
     /// Name of the stream; must pass [`check_durable_name`](crate::check_durable_name).
     pub name: String,
     /// Canonical JSON Schema text of the stream (docs/reference/column-types.md#canonical-schema).
@@ -18,7 +18,7 @@ pub struct StreamSpec {
 
 /// The journal's record of a durable stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StreamRecord {
+pub struct JournalStreamMetadata {
     /// Journal-local id of the stream, used in the name of its SQLite table.
     pub id: u32,
     /// Name of the stream.
@@ -35,7 +35,8 @@ pub struct StreamRecord {
     pub exactly_once: bool,
     /// Offset of the stream's first row, whether or not that row has been written yet.
     pub first_offset: i64,
-    /// First offset of the current log if the stream was migrated; replays cannot start below it.
+    /// First offset written under the stream's current schema, if the schema was migrated. Replays cannot start below
+    /// it.
     pub floor: Option<i64>,
     /// Offset that the next row will get.
     pub end_offset: i64,

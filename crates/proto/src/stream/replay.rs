@@ -3,16 +3,16 @@
 
 /// Start position requested for a replay or an HTTP read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RequestedOffset {
-    /// `offset=0`: start at the first readable row.
+pub enum ReplayStartPosition {
+    /// Start the replay at the stream's first readable row, as requested by `offset=0`.
     Earliest,
-    /// Start at exactly this offset, which is at least 1.
+    /// Start the replay at exactly the given offset, which is at least 1.
     At(i64),
-    /// Resume an HTTP batch API read whose cursor points just before this offset
-    /// (docs/reference/http-api.md#cursors-and-ids). Offsets that hold no row, because they were never assigned or were
-    /// erased, are skipped.
+    /// Continue a paginated HTTP read at the first row at or above the given offset
+    /// (docs/reference/http-api.md#cursors-and-ids). Offsets that were never assigned or were erased are skipped.
     After(i64),
-    /// A valid integer above `i64::MAX`, as decimal digits. Always ahead of the frontier.
+    /// A requested offset above `i64::MAX`, as decimal digits. It is beyond the end of any stream, so the replay is
+    /// refused.
     BeyondI64(String),
 }
 
@@ -20,8 +20,8 @@ pub enum RequestedOffset {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplayStartRequest {
     /// Requested start position.
-    pub offset: RequestedOffset,
-    /// Offset after the last row delivered live; the exclusive end of the replay.
+    pub offset: ReplayStartPosition,
+    /// Exclusive end offset of the replay: the offset after the last row delivered to live subscribers.
     pub frontier: i64,
     /// First offset of the current log, if the stream was migrated.
     pub floor: Option<i64>,
@@ -32,23 +32,23 @@ pub struct ReplayStartRequest {
 /// Reason for refusing a replay with close code 4416.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplayRefusal {
-    /// The requested offset is above the frontier.
+    /// The replay is refused because the requested offset is beyond the end of the stream.
     Ahead {
         /// Requested offset as decimal digits, since it may exceed `i64`.
         offset: String,
-        /// The stream's frontier.
+        /// The stream's frontier: the offset after its last row.
         end_offset: i64,
     },
-    /// The replay would have more rows than `max_replay`.
+    /// The replay is refused because it would have more rows than the stream's `max_replay` limit.
     TooOld {
         /// Requested start offset. A request for the earliest row is resolved to an actual offset.
         offset: i64,
-        /// Number of rows between the start offset and the frontier.
+        /// Number of rows that the replay would have, from its start offset to the end of the stream.
         behind: u64,
         /// The stream's replay limit, in rows.
         max_replay: u64,
     },
-    /// The row at the requested offset is no longer available for replay.
+    /// The replay is refused because the row at the requested offset is no longer available.
     Evicted {
         /// Requested start offset. A request for the earliest row is resolved to an actual offset.
         offset: i64,
@@ -60,14 +60,14 @@ pub enum ReplayRefusal {
 /// Outcome of a replay request: serve from an offset, refuse, or fail.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplayDecision {
-    /// The rows in `[start, frontier)` can be replayed.
+    /// The replay request is accepted, and the rows from `start` to the end of the stream can be sent.
     Serve {
         /// First offset of the replay.
         start: i64,
     },
-    /// The replay is refused.
+    /// The replay request is refused. Holds the reason to report to the client.
     Refuse(ReplayRefusal),
-    /// Reading the log failed. Holds the error message for the operator.
+    /// Error: the stream's stored rows could not be read for the replay. Holds the message for the operator.
     Failed(String),
 }
 
@@ -108,23 +108,23 @@ pub fn resolve_replay<F: LogOffsetLookup>(
 ) -> Result<ReplayDecision, F::Error> {
     let frontier = request.frontier;
     let offset = match &request.offset {
-        RequestedOffset::Earliest => match log_offsets.first_row_at_or_above(i64::MIN, frontier)? {
+        ReplayStartPosition::Earliest => match log_offsets.first_row_at_or_above(i64::MIN, frontier)? {
             Some(first) => first,
             None => request.floor.unwrap_or(frontier),
         },
-        RequestedOffset::At(offset) | RequestedOffset::After(offset) => *offset,
-        RequestedOffset::BeyondI64(digits) => return Ok(refuse_ahead(digits.clone(), frontier)),
+        ReplayStartPosition::At(offset) | ReplayStartPosition::After(offset) => *offset,
+        ReplayStartPosition::BeyondI64(digits) => return Ok(refuse_ahead(digits.clone(), frontier)),
     };
-    // After a schema migration, offsets below the current log's first offset (`floor`) cannot be replayed. An erased
-    // offset or an HTTP cursor is still accepted if only holes lie between it and `floor`, because the reader has then
-    // missed no row.
-    let is_after = matches!(request.offset, RequestedOffset::After(_));
+    // Rows written before the stream's last schema migration (offsets below `floor`) cannot be replayed. Make an
+    // exception for an erased offset or an HTTP pagination cursor if every offset from there to `floor` is empty,
+    // because the reader then misses no row.
+    let is_after = matches!(request.offset, ReplayStartPosition::After(_));
     if let Some(floor) = request.floor.filter(|floor| offset < *floor)
         && !((is_after || log_offsets.is_erased(offset)?)
             && log_offsets.skipped_between(offset, floor)? == floor.abs_diff(offset))
     {
-        // For an HTTP cursor, report the first row that still exists as the earliest offset, because retention may have
-        // deleted the start of the current log too.
+        // Report to a paginating HTTP client the first row that still exists, rather than the first offset after the
+        // schema migration, because retention may have deleted that one too.
         let earliest =
             if is_after { log_offsets.first_row_at_or_above(floor, frontier)?.unwrap_or(frontier) } else { floor };
         return Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { offset, earliest }));
@@ -134,16 +134,16 @@ pub fn resolve_replay<F: LogOffsetLookup>(
     }
     let distance = frontier.abs_diff(offset);
     let first = log_offsets.first_row_at_or_above(offset, frontier)?;
-    let is_at = matches!(request.offset, RequestedOffset::At(_));
+    let is_at = matches!(request.offset, ReplayStartPosition::At(_));
     if let Some(max_replay) = request.max_replay.filter(|max_replay| distance > *max_replay)
         && let Some(first) = first
     {
         // Offsets are consecutive except for holes, so the number of rows to replay is the offset distance minus the
         // offsets in holes.
         let behind = frontier.abs_diff(first).saturating_sub(log_offsets.skipped_between(first, frontier)?);
-        // Exempt erased offsets from `max_replay`. A subscriber that was up to date at an erasure resumes at the
-        // erasure marker's offset. The Iceberg table has no row there, so the Python client could not fall back to
-        // reading the table.
+        // Do not apply the `max_replay` limit to a replay that starts at an erased offset or an erasure marker, where
+        // subscribers resume after an erasure. If refused, the Python client would fall back to the Iceberg table,
+        // which has no row at that offset.
         if behind > max_replay && !(is_at && log_offsets.is_erased(offset)?) {
             return Ok(ReplayDecision::Refuse(ReplayRefusal::TooOld { offset, behind, max_replay }));
         }
@@ -199,8 +199,8 @@ mod tests {
         FakeLog { rows: rows.into_iter().collect(), skipped: Vec::new() }
     }
 
-    fn at(offset: i64) -> RequestedOffset {
-        if offset == 0 { RequestedOffset::Earliest } else { RequestedOffset::At(offset) }
+    fn at(offset: i64) -> ReplayStartPosition {
+        if offset == 0 { ReplayStartPosition::Earliest } else { ReplayStartPosition::At(offset) }
     }
 
     fn serve(start: i64) -> ReplayDecision {
@@ -250,7 +250,7 @@ mod tests {
     fn an_integer_of_any_size_is_ahead() {
         let digits = "99999999999999999999";
         let request = ReplayStartRequest {
-            offset: RequestedOffset::BeyondI64(digits.into()),
+            offset: ReplayStartPosition::BeyondI64(digits.into()),
             frontier: 5,
             floor: None,
             max_replay: None,
@@ -290,7 +290,7 @@ mod tests {
         let mut log = FakeLog { rows: (3..=5).chain(END..END + 2).collect(), skipped: vec![(6, END)] };
         let mut decide = |offset| {
             let request = ReplayStartRequest {
-                offset: RequestedOffset::After(offset),
+                offset: ReplayStartPosition::After(offset),
                 frontier: END + 2,
                 floor: None,
                 max_replay: None,
@@ -318,7 +318,7 @@ mod tests {
             let Ok(resolution) = resolve_replay(&request, &mut FakeLog { rows: vec![21], skipped: vec![(5, 21)] });
             resolution
         };
-        let requested = [RequestedOffset::After(5), RequestedOffset::After(4), RequestedOffset::At(5)];
+        let requested = [ReplayStartPosition::After(5), ReplayStartPosition::After(4), ReplayStartPosition::At(5)];
         assert_eq!(requested.map(decide), [serve(5), evicted(4, 21), evicted(5, 21)]);
     }
 
@@ -326,11 +326,13 @@ mod tests {
     fn cursor_below_the_floor_gets_the_earliest_retained_offset() {
         for earliest in [21, 23, 25] {
             let requested =
-                [RequestedOffset::After(4), RequestedOffset::After(earliest), RequestedOffset::At(4)].map(|offset| {
-                    let request = ReplayStartRequest { offset, frontier: 25, floor: Some(21), max_replay: None };
-                    let Ok(resolution) = resolve_replay(&request, &mut log(earliest..25));
-                    resolution
-                });
+                [ReplayStartPosition::After(4), ReplayStartPosition::After(earliest), ReplayStartPosition::At(4)].map(
+                    |offset| {
+                        let request = ReplayStartRequest { offset, frontier: 25, floor: Some(21), max_replay: None };
+                        let Ok(resolution) = resolve_replay(&request, &mut log(earliest..25));
+                        resolution
+                    },
+                );
             assert_eq!(requested, [evicted(4, earliest), serve(earliest), evicted(4, 21)]);
         }
     }

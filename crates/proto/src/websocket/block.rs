@@ -5,19 +5,20 @@
 /// The thread that orders the rows encodes the buffer once, and all shards share it. Frame `i`, header included, is
 /// `frames[ends[i - 1]..ends[i]]`; the first frame starts at 0.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub struct FrameBlock {
+pub struct EncodedFrameBatch {
     /// Concatenated WebSocket frames, ready to be written to a socket.
     pub frames: Vec<u8>,
     /// Exclusive end position of each frame in `frames`, in bytes, ascending.
     pub ends: Vec<u32>,
     /// Offset after the last row; `None` for a live-only stream, which has no offsets.
     pub end_offset: Option<i64>,
-    /// Offsets of rows erased since the stream's previous buffer of frames was built, ascending. A subscriber that has
-    /// not been sent those rows yet must continue by reading the log.
+    /// Offsets of the rows erased since the stream's previous batch of frames was encoded, ascending. A subscriber that
+    /// has not been sent those rows yet must switch from buffered frames to reading stored rows, so that it does not
+    /// receive them.
     pub erased_offsets: Vec<i64>,
 }
 
-impl FrameBlock {
+impl EncodedFrameBatch {
     /// Returns the number of WebSocket frames in the buffer.
     #[inline]
     #[must_use]

@@ -1,10 +1,10 @@
 //! WebSocket close codes and reasons (docs/reference/protocol.md#close-codes).
 //!
-//! The broker encodes a [`CloseReason`], and clients decode it into a [`ReceivedClose`](decode::ReceivedClose).
+//! The broker encodes a [`WebSocketCloseReason`], and clients decode it into a [`ReceivedCloseFrame`](decode::ReceivedCloseFrame).
 
 pub(crate) mod decode;
 
-use super::target::OffsetParam;
+use super::target::OffsetQueryParam;
 use crate::json::{push_i64, push_string};
 use crate::websocket::frame::push_close_frame;
 
@@ -36,18 +36,19 @@ pub(crate) const MAX_CLOSE_DETAIL_CHARS: usize = 80;
 
 /// Reason for which the broker closes a WebSocket connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CloseReason {
+pub enum WebSocketCloseReason {
     /// 4400: the request target or its filter is invalid.
     BadRequest {
-        /// Human-readable description. Must not contain the word `publisher`, which clients take to mean that the
-        /// broker lacks exactly-once support.
+        /// Explanation of why the request is invalid. It must not contain the word `publisher`, because clients take
+        /// that word to mean that the broker lacks exactly-once support.
         detail: String,
     },
     /// 4401: the client's credentials expired or were revoked. The client may reconnect with new ones.
     CredentialsExpired,
-    /// 4404: the stream does not exist or is not active.
+    /// Close code 4404: the requested stream does not exist or is not active.
     NoSuchStream {
-        /// Sorted names of the configured streams; `None` if streams are managed by the registry.
+        /// Sorted names of the streams in the broker's configuration, as a hint to the client; `None` if streams are
+        /// managed through the control API.
         serves: Option<Vec<String>>,
     },
     /// 4409: a newer connection claimed the same exactly-once publisher id.
@@ -66,15 +67,15 @@ pub enum CloseReason {
     /// 4416: the requested offset is above the frontier.
     Ahead {
         /// Offset that the subscriber requested.
-        offset: OffsetParam,
-        /// The stream's frontier.
+        offset: OffsetQueryParam,
+        /// The stream's frontier: the offset after its last row.
         end_offset: i64,
     },
     /// 4416: the replay would exceed the stream's `max_replay`.
     TooOld {
-        /// Offset at which the replay would start.
+        /// Offset at which the refused replay would have started.
         offset: i64,
-        /// Number of rows between the start offset and the frontier.
+        /// Number of rows that the refused replay would have had.
         behind: i64,
         /// The stream's replay limit, in rows.
         max_replay: i64,
@@ -118,30 +119,30 @@ pub enum CloseReason {
     TryAgainLater,
 }
 
-impl CloseReason {
+impl WebSocketCloseReason {
     /// Returns the WebSocket close code.
     #[must_use]
     pub fn code(&self) -> u16 {
         match self {
-            CloseReason::StreamStopping => code::GOING_AWAY,
-            CloseReason::ProtocolError => code::PROTOCOL_ERROR,
-            CloseReason::InvalidUtf8 => code::INVALID_UTF8,
-            CloseReason::TooBig { .. } | CloseReason::FrameTooLarge => code::TOO_BIG,
-            CloseReason::InternalError => code::INTERNAL_ERROR,
-            CloseReason::IncompleteMessage | CloseReason::FilterMemoryExhausted | CloseReason::TryAgainLater => {
-                code::TRY_AGAIN_LATER
-            }
-            CloseReason::BadRequest { .. } => code::BAD_REQUEST,
-            CloseReason::CredentialsExpired => code::CREDENTIALS_EXPIRED,
-            CloseReason::NoSuchStream { .. } => code::NO_SUCH_STREAM,
-            CloseReason::Superseded => code::SUPERSEDED,
-            CloseReason::StreamRetired { .. } => code::STREAM_RETIRED,
-            CloseReason::ExactlyOnceUnavailable => code::EXACTLY_ONCE_UNAVAILABLE,
-            CloseReason::NotDurable
-            | CloseReason::Ahead { .. }
-            | CloseReason::TooOld { .. }
-            | CloseReason::Evicted { .. } => code::NOT_REPLAYABLE,
-            CloseReason::TooSlow { .. } => code::TOO_SLOW,
+            WebSocketCloseReason::StreamStopping => code::GOING_AWAY,
+            WebSocketCloseReason::ProtocolError => code::PROTOCOL_ERROR,
+            WebSocketCloseReason::InvalidUtf8 => code::INVALID_UTF8,
+            WebSocketCloseReason::TooBig { .. } | WebSocketCloseReason::FrameTooLarge => code::TOO_BIG,
+            WebSocketCloseReason::InternalError => code::INTERNAL_ERROR,
+            WebSocketCloseReason::IncompleteMessage
+            | WebSocketCloseReason::FilterMemoryExhausted
+            | WebSocketCloseReason::TryAgainLater => code::TRY_AGAIN_LATER,
+            WebSocketCloseReason::BadRequest { .. } => code::BAD_REQUEST,
+            WebSocketCloseReason::CredentialsExpired => code::CREDENTIALS_EXPIRED,
+            WebSocketCloseReason::NoSuchStream { .. } => code::NO_SUCH_STREAM,
+            WebSocketCloseReason::Superseded => code::SUPERSEDED,
+            WebSocketCloseReason::StreamRetired { .. } => code::STREAM_RETIRED,
+            WebSocketCloseReason::ExactlyOnceUnavailable => code::EXACTLY_ONCE_UNAVAILABLE,
+            WebSocketCloseReason::NotDurable
+            | WebSocketCloseReason::Ahead { .. }
+            | WebSocketCloseReason::TooOld { .. }
+            | WebSocketCloseReason::Evicted { .. } => code::NOT_REPLAYABLE,
+            WebSocketCloseReason::TooSlow { .. } => code::TOO_SLOW,
         }
     }
 
@@ -157,88 +158,88 @@ impl CloseReason {
     #[must_use]
     pub fn reason(&self) -> String {
         match self {
-            CloseReason::BadRequest { detail } => {
+            WebSocketCloseReason::BadRequest { detail } => {
                 let detail: String = detail.chars().take(MAX_CLOSE_DETAIL_CHARS).collect();
-                reason_json("bad_request", &[("detail", CloseReasonFieldValue::Text(&detail))])
+                reason_json("bad_request", &[("detail", CloseReasonJsonValue::Text(&detail))])
             }
-            CloseReason::NoSuchStream { serves: Some(names) } => {
-                reason_json("no_such_stream", &[("serves", CloseReasonFieldValue::Names(names))])
+            WebSocketCloseReason::NoSuchStream { serves: Some(names) } => {
+                reason_json("no_such_stream", &[("serves", CloseReasonJsonValue::Names(names))])
             }
-            CloseReason::NoSuchStream { serves: None } => reason_json("no_such_stream", &[]),
-            CloseReason::CredentialsExpired => reason_json("credentials_expired", &[]),
-            CloseReason::Superseded => reason_json("superseded", &[]),
-            CloseReason::StreamRetired { at_us, end_offset } => reason_json(
+            WebSocketCloseReason::NoSuchStream { serves: None } => reason_json("no_such_stream", &[]),
+            WebSocketCloseReason::CredentialsExpired => reason_json("credentials_expired", &[]),
+            WebSocketCloseReason::Superseded => reason_json("superseded", &[]),
+            WebSocketCloseReason::StreamRetired { at_us, end_offset } => reason_json(
                 "stream_retired",
-                &[("at", CloseReasonFieldValue::Int(*at_us)), ("end_offset", CloseReasonFieldValue::Int(*end_offset))],
+                &[("at", CloseReasonJsonValue::Int(*at_us)), ("end_offset", CloseReasonJsonValue::Int(*end_offset))],
             ),
-            CloseReason::ExactlyOnceUnavailable => {
-                reason_json("exactly_once_unavailable", &[("why", CloseReasonFieldValue::Text("stream"))])
+            WebSocketCloseReason::ExactlyOnceUnavailable => {
+                reason_json("exactly_once_unavailable", &[("why", CloseReasonJsonValue::Text("stream"))])
             }
-            CloseReason::NotDurable => {
-                reason_json("not_replayable", &[("why", CloseReasonFieldValue::Text("not_durable"))])
+            WebSocketCloseReason::NotDurable => {
+                reason_json("not_replayable", &[("why", CloseReasonJsonValue::Text("not_durable"))])
             }
-            CloseReason::Ahead { offset, end_offset } => reason_json(
+            WebSocketCloseReason::Ahead { offset, end_offset } => reason_json(
                 "not_replayable",
                 &[
-                    ("why", CloseReasonFieldValue::Text("ahead")),
-                    ("offset", CloseReasonFieldValue::Offset(offset)),
-                    ("end_offset", CloseReasonFieldValue::Int(*end_offset)),
+                    ("why", CloseReasonJsonValue::Text("ahead")),
+                    ("offset", CloseReasonJsonValue::Offset(offset)),
+                    ("end_offset", CloseReasonJsonValue::Int(*end_offset)),
                 ],
             ),
-            CloseReason::TooOld { offset, behind, max_replay } => reason_json(
+            WebSocketCloseReason::TooOld { offset, behind, max_replay } => reason_json(
                 "not_replayable",
                 &[
-                    ("why", CloseReasonFieldValue::Text("too_old")),
-                    ("offset", CloseReasonFieldValue::Int(*offset)),
-                    ("behind", CloseReasonFieldValue::Int(*behind)),
-                    ("max_replay", CloseReasonFieldValue::Int(*max_replay)),
+                    ("why", CloseReasonJsonValue::Text("too_old")),
+                    ("offset", CloseReasonJsonValue::Int(*offset)),
+                    ("behind", CloseReasonJsonValue::Int(*behind)),
+                    ("max_replay", CloseReasonJsonValue::Int(*max_replay)),
                 ],
             ),
-            CloseReason::Evicted { offset, earliest } => reason_json(
+            WebSocketCloseReason::Evicted { offset, earliest } => reason_json(
                 "not_replayable",
                 &[
-                    ("why", CloseReasonFieldValue::Text("evicted")),
-                    ("offset", CloseReasonFieldValue::Int(*offset)),
-                    ("earliest", CloseReasonFieldValue::Int(*earliest)),
+                    ("why", CloseReasonJsonValue::Text("evicted")),
+                    ("offset", CloseReasonJsonValue::Int(*offset)),
+                    ("earliest", CloseReasonJsonValue::Int(*earliest)),
                 ],
             ),
-            CloseReason::TooSlow { backlog } => {
-                reason_json("too_slow", &[("backlog", CloseReasonFieldValue::Size(*backlog))])
+            WebSocketCloseReason::TooSlow { backlog } => {
+                reason_json("too_slow", &[("backlog", CloseReasonJsonValue::Size(*backlog))])
             }
-            CloseReason::TooBig { size, limit, stream } => reason_json(
+            WebSocketCloseReason::TooBig { size, limit, stream } => reason_json(
                 "too_big",
                 &[
-                    ("size", CloseReasonFieldValue::Size(*size)),
-                    ("limit", CloseReasonFieldValue::Size(*limit)),
-                    ("stream", CloseReasonFieldValue::Text(stream)),
+                    ("size", CloseReasonJsonValue::Size(*size)),
+                    ("limit", CloseReasonJsonValue::Size(*limit)),
+                    ("stream", CloseReasonJsonValue::Text(stream)),
                 ],
             ),
-            CloseReason::InternalError => "stream unavailable".to_owned(),
-            CloseReason::IncompleteMessage => "incomplete message stalled under memory pressure".to_owned(),
-            CloseReason::FilterMemoryExhausted => {
+            WebSocketCloseReason::InternalError => "stream unavailable".to_owned(),
+            WebSocketCloseReason::IncompleteMessage => "incomplete message stalled under memory pressure".to_owned(),
+            WebSocketCloseReason::FilterMemoryExhausted => {
                 "filter memory exhausted; retry later or use a smaller filter".to_owned()
             }
-            CloseReason::TryAgainLater => {
+            WebSocketCloseReason::TryAgainLater => {
                 "connection limit reached or authentication unavailable; retry later".to_owned()
             }
-            CloseReason::StreamStopping => "stream stopping".to_owned(),
-            CloseReason::ProtocolError => "protocol error".to_owned(),
-            CloseReason::InvalidUtf8 => String::new(),
-            CloseReason::FrameTooLarge => "frame too large".to_owned(),
+            WebSocketCloseReason::StreamStopping => "stream stopping".to_owned(),
+            WebSocketCloseReason::ProtocolError => "protocol error".to_owned(),
+            WebSocketCloseReason::InvalidUtf8 => String::new(),
+            WebSocketCloseReason::FrameTooLarge => "frame too large".to_owned(),
         }
     }
 }
 
-enum CloseReasonFieldValue<'a> {
+enum CloseReasonJsonValue<'a> {
     Int(i64),
     Size(u64),
-    Offset(&'a OffsetParam),
+    Offset(&'a OffsetQueryParam),
     Text(&'a str),
     Names(&'a [String]),
 }
 
 /// Encodes a close reason as a JSON object, dropping trailing members until it fits in a close frame.
-fn reason_json(error: &str, members: &[(&str, CloseReasonFieldValue<'_>)]) -> String {
+fn reason_json(error: &str, members: &[(&str, CloseReasonJsonValue<'_>)]) -> String {
     let mut out = b"{\"error\":".to_vec();
     push_string(&mut out, error);
     for (key, member) in members {
@@ -253,19 +254,19 @@ fn reason_json(error: &str, members: &[(&str, CloseReasonFieldValue<'_>)]) -> St
         }
     }
     out.push(b'}');
-    // Cannot fail: the buffer holds only `str` contents and ASCII literals.
+    // The UTF-8 conversion cannot fail, because the close reason was built only from `str` contents and ASCII literals.
     String::from_utf8(out).unwrap_or_default()
 }
 
-fn push_member(out: &mut Vec<u8>, member: &CloseReasonFieldValue<'_>) {
+fn push_member(out: &mut Vec<u8>, member: &CloseReasonJsonValue<'_>) {
     match member {
-        CloseReasonFieldValue::Int(value) | CloseReasonFieldValue::Offset(OffsetParam::At(value)) => {
+        CloseReasonJsonValue::Int(value) | CloseReasonJsonValue::Offset(OffsetQueryParam::At(value)) => {
             push_i64(out, *value)
         }
-        CloseReasonFieldValue::Offset(OffsetParam::BeyondI64(digits)) => out.extend_from_slice(digits.as_bytes()),
-        CloseReasonFieldValue::Size(value) => out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes()),
-        CloseReasonFieldValue::Text(text) => push_string(out, text),
-        CloseReasonFieldValue::Names(names) => {
+        CloseReasonJsonValue::Offset(OffsetQueryParam::BeyondI64(digits)) => out.extend_from_slice(digits.as_bytes()),
+        CloseReasonJsonValue::Size(value) => out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes()),
+        CloseReasonJsonValue::Text(text) => push_string(out, text),
+        CloseReasonJsonValue::Names(names) => {
             out.push(b'[');
             for (index, name) in names.iter().enumerate() {
                 if index > 0 {
@@ -282,76 +283,88 @@ fn push_member(out: &mut Vec<u8>, member: &CloseReasonFieldValue<'_>) {
 mod tests {
     use super::*;
 
-    fn check(reason: CloseReason, code: u16, text: &str) {
+    fn check(reason: WebSocketCloseReason, code: u16, text: &str) {
         assert_eq!((reason.code(), reason.reason().as_str()), (code, text));
     }
 
     #[test]
     fn codes_and_reasons_match_the_protocol() {
-        check(CloseReason::BadRequest { detail: "x".to_owned() }, 4400, r#"{"error":"bad_request","detail":"x"}"#);
+        check(
+            WebSocketCloseReason::BadRequest { detail: "x".to_owned() },
+            4400,
+            r#"{"error":"bad_request","detail":"x"}"#,
+        );
         let serves = Some(vec![String::new(), "a\"b".to_owned(), "\u{e9}".to_owned()]);
         check(
-            CloseReason::NoSuchStream { serves },
+            WebSocketCloseReason::NoSuchStream { serves },
             4404,
             "{\"error\":\"no_such_stream\",\"serves\":[\"\",\"a\\\"b\",\"\u{e9}\"]}",
         );
-        check(CloseReason::NoSuchStream { serves: None }, 4404, r#"{"error":"no_such_stream"}"#);
-        check(CloseReason::CredentialsExpired, 4401, r#"{"error":"credentials_expired"}"#);
-        check(CloseReason::Superseded, 4409, r#"{"error":"superseded"}"#);
+        check(WebSocketCloseReason::NoSuchStream { serves: None }, 4404, r#"{"error":"no_such_stream"}"#);
+        check(WebSocketCloseReason::CredentialsExpired, 4401, r#"{"error":"credentials_expired"}"#);
+        check(WebSocketCloseReason::Superseded, 4409, r#"{"error":"superseded"}"#);
         check(
-            CloseReason::StreamRetired { at_us: 1, end_offset: 2 },
+            WebSocketCloseReason::StreamRetired { at_us: 1, end_offset: 2 },
             4410,
             r#"{"error":"stream_retired","at":1,"end_offset":2}"#,
         );
-        check(CloseReason::ExactlyOnceUnavailable, 4412, r#"{"error":"exactly_once_unavailable","why":"stream"}"#);
-        check(CloseReason::NotDurable, 4416, r#"{"error":"not_replayable","why":"not_durable"}"#);
         check(
-            CloseReason::Ahead { offset: OffsetParam::At(7), end_offset: 6 },
+            WebSocketCloseReason::ExactlyOnceUnavailable,
+            4412,
+            r#"{"error":"exactly_once_unavailable","why":"stream"}"#,
+        );
+        check(WebSocketCloseReason::NotDurable, 4416, r#"{"error":"not_replayable","why":"not_durable"}"#);
+        check(
+            WebSocketCloseReason::Ahead { offset: OffsetQueryParam::At(7), end_offset: 6 },
             4416,
             r#"{"error":"not_replayable","why":"ahead","offset":7,"end_offset":6}"#,
         );
         check(
-            CloseReason::TooOld { offset: 1, behind: 4, max_replay: 3 },
+            WebSocketCloseReason::TooOld { offset: 1, behind: 4, max_replay: 3 },
             4416,
             r#"{"error":"not_replayable","why":"too_old","offset":1,"behind":4,"max_replay":3}"#,
         );
         check(
-            CloseReason::Evicted { offset: 1, earliest: 11 },
+            WebSocketCloseReason::Evicted { offset: 1, earliest: 11 },
             4416,
             r#"{"error":"not_replayable","why":"evicted","offset":1,"earliest":11}"#,
         );
-        check(CloseReason::TooSlow { backlog: 4 }, 4429, r#"{"error":"too_slow","backlog":4}"#);
-        check(CloseReason::StreamStopping, 1001, "stream stopping");
-        check(CloseReason::ProtocolError, 1002, "protocol error");
-        check(CloseReason::InvalidUtf8, 1007, "");
+        check(WebSocketCloseReason::TooSlow { backlog: 4 }, 4429, r#"{"error":"too_slow","backlog":4}"#);
+        check(WebSocketCloseReason::StreamStopping, 1001, "stream stopping");
+        check(WebSocketCloseReason::ProtocolError, 1002, "protocol error");
+        check(WebSocketCloseReason::InvalidUtf8, 1007, "");
         check(
-            CloseReason::TooBig { size: 208, limit: 200, stream: "r".to_owned() },
+            WebSocketCloseReason::TooBig { size: 208, limit: 200, stream: "r".to_owned() },
             1009,
             r#"{"error":"too_big","size":208,"limit":200,"stream":"r"}"#,
         );
-        check(CloseReason::FrameTooLarge, 1009, "frame too large");
-        check(CloseReason::InternalError, 1011, "stream unavailable");
+        check(WebSocketCloseReason::FrameTooLarge, 1009, "frame too large");
+        check(WebSocketCloseReason::InternalError, 1011, "stream unavailable");
     }
 
     #[test]
     fn oversized_reason_drops_trailing_members() {
-        let digits = OffsetParam::BeyondI64("9".repeat(60));
+        let digits = OffsetQueryParam::BeyondI64("9".repeat(60));
         check(
-            CloseReason::Ahead { offset: digits, end_offset: 6 },
+            WebSocketCloseReason::Ahead { offset: digits, end_offset: 6 },
             4416,
             &format!(r#"{{"error":"not_replayable","why":"ahead","offset":{}}}"#, "9".repeat(60)),
         );
         let serves = Some((0..100).map(|index| format!("stream_{index}")).collect());
-        check(CloseReason::NoSuchStream { serves }, 4404, r#"{"error":"no_such_stream"}"#);
+        check(WebSocketCloseReason::NoSuchStream { serves }, 4404, r#"{"error":"no_such_stream"}"#);
         let stream = "s".repeat(100);
-        check(CloseReason::TooBig { size: 2, limit: 1, stream }, 1009, r#"{"error":"too_big","size":2,"limit":1}"#);
+        check(
+            WebSocketCloseReason::TooBig { size: 2, limit: 1, stream },
+            1009,
+            r#"{"error":"too_big","size":2,"limit":1}"#,
+        );
     }
 
     #[test]
     fn reason_at_the_size_limit_is_not_truncated() {
-        let empty = CloseReason::NoSuchStream { serves: Some(vec![String::new()]) }.reason().len();
+        let empty = WebSocketCloseReason::NoSuchStream { serves: Some(vec![String::new()]) }.reason().len();
         for (length, kept) in [(MAX_CLOSE_REASON_BYTES - empty, true), (MAX_CLOSE_REASON_BYTES - empty + 1, false)] {
-            let reason = CloseReason::NoSuchStream { serves: Some(vec!["n".repeat(length)]) }.reason();
+            let reason = WebSocketCloseReason::NoSuchStream { serves: Some(vec!["n".repeat(length)]) }.reason();
             assert_eq!(reason.contains("serves"), kept);
             assert!(reason.len() <= MAX_CLOSE_REASON_BYTES);
         }
@@ -359,7 +372,7 @@ mod tests {
 
     #[test]
     fn detail_is_truncated_then_dropped_if_too_long() {
-        let reason = |detail: String| CloseReason::BadRequest { detail }.reason();
+        let reason = |detail: String| WebSocketCloseReason::BadRequest { detail }.reason();
         let cut = reason("x".repeat(500));
         assert_eq!(cut, format!("{{\"error\":\"bad_request\",\"detail\":\"{}\"}}", "x".repeat(MAX_CLOSE_DETAIL_CHARS)));
         assert_eq!(reason("\u{e9}".repeat(80)), r#"{"error":"bad_request"}"#);

@@ -1,6 +1,6 @@
 //! The greeting: the first frame on every accepted connection (docs/reference/protocol.md#greeting).
 //!
-//! The broker encodes it from a [`GreetingRef`], and clients decode it into a [`Greeting`].
+//! The broker encodes it from a [`BorrowedGreetingFrame`], and clients decode it into a [`GreetingFrame`].
 
 use std::sync::Arc;
 
@@ -15,22 +15,22 @@ const PROTOCOL_VERSION: &str = "4";
 
 /// Borrowed contents of a greeting frame, for encoding by the broker.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct GreetingRef<'a> {
+pub struct BorrowedGreetingFrame<'a> {
     /// Name of the stream; empty for the unnamed stream.
     pub stream: &'a str,
     /// The stream's frontier when the connection attached; `None` for a live-only stream.
     pub end_offset: Option<i64>,
     /// Half-open offset range of the replay, if the subscriber requested one.
     pub replay: Option<(i64, i64)>,
-    /// Whether the stream stores its rows in a log.
+    /// Whether the stream is durable (stores its rows) rather than live-only.
     pub durable: bool,
-    /// Whether publish frames may share a journal transaction.
+    /// Whether the stream uses group commit, in which several publish frames share one journal transaction.
     pub group_commit: bool,
     /// Canonical JSON Schema text; `None` for a stream without a schema.
     pub schema: Option<&'a Arc<str>>,
-    /// URI of the unversioned copy of the stream metadata.
+    /// URI of the stream's metadata file, under its fixed name without a version number.
     pub metadata: Option<&'a str>,
-    /// URI of the stream metadata's version hint file.
+    /// URI of the version hint file, which names the current version of the stream's metadata.
     pub metadata_hint: Option<&'a str>,
     /// UUID of the stream.
     pub stream_id: Option<&'a str>,
@@ -39,13 +39,13 @@ pub struct GreetingRef<'a> {
     /// Conflation settings: the key columns, and the minimum interval between rows with the same key, in milliseconds.
     /// Omitted from the JSON if `None`.
     pub conflate: Option<(&'a [String], u32)>,
-    /// Mark of an exactly-once publisher. Omitted from the JSON if `None`.
-    pub publisher: Option<PublisherMarkRef<'a>>,
+    /// Id and last stored sequence number of an exactly-once publisher. Omitted from the greeting's JSON if `None`.
+    pub publisher: Option<PublisherResumePositionRef<'a>>,
 }
 
 /// An exactly-once publisher's id and mark, borrowed for encoding in the greeting.
 #[derive(Debug, Clone, Copy)]
-pub struct PublisherMarkRef<'a> {
+pub struct PublisherResumePositionRef<'a> {
     /// Id that the publisher connected with.
     pub id: &'a str,
     /// Sequence number of the publisher's last appended row; 0 if there is none.
@@ -54,7 +54,7 @@ pub struct PublisherMarkRef<'a> {
     pub last_offset: Option<i64>,
 }
 
-impl GreetingRef<'_> {
+impl BorrowedGreetingFrame<'_> {
     /// Encodes the greeting as JSON, leaving out the schema text, and returns the byte position at which to insert the
     /// schema.
     ///
@@ -143,7 +143,7 @@ fn push_bool(out: &mut Vec<u8>, value: bool) {
 
 /// A decoded greeting frame, which describes the stream. Unknown fields are ignored.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct Greeting {
+pub struct GreetingFrame {
     /// Wire protocol version: 4 or 5.
     pub streamcast: u64,
     /// Name of the stream.
@@ -154,7 +154,7 @@ pub struct Greeting {
     /// Half-open offset range of the replay, if the subscriber requested one.
     #[serde(default)]
     pub replay: Option<(u64, u64)>,
-    /// Whether the stream stores its rows in a log.
+    /// Whether the stream is durable (stores its rows) rather than live-only.
     #[serde(default)]
     pub durable: bool,
     /// Canonical JSON Schema of the stream, if it has one.
@@ -166,14 +166,14 @@ pub struct Greeting {
     /// Key columns of a conflated subscription (docs/reference/protocol.md#conflation).
     #[serde(default)]
     pub conflate: Option<Vec<String>>,
-    /// Mark of an exactly-once publisher; `None` on other connections.
+    /// Id and last stored sequence number of an exactly-once publisher; `None` on other connections.
     #[serde(default)]
-    pub publisher: Option<PublisherMark>,
+    pub publisher: Option<PublisherResumePosition>,
 }
 
 /// An exactly-once publisher's id and mark, decoded from the greeting (docs/reference/protocol.md#marks).
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct PublisherMark {
+pub struct PublisherResumePosition {
     /// Id that the publisher connected with.
     #[serde(default)]
     pub id: String,
@@ -185,7 +185,7 @@ pub struct PublisherMark {
     pub last_offset: Option<u64>,
 }
 
-impl Greeting {
+impl GreetingFrame {
     /// Parses a greeting frame.
     ///
     /// # Errors
@@ -196,7 +196,8 @@ impl Greeting {
             return Err(invalid("not a JSON object".to_owned()));
         }
         let greeting: Self = json::deserialize(frame).map_err(|error| invalid(error.to_string()))?;
-        // The client numbers its next rows from `last_seq`, so reject values large enough to overflow.
+        // Reject a last stored sequence number above `i64::MAX`, because the client would overflow when numbering its
+        // next rows.
         if let Some(mark) = greeting.publisher.as_ref().filter(|mark| i64::try_from(mark.last_seq).is_err()) {
             return Err(invalid(format!("last_seq {} is out of range", mark.last_seq)));
         }
@@ -211,7 +212,7 @@ impl Greeting {
 mod tests {
     use super::*;
 
-    fn json(greeting: &GreetingRef<'_>) -> String {
+    fn json(greeting: &BorrowedGreetingFrame<'_>) -> String {
         let (json, schema_at) = greeting.encode_without_schema();
         let mut json = String::from_utf8(json).unwrap();
         json.insert_str(schema_at, greeting.schema.map_or("", |schema| schema));
@@ -220,7 +221,7 @@ mod tests {
 
     #[test]
     fn encodes_live_only_greeting() {
-        let greeting = GreetingRef { stream: "live", ..GreetingRef::default() };
+        let greeting = BorrowedGreetingFrame { stream: "live", ..BorrowedGreetingFrame::default() };
         assert_eq!(
             json(&greeting),
             "{\"streamcast\":4,\"stream\":\"live\",\"end_offset\":null,\"replay\":null,\"durable\":false,\
@@ -231,7 +232,7 @@ mod tests {
 
     #[test]
     fn encodes_durable_greeting_with_publisher_mark() {
-        let greeting = GreetingRef {
+        let greeting = BorrowedGreetingFrame {
             stream: "a\"b",
             end_offset: Some(6),
             replay: Some((2, 6)),
@@ -243,7 +244,7 @@ mod tests {
             stream_id: Some("79c6ab49-7ea5-482d-8bb0-9eef7a4b4b14"),
             filter: Some("{\"a\":1.0}"),
             conflate: Some((&["a".to_owned(), "b\"".to_owned()], 250)),
-            publisher: Some(PublisherMarkRef { id: "en r/1", last_seq: u64::MAX, last_offset: Some(5) }),
+            publisher: Some(PublisherResumePositionRef { id: "en r/1", last_seq: u64::MAX, last_offset: Some(5) }),
         };
         assert_eq!(
             json(&greeting),
@@ -258,20 +259,23 @@ mod tests {
     #[test]
     fn parses_known_fields_and_ignores_others() {
         let full = r#"{"streamcast":4,"stream":"t","end_offset":5,"replay":[2,5],"durable":true,"group_commit":true,"schema":{"type":"object"},"metadata":null,"metadata_hint":null,"stream_id":"x","where":null,"publisher":{"id":"p","last_seq":3,"last_offset":4}}"#;
-        let greeting = Greeting::parse(full).expect("a greeting");
+        let greeting = GreetingFrame::parse(full).expect("a greeting");
         assert_eq!((greeting.end_offset, greeting.replay), (Some(5), Some((2, 5))));
-        assert_eq!(greeting.publisher, Some(PublisherMark { id: "p".into(), last_seq: 3, last_offset: Some(4) }));
+        assert_eq!(
+            greeting.publisher,
+            Some(PublisherResumePosition { id: "p".into(), last_seq: 3, last_offset: Some(4) })
+        );
         let live = r#"{"streamcast":5,"stream":"l","end_offset":null,"new":{}}"#;
-        assert!(Greeting::parse(live).is_ok_and(|greeting| !greeting.durable && greeting.stream_id.is_none()));
+        assert!(GreetingFrame::parse(live).is_ok_and(|greeting| !greeting.durable && greeting.stream_id.is_none()));
         for bad in ["", "[1,2,{}]", "{}", r#"{"streamcast":"4"}"#, r#"{"streamcast":true}"#, r#"{"streamcast":3}"#] {
-            assert!(Greeting::parse(bad).is_err(), "{bad}");
+            assert!(GreetingFrame::parse(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn encoded_greeting_decodes() {
         let columns = ["symbol".to_owned()];
-        let encoded = json(&GreetingRef {
+        let encoded = json(&BorrowedGreetingFrame {
             stream: "trades",
             end_offset: Some(6),
             replay: Some((2, 6)),
@@ -279,10 +283,10 @@ mod tests {
             schema: Some(&"{}".into()),
             stream_id: Some("id"),
             conflate: Some((&columns, 100)),
-            publisher: Some(PublisherMarkRef { id: "p", last_seq: 3, last_offset: Some(5) }),
-            ..GreetingRef::default()
+            publisher: Some(PublisherResumePositionRef { id: "p", last_seq: 3, last_offset: Some(5) }),
+            ..BorrowedGreetingFrame::default()
         });
-        let expected = Greeting {
+        let expected = GreetingFrame {
             streamcast: 4,
             stream: "trades".to_owned(),
             end_offset: Some(6),
@@ -291,8 +295,8 @@ mod tests {
             schema: Some(serde_json::json!({})),
             stream_id: Some("id".to_owned()),
             conflate: Some(columns.to_vec()),
-            publisher: Some(PublisherMark { id: "p".to_owned(), last_seq: 3, last_offset: Some(5) }),
+            publisher: Some(PublisherResumePosition { id: "p".to_owned(), last_seq: 3, last_offset: Some(5) }),
         };
-        assert_eq!(Greeting::parse(&encoded), Ok(expected));
+        assert_eq!(GreetingFrame::parse(&encoded), Ok(expected));
     }
 }

@@ -16,11 +16,11 @@ use crate::json::{JsonValue, MAX_DEPTH};
 use crate::row::encode::{RowEncodeError, push_canonical_row, push_canonical_value};
 use crate::row::explain::explain_invalid_rows;
 use crate::row::fast_path::CanonicalJsonScanner;
-use crate::row::node::{BigInteger, JsonNode, JsonView, SimdJsonNode, collect_members};
+use crate::row::node::{BigInteger, JsonNode, JsonValueView, SimdJsonNode, collect_members};
 use crate::schema::Schema;
 
-/// A frame's canonical rows may take this many bytes plus four times the frame's size. Rows can grow because omitted
-/// columns are written as `null`.
+/// Fixed part of the size limit for a publish frame's rows after re-encoding; the limit is this plus four times the
+/// frame's size. Rows can grow because omitted columns are written as `null`.
 pub(crate) const ROW_EXPANSION_ALLOWANCE_BYTES: usize = 16 * 1024 * 1024;
 
 /// Depth limit for simd-json, which counts depth differently. Up to this limit it agrees with the strict parser.
@@ -34,10 +34,11 @@ const MAX_RETAINED_FRAME_BYTES: usize = 256 * 1024;
 
 /// Format of a connection's publish frames: with or without sequence numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PublishMode {
-    /// Each frame is a row or an array of rows.
+pub enum PublishFrameFormat {
+    /// Publishing without sequence numbers: each frame is a row or an array of rows.
     Plain,
-    /// Each frame is `[seq, row]` or `[seq, [row, …]]`.
+    /// Exactly-once publishing: each frame is `[seq, row]` or `[seq, [row, …]]`, where `seq` is the first row's
+    /// sequence number.
     ExactlyOnce,
 }
 
@@ -56,17 +57,17 @@ pub enum SequenceNumber {
 pub struct PublishFrame {
     /// Sequence number of the first row; `None` unless the publisher is exactly-once.
     pub first_seq: Option<SequenceNumber>,
-    /// The frame's rows in canonical form; never empty.
+    /// The published rows, re-encoded as canonical JSON; never empty.
     pub rows: RowBatch,
 }
 
 /// Error returned for an invalid publish frame. The message becomes the `detail` of the reply.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PublishFrameError {
-    /// The frame is not valid JSON, or is neither a row nor an array of rows.
+    /// Error: the publish frame is not valid JSON, or is neither a row nor an array of rows.
     #[error("{0}")]
     BadFrame(String),
-    /// A row does not match the schema, or the encoded rows are too large.
+    /// Error: a published row does not match the stream's schema, or the encoded rows are too large.
     #[error("{0}")]
     Rejected(String),
 }
@@ -91,7 +92,7 @@ impl Default for PublishFrameParser {
 }
 
 impl PublishFrameParser {
-    /// Creates a parser with buffers sized for a typical frame.
+    /// Creates a publish frame parser with buffers sized for a typical frame.
     #[must_use]
     pub fn new() -> Self {
         PublishFrameParser {
@@ -109,7 +110,7 @@ impl PublishFrameParser {
     pub fn parse(
         &mut self,
         schema: Option<&Schema>,
-        mode: PublishMode,
+        mode: PublishFrameFormat,
         payload: &[u8],
     ) -> Result<PublishFrame, PublishFrameError> {
         if let Some(frame) = schema.and_then(|schema| copy_canonical(schema, mode, payload)) {
@@ -122,13 +123,14 @@ impl PublishFrameParser {
     fn parse_simd(
         &mut self,
         schema: Option<&Schema>,
-        mode: PublishMode,
+        mode: PublishFrameFormat,
         payload: &[u8],
     ) -> Option<Result<PublishFrame, PublishFrameError>> {
         self.input.clear();
         self.input.extend_from_slice(payload);
         self.input.resize(payload.len() + INPUT_PADDING, b' ');
-        // If the frame has no backslash, none of its strings needs escaping.
+        // If the JSON payload has no backslash, none of its strings needs escaping, so the encoder can copy them
+        // without checking.
         let escape_free = memchr::memchr(b'\\', payload).is_none();
         let mut tape = std::mem::replace(&mut self.tape, Tape(Vec::new())).reset();
         let parsed = simd_json::fill_tape_padded(&mut self.input, payload.len(), &mut self.buffers, &mut tape);
@@ -145,18 +147,18 @@ impl PublishFrameParser {
 }
 
 /// Copies a frame whose rows are in or near canonical form. Returns `None` if the frame needs a parser.
-fn copy_canonical(schema: &Schema, mode: PublishMode, payload: &[u8]) -> Option<PublishFrame> {
+fn copy_canonical(schema: &Schema, mode: PublishFrameFormat, payload: &[u8]) -> Option<PublishFrame> {
     let mut text = CanonicalJsonScanner::new(payload);
     let first_seq = match mode {
-        PublishMode::Plain => None,
-        PublishMode::ExactlyOnce => {
+        PublishFrameFormat::Plain => None,
+        PublishFrameFormat::ExactlyOnce => {
             let seq = if text.skip(b'[') { text.sequence_number()? } else { return None };
             Some(SequenceNumber::Small(if text.skip_comma() { seq } else { return None }))
         }
     };
     let is_array = text.skip(b'[');
     let mut rows = RowBatch::for_frame(payload.len());
-    // Reserve one byte for the row's newline.
+    // Subtract one byte from the size limit, to leave space for the newline that terminates each encoded row.
     let max_bytes = body_limit(payload.len()) - 1;
     text.copy_row(schema, &mut rows.body, max_bytes)?;
     rows.ends.reserve(payload.len() / rows.body.len() + 1);
@@ -165,20 +167,25 @@ fn copy_canonical(schema: &Schema, mode: PublishMode, payload: &[u8]) -> Option<
         text.copy_row(schema, &mut rows.body, max_bytes)?;
         rows.finish_row();
     }
-    let closed = (!is_array || text.skip(b']')) && (mode == PublishMode::Plain || text.skip(b']'));
+    let closed = (!is_array || text.skip(b']')) && (mode == PublishFrameFormat::Plain || text.skip(b']'));
     (closed && text.is_at_end()).then(|| PublishFrame { first_seq, rows: rows.shrink_if_sparse() })
 }
 
-fn parse_strict(schema: Option<&Schema>, mode: PublishMode, payload: &[u8]) -> Result<PublishFrame, PublishFrameError> {
+fn parse_strict(
+    schema: Option<&Schema>,
+    mode: PublishFrameFormat,
+    payload: &[u8],
+) -> Result<PublishFrame, PublishFrameError> {
     let value = json::parse(payload).map_err(|error| PublishFrameError::BadFrame(error.to_string()))?;
     encode_or_explain(&value, schema, mode, false, payload.len())
 }
 
-/// Encodes a parsed frame, or builds the error message that explains its rejection.
+/// Encodes the rows of a parsed publish frame as canonical JSON. If the frame is invalid, builds the error message for
+/// the publisher instead.
 fn encode_or_explain<'a, N: JsonNode<'a>>(
     root: N,
     schema: Option<&Schema>,
-    mode: PublishMode,
+    mode: PublishFrameFormat,
     escape_free: bool,
     payload_bytes: usize,
 ) -> Result<PublishFrame, PublishFrameError> {
@@ -202,16 +209,16 @@ fn body_limit(payload_bytes: usize) -> usize {
 }
 
 /// Collects the rows of a well-formed frame as owned JSON members.
-fn collect_rows<'a, N: JsonNode<'a>>(root: N, mode: PublishMode) -> Vec<Vec<(String, JsonValue)>> {
+fn collect_rows<'a, N: JsonNode<'a>>(root: N, mode: PublishFrameFormat) -> Vec<Vec<(String, JsonValue)>> {
     let rows = match (mode, root.view()) {
-        (PublishMode::ExactlyOnce, JsonView::Array(mut pair)) => pair.nth(1).unwrap_or(root),
+        (PublishFrameFormat::ExactlyOnce, JsonValueView::Array(mut pair)) => pair.nth(1).unwrap_or(root),
         _ => root,
     };
     match rows.view() {
-        JsonView::Object(entries) => vec![collect_members::<N>(entries)],
-        JsonView::Array(items) => items
+        JsonValueView::Object(entries) => vec![collect_members::<N>(entries)],
+        JsonValueView::Array(items) => items
             .filter_map(|item| match item.view() {
-                JsonView::Object(entries) => Some(collect_members::<N>(entries)),
+                JsonValueView::Object(entries) => Some(collect_members::<N>(entries)),
                 _ => None,
             })
             .collect(),
@@ -234,33 +241,35 @@ const NUMBERED_SHAPE: FrameEncodeError = FrameEncodeError::Shape(
 fn encode_frame<'a, N: JsonNode<'a>>(
     root: N,
     schema: Option<&Schema>,
-    mode: PublishMode,
+    mode: PublishFrameFormat,
     escape_free: bool,
     payload_bytes: usize,
 ) -> Result<PublishFrame, FrameEncodeError> {
     let (first_seq, rows) = match (mode, root.view()) {
-        (PublishMode::Plain, _) => (None, root),
-        (PublishMode::ExactlyOnce, JsonView::Array(mut pair)) => match (pair.next(), pair.next(), pair.next()) {
-            (Some(number), Some(rows), None) => (Some(parse_sequence_number(number).ok_or(NUMBERED_SHAPE)?), rows),
-            _ => return Err(NUMBERED_SHAPE),
-        },
-        (PublishMode::ExactlyOnce, _) => return Err(NUMBERED_SHAPE),
+        (PublishFrameFormat::Plain, _) => (None, root),
+        (PublishFrameFormat::ExactlyOnce, JsonValueView::Array(mut pair)) => {
+            match (pair.next(), pair.next(), pair.next()) {
+                (Some(number), Some(rows), None) => (Some(parse_sequence_number(number).ok_or(NUMBERED_SHAPE)?), rows),
+                _ => return Err(NUMBERED_SHAPE),
+            }
+        }
+        (PublishFrameFormat::ExactlyOnce, _) => return Err(NUMBERED_SHAPE),
     };
-    let shape_error = || if mode == PublishMode::Plain { ROW_SHAPE } else { NUMBERED_SHAPE };
-    let mut encoder = BatchEncoder {
+    let shape_error = || if mode == PublishFrameFormat::Plain { ROW_SHAPE } else { NUMBERED_SHAPE };
+    let mut encoder = RowBatchJsonEncoder {
         batch: RowBatch::for_frame(payload_bytes),
         schema,
         escape_free,
         limit_bytes: body_limit(payload_bytes),
     };
     match rows.view() {
-        JsonView::Object(entries) => encoder.push(rows, entries)?,
-        JsonView::Array(items) => {
+        JsonValueView::Object(entries) => encoder.push(rows, entries)?,
+        JsonValueView::Array(items) => {
             // Check that every array item is an object before encoding any, because a `bad_frame` error takes
             // precedence over a schema violation in an earlier row.
             let mut count = 0;
             for item in items.clone() {
-                if !matches!(item.view(), JsonView::Object(_)) {
+                if !matches!(item.view(), JsonValueView::Object(_)) {
                     return Err(shape_error());
                 }
                 count += 1;
@@ -270,7 +279,7 @@ fn encode_frame<'a, N: JsonNode<'a>>(
             }
             encoder.batch.ends.reserve(count);
             for item in items {
-                if let JsonView::Object(entries) = item.view() {
+                if let JsonValueView::Object(entries) = item.view() {
                     encoder.push(item, entries)?;
                 }
             }
@@ -283,23 +292,23 @@ fn encode_frame<'a, N: JsonNode<'a>>(
 /// Reads the sequence number of an exactly-once frame, which must be a positive integer.
 fn parse_sequence_number<'a, N: JsonNode<'a>>(number: N) -> Option<SequenceNumber> {
     match number.view() {
-        JsonView::Int(value) if value >= 1 => Some(SequenceNumber::Small(value.unsigned_abs())),
-        JsonView::BigInt(BigInteger::Unsigned(value)) => Some(SequenceNumber::Small(value)),
-        JsonView::BigInt(BigInteger::Digits(digits)) if !digits.starts_with('-') => {
+        JsonValueView::Int(value) if value >= 1 => Some(SequenceNumber::Small(value.unsigned_abs())),
+        JsonValueView::BigInt(BigInteger::Unsigned(value)) => Some(SequenceNumber::Small(value)),
+        JsonValueView::BigInt(BigInteger::Digits(digits)) if !digits.starts_with('-') => {
             Some(digits.parse().map_or_else(|_| SequenceNumber::Huge(digits.to_owned()), SequenceNumber::Small))
         }
         _ => None,
     }
 }
 
-struct BatchEncoder<'s> {
+struct RowBatchJsonEncoder<'s> {
     batch: RowBatch,
     schema: Option<&'s Schema>,
     escape_free: bool,
     limit_bytes: usize,
 }
 
-impl BatchEncoder<'_> {
+impl RowBatchJsonEncoder<'_> {
     #[inline]
     fn push<'a, N: JsonNode<'a>>(&mut self, row: N, entries: N::Entries) -> Result<(), FrameEncodeError> {
         let body = &mut self.batch.body;

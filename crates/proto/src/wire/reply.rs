@@ -98,23 +98,23 @@ pub fn truncate_detail(detail: &str) -> Cow<'_, str> {
 /// The broker's reply to one publish frame (docs/reference/protocol.md#replies).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PublishReply {
-    /// The rows were stored, or forwarded to subscribers on a live-only stream.
+    /// Success reply: the published rows were stored or, on a live-only stream, forwarded to subscribers.
     Ok {
         /// Offset of each row; `None` on a live-only stream, or for a duplicate whose offset the broker no longer
         /// knows.
         offsets: Vec<Option<u64>>,
-        /// Number of leading rows that were duplicates.
+        /// Number of rows at the start of the publish frame that the broker had already stored.
         dup: u64,
     },
     /// The frame or one of its rows is invalid, and nothing was stored. Holds the broker's explanation.
     Rejected(String),
-    /// The commit failed and nothing was stored. A retry may succeed.
+    /// Error reply: the broker failed to commit the publish frame and stored none of its rows. A retry may succeed.
     CommitFailed(String),
-    /// An exactly-once frame skipped sequence numbers.
+    /// Error reply: an exactly-once publish frame skipped sequence numbers, so none of its rows was stored.
     Gap {
         /// Sequence number that the broker expected.
         expected: u64,
-        /// Sequence number that the frame started with.
+        /// Sequence number of the first row in the refused publish frame.
         got: u64,
     },
 }
@@ -134,7 +134,7 @@ impl PublishReply {
             error: Option<String>,
             detail: Option<String>,
             expected: Option<u64>,
-            /// Echoes the publisher's sequence number, which may exceed 64 bits.
+            /// Sequence number that the publisher sent, as echoed in a `gap` error reply. It may exceed 64 bits.
             got: Option<serde_json::Number>,
         }
         let invalid = |detail: String| FrameDecodeError::new("publish reply", detail);

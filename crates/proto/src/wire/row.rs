@@ -5,7 +5,7 @@ use std::ops::Range;
 use serde_json::value::RawValue;
 
 use super::error::FrameDecodeError;
-use crate::FrameBlock;
+use crate::EncodedFrameBatch;
 use crate::websocket::frame;
 use crate::websocket::frame::OPCODE_TEXT;
 
@@ -17,16 +17,17 @@ const OVERHEAD_BYTES: usize = 56;
 /// Formatting the offset and timestamp would dominate the cost. Consecutive rows usually share a timestamp, so the
 /// encoder caches the previous prefix and increments its offset digits in place.
 #[derive(Debug, Default)]
-pub struct RowFramer {
+pub struct RowFrameEncoder {
     /// Cached `[offset,ts,` text that began the previously encoded row frame.
     prefix: Vec<u8>,
     /// Position just past the offset's digits in the cached `[offset,ts,` text.
     offset_end: usize,
-    /// Offset and timestamp that the next row must have for the cached `[offset,ts,` text to be reused.
+    /// Offset and timestamp expected for the next row. If the row has them, the encoder reuses the previous frame's
+    /// formatted `[offset,ts,` text instead of formatting it again.
     expected_next: Option<(Option<i64>, i64)>,
 }
 
-impl RowFramer {
+impl RowFrameEncoder {
     /// Appends the WebSocket frame of one row. Rows may be passed in any order.
     ///
     /// `offset` is `None` on a live-only stream, `ts_us` is in microseconds since the Unix epoch, and `row` is
@@ -74,7 +75,7 @@ impl RowFramer {
     }
 }
 
-/// Returns the size of the frame that [`RowFramer::push`] writes for a row of `row_bytes` bytes.
+/// Returns the size of the frame that [`RowFrameEncoder::push`] writes for a row of `row_bytes` bytes.
 #[must_use]
 #[inline]
 pub fn row_frame_bytes(offset: Option<i64>, ts_us: i64, row_bytes: usize) -> usize {
@@ -99,15 +100,15 @@ pub fn build_block<'a>(
     stamps: &[(u32, i64)],
     rows: impl Iterator<Item = &'a [u8]>,
     body_bytes: usize,
-) -> FrameBlock {
+) -> EncodedFrameBatch {
     let count: usize = stamps.iter().map(|&(rows, _)| rows as usize).sum();
-    let mut block = FrameBlock {
+    let mut block = EncodedFrameBatch {
         frames: Vec::with_capacity(body_bytes + count * OVERHEAD_BYTES),
         ends: Vec::with_capacity(count),
-        ..FrameBlock::default()
+        ..EncodedFrameBatch::default()
     };
     let stamps = stamps.iter().flat_map(|&(rows, ts_us)| std::iter::repeat_n(ts_us, rows as usize));
-    let (mut offset, mut framer) = (first_offset, RowFramer::default());
+    let (mut offset, mut framer) = (first_offset, RowFrameEncoder::default());
     for (row, ts_us) in rows.zip(stamps) {
         framer.push(&mut block.frames, offset, ts_us, row);
         debug_assert!(u32::try_from(block.frames.len()).is_ok(), "a block stays below 4 GiB");
@@ -119,7 +120,7 @@ pub fn build_block<'a>(
     block
 }
 
-/// Extracts the row's JSON from a frame encoded by [`RowFramer::push`].
+/// Extracts the row's JSON from a frame encoded by [`RowFrameEncoder::push`].
 #[inline]
 #[must_use]
 pub fn row_of_frame(frame: &[u8]) -> &[u8] {
@@ -131,7 +132,7 @@ pub fn row_of_frame(frame: &[u8]) -> &[u8] {
     }
 }
 
-/// Extracts the offset from a frame encoded by [`RowFramer::push`]; `None` on a live-only stream.
+/// Extracts the offset from a frame encoded by [`RowFrameEncoder::push`]; `None` on a live-only stream.
 #[inline]
 pub fn offset_of_frame(frame: &[u8]) -> Option<i64> {
     let digits = frame::frame_payload(frame).get(1..)?;
@@ -167,7 +168,7 @@ impl<B: AsRef<str>> DecodedRow<B> {
         let text = frame.as_ref();
         let (offset, ts, row): (Option<u64>, Option<i64>, &RawValue) =
             serde_json::from_str(text).map_err(|error| invalid(error.to_string()))?;
-        // Consumers compute `offset + 1`, so reject values that could overflow.
+        // Reject offsets above `i64::MAX`, so that consumers can compute `offset + 1` without overflow.
         if let Some(offset) = offset.filter(|offset| i64::try_from(*offset).is_err()) {
             return Err(invalid(format!("offset {offset} is out of range")));
         }
@@ -175,7 +176,7 @@ impl<B: AsRef<str>> DecodedRow<B> {
         if !row.starts_with('{') {
             return Err(invalid("the row is not a JSON object".to_owned()));
         }
-        // `row` is a slice of the frame's text, so store its byte range instead of copying it.
+        // The row's JSON is a slice of the received frame, so store its byte range instead of copying it.
         let start = row.as_ptr().addr() - text.as_ptr().addr();
         let row = start..start + row.len();
         Ok(Self { offset, ts, frame, row })
@@ -202,7 +203,7 @@ mod tests {
 
     fn payload(offset: Option<i64>, ts_us: i64, row: &str) -> String {
         let mut out = Vec::new();
-        RowFramer::default().push(&mut out, offset, ts_us, row.as_bytes());
+        RowFrameEncoder::default().push(&mut out, offset, ts_us, row.as_bytes());
         assert_eq!(out[0], 0x81, "one unfragmented text frame");
         assert_eq!(out[1] & 0x80, 0, "unmasked");
         assert_eq!(row_of_frame(&out), row.as_bytes());
@@ -223,7 +224,7 @@ mod tests {
         fn cached_prefix_does_not_affect_output(
             runs in prop::collection::vec((prop::option::of(first_offsets()), 9_i64..11, 1_i64..25, 0_usize..130), 1..8),
         ) {
-            let (mut framer, mut got, mut expected) = (RowFramer::default(), Vec::new(), Vec::new());
+            let (mut framer, mut got, mut expected) = (RowFrameEncoder::default(), Vec::new(), Vec::new());
             for (first, ts_us, rows, length) in runs {
                 let row = "x".repeat(length);
                 for offset in (0..rows).map(|number| first.map(|first| first.wrapping_add(number))) {
@@ -258,7 +259,7 @@ mod tests {
             for ts_us in [0, -1, 1, 1_700_000_000_000_000, i64::MIN, i64::MAX] {
                 for row in &rows {
                     let mut out = Vec::new();
-                    RowFramer::default().push(&mut out, offset, ts_us, row.as_bytes());
+                    RowFrameEncoder::default().push(&mut out, offset, ts_us, row.as_bytes());
                     assert_eq!(
                         row_frame_bytes(offset, ts_us, row.len()),
                         out.len(),
@@ -286,11 +287,11 @@ mod tests {
     fn the_offset_is_read_back_from_a_frame_of_any_length() {
         for (offset, length) in [(1, 2), (12_345, 200), (i64::MAX, 70_000)] {
             let mut frame = Vec::new();
-            RowFramer::default().push(&mut frame, Some(offset), 1_700_000_000_000_000, &vec![b' '; length]);
+            RowFrameEncoder::default().push(&mut frame, Some(offset), 1_700_000_000_000_000, &vec![b' '; length]);
             assert_eq!(offset_of_frame(&frame), Some(offset));
         }
         let mut frame = Vec::new();
-        RowFramer::default().push(&mut frame, None, 1, b"{}");
+        RowFrameEncoder::default().push(&mut frame, None, 1, b"{}");
         assert_eq!(offset_of_frame(&frame), None);
     }
 

@@ -4,20 +4,21 @@
 /// Name of the HTTP header that identifies a publisher run.
 pub const RUN_HEADER: &str = "streamcast-run";
 
-/// Separator between the run id and the last acknowledged sequence number in the header value.
+/// Text that separates the publishing process's id from its last acknowledged sequence number in the `streamcast-run`
+/// header.
 const AFTER_SEPARATOR: &str = " after ";
 
-/// Identity of one run of an exactly-once publisher, shared by all its reconnects. The default value stands for
-/// connections without the header.
+/// Contents of the `streamcast-run` header, which identifies one exactly-once publishing process across its reconnects.
+/// The default value stands for connections without the header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct PublisherIncarnation {
+pub struct PublisherProcessIdentity {
     /// Number that identifies one publishing process across its reconnects. Never 0 in a `streamcast-run` header.
     pub id: u64,
     /// Last sequence number that the publishing process knows the broker has stored; `None` on its first connection.
     pub after: Option<u64>,
 }
 
-impl PublisherIncarnation {
+impl PublisherProcessIdentity {
     /// Parses the header value, `ID` or `ID after SEQ`. Returns `None` if it is malformed.
     #[must_use]
     pub fn parse(value: &[u8]) -> Option<Self> {
@@ -29,7 +30,7 @@ impl PublisherIncarnation {
         Some(Self { id: id.parse().ok().filter(|id| *id != 0)?, after })
     }
 
-    /// Formats the header value, `ID` or `ID after SEQ`.
+    /// Formats the value of the `streamcast-run` header: `ID`, or `ID after SEQ` on a reconnect.
     #[must_use]
     pub fn to_header_value(self) -> String {
         self.after.map_or_else(|| self.id.to_string(), |after| format!("{}{AFTER_SEPARATOR}{after}", self.id))

@@ -1,7 +1,7 @@
 //! Parsing of WebSocket request targets: `/<name>?offset=…&where=…&conflate=…&publish&publisher=…`
 //! (docs/reference/protocol.md#urls-and-parameters).
 
-use crate::filter::parse::RowFilter;
+use crate::filter::parse::ParsedRowFilter;
 
 /// Maximum name length of a stream managed through the control API, in bytes.
 const MAX_MANAGED_NAME_BYTES: usize = 128;
@@ -14,7 +14,7 @@ const MAX_OFFSET_DIGITS: usize = 4300;
 
 /// Value of the `offset=` query parameter.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum OffsetParam {
+pub enum OffsetQueryParam {
     /// A non-negative offset; 0 means the earliest row.
     At(i64),
     /// A valid integer above `i64::MAX`, as decimal digits. No stream reaches such an offset.
@@ -34,7 +34,7 @@ const MAX_KEY_NAMES_BYTES: usize = 4_096;
 
 /// Conflation settings from the `conflate=` and `every_ms=` query parameters (docs/reference/protocol.md#conflation).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ConflationParams {
+pub struct ConflationQueryParams {
     /// Names of the key columns; non-empty and without duplicates.
     pub columns: Vec<String>,
     /// Minimum interval between two rows with the same key, in milliseconds.
@@ -47,11 +47,11 @@ pub struct RequestTarget {
     /// Percent-decoded stream name. Not validated; the stream may not exist.
     pub name: String,
     /// Offset at which to start a replay; `None` for live rows only.
-    pub offset: Option<OffsetParam>,
+    pub offset: Option<OffsetQueryParam>,
     /// The `where=` filter, not yet checked against the stream's schema.
-    pub filter: Option<RowFilter>,
+    pub filter: Option<ParsedRowFilter>,
     /// Conflation settings, not yet checked against the stream's schema.
-    pub conflate: Option<ConflationParams>,
+    pub conflate: Option<ConflationQueryParams>,
     /// Whether the connection is a publisher rather than a subscriber.
     pub publish: bool,
     /// Exactly-once publisher id.
@@ -63,7 +63,7 @@ pub struct RequestTarget {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{detail}")]
 pub struct InvalidRequestTarget {
-    /// Human-readable description of the problem.
+    /// Human-readable explanation of why the request's URL is invalid.
     pub detail: String,
     /// Percent-decoded stream name.
     pub name: String,
@@ -130,7 +130,7 @@ struct QueryParameters {
 }
 
 /// A subscriber's validated offset, filter and conflation parameters.
-type SubscriberOptions = (Option<OffsetParam>, Option<RowFilter>, Option<ConflationParams>);
+type SubscriberQueryParams = (Option<OffsetQueryParam>, Option<ParsedRowFilter>, Option<ConflationQueryParams>);
 
 impl QueryParameters {
     fn split(query: &[u8]) -> Self {
@@ -157,9 +157,9 @@ impl QueryParameters {
         parameters
     }
 
-    /// Validates the parameters in protocol order. Error texts must not contain the word `publisher`, which clients
-    /// take to mean that exactly-once is unsupported.
-    fn check(&self) -> Result<SubscriberOptions, String> {
+    /// Validates the query parameters, in the order that the protocol specifies. Error texts must not contain the word
+    /// `publisher`, because clients take that word to mean that exactly-once publishing is unsupported.
+    fn check(&self) -> Result<SubscriberQueryParams, String> {
         if !self.unknown.is_empty() {
             let names = self.unknown.join(",");
             return Err(if names.contains("publisher") {
@@ -169,7 +169,7 @@ impl QueryParameters {
             });
         }
         let filter = match &self.filter {
-            Some(text) => Some(RowFilter::parse(text).map_err(|error| error.to_string())?),
+            Some(text) => Some(ParsedRowFilter::parse(text).map_err(|error| error.to_string())?),
             None => None,
         };
         if self.publish.is_some() {
@@ -195,7 +195,7 @@ impl QueryParameters {
         Ok((offset, filter, self.conflation()?))
     }
 
-    fn conflation(&self) -> Result<Option<ConflationParams>, String> {
+    fn conflation(&self) -> Result<Option<ConflationQueryParams>, String> {
         let Some(columns) = &self.conflate else {
             return match self.every_ms {
                 Some(_) => Err("every_ms requires conflate".to_owned()),
@@ -217,14 +217,14 @@ impl QueryParameters {
             None => DEFAULT_EVERY_MS,
             Some(text) => {
                 let number = match offset(text) {
-                    Ok(OffsetParam::At(number)) => u32::try_from(number).ok(),
+                    Ok(OffsetQueryParam::At(number)) => u32::try_from(number).ok(),
                     _ => None,
                 };
                 let in_range = number.filter(|ms| (1..=MAX_EVERY_MS).contains(ms));
                 in_range.ok_or_else(|| format!("every_ms must be a number from 1 to {MAX_EVERY_MS}"))?
             }
         };
-        Ok(Some(ConflationParams { columns, every_ms }))
+        Ok(Some(ConflationQueryParams { columns, every_ms }))
     }
 }
 
@@ -251,14 +251,15 @@ pub fn percent_decode(text: &[u8], plus_is_space: bool) -> String {
     String::from_utf8(out).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
 }
 
-fn offset(text: &str) -> Result<OffsetParam, String> {
+fn offset(text: &str) -> Result<OffsetQueryParam, String> {
     let text = text.trim();
     let (negative, digits) = match text.as_bytes() {
         [b'-', ..] => (true, &text[1..]),
         [b'+', ..] => (false, &text[1..]),
         _ => (false, text),
     };
-    // As in Python's `int()`, single underscores may separate digits.
+    // Accept single underscores between the offset's digits, as in `1_000`, for compatibility with the Python server's
+    // `int()` parsing.
     if !digits.split('_').all(|run| !run.is_empty() && run.bytes().all(|byte| byte.is_ascii_digit())) {
         return Err("offset must be an integer; 0 is the earliest row".to_owned());
     }
@@ -267,13 +268,13 @@ fn offset(text: &str) -> Result<OffsetParam, String> {
         return Err(format!("offset must be an integer of at most {MAX_OFFSET_DIGITS} digits"));
     }
     let digits = match digits.trim_start_matches('0') {
-        "" => return Ok(OffsetParam::At(0)),
+        "" => return Ok(OffsetQueryParam::At(0)),
         digits => digits,
     };
     if negative {
         return Err("offset must not be negative; 0 is the earliest row".to_owned());
     }
-    Ok(digits.parse().map_or_else(|_| OffsetParam::BeyondI64(digits.to_owned()), OffsetParam::At))
+    Ok(digits.parse().map_or_else(|_| OffsetQueryParam::BeyondI64(digits.to_owned()), OffsetQueryParam::At))
 }
 
 #[cfg(test)]

@@ -34,9 +34,9 @@ pub struct TlsFiles {
 
 /// The server's current TLS configuration, reloadable from its files. Clones share the state.
 #[derive(Clone)]
-pub struct ReloadableTlsConfig(Arc<TlsConfigState>);
+pub struct ReloadableTlsConfig(Arc<ReloadableTlsConfigInner>);
 
-struct TlsConfigState {
+struct ReloadableTlsConfigInner {
     files: TlsFiles,
     allow_ktls: bool,
     config: RwLock<Arc<ServerConfig>>,
@@ -49,7 +49,7 @@ impl ReloadableTlsConfig {
     /// If a file is unreadable or invalid, or the key does not match the certificate.
     pub fn load(files: &TlsFiles, allow_ktls: bool) -> Result<Self, TlsConfigError> {
         let config = RwLock::new(config(files, allow_ktls)?);
-        Ok(Self(Arc::new(TlsConfigState { files: files.clone(), allow_ktls, config })))
+        Ok(Self(Arc::new(ReloadableTlsConfigInner { files: files.clone(), allow_ktls, config })))
     }
 
     /// Reloads the files. Existing connections are unaffected.
@@ -147,8 +147,8 @@ fn parse_crls(text: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>,
     for list in &lists {
         let list = BorrowedCertRevocationList::from_der(list.as_ref())
             .map_err(|error| PemFileError::InvalidCrl(error.to_string()))?;
-        // Only the first matching CRL is consulted, and CRLs of different distribution points can match the same
-        // certificate.
+        // Reject two certificate revocation lists from the same issuer: rustls consults only the first that matches a
+        // certificate, so revocations in the other could be ignored.
         if !issuers.insert(CertRevocationList::from(list).issuer().to_vec()) {
             return Err(PemFileError::DuplicateCrl);
         }
@@ -169,7 +169,7 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsConfigError> {
 
 #[cfg(test)]
 mod tests {
-    use streamcast_proto::ErrorExt as _;
+    use streamcast_proto::DiagnosticDisplayExt as _;
 
     use super::*;
 

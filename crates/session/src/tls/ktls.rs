@@ -28,15 +28,15 @@ const CIPHERS: [(u16, usize); 3] =
 /// Reason why kTLS is unavailable.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum KernelTlsError {
-    /// The `tls` kernel module is missing, or this process cannot load it.
+    /// Error: kTLS is unavailable because the `tls` kernel module is missing, or this process cannot load it.
     #[error("kernel TLS is not available")]
     #[diagnostic(code(ktls_unavailable), help("Run `modprobe tls`. The kernel must be built with CONFIG_TLS."))]
     Missing,
-    /// The kernel supports kTLS, but none of the broker's ciphers.
+    /// Error: the kernel supports kTLS, but none of the broker's ciphers.
     #[error("kernel TLS supports none of the broker's ciphers")]
     #[diagnostic(code(ktls_no_cipher), help("Run `modprobe gcm` and `modprobe chacha20poly1305`."))]
     NoCipher,
-    /// The loopback probe failed for another reason.
+    /// Error: the test for kTLS support, which uses a loopback connection, failed with an unexpected I/O error.
     #[error("cannot probe kernel TLS over 127.0.0.1: {0}")]
     #[diagnostic(code(ktls_probe_failed), help("The probe needs a working IPv4 loopback interface."))]
     Other(#[from] io::Error),
@@ -46,14 +46,15 @@ pub enum KernelTlsError {
 pub struct EstablishedTlsSession {
     /// The rustls session, which holds the keys.
     pub connection: Box<ServerConnection>,
-    /// Position within the incoming record stream.
+    /// Tracks whether the TLS bytes received so far end on a record boundary, which switching to kTLS requires.
     pub records: TlsRecordTracker,
 }
 
 /// Offloads TLS sessions to the kernel, for the versions and ciphers that it supports.
 pub struct KernelTls {
     supported: Vec<(ProtocolVersion, u16)>,
-    /// The kernel rejected keys that the probe had found supported, so offload is disabled.
+    /// Set once the kernel has rejected TLS keys of a kind that passed the startup test. Later connections then use
+    /// userspace TLS instead of kTLS.
     failed: AtomicBool,
 }
 
@@ -106,7 +107,8 @@ impl KernelTls {
         if enable_ulp(socket).is_err() {
             return Ok(RustlsRecordLayer::tls_mode(session));
         }
-        // Extracting the secrets consumes the session, so no fallback is possible after this point.
+        // Extracting the TLS keys for the kernel consumes the rustls session, so a later failure cannot fall back to
+        // userspace TLS.
         let installed = session.connection.dangerous_extract_secrets().map_err(io::Error::other).and_then(|secrets| {
             let (sent, tx) = secrets.tx;
             let tx = KtlsCryptoInfo::new(version, sent, &tx).ok_or(io::ErrorKind::Unsupported)?;
@@ -160,7 +162,8 @@ fn cipher(suite: CipherSuite) -> Option<u16> {
 
 fn classify_ulp_error(error: io::Error) -> KernelTlsError {
     match error.raw_os_error() {
-        // A sandbox may report the socket option as unknown.
+        // Treat all these errors as "kTLS is not available": a sandbox may report the `TCP_ULP` socket option as
+        // unknown.
         Some(libc::ENOENT | libc::ENOPROTOOPT | libc::EOPNOTSUPP | libc::EPERM) => KernelTlsError::Missing,
         _ => KernelTlsError::Other(error),
     }

@@ -6,9 +6,10 @@ const HEADER_BYTES: u8 = 5;
 /// Follows the record boundaries of incoming TLS data without decrypting it.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TlsRecordTracker {
-    /// Header bytes of the current record received so far.
+    /// Number of bytes received so far of the current TLS record's five-byte header.
     header_bytes: u8,
-    /// The partial length field while the header is incomplete; afterwards, the payload bytes still to come.
+    /// Payload bytes of the current TLS record that are still to come. While its header is incomplete, holds the part
+    /// of the length field read so far.
     remaining: u16,
 }
 

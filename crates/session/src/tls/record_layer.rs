@@ -24,9 +24,11 @@ const KEY_USAGE_MARGIN_DIVISOR: u64 = 16;
 pub struct RustlsRecordLayer {
     connection: Box<ServerConnection>,
     records: TlsRecordTracker,
-    /// Start of the current rate limit window, and the number of empty records in it.
+    /// Rate limit on TLS records without application data: the start of the current window, and the number received in
+    /// it.
     empty_records: Option<(Instant, u32)>,
-    /// Records that may still be sent before the keys count as exhausted.
+    /// Number of TLS records that may still be sent before the session keys near their usage limit and the connection
+    /// must be closed.
     records_left: u64,
 }
 
@@ -36,8 +38,8 @@ impl RustlsRecordLayer {
     pub(crate) fn new(EstablishedTlsSession { mut connection, records }: EstablishedTlsSession) -> Self {
         // Disable rustls's buffer limit: output is drained immediately into the shard's bounded buffers.
         connection.set_buffer_limit(None);
-        // rustls rekeys automatically in TLS 1.3. In TLS 1.2 it closes the connection at the limit, 2^24 records for
-        // AES-GCM.
+        // Only TLS 1.2 needs a limit on records sent: rustls closes such a connection after 2^24 AES-GCM records,
+        // whereas in TLS 1.3 it renews the keys automatically.
         let limit = match connection.negotiated_cipher_suite() {
             Some(SupportedCipherSuite::Tls12(suite)) => suite.common.confidentiality_limit,
             _ => u64::MAX,
@@ -64,7 +66,8 @@ impl RustlsRecordLayer {
                 self.connection.read_tls(&mut bytes)?;
             }
             let state = self.connection.process_new_packets();
-            // Drain output before checking for an error, so that the resulting alert is sent.
+            // Collect rustls's output before returning a decryption error, so that the peer receives the TLS alert for
+            // it.
             self.drain_output(ciphertext)?;
             let state = state.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
             let ready = state.plaintext_bytes_to_read();
@@ -130,7 +133,7 @@ impl TlsRecordLayer for RustlsRecordLayer {
 
     fn close_notify(&mut self, ciphertext: &mut Vec<u8>) {
         self.connection.send_close_notify();
-        // Writing to a `Vec` cannot fail.
+        // Ignore the result: the TLS alert is written to a `Vec`, which cannot fail.
         let _ = self.drain_output(ciphertext);
     }
 }

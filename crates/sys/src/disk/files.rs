@@ -53,7 +53,7 @@ pub fn create_dir_durable_below(required: Option<&Path>, path: &Path) -> io::Res
         let was_created = created.is_ok();
         match created {
             Ok(()) => chown_to_parent_owner(directory),
-            // Another thread or process created the directory concurrently.
+            // Not an error: another thread or process created the directory concurrently.
             Err(error) if error.kind() == ErrorKind::AlreadyExists && directory.is_dir() => {}
             Err(error) if error.kind() == ErrorKind::AlreadyExists && directory.is_symlink() => {
                 let message = format!("{} is a dangling symlink; its volume may not be mounted", directory.display());

@@ -76,15 +76,16 @@ pub(crate) fn array(array: &ArrayRef, field: &Field) -> Result<ArrayRef, String>
             | DataType::LargeListView(inner),
             DataType::List(_),
         ) => {
-            // First cast to a list type that differs from the column's. An array of exactly the column's type would be
-            // returned unchanged, including any items stored under null lists.
+            // Cast to a generic Arrow list type first, to force the list to be rebuilt. An array that already had the
+            // table column's exact type would be returned unchanged, including any hidden items under null lists.
             let any = Field::new("", inner.data_type().clone(), true);
             self::array(&cast(array, &DataType::List(any.into())).map_err(column_error)?, field)
         }
         (DataType::Binary | DataType::LargeBinary | DataType::BinaryView, DataType::FixedSizeBinary(width)) => {
             to_fixed_size(&cast(array, &DataType::Binary).map_err(column_error)?, *width, field)
         }
-        // Arrow would reinterpret strings and numbers as raw bytes, ignoring the column's base16 or base64 encoding.
+        // Refuse to cast strings and numbers to a binary column: Arrow would copy their raw bytes instead of decoding
+        // base16 or base64.
         (from, to) if is_bytes(to) && !is_bytes(from) => Err(cast_unsupported(array, field)),
         (from, to) if from.is_nested() || to.is_nested() => Err(cast_unsupported(array, field)),
         (_, to) => cast(array, to).map_err(column_error),
@@ -133,11 +134,13 @@ fn cast(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
         return cast(&strict(array, &DataType::Int64)?, to);
     }
     if from.is_decimal() && (to.is_floating() || *to == DataType::Utf8) {
-        // Convert through text, so that a decimal gives the same value as if it had been published as JSON.
+        // Cast decimals through their text form, so that a decimal loaded from a file gives the same value as the same
+        // number published as JSON.
         return strict(&strict(&widen_precision(array)?, &DataType::Utf8)?, to);
     }
     let converted = strict(array, to)?;
-    // Arrow formats a duration that overflows `i64` milliseconds as "<invalid>" instead of failing.
+    // Fail if casting a duration to a string gave "<invalid>", which Arrow writes instead of returning an error when
+    // the value overflows `i64` milliseconds.
     if matches!(from, DataType::Duration(_))
         && converted.as_string_opt::<i32>().is_some_and(|texts| texts.iter().any(|text| text == Some("<invalid>")))
     {

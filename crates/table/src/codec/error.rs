@@ -8,69 +8,69 @@ use streamcast_sys::enospc_hint;
 /// An error while writing or reading a Parquet file, or while mapping a schema to its columns.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum ParquetCodecError {
-    /// The stream's schema cannot be represented as an Iceberg table.
+    /// Error: the stream's schema cannot be represented as an Iceberg table.
     #[error("schema cannot be stored as a table: {0}")]
     #[diagnostic(code(table_layout_invalid), help("Change the schema so that it stays within the stated limit."))]
     InvalidLayout(String),
-    /// The schema stored in a table or in the stream metadata is corrupt or unsupported.
+    /// Error: the schema stored in an Iceberg table or in the stream metadata is corrupt or unsupported.
     #[error("invalid stored schema: {0}")]
     #[diagnostic(
         code(stored_schema_invalid),
         help("The table or stream metadata is corrupt or comes from another program; restore it from a backup.")
     )]
     InvalidStoredSchema(String),
-    /// A file system operation failed.
+    /// Error: a file system operation on a Parquet file or its directory failed.
     #[error("cannot {action} {}: {source}{}", .path.display(), enospc_hint(.source))]
     #[diagnostic(code(parquet_io), help("Check the free space and permissions of the directory."))]
     Io {
-        /// The failed operation, as a verb phrase.
+        /// File operation that failed, such as "open", for the error message.
         action: &'static str,
-        /// Path of the file or directory.
+        /// Path of the Parquet file or directory on which the I/O error occurred.
         path: PathBuf,
-        /// The operating system's error.
+        /// I/O error that the operating system returned for the Parquet file or its directory.
         source: std::io::Error,
     },
-    /// A journal row is not canonical JSON for the log's schema.
+    /// Error: a row from the SQLite journal is corrupt; it is not canonical JSON for the log's schema.
     #[error("corrupt row at offset {offset}: {reason}")]
     #[diagnostic(code(journal_row_corrupt), help("Restore the journal from a backup."))]
     CorruptRow {
         /// Offset of the corrupt row.
         offset: i64,
-        /// The parse error and its byte position.
+        /// JSON parse error of the corrupt row, with its byte position.
         reason: String,
     },
-    /// A row's offset is not greater than the previous row's.
+    /// Error: a row was passed to the Parquet writer out of order; offsets must strictly increase.
     #[error("offset {offset} is not greater than the previous offset {previous}")]
     #[diagnostic(code(parquet_offset_order))]
     OffsetOutOfOrder {
-        /// Offset of the out-of-order row.
+        /// Stream offset of the row that was passed to the Parquet writer out of order.
         offset: i64,
-        /// Offset of the previous row.
+        /// Stream offset of the last row written before the out-of-order row.
         previous: i64,
     },
-    /// The writer was finished without any rows; empty files are never written.
+    /// Error: the Parquet writer was finished without any rows; empty files are never written.
     #[error("cannot write a Parquet file without rows")]
     #[diagnostic(code(parquet_no_rows))]
     NoRows,
-    /// The Parquet encoder failed.
+    /// Error: encoding or writing a Parquet file failed.
     #[error("cannot write {}: {source}", .path.display())]
     #[diagnostic(code(parquet_write), help("Check the free space on the file's volume."))]
     Write {
         /// Path of the file being written.
         path: PathBuf,
-        /// The parquet crate's error.
+        /// Error that the `parquet` crate returned while writing the file.
         source: ParquetError,
     },
-    /// A Parquet file is corrupt, does not match the log's layout, or could not be fetched.
+    /// Error: a Parquet file is corrupt, does not have the table's columns, or could not be fetched.
     #[error("cannot read {file}: {reason}")]
     #[diagnostic(
         code(parquet_unreadable),
         help("Check that the disk or bucket is available; if the file is corrupt, restore it from a backup.")
     )]
     Unreadable {
-        /// Path or URI of the file.
+        /// Path or URI of the unreadable Parquet file.
         file: String,
-        /// Description of the failure.
+        /// Reason why the Parquet file could not be read.
         reason: String,
     },
 }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use arrow::datatypes::{DataType, Field, FieldRef, Fields, SchemaRef};
-use streamcast_proto::{Column, ColumnKind, Schema};
+use streamcast_proto::{Column, ColumnDataType, Schema};
 
 use super::error::ParquetCodecError;
 
@@ -28,7 +28,8 @@ const MAX_WIDTH_BYTES: u32 = 1 << 20;
 /// Maximum total fixed-size memory of one row in bytes, which even an all-null row takes.
 const MAX_SLOT_BYTES: u64 = 64 << 20;
 
-/// Maximum total length in bytes of all field paths. The table metadata and every row group repeat them.
+/// Maximum total length in bytes of a schema's dotted column paths, such as `a.b.c`. Limited because the Iceberg
+/// metadata and every Parquet row group repeat them.
 const MAX_PATH_BYTES: usize = 4 << 20;
 
 const FIELD_ID_KEY: &str = parquet::arrow::PARQUET_FIELD_ID_META_KEY;
@@ -164,20 +165,22 @@ impl PartialEq for TableLayout {
     }
 }
 
-fn depth(kind: &ColumnKind) -> usize {
+fn depth(kind: &ColumnDataType) -> usize {
     match kind {
-        ColumnKind::Struct(fields) => 1 + fields.as_slice().iter().map(|column| depth(&column.kind)).max().unwrap_or(0),
-        ColumnKind::Map(element) | ColumnKind::List(element) => 1 + depth(&element.kind),
+        ColumnDataType::Struct(fields) => {
+            1 + fields.as_slice().iter().map(|column| depth(&column.kind)).max().unwrap_or(0)
+        }
+        ColumnDataType::Map(element) | ColumnDataType::List(element) => 1 + depth(&element.kind),
         _ => 0,
     }
 }
 
 /// Sums the path lengths of `columns` and all their nested fields, under a parent path of `above` bytes.
 fn total_path_bytes(columns: &[Column], above: usize) -> usize {
-    fn nested_path_bytes(kind: &ColumnKind, path: usize) -> usize {
+    fn nested_path_bytes(kind: &ColumnDataType, path: usize) -> usize {
         path + match kind {
-            ColumnKind::Struct(fields) => total_path_bytes(fields.as_slice(), path),
-            ColumnKind::Map(element) | ColumnKind::List(element) => nested_path_bytes(&element.kind, path),
+            ColumnDataType::Struct(fields) => total_path_bytes(fields.as_slice(), path),
+            ColumnDataType::Map(element) | ColumnDataType::List(element) => nested_path_bytes(&element.kind, path),
             _ => 0,
         }
     }
@@ -185,13 +188,13 @@ fn total_path_bytes(columns: &[Column], above: usize) -> usize {
 }
 
 /// Returns the first nested field name that contains a NUL character.
-fn name_with_nul(kind: &ColumnKind) -> Option<&str> {
+fn name_with_nul(kind: &ColumnDataType) -> Option<&str> {
     match kind {
-        ColumnKind::Struct(fields) => fields
+        ColumnDataType::Struct(fields) => fields
             .as_slice()
             .iter()
             .find_map(|field| if field.name.contains('\0') { Some(&*field.name) } else { name_with_nul(&field.kind) }),
-        ColumnKind::Map(element) | ColumnKind::List(element) => name_with_nul(&element.kind),
+        ColumnDataType::Map(element) | ColumnDataType::List(element) => name_with_nul(&element.kind),
         _ => None,
     }
 }
@@ -206,11 +209,11 @@ pub(crate) fn find_field(fields: &Fields, name: &str, expected: usize) -> Option
 }
 
 /// Returns the first fixed binary width in a column that exceeds [`MAX_WIDTH_BYTES`].
-fn oversized_width(kind: &ColumnKind) -> Option<u32> {
+fn oversized_width(kind: &ColumnDataType) -> Option<u32> {
     match kind {
-        ColumnKind::Binary { width_bytes, .. } => width_bytes.filter(|width| *width > MAX_WIDTH_BYTES),
-        ColumnKind::Struct(fields) => fields.as_slice().iter().find_map(|column| oversized_width(&column.kind)),
-        ColumnKind::Map(element) | ColumnKind::List(element) => oversized_width(&element.kind),
+        ColumnDataType::Binary { width_bytes, .. } => width_bytes.filter(|width| *width > MAX_WIDTH_BYTES),
+        ColumnDataType::Struct(fields) => fields.as_slice().iter().find_map(|column| oversized_width(&column.kind)),
+        ColumnDataType::Map(element) | ColumnDataType::List(element) => oversized_width(&element.kind),
         _ => None,
     }
 }
@@ -220,37 +223,37 @@ fn plain_field(column: &Column) -> Field {
     element_field(&column.name, &column.kind, column.nullable)
 }
 
-fn element_field(name: &str, kind: &ColumnKind, nullable: bool) -> Field {
+fn element_field(name: &str, kind: &ColumnDataType, nullable: bool) -> Field {
     let field = Field::new(name, data_type(kind), nullable);
     match kind {
-        ColumnKind::Binary { encoding, .. } => {
+        ColumnDataType::Binary { encoding, .. } => {
             field.with_metadata(HashMap::from([(ENCODING_KEY.to_owned(), encoding.name().to_owned())]))
         }
         _ => field,
     }
 }
 
-fn data_type(kind: &ColumnKind) -> DataType {
+fn data_type(kind: &ColumnDataType) -> DataType {
     match kind {
-        ColumnKind::Bool => DataType::Boolean,
-        ColumnKind::Int32 => DataType::Int32,
-        ColumnKind::Int64 => DataType::Int64,
-        ColumnKind::Float32 => DataType::Float32,
-        ColumnKind::Float64 => DataType::Float64,
-        ColumnKind::String => DataType::Utf8,
+        ColumnDataType::Bool => DataType::Boolean,
+        ColumnDataType::Int32 => DataType::Int32,
+        ColumnDataType::Int64 => DataType::Int64,
+        ColumnDataType::Float32 => DataType::Float32,
+        ColumnDataType::Float64 => DataType::Float64,
+        ColumnDataType::String => DataType::Utf8,
         // Parquet has no zero-width fixed type, so such a column is stored as variable-length binary.
-        ColumnKind::Binary { width_bytes: None | Some(0), .. } => DataType::Binary,
+        ColumnDataType::Binary { width_bytes: None | Some(0), .. } => DataType::Binary,
         // The cast cannot overflow: schema validation limits the width of a fixed-size binary column to the `i32`
         // range.
-        ColumnKind::Binary { width_bytes: Some(width), .. } => DataType::FixedSizeBinary(*width as i32),
-        ColumnKind::Struct(fields) => DataType::Struct(fields.as_slice().iter().map(plain_field).collect()),
-        ColumnKind::Map(values) => {
+        ColumnDataType::Binary { width_bytes: Some(width), .. } => DataType::FixedSizeBinary(*width as i32),
+        ColumnDataType::Struct(fields) => DataType::Struct(fields.as_slice().iter().map(plain_field).collect()),
+        ColumnDataType::Map(values) => {
             let key = Field::new("key", DataType::Utf8, false);
             let value = element_field("value", &values.kind, values.nullable);
             let entries = DataType::Struct(Fields::from(vec![key, value]));
             DataType::Map(Arc::new(Field::new("entries", entries, false)), false)
         }
-        ColumnKind::List(items) => DataType::List(Arc::new(element_field("item", &items.kind, items.nullable))),
+        ColumnDataType::List(items) => DataType::List(Arc::new(element_field("item", &items.kind, items.nullable))),
     }
 }
 

@@ -11,11 +11,12 @@ use super::reader::ordered::OrderedBatchReader;
 use super::reader::row_reader::read_data_file;
 use super::reader::source::ParquetSource;
 use super::writer::file_writer::{ParquetFileWriter, ParquetWriteOptions};
-use super::writer::staged_file::StagedFile;
+use super::writer::staged_file::StagedParquetFile;
 use crate::DataFile;
 use crate::panic_guard::catch_decode_panic;
 
-/// Maximum rows per write, so that row groups end close to their target size.
+/// Maximum number of rows that compaction passes to the Parquet writer at once, so that row groups end close to their
+/// target size.
 const SLICE_ROWS: u64 = 8192;
 
 /// Merges `inputs`, files of one log in any order, into staged files in `directory` of about `target_bytes` each. A
@@ -33,7 +34,7 @@ pub fn merge_files(
     directory: &Path,
     target_bytes: u64,
     options: &ParquetWriteOptions,
-) -> Result<Vec<StagedFile>, ParquetCodecError> {
+) -> Result<Vec<StagedParquetFile>, ParquetCodecError> {
     let described = inputs.iter().map(|input| Ok((input, read_data_file(input.clone(), layout, input.name())?)));
     let mut described = described.collect::<Result<Vec<_>, ParquetCodecError>>()?;
     described.sort_by_key(|(_, file)| file.start);
@@ -112,7 +113,7 @@ pub(crate) fn split_for_row_groups(
     (0..rows.num_rows()).step_by(step).map(move |start| rows.slice(start, step.min(rows.num_rows() - start)))
 }
 
-/// Output files of a merge; starts a new file when the current one nears the target size.
+/// Writes the Parquet files that a compaction produces, starting a new file when the current one nears the target size.
 struct CompactionOutputFiles<'a> {
     layout: &'a TableLayout,
     directory: &'a Path,
@@ -121,7 +122,7 @@ struct CompactionOutputFiles<'a> {
     writer: Option<ParquetFileWriter>,
     /// Encoded size in bytes of the largest row group written so far.
     max_group_bytes: u64,
-    finished: Vec<StagedFile>,
+    finished: Vec<StagedParquetFile>,
 }
 
 impl CompactionOutputFiles<'_> {
@@ -150,7 +151,7 @@ impl CompactionOutputFiles<'_> {
         Ok(())
     }
 
-    fn finish(mut self) -> Result<Vec<StagedFile>, ParquetCodecError> {
+    fn finish(mut self) -> Result<Vec<StagedParquetFile>, ParquetCodecError> {
         self.close()?;
         if self.finished.is_empty() { Err(ParquetCodecError::NoRows) } else { Ok(self.finished) }
     }
@@ -159,7 +160,7 @@ impl CompactionOutputFiles<'_> {
 /// Reads back the outputs' footers and checks their row count and offset range against the inputs.
 pub(crate) fn verify_outputs(
     inputs: &[&DataFile],
-    outputs: &[StagedFile],
+    outputs: &[StagedParquetFile],
     layout: &TableLayout,
 ) -> Result<(), ParquetCodecError> {
     let mut found = Vec::with_capacity(outputs.len());

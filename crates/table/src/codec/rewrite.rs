@@ -13,14 +13,14 @@ use super::merge::{batch_bytes, for_each_batch, split_for_row_groups};
 use super::reader::row_reader::read_data_file;
 use super::reader::source::ParquetSource;
 use super::writer::file_writer::{ParquetFileWriter, ParquetWriteOptions};
-use super::writer::staged_file::StagedFile;
+use super::writer::staged_file::StagedParquetFile;
 
-/// The result of [`rewrite_without_rows`].
+/// Result of copying a Parquet file without its erased rows; see [`rewrite_without_rows`].
 #[derive(Debug)]
-pub struct RewrittenFile {
-    /// The new file with the remaining rows; `None` if every row was omitted.
-    pub file: Option<StagedFile>,
-    /// Number of rows omitted.
+pub struct ParquetRowRemovalResult {
+    /// The rewritten Parquet file with the remaining rows; `None` if every row was removed.
+    pub file: Option<StagedParquetFile>,
+    /// Number of rows left out of the rewritten Parquet file.
     pub omitted: u64,
 }
 
@@ -38,7 +38,7 @@ pub fn rewrite_without_rows<E: Display>(
     directory: &Path,
     options: &ParquetWriteOptions,
     is_omitted: &mut dyn FnMut(i64) -> Result<bool, E>,
-) -> Result<RewrittenFile, ParquetCodecError> {
+) -> Result<ParquetRowRemovalResult, ParquetCodecError> {
     let unreadable = |reason: String| ParquetCodecError::file(input.name(), reason);
     let before = read_data_file(input.clone(), layout, input.name())?;
     let mut writer = None;
@@ -80,5 +80,5 @@ pub fn rewrite_without_rows<E: Display>(
             before.rows
         )));
     }
-    Ok(RewrittenFile { file, omitted })
+    Ok(ParquetRowRemovalResult { file, omitted })
 }

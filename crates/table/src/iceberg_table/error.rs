@@ -6,15 +6,16 @@ use crate::store::StoreError;
 /// An error while reading or changing an Iceberg table.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum TableError {
-    /// An object store operation failed.
+    /// Error: an object store request for one of the Iceberg table's files failed.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Store(#[from] StoreError),
-    /// Expired files could not be deleted. The table itself is consistent.
+    /// Error: files of expired Iceberg snapshots or metadata versions could not be deleted. The table itself is
+    /// consistent.
     #[error(transparent)]
     #[diagnostic(transparent)]
     CleanupFailed(StoreError),
-    /// Metadata versions exist, but `version-hint.text` is missing.
+    /// Error: the Iceberg table has metadata files, but `version-hint.text`, which names the current one, is missing.
     #[error("{hint} is missing; the newest metadata version is {stem}")]
     #[diagnostic(
         code(version_hint_missing),
@@ -26,16 +27,16 @@ pub enum TableError {
         /// File name stem of the newest Iceberg metadata version, which `version-hint.text` should contain.
         stem: String,
     },
-    /// A metadata file, manifest or manifest entry is missing, unparsable or inconsistent.
+    /// Error: an Iceberg metadata file, manifest or manifest entry is missing, unparsable or inconsistent.
     #[error("corrupt table file {uri}: {reason}")]
     #[diagnostic(code(table_file_corrupt), help("Restore the file from a backup."))]
     Corrupt {
-        /// URI of the corrupt file.
+        /// URI of the corrupt Iceberg metadata file or manifest.
         uri: String,
-        /// Description of the corruption.
+        /// Description of the corruption found in the Iceberg table's file.
         reason: String,
     },
-    /// `version-hint.text` does not lead to a metadata version.
+    /// Error: the Iceberg table's `version-hint.text` is malformed or names a metadata file that does not exist.
     #[error("corrupt version hint {uri}: {reason}")]
     #[diagnostic(
         code(version_hint_corrupt),
@@ -47,10 +48,11 @@ pub enum TableError {
     CorruptVersionHint {
         /// URI of the table's `version-hint.text`.
         uri: String,
-        /// Description of the corruption.
+        /// Reason why the contents of `version-hint.text` are invalid.
         reason: String,
     },
-    /// Another program has used an Iceberg feature that this crate does not support.
+    /// Error: the table cannot be used, because another program enabled an Iceberg feature that this crate does not
+    /// support.
     #[error("table {location} is not supported: {feature}")]
     #[diagnostic(
         code(table_unsupported),
@@ -60,41 +62,41 @@ pub enum TableError {
         )
     )]
     Unsupported {
-        /// URI of the table.
+        /// URI of the Iceberg table that uses an unsupported feature.
         location: String,
-        /// The unsupported feature.
+        /// Description of the Iceberg feature that the table uses and this crate does not support.
         feature: String,
     },
-    /// The table to be created already exists.
+    /// Error: an Iceberg table cannot be created, because one already exists at the location.
     #[error("table {location} already exists")]
     #[diagnostic(code(table_exists), help("Use the existing table, or choose another location."))]
     AlreadyExists {
-        /// URI of the table.
+        /// URI of the Iceberg table that already exists.
         location: String,
     },
-    /// No table exists at the location.
+    /// Error: no Iceberg table exists at the given location.
     #[error("no table at {location}")]
     #[diagnostic(code(table_not_found), help("Check the location and that its volume is mounted."))]
     NotFound {
-        /// URI at which the table was expected.
+        /// URI at which no Iceberg table was found.
         location: String,
     },
-    /// The Iceberg table in storage no longer descends from the metadata version last read, for example after an
-    /// external rollback.
+    /// Error: the stored Iceberg table no longer descends from the metadata version last read, for example because
+    /// another program rolled it back.
     #[error("table {location} was rolled back, replaced or changed by another program")]
     #[diagnostic(
         code(table_diverged),
         help("The next attempt reopens the table; if this repeats, stop the other program that writes to it.")
     )]
     Diverged {
-        /// URI of the table.
+        /// URI of the Iceberg table that was rolled back or replaced.
         location: String,
     },
-    /// The [`TableSpec`](crate::TableSpec) of a new table is invalid.
+    /// Error: an Iceberg table cannot be created, because its [`TableSpec`](crate::TableSpec) is invalid.
     #[error("cannot create table {location}: {reason}")]
     #[diagnostic(code(table_spec_invalid))]
     InvalidSpec {
-        /// URI of the table.
+        /// URI of the Iceberg table that could not be created.
         location: String,
         /// Explanation of why the table specification is invalid.
         reason: String,
@@ -109,27 +111,28 @@ pub enum TableError {
         )
     )]
     FileConflict {
-        /// URI of the data file.
+        /// URI of the Parquet file that the Iceberg commit rejected.
         uri: String,
         /// First offset of the file.
         start: i64,
         /// Exclusive end offset of the file.
         end: i64,
-        /// URI of the table.
+        /// URI of the Iceberg table that rejected the data file.
         location: String,
-        /// Description of the conflict.
+        /// Reason why the data file conflicts with the Iceberg table's offsets or schema.
         reason: String,
     },
-    /// Every commit attempt lost to a concurrent writer.
+    /// Error: the Iceberg commit gave up, because a concurrent writer committed first on every attempt.
     #[error("commit to table {location} conflicted with another writer {attempts} times in a row")]
     #[diagnostic(code(table_commit_contended), help("Stop the other broker that writes this stream."))]
     Contended {
-        /// URI of the table.
+        /// URI of the Iceberg table whose commits kept conflicting.
         location: String,
-        /// Number of attempts made.
+        /// Number of Iceberg commit attempts that lost to a concurrent writer.
         attempts: usize,
     },
-    /// Another data root has restored the stream and owns the table.
+    /// Error: this broker may no longer write the Iceberg table, because the stream was restored into another data
+    /// root, which now owns it.
     #[error("table {location} belongs to {owner}")]
     #[diagnostic(
         code(table_owner_mismatch),
@@ -139,47 +142,49 @@ pub enum TableError {
         )
     )]
     OwnerMismatch {
-        /// URI of the table.
+        /// URI of the Iceberg table that another data root owns.
         location: String,
         /// Fencing token recorded in the table, which identifies the data root that may write to it.
         owner: Box<OwnerFencingToken>,
     },
-    /// A broker with a higher writer epoch has committed to the table.
+    /// Error: this broker is fenced out, because a broker with a higher writer epoch has committed to the Iceberg
+    /// table.
     #[error("table {location} was written by a newer broker (writer epoch {found}, ours {ours})")]
     #[diagnostic(
         code(table_fenced),
         help("Only one broker may write a stream; stop one of the two and restart the other.")
     )]
     Fenced {
-        /// URI of the table.
+        /// URI of the Iceberg table from which this broker is fenced out.
         location: String,
         /// Writer epoch recorded in the table.
         found: u64,
         /// Writer epoch of the rejected commit.
         ours: u64,
     },
-    /// The table cannot be deleted because its log is not retired.
+    /// Error: deleting the Iceberg table was refused, because its log is not marked as retired (closed to further
+    /// writes).
     #[error("cannot delete table {location}: it is not marked as retired (litelink.retired)")]
     #[diagnostic(code(table_not_retired), help("Retire the log first."))]
     NotRetired {
-        /// URI of the table.
+        /// URI of the Iceberg table whose deletion was refused.
         location: String,
     },
-    /// The iceberg crate failed to build a manifest or metadata version.
+    /// Error: the `iceberg` crate failed to build a manifest or table metadata file.
     #[error("cannot {action} for table {location}: {source}")]
     #[diagnostic(code(iceberg_encode))]
     Iceberg {
-        /// The failed operation, as a verb phrase.
+        /// Iceberg operation that failed, as a verb phrase for the error message.
         action: &'static str,
-        /// URI of the table.
+        /// URI of the Iceberg table whose manifest or metadata could not be built.
         location: String,
-        /// The iceberg crate's error.
+        /// Error that the `iceberg` crate returned while building a manifest or table metadata.
         source: Box<iceberg::Error>,
     },
 }
 
 impl TableError {
-    /// Whether a retry may succeed without operator action.
+    /// Whether retrying the failed Iceberg table operation may succeed without operator action.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         match self {

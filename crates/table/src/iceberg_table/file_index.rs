@@ -9,7 +9,7 @@ use crate::data_file::DataFile;
 
 /// A data file of the current snapshot, without its column statistics.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct LiveFile {
+pub(crate) struct SnapshotDataFile {
     pub uri: Box<str>,
     pub start: i64,
     pub end: i64,
@@ -19,7 +19,7 @@ pub(crate) struct LiveFile {
     pub split_offsets: Box<[i64]>,
 }
 
-impl LiveFile {
+impl SnapshotDataFile {
     pub(crate) fn from_data_file(file: &DataFile) -> Self {
         Self {
             uri: file.uri.as_str().into(),
@@ -49,21 +49,21 @@ impl LiveFile {
 /// The live data files of a snapshot, sorted by offset, and the manifests that list them.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct SnapshotFileIndex {
-    /// Live files with disjoint, ascending offset ranges.
-    pub files: Vec<LiveFile>,
+    /// Data files of the Iceberg snapshot, with disjoint, ascending offset ranges.
+    pub files: Vec<SnapshotDataFile>,
     /// The entries of the snapshot's manifest list.
     pub manifests: Vec<ManifestFile>,
 }
 
-/// The position of a file to be appended relative to the table's existing files.
+/// Result of comparing a new data file's offset range with the files already in the Iceberg table, before appending it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AppendOverlapCheck {
+pub(crate) enum AppendOffsetOverlap {
     /// The data file's offsets all come after those already in the table, so it can be appended.
     After,
-    /// All of the file's rows are already in the table.
+    /// All of the data file's rows are already in the Iceberg table, so the append skips it.
     Covered,
-    /// The data file's offsets partly overlap the table's, fall into a gap between its files, or cannot be shown to
-    /// duplicate committed rows.
+    /// The append must fail: the data file's offsets partly overlap the table's, fall into a gap between its files, or
+    /// cannot be shown to duplicate committed rows.
     Conflict(&'static str),
 }
 
@@ -87,46 +87,46 @@ impl SnapshotFileIndex {
         first..last.max(first)
     }
 
-    pub(crate) fn check_append(&self, file: &DataFile) -> AppendOverlapCheck {
+    pub(crate) fn check_append(&self, file: &DataFile) -> AppendOffsetOverlap {
         let (start, end) = (file.start, file.end);
         if self.extent().is_none_or(|(_, last)| start >= last) {
-            return AppendOverlapCheck::After;
+            return AppendOffsetOverlap::After;
         }
         let overlapped = &self.files[self.overlapping(&(start..end))];
         let (Some(first), Some(last)) = (overlapped.first(), overlapped.last()) else {
-            return AppendOverlapCheck::Conflict("the file precedes committed files but is not covered by any");
+            return AppendOffsetOverlap::Conflict("the file precedes committed files but is not covered by any");
         };
         if overlapped.iter().any(|existing| *existing.uri == file.uri) {
-            return AppendOverlapCheck::Covered;
+            return AppendOffsetOverlap::Covered;
         }
         let gapless = overlapped.windows(2).all(|pair| pair[0].end == pair[1].start);
         if first.start > start || end > last.end || !gapless {
-            return AppendOverlapCheck::Conflict("the file partly overlaps committed files");
+            return AppendOffsetOverlap::Conflict("the file partly overlaps committed files");
         }
         let timestamps = (first.ts_us.0, overlapped.iter().map(|existing| existing.ts_us.1).max().unwrap_or(i64::MAX));
         if file.ts_us.0 < timestamps.0 || file.ts_us.1 > timestamps.1 {
-            return AppendOverlapCheck::Conflict("the offsets are already committed with different timestamps");
+            return AppendOffsetOverlap::Conflict("the offsets are already committed with different timestamps");
         }
-        // A data file only counts as already committed if the overlapping committed files lack no more offsets than it
-        // does. Any further missing offsets could be exactly its rows.
+        // Do not treat the new data file as a duplicate if the committed files in its offset range have more missing
+        // offsets than it has. Its rows could be exactly those missing ones, and skipping it would lose them.
         let gap_count = |start: i64, end: i64, rows| end.abs_diff(start).saturating_sub(rows);
         let existing = gap_count(first.start, last.end, overlapped.iter().map(|existing| existing.rows).sum());
         if existing > gap_count(start, end, file.rows) {
-            return AppendOverlapCheck::Conflict(
+            return AppendOffsetOverlap::Conflict(
                 "the committed files for these offsets have gaps that may be this file's rows",
             );
         }
-        AppendOverlapCheck::Covered
+        AppendOffsetOverlap::Covered
     }
 
     /// Replaces the indexed data files that overlap the offsets in `range` with `files`.
-    pub(crate) fn splice(&mut self, range: &Range<i64>, files: impl IntoIterator<Item = LiveFile>) {
+    pub(crate) fn splice(&mut self, range: &Range<i64>, files: impl IntoIterator<Item = SnapshotDataFile>) {
         let positions = self.overlapping(range);
         self.files.splice(positions, files);
     }
 
     /// Returns the first pair of files with overlapping offsets or the same URI.
-    pub(crate) fn find_overlap(&self) -> Option<(&LiveFile, &LiveFile)> {
+    pub(crate) fn find_overlap(&self) -> Option<(&SnapshotDataFile, &SnapshotDataFile)> {
         let pair = self.files.windows(2).find(|pair| pair[0].end > pair[1].start || pair[0].start >= pair[0].end);
         if let Some([one, two]) = pair {
             return Some((one, two));
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     fn index(ranges: &[(i64, i64)]) -> SnapshotFileIndex {
-        let live = |&(start, end): &(i64, i64)| LiveFile {
+        let live = |&(start, end): &(i64, i64)| SnapshotDataFile {
             uri: format!("file:///{start}").into(),
             start,
             end,
@@ -165,12 +165,12 @@ mod tests {
         let mut index = index(&[(1, 1000)]);
         // Simulates another writer that compacted its rows with rows at much higher offsets.
         index.files[0].rows = 110;
-        assert!(matches!(index.check_append(&file(101, 121, 20)), AppendOverlapCheck::Conflict(_)));
+        assert!(matches!(index.check_append(&file(101, 121, 20)), AppendOffsetOverlap::Conflict(_)));
         let same = DataFile { uri: index.files[0].uri.to_string(), ..file(1, 1000, 110) };
-        assert_eq!(index.check_append(&same), AppendOverlapCheck::Covered);
+        assert_eq!(index.check_append(&same), AppendOffsetOverlap::Covered);
         // A file with the same number of offset gaps counts as covered.
-        assert_eq!(index.check_append(&file(1, 1000, 110)), AppendOverlapCheck::Covered);
-        assert!(matches!(index.check_append(&file(1, 1000, 111)), AppendOverlapCheck::Conflict(_)));
+        assert_eq!(index.check_append(&file(1, 1000, 110)), AppendOffsetOverlap::Covered);
+        assert!(matches!(index.check_append(&file(1, 1000, 111)), AppendOffsetOverlap::Conflict(_)));
     }
 
     #[test]
@@ -180,14 +180,14 @@ mod tests {
         for (start, end, fits) in
             [(40, 50, true), (45, 50, true), (1, 10, true), (5, 15, true), (1, 20, true), (30, 31, true)]
         {
-            assert!(!matches!(fit(start, end), AppendOverlapCheck::Conflict(_)), "{start} {end} {fits}");
+            assert!(!matches!(fit(start, end), AppendOffsetOverlap::Conflict(_)), "{start} {end} {fits}");
         }
-        assert_eq!(fit(40, 41), AppendOverlapCheck::After);
-        assert_eq!(fit(3, 4), AppendOverlapCheck::Covered);
+        assert_eq!(fit(40, 41), AppendOffsetOverlap::After);
+        assert_eq!(fit(3, 4), AppendOffsetOverlap::Covered);
         for (start, end) in [(0, 1), (0, 5), (15, 25), (20, 30), (22, 23), (15, 35), (35, 45)] {
-            assert!(matches!(fit(start, end), AppendOverlapCheck::Conflict(_)), "{start} {end}");
+            assert!(matches!(fit(start, end), AppendOffsetOverlap::Conflict(_)), "{start} {end}");
         }
-        assert_eq!(super::SnapshotFileIndex::default().check_append(&file(7, 9, 2)), AppendOverlapCheck::After);
+        assert_eq!(super::SnapshotFileIndex::default().check_append(&file(7, 9, 2)), AppendOffsetOverlap::After);
     }
 
     #[test]
@@ -196,7 +196,7 @@ mod tests {
         (index.files[0].ts_us, index.files[1].ts_us) = ((100, 200), (200, 300));
         for (ts_us, covered) in [((100, 300), true), ((150, 250), true), ((150, 301), false), ((99, 200), false)] {
             let fit = index.check_append(&DataFile { ts_us, ..file(1, 20, 19) });
-            assert_eq!(fit == AppendOverlapCheck::Covered, covered, "{ts_us:?} {fit:?}");
+            assert_eq!(fit == AppendOffsetOverlap::Covered, covered, "{ts_us:?} {fit:?}");
         }
     }
 

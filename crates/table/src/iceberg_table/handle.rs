@@ -25,7 +25,8 @@ pub struct IcebergTable {
     pub(crate) store: ObjectStoreClient,
     pub(crate) location: String,
     pub(crate) version: MetadataVersion,
-    /// Whether `version-hint.text` names an older version than `version`.
+    /// Whether the Iceberg table's `version-hint.text` names an older metadata version than the one this handle has
+    /// loaded.
     pub(crate) hint_is_stale: bool,
     /// Whether `version-hint.text` was missing when the table was opened.
     pub(crate) lacks_hint: bool,
@@ -132,7 +133,8 @@ impl IcebergTable {
             || (later_sequence > known_sequence && later.current_snapshot().is_some_and(|it| !is_our_snapshot(it)))
     }
 
-    /// Whether the store has no newer metadata version and all cached manifests still exist with their recorded sizes.
+    /// Whether the stored Iceberg table still matches this handle: there is no newer metadata version, and all cached
+    /// manifests exist with their recorded sizes.
     pub async fn is_unchanged(&mut self) -> bool {
         if !matches!(self.refresh().await, Ok(false)) {
             return false;
@@ -147,8 +149,8 @@ impl IcebergTable {
         true
     }
 
-    /// Checks that a new reader could load the table's current metadata file and manifest list. If not, keep using the
-    /// open table: its next snapshot commit writes new versions of both.
+    /// Checks that a new reader could load the Iceberg table's current metadata file and manifest list. On failure the
+    /// caller should keep this handle, because its next snapshot commit rewrites both files and so repairs the table.
     ///
     /// # Errors
     /// If either file is missing or corrupt, or the store fails.
@@ -235,7 +237,7 @@ impl IcebergTable {
     /// # Errors
     /// If the manifests cannot be read or files overlap.
     pub async fn files(&mut self) -> Result<Vec<DataFile>, TableError> {
-        Ok(self.index().await?.files.iter().map(super::file_index::LiveFile::to_data_file).collect())
+        Ok(self.index().await?.files.iter().map(super::file_index::SnapshotDataFile::to_data_file).collect())
     }
 
     /// Returns the live data files in offset order, with column statistics. Re-reads all manifests on each call.

@@ -20,7 +20,8 @@ const MAX_CLOCK_SKEW_MS: i64 = 60_000;
 pub(crate) struct ExpiredMetadataVersions {
     /// URIs of the expired Iceberg metadata files that still exist, oldest first.
     pub versions: Vec<String>,
-    /// Snapshots listed in the expired metadata versions, starting at the current snapshot of the oldest one.
+    /// Iceberg snapshots listed in the expired metadata files, without those that an earlier expiry run already
+    /// removed.
     pub snapshots: Vec<SnapshotRef>,
     /// Whether any of the expired Iceberg metadata files is corrupt.
     pub has_corrupt: bool,
@@ -54,7 +55,8 @@ impl IcebergTable {
             history.versions.push(next);
         }
         history.versions.reverse();
-        // Ignore snapshots older than the oldest remaining metadata version; an earlier run has already expired them.
+        // Ignore Iceberg snapshots older than the oldest remaining metadata version, because an earlier run of snapshot
+        // expiry has already removed them.
         history.snapshots = sort_snapshots(by_id.values().filter(|snapshot| snapshot.sequence_number() >= oldest));
         Ok(history)
     }
@@ -74,8 +76,8 @@ impl IcebergTable {
         Ok(found.map_or(cutoff_ms, |version| version.last_updated_ms().saturating_add(1).max(cutoff_ms)))
     }
 
-    /// Whether a local table's last commit and its file time are both in the future, so that its age is unknown.
-    /// [`IcebergTable::expire`] fixes this with an empty commit.
+    /// Whether a local Iceberg table's last commit timestamp and its metadata file's modification time are both in the
+    /// future, so that snapshot ages cannot be measured. [`IcebergTable::expire`] fixes this with an empty commit.
     ///
     /// # Errors
     /// A store error.
@@ -87,8 +89,8 @@ impl IcebergTable {
         Ok(self.store.head(&self.metadata_uri()).await?.is_some_and(|version| version.modified_ms > limit_ms))
     }
 
-    /// Returns the URIs of the most recent metadata versions superseded before `cutoff_ms`, oldest first, and the
-    /// snapshots of the first version after them.
+    /// Finds where the expired part of an Iceberg table's history ends. Returns the URIs of the newest metadata files
+    /// superseded before `cutoff_ms`, oldest first, and the snapshots of the first version that is retained.
     async fn newest_versions_before(
         &self,
         cutoff_ms: i64,
@@ -96,8 +98,8 @@ impl IcebergTable {
         let mut page = self.metadata().clone();
         loop {
             let log = page.metadata_log();
-            // A metadata version is superseded at the timestamp of the next metadata log entry, or for the last entry,
-            // at that of the version that contains the log.
+            // Compute when each Iceberg metadata version was superseded, since expiry counts from then: at the
+            // timestamp of the next metadata log entry or, for the last entry, of the version that contains the log.
             let until = log.iter().skip(1).map(|entry| entry.timestamp_ms).chain([page.last_updated_ms()]);
             if let Some(at) = until.enumerate().filter(|(_, until_ms)| *until_ms < cutoff_ms).map(|(at, _)| at).last() {
                 let after = match log.get(at + 1) {
@@ -113,7 +115,8 @@ impl IcebergTable {
         }
     }
 
-    /// Returns metadata versions that together list all retained snapshots, starting with the current version.
+    /// Returns enough of the Iceberg table's metadata versions, newest first, to cover all retained snapshots; each
+    /// version lists only a limited number of them.
     pub(crate) async fn history_pages(&self) -> Result<Vec<TableMetadata>, TableError> {
         let mut pages = vec![self.metadata().clone()];
         while let Some(last) = pages.last()
@@ -124,8 +127,8 @@ impl IcebergTable {
         Ok(pages)
     }
 
-    /// Steps back through the table's history: reads the oldest version in the metadata log of `page`, if it still
-    /// exists.
+    /// Reads the oldest Iceberg metadata version that the metadata log of `page` lists, to page backwards through the
+    /// table's history; `None` if it no longer exists.
     async fn previous_page(&self, page: &TableMetadata) -> Result<Option<TableMetadata>, TableError> {
         let Some(first) = page.metadata_log().first() else { return Ok(None) };
         let Some(earlier) = self.read_old_version(&first.metadata_file).await? else { return Ok(None) };
@@ -149,7 +152,7 @@ impl IcebergTable {
     }
 }
 
-/// Whether the metadata URI `one` has a lower version number than `other`.
+/// Whether the Iceberg metadata file at the URI `one` has a lower version number than the one at `other`.
 fn is_before(one: &str, other: &str) -> bool {
     let number = |uri| paths::stem_of(uri).map(paths::version_number);
     number(one) < number(other)

@@ -46,8 +46,8 @@ impl IcebergTable {
             Some(table) if table.lacks_hint => table,
             other => return Ok(other),
         };
-        // Check the table's fencing token before its contents: even an empty table must reject writers with a different
-        // token.
+        // Check the Iceberg table's fencing token first, so that a fenced-out broker is rejected even if the table is
+        // empty.
         table.check_owner(owner)?;
         let Some(table) = table.if_readable().await? else { return Ok(None) };
         let written_ms = store.head(&table.metadata_uri()).await?.map_or(i64::MIN, |object| object.modified_ms);
@@ -88,8 +88,8 @@ impl IcebergTable {
             Err(
                 TableError::Corrupt { .. } | TableError::CorruptVersionHint { .. } | TableError::Unsupported { .. },
             ) => {
-                // The last readable metadata version may be outdated, so use its fencing token only if that is newer
-                // than the caller's.
+                // The Iceberg table is corrupt, so fall back to its last readable metadata version. That version may be
+                // outdated, so its fencing token rejects the caller only if it is newer than the caller's own.
                 let may_be_later = |table: &Self| table.owner().map(|it| it.at) > owner.map(|it| it.at.clone());
                 let last = version::read_highest_valid(store, location).await;
                 last.map(|last| last.map(|last| Self::at_version(store, location, last)).filter(may_be_later))
@@ -136,7 +136,7 @@ impl IcebergTable {
         Ok(())
     }
 
-    /// Returns the table if it has a current snapshot with readable manifests.
+    /// Returns `self` if the Iceberg table has a current snapshot whose manifests can be read, otherwise `None`.
     async fn if_readable(mut self) -> Result<Option<Self>, TableError> {
         match self.index().await.map(drop) {
             Ok(()) => Ok(self.current_snapshot().is_some().then_some(self)),

@@ -69,8 +69,8 @@ impl IcebergTable {
         self.properties().get(CLEARED) == Some(&self.snapshot_token())
     }
 
-    /// Returns the value for the table property `streamcast.cleared`, which records that no old files remain. It is the
-    /// current snapshot id, so a new snapshot invalidates the property.
+    /// Returns the current snapshot id as the value for the Iceberg table property `streamcast.cleared`, which records
+    /// that garbage collection left no obsolete files. A new snapshot thus invalidates the property.
     fn snapshot_token(&self) -> String {
         self.metadata().current_snapshot_id().unwrap_or(-1).to_string()
     }
@@ -160,8 +160,8 @@ impl IcebergTable {
         self.update_owned_properties(owner, |table| table.changed_properties(&commit)).await
     }
 
-    /// Records in a table property that the table has no old files left to clean up, only those of its current
-    /// snapshot.
+    /// Records in an Iceberg table property that garbage collection is complete: only the files of the current snapshot
+    /// remain.
     ///
     /// # Errors
     /// As for [`IcebergTable::set_properties`].
@@ -202,8 +202,8 @@ impl IcebergTable {
         self.update_properties(None, decide).await.map(drop)
     }
 
-    /// Commits the property changes that `decide` computes from the latest version, retrying on conflict. Returns false
-    /// if `decide` returns `None`.
+    /// Commits the Iceberg table property changes that the callback `decide` computes from the latest metadata,
+    /// retrying on conflict. Returns false if `decide` returns `None`.
     async fn update_properties(
         &mut self,
         at_ms: Option<i64>,

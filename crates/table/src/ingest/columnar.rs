@@ -18,9 +18,9 @@ use streamcast_sys::cgroup_memory_limit;
 
 use super::error::InputFileError;
 use super::expanded_size::expanded_bytes;
-use super::ipc_check::{IpcLengthCheck, fits_in_memory};
+use super::ipc_check::{ArrowIpcSizeValidator, fits_in_memory};
 use super::source::{
-    CHUNK_BYTES, CHUNK_ROWS, CountingFile, IngestChunkError, IngestFormatReader, ReadIngestChunkResult,
+    ByteCountingFileReader, CHUNK_BYTES, CHUNK_ROWS, IngestChunkError, IngestFormatReader, ReadIngestChunkResult,
 };
 use super::validate::BatchValidator;
 use super::{ipc_file, legacy_types};
@@ -45,7 +45,7 @@ type OpenInputFileResult = Result<Box<dyn IngestFormatReader>, InputFileError>;
 
 /// Opens a Parquet input file; also returns the row count from its footer.
 pub(super) fn open_parquet(
-    file: CountingFile,
+    file: ByteCountingFileReader,
     layout: &TableLayout,
 ) -> Result<(Box<dyn IngestFormatReader>, u64), InputFileError> {
     let pages = CountingParquetSource {
@@ -68,7 +68,8 @@ pub(super) fn open_parquet(
         CHUNK_ROWS as u64
     };
     let batch_rows = (CHUNK_BYTES / row_bytes_per_group.max().unwrap_or(1).max(1)).clamp(1, max_rows);
-    // parquet 58 decodes JSON-typed columns as strings without validating UTF-8.
+    // Validate UTF-8 here if the file has JSON-typed columns, because version 58 of the parquet crate decodes them as
+    // strings without checking.
     let has_json = builder.parquet_schema().columns().iter().any(|leaf| leaf.converted_type() == ConvertedType::JSON);
     let reader = builder.with_batch_size(batch_rows as usize).build().map_err(InputFileError::unreadable)?;
     let batches = reader.map(move |batch| -> Result<RecordBatch, ArrowError> {
@@ -90,16 +91,16 @@ fn validate_utf8(array: &ArrayData) -> Result<(), ArrowError> {
 }
 
 /// Opens an Arrow IPC file. One record batch at a time is held in memory.
-pub(super) fn open_arrow_file(file: CountingFile, layout: &TableLayout) -> OpenInputFileResult {
-    let footer = IpcLengthCheck::new(&file.file, memory_limit())?.check_file()?;
+pub(super) fn open_arrow_file(file: ByteCountingFileReader, layout: &TableLayout) -> OpenInputFileResult {
+    let footer = ArrowIpcSizeValidator::new(&file.file, memory_limit())?.check_file()?;
     let (schema, batches) = ipc_file::read_batches(file, &footer).map_err(InputFileError::unreadable)?;
     let validator = BatchValidator::new(layout, &column_names(&schema))?;
     Ok(Box::new(RecordBatchChunker::new(batches, validator)))
 }
 
 /// Opens an Arrow IPC stream. One record batch at a time is held in memory.
-pub(super) fn open_arrow_stream(file: CountingFile, layout: &TableLayout) -> OpenInputFileResult {
-    IpcLengthCheck::new(&file.file, memory_limit())?.check_stream()?;
+pub(super) fn open_arrow_stream(file: ByteCountingFileReader, layout: &TableLayout) -> OpenInputFileResult {
+    ArrowIpcSizeValidator::new(&file.file, memory_limit())?.check_stream()?;
     let reader = StreamReader::try_new_buffered(file, None).map_err(InputFileError::unreadable)?;
     let validator = BatchValidator::new(layout, &column_names(&reader.schema()))?;
     Ok(Box::new(RecordBatchChunker::new(reader, validator)))
@@ -118,7 +119,7 @@ fn column_names(schema: &Schema) -> Vec<String> {
 struct RecordBatchChunker<R> {
     batches: R,
     validator: BatchValidator,
-    /// The part of the current batch that has not been returned yet.
+    /// Rows of the input file's current record batch that did not fit in the previous chunk.
     remainder: Option<RecordBatch>,
 }
 

@@ -7,22 +7,27 @@ use arrow::array::{Array, ArrayRef, AsArray as _, BinaryArray, RecordBatch, Stri
 use arrow::csv::ReaderBuilder;
 use arrow::csv::reader::Decoder;
 use arrow::datatypes::{DataType, Field, Schema as ArrowSchema};
-use streamcast_proto::BinaryEncoding;
+use streamcast_proto::BinaryTextEncoding;
 
 use super::error::InputFileError;
 use super::ndjson::append_until_newline;
-use super::source::{CHUNK_BYTES, CountingFile, IngestChunkError, IngestFormatReader, ReadIngestChunkResult, UTF8_BOM};
+use super::source::{
+    ByteCountingFileReader, CHUNK_BYTES, IngestChunkError, IngestFormatReader, ReadIngestChunkResult, UTF8_BOM,
+};
 use super::validate::BatchValidator;
 use crate::codec::conform;
 use crate::codec::layout::{ENCODING_KEY, TableLayout};
 
-/// Limits on the bytes and records parsed per batch.
+/// Maximum number of bytes, and below of records, that are parsed from a CSV file into one record batch.
 const BATCH_BYTES: usize = 4 << 20;
 const BATCH_RECORDS: usize = 16 << 10;
 
 const _: () = assert!((BATCH_BYTES as u64) < CHUNK_BYTES, "a CSV batch must fit in one chunk");
 
-pub(super) fn open(file: CountingFile, layout: &TableLayout) -> Result<Box<dyn IngestFormatReader>, InputFileError> {
+pub(super) fn open(
+    file: ByteCountingFileReader,
+    layout: &TableLayout,
+) -> Result<Box<dyn IngestFormatReader>, InputFileError> {
     let mut input = BufReader::with_capacity(1 << 20, file);
     let mut header = Vec::new();
     read_record(&mut input, &mut header).map_err(InputFileError::Unreadable)?;
@@ -45,9 +50,9 @@ pub(super) fn open(file: CountingFile, layout: &TableLayout) -> Result<Box<dyn I
 }
 
 struct CsvReader {
-    input: BufReader<CountingFile>,
+    input: BufReader<ByteCountingFileReader>,
     decoder: Decoder,
-    /// The layout's fields, in the order of the CSV columns.
+    /// The table's Arrow fields, in the order of the CSV file's columns.
     fields: Vec<Field>,
     validator: BatchValidator,
     records: Vec<u8>,
@@ -75,7 +80,6 @@ impl IngestFormatReader for CsvReader {
                 self.records.truncate(before);
                 self.records.extend_from_slice(b"\"\"\n");
             } else if !self.blank_line_is_row && self.records[before..].trim_ascii().is_empty() {
-                // Skip blank lines.
                 self.records.truncate(before);
                 continue;
             }
@@ -153,8 +157,8 @@ fn strip_zero_fractions(texts: &StringArray) -> ArrayRef {
 /// Decodes base16 or base64 cells according to the column's `contentEncoding`.
 fn decode_binary(texts: &StringArray, field: &Field) -> Result<ArrayRef, IngestChunkError> {
     let encoding = match field.metadata().get(ENCODING_KEY).map(String::as_str) {
-        Some("base16") => BinaryEncoding::Base16,
-        _ => BinaryEncoding::Base64,
+        Some("base16") => BinaryTextEncoding::Base16,
+        _ => BinaryTextEncoding::Base64,
     };
     let row_error = |row: usize, reason: String| {
         IngestChunkError::InvalidRow(row as u64, format!("column {:?} {reason}", field.name()))
@@ -182,7 +186,7 @@ fn decode_binary(texts: &StringArray, field: &Field) -> Result<ArrayRef, IngestC
 
 /// Appends one CSV record, including its line feed and any quoted line feeds. Returns false at the end of the file. As
 /// in Arrow's decoder, only a quote at the start of a cell opens quoting, so `5" nail` is plain text.
-fn read_record(input: &mut BufReader<CountingFile>, record: &mut Vec<u8>) -> Result<bool, String> {
+fn read_record(input: &mut BufReader<ByteCountingFileReader>, record: &mut Vec<u8>) -> Result<bool, String> {
     let start = record.len();
     let (mut in_quotes, mut closed_at) = (false, None);
     loop {

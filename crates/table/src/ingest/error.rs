@@ -7,38 +7,38 @@ use crate::codec::ParquetCodecError;
 /// An error while reading, validating or writing the rows of a bulk load.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum IngestError {
-    /// A file system operation on the input file failed.
+    /// Error: a file system operation on the input file of a bulk load failed.
     #[error("cannot {action} {}: {source}", .path.display())]
     #[diagnostic(code(ingest_io), help("Check the path and permissions of the input file."))]
     Io {
-        /// The failed operation, as a verb.
+        /// Operation on the bulk load's input file that failed, as a verb for the error message.
         action: &'static str,
-        /// Path of the input file.
+        /// Path of the bulk load's input file on which the I/O error occurred.
         path: PathBuf,
-        /// The operating system's error.
+        /// I/O error that the operating system returned for the bulk load's input file.
         source: std::io::Error,
     },
-    /// The input file as a whole cannot be loaded.
+    /// Error: the input file of a bulk load is rejected as a whole, not because of a single row.
     #[error("cannot read {}: {cause}", .path.display())]
     #[diagnostic(forward(cause))]
     InvalidFile {
-        /// Path of the input file.
+        /// Path of the input file that the bulk load rejected.
         path: PathBuf,
         /// Reason why the input file was rejected.
         cause: InputFileError,
     },
-    /// A row of the input file violates the stream's schema.
+    /// Error: a row of the bulk load's input file violates the stream's schema.
     #[error("row {row} of {} is invalid: {reason}", .path.display())]
     #[diagnostic(code(ingest_row_invalid), help("Correct the row in the input file."))]
     InvalidRow {
-        /// Path of the input file.
+        /// Path of the input file that contains the invalid row.
         path: PathBuf,
-        /// Row number, starting at 1.
+        /// Position of the invalid row in the input file, starting at 1.
         row: u64,
-        /// Description of how the row violates the schema.
+        /// Description of how the input row violates the stream's schema.
         reason: String,
     },
-    /// Writing the rows to a Parquet file failed.
+    /// Error: writing the bulk-loaded rows to a Parquet file failed.
     #[error(transparent)]
     #[diagnostic(transparent)]
     Write(#[from] ParquetCodecError),
@@ -47,22 +47,23 @@ pub enum IngestError {
 /// The reason that an input file of a bulk load is rejected as a whole.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum InputFileError {
-    /// The file is truncated, corrupt or not in the given format.
+    /// Error: the bulk load's input file is truncated, corrupt or not in the specified format.
     #[error("{0}")]
     #[diagnostic(code(ingest_file_corrupt), help("Check that the file is complete and that its format is correct."))]
     Unreadable(String),
-    /// The path is a named pipe, which cannot be read twice.
+    /// Error: the bulk load's input is a named pipe. A regular file is required, because the input is read more than
+    /// once.
     #[error("the input is a pipe")]
     #[diagnostic(code(ingest_pipe), help("Write the rows to a file first, or use `publish`."))]
     Pipe,
-    /// Neither the first bytes nor the extension identify a supported format.
+    /// Error: the format of the bulk load's input file cannot be detected from its first bytes or its extension.
     #[error("unrecognized file format")]
     #[diagnostic(
         code(ingest_format_unknown),
         help("Decompress the file if it is compressed, or pass --format with parquet, arrow, csv or ndjson.")
     )]
     UnknownFormat,
-    /// The file's columns differ from the stream's declared columns.
+    /// Error: the columns of the bulk load's input file differ from those of the stream's schema.
     #[error("columns do not match the stream: {0}")]
     #[diagnostic(
         code(ingest_column_mismatch),
@@ -72,59 +73,61 @@ pub enum InputFileError {
         )
     )]
     ColumnMismatch(String),
-    /// The file has an extra column that looks like a pandas index.
+    /// Error: the bulk load's input file has a column that the stream lacks and that looks like a pandas index.
     #[error("the stream has no column {column:?}")]
     #[diagnostic(
         code(ingest_pandas_index),
         help("If this column is the pandas index, write the file with index=False.")
     )]
     PandasIndex {
-        /// Name of the column in the input file.
+        /// Name of the input file's column that looks like a pandas index.
         column: String,
     },
-    /// The file has ordinary columns, but the stream has no schema.
+    /// Error: the bulk load's input file has ordinary columns, but the stream has no schema to load them into.
     #[error("the schemaless stream has no column {column:?}")]
     #[diagnostic(
         code(ingest_schemaless_columns),
         help("A stream without a schema accepts NDJSON, or a single column `entry` with each row's JSON text.")
     )]
     SchemalessStream {
-        /// Name of the column in the input file.
+        /// Name of the input file's column that the schemaless stream cannot store.
         column: String,
     },
-    /// The stream has a list, map or struct column, which CSV cannot represent.
+    /// Error: a CSV file cannot be loaded, because the stream has a list, map or struct column, which CSV cannot
+    /// represent.
     #[error("column {column:?} is nested, which CSV does not support")]
     #[diagnostic(code(ingest_csv_nested), help("Use NDJSON, Parquet or Arrow."))]
     NestedCsvColumn {
-        /// Name of the column in the input file.
+        /// Name of the list, map or struct column that cannot be loaded from CSV.
         column: String,
     },
-    /// The CSV file uses a carriage return alone as its line ending.
+    /// Error: the CSV input file ends its lines with a carriage return alone, which is not supported.
     #[error("lines end in a bare carriage return")]
     #[diagnostic(code(ingest_csv_line_endings), help("Convert the line endings to LF or CRLF."))]
     CsvLineEndings,
-    /// A Parquet INT96 timestamp overflows 64-bit nanoseconds.
+    /// Error: a Parquet input file has an INT96 timestamp that does not fit in 64-bit nanoseconds.
     #[error("column {column:?} has an INT96 timestamp before 1677-09-22 or after 2262-04-11")]
     #[diagnostic(
         code(ingest_int96_range),
         help("Write it in microseconds (Spark: spark.sql.parquet.outputTimestampType=TIMESTAMP_MICROS).")
     )]
     Int96OutOfRange {
-        /// Name of the column in the input file.
+        /// Name of the input file's column with the out-of-range INT96 timestamp.
         column: String,
     },
-    /// A Parquet INTERVAL value cannot be converted without loss.
+    /// Error: a Parquet input file has an INTERVAL value that cannot be converted without loss.
     #[error("column {column:?} has an interval with months, or with over 596 hours besides its days")]
     #[diagnostic(code(ingest_interval_unsupported), help("Write the interval as a string or a number."))]
     UnsupportedInterval {
         /// Name of the column in the input file.
         column: String,
     },
-    /// Data follows the end-of-stream marker of an Arrow IPC stream; its rows would be skipped.
+    /// Error: the input file has data after the end-of-stream marker of an Arrow IPC stream. Loading it would silently
+    /// skip those rows.
     #[error("data follows the end of the Arrow stream")]
     #[diagnostic(code(ingest_concatenated_streams), help("Load each Arrow stream from its own file."))]
     ConcatenatedStreams,
-    /// An Arrow record batch does not fit in memory.
+    /// Error: a record batch of an Arrow input file does not fit in memory.
     #[error("an Arrow batch needs {bytes} bytes of memory, more than is available")]
     #[diagnostic(
         code(ingest_batch_too_large),

@@ -7,7 +7,7 @@ use std::ops::Range;
 use arrow::array::{Array, AsArray as _, GenericListViewArray, OffsetSizeTrait, RecordBatch, RunArray};
 use arrow::datatypes::{DataType, Int16Type, Int32Type, Int64Type, RunEndIndexType};
 
-/// Bytes counted for each value that has no fixed width, in addition to its contents.
+/// Per-value overhead in bytes that the Arrow memory estimate adds for variable-length types such as strings and lists.
 const SLOT_BYTES: usize = 4;
 
 /// Number of dictionary keys that are widened to `usize` at a time.
@@ -20,7 +20,8 @@ pub(super) fn expanded_bytes(batch: &RecordBatch, rows: usize, limit: u64) -> Op
     Some(limit - budget.remaining)
 }
 
-/// The bytes left before a size limit is exceeded. Every method returns `None` if the budget is too small.
+/// Remaining bytes under a memory limit while the decoded size of Arrow arrays is added up. Every method returns `None`
+/// once the limit is exceeded.
 struct ByteBudget {
     remaining: u64,
 }
@@ -31,7 +32,8 @@ impl ByteBudget {
         Some(())
     }
 
-    /// Subtracts the expanded size of the values in `range`. No value is free, so the budget also bounds the time.
+    /// Subtracts the decoded size of an Arrow array's values in `range` from the memory budget. Every value has a cost,
+    /// so the budget also bounds the running time.
     fn charge_values(&mut self, array: &dyn Array, mut range: Range<usize>) -> Option<()> {
         self.charge(range.len().checked_mul(array.data_type().primitive_width().unwrap_or(SLOT_BYTES))?)?;
         match array.data_type() {
@@ -64,7 +66,8 @@ impl ByteBudget {
                 let union = array.as_union();
                 range.try_for_each(|row| self.charge_value(union.child(union.type_id(row)), union.value_offset(row)))
             }
-            // An empty dictionary has only null keys. Otherwise a null key is counted as an arbitrary value.
+            // Count the dictionary value that each Arrow key refers to; a null key counts as an arbitrary value. Skip
+            // an empty dictionary, whose keys are all null and cannot be looked up.
             DataType::Dictionary(..) if !array.as_any_dictionary().values().is_empty() => {
                 range.clone().step_by(KEYS_PER_STEP).try_for_each(|start| {
                     let slice = array.slice(start, KEYS_PER_STEP.min(range.end - start));
@@ -87,7 +90,7 @@ impl ByteBudget {
     }
 
     fn charge_views(&mut self, views: &[u128]) -> Option<()> {
-        // The low 32 bits of a view are the length of its value.
+        // Count each value's length, which an Arrow string or binary view stores in its low 32 bits.
         views.iter().try_for_each(|view| self.charge(*view as u32 as usize))
     }
 
@@ -107,7 +110,7 @@ impl ByteBudget {
     }
 }
 
-/// Returns the range of bytes or list items that belongs to `rows`.
+/// Looks up in an Arrow offset buffer the range of bytes or list items that belongs to `rows`.
 fn span<O: OffsetSizeTrait>(offsets: &[O], rows: Range<usize>) -> Range<usize> {
     offsets[rows.start].as_usize()..offsets[rows.end].as_usize()
 }

@@ -27,16 +27,18 @@ const MAX_METADATA_BYTES: u64 = 64 << 20;
 const MAX_LZ4_RATIO: u64 = 255;
 
 /// Verifies that every message of an Arrow IPC input lies within the file and fits in memory when decoded.
-pub(super) struct IpcLengthCheck<'a> {
+pub(super) struct ArrowIpcSizeValidator<'a> {
     file: &'a File,
     file_bytes: u64,
     memory_limit: u64,
-    /// Decoded size by dictionary id. The decoder keeps dictionaries in memory beside each batch.
+    /// Decoded size of each Arrow IPC dictionary, by id. Dictionaries count towards the memory limit, because the
+    /// decoder keeps them while it reads record batches.
     dictionary_bytes: HashMap<i64, u64>,
 }
 
-impl<'a> IpcLengthCheck<'a> {
-    /// Creates a check that allows `memory_limit` bytes for one batch and all dictionaries.
+impl<'a> ArrowIpcSizeValidator<'a> {
+    /// Creates a validator for an Arrow IPC file that allows `memory_limit` bytes for one record batch plus all
+    /// dictionaries.
     pub(super) fn new(file: &'a File, memory_limit: u64) -> Result<Self, InputFileError> {
         let file_bytes = file.metadata().map_err(InputFileError::unreadable)?.len();
         Ok(Self { file, file_bytes, memory_limit, dictionary_bytes: HashMap::new() })
@@ -51,7 +53,8 @@ impl<'a> IpcLengthCheck<'a> {
         let footer =
             root_as_footer_with_opts(&verifier_options(&encoded), &encoded).map_err(InputFileError::unreadable)?;
         for block in footer.dictionaries().into_iter().chain(footer.recordBatches()).flatten() {
-            // The decoder takes the lengths from the block and ignores those in the message.
+            // Validate the lengths in the Arrow IPC footer's block entry, because the decoder uses those and ignores
+            // the lengths in the message itself.
             let (start, body_bytes) = (block.offset().cast_unsigned(), block.bodyLength().cast_unsigned());
             let header_bytes = u64::try_from(block.metaDataLength()).map_err(|_| corrupt())?;
             if start.saturating_add(header_bytes).saturating_add(body_bytes) > footer_end {
@@ -119,7 +122,8 @@ impl<'a> IpcLengthCheck<'a> {
             };
             total = total.saturating_add(decoded);
         }
-        // List items of the null type take no bytes in the file, but a slot each when they are cast to a column's type.
+        // Count null-typed Arrow list items towards the memory estimate: they take no bytes in the file, but need
+        // memory once they are cast to the table's column type.
         let items = batch.nodes().into_iter().flatten().map(|node| node.length().cast_unsigned()).max().unwrap_or(0);
         if items > batch.length().cast_unsigned().max(total.saturating_mul(8)) {
             total = total.saturating_add(items.saturating_mul(8));
@@ -127,15 +131,18 @@ impl<'a> IpcLengthCheck<'a> {
         Ok(total)
     }
 
-    /// Returns the decompressed size that the `length` bytes of a compressed buffer at `start` declare.
+    /// Returns the decompressed size declared by the compressed Arrow IPC buffer that has `length` bytes at file
+    /// position `start`.
     fn decompressed_bytes(&self, codec: CompressionType, start: u64, length: u64) -> Result<u64, InputFileError> {
-        // A negative size marks a buffer that is stored uncompressed.
+        // In Arrow IPC, a negative declared size means that the buffer is stored uncompressed, so use its stored
+        // length.
         let Ok(declared) = u64::try_from(i64::from_le_bytes(self.read_array(start)?)) else { return Ok(length) };
-        // The decoder limits zstd output to the declared size, but decompresses LZ4 to the end before comparing.
+        // Verify the real size of an LZ4 buffer that could exhaust memory. Arrow stops decompressing zstd at the
+        // declared size, but decompresses LZ4 completely before comparing sizes.
         if codec == CompressionType::LZ4_FRAME
             && !fits_in_memory(length.saturating_mul(MAX_LZ4_RATIO), self.memory_limit)
         {
-            let input = PositionedReader { file: self.file, position: start + PREFIX_BYTES };
+            let input = PreadFileReader { file: self.file, position: start + PREFIX_BYTES };
             let mut output = lz4_flex::frame::FrameDecoder::new(input.take(length - PREFIX_BYTES)).take(declared + 1);
             if io::copy(&mut output, &mut io::sink()).map_err(InputFileError::unreadable)? != declared {
                 return Err(InputFileError::unreadable("an LZ4 buffer does not have its declared size"));
@@ -182,11 +189,12 @@ impl<'a> IpcLengthCheck<'a> {
     }
 }
 
-/// Whether `bytes` is within `memory_limit` and the allocator grants that much. No page is touched.
+/// Whether an allocation of `bytes` is within `memory_limit` and would succeed. The trial allocation is never written,
+/// so it uses no physical memory.
 pub(super) fn fits_in_memory(bytes: u64, memory_limit: u64) -> bool {
     let mut probe = Vec::<u8>::new();
     let fits = bytes <= memory_limit && probe.try_reserve_exact(bytes as usize).is_ok();
-    // The optimizer would otherwise remove the unused allocation and assume that it succeeds.
+    // Pass the trial allocation to `black_box`; otherwise the optimizer would remove it and assume that it succeeds.
     std::hint::black_box(probe);
     fits
 }
@@ -196,12 +204,12 @@ fn parse_message(metadata: &[u8]) -> Result<Message<'_>, InputFileError> {
 }
 
 /// Sequential reader from a byte position of a file that leaves the file's own cursor unchanged.
-struct PositionedReader<'a> {
+struct PreadFileReader<'a> {
     file: &'a File,
     position: u64,
 }
 
-impl io::Read for PositionedReader<'_> {
+impl io::Read for PreadFileReader<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         let count = self.file.read_at(out, self.position)?;
         self.position += count as u64;
@@ -243,7 +251,7 @@ mod tests {
     }
 
     fn check_stream(bytes: &[u8], memory_limit: u64) -> Result<(), InputFileError> {
-        IpcLengthCheck::new(&file_with(bytes), memory_limit)?.check_stream()
+        ArrowIpcSizeValidator::new(&file_with(bytes), memory_limit)?.check_stream()
     }
 
     fn with_declared_size(mut bytes: Vec<u8>, size: u64) -> Vec<u8> {
@@ -306,7 +314,7 @@ mod tests {
         let mut writer = FileWriter::try_new(Vec::new(), &batch.schema()).unwrap();
         writer.write(&batch).unwrap();
         let mut bytes = writer.into_inner().unwrap();
-        let check = |bytes: &[u8]| IpcLengthCheck::new(&file_with(bytes), u64::MAX)?.check_file();
+        let check = |bytes: &[u8]| ArrowIpcSizeValidator::new(&file_with(bytes), u64::MAX)?.check_file();
         check(&bytes).unwrap();
 
         let footer_end = bytes.len() - TRAILER_BYTES as usize;

@@ -14,13 +14,13 @@ use arrow::ipc::convert::fb_to_schema;
 use arrow::ipc::reader::FileDecoder;
 use arrow::ipc::{Block, MetadataVersion, root_as_footer_with_opts};
 
-use super::source::CountingFile;
+use super::source::ByteCountingFileReader;
 use crate::codec::layout_metadata::verifier_options;
 
-/// Returns the schema and the record batches of a file. `footer` must come from `IpcLengthCheck::check_file`, which
-/// has checked the lengths of its blocks.
+/// Returns the schema and the record batches of an Arrow IPC file. `footer` must come from
+/// `ArrowIpcSizeValidator::check_file`, which has validated the lengths that the footer declares.
 pub(super) fn read_batches(
-    mut file: CountingFile,
+    mut file: ByteCountingFileReader,
     footer: &[u8],
 ) -> Result<(SchemaRef, impl Iterator<Item = Result<RecordBatch, ArrowError>> + use<>), ArrowError> {
     let invalid = |reason: &str| ArrowError::IpcError(reason.to_owned());
@@ -33,7 +33,8 @@ pub(super) fn read_batches(
         return Err(invalid("the file's byte order differs from this machine's"));
     }
     let schema = Arc::new(fb_to_schema(schema));
-    // V1 turns the version comparison off. Each message is still decoded according to its own version.
+    // Passing `V1` stops Arrow from rejecting IPC messages whose metadata version differs from the footer's. Each
+    // message is still decoded according to its own version.
     let mut decoder = FileDecoder::new(Arc::clone(&schema), MetadataVersion::V1);
     for block in footer.dictionaries().into_iter().flatten() {
         decoder.read_dictionary(block, &read_block(&mut file, block)?)?;
@@ -46,7 +47,7 @@ pub(super) fn read_batches(
     Ok((schema, batches))
 }
 
-fn read_block(file: &mut CountingFile, block: &Block) -> Result<Buffer, ArrowError> {
+fn read_block(file: &mut ByteCountingFileReader, block: &Block) -> Result<Buffer, ArrowError> {
     let mut bytes = MutableBuffer::from_len_zeroed(block.metaDataLength() as usize + block.bodyLength() as usize);
     file.seek(SeekFrom::Start(block.offset().cast_unsigned()))?;
     file.read_exact(&mut bytes)?;

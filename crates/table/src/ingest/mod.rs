@@ -17,6 +17,6 @@ pub(crate) mod validate;
 pub(crate) mod writer;
 
 pub use error::{IngestError, InputFileError};
-pub use read_ahead::IngestReadAhead;
-pub use source::{IngestChunk, IngestFormat, IngestSource};
+pub use read_ahead::BulkLoadPrefetcher;
+pub use source::{BulkLoadFileReader, BulkLoadRowBatch, IngestFormat};
 pub use writer::IngestWriter;

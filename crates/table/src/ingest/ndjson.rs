@@ -3,10 +3,11 @@
 use std::io::{BufRead as _, BufReader};
 
 use arrow::array::ArrayRef;
-use streamcast_proto::{PublishFrameParser, PublishMode};
+use streamcast_proto::{PublishFrameFormat, PublishFrameParser};
 
 use super::source::{
-    CHUNK_BYTES, CHUNK_ROWS, CountingFile, IngestChunkError, IngestFormatReader, ReadIngestChunkResult, UTF8_BOM,
+    ByteCountingFileReader, CHUNK_BYTES, CHUNK_ROWS, IngestChunkError, IngestFormatReader, ReadIngestChunkResult,
+    UTF8_BOM,
 };
 use crate::codec::error::ParquetCodecError;
 use crate::codec::json::batch_builder;
@@ -15,7 +16,7 @@ use crate::codec::layout::TableLayout;
 /// Maximum length of an input line in bytes.
 pub(super) const MAX_LINE_BYTES: usize = 64 << 20;
 
-pub(super) fn open(file: CountingFile, layout: &TableLayout) -> Box<dyn IngestFormatReader> {
+pub(super) fn open(file: ByteCountingFileReader, layout: &TableLayout) -> Box<dyn IngestFormatReader> {
     Box::new(NdjsonReader {
         input: BufReader::with_capacity(1 << 20, file),
         layout: layout.clone(),
@@ -27,7 +28,7 @@ pub(super) fn open(file: CountingFile, layout: &TableLayout) -> Box<dyn IngestFo
 }
 
 struct NdjsonReader {
-    input: BufReader<CountingFile>,
+    input: BufReader<ByteCountingFileReader>,
     layout: TableLayout,
     parser: PublishFrameParser,
     rows: batch_builder::RecordBatchBuilder,
@@ -68,9 +69,9 @@ impl NdjsonReader {
         if !line.starts_with(b"{") {
             return Err(IngestChunkError::InvalidRow(row, "each line must be one JSON object".to_owned()));
         }
-        // A schemaless stream accepts any JSON object.
+        // Skip schema validation for a schemaless stream, which accepts any JSON object as a row.
         let schema = Some(self.layout.schema()).filter(|schema| !schema.is_any_object());
-        let parsed = self.parser.parse(schema, PublishMode::Plain, line);
+        let parsed = self.parser.parse(schema, PublishFrameFormat::Plain, line);
         let parsed = parsed.map_err(|rejection| IngestChunkError::InvalidRow(row, rejection.to_string()))?;
         for canonical in parsed.rows.iter() {
             self.rows.push(0, 0, canonical).map_err(|error| IngestChunkError::InvalidRow(row, error.to_string()))?;
@@ -86,13 +87,19 @@ fn take_declared_columns(rows: &mut batch_builder::RecordBatchBuilder) -> Result
 }
 
 /// Replaces `line` with the next line, including its line feed. Returns false at the end of the file.
-pub(super) fn read_until_newline(input: &mut BufReader<CountingFile>, line: &mut Vec<u8>) -> Result<bool, String> {
+pub(super) fn read_until_newline(
+    input: &mut BufReader<ByteCountingFileReader>,
+    line: &mut Vec<u8>,
+) -> Result<bool, String> {
     line.clear();
     append_until_newline(input, line)
 }
 
 /// Appends the next line, including its line feed. Returns false at the end of the file.
-pub(super) fn append_until_newline(input: &mut BufReader<CountingFile>, line: &mut Vec<u8>) -> Result<bool, String> {
+pub(super) fn append_until_newline(
+    input: &mut BufReader<ByteCountingFileReader>,
+    line: &mut Vec<u8>,
+) -> Result<bool, String> {
     let before = line.len();
     loop {
         let available = match input.fill_buf() {

@@ -4,24 +4,24 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread::JoinHandle;
 
 use super::error::IngestError;
-use super::source::{IngestChunk, IngestSource};
+use super::source::{BulkLoadFileReader, BulkLoadRowBatch};
 
 /// Maximum number of decoded chunks queued for the consumer.
 const CHUNKS_AHEAD: usize = 2;
 
-/// Iterator over the chunks of an [`IngestSource`] that a background thread decodes in advance.
+/// Iterator over the chunks of an [`BulkLoadFileReader`] that a background thread decodes in advance.
 #[derive(Debug)]
-pub struct IngestReadAhead {
-    chunks: Option<Receiver<Result<IngestChunk, IngestError>>>,
+pub struct BulkLoadPrefetcher {
+    chunks: Option<Receiver<Result<BulkLoadRowBatch, IngestError>>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl IngestReadAhead {
+impl BulkLoadPrefetcher {
     /// Spawns the reader thread.
     ///
     /// # Errors
     /// If the thread cannot be spawned.
-    pub fn start(source: IngestSource) -> std::io::Result<Self> {
+    pub fn start(source: BulkLoadFileReader) -> std::io::Result<Self> {
         let (sender, receiver) = sync_channel(CHUNKS_AHEAD);
         let read = move || {
             for chunk in source {
@@ -35,20 +35,20 @@ impl IngestReadAhead {
     }
 }
 
-impl Iterator for IngestReadAhead {
-    type Item = Result<IngestChunk, IngestError>;
+impl Iterator for BulkLoadPrefetcher {
+    type Item = Result<BulkLoadRowBatch, IngestError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.chunks.as_ref()?.recv().ok()
     }
 }
 
-impl Drop for IngestReadAhead {
+impl Drop for BulkLoadPrefetcher {
     fn drop(&mut self) {
         // Dropping the receiver makes the reader thread's next send fail, which ends the thread.
         self.chunks = None;
         if let Some(thread) = self.thread.take() {
-            // Ignore the reader thread's join result: `IngestSource` has already converted any panic to an error.
+            // Ignore the reader thread's join result: `BulkLoadFileReader` has already converted any panic to an error.
             let _ = thread.join();
         }
     }

@@ -17,11 +17,11 @@ use crate::panic_guard::catch_decode_panic;
 /// File format of a bulk load's input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IngestFormat {
-    /// Apache Parquet.
+    /// The bulk load's input is an Apache Parquet file.
     Parquet,
     /// Arrow IPC file format, also known as Feather v2.
     ArrowFile,
-    /// Arrow IPC streaming format.
+    /// The bulk load's input is in the Arrow IPC streaming format.
     ArrowStream,
     /// CSV with a header row. An empty cell is null in a nullable column.
     Csv,
@@ -31,7 +31,7 @@ pub enum IngestFormat {
 
 /// A batch of validated rows from an input file, without offsets and timestamps.
 #[derive(Debug, Clone)]
-pub struct IngestChunk {
+pub struct BulkLoadRowBatch {
     /// One array per declared column, in schema order.
     pub columns: Vec<ArrayRef>,
     /// Number of rows, which is the length of every column array.
@@ -41,7 +41,7 @@ pub struct IngestChunk {
 /// Target maximum size of a chunk in bytes; a chunk with a single row may be larger.
 pub(super) const CHUNK_BYTES: u64 = 16 << 20;
 
-/// Maximum number of rows in a chunk.
+/// Maximum number of rows that a bulk load reads from its input file at a time.
 pub(super) const CHUNK_ROWS: usize = 64 << 10;
 
 /// Result of reading the next chunk of a bulk load's input file: its column arrays and row count, or `None` at the end
@@ -50,9 +50,10 @@ pub(super) type ReadIngestChunkResult = Result<Option<(Vec<ArrayRef>, usize)>, I
 
 /// An error of a format reader, before the file path and absolute row number are attached.
 pub(super) enum IngestChunkError {
-    /// The input file is corrupt.
+    /// Error: the bulk load's input file is corrupt.
     Unreadable(String),
-    /// A row is invalid; its index counts from 0 within the current chunk.
+    /// Error: a row of the bulk load's input is invalid. Holds its zero-based index within the rows just read, and the
+    /// reason.
     InvalidRow(u64, String),
 }
 
@@ -62,7 +63,7 @@ pub(super) trait IngestFormatReader: Send {
 }
 
 /// An open input file of a bulk load. Iterates over validated chunks and ends after the first error.
-pub struct IngestSource {
+pub struct BulkLoadFileReader {
     path: PathBuf,
     format: IngestFormat,
     reader: Option<Box<dyn IngestFormatReader>>,
@@ -72,7 +73,7 @@ pub struct IngestSource {
     bytes_read: Arc<AtomicU64>,
 }
 
-impl IngestSource {
+impl BulkLoadFileReader {
     /// Opens an input file. If `format` is `None`, detects it from the first bytes or the file extension.
     ///
     /// Each record batch of an Arrow file must fit in memory. The other formats are read incrementally.
@@ -96,7 +97,7 @@ impl IngestSource {
             return Err(invalid(InputFileError::UnknownFormat));
         };
         let bytes_read = Arc::new(AtomicU64::new(0));
-        let counted = CountingFile { file, bytes_read: Arc::clone(&bytes_read) };
+        let counted = ByteCountingFileReader { file, bytes_read: Arc::clone(&bytes_read) };
         let mut rows_total = None;
         let opened = catch_decode_panic(|| {
             Ok::<_, String>(match format {
@@ -122,7 +123,7 @@ impl IngestSource {
         })
     }
 
-    /// Returns the given or detected format.
+    /// Returns the input file's format, as specified by the caller or detected from the file.
     #[cfg(test)]
     pub(crate) fn format(&self) -> IngestFormat {
         self.format
@@ -142,8 +143,8 @@ impl IngestSource {
     }
 }
 
-impl Iterator for IngestSource {
-    type Item = Result<IngestChunk, IngestError>;
+impl Iterator for BulkLoadFileReader {
+    type Item = Result<BulkLoadRowBatch, IngestError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
@@ -178,19 +179,19 @@ impl Iterator for IngestSource {
             self.reader = Some(reader);
             if rows > 0 {
                 self.next_row += rows as u64;
-                return Some(Ok(IngestChunk { columns, rows }));
+                return Some(Ok(BulkLoadRowBatch { columns, rows }));
             }
         }
     }
 }
 
-impl std::fmt::Debug for IngestSource {
+impl std::fmt::Debug for BulkLoadFileReader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("IngestSource").field("path", &self.path).field("format", &self.format).finish_non_exhaustive()
+        f.debug_struct("BulkLoadFileReader").field("path", &self.path).field("format", &self.format).finish_non_exhaustive()
     }
 }
 
-/// Checks that `names` are exactly the layout's declared columns, in any order.
+/// Checks that an input file's column `names` are exactly the columns of the stream's schema, in any order.
 pub(super) fn check_column_names(layout: &TableLayout, names: &[String]) -> Result<(), InputFileError> {
     let mismatch = |reason: String| Err(InputFileError::ColumnMismatch(reason));
     let mut seen = std::collections::HashSet::new();
@@ -255,12 +256,12 @@ fn detect_format(path: &Path, start: &[u8]) -> Option<IngestFormat> {
 
 /// File wrapper that counts the bytes read, for progress reporting.
 #[derive(Debug)]
-pub(super) struct CountingFile {
+pub(super) struct ByteCountingFileReader {
     pub file: File,
     pub bytes_read: Arc<AtomicU64>,
 }
 
-impl std::io::Read for CountingFile {
+impl std::io::Read for ByteCountingFileReader {
     fn read(&mut self, out: &mut [u8]) -> std::io::Result<usize> {
         let count = self.file.read(out)?;
         self.bytes_read.fetch_add(count as u64, Ordering::Relaxed);
@@ -268,7 +269,7 @@ impl std::io::Read for CountingFile {
     }
 }
 
-impl std::io::Seek for CountingFile {
+impl std::io::Seek for ByteCountingFileReader {
     fn seek(&mut self, to: std::io::SeekFrom) -> std::io::Result<u64> {
         self.file.seek(to)
     }

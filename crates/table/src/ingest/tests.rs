@@ -21,7 +21,7 @@ use crate::codec::tests::compatibility::fixture;
 use crate::codec::tests::support::{assert_same, read_file, schema, test_rows};
 use crate::codec::{ParquetWriteOptions, TableLayout};
 use crate::ingest::source::CHUNK_BYTES;
-use crate::ingest::{IngestError, IngestFormat, IngestReadAhead, IngestSource, IngestWriter};
+use crate::ingest::{BulkLoadFileReader, BulkLoadPrefetcher, IngestError, IngestFormat, IngestWriter};
 
 const SPECS: &str = r#"{"id":{"type":"integer"},"px":{"type":"number"},"n":{"type":["integer","null"],"format":"int32"},
     "s":{"type":"string"},"raw":{"type":["string","null"],"contentEncoding":"base16"}}"#;
@@ -57,11 +57,11 @@ fn write_parquet(path: &Path, batch: &RecordBatch) {
 }
 
 fn load(layout: &TableLayout, path: &Path, directory: &Path) -> Result<crate::DataFile, IngestError> {
-    let source = IngestSource::open(path, None, layout)?;
+    let source = BulkLoadFileReader::open(path, None, layout)?;
     let options = ParquetWriteOptions { threads: 2, ..ParquetWriteOptions::new(&[]) };
     let mut writer = IngestWriter::create(layout, directory, &options)?;
     let mut next = 101;
-    for chunk in IngestReadAhead::start(source).expect("a thread") {
+    for chunk in BulkLoadPrefetcher::start(source).expect("a thread") {
         let chunk = chunk?;
         writer.push(&chunk, next, 77)?;
         next += chunk.rows as i64;
@@ -98,7 +98,7 @@ fn every_format_is_detected_and_cast() {
         ("e.bin", IngestFormat::Ndjson),
     ];
     for (name, format) in formats {
-        let source = IngestSource::open(&at(name), None, &layout).expect("opens");
+        let source = BulkLoadFileReader::open(&at(name), None, &layout).expect("opens");
         assert_eq!(source.format(), format, "{name}");
         let file = load(&layout, &at(name), &at("out")).unwrap_or_else(|error| panic!("{name}: {error}"));
         let rows = test_rows(101, EXPECTED).into_iter().map(|(offset, _, line)| (offset, 77, line));
@@ -208,8 +208,10 @@ fn large_input_is_split_into_chunks() {
     let mut writer = FileWriter::try_new(fs::File::create(&path).expect("created"), &batch.schema()).expect("a writer");
     writer.write(&batch).expect("written");
     writer.finish().expect("finished");
-    let chunks: Vec<usize> =
-        IngestSource::open(&path, None, &layout).expect("opens").map(|chunk| chunk.expect("a chunk").rows).collect();
+    let chunks: Vec<usize> = BulkLoadFileReader::open(&path, None, &layout)
+        .expect("opens")
+        .map(|chunk| chunk.expect("a chunk").rows)
+        .collect();
     assert!(chunks.len() > 2 && chunks.iter().sum::<usize>() == 200_000, "{chunks:?}");
     let file = load(&layout, &path, directory.path()).expect("loaded");
     let rows: Vec<_> = (0..count).map(|i| (101 + i, 77, format!("{{\"id\":{i},\"l\":[{i},{}]}}", i + 1))).collect();
@@ -326,15 +328,15 @@ fn empty_sources_have_no_rows() {
     fs::write(path("b.csv"), "id,px,n,s,raw").expect("written");
     fs::write(path("c.ndjson"), "\n").expect("written");
     for name in ["a", "b.csv", "c.ndjson"] {
-        assert_eq!(IngestSource::open(&path(name), None, &layout).expect("opens").count(), 0, "{name}");
+        assert_eq!(BulkLoadFileReader::open(&path(name), None, &layout).expect("opens").count(), 0, "{name}");
     }
     let nested = self::layout(r#"{"l":{"type":"array","items":{"type":"integer"}}}"#);
     fs::write(path("d.csv"), "l\n").expect("written");
-    let text = IngestSource::open(&path("d.csv"), None, &nested).expect_err("rejected").to_string();
+    let text = BulkLoadFileReader::open(&path("d.csv"), None, &nested).expect_err("rejected").to_string();
     assert!(text.contains("nested"), "{text}");
     let empty = RecordBatch::new_empty(Arc::new(ArrowSchema::new(vec![Field::new("l", DataType::Int64, true)])));
     write_parquet(&path("e"), &empty);
-    assert_eq!(IngestSource::open(&path("e"), None, &nested).expect("opens").count(), 0);
+    assert_eq!(BulkLoadFileReader::open(&path("e"), None, &nested).expect("opens").count(), 0);
 }
 
 /// Returns a layout, a single-batch Arrow IPC file with scalar and nested columns, and its rows as JSON.
@@ -363,7 +365,7 @@ fn sample_arrow(rows: usize, stream: bool) -> (TableLayout, Vec<u8>, Vec<String>
     let path = directory.path().join("a.ndjson");
     fs::write(&path, lines.join("\n")).expect("written");
     let chunks: Vec<_> =
-        IngestSource::open(&path, None, &layout).expect("opens").collect::<Result<_, _>>().expect("rows");
+        BulkLoadFileReader::open(&path, None, &layout).expect("opens").collect::<Result<_, _>>().expect("rows");
     let fields = layout.arrow().fields();
     let schema = Arc::new(ArrowSchema::new(fields[1..fields.len() - 1].to_vec()));
     let batches = chunks.into_iter().map(|chunk| RecordBatch::try_new(schema.clone(), chunk.columns).expect("a batch"));
@@ -389,7 +391,7 @@ fn large_nested_batch_is_split_into_chunks() {
         let (layout, bytes, lines) = sample_arrow(150_000, stream);
         let path = directory.path().join("a");
         fs::write(&path, bytes).expect("written");
-        let chunks = IngestSource::open(&path, None, &layout).expect("opens").count();
+        let chunks = BulkLoadFileReader::open(&path, None, &layout).expect("opens").count();
         assert!(chunks > 2, "{chunks}");
         let file = load(&layout, &path, directory.path()).expect("loaded");
         let rows: Vec<_> = (101..).zip(lines).map(|(offset, line)| (offset, 77, line)).collect();
@@ -417,7 +419,7 @@ fn compressed_batches_are_loaded() {
     let directory = tempfile::tempdir().expect("a directory");
     for name in ["lz4.arrow", "zstd.arrow"] {
         let path = fixture(name);
-        assert!(IngestSource::open(&path, None, &layout).expect("opens").count() > 1);
+        assert!(BulkLoadFileReader::open(&path, None, &layout).expect("opens").count() > 1);
         let file = load(&layout, &path, directory.path()).unwrap_or_else(|error| panic!("{name}: {error}"));
         assert_same(&read_file(&layout, &file, i64::MIN, i64::MAX), &rows);
     }
@@ -445,13 +447,13 @@ fn arrow_file_with_mixed_metadata_versions_is_loaded() {
 const STRING_LIST: &str = r#"{"type":"array","items":{"type":"string"}}"#;
 
 /// Opens an Arrow IPC file with the single column `c`.
-fn open_arrow_column(spec: &str, column: ArrayRef) -> IngestSource {
+fn open_arrow_column(spec: &str, column: ArrayRef) -> BulkLoadFileReader {
     let file = tempfile::NamedTempFile::new().expect("a file");
     let batch = RecordBatch::try_from_iter([("c", column)]).expect("a batch");
     let mut writer = FileWriter::try_new(file.as_file(), &batch.schema()).expect("a writer");
     writer.write(&batch).expect("written");
     writer.finish().expect("finished");
-    IngestSource::open(file.path(), None, &layout(&format!("{{\"c\":{spec}}}"))).expect("opens")
+    BulkLoadFileReader::open(file.path(), None, &layout(&format!("{{\"c\":{spec}}}"))).expect("opens")
 }
 
 /// Returns a dictionary array that repeats one string of `bytes` bytes `count` times.
@@ -535,7 +537,7 @@ proptest! {
             let path = directory.path().join("a");
             fs::write(&path, bytes).expect("written");
             let format = if stream { IngestFormat::ArrowStream } else { IngestFormat::ArrowFile };
-            if let Ok(source) = IngestSource::open(&path, Some(format), layout) {
+            if let Ok(source) = BulkLoadFileReader::open(&path, Some(format), layout) {
                 assert!(source.count() < 1000);
             }
         });
@@ -547,7 +549,7 @@ proptest! {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("a.csv");
         fs::write(&path, text).expect("written");
-        for error in IngestSource::open(&path, None, &layout).expect("opens").filter_map(Result::err) {
+        for error in BulkLoadFileReader::open(&path, None, &layout).expect("opens").filter_map(Result::err) {
             // This text marks a caught decoder panic.
             assert!(!error.to_string().contains("decoder panicked"), "{error}");
         }
@@ -574,7 +576,7 @@ proptest! {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("a");
         fs::write(&path, bytes).expect("written");
-        if let Ok(source) = IngestSource::open(&path, Some(IngestFormat::ArrowFile), &layout) {
+        if let Ok(source) = BulkLoadFileReader::open(&path, Some(IngestFormat::ArrowFile), &layout) {
             assert!(source.count() < 1000);
         }
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, AsArray as _, RecordBatch, StringBuilder, UInt64Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::{DataType, Field, FieldRef, Float32Type, Float64Type};
-use streamcast_proto::{PublishFrameParser, PublishMode};
+use streamcast_proto::{PublishFrameFormat, PublishFrameParser};
 
 use super::error::InputFileError;
 use super::source::{IngestChunkError, check_column_names};
@@ -16,7 +16,7 @@ use crate::codec::layout::TableLayout;
 /// Casts the record batches of an input file to a layout's declared columns and validates their values.
 #[derive(Debug, Clone)]
 pub(super) struct BatchValidator {
-    /// Each declared column's field and its column index in the input file.
+    /// For each column of the stream's schema, its Arrow field and its column index in the input file.
     columns: Vec<(FieldRef, usize)>,
     /// Whether the stream is schemaless, so that its single column holds each row's JSON text.
     is_any_object: bool,
@@ -34,7 +34,8 @@ impl BatchValidator {
         Ok(Self { columns: columns.collect(), is_any_object: layout.schema().is_any_object() })
     }
 
-    /// Returns a batch's declared columns, cast and validated, in layout order.
+    /// Casts and validates a record batch from an input file, and returns its columns in the order of the stream's
+    /// schema.
     pub(crate) fn columns(&self, batch: &RecordBatch) -> Result<Vec<ArrayRef>, IngestChunkError> {
         self.convert(batch).map_err(|reason| match self.find_invalid_row(batch) {
             Some((row, reason)) => IngestChunkError::InvalidRow(row, reason),
@@ -77,7 +78,8 @@ fn canonicalize_objects(texts: &ArrayRef) -> Result<ArrayRef, String> {
     let texts = texts.as_string::<i32>();
     let mut rows = StringBuilder::with_capacity(texts.len(), texts.values().len());
     for text in texts.iter().flatten() {
-        let parsed = parser.parse(None, PublishMode::Plain, text.as_bytes()).map_err(|refusal| refusal.to_string())?;
+        let parsed =
+            parser.parse(None, PublishFrameFormat::Plain, text.as_bytes()).map_err(|refusal| refusal.to_string())?;
         let row = parsed.rows.iter().next().filter(|_| text.trim_start().starts_with('{'));
         rows.append_value(row.and_then(|row| std::str::from_utf8(row).ok()).ok_or("not a JSON object")?);
     }

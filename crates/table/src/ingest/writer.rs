@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int64Array, RecordBatch};
 
-use super::source::IngestChunk;
+use super::source::BulkLoadRowBatch;
 use crate::DataFile;
 use crate::codec::error::ParquetCodecError;
 use crate::codec::layout::TableLayout;
 use crate::codec::merge::batch_bytes;
 use crate::codec::writer::file_writer::{FileNameFormat, ParquetFileWriter, ParquetWriteOptions};
-use crate::codec::writer::staged_file::StagedFile;
+use crate::codec::writer::staged_file::StagedParquetFile;
 
-/// Writes [`IngestChunk`]s to one Parquet file. Dropping the writer before it is finished deletes the file.
+/// Writes [`BulkLoadRowBatch`]s to one Parquet file. Dropping the writer before it is finished deletes the file.
 #[derive(Debug)]
 pub struct IngestWriter {
     layout: TableLayout,
@@ -38,7 +38,7 @@ impl IngestWriter {
     ///
     /// # Errors
     /// If offsets do not increase or the write fails. The writer must then be discarded.
-    pub fn push(&mut self, chunk: &IngestChunk, first_offset: i64, ts_us: i64) -> Result<(), ParquetCodecError> {
+    pub fn push(&mut self, chunk: &BulkLoadRowBatch, first_offset: i64, ts_us: i64) -> Result<(), ParquetCodecError> {
         let end = first_offset.saturating_add(chunk.rows as i64);
         let mut columns: Vec<ArrayRef> = Vec::with_capacity(chunk.columns.len() + 2);
         columns.push(Arc::new(Int64Array::from_iter_values(first_offset..end)));
@@ -58,7 +58,7 @@ impl IngestWriter {
         self.rows
     }
 
-    /// Returns the bytes written so far, excluding the open row group.
+    /// Returns the size in bytes of the Parquet file so far, excluding the unfinished row group.
     #[must_use]
     pub fn written_bytes(&self) -> u64 {
         self.writer.written_bytes()
@@ -68,7 +68,7 @@ impl IngestWriter {
     ///
     /// # Errors
     /// [`ParquetCodecError::NoRows`] if no row was appended; otherwise as for [`IngestWriter::push`].
-    pub fn finish(self) -> Result<StagedFile, ParquetCodecError> {
+    pub fn finish(self) -> Result<StagedParquetFile, ParquetCodecError> {
         self.writer.finish()
     }
 

@@ -25,7 +25,7 @@ pub(crate) const MAX_GET_BYTES: u64 = 512 << 20;
 
 /// Metadata of a stored object.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ObjectInfo {
+pub struct ObjectMetadata {
     /// Absolute URI of the object.
     pub uri: String,
     /// Size of the object in bytes.
@@ -38,19 +38,20 @@ pub struct ObjectInfo {
 /// [`ObjectStoreClient::compare_and_swap`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PutOutcome {
-    /// The object now has the given bytes, possibly from an earlier attempt of the same write.
+    /// The conditional write succeeded: the object has the given bytes, possibly from an earlier attempt of the same
+    /// request.
     Written,
-    /// The precondition failed: another writer created, changed or deleted the object.
+    /// The conditional write was rejected, because another writer created, changed or deleted the object.
     Conflict,
 }
 
 /// Guard of an advisory file lock, released on drop.
 #[derive(Debug)]
-pub struct StoreLock {
+pub struct AdvisoryFileLockGuard {
     _file: Option<File>,
 }
 
-impl StoreLock {
+impl AdvisoryFileLockGuard {
     /// Locks an existing local file. If the file does not exist, returns a guard that holds nothing.
     ///
     /// # Errors
@@ -64,10 +65,10 @@ impl StoreLock {
 /// connections.
 #[derive(Clone)]
 pub struct ObjectStoreClient {
-    inner: Arc<StoreClientState>,
+    inner: Arc<ObjectStoreClientInner>,
 }
 
-struct StoreClientState {
+struct ObjectStoreClientInner {
     config: StoreConfig,
     aws_env: AwsEnv,
     buckets: Mutex<HashMap<String, S3Bucket>>,
@@ -95,7 +96,7 @@ impl ObjectStoreClient {
 
     pub(crate) fn with_aws_env(config: StoreConfig, aws_env: AwsEnv) -> Self {
         Self {
-            inner: Arc::new(StoreClientState {
+            inner: Arc::new(ObjectStoreClientInner {
                 config,
                 aws_env,
                 buckets: Mutex::default(),
@@ -130,7 +131,7 @@ impl ObjectStoreClient {
     ///
     /// # Errors
     /// If the request fails or the bucket is missing.
-    pub async fn head(&self, uri: &str) -> Result<Option<ObjectInfo>, StoreError> {
+    pub async fn head(&self, uri: &str) -> Result<Option<ObjectMetadata>, StoreError> {
         match self.resolve(uri)? {
             ObjectLocation::Local(path) => run_blocking(move || local::head(&path)).await,
             ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.head(&key).await,
@@ -260,12 +261,12 @@ impl ObjectStoreClient {
     /// # Errors
     /// If the file cannot be created or locked. [`StoreError::NotFound`] if its directory is missing; creating the
     /// directory could mask an unmounted volume.
-    pub(crate) async fn lock(&self, uri: &str) -> Result<StoreLock, StoreError> {
+    pub(crate) async fn lock(&self, uri: &str) -> Result<AdvisoryFileLockGuard, StoreError> {
         match self.resolve(uri)? {
             ObjectLocation::Local(path) => {
-                Ok(StoreLock { _file: Some(run_blocking(move || local::lock(&path)).await?) })
+                Ok(AdvisoryFileLockGuard { _file: Some(run_blocking(move || local::lock(&path)).await?) })
             }
-            ObjectLocation::S3 { .. } => Ok(StoreLock { _file: None }),
+            ObjectLocation::S3 { .. } => Ok(AdvisoryFileLockGuard { _file: None }),
         }
     }
 

@@ -7,30 +7,30 @@ use streamcast_sys::enospc_hint;
 /// An error from a local or S3 object store. Messages never contain credentials.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum StoreError {
-    /// The URI is malformed or has an unsupported scheme.
+    /// Error: an object URI is malformed or has an unsupported scheme.
     #[error("invalid object URI {uri}: {reason}")]
     #[diagnostic(code(store_uri_invalid), help("Use file:///absolute/path or s3://bucket/key."))]
     InvalidUri {
-        /// The URI as given.
+        /// The invalid object URI, as the caller passed it.
         uri: String,
         /// Explanation of why the URI is invalid.
         reason: String,
     },
-    /// The S3 configuration is invalid.
+    /// Error: the S3 configuration is invalid.
     #[error("invalid S3 configuration: {reason}")]
     #[diagnostic(
         code(s3_config_invalid),
         help("Correct the setting in the configuration file, the AWS_* environment variables or the AWS profile.")
     )]
     InvalidConfig {
-        /// Description of the invalid setting.
+        /// Description of the invalid S3 setting.
         reason: String,
     },
-    /// The S3 endpoint uses plain HTTP to a remote host without `allow_http`.
+    /// Error: the S3 endpoint is refused, because it uses plain HTTP to a remote host and `allow_http` is not set.
     #[error("the S3 endpoint uses http:// to a remote host")]
     #[diagnostic(code(s3_endpoint_insecure), help("Use an https:// endpoint, or set allow_http."))]
     InsecureEndpoint,
-    /// The AWS profile obtains its credentials in a way that is not supported.
+    /// Error: the AWS profile obtains its credentials in an unsupported way, such as by assuming a role.
     #[error("AWS profile {profile:?} uses {setting}, which is not supported")]
     #[diagnostic(
         code(s3_profile_unsupported),
@@ -45,7 +45,7 @@ pub enum StoreError {
         /// The unsupported profile setting, such as `role_arn`.
         setting: &'static str,
     },
-    /// The selected AWS profile is empty or in no readable file.
+    /// Error: the selected AWS profile is empty or is not defined in any readable AWS configuration file.
     #[error("AWS profile {profile:?} is empty or not in any readable file")]
     #[diagnostic(
         code(s3_profile_not_found),
@@ -58,30 +58,31 @@ pub enum StoreError {
         /// Name of the AWS profile.
         profile: String,
     },
-    /// No credentials are configured and the instance metadata service is disabled.
+    /// Error: no S3 credentials are available, because none are configured and the EC2 instance metadata service is
+    /// disabled.
     #[error("no S3 credentials are configured and AWS_EC2_METADATA_DISABLED is set")]
     #[diagnostic(
         code(s3_metadata_disabled),
         help("Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or use an AWS profile.")
     )]
     InstanceMetadataDisabled,
-    /// The object does not exist.
+    /// Error: the requested S3 object or local file does not exist.
     #[error("{uri} does not exist")]
     #[diagnostic(code(object_not_found))]
     NotFound {
-        /// URI of the missing object.
+        /// URI of the S3 object or local file that does not exist.
         uri: String,
     },
-    /// The bucket does not exist. Distinct from [`StoreError::NotFound`], so that it is never mistaken for a deleted
-    /// object.
+    /// Error: the S3 bucket does not exist. Distinct from [`StoreError::NotFound`], so that it is never mistaken for a
+    /// deleted object.
     #[error("the bucket of {uri} does not exist")]
     #[diagnostic(code(bucket_not_found), help("Create the bucket or correct the URI."))]
     BucketNotFound {
-        /// URI of the requested object.
+        /// URI of the requested object, whose S3 bucket does not exist.
         uri: String,
     },
-    /// A local directory that holds tables is missing, typically because its volume is not mounted. Never reported as
-    /// [`StoreError::NotFound`].
+    /// Error: a local directory of Iceberg tables is missing, typically because its volume is not mounted. Distinct
+    /// from [`StoreError::NotFound`], so that its files are never taken for deleted.
     #[error("table directory {} is missing", .directory.display())]
     #[diagnostic(
         code(table_directory_missing),
@@ -94,7 +95,8 @@ pub enum StoreError {
         /// Path of the missing table directory.
         directory: PathBuf,
     },
-    /// A local directory that holds tables is a symlink that now resolves to a different directory than before.
+    /// Error: access to a local directory of Iceberg tables is refused, because its symlink was redirected to a
+    /// different directory while the process was running.
     #[error("table directory {} no longer resolves to {}", .directory.display(), .target.display())]
     #[diagnostic(
         code(table_directory_replaced),
@@ -106,51 +108,52 @@ pub enum StoreError {
         /// Directory to which the symlink originally resolved.
         target: PathBuf,
     },
-    /// The object exceeds the size limit for reading it into memory.
+    /// Error: a stored object exceeds the size limit for reading it into memory.
     #[error("{uri} has {size_bytes} bytes, over the limit of {max_bytes}")]
     #[diagnostic(code(object_too_large), help("Metadata files are never this large; restore the file from a backup."))]
     TooLarge {
-        /// URI of the object.
+        /// URI of the object that is too large to read into memory.
         uri: String,
-        /// Size of the object in bytes.
+        /// Size in bytes of the object that is too large to read into memory.
         size_bytes: u64,
-        /// The size limit in bytes.
+        /// Maximum size in bytes of an object that may be read into memory.
         max_bytes: u64,
     },
-    /// The store rejected the credentials or denied the operation.
+    /// Error: the object store rejected the credentials or denied the operation.
     #[error("access denied to {uri}: {reason}")]
     #[diagnostic(code(s3_access_denied), help("Check the credentials and their permissions on the bucket."))]
     AccessDenied {
-        /// URI of the object.
+        /// URI of the object to which access was denied.
         uri: String,
-        /// The store's error code and message.
+        /// Error code and message with which the object store denied access.
         reason: String,
     },
-    /// No credentials are configured and the instance metadata service returned none. A retry may succeed.
+    /// Error: no S3 credentials are configured and the EC2 instance metadata service returned none. A retry may
+    /// succeed.
     #[error("no credentials for {uri}: none are configured and the instance metadata request failed ({reason})")]
     #[diagnostic(
         code(s3_no_credentials),
         help("Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or use an AWS profile.")
     )]
     NoCredentials {
-        /// URI of the object.
+        /// URI of the S3 object that could not be accessed for lack of credentials.
         uri: String,
-        /// The error from the metadata service.
+        /// Error from requesting credentials from the EC2 instance metadata service.
         reason: String,
     },
-    /// The store's TLS certificate has an issuer that is not among the trusted roots.
+    /// Error: the object store's TLS certificate was not issued by a trusted certificate authority.
     #[error("untrusted TLS certificate for {uri}: {reason}")]
     #[diagnostic(
         code(s3_certificate_untrusted),
         help("Install the issuing CA certificate, or set SSL_CERT_FILE to a file that contains it.")
     )]
     UntrustedCertificate {
-        /// URI of the object.
+        /// URI of the object whose request failed because of an untrusted TLS certificate.
         uri: String,
-        /// The TLS error.
+        /// Message of the TLS handshake error about the untrusted certificate.
         reason: String,
     },
-    /// The store presents a CA certificate as its server certificate, which rustls rejects.
+    /// Error: the object store presents a CA certificate as its server certificate, which rustls rejects.
     #[error("the TLS certificate for {uri} is a CA certificate: {reason}")]
     #[diagnostic(
         code(s3_certificate_is_ca),
@@ -160,52 +163,53 @@ pub enum StoreError {
         )
     )]
     CaCertificateAsLeaf {
-        /// URI of the object.
+        /// URI of the object whose request failed because the server presented a CA certificate.
         uri: String,
-        /// The TLS error.
+        /// Message of the TLS handshake error about the server's CA certificate.
         reason: String,
     },
-    /// The store was unreachable or failed the request. Safe to retry.
+    /// Error: the object store was unreachable or failed the request. Safe to retry.
     #[error("cannot {action} {uri}: {reason}")]
     #[diagnostic(
         code(store_unavailable),
         help("Check that the object store is reachable; the operation can be retried.")
     )]
     Unavailable {
-        /// The failed operation, as a verb.
+        /// Object store operation that failed, such as "delete", for the error message.
         action: &'static str,
-        /// URI of the object.
+        /// URI of the object that the failed request addressed.
         uri: String,
-        /// Description of the failure.
+        /// Reason why the object store request failed.
         reason: String,
     },
-    /// A write was sent but not acknowledged. The object may exist now, appear later, or never appear.
+    /// Error: a write was sent to the object store but not acknowledged. The object may exist now, appear later, or
+    /// never appear.
     #[error("write to {uri} was not confirmed: {reason}")]
     #[diagnostic(
         code(store_write_ambiguous),
         help("Check that the object store is reachable; the operation can be retried.")
     )]
     AmbiguousWrite {
-        /// URI of the object.
+        /// URI of the object that may or may not have been written.
         uri: String,
-        /// Description of the failure.
+        /// Reason why the write to the object store was not confirmed.
         reason: String,
     },
-    /// A local file system operation failed.
+    /// Error: a file system operation of the local object store backend failed.
     #[error("cannot {action} {uri}: {source}{}", enospc_hint(.source))]
     #[diagnostic(code(store_io), help("Check the free space and permissions of the directory."))]
     Io {
-        /// The failed operation, as a verb.
+        /// File system operation that failed, such as "list", for the error message.
         action: &'static str,
-        /// URI of the file or directory.
+        /// URI of the local file or directory on which the I/O error occurred.
         uri: String,
-        /// The operating system's error.
+        /// I/O error that the operating system returned for the local file or directory.
         source: std::io::Error,
     },
 }
 
 impl StoreError {
-    /// Whether a retry may succeed without a configuration change.
+    /// Whether retrying the failed object store operation may succeed without a configuration change.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         matches!(

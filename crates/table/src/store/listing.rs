@@ -10,7 +10,7 @@ use object_store::aws::AmazonS3;
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::path::Path as Key;
 
-use super::client::{ObjectInfo, run_blocking};
+use super::client::{ObjectMetadata, run_blocking};
 use super::error::StoreError;
 use super::local;
 
@@ -23,8 +23,8 @@ pub struct ObjectListing {
 }
 
 enum ObjectListingBackend {
-    Local { directories: Vec<PathBuf>, files: VecDeque<ObjectInfo> },
-    S3(BoxStream<'static, Result<ObjectInfo, StoreError>>),
+    Local { directories: Vec<PathBuf>, files: VecDeque<ObjectMetadata> },
+    S3(BoxStream<'static, Result<ObjectMetadata, StoreError>>),
 }
 
 impl ObjectListing {
@@ -32,7 +32,7 @@ impl ObjectListing {
         Self { backend: ObjectListingBackend::Local { directories: vec![prefix], files: VecDeque::new() } }
     }
 
-    pub(super) fn s3(objects: BoxStream<'static, Result<ObjectInfo, StoreError>>) -> Self {
+    pub(super) fn s3(objects: BoxStream<'static, Result<ObjectMetadata, StoreError>>) -> Self {
         Self { backend: ObjectListingBackend::S3(objects) }
     }
 
@@ -40,7 +40,7 @@ impl ObjectListing {
     ///
     /// # Errors
     /// If a list request fails.
-    pub async fn for_each(mut self, mut visit: impl FnMut(ObjectInfo)) -> Result<(), StoreError> {
+    pub async fn for_each(mut self, mut visit: impl FnMut(ObjectMetadata)) -> Result<(), StoreError> {
         while let page = self.next_page().await?
             && !page.is_empty()
         {
@@ -53,7 +53,7 @@ impl ObjectListing {
     ///
     /// # Errors
     /// If a list request fails.
-    pub async fn next_page(&mut self) -> Result<Vec<ObjectInfo>, StoreError> {
+    pub async fn next_page(&mut self) -> Result<Vec<ObjectMetadata>, StoreError> {
         match &mut self.backend {
             ObjectListingBackend::Local { directories, files } => {
                 while files.is_empty() {

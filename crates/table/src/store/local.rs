@@ -14,7 +14,7 @@ use streamcast_sys::{
     chown_to_parent_owner, copy_with_writeback, create_dir_durable_below, nofollow_options, sync_directory,
 };
 
-use super::client::{MAX_GET_BYTES, ObjectInfo};
+use super::client::{MAX_GET_BYTES, ObjectMetadata};
 use super::error::StoreError;
 use super::uri;
 
@@ -56,7 +56,7 @@ pub(super) fn get_range(path: &Path, range: &Range<u64>) -> Result<Bytes, StoreE
     Ok(bytes.into())
 }
 
-pub(super) fn head(path: &Path) -> Result<Option<ObjectInfo>, StoreError> {
+pub(super) fn head(path: &Path) -> Result<Option<ObjectMetadata>, StoreError> {
     match fs::metadata(path) {
         Ok(metadata) if metadata.is_file() => Ok(Some(object(path, &metadata)?)),
         Ok(_) => Ok(None),
@@ -219,7 +219,7 @@ fn wait_for_lock(file: File, path: &Path) -> Result<File, StoreError> {
 }
 
 /// Returns a directory's files, sorted by name, and its subdirectories. A missing directory is empty.
-pub(super) fn read_directory(path: &Path) -> Result<(Vec<ObjectInfo>, Vec<PathBuf>), StoreError> {
+pub(super) fn read_directory(path: &Path) -> Result<(Vec<ObjectMetadata>, Vec<PathBuf>), StoreError> {
     let entries = match fs::read_dir(path) {
         Ok(entries) => entries,
         Err(error) if is_missing_path(&error) => return Ok((Vec::new(), Vec::new())),
@@ -228,13 +228,14 @@ pub(super) fn read_directory(path: &Path) -> Result<(Vec<ObjectInfo>, Vec<PathBu
     let (mut files, mut directories) = (Vec::new(), Vec::new());
     for entry in entries {
         let entry = entry.map_err(io_error("list", path))?;
-        // A non-UTF-8 name has no URI, so the file cannot belong to a table.
+        // Leave files with non-UTF-8 names out of the listing: they have no URI, so they cannot belong to an Iceberg
+        // table.
         if entry.file_name().to_str().is_none() {
             continue;
         }
         let metadata = match entry.metadata() {
             Ok(metadata) => metadata,
-            Err(error) if is_missing_path(&error) => continue, // deleted concurrently
+            Err(error) if is_missing_path(&error) => continue, // Skip a file that was deleted during the listing.
             Err(error) => return Err(io_error("list", path)(error)),
         };
         if metadata.is_dir() {
@@ -248,10 +249,10 @@ pub(super) fn read_directory(path: &Path) -> Result<(Vec<ObjectInfo>, Vec<PathBu
     Ok((files, directories))
 }
 
-fn object(path: &Path, metadata: &fs::Metadata) -> Result<ObjectInfo, StoreError> {
+fn object(path: &Path, metadata: &fs::Metadata) -> Result<ObjectMetadata, StoreError> {
     let modified = metadata.modified().map_err(io_error("stat", path))?;
     let modified_ms = modified.duration_since(UNIX_EPOCH).map_or(0, |age| age.as_millis());
-    Ok(ObjectInfo {
+    Ok(ObjectMetadata {
         uri: uri::from_path(path)?,
         size_bytes: metadata.len(),
         modified_ms: i64::try_from(modified_ms).unwrap_or(i64::MAX),

@@ -25,7 +25,8 @@ pub(crate) struct MountCheckedDirectories(RwLock<HashMap<PathBuf, MountCheckedDi
 struct MountCheckedDirectory {
     /// If the table directory is reached through a symlink, the path to which it first resolved.
     target: Option<PathBuf>,
-    /// Whether an empty directory means that its volume is not mounted.
+    /// Whether the table directory may itself be a mount point, so that finding it empty is treated as an unmounted
+    /// volume.
     must_be_nonempty: bool,
 }
 

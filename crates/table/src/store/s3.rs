@@ -33,11 +33,11 @@ use tokio::task::{JoinError, JoinSet};
 use self::aws_env::AwsEnv;
 use self::content_md5::{ContentMd5Signer, supports_content_md5};
 use self::error_mapping::{S3RequestKind, is_not_implemented, is_per_key_delete_error, to_store_error};
-use self::if_match::IfMatchSupport;
+use self::if_match::S3IfMatchSupportTracker;
 use self::limits::{ConcurrencyLimitConnector, MAX_CONCURRENT_REQUESTS, UploadBudget, UploadPermit};
 use self::resolve::{ResolvedS3Config, check_endpoint, resolve_config};
-use self::trust_roots::RootCertificateReloadState;
-use super::client::{MAX_GET_BYTES, ObjectInfo, PutOutcome, run_blocking};
+use self::trust_roots::TlsRootReloadTracker;
+use super::client::{MAX_GET_BYTES, ObjectMetadata, PutOutcome, run_blocking};
 use super::config::S3Config;
 use super::error::StoreError;
 use super::listing::{self, ObjectListing};
@@ -67,10 +67,10 @@ const CREDENTIAL_PROVIDER_VARIABLES: &[&str] = &[
 /// Client for one S3 bucket. Clones share connections.
 #[derive(Clone)]
 pub(crate) struct S3Bucket {
-    state: Arc<S3BucketState>,
+    state: Arc<S3BucketClientInner>,
 }
 
-struct S3BucketState {
+struct S3BucketClientInner {
     client: AmazonS3,
     name: String,
     /// Credentials to redact from error messages.
@@ -79,9 +79,9 @@ struct S3BucketState {
     resolved: ResolvedS3Config,
     /// Set when a request failed for lack of valid credentials; cleared when the AWS environment is re-read.
     was_denied: AtomicBool,
-    trust: RootCertificateReloadState,
+    trust: TlsRootReloadTracker,
     conditional_put: bool,
-    if_match: IfMatchSupport,
+    if_match: S3IfMatchSupportTracker,
     part_bytes: usize,
     max_parts_in_flight: usize,
     upload_budget: UploadBudget,
@@ -91,7 +91,7 @@ pub(super) fn connect(name: &str, config: &S3Config, aws_env: &AwsEnv) -> Result
     let resolved = resolve_config(config, aws_env)?;
     let unencrypted = resolved.endpoint.as_deref().map_or(Ok(false), |it| check_endpoint(it, config.allow_http))?;
     let path_style = config.path_style.unwrap_or(resolved.endpoint.is_some() || name.contains('.'));
-    let (options, trust) = RootCertificateReloadState::load_into(client_options(config));
+    let (options, trust) = TlsRootReloadTracker::load_into(client_options(config));
     let md5_signer = ContentMd5Signer::new(&resolved.region);
     let mut builder = AmazonS3Builder::new()
         .with_bucket_name(name)
@@ -126,7 +126,8 @@ pub(super) fn connect(name: &str, config: &S3Config, aws_env: &AwsEnv) -> Result
                 builder = builder.with_config(key, value);
             }
         }
-        // AWS's standard name for the setting that `object_store` calls `AWS_METADATA_ENDPOINT`.
+        // Pass on the standard AWS variable for the instance metadata endpoint explicitly, because `object_store` only
+        // knows it as `AWS_METADATA_ENDPOINT`.
         if let Some(endpoint) = aws_env.variable("AWS_EC2_METADATA_SERVICE_ENDPOINT") {
             builder = builder.with_metadata_endpoint(endpoint.trim_end_matches('/'));
         }
@@ -139,7 +140,7 @@ pub(super) fn connect(name: &str, config: &S3Config, aws_env: &AwsEnv) -> Result
         md5_signer.use_credentials_of(&client);
     }
     Ok(S3Bucket {
-        state: Arc::new(S3BucketState {
+        state: Arc::new(S3BucketClientInner {
             client,
             name: name.to_owned(),
             secrets,
@@ -147,7 +148,7 @@ pub(super) fn connect(name: &str, config: &S3Config, aws_env: &AwsEnv) -> Result
             was_denied: AtomicBool::new(false),
             trust,
             conditional_put: config.conditional_put,
-            if_match: IfMatchSupport::default(),
+            if_match: S3IfMatchSupportTracker::default(),
             part_bytes: config.part_bytes.max(5 << 20),
             max_parts_in_flight: config.max_parts_in_flight.max(1),
             upload_budget: UploadBudget::new(config.request_timeout),
@@ -238,9 +239,9 @@ impl S3Bucket {
         Ok(whole.into())
     }
 
-    pub(super) async fn head(&self, key: &str) -> Result<Option<ObjectInfo>, StoreError> {
+    pub(super) async fn head(&self, key: &str) -> Result<Option<ObjectMetadata>, StoreError> {
         match self.state.client.head(&self.key(key)?).await {
-            Ok(meta) => Ok(Some(ObjectInfo {
+            Ok(meta) => Ok(Some(ObjectMetadata {
                 uri: self.uri(key),
                 size_bytes: meta.size,
                 modified_ms: meta.last_modified.timestamp_millis(),
@@ -270,7 +271,8 @@ impl S3Bucket {
             return Ok(outcome);
         }
         self.put(key, bytes).await?;
-        // The unconditional write succeeded, which shows that the store rejected `If-Match` and not the write itself.
+        // If the PUT failed with `If-Match` but succeeded without it, the S3 store does not support the header, so stop
+        // sending it for a while.
         if is_conditional {
             self.state.if_match.suspend(&self.state.name, Instant::now());
         }
@@ -303,14 +305,15 @@ impl S3Bucket {
         let (location, mut rejected_etag) = (self.key(key)?, None);
         for _ in 0..=MAX_RESENDS {
             let mode = match self.state.client.head(&location).await {
-                // `If-Match` is unusable if the store returns no ETag, or has just rejected the ETag that it still
-                // reports.
+                // Fall back to an unconditional PUT if `If-Match` cannot work: the S3 store returns no ETag, or has
+                // just rejected the ETag that it still reports.
                 Ok(existing) if existing.e_tag.is_none() || existing.e_tag == rejected_etag => return Ok(None),
                 Ok(existing) => PutMode::Update(UpdateVersion { e_tag: existing.e_tag, version: None }),
                 Err(object_store::Error::NotFound { .. }) => PutMode::Create,
                 Err(error) => return Err(self.map_error(S3RequestKind::Read, key)(error)),
             };
-            // Compare the object's content after fetching its ETag, so that `If-Match` catches any later change.
+            // For the compare-and-swap, read the S3 object's content after its ETag, so that the PUT's `If-Match`
+            // catches any change made after the comparison.
             if let Some(outcome) = self.check_expected(key, expected, bytes).await? {
                 return Ok(Some(outcome));
             }
@@ -344,7 +347,8 @@ impl S3Bucket {
             let sent = self.state.client.put_opts(&location, bytes.clone().into(), PutMode::Create.into()).await;
             let lost = match sent {
                 Ok(_) => return Ok(PutOutcome::Written),
-                // The object already exists, possibly because an earlier attempt of the same PUT succeeded.
+                // Do not report a conflict yet if the S3 object already exists: an earlier attempt of the same PUT may
+                // have created it, so it is read back and compared.
                 Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }) => None,
                 Err(error) => match self.map_error(S3RequestKind::Write, key)(error) {
                     lost @ StoreError::AmbiguousWrite { .. } => Some(lost),
@@ -356,7 +360,8 @@ impl S3Bucket {
                     return Ok(if existing == bytes { PutOutcome::Written } else { PutOutcome::Conflict });
                 }
                 (Ok(None), Some(lost)) if resends == MAX_RESENDS => return Err(lost),
-                // The PUT failed because the object existed, but it was gone when read back, and no retries are left.
+                // Out of retries: each put-if-absent found an existing S3 object that was gone when read back. Report
+                // the write's outcome as unknown.
                 (Ok(None), None) if resends == MAX_RESENDS => {
                     return Err(StoreError::AmbiguousWrite {
                         uri: self.uri(key),
@@ -370,7 +375,8 @@ impl S3Bucket {
         }
     }
 
-    /// Deletes keys. Catches the panic that `object_store` raises when a response names a key that was not requested.
+    /// Deletes objects from the S3 bucket. Converts into an error the panic that `object_store` raises when a response
+    /// names a key that was not requested.
     pub(super) async fn delete(&self, keys: Vec<String>) -> Result<(), StoreError> {
         let uri = self.uri(keys.first().map_or("", String::as_str));
         AssertUnwindSafe(self.send_delete(keys)).catch_unwind().await.unwrap_or_else(|_| {
@@ -387,7 +393,8 @@ impl S3Bucket {
         let locations = keys.iter().map(|key| self.key(key).map(Ok)).collect::<Result<VecDeque<_>, _>>()?;
         let mut deleted = self.state.client.delete_stream(stream::iter(locations).boxed());
         let mut outcome = Ok(());
-        // Bulk delete results arrive in key order, but a failed request yields a single error for all of its keys.
+        // Match S3 bulk delete results to the keys by position. There may be fewer results than keys, because a failed
+        // request yields a single error for all of its keys.
         for key in &keys {
             match deleted.next().await {
                 None => break,
@@ -411,7 +418,7 @@ impl S3Bucket {
         let location = if prefix.is_empty() { None } else { Some(self.key(prefix)?) };
         let (this, prefix) = (self.clone(), prefix.to_owned());
         let listed = listing::list_prefix(self.state.client.clone(), location).map(move |found| match found {
-            Ok(meta) => Ok(ObjectInfo {
+            Ok(meta) => Ok(ObjectMetadata {
                 uri: this.uri(meta.location.as_ref()),
                 size_bytes: meta.size,
                 modified_ms: meta.last_modified.timestamp_millis(),
@@ -444,7 +451,8 @@ impl S3Bucket {
             if let Err(error) = outcome {
                 // Abort the failed multipart upload; S3 bills for its parts until then.
                 let _ = upload.abort().await;
-                // The upload may have completed with only the response lost.
+                // The multipart upload may have completed with only the response lost, so count it as successful if the
+                // object exists with the expected size.
                 let existing = self.head(key).await.ok().flatten();
                 let is_complete = existing.is_some_and(|object| object.size_bytes == size_bytes);
                 return if is_complete { Ok(size_bytes) } else { Err(error) };

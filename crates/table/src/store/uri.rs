@@ -9,9 +9,9 @@ use super::error::StoreError;
 /// A parsed object URI.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ObjectLocation {
-    /// An absolute path on the local file system.
+    /// The object is a local file at this absolute path.
     Local(PathBuf),
-    /// A key in an S3 bucket.
+    /// The object is stored in S3 under this bucket and key.
     S3 { bucket: String, key: String },
 }
 

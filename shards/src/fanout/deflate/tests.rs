@@ -8,10 +8,11 @@ use streamcast_proto::{OPCODE_TEXT, frame_payload, push_frame, split_first_frame
 
 use super::*;
 use crate::connection::state::ConnectionPhase;
-use crate::engine::{FeedLimits, ShardSettings};
+use crate::engine::{ShardSettings, SubscriberBacklogLimits};
 use crate::test_support::flush;
 
-const LIMITS: FeedLimits = FeedLimits { max_backlog_frames: 1_000, max_backlog_bytes: 16 << 20 };
+const LIMITS: SubscriberBacklogLimits =
+    SubscriberBacklogLimits { max_backlog_frames: 1_000, max_backlog_bytes: 16 << 20 };
 
 /// Client-side decoder for possibly compressed frames.
 struct TestInflater {
@@ -418,7 +419,7 @@ fn incompressible_frames_round_trip() {
 #[test]
 fn frame_prefixes_count_as_backlog() {
     let mut engine = ShardEngine::new(ShardSettings::default()).unwrap();
-    let feed = engine.create_feed(FeedLimits { max_backlog_bytes: 10_000, ..LIMITS });
+    let feed = engine.create_feed(SubscriberBacklogLimits { max_backlog_bytes: 10_000, ..LIMITS });
     let mut peer = TestSubscriber::subscribed(&mut engine, feed, true);
     let (bytes, ends) = frames(&[row(0)]);
     let mut append = |_: &usize| {

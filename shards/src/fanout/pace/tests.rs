@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::os::unix::net::UnixStream;
 
-use streamcast_sys::SharedCpuCoreSignals;
+use streamcast_sys::ShardWriterYieldFlags;
 
 use super::*;
 use crate::connection::state::ConnectionPhase;
@@ -11,7 +11,8 @@ use crate::engine::{FeedId, ShardEngine, ShardSettings};
 use crate::fanout::flush::MAX_SEND_BYTES;
 use crate::net::batch_sender::MAX_BATCH_SENDS;
 
-const LIMITS: FeedLimits = FeedLimits { max_backlog_frames: 1_000, max_backlog_bytes: 1 << 20 };
+const LIMITS: SubscriberBacklogLimits =
+    SubscriberBacklogLimits { max_backlog_frames: 1_000, max_backlog_bytes: 1 << 20 };
 
 fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -96,8 +97,8 @@ fn a_shard_that_sends_nothing_is_not_saturated_however_busy() {
 }
 
 /// Returns a feed whose last pass carried `frames` frames of 100 bytes, a saturated pacer, and the pass start time.
-fn feed_after_pass(frames: usize, limits: FeedLimits) -> (BroadcastFeed, FanoutPacer, Instant) {
-    let mut feed = BroadcastFeed::new(limits, MemoryMeter::default());
+fn feed_after_pass(frames: usize, limits: SubscriberBacklogLimits) -> (BroadcastFeed, FanoutPacer, Instant) {
+    let mut feed = BroadcastFeed::new(limits, MemoryUsageCounter::default());
     let now = Instant::now();
     append(&mut feed, frames);
     feed.begin_pass(now);
@@ -127,7 +128,11 @@ fn feed_is_delayed_only_when_saturated_with_large_passes() {
     assert_eq!(feed.delayed_until(&pacer), None, "with idle time");
     let (feed, pacer, _) = feed_after_pass(2, LIMITS);
     assert_eq!(feed.delayed_until(&pacer), None, "with small sends");
-    assert_eq!(BroadcastFeed::new(LIMITS, MemoryMeter::default()).delayed_until(&pacer), None, "before the first pass");
+    assert_eq!(
+        BroadcastFeed::new(LIMITS, MemoryUsageCounter::default()).delayed_until(&pacer),
+        None,
+        "before the first pass"
+    );
 }
 
 #[test]
@@ -166,14 +171,14 @@ fn feed_is_not_delayed_with_full_send_or_large_backlog() {
     append(&mut feed, 1);
     assert!(feed.delayed_until(&pacer).is_none(), "a send is full");
 
-    let few = FeedLimits { max_backlog_frames: 7, ..LIMITS };
+    let few = SubscriberBacklogLimits { max_backlog_frames: 7, ..LIMITS };
     let (mut feed, pacer, _) = feed_after_pass(3, few);
     append(&mut feed, 3);
     assert!(feed.delayed_until(&pacer).is_some());
     append(&mut feed, 1);
     assert!(feed.delayed_until(&pacer).is_none(), "near the limit in frames");
 
-    let small = FeedLimits { max_backlog_bytes: 1_000, ..LIMITS };
+    let small = SubscriberBacklogLimits { max_backlog_bytes: 1_000, ..LIMITS };
     let (mut feed, pacer, _) = feed_after_pass(3, small);
     append(&mut feed, 4);
     assert!(feed.delayed_until(&pacer).is_some());
@@ -245,7 +250,7 @@ fn pacing_delay_does_not_count_as_lag() {
     let (ours, mut theirs) = UnixStream::pair().unwrap();
     let id = engine.insert(ours.into());
     engine.conn_mut(id).unwrap().phase = ConnectionPhase::Open;
-    let feed = engine.create_feed(FeedLimits { max_backlog_frames: 20, ..LIMITS });
+    let feed = engine.create_feed(SubscriberBacklogLimits { max_backlog_frames: 20, ..LIMITS });
     engine.subscribe(id, feed, false);
     engine.pacer.busy_windows = BUSY_WINDOWS;
     engine.pacer.interval = ms(3_600_000);
@@ -289,7 +294,7 @@ fn delivered_frames_are_counted_while_subscribers_lag() {
 
 #[test]
 fn commit_on_shared_core_joins_current_pass() {
-    let shared = SharedCpuCoreSignals::default();
+    let shared = ShardWriterYieldFlags::default();
     // Cases: subscribers, saturation, and how many have the first row when the flush returns.
     for (subscribers, saturated, served) in [(40, false, 32), (32, false, 32), (40, true, 40)] {
         let mut engine = ShardEngine::new(ShardSettings::default()).unwrap();
@@ -321,7 +326,7 @@ fn commit_on_shared_core_joins_current_pass() {
 
 #[test]
 fn batches_are_small_while_writer_is_busy() {
-    let shared = SharedCpuCoreSignals::default();
+    let shared = ShardWriterYieldFlags::default();
     for (working, saturated, sends) in [(true, false, 8), (false, false, 32), (true, true, 40)] {
         if working {
             shared.set_writer_busy()
@@ -344,7 +349,7 @@ fn batches_are_small_while_writer_is_busy() {
 fn saturated_shard_yields_after_half_batch() {
     for (saturated, batches) in [(false, 2), (true, 4)] {
         let (mut engine, shared) =
-            (ShardEngine::new(ShardSettings::default()).unwrap(), SharedCpuCoreSignals::default());
+            (ShardEngine::new(ShardSettings::default()).unwrap(), ShardWriterYieldFlags::default());
         engine.pacer.busy_windows = if saturated { BUSY_WINDOWS } else { 0 };
         let feed = engine.create_feed(LIMITS);
         let _peers = add_subscribers(&mut engine, feed, 64);

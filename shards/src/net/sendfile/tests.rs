@@ -8,9 +8,10 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::connection::state::{ConnId, ConnectionPhase};
-use crate::engine::{FeedId, FeedLimits, ShardEngine, ShardSettings};
+use crate::engine::{FeedId, ShardEngine, ShardSettings, SubscriberBacklogLimits};
 
-const LIMITS: FeedLimits = FeedLimits { max_backlog_frames: 1 << 20, max_backlog_bytes: 1 << 30 };
+const LIMITS: SubscriberBacklogLimits =
+    SubscriberBacklogLimits { max_backlog_frames: 1 << 20, max_backlog_bytes: 1 << 30 };
 
 /// Returns a non-blocking loopback connection as (server end, client end).
 fn pair() -> (TcpStream, TcpStream) {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::*;
 use crate::connection::state::{ConnId, ConnectionPhase};
-use crate::engine::{FeedLimits, ShardEngine, ShardSettings};
+use crate::engine::{ShardEngine, ShardSettings, SubscriberBacklogLimits};
 
 /// Test cipher whose records are `length, text XOR sequence number`, so lost, duplicated or reordered records decrypt
 /// to garbage.
@@ -125,7 +125,8 @@ fn feed_and_private_frames_stay_ordered_across_short_writes() {
     const OF_FEED: u8 = 1;
     const OWN: u8 = 2;
     let mut engine = ShardEngine::<()>::new(ShardSettings::default()).unwrap();
-    let feed = engine.create_feed(FeedLimits { max_backlog_frames: usize::MAX, max_backlog_bytes: u64::MAX });
+    let feed =
+        engine.create_feed(SubscriberBacklogLimits { max_backlog_frames: usize::MAX, max_backlog_bytes: u64::MAX });
     let mut peers: Vec<TestSubscriber> = (0..9)
         .map(|number| {
             let (near, far) = UnixStream::pair().unwrap();
@@ -135,7 +136,7 @@ fn feed_and_private_frames_stay_ordered_across_short_writes() {
             let id = engine.insert(near.into());
             let conn = engine.conn_mut(id).unwrap();
             conn.phase = ConnectionPhase::Open;
-            conn.tls = Some(Box::new(UserspaceTlsState::new(Box::new(XorCipher(0)))));
+            conn.tls = Some(Box::new(UserspaceTlsConnection::new(Box::new(XorCipher(0)))));
             engine.subscribe(id, feed, false);
             TestSubscriber { id, socket: far, received: Vec::new() }
         })
@@ -190,7 +191,8 @@ fn feed_and_private_frames_stay_ordered_across_short_writes() {
 fn exhausted_keys_close_connection_with_1012() {
     for is_own in [false, true] {
         let mut engine = ShardEngine::<()>::new(ShardSettings::default()).unwrap();
-        let feed = engine.create_feed(FeedLimits { max_backlog_frames: usize::MAX, max_backlog_bytes: u64::MAX });
+        let feed =
+            engine.create_feed(SubscriberBacklogLimits { max_backlog_frames: usize::MAX, max_backlog_bytes: u64::MAX });
         let (near, socket) = UnixStream::pair().unwrap();
         socket.set_nonblocking(true).unwrap();
         let mut peer = TestSubscriber { id: engine.insert(near.into()), socket, received: Vec::new() };

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use streamcast_proto::{ErrorExt as _, is_s3_uri};
+use streamcast_proto::{DiagnosticDisplayExt as _, is_s3_uri};
 use streamcast_sys::block_on;
-use streamcast_table::{ObjectStoreClient, PreconditionSupport, S3Config, StoreConfig, StoreError};
+use streamcast_table::{ObjectStoreClient, S3ConditionalWriteSupport, S3Config, StoreConfig, StoreError};
 
-use super::report::DoctorFinding;
+use super::report::DoctorCheckResult;
 use crate::broker::{s3_config, with_signals_blocked};
 use crate::config::BrokerConfig;
 
@@ -21,7 +21,7 @@ const FIX_ACCESS: &str = "check [s3], and run doctor with the broker's credentia
 const FIX_CONDITIONAL_WRITES: &str = "use an object store with conditional writes; with `conditional_put = false` in \
                                       [s3], you must ensure that two brokers never write the same stream";
 
-pub(super) fn check(config: &BrokerConfig) -> Vec<DoctorFinding> {
+pub(super) fn check(config: &BrokerConfig) -> Vec<DoctorCheckResult> {
     let stream_locations = config.streams.iter().filter_map(|stream| stream.published.as_deref());
     let profiles = config.registry.iter().flat_map(|registry| &registry.profiles);
     let profile_locations = profiles.filter_map(|profile| profile.published.as_deref());
@@ -35,30 +35,32 @@ pub(super) fn check(config: &BrokerConfig) -> Vec<DoctorFinding> {
     let all =
         join_all(locations.into_iter().map(|location| check_location(&store, location, config.s3.conditional_put)));
     with_signals_blocked(|| block_on(all))
-        .unwrap_or_else(|error| vec![DoctorFinding::warn(NAME, format!("unknown: {error}"), "run doctor again")])
+        .unwrap_or_else(|error| vec![DoctorCheckResult::warn(NAME, format!("unknown: {error}"), "run doctor again")])
 }
 
-async fn check_location(store: &ObjectStoreClient, location: &str, is_conditional: bool) -> DoctorFinding {
+async fn check_location(store: &ObjectStoreClient, location: &str, is_conditional: bool) -> DoctorCheckResult {
     // The probe object's name starts with a dot so that it cannot collide with a stream, and has a UUID so that it
     // cannot collide with a `doctor` run on another host.
     let uri = format!("{location}/.streamcast-doctor-{}", uuid::Uuid::new_v4().simple());
     if let Err(error) = check_access(store, &uri).await {
-        return DoctorFinding::fail(NAME, error.coded().to_string(), FIX_ACCESS);
+        return DoctorCheckResult::fail(NAME, error.coded().to_string(), FIX_ACCESS);
     }
     let finding = match store.put(&uri, Bytes::from_static(b"first")).await {
         Ok(()) if is_conditional => conditional_write_finding(location, store.probe_preconditions(&uri).await),
-        Ok(()) => DoctorFinding::warn(
+        Ok(()) => DoctorCheckResult::warn(
             NAME,
             format!("{location}: conditional writes are disabled in [s3]"),
             FIX_CONDITIONAL_WRITES,
         ),
-        Err(error) => DoctorFinding::fail(NAME, error.coded().to_string(), FIX_ACCESS),
+        Err(error) => DoctorCheckResult::fail(NAME, error.coded().to_string(), FIX_ACCESS),
     };
     match store.delete(&uri).await {
         Ok(()) => finding,
-        Err(error) => {
-            DoctorFinding::fail(NAME, error.coded().to_string(), format!("delete {uri} manually, and run doctor again"))
-        }
+        Err(error) => DoctorCheckResult::fail(
+            NAME,
+            error.coded().to_string(),
+            format!("delete {uri} manually, and run doctor again"),
+        ),
     }
 }
 
@@ -70,21 +72,26 @@ async fn check_access(store: &ObjectStoreClient, uri: &str) -> Result<(), StoreE
     store.delete(uri).await
 }
 
-fn conditional_write_finding(location: &str, conditions: Result<PreconditionSupport, StoreError>) -> DoctorFinding {
+fn conditional_write_finding(
+    location: &str,
+    conditions: Result<S3ConditionalWriteSupport, StoreError>,
+) -> DoctorCheckResult {
     match conditions {
-        Ok(PreconditionSupport { if_none_match: true, if_match: true }) => {
-            DoctorFinding::ok(NAME, format!("{location}: supports If-None-Match and If-Match"))
+        Ok(S3ConditionalWriteSupport { if_none_match: true, if_match: true }) => {
+            DoctorCheckResult::ok(NAME, format!("{location}: supports If-None-Match and If-Match"))
         }
-        Ok(PreconditionSupport { if_none_match: true, if_match: false }) => {
+        Ok(S3ConditionalWriteSupport { if_none_match: true, if_match: false }) => {
             let found = format!("{location}: ignores If-Match, so a delayed write can roll a table back");
-            DoctorFinding::warn(NAME, found, "use an object store that supports If-Match on PUT")
+            DoctorCheckResult::warn(NAME, found, "use an object store that supports If-Match on PUT")
         }
-        Ok(PreconditionSupport { if_none_match: false, .. }) => {
+        Ok(S3ConditionalWriteSupport { if_none_match: false, .. }) => {
             let found = format!("{location}: ignores If-None-Match, so there is no fencing between writers");
-            DoctorFinding::fail(NAME, found, FIX_CONDITIONAL_WRITES)
+            DoctorCheckResult::fail(NAME, found, FIX_CONDITIONAL_WRITES)
         }
-        Err(error) => {
-            DoctorFinding::fail(NAME, format!("conditional write failed: {}", error.coded()), FIX_CONDITIONAL_WRITES)
-        }
+        Err(error) => DoctorCheckResult::fail(
+            NAME,
+            format!("conditional write failed: {}", error.coded()),
+            FIX_CONDITIONAL_WRITES,
+        ),
     }
 }

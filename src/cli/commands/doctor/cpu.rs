@@ -1,17 +1,18 @@
 //! CPU checks: core assignment, SMT siblings, shared cache, isolation, governor, cgroup quota and steal time.
 
 use streamcast_sys::{
-    CgroupCpuQuota, CoreOptions, CorePlan, cgroup_cpu_quota, format_core_list, parse_core_list, plan_cores,
+    CgroupCpuQuota, CpuAffinityOptions, ThreadCpuAssignment, cgroup_cpu_quota, format_core_list, parse_core_list,
+    plan_cores,
 };
 
 use super::host::ProcSysfsReader;
-use super::report::DoctorFinding;
+use super::report::DoctorCheckResult;
 
-pub(super) fn check(host: &ProcSysfsReader, request: &CoreOptions, allowed: &[usize]) -> Vec<DoctorFinding> {
+pub(super) fn check(host: &ProcSysfsReader, request: &CpuAffinityOptions, allowed: &[usize]) -> Vec<DoctorCheckResult> {
     let plan = match plan_cores(request, allowed) {
         Ok(plan) => plan,
         Err(error) => {
-            return vec![DoctorFinding::from_error(
+            return vec![DoctorCheckResult::from_error(
                 "cores",
                 &error,
                 "choose other cores, or allow isolated ones with taskset -c",
@@ -31,7 +32,7 @@ pub(super) fn check(host: &ProcSysfsReader, request: &CoreOptions, allowed: &[us
 }
 
 /// The latency-sensitive cores: those of the shards and the writer.
-fn busy(plan: &CorePlan) -> Vec<usize> {
+fn busy(plan: &ThreadCpuAssignment) -> Vec<usize> {
     let mut busy = plan.shards.clone();
     if !busy.contains(&plan.writer) {
         busy.push(plan.writer);
@@ -39,62 +40,63 @@ fn busy(plan: &CorePlan) -> Vec<usize> {
     busy
 }
 
-fn cores(plan: &CorePlan, allowed: &[usize]) -> DoctorFinding {
+fn cores(plan: &ThreadCpuAssignment, allowed: &[usize]) -> DoctorCheckResult {
     let (shards, background) = (format_core_list(&plan.shards), format_core_list(&plan.background));
     let found = format!("shards on {shards}, writer on {}, background on {background}", plan.writer);
     if !plan.unavailable.is_empty() {
         let missing = format_core_list(&plan.unavailable);
         let fix =
             format!("widen the cpuset, which is {} (taskset, systemd AllowedCPUs=, cgroup)", format_core_list(allowed));
-        return DoctorFinding::warn("cores", format!("{found}; {missing} not available"), fix);
+        return DoctorCheckResult::warn("cores", format!("{found}; {missing} not available"), fix);
     }
     if plan.shards.contains(&plan.writer) {
         let fix = "give the broker a second core, so that commits and fan-out run in parallel";
-        return DoctorFinding::warn("cores", found, fix);
+        return DoctorCheckResult::warn("cores", found, fix);
     }
-    DoctorFinding::ok("cores", found)
+    DoctorCheckResult::ok("cores", found)
 }
 
-fn siblings(host: &ProcSysfsReader, busy: &[usize]) -> DoctorFinding {
+fn siblings(host: &ProcSysfsReader, busy: &[usize]) -> DoctorCheckResult {
     for core in busy {
         let file = format!("sys/devices/system/cpu/cpu{core}/topology/thread_siblings_list");
-        let Some(sharing) = host.cores(&file) else { return DoctorFinding::ok("siblings", "unknown") };
+        let Some(sharing) = host.cores(&file) else { return DoctorCheckResult::ok("siblings", "unknown") };
         let others: Vec<usize> = busy.iter().copied().filter(|other| other > core && sharing.contains(other)).collect();
         if !others.is_empty() {
             let found = format!("core {core} and {} are SMT siblings", format_core_list(&others));
-            return DoctorFinding::warn("siblings", found, "pass one thread of each physical core to --cores");
+            return DoctorCheckResult::warn("siblings", found, "pass one thread of each physical core to --cores");
         }
     }
-    DoctorFinding::ok("siblings", "no two cores are SMT siblings")
+    DoctorCheckResult::ok("siblings", "no two cores are SMT siblings")
 }
 
 /// Checks that the shard and writer cores share a last-level cache. A socket send took 1.7 times as long when the
 /// reading core did not share one.
-fn cache(host: &ProcSysfsReader, busy: &[usize]) -> DoctorFinding {
+fn cache(host: &ProcSysfsReader, busy: &[usize]) -> DoctorCheckResult {
     let Some((first, others)) = busy.split_first().filter(|(_, others)| !others.is_empty()) else {
-        return DoctorFinding::ok("cache", "only one core is used");
+        return DoctorCheckResult::ok("cache", "only one core is used");
     };
-    // The last-level cache has the highest index in sysfs.
+    // Search the core's sysfs cache entries from the highest index down, because the highest one is the last-level
+    // cache.
     let file = |level| format!("sys/devices/system/cpu/cpu{first}/cache/index{level}/shared_cpu_list");
     let Some(sharing) = (0..8).rev().find_map(|level| host.cores(&file(level))) else {
-        return DoctorFinding::ok("cache", "unknown");
+        return DoctorCheckResult::ok("cache", "unknown");
     };
     let outside: Vec<usize> = others.iter().copied().filter(|core| !sharing.contains(core)).collect();
     if outside.is_empty() {
-        return DoctorFinding::ok("cache", format!("cores {} share a cache", format_core_list(busy)));
+        return DoctorCheckResult::ok("cache", format!("cores {} share a cache", format_core_list(busy)));
     }
     let found = format!("core {first} shares no cache with {}", format_core_list(&outside));
     if sharing.len() < busy.len() {
-        return DoctorFinding::ok("cache", format!("{found}; no cache is shared by {} cores", busy.len()));
+        return DoctorCheckResult::ok("cache", format!("{found}; no cache is shared by {} cores", busy.len()));
     }
-    DoctorFinding::warn(
+    DoctorCheckResult::warn(
         "cache",
         found,
         format!("choose --cores that share a cache, such as {}", format_core_list(&sharing)),
     )
 }
 
-fn isolation(host: &ProcSysfsReader, busy: &[usize]) -> DoctorFinding {
+fn isolation(host: &ProcSysfsReader, busy: &[usize]) -> DoctorCheckResult {
     let list = |path: &str| -> Vec<usize> {
         host.read(path).and_then(|text| parse_core_list(&text, &[]).ok()).unwrap_or_default()
     };
@@ -103,7 +105,10 @@ fn isolation(host: &ProcSysfsReader, busy: &[usize]) -> DoctorFinding {
     let without = |have: &[usize]| busy.iter().copied().filter(|core| !have.contains(core)).collect::<Vec<_>>();
     let (shared, ticking) = (without(&isolated), without(&tickless));
     if shared.is_empty() && ticking.is_empty() {
-        return DoctorFinding::ok("isolation", format!("cores {} are isolated and tickless", format_core_list(busy)));
+        return DoctorCheckResult::ok(
+            "isolation",
+            format!("cores {} are isolated and tickless", format_core_list(busy)),
+        );
     }
     let found = if shared.is_empty() {
         format!("cores {} are isolated, and {} have a timer tick", format_core_list(busy), format_core_list(&ticking))
@@ -113,16 +118,16 @@ fn isolation(host: &ProcSysfsReader, busy: &[usize]) -> DoctorFinding {
     let cores = format_core_list(busy);
     if host.cores("sys/devices/system/cpu/online").is_some_and(|online| online.iter().all(|core| busy.contains(core))) {
         let fix = "for the lowest latency, leave a core to other processes: pass fewer to --cores, then isolate those";
-        return DoctorFinding::warn("isolation", found, fix);
+        return DoctorCheckResult::warn("isolation", found, fix);
     }
     let fix = format!(
         "for the lowest latency, boot with isolcpus={cores} nohz_full={cores} rcu_nocbs={cores}, and start with \
          taskset -c or CPUAffinity="
     );
-    DoctorFinding::warn("isolation", found, fix)
+    DoctorCheckResult::warn("isolation", found, fix)
 }
 
-fn governor(host: &ProcSysfsReader, busy: &[usize]) -> DoctorFinding {
+fn governor(host: &ProcSysfsReader, busy: &[usize]) -> DoctorCheckResult {
     let read = |core: &usize| host.read(&format!("sys/devices/system/cpu/cpu{core}/cpufreq/scaling_governor"));
     let slow: Vec<(usize, String)> =
         busy.iter().filter_map(|core| Some((*core, read(core)?))).filter(|(_, name)| name != "performance").collect();
@@ -131,16 +136,16 @@ fn governor(host: &ProcSysfsReader, busy: &[usize]) -> DoctorFinding {
             let cores: Vec<usize> = slow.iter().map(|(core, _)| *core).collect();
             let found =
                 format!("`{name}` on {}: idle cores take time to reach full frequency", format_core_list(&cores));
-            DoctorFinding::warn("governor", found, "cpupower frequency-set -g performance")
+            DoctorCheckResult::warn("governor", found, "cpupower frequency-set -g performance")
         }
-        None if busy.iter().any(|core| read(core).is_some()) => DoctorFinding::ok("governor", "performance"),
-        None => DoctorFinding::ok("governor", "none, as in most virtual machines"),
+        None if busy.iter().any(|core| read(core).is_some()) => DoctorCheckResult::ok("governor", "performance"),
+        None => DoctorCheckResult::ok("governor", "none, as in most virtual machines"),
     }
 }
 
-fn quota(host: &ProcSysfsReader) -> DoctorFinding {
+fn quota(host: &ProcSysfsReader) -> DoctorCheckResult {
     let Some(CgroupCpuQuota { cores, file }) = cgroup_cpu_quota(host.root()) else {
-        return DoctorFinding::ok("quota", "no CPU quota");
+        return DoctorCheckResult::ok("quota", "no CPU quota");
     };
     let found = format!(
         "{} sets a CPU quota of {cores:.2} cores: the broker is throttled when it exceeds the quota",
@@ -148,12 +153,12 @@ fn quota(host: &ProcSysfsReader) -> DoctorFinding {
     );
     let fix = "assign cores (cpuset, systemd AllowedCPUs=) instead of a quota (CPUQuota=, docker --cpus, Kubernetes \
                limits.cpu)";
-    DoctorFinding::warn("quota", found, fix)
+    DoctorCheckResult::warn("quota", found, fix)
 }
 
 /// Checks the CPU time that the hypervisor has stolen since boot. Some hypervisors charge disk I/O to the VM's CPU
 /// budget and then pause all its cores during heavy commits.
-fn stolen(host: &ProcSysfsReader, busy: &[usize]) -> DoctorFinding {
+fn stolen(host: &ProcSysfsReader, busy: &[usize]) -> DoctorCheckResult {
     let stat = host.read("proc/stat").unwrap_or_default();
     let (mut worked, mut stolen) = (0, 0);
     for core in busy {
@@ -167,10 +172,10 @@ fn stolen(host: &ProcSysfsReader, busy: &[usize]) -> DoctorFinding {
     let percent = 100.0 * stolen as f64 / (worked + stolen).max(1) as f64;
     let found = format!("the hypervisor stole {percent:.1} % of these cores' busy time since boot");
     if percent < STEAL_WARN_PERCENT {
-        return DoctorFinding::ok("steal", found);
+        return DoctorCheckResult::ok("steal", found);
     }
     let fix = "use dedicated vCPUs with headroom; disk and network I/O may count against the VM's CPU budget";
-    DoctorFinding::warn("steal", found, fix)
+    DoctorCheckResult::warn("steal", found, fix)
 }
 
 /// Share of stolen CPU time from which steal affects p99 latency.
@@ -179,12 +184,12 @@ const STEAL_WARN_PERCENT: f64 = 1.0;
 #[cfg(test)]
 mod tests {
     use super::super::host::fake_host;
-    use super::super::report::DoctorFindingSeverity;
+    use super::super::report::DoctorCheckSeverity;
     use super::*;
 
-    fn levels(files: &[(&str, &str)], cores: &str, allowed: &[usize]) -> Vec<(&'static str, DoctorFindingSeverity)> {
+    fn levels(files: &[(&str, &str)], cores: &str, allowed: &[usize]) -> Vec<(&'static str, DoctorCheckSeverity)> {
         let (_directory, host) = fake_host(files);
-        let request = CoreOptions { cores: Some(cores.to_owned()), ..CoreOptions::default() };
+        let request = CpuAffinityOptions { cores: Some(cores.to_owned()), ..CpuAffinityOptions::default() };
         check(&host, &request, allowed).into_iter().map(|finding| (finding.name, finding.level)).collect()
     }
 
@@ -198,7 +203,7 @@ mod tests {
             ("sys/devices/system/cpu/cpu2/topology/thread_siblings_list", "2,6\n"),
         ];
         let found = levels(&files, "2-3", &[0, 1, 2, 3]);
-        assert!(found.iter().all(|(_, level)| *level == DoctorFindingSeverity::Ok), "{found:?}");
+        assert!(found.iter().all(|(_, level)| *level == DoctorCheckSeverity::Ok), "{found:?}");
     }
 
     #[test]
@@ -217,20 +222,20 @@ mod tests {
         ];
         let found = levels(&files, "0-1", &[0, 1]);
         let expected = [
-            ("cores", DoctorFindingSeverity::Ok),
-            ("siblings", DoctorFindingSeverity::Warn),
-            ("cache", DoctorFindingSeverity::Ok),
-            ("isolation", DoctorFindingSeverity::Warn),
-            ("governor", DoctorFindingSeverity::Warn),
-            ("quota", DoctorFindingSeverity::Warn),
-            ("steal", DoctorFindingSeverity::Warn),
+            ("cores", DoctorCheckSeverity::Ok),
+            ("siblings", DoctorCheckSeverity::Warn),
+            ("cache", DoctorCheckSeverity::Ok),
+            ("isolation", DoctorCheckSeverity::Warn),
+            ("governor", DoctorCheckSeverity::Warn),
+            ("quota", DoctorCheckSeverity::Warn),
+            ("steal", DoctorCheckSeverity::Warn),
         ];
         assert_eq!(found, expected);
         let little = [("proc/stat", "cpu0 500 0 300 900 0 50 50 2\ncpu10 1 0 0 0 0 0 0 99\n")];
-        assert_eq!(levels(&little, "0", &[0, 1]).last(), Some(&("steal", DoctorFindingSeverity::Ok)));
-        assert_eq!(levels(&[], "0", &[0, 1])[0], ("cores", DoctorFindingSeverity::Warn));
-        assert_eq!(levels(&[], "0-3", &[0, 1])[0], ("cores", DoctorFindingSeverity::Warn));
-        assert_eq!(levels(&[], "8", &[0, 1]), [("cores", DoctorFindingSeverity::Fail)]);
+        assert_eq!(levels(&little, "0", &[0, 1]).last(), Some(&("steal", DoctorCheckSeverity::Ok)));
+        assert_eq!(levels(&[], "0", &[0, 1])[0], ("cores", DoctorCheckSeverity::Warn));
+        assert_eq!(levels(&[], "0-3", &[0, 1])[0], ("cores", DoctorCheckSeverity::Warn));
+        assert_eq!(levels(&[], "8", &[0, 1]), [("cores", DoctorCheckSeverity::Fail)]);
     }
 
     #[test]
@@ -241,10 +246,10 @@ mod tests {
         ];
         let allowed: Vec<usize> = (0..8).collect();
         let level = |cores| levels(&files, cores, &allowed).into_iter().find(|(name, _)| *name == "cache").unwrap().1;
-        assert_eq!(level("0-3"), DoctorFindingSeverity::Ok);
-        assert_eq!(level("0,4"), DoctorFindingSeverity::Warn);
+        assert_eq!(level("0-3"), DoctorCheckSeverity::Ok);
+        assert_eq!(level("0,4"), DoctorCheckSeverity::Warn);
         // No cache is shared by five cores, so a warning would have no fix.
-        assert_eq!(level("0-4"), DoctorFindingSeverity::Ok);
-        assert_eq!(level("0"), DoctorFindingSeverity::Ok);
+        assert_eq!(level("0-4"), DoctorCheckSeverity::Ok);
+        assert_eq!(level("0"), DoctorCheckSeverity::Ok);
     }
 }

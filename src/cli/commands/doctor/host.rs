@@ -13,7 +13,7 @@ impl ProcSysfsReader {
         Self { root: root.into() }
     }
 
-    /// The directory that contains `proc` and `sys`.
+    /// The directory under which `proc` and `sys` are read: `/`, or a fake tree in tests.
     pub(super) fn root(&self) -> &Path {
         &self.root
     }

@@ -4,124 +4,126 @@ use streamcast_session::KernelTls;
 use streamcast_shards::{IoUringProbeError, probe_io_uring};
 
 use super::host::ProcSysfsReader;
-use super::report::DoctorFinding;
+use super::report::DoctorCheckResult;
 
 /// Oldest Linux version with every io_uring feature that the shards use.
 const MIN_KERNEL_VERSION: (u32, u32) = (5, 19);
 
-pub(super) fn check(host: &ProcSysfsReader) -> Vec<DoctorFinding> {
+pub(super) fn check(host: &ProcSysfsReader) -> Vec<DoctorCheckResult> {
     let probed = probe_io_uring();
     vec![version(host), io_uring(host, probed), kernel_tls(), clock_source(host), clock_sync(), huge_pages(host)]
 }
 
-fn version(host: &ProcSysfsReader) -> DoctorFinding {
+fn version(host: &ProcSysfsReader) -> DoctorCheckResult {
     let Some(found) = host.sysctl("kernel.osrelease") else {
-        return DoctorFinding::ok("kernel", "unknown");
+        return DoctorCheckResult::ok("kernel", "unknown");
     };
     let mut numbers = found.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().unwrap_or(0));
     let version: (u32, u32) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     if version >= MIN_KERNEL_VERSION {
-        return DoctorFinding::ok("kernel", format!("Linux {found}"));
+        return DoctorCheckResult::ok("kernel", format!("Linux {found}"));
     }
     let (major, minor) = MIN_KERNEL_VERSION;
-    DoctorFinding::fail("kernel", format!("Linux {found}"), format!("boot Linux {major}.{minor} or newer"))
+    DoctorCheckResult::fail("kernel", format!("Linux {found}"), format!("boot Linux {major}.{minor} or newer"))
 }
 
-fn io_uring(host: &ProcSysfsReader, probed: Result<(), IoUringProbeError>) -> DoctorFinding {
+fn io_uring(host: &ProcSysfsReader, probed: Result<(), IoUringProbeError>) -> DoctorCheckResult {
     let disabled = host.sysctl("kernel.io_uring_disabled");
     match (probed, disabled.as_deref()) {
-        (Ok(()), Some("1")) => DoctorFinding::warn(
+        (Ok(()), Some("1")) => DoctorCheckResult::warn(
             "io_uring",
             "available to this user only, kernel.io_uring_disabled is 1",
             "run the broker as this user too, or: sysctl -w kernel.io_uring_disabled=0",
         ),
-        (Ok(()), _) => DoctorFinding::ok("io_uring", "available"),
-        (Err(_), Some("2")) => DoctorFinding::fail(
+        (Ok(()), _) => DoctorCheckResult::ok("io_uring", "available"),
+        (Err(_), Some("2")) => DoctorCheckResult::fail(
             "io_uring",
             "disabled, kernel.io_uring_disabled is 2",
             "sysctl -w kernel.io_uring_disabled=0, and persist it in /etc/sysctl.d",
         ),
-        (Err(error), _) => DoctorFinding::from_error("io_uring", &error, "use a kernel with io_uring"),
+        (Err(error), _) => DoctorCheckResult::from_error("io_uring", &error, "use a kernel with io_uring"),
     }
 }
 
 /// Reports kernel TLS support. Never a warning, because shards can encrypt in user space.
-fn kernel_tls() -> DoctorFinding {
+fn kernel_tls() -> DoctorCheckResult {
     match KernelTls::probe() {
-        Ok(kernel) => DoctorFinding::ok("kernel tls", format!("{kernel}; used with `tls.kernel = \"auto\"`")),
-        Err(error) => DoctorFinding::ok("kernel tls", format!("unavailable, so shards encrypt in user space: {error}")),
+        Ok(kernel) => DoctorCheckResult::ok("kernel tls", format!("{kernel}; used with `tls.kernel = \"auto\"`")),
+        Err(error) => {
+            DoctorCheckResult::ok("kernel tls", format!("unavailable, so shards encrypt in user space: {error}"))
+        }
     }
 }
 
-fn clock_source(host: &ProcSysfsReader) -> DoctorFinding {
+fn clock_source(host: &ProcSysfsReader) -> DoctorCheckResult {
     const FILE: &str = "sys/devices/system/clocksource/clocksource0/current_clocksource";
     let found = host.read(FILE).unwrap_or_else(|| "unknown".to_owned());
-    // With these clock sources, every clock read is a slow system call instead of a vDSO call.
+    // Warn about kernel clock sources that lack vDSO support, with which every clock read is a slow system call.
     if matches!(found.as_str(), "hpet" | "acpi_pm" | "jiffies" | "xen") {
         let fix = format!("boot with clocksource=tsc tsc=reliable, or: echo tsc > /{FILE}");
-        return DoctorFinding::warn("clock source", found, fix);
+        return DoctorCheckResult::warn("clock source", found, fix);
     }
-    DoctorFinding::ok("clock source", found)
+    DoctorCheckResult::ok("clock source", found)
 }
 
-fn clock_sync() -> DoctorFinding {
+fn clock_sync() -> DoctorCheckResult {
     // SAFETY: an all-zero `timex` is valid; its `modes` of 0 only queries the clock state.
     let state = unsafe { libc::adjtimex(&mut std::mem::zeroed()) };
     clock_sync_finding(state)
 }
 
-fn clock_sync_finding(state: i32) -> DoctorFinding {
+fn clock_sync_finding(state: i32) -> DoctorCheckResult {
     match state {
-        libc::TIME_ERROR => DoctorFinding::warn(
+        libc::TIME_ERROR => DoctorCheckResult::warn(
             "clock sync",
             "the clock is not synchronised; row timestamps come from it",
             "run chrony or systemd-timesyncd",
         ),
-        state if state < 0 => DoctorFinding::ok("clock sync", "unknown, adjtimex is not permitted"),
-        _ => DoctorFinding::ok("clock sync", "synchronised"),
+        state if state < 0 => DoctorCheckResult::ok("clock sync", "unknown, adjtimex is not permitted"),
+        _ => DoctorCheckResult::ok("clock sync", "synchronised"),
     }
 }
 
-fn huge_pages(host: &ProcSysfsReader) -> DoctorFinding {
+fn huge_pages(host: &ProcSysfsReader) -> DoctorCheckResult {
     let found = host.read("sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
     let chosen = found.split(['[', ']']).nth(1).unwrap_or("unknown").to_owned();
     if chosen == "always" {
         let fix = "echo madvise > /sys/kernel/mm/transparent_hugepage/enabled";
-        return DoctorFinding::warn("huge pages", "always: small buffers take 2 MiB of memory each", fix);
+        return DoctorCheckResult::warn("huge pages", "always: small buffers take 2 MiB of memory each", fix);
     }
-    DoctorFinding::ok("huge pages", chosen)
+    DoctorCheckResult::ok("huge pages", chosen)
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::host::fake_host;
-    use super::super::report::DoctorFindingSeverity;
+    use super::super::report::DoctorCheckSeverity;
     use super::*;
 
     #[test]
     fn kernel_version_is_checked() {
         for (release, level) in [
-            ("6.18.4-generic\n", DoctorFindingSeverity::Ok),
-            ("5.19.0", DoctorFindingSeverity::Ok),
-            ("10.0", DoctorFindingSeverity::Ok),
-            ("5.15.0-91", DoctorFindingSeverity::Fail),
-            ("4.9", DoctorFindingSeverity::Fail),
-            ("", DoctorFindingSeverity::Fail),
+            ("6.18.4-generic\n", DoctorCheckSeverity::Ok),
+            ("5.19.0", DoctorCheckSeverity::Ok),
+            ("10.0", DoctorCheckSeverity::Ok),
+            ("5.15.0-91", DoctorCheckSeverity::Fail),
+            ("4.9", DoctorCheckSeverity::Fail),
+            ("", DoctorCheckSeverity::Fail),
         ] {
             let (_directory, host) = fake_host(&[("proc/sys/kernel/osrelease", release)]);
             assert_eq!(version(&host).level, level, "{release}");
         }
-        assert_eq!(version(&fake_host(&[]).1).level, DoctorFindingSeverity::Ok, "/proc may hide it");
+        assert_eq!(version(&fake_host(&[]).1).level, DoctorCheckSeverity::Ok, "/proc may hide it");
     }
 
     #[test]
     fn io_uring_finding_names_the_restriction() {
         let forbidden = || Err(IoUringProbeError::Forbidden);
         for (setting, probed, level, found) in [
-            ("0", Ok(()), DoctorFindingSeverity::Ok, "available"),
-            ("1", Ok(()), DoctorFindingSeverity::Warn, "available to this user only"),
-            ("2", forbidden(), DoctorFindingSeverity::Fail, "disabled"),
-            ("0", forbidden(), DoctorFindingSeverity::Fail, "io_uring is forbidden"),
+            ("0", Ok(()), DoctorCheckSeverity::Ok, "available"),
+            ("1", Ok(()), DoctorCheckSeverity::Warn, "available to this user only"),
+            ("2", forbidden(), DoctorCheckSeverity::Fail, "disabled"),
+            ("0", forbidden(), DoctorCheckSeverity::Fail, "io_uring is forbidden"),
         ] {
             let (_directory, host) = fake_host(&[("proc/sys/kernel/io_uring_disabled", setting)]);
             let finding = io_uring(&host, probed);
@@ -135,14 +137,14 @@ mod tests {
         let clock = "sys/devices/system/clocksource/clocksource0/current_clocksource";
         let pages = "sys/kernel/mm/transparent_hugepage/enabled";
         for (source, huge, levels) in [
-            ("tsc\n", "always [madvise] never\n", (DoctorFindingSeverity::Ok, DoctorFindingSeverity::Ok)),
-            ("hpet", "[always] madvise never", (DoctorFindingSeverity::Warn, DoctorFindingSeverity::Warn)),
-            ("kvm-clock", "", (DoctorFindingSeverity::Ok, DoctorFindingSeverity::Ok)),
+            ("tsc\n", "always [madvise] never\n", (DoctorCheckSeverity::Ok, DoctorCheckSeverity::Ok)),
+            ("hpet", "[always] madvise never", (DoctorCheckSeverity::Warn, DoctorCheckSeverity::Warn)),
+            ("kvm-clock", "", (DoctorCheckSeverity::Ok, DoctorCheckSeverity::Ok)),
         ] {
             let (_directory, host) = fake_host(&[(clock, source), (pages, huge)]);
             assert_eq!((clock_source(&host).level, huge_pages(&host).level), levels, "{source}");
         }
-        assert_eq!(clock_sync_finding(libc::TIME_ERROR).level, DoctorFindingSeverity::Warn);
-        assert_eq!(clock_sync_finding(libc::TIME_OK).level, DoctorFindingSeverity::Ok);
+        assert_eq!(clock_sync_finding(libc::TIME_ERROR).level, DoctorCheckSeverity::Warn);
+        assert_eq!(clock_sync_finding(libc::TIME_OK).level, DoctorCheckSeverity::Ok);
     }
 }

@@ -5,14 +5,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::host::ProcSysfsReader;
-use super::report::DoctorFinding;
+use super::report::DoctorCheckResult;
 
-pub(super) fn check(host: &ProcSysfsReader) -> Vec<DoctorFinding> {
+pub(super) fn check(host: &ProcSysfsReader) -> Vec<DoctorCheckResult> {
     vec![reuse_port(), backlog(host), send_buffers(host)]
 }
 
 /// Checks `SO_REUSEPORT`, which lets every shard listen on the same port.
-fn reuse_port() -> DoctorFinding {
+fn reuse_port() -> DoctorCheckResult {
     let listen = |port: u16| -> std::io::Result<(Socket, u16)> {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::TCP))?;
         socket.set_reuse_port(true)?;
@@ -23,8 +23,8 @@ fn reuse_port() -> DoctorFinding {
     };
     let both = listen(0).and_then(|(first, port)| listen(port).map(|second| (first, second)));
     match both {
-        Ok(_) => DoctorFinding::ok("listeners", "several on one port (SO_REUSEPORT)"),
-        Err(error) => DoctorFinding::fail(
+        Ok(_) => DoctorCheckResult::ok("listeners", "several on one port (SO_REUSEPORT)"),
+        Err(error) => DoctorCheckResult::fail(
             "listeners",
             format!("cannot bind two listeners to one port: {error}"),
             "allow TCP sockets on 127.0.0.1 with SO_REUSEPORT in this container or sandbox",
@@ -32,29 +32,29 @@ fn reuse_port() -> DoctorFinding {
     }
 }
 
-fn backlog(host: &ProcSysfsReader) -> DoctorFinding {
+fn backlog(host: &ProcSysfsReader) -> DoctorCheckResult {
     let read = |name: &str| host.sysctl(name).and_then(|text| text.parse::<u64>().ok());
     let (queue, half_open) = (read("net.core.somaxconn"), read("net.ipv4.tcp_max_syn_backlog"));
     let found = format!("somaxconn {}, tcp_max_syn_backlog {}", known(queue), known(half_open));
     if queue.is_some_and(|queue| queue < 4_096) || half_open.is_some_and(|half_open| half_open < 1_024) {
         let fix = "install deploy/90-streamcast-uring.conf, or: sysctl -w net.core.somaxconn=8192 \
                    net.ipv4.tcp_max_syn_backlog=16384";
-        return DoctorFinding::warn("accept queue", found, fix);
+        return DoctorCheckResult::warn("accept queue", found, fix);
     }
-    DoctorFinding::ok("accept queue", found)
+    DoctorCheckResult::ok("accept queue", found)
 }
 
-fn send_buffers(host: &ProcSysfsReader) -> DoctorFinding {
+fn send_buffers(host: &ProcSysfsReader) -> DoctorCheckResult {
     const NAME: &str = "send buffers";
-    let Some(found) = host.sysctl("net.ipv4.tcp_wmem") else { return DoctorFinding::ok(NAME, "unknown") };
+    let Some(found) = host.sysctl("net.ipv4.tcp_wmem") else { return DoctorCheckResult::ok(NAME, "unknown") };
     let max_bytes = found.split_whitespace().nth(2).and_then(|max_bytes| max_bytes.parse::<u64>().ok()).unwrap_or(0);
     let shown = format!("tcp_wmem {}", found.split_whitespace().collect::<Vec<_>>().join(" "));
     if max_bytes < 1 << 20 {
         let fix =
             "sysctl -w net.ipv4.tcp_wmem='4096 16384 4194304', so that a burst fits in a slow subscriber's buffer";
-        return DoctorFinding::warn(NAME, shown, fix);
+        return DoctorCheckResult::warn(NAME, shown, fix);
     }
-    DoctorFinding::ok(NAME, shown)
+    DoctorCheckResult::ok(NAME, shown)
 }
 
 fn known(value: Option<u64>) -> String {
@@ -64,15 +64,15 @@ fn known(value: Option<u64>) -> String {
 #[cfg(test)]
 mod tests {
     use super::super::host::fake_host;
-    use super::super::report::DoctorFindingSeverity;
+    use super::super::report::DoctorCheckSeverity;
     use super::*;
 
     #[test]
     fn queue_and_buffer_findings_follow_thresholds() {
         for (queue, half_open, buffers, levels) in [
-            ("4096", "2048", "4096\t16384\t4194304\n", (DoctorFindingSeverity::Ok, DoctorFindingSeverity::Ok)),
-            ("128", "2048", "4096 16384 65536", (DoctorFindingSeverity::Warn, DoctorFindingSeverity::Warn)),
-            ("65535", "128", "", (DoctorFindingSeverity::Warn, DoctorFindingSeverity::Warn)),
+            ("4096", "2048", "4096\t16384\t4194304\n", (DoctorCheckSeverity::Ok, DoctorCheckSeverity::Ok)),
+            ("128", "2048", "4096 16384 65536", (DoctorCheckSeverity::Warn, DoctorCheckSeverity::Warn)),
+            ("65535", "128", "", (DoctorCheckSeverity::Warn, DoctorCheckSeverity::Warn)),
         ] {
             let (_directory, host) = fake_host(&[
                 ("proc/sys/net/core/somaxconn", queue),
@@ -84,12 +84,12 @@ mod tests {
         let (_directory, host) = fake_host(&[]);
         assert_eq!(
             (backlog(&host).level, send_buffers(&host).level),
-            (DoctorFindingSeverity::Ok, DoctorFindingSeverity::Ok)
+            (DoctorCheckSeverity::Ok, DoctorCheckSeverity::Ok)
         );
     }
 
     #[test]
     fn this_host_supports_reuse_port() {
-        assert_eq!(reuse_port().level, DoctorFindingSeverity::Ok);
+        assert_eq!(reuse_port().level, DoctorCheckSeverity::Ok);
     }
 }

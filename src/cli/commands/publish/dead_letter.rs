@@ -15,7 +15,7 @@ use crate::cli::error::CliError;
 use crate::cli::print::{ends_with_partial_line, is_shutdown_requested, write_until_shutdown};
 use crate::logging::WRITE_TIMEOUT_MS;
 
-/// Offset of the byte-range lock that is held while the dead-letter file is read or written.
+/// The byte of the dead-letter file that is locked with `fcntl` while the file is read or written.
 const IO_LOCK_BYTE: i64 = 0;
 
 /// Start of the `fcntl` byte-range locks on the dead-letter file that keep two `publish` runs from using the same
@@ -34,9 +34,11 @@ pub(super) struct DeadLetterFile {
     continued: bool,
     /// Input lines that earlier `publish` runs recorded in the dead-letter file as rejected.
     pub rejected_earlier: DeadLetterLines,
-    /// Stream id for dead-letter records: first the one found in existing records, then that of the connected stream.
+    /// Stream UUID to write into dead-letter records: initially the one found in the file's existing records, then the
+    /// one that the broker reports on connect.
     pub stream_id: Option<String>,
-    /// Number of rows that this run appended to a regular file.
+    /// Number of rejected rows that this `publish` run appended to the dead-letter file; counted only for a regular
+    /// file.
     added: u64,
 }
 
@@ -54,7 +56,8 @@ impl DeadLetterFile {
     ) -> Result<Self, CliError> {
         let Some(path) = path else { return Ok(Self::default()) };
         let with_path = |source| CliError::DeadLetterIo { path: path.to_owned(), source };
-        // A pipe is opened write-only: a process that also holds the read end would never get EPIPE.
+        // If the dead-letter path is a pipe, open it write-only: a process that also holds the read end would never get
+        // EPIPE when the reader exits.
         let is_regular = !is_device(path);
         let mut file = OpenOptions::new().read(is_regular).append(true).create(true).open(path).map_err(with_path)?;
         let (mut rejected_earlier, mut stream_id) = (DeadLetterLines::new(), None);
@@ -139,8 +142,8 @@ impl DeadLetterFile {
         self.file.as_ref().filter(|_| self.publisher.is_none() && self.added > 0).map_or(Ok(()), File::sync_data)
     }
 
-    /// Warning that a rerun of the same input needs this dead-letter file, if this run added records that affect
-    /// sequence numbers.
+    /// Returns a warning that publishing the same input again needs this dead-letter file. Rejected rows use no
+    /// sequence number, so a rerun that does not skip them would store rows twice.
     pub(super) fn rerun_warning(&self) -> Option<String> {
         let is_numbered = self.publisher.is_some() && !self.continued;
         (is_numbered && self.added > 0).then(|| {
@@ -158,8 +161,8 @@ pub(super) fn is_device(path: &Path) -> bool {
     path.metadata().is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
 }
 
-/// Whether a dead-letter record affects the sequence numbers of this run: it has the same stream and publisher id, and
-/// was not written by a `--continue` run.
+/// Whether a dead-letter record refers to the input of this `publish` run: it has the same stream and publisher id, and
+/// was not written with `--continue`.
 fn belongs_to_input(record: &Value, stream: &str, publisher: &str) -> bool {
     // Dead-letter records from older versions have no `stream` or `publisher` key, and match any stream and publisher.
     let has = |key: &str, ours: &str| record.get(key).is_none_or(|value| value == ours);

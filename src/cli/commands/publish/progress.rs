@@ -16,7 +16,7 @@ pub(super) struct PublishProgress {
     quiet: bool,
     bar: ProgressBar,
     started: Instant,
-    /// Whether the run has connected to the broker at least once.
+    /// Whether the `publish` command has connected to the broker at least once.
     pub connected: bool,
     /// Whether the stream is durable rather than live-only.
     pub durable: bool,
@@ -26,7 +26,7 @@ pub(super) struct PublishProgress {
     pub duplicates: u64,
     /// Rows skipped because the broker had stored them before this run or before a reconnect.
     pub skipped: u64,
-    /// Rows that were rejected.
+    /// Number of input rows that were rejected during this `publish` run.
     pub rejected: u64,
     /// Unacknowledged rows that were resent and may be stored twice.
     pub resent: u64,
@@ -64,7 +64,8 @@ impl PublishProgress {
         }
     }
 
-    /// Counts a rejected row, and prints the first [`MAX_REPORTED_REJECTIONS`].
+    /// Counts a rejected input row, and prints its line number and reason unless [`MAX_REPORTED_REJECTIONS`] rows were
+    /// already printed.
     pub(super) fn reject(&mut self, rejected: &RejectedLine) {
         self.rejected += 1;
         if self.rejected <= MAX_REPORTED_REJECTIONS {
@@ -74,7 +75,7 @@ impl PublishProgress {
         }
     }
 
-    /// Clears the progress line and prints the final counts, unless the run never connected.
+    /// Clears the progress line of `publish` and prints the final row counts, unless it never connected to the broker.
     pub(super) fn finish(&self) {
         self.bar.finish_and_clear();
         if !self.quiet && self.connected {

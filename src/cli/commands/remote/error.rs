@@ -5,11 +5,11 @@ use serde_json::Value;
 use streamcast_proto::Schema;
 use streamcast_table::TableLayout;
 
-use crate::error_report::ErrorReport;
+use crate::error_report::TypeErasedDiagnostic;
 
 /// A control API request that was rejected, or whose operation did not succeed in time.
 #[derive(Debug, thiserror::Error, Diagnostic)]
-pub(super) enum RemoteError {
+pub(super) enum ControlApiOperationError {
     #[error("no control API at this address (HTTP 404)")]
     #[diagnostic(code(remote_no_control_api), help("Pass the broker's `control_listen` address to --broker."))]
     NoControlApi,
@@ -44,29 +44,33 @@ pub(super) enum RemoteError {
 }
 
 /// Reports an error response of the control API, with advice for its code.
-pub(super) fn rejection(status: u16, api_code: Option<&str>) -> ErrorReport {
-    let report = ErrorReport::new(&RemoteError::Rejected { status, api_code: api_code.map(str::to_owned) });
+pub(super) fn rejection(status: u16, api_code: Option<&str>) -> TypeErasedDiagnostic {
+    let report = TypeErasedDiagnostic::new(&ControlApiOperationError::Rejected {
+        status,
+        api_code: api_code.map(str::to_owned),
+    });
     match api_code.and_then(advice) {
         Some(help) => report.suggest(help),
         None => report,
     }
 }
 
-/// Reports a rejected declaration. The response has no detail, so the declaration is validated again locally.
-pub(super) fn invalid_declaration(declaration: &Value) -> ErrorReport {
+/// Explains why the control API rejected a stream declaration. The response gives no reason, so the schema and sort
+/// order are validated again locally to find it.
+pub(super) fn invalid_declaration(declaration: &Value) -> TypeErasedDiagnostic {
     let schema = match Schema::compile_strict(&declaration["schema"], true) {
         Ok(schema) => schema,
-        Err(error) => return ErrorReport::new(&error).context("the broker rejected the declaration"),
+        Err(error) => return TypeErasedDiagnostic::new(&error).context("the broker rejected the declaration"),
     };
     if let Err(error) = TableLayout::for_new_log(&schema) {
-        return ErrorReport::new(&error).context("the broker rejected the declaration");
+        return TypeErasedDiagnostic::new(&error).context("the broker rejected the declaration");
     }
     let sort_by = declaration["sort_by"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let sort_by: Vec<String> = sort_by.map(str::to_owned).collect();
     let reason =
         schema.invalid_sort_column(&sort_by).map(|(column, reason)| format!("sort column `{column}` {reason}"));
     let profile = declaration["storage_profile"].as_str().filter(|_| reason.is_none());
-    let report = ErrorReport::new(&RemoteError::InvalidDeclaration { reason });
+    let report = TypeErasedDiagnostic::new(&ControlApiOperationError::InvalidDeclaration { reason });
     match profile {
         Some(profile) => {
             report.suggest(format!("Check that --profile {profile} is in the broker's [registry.profiles]."))

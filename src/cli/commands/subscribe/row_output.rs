@@ -6,7 +6,7 @@ use std::io::{self, Seek, SeekFrom, Write};
 use std::os::fd::AsFd;
 
 use rustix::fs::{OFlags, fcntl_getfl};
-use streamcast_client::{CursorError, CursorFile, CursorPosition};
+use streamcast_client::{SavedConsumerOffset, SavedOffsetFile, SavedOffsetFileError};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -19,53 +19,54 @@ const MAX_QUEUED_BATCHES: usize = 4;
 /// Formatted rows for stdout, with the cursor position to save after writing them.
 #[derive(Debug, Default)]
 pub(super) struct StdoutRowBatch {
-    /// Complete, newline-terminated lines.
+    /// Rows formatted for stdout, as complete, newline-terminated lines.
     pub bytes: Vec<u8>,
     /// Stream position of the batch's last row, to save in the cursor file; `None` if there is no cursor file or the
     /// stream has no offsets.
-    pub position: Option<CursorPosition>,
+    pub position: Option<SavedConsumerOffset>,
 }
 
 /// Reason that the output thread of `subscribe` stopped early.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
-pub(super) enum RowOutputError {
-    /// The reader of stdout closed the pipe.
+pub(super) enum StdoutWriterError {
+    /// Error: the process that reads stdout closed the pipe.
     #[error("stdout was closed")]
     #[diagnostic(code(stdout_io))]
     Closed,
-    /// Writing or syncing stdout failed.
+    /// Error: writing rows to stdout, or fsyncing it, failed.
     #[error("cannot write to stdout: {0}")]
     #[diagnostic(code(stdout_io))]
     Write(io::Error),
-    /// The cursor file could not be saved.
+    /// Error: the `--cursor` file, which records the last printed offset, could not be saved.
     #[error(transparent)]
     #[diagnostic(transparent)]
-    Cursor(#[from] CursorError),
+    Cursor(#[from] SavedOffsetFileError),
 }
 
 /// Handle to the thread that writes subscribed rows to stdout.
-pub(super) struct RowOutput {
+pub(super) struct StdoutWriterThreadHandle {
     sender: mpsc::Sender<StdoutRowBatch>,
-    finished: oneshot::Receiver<Result<(), RowOutputError>>,
+    finished: oneshot::Receiver<Result<(), StdoutWriterError>>,
     progress: watch::Receiver<()>,
 }
 
-impl RowOutput {
+impl StdoutWriterThreadHandle {
     /// Spawns the output thread.
     ///
     /// # Errors
     /// Fails if stdout is closed or the thread cannot be spawned.
-    pub(super) fn start(cursor: Option<CursorFile>) -> io::Result<Self> {
+    pub(super) fn start(cursor: Option<SavedOffsetFile>) -> io::Result<Self> {
         let (sender, mut receiver) = mpsc::channel::<StdoutRowBatch>(MAX_QUEUED_BATCHES);
         let (outcome, ended) = oneshot::channel();
-        let mut target = OutputFile::new(File::from(io::stdout().as_fd().try_clone_to_owned()?))?;
+        let mut target = UnbufferedStdout::new(File::from(io::stdout().as_fd().try_clone_to_owned()?))?;
         let progress = target.progress.subscribe();
         std::thread::Builder::new().name("output".to_owned()).spawn(move || {
             let mut write_all = || {
-                target.terminate_partial_line().map_err(RowOutputError::Write)?;
+                target.terminate_partial_line().map_err(StdoutWriterError::Write)?;
                 while let Some(mut lines) = receiver.blocking_recv() {
                     if target.is_regular && cursor.is_some() {
-                        // Merge queued batches, so that they share the three fsyncs (output, cursor file, directory).
+                        // Merge queued row batches into one write, so that they share the three fsyncs needed to save
+                        // the position: output file, cursor file and its directory.
                         for more in std::iter::from_fn(|| receiver.try_recv().ok()).take(MAX_QUEUED_BATCHES) {
                             lines.bytes.extend(more.bytes);
                             lines.position = more.position.or(lines.position);
@@ -75,7 +76,8 @@ impl RowOutput {
                 }
                 Ok(())
             };
-            // The send fails only if `subscribe` has stopped waiting for the output thread.
+            // Ignore a failed send of the result: it only means that `subscribe` has stopped waiting for the output
+            // thread.
             let _ = outcome.send(write_all());
         })?;
         Ok(Self { sender, finished: ended, progress })
@@ -86,7 +88,8 @@ impl RowOutput {
         self.progress.clone()
     }
 
-    /// Waits for capacity in the queue. Returns false if the output thread has stopped.
+    /// Waits until the queue of row batches for the stdout writer thread has a free slot. Returns false if the thread
+    /// has stopped.
     pub(super) async fn ready(&self) -> bool {
         self.sender.reserve().await.is_ok()
     }
@@ -97,7 +100,8 @@ impl RowOutput {
         let reader_gone = async {
             // SAFETY: this process never closes or replaces stdout, so the descriptor stays valid.
             let watched = unsafe { AsyncFd::register_with_interest(io::stdout(), Interest::ERROR) };
-            // Regular files cannot be registered with epoll.
+            // Registering stdout with epoll fails if it is a regular file. A file has no reader that could exit, so
+            // there is nothing to watch.
             let Ok(pipe) = watched else { return false };
             pipe.ready(Interest::ERROR).await.is_ok()
         };
@@ -117,23 +121,28 @@ impl RowOutput {
     ///
     /// # Errors
     /// Returns the error that stopped the output thread.
-    pub(super) async fn finish(self) -> Result<(), RowOutputError> {
+    pub(super) async fn finish(self) -> Result<(), StdoutWriterError> {
         drop(self.sender);
-        // If the output thread panicked, the panic message is already on stderr.
-        self.finished.await.unwrap_or(Err(RowOutputError::Closed))
+        // If the output thread panicked, treat stdout as closed; the panic message is already on stderr.
+        self.finished.await.unwrap_or(Err(StdoutWriterError::Closed))
     }
 }
 
-fn write(target: &mut OutputFile, lines: &StdoutRowBatch, cursor: Option<&CursorFile>) -> Result<(), RowOutputError> {
+fn write(
+    target: &mut UnbufferedStdout,
+    lines: &StdoutRowBatch,
+    cursor: Option<&SavedOffsetFile>,
+) -> Result<(), StdoutWriterError> {
     target.write(&lines.bytes).map_err(|error| match error.kind() {
-        io::ErrorKind::BrokenPipe => RowOutputError::Closed,
-        _ => RowOutputError::Write(error),
+        io::ErrorKind::BrokenPipe => StdoutWriterError::Closed,
+        _ => StdoutWriterError::Write(error),
     })?;
     if let (Some(cursor), Some(position)) = (cursor, &lines.position) {
-        target.sync().map_err(RowOutputError::Write)?;
+        target.sync().map_err(StdoutWriterError::Write)?;
         if let Err(error) = cursor.save(position) {
-            // Saving the cursor file failed. Unless it advanced anyway, the next run prints these rows again, so
-            // truncate them off the output file. If that fails too, rows are duplicated but never lost.
+            // Saving the last printed offset to the cursor file failed. Unless the new offset was stored anyway, the
+            // next `subscribe` prints these rows again, so truncate them off the output file. If that fails too, rows
+            // are duplicated but never lost.
             if cursor.load().is_ok_and(|saved| saved.is_none_or(|saved| saved.offset != position.offset)) {
                 let _ = target.undo_last_write(lines.bytes.len() as u64);
             }
@@ -144,18 +153,18 @@ fn write(target: &mut OutputFile, lines: &StdoutRowBatch, cursor: Option<&Cursor
 }
 
 /// Unbuffered handle to stdout. `io::Stdout` is avoided because it would retry a failed write at process exit.
-struct OutputFile {
+struct UnbufferedStdout {
     file: File,
     /// Whether stdout is a regular file rather than a pipe or a terminal.
     is_regular: bool,
-    /// Whether the file was opened with `O_APPEND`.
+    /// Whether stdout was opened with `O_APPEND`, so that writes ignore the file position.
     appends: bool,
     /// End of the output file before the last write, in bytes; used to undo that write.
     len_before_write: u64,
     progress: watch::Sender<()>,
 }
 
-impl OutputFile {
+impl UnbufferedStdout {
     fn new(file: File) -> io::Result<Self> {
         let is_regular = file.metadata()?.is_file();
         let appends = fcntl_getfl(&file)?.contains(OFlags::APPEND);
@@ -176,7 +185,8 @@ impl OutputFile {
     /// Writes all of `bytes`. On failure, a regular file is truncated back to its previous length.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         if self.is_regular {
-            // The file position lies beyond the end after another process, such as logrotate, has truncated the file.
+            // Record where this write will start, so that it can be undone. That is the file position rather than the
+            // length if another process, such as logrotate, has truncated the file.
             let position = if self.appends { 0 } else { self.file.stream_position().unwrap_or(0) };
             self.len_before_write = self.file.metadata()?.len().max(position);
         }
@@ -191,7 +201,8 @@ impl OutputFile {
                     continue;
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                // Another process that shares the pipe or terminal may have set `O_NONBLOCK`.
+                // Retry on `WouldBlock`: another process that shares the stdout pipe or terminal may have set
+                // `O_NONBLOCK`.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     std::thread::sleep(std::time::Duration::from_millis(1));
                     continue;
@@ -206,8 +217,8 @@ impl OutputFile {
         Ok(())
     }
 
-    /// Truncates the last write off a regular file, unless another process has appended since. Compares file lengths,
-    /// because processes started by one shell share the file position.
+    /// Undoes the last write to a redirected stdout by truncating the file, unless another process has appended since.
+    /// That is detected by file length, because processes started by one shell share the file position.
     fn undo_last_write(&mut self, bytes: u64) -> io::Result<()> {
         if !self.is_regular || bytes == 0 {
             return Ok(());
@@ -244,15 +255,18 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("rows");
         fs::write(&path, "old\n").expect("written");
-        let mut target = OutputFile::new(File::options().append(true).open(&path).expect("opened")).expect("a file");
+        let mut target =
+            UnbufferedStdout::new(File::options().append(true).open(&path).expect("opened")).expect("a file");
         let lines = |text: &str| StdoutRowBatch {
             bytes: text.as_bytes().to_vec(),
-            position: Some(CursorPosition { offset: 1, stream_id: None }),
+            position: Some(SavedConsumerOffset { offset: 1, stream_id: None }),
         };
-        let (good, bad) =
-            (CursorFile::new(&directory.path().join("c")), CursorFile::new(&directory.path().join("no/such")));
+        let (good, bad) = (
+            SavedOffsetFile::new(&directory.path().join("c")),
+            SavedOffsetFile::new(&directory.path().join("no/such")),
+        );
         write(&mut target, &lines("1\n"), Some(&good)).expect("written");
-        assert!(matches!(write(&mut target, &lines("2\n"), Some(&bad)), Err(RowOutputError::Cursor(_))));
+        assert!(matches!(write(&mut target, &lines("2\n"), Some(&bad)), Err(StdoutWriterError::Cursor(_))));
         assert_eq!(fs::read_to_string(&path).expect("read"), "old\n1\n");
         // Rows that another process appended are not truncated.
         target.write(b"2\n").expect("written");
@@ -265,7 +279,7 @@ mod tests {
     fn non_blocking_pipe_receives_whole_lines() {
         let (mut reader, writer) = io::pipe().expect("a pipe");
         rustix::fs::fcntl_setfl(&writer, OFlags::NONBLOCK).expect("not blocking");
-        let mut target = OutputFile::new(File::from(std::os::fd::OwnedFd::from(writer))).expect("a pipe");
+        let mut target = UnbufferedStdout::new(File::from(std::os::fd::OwnedFd::from(writer))).expect("a pipe");
         let lines = "a line of some length\n".repeat(20_000).into_bytes();
         let mut got = Vec::new();
         std::thread::scope(|threads| {

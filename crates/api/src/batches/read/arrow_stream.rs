@@ -1,6 +1,6 @@
 //! Encodes entries as an Arrow IPC stream.
 
-use streamcast_proto::{ErrorExt as _, Schema};
+use streamcast_proto::{DiagnosticDisplayExt as _, Schema};
 use streamcast_table::{ArrowStreamEncoder, ParquetCodecError, TableLayout};
 
 use super::render;
@@ -27,8 +27,8 @@ impl ArrowResponseEncoder {
         ipc.map(|ipc| Self { ipc, next_offset: i64::MIN }).map_err(|error| encoding_failed(&error))
     }
 
-    /// Encodes the rows in `frames` that are not encoded yet, up to [`MAX_PAGE_BYTES`] of Arrow data, where nulls also
-    /// take space. Returns the bytes, and true if the same frames must be passed again for the remaining rows.
+    /// Encodes the not yet encoded rows in `frames` as Arrow IPC data, stopping at [`MAX_PAGE_BYTES`] of output.
+    /// Returns the output, and true if rows remain and the same `frames` must be passed again.
     ///
     /// # Errors
     /// 503 if a row is corrupt.

@@ -15,14 +15,14 @@ const CHUNK_BYTES: usize = 64 << 10;
 const CHUNK_ENTRIES: i64 = 500;
 
 /// Renders an insert response that lists every entry's id, cursor and offset.
-pub(crate) struct InsertResponseChunks {
+pub(crate) struct InsertResponseChunkIterator {
     stream: Arc<BatchApiStreamHandle>,
     inserted: CommittedBatch,
     /// Offset of the next entry to render; `None` once the response is complete.
     next: Option<i64>,
 }
 
-impl InsertResponseChunks {
+impl InsertResponseChunkIterator {
     /// Creates the response for a committed batch.
     #[must_use]
     pub(crate) fn new(stream: Arc<BatchApiStreamHandle>, inserted: CommittedBatch) -> Self {
@@ -30,7 +30,7 @@ impl InsertResponseChunks {
     }
 }
 
-impl Iterator for InsertResponseChunks {
+impl Iterator for InsertResponseChunkIterator {
     type Item = Vec<u8>;
 
     fn next(&mut self) -> Option<Vec<u8>> {
@@ -42,14 +42,15 @@ impl Iterator for InsertResponseChunks {
 }
 
 /// Renders a page of rows as newline-delimited JSON.
-pub(crate) struct NdjsonChunks {
+pub(crate) struct NdjsonResponseChunkIterator {
     stream: Arc<BatchApiStreamHandle>,
     page: Arc<CachedReadPage>,
-    /// Index of the current buffer in the page's frames, and the byte position within that buffer.
+    /// Position of the next row to render as NDJSON: an index into `page.frames` and a byte position within that
+    /// buffer.
     position: (usize, usize),
 }
 
-impl NdjsonChunks {
+impl NdjsonResponseChunkIterator {
     /// Creates an iterator that renders the rows of `page` as chunks of newline-delimited JSON.
     #[must_use]
     pub(crate) fn new(stream: Arc<BatchApiStreamHandle>, page: Arc<CachedReadPage>) -> Self {
@@ -57,7 +58,7 @@ impl NdjsonChunks {
     }
 }
 
-impl Iterator for NdjsonChunks {
+impl Iterator for NdjsonResponseChunkIterator {
     type Item = Vec<u8>;
 
     fn next(&mut self) -> Option<Vec<u8>> {
@@ -75,14 +76,14 @@ impl Iterator for NdjsonChunks {
 }
 
 /// Renders a page of rows as an Arrow IPC stream.
-pub(crate) struct ArrowChunks {
+pub(crate) struct ArrowResponseChunkIterator {
     encoder: Option<ArrowResponseEncoder>,
     page: Arc<CachedReadPage>,
     /// Index in `page.frames` of the next buffer of rows to encode as Arrow.
     next: usize,
 }
 
-impl ArrowChunks {
+impl ArrowResponseChunkIterator {
     /// Starts an Arrow IPC stream for `page` with the schema of `stream`'s Iceberg table.
     ///
     /// # Errors
@@ -92,7 +93,7 @@ impl ArrowChunks {
     }
 }
 
-impl Iterator for ArrowChunks {
+impl Iterator for ArrowResponseChunkIterator {
     type Item = Result<Vec<u8>, BatchApiError>;
 
     fn next(&mut self) -> Option<Self::Item> {

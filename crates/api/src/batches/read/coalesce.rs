@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::OnceCell;
 
-use super::page::{ROW_OVERHEAD_BYTES, ReadPage};
+use super::page::{PageOfRows, ROW_OVERHEAD_BYTES};
 use crate::batches::error::BatchApiError;
 
 /// HTTP readers of a stream with frequent commits wake on a shared timer instead of on every commit. These are the
@@ -20,16 +20,16 @@ use crate::batches::error::BatchApiError;
 const MIN_TICK: Duration = Duration::from_millis(20);
 const MAX_TICK: Duration = Duration::from_millis(250);
 
-/// The interval of the HTTP readers' wake-up timer is this multiple of the time taken to serve them all, which leaves
-/// CPU time for WebSocket subscribers on the same core.
+/// The timer that wakes waiting HTTP readers fires at this multiple of the time needed to serve them all. This caps
+/// their CPU share and leaves time for WebSocket subscribers on the same core.
 const TICK_PER_SERVICE_TIME: u32 = 5;
 
 /// HTTP readers of a stream switch from per-commit wake-ups to the shared timer when its commits are less than this
 /// many timer intervals apart.
 const BUSY_TICKS: u32 = 3;
 
-/// Capacity and TTLs of the read cache. A cached page must live until all readers that share it have woken, which takes
-/// longer for timer wake-ups than for per-commit ones.
+/// Capacity and TTLs of the cache of read results. A result must stay cached until all HTTP readers that share it have
+/// woken, which takes longer when a timer wakes them than when a commit does.
 const MAX_CACHED_READS: usize = 16;
 const HEAD_TTL: Duration = Duration::from_millis(100);
 const TICK_TTL: Duration = Duration::from_millis(500);
@@ -40,23 +40,23 @@ pub(crate) const MAX_CACHED_READ_BYTES: usize = 384 << 10;
 /// A page of rows shared by identical reads, with its renderings cached.
 #[derive(Debug, Default)]
 pub(crate) struct CachedReadPage {
-    read: ReadPage,
+    read: PageOfRows,
     events: OnceLock<Bytes>,
     page: OnceLock<Bytes>,
 }
 
 impl CachedReadPage {
-    pub(crate) fn new(rows: ReadPage) -> Arc<Self> {
+    pub(crate) fn new(rows: PageOfRows) -> Arc<Self> {
         Arc::new(Self { read: rows, ..Self::default() })
     }
 
     /// Returns the page as server-sent events, calling `render` only on first use.
-    pub(crate) fn events(&self, render: impl FnOnce(&ReadPage) -> Vec<u8>) -> Bytes {
+    pub(crate) fn events(&self, render: impl FnOnce(&PageOfRows) -> Vec<u8>) -> Bytes {
         self.events.get_or_init(|| render(&self.read).into()).clone()
     }
 
     /// Returns the page as JSON without the `head` member, calling `render` only on first use.
-    pub(crate) fn page(&self, render: impl FnOnce(&ReadPage) -> Vec<u8>) -> Bytes {
+    pub(crate) fn page(&self, render: impl FnOnce(&PageOfRows) -> Vec<u8>) -> Bytes {
         self.page.get_or_init(|| render(&self.read).into()).clone()
     }
 
@@ -68,34 +68,35 @@ impl CachedReadPage {
 }
 
 impl Deref for CachedReadPage {
-    type Target = ReadPage;
+    type Target = PageOfRows;
 
-    fn deref(&self) -> &ReadPage {
+    fn deref(&self) -> &PageOfRows {
         &self.read
     }
 }
 
 /// The condition under which a cached page of rows may be reused. Part of the cache key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CachedReadValidity {
-    /// The cached page is valid while the stream has this end offset, which every insert and erasure advances.
+pub(crate) enum ReadCacheValidityCondition {
+    /// A cached read result that is valid only while the stream's end offset has this value. Every insert and erasure
+    /// advances the end offset.
     End(i64),
-    /// The cached page is valid for readers that the shared timer woke at this instant. The number is the stream's
-    /// count of offsets without an entry, so an erasure invalidates the page.
+    /// A cached read result that is valid for the HTTP readers woken by the timer at this instant. The integer is the
+    /// stream's hole count (offsets without a row), so erasing rows invalidates the result.
     Tick(Instant, i64),
-    /// The cached page ends before the end of the stream, so inserts do not affect it. The number is the stream's count
-    /// of offsets without an entry, so an erasure invalidates the page; retention does not.
+    /// A cached read of older rows, which later inserts cannot affect. The integer is the stream's hole count (offsets
+    /// without a row), so erasing rows invalidates the result; retention does not.
     Past(i64),
 }
 
-/// Identifies an unfiltered read whose result can be shared.
+/// Key of the read cache: concurrent unfiltered HTTP reads with equal keys share one result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReadCacheKey {
     pub stream: u32,
-    /// Lowest readable offset of the stream, which a migration changes.
+    /// Lowest readable offset of the stream. It is part of the cache key because a schema migration changes it.
     pub floor: Option<i64>,
     pub after: i64,
-    pub snapshot: CachedReadValidity,
+    pub snapshot: ReadCacheValidityCondition,
     pub limit: usize,
     pub max_bytes: usize,
 }
@@ -104,8 +105,8 @@ impl ReadCacheKey {
     /// Time for which a page with this key stays in the read cache.
     fn ttl(&self) -> Duration {
         match self.snapshot {
-            CachedReadValidity::End(_) => HEAD_TTL,
-            CachedReadValidity::Tick(..) | CachedReadValidity::Past(_) => TICK_TTL,
+            ReadCacheValidityCondition::End(_) => HEAD_TTL,
+            ReadCacheValidityCondition::Tick(..) | ReadCacheValidityCondition::Past(_) => TICK_TTL,
         }
     }
 }
@@ -114,7 +115,8 @@ impl ReadCacheKey {
 /// another.
 pub(crate) type SharedReadResult = Result<Arc<CachedReadPage>, BatchApiError>;
 
-/// A shared read that is in progress or complete.
+/// A slot in the read cache: empty while the first reader is fetching the rows, then holding the result for all
+/// identical reads.
 pub(crate) type ReadCacheEntry = Arc<OnceCell<SharedReadResult>>;
 
 /// Small LRU cache of recent and in-progress reads.
@@ -127,7 +129,8 @@ impl ReadCache {
     pub(crate) fn get_or_insert(&self, key: ReadCacheKey, now: Instant) -> ReadCacheEntry {
         self.expire(now);
         let mut reads = self.reads();
-        // Move a hit to the back, so that the least recently used entry is evicted first.
+        // On a cache hit, move the entry to the back of the queue, so that the least recently used entry is evicted
+        // first.
         let known = reads.iter().rposition(|(cached, ..)| *cached == key).and_then(|at| reads.remove(at));
         let read = known.unwrap_or_else(|| (key, now, ReadCacheEntry::default()));
         if reads.len() == MAX_CACHED_READS {
@@ -136,7 +139,7 @@ impl ReadCache {
         Arc::clone(&reads.push_back_mut(read).2)
     }
 
-    /// Removes the entries whose lifetime has passed.
+    /// Evicts the cached read results whose TTL has expired.
     pub(crate) fn expire(&self, now: Instant) {
         self.reads().retain(|(cached, since, _)| now.saturating_duration_since(*since) <= cached.ttl());
     }
@@ -156,12 +159,13 @@ impl ReadCache {
     }
 }
 
-/// Detects whether a stream commits often, from when its end offset was last seen to change.
+/// Tracks how often a stream's end offset changes, to decide whether its waiting HTTP readers are woken on every commit
+/// or by a timer.
 #[derive(Debug)]
-pub(crate) struct CommitRateTracker(Mutex<CommitRateState>);
+pub(crate) struct CommitRateTracker(Mutex<CommitRateObservation>);
 
 #[derive(Debug)]
-struct CommitRateState {
+struct CommitRateObservation {
     end: i64,
     advanced_at: Option<Instant>,
     is_busy: bool,
@@ -169,7 +173,7 @@ struct CommitRateState {
 
 impl Default for CommitRateTracker {
     fn default() -> Self {
-        Self(Mutex::new(CommitRateState { end: i64::MIN, advanced_at: None, is_busy: false }))
+        Self(Mutex::new(CommitRateObservation { end: i64::MIN, advanced_at: None, is_busy: false }))
     }
 }
 
@@ -181,7 +185,7 @@ impl CommitRateTracker {
         let window = tick * BUSY_TICKS;
         let recent = |moved: Option<Instant>| moved.is_some_and(|moved| now.saturating_duration_since(moved) < window);
         if last.end != end {
-            *last = CommitRateState { end, advanced_at: Some(now), is_busy: recent(last.advanced_at) };
+            *last = CommitRateObservation { end, advanced_at: Some(now), is_busy: recent(last.advanced_at) };
         }
         last.is_busy && recent(last.advanced_at)
     }
@@ -190,16 +194,16 @@ impl CommitRateTracker {
 /// Shared timer that wakes the HTTP readers of frequently written streams, so that one read covers many commits. Its
 /// interval grows when serving all readers is slow.
 #[derive(Debug)]
-pub(crate) struct ReaderWakeupTimer(Mutex<ReaderWakeupTimerState>);
+pub(crate) struct ReaderWakeupTimer(Mutex<ReaderWakeupSchedule>);
 
 #[derive(Debug)]
-struct ReaderWakeupTimerState {
-    /// Most recently scheduled wake-up time of the readers.
+struct ReaderWakeupSchedule {
+    /// Most recently scheduled time at which the timer wakes the waiting HTTP readers.
     at: Instant,
     /// Current interval between reader wake-ups.
     tick: Duration,
-    /// Time from the latest wake-up until its last reader was served. `previous_late` is the same for the wake-up
-    /// before.
+    /// Time taken to serve all HTTP readers after the timer last woke them. `previous_late` is the same measurement for
+    /// the preceding wake-up.
     late: Duration,
     previous_late: Duration,
 }
@@ -207,7 +211,7 @@ struct ReaderWakeupTimerState {
 impl Default for ReaderWakeupTimer {
     fn default() -> Self {
         let (at, late) = (Instant::now(), Duration::ZERO);
-        Self(Mutex::new(ReaderWakeupTimerState { at, tick: MIN_TICK, late, previous_late: late }))
+        Self(Mutex::new(ReaderWakeupSchedule { at, tick: MIN_TICK, late, previous_late: late }))
     }
 }
 
@@ -217,8 +221,8 @@ impl ReaderWakeupTimer {
         self.state().tick
     }
 
-    /// Returns the readers' next wake-up time after `now`, adapting the interval to how long recent wake-ups took to
-    /// serve.
+    /// Returns the next time after `now` at which the timer wakes waiting HTTP readers. The interval grows with the
+    /// time recently taken to serve them all.
     pub(crate) fn next(&self, now: Instant) -> Instant {
         let mut state = self.state();
         if state.at <= now {
@@ -230,14 +234,14 @@ impl ReaderWakeupTimer {
         state.at
     }
 
-    /// Records that a reader scheduled to wake at `at` was served at `now`. The delay determines the next wake-up
-    /// interval.
+    /// Records that an HTTP reader woken by the timer at `at` got its rows at `now`. The largest such delay determines
+    /// the timer's next interval.
     pub(crate) fn record_served(&self, at: Instant, now: Instant) {
         let mut state = self.state();
         state.late = state.late.max(now.saturating_duration_since(at));
     }
 
-    fn state(&self) -> MutexGuard<'_, ReaderWakeupTimerState> {
+    fn state(&self) -> MutexGuard<'_, ReaderWakeupSchedule> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -251,7 +255,7 @@ mod tests {
             stream: 1,
             floor: None,
             after: 3,
-            snapshot: CachedReadValidity::End(until),
+            snapshot: ReadCacheValidityCondition::End(until),
             limit: 10,
             max_bytes: 1000,
         }
@@ -265,17 +269,17 @@ mod tests {
             let reading = reads.get_or_insert(key(5), now);
             let shared = reading.get_or_init(|| async {
                 made += 1;
-                Ok(CachedReadPage::new(ReadPage { frames: vec![vec![7; 100]], ..ReadPage::default() }))
+                Ok(CachedReadPage::new(PageOfRows { frames: vec![vec![7; 100]], ..PageOfRows::default() }))
             });
             assert_eq!(shared.await.as_ref().expect("read").events(|rows| rows.frames[0].clone()), vec![7; 100]);
         }
         assert_eq!(made, 1);
         assert!(reads.get_or_insert(key(5), now + HEAD_TTL).initialized());
         assert!(!reads.get_or_insert(key(5), now + 2 * HEAD_TTL).initialized(), "too old");
-        let tick = ReadCacheKey { snapshot: CachedReadValidity::Tick(now, 0), ..key(5) };
-        assert!(reads.get_or_insert(tick, now).set(Ok(CachedReadPage::new(ReadPage::default()))).is_ok());
+        let tick = ReadCacheKey { snapshot: ReadCacheValidityCondition::Tick(now, 0), ..key(5) };
+        assert!(reads.get_or_insert(tick, now).set(Ok(CachedReadPage::new(PageOfRows::default()))).is_ok());
         assert!(reads.get_or_insert(tick, now + TICK_TTL).initialized(), "a late reader still hits the cache");
-        let erased = ReadCacheKey { snapshot: CachedReadValidity::Tick(now, 2), ..tick };
+        let erased = ReadCacheKey { snapshot: ReadCacheValidityCondition::Tick(now, 2), ..tick };
         assert!(!reads.get_or_insert(erased, now).initialized(), "entries were erased meanwhile");
         for until in 6..100 {
             assert!(!reads.get_or_insert(key(until), now + 2 * HEAD_TTL).initialized());
@@ -285,7 +289,7 @@ mod tests {
             );
         }
         assert_eq!(reads.0.lock().unwrap().len(), MAX_CACHED_READS);
-        let large = ReadPage { frames: vec![vec![0; MAX_CACHED_READ_BYTES]], rows: 1, ..ReadPage::default() };
+        let large = PageOfRows { frames: vec![vec![0; MAX_CACHED_READ_BYTES]], rows: 1, ..PageOfRows::default() };
         for outcome in [Ok(CachedReadPage::new(large)), Err(BatchApiError::invalid_cursor())] {
             reads.get_or_insert(key(5), now + 2 * HEAD_TTL);
             reads.remove_if_uncacheable(key(5), &outcome);

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use super::coalesce::{CachedReadPage, MAX_CACHED_READ_BYTES};
 use super::page::{NEAR_HEAD_OFFSETS, ReadRequest};
 use crate::batches::error::BatchApiError;
-use crate::batches::service::{BatchApiStreamHandle, BatchService};
-use crate::batches::waiters::StreamWatch;
+use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend};
+use crate::batches::waiters::NewRowsSubscription;
 
 /// Maximum bytes of row frames in one chunk.
 const CHUNK_BYTES: usize = 512 << 10;
@@ -18,14 +18,15 @@ const BUDGET_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A read that yields a stream's rows chunk by chunk, for downloads and server-sent events.
 pub(crate) struct StreamingRead {
-    service: Arc<BatchService>,
+    service: Arc<HttpBatchApiBackend>,
     stream: Arc<BatchApiStreamHandle>,
     request: ReadRequest,
-    /// The first chunk, read by the constructor so that errors surface before the response starts.
+    /// The first page of rows. It is read before the HTTP response starts, so that a failure can still be sent as an
+    /// error status.
     first: Option<Arc<CachedReadPage>>,
     /// Exclusive end offset, or `None` to follow the stream indefinitely.
     until: Option<i64>,
-    watch: Option<StreamWatch>,
+    watch: Option<NewRowsSubscription>,
     is_out_of_memory: bool,
 }
 
@@ -34,9 +35,9 @@ impl StreamingRead {
     /// starts.
     ///
     /// # Errors
-    /// As [`BatchService::read_until`].
+    /// As [`HttpBatchApiBackend::read_until`].
     pub(crate) async fn to_head(
-        service: Arc<BatchService>,
+        service: Arc<HttpBatchApiBackend>,
         stream: Arc<BatchApiStreamHandle>,
         request: ReadRequest,
     ) -> Result<Self, BatchApiError> {
@@ -49,9 +50,9 @@ impl StreamingRead {
     /// Starts a read that follows the stream indefinitely.
     ///
     /// # Errors
-    /// As [`BatchService::read_until`], and 429 if too many requests are already waiting for rows.
+    /// As [`HttpBatchApiBackend::read_until`], and 429 if too many requests are already waiting for rows.
     pub(crate) async fn follow(
-        service: Arc<BatchService>,
+        service: Arc<HttpBatchApiBackend>,
         stream: Arc<BatchApiStreamHandle>,
         request: ReadRequest,
     ) -> Result<Self, BatchApiError> {
@@ -73,7 +74,8 @@ impl StreamingRead {
         self.until.filter(|until| *until > self.stream.served.first_offset)
     }
 
-    /// Returns true if the last chunk was empty because its first row did not fit the memory budget.
+    /// Returns true if the last read returned no rows because the next row did not fit in the memory budget for
+    /// responses.
     #[must_use]
     pub(crate) fn is_out_of_memory(&self) -> bool {
         self.is_out_of_memory
@@ -82,7 +84,7 @@ impl StreamingRead {
     /// Returns the next chunk, which is empty if no row arrived by `deadline`, or `None` at the end of the read.
     ///
     /// # Errors
-    /// As [`BatchService::read_until`].
+    /// As [`HttpBatchApiBackend::read_until`].
     pub(crate) async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<CachedReadPage>>, BatchApiError> {
         if let Some(first) = self.first.take()
             && first.rows > 0
@@ -104,8 +106,8 @@ impl StreamingRead {
                     next.inspect(|next| self.request.after = next.next)
                 }
             };
-            // Retry a large row that did not fit the memory budget: the response has started, so 429 can no longer be
-            // sent.
+            // On error 429 (a large row did not fit in the memory budget), sleep and retry: the HTTP response has
+            // already started, so the error status can no longer be sent.
             self.is_out_of_memory = page.as_ref().is_err_and(|error| error.status == 429);
             let page = if self.is_out_of_memory {
                 tokio::time::sleep(BUDGET_RETRY_DELAY).await;
@@ -119,9 +121,9 @@ impl StreamingRead {
         }
     }
 
-    /// Returns the request and byte limit for the next chunk of a tailing read. Far behind the end of the stream,
-    /// chunks end at multiples of [`NEAR_HEAD_OFFSETS`] and are small enough to cache, so that lagging readers request
-    /// the same ranges and share cached pages.
+    /// Returns the parameters and byte limit of the next read for a client that tails a stream. If the client lags far
+    /// behind, reads are aligned to multiples of [`NEAR_HEAD_OFFSETS`] and kept small, so that lagging clients request
+    /// the same ranges and hit the read cache.
     fn next_request(&self) -> (ReadRequest, usize) {
         let request = self.request.clone();
         match request.lag(self.stream.end()).filter(|(_, items)| *items > NEAR_HEAD_OFFSETS) {

@@ -6,17 +6,19 @@ use std::sync::atomic::{AtomicUsize, fence};
 use std::time::Instant;
 
 use futures_util::FutureExt as _;
-use streamcast_journal::{ReplayFilter, ReplayPage, ReplayPageRequest, ResponseBudget};
-use streamcast_proto::{CompiledFilter, ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestedOffset, RowFilter};
+use streamcast_journal::{RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest};
+use streamcast_proto::{
+    CompiledFilter, ParsedRowFilter, ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest,
+};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use super::coalesce::{CachedReadPage, CachedReadValidity, ReadCacheKey};
+use super::coalesce::{CachedReadPage, ReadCacheKey, ReadCacheValidityCondition};
 use super::render;
 use crate::batches::error::BatchApiError;
 use crate::batches::limits::{MAX_FILTERED_SCAN, MAX_PAGE_BYTES, MAX_UNFILTERED_SCAN, MAX_WAITING_READS};
 use crate::batches::memory_budget::MemoryReservation;
-use crate::batches::service::{BatchApiStreamHandle, BatchService};
-use crate::batches::waiters::StreamWatch;
+use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend};
+use crate::batches::waiters::NewRowsSubscription;
 
 /// Maximum bytes requested from the journal's readers in one call.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -39,8 +41,8 @@ pub(crate) struct ReadRequest {
     pub limit: usize,
     /// Row filter; `None` returns all rows.
     pub filter: Option<ReplayFilter>,
-    /// True for long polls and event streams. Such readers tend to reconnect together, so their catch-up reads are
-    /// shared.
+    /// True if the client tails the stream (long poll or server-sent events). Such clients tend to reconnect at the
+    /// same time, so their reads of older rows also go through the read cache.
     pub is_following: bool,
 }
 
@@ -63,13 +65,15 @@ impl ReadRequest {
     ) -> Option<ReadCacheKey> {
         let (after, offsets) = self.lag(until)?;
         let snapshot = if offsets <= NEAR_HEAD_OFFSETS {
-            tick.map_or(CachedReadValidity::End(until), |tick| CachedReadValidity::Tick(tick, stream.skipped_offsets()))
+            tick.map_or(ReadCacheValidityCondition::End(until), |tick| {
+                ReadCacheValidityCondition::Tick(tick, stream.skipped_offsets())
+            })
         } else if !self.is_following {
             return None;
         } else if offsets > self.limit as i64 {
-            CachedReadValidity::Past(stream.skipped_offsets())
+            ReadCacheValidityCondition::Past(stream.skipped_offsets())
         } else {
-            CachedReadValidity::End(until)
+            ReadCacheValidityCondition::End(until)
         };
         Some(ReadCacheKey {
             stream: stream.journal_id,
@@ -84,12 +88,12 @@ impl ReadRequest {
 
 /// The rows that one read returned, with the position to continue from.
 #[derive(Debug, Default)]
-pub(crate) struct ReadPage {
-    /// Buffers of WebSocket row frames, in offset order.
+pub(crate) struct PageOfRows {
+    /// The rows that were read, encoded as WebSocket frames, in offset order.
     pub frames: Vec<Vec<u8>>,
     /// Number of rows in `frames`.
     pub rows: usize,
-    /// Offset after the last one scanned; `None` if the stream is empty.
+    /// Offset at which the client's next read should continue; `None` if the stream is empty.
     pub next: Option<i64>,
     /// End offset of the stream at the time of the read; `None` if the stream is empty.
     pub head: Option<i64>,
@@ -101,7 +105,7 @@ impl BatchApiStreamHandle {
     /// Compiles a `where` filter against the stream's schema. Fails with 400 `invalid_where`.
     pub(crate) fn predicate(&self, text: &str) -> Result<Arc<CompiledFilter>, BatchApiError> {
         let invalid = |error: &dyn std::error::Error| BatchApiError::new(400, "invalid_where", error.to_string());
-        let filter = RowFilter::parse(text).map_err(|error| invalid(&error))?;
+        let filter = ParsedRowFilter::parse(text).map_err(|error| invalid(&error))?;
         CompiledFilter::compile(&filter, self.served.schema.as_ref()).map(Arc::new).map_err(|error| invalid(&error))
     }
 
@@ -114,7 +118,7 @@ impl BatchApiStreamHandle {
     }
 }
 
-impl BatchService {
+impl HttpBatchApiBackend {
     /// Compiles a `where` filter into a row filter. A large filter holds memory budget until it is dropped.
     ///
     /// # Errors
@@ -148,24 +152,25 @@ impl BatchService {
         request: &ReadRequest,
         until: Option<i64>,
         max_bytes: usize,
-    ) -> Result<ReadPage, BatchApiError> {
+    ) -> Result<PageOfRows, BatchApiError> {
         let until = until.unwrap_or_else(|| stream.end());
         let head = Some(until).filter(|end| *end > stream.served.first_offset);
-        // Return an empty page if the read starts at the end of the stream, or if it has no cursor and the stream is
-        // empty. An earlier cursor is still resolved, as its rows may have been dropped before a restore.
+        // Return no rows if the read starts at the end of the stream, or has no start offset and the stream is empty.
+        // Any earlier start offset is still checked, even on an empty stream: its rows may have been dropped before a
+        // restore from backup.
         if request.after.map_or(head.is_none(), |after| after == until) {
-            return Ok(ReadPage { next: head, head, ..ReadPage::default() });
+            return Ok(PageOfRows { next: head, head, ..PageOfRows::default() });
         }
         let start = self.resolve_start(stream, request.after, until).await?;
         self.read_range(stream, request, (start, until), max_bytes).await
     }
 
-    /// Like [`BatchService::read_until`], but identical concurrent reads share one result. Readers that
-    /// [waited](BatchService::wait_for_tick) for the same `tick` get the page of the first of them. A page that ends
-    /// before the head may report an outdated head.
+    /// Like [`HttpBatchApiBackend::read_until`], but identical concurrent reads share one cached result, as do readers
+    /// that [`HttpBatchApiBackend::wait_for_tick`] woke at the same `tick`. A shared result that ends before the end of
+    /// the stream may report an outdated end offset.
     ///
     /// # Errors
-    /// As [`BatchService::read_until`].
+    /// As [`HttpBatchApiBackend::read_until`].
     pub(crate) async fn read_shared(
         &self,
         stream: &BatchApiStreamHandle,
@@ -179,15 +184,15 @@ impl BatchService {
         let cell = self.read_cache.get_or_insert(key, Instant::now());
         let read_once = || read().inspect(|outcome| self.read_cache.remove_if_uncacheable(key, outcome));
         let shared = cell.get_or_init(read_once).await.clone()?;
-        if matches!(key.snapshot, CachedReadValidity::Past(_))
+        if matches!(key.snapshot, ReadCacheValidityCondition::Past(_))
             && shared.next == shared.head
             && shared.head < Some(until)
         {
-            // Because of gaps in the offsets, the cached page reached what was then the end of the stream. Rows have
-            // been appended since, so bypass the cache.
+            // This cached result is stale: gaps in the offsets let it reach the then end of the stream, and rows have
+            // been appended since. Read again without the cache.
             return read().await;
         }
-        if let CachedReadValidity::Tick(tick, _) = key.snapshot {
+        if let ReadCacheValidityCondition::Tick(tick, _) = key.snapshot {
             self.ticker.record_served(tick, Instant::now());
         }
         Ok(shared)
@@ -219,7 +224,7 @@ impl BatchService {
         until: i64,
     ) -> Result<i64, BatchApiError> {
         let request = ReplayStartRequest {
-            offset: after.map_or(RequestedOffset::Earliest, RequestedOffset::After),
+            offset: after.map_or(ReplayStartPosition::Earliest, ReplayStartPosition::After),
             frontier: until,
             floor: stream.served.floor,
             max_replay: None,
@@ -231,8 +236,8 @@ impl BatchService {
         };
         let _request_guard = self.readers.resolve(stream.journal_id, request, Box::new(reply));
         let response = response.await;
-        // Fail if the stream is being stopped: it then appears to have no Parquet files, so the resolved start offset
-        // could skip rows.
+        // Fail the read if the stream is being stopped. A stopping stream appears to have no Parquet files, so the
+        // start offset just computed could skip rows.
         self.check_served(stream)?;
         match response {
             Ok(ReplayDecision::Serve { start }) => Ok(start),
@@ -257,11 +262,12 @@ impl BatchService {
         wanted: &ReadRequest,
         (start, until): (i64, i64),
         max_bytes: usize,
-    ) -> Result<ReadPage, BatchApiError> {
+    ) -> Result<PageOfRows, BatchApiError> {
         let started = Instant::now();
-        // Cached pages hold memory budget, so drop the expired ones first.
+        // Cached read results count against the memory budget for responses, so evict the expired ones before reserving
+        // memory for this read.
         self.read_cache.expire(started);
-        let mut result = ReadPage { next: Some(start), head: Some(until), ..ReadPage::default() };
+        let mut result = PageOfRows { next: Some(start), head: Some(until), ..PageOfRows::default() };
         let mut next = start;
         let mut bytes = PAGE_OVERHEAD_BYTES;
         let mut reservation = self.response_budget.begin();
@@ -269,7 +275,7 @@ impl BatchService {
             if started.elapsed() > if wanted.filter.is_some() { MAX_FILTERED_SCAN } else { MAX_UNFILTERED_SCAN } {
                 break;
             }
-            let mut left = ResponseBudget {
+            let mut left = RemainingResponseLimits {
                 rows: wanted.limit - result.rows,
                 bytes: reservation.available_bytes().min(max_bytes).saturating_sub(bytes),
                 row_overhead_bytes: ROW_OVERHEAD_BYTES,
@@ -277,8 +283,8 @@ impl BatchService {
             };
             let page = self.read_chunk(stream, wanted.filter.clone(), (next, until), left).await?;
             if let ReplayPage::Failed(detail) = &page {
-                // The rows may have been evicted from local storage during the read. Return those read so far; if there
-                // are none, resolve the start offset again to get the precise error.
+                // The read may have failed because its rows were evicted from local storage meanwhile. Return the rows
+                // read so far; if there are none, look up the start offset again to get the precise error.
                 if result.rows > 0 {
                     break;
                 }
@@ -297,8 +303,8 @@ impl BatchService {
             let wanted = bytes + frames.len() + taken * ROW_OVERHEAD_BYTES;
             left.bytes = reservation.grow_to(wanted.min(max_bytes)).saturating_sub(bytes);
             if !left.covers(taken, frames.len()) {
-                // Concurrent reads have used up the memory budget, so keep only the rows that fit this read's
-                // reservation.
+                // Concurrent reads have exhausted the memory budget for responses, so return fewer rows: only those
+                // that fit in the memory already reserved.
                 let kept = truncate_frames(&mut frames, left);
                 (taken, next) = (kept.rows, kept.next.unwrap_or(begin));
             }
@@ -323,7 +329,7 @@ impl BatchService {
         stream: &BatchApiStreamHandle,
         filter: Option<ReplayFilter>,
         (from, until): (i64, i64),
-        left: ResponseBudget,
+        left: RemainingResponseLimits,
     ) -> Result<ReplayPage, BatchApiError> {
         let max_bytes = CHUNK_BYTES.min(left.bytes).min(left.rows.saturating_mul(512).max(4 << 10));
         let (reply, response) = oneshot::channel();
@@ -342,17 +348,18 @@ impl BatchService {
             reply,
         });
         match response.await {
-            // Discard the page if the stream was deleted meanwhile: its erasures are no longer filtered out.
+            // Discard the rows just read if the stream was deleted meanwhile, because they could then include erased
+            // rows that are no longer filtered out.
             Ok(page) => self.check_served(stream).map(|()| page),
             Err(_) => Err(BatchApiError::unavailable("the broker is shutting down")),
         }
     }
 
-    /// Long poll: like [`BatchService::read_until`], but if there are no rows, calls `on_wait` and waits for some until
+    /// Long poll: like [`HttpBatchApiBackend::read_until`], but if there are no rows, calls `on_wait` and waits for some until
     /// `deadline`.
     ///
     /// # Errors
-    /// As [`BatchService::read_until`], and 429 if too many requests are already waiting.
+    /// As [`HttpBatchApiBackend::read_until`], and 429 if too many requests are already waiting.
     pub(crate) async fn read_or_wait(
         &self,
         stream: &BatchApiStreamHandle,
@@ -382,13 +389,13 @@ impl BatchService {
     /// empty before the deadline if the filter matches nothing.
     ///
     /// # Errors
-    /// As [`BatchService::read_until`], 410 if the stream is deleted, 503 if it is stopped or the broker is shutting
+    /// As [`HttpBatchApiBackend::read_until`], 410 if the stream is deleted, 503 if it is stopped or the broker is shutting
     /// down.
     pub(crate) async fn read_next(
         &self,
         stream: &BatchApiStreamHandle,
         request: &ReadRequest,
-        watch: &StreamWatch,
+        watch: &NewRowsSubscription,
         max_bytes: usize,
         deadline: Instant,
     ) -> Result<Arc<CachedReadPage>, BatchApiError> {
@@ -397,13 +404,13 @@ impl BatchService {
         let head = stream.head();
         if request.after == head || request.after == Some(stream.end()) {
             if !watch.wait_for_rows(stream, head, deadline).await {
-                return Ok(CachedReadPage::new(ReadPage { next: head, head, ..ReadPage::default() }));
+                return Ok(CachedReadPage::new(PageOfRows { next: head, head, ..PageOfRows::default() }));
             }
             if stream.served.is_stopped.load(SeqCst) || self.waiters.is_stopping() {
                 self.check_can_wait(stream)?;
             }
-            // Wait for the next firing of the shared wake-up timer. Reusing the earlier one would count the wait for
-            // rows as service time and lengthen the interval for all streams.
+            // New rows have arrived, so wait again for the timer that batches reader wake-ups. Reusing its previous
+            // firing time would count the idle wait as time spent serving readers and slow the timer for all streams.
             tick = self.wait_for_tick(stream, request, deadline).await;
         }
         self.read_shared(stream, request, max_bytes, tick).await
@@ -431,7 +438,7 @@ impl BatchService {
     ///
     /// # Errors
     /// 429 if too many requests are already waiting.
-    pub(crate) fn watch(&self, stream: &BatchApiStreamHandle) -> Result<StreamWatch, BatchApiError> {
+    pub(crate) fn watch(&self, stream: &BatchApiStreamHandle) -> Result<NewRowsSubscription, BatchApiError> {
         if self.waiters.watchers() >= MAX_WAITING_READS {
             return Err(BatchApiError::busy("too many requests are waiting for entries; retry later or without wait"));
         }
@@ -439,7 +446,7 @@ impl BatchService {
     }
 }
 
-impl StreamWatch {
+impl NewRowsSubscription {
     /// Waits until the stream's head differs from `head`, the stream stops or the broker shuts down. Returns false on
     /// timeout.
     pub(crate) async fn wait_for_rows(
@@ -470,8 +477,8 @@ struct WaitingReaderGuard<'a>(&'a AtomicUsize);
 impl<'a> WaitingReaderGuard<'a> {
     fn new(sleepers: &'a AtomicUsize) -> Self {
         sleepers.fetch_add(1, SeqCst);
-        // This fence pairs with the writer thread, which stores the stream's end offset and then loads the count of
-        // waiting readers, so no wake-up is lost.
+        // Prevent a lost wake-up: the reader increments the waiter count and then loads the stream's end offset, while
+        // the writer thread stores the end offset and then loads the count.
         fence(SeqCst);
         Self(sleepers)
     }
@@ -484,20 +491,20 @@ impl Drop for WaitingReaderGuard<'_> {
 }
 
 /// Count and end offset of the rows that remain after a buffer of rows was cut to fit the memory budget.
-struct RowsKeptAfterTruncation {
+struct TruncatedPageSummary {
     rows: usize,
-    /// Offset after the last remaining row; `None` if no row remains.
+    /// Offset after the last row that was kept when the page was truncated; `None` if no row was kept.
     next: Option<i64>,
 }
 
-/// Drops rows from the end of `frames` until the remaining ones fit the limits in `allowance`.
-fn truncate_frames(frames: &mut Vec<u8>, allowance: ResponseBudget) -> RowsKeptAfterTruncation {
-    let (mut left, mut bytes) = (RowsKeptAfterTruncation { rows: 0, next: None }, 0);
+/// Truncates a buffer of encoded rows to the row and byte limits in `allowance`.
+fn truncate_frames(frames: &mut Vec<u8>, allowance: RemainingResponseLimits) -> TruncatedPageSummary {
+    let (mut left, mut bytes) = (TruncatedPageSummary { rows: 0, next: None }, 0);
     render::for_each_frame(frames, |offset, _, _, length| {
         if !allowance.covers(left.rows + 1, bytes + length) {
             return false;
         }
-        left = RowsKeptAfterTruncation { rows: left.rows + 1, next: Some(offset + 1) };
+        left = TruncatedPageSummary { rows: left.rows + 1, next: Some(offset + 1) };
         bytes += length;
         true
     });

@@ -142,7 +142,8 @@ pub(crate) fn page(codec: &CursorCodec, frames: &[Vec<u8>], cursor: Option<i64>)
     out
 }
 
-/// Renders the `head` member and closes the JSON object that [`page`] opened.
+/// Renders the end of a JSON read response begun by [`page`]: the `head` field (a cursor for the end of the stream) and
+/// the closing brace.
 #[must_use]
 pub(crate) fn page_end(codec: &CursorCodec, head: Option<i64>) -> Vec<u8> {
     let mut out = Vec::with_capacity(40);
@@ -206,7 +207,7 @@ fn push_number(out: &mut Vec<u8>, number: i64) {
 
 #[cfg(test)]
 mod tests {
-    use streamcast_proto::RowFramer;
+    use streamcast_proto::RowFrameEncoder;
 
     use super::*;
 
@@ -242,7 +243,7 @@ mod tests {
             [0, 90, 200, 70_000, 3].iter().map(|n| format!("{{\"a\":\"{}\"}}", ",".repeat(*n))).collect();
         let mut frames = Vec::new();
         for (text, offset) in texts.iter().zip(5..) {
-            RowFramer::default().push(&mut frames, Some(offset), 77, text.as_bytes());
+            RowFrameEncoder::default().push(&mut frames, Some(offset), 77, text.as_bytes());
         }
         let mut seen = Vec::new();
         for_each_row(&frames, |offset, ts_us, row| {
@@ -261,7 +262,7 @@ mod tests {
     #[test]
     fn ndjson_resumes_after_the_consumed_frames() {
         let mut frames = Vec::new();
-        (0..50).for_each(|offset| RowFramer::default().push(&mut frames, Some(offset), 77, br#"{"a":1}"#));
+        (0..50).for_each(|offset| RowFrameEncoder::default().push(&mut frames, Some(offset), 77, br#"{"a":1}"#));
         let (mut whole, mut pieces, mut at) = (Vec::new(), Vec::new(), 0);
         ndjson(&mut whole, &codec(), &frames);
         while at < frames.len() {
@@ -276,7 +277,7 @@ mod tests {
     #[test]
     fn truncated_frame_yields_no_row() {
         let mut frames = Vec::new();
-        RowFramer::default().push(&mut frames, Some(1), 2, b"{}");
+        RowFrameEncoder::default().push(&mut frames, Some(1), 2, b"{}");
         for end in 0..frames.len() {
             for_each_row(&frames[..end], |_, _, _| panic!("a row in a torn frame"));
         }

@@ -70,9 +70,9 @@ const COMPARISON_OPERATORS: [&str; 7] = ["_==_", "_!=_", "_<_", "_<=_", "_>_", "
 /// Size of a CEL value as a count of nested values and string bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct CelValueSize {
-    /// Number of values, including nested values and map keys.
+    /// Number of values that a CEL value consists of, counting nested values and map keys.
     values: u64,
-    /// Total bytes of all strings.
+    /// Total length in bytes of all strings within a CEL value.
     bytes: u64,
 }
 
@@ -147,7 +147,7 @@ impl CelValueSizeBound {
         })
     }
 
-    /// Returns the size bound of a CEL value that is only known to be nested within a value of size `all`.
+    /// Returns an upper bound on the size of a CEL value taken from somewhere inside a container of size `all`.
     fn within(all: CelValueSize) -> Self {
         Self { total: all, items: all.values, largest_item: all }
     }
@@ -175,7 +175,7 @@ pub(crate) struct CelEvaluationCost {
     /// Peak memory of a CEL evaluation in bytes: the largest intermediate value plus the operands still in memory at
     /// that time.
     pub memory_bytes: u64,
-    /// Evaluation steps, with loop bodies counted once per iteration.
+    /// Estimated number of CEL interpreter steps, counting a loop body once per iteration.
     pub steps: u64,
 }
 
@@ -193,7 +193,7 @@ pub(crate) fn estimate_cost(expression: &IdedExpr, variable: &str, entry: &JsonV
     CelEvaluationCost { memory_bytes: estimator.memory_bytes, steps }
 }
 
-/// Number of trailing field selections in an expression: two for `a.b.c`.
+/// Returns the number of trailing field accesses in a CEL expression: two for `a.b.c`.
 fn select_depth(expression: &IdedExpr) -> usize {
     if let Expr::Select(select) = &expression.expr { 1 + select_depth(&select.operand) } else { 0 }
 }
@@ -201,9 +201,9 @@ fn select_depth(expression: &IdedExpr) -> usize {
 struct CelCostEstimator<'e> {
     variable: &'e str,
     entry: &'e JsonValue,
-    /// Comprehension variables in scope, with their size bounds.
+    /// Loop variables of the enclosing CEL comprehensions, each with an upper bound on the size of its value.
     scope: Vec<(&'e str, CelValueSizeBound)>,
-    /// Memoized sizes of sub-values of the entry, keyed by address.
+    /// Cache of the computed sizes of JSON values within the row being validated, keyed by the value's address.
     sizes: HashMap<*const JsonValue, CelValueSizeBound>,
     /// Bytes of CEL operands that were already evaluated and stay in memory while the current subexpression is
     /// evaluated.
@@ -215,7 +215,8 @@ struct CelCostEstimator<'e> {
 }
 
 impl<'e> CelCostEstimator<'e> {
-    /// Returns the size bound of the expression's value and the steps needed to evaluate it.
+    /// Estimates a CEL expression: returns an upper bound on the size of its result, and the number of interpreter
+    /// steps needed to evaluate it.
     fn visit(&mut self, expression: &'e IdedExpr) -> (CelValueSizeBound, u64) {
         let held_bytes = self.held_bytes;
         let (size, steps) = match &expression.expr {
@@ -228,7 +229,8 @@ impl<'e> CelCostEstimator<'e> {
             Expr::Unspecified | Expr::Literal(_) | Expr::Struct(_) => (CelValueSizeBound::ONE, 0),
             Expr::Select(select) if select.test => (CelValueSizeBound::ONE, self.visit(&select.operand).1),
             _ if let Some(part) = self.entry_path(expression) => (self.size_of(part), 0),
-            // An identifier that is not a variable names a type or a function namespace.
+            // A CEL identifier that is not a variable in scope names a type or a function namespace, so estimate it as
+            // one scalar.
             Expr::Ident(name) => {
                 let scope = self.scope.iter().rev().find(|(scope, _)| scope == name);
                 (scope.map_or(CelValueSizeBound::ONE, |(_, size)| *size), 0)
@@ -253,8 +255,8 @@ impl<'e> CelCostEstimator<'e> {
         };
         self.held_bytes = held_bytes;
         self.memory_bytes = self.memory_bytes.max(held_bytes.saturating_add(size.total.memory_bytes()));
-        // For a dotted name such as `a.b.c`, the CEL interpreter looks up `a`, `a.b` and `a.b.c` in every scope, so
-        // charge for those lookups.
+        // To resolve a dotted name such as `a.b.c`, the CEL interpreter looks up `a`, `a.b` and `a.b.c` in every scope,
+        // so add those lookups to the cost estimate.
         let lookups = (select_depth(expression) * self.scope.len() / LOOKUPS_PER_STEP) as u64;
         (size, steps.saturating_add(1 + lookups))
     }
@@ -274,7 +276,7 @@ impl<'e> CelCostEstimator<'e> {
         let (size, copied) = match call.func_name.as_str() {
             name if returns_scalar(name) => (CelValueSizeBound::ONE, 0),
             "_?_:_" => (sizes.iter().skip(1).copied().fold(CelValueSizeBound::default(), CelValueSizeBound::upper), 0),
-            // CEL's optional access (`a[?k]`, `a.?k`) copies the selected value, so charge for the copy.
+            // CEL's optional access (`a[?k]`, `a.?k`) copies the selected value, so add the copy to the cost estimate.
             "_[?_]" | "_?._" if let Some(member) = self.indexed(call) => {
                 let size = self.size_of(member);
                 (size, size.total.steps())
@@ -317,8 +319,9 @@ impl<'e> CelCostEstimator<'e> {
             "@in" => (call.args.last(), 1),
             _ => (call.target.as_deref().or(call.args.first()), 0),
         };
-        // CEL map lookups and `size()` of a list do not traverse the container, so its size is not charged. Exceptions:
-        // the error for a fractional index copies the list, and the error for indexing a string copies the string.
+        // In CEL, map lookups and `size()` of a list do not traverse the container, so the cost estimate ignores its
+        // size. Two error cases do count: a fractional index copies the list into the error, and indexing a string
+        // copies the string.
         let is_fraction =
             call.args.last().is_some_and(|last| matches!(last.expr, Expr::Literal(LiteralValue::Double(_))));
         let is_index = name == "_[_]" && is_literal && !is_fraction;
@@ -369,9 +372,9 @@ impl<'e> CelCostEstimator<'e> {
             estimator.held_bytes = held_bytes;
             (size, steps)
         };
-        // Bound the cost of a CEL comprehension in two ways and take the smaller: every iteration with the largest
-        // item, or every iteration with an empty item plus one with all items. The second is tighter when one item
-        // dominates.
+        // Compute two upper bounds on the cost of a CEL loop and take the smaller: (a) the iteration count times the
+        // cost for the largest item; (b) the iteration count times the cost for an empty item, plus the cost for one
+        // item as large as the whole list. Bound (b) is tighter when one item is much larger than the rest.
         let elsewhere_bytes = std::mem::take(&mut self.memory_bytes);
         let (largest, largest_steps) = iteration(self, range.largest_item);
         let iteration_bytes = self.memory_bytes;
@@ -403,7 +406,8 @@ impl<'e> CelCostEstimator<'e> {
         (result, looped.saturating_add(outer_steps).saturating_add(copied))
     }
 
-    /// Resolves a chain of literal field accesses such as `entry.a["b"]` to that sub-value of the entry.
+    /// If a CEL expression is a constant path into the row being validated, such as `entry.a["b"]`, returns the JSON
+    /// value at that path.
     fn entry_path(&self, expression: &IdedExpr) -> Option<&'e JsonValue> {
         match &expression.expr {
             Expr::Ident(name) if *name == *self.variable && !self.scope.iter().any(|(scope, _)| scope == name) => {
@@ -444,8 +448,8 @@ impl<'e> CelCostEstimator<'e> {
         size
     }
 
-    /// Size bound and steps of a list or map literal. Each item is given as its expressions (a value, or key and
-    /// value).
+    /// Estimates the size and evaluation steps of a CEL list or map literal. Each of `items` is a list element, or a
+    /// map key and its value.
     fn collection(&mut self, items: impl Iterator<Item = Vec<&'e IdedExpr>>) -> (CelValueSizeBound, u64) {
         let mut steps = 0;
         let size = CelValueSizeBound::list(items.map(|parts| {

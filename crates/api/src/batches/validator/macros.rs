@@ -1,4 +1,5 @@
-//! CEL macro for wrapping the argument or the result of a built-in function.
+//! A CEL parser macro that wraps the argument or result of a built-in function in another call, to customize
+//! `duration()` and `timestamp()`.
 
 use cel::common::ast::{CallExpr, Expr};
 use cel::parser::Macro;

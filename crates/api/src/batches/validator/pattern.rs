@@ -32,15 +32,16 @@ const MAX_DYNAMIC_BYTES: usize = 128 << 10;
 /// Length limit in bytes for the source of a regex taken from an entry, since the memory limit does not cover parsing.
 const MAX_DYNAMIC_SOURCE_BYTES: usize = 512;
 
-/// Remaining allowance of case-fold lookups and compiler steps for compiling regexes.
+/// Limit on the CPU work that compiling regexes may still use, counted in Unicode case-folding lookups and compiler
+/// steps.
 struct RegexCompileBudget {
     lookups: usize,
     steps: usize,
 }
 
 impl RegexCompileBudget {
-    /// Compile budget shared by all regex literals of a newly submitted validator. `DYNAMIC` is the budget for one
-    /// regex whose pattern comes from the data being validated.
+    /// Limits on regex compilation work. `NEW` covers all regex literals in a newly submitted CEL validator; `DYNAMIC`
+    /// covers one regex whose pattern is read from the row being validated.
     const NEW: Self = Self { lookups: 32 * UNICODE_CHARS, steps: 1 << 22 };
     const DYNAMIC: Self = Self { lookups: 4 * UNICODE_CHARS, steps: 1 << 18 };
     /// Regex compile budget for a validator loaded from the journal. Unlimited, because a validator that was once
@@ -60,7 +61,7 @@ const MAX_FALLBACK_STEPS: usize = 1 << 27;
 #[derive(Debug)]
 pub(crate) struct CompiledRegex {
     dfa: DFA,
-    /// Slower engine, used when the lazy DFA gives up.
+    /// Slower regex engine, used when the lazy DFA aborts a search because its cache overflows too often.
     fallback: PikeVM,
 }
 
@@ -68,7 +69,7 @@ pub(crate) struct CompiledRegex {
 pub(crate) type CompiledRegexes = HashMap<String, CompiledRegex>;
 
 /// Thread-local state of the `matches` function while a validator runs.
-struct RegexMatchContext {
+struct ThreadLocalRegexCache {
     patterns: Arc<CompiledRegexes>,
     /// Lazy DFA cache of each regex, keyed by the regex's address.
     caches: HashMap<*const CompiledRegex, Cache>,
@@ -76,12 +77,12 @@ struct RegexMatchContext {
 }
 
 thread_local! {
-    static CONTEXT: RefCell<Option<RegexMatchContext>> = const { RefCell::new(None) };
+    static CONTEXT: RefCell<Option<ThreadLocalRegexCache>> = const { RefCell::new(None) };
 }
 
 /// Runs `work` with `patterns` available to the `matches` function on this thread. Matching fails after `deadline`.
 pub(crate) fn with_patterns<R>(patterns: &Arc<CompiledRegexes>, deadline: Instant, work: impl FnOnce() -> R) -> R {
-    CONTEXT.set(Some(RegexMatchContext { patterns: Arc::clone(patterns), caches: HashMap::new(), deadline }));
+    CONTEXT.set(Some(ThreadLocalRegexCache { patterns: Arc::clone(patterns), caches: HashMap::new(), deadline }));
     let result = work();
     CONTEXT.set(None);
     result
@@ -204,8 +205,8 @@ impl CompiledRegex {
         if let Ok(found) = self.dfa.try_search_fwd(cache, &Input::new(text).earliest(true)) {
             return Ok(found.is_some());
         }
-        // The lazy DFA gives up after clearing its cache too often. Reset that count, so that the next input can use
-        // the DFA again.
+        // The lazy DFA aborted the regex search because its cache overflowed too often. Reset the cache and its
+        // overflow count, so that later searches can use the DFA again.
         self.dfa.reset_cache(cache);
         if self.fallback.get_nfa().states().len().saturating_mul(text.len()) > MAX_FALLBACK_STEPS {
             return Err(format!("matching a string of {} bytes would take too long", text.len()));
@@ -214,7 +215,7 @@ impl CompiledRegex {
     }
 }
 
-impl RegexMatchContext {
+impl ThreadLocalRegexCache {
     fn is_match(&mut self, text: &str, pattern: &str) -> Result<bool, String> {
         if Instant::now() > self.deadline {
             return Err("validation timed out".to_owned());

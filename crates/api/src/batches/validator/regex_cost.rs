@@ -10,14 +10,14 @@ use regex_syntax::ast::{self, Ast, ClassSet, ClassSetItem, ClassUnicode, Flag, F
 use regex_syntax::hir::translate::Translator;
 use regex_syntax::hir::{Class, Hir, HirKind};
 
-/// Number of Unicode code points.
+/// Total number of code points in Unicode, and so the maximum size of a regex character class.
 pub(crate) const UNICODE_CHARS: usize = char::MAX as usize + 1;
 
 /// Upper bound on the characters that are case-folded when the regex `text` is compiled, assuming that the first `(?i)`
 /// stays in force to the end. Returns 0 if `text` does not parse.
 pub(crate) fn case_fold_lookups(text: &str) -> usize {
     let Ok(tree) = Parser::new().parse(text) else { return 0 };
-    let Ok(lookups) = ast::visit(&tree, RegexCaseFoldCostCounter { text, ignores_case: false, lookups: 0 });
+    let Ok(lookups) = ast::visit(&tree, RegexCaseFoldCostEstimator { text, ignores_case: false, lookups: 0 });
     lookups
 }
 
@@ -32,13 +32,13 @@ pub(crate) fn compile_steps(expression: &Hir) -> usize {
     }
 }
 
-struct RegexCaseFoldCostCounter<'t> {
+struct RegexCaseFoldCostEstimator<'t> {
     text: &'t str,
     ignores_case: bool,
     lookups: usize,
 }
 
-impl Visitor for RegexCaseFoldCostCounter<'_> {
+impl Visitor for RegexCaseFoldCostEstimator<'_> {
     type Output = usize;
     type Err = Infallible;
 
@@ -61,10 +61,10 @@ impl Visitor for RegexCaseFoldCostCounter<'_> {
 
 /// Each method returns an upper bound on the number of characters in a regex character class. The regex parser's
 /// nesting limit bounds the recursion.
-impl RegexCaseFoldCostCounter<'_> {
+impl RegexCaseFoldCostEstimator<'_> {
     fn set(&mut self, set: &ClassSet) -> usize {
-        // The regex compiler case-folds nested character classes individually, and folds the enclosing set again only
-        // if it also has other items.
+        // Mirror the regex compiler: it case-folds each nested character class separately, and folds the enclosing
+        // class again only if that also contains other items.
         let (width, is_folded) = match set {
             ClassSet::Item(item) => (self.item(item).min(UNICODE_CHARS), has_only_classes(item)),
             ClassSet::BinaryOp(both) => ((self.set(&both.lhs) + self.set(&both.rhs)).min(UNICODE_CHARS), true),
@@ -92,15 +92,16 @@ impl RegexCaseFoldCostCounter<'_> {
         let found = Translator::new().translate(self.text, &Ast::class_unicode(class.clone()));
         let width = match found.as_ref().map(|found| found.kind()) {
             Ok(HirKind::Class(Class::Unicode(found))) => found.iter().map(|range| range.len()).sum(),
-            // The regex's Unicode class has at most one character or an unknown name, so case folding costs nothing.
+            // This Unicode class in the regex has at most one character or an unknown name, so it adds nothing to the
+            // estimated cost of case folding.
             _ => 0,
         };
         let before_negation = if class.is_negated() { UNICODE_CHARS.saturating_sub(width) } else { width };
         self.fold(before_negation, class.is_negated())
     }
 
-    /// Charges for case-folding a regex character class of `width` characters, and returns a bound on its size. A
-    /// negated class is folded before it is negated.
+    /// Adds the cost of case-folding a regex character class of `width` characters to the estimate, and returns an
+    /// upper bound on the class's size. The regex compiler folds a negated class before negating it.
     fn fold(&mut self, width: usize, is_negated: bool) -> usize {
         self.lookups += width;
         if is_negated { UNICODE_CHARS } else { width }

@@ -6,7 +6,8 @@ use cel::common::types::CelTimestamp;
 
 use super::macros::nested_call_macro;
 
-/// Name of the internal conversion function. The `@` keeps expressions from calling it.
+/// Name of the internal CEL function that converts a timestamp to UTC. The `@` prevents user expressions from calling
+/// it.
 const IN_UTC: &str = "@utc";
 
 /// Wraps every `timestamp()` call in a conversion to UTC.

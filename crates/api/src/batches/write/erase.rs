@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use streamcast_journal::{ErasureMarker, ErasureOutcome, IdempotencyKey, IdempotentOperation, ReplayFilter};
+use streamcast_journal::{CommittedRowErasure, IdempotencyKey, IdempotentRequestKind, ReplayFilter, RowErasureOutcome};
 use streamcast_proto::CompiledFilter;
 use streamcast_proto::json::{JsonValue, parse_unique};
 use streamcast_sys::now_us;
@@ -19,24 +19,24 @@ use crate::batches::read::follow::StreamingRead;
 use crate::batches::read::page::ReadRequest;
 use crate::batches::read::render;
 use crate::batches::scan::{JsonScanner, JsonSpan};
-use crate::batches::service::{BatchApiStreamHandle, BatchService};
+use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend};
 use crate::batches::time::rfc3339_millis;
 
 /// Selects the entries that an erasure removes.
-enum ErasureTarget {
-    /// The entries at these offsets, in ascending order.
+enum RowsToErase {
+    /// Erase the rows at these offsets, which are in ascending order.
     Entries(Vec<i64>),
-    /// All entries that match the filter.
+    /// Erase all rows that match this filter.
     Matching(Arc<CompiledFilter>),
 }
 
 /// Parsed body of `POST /v1/streams/{stream}/erasures`.
-struct ErasureRequest {
+struct EraseRowsRequest {
     key: Option<String>,
-    target: ErasureTarget,
+    target: RowsToErase,
 }
 
-impl ErasureRequest {
+impl EraseRowsRequest {
     /// Parses an erasure request. Fails with 400 if it is malformed and with 413 if it names too many entries.
     fn parse(stream: &BatchApiStreamHandle, body: &[u8]) -> Result<Self, BatchApiError> {
         let (mut key, mut target) = (None, None);
@@ -46,11 +46,11 @@ impl ErasureRequest {
                     key = parse_idempotency_key(body, scanner)?;
                     return Ok(());
                 }
-                "entryIds" => ErasureTarget::Entries(parse_entry_ids(
+                "entryIds" => RowsToErase::Entries(parse_entry_ids(
                     stream,
                     &parse_span(body, scanner.value().map_err(syntax_error)?)?,
                 )?),
-                "where" => ErasureTarget::Matching(parse_filter(stream, body, scanner.value().map_err(syntax_error)?)?),
+                "where" => RowsToErase::Matching(parse_filter(stream, body, scanner.value().map_err(syntax_error)?)?),
                 _ => return Err(BatchApiError::invalid(format!("unknown member {member:?}"))),
             };
             match target.replace(parsed) {
@@ -115,7 +115,7 @@ fn too_many_entries() -> BatchApiError {
     BatchApiError::too_large(format!("the erasure exceeds the limit of {MAX_ERASED_ENTRIES} entries"))
 }
 
-impl BatchService {
+impl HttpBatchApiBackend {
     /// Erases entries. Once this returns no read sees them; their bytes are purged in the background.
     ///
     /// # Errors
@@ -127,23 +127,23 @@ impl BatchService {
         stream: &Arc<BatchApiStreamHandle>,
         body: Bytes,
         reauthorize: impl FnOnce() -> Result<(), BatchApiError>,
-    ) -> Result<ErasureMarker, BatchApiError> {
+    ) -> Result<CommittedRowErasure, BatchApiError> {
         self.directory().check_unguarded(&stream.served.name)?;
         let (of, text) = (Arc::clone(stream), body.clone());
-        let parse = move || ErasureRequest::parse(&of, &text);
+        let parse = move || EraseRowsRequest::parse(&of, &text);
         let is_long = body.len() > INLINE_BODY_BYTES;
         let parsed = if is_long { self.erasure_pool.run(parse).await } else { self.run_blocking(parse).await };
-        let ErasureRequest { key, target } = match parsed {
+        let EraseRowsRequest { key, target } = match parsed {
             Ok(read) => read,
             Err(error) => return self.replay_receipt_or(stream, body, error).await,
         };
         let keyed = key.map(|key| IdempotencyKey {
-            operation: IdempotentOperation::Erase,
+            operation: IdempotentRequestKind::Erase,
             key,
             body_hash: Sha256::digest(&body).into(),
         });
         let (mut search_lock, mut permit) = (None, None);
-        if let ErasureTarget::Matching(predicate) = &target {
+        if let RowsToErase::Matching(predicate) = &target {
             permit = match self.reserve_filter_memory(predicate) {
                 Ok(permit) => permit,
                 Err(error) => return self.find_receipt(stream, keyed).await?.ok_or(error),
@@ -158,8 +158,8 @@ impl BatchService {
                 if search_lock.is_some() {
                     break;
                 }
-                // Wait for the stream's search lock here rather than in the detached task, so that a request that times
-                // out leaves no queued erasure behind.
+                // Wait for the per-stream lock that serializes erase-by-filter searches before spawning the erase task.
+                // A request that times out while waiting then leaves no erasure queued in the background.
                 search_lock = Some(Arc::clone(&stream.search_lock).lock_owned().await);
             }
         }
@@ -179,18 +179,18 @@ impl BatchService {
         .await
     }
 
-    /// Returns the result of an earlier identical erasure, or else `error`. A filter that was valid then is rejected
-    /// now if a migration removed one of its columns.
+    /// Handles a retried erase request whose filter is now invalid, for example because a schema migration removed a
+    /// column. Returns the stored result if the original request succeeded, otherwise `error`.
     async fn replay_receipt_or(
         &self,
         stream: &BatchApiStreamHandle,
         body: Bytes,
         error: BatchApiError,
-    ) -> Result<ErasureMarker, BatchApiError> {
+    ) -> Result<CommittedRowErasure, BatchApiError> {
         if error.code != "invalid_where" {
             return Err(error);
         }
-        let Some(RequestFingerprint { keyed, .. }) = self.fingerprint(IdempotentOperation::Erase, body).await? else {
+        let Some(RequestFingerprint { keyed, .. }) = self.fingerprint(IdempotentRequestKind::Erase, body).await? else {
             return Err(error);
         };
         self.find_receipt(stream, Some(keyed)).await?.ok_or(error)
@@ -201,11 +201,11 @@ impl BatchService {
         &self,
         stream: &BatchApiStreamHandle,
         keyed: Option<IdempotencyKey>,
-    ) -> Result<Option<ErasureMarker>, BatchApiError> {
+    ) -> Result<Option<CommittedRowErasure>, BatchApiError> {
         let (id, Some(keyed)) = (stream.journal_id, keyed) else { return Ok(None) };
         match self.run_command(move |writer| writer.find_earlier_erasure(id, &keyed, now_us())).await? {
-            Some(ErasureOutcome::Recorded(marker)) => Ok(Some(marker)),
-            Some(ErasureOutcome::KeyReused) => Err(BatchApiError::key_reused()),
+            Some(RowErasureOutcome::Recorded(marker)) => Ok(Some(marker)),
+            Some(RowErasureOutcome::KeyReused) => Err(BatchApiError::key_reused()),
             _ => Ok(None),
         }
     }
@@ -213,28 +213,28 @@ impl BatchService {
     async fn run_erasure(
         self: &Arc<Self>,
         stream: &Arc<BatchApiStreamHandle>,
-        target: ErasureTarget,
+        target: RowsToErase,
         keyed: Option<IdempotencyKey>,
-    ) -> Result<ErasureMarker, BatchApiError> {
+    ) -> Result<CommittedRowErasure, BatchApiError> {
         let id = stream.journal_id;
         let offsets = match target {
-            ErasureTarget::Entries(offsets) => offsets,
-            ErasureTarget::Matching(filter) => self.find_matching(stream, filter).await?,
+            RowsToErase::Entries(offsets) => offsets,
+            RowsToErase::Matching(filter) => self.find_matching(stream, filter).await?,
         };
         match self.run_write_command(move |writer| writer.erase(id, &offsets, keyed.as_ref(), now_us())).await? {
-            ErasureOutcome::Recorded(marker) => {
+            RowErasureOutcome::Recorded(marker) => {
                 if !marker.duplicate {
-                    // Besides the erased rows, count the marker that records the erasure in the log: it occupies one
-                    // offset but is not an entry.
+                    // Count one more hole than the number of erased rows: the marker that records the erasure in the
+                    // stream also occupies an offset.
                     stream.add_skipped_offsets(i64::from(marker.records) + 1);
                     self.purge(id);
                 }
                 Ok(marker)
             }
-            ErasureOutcome::KeyReused => Err(BatchApiError::key_reused()),
-            ErasureOutcome::ReceiptsFull => Err(BatchApiError::too_many_keys()),
-            ErasureOutcome::NotServed => self.check_served(stream).and_then(|()| Err(BatchApiError::not_served())),
-            ErasureOutcome::OffsetsExhausted => Err(BatchApiError::unavailable("the stream has no offsets left")),
+            RowErasureOutcome::KeyReused => Err(BatchApiError::key_reused()),
+            RowErasureOutcome::ReceiptsFull => Err(BatchApiError::too_many_keys()),
+            RowErasureOutcome::NotServed => self.check_served(stream).and_then(|()| Err(BatchApiError::not_served())),
+            RowErasureOutcome::OffsetsExhausted => Err(BatchApiError::unavailable("the stream has no offsets left")),
         }
     }
 
@@ -247,8 +247,8 @@ impl BatchService {
         self.check_served(stream)?;
         let (end, mut offsets) = (stream.end(), Vec::new());
         while let Err(error) = self.find_matching_by_replay(stream, filter.clone(), &mut offsets).await {
-            // Rows were evicted from local storage before the scan reached them. Restart it at the earliest row that is
-            // still local.
+            // Some rows were evicted from local storage before the search for rows to erase reached them. Restart the
+            // search at the earliest row that is still local.
             let earliest = error.details.as_ref().and_then(|details| details["earliestOffset"].as_i64());
             if earliest.ok_or(error)? >= end {
                 break;
@@ -308,7 +308,7 @@ impl BatchService {
 
 /// Renders an erasure marker as the JSON object that the API returns.
 #[must_use]
-pub(crate) fn erasure_view(stream: &BatchApiStreamHandle, marker: &ErasureMarker) -> Value {
+pub(crate) fn erasure_view(stream: &BatchApiStreamHandle, marker: &CommittedRowErasure) -> Value {
     json!({
         "batchId": stream.codec.batch_id(marker.ts_us, marker.offset),
         "committedAt": rfc3339_millis(marker.ts_us),

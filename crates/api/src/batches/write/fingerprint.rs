@@ -1,12 +1,12 @@
 //! Fingerprints that distinguish a retry from a different request with the same idempotency key.
 
 use sha2::{Digest as _, Sha256};
-use streamcast_journal::{IdempotencyKey, IdempotentOperation};
+use streamcast_journal::{IdempotencyKey, IdempotentRequestKind};
 
 use crate::batches::body::{for_each_member, parse_idempotency_key, syntax_error};
 use crate::batches::scan::JsonScanner;
 
-/// The idempotency data of a request body, extracted without validating its entries.
+/// The idempotency key and body hash of a request, used to recognize a retry without validating its rows.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RequestFingerprint {
     /// The idempotency key and the SHA-256 of the body.
@@ -17,7 +17,7 @@ pub(crate) struct RequestFingerprint {
 
 impl RequestFingerprint {
     /// Returns the fingerprint of `body`, or `None` if it is malformed or has no idempotency key.
-    pub(crate) fn of(operation: IdempotentOperation, body: &[u8]) -> Option<Self> {
+    pub(crate) fn of(operation: IdempotentRequestKind, body: &[u8]) -> Option<Self> {
         let (mut key, mut return_entry_ids) = (None, true);
         let read = for_each_member(body, &mut JsonScanner::new(body), |member, scanner| {
             if member == "idempotencyKey" {
@@ -42,7 +42,7 @@ mod tests {
 
     #[test]
     fn only_bodies_with_a_key_have_a_fingerprint() {
-        let of = |body: &str| RequestFingerprint::of(IdempotentOperation::Insert, body.as_bytes());
+        let of = |body: &str| RequestFingerprint::of(IdempotentRequestKind::Insert, body.as_bytes());
         for body in ["", "{", "[]", "{}", r#"{"entries":[]}"#, r#"{"idempotencyKey":7}"#, r#"{"idempotencyKey":null}"#]
         {
             assert_eq!(of(body), None, "{body}");

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use streamcast_journal::{
-    AppendOutcome, AppendRequest, HttpInsertPreconditions, IdempotencyKey, IdempotencyReceipt, IdempotentOperation,
+    AppendOutcome, AppendRequest, HttpInsertPreconditions, IdempotencyKey, IdempotencyReceipt, IdempotentRequestKind,
     WriterJob,
 };
 use streamcast_proto::{PublishFrameParser, RowBatch, Schema};
@@ -17,13 +17,13 @@ use streamcast_sys::now_us;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::fingerprint::RequestFingerprint;
-use crate::batches::body::InsertBody;
+use crate::batches::body::ParsedInsertRequest;
 use crate::batches::error::BatchApiError;
 use crate::batches::limits::{
     INLINE_BODY_BYTES, MAX_PUBLISH_WAIT, MAX_QUEUE_WAIT, MAX_STORED_BYTES, MAX_WAITING_INSERTS,
 };
 use crate::batches::read::render::CommittedBatch;
-use crate::batches::service::{BatchApiStreamHandle, BatchService, VersionedValidator};
+use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend, VersionedRowValidator};
 use crate::batches::validator::CelValidator;
 use crate::batches::{body, memory_budget};
 
@@ -41,9 +41,9 @@ thread_local! {
     static PARSER: RefCell<PublishFrameParser> = RefCell::new(PublishFrameParser::new());
 }
 
-/// An insert whose entries have passed the schema and the validator.
+/// An insert request whose rows have passed both the stream's schema check and its CEL validator.
 struct ValidatedInsert {
-    body: InsertBody,
+    body: ParsedInsertRequest,
     keyed: Option<IdempotencyKey>,
     /// Memory reserved for the canonical rows, which can be much larger than the body because omitted columns are
     /// written out.
@@ -54,7 +54,7 @@ fn validator_changed() -> BatchApiError {
     BatchApiError::unavailable("the stream's validator changed during the insert; retry")
 }
 
-impl BatchService {
+impl HttpBatchApiBackend {
     /// Inserts the entries in `body`. Returns the committed batch and whether the response should list its entries.
     ///
     /// # Errors
@@ -72,13 +72,16 @@ impl BatchService {
                 Some(_) => Err(BatchApiError::retired()),
                 None => self.parse(stream, &current, body.clone(), &mut reauthorize).await,
             };
-            let ValidatedInsert { body: InsertBody { return_entry_ids, rows, .. }, keyed, _permit } = match parsed {
-                Ok(parsed) => parsed,
-                Err(error) if matches!(error.status, 422 | 503) && stream.validator().version != current.version => {
-                    continue;
-                }
-                Err(error) => return self.replay_insert_or(stream, body, error).await,
-            };
+            let ValidatedInsert { body: ParsedInsertRequest { return_entry_ids, rows, .. }, keyed, _permit } =
+                match parsed {
+                    Ok(parsed) => parsed,
+                    Err(error)
+                        if matches!(error.status, 422 | 503) && stream.validator().version != current.version =>
+                    {
+                        continue;
+                    }
+                    Err(error) => return self.replay_insert_or(stream, body, error).await,
+                };
             reauthorize()?;
             match self.commit(stream, &current, rows, keyed).await? {
                 AppendOutcome::Inserted { first, count, ts_us, duplicate } => {
@@ -137,8 +140,8 @@ impl BatchService {
     ) -> Result<(), BatchApiError> {
         match self.directory.wait_published(stream.journal_id, inserted.end(), started + MAX_PUBLISH_WAIT) {
             Some(published) => published.await,
-            // The stream was stopped after the commit, so its rows do not reach the Iceberg table until it is started
-            // again.
+            // Report an error: the stream was stopped after the rows were committed to the journal, so they will not
+            // reach the Iceberg table until it is started again.
             None => Err(BatchApiError::unavailable(
                 "the entries are committed to the journal, but the stream was stopped before they reached \
                  the Iceberg table; retry with the same idempotency key once it is served again",
@@ -158,7 +161,7 @@ impl BatchService {
             return Err(error);
         }
         let Some(RequestFingerprint { keyed, return_entry_ids }) =
-            self.fingerprint(IdempotentOperation::Insert, body).await?
+            self.fingerprint(IdempotentRequestKind::Insert, body).await?
         else {
             return Err(error);
         };
@@ -180,7 +183,7 @@ impl BatchService {
     async fn validator(
         &self,
         stream: &BatchApiStreamHandle,
-        current: &VersionedValidator,
+        current: &VersionedRowValidator,
     ) -> Result<Option<Arc<CelValidator>>, BatchApiError> {
         let Some(source) = &current.source else { return Ok(None) };
         let compile = || {
@@ -204,7 +207,7 @@ impl BatchService {
     async fn parse(
         &self,
         stream: &Arc<BatchApiStreamHandle>,
-        current: &VersionedValidator,
+        current: &VersionedRowValidator,
         body: Bytes,
         reauthorize: impl FnOnce() -> Result<(), BatchApiError>,
     ) -> Result<ValidatedInsert, BatchApiError> {
@@ -238,7 +241,7 @@ impl BatchService {
                 return Err(CelValidator::combined_error(validator.as_deref(), &parsed.rows, invalid, deadline));
             }
             let keyed = parsed.key.clone().map(|key| IdempotencyKey {
-                operation: IdempotentOperation::Insert,
+                operation: IdempotentRequestKind::Insert,
                 key,
                 body_hash: Sha256::digest(&body).into(),
             });
@@ -247,7 +250,7 @@ impl BatchService {
             }
             Ok((parsed, keyed))
         };
-        // Reserve the worst-case size of the rows; the excess is released after parsing.
+        // Reserve memory for the worst-case size of the parsed rows; the excess is released after parsing.
         let max_bytes = body_bytes.saturating_add(objects * blank_bytes).min(MAX_STORED_BYTES);
         let is_small = max_bytes <= INLINE_BODY_BYTES;
         let permit = if is_small { None } else { Some(self.row_budget.reserve(max_bytes).await?) };
@@ -263,7 +266,7 @@ impl BatchService {
     async fn commit(
         &self,
         stream: &BatchApiStreamHandle,
-        current: &VersionedValidator,
+        current: &VersionedRowValidator,
         rows: RowBatch,
         keyed: Option<IdempotencyKey>,
     ) -> Result<AppendOutcome, BatchApiError> {

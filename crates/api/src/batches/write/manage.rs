@@ -9,10 +9,10 @@ use streamcast_journal::DeletedStream;
 use streamcast_sys::now_us;
 use tokio::sync::oneshot;
 
-use crate::batches::directory::{InitialValidator, StreamCreationOutcome};
+use crate::batches::directory::{NewStreamValidator, StreamCreationOutcome};
 use crate::batches::error::BatchApiError;
 use crate::batches::name;
-use crate::batches::service::{BatchApiStreamHandle, BatchService, VersionedValidator};
+use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend, VersionedRowValidator};
 use crate::batches::validator::CelValidator;
 
 /// Delay before a failed background step (reopen, purge) is retried.
@@ -21,7 +21,7 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum time that the response to a failed deletion waits for the stream to be reopened.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl BatchService {
+impl HttpBatchApiBackend {
     /// Creates a stream and starts serving it.
     ///
     /// # Errors
@@ -53,7 +53,7 @@ impl BatchService {
                     let mut recorded = service.recorded.lock().unwrap_or_else(PoisonError::into_inner);
                     recorded.validators.insert(id, (1, Some(known)));
                 };
-                InitialValidator { source, on_recorded: Box::new(recorded) }
+                NewStreamValidator { source, on_recorded: Box::new(recorded) }
             });
             let name = owned.clone();
             let create = move || directory.create(&owned, schema.as_ref(), validator);
@@ -61,15 +61,16 @@ impl BatchService {
                 StreamCreationOutcome::Served(served) => served,
                 StreamCreationOutcome::NotServed(error) => {
                     tokio::spawn(async move {
-                        // Delay reopening the half-created stream, so that a client retrying its create request can
-                        // complete the creation itself.
+                        // The new stream is in the journal but failed to open. Wait before reopening it in the
+                        // background, so that the client's retry of the create request can complete the creation first.
                         tokio::time::sleep(RETRY_INTERVAL).await;
                         service.reopen_with_retry(name).await;
                     });
                     return Err(error);
                 }
             };
-            // Use the returned handle instead of a lookup by name: the stream may already have been deleted.
+            // Use the stream handle that the creation returned rather than a lookup by name, because a concurrent
+            // request may already have deleted the stream.
             let stream = service.stream(&served)?;
             if service.deleted_error(&stream.id).is_some() {
                 service.forget(&stream);
@@ -88,7 +89,7 @@ impl BatchService {
         self: &Arc<Self>,
         stream: &Arc<BatchApiStreamHandle>,
         source: Option<String>,
-    ) -> Result<Arc<VersionedValidator>, BatchApiError> {
+    ) -> Result<Arc<VersionedRowValidator>, BatchApiError> {
         let validator = match source.clone() {
             Some(source) => Some(self.compile(source).await?),
             None => None,
@@ -102,13 +103,13 @@ impl BatchService {
         stream: &BatchApiStreamHandle,
         source: Option<String>,
         validator: Option<CelValidator>,
-    ) -> Result<Arc<VersionedValidator>, BatchApiError> {
+    ) -> Result<Arc<VersionedRowValidator>, BatchApiError> {
         self.check_served(stream)?;
         let (id, recorded) = (stream.journal_id, source.clone());
-        // Bypass the throttle in `run_write_command`: while waiting there, this validator change could be overtaken by
-        // a deletion of the stream.
+        // Use `run_command` rather than the throttled `run_write_command`. While waiting for the throttle, this update
+        // of the stream's validator could be reordered after a deletion of the stream.
         let version = self.run_command(move |writer| writer.set_validator(id, recorded.as_deref())).await?;
-        let check = Arc::new(VersionedValidator::new(version, source, validator));
+        let check = Arc::new(VersionedRowValidator::new(version, source, validator));
         stream.update_validator(&check);
         Ok(check)
     }
@@ -154,7 +155,8 @@ impl BatchService {
             }
             Err(error) => {
                 if self.check_served(&stream).is_err() {
-                    // The failed deletion left the stream stopped, so wake the readers that wait for its rows.
+                    // The deletion failed after stopping the stream. Wake the HTTP readers that are waiting for its
+                    // rows, so that they get an error instead of waiting until their timeout.
                     self.wake_readers(&stream);
                 }
                 // Reopen the stream before responding, so that a retry finds it unless the disk is still failing.
@@ -236,7 +238,8 @@ impl BatchService {
         let stream = deleted.stream;
         let purged = loop {
             match self.run_write_command(move |writer| writer.purge_deleted(stream)).await {
-                // Yield so that other tasks can run between purge steps.
+                // More of the deleted stream's rows remain in the journal. Yield to other tasks before removing the
+                // next batch.
                 Ok(true) => tokio::task::yield_now().await,
                 ended => break ended,
             }

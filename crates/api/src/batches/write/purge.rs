@@ -5,13 +5,13 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamcast_journal::{PurgeCursor, WalResetOutcome};
+use streamcast_journal::{ErasedRowPurgeCursor, WalResetOutcome};
 use streamcast_sys::{now_us, should_log_blocker};
 use tokio::sync::Notify;
 
 use super::manage::RETRY_INTERVAL;
 use crate::batches::error::BatchApiError;
-use crate::batches::service::BatchService;
+use crate::batches::service::HttpBatchApiBackend;
 
 /// Bounds of the exponential backoff between attempts to purge erased rows. A purge can take long, because replaced
 /// files are kept for a grace period for the Iceberg table's readers.
@@ -31,15 +31,16 @@ const WAL_RESET_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The running purge tasks: at most one per stream, however many erasures are pending.
 #[derive(Default)]
-pub(crate) struct PurgeTasks {
-    running: Mutex<HashMap<u32, PurgeTask>>,
-    /// Locked for the duration of a journal scrub.
-    scrubs: tokio::sync::Mutex<JournalScrubState>,
+pub(crate) struct ErasedRowPurgeTasks {
+    running: Mutex<HashMap<u32, ErasedRowPurgeTask>>,
+    /// Locked while the journal's free pages are overwritten and its WAL is reset, so that only one task does this at a
+    /// time.
+    scrubs: tokio::sync::Mutex<FreePageOverwriteHistory>,
 }
 
-/// Handle to the purge task of one stream.
+/// Handle to the background task that physically removes one stream's erased rows from storage.
 #[derive(Default)]
-struct PurgeTask {
+struct ErasedRowPurgeTask {
     /// Wakes the stream's purge task when another erasure has been committed.
     wakeup: Arc<Notify>,
     /// Time of the stream's oldest unpurged erasure, in microseconds since the Unix epoch.
@@ -49,17 +50,17 @@ struct PurgeTask {
 /// Progress of scrubbing the journal's free pages and WAL. Scrubs are shared: a stream can rely on any scrub that
 /// started after its batches were rewritten.
 #[derive(Default)]
-struct JournalScrubState {
+struct FreePageOverwriteHistory {
     /// Start time and duration of the latest overwrite of the SQLite journal's free pages.
     overwritten: Option<(Instant, Duration)>,
     /// Start time of the latest complete scrub: an overwrite of the journal's free pages followed by a successful WAL
     /// reset.
     completed: Option<Instant>,
-    /// Last time an open read transaction prevented the WAL reset.
+    /// Last time that resetting the journal's WAL failed because a read transaction was open.
     blocked_at: Option<Instant>,
 }
 
-impl JournalScrubState {
+impl FreePageOverwriteHistory {
     /// Returns true if the journal's free pages have not been overwritten since `since` and the rate limit allows doing
     /// so now.
     fn is_due(&self, since: Instant) -> bool {
@@ -75,22 +76,24 @@ impl JournalScrubState {
     }
 }
 
-/// Progress of purging one stream's erased rows from the journal. Erasures are identified by their marker offsets.
-struct JournalPurgeProgress {
+/// Progress of physically removing one stream's erased rows from the journal. Each erasure is identified by the offset
+/// of the marker that records it in the stream.
+struct ErasedRowPurgeProgress {
     /// The oldest erasure that is not yet fully purged.
     oldest: Option<i64>,
-    /// Offset of the latest erasure whose rows have been removed from the row batches stored in the journal.
+    /// Identifies, by its offset in the stream, the latest erase request whose rows have been removed from the
+    /// journal's row batches.
     rewritten: i64,
-    /// Time at which the erased rows were removed from the journal's row batches. Only a later scrub of the free pages
-    /// covers them.
+    /// Time at which the erased rows were removed from the journal's row batches. Their bytes can remain in SQLite's
+    /// free pages until an overwrite that starts after this time.
     rewritten_at: Instant,
     /// Offset of the latest erasure whose rows are also gone from the journal's free pages and WAL.
     scrubbed: i64,
 }
 
-impl PurgeTasks {
-    /// Wakes the stream's purge task if one is running. Otherwise registers a task, which the caller must spawn, and
-    /// returns its wake-up handle.
+impl ErasedRowPurgeTasks {
+    /// Wakes the background task that purges the stream's erased rows. If none is running, registers one and returns
+    /// its wake-up handle; the caller must then spawn the task.
     fn begin(&self, stream: u32) -> Option<Arc<Notify>> {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(purge) = running.get(&stream) {
@@ -100,7 +103,8 @@ impl PurgeTasks {
         Some(Arc::clone(&running.entry(stream).or_default().wakeup))
     }
 
-    /// Unregisters a stream's purge task and returns true, unless a new erasure has been signalled.
+    /// Unregisters the task that purges a stream's erased rows and returns true. Returns false, and the task must keep
+    /// running, if more rows were erased meanwhile.
     fn end(&self, stream: u32, wakeup: &Notify) -> bool {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         let notified = futures_util::FutureExt::now_or_never(wakeup.notified()).is_some();
@@ -123,7 +127,7 @@ impl PurgeTasks {
     }
 }
 
-impl BatchService {
+impl HttpBatchApiBackend {
     /// Age in seconds, rounded up, of the oldest erasure or deletion that is not yet purged; 0 if there is none.
     #[must_use]
     pub(crate) fn unpurged_age_s(&self) -> usize {
@@ -140,7 +144,7 @@ impl BatchService {
         let service = Arc::clone(self);
         tokio::spawn(async move {
             let _vital = service.telemetry.panic_monitor.guard("the erasure purge task");
-            let mut progress = JournalPurgeProgress {
+            let mut progress = ErasedRowPurgeProgress {
                 oldest: None,
                 rewritten: i64::MIN,
                 rewritten_at: Instant::now(),
@@ -164,7 +168,7 @@ impl BatchService {
 
     /// Makes one attempt to purge the stream's erased rows from storage. Returns false if there is nothing left to
     /// purge.
-    async fn purge_pass(&self, stream: u32, progress: &mut JournalPurgeProgress) -> Result<bool, BatchApiError> {
+    async fn purge_pass(&self, stream: u32, progress: &mut ErasedRowPurgeProgress) -> Result<bool, BatchApiError> {
         let oldest = progress.oldest;
         let unpurged = self.run_command(move |writer| writer.unpurged(stream, oldest)).await?;
         self.purges.set_pending_since(stream, unpurged.map(|(_, _, since_us)| since_us));
@@ -172,7 +176,7 @@ impl BatchService {
         progress.oldest = Some(first);
         if newest > progress.rewritten {
             self.directory().request_purge(stream);
-            let mut from = Some(PurgeCursor::since(first.max(progress.rewritten + 1)));
+            let mut from = Some(ErasedRowPurgeCursor::since(first.max(progress.rewritten + 1)));
             while let Some(at) = from {
                 from = self.run_write_command(move |writer| writer.purge_step(stream, at)).await?;
                 tokio::task::yield_now().await;
@@ -189,7 +193,8 @@ impl BatchService {
                 self.purges.set_pending_since(stream, None);
             }
         }
-        // Return true even if the purge just finished; the next call checks whether any unpurged erasure remains.
+        // Report that erased rows may remain even if this pass purged the last of them; the next call checks and ends
+        // the task.
         Ok(true)
     }
 
@@ -203,7 +208,7 @@ impl BatchService {
         Ok(())
     }
 
-    /// Overwrites the journal's free pages, which still hold bytes of evicted rows, and resets the WAL. Returns true
+    /// Scrubs deleted data from the SQLite journal by overwriting its free pages and resetting its WAL. Returns true
     /// once a scrub that started after `since` has completed, or false if the caller must retry later.
     async fn scrub(&self, since: Instant) -> Result<bool, BatchApiError> {
         let mut scrubs = self.purges.scrubs.lock().await;
@@ -219,7 +224,8 @@ impl BatchService {
             }
             scrubs.overwritten = Some((started, started.elapsed()));
         }
-        // A WAL reset stalls commits, so do not retry soon after a reader blocked one.
+        // Reset the WAL only after the free pages have been overwritten. Also back off if an open read transaction
+        // recently blocked a reset, because each attempt stalls commits.
         if !scrubs.is_overwritten(since) || scrubs.blocked_at.is_some_and(|at| at.elapsed() < MIN_SCRUB_INTERVAL) {
             return Ok(false);
         }
@@ -233,8 +239,8 @@ impl BatchService {
                 WalResetOutcome::CheckpointPending => return Ok(false),
                 WalResetOutcome::BlockedByReader => {
                     scrubs.blocked_at = Some(Instant::now());
-                    // Log at info level, because the transaction that blocks the WAL reset may just be one of the
-                    // broker's own slow reads.
+                    // An open read transaction prevents the WAL reset. Log this at info level rather than as a warning,
+                    // because it may just be one of the broker's own slow reads.
                     if should_log_blocker("reader", "journal.db") {
                         tracing::info!(
                             "purging of erasures and deletions is blocked by an open transaction on \
@@ -258,11 +264,13 @@ mod tests {
     fn one_scrub_serves_all_streams_and_is_rate_limited() {
         let now = Instant::now();
         let Some(earlier) = now.checked_sub(Duration::from_secs(60)) else { return };
-        let scrubs = |started, elapsed| JournalScrubState {
+        let scrubs = |started, elapsed| FreePageOverwriteHistory {
             overwritten: Some((started, elapsed)),
-            ..JournalScrubState::default()
+            ..FreePageOverwriteHistory::default()
         };
-        assert!(JournalScrubState::default().is_due(now) && !JournalScrubState::default().is_overwritten(now));
+        assert!(
+            FreePageOverwriteHistory::default().is_due(now) && !FreePageOverwriteHistory::default().is_overwritten(now)
+        );
         let second = Duration::from_secs(1);
         // The overwrite pass ran after the batches were rewritten, so only the WAL reset is left.
         assert!(!scrubs(now, second).is_due(earlier) && scrubs(now, second).is_overwritten(earlier));

@@ -4,21 +4,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::batches::error::BatchApiError;
-use crate::batches::service::{BatchApiStreamHandle, BatchService};
+use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend};
 
 /// A stream's retention period, and how far retention has removed its old rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetentionStatus {
     /// Maximum row age in microseconds; `None` keeps rows forever.
     pub max_age_us: Option<i64>,
-    /// First offset that is still retained.
+    /// Offset of the stream's oldest row that retention has not removed.
     pub first_offset: i64,
     /// Pending retention cutoff: the offset below which the stream's files are scheduled for deletion, and the time of
     /// scheduling in microseconds since the Unix epoch.
     pub pending: Option<(i64, i64)>,
 }
 
-impl BatchService {
+impl HttpBatchApiBackend {
     /// Returns the stream's retention status.
     ///
     /// # Errors
@@ -28,8 +28,8 @@ impl BatchService {
         let read = move || directory.retention(&served);
         let status =
             if stream.is_local() { self.run_blocking(read).await } else { self.run_store_io(stream, read).await };
-        // The metadata was read by stream name, so check that the stream was not deleted and recreated under that name
-        // meanwhile.
+        // The retention settings were read by stream name, so check that the stream was not deleted and recreated
+        // meanwhile; they would then belong to the new stream.
         self.check_served(stream).and(status)
     }
 

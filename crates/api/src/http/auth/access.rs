@@ -10,10 +10,12 @@ use axum::extract::{RawQuery, State};
 use axum::http::{Response, StatusCode};
 use axum::routing::get;
 use serde::Serialize;
-use streamcast_auth::{ApiKeyView, AuthAction, Authenticator, GrantsView, IssuerView, PrincipalView, grants_view};
+use streamcast_auth::{
+    ApiKeySummary, AuthAction, Authenticator, GrantPatternsByAction, JwtIssuerSummary, PrincipalSummary, grants_view,
+};
 use utoipa::{OpenApi, ToSchema};
 
-use super::caller::HttpCaller;
+use super::caller::AuthenticatedHttpCaller;
 use crate::http::control::{CallerInfoErrors, ListAccessErrors};
 use crate::http::response::{error_envelope, internal_error, json, method_not_allowed};
 
@@ -27,7 +29,7 @@ const MAX_LISTED: usize = 1_000;
 /// OpenAPI description of the access routes.
 #[derive(OpenApi)]
 #[openapi(paths(own, principals, keys))]
-pub(crate) struct AccessApiDoc;
+pub(crate) struct AccessRoutesOpenApiDoc;
 
 /// The caller's identity and grants.
 #[derive(Serialize, ToSchema)]
@@ -43,7 +45,7 @@ struct CallerAccessResponse<'a> {
     expires: Option<u64>,
     /// Stream name patterns granted for each action, as written in the policy.
     #[schema(value_type = BTreeMap<String, Vec<String>>)]
-    grants: GrantsView,
+    grants: GrantPatternsByAction,
 }
 
 /// One page of the policy's principals.
@@ -53,12 +55,12 @@ struct PrincipalListResponse {
     policy: bool,
     /// Grants of callers that send no credentials.
     #[schema(value_type = Option<BTreeMap<String, Vec<String>>>)]
-    anonymous: Option<GrantsView>,
+    anonymous: Option<GrantPatternsByAction>,
     /// Issuers whose tokens are accepted.
-    #[schema(value_type = Vec<IssuerSchema>)]
-    issuers: Vec<IssuerView>,
-    #[schema(value_type = Vec<PrincipalSchema>)]
-    principals: Vec<PrincipalView>,
+    #[schema(value_type = Vec<TokenIssuerResponseDoc>)]
+    issuers: Vec<JwtIssuerSummary>,
+    #[schema(value_type = Vec<PrincipalResponseDoc>)]
+    principals: Vec<PrincipalSummary>,
     /// Value of `after` for the next page; null on the last page.
     next: Option<String>,
 }
@@ -67,8 +69,8 @@ struct PrincipalListResponse {
 #[derive(Serialize, ToSchema)]
 #[schema(as = Keys)]
 struct KeyListResponse {
-    #[schema(value_type = Vec<ApiKeySchema>)]
-    keys: Vec<ApiKeyView>,
+    #[schema(value_type = Vec<ApiKeyResponseDoc>)]
+    keys: Vec<ApiKeySummary>,
     /// Value of `after` for the next page; null on the last page.
     next: Option<String>,
 }
@@ -77,7 +79,7 @@ struct KeyListResponse {
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = IssuerShape)]
-struct IssuerSchema {
+struct TokenIssuerResponseDoc {
     issuer: String,
     grants: BTreeMap<String, Vec<String>>,
 }
@@ -86,7 +88,7 @@ struct IssuerSchema {
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = PrincipalShape)]
-struct PrincipalSchema {
+struct PrincipalResponseDoc {
     name: String,
     passwords: u64,
     keys: u64,
@@ -97,7 +99,7 @@ struct PrincipalSchema {
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = KeyShape)]
-struct ApiKeySchema {
+struct ApiKeyResponseDoc {
     id: String,
     name: String,
     created: u64,
@@ -124,7 +126,7 @@ async fn only_get() -> Response<Body> {
     summary = "Get the caller's identity and grants",
     security((), ("basic" = []), ("bearer" = [])),
     responses((status = 200, description = "The caller", body = CallerAccessResponse), CallerInfoErrors))]
-async fn own(State(authenticator): State<Authenticator>, caller: HttpCaller) -> Response<Body> {
+async fn own(State(authenticator): State<Authenticator>, caller: AuthenticatedHttpCaller) -> Response<Body> {
     let principal = caller.principal();
     let expires = principal.expires().and_then(|at: SystemTime| at.duration_since(UNIX_EPOCH).ok());
     json_response(&CallerAccessResponse {
@@ -143,7 +145,7 @@ async fn own(State(authenticator): State<Authenticator>, caller: HttpCaller) -> 
     responses((status = 200, description = "One page of principals, sorted by name", body = PrincipalListResponse), ListAccessErrors))]
 async fn principals(
     State(authenticator): State<Authenticator>,
-    caller: HttpCaller,
+    caller: AuthenticatedHttpCaller,
     RawQuery(query): RawQuery,
 ) -> Response<Body> {
     let page = match authorize_listing(&caller, query.as_deref()) {
@@ -169,7 +171,7 @@ async fn principals(
     responses((status = 200, description = "One page of keys, sorted by id", body = KeyListResponse), ListAccessErrors))]
 async fn keys(
     State(authenticator): State<Authenticator>,
-    caller: HttpCaller,
+    caller: AuthenticatedHttpCaller,
     RawQuery(query): RawQuery,
 ) -> Response<Body> {
     let page = match authorize_listing(&caller, query.as_deref()) {
@@ -181,12 +183,12 @@ async fn keys(
 }
 
 /// The `limit` and `after` parameters of a listing sorted by name.
-struct NamePagination {
+struct PaginationQueryParams {
     limit: usize,
     after: Option<String>,
 }
 
-impl NamePagination {
+impl PaginationQueryParams {
     /// Selects the requested page from sorted `items`, and returns it with the `after` value for the next page.
     fn select<T>(&self, items: Vec<T>, name: impl Fn(&T) -> &String) -> (Vec<T>, Option<String>) {
         let after = |item: &T| self.after.as_ref().is_none_or(|after| name(item) > after);
@@ -198,10 +200,13 @@ impl NamePagination {
 }
 
 /// Checks that the caller has `control.read` on all streams, then parses the pagination parameters.
-fn authorize_listing(caller: &HttpCaller, query: Option<&str>) -> Result<NamePagination, Response<Body>> {
+fn authorize_listing(
+    caller: &AuthenticatedHttpCaller,
+    query: Option<&str>,
+) -> Result<PaginationQueryParams, Response<Body>> {
     caller.require_all(AuthAction::ControlRead)?;
     let invalid = || error_envelope(StatusCode::BAD_REQUEST, "invalid_pagination");
-    let mut page = NamePagination { limit: DEFAULT_LISTED, after: None };
+    let mut page = PaginationQueryParams { limit: DEFAULT_LISTED, after: None };
     for (key, value) in crate::http::control::query_pairs(query.unwrap_or_default()) {
         match key.as_str() {
             "limit" => {
@@ -232,7 +237,7 @@ mod tests {
     fn pages_continue_after_the_last_name() {
         let names = || ["a", "b", "c"].map(str::to_owned).to_vec();
         let page = |limit, after: Option<&str>| {
-            NamePagination { limit, after: after.map(str::to_owned) }.select(names(), |name| name)
+            PaginationQueryParams { limit, after: after.map(str::to_owned) }.select(names(), |name| name)
         };
         assert_eq!(page(2, None), (vec!["a".to_owned(), "b".to_owned()], Some("b".to_owned())));
         assert_eq!(page(2, Some("b")), (vec!["c".to_owned()], None));
@@ -242,7 +247,7 @@ mod tests {
 
     #[test]
     fn listing_principals_needs_control_read_on_everything() {
-        let all = HttpCaller::for_test("ops", GrantSet::for_actions(&[AuthAction::ControlRead]));
+        let all = AuthenticatedHttpCaller::for_test("ops", GrantSet::for_actions(&[AuthAction::ControlRead]));
         assert!(
             authorize_listing(&all, Some("limit=3&after=x%20y")).is_ok_and(|page| page.after.as_deref() == Some("x y"))
         );
@@ -254,7 +259,7 @@ mod tests {
         }
         let mut grants = GrantSet::default();
         grants.add(AuthAction::ControlRead, streamcast_auth::ResourcePattern::Collection);
-        let some = HttpCaller::for_test("desk", grants);
+        let some = AuthenticatedHttpCaller::for_test("desk", grants);
         assert_eq!(authorize_listing(&some, None).err().map(|response| response.status()), Some(StatusCode::FORBIDDEN));
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use axum::http::{Method, Request, Response};
 use streamcast_auth::Authenticator;
 
-use super::caller::{HttpCaller, request_head};
+use super::caller::{AuthenticatedHttpCaller, request_head};
 
 /// The request fields of one audit line. Inserts are not audited.
 pub(crate) struct AuditRecord {
@@ -39,8 +39,8 @@ struct AuditRateLimiter {
 }
 
 impl AuditRateLimiter {
-    /// Returns `None` if this line must be suppressed, otherwise the number of lines suppressed since the last one
-    /// logged.
+    /// Applies the rate limit to one audit log line. Returns `None` if the line must be dropped, otherwise the number
+    /// of lines dropped since the last one logged.
     fn admit(&mut self, now: Instant) -> Option<u64> {
         if self.since.is_none_or(|since| now >= since + Duration::from_secs(1)) {
             (self.since, self.logged) = (Some(now), 0);
@@ -55,18 +55,18 @@ impl AuditRateLimiter {
 }
 
 /// Writes a request's audit line on drop, so that a mutation is logged even if its request is cancelled.
-pub(crate) struct AuditGuard<'a> {
+pub(crate) struct AuditLogDropGuard<'a> {
     record: AuditRecord,
-    caller: &'a HttpCaller,
+    caller: &'a AuthenticatedHttpCaller,
     status: u16,
-    created: Option<CreatedStreamName>,
+    created: Option<AuditedNewStreamName>,
 }
 
 /// Response extension that carries the name of a newly created stream to the audit log, as the name is not in the path.
 #[derive(Clone)]
-pub(crate) struct CreatedStreamName(pub String);
+pub(crate) struct AuditedNewStreamName(pub String);
 
-impl AuditGuard<'_> {
+impl AuditLogDropGuard<'_> {
     /// Writes the audit line with the response's status.
     pub(crate) fn finish<B>(mut self, response: &Response<B>) {
         self.status = response.status().as_u16();
@@ -74,7 +74,7 @@ impl AuditGuard<'_> {
     }
 }
 
-impl Drop for AuditGuard<'_> {
+impl Drop for AuditLogDropGuard<'_> {
     fn drop(&mut self) {
         self.record.write(self.caller, self.status, self.created.as_ref());
     }
@@ -87,7 +87,8 @@ impl AuditRecord {
         let is_api = path.starts_with("/control/") || path.starts_with("/v1/");
         let is_mutation = match *request.method() {
             Method::PUT | Method::PATCH | Method::DELETE => true,
-            // Inserts are not audited: the stream itself is their record.
+            // Inserts (`POST .../entries`) are left out of the audit log, because the inserted rows already record
+            // them.
             Method::POST => !path.ends_with("/entries"),
             _ => false,
         };
@@ -99,11 +100,11 @@ impl AuditRecord {
     }
 
     /// Starts auditing the request on behalf of `caller`.
-    pub(crate) fn begin(self, caller: &HttpCaller) -> AuditGuard<'_> {
-        AuditGuard { record: self, caller, status: CLIENT_CLOSED_REQUEST, created: None }
+    pub(crate) fn begin(self, caller: &AuthenticatedHttpCaller) -> AuditLogDropGuard<'_> {
+        AuditLogDropGuard { record: self, caller, status: CLIENT_CLOSED_REQUEST, created: None }
     }
 
-    fn write(&self, caller: &HttpCaller, status: u16, created: Option<&CreatedStreamName>) {
+    fn write(&self, caller: &AuthenticatedHttpCaller, status: u16, created: Option<&AuditedNewStreamName>) {
         let mut left_out = 0;
         if caller.name().is_empty() || caller.principal().is_anonymous() && status == 401 {
             let admitted = UNAUTHENTICATED_LIMITER.lock().unwrap_or_else(PoisonError::into_inner).admit(Instant::now());
@@ -128,7 +129,7 @@ impl AuditRecord {
 
 #[cfg(test)]
 mod tests {
-    use streamcast_auth::PolicySources;
+    use streamcast_auth::AuthPolicyPaths;
 
     use super::super::caller::PeerAddress;
     use super::*;
@@ -139,7 +140,7 @@ mod tests {
         let path = directory.path().join("policy.toml");
         std::fs::write(&path, "trusted_proxies = [\"10.0.0.5\"]").expect("written");
         let authenticator = Authenticator::open(
-            &PolicySources { policy: Some(path), keys: None },
+            &AuthPolicyPaths { policy: Some(path), keys: None },
             || (),
             &streamcast_sys::PanicMonitor::default(),
         )

@@ -18,7 +18,7 @@ use crate::http::response::{authentication_required, error_envelope, error_envel
 /// The authenticated principal behind an HTTP request, available to handlers as an extractor. Authentication runs
 /// before routing, so invalid credentials have already been answered with 401.
 #[derive(Debug, Clone)]
-pub(crate) struct HttpCaller {
+pub(crate) struct AuthenticatedHttpCaller {
     principal: Principal,
     /// True if the request comes directly from this host and is not cross-origin.
     local: bool,
@@ -39,7 +39,7 @@ pub(crate) fn request_head<B>(request: &Request<B>) -> AuthRequestHead<'_> {
     AuthRequestHead { for_websocket: is_websocket_upgrade(request), ..head }
 }
 
-impl HttpCaller {
+impl AuthenticatedHttpCaller {
     /// Authenticates a request, or returns the response that rejects it.
     pub(crate) async fn authenticate<B>(
         authenticator: &Authenticator,
@@ -55,7 +55,7 @@ impl HttpCaller {
         }
     }
 
-    /// Returns a caller with no name and no grants.
+    /// Returns the identity of an unauthenticated HTTP client, which has no name and no permissions.
     pub(crate) fn unauthenticated() -> Self {
         Self { principal: Principal::new("", GrantSet::default(), None), local: false, authenticator: None }
     }
@@ -145,7 +145,7 @@ fn rejection_response(rejection: AuthRejection) -> Response<Body> {
     }
 }
 
-impl<S: Sync> FromRequestParts<S> for HttpCaller {
+impl<S: Sync> FromRequestParts<S> for AuthenticatedHttpCaller {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {

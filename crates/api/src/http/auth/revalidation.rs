@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use streamcast_auth::AuthAction;
 
-use super::caller::HttpCaller;
+use super::caller::AuthenticatedHttpCaller;
 use crate::batches::BatchApiError;
 
 /// Interval between authorization checks of a long-running request.
@@ -13,14 +13,15 @@ const REVALIDATION_INTERVAL: Duration = Duration::from_secs(1);
 /// Re-checks that the caller of a long poll, event stream or slow upload is still authorized, as is done for
 /// WebSockets.
 pub(crate) struct CredentialRevalidator {
-    caller: HttpCaller,
+    caller: AuthenticatedHttpCaller,
     action: AuthAction,
     checked_at: Instant,
 }
 
 impl CredentialRevalidator {
-    /// Starts from a caller that has just been authorized for `action`.
-    pub(crate) fn new(caller: &HttpCaller, action: AuthAction) -> Self {
+    /// Starts the periodic credential re-check for a long-running request whose `caller` has just been authorized for
+    /// `action`.
+    pub(crate) fn new(caller: &AuthenticatedHttpCaller, action: AuthAction) -> Self {
         Self { caller: caller.clone(), action, checked_at: Instant::now() }
     }
 

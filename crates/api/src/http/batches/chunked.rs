@@ -9,11 +9,11 @@ use crate::batches::memory_budget::MemoryReservation;
 
 /// Ties a memory reservation to a response chunk, so that the reservation is held until the chunk has been sent.
 pub(crate) fn with_reservation(chunk: impl Into<Bytes>, reservation: &MemoryReservation) -> Bytes {
-    struct ReservedChunk {
+    struct ChunkWithMemoryReservation {
         chunk: Bytes,
         _reservation: MemoryReservation,
     }
-    impl AsRef<[u8]> for ReservedChunk {
+    impl AsRef<[u8]> for ChunkWithMemoryReservation {
         fn as_ref(&self) -> &[u8] {
             &self.chunk
         }
@@ -21,7 +21,7 @@ pub(crate) fn with_reservation(chunk: impl Into<Bytes>, reservation: &MemoryRese
     if reservation.is_none() {
         chunk.into()
     } else {
-        Bytes::from_owner(ReservedChunk { chunk: chunk.into(), _reservation: reservation.clone() })
+        Bytes::from_owner(ChunkWithMemoryReservation { chunk: chunk.into(), _reservation: reservation.clone() })
     }
 }
 

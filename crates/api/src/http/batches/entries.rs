@@ -13,12 +13,14 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::chunked::chunked_body;
 use super::query::QueryParams;
-use super::request::BatchRequest;
+use super::request::BatchApiRequestParts;
 use super::response::{HandlerResult, too_large};
 use super::streaming;
 use super::streams::find;
 use crate::batches::limits::{DEFAULT_PAGE_ROWS, MAX_BODY_BYTES, MAX_PAGE_ROWS, MAX_POLL_WAIT};
-use crate::batches::read::chunks::{ArrowChunks, InsertResponseChunks, NdjsonChunks};
+use crate::batches::read::chunks::{
+    ArrowResponseChunkIterator, InsertResponseChunkIterator, NdjsonResponseChunkIterator,
+};
 use crate::batches::read::coalesce::CachedReadPage;
 use crate::batches::read::page::ReadRequest;
 use crate::batches::read::render;
@@ -38,7 +40,7 @@ const UNMETERED_BODY_BYTES: usize = 64 << 10;
 const INLINE_RENDER_BYTES: usize = 256 << 10;
 
 /// Handles `POST /v1/streams/{stream}/entries`.
-pub(crate) async fn insert(request: BatchRequest, body: Body) -> HandlerResult {
+pub(crate) async fn insert(request: BatchApiRequestParts, body: Body) -> HandlerResult {
     let stream = find(&request, AuthAction::DataPublish)?;
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::DataPublish);
     let started = Instant::now();
@@ -51,7 +53,7 @@ pub(crate) async fn insert(request: BatchRequest, body: Body) -> HandlerResult {
         request.service.wait_published(&stream, &inserted, started).await?;
     }
     let response = match list {
-        true => chunked_body(InsertResponseChunks::new(stream, inserted).map(Ok))?,
+        true => chunked_body(InsertResponseChunkIterator::new(stream, inserted).map(Ok))?,
         false => render::insert_response(&stream.codec, &inserted).into(),
     };
     Ok(json(StatusCode::OK, response))
@@ -59,7 +61,7 @@ pub(crate) async fn insert(request: BatchRequest, body: Body) -> HandlerResult {
 
 /// Reads the body of an insert or erasure, up to [`MAX_BODY_BYTES`], and returns it with its memory reservation.
 pub(crate) async fn read_large_body(
-    request: &BatchRequest,
+    request: &BatchApiRequestParts,
     body: Body,
 ) -> Result<(Option<OwnedSemaphorePermit>, Bytes), BatchApiError> {
     if request.headers.contains_key("idempotency-key") {
@@ -81,7 +83,7 @@ pub(crate) async fn read_large_body(
 /// large `Content-Length` alone cannot exhaust the budget. It is reserved all at once, because partial reservations
 /// could deadlock.
 async fn read_metered(
-    request: &BatchRequest,
+    request: &BatchApiRequestParts,
     body: Body,
     bytes: usize,
 ) -> Result<(Option<OwnedSemaphorePermit>, Bytes), BatchApiError> {
@@ -107,7 +109,7 @@ async fn read_metered(
 
 /// Reads a body of at most `max_bytes` without charging the memory budget.
 pub(crate) async fn read_small_body(
-    request: &BatchRequest,
+    request: &BatchApiRequestParts,
     body: Body,
     max_bytes: usize,
 ) -> Result<Bytes, BatchApiError> {
@@ -116,7 +118,7 @@ pub(crate) async fn read_small_body(
 }
 
 /// Fails with 415 if the body has a `Content-Encoding` other than `identity`.
-fn reject_content_encoding(request: &BatchRequest) -> Result<(), BatchApiError> {
+fn reject_content_encoding(request: &BatchApiRequestParts) -> Result<(), BatchApiError> {
     content_encoding::unsupported_encodings(&request.headers)
         .map_or(Ok(()), |codings| Err(BatchApiError::unsupported_encoding(&codings)))
 }
@@ -131,7 +133,7 @@ fn body_error(error: &(dyn std::error::Error + Send + Sync + 'static), max_bytes
 
 /// Handles `GET /v1/streams/{stream}/entries`, responding with a JSON page, NDJSON, Arrow IPC or server-sent events
 /// according to `Accept`.
-pub(crate) async fn read(request: BatchRequest) -> HandlerResult {
+pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
     let stream = find(&request, AuthAction::DataRead)?;
     let query = QueryParams::parse(request.query.as_deref(), &["after", "offset", "limit", "where", "wait"])?;
     let format =
@@ -147,7 +149,8 @@ pub(crate) async fn read(request: BatchRequest) -> HandlerResult {
         && query.get("limit").is_none()
         && !wait.is_zero()
     {
-        // Long-poll until the stream has a row to return. The download then sends all rows up to the end of the stream.
+        // Honor the `wait` parameter for NDJSON and Arrow downloads: first long-poll until at least one row is
+        // available, then send all rows up to the end of the stream.
         long_poll(&request, &stream, &ReadRequest { limit: 1, ..read.clone() }, wait).await?;
     }
     match format {
@@ -165,7 +168,7 @@ pub(crate) async fn read(request: BatchRequest) -> HandlerResult {
         ResponseFormat::Arrow => {
             let rows = long_poll(&request, &stream, &read, wait).await?;
             let cursor = rows.next.map(|next| stream.codec.cursor(next));
-            let bytes = chunked_body(ArrowChunks::new(&stream, rows)?)?;
+            let bytes = chunked_body(ArrowResponseChunkIterator::new(&stream, rows)?)?;
             Ok(streaming::with_cursor(
                 no_store(with_content_type(StatusCode::OK, streaming::ARROW_MEDIA_TYPE, bytes)),
                 cursor,
@@ -175,7 +178,7 @@ pub(crate) async fn read(request: BatchRequest) -> HandlerResult {
         ResponseFormat::Ndjson => {
             let rows = long_poll(&request, &stream, &read, wait).await?;
             let cursor = rows.next.map(|next| stream.codec.cursor(next));
-            let lines = chunked_body(NdjsonChunks::new(stream, rows).map(Ok))?;
+            let lines = chunked_body(NdjsonResponseChunkIterator::new(stream, rows).map(Ok))?;
             Ok(streaming::with_cursor(
                 no_store(with_content_type(StatusCode::OK, streaming::NDJSON_MEDIA_TYPE, lines)),
                 cursor,
@@ -210,7 +213,7 @@ fn parse_after(stream: &BatchApiStreamHandle, text: Option<&str>) -> Result<Opti
 
 /// Reads one page, waiting up to `wait` for rows, and then re-checks the caller's authorization.
 async fn long_poll(
-    request: &BatchRequest,
+    request: &BatchApiRequestParts,
     stream: &BatchApiStreamHandle,
     read: &ReadRequest,
     wait: Duration,
@@ -225,15 +228,15 @@ async fn long_poll(
 }
 
 async fn json_page(
-    request: &BatchRequest,
+    request: &BatchApiRequestParts,
     stream: &Arc<BatchApiStreamHandle>,
     read: &ReadRequest,
     wait: Duration,
 ) -> HandlerResult {
     let rows = long_poll(request, stream, read, wait).await?;
     let reservation = rows.reservation.clone();
-    // A cached page may carry an outdated end offset of the stream (`head`), so report the current one unless the page
-    // reaches that offset.
+    // The response's `head` field reports the end of the stream, and a cached read result may hold an outdated value.
+    // Use the current value, unless the result's rows extend up to its own `head`.
     let end = render::page_end(&stream.codec, if rows.next == rows.head { rows.head } else { stream.head() });
     let render_page = |stream: &BatchApiStreamHandle, rows: &CachedReadPage| {
         rows.page(|rows| render::page(&stream.codec, &rows.frames, rows.next))

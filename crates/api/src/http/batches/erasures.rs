@@ -7,7 +7,7 @@ use streamcast_auth::AuthAction;
 
 use super::entries::read_large_body;
 use super::query::QueryParams;
-use super::request::BatchRequest;
+use super::request::BatchApiRequestParts;
 use super::response::HandlerResult;
 use super::streams::{find, find_managed};
 use crate::batches::erasure_view;
@@ -16,7 +16,7 @@ use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::response;
 
 /// Handles `POST /v1/streams/{stream}/erasures`.
-pub(crate) async fn erase(request: BatchRequest, body: Body) -> HandlerResult {
+pub(crate) async fn erase(request: BatchApiRequestParts, body: Body) -> HandlerResult {
     let stream = find_managed(&request)?;
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::ControlMutate);
     let (_permit, body) = read_large_body(&request, body).await?;
@@ -26,7 +26,7 @@ pub(crate) async fn erase(request: BatchRequest, body: Body) -> HandlerResult {
 }
 
 /// Handles `GET /v1/streams/{stream}/erasures`, which lists the most recent erasures.
-pub(crate) async fn list(request: BatchRequest) -> HandlerResult {
+pub(crate) async fn list(request: BatchApiRequestParts) -> HandlerResult {
     let stream = find(&request, AuthAction::DataRead)?;
     let query = QueryParams::parse(request.query.as_deref(), &["limit"])?;
     let erasures = request.service.erasures(&stream, query.count("limit", 100, MAX_LISTED)?).await?;

@@ -13,5 +13,5 @@ pub(crate) mod routes;
 pub(crate) mod streaming;
 pub(crate) mod streams;
 
-pub(crate) use openapi::BatchApiDoc;
+pub(crate) use openapi::BatchRoutesOpenApiDoc;
 pub(crate) use routes::{BATCH_API_PREFIX, router};

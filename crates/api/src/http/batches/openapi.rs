@@ -26,12 +26,12 @@ use super::routes;
     ),
     components(schemas(BatchError))
 )]
-pub(crate) struct BatchApiDoc;
+pub(crate) struct BatchRoutesOpenApiDoc;
 
 /// A stream as the batch API returns it. The control API has its own stream schema.
 #[derive(ToSchema)]
 #[schema(rename_all = "camelCase", as = BatchStreamView)]
-pub(crate) struct BatchStreamSchema {
+pub(crate) struct StreamDetailsResponseDoc {
     id: String,
     name: String,
     state: String,
@@ -47,8 +47,8 @@ pub(crate) struct BatchStreamSchema {
 /// One page of streams, sorted by name.
 #[derive(ToSchema)]
 #[schema(as = StreamList)]
-pub(crate) struct StreamListSchema {
-    streams: Vec<BatchStreamSchema>,
+pub(crate) struct ListStreamsResponseDoc {
+    streams: Vec<StreamDetailsResponseDoc>,
     next: Option<String>,
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct StreamListSchema {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = NewStream)]
-pub(crate) struct CreateStreamSchema {
+pub(crate) struct CreateStreamRequestDoc {
     #[schema(pattern = r"^[A-Za-z0-9][A-Za-z0-9_.\-]{0,127}$")]
     name: String,
     validator: Option<String>,
@@ -67,15 +67,15 @@ pub(crate) struct CreateStreamSchema {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = StreamChange)]
-pub(crate) struct UpdateStreamSchema {
+pub(crate) struct UpdateStreamRequestDoc {
     #[schema(required = true)]
     validator: Option<String>,
 }
 
-/// A stream whose deletion has been accepted.
+/// Response to an accepted request to delete a stream.
 #[derive(ToSchema)]
 #[schema(as = DeletedStream)]
-pub(crate) struct DeletedStreamSchema {
+pub(crate) struct DeleteStreamResponseDoc {
     id: String,
     name: String,
     state: String,
@@ -86,7 +86,7 @@ pub(crate) struct DeletedStreamSchema {
 #[serde(deny_unknown_fields)]
 #[schema(rename_all = "camelCase")]
 #[schema(as = NewBatch)]
-pub(crate) struct InsertRequestSchema {
+pub(crate) struct InsertRequestDoc {
     #[schema(min_length = 1, max_length = 256)]
     idempotency_key: Option<String>,
     #[schema(min_items = 1, max_items = 100_000)]
@@ -95,11 +95,11 @@ pub(crate) struct InsertRequestSchema {
     return_entry_ids: Option<bool>,
 }
 
-/// A committed batch of entries.
+/// Response to an insert, describing the batch of entries that was committed.
 #[derive(ToSchema)]
 #[schema(rename_all = "camelCase")]
 #[schema(as = BatchView)]
-pub(crate) struct InsertResponseSchema {
+pub(crate) struct InsertResponseDoc {
     batch_id: String,
     committed_at: String,
     inserted: u32,
@@ -108,13 +108,13 @@ pub(crate) struct InsertResponseSchema {
     committed_cursor: String,
     offset: i64,
     #[schema(nullable = false)]
-    entries: Option<Vec<EntryIdSchema>>,
+    entries: Option<Vec<InsertedRowIdResponseDoc>>,
 }
 
 /// Id, cursor and offset of an entry in a committed batch.
 #[derive(ToSchema)]
 #[schema(as = EntryId)]
-pub(crate) struct EntryIdSchema {
+pub(crate) struct InsertedRowIdResponseDoc {
     id: String,
     cursor: String,
     offset: i64,
@@ -123,8 +123,8 @@ pub(crate) struct EntryIdSchema {
 /// One page of entries, with the cursor to continue from and the stream's head.
 #[derive(ToSchema)]
 #[schema(as = EntryPage)]
-pub(crate) struct EntryPageSchema {
-    entries: Vec<EntrySchema>,
+pub(crate) struct ReadRowsResponseDoc {
+    entries: Vec<RowResponseDoc>,
     cursor: Option<String>,
     head: Option<String>,
 }
@@ -132,7 +132,7 @@ pub(crate) struct EntryPageSchema {
 /// An entry with its id, cursor, offset and commit time in microseconds since the Unix epoch.
 #[derive(ToSchema)]
 #[schema(as = EntryView)]
-pub(crate) struct EntrySchema {
+pub(crate) struct RowResponseDoc {
     id: String,
     cursor: String,
     offset: i64,
@@ -150,7 +150,7 @@ pub(crate) struct ArrowStream(Vec<u8>);
 #[serde(deny_unknown_fields)]
 #[schema(rename_all = "camelCase")]
 #[schema(as = NewErasure)]
-pub(crate) struct ErasureRequestSchema {
+pub(crate) struct EraseRowsRequestDoc {
     #[schema(min_length = 1, max_length = 256)]
     idempotency_key: Option<String>,
     #[schema(nullable = false, min_items = 1, max_items = 100_000)]
@@ -163,7 +163,7 @@ pub(crate) struct ErasureRequestSchema {
 #[derive(ToSchema)]
 #[schema(rename_all = "camelCase")]
 #[schema(as = ErasureView)]
-pub(crate) struct ErasureSchema {
+pub(crate) struct EraseRowsResponseDoc {
     batch_id: String,
     committed_at: String,
     erased: u32,
@@ -175,8 +175,8 @@ pub(crate) struct ErasureSchema {
 /// A stream's most recent erasures, newest first.
 #[derive(ToSchema)]
 #[schema(as = ErasureList)]
-pub(crate) struct ErasureListSchema {
-    erasures: Vec<ErasureSchema>,
+pub(crate) struct ListErasuresResponseDoc {
+    erasures: Vec<EraseRowsResponseDoc>,
 }
 
 /// Error response of the batch API.

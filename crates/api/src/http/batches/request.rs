@@ -10,18 +10,18 @@ use axum::http::header::{HeaderMap, IF_MATCH, IF_NONE_MATCH};
 use axum::http::request::Parts;
 use axum::response::IntoResponse as _;
 
-use crate::batches::{BatchApiError, BatchService};
-use crate::http::auth::caller::HttpCaller;
-use crate::http::connection::activity::ConnectionActivity;
+use crate::batches::{BatchApiError, HttpBatchApiBackend};
+use crate::http::auth::caller::AuthenticatedHttpCaller;
+use crate::http::connection::activity::ConnectionTimeoutTracker;
 
 /// The parts of a batch API request other than its body, with the service that handles it.
-pub(crate) struct BatchRequest {
-    /// The service that executes the request.
-    pub service: Arc<BatchService>,
+pub(crate) struct BatchApiRequestParts {
+    /// The batch API backend that executes this HTTP request.
+    pub service: Arc<HttpBatchApiBackend>,
     /// The authenticated caller.
-    pub caller: HttpCaller,
+    pub caller: AuthenticatedHttpCaller,
     /// Timeout state of the connection; `None` if the request did not arrive over one.
-    pub activity: Option<Arc<ConnectionActivity>>,
+    pub activity: Option<Arc<ConnectionTimeoutTracker>>,
     /// Request headers.
     pub headers: HeaderMap,
     /// Raw query string.
@@ -30,8 +30,8 @@ pub(crate) struct BatchRequest {
     pub stream: String,
 }
 
-/// Rejects a mutation that has a query string or a precondition header. Neither is supported, and ignoring one could
-/// defeat a safeguard the client intended.
+/// Rejects a batch API write request that has a query string or a precondition header such as `If-Match`. Neither is
+/// supported, and ignoring `?dry_run=1`, for example, would make a change that the client did not intend.
 fn reject_query_and_preconditions(parts: &Parts) -> Result<(), BatchApiError> {
     if parts.uri.query().is_some_and(|query| !query.is_empty()) {
         return Err(BatchApiError::invalid(
@@ -51,10 +51,10 @@ fn reject_query_and_preconditions(parts: &Parts) -> Result<(), BatchApiError> {
     Ok(())
 }
 
-impl FromRequestParts<Arc<BatchService>> for BatchRequest {
+impl FromRequestParts<Arc<HttpBatchApiBackend>> for BatchApiRequestParts {
     type Rejection = Response<Body>;
 
-    async fn from_request_parts(parts: &mut Parts, service: &Arc<BatchService>) -> Result<Self, Response<Body>> {
+    async fn from_request_parts(parts: &mut Parts, service: &Arc<HttpBatchApiBackend>) -> Result<Self, Response<Body>> {
         let stream = match RawPathParams::from_request_parts(parts, service).await {
             Ok(params) => params.iter().next().map(|(_, stream)| stream.to_owned()).unwrap_or_default(),
             Err(RawPathParamsRejection::InvalidUtf8InPathParam(_)) => {
@@ -65,7 +65,7 @@ impl FromRequestParts<Arc<BatchService>> for BatchRequest {
         if !parts.method.is_safe() {
             reject_query_and_preconditions(parts).map_err(BatchApiError::into_response)?;
         }
-        let Ok(caller) = HttpCaller::from_request_parts(parts, service).await;
+        let Ok(caller) = AuthenticatedHttpCaller::from_request_parts(parts, service).await;
         Ok(Self {
             service: Arc::clone(service),
             caller,

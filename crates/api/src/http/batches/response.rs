@@ -6,8 +6,8 @@ use axum::http::{Response, StatusCode};
 use axum::response::IntoResponse;
 use streamcast_auth::{AuthAction, AuthResource};
 
-use crate::batches::{BatchApiError, BatchService};
-use crate::http::auth::caller::HttpCaller;
+use crate::batches::{BatchApiError, HttpBatchApiBackend};
+use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::content_encoding::with_accept_identity;
 use crate::http::response::{json, with_challenge, with_header};
 
@@ -36,22 +36,26 @@ pub(crate) fn too_large(max_bytes: usize) -> BatchApiError {
 
 /// Fails with 401 or 403 unless the caller may perform `action` on the stream. Does not reveal whether the stream
 /// exists.
-pub(crate) fn authorize(caller: &HttpCaller, action: AuthAction, stream: &str) -> Result<(), BatchApiError> {
+pub(crate) fn authorize(
+    caller: &AuthenticatedHttpCaller,
+    action: AuthAction,
+    stream: &str,
+) -> Result<(), BatchApiError> {
     if caller.allows(action, AuthResource::Stream(stream)) { Ok(()) } else { Err(denied(caller)) }
 }
 
 /// Fails unless the caller may create, change or delete the stream. A broker without a policy that only this host can
 /// reach allows local callers, but not proxied or cross-origin requests.
 pub(crate) fn authorize_management(
-    service: &BatchService,
-    caller: &HttpCaller,
+    service: &HttpBatchApiBackend,
+    caller: &AuthenticatedHttpCaller,
     stream: &str,
 ) -> Result<(), BatchApiError> {
     let local = service.allows_local_admin() && caller.name() == "public" && caller.is_local();
     if local { Ok(()) } else { authorize(caller, AuthAction::ControlMutate, stream) }
 }
 
-fn denied(caller: &HttpCaller) -> BatchApiError {
+fn denied(caller: &AuthenticatedHttpCaller) -> BatchApiError {
     if caller.principal().is_anonymous() {
         // Respond with 401 rather than 403, because an anonymous caller might succeed with credentials.
         return BatchApiError::new(401, "authentication_required", "authentication required");
@@ -68,8 +72,9 @@ mod tests {
     #[test]
     fn anonymous_callers_get_401_and_known_callers_403() {
         for (name, status) in [(ANONYMOUS_PRINCIPAL, 401), ("ann", 403)] {
-            let error = authorize(&HttpCaller::for_test(name, GrantSet::default()), AuthAction::DataRead, "r")
-                .expect_err("refused");
+            let error =
+                authorize(&AuthenticatedHttpCaller::for_test(name, GrantSet::default()), AuthAction::DataRead, "r")
+                    .expect_err("refused");
             let response = error.into_response();
             assert_eq!(response.status().as_u16(), status);
             assert_eq!(response.headers().contains_key("www-authenticate"), status == 401);

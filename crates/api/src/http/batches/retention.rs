@@ -13,13 +13,13 @@ use streamcast_auth::AuthAction;
 use utoipa::ToSchema;
 
 use super::entries::read_small_body;
-use super::request::BatchRequest;
+use super::request::BatchApiRequestParts;
 use super::response::HandlerResult;
 use super::streams::{find, find_managed, reject_unknown_members};
 use crate::batches::body::parse_json_object;
 use crate::batches::time::rfc3339_millis;
 use crate::batches::write::retention::RetentionStatus;
-use crate::batches::{BatchApiError, BatchService};
+use crate::batches::{BatchApiError, HttpBatchApiBackend};
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::response::{json, method_not_allowed};
 
@@ -29,7 +29,7 @@ const MAX_RETENTION_BODY_BYTES: usize = 4_096;
 /// Maximum retention period in seconds: 100 years. Use null to keep rows longer.
 const MAX_AGE_S: u64 = 3_155_760_000;
 
-/// A stream's retention period and progress.
+/// A stream's retention period, and how far its expired rows have been deleted.
 #[derive(ToSchema)]
 #[schema(rename_all = "camelCase")]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
@@ -37,9 +37,10 @@ pub(crate) struct RetentionView {
     /// Maximum row age in seconds; null keeps rows forever.
     #[schema(required = true)]
     max_age_s: Option<f64>,
-    /// First offset that is still retained.
+    /// Offset of the stream's oldest row that retention has not removed.
     first_offset: i64,
-    /// Files below this offset are scheduled for deletion.
+    /// Retention has scheduled the stream's files with rows below this offset for deletion; null if no deletion is
+    /// pending.
     #[schema(required = true)]
     pending_floor: Option<i64>,
     /// Time at which the files below `pendingFloor` were scheduled for deletion (RFC 3339).
@@ -59,7 +60,7 @@ pub(crate) struct RetentionChange {
 }
 
 /// Builds the router for the retention routes.
-pub(crate) fn router() -> Router<Arc<BatchService>> {
+pub(crate) fn router() -> Router<Arc<HttpBatchApiBackend>> {
     let routes = get(show).put(set).fallback(|| async { method_not_allowed("GET, HEAD, PUT") });
     Router::new().route("/v1/streams/{stream}/retention", routes)
 }
@@ -67,7 +68,7 @@ pub(crate) fn router() -> Router<Arc<BatchService>> {
 #[utoipa::path(get, path = "/v1/streams/{stream}/retention", operation_id = "get_retention", tag = "batches",
     params(("stream" = String, Path, description = "Stream name or id")),
     responses((status = 200, description = "The stream's retention period and progress", body = RetentionView), super::error_responses::GetRetentionErrors))]
-pub(crate) async fn show(request: BatchRequest) -> HandlerResult {
+pub(crate) async fn show(request: BatchApiRequestParts) -> HandlerResult {
     let stream = find(&request, AuthAction::DataRead)?;
     Ok(retention_response(&request.service.retention(&stream).await?))
 }
@@ -75,11 +76,11 @@ pub(crate) async fn show(request: BatchRequest) -> HandlerResult {
 #[utoipa::path(put, path = "/v1/streams/{stream}/retention", operation_id = "set_retention", tag = "batches",
     params(("stream" = String, Path, description = "Stream name or id")), request_body = RetentionChange,
     responses((status = 200, description = "The stream's retention period and progress", body = RetentionView), super::error_responses::SetRetentionErrors))]
-pub(crate) async fn set(request: BatchRequest, body: Body) -> HandlerResult {
+pub(crate) async fn set(request: BatchApiRequestParts, body: Body) -> HandlerResult {
     change(&request, body).await
 }
 
-async fn change(request: &BatchRequest, body: Body) -> HandlerResult {
+async fn change(request: &BatchApiRequestParts, body: Body) -> HandlerResult {
     let stream = find_managed(request)?;
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::ControlMutate);
     let body = read_small_body(request, body, MAX_RETENTION_BODY_BYTES).await?;

@@ -9,21 +9,21 @@ use axum::response::IntoResponse as _;
 use axum::routing::{get, post};
 
 use super::openapi::{
-    ArrowStream, BatchStreamSchema, CreateStreamSchema, DeletedStreamSchema, EntryPageSchema, ErasureListSchema,
-    ErasureRequestSchema, ErasureSchema, InsertRequestSchema, InsertResponseSchema, StreamListSchema,
-    UpdateStreamSchema,
+    ArrowStream, CreateStreamRequestDoc, DeleteStreamResponseDoc, EraseRowsRequestDoc, EraseRowsResponseDoc,
+    InsertRequestDoc, InsertResponseDoc, ListErasuresResponseDoc, ListStreamsResponseDoc, ReadRowsResponseDoc,
+    StreamDetailsResponseDoc, UpdateStreamRequestDoc,
 };
-use super::request::BatchRequest;
+use super::request::BatchApiRequestParts;
 use super::response::HandlerResult;
 use super::{entries, erasures, error_responses, streams};
-use crate::batches::BatchService;
+use crate::batches::HttpBatchApiBackend;
 use crate::http::response::method_not_allowed;
 
 /// Path prefix of all batch API routes.
 pub(crate) const BATCH_API_PREFIX: &str = "/v1/streams";
 
 /// Builds the router for the batch API.
-pub(crate) fn router<S: Clone + Send + Sync + 'static>(service: Arc<BatchService>) -> Router<S> {
+pub(crate) fn router<S: Clone + Send + Sync + 'static>(service: Arc<HttpBatchApiBackend>) -> Router<S> {
     Router::new()
         .route(BATCH_API_PREFIX, get(list).post(create).fallback(|| async { method_not_allowed("GET, HEAD, POST") }))
         .route(
@@ -45,58 +45,58 @@ pub(crate) fn router<S: Clone + Send + Sync + 'static>(service: Arc<BatchService
 #[utoipa::path(get, path = "/v1/streams", operation_id = "list_streams", tag = "batches",
     params(("limit" = Option<u32>, Query, description = "Maximum number of results, 1 to 1,000", minimum = 1, maximum = 1_000),
         ("after" = Option<String>, Query, description = "Return streams after this name")),
-    responses((status = 200, description = "One page of streams, sorted by name", body = StreamListSchema), error_responses::ListStreamsErrors))]
-pub(crate) async fn list(request: BatchRequest) -> HandlerResult {
+    responses((status = 200, description = "One page of streams, sorted by name", body = ListStreamsResponseDoc), error_responses::ListStreamsErrors))]
+pub(crate) async fn list(request: BatchApiRequestParts) -> HandlerResult {
     streams::list(request)
 }
 
 #[utoipa::path(post, path = "/v1/streams", operation_id = "create_stream", tag = "batches",
-    request_body = CreateStreamSchema,
-    responses((status = 201, description = "The stream", body = BatchStreamSchema), error_responses::CreateStreamErrors))]
-pub(crate) async fn create(request: BatchRequest, body: Body) -> HandlerResult {
+    request_body = CreateStreamRequestDoc,
+    responses((status = 201, description = "The stream", body = StreamDetailsResponseDoc), error_responses::CreateStreamErrors))]
+pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> HandlerResult {
     streams::create(request, body).await
 }
 
 #[utoipa::path(get, path = "/v1/streams/{stream}", operation_id = "get_stream", tag = "batches",
     params(("stream" = String, Path, description = "Stream name or id")),
-    responses((status = 200, description = "The stream", body = BatchStreamSchema), error_responses::GetStreamErrors))]
-pub(crate) async fn one(request: BatchRequest) -> HandlerResult {
+    responses((status = 200, description = "The stream", body = StreamDetailsResponseDoc), error_responses::GetStreamErrors))]
+pub(crate) async fn one(request: BatchApiRequestParts) -> HandlerResult {
     streams::get(request)
 }
 
 #[utoipa::path(patch, path = "/v1/streams/{stream}", operation_id = "change_stream", tag = "batches",
-    params(("stream" = String, Path, description = "Stream name or id")), request_body = UpdateStreamSchema,
-    responses((status = 200, description = "The stream", body = BatchStreamSchema), error_responses::UpdateStreamErrors))]
-pub(crate) async fn change(request: BatchRequest, body: Body) -> HandlerResult {
+    params(("stream" = String, Path, description = "Stream name or id")), request_body = UpdateStreamRequestDoc,
+    responses((status = 200, description = "The stream", body = StreamDetailsResponseDoc), error_responses::UpdateStreamErrors))]
+pub(crate) async fn change(request: BatchApiRequestParts, body: Body) -> HandlerResult {
     streams::change(request, body).await
 }
 
 #[utoipa::path(delete, path = "/v1/streams/{stream}", operation_id = "delete_stream", tag = "batches",
     params(("stream" = String, Path, description = "Stream name or id")),
-    responses((status = 202, description = "The deletion is accepted; storage is removed in the background", body = DeletedStreamSchema), error_responses::DeleteStreamErrors))]
-pub(crate) async fn delete(request: BatchRequest, body: Body) -> HandlerResult {
+    responses((status = 202, description = "The deletion is accepted; storage is removed in the background", body = DeleteStreamResponseDoc), error_responses::DeleteStreamErrors))]
+pub(crate) async fn delete(request: BatchApiRequestParts, body: Body) -> HandlerResult {
     streams::delete(request, body).await
 }
 
 #[utoipa::path(get, path = "/v1/streams/{stream}/erasures", operation_id = "list_erasures", tag = "batches",
     params(("stream" = String, Path, description = "Stream name or id"),
         ("limit" = Option<u32>, Query, description = "Maximum number of results, 1 to 1,000", minimum = 1, maximum = 1_000)),
-    responses((status = 200, description = "The most recent erasures, newest first", body = ErasureListSchema), error_responses::ListErasuresErrors))]
-pub(crate) async fn erasures(request: BatchRequest) -> HandlerResult {
+    responses((status = 200, description = "The most recent erasures, newest first", body = ListErasuresResponseDoc), error_responses::ListErasuresErrors))]
+pub(crate) async fn erasures(request: BatchApiRequestParts) -> HandlerResult {
     erasures::list(request).await
 }
 
 #[utoipa::path(post, path = "/v1/streams/{stream}/erasures", operation_id = "erase", tag = "batches",
-    params(("stream" = String, Path, description = "Stream name or id")), request_body = ErasureRequestSchema,
-    responses((status = 200, description = "The committed erasure", body = ErasureSchema), error_responses::EraseErrors))]
-pub(crate) async fn erase(request: BatchRequest, body: Body) -> HandlerResult {
+    params(("stream" = String, Path, description = "Stream name or id")), request_body = EraseRowsRequestDoc,
+    responses((status = 200, description = "The committed erasure", body = EraseRowsResponseDoc), error_responses::EraseErrors))]
+pub(crate) async fn erase(request: BatchApiRequestParts, body: Body) -> HandlerResult {
     erasures::erase(request, body).await
 }
 
 #[utoipa::path(post, path = "/v1/streams/{stream}/entries", operation_id = "insert_entries", tag = "batches",
-    params(("stream" = String, Path, description = "Stream name or id")), request_body = InsertRequestSchema,
-    responses((status = 200, description = "The committed batch", body = InsertResponseSchema), error_responses::InsertErrors))]
-pub(crate) async fn insert(request: BatchRequest, body: Body) -> HandlerResult {
+    params(("stream" = String, Path, description = "Stream name or id")), request_body = InsertRequestDoc,
+    responses((status = 200, description = "The committed batch", body = InsertResponseDoc), error_responses::InsertErrors))]
+pub(crate) async fn insert(request: BatchApiRequestParts, body: Body) -> HandlerResult {
     entries::insert(request, body).await
 }
 
@@ -108,11 +108,11 @@ pub(crate) async fn insert(request: BatchRequest, body: Body) -> HandlerResult {
         ("where" = Option<String>, Query, description = "Row filter as a JSON object"),
         ("wait" = Option<f64>, Query, description = "Seconds to wait if there are no entries, 0 to 30", minimum = 0, maximum = 30)),
     responses((status = 200, description = "Entries in the format selected by the Accept header", content(
-        (EntryPageSchema = "application/json"), (String = "text/event-stream"), (String = "application/x-ndjson"),
+        (ReadRowsResponseDoc = "application/json"), (String = "text/event-stream"), (String = "application/x-ndjson"),
         (ArrowStream = "application/vnd.apache.arrow.stream")),
         headers(("Streamcast-Cursor" = String, description = "Cursor to continue from after an NDJSON or Arrow response"))),
         error_responses::ReadErrors))]
-pub(crate) async fn read(request: BatchRequest) -> HandlerResult {
+pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
     match entries::read(request).await {
         // Close the connection on 429, so that rejected readers do not occupy the connections reserved for other
         // requests.

@@ -13,7 +13,7 @@ use futures_util::{StreamExt as _, stream};
 use streamcast_auth::AuthAction;
 
 use super::chunked::with_reservation;
-use super::request::BatchRequest;
+use super::request::BatchApiRequestParts;
 use super::response::HandlerResult;
 use crate::batches::limits::MAX_PAGE_ROWS;
 use crate::batches::read::arrow_stream::ArrowResponseEncoder;
@@ -23,8 +23,8 @@ use crate::batches::read::page::ReadRequest;
 use crate::batches::read::render;
 use crate::batches::{BatchApiError, BatchApiStreamHandle};
 use crate::http::auth::revalidation::CredentialRevalidator;
-use crate::http::connection::LongLivedResponse;
-use crate::http::connection::activity::ConnectionActivity;
+use crate::http::connection::LongLivedResponseMarker;
+use crate::http::connection::activity::ConnectionTimeoutTracker;
 use crate::http::response::{with_content_type, with_header};
 use crate::http::routes::no_store;
 
@@ -46,16 +46,16 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const IDLE_BEFORE_CLOSE_CHECK: Duration = Duration::from_secs(5);
 
 /// A streaming read that re-checks the caller's authorization before each chunk.
-struct ReauthorizingStreamRead {
+struct AuthCheckedStreamReader {
     read: StreamingRead,
     recheck: CredentialRevalidator,
-    activity: Option<Arc<ConnectionActivity>>,
+    activity: Option<Arc<ConnectionTimeoutTracker>>,
     /// Time that this read has spent scanning the stream since it last returned a row.
     idle: Duration,
 }
 
-impl ReauthorizingStreamRead {
-    fn new(request: &BatchRequest, read: StreamingRead) -> Self {
+impl AuthCheckedStreamReader {
+    fn new(request: &BatchApiRequestParts, read: StreamingRead) -> Self {
         Self {
             read,
             recheck: CredentialRevalidator::new(&request.caller, AuthAction::DataRead),
@@ -70,22 +70,24 @@ impl ReauthorizingStreamRead {
         let page = self.read.next(deadline).await?;
         self.recheck.check(&self.read.stream().served.name)?;
         if let Some(activity) = &self.activity {
-            // A selective filter can match nothing for minutes, which must not trigger the idle timeout.
+            // Reset the connection's idle timeout even if no rows were found, because a selective filter can match
+            // nothing for minutes.
             let now = Instant::now();
             activity.on_bytes_sent(now);
             let is_empty = page.as_ref().is_some_and(|page| page.rows == 0);
             self.idle = if is_empty { self.idle + (now - started) } else { Duration::ZERO };
-            // With nothing being written, only the client closing its side reveals that it has gone.
+            // While no rows are being sent, a disconnect cannot show up as a write error, so have the connection watch
+            // for the client closing its side.
             activity.set_long_lived(self.read.is_out_of_memory() || self.idle > IDLE_BEFORE_CLOSE_CHECK);
         }
         Ok(page)
     }
 }
 
-/// Follows the stream as server-sent events with cursors as event ids. If `is_at_head`, the start cursor is sent first,
-/// so that a reconnect before the first event does not skip to a newer head.
+/// Tails a stream as server-sent events, with each row's cursor as its event id. If the client starts at the end of the
+/// stream (`is_at_head`), that cursor is sent first, so that reconnecting before the first event does not skip rows.
 pub(crate) async fn events(
-    request: &BatchRequest,
+    request: &BatchApiRequestParts,
     stream: Arc<BatchApiStreamHandle>,
     read_request: ReadRequest,
     is_at_head: bool,
@@ -100,7 +102,7 @@ pub(crate) async fn events(
     let preamble = stream::once(async { Ok(Bytes::from(preamble)) });
     // An event stream's periodic keep-alive comments already reset the connection's idle timeout, so the read does not
     // have to.
-    let reader = ReauthorizingStreamRead { activity: None, ..ReauthorizingStreamRead::new(request, read) };
+    let reader = AuthCheckedStreamReader { activity: None, ..AuthCheckedStreamReader::new(request, read) };
     let rows = stream::unfold(Some(reader), |reader| async move {
         let mut reader = reader?;
         match reader.next(Instant::now() + KEEP_ALIVE_INTERVAL).await {
@@ -119,24 +121,24 @@ pub(crate) async fn events(
         }
     });
     let body = Body::from_stream(preamble.chain(rows).map(|chunk: Result<Bytes, Infallible>| chunk));
-    // Stops nginx from buffering the events.
+    // `X-Accel-Buffering: no` stops an nginx reverse proxy from buffering, and so delaying, the server-sent events.
     let (buffering, no) = (HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no"));
     let mut response =
         with_header(no_store(with_content_type(StatusCode::OK, EVENT_STREAM_MEDIA_TYPE, body)), buffering, no);
-    response.extensions_mut().insert(LongLivedResponse);
+    response.extensions_mut().insert(LongLivedResponseMarker);
     Ok(response)
 }
 
 /// Streams all entries up to the current head as newline-delimited JSON.
 pub(crate) async fn ndjson(
-    request: &BatchRequest,
+    request: &BatchApiRequestParts,
     stream: Arc<BatchApiStreamHandle>,
     read_request: ReadRequest,
 ) -> HandlerResult {
     let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
     let read = StreamingRead::to_head(Arc::clone(&request.service), stream, read_request).await?;
     let head = read.until().map(|head| read.stream().codec.cursor(head));
-    let chunks = stream::unfold(Some(ReauthorizingStreamRead::new(request, read)), |reader| async move {
+    let chunks = stream::unfold(Some(AuthCheckedStreamReader::new(request, read)), |reader| async move {
         let mut reader = reader?;
         match reader.next(Instant::now()).await {
             Ok(None) => None,
@@ -146,7 +148,8 @@ pub(crate) async fn ndjson(
                 page.frames.iter().for_each(|frames| render::ndjson(&mut out, codec, frames));
                 Some((Ok(with_reservation(out, &page.reservation)), Some(reader)))
             }
-            // Abort the response, so that the client sees it is truncated.
+            // The 200 status has already been sent, so abort the NDJSON response body to show the client that it is
+            // incomplete.
             Err(error) => Some((Err(std::io::Error::other(error)), None)),
         }
     });
@@ -155,7 +158,7 @@ pub(crate) async fn ndjson(
 
 /// Streams all entries up to the current head as an Arrow IPC stream.
 pub(crate) async fn arrow(
-    request: &BatchRequest,
+    request: &BatchApiRequestParts,
     stream: Arc<BatchApiStreamHandle>,
     read_request: ReadRequest,
 ) -> HandlerResult {
@@ -166,7 +169,7 @@ pub(crate) async fn arrow(
     let read = StreamingRead::to_head(Arc::clone(&request.service), stream, read_request).await?;
     let head = read.until().map(|head| read.stream().codec.cursor(head));
     let batches =
-        stream::unfold(Some((ReauthorizingStreamRead::new(request, read), encoder, None)), |state| async move {
+        stream::unfold(Some((AuthCheckedStreamReader::new(request, read), encoder, None)), |state| async move {
             let (mut reader, mut encoder, unfinished) = state?;
             let page = match unfinished {
                 Some(page) => Ok(Some(page)),
@@ -181,7 +184,8 @@ pub(crate) async fn arrow(
             };
             match chunk {
                 Ok((bytes, unfinished)) => Some((Ok(bytes), Some((reader, encoder, unfinished)))),
-                // Abort the response, so that the client sees it is truncated.
+                // The 200 status has already been sent, so abort the Arrow response body to show the client that it is
+                // incomplete.
                 Err(error) => Some((Err(std::io::Error::other(error)), None)),
             }
         });

@@ -11,14 +11,14 @@ use streamcast_proto::json::parse_unique;
 
 use super::entries::read_small_body;
 use super::query::QueryParams;
-use super::request::BatchRequest;
+use super::request::BatchApiRequestParts;
 use super::response::{HandlerResult, authorize, authorize_management};
 use super::routes::BATCH_API_PREFIX;
 use crate::batches::body::parse_json_object;
 use crate::batches::limits::MAX_LISTED;
 use crate::batches::time::rfc3339_millis;
 use crate::batches::{BatchApiError, BatchApiStreamHandle};
-use crate::http::auth::audit::CreatedStreamName;
+use crate::http::auth::audit::AuditedNewStreamName;
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::body::read_body;
 use crate::http::response;
@@ -29,11 +29,12 @@ const MAX_STREAM_BODY_BYTES: usize = 1 << 20;
 /// Number of streams per page if the request has no `limit`.
 const DEFAULT_LISTED: usize = 100;
 
-/// A page of streams ends once its schemas total this many bytes, because rendering it blocks the HTTP thread.
+/// Maximum total size of the stream schemas in one page of `GET /v1/streams`. Limited because rendering the page blocks
+/// the HTTP thread.
 const MAX_LISTED_SCHEMA_BYTES: usize = 1 << 20;
 
 /// Handles `GET /v1/streams`: one page of the streams that the caller may read, sorted by name.
-pub(crate) fn list(request: BatchRequest) -> HandlerResult {
+pub(crate) fn list(request: BatchApiRequestParts) -> HandlerResult {
     let query = QueryParams::parse(request.query.as_deref(), &["limit", "after"])?;
     let limit = query.count("limit", DEFAULT_LISTED, MAX_LISTED)?;
     let after = query.get("after").unwrap_or_default();
@@ -56,7 +57,7 @@ pub(crate) fn list(request: BatchRequest) -> HandlerResult {
 }
 
 /// Handles `POST /v1/streams`.
-pub(crate) async fn create(request: BatchRequest, body: Body) -> HandlerResult {
+pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> HandlerResult {
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::ControlMutate);
     let body = read_small_body(&request, body, MAX_STREAM_BODY_BYTES).await?;
     let mut members = parse_json_object(&body)?;
@@ -89,7 +90,7 @@ pub(crate) async fn create(request: BatchRequest, body: Body) -> HandlerResult {
     let location = HeaderValue::from_str(&format!("{BATCH_API_PREFIX}/{}", stream.id));
     let view = view_with(&stream, validator.as_deref(), u64::from(validator.is_some()));
     let mut response = response::json(StatusCode::CREATED, view.to_string());
-    response.extensions_mut().insert(CreatedStreamName(name));
+    response.extensions_mut().insert(AuditedNewStreamName(name));
     Ok(match location {
         Ok(location) => response::with_header(response, LOCATION, location),
         Err(_) => response,
@@ -97,7 +98,7 @@ pub(crate) async fn create(request: BatchRequest, body: Body) -> HandlerResult {
 }
 
 /// Handles `PATCH /v1/streams/{stream}`, which replaces or removes the validator.
-pub(crate) async fn change(request: BatchRequest, body: Body) -> HandlerResult {
+pub(crate) async fn change(request: BatchApiRequestParts, body: Body) -> HandlerResult {
     let stream = find_managed(&request)?;
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::ControlMutate);
     let body = read_small_body(&request, body, MAX_STREAM_BODY_BYTES).await?;
@@ -112,7 +113,7 @@ pub(crate) async fn change(request: BatchRequest, body: Body) -> HandlerResult {
 }
 
 /// Handles `DELETE /v1/streams/{stream}`.
-pub(crate) async fn delete(request: BatchRequest, body: Body) -> HandlerResult {
+pub(crate) async fn delete(request: BatchApiRequestParts, body: Body) -> HandlerResult {
     let stream = find_managed(&request)?;
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::ControlMutate);
     let body = read_body(body, MAX_STREAM_BODY_BYTES).await;
@@ -149,27 +150,30 @@ fn reject_members_except(members: &Map<String, Value>, known: &[&str]) -> Result
 }
 
 /// Looks up the request's stream after checking that the caller may manage it.
-pub(crate) fn find_managed(request: &BatchRequest) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
+pub(crate) fn find_managed(request: &BatchApiRequestParts) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
     find_authorized(request, AuthAction::ControlMutate, |name| {
         authorize_management(&request.service, &request.caller, name)
     })
 }
 
 /// Handles `GET /v1/streams/{stream}`.
-pub(crate) fn get(request: BatchRequest) -> HandlerResult {
+pub(crate) fn get(request: BatchApiRequestParts) -> HandlerResult {
     let stream = find(&request, AuthAction::DataRead)?;
     Ok(response::json(StatusCode::OK, view(&stream).to_string()))
 }
 
 /// Looks up the request's stream after checking that the caller may perform `action` on it.
-pub(crate) fn find(request: &BatchRequest, action: AuthAction) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
+pub(crate) fn find(
+    request: &BatchApiRequestParts,
+    action: AuthAction,
+) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
     find_authorized(request, action, |name| authorize(&request.caller, action, name))
 }
 
 /// Authorizes and looks up a stream. Grants apply to names, so an id is resolved first; a forbidden id gets the same
 /// response as an unknown one.
 fn find_authorized(
-    request: &BatchRequest,
+    request: &BatchApiRequestParts,
     action: AuthAction,
     check_access: impl Fn(&str) -> Result<(), BatchApiError>,
 ) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {

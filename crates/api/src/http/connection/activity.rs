@@ -9,27 +9,28 @@ use std::time::{Duration, Instant};
 
 use crate::http::settings::HttpLimits;
 
-/// If a deadline is noticed this late, the HTTP thread was stalled and the peer may not be at fault.
+/// If a connection timeout is noticed this long after its deadline, the HTTP thread is assumed to have stalled, and the
+/// client gets extra time instead of being disconnected.
 const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// Extra time that a connection gets after a stall of the HTTP thread.
+/// Time by which a connection's timeout is extended if it expired while the HTTP thread was stalled.
 const STALL_GRACE: Duration = Duration::from_secs(5);
 
 /// The event that an HTTP connection is currently waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ConnectionPhase {
-    /// Waiting for the first byte of a request.
+enum HttpConnectionPhase {
+    /// The connection is idle, waiting for the first byte of the next HTTP request.
     Idle,
-    /// Waiting for the end of the request headers.
+    /// The connection is receiving the headers of an HTTP request.
     Head,
-    /// Waiting for the handler's response.
+    /// The connection has received the HTTP request headers and is waiting for the handler's response.
     Response,
 }
 
 /// Timeout state of one HTTP connection, updated by its socket and by its request handlers (through a request
 /// extension).
-pub(crate) struct ConnectionActivity {
-    phase: Mutex<(ConnectionPhase, Instant)>,
+pub(crate) struct ConnectionTimeoutTracker {
+    phase: Mutex<(HttpConnectionPhase, Instant)>,
     /// True once the connection's current timeout has been extended because the HTTP thread was stalled.
     has_stall_grace: AtomicBool,
     has_unread_input: AtomicBool,
@@ -37,40 +38,41 @@ pub(crate) struct ConnectionActivity {
     is_close_delimited: AtomicBool,
 }
 
-impl ConnectionActivity {
-    /// Starts tracking a connection adopted at `now`. `has_bytes` is true if part of a request has already been read.
+impl ConnectionTimeoutTracker {
+    /// Starts timeout tracking for a connection that the HTTP server took over at `now`. `has_bytes` is true if part of
+    /// a request has already been read.
     pub(crate) fn new(has_bytes: bool, now: Instant) -> Self {
-        let phase = if has_bytes { ConnectionPhase::Head } else { ConnectionPhase::Idle };
+        let phase = if has_bytes { HttpConnectionPhase::Head } else { HttpConnectionPhase::Idle };
         let [has_stall_grace, has_unread_input, is_long_lived, is_close_delimited] = Default::default();
         Self { phase: Mutex::new((phase, now)), has_stall_grace, has_unread_input, is_long_lived, is_close_delimited }
     }
 
-    /// Records incoming bytes. Only the first byte of a request starts the header timeout. Bytes during a long-lived
-    /// response do not, as they may be TLS key updates.
+    /// Records that the connection received bytes. The first byte of an HTTP request starts the header timeout; bytes
+    /// received during a long poll or event stream do not, as they may be TLS key updates.
     pub(crate) fn on_bytes_received(&self, now: Instant) {
         self.update(|phase| {
-            (phase == ConnectionPhase::Idle && !self.is_long_lived()).then_some((ConnectionPhase::Head, now))
+            (phase == HttpConnectionPhase::Idle && !self.is_long_lived()).then_some((HttpConnectionPhase::Head, now))
         });
     }
 
     /// Records the end of the TLS handshake and restarts the header timeout.
     pub(crate) fn on_handshake_done(&self, now: Instant) {
-        self.update(|_| Some((ConnectionPhase::Head, now)));
+        self.update(|_| Some((HttpConnectionPhase::Head, now)));
     }
 
     /// Records that the request headers are complete and starts the request timeout.
     pub(crate) fn on_request_head(&self, now: Instant) {
-        self.update(|_| Some((ConnectionPhase::Response, now)));
+        self.update(|_| Some((HttpConnectionPhase::Response, now)));
     }
 
     /// Records that the handler has produced its response and starts the idle timeout.
     pub(crate) fn on_response_ready(&self, now: Instant) {
-        self.update(|_| Some((ConnectionPhase::Idle, now)));
+        self.update(|_| Some((HttpConnectionPhase::Idle, now)));
     }
 
     /// Records a successful write, which restarts the idle timeout while a response body is being sent.
     pub(crate) fn on_bytes_sent(&self, now: Instant) {
-        self.update(|phase| (phase == ConnectionPhase::Idle).then_some((ConnectionPhase::Idle, now)));
+        self.update(|phase| (phase == HttpConnectionPhase::Idle).then_some((HttpConnectionPhase::Idle, now)));
     }
 
     /// Marks that the connection will close after this response while the peer may still be sending.
@@ -94,12 +96,13 @@ impl ConnectionActivity {
         self.is_long_lived.load(Ordering::Relaxed)
     }
 
-    /// Marks the next response as delimited only by closing the connection (HTTP/1.0 without a length).
-    pub(crate) fn is_close_delimited(&self) {
+    /// Records that the next HTTP response has no length (HTTP/1.0), so that its end is signalled by closing the
+    /// connection.
+    pub(crate) fn mark_close_delimited(&self) {
         self.is_close_delimited.store(true, Ordering::Relaxed);
     }
 
-    /// Returns and clears the flag that marks the next response as delimited by closing the connection.
+    /// Returns true if the end of the next HTTP response is signalled by closing the connection, and clears that flag.
     pub(crate) fn take_close_delimited(&self) -> bool {
         self.is_close_delimited.swap(false, Ordering::Relaxed)
     }
@@ -109,9 +112,9 @@ impl ConnectionActivity {
         let (phase, since) = *self.phase();
         since
             + match phase {
-                ConnectionPhase::Idle => limits.idle_timeout,
-                ConnectionPhase::Head => limits.head_timeout,
-                ConnectionPhase::Response => limits.request_timeout,
+                HttpConnectionPhase::Idle => limits.idle_timeout,
+                HttpConnectionPhase::Head => limits.head_timeout,
+                HttpConnectionPhase::Response => limits.request_timeout,
             }
     }
 
@@ -120,7 +123,8 @@ impl ConnectionActivity {
     pub(crate) async fn expired(&self, limits: &HttpLimits) {
         loop {
             self.until_deadline(limits).await;
-            // The timer may fire before pending I/O is seen. Yielding lets the runtime poll the sockets first.
+            // The timeout may fire while input is already waiting on the socket. Yield so that tokio polls the sockets
+            // first, to avoid closing an active connection.
             tokio::task::yield_now().await;
             if self.is_expired(limits, Instant::now()) {
                 return;
@@ -156,11 +160,11 @@ impl ConnectionActivity {
         .await;
     }
 
-    fn phase(&self) -> MutexGuard<'_, (ConnectionPhase, Instant)> {
+    fn phase(&self) -> MutexGuard<'_, (HttpConnectionPhase, Instant)> {
         self.phase.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn update(&self, next: impl FnOnce(ConnectionPhase) -> Option<(ConnectionPhase, Instant)>) {
+    fn update(&self, next: impl FnOnce(HttpConnectionPhase) -> Option<(HttpConnectionPhase, Instant)>) {
         let mut state = self.phase();
         if let Some(changed) = next(state.0) {
             *state = changed;
@@ -178,7 +182,7 @@ mod tests {
         let (limits, start) = (HttpLimits::default(), Instant::now());
         let sooner = HttpLimits { request_timeout: Duration::from_secs(43), ..limits };
         let after = |seconds| start + Duration::from_secs(seconds);
-        let activity = ConnectionActivity::new(true, start);
+        let activity = ConnectionTimeoutTracker::new(true, start);
         assert_eq!(
             [9, 11, 12, 16, 30].map(|at| activity.is_expired(&limits, after(at))),
             [false, true, false, false, true]
@@ -193,7 +197,7 @@ mod tests {
         let limits = HttpLimits::default();
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
-        let activity = ConnectionActivity::new(false, start);
+        let activity = ConnectionTimeoutTracker::new(false, start);
         assert_eq!(activity.deadline(&limits), after(60));
         activity.on_bytes_received(after(3));
         activity.on_bytes_received(after(9));
@@ -211,6 +215,6 @@ mod tests {
         activity.on_bytes_received(after(21));
         activity.on_bytes_sent(after(30));
         assert_eq!(activity.deadline(&limits), after(90));
-        assert_eq!(ConnectionActivity::new(true, start).deadline(&limits), after(10));
+        assert_eq!(ConnectionTimeoutTracker::new(true, start).deadline(&limits), after(10));
     }
 }

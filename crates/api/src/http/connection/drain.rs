@@ -17,17 +17,18 @@ use tokio::sync::oneshot;
 /// Maximum number of unread body bytes that are discarded to keep a connection alive.
 const MAX_DRAIN_BYTES: usize = 256 << 10;
 
-/// A request body that returns its unread remainder to a [`BodyDrainGuard`] when dropped.
+/// A request body that returns its unread remainder to a [`RequestBodyDrainGuard`] when dropped.
 pub(crate) struct DrainableBody {
     /// The wrapped request body; `None` once it has ended.
     body: Option<Incoming>,
-    /// True while the peer waits for `100 Continue`, which the first read triggers.
+    /// True if the client sent `Expect: 100-continue` and is still waiting for that response, which is sent when the
+    /// request body is first read.
     awaits_continue: bool,
     return_to: Option<oneshot::Sender<UnreadRequestBody>>,
 }
 
 /// Receives the part of a request body that the handler did not read.
-pub(crate) struct BodyDrainGuard(oneshot::Receiver<UnreadRequestBody>);
+pub(crate) struct RequestBodyDrainGuard(oneshot::Receiver<UnreadRequestBody>);
 
 struct UnreadRequestBody {
     body: Incoming,
@@ -35,16 +36,16 @@ struct UnreadRequestBody {
 }
 
 /// Wraps a request body, and returns the guard that drains it after the handler has finished.
-pub(crate) fn track_body(headers: &HeaderMap, body: Incoming) -> (DrainableBody, BodyDrainGuard) {
+pub(crate) fn track_body(headers: &HeaderMap, body: Incoming) -> (DrainableBody, RequestBodyDrainGuard) {
     let (return_to, receiver) = oneshot::channel();
     let body = (!body.is_end_stream()).then_some(body);
     (
         DrainableBody { body, awaits_continue: headers.contains_key(EXPECT), return_to: Some(return_to) },
-        BodyDrainGuard(receiver),
+        RequestBodyDrainGuard(receiver),
     )
 }
 
-impl BodyDrainGuard {
+impl RequestBodyDrainGuard {
     /// Discards the unread remainder of the body within `timeout`. Returns true if the connection can carry another
     /// request.
     pub(crate) async fn drain(mut self, timeout: Duration) -> bool {

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::activity::ConnectionActivity;
+use super::activity::ConnectionTimeoutTracker;
 
 /// Maximum length in bytes of a request line that is escaped. A longer line is passed on unchanged for hyper to reject.
 const MAX_LINE_BYTES: usize = 64 << 10;
@@ -19,19 +19,19 @@ const MAX_LINE_BYTES: usize = 64 << 10;
 const CHUNK_BYTES: usize = 4 << 10;
 
 /// Stream wrapper that percent-encodes the query of the first request line before hyper parses it.
-pub(crate) struct QueryEscapingSocket<S> {
+pub(crate) struct UrlQueryEscapingSocket<S> {
     inner: S,
     /// Holds the HTTP request line until it is complete. After that, holds input that hyper has yet to read, from index
     /// `consumed` on.
     buffer: Vec<u8>,
     consumed: usize,
     is_line_done: bool,
-    activity: Arc<ConnectionActivity>,
+    activity: Arc<ConnectionTimeoutTracker>,
 }
 
-impl<S> QueryEscapingSocket<S> {
+impl<S> UrlQueryEscapingSocket<S> {
     /// Wraps a connection whose first request has not been read yet.
-    pub(crate) fn new(inner: S, activity: Arc<ConnectionActivity>) -> Self {
+    pub(crate) fn new(inner: S, activity: Arc<ConnectionTimeoutTracker>) -> Self {
         Self { inner, buffer: Vec::new(), consumed: 0, is_line_done: false, activity }
     }
 
@@ -42,7 +42,7 @@ impl<S> QueryEscapingSocket<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> QueryEscapingSocket<S> {
+impl<S: AsyncRead + Unpin> UrlQueryEscapingSocket<S> {
     /// Buffers a small amount of pending input to find out whether the peer has closed its side.
     ///
     /// # Errors
@@ -61,7 +61,7 @@ impl<S: AsyncRead + Unpin> QueryEscapingSocket<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for QueryEscapingSocket<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for UrlQueryEscapingSocket<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
         while !this.is_line_done {
@@ -90,13 +90,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for QueryEscapingSocket<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for QueryEscapingSocket<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for UrlQueryEscapingSocket<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.inner).poll_write(cx, buf)
     }
 
-    /// Also detects a client disconnect during a long-lived response. The check is here because hyper flushes on every
-    /// poll of the connection, including when input arrives.
+    /// Flushes the socket and, during a long poll or event stream, checks whether the client has disconnected. The
+    /// check is here because hyper flushes on every poll of the connection, including when input arrives.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.activity.is_long_lived() {
             self.detect_peer_close(cx)?;
@@ -155,8 +155,8 @@ mod tests {
         }
     }
 
-    fn wrap<S>(inner: S) -> QueryEscapingSocket<S> {
-        QueryEscapingSocket::new(inner, Arc::new(ConnectionActivity::new(false, std::time::Instant::now())))
+    fn wrap<S>(inner: S) -> UrlQueryEscapingSocket<S> {
+        UrlQueryEscapingSocket::new(inner, Arc::new(ConnectionTimeoutTracker::new(false, std::time::Instant::now())))
     }
 
     #[tokio::test]

@@ -52,12 +52,12 @@ impl ConnectionLimiter {
         (self.per_address[bucket].fetch_add(1, Ordering::Relaxed) < self.max_per_address).then_some(connection)
     }
 
-    /// Number of permits available.
+    /// Number of further connections that can be opened before the total limit is reached.
     pub(crate) fn free(&self) -> usize {
         self.free.available_permits()
     }
 
-    /// Number of permits in use.
+    /// Number of open connections that count against the limit.
     pub(crate) fn in_use(&self) -> usize {
         self.max - self.free()
     }

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Sleep;
 
-use super::activity::ConnectionActivity;
+use super::activity::ConnectionTimeoutTracker;
 use crate::http::settings::HttpLimits;
 
 /// Chunk size and total limit for discarding input during a lingering close. Many clients send their whole body before
@@ -45,7 +45,7 @@ pub(crate) struct SocketWithPrereadBytes {
     record_boundary: Option<TlsRecordTracker>,
     /// Number of TLS records read since this connection last yielded to other tokio tasks.
     records: usize,
-    activity: Arc<ConnectionActivity>,
+    activity: Arc<ConnectionTimeoutTracker>,
     /// Time for which unread input is discarded after shutdown before the connection is reset.
     linger_timeout: Duration,
     linger: Option<LingeringClose>,
@@ -70,7 +70,7 @@ impl SocketWithPrereadBytes {
     pub(crate) fn new(
         socket: std::net::TcpStream,
         already_read: Vec<u8>,
-        activity: Arc<ConnectionActivity>,
+        activity: Arc<ConnectionTimeoutTracker>,
         limits: &HttpLimits,
     ) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
@@ -138,8 +138,8 @@ impl SocketWithPrereadBytes {
     fn after_write(&mut self) {
         self.needs_ack = false;
         self.activity.on_bytes_sent(Instant::now());
-        // Apply the CPU throttle after each write: one wake-up can serve hundreds of readers, and most of that time is
-        // spent in socket writes.
+        // Apply the HTTP thread's CPU throttle after every socket write: one wake-up can send rows to hundreds of
+        // readers, and most of that time is spent in these writes.
         throttle();
     }
 

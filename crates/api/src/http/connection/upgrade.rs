@@ -14,17 +14,17 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use rustls::ServerConnection;
 use streamcast_auth::{AuthAction, AuthResource, WebSocketAuthorization, without_ticket};
-use streamcast_proto::{CloseReason, target_access};
+use streamcast_proto::{WebSocketCloseReason, target_access};
 use streamcast_session::EstablishedTlsSession;
 use streamcast_shards::{ParsedRequestHead, negotiate_deflate, parse_request_head};
 use tokio::io::AsyncWriteExt;
 use tokio_rustls::server::TlsStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
-use super::escape::QueryEscapingSocket;
+use super::escape::UrlQueryEscapingSocket;
 use super::limiter::ConnectionPermit;
 use super::socket::SocketWithPrereadBytes;
-use crate::http::auth::caller::HttpCaller;
+use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::response::{method_not_allowed, text, with_header};
 use crate::http::settings;
 use crate::http::settings::HttpSettings;
@@ -40,7 +40,11 @@ pub(crate) fn is_websocket_upgrade<B>(request: &Request<B>) -> bool {
 
 /// Authorizes and validates a WebSocket upgrade (RFC 6455 section 4.2). On success, responds with 101 and hands the
 /// connection to a shard.
-pub(crate) fn respond<B>(mut request: Request<B>, caller: &HttpCaller, settings: &HttpSettings) -> Response<Body> {
+pub(crate) fn respond<B>(
+    mut request: Request<B>,
+    caller: &AuthenticatedHttpCaller,
+    settings: &HttpSettings,
+) -> Response<Body> {
     let target = request.uri().path_and_query().map_or_else(|| "/".to_owned(), ToString::to_string);
     let (stream, publish) = target_access(target.as_bytes());
     let action = if publish { AuthAction::DataPublish } else { AuthAction::DataRead };
@@ -52,8 +56,8 @@ pub(crate) fn respond<B>(mut request: Request<B>, caller: &HttpCaller, settings:
         Err(error) => return error.response(),
     };
     if !(settings.has_capacity)() {
-        // The shards are at their connection limit. The client never sees this 503: it is counted in the metrics, then
-        // replaced with a 101 and a WebSocket close frame.
+        // Reject the WebSocket upgrade, because the shards that serve WebSockets are at their connection limit. This
+        // 503 is only counted in the metrics; the client gets a 101 and a close frame instead.
         return text(StatusCode::SERVICE_UNAVAILABLE, "");
     }
     let offers = request.headers().get_all(SEC_WEBSOCKET_EXTENSIONS).into_iter().map(HeaderValue::as_bytes);
@@ -70,8 +74,8 @@ pub(crate) fn respond<B>(mut request: Request<B>, caller: &HttpCaller, settings:
     };
     let upgrade = hyper::upgrade::on(&mut request);
     let hand_off = return_to_shard(upgrade, head, Arc::clone(&settings.on_upgrade));
-    // Keep counting the connection as a TLS handshake until a shard has taken it over, so that graceful shutdown cannot
-    // miss it during the hand-off.
+    // Hold the connection's permit from the TLS handshake limiter until a shard thread has taken over the WebSocket.
+    // Graceful shutdown counts these permits and would otherwise miss the connection.
     let permit = request.extensions_mut().remove::<Arc<ConnectionPermit>>();
     tokio::spawn(async move {
         hand_off.await;
@@ -115,7 +119,7 @@ impl WebSocketUpgradeRejection {
         let Self { accept, upgrade, permit } = self;
         tokio::spawn(async move {
             if let Ok(upgraded) = upgrade.await {
-                let (mut socket, close) = (TokioIo::new(upgraded), CloseReason::TryAgainLater.frame());
+                let (mut socket, close) = (TokioIo::new(upgraded), WebSocketCloseReason::TryAgainLater.frame());
                 let write_close = async {
                     socket.write_all(&close).await?;
                     socket.shutdown().await
@@ -132,21 +136,21 @@ impl WebSocketUpgradeRejection {
 /// `sent` is a valid WebSocket upgrade.
 pub(crate) fn immediate_upgrade_reject(sent: &[u8]) -> Option<Vec<u8>> {
     let ParsedRequestHead::Upgrade { response, .. } = parse_request_head(sent) else { return None };
-    Some([response, CloseReason::TryAgainLater.frame()].concat())
+    Some([response, WebSocketCloseReason::TryAgainLater.frame()].concat())
 }
 
 /// Reason why a WebSocket handshake is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum HandshakeError {
-    /// The method is not GET.
+enum WebSocketHandshakeError {
+    /// Error: the HTTP method of the WebSocket upgrade request is not GET.
     Method,
-    /// `Sec-WebSocket-Version` is not 13.
+    /// Error: the `Sec-WebSocket-Version` header of the upgrade request is not 13.
     Version,
     /// A required part of the WebSocket handshake is missing or malformed. The message is sent to the client.
     Malformed(&'static str),
 }
 
-impl HandshakeError {
+impl WebSocketHandshakeError {
     fn response(self) -> Response<Body> {
         match self {
             Self::Method => method_not_allowed("GET"),
@@ -161,28 +165,33 @@ impl HandshakeError {
 }
 
 /// Validates a WebSocket handshake and returns the `Sec-WebSocket-Accept` value.
-fn validate_handshake(method: &Method, version: Version, headers: &HeaderMap) -> Result<HeaderValue, HandshakeError> {
+fn validate_handshake(
+    method: &Method,
+    version: Version,
+    headers: &HeaderMap,
+) -> Result<HeaderValue, WebSocketHandshakeError> {
     if method != Method::GET {
-        return Err(HandshakeError::Method);
+        return Err(WebSocketHandshakeError::Method);
     }
     if version != Version::HTTP_11 {
-        return Err(HandshakeError::Malformed("a WebSocket upgrade requires HTTP/1.1"));
+        return Err(WebSocketHandshakeError::Malformed("a WebSocket upgrade requires HTTP/1.1"));
     }
-    // Each of these headers may appear only once (RFC 6455 section 11.3).
+    // `Sec-WebSocket-Key` and `Sec-WebSocket-Version` may each appear only once (RFC 6455 section 11.3).
     if [SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION].into_iter().any(|name| headers.get_all(name).iter().nth(1).is_some())
     {
-        return Err(HandshakeError::Malformed("duplicate Sec-WebSocket-Key or Sec-WebSocket-Version header"));
+        return Err(WebSocketHandshakeError::Malformed("duplicate Sec-WebSocket-Key or Sec-WebSocket-Version header"));
     }
     match headers.get(SEC_WEBSOCKET_VERSION).map(HeaderValue::as_bytes) {
         Some(b"13") => {}
-        Some(_) => return Err(HandshakeError::Version),
-        None => return Err(HandshakeError::Malformed("missing Sec-WebSocket-Version header")),
+        Some(_) => return Err(WebSocketHandshakeError::Version),
+        None => return Err(WebSocketHandshakeError::Malformed("missing Sec-WebSocket-Version header")),
     }
     let key = headers.get(SEC_WEBSOCKET_KEY).map(HeaderValue::as_bytes).unwrap_or_default();
     if !is_valid_key(key) {
-        return Err(HandshakeError::Malformed("Sec-WebSocket-Key must be 16 bytes in base64"));
+        return Err(WebSocketHandshakeError::Malformed("Sec-WebSocket-Key must be 16 bytes in base64"));
     }
-    HeaderValue::from_str(&derive_accept_key(key)).map_err(|_| HandshakeError::Malformed("invalid Sec-WebSocket-Key"))
+    HeaderValue::from_str(&derive_accept_key(key))
+        .map_err(|_| WebSocketHandshakeError::Malformed("invalid Sec-WebSocket-Key"))
 }
 
 /// Returns true if `key` is the base64 encoding of 16 bytes: 22 characters and `==`.
@@ -208,23 +217,25 @@ async fn return_to_shard(
     on_upgrade: settings::UpgradeCallback,
 ) {
     let Ok(upgraded) = upgrade.await else {
-        return; // The peer disconnected before the 101 was written.
+        return; // The client disconnected before the WebSocket upgrade completed.
     };
-    let detached = match upgraded.downcast::<TokioIo<QueryEscapingSocket<SocketWithPrereadBytes>>>() {
+    let detached = match upgraded.downcast::<TokioIo<UrlQueryEscapingSocket<SocketWithPrereadBytes>>>() {
         Ok(parts) => {
             let (socket, buffered) = parts.io.into_inner().into_parts();
             socket
                 .into_parts()
                 .map(|(socket, unread)| (socket, [parts.read_buf.to_vec(), buffered, unread].concat(), None))
         }
-        Err(upgraded) => match upgraded.downcast::<TokioIo<QueryEscapingSocket<TlsStream<SocketWithPrereadBytes>>>>() {
-            Ok(parts) => {
-                let (tls_stream, buffered) = parts.io.into_inner().into_parts();
-                let (socket, session) = tls_stream.into_inner();
-                detach_tls(socket, session, [parts.read_buf.to_vec(), buffered].concat())
+        Err(upgraded) => {
+            match upgraded.downcast::<TokioIo<UrlQueryEscapingSocket<TlsStream<SocketWithPrereadBytes>>>>() {
+                Ok(parts) => {
+                    let (tls_stream, buffered) = parts.io.into_inner().into_parts();
+                    let (socket, session) = tls_stream.into_inner();
+                    detach_tls(socket, session, [parts.read_buf.to_vec(), buffered].concat())
+                }
+                Err(_) => Err(std::io::Error::other("unexpected connection type")),
             }
-            Err(_) => Err(std::io::Error::other("unexpected connection type")),
-        },
+        }
     };
     match detached {
         Ok((socket, leftover, tls)) => on_upgrade(socket, head, leftover, tls),
@@ -323,7 +334,7 @@ mod tests {
         let fields: String = GOOD.iter().map(|(name, value)| [*name, ": ", *value, "\r\n"].concat()).collect();
         let sent = format!("GET /r?where={{\"a\":1}} HTTP/1.1\r\nhost: x\r\n{fields}\r\n");
         let response = immediate_upgrade_reject(sent.as_bytes()).expect("a response");
-        let head = response.strip_suffix(&CloseReason::TryAgainLater.frame()[..]).expect("a close");
+        let head = response.strip_suffix(&WebSocketCloseReason::TryAgainLater.frame()[..]).expect("a close");
         assert!(head.starts_with(b"HTTP/1.1 101 ") && head.ends_with(b": s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n"));
         for other in ["", &sent[..sent.len() - 2], sent.replace("WebSocket", "h2c").as_str()] {
             assert_eq!(immediate_upgrade_reject(other.as_bytes()), None, "{other}");

@@ -15,15 +15,15 @@ const MAX_BYTES: usize = 4 << 20;
 
 /// Bounded buffer of recent telemetry samples, oldest first.
 #[derive(Default)]
-pub(crate) struct SampleHistory(Mutex<SampleBuffer>);
+pub(crate) struct TelemetrySampleHistory(Mutex<TelemetrySampleBuffer>);
 
 #[derive(Default)]
-struct SampleBuffer {
+struct TelemetrySampleBuffer {
     samples: VecDeque<Bytes>,
     size_bytes: usize,
 }
 
-impl SampleHistory {
+impl TelemetrySampleHistory {
     /// Appends a JSON sample and evicts the oldest ones beyond the limits.
     pub(crate) fn push(&self, sample: String) {
         let mut buffer = self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn only_the_last_samples_are_kept() {
-        let history = SampleHistory::default();
+        let history = TelemetrySampleHistory::default();
         assert_eq!(history.json_chunks().concat(), b"[]");
         for number in 0..MAX_SAMPLES + 20 {
             history.push(number.to_string());
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn large_samples_are_bounded_by_their_bytes() {
-        let history = SampleHistory::default();
+        let history = TelemetrySampleHistory::default();
         let large = format!("\"{}\"", "x".repeat(MAX_BYTES / 3));
         for _ in 0..10 {
             history.push(large.clone());

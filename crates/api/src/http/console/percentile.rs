@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use streamcast_sys::{FineHistogramBuckets, Log2Histogram};
+use streamcast_sys::{Log2Histogram, LogLinearHistogramBuckets};
 
 /// Snapshot of the counts in a histogram's fine buckets.
 pub(super) struct HistogramBucketCounts([u64; 128]);
@@ -18,7 +18,7 @@ pub(super) fn counts(histogram: &Log2Histogram) -> HistogramBucketCounts {
     HistogramBucketCounts(std::array::from_fn(|bucket| histogram.fine.0[bucket].load(Relaxed)))
 }
 
-/// Returns the bucket counts added between two snapshots.
+/// Returns how many values each histogram bucket gained between two snapshots.
 pub(super) fn difference(before: &HistogramBucketCounts, after: &HistogramBucketCounts) -> HistogramBucketCounts {
     HistogramBucketCounts(std::array::from_fn(|bucket| after.0[bucket].saturating_sub(before.0[bucket])))
 }
@@ -35,7 +35,7 @@ pub(super) fn percentile(counts: &HistogramBucketCounts, q: f64) -> Option<f64> 
     for (bucket, &count) in counts.0.iter().enumerate() {
         let count = count as f64;
         if count > 0.0 && below + count >= rank {
-            let (low, high) = FineHistogramBuckets::bounds(bucket);
+            let (low, high) = LogLinearHistogramBuckets::bounds(bucket);
             return Some(low + (high - low) * ((rank - below) / count).clamp(0.0, 1.0));
         }
         below += count;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Instant, SystemTime};
 
 use serde_json::{Map, Value, json};
-use streamcast_sys::{BrokerTelemetry, CloseCause, ShardCounters, StreamCounters, WriterCounters};
+use streamcast_sys::{BrokerTelemetry, ShardCounters, StreamCounters, WebSocketCloseCause, WriterCounters};
 
 use super::is_internal_stream;
 use super::percentile::{HistogramBucketCounts, counts, difference, percentile};
@@ -106,7 +106,8 @@ fn streams(
     let mut described = Vec::with_capacity(present.len());
     for stream in &present {
         let totals = [stream.rows_total.load(Relaxed), stream.frame_bytes_total.load(Relaxed)];
-        // A new stream has a rate of 0, and so does a reopened stream whose counters restarted.
+        // Rates are computed from the previous telemetry sample, so they are 0 for a new stream and for a reopened
+        // stream whose counters were reset.
         let mut previous_totals = before.remove(&stream.name).unwrap_or(totals);
         let rates = [0, 1].map(|index| clock.rate(&mut previous_totals[index], totals[index]));
         previous.insert(stream.name.clone(), totals);
@@ -205,10 +206,10 @@ fn describe_writer(
 }
 
 fn closed(telemetry: &BrokerTelemetry) -> Map<String, Value> {
-    let total = |cause: CloseCause| -> u64 {
+    let total = |cause: WebSocketCloseCause| -> u64 {
         telemetry.shards.iter().map(|shard| shard.closed_total[cause as usize].load(Relaxed)).sum()
     };
-    CloseCause::ALL.into_iter().map(|(cause, label)| (label.to_owned(), total(cause).into())).collect()
+    WebSocketCloseCause::ALL.into_iter().map(|(cause, label)| (label.to_owned(), total(cause).into())).collect()
 }
 
 #[cfg(test)]

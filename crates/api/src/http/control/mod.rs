@@ -7,6 +7,6 @@ pub(crate) mod routes;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use openapi::{CallerInfoErrors, ControlApiDoc, ListAccessErrors};
+pub(crate) use openapi::{CallerInfoErrors, ControlRoutesOpenApiDoc, ListAccessErrors};
 pub(super) use request::query_pairs;
 pub(crate) use routes::{CONTROL_API_PREFIX, router};

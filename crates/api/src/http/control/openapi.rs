@@ -25,17 +25,17 @@ use crate::registry::ControlApiError;
         super::routes::migrate,
         super::routes::operation
     ),
-    components(schemas(ErrorEnvelope, ReceiptSchema)),
+    components(schemas(ErrorEnvelope, ChangeAcceptedResponseDoc)),
     tags((name = "control", description = "Declare, serve, stop, migrate and retire streams at run time"))
 )]
-pub(crate) struct ControlApiDoc;
+pub(crate) struct ControlRoutesOpenApiDoc;
 
 /// Declaration of a stream: its schema, storage and limits.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = Declaration)]
-pub(crate) struct DeclarationSchema {
+pub(crate) struct DeclareStreamRequestDoc {
     /// The stream's columns as a JSON Schema. Keywords that would have no effect are rejected.
     #[schema(schema_with = row_schema)]
     schema: Value,
@@ -50,7 +50,7 @@ pub(crate) struct DeclarationSchema {
     /// Whether publishers may use sequence numbers for exactly-once delivery.
     #[schema(required = false, default = false)]
     exactly_once: bool,
-    /// Whether replays may read from the Iceberg table.
+    /// Whether subscribers that replay old rows may be served from the stream's Iceberg table.
     #[schema(required = false, default = false)]
     replay_published: bool,
     /// Whether frames of several publishers may share a transaction.
@@ -61,7 +61,7 @@ pub(crate) struct DeclarationSchema {
     max_replay: Option<i64>,
     /// Backlog and size limits of the stream.
     #[schema(required = false, inline)]
-    limits: StreamLimitsSchema,
+    limits: StreamLimitsOpenApiDoc,
 }
 
 /// Backlog and size limits of one stream.
@@ -69,7 +69,7 @@ pub(crate) struct DeclarationSchema {
 #[serde(deny_unknown_fields)]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = Limits)]
-pub(crate) struct StreamLimitsSchema {
+pub(crate) struct StreamLimitsOpenApiDoc {
     /// Maximum number of frames that a subscriber may lag behind.
     #[schema(required = false, default = 8_192, minimum = 1)]
     max_backlog: i64,
@@ -89,7 +89,7 @@ pub(crate) struct StreamLimitsSchema {
 #[serde(deny_unknown_fields)]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = DesiredState)]
-pub(crate) struct DesiredStateSchema {
+pub(crate) struct SetStreamStateRequestDoc {
     #[schema(schema_with = desired)]
     state: String,
 }
@@ -99,13 +99,13 @@ pub(crate) struct DesiredStateSchema {
 #[serde(deny_unknown_fields)]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = Migration)]
-pub(crate) struct MigrationSchema {
+pub(crate) struct SchemaMigrationRequestDoc {
     /// Current UUID of the stream, which guards against migrating another stream of the same name.
     stream_id: String,
-    /// The new columns as a JSON Schema.
+    /// The stream's columns after the migration, as a JSON Schema.
     #[schema(schema_with = row_schema)]
     schema: Value,
-    /// The new sort columns.
+    /// Columns by which the stream's Iceberg table is sorted after the migration.
     sort_by: Vec<String>,
 }
 
@@ -113,25 +113,25 @@ pub(crate) struct MigrationSchema {
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = Receipt)]
-pub(crate) struct ReceiptSchema {
-    /// 202, or 200 if the stream is already in the requested state.
+pub(crate) struct ChangeAcceptedResponseDoc {
+    /// HTTP status of the response: 202, or 200 if the stream is already in the requested state.
     status: u16,
     operation_id: String,
-    /// Revision of the stream after the mutation.
+    /// Revision number (ETag) of the stream's declaration after the requested change.
     revision: u64,
 }
 
-/// An accepted mutation and its progress.
+/// An asynchronous operation that applies an accepted change to a stream, with its status.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = OperationView)]
-pub(crate) struct OperationSchema {
+pub(crate) struct OperationStatusResponseDoc {
     id: String,
     /// Name of the stream.
     name: String,
     /// Kind of change that the operation makes to its stream: `definition`, `desired` or `migration`.
     kind: String,
-    /// Revision of the stream after the mutation.
+    /// Revision number (ETag) of the stream's declaration after the requested change.
     revision: u64,
     /// Body of the request that started the operation.
     target: Map<String, Value>,
@@ -146,7 +146,7 @@ pub(crate) struct OperationSchema {
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = StreamView)]
-pub(crate) struct DeclaredStreamSchema {
+pub(crate) struct DeclaredStreamResponseDoc {
     name: String,
     /// The declaration with defaults filled in, and the schema exactly as submitted.
     definition: Map<String, Value>,
@@ -165,20 +165,20 @@ pub(crate) struct DeclaredStreamSchema {
     profile: Map<String, Value>,
     /// Last observed state of the stream.
     #[schema(inline)]
-    observed: ObservedStateSchema,
+    observed: StreamStatusResponseDoc,
 }
 
 /// Last observed state of a stream.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = ObservedView)]
-pub(crate) struct ObservedStateSchema {
+pub(crate) struct StreamStatusResponseDoc {
     /// `unknown`, `stopped`, `starting`, `serving`, `stopping`, `migrating`, `retiring`, `retired` or `error`.
     state: String,
     /// Id of the broker process that reported this stream state; it changes on every restart.
     boot_id: String,
-    /// Sequence number that the broker process assigned when it started the stream, counted across all streams; null
-    /// while the stream is not served.
+    /// Distinguishes successive starts of the stream: a counter that the broker process increments whenever it starts
+    /// any stream. Null while the stream is not served.
     #[schema(required = true)]
     generation: Option<u64>,
     revision: u64,
@@ -196,10 +196,10 @@ pub(crate) struct ObservedStateSchema {
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = StreamPage)]
-pub(crate) struct StreamPageSchema {
+pub(crate) struct DeclaredStreamListResponseDoc {
     /// Version of the list of declared streams, incremented by every accepted change to any of them.
     revision: u64,
-    streams: Vec<DeclaredStreamSchema>,
+    streams: Vec<DeclaredStreamResponseDoc>,
     /// Cursor for the next page; null on the last page.
     #[schema(required = true)]
     next_cursor: Option<String>,
@@ -209,7 +209,7 @@ pub(crate) struct StreamPageSchema {
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
 #[schema(as = Capabilities)]
-pub(crate) struct CapabilitiesSchema {
+pub(crate) struct BrokerCapabilitiesResponseDoc {
     version: u32,
     broker_id: String,
     boot_id: String,
@@ -219,7 +219,8 @@ pub(crate) struct CapabilitiesSchema {
     control_max_bytes: u64,
     max_pending: u64,
     storage_profiles: Map<String, Value>,
-    /// Streams with a history guard, which cannot be recreated, migrated or retired.
+    /// Names of the streams that are configured to keep their full history and so cannot be recreated, migrated or
+    /// retired.
     history_prefix_protected: Vec<String>,
     wire_versions: Map<String, Value>,
 }
@@ -237,9 +238,9 @@ pub(crate) struct ErrorEnvelope {
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
 pub(crate) struct ErrorBody {
     code: String,
-    /// The error code with spaces in place of underscores.
+    /// Human-readable error message: the error `code` with spaces in place of underscores.
     message: String,
-    /// Whether the same request may succeed later.
+    /// True if the error is transient, so that retrying the same request may succeed.
     retryable: bool,
     #[schema(required = true)]
     operation_id: Option<String>,
@@ -259,7 +260,7 @@ fn desired() -> Object {
 
 /// Describes a stream schema in outline only, as its rules are too interdependent to express in JSON Schema.
 fn row_schema() -> ApiSchema {
-    // Some client generators reject additional properties unless they are allowed explicitly.
+    // Allow additional properties explicitly, because some OpenAPI client generators reject them by default.
     let open = || {
         ObjectBuilder::new().schema_type(Type::Object).additional_properties(Some(AdditionalProperties::FreeForm(true)))
     };
@@ -312,18 +313,18 @@ impl IntoParams for PreconditionHeaders {
 }
 
 /// OpenAPI description of the 200 and 202 responses to an accepted mutation.
-pub(crate) struct AcceptedResponses;
+pub(crate) struct Http200Or202ResponseDocs;
 
 /// OpenAPI description of the 202 response to a migration, which is never a no-op.
-pub(crate) struct AcceptedMigrationResponse;
+pub(crate) struct MigrationAcceptedResponseDoc;
 
-impl IntoResponses for AcceptedMigrationResponse {
+impl IntoResponses for MigrationAcceptedResponseDoc {
     fn responses() -> BTreeMap<String, RefOr<Response>> {
-        AcceptedResponses::responses().into_iter().filter(|(status, _)| status == "202").collect()
+        Http200Or202ResponseDocs::responses().into_iter().filter(|(status, _)| status == "202").collect()
     }
 }
 
-impl IntoResponses for AcceptedResponses {
+impl IntoResponses for Http200Or202ResponseDocs {
     fn responses() -> BTreeMap<String, RefOr<Response>> {
         let described = [
             ("200", "The stream is already in the requested state"),

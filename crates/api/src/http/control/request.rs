@@ -107,7 +107,8 @@ pub(super) async fn json_body(request: Request<Body>, max_bytes: usize) -> Resul
             json::parse_unique(text).map_err(|_| ControlApiError::InvalidJson)
         }
         Err(error) if error.downcast_ref::<LengthLimitError>().is_some() => Err(ControlApiError::BodyTooLarge),
-        // The peer disconnected mid-body or sent invalid chunked encoding.
+        // The request body could not be read, because the client disconnected or sent invalid chunked encoding. Report
+        // it as invalid JSON.
         Err(_) => Err(ControlApiError::InvalidJson),
     }
 }

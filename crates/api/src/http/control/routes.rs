@@ -14,12 +14,13 @@ use tokio::sync::Semaphore;
 
 use super::request::{idempotency_key, joined_header, json_body, parse_list_params, resource_name};
 use crate::batches::try_spawn_blocking;
-use crate::http::auth::caller::HttpCaller;
+use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::content_encoding::with_accept_identity;
 use crate::http::response::{error_envelope, json, method_not_allowed, with_challenge, with_header};
 use crate::registry::{
-    ControlApiError, MutationReceipt, MutationRequest, OperationKind, StreamMutation, StreamRegistry, revision_etag,
+    ControlApiError, IdempotentStreamChangeRequest, StoredIdempotentResponse, StreamChangeKind, StreamChangeRequest,
+    StreamRegistry, revision_etag,
 };
 
 /// Path prefix of all control API routes.
@@ -27,18 +28,18 @@ pub(crate) const CONTROL_API_PREFIX: &str = "/control/v1";
 
 /// State of the control API router: the registry and a limit on the threads that block on it.
 #[derive(Clone)]
-pub(super) struct ControlRouterState {
+pub(super) struct ControlApiAxumState {
     registry: StreamRegistry,
     threads: Arc<Semaphore>,
 }
 
-impl FromRef<ControlRouterState> for StreamRegistry {
-    fn from_ref(control: &ControlRouterState) -> Self {
+impl FromRef<ControlApiAxumState> for StreamRegistry {
+    fn from_ref(control: &ControlApiAxumState) -> Self {
         control.registry.clone()
     }
 }
 
-impl ControlRouterState {
+impl ControlApiAxumState {
     /// Runs a blocking registry call off the HTTP thread. Once started, it completes even if the client disconnects.
     async fn run_blocking<T: Send + 'static>(
         &self,
@@ -68,7 +69,7 @@ pub(crate) fn router<S: Clone + Send + Sync + 'static>(registry: StreamRegistry)
         .route("/control/v1/streams/{name}/desired", put(desire).fallback(only_put))
         .route("/control/v1/streams/{name}/migrations", post(migrate).fallback(only_post))
         .route("/control/v1/operations/{id}", get(operation).head(only_get).fallback(only_get))
-        .with_state(ControlRouterState { registry, threads })
+        .with_state(ControlApiAxumState { registry, threads })
 }
 
 /// The control API supports GET but, by its contract, not HEAD.
@@ -94,11 +95,14 @@ async fn only_post() -> Response<Body> {
     tag = "control",
     summary = "Get the broker's identity and capabilities",
     responses(
-        (status = 200, description = "Identity, limits and storage profiles", body = super::openapi::CapabilitiesSchema),
+        (status = 200, description = "Identity, limits and storage profiles", body = super::openapi::BrokerCapabilitiesResponseDoc),
         super::openapi::CallerInfoErrors,
     )
 )]
-pub(super) async fn capabilities(State(registry): State<StreamRegistry>, caller: HttpCaller) -> Response<Body> {
+pub(super) async fn capabilities(
+    State(registry): State<StreamRegistry>,
+    caller: AuthenticatedHttpCaller,
+) -> Response<Body> {
     respond(async {
         require(&caller, AuthAction::ControlRead, AuthResource::Collection)?;
         registry.check_open()?;
@@ -117,11 +121,15 @@ pub(super) async fn capabilities(State(registry): State<StreamRegistry>, caller:
         ("cursor" = Option<String>, Query, description = "`next_cursor` of the previous page"),
     ),
     responses(
-        (status = 200, description = "One page of declared streams", body = super::openapi::StreamPageSchema),
+        (status = 200, description = "One page of declared streams", body = super::openapi::DeclaredStreamListResponseDoc),
         super::openapi::ListStreamsErrors,
     )
 )]
-pub(super) async fn list(State(registry): State<StreamRegistry>, caller: HttpCaller, uri: Uri) -> Response<Body> {
+pub(super) async fn list(
+    State(registry): State<StreamRegistry>,
+    caller: AuthenticatedHttpCaller,
+    uri: Uri,
+) -> Response<Body> {
     respond(async {
         require(&caller, AuthAction::ControlRead, AuthResource::Collection)?;
         registry.check_open()?;
@@ -140,12 +148,16 @@ pub(super) async fn list(State(registry): State<StreamRegistry>, caller: HttpCal
     summary = "Get a declared stream with its desired and observed state",
     params(("name" = String, Path, description = "The stream")),
     responses(
-        (status = 200, description = "The stream", body = super::openapi::DeclaredStreamSchema,
+        (status = 200, description = "The stream", body = super::openapi::DeclaredStreamResponseDoc,
             headers(("ETag" = String, description = "The stream's revision in double quotes"))),
         super::openapi::GetStreamErrors,
     )
 )]
-pub(super) async fn view(State(registry): State<StreamRegistry>, caller: HttpCaller, uri: Uri) -> Response<Body> {
+pub(super) async fn view(
+    State(registry): State<StreamRegistry>,
+    caller: AuthenticatedHttpCaller,
+    uri: Uri,
+) -> Response<Body> {
     respond(async {
         let name = resource_name(uri.path());
         require(&caller, AuthAction::ControlRead, AuthResource::Stream(&name))?;
@@ -163,13 +175,13 @@ pub(super) async fn view(State(registry): State<StreamRegistry>, caller: HttpCal
     summary = "Get an operation and its progress",
     params(("id" = String, Path, description = "Operation id from the response to a mutation")),
     responses(
-        (status = 200, description = "The operation", body = super::openapi::OperationSchema),
+        (status = 200, description = "The operation", body = super::openapi::OperationStatusResponseDoc),
         super::openapi::GetOperationErrors,
     )
 )]
 pub(super) async fn operation(
-    State(control): State<ControlRouterState>,
-    caller: HttpCaller,
+    State(control): State<ControlApiAxumState>,
+    caller: AuthenticatedHttpCaller,
     uri: Uri,
 ) -> Response<Body> {
     respond(async {
@@ -193,15 +205,15 @@ pub(super) async fn operation(
         super::openapi::IdempotencyKeyHeader,
         super::openapi::PreconditionHeaders,
     ),
-    request_body = super::openapi::DeclarationSchema,
-    responses(super::openapi::AcceptedResponses, super::openapi::DeclareStreamErrors)
+    request_body = super::openapi::DeclareStreamRequestDoc,
+    responses(super::openapi::Http200Or202ResponseDocs, super::openapi::DeclareStreamErrors)
 )]
 pub(super) async fn define(
-    State(control): State<ControlRouterState>,
-    caller: HttpCaller,
+    State(control): State<ControlApiAxumState>,
+    caller: AuthenticatedHttpCaller,
     request: Request<Body>,
 ) -> Response<Body> {
-    mutate(control, &caller, request, OperationKind::Definition).await
+    mutate(control, &caller, request, StreamChangeKind::Definition).await
 }
 
 #[utoipa::path(
@@ -214,15 +226,15 @@ pub(super) async fn define(
         super::openapi::IdempotencyKeyHeader,
         super::openapi::PreconditionHeaders,
     ),
-    request_body = super::openapi::DesiredStateSchema,
-    responses(super::openapi::AcceptedResponses, super::openapi::SetDesiredStateErrors)
+    request_body = super::openapi::SetStreamStateRequestDoc,
+    responses(super::openapi::Http200Or202ResponseDocs, super::openapi::SetDesiredStateErrors)
 )]
 pub(super) async fn desire(
-    State(control): State<ControlRouterState>,
-    caller: HttpCaller,
+    State(control): State<ControlApiAxumState>,
+    caller: AuthenticatedHttpCaller,
     request: Request<Body>,
 ) -> Response<Body> {
-    mutate(control, &caller, request, OperationKind::DesiredStreamState).await
+    mutate(control, &caller, request, StreamChangeKind::DesiredStreamState).await
 }
 
 #[utoipa::path(
@@ -235,27 +247,27 @@ pub(super) async fn desire(
         super::openapi::IdempotencyKeyHeader,
         super::openapi::PreconditionHeaders,
     ),
-    request_body = super::openapi::MigrationSchema,
-    responses(super::openapi::AcceptedMigrationResponse, super::openapi::MigrateStreamErrors)
+    request_body = super::openapi::SchemaMigrationRequestDoc,
+    responses(super::openapi::MigrationAcceptedResponseDoc, super::openapi::MigrateStreamErrors)
 )]
 pub(super) async fn migrate(
-    State(control): State<ControlRouterState>,
-    caller: HttpCaller,
+    State(control): State<ControlApiAxumState>,
+    caller: AuthenticatedHttpCaller,
     request: Request<Body>,
 ) -> Response<Body> {
-    mutate(control, &caller, request, OperationKind::Migration).await
+    mutate(control, &caller, request, StreamChangeKind::Migration).await
 }
 
 async fn mutate(
-    control: ControlRouterState,
-    caller: &HttpCaller,
+    control: ControlApiAxumState,
+    caller: &AuthenticatedHttpCaller,
     request: Request<Body>,
-    kind: OperationKind,
+    kind: StreamChangeKind,
 ) -> Response<Body> {
     respond(async {
         let name = resource_name(request.uri().path());
         let action =
-            if kind == OperationKind::Migration { AuthAction::ControlMigrate } else { AuthAction::ControlMutate };
+            if kind == StreamChangeKind::Migration { AuthAction::ControlMigrate } else { AuthAction::ControlMutate };
         require(caller, action, AuthResource::Stream(&name))?;
         control.registry.check_open()?;
         if request.uri().query().is_some_and(|query| !query.is_empty()) {
@@ -273,14 +285,19 @@ async fn mutate(
         let principal = caller.name().to_owned();
         let receipt = control
             .run_blocking(move |registry| {
-                let mutation = StreamMutation {
+                let mutation = StreamChangeRequest {
                     name: &name,
                     kind,
                     body: &body,
                     if_match: if_match.as_deref(),
                     if_none_match: if_none_match.as_deref(),
                 };
-                registry.mutate(MutationRequest { principal: &principal, key: &key, method: method.as_str(), mutation })
+                registry.mutate(IdempotentStreamChangeRequest {
+                    principal: &principal,
+                    key: &key,
+                    method: method.as_str(),
+                    mutation,
+                })
             })
             .await?;
         Ok(accepted(&receipt))
@@ -288,7 +305,7 @@ async fn mutate(
     .await
 }
 
-fn accepted(receipt: &MutationReceipt) -> Response<Body> {
+fn accepted(receipt: &StoredIdempotentResponse) -> Response<Body> {
     let status = if receipt.no_op { StatusCode::OK } else { StatusCode::ACCEPTED };
     let (id, revision) = (&receipt.operation_id, receipt.revision);
     let body = format!(r#"{{"status":{},"operation_id":"{id}","revision":{revision}}}"#, status.as_u16());
@@ -306,7 +323,11 @@ fn with_etag(response: Response<Body>, revision: u64) -> Response<Body> {
     }
 }
 
-fn require(caller: &HttpCaller, action: AuthAction, resource: AuthResource<'_>) -> Result<(), ControlApiError> {
+fn require(
+    caller: &AuthenticatedHttpCaller,
+    action: AuthAction,
+    resource: AuthResource<'_>,
+) -> Result<(), ControlApiError> {
     match caller.allows(action, resource) {
         true => Ok(()),
         // Respond with 401 rather than 403, because an anonymous caller might succeed with credentials.

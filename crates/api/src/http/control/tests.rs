@@ -11,9 +11,9 @@ use streamcast_auth::{ANONYMOUS_PRINCIPAL, AuthAction, GrantSet, ResourcePattern
 use tower::ServiceExt as _;
 
 use super::router;
-use crate::http::auth::caller::HttpCaller;
+use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::registry::tests::fake_runtime::{FakeRuntime, declaration, settings, stall};
-use crate::registry::{StreamRegistry, StreamRuntime};
+use crate::registry::{StreamLifecycleController, StreamRegistry};
 
 struct ControlApiFixture {
     _root: tempfile::TempDir,
@@ -45,7 +45,7 @@ fn api() -> ControlApiFixture {
     let mut settings = settings();
     settings.control_max_bytes = 1_000;
     let registry = StreamRegistry::open(root.path(), settings).expect("a registry");
-    let runtime: Arc<dyn StreamRuntime> = Arc::new(FakeRuntime::default());
+    let runtime: Arc<dyn StreamLifecycleController> = Arc::new(FakeRuntime::default());
     registry.recover(runtime, || {}).expect("a worker");
     ControlApiFixture { _root: root, router: router(registry.clone()), registry }
 }
@@ -53,7 +53,7 @@ fn api() -> ControlApiFixture {
 impl ControlApiFixture {
     async fn send(
         &self,
-        caller: &HttpCaller,
+        caller: &AuthenticatedHttpCaller,
         request: axum::http::request::Builder,
         body: impl Into<Body>,
     ) -> TestResponse {
@@ -62,7 +62,7 @@ impl ControlApiFixture {
         read(response).await
     }
 
-    async fn get(&self, caller: &HttpCaller, path: &str) -> TestResponse {
+    async fn get(&self, caller: &AuthenticatedHttpCaller, path: &str) -> TestResponse {
         self.send(caller, Request::get(path), Body::empty()).await
     }
 
@@ -88,8 +88,8 @@ async fn read(response: Response<Body>) -> TestResponse {
     TestResponse { status, headers, body: String::from_utf8(body.to_vec()).expect("text") }
 }
 
-fn admin() -> HttpCaller {
-    HttpCaller::for_test("admin", GrantSet::all())
+fn admin() -> AuthenticatedHttpCaller {
+    AuthenticatedHttpCaller::for_test("admin", GrantSet::all())
 }
 
 fn change(method: &str, path: &str, key: &str) -> axum::http::request::Builder {
@@ -144,7 +144,7 @@ async fn request_checks_run_in_the_documented_order() {
         for (action, pattern) in grants {
             all.add(*action, ResourcePattern::parse(pattern));
         }
-        HttpCaller::for_test("writer", all)
+        AuthenticatedHttpCaller::for_test("writer", all)
     };
     // Start with a request that fails every check, then fix one problem at a time.
     let none = writer(&[]);
@@ -194,7 +194,7 @@ async fn reads_are_filtered_by_grants() {
     let mut grants = GrantSet::default();
     grants.add(AuthAction::ControlRead, ResourcePattern::Collection);
     grants.add(AuthAction::ControlRead, ResourcePattern::parse("readable"));
-    let reader = HttpCaller::for_test("reader", grants);
+    let reader = AuthenticatedHttpCaller::for_test("reader", grants);
     let listed = api.get(&reader, "/control/v1/streams").await.body;
     assert!(listed.contains("\"readable\"") && !listed.contains("\"other\""), "{listed}");
     for (path, code) in [
@@ -211,8 +211,12 @@ async fn reads_are_filtered_by_grants() {
     let created =
         api.send(&admin, change("PUT", "/control/v1/streams/x", "x").header("if-none-match", "*"), body()).await;
     assert_eq!(api.get(&reader, created.header("location")).await.code(), (403, "forbidden".to_owned()));
-    assert_eq!(api.get(&HttpCaller::unauthenticated(), "/control/v1").await.code(), (403, "forbidden".to_owned()));
-    let anonymous = api.get(&HttpCaller::for_test(ANONYMOUS_PRINCIPAL, GrantSet::default()), "/control/v1").await;
+    assert_eq!(
+        api.get(&AuthenticatedHttpCaller::unauthenticated(), "/control/v1").await.code(),
+        (403, "forbidden".to_owned())
+    );
+    let anonymous =
+        api.get(&AuthenticatedHttpCaller::for_test(ANONYMOUS_PRINCIPAL, GrantSet::default()), "/control/v1").await;
     assert_eq!(anonymous.code(), (401, "authentication_required".to_owned()));
     assert!(anonymous.header("www-authenticate").starts_with("Basic"));
     let known = api.get(&admin, "/control/v1").await.body;
@@ -236,7 +240,7 @@ async fn closing_registry_rejects_requests() {
         );
     }
     // Authorization is checked before availability.
-    assert_eq!(api.get(&HttpCaller::unauthenticated(), "/control/v1").await.status, 403);
+    assert_eq!(api.get(&AuthenticatedHttpCaller::unauthenticated(), "/control/v1").await.status, 403);
     let put = change("PUT", A, "k").header("if-none-match", "*");
     assert_eq!(api.send(&admin(), put, body()).await.code(), (503, "broker_unavailable".to_owned()));
 }

@@ -5,7 +5,7 @@ use tokio::sync::watch;
 /// Lifecycle phase of the broker: starting, ready or draining.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BrokerReadiness {
-    /// Streams are still being opened.
+    /// The broker is not ready yet, because it is still opening its streams.
     Starting,
     /// The broker accepts and serves connections.
     Ready,
@@ -25,15 +25,15 @@ impl BrokerReadiness {
 }
 
 /// The current readiness, set by the broker and read by request handlers.
-pub(crate) struct ReadinessState(watch::Sender<BrokerReadiness>);
+pub(crate) struct BrokerReadinessChannel(watch::Sender<BrokerReadiness>);
 
-impl Default for ReadinessState {
+impl Default for BrokerReadinessChannel {
     fn default() -> Self {
         Self(watch::channel(BrokerReadiness::Starting).0)
     }
 }
 
-impl ReadinessState {
+impl BrokerReadinessChannel {
     /// Returns the current readiness, initially `Starting`.
     pub(crate) fn readiness(&self) -> BrokerReadiness {
         *self.0.borrow()

@@ -7,7 +7,8 @@ use std::time::SystemTime;
 use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 use streamcast_sys::{
-    BrokerTelemetry, CloseCause, LOST_LOG_LINES_TOTAL, Log2Histogram, ShardCounters, StreamCounters, WriterCounters,
+    BrokerTelemetry, LOST_LOG_LINES_TOTAL, Log2Histogram, ShardCounters, StreamCounters, WebSocketCloseCause,
+    WriterCounters,
 };
 
 use super::process;
@@ -101,7 +102,7 @@ impl MetricFamilies {
         );
         let mut closed = Vec::new();
         for (index, shard) in telemetry.shards.iter().enumerate() {
-            for (cause, label) in CloseCause::ALL {
+            for (cause, label) in WebSocketCloseCause::ALL {
                 let labels = [("shard", &*index.to_string()), ("cause", label)];
                 closed.push(counter(&labels, total(&shard.closed_total[cause as usize])));
             }
@@ -189,7 +190,8 @@ impl MetricFamilies {
 
     fn streams(&mut self, telemetry: &BrokerTelemetry) {
         let mut streams = telemetry.streams();
-        // A stream that was restarted can appear twice. Report only its latest counters.
+        // A restarted stream can be listed twice. Export only its latest counters, to avoid duplicate Prometheus
+        // series.
         streams.reverse();
         let mut seen = std::collections::HashSet::new();
         streams.retain(|stream| seen.insert(stream.name.clone()));
@@ -321,12 +323,12 @@ const STREAM_TABLES: [(&str, &str, TableMetricReader); 8] = [
     ),
 ];
 
-/// Applies a metric constructor to every stream and collects the metrics it returns.
+/// Callback that builds one Prometheus metric per stream with the given constructor and returns them all.
 type StreamMetricCollector<'a> = dyn Fn(&dyn Fn(MetricLabels, &StreamCounters) -> Option<Metric>) -> Vec<Metric> + 'a;
 
-type AtomicMetricSpec<T, C> = (&'static str, &'static str, fn(&T) -> &C);
+type PrometheusMetricDescriptor<T, C> = (&'static str, &'static str, fn(&T) -> &C);
 
-const SHARD_COUNTERS: [AtomicMetricSpec<ShardCounters, AtomicU64>; 16] = [
+const SHARD_COUNTERS: [PrometheusMetricDescriptor<ShardCounters, AtomicU64>; 16] = [
     (
         "streamcast_connections_accepted_total",
         "TCP connections accepted by the shard, including those passed on to the HTTP server.",
@@ -389,7 +391,7 @@ const SHARD_COUNTERS: [AtomicMetricSpec<ShardCounters, AtomicU64>; 16] = [
     ),
 ];
 
-const SHARD_GAUGES: [AtomicMetricSpec<ShardCounters, AtomicI64>; 10] = [
+const SHARD_GAUGES: [PrometheusMetricDescriptor<ShardCounters, AtomicI64>; 10] = [
     (
         "streamcast_connections",
         "Connections open on the shard, excluding those passed on to the HTTP server.",
@@ -432,7 +434,7 @@ const SHARD_GAUGES: [AtomicMetricSpec<ShardCounters, AtomicI64>; 10] = [
     ),
 ];
 
-const STREAM_COUNTERS: [AtomicMetricSpec<StreamCounters, AtomicU64>; 6] = [
+const STREAM_COUNTERS: [PrometheusMetricDescriptor<StreamCounters, AtomicU64>; 6] = [
     ("streamcast_stream_rows_total", "Rows that the stream has accepted since it was opened.", |stream| {
         &stream.rows_total
     }),
@@ -451,7 +453,7 @@ const STREAM_COUNTERS: [AtomicMetricSpec<StreamCounters, AtomicU64>; 6] = [
     }),
 ];
 
-const STREAM_GAUGES: [AtomicMetricSpec<StreamCounters, AtomicI64>; 3] = [
+const STREAM_GAUGES: [PrometheusMetricDescriptor<StreamCounters, AtomicI64>; 3] = [
     ("streamcast_stream_subscribers", "Subscribers connected to the stream.", |stream| &stream.subscribers),
     ("streamcast_stream_publishers", "Publishers connected to the stream.", |stream| &stream.publishers),
     ("streamcast_stream_queued_rows", "Rows of the stream queued for the writer.", |stream| &stream.queued_rows),
@@ -474,7 +476,8 @@ fn metric(labels: MetricLabels) -> Metric {
     let pair = |&(name, value): &(&str, &str)| {
         let mut pair = LabelPair::default();
         pair.set_name(name.to_owned());
-        // The text format escapes `\`, `"` and line feeds, but a carriage return would still end the line.
+        // Replace carriage returns in label values: the Prometheus text format has no escape for them, and they would
+        // break the line.
         pair.set_value(value.replace('\r', "\u{fffd}"));
         pair
     };
@@ -499,8 +502,8 @@ fn gauge(labels: MetricLabels, value: f64) -> Metric {
     metric
 }
 
-/// Converts a power-of-two histogram. `bound` maps a bucket's bit count to its upper bound, and the sum is divided by
-/// `unit`.
+/// Converts a histogram with power-of-two buckets to a Prometheus histogram. `bound` maps a bucket's index to its upper
+/// bound, and the sum of the values is divided by `unit`.
 fn histogram(counts: &Log2Histogram, bound: impl Fn(usize) -> f64, unit: f64) -> Metric {
     let mut below = 0;
     let mut buckets = Vec::with_capacity(counts.buckets.len());

@@ -9,7 +9,7 @@ use streamcast_sys::{BrokerTelemetry, StreamCounters};
 use crate::http::console;
 
 #[derive(Serialize)]
-struct StatsDocument<'a> {
+struct StatsResponseBody<'a> {
     served_at: f64,
     streams: Vec<StreamStatsEntry<'a>>,
 }
@@ -39,7 +39,7 @@ pub(crate) fn document(
 ) -> serde_json::Result<String> {
     let streams = telemetry.streams();
     let listed = streams.iter().filter(|stream| !console::is_internal_stream(&stream.name) && visible(&stream.name));
-    serde_json::to_string(&StatsDocument {
+    serde_json::to_string(&StatsResponseBody {
         served_at: unix_s(wall),
         streams: listed.map(|stream| entry(stream, now)).collect(),
     })
@@ -63,7 +63,7 @@ fn entry(stream: &StreamCounters, now: Instant) -> StreamStatsEntry<'_> {
     }
 }
 
-/// Converts a time to seconds since the Unix epoch, or 0 if it is earlier.
+/// Converts a wall-clock time to seconds since the Unix epoch; times before the epoch become 0.
 pub(crate) fn unix_s(wall: SystemTime) -> f64 {
     wall.duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64())
 }

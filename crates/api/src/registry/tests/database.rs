@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use streamcast_faults::FaultyCall;
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 
-use super::super::store::{RETAINED_OPERATIONS, ReceiptKey, RegistryStore};
-use super::super::{DesiredStreamState, OperationKind, RegistryError, StreamRegistry, read_declaration, rebind_stream};
+use super::super::store::{IdempotencyKeyAndDigest, RETAINED_OPERATIONS, StreamRegistryDatabase};
+use super::super::{
+    DesiredStreamState, StreamChangeKind, StreamRegistry, StreamRegistryError, read_declaration, rebind_stream,
+};
 use super::fake_runtime::{FakeRuntime, open, settings};
 use super::validation::RegistryFixture;
-use crate::registry::record::OperationStatus;
+use crate::registry::record::StreamChangeStatus;
 
 #[test]
 fn other_brokers_and_foreign_files_are_rejected() {
@@ -42,7 +44,7 @@ fn stream_cannot_be_both_configured_and_declared() {
     let mut taken = settings();
     taken.static_names.insert("a".to_owned());
     assert!(
-        matches!(StreamRegistry::open(fixture.root.path(), taken), Err(RegistryError::DuplicateStream { name }) if name == "a")
+        matches!(StreamRegistry::open(fixture.root.path(), taken), Err(StreamRegistryError::DuplicateStream { name }) if name == "a")
     );
 }
 
@@ -117,11 +119,11 @@ fn old_receipts_are_dropped_but_pending_operations_kept() {
         (record, operation)
     };
     let first = operation.id.clone();
-    let (mut store, _) = RegistryStore::open(fixture.root.path(), "primary").expect("a store");
-    let key = |key| ReceiptKey { principal: "p", key, digest: [0; 32] };
+    let (mut store, _) = StreamRegistryDatabase::open(fixture.root.path(), "primary").expect("a store");
+    let key = |key| IdempotencyKeyAndDigest { principal: "p", key, digest: [0; 32] };
     let mut last = record.clone();
     last.pending = None;
-    operation.status = OperationStatus::Succeeded;
+    operation.status = StreamChangeStatus::Succeeded;
     // Advance the sequence so that all earlier operations fall outside the retained window.
     rusqlite::Connection::open(fixture.root.path().join(super::super::REGISTRY_FILE))
         .and_then(|other| other.execute("UPDATE sqlite_sequence SET seq = ?1", [RETAINED_OPERATIONS + 1]))
@@ -131,7 +133,7 @@ fn old_receipts_are_dropped_but_pending_operations_kept() {
     assert!(store.operation(&first).expect("read").is_none(), "no longer pending, and old");
     assert_eq!(store.receipt("p", "key-1").expect("read"), None);
     let waiting = fixture.registry.0.state().records["b"].pending.clone().expect("pending");
-    assert_eq!(store.operation(&waiting).expect("read").map(|kept| kept.kind), Some(OperationKind::Definition));
+    assert_eq!(store.operation(&waiting).expect("read").map(|kept| kept.kind), Some(StreamChangeKind::Definition));
 }
 
 #[test]
@@ -143,7 +145,7 @@ fn failed_commit_does_not_reappear_after_a_restart() {
         for name in ["registry.db", "registry.db-wal"] {
             std::fs::copy(root.path().join(name), copy.path().join(name)).expect("copied");
         }
-        !RegistryStore::open(copy.path(), "primary").expect("a store").1.records.is_empty()
+        !StreamRegistryDatabase::open(copy.path(), "primary").expect("a store").1.records.is_empty()
     };
     let wal = root.path().join("registry.db-wal");
     // Writes must fail only from the sync onwards. The number of writes before it is found by trial.
@@ -166,8 +168,8 @@ fn open_fails_if_the_wal_cannot_be_synced() {
     fixture.create("a", "").expect("created");
     let root = fixture.root.path();
     let syncs = streamcast_faults::inject_fault(FaultyCall::Sync, &root.join("registry.db-wal"), libc::EIO, usize::MAX);
-    assert!(matches!(RegistryStore::open(root, "primary"), Err(RegistryError::Unsynced(_))));
-    assert!(matches!(rebind_stream(root, "a", "another"), Err(RegistryError::Unsynced(_))));
+    assert!(matches!(StreamRegistryDatabase::open(root, "primary"), Err(StreamRegistryError::Unsynced(_))));
+    assert!(matches!(rebind_stream(root, "a", "another"), Err(StreamRegistryError::Unsynced(_))));
     drop(syncs);
-    assert_eq!(RegistryStore::open(root, "primary").expect("a store").1.records.len(), 1);
+    assert_eq!(StreamRegistryDatabase::open(root, "primary").expect("a store").1.records.len(), 1);
 }

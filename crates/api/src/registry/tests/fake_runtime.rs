@@ -1,4 +1,4 @@
-//! An in-memory [`StreamRuntime`] whose streams outlive the registry. Its calls can be made to fail, or to simulate a
+//! An in-memory [`StreamLifecycleController`] whose streams outlive the registry. Its calls can be made to fail, or to simulate a
 //! crash before or after their effect.
 
 use std::collections::BTreeMap;
@@ -8,8 +8,8 @@ use streamcast_proto::json;
 use streamcast_proto::json::JsonValue;
 
 use super::super::{
-    DeclaredStreamSpec, FullHistoryRequirement, RegistrySettings, StartedStream, StorageProfile, StreamDefinition,
-    StreamReadWriteAccess, StreamRegistry, StreamRuntime, TransitionError,
+    FullHistoryRequirement, OpenStreamParams, StartedStreamIdentity, StorageProfile, StreamDefinition,
+    StreamLifecycleController, StreamReadWriteAccess, StreamRegistry, StreamRegistrySettings, StreamStateChangeError,
 };
 
 /// The simulated on-disk state of one stream.
@@ -63,8 +63,8 @@ impl FakeRuntime {
         &self,
         method: &str,
         name: &str,
-        work: impl FnOnce(&mut FakeRuntimeState) -> Result<T, TransitionError>,
-    ) -> Result<T, TransitionError> {
+        work: impl FnOnce(&mut FakeRuntimeState) -> Result<T, StreamStateChangeError>,
+    ) -> Result<T, StreamStateChangeError> {
         let mut state = self.state();
         let crash = match &mut state.crash_after {
             Some((0, after)) => Some(*after),
@@ -86,7 +86,7 @@ impl FakeRuntime {
             true => {
                 // A stream is no longer served even if its stop fails.
                 state.running.retain(|running, _| method != "stop" || running != name);
-                Err(TransitionError(format!("{method} {name} was made to fail")))
+                Err(StreamStateChangeError(format!("{method} {name} was made to fail")))
             }
             false => work(&mut state),
         };
@@ -98,15 +98,16 @@ impl FakeRuntime {
     }
 }
 
-fn same_stream(state: &FakeRuntimeState, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
-    let stored = state.stored.get(&stream.name).ok_or_else(|| TransitionError("stream does not exist".to_owned()))?;
+fn same_stream(state: &FakeRuntimeState, stream: &OpenStreamParams) -> Result<(), StreamStateChangeError> {
+    let stored =
+        state.stored.get(&stream.name).ok_or_else(|| StreamStateChangeError("stream does not exist".to_owned()))?;
     match &stream.stream_id {
-        Some(bound) if *bound != stored.stream_id => Err(TransitionError("stream id mismatch".to_owned())),
+        Some(bound) if *bound != stored.stream_id => Err(StreamStateChangeError("stream id mismatch".to_owned())),
         _ => Ok(()),
     }
 }
 
-impl StreamRuntime for FakeRuntime {
+impl StreamLifecycleController for FakeRuntime {
     fn hold(&self, names: &[String]) {
         self.state().held.extend_from_slice(names);
     }
@@ -115,7 +116,7 @@ impl StreamRuntime for FakeRuntime {
         self.state().held.retain(|held| held != name);
     }
 
-    fn start(&self, stream: &DeclaredStreamSpec) -> Result<StartedStream, TransitionError> {
+    fn start(&self, stream: &OpenStreamParams) -> Result<StartedStreamIdentity, StreamStateChangeError> {
         self.call("start", &stream.name, |state| {
             if stream.create && !state.stored.contains_key(&stream.name) {
                 state.created += 1;
@@ -130,33 +131,33 @@ impl StreamRuntime for FakeRuntime {
             same_stream(state, stream)?;
             let stored = state.stored[&stream.name].clone();
             if stored.schema != stream.definition.schema.to_text() || stored.retired != stream.retired {
-                return Err(TransitionError("declaration mismatch".to_owned()));
+                return Err(StreamStateChangeError("declaration mismatch".to_owned()));
             }
             if let Some(FullHistoryRequirement { stream_id, .. }) = &stream.guard
                 && *stream_id != stored.stream_id
             {
-                return Err(TransitionError("history guard mismatch".to_owned()));
+                return Err(StreamStateChangeError("history guard mismatch".to_owned()));
             }
             state.generation += 1;
             let generation = state.generation;
             state.running.insert(stream.name.clone(), generation);
             state.held.retain(|held| *held != stream.name);
-            Ok(StartedStream { stream_id: stored.stream_id, generation })
+            Ok(StartedStreamIdentity { stream_id: stored.stream_id, generation })
         })
     }
 
-    fn stop(&self, name: &str) -> Result<(), TransitionError> {
+    fn stop(&self, name: &str) -> Result<(), StreamStateChangeError> {
         self.call("stop", name, |state| {
             state.running.remove(name);
             Ok(())
         })
     }
 
-    fn verify(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
+    fn verify(&self, stream: &OpenStreamParams) -> Result<(), StreamStateChangeError> {
         self.call("verify", &stream.name, |state| same_stream(state, stream))
     }
 
-    fn retire(&self, stream: &DeclaredStreamSpec) -> Result<(), TransitionError> {
+    fn retire(&self, stream: &OpenStreamParams) -> Result<(), StreamStateChangeError> {
         self.call("retire", &stream.name, |state| {
             same_stream(state, stream)?;
             if let Some(stored) = state.stored.get_mut(&stream.name) {
@@ -166,7 +167,7 @@ impl StreamRuntime for FakeRuntime {
         })
     }
 
-    fn migrate(&self, stream: &DeclaredStreamSpec, target: &StreamDefinition) -> Result<(), TransitionError> {
+    fn migrate(&self, stream: &OpenStreamParams, target: &StreamDefinition) -> Result<(), StreamStateChangeError> {
         self.call("migrate", &stream.name, |state| {
             same_stream(state, stream)?;
             let schema = target.schema.to_text();
@@ -201,8 +202,8 @@ impl StreamRuntime for FakeRuntime {
 }
 
 /// Returns test settings with two profiles, one configured stream and one history guard.
-pub(crate) fn settings() -> RegistrySettings {
-    let mut settings = RegistrySettings::new(1 << 20);
+pub(crate) fn settings() -> StreamRegistrySettings {
+    let mut settings = StreamRegistrySettings::new(1 << 20);
     settings.broker_id = "primary".to_owned();
     settings.max_pending = 3;
     for (name, revision) in [("local", "1"), ("other", "7")] {
@@ -224,14 +225,14 @@ pub(crate) fn stall(registry: &StreamRegistry) -> impl Sized {
 pub(crate) fn open(root: &std::path::Path, fake: &FakeRuntime) -> StreamRegistry {
     fake.reboot();
     let registry = StreamRegistry::open(root, settings()).expect("a registry");
-    let runtime: Arc<dyn StreamRuntime> = Arc::new(fake.clone());
+    let runtime: Arc<dyn StreamLifecycleController> = Arc::new(fake.clone());
     super::super::worker::recover(&registry.0, &runtime);
     registry
 }
 
 /// Runs all queued operations on the current thread.
 pub(crate) fn run_queued(registry: &StreamRegistry, fake: &FakeRuntime) {
-    let runtime: Arc<dyn StreamRuntime> = Arc::new(fake.clone());
+    let runtime: Arc<dyn StreamLifecycleController> = Arc::new(fake.clone());
     super::super::worker::run_queued(&registry.0, &*runtime);
 }
 

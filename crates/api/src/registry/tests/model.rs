@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, FileFailurePersistence};
 
-use super::super::{MutationReceipt, OperationKind};
+use super::super::{StoredIdempotentResponse, StreamChangeKind};
 use super::fake_runtime::{declaration, json};
 use super::validation::RegistryFixture;
 
@@ -81,7 +81,7 @@ struct ModelStream {
     observed: &'static str,
     bound: bool,
     /// Kind and body of the pending operation, and whether it has failed.
-    pending: Option<(OperationKind, String, bool)>,
+    pending: Option<(StreamChangeKind, String, bool)>,
     fails: bool,
 }
 
@@ -102,7 +102,7 @@ impl RegistryModel {
     fn expected_status(
         &mut self,
         name: &'static str,
-        kind: OperationKind,
+        kind: StreamChangeKind,
         body: &str,
         tag: PreconditionChoice,
         change: ModelMutation,
@@ -110,7 +110,7 @@ impl RegistryModel {
         let others = self.streams.iter().filter(|(other, stream)| **other != name && stream.pending.is_some()).count();
         let Some(stream) = self.streams.get(name) else {
             return match (kind, tag) {
-                (OperationKind::DesiredStreamState | OperationKind::Migration, _) => 404,
+                (StreamChangeKind::DesiredStreamState | StreamChangeKind::Migration, _) => 404,
                 (_, PreconditionChoice::None | PreconditionChoice::Right | PreconditionChoice::Wrong) => 428,
                 _ if others >= 3 => 429,
                 _ => {
@@ -175,7 +175,7 @@ impl RegistryModel {
             return 429;
         }
         let same = next.desired == stream.desired && next.max_replay == stream.max_replay;
-        if kind != OperationKind::Migration && same && stream.observed == stream.desired {
+        if kind != StreamChangeKind::Migration && same && stream.observed == stream.desired {
             return 200;
         }
         next.revision += 1;
@@ -202,7 +202,7 @@ impl RegistryModel {
                     stream.pending = Some((kind, body, true));
                     continue;
                 }
-                if kind == OperationKind::Migration {
+                if kind == StreamChangeKind::Migration {
                     stream.schema = (0..3).find(|number| body.contains(&schema(*number))).unwrap_or(0);
                 }
                 stream.observed = stream.desired;
@@ -224,12 +224,12 @@ enum ModelMutation {
 /// An accepted request, saved so that it can be retried.
 struct AcceptedRequest {
     key: String,
-    kind: OperationKind,
+    kind: StreamChangeKind,
     name: &'static str,
     body: String,
     if_match: Option<String>,
     if_none_match: Option<&'static str>,
-    receipt: MutationReceipt,
+    receipt: StoredIdempotentResponse,
 }
 
 fn run(steps: &[ModelStep]) {
@@ -243,11 +243,11 @@ fn run(steps: &[ModelStep]) {
                 let text = declaration(&format!(r#","max_replay":{max_replay}"#)).to_text();
                 let plain = r#"{"type":"object","properties":{"id":{"type":"integer"}},"required":["id"]}"#;
                 let text = text.replace(plain, &schema(0));
-                (NAMES[*name], OperationKind::Definition, text, *tag, ModelMutation::Declare(*max_replay))
+                (NAMES[*name], StreamChangeKind::Definition, text, *tag, ModelMutation::Declare(*max_replay))
             }
             ModelStep::Desire { name, state, tag } => (
                 NAMES[*name],
-                OperationKind::DesiredStreamState,
+                StreamChangeKind::DesiredStreamState,
                 format!(r#"{{"state":"{state}"}}"#),
                 *tag,
                 ModelMutation::Desire(state),
@@ -255,7 +255,7 @@ fn run(steps: &[ModelStep]) {
             ModelStep::Migrate { name, schema: number, right_id, tag } => {
                 let id = ids.get(NAMES[*name]).filter(|_| *right_id).cloned().unwrap_or_else(|| "x".to_owned());
                 let text = format!(r#"{{"stream_id":"{id}","schema":{},"sort_by":[]}}"#, schema(*number));
-                (NAMES[*name], OperationKind::Migration, text, *tag, ModelMutation::Migrate { right_id: *right_id })
+                (NAMES[*name], StreamChangeKind::Migration, text, *tag, ModelMutation::Migrate { right_id: *right_id })
             }
             ModelStep::Retry => {
                 if let Some(sent) = &last {

@@ -4,8 +4,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::record::OperationStatus;
-use super::super::{StorageProfile, StreamRegistry, StreamRuntime, worker};
+use super::super::record::StreamChangeStatus;
+use super::super::{StorageProfile, StreamLifecycleController, StreamRegistry, worker};
 use super::fake_runtime::{run_queued, settings};
 use super::validation::RegistryFixture;
 
@@ -109,7 +109,7 @@ fn startup_defers_operations_that_need_a_bucket() {
     let profile = StorageProfile { published: Some("s3://bucket/prefix".to_owned()), ..StorageProfile::new("1") };
     bucket_settings.rules.profiles.insert("local".to_owned(), profile);
     fixture.registry = StreamRegistry::open(fixture.root.path(), bucket_settings).expect("a registry");
-    worker::recover(&fixture.registry.0, &(Arc::new(fixture.fake.clone()) as Arc<dyn StreamRuntime>));
+    worker::recover(&fixture.registry.0, &(Arc::new(fixture.fake.clone()) as Arc<dyn StreamLifecycleController>));
     assert_eq!(fixture.fake.state().running.keys().collect::<Vec<_>>(), ["retired", "settled"]);
     assert_eq!(fixture.fake.state().held, ["failed", "waiting"], "deferred streams stay held");
     assert!(fixture.view("failed").ends_with(r#""error":"transition_failed"}}"#), "{}", fixture.view("failed"));
@@ -143,7 +143,7 @@ fn name_stays_held_while_its_profile_is_missing() {
     let mut other = settings();
     other.rules.profiles.remove("local");
     fixture.registry = StreamRegistry::open(fixture.root.path(), other).expect("a registry");
-    worker::recover(&fixture.registry.0, &(Arc::new(fixture.fake.clone()) as Arc<dyn StreamRuntime>));
+    worker::recover(&fixture.registry.0, &(Arc::new(fixture.fake.clone()) as Arc<dyn StreamLifecycleController>));
     assert_eq!(fixture.fake.state().held, ["served"]);
 }
 
@@ -156,7 +156,7 @@ fn operations_do_not_start_during_validation() {
         let _store_lock = registry.0.store();
         scope.spawn(|| run_queued(registry, fake));
         std::thread::sleep(Duration::from_millis(100));
-        assert_eq!(registry.0.state().pending[&id].status, OperationStatus::Accepted);
+        assert_eq!(registry.0.state().pending[&id].status, StreamChangeStatus::Accepted);
     });
     assert_eq!(fixture.settled("a").1, "stopped");
 }

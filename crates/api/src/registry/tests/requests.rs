@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use streamcast_sys::PanicMonitor;
 
-use super::super::{ControlApiError, OperationKind, StreamListCursor, StreamRuntime};
+use super::super::{ControlApiError, StreamChangeKind, StreamLifecycleController, StreamListCursor};
 use super::fake_runtime::{declaration, json};
 use super::validation::RegistryFixture;
 
@@ -14,7 +14,7 @@ fn retry_gets_the_stored_receipt() {
     let mut fixture = RegistryFixture::new();
     let body = declaration("");
     let send = |fixture: &RegistryFixture, principal: &str, body: &_, tags| {
-        fixture.send_as(principal, "key", OperationKind::Definition, "a", body, tags)
+        fixture.send_as(principal, "key", StreamChangeKind::Definition, "a", body, tags)
     };
     let first = send(&fixture, "p", &body, (None, Some("*"))).expect("accepted");
     fixture.work();
@@ -33,9 +33,12 @@ fn retry_gets_the_stored_receipt() {
     assert_eq!(send(&fixture, "p", &reordered, (None, Some("*"))), mismatch);
     assert_eq!(send(&fixture, "p", &body, (Some("\"1\""), None)), mismatch);
     assert_eq!(send(&fixture, "q", &body, (Some("\"9\""), None)), Err(ControlApiError::PreconditionFailed));
-    assert_eq!(fixture.send_as("p", "key", OperationKind::DesiredStreamState, "a", &body, (None, Some("*"))), mismatch);
     assert_eq!(
-        fixture.send_as("p", "key", OperationKind::Definition, "b", &body, (None, Some("*"))),
+        fixture.send_as("p", "key", StreamChangeKind::DesiredStreamState, "a", &body, (None, Some("*"))),
+        mismatch
+    );
+    assert_eq!(
+        fixture.send_as("p", "key", StreamChangeKind::Definition, "b", &body, (None, Some("*"))),
         mismatch,
         "another stream"
     );
@@ -75,7 +78,7 @@ fn view_has_all_members_in_order() {
     let body = json(
         r#"{"schema":{"type":"object","title":1.0,"required":["id"],"properties":{"id":{"type":"integer","description":"d"},"v":{"type":["null","number"]}}},"storage_profile":"other","sort_by":["v","id"],"max_replay":null,"limits":{"max_backlog":7,"max_message_bytes":1000}}"#,
     );
-    let receipt = fixture.send(OperationKind::Definition, "a", &body, (None, Some("*"))).expect("accepted");
+    let receipt = fixture.send(StreamChangeKind::Definition, "a", &body, (None, Some("*"))).expect("accepted");
     let view = fixture.view("a");
     let (before, observed) = view.split_once(r#","observed":"#).expect("an observed part");
     assert_eq!(
@@ -99,7 +102,7 @@ fn concurrent_mutations_are_limited_to_max_pending() {
     let fixture = RegistryFixture::new();
     let (calls, limit) = (&fixture.registry.0.in_flight, fixture.registry.0.settings.max_pending);
     let others: Vec<_> =
-        (0..limit).map_while(|_| crate::registry::handle::InFlightMutationGuard::new(calls, limit)).collect();
+        (0..limit).map_while(|_| crate::registry::handle::InFlightRequestGuard::new(calls, limit)).collect();
     assert_eq!((others.len(), fixture.create("a", "")), (limit, Err(ControlApiError::ControlBusy)));
     drop(others);
     fixture.create("a", "").expect("created");
@@ -112,7 +115,7 @@ fn requests_are_accepted_between_recovery_and_close() {
         super::super::StreamRegistry::open(root.path(), super::fake_runtime::settings()).expect("a registry");
     assert_eq!(registry.check_open(), Err(ControlApiError::BrokerUnavailable));
     let fake = super::fake_runtime::FakeRuntime::default();
-    let runtime: Arc<dyn StreamRuntime> = Arc::new(fake.clone());
+    let runtime: Arc<dyn StreamLifecycleController> = Arc::new(fake.clone());
     registry.recover(runtime, || {}).expect("a worker");
     assert_eq!(registry.check_open(), Ok(()));
     let fixture = RegistryFixture { registry, ..RegistryFixture::new() };

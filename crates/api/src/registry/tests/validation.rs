@@ -3,10 +3,13 @@
 use streamcast_proto::json::JsonValue;
 
 use super::super::record::ObservedStreamState;
-use super::super::{ControlApiError, MutationReceipt, MutationRequest, OperationKind, StreamMutation, StreamRegistry};
+use super::super::{
+    ControlApiError, IdempotentStreamChangeRequest, StoredIdempotentResponse, StreamChangeKind, StreamChangeRequest,
+    StreamRegistry,
+};
 use super::fake_runtime::{FakeRuntime, declaration, json, open, run_queued, settings};
 use crate::registry::state::FAILURE_PENDING_PERIOD;
-use crate::registry::validate::{MutationValidationContext, validate_mutation};
+use crate::registry::validate::{StreamChangeValidationInputs, validate_mutation};
 
 pub(super) struct RegistryFixture {
     pub root: tempfile::TempDir,
@@ -33,11 +36,11 @@ impl RegistryFixture {
 
     pub(crate) fn send(
         &self,
-        kind: OperationKind,
+        kind: StreamChangeKind,
         name: &str,
         body: &JsonValue,
         tags: (Option<&str>, Option<&str>),
-    ) -> Result<MutationReceipt, ControlApiError> {
+    ) -> Result<StoredIdempotentResponse, ControlApiError> {
         self.keys.set(self.keys.get() + 1);
         self.send_as("p", &format!("key-{}", self.keys.get()), kind, name, body, tags)
     }
@@ -46,31 +49,46 @@ impl RegistryFixture {
         &self,
         principal: &str,
         key: &str,
-        kind: OperationKind,
+        kind: StreamChangeKind,
         name: &str,
         body: &JsonValue,
         (if_match, if_none_match): (Option<&str>, Option<&str>),
-    ) -> Result<MutationReceipt, ControlApiError> {
-        let method = if kind == OperationKind::Migration { "POST" } else { "PUT" };
-        let mutation = StreamMutation { name, kind, body, if_match, if_none_match };
-        self.registry.mutate(MutationRequest { principal, key, method, mutation })
+    ) -> Result<StoredIdempotentResponse, ControlApiError> {
+        let method = if kind == StreamChangeKind::Migration { "POST" } else { "PUT" };
+        let mutation = StreamChangeRequest { name, kind, body, if_match, if_none_match };
+        self.registry.mutate(IdempotentStreamChangeRequest { principal, key, method, mutation })
     }
 
-    pub(crate) fn create(&self, name: &str, more: &str) -> Result<MutationReceipt, ControlApiError> {
-        self.send(OperationKind::Definition, name, &declaration(more), (None, Some("*")))
+    pub(crate) fn create(&self, name: &str, more: &str) -> Result<StoredIdempotentResponse, ControlApiError> {
+        self.send(StreamChangeKind::Definition, name, &declaration(more), (None, Some("*")))
     }
 
-    pub(crate) fn change(&self, name: &str, more: &str, revision: u64) -> Result<MutationReceipt, ControlApiError> {
-        self.send(OperationKind::Definition, name, &declaration(more), (Some(&format!("\"{revision}\"")), None))
+    pub(crate) fn change(
+        &self,
+        name: &str,
+        more: &str,
+        revision: u64,
+    ) -> Result<StoredIdempotentResponse, ControlApiError> {
+        self.send(StreamChangeKind::Definition, name, &declaration(more), (Some(&format!("\"{revision}\"")), None))
     }
 
-    pub(crate) fn desire(&self, name: &str, state: &str, revision: u64) -> Result<MutationReceipt, ControlApiError> {
+    pub(crate) fn desire(
+        &self,
+        name: &str,
+        state: &str,
+        revision: u64,
+    ) -> Result<StoredIdempotentResponse, ControlApiError> {
         let body = json(&format!(r#"{{"state":"{state}"}}"#));
-        self.send(OperationKind::DesiredStreamState, name, &body, (Some(&format!("\"{revision}\"")), None))
+        self.send(StreamChangeKind::DesiredStreamState, name, &body, (Some(&format!("\"{revision}\"")), None))
     }
 
-    pub(crate) fn migrate(&self, name: &str, body: &str, revision: u64) -> Result<MutationReceipt, ControlApiError> {
-        self.send(OperationKind::Migration, name, &json(body), (Some(&format!("\"{revision}\"")), None))
+    pub(crate) fn migrate(
+        &self,
+        name: &str,
+        body: &str,
+        revision: u64,
+    ) -> Result<StoredIdempotentResponse, ControlApiError> {
+        self.send(StreamChangeKind::Migration, name, &json(body), (Some(&format!("\"{revision}\"")), None))
     }
 
     pub(crate) fn view(&self, name: &str) -> String {
@@ -86,7 +104,7 @@ impl RegistryFixture {
     }
 }
 
-fn status(outcome: &Result<MutationReceipt, ControlApiError>) -> u16 {
+fn status(outcome: &Result<StoredIdempotentResponse, ControlApiError>) -> u16 {
     match outcome {
         Ok(receipt) if receipt.no_op => 200,
         Ok(_) => 202,
@@ -105,14 +123,14 @@ fn invalid_and_configured_names_are_rejected() {
     assert_eq!(status(&fixture.create(&"n".repeat(128), "")), 202);
     let none = StreamRegistry::disabled(settings());
     let body = declaration("");
-    let change = |name| StreamMutation {
+    let change = |name| StreamChangeRequest {
         name,
-        kind: OperationKind::Definition,
+        kind: StreamChangeKind::Definition,
         body: &body,
         if_match: None,
         if_none_match: Some("*"),
     };
-    let call = |name| MutationRequest { principal: "p", key: "k", method: "PUT", mutation: change(name) };
+    let call = |name| IdempotentStreamChangeRequest { principal: "p", key: "k", method: "PUT", mutation: change(name) };
     assert_eq!(none.mutate(call("a")), Err(ControlApiError::ManagementDisabled));
     assert_eq!(none.mutate(call("static1")), Err(ControlApiError::StaticStream));
 }
@@ -121,13 +139,13 @@ fn invalid_and_configured_names_are_rejected() {
 fn preconditions_come_before_the_body() {
     let fixture = RegistryFixture::new();
     let bad = json("[1]");
-    let send = |tags| fixture.send(OperationKind::Definition, "a", &bad, tags);
+    let send = |tags| fixture.send(StreamChangeKind::Definition, "a", &bad, tags);
     assert_eq!(send((None, None)), Err(ControlApiError::PreconditionRequired));
     assert_eq!(send((Some("\"1\""), None)), Err(ControlApiError::PreconditionRequired));
     assert_eq!(send((None, Some("\"*\""))), Err(ControlApiError::PreconditionFailed));
     assert_eq!(send((Some("\"1\""), Some("*"))), Err(ControlApiError::PreconditionFailed));
     assert_eq!(send((None, Some("*"))), Err(ControlApiError::InvalidDeclaration));
-    for kind in [OperationKind::DesiredStreamState, OperationKind::Migration] {
+    for kind in [StreamChangeKind::DesiredStreamState, StreamChangeKind::Migration] {
         assert_eq!(fixture.send(kind, "a", &bad, (None, None)), Err(ControlApiError::UnknownStream));
     }
     fixture.create("a", "").expect("created");
@@ -152,11 +170,11 @@ fn redeclaration_needs_a_stopped_stream_and_the_same_schema() {
     assert_eq!(status(&fixture.change("a", r#","exactly_once":true,"limits":{"max_backlog":5}"#, 2)), 200);
     assert_eq!(fixture.change("a", r#","sort_by":["id"]"#, 2), Err(ControlApiError::MigrationRequired));
     let other = r#"{"schema":{"type":"object","properties":{"id":{"type":"number"}},"required":["id"]},"storage_profile":"local"}"#;
-    let sent = fixture.send(OperationKind::Definition, "a", &json(other), (Some("\"2\""), None));
+    let sent = fixture.send(StreamChangeKind::Definition, "a", &json(other), (Some("\"2\""), None));
     assert_eq!(sent, Err(ControlApiError::MigrationRequired));
     // The profile can change as long as the stream has never been served.
     let moved = json(&declaration("").to_text().replace("local", "other"));
-    let send = |revision: &str| fixture.send(OperationKind::Definition, "a", &moved, (Some(revision), None));
+    let send = |revision: &str| fixture.send(StreamChangeKind::Definition, "a", &moved, (Some(revision), None));
     assert_eq!(status(&send("\"2\"")), 202);
     fixture.work();
     assert!(fixture.view("a").contains(r#""profile_revision":"7""#));
@@ -176,7 +194,7 @@ fn desired_state_is_validated_and_retirement_is_final() {
     fixture.work();
     for bad in ["{}", r#"{"state":"running"}"#, r#"{"state":"serving","x":1}"#, "[]", r#"{"state":null}"#, r#"{"x":1}"#]
     {
-        let sent = fixture.send(OperationKind::DesiredStreamState, "a", &json(bad), (Some("\"1\""), None));
+        let sent = fixture.send(StreamChangeKind::DesiredStreamState, "a", &json(bad), (Some("\"1\""), None));
         assert_eq!(sent, Err(ControlApiError::InvalidDesired), "{bad}");
     }
     assert_eq!(fixture.desire("a", "retired", 1), Err(ControlApiError::UnboundStream));
@@ -238,7 +256,7 @@ fn guarded_stream_cannot_be_created_migrated_or_retired() {
     let fixture = RegistryFixture::new();
     assert_eq!(fixture.create("guarded", ""), Err(ControlApiError::HistoryPrefixProtected));
     let open_existing = json(&declaration("").to_text().replace("create_if_absent", "open_existing"));
-    let sent = fixture.send(OperationKind::Definition, "guarded", &open_existing, (None, Some("*")));
+    let sent = fixture.send(StreamChangeKind::Definition, "guarded", &open_existing, (None, Some("*")));
     assert_eq!(status(&sent), 202);
     fixture.work();
     assert_eq!(fixture.change("guarded", "", 1), Err(ControlApiError::HistoryPrefixProtected));
@@ -346,14 +364,14 @@ fn shutdown_during_validation_is_reported() {
     let fixture = RegistryFixture::new();
     let body = declaration("");
     let validate = |closing| {
-        let change = StreamMutation {
+        let change = StreamChangeRequest {
             name: "a",
-            kind: OperationKind::Definition,
+            kind: StreamChangeKind::Definition,
             body: &body,
             if_match: None,
             if_none_match: Some("*"),
         };
-        let context = MutationValidationContext {
+        let context = StreamChangeValidationInputs {
             rules: &fixture.registry.0.settings.rules,
             has_history_guard: false,
             record: None,

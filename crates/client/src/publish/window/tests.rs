@@ -19,7 +19,7 @@ fn gap() -> PublishReply {
 
 #[test]
 fn frame_limit_accounts_for_each_sequence_number() {
-    let mut window = PublishWindow::new(true, 4);
+    let mut window = PublishSlidingWindow::new(true, 4);
     window.begin(8);
     assert!(window.push(lines(1..=2)).is_empty());
     let rejected = window.shrink(Some(r#"[9,{"n":1}]"#.len() as u64));
@@ -33,7 +33,7 @@ fn frame_limit_accounts_for_each_sequence_number() {
 
 #[test]
 fn rejected_batch_is_split_to_isolate_the_row() {
-    let mut window = PublishWindow::new(true, 4);
+    let mut window = PublishSlidingWindow::new(true, 4);
     window.begin(5);
     for batch in [lines(1..=2), lines(3..=3)] {
         assert!(window.push(batch).is_empty());
@@ -60,7 +60,7 @@ fn rejected_batch_is_split_to_isolate_the_row() {
 
 #[test]
 fn window_limits_unacknowledged_frames() {
-    let mut window = PublishWindow::new(false, 2);
+    let mut window = PublishSlidingWindow::new(false, 2);
     for number in 1..=3 {
         assert_eq!(window.has_capacity(), number < 3);
         window.push(lines([number]));
@@ -72,7 +72,7 @@ fn window_limits_unacknowledged_frames() {
 
 #[test]
 fn plain_frames_continue_after_a_rejection() {
-    let mut window = PublishWindow::new(false, 2);
+    let mut window = PublishSlidingWindow::new(false, 2);
     window.push(lines(1..=2));
     window.push(lines(3..=4));
     assert_eq!(window.next_frame().as_deref(), Some("[{\"n\":1},{\"n\":2}]"));
@@ -88,7 +88,7 @@ fn plain_frames_continue_after_a_rejection() {
 fn commit_failures_in_flight_count_once() {
     let failed = || PublishReply::CommitFailed("full".into());
     let wait = || Some(PublishReplyOutcome::RetryLater("full".into()));
-    let mut window = PublishWindow::new(false, 3);
+    let mut window = PublishSlidingWindow::new(false, 3);
     for batch in 1..=3 {
         window.push(lines(batch..=batch));
     }
@@ -109,7 +109,7 @@ fn commit_failures_in_flight_count_once() {
 
 #[test]
 fn unexpected_replies_are_errors() {
-    let mut window = PublishWindow::new(false, 2);
+    let mut window = PublishSlidingWindow::new(false, 2);
     assert!(window.handle_reply(ok(1)).is_err());
     window.push(lines(1..=2));
     window.next_frame();
@@ -118,7 +118,7 @@ fn unexpected_replies_are_errors() {
 
 #[test]
 fn resume_rejects_inconsistent_marks() {
-    let mut window = PublishWindow::new(true, 4);
+    let mut window = PublishSlidingWindow::new(true, 4);
     window.begin(10);
     window.push(lines(1..=3));
     window.push(lines(4..=5));
@@ -134,7 +134,7 @@ fn resume_rejects_inconsistent_marks() {
 
 #[test]
 fn frames_shrink_to_the_broker_limit() {
-    let mut window = PublishWindow::new(false, 8);
+    let mut window = PublishSlidingWindow::new(false, 8);
     let mut batch = lines(1..=20);
     batch[7].text = format!("{{\"n\":\"{}\"}}", "x".repeat(300));
     window.push(batch);
@@ -220,7 +220,7 @@ fn steps() -> impl Strategy<Value = Vec<SimulationStep>> {
 }
 
 struct Simulation {
-    window: PublishWindow,
+    window: PublishSlidingWindow,
     model: BrokerModel,
     /// Frames sent but not yet processed by the broker.
     frames_in_flight: VecDeque<String>,
@@ -272,7 +272,7 @@ impl Simulation {
 
 fn run(exactly_once: bool, bad: Vec<u64>, steps: &[SimulationStep]) -> Simulation {
     let model = BrokerModel { bad, exactly_once, last_seq: 0, stored: Vec::new() };
-    let window = PublishWindow::new(exactly_once, 4);
+    let window = PublishSlidingWindow::new(exactly_once, 4);
     let mut run = Simulation {
         window,
         model,

@@ -1,7 +1,7 @@
 //! Tests of the resuming subscriber against a scripted broker, for races that a real broker cannot reproduce on demand.
 
 use futures_util::{SinkExt, StreamExt};
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_tungstenite::accept_async;
@@ -60,7 +60,7 @@ async fn catch_up_error([page, then]: [ScriptedResponse; 2]) -> ClientError {
         }
     });
     let (wait, options) = (Duration::ZERO, ConnectionOptions::default());
-    let subscribe_options = SubscribeOptions {
+    let subscribe_options = ResumingSubscriberOptions {
         address,
         offset: Some(1),
         filter: None,
@@ -75,9 +75,15 @@ async fn catch_up_error([page, then]: [ScriptedResponse; 2]) -> ClientError {
 #[tokio::test]
 async fn too_old_is_reported_only_if_the_stream_is_unchanged() {
     let error = error_after_page_404(ScriptedResponse::Greeting("one")).await;
-    assert!(matches!(error, ClientError::Closed(ReceivedClose { kind: CloseKind::NotReplayable(_), .. })), "{error}");
+    assert!(
+        matches!(error, ClientError::Closed(ReceivedCloseFrame { kind: DecodedCloseReason::NotReplayable(_), .. })),
+        "{error}"
+    );
     let error = error_after_page_404(ScriptedResponse::Close(4404, "{}")).await;
-    assert!(matches!(error, ClientError::Closed(ReceivedClose { kind: CloseKind::NoSuchStream(_), .. })), "{error}");
+    assert!(
+        matches!(error, ClientError::Closed(ReceivedCloseFrame { kind: DecodedCloseReason::NoSuchStream(_), .. })),
+        "{error}"
+    );
     let error = error_after_page_404(ScriptedResponse::Greeting("another")).await;
     assert!(matches!(error, ClientError::StreamIdMismatch { .. }), "{error}");
 }

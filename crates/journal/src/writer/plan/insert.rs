@@ -1,7 +1,7 @@
 //! Planning of HTTP batch inserts, which may carry an idempotency key (docs/reference/http-api.md, "Idempotency").
 
-use super::{InsertOffset, PendingAppendOutcome, STREAM_STOPPED_MESSAGE, TransactionPlan, WriterStreamState};
-use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, PendingReceipt};
+use super::{HttpInsertFirstOffset, PendingAppendOutcome, STREAM_STOPPED_MESSAGE, TransactionPlan, WriterStreamState};
+use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, PendingIdempotencyReceipt};
 use crate::writer::job::AppendRequest;
 
 /// The checks that the writer applies to an HTTP batch insert in addition to those for a publish frame.
@@ -13,8 +13,9 @@ pub struct HttpInsertPreconditions {
     pub validator_version: u64,
 }
 
-/// Inputs from outside the transaction plan that are needed to evaluate an insert.
-pub(crate) struct HttpInsertPlanningContext<F> {
+/// The current time and the view of the idempotency receipt table with which the writer decides whether an HTTP insert
+/// is new, a retry, or rejected.
+pub(crate) struct IdempotencyCheckInputs<F> {
     /// Wall-clock time in microseconds.
     pub now_us: i64,
     /// Whether the receipt table can take one more receipt.
@@ -31,7 +32,7 @@ impl TransactionPlan {
         stream: usize,
         state: &mut WriterStreamState,
         (append, insert): (AppendRequest, HttpInsertPreconditions),
-        context: HttpInsertPlanningContext<impl FnOnce(&IdempotencyKey) -> Result<Option<IdempotencyReceipt>, E>>,
+        context: IdempotencyCheckInputs<impl FnOnce(&IdempotencyKey) -> Result<Option<IdempotencyReceipt>, E>>,
     ) {
         let token = append.token;
         let outcome = self.evaluate_insert(stream, state, (append, insert), context);
@@ -43,7 +44,7 @@ impl TransactionPlan {
         stream: usize,
         state: &mut WriterStreamState,
         (append, insert): (AppendRequest, HttpInsertPreconditions),
-        context: HttpInsertPlanningContext<impl FnOnce(&IdempotencyKey) -> Result<Option<IdempotencyReceipt>, E>>,
+        context: IdempotencyCheckInputs<impl FnOnce(&IdempotencyKey) -> Result<Option<IdempotencyReceipt>, E>>,
     ) -> PendingAppendOutcome {
         if let Some(idempotency_key) = &insert.idempotency_key {
             match self.check_duplicate(state.id, idempotency_key, context.find_receipt) {
@@ -66,9 +67,15 @@ impl TransactionPlan {
             Err(detail) => return PendingAppendOutcome::Failed(detail),
         };
         if let Some(IdempotencyKey { operation, key, body_hash }) = insert.idempotency_key {
-            self.receipts.insert((state.id, operation, key), PendingReceipt { body_hash, first, count, ts_us });
+            self.receipts
+                .insert((state.id, operation, key), PendingIdempotencyReceipt { body_hash, first, count, ts_us });
         }
-        PendingAppendOutcome::Inserted { first: InsertOffset::Uncommitted(first), count, ts_us, duplicate: false }
+        PendingAppendOutcome::Inserted {
+            first: HttpInsertFirstOffset::Uncommitted(first),
+            count,
+            ts_us,
+            duplicate: false,
+        }
     }
 
     /// Returns the outcome for an idempotency key already used in this or an earlier transaction; `None` if the key is
@@ -79,17 +86,22 @@ impl TransactionPlan {
         idempotency_key: &IdempotencyKey,
         find_receipt: impl FnOnce(&IdempotencyKey) -> Result<Option<IdempotencyReceipt>, E>,
     ) -> Result<Option<PendingAppendOutcome>, E> {
-        // Most transactions have no receipts, so avoid cloning the key for the lookup.
+        // Most transactions have no uncommitted idempotency receipts. Skip the map lookup then, because it needs a
+        // clone of the key.
         let pending = match self.receipts.is_empty() {
             true => None,
             false => self.receipts.get(&(stream, idempotency_key.operation, idempotency_key.key.clone())),
         };
         let earlier = match pending {
-            Some(pending) => {
-                Some((pending.body_hash, InsertOffset::Uncommitted(pending.first), pending.count, pending.ts_us))
-            }
-            None => find_receipt(idempotency_key)?
-                .map(|found| (found.body_hash, InsertOffset::Committed(found.first_offset), found.count, found.ts_us)),
+            Some(pending) => Some((
+                pending.body_hash,
+                HttpInsertFirstOffset::Uncommitted(pending.first),
+                pending.count,
+                pending.ts_us,
+            )),
+            None => find_receipt(idempotency_key)?.map(|found| {
+                (found.body_hash, HttpInsertFirstOffset::Committed(found.first_offset), found.count, found.ts_us)
+            }),
         };
         Ok(earlier.map(|(body_hash, first, count, ts_us)| {
             if body_hash == idempotency_key.body_hash {

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use streamcast_journal::{
-    JOURNAL_FILE, Journal, JournalError, JournalRowReader, JournalSettings, LostOffsets, ROOT_LOCK_FILE, open_journal,
-    open_journal_for_repair,
+    JOURNAL_FILE, Journal, JournalError, JournalRowReader, JournalSettings, LostAcknowledgedOffsetRange,
+    ROOT_LOCK_FILE, open_journal, open_journal_for_repair,
 };
-use streamcast_proto::{ErrorExt as _, Schema, StreamRecord, check_durable_name};
+use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, check_durable_name};
 use streamcast_sys::now_us;
 use streamcast_table::TableLayout;
 
@@ -18,18 +18,18 @@ use crate::catalog::CATALOG_FILE;
 use crate::lifecycle::bulk_load::{
     BulkLoadError, BulkLoadProgress, BulkLoadRequest, BulkLoadTarget, CommittedBulkLoadRange,
 };
-use crate::lifecycle::context::LifecycleContext;
+use crate::lifecycle::context::StreamLifecycleDependencies;
 use crate::lifecycle::error::LifecycleError;
-use crate::lifecycle::flusher::{LakeFlusher, register_unserved_stream};
+use crate::lifecycle::flusher::{JournalToTableFlusher, register_unserved_stream};
 use crate::lifecycle::migration::{MigrationOutcome, migrate_stream};
 use crate::lifecycle::recovery::data_loss::{DataLossReport, plan_repair};
 use crate::lifecycle::recovery::restore::{RestoreOptions, RestoreOutcome, restore_stream};
 use crate::lifecycle::retention::{RetentionOutcome, preview_retention, run_retention, set_retention};
 use crate::lifecycle::retirement::{retire_stream, revive_stream};
 use crate::lifecycle::{bulk_load, finish_log, migration_plan, reconciliation};
-use crate::maintenance::{LakeService, LakeSettings, MaintenanceSettings};
+use crate::maintenance::{MaintenanceRuntimeSettings, MaintenanceSettings, TableMaintenanceService};
 use crate::metadata::{
-    LiveLog, MetadataInitOptions, MetadataStore, MetadataVersion, StreamMetadata, StreamRetirement,
+    LiveLogMetadata, MetadataInitOptions, MetadataStore, MetadataVersion, RetiredStreamMetadata, StreamMetadata,
     check_matches_journal, default_table_prefix, ensure_metadata, initial_metadata,
 };
 
@@ -53,9 +53,9 @@ pub struct OfflineStreamSettings {
 
 /// Work needed to give a stream its declared schema and sort order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PendingMigration {
-    /// The stream already has the declared schema and sort order. An interrupted update of its metadata copy is
-    /// completed once the stream is served.
+pub enum SchemaMigrationStatus {
+    /// No migration is needed: the stream already has the declared schema and sort order. An interrupted update of its
+    /// metadata copy is completed once the stream is served.
     UpToDate,
     /// The stream has the declared schema and sort order, but its last migration may have been interrupted and should
     /// be repeated.
@@ -67,8 +67,8 @@ pub enum PendingMigration {
 /// A data root opened exclusively for offline commands. All methods block.
 pub struct OfflineDataRoot {
     pub(crate) root: PathBuf,
-    pub(crate) lake: Arc<LakeService>,
-    flusher: LakeFlusher,
+    pub(crate) lake: Arc<TableMaintenanceService>,
+    flusher: JournalToTableFlusher,
     /// The journal is declared after `lake` and `flusher` so that it is dropped after them: their open read connections
     /// would prevent its final WAL checkpoint.
     pub(crate) journal: Journal,
@@ -87,7 +87,7 @@ impl OfflineDataRoot {
     ///
     /// # Errors
     /// Fails if another process holds the data root, or on an I/O error.
-    pub fn open(root: &Path, settings: &LakeSettings) -> Result<Self, LifecycleError> {
+    pub fn open(root: &Path, settings: &MaintenanceRuntimeSettings) -> Result<Self, LifecycleError> {
         let mut opened = Self::with_journal(open_journal(root, JournalSettings::default())?, settings)?;
         reconciliation::reconcile_with_catalog(&opened.root, opened.lake.catalog(), &mut opened.journal)?;
         Ok(opened)
@@ -97,17 +97,17 @@ impl OfflineDataRoot {
     ///
     /// # Errors
     /// As [`OfflineDataRoot::open`], or if the journal is corrupt.
-    pub fn open_for_repair(root: &Path, settings: &LakeSettings) -> Result<Self, LifecycleError> {
+    pub fn open_for_repair(root: &Path, settings: &MaintenanceRuntimeSettings) -> Result<Self, LifecycleError> {
         let journal = open_journal_for_repair(root, JournalSettings::default())?;
         journal.check_integrity()?;
         Self::with_journal(journal, settings)
     }
 
-    fn with_journal(mut journal: Journal, settings: &LakeSettings) -> Result<Self, LifecycleError> {
+    fn with_journal(mut journal: Journal, settings: &MaintenanceRuntimeSettings) -> Result<Self, LifecycleError> {
         let root = journal.root().to_owned();
         reconciliation::reconcile_journal(&root, &mut journal)?;
-        let lake = Arc::new(LakeService::open(&root, journal.path(), settings)?);
-        let flusher = LakeFlusher(Arc::clone(&lake));
+        let lake = Arc::new(TableMaintenanceService::open(&root, journal.path(), settings)?);
+        let flusher = JournalToTableFlusher(Arc::clone(&lake));
         Ok(Self {
             root,
             lake,
@@ -145,14 +145,14 @@ impl OfflineDataRoot {
     }
 
     /// Returns the streams with lost commits, whether the journal detected the loss or only the catalog shows it.
-    fn streams_with_lost_commits(&self) -> Result<Vec<LostOffsets>, LifecycleError> {
+    fn streams_with_lost_commits(&self) -> Result<Vec<LostAcknowledgedOffsetRange>, LifecycleError> {
         let mut lost = self.journal.lost_offsets()?;
         for record in self.journal.streams() {
             let log = self.lake.catalog().find(&record.name, &record.log);
             if log.is_ok_and(|log| reconciliation::is_catalog_ahead(&log, &record))
                 && lost.iter().all(|lost| lost.name != record.name)
             {
-                lost.push(LostOffsets {
+                lost.push(LostAcknowledgedOffsetRange {
                     stream: record.id,
                     name: record.name,
                     first: record.end_offset,
@@ -163,7 +163,8 @@ impl OfflineDataRoot {
         Ok(lost)
     }
 
-    /// Publishes all rows and advances the published offset to `end`, so the skipped offsets do not count as backlog.
+    /// Publishes all rows of a stream and advances its published offset to `end`, so that offsets skipped after a data
+    /// loss are not reported as unpublished rows.
     fn publish_through(&mut self, stream: &str, end: i64) -> Result<(), LifecycleError> {
         self.publish_all(stream)?;
         self.lake.catalog().skip_to_offset(self.lake.view(stream)?.id, end)?;
@@ -178,7 +179,7 @@ impl OfflineDataRoot {
 
     /// Returns the service that manages the data root's Parquet files and tables.
     #[must_use]
-    pub fn lake(&self) -> &LakeService {
+    pub fn lake(&self) -> &TableMaintenanceService {
         &self.lake
     }
 
@@ -219,24 +220,24 @@ impl OfflineDataRoot {
         stream: &str,
         schema: &Schema,
         sort_by: Option<&[String]>,
-    ) -> Result<PendingMigration, LifecycleError> {
+    ) -> Result<SchemaMigrationStatus, LifecycleError> {
         let (record, metadata) = self.peek_stream(stream)?;
         if migration_plan::plan_migration(&metadata, schema, sort_by, record.end_offset)?.is_some() {
             TableLayout::for_new_log(schema)?;
-            return Ok(PendingMigration::NewLog);
+            return Ok(SchemaMigrationStatus::NewLog);
         }
         let is_complete = metadata.has_copy(&self.root) || self.read_metadata(stream)?.is_none();
-        Ok(if is_complete { PendingMigration::UpToDate } else { PendingMigration::MaybeInterrupted })
+        Ok(if is_complete { SchemaMigrationStatus::UpToDate } else { SchemaMigrationStatus::MaybeInterrupted })
     }
 
     /// Retires a stream and evicts its local files; see [`retire_stream`].
     ///
     /// # Errors
     /// See [`retire_stream`].
-    pub fn retire(&mut self, stream: &str) -> Result<StreamRetirement, LifecycleError> {
+    pub fn retire(&mut self, stream: &str) -> Result<RetiredStreamMetadata, LifecycleError> {
         self.change_metadata(stream, |root| {
             let retirement = root.run(async |context| retire_stream(context, stream).await)?;
-            // Replays of a retired stream read the table, so the local tier is no longer needed.
+            // Evict the local copies of the retired stream's Parquet files, since replays now read its Iceberg table.
             root.lake.evict(stream)?;
             Ok(retirement)
         })
@@ -247,7 +248,7 @@ impl OfflineDataRoot {
     ///
     /// # Errors
     /// Fails if the stream is missing, not retired or fenced, or the new log's location has a table with rows.
-    pub fn revive(&mut self, stream: &str) -> Result<LiveLog, LifecycleError> {
+    pub fn revive(&mut self, stream: &str) -> Result<LiveLogMetadata, LifecycleError> {
         if self.preview_unserved(stream)?.is_some() {
             return Err(LifecycleError::NotRetired { stream: stream.to_owned() });
         }
@@ -263,7 +264,8 @@ impl OfflineDataRoot {
     /// Fails if the source is missing, inconsistent or not writable, the name is invalid, or the data root has rows or
     /// a pending deletion under that name.
     pub fn restore(&mut self, options: &RestoreOptions<'_>) -> Result<RestoreOutcome, LifecycleError> {
-        // Validate up front: the journal would reject the name only after the previous owner was fenced.
+        // Validate the stream name now. The journal would reject an invalid name only after the restore has fenced the
+        // stream's previous owner.
         check_durable_name(options.stream).map_err(JournalError::from)?;
         default_table_prefix(&self.root, options.stream, options.stream)?;
         let deleted = self.journal.recorded()?.deleted;
@@ -277,7 +279,8 @@ impl OfflineDataRoot {
     /// only logged.
     pub fn remove_if_empty(self) {
         let Self { root, lake, journal, flusher, .. } = self;
-        // Close the catalog first. The journal keeps the data root lock until all files are deleted.
+        // Close the catalog before deleting its files, but keep the journal open: it holds the data root lock, which
+        // keeps other processes out until the deletion is done.
         drop((lake, flusher));
         let is_database_file = |name: &OsStr| {
             let is_of = |file: &str| name.to_str().and_then(|name| name.strip_prefix(file));
@@ -352,7 +355,7 @@ impl OfflineDataRoot {
     }
 
     /// Flushes the stream's journal rows to its table, evicts them from the journal and syncs the metadata copy.
-    fn drain_journal(&mut self, record: &StreamRecord) -> Result<(), LifecycleError> {
+    fn drain_journal(&mut self, record: &JournalStreamMetadata) -> Result<(), LifecycleError> {
         let flushed = self.lake.flush(&record.name)?;
         self.journal.evict(record.id, flushed.sealed_end)?;
         Ok(self.lake.sync_metadata(&record.name)?)
@@ -376,7 +379,7 @@ impl OfflineDataRoot {
         let bytes_total = bulk_load::validate_sources(load, &layout)?;
         let (record, current) = self.register(load.stream)?;
         let live = &current.metadata.live_log;
-        // Parquet files must be in offset order, so seal the journal's rows first.
+        // Seal the rows still in the journal before bulk loading, because Parquet files must be added in offset order.
         self.drain_journal(&record)?;
         let log = self.lake.view(load.stream)?;
         let target = BulkLoadTarget {
@@ -394,14 +397,15 @@ impl OfflineDataRoot {
         let journal = &mut self.journal;
         let mut committed = |end, ts_us| Ok(journal.advance_end(record.id, end, ts_us).map(|_| ())?);
         let loaded = bulk_load::run_load(&target, load, bytes_total, &mut committed, progress)?;
-        // Register the stream again with its new end offset, which the table commit records.
+        // Register the stream for maintenance again, so that the Iceberg commit records the end offset after the bulk
+        // load.
         let published = self.register(load.stream).and_then(|_| Ok(self.lake.publish(load.stream)?));
         published.map_err(|error| BulkLoadError { loaded: Some(loaded), cause: Box::new(error) })?;
         Ok(loaded)
     }
 
     /// Returns a stream's journal record and metadata, creating the metadata if the stream was never served.
-    pub(crate) fn load_stream(&self, stream: &str) -> Result<(StreamRecord, MetadataVersion), LifecycleError> {
+    pub(crate) fn load_stream(&self, stream: &str) -> Result<(JournalStreamMetadata, MetadataVersion), LifecycleError> {
         let missing = || LifecycleError::StreamNotFound { stream: stream.to_owned() };
         let record = self.journal.record(stream).cloned().ok_or_else(missing)?;
         let mut current = self.read_metadata(stream)?;
@@ -414,12 +418,12 @@ impl OfflineDataRoot {
         Ok((record, current))
     }
 
-    /// For a stream with no rows and no metadata, returns its record and the metadata it would get. Nothing is written,
-    /// because that would fix the table location.
+    /// For a stream with no rows and no metadata, returns its journal record and the metadata it would get. Nothing is
+    /// written, because the table location cannot be changed once the metadata exists.
     pub(crate) fn preview_unserved(
         &self,
         stream: &str,
-    ) -> Result<Option<(StreamRecord, StreamMetadata)>, LifecycleError> {
+    ) -> Result<Option<(JournalStreamMetadata, StreamMetadata)>, LifecycleError> {
         match self.journal.record(stream).filter(|record| record.end_offset == record.first_offset) {
             Some(record) if self.read_metadata(stream)?.is_none() => {
                 Ok(Some((record.clone(), initial_metadata(&self.root, record, &self.init_options(record))?)))
@@ -429,12 +433,12 @@ impl OfflineDataRoot {
     }
 
     /// Returns a stream's record and metadata for validation, without creating metadata for an unserved stream.
-    fn peek_stream(&self, stream: &str) -> Result<(StreamRecord, StreamMetadata), LifecycleError> {
+    fn peek_stream(&self, stream: &str) -> Result<(JournalStreamMetadata, StreamMetadata), LifecycleError> {
         self.preview_unserved(stream)?
             .map_or_else(|| self.load_stream(stream).map(|(record, current)| (record, current.metadata)), Ok)
     }
 
-    fn init_options(&self, record: &StreamRecord) -> MetadataInitOptions<'_> {
+    fn init_options(&self, record: &JournalStreamMetadata) -> MetadataInitOptions<'_> {
         MetadataInitOptions {
             published: self.streams.get(&record.name).and_then(|chosen| chosen.published.as_deref()),
             table: self.lake.table_location(record),
@@ -449,8 +453,8 @@ impl OfflineDataRoot {
         Ok(MetadataStore::read_local(&self.root, stream)?)
     }
 
-    /// Registers a stream with the lake service so that it can be flushed.
-    pub(crate) fn register(&self, stream: &str) -> Result<(StreamRecord, MetadataVersion), LifecycleError> {
+    /// Registers a stream for table maintenance, so that it can be flushed.
+    pub(crate) fn register(&self, stream: &str) -> Result<(JournalStreamMetadata, MetadataVersion), LifecycleError> {
         let (record, current) = self.load_stream(stream)?;
         register_unserved_stream(
             &self.lake,
@@ -487,10 +491,13 @@ impl OfflineDataRoot {
 
     fn run<T>(
         &mut self,
-        work: impl AsyncFnOnce(&mut LifecycleContext<'_>) -> Result<T, LifecycleError>,
+        work: impl AsyncFnOnce(&mut StreamLifecycleDependencies<'_>) -> Result<T, LifecycleError>,
     ) -> Result<T, LifecycleError> {
-        let mut context =
-            LifecycleContext { storage: self.lake.storage(), journal: &mut self.journal, flusher: &self.flusher };
+        let mut context = StreamLifecycleDependencies {
+            storage: self.lake.storage(),
+            journal: &mut self.journal,
+            flusher: &self.flusher,
+        };
         self.lake.block_on(work(&mut context))
     }
 }

@@ -1,13 +1,13 @@
 //! Stream status reports and one-shot maintenance for offline commands.
 
 use super::data_root::OfflineDataRoot;
-use crate::catalog::LogView;
+use crate::catalog::LogFileListView;
 use crate::lifecycle::error::LifecycleError;
 use crate::lifecycle::retention::RetentionOutcome;
 
 /// Offsets, retention and logs of a stream in an offline data root.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StreamReport {
+pub struct StreamStatusReport {
     /// Name of the stream.
     pub name: String,
     /// UUID of the stream.
@@ -25,12 +25,12 @@ pub struct StreamReport {
     /// Number of offsets between the published offset and the last row, including holes.
     pub unpublished_rows: u64,
     /// The stream's logs, oldest first.
-    pub logs: Vec<LogReport>,
+    pub logs: Vec<LogStatusReport>,
 }
 
-/// Offsets, columns and files of one log in a [`StreamReport`].
+/// Offsets, columns and files of one log in a [`StreamStatusReport`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LogReport {
+pub struct LogStatusReport {
     /// Name of the log.
     pub name: String,
     /// URI of the log's Iceberg table.
@@ -44,12 +44,12 @@ pub struct LogReport {
     /// Sort columns of the log's Parquet files.
     pub sort_by: Vec<String>,
     /// File totals, if the log is in this data root's catalog.
-    pub files: Option<LogFilesReport>,
+    pub files: Option<LogFileTotals>,
 }
 
 /// Totals over a log's Parquet files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LogFilesReport {
+pub struct LogFileTotals {
     /// Number of Parquet files.
     pub files: usize,
     /// Number of files in the local tier.
@@ -89,16 +89,16 @@ impl OfflineDataRoot {
     ///
     /// # Errors
     /// Fails if the stream does not exist or its metadata is unreadable.
-    pub fn report(&self, stream: &str) -> Result<StreamReport, LifecycleError> {
+    pub fn report(&self, stream: &str) -> Result<StreamStatusReport, LifecycleError> {
         let (record, metadata) = match self.preview_unserved(stream)? {
             Some(unserved) => unserved,
             None => self.load_stream(stream).map(|(record, current)| (record, current.metadata))?,
         };
         let files = |log: &str| self.lake.catalog().find(stream, log).ok().map(|view| files_report(&view));
-        let mut logs: Vec<LogReport> = metadata
+        let mut logs: Vec<LogStatusReport> = metadata
             .sealed_logs
             .iter()
-            .map(|log| LogReport {
+            .map(|log| LogStatusReport {
                 name: log.name.clone(),
                 table: log.table(),
                 start_offset: log.start_offset,
@@ -110,7 +110,7 @@ impl OfflineDataRoot {
             .collect();
         let live = &metadata.live_log;
         let known = files(&live.name);
-        logs.push(LogReport {
+        logs.push(LogStatusReport {
             name: live.name.clone(),
             table: live.table(),
             start_offset: live.start_offset,
@@ -124,7 +124,7 @@ impl OfflineDataRoot {
             let end = end.unwrap_or(live.start_offset);
             u64::try_from(rows_end - end).unwrap_or(0)
         };
-        Ok(StreamReport {
+        Ok(StreamStatusReport {
             name: record.name.clone(),
             stream_id: record.stream_id.clone(),
             end_offset: record.end_offset,
@@ -177,7 +177,7 @@ impl OfflineDataRoot {
         let outcome = self.retention_pass(stream)?;
         messages.extend(describe_outcome(&outcome, "are"));
         if matches!(outcome, RetentionOutcome::Deleted { .. }) {
-            // More rows may have expired while the previous deletion was pending.
+            // Run retention again: more rows may have expired while the previously expired files awaited deletion.
             messages.extend(describe_outcome(&self.retention_pass(stream)?, "are"));
         }
         self.lake.clean(stream)?;
@@ -219,8 +219,8 @@ fn columns(schema: &serde_json::Value) -> Vec<String> {
     schema["properties"].as_object().into_iter().flatten().map(|(name, _)| name.clone()).collect()
 }
 
-fn files_report(view: &LogView) -> LogFilesReport {
-    LogFilesReport {
+fn files_report(view: &LogFileListView) -> LogFileTotals {
+    LogFileTotals {
         files: view.files.len(),
         local_files: view.files.iter().filter(|file| file.local).count(),
         rows: view.rows(),

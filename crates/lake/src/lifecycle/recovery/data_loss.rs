@@ -1,15 +1,15 @@
 //! `accept-loss`: resumes a stream whose journal has lost its last commits, using what the Parquet files and the
 //! metadata still record.
 
-use streamcast_journal::{DataLossRepairPlan, LostOffsets};
-use streamcast_proto::{ErrorExt as _, OffsetHole, StreamRecord};
+use streamcast_journal::{DataLossRepairPlan, LostAcknowledgedOffsetRange};
+use streamcast_proto::{DiagnosticDisplayExt as _, EmptyOffsetRange, JournalStreamMetadata};
 use streamcast_table::{DataFile, IcebergTable, TableError, local_uri};
 
 use super::hole_scan::{scan_holes, unknown_holes};
 use super::restore::{RESTORE_OFFSET_GAP, last_timestamp};
 use crate::MetadataError;
-use crate::catalog::CatalogFile;
-use crate::lifecycle::context::LakeStorage;
+use crate::catalog::ParquetFileEntry;
+use crate::lifecycle::context::DataRootStorageHandles;
 use crate::lifecycle::error::LifecycleError;
 use crate::lifecycle::finish_log::{layout, table_spec};
 use crate::maintenance::find_newer_file;
@@ -26,15 +26,15 @@ pub struct DataLossReport {
     pub next_offset: i64,
 }
 
-/// Computes the journal repair that reconciles a stream with its files and metadata. `recorded` are the holes the
-/// journal already has.
+/// Plans how to repair a journal that has lost commits, using the stream's Parquet files and metadata. `recorded` are
+/// the holes the journal already has.
 ///
-/// Only the table and the metadata copy are modified: they record skipped offsets first, in case this data root is lost
-/// too.
+/// The journal is not modified here. Offsets that the repair skips are first recorded in the Iceberg table, so they are
+/// not reused even if this data root is lost too.
 pub(crate) async fn plan_repair(
-    storage: LakeStorage<'_>,
-    (record, current): (&StreamRecord, &MetadataVersion),
-    (lost, recorded): (&LostOffsets, Vec<OffsetHole>),
+    storage: DataRootStorageHandles<'_>,
+    (record, current): (&JournalStreamMetadata, &MetadataVersion),
+    (lost, recorded): (&LostAcknowledgedOffsetRange, Vec<EmptyOffsetRange>),
 ) -> Result<(DataLossRepairPlan, DataLossReport), LifecycleError> {
     let live = &current.metadata.live_log;
     let log = storage.catalog.find(&record.name, &live.name).ok().filter(|log| log.belongs_to(&record.stream_id));
@@ -76,8 +76,8 @@ pub(crate) async fn plan_repair(
     let end = known_end.max(lost.end);
     let layout = layout(&record.name, live)?;
     let data = data_directory(storage.root, &record.name, &live.name, &live.table());
-    // Fail on an uncataloged Parquet file with newer rows, which would be deleted as an orphan once its offsets are
-    // skipped. A local table owned by another data root is exempt, since such a file may be that owner's.
+    // Fail if a Parquet file missing from the catalog has newer rows: after the repair it would be deleted as an
+    // orphan. Skip the check if another data root owns the local table, since the file may be that owner's.
     let has_other_owner = file_uri_to_path(&live.table()).is_some()
         && table.as_ref().is_some_and(|table| table.check_owner(current.metadata.owner.as_ref()).is_err());
     if !has_other_owner
@@ -87,7 +87,8 @@ pub(crate) async fn plan_repair(
         return Err(LifecycleError::UncatalogedFile { stream: record.name.clone(), file, last });
     }
     let mut holes = scan_holes(storage.store, &layout, known.holes.clone(), &files, (from, end)).await?;
-    // Gaps below the sealed offset are erased rows, not lost ones.
+    // Report only offset gaps above the sealed offset as lost. Gaps in rows that were already sealed come from
+    // erasures.
     let mut lost_ranges = holes.iter().filter(|hole| hole.end > sealed_end && !known.holes.contains(hole));
     let lost_offsets =
         lost_ranges.next().map(|first| (first.first.max(sealed_end), lost_ranges.next_back().unwrap_or(first).end - 1));
@@ -96,7 +97,7 @@ pub(crate) async fn plan_repair(
     let exhausted = || LifecycleError::OffsetsExhausted { stream: record.name.clone() };
     let next_offset = if needs_gap { end.checked_add(RESTORE_OFFSET_GAP).ok_or_else(exhausted)? } else { end };
     if needs_gap {
-        holes.push(OffsetHole { first: end, end: next_offset, marker: None });
+        holes.push(EmptyOffsetRange { first: end, end: next_offset, marker: None });
     }
     if needs_gap && !is_deleted && (table.is_some() || is_copy_newer || sync_copy_before_table(&metadata_store).await?)
     {
@@ -105,14 +106,14 @@ pub(crate) async fn plan_repair(
             None => IcebergTable::create_or_open(storage.store, &table_spec(&layout, live)?).await?,
         };
         match table.issue_through(next_offset - 1, current.metadata.owner.as_ref()).await {
-            // A table owned by another data root accepts no rows from this one, so the skipped offsets need not be
-            // recorded in it.
+            // Ignore a fencing error: a table that another data root owns accepts no rows from this one, so it need not
+            // record the offsets that the repair skips.
             Ok(()) | Err(TableError::OwnerMismatch { .. }) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    // Scan older Parquet files for holes too: sealing omits erased rows immediately, possibly before `holes.json`
-    // records the erasure.
+    // Also scan older Parquet files for offset gaps. A seal omits erased rows immediately, so a gap may be the only
+    // trace of an erasure that `holes.json` did not record yet.
     let sealed = log.iter().flat_map(|log| &log.files).filter(|file| file.start < from);
     let sealed: Vec<DataFile> = sealed.map(|file| to_data_file(file)).collect();
     if let Some(first) = sealed.first() {
@@ -144,9 +145,10 @@ async fn sync_copy_before_table(metadata_store: &MetadataStore) -> Result<bool, 
     }
 }
 
-/// Converts a catalog entry to a `DataFile` that suffices for reading offsets, preferring the local path.
-fn to_data_file(file: &CatalogFile) -> DataFile {
+/// Converts a Parquet file's catalog entry to a `DataFile` without column statistics, using the local path if there is
+/// one.
+fn to_data_file(file: &ParquetFileEntry) -> DataFile {
     let uri = file.path.as_deref().map_or_else(|| file.uri.clone(), local_uri);
-    let CatalogFile { start, end, rows, size_bytes, ts_us, .. } = *file;
+    let ParquetFileEntry { start, end, rows, size_bytes, ts_us, .. } = *file;
     DataFile { uri, start, end, rows, size_bytes, ts_us, split_offsets: Vec::new(), columns: Vec::new() }
 }

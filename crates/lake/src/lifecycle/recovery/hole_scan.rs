@@ -1,7 +1,7 @@
 //! Reconstructs a log's holes from its Parquet files. A restored stream needs them, or replays would report the gaps as
 //! lost rows.
 
-use streamcast_proto::OffsetHole;
+use streamcast_proto::EmptyOffsetRange;
 use streamcast_table::{DataFile, ObjectStoreClient, TableLayout, read_offset_ranges};
 
 use crate::lifecycle::error::LifecycleError;
@@ -14,10 +14,10 @@ use crate::lifecycle::file_reader::read_data_file;
 pub(crate) async fn scan_holes(
     store: &ObjectStoreClient,
     layout: &TableLayout,
-    known: Vec<OffsetHole>,
+    known: Vec<EmptyOffsetRange>,
     files: &[DataFile],
     (from, until): (i64, i64),
-) -> Result<Vec<OffsetHole>, LifecycleError> {
+) -> Result<Vec<EmptyOffsetRange>, LifecycleError> {
     let mut rows: Vec<(i64, i64)> = Vec::with_capacity(files.len());
     for file in files {
         if file.rows >= file.end.abs_diff(file.start) {
@@ -40,10 +40,10 @@ pub(crate) async fn scan_holes(
 pub(crate) async fn unknown_holes(
     store: &ObjectStoreClient,
     layout: &TableLayout,
-    known: &[OffsetHole],
+    known: &[EmptyOffsetRange],
     files: &[DataFile],
     range: (i64, i64),
-) -> Result<Vec<OffsetHole>, LifecycleError> {
+) -> Result<Vec<EmptyOffsetRange>, LifecycleError> {
     let mut found = scan_holes(store, layout, known.to_vec(), files, range).await?;
     found.retain(|hole| known.binary_search_by_key(&hole.first, |known| known.first).is_err());
     Ok(found)
@@ -61,9 +61,10 @@ async fn read_offset_runs(
 
 /// Returns the holes (offset ranges without rows) below `until`: the `known` ones, plus every gap in `from..until` that
 /// is covered by neither a known hole nor a range in `rows`.
-fn fill_gaps(known: Vec<OffsetHole>, rows: &[(i64, i64)], from: i64, until: i64) -> Vec<OffsetHole> {
+fn fill_gaps(known: Vec<EmptyOffsetRange>, rows: &[(i64, i64)], from: i64, until: i64) -> Vec<EmptyOffsetRange> {
     let known = known.into_iter().filter(|hole| hole.first < until);
-    let known: Vec<OffsetHole> = known.map(|hole| OffsetHole { end: hole.end.min(until), ..hole }).collect();
+    let known: Vec<EmptyOffsetRange> =
+        known.map(|hole| EmptyOffsetRange { end: hole.end.min(until), ..hole }).collect();
     let mut covered: Vec<(i64, i64)> =
         known.iter().map(|hole| (hole.first, hole.end)).chain(rows.iter().copied()).collect();
     covered.sort_unstable();
@@ -71,7 +72,7 @@ fn fill_gaps(known: Vec<OffsetHole>, rows: &[(i64, i64)], from: i64, until: i64)
     let mut next = from;
     for (first, end) in covered.into_iter().chain([(until, until)]) {
         if next < first.min(until) {
-            holes.push(OffsetHole { first: next, end: first.min(until), marker: None });
+            holes.push(EmptyOffsetRange { first: next, end: first.min(until), marker: None });
         }
         next = next.max(end);
     }
@@ -99,7 +100,7 @@ mod tests {
             sealer.push(offset, 0, br#"{"n":null}"#).expect("taken");
         }
         let file = sealer.finish_named(FileNameFormat::StartAndEnd).expect("written");
-        let hole = |first, marker| OffsetHole { first, end: first + 1, marker };
+        let hole = |first, marker| EmptyOffsetRange { first, end: first + 1, marker };
         let erased = vec![hole(10, Some(99)), hole(20, Some(99))];
         let found = scan_holes(&store, &layout, erased[..1].to_vec(), std::slice::from_ref(&file), (1, 30)).await;
         assert_eq!(found.expect("read"), [erased[0], hole(20, None)]);
@@ -129,10 +130,10 @@ mod tests {
                 let range = (next, next + length);
                 match kind {
                     0 => rows.push(range),
-                    1 => known.push(OffsetHole { first: range.0, end: range.1, marker: Some(99) }),
+                    1 => known.push(EmptyOffsetRange { first: range.0, end: range.1, marker: Some(99) }),
                     // Erased rows that are still in a file.
                     2 => {
-                        known.push(OffsetHole { first: range.0, end: range.1, marker: Some(99) });
+                        known.push(EmptyOffsetRange { first: range.0, end: range.1, marker: Some(99) });
                         rows.push(range);
                     }
                     _ => missing.extend(range.0..range.1),

@@ -35,7 +35,8 @@ pub(crate) fn check_python_buffer(
 
 /// Returns the highest offset the Python server ever assigned, even if that row has left the buffer.
 fn last_offset(buffer: &Path) -> rusqlite::Result<Option<i64>> {
-    // Without `immutable`, SQLite would create a missing WAL in a directory that may be read-only.
+    // Open a database that has no WAL as `immutable`. Otherwise SQLite would try to create the WAL, and the directory
+    // may be read-only.
     let query = if may_exist(&wal_path(buffer)) { "" } else { "?immutable=1" };
     let path = buffer.to_string_lossy().replace('%', "%25").replace('?', "%3f").replace('#', "%23");
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;

@@ -8,7 +8,7 @@
 use std::path::{Path, PathBuf};
 
 use streamcast_journal::{DataRootLock, RestoredStreamDescriptor};
-use streamcast_proto::{ErasureRecord, ErrorExt as _, Schema};
+use streamcast_proto::{DiagnosticDisplayExt as _, RowErasureRecord, Schema};
 use streamcast_sys::{failpoint, now_us, remove_durable};
 use streamcast_table::{
     CommitOptions, DataFile, IcebergTable, LogStatistics, ObjectStoreClient, OwnerFencingToken, TableLayout,
@@ -24,14 +24,14 @@ use super::takeover::{
 };
 use super::warm_up::warm_local_tier;
 use crate::MetadataError;
-use crate::catalog::{FileCatalog, LogRegistration};
-use crate::lifecycle::context::{LakeStorage, LifecycleContext};
+use crate::catalog::{NewCatalogLogEntry, ParquetFileCatalog};
+use crate::lifecycle::context::{DataRootStorageHandles, StreamLifecycleDependencies};
 use crate::lifecycle::error::LifecycleError;
 use crate::lifecycle::finish_log::{layout, table_spec};
 use crate::lifecycle::retirement::revived_metadata;
 use crate::lifecycle::{finish_log, timestamp};
 use crate::metadata::{
-    LiveLog, ManifestUpdate, MetadataStore, MetadataVersion, StreamMetadata, check_published_prefix,
+    LiveLogMetadata, MetadataStore, MetadataVersion, StatisticsManifestUpdate, StreamMetadata, check_published_prefix,
     data_root_has_stream, file_uri_to_path, find_conflicting_file, is_inside, join_uri, stale_marker_path,
 };
 
@@ -132,7 +132,7 @@ pub struct RestoreOutcome {
 /// # Errors
 /// Fails if the source is missing, inconsistent or not writable, or the data root already has the stream.
 pub(crate) async fn restore_stream(
-    context: &mut LifecycleContext<'_>,
+    context: &mut StreamLifecycleDependencies<'_>,
     options: &RestoreOptions<'_>,
 ) -> Result<RestoreOutcome, LifecycleError> {
     let stream = options.stream;
@@ -178,7 +178,8 @@ pub(crate) async fn restore_stream(
     for stream_dir in candidate_prefixes(options).iter().filter_map(|candidate| file_uri_to_path(candidate)) {
         check_python_buffer(&stream_dir, &live.name, live.start_offset.max(last + 1), options)?;
     }
-    // Open all older tables first, so that a failure is reported before the previous owner is fenced.
+    // Open the Iceberg tables of all earlier logs first, so that an unreadable table fails the restore before the
+    // stream's previous owner is fenced.
     let mut older = Vec::new();
     for (prefix, log) in metadata.tables().filter(|(_, log)| *log != live.name) {
         let location = join_uri(prefix, log);
@@ -188,7 +189,8 @@ pub(crate) async fn restore_stream(
         older.push(location);
     }
     let exhausted = || LifecycleError::OffsetsExhausted { stream: stream.to_owned() };
-    // A log created by this revival was never written by another broker, so it needs no offset gap.
+    // A restore normally skips offsets that the previous broker may have assigned. That is unnecessary if the restore
+    // revives a retired stream, because no broker has written to the new log.
     let is_new_log = revives
         && finished.is_empty()
         && table.is_none()
@@ -212,10 +214,10 @@ pub(crate) async fn restore_stream(
     // Rewrite the `.claim` file that names the owner of the table directory, because a `--table-only` restore gives the
     // stream a new UUID.
     metadata.overwrite_claim(context.storage.root)?;
-    // Record that the external table directory exists. Otherwise a first startup with its volume unmounted would
-    // recreate the directory in the empty mount point.
+    // Record in the stream metadata that the configured table directory exists. Otherwise a startup with that volume
+    // unmounted would recreate the directory in the empty mount point.
     metadata.has_directory |= metadata.external_directory().is_some();
-    // Read the files only after fencing: the previous owner could publish until then.
+    // List the table's data files only after fencing the previous owner, which could add files until then.
     let counted = discover_purged_holes(context.storage.store, &metadata, &mut recorded.holes).await;
     let mut files = table.files().await?;
     let published_end = files.last().map_or(live.start_offset, |file| file.end);
@@ -225,7 +227,7 @@ pub(crate) async fn restore_stream(
     let range = (start_offset, next_offset);
     let holes = scan_holes(context.storage.store, &layout, recorded.holes, &files, range).await?;
     discard_partial_restore(context.storage.catalog, &metadata)?;
-    let log = context.storage.catalog.ensure_log(&LogRegistration {
+    let log = context.storage.catalog.ensure_log(&NewCatalogLogEntry {
         stream,
         stream_id: &metadata.stream_id,
         name: &live.name,
@@ -270,8 +272,8 @@ pub(crate) async fn restore_stream(
         last_ts_us,
     })?;
     failpoint("stream recorded in journal");
-    // Advance the catalog's sealed offset only after the restore has committed. Rows below that offset are deleted from
-    // the journal, and a broker started after an interrupted restore could have assigned lower offsets.
+    // Record the skipped offsets as sealed only after the restore has committed. A broker started after an interrupted
+    // restore could assign those offsets, and rows that count as sealed are deleted from the journal.
     if let Err(error) = context.storage.catalog.skip_to_offset(log.id, next_offset) {
         // The restore is already committed and cannot be repeated, so only warn. The next startup or seal records the
         // skipped offsets in the catalog.
@@ -295,15 +297,16 @@ pub(crate) async fn restore_stream(
     })
 }
 
-/// Removes the catalog entries of an interrupted restore. Another owner may since have compacted the files or ended the
-/// log.
-fn discard_partial_restore(catalog: &FileCatalog, metadata: &StreamMetadata) -> Result<(), LifecycleError> {
+/// Removes the catalog entries left by an interrupted restore. They may be outdated, because another data root may
+/// since have compacted the files or finished the log.
+fn discard_partial_restore(catalog: &ParquetFileCatalog, metadata: &StreamMetadata) -> Result<(), LifecycleError> {
     for log in catalog.logs_of(&metadata.stream, &metadata.stream_id) {
         if metadata.is_older_than(&log.name) || log.files.iter().any(|file| !file.published) {
             continue;
         }
         if log.name != metadata.live_log.name {
-            // Trash the local copies explicitly, because orphan removal may never visit this log.
+            // Schedule the downloaded Parquet files for deletion now, because orphan file removal may never visit this
+            // log.
             let starts: Vec<i64> = log.files.iter().filter(|file| file.local).map(|file| file.start).collect();
             catalog.evict_local(log.id, &starts, now_us())?;
         }
@@ -312,17 +315,17 @@ fn discard_partial_restore(catalog: &FileCatalog, metadata: &StreamMetadata) -> 
     Ok(())
 }
 
-/// Builds the per-log statistics manifest of a restored stream: the source's manifest, plus the logs `finished` since
-/// it was written, with the row counts in `counted` for logs that lost rows to a purge.
+/// Builds the manifest of per-log statistics for a restored stream. Starts from the manifest being restored, adds the
+/// logs `finished` since it was written, and takes the row counts of purged logs from `counted`.
 async fn manifest(
     metadata_store: &MetadataStore,
     (found, metadata): (&MetadataVersion, &StreamMetadata),
     counted: &[LogStatistics],
     finished: Vec<LogStatistics>,
-) -> Result<ManifestUpdate, LifecycleError> {
+) -> Result<StatisticsManifestUpdate, LifecycleError> {
     let before = finish_log::manifest_rows(metadata_store, found).await?;
     if before.is_empty() && found.metadata.manifest.is_some() {
-        // The manifest is missing or corrupt; rebuild it from the tables.
+        // The statistics manifest of the finished logs is missing or corrupt, so rebuild it from their Iceberg tables.
         tracing::warn!(stream = metadata.stream, "rebuilding the statistics of finished logs");
         let earlier = counted.iter().filter(|row| finished.iter().all(|other| other.log != row.log));
         return finish_log::manifest_update(metadata, earlier.chain(&finished).cloned().collect());
@@ -341,17 +344,18 @@ async fn manifest(
 /// Checks that anything the data root has under the stream's name belongs to the stream being restored or to a stream
 /// without rows, since the restore replaces it.
 fn check_no_conflicting_stream(
-    context: &mut LifecycleContext<'_>,
+    context: &mut StreamLifecycleDependencies<'_>,
     stream: &str,
     existing: Option<&MetadataVersion>,
     found: &StreamMetadata,
 ) -> Result<(), LifecycleError> {
-    // A stream without rows may be replaced: it was typically created by a startup before the restore.
+    // The restore may replace an existing stream of the same name if it has no rows. Such a stream is typically created
+    // by starting the broker before the restore.
     let record = context.journal.record(stream)?;
     if record.as_ref().is_some_and(|record| record.end_offset > record.first_offset) {
         return Err(LifecycleError::StreamExists { stream: stream.to_owned() });
     }
-    let LakeStorage { root, catalog, .. } = context.storage;
+    let DataRootStorageHandles { root, catalog, .. } = context.storage;
     if let Some(existing) = existing {
         let id = &existing.metadata.stream_id;
         if *id == found.stream_id || record.is_some_and(|record| record.stream_id == *id) {
@@ -371,7 +375,11 @@ fn check_no_conflicting_stream(
 
 /// Returns the latest known timestamp of the stream. New rows never get an earlier one, even if this machine's clock is
 /// behind.
-pub(crate) fn last_timestamp(metadata: &StreamMetadata, files: &[DataFile], erasures: &[ErasureRecord]) -> Option<i64> {
+pub(crate) fn last_timestamp(
+    metadata: &StreamMetadata,
+    files: &[DataFile],
+    erasures: &[RowErasureRecord],
+) -> Option<i64> {
     let finished = metadata.sealed_logs.iter().filter_map(|log| log.end_ts);
     let all = finished.chain(files.iter().map(|file| file.ts_us.1)).chain(erasures.iter().map(|erasure| erasure.ts_us));
     all.filter(|ts_us| *ts_us != UNKNOWN_TIMESTAMPS.1).max()
@@ -384,7 +392,8 @@ fn former_root(
     metadata: &StreamMetadata,
 ) -> Result<Option<PathBuf>, LifecycleError> {
     let published = options.published.strip_prefix("file://").map(Path::new);
-    // Try the data root named in the metadata first; the other candidates may be copies of it.
+    // When looking for the stream's former data root, prefer the path in the stream metadata: the other candidates may
+    // be copies of that root.
     let candidates = [metadata.data_root.as_deref().map(Path::new), published, published.and_then(Path::parent)];
     let roots = candidates
         .into_iter()
@@ -413,7 +422,7 @@ fn warn_if_rolled_back(table: &IcebergTable) {
 }
 
 /// Checks that the table is not retired and has exactly the columns and sort order in the metadata.
-fn check_table_matches(table: &IcebergTable, stream: &str, live: &LiveLog) -> Result<(), LifecycleError> {
+fn check_table_matches(table: &IcebergTable, stream: &str, live: &LiveLogMetadata) -> Result<(), LifecycleError> {
     let mismatch = |reason: String| LifecycleError::TableMismatch { location: table.location().to_owned(), reason };
     if table.retired().is_some() {
         return Err(LifecycleError::LogHalfFinished { location: table.location().to_owned() });
@@ -444,7 +453,7 @@ fn check_table_matches(table: &IcebergTable, stream: &str, live: &LiveLog) -> Re
 async fn check_replica(
     store: &ObjectStoreClient,
     options: &RestoreOptions<'_>,
-    live: &LiveLog,
+    live: &LiveLogMetadata,
 ) -> Result<(), LifecycleError> {
     if options.ignore_replica {
         return Ok(());

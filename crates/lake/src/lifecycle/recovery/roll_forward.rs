@@ -3,13 +3,15 @@
 
 use std::path::PathBuf;
 
-use streamcast_proto::{ErrorExt as _, OffsetHole, json};
+use streamcast_proto::{DiagnosticDisplayExt as _, EmptyOffsetRange, json};
 use streamcast_table::{IcebergTable, LogStatistics, ObjectStoreClient, TableLayout, log_statistics};
 
 use super::hole_scan::unknown_holes;
 use crate::lifecycle::error::LifecycleError;
 use crate::lifecycle::finish_log::{layout, timestamp_range};
-use crate::metadata::{LiveLog, SealedLog, StreamMetadata, file_uri_to_path, has_table, system_schema};
+use crate::metadata::{
+    FinishedLogMetadata, LiveLogMetadata, StreamMetadata, file_uri_to_path, has_table, system_schema,
+};
 
 /// Finishes the live log and advances to the next one for as long as its table is retired or has a successor. Adds the
 /// holes of those logs to `known` and returns their statistics.
@@ -20,7 +22,7 @@ use crate::metadata::{LiveLog, SealedLog, StreamMetadata, file_uri_to_path, has_
 pub(crate) async fn discover_later_logs(
     store: &ObjectStoreClient,
     metadata: &mut StreamMetadata,
-    known: &mut Vec<OffsetHole>,
+    known: &mut Vec<EmptyOffsetRange>,
 ) -> Result<Vec<LogStatistics>, LifecycleError> {
     let mut finished = Vec::new();
     let is_on_disk = file_uri_to_path(&metadata.live_log.table()).is_some();
@@ -40,14 +42,14 @@ pub(crate) async fn discover_later_logs(
             .map_or(1, |last| last.saturating_add(1))
             .max(old.start_offset);
         let (layout, files) = (layout(&metadata.stream, &old)?, table.files_with_columns().await?);
-        // Keep the known holes of later logs too: copying a backup over a data root leaves the newer `holes.json` in
-        // place.
+        // Add the holes found in this log without discarding known ones, which may belong to later logs: copying a
+        // backup over a data root leaves the newer `holes.json` in place.
         let found = unknown_holes(store, &layout, known, &files, (old.start_offset, end)).await?;
         known.extend(found);
         known.sort_unstable_by_key(|hole| hole.first);
         finished.push(log_statistics(&layout, &old.name, old.start_offset, Some(end), &files));
         let published = Some(existing_prefix.map_or_else(|| metadata.next_prefix(&root, &name), Ok)?);
-        let next = LiveLog {
+        let next = LiveLogMetadata {
             name,
             published,
             start_offset: end,
@@ -82,7 +84,7 @@ pub(crate) fn adopt_existing_table(metadata: &mut StreamMetadata, is_new: bool) 
 pub(crate) async fn discover_purged_holes(
     store: &ObjectStoreClient,
     metadata: &StreamMetadata,
-    known: &mut Vec<OffsetHole>,
+    known: &mut Vec<EmptyOffsetRange>,
 ) -> Vec<LogStatistics> {
     let mut counted = Vec::new();
     for log in &metadata.sealed_logs {
@@ -101,8 +103,8 @@ pub(crate) async fn discover_purged_holes(
 
 async fn discover_log_holes(
     store: &ObjectStoreClient,
-    log: &SealedLog,
-    known: &mut Vec<OffsetHole>,
+    log: &FinishedLogMetadata,
+    known: &mut Vec<EmptyOffsetRange>,
 ) -> Result<Option<LogStatistics>, LifecycleError> {
     let Some(mut table) = IcebergTable::open_for_read(store, &log.table()).await? else { return Ok(None) };
     let (layout, files) =
@@ -110,8 +112,8 @@ async fn discover_log_holes(
     let Some((first, last)) = files.first().zip(files.last()) else { return Ok(None) };
     let found =
         unknown_holes(store, &layout, known, &files, (first.start.min(log.start_offset), log.end_offset)).await?;
-    // Missing offsets at either end of the log may be expired or lost rows rather than erasures. In that case keep the
-    // log's recorded row count, so readers can detect a loss.
+    // Treat only gaps inside the log as erasures. Offsets missing at either end may be lost rows, so in that case keep
+    // the log's recorded row count, which lets readers detect the loss.
     let (inside, at_ends): (Vec<_>, Vec<_>) =
         found.into_iter().partition(|hole| (first.start..last.end).contains(&hole.first));
     known.extend(inside);
@@ -126,7 +128,7 @@ pub(crate) fn live_log_from_table(
     published: Option<String>,
     start_offset: i64,
     table: &IcebergTable,
-) -> Result<LiveLog, LifecycleError> {
+) -> Result<LiveLogMetadata, LifecycleError> {
     let layout = match table.arrow_schema() {
         Some(hex) => TableLayout::from_arrow_schema_hex(hex)?,
         None => TableLayout::from_iceberg_schema(table.schema())?,
@@ -135,7 +137,7 @@ pub(crate) fn live_log_from_table(
         stream: stream.to_owned(),
         reason: error.to_string(),
     };
-    Ok(LiveLog {
+    Ok(LiveLogMetadata {
         name,
         published,
         start_offset,

@@ -7,11 +7,11 @@ use streamcast_table::{IcebergTable, ObjectStoreClient, is_same_directory};
 
 use super::restore::RestoreOptions;
 use super::roll_forward::live_log_from_table;
-use crate::lifecycle::context::LakeStorage;
+use crate::lifecycle::context::DataRootStorageHandles;
 use crate::lifecycle::error::LifecycleError;
 use crate::metadata::{
-    HolesFile, MetadataStore, MetadataVersion, StreamMetadata, file_uri_to_path, has_table, ignore_corrupt_metadata,
-    join_uri,
+    MetadataStore, MetadataVersion, OffsetHolesFile, StreamMetadata, file_uri_to_path, has_table,
+    ignore_corrupt_metadata, join_uri,
 };
 
 /// Returns the two prefixes at which the stream may be: `<published>/<stream>` and `<published>`.
@@ -25,7 +25,7 @@ pub(crate) struct RestoreSource {
     /// Newest metadata version found.
     pub current: MetadataVersion,
     /// Newest `holes.json` found.
-    pub holes: HolesFile,
+    pub holes: OffsetHolesFile,
     /// Whether the metadata was derived from the Iceberg table, because none was found.
     pub from_table_only: bool,
 }
@@ -33,14 +33,14 @@ pub(crate) struct RestoreSource {
 /// Finds the newest stream metadata to restore from. The prefix in `options` may point at a backup, so the metadata
 /// copy next to the tables is considered too.
 pub(crate) async fn find_source(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     options: &RestoreOptions<'_>,
 ) -> Result<RestoreSource, LifecycleError> {
     let metadata_store = storage.metadata_store(options.stream);
     let Some((source, is_copy)) = read_source_metadata(&metadata_store, options).await? else {
         return Ok(RestoreSource {
             current: metadata_from_table(storage.store, options).await?,
-            holes: HolesFile::default(),
+            holes: OffsetHolesFile::default(),
             from_table_only: true,
         });
     };
@@ -52,8 +52,8 @@ pub(crate) async fn find_source(
         return Err(LifecycleError::StreamReplaced { stream: options.stream.to_owned(), published });
     }
     let holes = metadata_store.read_holes(&source).await;
-    // A `--table-only` restore tolerates a corrupt `holes.json` in the secondary metadata copy next to the tables, but
-    // not in the primary metadata.
+    // With `--table-only`, ignore a corrupt `holes.json` (the list of erased offsets) if it is only the copy stored
+    // next to the tables. Corruption of the primary file still fails the restore.
     let mut holes =
         if is_copy && options.table_only { ignore_corrupt_metadata(holes)? } else { holes? }.unwrap_or_default();
     let Some(copy) = copy else { return Ok(RestoreSource { current: source, holes, from_table_only: false }) };
@@ -94,8 +94,8 @@ async fn read_source_metadata(
     Ok(None)
 }
 
-/// Whether the prefix `published` resolves to `directory`. A copied table references the files of the original and
-/// would eventually delete them.
+/// Whether the table prefix `published` resolves to `directory`. If not, the table was copied or moved and must not be
+/// restored: it references the original's files and would eventually delete them.
 fn resolves_to(published: &str, directory: &Path) -> bool {
     file_uri_to_path(published).is_some_and(|made| is_same_directory(&made, directory))
 }
@@ -124,8 +124,8 @@ async fn metadata_from_table(
     Err(LifecycleError::MetadataNotFound { stream: stream.to_owned(), published: options.published.to_owned() })
 }
 
-/// Whether a restore is reading stream metadata from a backup, with no copy next to the tables to show later changes.
-/// The original data root may since have revived the stream or assigned offsets to erasures.
+/// Whether the stream metadata being restored comes from a backup and may be outdated, with no copy next to the tables
+/// to check it against. The original data root may since have revived the stream or assigned more offsets.
 pub(crate) fn may_be_outdated_backup(root: &Path, options: &RestoreOptions<'_>, metadata: &StreamMetadata) -> bool {
     let is_named = |own: &str| {
         let stream_dir = Path::new(own).join(options.stream);
@@ -150,7 +150,8 @@ pub(crate) async fn check_table_not_moved(
     if !is_in_root || is_below(options.published) || IcebergTable::open(store, &table).await?.is_some() {
         return Ok(());
     }
-    // If the previous log's table is still in place, nothing was moved and the live table was never created.
+    // Allow the restore if the previous log's table is still in place: then nothing was moved, and the newest log's
+    // table is missing only because it was never created.
     let log = &metadata.live_log.name;
     if let Some(before) = metadata.sealed_logs.last()
         && !candidate_prefixes(options)

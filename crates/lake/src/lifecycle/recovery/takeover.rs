@@ -3,9 +3,9 @@
 //! The owner of the live log's table owns the stream. Every other table, and the metadata copy, is taken over in three
 //! steps: read it, verify that this restore still owns the live table, then write it conditionally.
 
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_table::{
-    CommitOptions, IcebergTable, ObjectStoreClient, OwnerFencingToken, StoreLock, TableError, TableSpec,
+    AdvisoryFileLockGuard, CommitOptions, IcebergTable, ObjectStoreClient, OwnerFencingToken, TableError, TableSpec,
     finish_table_deletion,
 };
 
@@ -13,7 +13,7 @@ use super::restore::RestoreOptions;
 use super::source::find_source;
 use crate::MetadataError;
 use crate::lifecycle::conflict_retry::retry_on_conflict;
-use crate::lifecycle::context::LakeStorage;
+use crate::lifecycle::context::DataRootStorageHandles;
 use crate::lifecycle::delete::delete_table_if_owned;
 use crate::lifecycle::error::LifecycleError;
 use crate::metadata::{MetadataVersion, StreamMetadata};
@@ -23,10 +23,10 @@ use crate::metadata::{MetadataVersion, StreamMetadata};
 /// # Errors
 /// Fails if the stream changed since it was `found`, or the lock times out.
 pub(crate) async fn lock_out_deletion(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     options: &RestoreOptions<'_>,
     found: &StreamMetadata,
-) -> Result<Option<StoreLock>, LifecycleError> {
+) -> Result<Option<AdvisoryFileLockGuard>, LifecycleError> {
     let lock = found.lock_claim(storage.root).await?;
     if lock.is_some() {
         check_unchanged(found, &find_source(storage, options).await?.current.metadata)?;
@@ -57,7 +57,7 @@ pub(crate) async fn create_live_table(
 /// # Errors
 /// [`MetadataError::Conflict`] if the previous owner has ended the log or deleted the stream.
 pub(crate) async fn take_over_live_table(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     options: &RestoreOptions<'_>,
     found: &StreamMetadata,
     table: &mut IcebergTable,
@@ -67,8 +67,8 @@ pub(crate) async fn take_over_live_table(
     if !table.take_over(commit).await? {
         return Err(conflict(found));
     }
-    // Read the stream metadata again: a concurrent migration or retirement commits there before it marks the table as
-    // retired.
+    // Read the stream metadata again to detect a concurrent migration or retirement. Those commit the metadata first,
+    // so the Iceberg table may not show them yet.
     let now = find_source(storage, options).await.map(|origin| origin.current.metadata);
     let is_deleted = match &now {
         Ok(now) => now.stream_id != found.stream_id,
@@ -130,7 +130,7 @@ pub(crate) async fn take_over_finished_table(
 
 /// Overwrites the metadata copy with the version that the restore committed to the data root.
 pub(crate) async fn take_over_metadata_copy(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     written: &MetadataVersion,
 ) -> Result<(), LifecycleError> {
     let metadata_store = storage.metadata_store(&written.metadata.stream);

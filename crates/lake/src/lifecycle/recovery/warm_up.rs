@@ -6,14 +6,15 @@ use std::path::{Path, PathBuf};
 
 use futures_util::future::ready;
 use futures_util::stream::{self, StreamExt as _};
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_table::{DataFile, StoreError};
 
-use crate::catalog::{NewCatalogFile, ParquetFileOrigin};
-use crate::lifecycle::context::LakeStorage;
-use crate::metadata::{LiveLog, data_directory, file_uri_to_path};
+use crate::catalog::{NewParquetFileEntry, ParquetFileOrigin};
+use crate::lifecycle::context::DataRootStorageHandles;
+use crate::metadata::{LiveLogMetadata, data_directory, file_uri_to_path};
 
-/// Files of this size are fully compacted. Such a file, and all older ones, are not downloaded.
+/// Size at which a Parquet file counts as fully compacted. A restore downloads only the files newer than the newest
+/// such file.
 const FULL_FILE_BYTES: u64 = 512 << 20;
 
 /// Maximum bytes downloaded per stream.
@@ -30,12 +31,12 @@ const MAX_CONCURRENT_DOWNLOADS: usize = 16;
 ///
 /// Best effort: the first file that cannot be fetched, and all older ones, stay outside the local tier.
 pub(crate) async fn warm_local_tier(
-    storage: LakeStorage<'_>,
+    storage: DataRootStorageHandles<'_>,
     stream: &str,
-    live: &LiveLog,
+    live: &LiveLogMetadata,
     location: &str,
     files: Vec<DataFile>,
-) -> Vec<NewCatalogFile> {
+) -> Vec<NewParquetFileEntry> {
     let data = data_directory(storage.root, stream, &live.name, location);
     let selected = selected(location, &files);
     let copies = files.iter().rev().zip(&selected).map(|(file, (origin, name))| {
@@ -53,7 +54,7 @@ pub(crate) async fn warm_local_tier(
             })
         }
     });
-    // Downloads in flight when one fails are left for orphan file removal.
+    // Stop at the first failed download. Files that concurrent downloads leave behind are deleted later as orphans.
     let local_paths: Vec<PathBuf> = stream::iter(copies)
         .buffered(MAX_CONCURRENT_DOWNLOADS)
         .take_while(|path| ready(path.is_some()))
@@ -61,11 +62,11 @@ pub(crate) async fn warm_local_tier(
         .collect()
         .await;
     let mut local_paths = local_paths.into_iter().zip(selected.iter().map(|(origin, _)| *origin));
-    let mut new: Vec<NewCatalogFile> = Vec::with_capacity(files.len());
+    let mut new: Vec<NewParquetFileEntry> = Vec::with_capacity(files.len());
     for file in files.into_iter().rev() {
         let (path, origin) =
             local_paths.next().map_or((None, ParquetFileOrigin::Ingested), |(path, origin)| (Some(path), origin));
-        new.push(NewCatalogFile { file, local: path.is_some(), path, tier: origin, published: true });
+        new.push(NewParquetFileEntry { file, local: path.is_some(), path, tier: origin, published: true });
     }
     new.reverse();
     new
@@ -101,7 +102,11 @@ fn parse_file_uri<'a>(location: &str, uri: &'a str) -> Option<(ParquetFileOrigin
 
 /// Returns the local path of `file`, downloading it to `to` if needed. Returns `None` if the local file is missing or
 /// has the wrong size.
-async fn fetch_file(storage: LakeStorage<'_>, file: &DataFile, to: PathBuf) -> Result<Option<PathBuf>, StoreError> {
+async fn fetch_file(
+    storage: DataRootStorageHandles<'_>,
+    file: &DataFile,
+    to: PathBuf,
+) -> Result<Option<PathBuf>, StoreError> {
     if let Some(path) = file_uri_to_path(&file.uri) {
         let is_intact = has_size(&path, file.size_bytes);
         if !is_intact {

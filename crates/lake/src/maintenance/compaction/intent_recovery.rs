@@ -5,21 +5,21 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::{may_exist, now_us};
 use streamcast_table::{DataFile, IcebergTable};
 
-use crate::catalog::{FileWriteIntent, LogView, NewCatalogFile, ParquetFileOrigin};
-use crate::maintenance::context::MaintenanceContext;
+use crate::catalog::{FileWriteIntent, LogFileListView, NewParquetFileEntry, ParquetFileOrigin};
+use crate::maintenance::context::SharedMaintenanceResources;
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::gc::cleanup::{is_kept_for_recovery, remove_file_durably};
 use crate::maintenance::gc::eviction::{LOCAL_DELETE_DELAY, deadline_us};
 use crate::maintenance::pipeline::publishing::commit_options;
-use crate::maintenance::stream_state::MaintainedStream;
+use crate::maintenance::stream_state::StreamMaintenanceState;
 
-/// Whether intent recovery may read the Iceberg table.
+/// Whether recovery of interrupted compactions and purges may read the Iceberg table, or only the local disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WriteIntentRecoveryMode {
+pub(crate) enum WriteIntentRecoveryScope {
     /// Read the Iceberg table to find out whether an interrupted compaction or purge was committed.
     CheckTable,
     /// Do not read the Iceberg table. Write intents whose table commit has an unknown outcome stay unresolved.
@@ -34,18 +34,20 @@ const FAILED_MERGE_GRACE: Duration = Duration::from_secs(120);
 ///
 /// The caller holds `rewrite_lock`.
 pub(crate) async fn recover_intents(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
-    mode: WriteIntentRecoveryMode,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
+    mode: WriteIntentRecoveryScope,
 ) -> Result<bool, MaintenanceError> {
     let mut resolved = true;
     if unresolved_intents(context, stream)?.is_empty() {
         return Ok(resolved);
     }
-    // Holding both the table lock and `rewrite_lock` guarantees that no merge is running.
+    // Take the Iceberg table's lock in addition to `rewrite_lock`, so that no compaction is running while its write
+    // intent is resolved.
     let _table = stream.table.lock().await;
     for intent in unresolved_intents(context, stream)? {
-        if mode == WriteIntentRecoveryMode::CheckTable || (intent.file.is_none() && !may_be_in_table(stream, &intent)) {
+        if mode == WriteIntentRecoveryScope::CheckTable || (intent.file.is_none() && !may_be_in_table(stream, &intent))
+        {
             resolved &= resolve_intent(context, stream, &intent).await?;
         }
     }
@@ -55,8 +57,8 @@ pub(crate) async fn recover_intents(
 /// Returns the log's write intents that need recovery: all left by earlier processes, plus those of this process's
 /// compactions. This process's seal intents are excluded, since the seal may still be running.
 pub(crate) fn unresolved_intents(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
 ) -> Result<Vec<FileWriteIntent>, MaintenanceError> {
     let mut intents = context.catalog.intents()?;
     intents.retain(|intent| {
@@ -65,26 +67,26 @@ pub(crate) fn unresolved_intents(
     Ok(intents)
 }
 
-/// Whether a local table may reference the file although its intent shows no commit. This happens if the data root is a
-/// disk snapshot taken while the intent was pending.
-pub(crate) fn may_be_in_table(stream: &MaintainedStream, intent: &FileWriteIntent) -> bool {
+/// Whether a local Iceberg table may reference a Parquet file although the file's write intent records no commit
+/// attempt. This happens if the data root was restored from a disk snapshot taken while the file was being written.
+pub(crate) fn may_be_in_table(stream: &StreamMaintenanceState, intent: &FileWriteIntent) -> bool {
     intent.from_previous_process && stream.is_local() && may_exist(&intent.path)
 }
 
-/// Records in the catalog a file that replaced the offsets in `range` in the table. The local copy is kept if any input
-/// is still in the local tier; others may have been evicted while the commit was in doubt.
+/// Replaces the inputs of a compaction or purge (the offsets in `range`) with its output file in the catalog, after the
+/// Iceberg commit has succeeded. The output's local copy is kept if any input was still in the local tier.
 pub(crate) fn record_replacement(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
     range: (i64, i64),
     (file, origin, path): (DataFile, ParquetFileOrigin, &Path),
     grace: Duration,
-) -> Result<Arc<LogView>, MaintenanceError> {
+) -> Result<Arc<LogFileListView>, MaintenanceError> {
     let view = stream.view(&context.catalog)?;
     let mut replaced = view.files.iter().filter(|file| file.start < range.1 && file.end > range.0);
     let local = replaced.any(|file| file.local);
     let kept = local || stream.is_local();
-    let new = NewCatalogFile { file, path: kept.then(|| path.to_owned()), tier: origin, local, published: true };
+    let new = NewParquetFileEntry { file, path: kept.then(|| path.to_owned()), tier: origin, local, published: true };
     let view = context.catalog.replace(stream.log, range, &[new], deadline_us(grace))?;
     if !kept {
         remove_file_durably(path)?;
@@ -94,16 +96,16 @@ pub(crate) fn record_replacement(
 }
 
 async fn resolve_intent(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     intent: &FileWriteIntent,
 ) -> Result<bool, MaintenanceError> {
     // Keep the write intent while the table's volume is unmounted. Otherwise its file would reappear unrecorded after
     // the mount, and the catalog would look outdated.
     context.store.check_available(&stream.location)?;
     if let Some(file) = &intent.file {
-        // A write intent with file statistics means a table commit may have been attempted. Only the Iceberg table
-        // shows whether it succeeded.
+        // The write intent has file statistics, which are stored just before an Iceberg commit is attempted. Read the
+        // table to find out whether that commit succeeded.
         let mut table = IcebergTable::open_for_write(&context.store, &stream.location, stream.owner.as_ref()).await?;
         let mut is_committed = table_has_file(table.as_mut(), &file.uri).await?;
         if !is_committed && !stream.is_local() {
@@ -121,12 +123,12 @@ async fn resolve_intent(
         }
         let (start, end) = intent.range;
         let is_left_to_table = if is_committed {
-            // If the catalog no longer has the compaction's inputs, retention has expired them and is about to remove
-            // the output from the table too.
+            // Do not add the compaction's output to the catalog if its inputs are no longer there: retention has
+            // expired them and will remove the output from the Iceberg table too.
             stream.view(&context.catalog)?.files.iter().all(|file| file.end <= start || file.start >= end)
         } else if let Some(table) = table.as_ref().filter(|table| table.check_owner(stream.owner.as_ref()).is_err()) {
-            // A data root that took over the table may have replaced the compaction output since, and still keeps it
-            // for readers of older snapshots.
+            // Another data root now owns the Iceberg table. Do not delete the compaction's output while any snapshot of
+            // that table references it.
             table.refers_to(&file.uri).await?
         } else {
             false
@@ -151,8 +153,8 @@ async fn resolve_intent(
         }
         if !stream.is_local() {
             match context.store.delete(&file.uri).await {
-                // Tolerate object store credentials without delete permission. Failing here would block all compactions
-                // and purges, and each retry would add a table version.
+                // Only warn if the uncommitted file cannot be deleted, since the object store credentials may lack that
+                // permission. Failing would block all compactions and purges, and each retry would add a table version.
                 Err(error) if table.is_some() => {
                     tracing::warn!(
                         stream = stream.name,

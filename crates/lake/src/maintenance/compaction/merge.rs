@@ -10,20 +10,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::{failpoint, now_us};
-use streamcast_table::{DataFile, FileNameFormat, ParquetCodecError, ParquetSource, StagedFile, merge_files};
+use streamcast_table::{DataFile, FileNameFormat, ParquetCodecError, ParquetSource, StagedParquetFile, merge_files};
 
-use super::intent_recovery::{WriteIntentRecoveryMode, recover_intents};
-use super::plan::{CompactionCandidate, CompactionFileClass, next_merge};
-use crate::catalog::{CatalogFile, LogView, NewCatalogFile, ParquetFileOrigin};
+use super::intent_recovery::{WriteIntentRecoveryScope, recover_intents};
+use super::plan::{CompactionCandidate, CompactionEligibility, next_merge};
+use crate::catalog::{LogFileListView, NewParquetFileEntry, ParquetFileEntry, ParquetFileOrigin};
 use crate::lifecycle::read_retention;
-use crate::maintenance::context::{MaintenanceContext, run_blocking};
+use crate::maintenance::context::{SharedMaintenanceResources, run_blocking};
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::gc::eviction::{LOCAL_DELETE_DELAY, deadline_us};
 use crate::maintenance::pipeline::publishing::{check_owner, commit_options, has_backlog, open_or_create_table};
 use crate::maintenance::pipeline::sealing::view_metrics;
-use crate::maintenance::stream_state::MaintainedStream;
+use crate::maintenance::stream_state::StreamMaintenanceState;
 
 /// A compacted file spans at most the retention period divided by this number, but at least `MIN_SPAN_US` is allowed.
 const SPANS_PER_RETENTION: i64 = 4;
@@ -32,7 +32,7 @@ const MIN_SPAN_US: i64 = 15 * 60 * 1_000_000;
 /// Corrupt or missing files that are excluded from compaction. Otherwise the same merge would keep failing and block
 /// all later ones.
 #[derive(Default)]
-pub(crate) struct UnreadableFiles {
+pub(crate) struct UnreadableCompactionInputs {
     uris: HashSet<String>,
     pub until: Option<Instant>,
 }
@@ -43,34 +43,36 @@ const UNREADABLE_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// Task name under which unreadable files appear in the stream's status.
 const READ_TASK: &str = "reading a file";
 
-/// Runs one merge if the plan finds one. Returns whether it did.
+/// Compacts one group of adjacent Parquet files, if any qualifies. Returns whether it did.
 pub(crate) async fn compact_once(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
 ) -> Result<bool, MaintenanceError> {
     let _rewrite_guard = stream.rewrite_lock.lock().await;
     let reachable = stream.reachable.load(Relaxed);
     if reachable && has_backlog(&*stream.view(&context.catalog)?) {
-        // Skip compaction during a publish backlog: it would wait for the table while blocking evictions.
+        // Skip compaction while many files await publishing: it would wait for the Iceberg table while holding the lock
+        // that eviction needs to free disk space.
         return Ok(false);
     }
     if !recover_intents(
         context,
         stream,
-        if reachable { WriteIntentRecoveryMode::CheckTable } else { WriteIntentRecoveryMode::LocalOnly },
+        if reachable { WriteIntentRecoveryScope::CheckTable } else { WriteIntentRecoveryScope::LocalOnly },
     )
     .await?
     {
-        // An earlier merge is still in doubt, and its inputs would be merged a second time.
+        // Skip compaction while an earlier compaction's Iceberg commit has an unknown outcome, or the same inputs could
+        // be merged twice.
         return Ok(false);
     }
     let view = stream.view(&context.catalog)?;
     let commit_attempted_end = stream.commit_attempted_end.load(Relaxed);
     let unreadable = still_unreadable(stream);
     let plan = |since_us| {
-        let part = |file: &Arc<CatalogFile>| {
+        let part = |file: &Arc<ParquetFileEntry>| {
             let kind = if unreadable.contains(&file.uri) {
-                CompactionFileClass::Excluded
+                CompactionEligibility::Excluded
             } else {
                 kind(file, reachable, commit_attempted_end, since_us)
             };
@@ -100,7 +102,7 @@ pub(crate) async fn compact_once(
 }
 
 /// Excludes the inputs that caused `error` from compaction: the corrupt file, or all missing files.
-fn record_unreadable(stream: &MaintainedStream, inputs: &[Arc<CatalogFile>], error: &MaintenanceError) {
+fn record_unreadable(stream: &StreamMaintenanceState, inputs: &[Arc<ParquetFileEntry>], error: &MaintenanceError) {
     let is_affected = |path: &Path| match error {
         MaintenanceError::Parquet(ParquetCodecError::Unreadable { file, .. }) => path == Path::new(file),
         MaintenanceError::Parquet(ParquetCodecError::Io { source, .. }) => {
@@ -119,7 +121,7 @@ fn record_unreadable(stream: &MaintainedStream, inputs: &[Arc<CatalogFile>], err
 }
 
 /// Returns the URIs of the files currently excluded from compaction.
-fn still_unreadable(stream: &MaintainedStream) -> HashSet<String> {
+fn still_unreadable(stream: &StreamMaintenanceState) -> HashSet<String> {
     let mut unreadable = stream.unreadable();
     if unreadable.until.take_if(|until| *until <= Instant::now()).is_some() {
         unreadable.uris.clear();
@@ -130,19 +132,19 @@ fn still_unreadable(stream: &MaintainedStream) -> HashSet<String> {
 
 /// Classifies a file for the compaction plan. While the table is reachable only published files are merged, otherwise
 /// only unpublished ones. Files with a table commit in doubt or with rows older than `since_us` are excluded.
-fn kind(file: &CatalogFile, reachable: bool, commit_attempted_end: i64, since_us: i64) -> CompactionFileClass {
+fn kind(file: &ParquetFileEntry, reachable: bool, commit_attempted_end: i64, since_us: i64) -> CompactionEligibility {
     match (file.path.is_some() && file.local && file.ts_us.0 >= since_us, file.published) {
-        (true, true) if reachable => CompactionFileClass::Published,
-        (true, false) if !reachable && file.start >= commit_attempted_end => CompactionFileClass::Unpublished,
-        _ => CompactionFileClass::Excluded,
+        (true, true) if reachable => CompactionEligibility::Published,
+        (true, false) if !reachable && file.start >= commit_attempted_end => CompactionEligibility::Unpublished,
+        _ => CompactionEligibility::Excluded,
     }
 }
 
 async fn merge_published(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
-    view: &LogView,
-    inputs: &[Arc<CatalogFile>],
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
+    view: &LogFileListView,
+    inputs: &[Arc<ParquetFileEntry>],
 ) -> Result<(), MaintenanceError> {
     check_owner(context, stream).await?;
     let new = context.with_merge_permit(write_merged(context, stream, view, inputs)).await?;
@@ -162,7 +164,7 @@ async fn merge_published(
     }
     failpoint("compact: table committed");
     let range = (new.file.start, new.file.end);
-    let new = NewCatalogFile { published: true, ..new };
+    let new = NewParquetFileEntry { published: true, ..new };
     let view = context.catalog.replace(stream.log, range, &[new], deadline_us(LOCAL_DELETE_DELAY))?;
     failpoint("compact: catalog updated");
     stream.counters.lake.update(&view_metrics(&view));
@@ -170,16 +172,16 @@ async fn merge_published(
 }
 
 async fn merge_unpublished(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
-    view: &LogView,
-    inputs: &[Arc<CatalogFile>],
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
+    view: &LogFileListView,
+    inputs: &[Arc<ParquetFileEntry>],
 ) -> Result<(), MaintenanceError> {
-    // Hold the table lock, so no input is published during the merge.
+    // Lock the Iceberg table, so that no input file is published while it is being compacted.
     let _table = stream.table.lock().await;
     let now = stream.view(&context.catalog)?;
     let commit_attempted_end = stream.commit_attempted_end.load(Relaxed);
-    let still = |input: &Arc<CatalogFile>| {
+    let still = |input: &Arc<ParquetFileEntry>| {
         now.files.iter().any(|file| file.uri == input.uri && !file.published && file.start >= commit_attempted_end)
     };
     if !inputs.iter().all(still) {
@@ -195,11 +197,11 @@ async fn merge_unpublished(
 
 /// Writes the merged file and records its write intent.
 pub(crate) async fn write_merged(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
-    view: &LogView,
-    inputs: &[Arc<CatalogFile>],
-) -> Result<NewCatalogFile, MaintenanceError> {
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
+    view: &LogFileListView,
+    inputs: &[Arc<ParquetFileEntry>],
+) -> Result<NewParquetFileEntry, MaintenanceError> {
     context.store.check_available(&stream.location)?;
     let paths: Vec<PathBuf> = inputs.iter().filter_map(|file| file.path.clone()).collect();
     let worker = Arc::clone(stream);
@@ -213,16 +215,22 @@ pub(crate) async fn write_merged(
     let staged = verify_output(view, inputs, merged)?;
     let range = (staged.file().start, staged.file().end);
     let (file, path) = install_output(context, stream, staged, range, "compact").await?;
-    Ok(NewCatalogFile { file, path: Some(path), tier: ParquetFileOrigin::Compacted, local: true, published: false })
+    Ok(NewParquetFileEntry {
+        file,
+        path: Some(path),
+        tier: ParquetFileOrigin::Compacted,
+        local: true,
+        published: false,
+    })
 }
 
 /// Records a write intent for a file that replaces the offsets in `range`, and gives the file its final name. Not done
 /// in the blocking task that wrote the file: that task outlives cancellation and could bring back rows erased
 /// meanwhile.
 pub(crate) async fn install_output(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
-    staged: StagedFile,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
+    staged: StagedParquetFile,
     range: (i64, i64),
     operation: &str,
 ) -> Result<(DataFile, PathBuf), MaintenanceError> {
@@ -243,13 +251,13 @@ pub(crate) async fn install_output(
 
 /// Verifies that the merge produced one file with the offset range and row count of its inputs.
 fn verify_output(
-    view: &LogView,
-    inputs: &[Arc<CatalogFile>],
-    mut outputs: Vec<StagedFile>,
-) -> Result<StagedFile, MaintenanceError> {
+    view: &LogFileListView,
+    inputs: &[Arc<ParquetFileEntry>],
+    mut outputs: Vec<StagedParquetFile>,
+) -> Result<StagedParquetFile, MaintenanceError> {
     let (start, end) = (inputs.first().map_or(0, |file| file.start), inputs.last().map_or(0, |file| file.end));
     let rows: u64 = inputs.iter().map(|file| file.rows).sum();
-    let problem = match outputs.iter().map(StagedFile::file).collect::<Vec<_>>()[..] {
+    let problem = match outputs.iter().map(StagedParquetFile::file).collect::<Vec<_>>()[..] {
         [file] if (file.start, file.end, file.rows) == (start, end, rows) => return Ok(outputs.swap_remove(0)),
         [file] => format!("{} rows from {} to {} instead of {rows}", file.rows, file.start, file.end),
         _ => format!("{} files", outputs.len()),

@@ -16,13 +16,14 @@ pub(crate) const MAX_INPUTS: usize = 64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CompactionCandidate {
     pub size_bytes: u64,
-    /// Only adjacent files of the same group are merged.
-    pub kind: CompactionFileClass,
+    /// Whether the file is published, unpublished or excluded. Compaction merges only adjacent files with the same
+    /// value.
+    pub kind: CompactionEligibility,
 }
 
 /// Class of a file for compaction. Published and unpublished files are never merged with each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CompactionFileClass {
+pub(crate) enum CompactionEligibility {
     Published,
     Unpublished,
     /// The file is excluded from compaction, for example because it has no local copy.
@@ -45,7 +46,7 @@ pub(crate) fn next_merge(
             let kind = candidates[start].kind;
             let fits = |index: &usize| {
                 candidates[*index].kind == kind
-                    && kind != CompactionFileClass::Excluded
+                    && kind != CompactionEligibility::Excluded
                     && tiers[*index].is_some_and(|tier| tier <= max_tier)
             };
             let end = (start..candidates.len()).take_while(fits).last().map_or(start, |last| last + 1);
@@ -87,7 +88,8 @@ fn balanced_run(candidates: &[CompactionCandidate], run: Range<usize>, min_files
         .or_else(|| balanced_run(candidates, largest + 1..run.end, min_files))
 }
 
-/// Returns the end index at which a run reaches the target size or [`MAX_INPUTS`] files.
+/// Returns the end index of the longest prefix of `run`, a range of adjacent files, to compact at once. The prefix ends
+/// when it reaches `target_bytes` or [`MAX_INPUTS`] files.
 fn bounded_end(candidates: &[CompactionCandidate], run: Range<usize>, target_bytes: u64) -> usize {
     let mut total = 0;
     for index in run.clone().take(MAX_INPUTS) {
@@ -110,7 +112,7 @@ mod tests {
     fn published(sizes: &[u64]) -> Vec<CompactionCandidate> {
         sizes
             .iter()
-            .map(|size| CompactionCandidate { size_bytes: *size, kind: CompactionFileClass::Published })
+            .map(|size| CompactionCandidate { size_bytes: *size, kind: CompactionEligibility::Published })
             .collect()
     }
 
@@ -132,11 +134,11 @@ mod tests {
     #[test]
     fn groups_are_not_mixed_and_excluded_files_stay() {
         let mut candidates = published(&[10; 12]);
-        candidates[4].kind = CompactionFileClass::Excluded;
+        candidates[4].kind = CompactionEligibility::Excluded;
         assert_eq!(next_merge(&candidates, TARGET, 8), None);
         assert_eq!(next_merge(&candidates, TARGET, 4), Some(0..4));
         for candidate in &mut candidates[5..] {
-            candidate.kind = CompactionFileClass::Unpublished;
+            candidate.kind = CompactionEligibility::Unpublished;
         }
         assert_eq!(next_merge(&candidates, TARGET, 7), Some(5..12));
     }

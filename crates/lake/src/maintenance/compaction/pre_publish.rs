@@ -13,20 +13,20 @@ use tokio::time::{Instant, timeout_at};
 
 use super::merge::write_merged;
 use super::plan::MAX_INPUTS;
-use crate::catalog::{CatalogFile, ParquetFileOrigin};
-use crate::maintenance::context::MaintenanceContext;
+use crate::catalog::{ParquetFileEntry, ParquetFileOrigin};
+use crate::maintenance::context::SharedMaintenanceResources;
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::gc::eviction::{LOCAL_DELETE_DELAY, deadline_us};
 use crate::maintenance::pipeline::sealing::view_metrics;
-use crate::maintenance::stream_state::MaintainedStream;
+use crate::maintenance::stream_state::StreamMaintenanceState;
 
 /// Merges runs of adjacent unpublished files and returns the number of inputs. Starts no further merge after
 /// `publish_every` or while a client waits for publication, so fast sealing cannot starve publishing.
 pub(crate) async fn compact_unpublished(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
 ) -> Result<usize, MaintenanceError> {
-    // Hold the table lock, so no input is published during the merge.
+    // Lock the Iceberg table, so that no input file is published while it is being compacted.
     let _table = stream.table.lock().await;
     let mut merged = 0;
     let deadline = Instant::now() + stream.settings.publish_every;
@@ -52,8 +52,8 @@ pub(crate) async fn compact_unpublished(
 
 /// Returns the index range of the first adjacent unpublished files to merge. Skips files that were already merged, and
 /// files below `commit_attempted_end`, which may be in the Iceberg table.
-fn next_run(files: &[Arc<CatalogFile>], commit_attempted_end: i64, full_bytes: u64) -> Option<Range<usize>> {
-    let is_candidate = |file: &CatalogFile| {
+fn next_run(files: &[Arc<ParquetFileEntry>], commit_attempted_end: i64, full_bytes: u64) -> Option<Range<usize>> {
+    let is_candidate = |file: &ParquetFileEntry| {
         !file.published
             && file.start >= commit_attempted_end
             && file.tier == ParquetFileOrigin::Sealed
@@ -63,7 +63,7 @@ fn next_run(files: &[Arc<CatalogFile>], commit_attempted_end: i64, full_bytes: u
     let mut start = 0;
     while start < files.len() {
         let mut bytes = 0;
-        let fits = |file: &&Arc<CatalogFile>| {
+        let fits = |file: &&Arc<ParquetFileEntry>| {
             bytes += file.size_bytes;
             is_candidate(file) && bytes <= full_bytes
         };
@@ -80,8 +80,8 @@ fn next_run(files: &[Arc<CatalogFile>], commit_attempted_end: i64, full_bytes: u
 mod tests {
     use super::*;
 
-    fn file(start: i64, origin: ParquetFileOrigin, published: bool) -> Arc<CatalogFile> {
-        Arc::new(CatalogFile {
+    fn file(start: i64, origin: ParquetFileOrigin, published: bool) -> Arc<ParquetFileEntry> {
+        Arc::new(ParquetFileEntry {
             start,
             end: start + 10,
             rows: 10,

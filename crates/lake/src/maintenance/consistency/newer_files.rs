@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use streamcast_sys::may_exist;
 use streamcast_table::{FileNameFormat, TableLayout};
 
-use crate::catalog::{FileCatalog, LogId};
+use crate::catalog::{LogId, ParquetFileCatalog};
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::gc::cleanup::{list_data_files, read_offset_range};
 
@@ -17,7 +17,7 @@ use crate::maintenance::gc::cleanup::{list_data_files, read_offset_range};
 /// # Errors
 /// Fails if a candidate file or the catalog cannot be read.
 pub(crate) fn find_newer_file(
-    catalog: &FileCatalog,
+    catalog: &ParquetFileCatalog,
     log: Option<LogId>,
     data: &Path,
     layout: &TableLayout,
@@ -38,8 +38,8 @@ pub(crate) fn find_newer_file(
         if file.extension() != Some("parquet".as_ref()) || file.file_name().is_some_and(|name| known.contains(name)) {
             continue;
         }
-        // Most uncataloged files are compaction inputs awaiting snapshot expiry. A sealed file has its offset range in
-        // its name; other files must be opened to read it.
+        // Take a file's offset range from its name where possible (sealed files have it there). This avoids opening
+        // most uncataloged files, which are compaction inputs awaiting snapshot expiry.
         let found = match FileNameFormat::sealed_offsets(&file) {
             None => read_offset_range(layout, &file)?,
             named => named,

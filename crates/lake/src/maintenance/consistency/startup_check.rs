@@ -7,7 +7,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use streamcast_journal::{mark_not_stale, mark_not_stale_while_serving};
-use streamcast_proto::{ErrorExt as _, StreamRecord};
+use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata};
 use streamcast_sys::{is_missing_or_empty, may_exist};
 use streamcast_table::{IcebergTable, StoreError, TableError, is_missing_path, put_file_if_absent};
 use tokio::runtime::Handle;
@@ -16,11 +16,11 @@ use tokio::time::timeout;
 use super::newer_files::find_newer_file;
 use crate::MetadataError;
 use crate::boxed::boxed;
-use crate::catalog::LogView;
-use crate::maintenance::context::{MaintenanceContext, run_blocking};
+use crate::catalog::LogFileListView;
+use crate::maintenance::context::{SharedMaintenanceResources, run_blocking};
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::gc::cleanup::{list_data_files, recorded_local_paths, remove_file_durably};
-use crate::maintenance::stream_state::MaintainedStream;
+use crate::maintenance::stream_state::StreamMaintenanceState;
 use crate::metadata::{MetadataStaleness, MetadataStore, MetadataVersion, is_inside, stale_marker_path};
 
 /// Total time, across all streams, that the startup of a possibly copied data root waits for buckets.
@@ -48,15 +48,15 @@ impl StalenessCheckTimeBudget {
 
 /// Checks that the catalog is not ahead of the journal and has not lost files whose rows were evicted from the journal.
 pub(crate) fn check_catalog(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
-    record: &StreamRecord,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
+    record: &JournalStreamMetadata,
 ) -> Result<(), MaintenanceError> {
     let view = stream.view(&context.catalog)?;
     let (sealed_end, end) = (view.sealed_end, record.end_offset);
     if sealed_end > end {
-        // The journal is behind the catalog: new rows would get offsets that count as sealed, and be deleted from the
-        // journal without reaching a Parquet file.
+        // Refuse to serve a journal that is older than the catalog: new rows would get offsets that already count as
+        // sealed, and be deleted from the journal without reaching a Parquet file.
         return Err(MaintenanceError::CatalogAhead { stream: stream.name.clone(), sealed_end, end });
     }
     let from = sealed_end.max(record.floor.unwrap_or(i64::MIN));
@@ -83,8 +83,8 @@ pub(crate) fn check_catalog(
 
 /// Checks that no uncataloged file has offsets at or above `end`. Such a file would otherwise be deleted as an orphan.
 pub(crate) fn check_no_newer_files(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
     end: i64,
 ) -> Result<(), MaintenanceError> {
     let newer = find_newer_file(&context.catalog, Some(stream.log), &stream.data_dir, &stream.layout, end)?;
@@ -92,10 +92,14 @@ pub(crate) fn check_no_newer_files(
 }
 
 /// Logs a warning if cataloged files are missing. The stream is still served; only reads of those rows fail.
-pub(crate) fn warn_missing_files(context: &MaintenanceContext, stream: &MaintainedStream, view: &LogView) {
+pub(crate) fn warn_missing_files(
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
+    view: &LogFileListView,
+) {
     let mut missing = view.files.iter().filter_map(|file| {
         let path = file.path.as_deref().filter(|path| matches!(path.try_exists(), Ok(false)))?;
-        // Skip files on an unmounted volume; that is reported separately.
+        // Do not warn about files on an unmounted volume; the missing mount is reported separately.
         context.store.check_available(&file.uri).is_ok().then_some(path)
     });
     if let Some(first) = missing.next() {
@@ -116,8 +120,8 @@ pub(crate) fn read_stale_marker(root: &Path, stream: &str, log: &str) -> Result<
     match std::fs::read(&path) {
         Ok(marker) => Ok(String::from_utf8_lossy(&marker).strip_suffix('\n').and_then(|end| end.parse().ok())),
         Err(error) if is_missing_path(&error) => Ok(None),
-        // Do not ignore an unreadable marker file: without its offset, a stale data root could pass the staleness
-        // check, which would then delete the marker.
+        // Fail if the marker file that flags this data root as an outdated backup is unreadable. Without the offset in
+        // it, the data root could wrongly pass the staleness check.
         Err(source) => Err(MaintenanceError::Io { action: "read", path, source }),
     }
 }
@@ -125,8 +129,8 @@ pub(crate) fn read_stale_marker(root: &Path, stream: &str, log: &str) -> Result<
 /// Builds the error for an Iceberg table whose offsets are ahead of the journal. A running broker also records the
 /// journal's end in a marker file, because rows accepted from now on could hide the gap from the next startup.
 fn table_ahead_error(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
     issued: i64,
     end: i64,
 ) -> MaintenanceError {
@@ -138,7 +142,7 @@ fn table_ahead_error(
 
 /// Creates the marker file that flags the data root as stale, unless it exists. Skipped if the stream's volume is
 /// unmounted, since the file would make the mount point look mounted.
-fn write_stale_marker(context: &MaintenanceContext, stream: &MaintainedStream, text: &str) {
+fn write_stale_marker(context: &SharedMaintenanceResources, stream: &StreamMaintenanceState, text: &str) {
     let marker = stale_marker_path(&context.root, &stream.name, &stream.log_name);
     if !marker.exists()
         && !is_missing_or_empty(&context.root.join(&stream.name))
@@ -156,21 +160,22 @@ fn write_stale_marker(context: &MaintenanceContext, stream: &MaintainedStream, t
 /// Checks that the table records no offset the journal has yet to assign, and is not marked as retired while the log is
 /// live.
 pub(crate) fn check_table_not_ahead(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
     table: &IcebergTable,
 ) -> Result<(), MaintenanceError> {
     let (issued, end) = (table.issued_through().unwrap_or(i64::MIN), stream.trusted_end());
     if issued >= end {
         return Err(table_ahead_error(context, stream, issued, end));
     }
-    // A table inside the data root is backed up together with it, so its being marked as retired does not show a stale
-    // data root. It means lost metadata, which the `retire` command repairs.
+    // A table marked as retired shows that the data root is an outdated backup only if the table is outside it. A table
+    // inside is backed up with the data root, so there the mark means lost metadata, which the `retire` command
+    // repairs.
     if table.retired().is_none() || is_inside(&stream.location, &context.root, &stream.name) {
         return Ok(());
     }
-    // A table is marked as retired only after the metadata commit. Metadata that still lists the table's log as live is
-    // therefore stale.
+    // An Iceberg table is marked as retired only after the stream metadata records the end of its log. If the metadata
+    // still lists that log as live, the data root is an outdated backup.
     match MetadataStore::read_local(&context.root, &stream.name).map_err(MaintenanceError::metadata)? {
         Some(MetadataVersion { metadata, .. })
             if metadata.retirement.is_none() && metadata.live_log.name == stream.log_name =>
@@ -187,8 +192,8 @@ pub(crate) fn check_table_not_ahead(
 /// A table owned by another data root is left for publishing to report, unless this data root is a backup copied over
 /// that owner's path.
 pub(crate) async fn verify_not_stale(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     table: Option<&IcebergTable>,
 ) -> Result<(), MaintenanceError> {
     if stream.is_verified() {
@@ -221,8 +226,8 @@ pub(crate) async fn verify_not_stale(
 /// Detects a backup that was copied over the data root, by looking for a newer metadata version that records a
 /// migration. Applies only to streams without a metadata copy next to their tables.
 async fn check_local_versions(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
     table: Option<&IcebergTable>,
 ) -> Result<(), MaintenanceError> {
     if stream.has_copy {
@@ -238,15 +243,18 @@ async fn check_local_versions(
 
 /// Detects a stale data root by comparing its stream metadata with the copy next to the tables. The Iceberg table alone
 /// is not enough: retention may have deleted it, and it shows retention changes and erasures late or never.
-async fn check_metadata_copy(context: &MaintenanceContext, stream: &MaintainedStream) -> Result<(), MaintenanceError> {
+async fn check_metadata_copy(
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
+) -> Result<(), MaintenanceError> {
     if stream.is_copy_verified.load(Relaxed) {
         return Ok(());
     }
     let (metadata_store, location) = (context.storage().metadata_store(&stream.name), stream.location.clone());
     let current = match metadata_store.current().await {
         Ok(Some(current)) => current,
-        // Fail if the stream metadata is unreadable. Skipping the check would let a copied data root pass as the
-        // original from now on.
+        // Fail if the stream metadata of a possibly copied data root is unreadable. If the staleness check were
+        // skipped, the copy would be trusted as the original from now on.
         Err(error @ MetadataError::Io { .. }) if stream.may_be_copied => return Err(MaintenanceError::metadata(error)),
         _ => return Ok(()),
     };
@@ -260,8 +268,8 @@ async fn check_metadata_copy(context: &MaintenanceContext, stream: &MaintainedSt
     match staleness {
         MetadataStaleness::UnknownErasure(issued) => return Err(table_ahead_error(context, stream, issued, end)),
         MetadataStaleness::LogEnded => return Err(MaintenanceError::LogEnded { location }),
-        // Only a data root that may be a backup adopts the retention period of the metadata copy. In the original data
-        // root, a difference comes from a failed change, which gets reverted.
+        // Adopt a newer retention period from the metadata copy next to the tables only if this data root may be a
+        // backup. Otherwise the difference comes from a failed request, and the copy is overwritten later.
         MetadataStaleness::RetentionChanged(window_us) if stream.may_be_copied => {
             metadata_store.adopt_retention(window_us).await.map_err(MaintenanceError::metadata)?;
             let (old_us, new_us) = (current.metadata.retention, window_us);
@@ -278,25 +286,25 @@ async fn check_metadata_copy(context: &MaintenanceContext, stream: &MaintainedSt
     Ok(())
 }
 
-/// Checks a local table's directory for sealed files with newer offsets. Must run after the owner check, because such
-/// files could belong to a data root that restored the stream.
+/// Fails if a local table's directory has Parquet files with offsets that the journal has not assigned yet. Call this
+/// after the ownership check, because such files could belong to a data root that restored the stream.
 async fn check_table_directory(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
 ) -> Result<(), MaintenanceError> {
     if !stream.is_local() {
         return Ok(());
     }
     let (lake, worker, end) = (Arc::clone(context), Arc::clone(stream), stream.trusted_end());
     let checked = run_blocking(move || check_no_newer_files(&lake, &worker, end)).await;
-    // Ignore the result if another task finished the staleness check first: files published and compacted since then
-    // would look uncataloged.
+    // Discard this search for newer Parquet files if another task has meanwhile verified that the data root is not
+    // stale: files written since then would be false positives.
     if stream.is_verified() {
         return Ok(());
     }
     checked.inspect_err(|error| {
-        // Persist the stale marker file only for a registered stream. A stream that is still being registered is
-        // rejected, so it accepts no rows that could hide the staleness.
+        // If the stream is already accepting rows, record in a marker file that the data root is stale, because new
+        // rows could hide that from the next startup. A stream that is not registered yet is simply rejected.
         if error.is_stale_data_root() && context.stream(stream.id).is_some() {
             write_stale_marker(context, stream, &format!("{end}\n"));
         }
@@ -306,8 +314,8 @@ async fn check_table_directory(
 /// Checks that the table location still belongs to the stream. Another data root may have restored and deleted the
 /// stream while this broker was running.
 pub(crate) async fn check_location_owner(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
 ) -> Result<(), MaintenanceError> {
     if !stream.has_copy {
         return Ok(());
@@ -322,8 +330,8 @@ pub(crate) async fn check_location_owner(
 }
 
 async fn open_and_verify(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
 ) -> Result<(), MaintenanceError> {
     let error = match IcebergTable::open_for_read(&context.store, &stream.location).await {
         Ok(table) => return verify_not_stale(context, stream, table.as_ref()).await,
@@ -344,8 +352,8 @@ async fn open_and_verify(
 /// Checks that the data root is not stale before stream metadata is written. A corrupt table or an unmounted volume is
 /// left for publishing to report. For a stream without a metadata copy, only table ownership is checked.
 pub(crate) async fn check_before_metadata_write(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
 ) -> Result<(), MaintenanceError> {
     if !stream.has_copy {
         return Ok(IcebergTable::check_owner_at(&context.store, &stream.location, stream.owner.as_ref()).await?);
@@ -363,9 +371,9 @@ pub(crate) async fn check_before_metadata_write(
 /// requires the table volume to be mounted, only if the data root may have been copied. An unreadable table is left for
 /// publishing to report.
 pub(crate) async fn check_before_serving(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
-    record: &StreamRecord,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
+    record: &JournalStreamMetadata,
 ) -> Result<(), MaintenanceError> {
     let marker = stale_marker_path(&context.root, &stream.name, &stream.log_name);
     let is_marked_stale = may_exist(&marker);
@@ -411,7 +419,8 @@ pub(crate) async fn check_before_serving(
             }
             return Err(error);
         }
-        // The search for files with newer offsets failed, so staleness cannot be ruled out.
+        // Reject the stream: the search for Parquet files with newer offsets failed, so the data root may be an
+        // outdated backup.
         Some(Err(
             error @ (MaintenanceError::UnreadableFile { .. }
             | MaintenanceError::Io { .. }
@@ -419,8 +428,8 @@ pub(crate) async fn check_before_serving(
         )) => {
             return Err(error);
         }
-        // A data root that an earlier run flagged as stale stays rejected until a check against the Iceberg table
-        // succeeds.
+        // If an earlier run found the data root to be an outdated backup, keep rejecting the stream until a new check
+        // against its Iceberg table passes.
         Some(Err(error)) if is_marked_stale && stream.has_tasks() && error.is_consistency_verdict() => {
             return Err(error);
         }

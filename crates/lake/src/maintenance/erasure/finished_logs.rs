@@ -3,52 +3,54 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use streamcast_proto::{Schema, StreamRecord};
+use streamcast_proto::{JournalStreamMetadata, Schema};
 use streamcast_sys::{StreamCounters, may_exist, now_us};
 use streamcast_table::IcebergTable;
 
 use super::purging::list_table_data;
-use crate::catalog::{NewCatalogFile, ParquetFileOrigin};
+use crate::catalog::{NewParquetFileEntry, ParquetFileOrigin};
 use crate::lifecycle::{self, LifecycleError};
-use crate::maintenance::context::MaintenanceContext;
+use crate::maintenance::context::SharedMaintenanceResources;
 use crate::maintenance::error::MaintenanceError;
-use crate::maintenance::stream_state::{MaintainedStream, StreamRegistration};
-use crate::metadata::{MetadataStore, SealedLog, StreamMetadata, file_uri_to_path};
+use crate::maintenance::stream_state::{StreamMaintenanceParams, StreamMaintenanceState};
+use crate::metadata::{FinishedLogMetadata, MetadataStore, StreamMetadata, file_uri_to_path};
 
 /// A stream's finished logs and retention state, as a purge needs them.
 #[derive(Default)]
 pub(crate) struct FinishedLogsToPurge {
     /// Finished logs whose files may contain erased rows.
-    pub logs: Vec<Arc<MaintainedStream>>,
+    pub logs: Vec<Arc<StreamMaintenanceState>>,
     /// Whether the stream is retired, so its last log is finished too.
     pub is_retired: bool,
     /// Whether retention has expired logs or files that are not deleted yet.
     pub has_pending_deletion: bool,
     /// Offset below which retention is currently deleting files.
     pub deleting_below: Option<i64>,
-    /// Set if `logs` is incomplete, because the metadata omits a cataloged log or data files remain without their
-    /// table.
+    /// Error explaining why some finished logs cannot be purged: the stream metadata omits a cataloged log, or data
+    /// files remain without their Iceberg table.
     pub incomplete: Option<MaintenanceError>,
 }
 
 /// Opens the stream's finished logs that may still contain rows erased at or before the offset `newest`.
 pub(crate) async fn find_unpurged(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     newest: i64,
 ) -> Result<FinishedLogsToPurge, MaintenanceError> {
     let metadata_store = MetadataStore::new(&context.root, &stream.name, None);
     let mut current = metadata_store.current().await.map_err(MaintenanceError::metadata)?;
     let mut _rewrite_guard = None;
-    // Take the lock only if there are finished logs, because its holder may be waiting for a bucket.
+    // Take `rewrite_lock` only if the stream has finished logs, because the task holding it may be waiting for a slow
+    // bucket.
     if current.as_ref().is_some_and(|current| !current.metadata.sealed_logs.is_empty()) {
-        // The lock keeps two callers from adding the same files to the catalog.
+        // Hold `rewrite_lock`, so that two tasks cannot add the same finished log's files to the catalog.
         _rewrite_guard = Some(stream.rewrite_lock.lock().await);
         // Read the metadata again: retention may have dropped logs while waiting for the lock.
         current = metadata_store.current().await.map_err(MaintenanceError::metadata)?;
     }
     let Some(metadata) = current.map(|current| current.metadata) else {
-        // Only a stream's first log has the stream's own name. If that log is still live, there are no finished logs.
+        // Only a stream's first log is named after the stream. If that log is still live, no finished logs exist, so
+        // the missing metadata does not matter.
         if stream.log_name == stream.name {
             return Ok(FinishedLogsToPurge::default());
         }
@@ -58,14 +60,15 @@ pub(crate) async fn find_unpurged(
     for log in &metadata.sealed_logs {
         if !is_purged(context, &stream.name, &log.name, newest)? {
             match open_finished_log(context, stream, log).await {
-                // A log without a table must not block purging of the other logs.
+                // Report a log whose Iceberg table is missing later, so that the other logs are still purged.
                 Err(error @ MaintenanceError::FilesWithoutTable { .. }) => orphaned = Some(error),
                 found => logs.push(found?),
             }
         }
     }
     let incomplete = check_unlisted_logs(context, stream, &metadata).or(orphaned);
-    // Retention removes files from the catalog before it removes them from the table.
+    // Note whether retention is deleting files: it removes them from the catalog before the Iceberg table, and a purge
+    // must not mistake them for unknown files in between.
     let deleting_below =
         metadata.pending.as_ref().filter(|pending| pending.is_due(now_us())).map(|pending| pending.floor);
     let has_pending_deletion =
@@ -81,8 +84,8 @@ pub(crate) async fn find_unpurged(
 
 /// Returns an error for a cataloged log with files that the metadata does not list, unless its table was deleted.
 fn check_unlisted_logs(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
     metadata: &StreamMetadata,
 ) -> Option<MaintenanceError> {
     let log = context.catalog.logs_of(&stream.name, &stream.stream_id).find(|log| {
@@ -93,7 +96,12 @@ fn check_unlisted_logs(
     Some(MaintenanceError::UnlistedLog { log: log.name.clone(), table: log.location.clone() })
 }
 
-fn is_purged(context: &MaintenanceContext, stream: &str, log: &str, newest: i64) -> Result<bool, MaintenanceError> {
+fn is_purged(
+    context: &SharedMaintenanceResources,
+    stream: &str,
+    log: &str,
+    newest: i64,
+) -> Result<bool, MaintenanceError> {
     let Ok(known) = context.catalog.find(stream, log) else { return Ok(false) };
     let rewritten = context.catalog.rewritten_through(known.id)?.is_some_and(|through| through >= newest);
     Ok(rewritten && context.catalog.oldest_condemned_marker(known.id)?.is_none())
@@ -102,10 +110,10 @@ fn is_purged(context: &MaintenanceContext, stream: &str, log: &str, newest: i64)
 /// Builds the maintenance state of a finished log, so that its files can be rewritten. The caller holds the stream's
 /// `rewrite_lock`.
 pub(crate) async fn open_finished_log(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
-    log: &SealedLog,
-) -> Result<Arc<MaintainedStream>, MaintenanceError> {
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
+    log: &FinishedLogMetadata,
+) -> Result<Arc<StreamMaintenanceState>, MaintenanceError> {
     let published = log.published.as_deref().unwrap_or_default();
     let table = IcebergTable::open_for_write(&context.store, &log.table(), stream.owner.as_ref()).await?;
     let files = match table {
@@ -126,7 +134,7 @@ pub(crate) async fn open_finished_log(
             reason: error.to_string(),
         })
     })?;
-    let record = StreamRecord {
+    let record = JournalStreamMetadata {
         id: stream.id,
         name: stream.name.clone(),
         stream_id: stream.stream_id.clone(),
@@ -139,9 +147,9 @@ pub(crate) async fn open_finished_log(
         end_offset: log.end_offset,
         created_us: 0,
     };
-    let state = Arc::new(MaintainedStream::new(
+    let state = Arc::new(StreamMaintenanceState::new(
         context,
-        &StreamRegistration {
+        &StreamMaintenanceParams {
             record: &record,
             schema: &schema,
             published,
@@ -157,8 +165,8 @@ pub(crate) async fn open_finished_log(
     state.stopped.store(stream.stopped.load(Relaxed), Relaxed);
     let known = state.view(&context.catalog)?;
     let files = files.into_iter().filter(|file| file.start >= known.sealed_end);
-    let new: Vec<NewCatalogFile> = files
-        .map(|file| NewCatalogFile {
+    let new: Vec<NewParquetFileEntry> = files
+        .map(|file| NewParquetFileEntry {
             file,
             path: None,
             tier: ParquetFileOrigin::Ingested,
@@ -174,8 +182,8 @@ pub(crate) async fn open_finished_log(
 
 /// Clears a finished log's row count in the manifest before a purge, so readers do not report missing rows.
 pub(crate) async fn before_purge(
-    context: &Arc<MaintenanceContext>,
-    log: &MaintainedStream,
+    context: &Arc<SharedMaintenanceResources>,
+    log: &StreamMaintenanceState,
 ) -> Result<(), MaintenanceError> {
     lifecycle::clear_row_count(context.storage(), &log.name, &log.log_name)
         .await
@@ -184,8 +192,8 @@ pub(crate) async fn before_purge(
 
 /// Recomputes a finished log's manifest statistics after a purge.
 pub(crate) async fn after_purge(
-    context: &Arc<MaintenanceContext>,
-    log: &MaintainedStream,
+    context: &Arc<SharedMaintenanceResources>,
+    log: &StreamMaintenanceState,
 ) -> Result<(), MaintenanceError> {
     lifecycle::refresh_log_statistics(context.storage(), &log.name, &log.log_name)
         .await

@@ -21,12 +21,12 @@ use tokio::runtime::Handle;
 
 use super::finished_logs;
 use super::finished_logs::FinishedLogsToPurge;
-use crate::catalog::{CatalogFile, FileWriteIntent, ParquetFileOrigin};
+use crate::catalog::{FileWriteIntent, ParquetFileEntry, ParquetFileOrigin};
 use crate::maintenance::compaction::intent_recovery::{
-    WriteIntentRecoveryMode, record_replacement, recover_intents, unresolved_intents,
+    WriteIntentRecoveryScope, record_replacement, recover_intents, unresolved_intents,
 };
 use crate::maintenance::compaction::merge;
-use crate::maintenance::context::{MaintenanceContext, run_blocking};
+use crate::maintenance::context::{SharedMaintenanceResources, run_blocking};
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::file_source::open_source;
 use crate::maintenance::gc::cleanup::{
@@ -36,29 +36,30 @@ use crate::maintenance::gc::eviction::deadline_us;
 use crate::maintenance::pipeline::publishing::{check_owner, commit_options, open_or_create_table, publish};
 use crate::maintenance::pipeline::republish::open_table;
 use crate::maintenance::pipeline::sealing::{delete_failed_seals, view_metrics};
-use crate::maintenance::stream_state::MaintainedStream;
+use crate::maintenance::stream_state::StreamMaintenanceState;
 use crate::metadata::file_uri_to_path;
 
 /// Maximum number of failed purge attempts whose output files are kept. Each is about as large as the file being
 /// purged.
 const MAX_ATTEMPTS_IN_DOUBT: usize = 3;
 
-/// Action that a purge pass takes on obsolete files that remain after a log was rewritten.
+/// Amount of cleanup that a purge performs on the old Parquet files that it has replaced with copies without the erased
+/// rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ObsoleteFileAction {
-    /// Leave the obsolete files for a later pass.
+pub(crate) enum ObsoleteFileCleanupLevel {
+    /// Do not clean up the replaced Parquet files now; a later purge run does.
     Skip,
-    /// Expire old snapshots and check which obsolete files are gone.
+    /// Expire old Iceberg snapshots, then check which of the replaced Parquet files were deleted.
     ExpireSnapshots,
-    /// Expire old snapshots and also delete orphan files.
+    /// Expire old Iceberg snapshots and also delete orphan files.
     SweepOrphans,
 }
 
 /// Purges all logs of a stream as far as currently possible. Returns whether work remains.
 pub(crate) async fn purge(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
-    action: ObsoleteFileAction,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
+    action: ObsoleteFileCleanupLevel,
 ) -> Result<bool, MaintenanceError> {
     let id = stream.id;
     let Some(newest) = context.read_journal(|reader| Ok(reader.last_unpurged(id)?))? else { return Ok(false) };
@@ -71,14 +72,15 @@ pub(crate) async fn purge(
         stream.collected_logs().remove(&log.log_name);
         match purge_log(context, &log, (newest, deleting_below), (action, is_finished)).await {
             Ok(purged) => through = through.min(purged),
-            // Stop on a transient error, because the other logs use the same store.
+            // Stop purging on a transient error, because the stream's other logs use the same store and would fail too.
             Err(error) if error.is_transient() => return Err(failed.unwrap_or(error)),
-            // A corrupt file must not block purging of the other logs.
+            // Report any other error, such as a corrupt file, only after the stream's other logs were purged.
             Err(error) => failed = failed.or(Some(error)),
         }
     }
     failed.or(incomplete).map_or(Ok(()), Err)?;
-    // Logs dropped by retention are not rewritten, so the purge is incomplete until they are deleted.
+    // Files that retention has expired are not rewritten and may still hold erased rows, so the purge is incomplete
+    // until they are deleted.
     if has_pending_deletion {
         return Ok(true);
     }
@@ -101,12 +103,13 @@ pub(crate) async fn purge(
 
 /// Purges one log. Returns the offset through which all erasures are gone from its files.
 async fn purge_log(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     (newest, deleting_below): (i64, Option<i64>),
-    (action, is_finished): (ObsoleteFileAction, bool),
+    (action, is_finished): (ObsoleteFileCleanupLevel, bool),
 ) -> Result<i64, MaintenanceError> {
-    // Files on an unmounted volume would be mistaken for deleted.
+    // Fail if the table's volume is unmounted, because its files would be mistaken for deleted and the purge for
+    // complete.
     stream.check_directory_mounted(context)?;
     let log = stream.log;
     let is_rewritten = context.catalog.rewritten_through(log)?.is_some_and(|through| through >= newest);
@@ -121,21 +124,22 @@ async fn purge_log(
         }
         condemn_obsolete_files(context, stream, newest, deleting_below).await?;
     }
-    if (action != ObsoleteFileAction::Skip || !is_rewritten) && context.catalog.oldest_condemned_marker(log)?.is_some()
+    if (action != ObsoleteFileCleanupLevel::Skip || !is_rewritten)
+        && context.catalog.oldest_condemned_marker(log)?.is_some()
     {
         // Outputs of failed compactions and purges may contain erased rows too. Resolve their write intents here,
         // because a stream without compaction has no other task that does.
         let rewriting = stream.rewrite_lock.lock().await;
-        recover_intents(context, stream, WriteIntentRecoveryMode::CheckTable).await?;
+        recover_intents(context, stream, WriteIntentRecoveryScope::CheckTable).await?;
         if is_finished && is_rewritten {
-            // Sweep the local data directory: if the data root was moved, the catalog has outdated paths for the files
-            // that await deletion.
+            // Delete orphan files from the log's local data directory too: after a move of the data root, the catalog's
+            // paths of files awaiting deletion are outdated.
             sweep_local(context, stream, Duration::ZERO, false).await?;
         }
         drop(rewriting);
         empty_trash(context).await?;
-        // Snapshot expiry fails on a table that has lost rows. For a bucket, still record which obsolete files are
-        // gone. For a local table, stop, because its files may merely have been moved.
+        // If the Iceberg table has lost rows, snapshot expiry fails. For a table in a bucket, continue and record which
+        // replaced files are already deleted. For a local table, stop, because its files may merely have been moved.
         let lost = match expire_snapshots(context, stream).await {
             Err(lost @ MaintenanceError::TableLostRows { .. }) if !stream.is_local() => Some(lost),
             expired => expired.map(|_| None)?,
@@ -145,11 +149,11 @@ async fn purge_log(
         if let Some(lost) = lost {
             return context.catalog.oldest_condemned_marker(log)?.map_or(Ok(newest), |_| Err(lost));
         }
-        // Files left by an interrupted commit belong to no snapshot, so only orphan file removal deletes them. For a
-        // finished log whose table has at most one snapshot, run it immediately.
+        // Remove orphan files when due, since snapshot expiry never deletes files left by an interrupted commit. For a
+        // finished log with at most one snapshot, do so immediately.
         let is_last = |slot: &Option<IcebergTable>| slot.as_ref().is_some_and(|table| table.snapshot_count() <= 1);
         let is_due =
-            action == ObsoleteFileAction::SweepOrphans || (is_finished && is_last(&*stream.table.lock().await));
+            action == ObsoleteFileCleanupLevel::SweepOrphans || (is_finished && is_last(&*stream.table.lock().await));
         if is_due && context.catalog.oldest_condemned_marker(log)?.is_some() {
             sweep_orphans(context, stream, false).await?;
         }
@@ -159,26 +163,28 @@ async fn purge_log(
 
 /// Rewrites every file that has erased rows, including rows erased while this runs.
 async fn rewrite_all(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     is_finished: bool,
 ) -> Result<(), MaintenanceError> {
     let (lake, log) = (Arc::clone(context), Arc::clone(stream));
-    // Wait for a running seal, which may have read rows before they were erased.
+    // Take the seal lock to wait for a running seal: it may have read rows before they were erased, so its output must
+    // be purged too.
     run_blocking(move || {
         delete_failed_seals(&lake, &log, &log.seal_lock.lock().unwrap_or_else(PoisonError::into_inner))
     })
     .await?;
     let sealed_end = stream.view(&context.catalog)?.sealed_end;
-    // Publish first: a file whose table commit is in doubt cannot be replaced.
+    // Publish all sealed files before purging: a file cannot be replaced while it is unknown whether the Iceberg table
+    // has it.
     publish(context, stream).await?;
     let (mut from, mut changed) = (i64::MIN, false);
     loop {
         let rewriting = stream.rewrite_lock.lock().await;
-        recover_intents(context, stream, WriteIntentRecoveryMode::CheckTable).await?;
+        recover_intents(context, stream, WriteIntentRecoveryScope::CheckTable).await?;
         let Some(file) = next_with_erased_rows(context, stream, from, sealed_end).await? else { return Ok(()) };
         if !file.published {
-            // The file was marked as unpublished meanwhile, because the table had lost it.
+            // The Iceberg table lost this file meanwhile, so publish it again before rewriting it.
             drop(rewriting);
             publish(context, stream).await?;
             continue;
@@ -200,7 +206,7 @@ async fn rewrite_all(
 /// Whether a file contains erased rows, that is, has more `rows` than `offsets` outside holes.
 fn has_erased(
     reader: &JournalRowReader,
-    stream: &MaintainedStream,
+    stream: &StreamMaintenanceState,
     offsets: Range<i64>,
     rows: u64,
 ) -> Result<bool, MaintenanceError> {
@@ -210,11 +216,11 @@ fn has_erased(
 
 /// Returns the next file after the offset `from` that has erased rows and is published or starts below `sealed_end`.
 async fn next_with_erased_rows(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     from: i64,
     sealed_end: i64,
-) -> Result<Option<Arc<CatalogFile>>, MaintenanceError> {
+) -> Result<Option<Arc<ParquetFileEntry>>, MaintenanceError> {
     let (context, stream) = (Arc::clone(context), Arc::clone(stream));
     run_blocking(move || {
         let view = stream.view(&context.catalog)?;
@@ -233,12 +239,13 @@ async fn next_with_erased_rows(
 
 /// Rewrites a Parquet file without its erased rows, or removes the file if all its rows are erased.
 pub(crate) async fn rewrite_file(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
-    file: &Arc<CatalogFile>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
+    file: &Arc<ParquetFileEntry>,
 ) -> Result<(), MaintenanceError> {
     check_owner(context, stream).await?;
-    // A file of a local table can also lack a path, if its catalog entry was loaded from the table.
+    // Limit concurrent downloads only for files in a bucket. A missing local path alone does not show that, because
+    // catalog entries loaded from a local table have none either.
     let survivors = if file.path.is_some() || !is_s3_uri(&file.uri) {
         context.with_merge_permit(write_survivors(context, stream, file)).await?
     } else {
@@ -274,8 +281,8 @@ pub(crate) async fn rewrite_file(
 /// Removes the catalog entries of fully erased files that an interrupted purge already removed from the Iceberg table.
 /// Such a purge writes no replacement file, so it leaves no write intent to recover. The caller holds `rewrite_lock`.
 pub(crate) async fn remove_emptied_files(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
 ) -> Result<(), MaintenanceError> {
     for file in stream.view(&context.catalog)?.files.iter().filter(|file| file.published) {
         let holes = context.read_journal(|reader| Ok(reader.skipped_between(stream.id, file.start, file.end)?))?;
@@ -292,9 +299,9 @@ pub(crate) async fn remove_emptied_files(
 
 /// Writes the unerased rows of `file` to a new file and records its write intent. Returns `None` if no row survives.
 async fn write_survivors(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
-    file: &Arc<CatalogFile>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
+    file: &Arc<ParquetFileEntry>,
 ) -> Result<Option<(DataFile, PathBuf)>, MaintenanceError> {
     stream.check_directory_mounted(context)?;
     context.store.check_available(&stream.location)?;
@@ -320,15 +327,16 @@ async fn write_survivors(
     merge::install_output(context, stream, staged, (file.start, file.end), "purge").await.map(Some)
 }
 
-/// Records all obsolete files of the log as possibly containing rows erased up to `newest`.
+/// Records in the catalog that all replaced or unreferenced files of a log may contain rows erased up to the offset
+/// `newest`. The purge is complete only when those files are deleted.
 async fn condemn_obsolete_files(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     newest: i64,
     deleting_below: Option<i64>,
 ) -> Result<(), MaintenanceError> {
     let _rewrite_guard = stream.rewrite_lock.lock().await;
-    // Hold the table lock to exclude pre-publish compaction.
+    // Lock the Iceberg table, so that no compaction of unpublished files runs while obsolete files are listed.
     let mut slot = stream.table.lock().await;
     let found = list_obsolete_files(context, stream, &mut slot, deleting_below).await;
     // On error, drop the cached Iceberg table so that it is reopened; a stream without maintenance has no other task
@@ -339,7 +347,8 @@ async fn condemn_obsolete_files(
     let view = stream.view(&context.catalog)?;
     let mut needed: HashSet<String> =
         view.files.iter().filter_map(|file| Some(local_uri(file.path.as_ref()?))).collect();
-    // No compaction is running, so compaction intents are leftovers, which may contain erased rows.
+    // No compaction is running, so any compaction output with a pending write intent is a leftover. Treat it as
+    // obsolete, because it may contain erased rows.
     let is_in_progress =
         |intent: &&FileWriteIntent| intent.log == stream.log && intent.tier != ParquetFileOrigin::Compacted;
     for intent in context.catalog.intents()?.iter().filter(is_in_progress) {
@@ -353,11 +362,11 @@ async fn condemn_obsolete_files(
     Ok(())
 }
 
-/// Checks that table files unknown to the catalog, which were therefore not rewritten, have no erased rows. Such files
-/// arise when a stale data root seals rows that the table already has.
+/// Fails if a file that is in the Iceberg table but not in the catalog has erased rows, because a purge rewrites only
+/// cataloged files. Such files arise when an outdated data root seals rows that the table already has.
 async fn check_uncataloged_files(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     files: Vec<DataFile>,
 ) -> Result<(), MaintenanceError> {
     let (context, stream) = (Arc::clone(context), Arc::clone(stream));
@@ -376,8 +385,8 @@ async fn check_uncataloged_files(
 
 /// Updates the catalog's list of obsolete files that may contain erased rows, removing the files that no longer exist.
 async fn release_deleted_files(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     deleting_below: Option<i64>,
 ) -> Result<(), MaintenanceError> {
     let Some(existing) = list_obsolete_files(context, stream, &mut *stream.table.lock().await, deleting_below).await?
@@ -397,13 +406,16 @@ async fn release_deleted_files(
 
 /// Warns about obsolete files that may contain erased rows and that orphan file removal will never delete: those
 /// outside `data/` and `metadata/`, and those named like a live file.
-fn warn_stray_files(context: &MaintenanceContext, stream: &MaintainedStream) -> Result<(), MaintenanceError> {
+fn warn_stray_files(
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
+) -> Result<(), MaintenanceError> {
     fn name(uri: &str) -> &str {
         uri.rsplit('/').next().unwrap_or(uri)
     }
     let (view, table) = (stream.view(&context.catalog)?, format!("{}/", stream.location));
-    // Ignore live files whose URIs reach the table directory through another path, since each would look like a stray
-    // copy of itself.
+    // When looking for duplicates of live files, ignore live files whose URI reaches the table directory through
+    // another path: each would be reported as a duplicate of itself.
     let own = view.files.iter().filter(|file| file.uri.starts_with(table.as_str()));
     let in_use: HashMap<&str, &str> = own.map(|file| (name(&file.uri), file.uri.as_str())).collect();
     let mut strays = context.catalog.condemned_files(stream.log)?;
@@ -443,8 +455,8 @@ fn sync_directories(directories: HashSet<PathBuf>) -> Result<(), MaintenanceErro
 ///
 /// Returns `None` while retention has removed files below `deleting_below` from the catalog but not yet from the table.
 async fn list_obsolete_files(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     slot: &mut Option<IcebergTable>,
     deleting_below: Option<i64>,
 ) -> Result<Option<Vec<String>>, MaintenanceError> {
@@ -474,18 +486,18 @@ async fn list_obsolete_files(
         let worker = Arc::clone(stream);
         let local_files = run_blocking(move || list_data_files(&worker.data_dir)).await?;
         found.extend(local_files.iter().map(|(path, _)| local_uri(path)).filter(|uri| uri.ends_with(".parquet")));
-        // Include the outputs of failed compactions, whose upload may still complete. The table lock keeps their write
-        // intents from being resolved meanwhile.
+        // Count the output files of failed compactions as obsolete too, since their upload may still complete and they
+        // may contain erased rows. Holding the Iceberg table's lock keeps that list from changing.
         found.extend(unresolved_intents(context, stream)?.into_iter().filter_map(|intent| Some(intent.file?.uri)));
     }
     Ok(Some(found))
 }
 
-/// Lists the data files at a location without a table. Fails on an uncataloged file, which nothing would ever purge or
-/// delete.
+/// Lists the Parquet files at a table location where no Iceberg table exists. Fails if the catalog does not know one of
+/// them, because nothing would ever purge or delete that file.
 async fn files_without_table(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
 ) -> Result<Vec<String>, MaintenanceError> {
     let found = list_table_data(context, &stream.location).await?;
     let known = referenced_uris(context, stream)?;
@@ -497,7 +509,7 @@ async fn files_without_table(
 
 /// Lists the Parquet files under `<location>/data`, whether or not a table exists there.
 pub(crate) async fn list_table_data(
-    context: &MaintenanceContext,
+    context: &SharedMaintenanceResources,
     location: &str,
 ) -> Result<Vec<String>, MaintenanceError> {
     let (listing, mut found) = (context.store.list(&format!("{location}/data"))?, Vec::new());

@@ -9,17 +9,17 @@ use tokio::runtime::Handle;
 
 use super::finished_logs;
 use crate::boxed::boxed;
-use crate::maintenance::context::{MaintenanceContext, run_blocking};
+use crate::maintenance::context::{SharedMaintenanceResources, run_blocking};
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::file_source::open_source;
 use crate::maintenance::replay_archive::replayable_filter;
-use crate::maintenance::stream_state::MaintainedStream;
+use crate::maintenance::stream_state::StreamMaintenanceState;
 
 /// Returns up to `limit` ascending offsets of unerased rows that match `filter` and that replays cannot reach. A column
 /// missing from an older log reads as null.
 pub(crate) async fn find_unreplayable(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     filter: Arc<CompiledFilter>,
     limit: usize,
 ) -> Result<Vec<i64>, MaintenanceError> {
@@ -28,7 +28,7 @@ pub(crate) async fn find_unreplayable(
         // Abort the search once the stream is unregistered: adding its logs to the catalog would displace those of a
         // new stream with the same name.
         () = stream.wait_unregistered() => return Err(MaintenanceError::StreamNotRegistered(stream.name.clone())),
-        // Search all finished logs: passing `i64::MAX` includes those that have no pending erasures.
+        // Pass `i64::MAX` to open all finished logs for the search, not only those with erased rows left to purge.
         found = boxed(finished_logs::find_unpurged(context, stream, i64::MAX)) => found?,
     };
     incomplete.map_or(Ok(()), Err)?;

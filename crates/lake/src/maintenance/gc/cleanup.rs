@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::{now_us, remove_durable, should_log_blocker};
 use streamcast_table::{
     FileNameFormat, IcebergTable, OrphanScanOptions, OrphanScanResult, ParquetCodecError, ParquetSource,
@@ -18,14 +18,14 @@ use streamcast_table::{
 use tokio::time::timeout;
 
 use super::eviction::deadline_us;
-use crate::catalog::{LogView, ParquetFileOrigin, TrashEntry};
+use crate::catalog::{LogFileListView, ParquetFileOrigin, TrashEntry};
 use crate::lifecycle::{LifecycleError, RetentionOutcome, delete_expired_files, expire_rows, read_retention};
 use crate::maintenance::consistency::startup_check::check_before_metadata_write;
-use crate::maintenance::context::{MaintenanceContext, run_blocking};
+use crate::maintenance::context::{SharedMaintenanceResources, run_blocking};
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::pipeline::publishing::commit_options;
 use crate::maintenance::pipeline::republish;
-use crate::maintenance::stream_state::MaintainedStream;
+use crate::maintenance::stream_state::StreamMaintenanceState;
 use crate::metadata::file_uri_to_path;
 
 /// Maximum number of trashed files deleted in one pass.
@@ -40,12 +40,12 @@ const DELETE_TASK: &str = "deleting";
 /// Minimum age of an orphan file. Younger files may still be being written.
 pub(crate) const ORPHAN_MIN_AGE: Duration = Duration::from_secs(3600);
 
-/// Result of one pass over the trash.
+/// Result of one run that deletes the trashed files that are due.
 #[derive(Debug, Default)]
-pub(crate) struct TrashPassOutcome {
+pub(crate) struct TrashDeletionOutcome {
     /// Number of files deleted.
     pub deleted: usize,
-    /// Whether the pass reached its limit and made progress, so another pass should follow.
+    /// Whether more trashed files may be due: this run reached its file limit and deleted at least one.
     pub more: bool,
     /// First deletion error, not counting files on an unmounted volume.
     pub first_error: Option<StoreError>,
@@ -53,8 +53,10 @@ pub(crate) struct TrashPassOutcome {
 
 /// Deletes the trashed files of all streams that are due, unless another task is already doing so. A file that cannot
 /// be deleted is rescheduled and does not fail the call.
-pub(crate) async fn empty_trash(context: &Arc<MaintenanceContext>) -> Result<TrashPassOutcome, MaintenanceError> {
-    let mut summary = TrashPassOutcome::default();
+pub(crate) async fn empty_trash(
+    context: &Arc<SharedMaintenanceResources>,
+) -> Result<TrashDeletionOutcome, MaintenanceError> {
+    let mut summary = TrashDeletionOutcome::default();
     let Ok(mut stuck) = context.trash_lock.try_lock() else { return Ok(summary) };
     let due = context.catalog.due_trash(MAX_DELETES_PER_PASS)?;
     let is_full = due.len() == MAX_DELETES_PER_PASS;
@@ -74,7 +76,7 @@ pub(crate) async fn empty_trash(context: &Arc<MaintenanceContext>) -> Result<Tra
             continue;
         };
         context.catalog.add_to_trash(&trash, deadline_us(DELETE_RETRY_DELAY))?;
-        // Skip files on an unmounted volume; the stream's own tasks report that.
+        // Do not report a failed deletion on an unmounted volume; the stream's other tasks report the missing mount.
         if matches!(error, StoreError::DirectoryMissing { .. } | StoreError::DirectoryReplaced { .. }) {
             continue;
         }
@@ -88,11 +90,11 @@ pub(crate) async fn empty_trash(context: &Arc<MaintenanceContext>) -> Result<Tra
         }
         summary.first_error.get_or_insert(error);
     }
-    Ok(TrashPassOutcome { more: is_full && summary.deleted > 0, ..summary })
+    Ok(TrashDeletionOutcome { more: is_full && summary.deleted > 0, ..summary })
 }
 
 /// Returns the URIs of all files that [`empty_trash`] would delete now.
-pub(crate) async fn due_trash(context: &MaintenanceContext) -> Result<Vec<String>, MaintenanceError> {
+pub(crate) async fn due_trash(context: &SharedMaintenanceResources) -> Result<Vec<String>, MaintenanceError> {
     let mut uris = Vec::new();
     let due = context.catalog.due_trash(isize::MAX as usize)?;
     for trash in due {
@@ -103,9 +105,12 @@ pub(crate) async fn due_trash(context: &MaintenanceContext) -> Result<Vec<String
     Ok(uris)
 }
 
-/// Whether a file scheduled for deletion must be kept, because it was compacted into a file that is now missing and has
-/// no copy in a bucket. Uses the offset in the file name, because the stream may not be registered.
-async fn is_input_of_missing_file(context: &MaintenanceContext, trash: &TrashEntry) -> Result<bool, MaintenanceError> {
+/// Whether a trashed compaction input must be kept, because the compaction's output is missing and has no copy in a
+/// bucket. The input's offset is taken from its file name, because the stream may not be registered.
+async fn is_input_of_missing_file(
+    context: &SharedMaintenanceResources,
+    trash: &TrashEntry,
+) -> Result<bool, MaintenanceError> {
     let (Some(view), Some(part)) = (context.catalog.log(trash.log), file_uri_to_path(&trash.uri)) else {
         return Ok(false);
     };
@@ -139,14 +144,14 @@ const EXPIRY_BACKOFF_FACTOR: u32 = 9;
 /// Task name under which a paused snapshot expiry appears in the stream's status.
 const EXPIRY_TASK: &str = "expiry";
 
-pub(crate) fn is_expiry_paused(stream: &MaintainedStream) -> bool {
+pub(crate) fn is_expiry_paused(stream: &StreamMaintenanceState) -> bool {
     stream.expiry_paused_until().is_some_and(|until| Instant::now() < until)
 }
 
 /// Expires Iceberg snapshots older than `snapshot_retention`. Returns false if expiry is paused.
 pub(crate) async fn expire_snapshots(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
 ) -> Result<bool, MaintenanceError> {
     if is_expiry_paused(stream) {
         return Ok(false);
@@ -188,8 +193,8 @@ pub(crate) async fn expire_snapshots(
 /// Returns the URIs of uncataloged local files that may hold the only copy of a missing Parquet file's rows, such as
 /// its compaction inputs. They are deleted as orphans once the missing file is put back.
 pub(crate) async fn files_kept_for_recovery(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
 ) -> Result<Vec<String>, MaintenanceError> {
     let (context, stream) = (Arc::clone(context), Arc::clone(stream));
     run_blocking(move || {
@@ -209,8 +214,8 @@ pub(crate) async fn files_kept_for_recovery(
 /// Whether the uncataloged file at `path` must be kept, because it may hold the only copy of rows whose Parquet file is
 /// missing.
 pub(crate) async fn is_kept_for_recovery(
-    context: &MaintenanceContext,
-    stream: &Arc<MaintainedStream>,
+    context: &SharedMaintenanceResources,
+    stream: &Arc<StreamMaintenanceState>,
     path: &Path,
 ) -> Result<bool, MaintenanceError> {
     let view = stream.view(&context.catalog)?;
@@ -222,7 +227,7 @@ pub(crate) async fn is_kept_for_recovery(
     .await
 }
 
-/// Task names under which failures of the two retention passes appear in the stream's status.
+/// Task names under which failures to expire rows, and to delete their files, appear in the stream's status.
 pub(crate) const RETENTION_TASK: &str = "retention";
 const RETENTION_DELETE_TASK: &str = "deleting expired rows";
 
@@ -231,7 +236,7 @@ const RETENTION_PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Expires rows older than the retention period. Errors are logged and retried on the next pass. The purge task deletes
 /// the files, so a log is never truncated while a purge counts its rows.
-pub(crate) async fn apply_retention(context: &Arc<MaintenanceContext>, stream: &Arc<MaintainedStream>) {
+pub(crate) async fn apply_retention(context: &Arc<SharedMaintenanceResources>, stream: &Arc<StreamMaintenanceState>) {
     let window_us = read_retention(context.storage(), &stream.name).await;
     if let Ok(window_us) = window_us {
         stream.retention_us.store(window_us.unwrap_or(0), Relaxed);
@@ -239,7 +244,8 @@ pub(crate) async fn apply_retention(context: &Arc<MaintenanceContext>, stream: &
     let mut _permit = None;
     if matches!(window_us, Ok(Some(_))) {
         if !stream.is_local() {
-            // Wait briefly and without the stream's locks, so its other maintenance continues.
+            // Wait for the retention semaphore only briefly and without holding the stream's locks, so that the
+            // stream's other maintenance continues.
             let Ok(permit) = timeout(RETENTION_PERMIT_TIMEOUT, context.bucket_retention_permits.acquire()).await else {
                 return stream.retention_due.store(true, Relaxed);
             };
@@ -259,7 +265,7 @@ pub(crate) async fn apply_retention(context: &Arc<MaintenanceContext>, stream: &
 
 /// Deletes expired files whose grace period has ended, also for retired streams. Errors are logged and retried on the
 /// next pass.
-pub(crate) async fn delete_expired(context: &Arc<MaintenanceContext>, stream: &Arc<MaintainedStream>) {
+pub(crate) async fn delete_expired(context: &Arc<SharedMaintenanceResources>, stream: &Arc<StreamMaintenanceState>) {
     let _rewrite_guard = stream.rewrite_lock.lock().await;
     let _table = stream.table.lock().await;
     report_retention(
@@ -269,7 +275,11 @@ pub(crate) async fn delete_expired(context: &Arc<MaintenanceContext>, stream: &A
     );
 }
 
-fn report_retention(stream: &MaintainedStream, task: &'static str, result: Result<RetentionOutcome, LifecycleError>) {
+fn report_retention(
+    stream: &StreamMaintenanceState,
+    task: &'static str,
+    result: Result<RetentionOutcome, LifecycleError>,
+) {
     match &result {
         Ok(_) => stream.counters.lake.record_success(task),
         Err(error) => stream.counters.lake.record_failure(task, error.with_help().to_string()),
@@ -282,7 +292,7 @@ fn report_retention(stream: &MaintainedStream, task: &'static str, result: Resul
         Ok(RetentionOutcome::Deleted { floor, dropped }) => {
             tracing::info!(stream = stream.name, floor, ?dropped, "deleted the files of expired rows");
             stream.collected_logs().clear();
-            // More rows may have expired while the deletion was pending.
+            // Schedule retention again: more rows may have expired while these files awaited deletion.
             stream.retention_due.store(true, Relaxed);
         }
         Err(error) => {
@@ -299,8 +309,8 @@ fn report_retention(stream: &MaintainedStream, task: &'static str, result: Resul
 
 /// Finds the log's orphan files in the table and on the local disk, and deletes them unless `dry_run` is set.
 pub(crate) async fn sweep_orphans(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     dry_run: bool,
 ) -> Result<(OrphanScanResult, Vec<PathBuf>), MaintenanceError> {
     let _rewrite_guard = stream.rewrite_lock.lock().await;
@@ -321,8 +331,8 @@ pub(crate) async fn sweep_orphans(
 /// File age comes from the store's clock and is not enough to protect a new file. A concurrent seal records its intent
 /// before naming the file, so the catalog is checked again after the listing.
 pub(crate) async fn sweep_table(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     dry_run: bool,
 ) -> Result<OrphanScanResult, MaintenanceError> {
     let mut slot = stream.table.lock().await;
@@ -344,7 +354,8 @@ pub(crate) async fn sweep_table(
             ..OrphanScanOptions::default()
         })
         .await?;
-    // Check the owner again: if the table was taken over meanwhile, uncommitted files belong to the new owner.
+    // Check the table's owner again before deleting orphans: if another data root took the table over during the scan,
+    // the uncommitted files may be that owner's.
     table.check_owner(stream.owner.as_ref())?;
     let keep = referenced_uris(context, stream)?;
     swept.orphans.retain(|orphan| !keep.contains(&orphan.uri));
@@ -355,8 +366,8 @@ pub(crate) async fn sweep_table(
             let is_needed =
                 |uri: &str| file_uri_to_path(uri).is_some_and(|path| may_hold_missing_rows(&worker, &missing, &path));
             swept.orphans.retain(|orphan| !is_needed(&orphan.uri));
-            // If every orphan file found must be kept for recovery, do not request another scan, which would find the
-            // same files.
+            // Some orphan files are kept because they may hold the only copy of missing rows. If no others were found,
+            // do not request another scan, which would find the same files.
             swept.is_truncated &= !swept.orphans.is_empty();
             Ok(swept)
         })
@@ -376,8 +387,8 @@ pub(crate) async fn sweep_table(
 /// Returns the URIs of the log's write intents, live files and trash. They are read in the order a file passes through
 /// these states, so none is missed.
 pub(crate) fn referenced_uris(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
 ) -> Result<HashSet<String>, MaintenanceError> {
     let intents = context.catalog.intents()?.into_iter().filter(|intent| intent.log == stream.log);
     let mut uris: HashSet<String> = intents.map(|intent| stream.uri(intent.tier, &intent.path)).collect();
@@ -389,8 +400,8 @@ pub(crate) fn referenced_uris(
 /// Finds orphan files in the log's local data directory and deletes them unless `dry_run` is set. For a local table
 /// only temporary files are removed here; [`sweep_table`] handles the others.
 pub(crate) async fn sweep_local(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     min_age: Duration,
     dry_run: bool,
 ) -> Result<Vec<PathBuf>, MaintenanceError> {
@@ -401,7 +412,8 @@ pub(crate) async fn sweep_local(
         let mut known: HashSet<PathBuf> = context.catalog.intents()?.into_iter().map(|intent| intent.path).collect();
         known.extend(recorded_local_paths(&context, &stream)?);
         let view = stream.view(&context.catalog)?;
-        // Look for missing data files lazily, because most scans find no orphan candidate that needs the result.
+        // Compute the list of missing Parquet files lazily. It is needed only to decide whether an orphan file must be
+        // kept, and most scans find no orphan.
         let missing = LazyCell::new(|| missing_files(&stream, &view));
         let mut orphans = Vec::new();
         for (path, age) in listed {
@@ -422,7 +434,7 @@ pub(crate) async fn sweep_local(
 
 /// Returns the offset ranges whose local Parquet files are missing, each with its expected path. A range that the
 /// catalog has no files for is returned with the log's data directory.
-fn missing_files<'a>(stream: &'a MaintainedStream, view: &'a LogView) -> Vec<(Range<i64>, &'a Path)> {
+fn missing_files<'a>(stream: &'a StreamMaintenanceState, view: &'a LogFileListView) -> Vec<(Range<i64>, &'a Path)> {
     let named = view.files.iter().filter_map(|file| Some((file.start..file.end, file.path.as_deref()?)));
     let forgotten = stream.uncataloged_range.get().map(|offsets| (offsets.clone(), stream.data_dir.as_path()));
     named.filter(|(_, path)| !path.exists()).chain(forgotten).collect()
@@ -447,11 +459,15 @@ pub(crate) fn read_offset_range(layout: &TableLayout, path: &Path) -> Result<Opt
 
 /// Whether the file at `path` may overlap one of the [`missing_files`]. If the catalog is an old backup, this file may
 /// be the compaction output and the only copy of those rows.
-pub(crate) fn may_hold_missing_rows(stream: &MaintainedStream, missing: &[(Range<i64>, &Path)], path: &Path) -> bool {
+pub(crate) fn may_hold_missing_rows(
+    stream: &StreamMaintenanceState,
+    missing: &[(Range<i64>, &Path)],
+    path: &Path,
+) -> bool {
     if missing.is_empty() {
         return false;
     }
-    // An unreadable file may contain any offsets.
+    // Assume that an unreadable file covers all offsets, so that it is kept.
     let Some(found) = read_offset_range(&stream.layout, path).unwrap_or(Some(i64::MIN..i64::MAX)) else { return false };
     let Some((_, missing)) = missing.iter().find(|(offsets, _)| offsets.start < found.end && offsets.end > found.start)
     else {
@@ -471,8 +487,8 @@ pub(crate) fn may_hold_missing_rows(stream: &MaintainedStream, missing: &[(Range
 
 /// Returns the log's local paths that the catalog records as live or trashed.
 pub(crate) fn recorded_local_paths(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
 ) -> Result<HashSet<PathBuf>, MaintenanceError> {
     let mut paths: HashSet<PathBuf> =
         stream.view(&context.catalog)?.files.iter().filter_map(|file| file.path.clone()).collect();
@@ -504,7 +520,7 @@ fn list_directory(directory: &Path) -> Result<Vec<(PathBuf, Duration)>, Maintena
         let entry = entry.map_err(fail)?;
         let metadata = match entry.metadata() {
             Ok(metadata) => metadata,
-            // The file was deleted after the directory was read.
+            // Skip a file that was deleted after the directory was listed.
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             Err(source) => return Err(MaintenanceError::Io { action: "stat", path: entry.path(), source }),
         };

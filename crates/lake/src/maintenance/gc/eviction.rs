@@ -6,25 +6,26 @@ use std::time::Duration;
 
 use streamcast_sys::now_us;
 
-use crate::catalog::CatalogFile;
-use crate::maintenance::context::MaintenanceContext;
+use crate::catalog::ParquetFileEntry;
+use crate::maintenance::context::SharedMaintenanceResources;
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::pipeline::republish;
-use crate::maintenance::stream_state::MaintainedStream;
+use crate::maintenance::stream_state::StreamMaintenanceState;
 
 /// Delay before an evicted or replaced local file is deleted, for replays that are about to open it.
 pub(crate) const LOCAL_DELETE_DELAY: Duration = Duration::from_secs(60);
 
 /// Evicts the oldest local copies that exceed `local_max_bytes` or `local_retention`.
 pub(crate) async fn evict_by_policy(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
 ) -> Result<usize, MaintenanceError> {
-    // Evicting from a local table frees no space, and an unreachable table cannot confirm that it has the files.
+    // Do not evict if the Iceberg table is local, since that frees no space, or unreachable, since it cannot confirm
+    // that it has the files.
     if stream.is_local() || !stream.reachable.load(Relaxed) {
         return Ok(0);
     }
-    // Skip eviction while a compaction may be reading these files.
+    // Skip eviction while a compaction or purge is running, because it may be reading the local files.
     let Ok(_rewrite_guard) = stream.rewrite_lock.try_lock() else { return Ok(0) };
     let settings = &stream.settings;
     let oldest_us = settings.local_retention.map(|kept| now_us() - kept.as_micros() as i64);
@@ -33,8 +34,8 @@ pub(crate) async fn evict_by_policy(
 
 /// Evicts all published files from the local tier, regardless of the configured limits.
 pub(crate) async fn evict_all(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
 ) -> Result<usize, MaintenanceError> {
     let _rewrite_guard = stream.rewrite_lock.lock().await;
     evict(context, stream, |files| select_evictions(files, None, Some(i64::MAX))).await
@@ -43,9 +44,9 @@ pub(crate) async fn evict_all(
 /// Evicts the local copies of the Parquet files that `choose` selects by start offset, after verifying that the Iceberg
 /// table has them.
 async fn evict(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
-    choose: impl Fn(&[Arc<CatalogFile>]) -> Vec<i64>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
+    choose: impl Fn(&[Arc<ParquetFileEntry>]) -> Vec<i64>,
 ) -> Result<usize, MaintenanceError> {
     let mut starts = choose(&stream.view(&context.catalog)?.files);
     let Some(last) = starts.last() else { return Ok(0) };
@@ -58,7 +59,7 @@ async fn evict(
 }
 
 /// Returns the start offsets of the oldest files to evict. The local tier always remains a suffix of the log.
-fn select_evictions(files: &[Arc<CatalogFile>], max_bytes: Option<u64>, oldest_us: Option<i64>) -> Vec<i64> {
+fn select_evictions(files: &[Arc<ParquetFileEntry>], max_bytes: Option<u64>, oldest_us: Option<i64>) -> Vec<i64> {
     let local = || files.iter().filter(|file| file.local);
     let mut bytes: u64 = local().map(|file| file.size_bytes).sum();
     let mut starts = Vec::new();
@@ -84,8 +85,8 @@ mod tests {
     use super::*;
     use crate::catalog::ParquetFileOrigin;
 
-    fn file(start: i64, published: bool) -> Arc<CatalogFile> {
-        Arc::new(CatalogFile {
+    fn file(start: i64, published: bool) -> Arc<ParquetFileEntry> {
+        Arc::new(ParquetFileEntry {
             start,
             end: start + 10,
             rows: 10,

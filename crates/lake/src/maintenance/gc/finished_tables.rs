@@ -5,24 +5,24 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::failpoint;
 use streamcast_table::IcebergTable;
 
 use super::cleanup::{
     ORPHAN_MIN_AGE, empty_trash, expire_snapshots, files_kept_for_recovery, sweep_local, sweep_table,
 };
-use crate::maintenance::compaction::intent_recovery::{WriteIntentRecoveryMode, recover_intents};
-use crate::maintenance::context::MaintenanceContext;
+use crate::maintenance::compaction::intent_recovery::{WriteIntentRecoveryScope, recover_intents};
+use crate::maintenance::context::SharedMaintenanceResources;
 use crate::maintenance::erasure::finished_logs::open_finished_log;
 use crate::maintenance::erasure::purging::remove_emptied_files;
 use crate::maintenance::error::MaintenanceError;
-use crate::maintenance::stream_state::MaintainedStream;
-use crate::metadata::{MetadataStore, SealedLog};
+use crate::maintenance::stream_state::StreamMaintenanceState;
+use crate::metadata::{FinishedLogMetadata, MetadataStore};
 
 /// Collects garbage in the stream's finished logs, including the last log of a retired stream. Errors are logged and
 /// retried on the next pass.
-pub(crate) async fn collect_garbage(context: &Arc<MaintenanceContext>, stream: &Arc<MaintainedStream>) {
+pub(crate) async fn collect_garbage(context: &Arc<SharedMaintenanceResources>, stream: &Arc<StreamMaintenanceState>) {
     if let Err(error) = collect_all(context, stream, ORPHAN_MIN_AGE).await {
         tracing::warn!(
             stream = stream.name,
@@ -36,11 +36,12 @@ pub(crate) async fn collect_garbage(context: &Arc<MaintenanceContext>, stream: &
 /// Collects garbage in all finished logs. A log is complete only when its table has been unchanged for `min_age`,
 /// because younger files may still be being written.
 pub(crate) async fn collect_all(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     min_age: Duration,
 ) -> Result<(), MaintenanceError> {
-    // Empty the trash too; a stream without maintenance has no other task that does.
+    // Also delete the trashed files that are due; if background maintenance is disabled for the stream, no other task
+    // does.
     empty_trash(context).await?;
     let current =
         MetadataStore::new(&context.root, &stream.name, None).current().await.map_err(MaintenanceError::metadata)?;
@@ -57,7 +58,8 @@ pub(crate) async fn collect_all(
         match collect_log(context, stream, log, min_age).await {
             Ok(true) => drop(stream.collected_logs().insert(name.clone())),
             Ok(false) => {}
-            // Stop on a transient error, because the other logs most likely use the same store.
+            // Stop collecting garbage on a transient error, because the stream's other logs most likely use the same
+            // store and would fail too.
             Err(error) if error.is_transient() => return Err(error),
             Err(error) => failed = Some(error),
         }
@@ -68,21 +70,22 @@ pub(crate) async fn collect_all(
 /// Collects garbage in the log `sealed`, or in the last log if `None`. Returns whether this process can skip the log
 /// from now on.
 async fn collect_log(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
-    sealed: Option<&SealedLog>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
+    sealed: Option<&FinishedLogMetadata>,
     min_age: Duration,
 ) -> Result<bool, MaintenanceError> {
-    // Exclude retention, which truncates finished tables under this lock.
+    // Hold `rewrite_lock`, so that retention cannot truncate the finished log's table during garbage collection.
     let _rewrite_guard = stream.rewrite_lock.lock().await;
-    let location = sealed.map_or_else(|| stream.location.clone(), SealedLog::table);
+    let location = sealed.map_or_else(|| stream.location.clone(), FinishedLogMetadata::table);
     let Some(mut table) = IcebergTable::open_for_write(&context.store, &location, stream.owner.as_ref()).await? else {
         return Ok(true);
     };
     if table.is_cleared() {
         return Ok(true);
     }
-    // Wait until the last change is older than the snapshot retention, so all old snapshots expire in one commit.
+    // Postpone garbage collection until the Iceberg table's last change is older than the snapshot retention period, so
+    // that all old snapshots expire in one commit.
     let unchanged = table.unchanged_for().await?;
     let retention = stream.settings.snapshot_retention;
     let is_last = unchanged > retention.max(min_age);
@@ -95,7 +98,7 @@ async fn collect_log(
     };
     // Resolve interrupted purges before expiring snapshots, or the catalog could still list a file after the last
     // snapshot that references it is gone.
-    if !recover_intents(context, &log, WriteIntentRecoveryMode::CheckTable).await? {
+    if !recover_intents(context, &log, WriteIntentRecoveryScope::CheckTable).await? {
         return Ok(false);
     }
     remove_emptied_files(context, &log).await?;

@@ -9,9 +9,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{metadata_sync, publishing, sealing};
 use crate::boxed::boxed;
-use crate::maintenance::context::MaintenanceContext;
+use crate::maintenance::context::SharedMaintenanceResources;
 use crate::maintenance::error::MaintenanceError;
-use crate::maintenance::stream_state::MaintainedStream;
+use crate::maintenance::stream_state::StreamMaintenanceState;
 
 /// Delay before retrying a failed flush.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -19,8 +19,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Waits until the stream's rows below `end`, which must be in the journal, are published, or until `deadline`. Callers
 /// that arrive during a flush share the next one.
 pub(crate) async fn wait_until_published(
-    context: Arc<MaintenanceContext>,
-    stream: Arc<MaintainedStream>,
+    context: Arc<SharedMaintenanceResources>,
+    stream: Arc<StreamMaintenanceState>,
     end: i64,
     deadline: Instant,
 ) -> Result<(), MaintenanceError> {
@@ -30,14 +30,16 @@ pub(crate) async fn wait_until_published(
         let Ok(guard) = timeout_at(deadline, Arc::clone(&stream.awaited_flush_lock).lock_owned()).await else {
             return Err(last_error.unwrap_or_else(timed_out));
         };
-        // The metadata copy must be up to date too, or the rows could not be restored.
+        // Report the rows as published only if the stream metadata next to the tables is up to date too, because a
+        // restore needs it to find them.
         if stream.view(&context.catalog)?.published_end >= end && !stream.metadata_dirty.is_set() {
             return Ok(());
         }
         match timeout_at(deadline, spawn_flush(&context, &stream, end, guard)).await {
             Ok(Ok(Ok(()))) => return Ok(()),
             Ok(Ok(Err(error))) => last_error = Some(error),
-            // The flush task panicked, or was cancelled because the stream was unregistered.
+            // The flush task ended without a result, because it panicked or the stream was unregistered. Retry unless
+            // the stream has stopped.
             Ok(Err(_)) => {
                 last_error = Some(timed_out());
                 if !stream.stopped.load(SeqCst) {
@@ -54,8 +56,8 @@ pub(crate) async fn wait_until_published(
 
 /// Spawns the flush as a task of the stream, so that it finishes even if the caller times out.
 fn spawn_flush(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     end: i64,
     guard: OwnedMutexGuard<()>,
 ) -> oneshot::Receiver<Result<(), MaintenanceError>> {
@@ -68,7 +70,7 @@ fn spawn_flush(
         *flush_task = Some(tokio::spawn(async move {
             let result = boxed(flush_through(&context, &stream, end)).await;
             let failed = result.is_err();
-            // The caller may have timed out and dropped the receiver.
+            // Ignore a send error: the caller may have timed out and dropped the receiver.
             let _ = sender.send(result);
             if failed {
                 sleep(RETRY_DELAY).await;
@@ -82,13 +84,14 @@ fn spawn_flush(
 /// Seals and publishes all current rows, at least up to `end`, and syncs the metadata copy. Later rows are left to the
 /// next flush, or a fast publisher would keep this one running forever.
 async fn flush_through(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     end: i64,
 ) -> Result<(), MaintenanceError> {
     metadata_sync::sync_metadata(context, stream).await?;
     sealing::seal_all(context, stream, end.max(stream.counters.end_offset.load(SeqCst)), true).await?;
     publishing::publish(context, stream).await?;
-    // If publishing recreated a missing table, the metadata copy must be written again too.
+    // Sync the stream metadata again: if publishing had to recreate a deleted table, the metadata copy next to it may
+    // be gone too.
     metadata_sync::sync_metadata(context, stream).await
 }

@@ -11,11 +11,11 @@ use streamcast_table::{CommitOptions, IcebergTable, ParquetSource, read_data_fil
 
 use super::sealing::view_metrics;
 use super::{metadata_sync, republish};
-use crate::catalog::{CatalogFile, LogView};
+use crate::catalog::{LogFileListView, ParquetFileEntry};
 use crate::maintenance::consistency::startup_check::check_table_not_ahead;
-use crate::maintenance::context::{MaintenanceContext, run_blocking};
+use crate::maintenance::context::{SharedMaintenanceResources, run_blocking};
 use crate::maintenance::error::MaintenanceError;
-use crate::maintenance::stream_state::MaintainedStream;
+use crate::maintenance::stream_state::StreamMaintenanceState;
 
 /// Maximum number of files added by one table commit.
 const MAX_FILES_PER_COMMIT: usize = 512;
@@ -25,8 +25,8 @@ const MAX_BYTES_PER_COMMIT: u64 = 1 << 30;
 
 /// Publishes all files that are sealed when the table lock is acquired, then updates the lag metrics.
 pub(crate) async fn publish(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
 ) -> Result<(), MaintenanceError> {
     let mut table = stream.table.lock().await;
     // Publish only up to the current sealed offset. Files may be sealed faster than they are committed, so the loop
@@ -35,7 +35,7 @@ pub(crate) async fn publish(
     while stream.view(&context.catalog)?.files.iter().any(|file| !file.published && file.start < end) {
         let result = publish_next(context, stream, &mut table).await;
         stream.reachable.store(result.is_ok(), Relaxed);
-        // After any error, reopen the table on the next attempt.
+        // On any error, drop the cached Iceberg table, so that the next publish attempt reopens it.
         result.inspect_err(|_| *table = None)?;
         // Release the lock between commits: the backlog of an outage can take hours, and evictions must be able to free
         // disk space.
@@ -47,9 +47,9 @@ pub(crate) async fn publish(
 }
 
 /// Returns the oldest unpublished files that fit in one commit.
-fn next_commit(view: &LogView) -> impl Iterator<Item = &Arc<CatalogFile>> {
+fn next_commit(view: &LogFileListView) -> impl Iterator<Item = &Arc<ParquetFileEntry>> {
     let mut bytes = 0;
-    let fits = move |file: &&Arc<CatalogFile>| {
+    let fits = move |file: &&Arc<ParquetFileEntry>| {
         bytes += file.size_bytes;
         bytes == file.size_bytes || bytes <= MAX_BYTES_PER_COMMIT
     };
@@ -57,17 +57,18 @@ fn next_commit(view: &LogView) -> impl Iterator<Item = &Arc<CatalogFile>> {
 }
 
 /// Whether the unpublished files need more than one commit.
-pub(crate) fn has_backlog(view: &LogView) -> bool {
+pub(crate) fn has_backlog(view: &LogFileListView) -> bool {
     view.files.iter().filter(|file| !file.published).count() > next_commit(view).count()
 }
 
 /// Uploads and commits the next batch of unpublished files.
 async fn publish_next(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     slot: &mut Option<IcebergTable>,
 ) -> Result<(), MaintenanceError> {
-    // Detect files that the table has lost first, so they are republished before newer ones.
+    // Opening the Iceberg table detects published files that it has lost. Do that first, so they are published again
+    // before newer files.
     republish::open_table(context, stream, slot).await?;
     let view = stream.view(&context.catalog)?;
     let batch: Vec<_> = next_commit(&view).cloned().collect();
@@ -82,14 +83,15 @@ async fn publish_next(
         metadata_sync::sync_copy_before_table(context, stream).await?;
     }
     for file in &batch {
-        // One missing file or corrupt footer would make the whole table unreadable, so verify each file first.
+        // Verify each Parquet file before the commit, because one missing file or corrupt footer would make the whole
+        // Iceberg table unreadable.
         if file.is_in_local_table() && context.store.size(&file.uri).await? != Some(file.size_bytes) {
             return Err(MaintenanceError::UnpublishedFileMissing { uri: file.uri.clone() });
         }
         let Some(path) = &file.path else { continue };
         let (worker, local_path) = (Arc::clone(stream), path.clone());
         run_blocking(move || Ok(read_data_file(ParquetSource::from_path(&local_path)?, &worker.layout, "")?)).await?;
-        // A failed attempt is retried every few seconds, so skip files that it already uploaded.
+        // Skip files that an earlier attempt already uploaded, because failed publishing is retried every few seconds.
         let may_be_uploaded = file.end <= stream.commit_attempted_end.load(Relaxed) || !stream.reachable.load(Relaxed);
         if !(file.is_in_local_table()
             || may_be_uploaded && context.store.size(&file.uri).await? == Some(file.size_bytes))
@@ -122,8 +124,8 @@ async fn publish_next(
 
 /// Returns the stream's Iceberg table from the cache `slot`, first opening or creating the table if it is not cached.
 pub(crate) async fn open_or_create_table<'a>(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     slot: &'a mut Option<IcebergTable>,
 ) -> Result<&'a mut IcebergTable, MaintenanceError> {
     republish::open_table(context, stream, slot).await?;
@@ -140,8 +142,8 @@ pub(crate) async fn open_or_create_table<'a>(
 
 /// Checks that this data root still owns the table, before a file is written for it.
 pub(crate) async fn check_owner(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
 ) -> Result<(), MaintenanceError> {
     Ok(open_or_create_table(context, stream, &mut *stream.table.lock().await)
         .await?
@@ -149,7 +151,7 @@ pub(crate) async fn check_owner(
 }
 
 /// Returns the values recorded with every table commit: highest assigned offset, writer epoch and fencing token.
-pub(crate) fn commit_options(context: &MaintenanceContext, stream: &MaintainedStream) -> CommitOptions {
+pub(crate) fn commit_options(context: &SharedMaintenanceResources, stream: &StreamMaintenanceState) -> CommitOptions {
     CommitOptions {
         issued_through: Some(stream.trusted_end() - 1).filter(|issued| *issued >= 0),
         writer_epoch: Some(context.catalog.writer_epoch()),
@@ -160,8 +162,8 @@ pub(crate) fn commit_options(context: &MaintenanceContext, stream: &MaintainedSt
 
 /// Updates the stream's file metrics, including the timestamp of its oldest unpublished row.
 pub(crate) fn update_lag_metrics(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
 ) -> Result<(), MaintenanceError> {
     let view = stream.view(&context.catalog)?;
     let mut numbers = view_metrics(&view);

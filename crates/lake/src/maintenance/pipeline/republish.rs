@@ -8,9 +8,9 @@ use streamcast_table::{IcebergTable, ParquetSource, TableError, read_data_file};
 
 use super::sealing::view_metrics;
 use crate::maintenance::consistency::startup_check;
-use crate::maintenance::context::{MaintenanceContext, run_blocking};
+use crate::maintenance::context::{SharedMaintenanceResources, run_blocking};
 use crate::maintenance::error::MaintenanceError;
-use crate::maintenance::stream_state::MaintainedStream;
+use crate::maintenance::stream_state::StreamMaintenanceState;
 
 /// Opens the stream's table into `slot` if it exists and is not open yet. Published files that the table lacks are
 /// marked as unpublished.
@@ -18,14 +18,14 @@ use crate::maintenance::stream_state::MaintainedStream;
 /// # Errors
 /// [`MaintenanceError::TableLostRows`] if such a file has no local copy, a stale data root, or a read error.
 pub(crate) async fn open_table(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     slot: &mut Option<IcebergTable>,
 ) -> Result<(), MaintenanceError> {
     if slot.is_none() {
         let mut table = IcebergTable::open_for_write(&context.store, &stream.location, stream.owner.as_ref()).await?;
-        // The one-time staleness check also verifies that this data root owns the table location. Check ownership
-        // separately when the table is reopened later, or is about to be created.
+        // Check that this data root still owns the table location whenever the Iceberg table is reopened or about to be
+        // created. The first open needs no separate check, because its staleness check covers ownership.
         let is_in_doubt =
             if table.is_some() { stream.is_verified() } else { !stream.view(&context.catalog)?.files.is_empty() };
         startup_check::verify_not_stale(context, stream, table.as_ref()).await?;
@@ -44,8 +44,8 @@ pub(crate) async fn open_table(
 /// # Errors
 /// As [`open_table`], or if the table is fenced, is corrupt or lacks an object that has no local copy.
 pub(crate) async fn verify_uploaded(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     through: i64,
 ) -> Result<(), MaintenanceError> {
     if stream.is_local() {
@@ -87,8 +87,8 @@ pub(crate) async fn verify_uploaded(
 }
 
 async fn unpublish_lost_files(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     table: Option<&mut IcebergTable>,
 ) -> Result<(), MaintenanceError> {
     let view = stream.view(&context.catalog)?;
@@ -106,7 +106,7 @@ async fn unpublish_lost_files(
     let missing: Vec<_> = view.files.iter().filter(|file| file.published && file.end > end).cloned().collect();
     let (worker, lake) = (Arc::clone(stream), Arc::clone(context));
     let (recoverable, lost) = run_blocking(move || {
-        // A file whose rows were all erased is not lost.
+        // Do not count a file that the Iceberg table lacks as lost if all its rows were erased.
         let missing = lake.read_journal(|reader| {
             let mut with_rows = Vec::new();
             for file in missing {

@@ -9,17 +9,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use streamcast_journal::WRITE_BURST_GRACE;
-use streamcast_proto::{ErrorExt as _, row_frame_bytes};
-use streamcast_sys::{BrokerTelemetry, LakeFileStats, ThrottlePriority, failpoint, with_priority};
+use streamcast_proto::{DiagnosticDisplayExt as _, row_frame_bytes};
+use streamcast_sys::{BrokerTelemetry, StreamParquetFileStats, ThrottlePriority, failpoint, with_priority};
 use streamcast_table::{FileNameFormat, IcebergTable, JsonToParquetWriter};
 
-use crate::catalog::{LogView, NewCatalogFile, ParquetFileOrigin};
+use crate::catalog::{LogFileListView, NewParquetFileEntry, ParquetFileOrigin};
 use crate::maintenance::compaction::intent_recovery::may_be_in_table;
 use crate::maintenance::consistency::startup_check;
-use crate::maintenance::context::{MaintenanceContext, run_blocking};
+use crate::maintenance::context::{SharedMaintenanceResources, run_blocking};
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::gc::cleanup::remove_file_durably;
-use crate::maintenance::stream_state::MaintainedStream;
+use crate::maintenance::stream_state::StreamMaintenanceState;
 use crate::maintenance::tasks::SEAL_TASK;
 
 /// Bytes of rows read from the journal per transaction.
@@ -36,26 +36,26 @@ const FRAME_BYTES_PER_ARROW_BYTE: f64 = 1.5;
 
 /// Result of sealing one Parquet file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SealOutcome {
+pub(crate) struct SealedFileSummary {
     pub rows: u64,
     /// Whether the file reached its size limit, so more rows may be waiting.
     pub full: bool,
 }
 
 /// Returns the approximate frame bytes of the stream's unsealed rows.
-fn unsealed_bytes(stream: &MaintainedStream) -> i64 {
+fn unsealed_bytes(stream: &StreamMaintenanceState) -> i64 {
     stream.counters.frame_bytes_total.load(Relaxed) as i64 - stream.sealed_frame_bytes.load(Relaxed)
 }
 
-/// Returns the unsealed bytes beyond one full file, negative if there are fewer. Less than a file may wait indefinitely
-/// and is not backlog.
-fn excess_bytes(stream: &MaintainedStream) -> i64 {
+/// Returns a stream's seal backlog: its unsealed bytes minus the size of one full Parquet file, negative if there are
+/// fewer. Rows that do not fill a file may wait indefinitely, so they do not count.
+fn excess_bytes(stream: &StreamMaintenanceState) -> i64 {
     unsealed_bytes(stream)
         .saturating_sub((stream.settings.target_seal_bytes as f64 * FRAME_BYTES_PER_ARROW_BYTE) as i64)
 }
 
 /// Whether enough rows or bytes are unsealed to fill a file.
-pub(crate) fn has_full_file(stream: &MaintainedStream) -> bool {
+pub(crate) fn has_full_file(stream: &StreamMaintenanceState) -> bool {
     let enough_rows = stream.settings.target_seal_rows.is_some_and(|rows| {
         let sealed_end = stream.counters.lake.sealed_end().unwrap_or(0);
         stream.counters.end_offset.load(Relaxed) - sealed_end >= i64::try_from(rows).unwrap_or(i64::MAX)
@@ -65,8 +65,8 @@ pub(crate) fn has_full_file(stream: &MaintainedStream) -> bool {
 
 /// Initializes the unsealed byte count from the journal when a stream is registered.
 pub(crate) fn measure_unsealed(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
 ) -> Result<(), MaintenanceError> {
     let sealed_end = stream.view(&context.catalog)?.sealed_end;
     let (rows, bytes) = if stream.has_unsealed() {
@@ -82,8 +82,8 @@ pub(crate) fn measure_unsealed(
 /// Seals the journal rows below `until`; the last file may include later rows too. `awaited` means a caller is blocked
 /// on the result. A background seal counts as awaited after [`WRITE_BURST_GRACE`].
 pub(crate) async fn seal_all(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     until: i64,
     awaited: bool,
 ) -> Result<u64, MaintenanceError> {
@@ -101,8 +101,8 @@ pub(crate) async fn seal_all(
 
 /// Seals files for as long as enough rows are available to fill one.
 pub(crate) async fn seal_full(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
 ) -> Result<(), MaintenanceError> {
     let awaited_from = Some(Instant::now() + WRITE_BURST_GRACE);
     while has_full_file(stream) && seal_one(context, stream, awaited_from).await?.is_some() {}
@@ -111,10 +111,10 @@ pub(crate) async fn seal_full(
 
 /// Seals one file. Returns `None` if there are no rows, or if this is a background seal and the stream is stopping.
 async fn seal_one(
-    context: &Arc<MaintenanceContext>,
-    stream: &Arc<MaintainedStream>,
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
     awaited_from: Option<Instant>,
-) -> Result<Option<SealOutcome>, MaintenanceError> {
+) -> Result<Option<SealedFileSummary>, MaintenanceError> {
     let _background_permit =
         if awaited_from.is_some() { context.background_seal_permits.acquire().await.ok() } else { None };
     // panics: never, the semaphore is never closed
@@ -142,7 +142,10 @@ async fn seal_one(
 
 /// Checks the target directory before sealing, because sealed rows leave the journal. Fails if the volume is unmounted,
 /// or a local table has a new owner that would delete the files as orphans.
-async fn check_directory(context: &MaintenanceContext, stream: &MaintainedStream) -> Result<(), MaintenanceError> {
+async fn check_directory(
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
+) -> Result<(), MaintenanceError> {
     stream.check_directory_mounted(context)?;
     if !stream.is_local() {
         return Ok(());
@@ -154,9 +157,10 @@ async fn check_directory(context: &MaintenanceContext, stream: &MaintainedStream
     Ok(IcebergTable::check_owner_at(&context.store, &stream.location, stream.owner.as_ref()).await?)
 }
 
-/// Returns the seal backlog of all streams minus [`BACKLOG_THRESHOLD_BYTES`], in frame bytes. Streams other than
-/// `sealed` whose seals are failing are excluded, since throttling would not help them.
-pub(crate) fn backlog_bytes(context: &MaintenanceContext, sealed: &MaintainedStream) -> i64 {
+/// Returns the unsealed backlog of all streams minus [`BACKLOG_THRESHOLD_BYTES`], in frame bytes; the journal writer is
+/// throttled while it is positive. Other streams whose seals are failing are left out, since throttling would not help
+/// them.
+pub(crate) fn backlog_bytes(context: &SharedMaintenanceResources, sealed: &StreamMaintenanceState) -> i64 {
     let streams = context.streams.read().unwrap_or_else(PoisonError::into_inner);
     let due = streams.values().filter(|stream| stream.settings.maintain && excess_bytes(stream) > 0);
     let counted = due.filter(|stream| stream.id == sealed.id || !stream.counters.lake.is_failing(SEAL_TASK));
@@ -205,8 +209,8 @@ impl Drop for WriterThrottleGuard<'_> {
 /// Deletes the files of failed seals, which could otherwise keep rows that are erased later. `_guard` proves that no
 /// seal is running. Files that the table may reference are left to intent recovery.
 pub(crate) fn delete_failed_seals(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
     _guard: &MutexGuard<'_, ()>,
 ) -> Result<(), MaintenanceError> {
     for intent in context.catalog.intents()? {
@@ -218,7 +222,10 @@ pub(crate) fn delete_failed_seals(
     Ok(())
 }
 
-fn seal(context: &MaintenanceContext, stream: &MaintainedStream) -> Result<Option<SealOutcome>, MaintenanceError> {
+fn seal(
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
+) -> Result<Option<SealedFileSummary>, MaintenanceError> {
     let guard = stream.seal_lock.lock().unwrap_or_else(PoisonError::into_inner);
     // Read the stream's byte counter before reading the journal, so that every row it counts is already committed and
     // visible to this seal.
@@ -239,7 +246,7 @@ fn seal(context: &MaintenanceContext, stream: &MaintainedStream) -> Result<Optio
             false
         })?)
     })?;
-    // If the journal has no rows, all bytes still counted as unsealed were erased.
+    // If the journal has no rows to seal, reset the count of unsealed bytes: any rows it still includes were erased.
     let none = || {
         stream.sealed_frame_bytes.store(counted_bytes, Relaxed);
         Ok(None)
@@ -263,7 +270,8 @@ fn seal(context: &MaintenanceContext, stream: &MaintainedStream) -> Result<Optio
     failpoint("seal: file renamed");
     file.uri = stream.uri(ParquetFileOrigin::Sealed, &path);
     let rows = file.rows;
-    let new = NewCatalogFile { file, path: Some(path), tier: ParquetFileOrigin::Sealed, local: true, published: false };
+    let new =
+        NewParquetFileEntry { file, path: Some(path), tier: ParquetFileOrigin::Sealed, local: true, published: false };
     let view = context.catalog.append(stream.log, &[new])?;
     failpoint("seal: catalog updated");
     if read.full {
@@ -274,7 +282,7 @@ fn seal(context: &MaintenanceContext, stream: &MaintainedStream) -> Result<Optio
     stream.counters.lake.sealed_rows_total.fetch_add(rows, Relaxed);
     stream.counters.lake.update(&view_metrics(&view));
     context.evict_journal(stream, view.sealed_end);
-    Ok(Some(SealOutcome { rows, full: read.full }))
+    Ok(Some(SealedFileSummary { rows, full: read.full }))
 }
 
 /// Summary of the journal rows read for one sealed file.
@@ -289,7 +297,7 @@ struct JournalReadSummary {
 #[derive(Default)]
 struct JournalRowBuffer {
     bytes: Vec<u8>,
-    /// For each row: end position in `bytes`, offset and timestamp.
+    /// For each buffered row: the index in `bytes` at which it ends, its stream offset and its timestamp.
     rows: Vec<(usize, i64, i64)>,
 }
 
@@ -318,8 +326,8 @@ impl JournalRowBuffer {
 /// Feeds journal rows from `next` into `sealer` until the file is full, using short transactions. Fails on a missing
 /// offset that is not a hole.
 fn fill_sealer(
-    context: &MaintenanceContext,
-    stream: &MaintainedStream,
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
     sealer: &mut JsonToParquetWriter,
     mut next: i64,
 ) -> Result<JournalReadSummary, MaintenanceError> {
@@ -330,7 +338,8 @@ fn fill_sealer(
     context.read_journal(|reader| {
         loop {
             lines.clear();
-            // Only copy rows inside the transaction: an open reader keeps the WAL from being reset.
+            // Copy the rows out and encode them after the read transaction ends, because a long-running reader keeps
+            // SQLite from resetting the WAL.
             reader
                 .rows(stream.id, next, i64::MAX, |offset, ts_us, line| lines.push(offset, ts_us, line) < READ_BYTES)?;
             if lines.rows.is_empty() {
@@ -352,9 +361,9 @@ fn fill_sealer(
 }
 
 /// Computes the stream's file metrics from a catalog view.
-pub(crate) fn view_metrics(view: &LogView) -> LakeFileStats {
+pub(crate) fn view_metrics(view: &LogFileListView) -> StreamParquetFileStats {
     let unpublished = view.files.iter().find(|file| !file.published);
-    LakeFileStats {
+    StreamParquetFileStats {
         sealed_end: view.sealed_end,
         published_end: view.published_end,
         files: view.files.len() as u64,

@@ -18,7 +18,7 @@ const HOUR_US: i64 = 3_600_000_000;
 fn root_with_short_retention(root: &Path, sort_by: &[&str]) -> OfflineDataRoot {
     append(root, sort_by, 1..301);
     fixture(root, sort_by, None, true).flush();
-    let mut root = OfflineDataRoot::open(root, &LakeSettings::default()).expect("opens");
+    let mut root = OfflineDataRoot::open(root, &MaintenanceRuntimeSettings::default()).expect("opens");
     root.retain("t", Some(1)).expect("set");
     root
 }
@@ -91,7 +91,7 @@ fn rolled_back_table_does_not_expire_its_whole_log() {
     }
     append(dir.path(), &[], 101..401);
     fixture(dir.path(), &[], None, true).flush();
-    let mut root = OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens");
+    let mut root = OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default()).expect("opens");
     next_log(&mut root);
     root.retain("t", Some(1)).expect("set");
     std::fs::remove_dir_all(&metadata).and_then(|()| std::fs::rename(&earlier, &metadata)).expect("rolled back");
@@ -120,7 +120,7 @@ fn compaction_skips_files_close_to_expiry() {
             append(dir.path(), &[], start..start + 100);
             fixture(dir.path(), &[], None, true).flush();
         }
-        OfflineDataRoot::open(dir.path(), &LakeSettings::default())
+        OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default())
             .expect("opens")
             .retain("t", Some(retention_us))
             .expect("set");

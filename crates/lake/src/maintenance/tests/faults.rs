@@ -2,7 +2,7 @@
 
 use futures_util::FutureExt as _;
 use streamcast_faults::{FaultyCall, inject_fault, inject_fault_after};
-use streamcast_proto::ErrorExt as _;
+use streamcast_proto::DiagnosticDisplayExt as _;
 
 use super::purges::{data_files, erase, no_snapshot_retention};
 use super::*;
@@ -49,7 +49,10 @@ fn retention_skips_files_with_commit_in_doubt() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..11);
     fixture(dir.path(), &[], None, true).flush();
-    OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens").retain("t", Some(1)).expect("set");
+    OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default())
+        .expect("opens")
+        .retain("t", Some(1))
+        .expect("set");
     append(dir.path(), &[], 11..311);
     let env = fixture(dir.path(), &[], None, true);
     let (context, state) = (env.lake.context(), env.lake.stream_state("t"));

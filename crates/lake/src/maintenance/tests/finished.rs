@@ -44,7 +44,7 @@ fn rows_expired_before_retirement_are_deleted() {
     let mut env = fixture(dir.path(), &[], None, true);
     env.flush();
     drop(env);
-    let mut root = OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens");
+    let mut root = OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default()).expect("opens");
     root.retain("t", Some(1)).expect("set");
     drop(root);
     let env = fixture(dir.path(), &[], None, true);
@@ -57,7 +57,10 @@ fn rows_expired_before_retirement_are_deleted() {
         env.lake.block_on(expire_rows(context.storage(), "t", i64::MAX)).expect("expiry skips a pending deletion");
     assert_eq!(later, RetentionOutcome::Unchanged);
     drop((env, context));
-    OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens").retire("t").expect("retired");
+    OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default())
+        .expect("opens")
+        .retire("t")
+        .expect("retired");
     let env = fixture_with(dir.path(), &[], None, true, retired_settings());
     assert_eq!(env.table_rows(), 300);
     let metadata = || MetadataStore::read_local(env.lake.root(), "t").expect("read").expect("present").metadata;
@@ -70,7 +73,10 @@ fn future_dated_finished_log_is_collected() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..301);
     fixture(dir.path(), &[], None, true).flush();
-    OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens").retire("t").expect("retired");
+    OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default())
+        .expect("opens")
+        .retire("t")
+        .expect("retired");
     let env = fixture_with(dir.path(), &[], None, true, retired_settings());
     let (context, stream) = (env.lake.context(), env.lake.stream_state("t"));
     let open =
@@ -98,7 +104,7 @@ fn finished_log_keeps_only_its_last_snapshot() {
             fixture(dir.path(), &[], None, true).flush();
         }
         fixture(dir.path(), &[], None, true).lake.compact("t").expect("merged");
-        let mut root = OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens");
+        let mut root = OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default()).expect("opens");
         match revived {
             true => next_log(&mut root),
             false => drop(root.retire("t").expect("retired")),
@@ -146,7 +152,7 @@ fn finished_log_keeps_only_its_last_snapshot() {
 fn erasure_offset_in_retired_stream_is_not_reused_after_revival() {
     for is_restored in [false, true] {
         let [dir, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
-        let open = |root: &Path| OfflineDataRoot::open(root, &LakeSettings::default()).expect("opens");
+        let open = |root: &Path| OfflineDataRoot::open(root, &MaintenanceRuntimeSettings::default()).expect("opens");
         append(dir.path(), &[], 1..11);
         assert_eq!(open(dir.path()).retire("t").expect("retired").end_offset, 11);
         erase(dir.path(), &[], vec![7]);
@@ -195,7 +201,7 @@ fn cancelled_merge_leaves_no_file() {
 fn interrupted_purge_leaves_no_file_in_finished_log() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..11);
-    next_log(&mut OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens"));
+    next_log(&mut OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default()).expect("opens"));
     erase(dir.path(), &[], (1..11).collect());
     let env = fixture_with(dir.path(), &[], None, true, retired_settings());
     let (context, stream) = (env.lake.context(), env.lake.stream_state("t"));
@@ -219,7 +225,10 @@ fn tagged_finished_log_is_swept_once_per_process() {
         append(dir.path(), &[], start..start + 10);
         fixture(dir.path(), &[], None, true).flush();
     }
-    OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens").retire("t").expect("retired");
+    OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default())
+        .expect("opens")
+        .retire("t")
+        .expect("retired");
     let start = || fixture_with(dir.path(), &[], None, true, retired_settings());
     let version = start().lake.table("t").expect("read").expect("a table").metadata_uri().replace("file://", "");
     let text = std::fs::read_to_string(&version).expect("read");
@@ -250,7 +259,10 @@ fn compaction_inputs_are_kept_while_their_output_is_missing() {
         fixture(dir.path(), &[], None, true).flush();
     }
     fixture(dir.path(), &[], None, true).lake.compact("t").expect("merged");
-    OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens").retire("t").expect("retired");
+    OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default())
+        .expect("opens")
+        .retire("t")
+        .expect("retired");
     let (data, away) = (dir.path().join("t/t/published/t/data"), dir.path().join("away"));
     let parts = data_files(&data.join("sealed"));
     for part in &parts {
@@ -272,7 +284,7 @@ fn compaction_inputs_are_kept_while_their_output_is_missing() {
 
 /// Restores the stream from `published` into a data root at `path`.
 fn restore_at(path: &Path, published: &str) -> OfflineDataRoot {
-    let mut root = OfflineDataRoot::open(path, &LakeSettings::default()).expect("opens");
+    let mut root = OfflineDataRoot::open(path, &MaintenanceRuntimeSettings::default()).expect("opens");
     root.restore(&RestoreOptions::with_defaults("t", published)).expect("restored");
     root
 }
@@ -295,7 +307,7 @@ fn repeated_restore_uses_current_files_of_finished_log() {
     }
     drop(restore_at(&between, &published));
     fixture(&between, &[], None, true).lake.compact("t").expect("merged");
-    next_log(&mut OfflineDataRoot::open(&between, &LakeSettings::default()).expect("opens"));
+    next_log(&mut OfflineDataRoot::open(&between, &MaintenanceRuntimeSettings::default()).expect("opens"));
     drop(restore_at(&again, &published));
     erase(&again, &[], vec![7]);
     let env = fixture_with(&again, &[], None, true, no_snapshot_retention());

@@ -7,7 +7,7 @@ use futures_util::future::FusedFuture as _;
 
 use super::purges::{erase, no_snapshot_retention};
 use super::*;
-use crate::catalog::CatalogFile;
+use crate::catalog::ParquetFileEntry;
 use crate::maintenance::compaction::{merge, plan, pre_publish};
 use crate::maintenance::erasure::purging::rewrite_file;
 use crate::maintenance::gc::cleanup;
@@ -115,11 +115,14 @@ fn bucket_purges_do_not_block_local_merges_or_purges() {
     erase(dir.path(), &[], vec![3]);
     let env = fixture(dir.path(), &[], None, true);
     let (context, stream) = (env.lake.context(), env.lake.stream_state("t"));
-    let local = Arc::new(CatalogFile {
+    let local = Arc::new(ParquetFileEntry {
         path: None,
-        ..CatalogFile::clone(&stream.view(&context.catalog).expect("read").files[0])
+        ..ParquetFileEntry::clone(&stream.view(&context.catalog).expect("read").files[0])
     });
-    let remote = Arc::new(CatalogFile { uri: "s3://silent/t/data/1.parquet".to_owned(), ..CatalogFile::clone(&local) });
+    let remote = Arc::new(ParquetFileEntry {
+        uri: "s3://silent/t/data/1.parquet".to_owned(),
+        ..ParquetFileEntry::clone(&local)
+    });
     env.lake.block_on(async {
         // Open the table first, so that any later wait is for a permit.
         publishing::check_owner(&context, &stream).await.expect("owned");

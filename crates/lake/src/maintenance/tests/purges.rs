@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use streamcast_journal::{AdminCommand, ErasureOutcome};
+use streamcast_journal::{AdminCommand, RowErasureOutcome};
 use streamcast_sys::now_us;
 use streamcast_table::{ParquetRowReader, ParquetSource, TableError, TableLayout};
 
@@ -55,7 +55,7 @@ pub(super) fn erase(root: &Path, sort_by: &[&str], offsets: Vec<i64>) {
     });
     writer.sender().send(WriterJob::Admin(command)).expect("runs");
     let erased = answered.recv_timeout(Duration::from_secs(60)).expect("answered").expect("recorded");
-    assert!(matches!(erased, ErasureOutcome::Recorded(_)), "{erased:?}");
+    assert!(matches!(erased, RowErasureOutcome::Recorded(_)), "{erased:?}");
     writer.stop(Duration::from_secs(60)).expect("stops");
 }
 
@@ -64,7 +64,7 @@ pub(super) fn no_snapshot_retention() -> MaintenanceSettings {
 }
 
 /// Repeats the purge until it completes. Requires a snapshot retention of zero.
-pub(super) fn purge_fully(lake: &LakeService) {
+pub(super) fn purge_fully(lake: &TableMaintenanceService) {
     for _ in 0..MAX_PURGE_PASSES {
         if !lake.purge("t").expect("purged") {
             return;
@@ -102,7 +102,7 @@ fn rows_of(path: &Path) -> Vec<i64> {
 
 fn restore_from(from: &Path) -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut root = OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens");
+    let mut root = OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default()).expect("opens");
     let published = format!("file://{}", from.display());
     let options = RestoreOptions::with_defaults("t", &published);
     root.restore(&options).expect("restored");
@@ -320,7 +320,7 @@ fn rows_of_a_log_that_retention_has_dropped_are_purged_when_its_files_are_delete
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..301);
     fixture(dir.path(), &[], None, true).flush();
-    let mut root = OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens");
+    let mut root = OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default()).expect("opens");
     next_log(&mut root);
     root.retain("t", Some(1)).expect("set");
     assert!(matches!(root.retention_pass("t").expect("expired"), RetentionOutcome::Expired { floor: 301, .. }));
@@ -353,7 +353,7 @@ fn corrupt_log_does_not_block_purging_of_others() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..11);
     fixture(dir.path(), &[], None, true).flush();
-    next_log(&mut OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens"));
+    next_log(&mut OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default()).expect("opens"));
     append(dir.path(), &[], 11..21);
     fixture(dir.path(), &[], None, true).flush();
     erase(dir.path(), &[], vec![7, 17]);
@@ -373,7 +373,10 @@ fn purge_stays_pending_during_retention_deletion() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..301);
     fixture(dir.path(), &[], None, true).flush();
-    OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens").retain("t", Some(1)).expect("set");
+    OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default())
+        .expect("opens")
+        .retain("t", Some(1))
+        .expect("set");
     erase(dir.path(), &[], Vec::new());
     let env = fixture_with(dir.path(), &[], None, true, no_snapshot_retention());
     let context = env.lake.context();

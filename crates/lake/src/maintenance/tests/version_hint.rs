@@ -91,7 +91,7 @@ fn leftover_version_of_deleted_table_is_ignored() {
 fn finished_log_without_hint_is_purged() {
     let dir = tempfile::tempdir().expect("a directory");
     publish_commits(dir.path(), 2);
-    next_log(&mut OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens"));
+    next_log(&mut OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default()).expect("opens"));
     erase(dir.path(), &[], vec![7]);
     let env = fixture_with(dir.path(), &[], None, true, no_snapshot_retention());
     lose_hint(dir.path());
@@ -103,12 +103,14 @@ fn finished_log_without_hint_is_purged() {
 fn restore_fails_before_takeover_if_finished_log_lacks_hint() {
     let [dir, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
     publish_commits(dir.path(), 1);
-    next_log(&mut OfflineDataRoot::open(dir.path(), &LakeSettings::default()).expect("opens"));
+    next_log(&mut OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default()).expect("opens"));
     append(dir.path(), &[], 101..111);
     fixture(dir.path(), &[], None, true).flush();
     lose_hint(dir.path());
-    let (mut root, from) =
-        (OfflineDataRoot::open(other.path(), &LakeSettings::default()).expect("opens"), local_uri(dir.path()));
+    let (mut root, from) = (
+        OfflineDataRoot::open(other.path(), &MaintenanceRuntimeSettings::default()).expect("opens"),
+        local_uri(dir.path()),
+    );
     let message = root.restore(&RestoreOptions::with_defaults("t", &from)).expect_err("refused").to_string();
     assert!(message.contains("version-hint.text is missing"), "{message}");
     let live = fixture(dir.path(), &[], None, true).lake.table("t").expect("opens").expect("a table");
@@ -147,7 +149,7 @@ fn retention_expires_nothing_early_without_hint() {
     for lose in [lose_hint, lose_metadata] {
         let dir = tempfile::tempdir().expect("a directory");
         publish_commits(dir.path(), 2);
-        OfflineDataRoot::open(dir.path(), &LakeSettings::default())
+        OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default())
             .expect("opens")
             .retain("t", Some(3_600_000_000))
             .expect("set");
@@ -171,7 +173,8 @@ fn stale_journal_is_detected_without_hint() {
     let (journal, record) = journal(dir.path(), &[]);
     let document = metadata::ensure_metadata(journal.root(), &record, &metadata::MetadataInitOptions::default())
         .expect("metadata");
-    let lake = LakeService::open(journal.root(), journal.path(), &LakeSettings::default()).expect("opens");
+    let lake = TableMaintenanceService::open(journal.root(), journal.path(), &MaintenanceRuntimeSettings::default())
+        .expect("opens");
     let added = register(&lake, &record, &document.live_log, true, settings());
     assert!(matches!(added, Err(MaintenanceError::TableAhead { .. })), "{added:?}");
 }

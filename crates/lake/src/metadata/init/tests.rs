@@ -9,8 +9,8 @@ use futures_util::future::{BoxFuture, FutureExt as _, pending, ready};
 use streamcast_table::{OwnerFencingToken, StoreError, write_manifest_parquet};
 
 use super::*;
-use crate::metadata::model::StreamRetirement;
-use crate::metadata::{HolesFile, files};
+use crate::metadata::model::RetiredStreamMetadata;
+use crate::metadata::{OffsetHolesFile, files};
 
 /// In-memory object store.
 #[derive(Debug, Default)]
@@ -95,8 +95,8 @@ impl MetadataBackend for UnreachableBucket {
     }
 }
 
-fn record(name: &str) -> StreamRecord {
-    StreamRecord {
+fn record(name: &str) -> JournalStreamMetadata {
+    JournalStreamMetadata {
         id: 1,
         name: name.to_owned(),
         log: name.to_owned(),
@@ -214,7 +214,8 @@ fn data_root_can_move_only_before_it_has_tables() {
 fn foreign_and_corrupt_metadata_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
     ensure_local(dir.path()).expect("written");
-    let other = StreamRecord { stream_id: "00000000-0000-4000-8000-000000000000".to_owned(), ..record("trades") };
+    let other =
+        JournalStreamMetadata { stream_id: "00000000-0000-4000-8000-000000000000".to_owned(), ..record("trades") };
     let error =
         ensure_metadata(dir.path(), &other, &MetadataInitOptions::default()).expect_err("another stream").to_string();
     assert!(error.contains("stream_id \"79c6ab49") && error.contains("00000000-0000"), "{error}");
@@ -253,13 +254,14 @@ fn a_new_stream_does_not_publish_into_the_table_of_another() {
     let (lost, new) = (dir.path().join("lost"), dir.path().join("new"));
     let metadata = ensure_metadata(&lost, &record("trades"), &declared).expect("written");
     files::write(&dir.path().join("pub/trades/trades/metadata/version-hint.text"), b"1").expect("written");
-    let other = StreamRecord { stream_id: "00000000-0000-4000-8000-000000000000".to_owned(), ..record("trades") };
+    let other =
+        JournalStreamMetadata { stream_id: "00000000-0000-4000-8000-000000000000".to_owned(), ..record("trades") };
     let error = ensure_metadata(&new, &other, &declared).expect_err("refused").to_string();
     assert!(error.contains(&format!("{prefix}/trades")) && error.contains("cannot create stream"), "{error}");
     assert!(!new.exists(), "nothing is written");
     assert_eq!(ensure_metadata(&lost, &record("trades"), &declared).expect("owned"), metadata);
     // A stream with rows is not new, so its metadata may be recreated next to an existing table.
-    let known = StreamRecord { end_offset: 9, ..record("trades") };
+    let known = JournalStreamMetadata { end_offset: 9, ..record("trades") };
     ensure_metadata(&new, &known, &declared).expect("written");
 }
 
@@ -279,7 +281,8 @@ fn lost_metadata_is_adopted_from_bucket_copy() {
     // Simulate a data root that lost its metadata.
     fs::remove_dir_all(dir.path().join("trades")).expect("removed");
     assert_eq!(ensure_metadata(dir.path(), &record("trades"), &declared).expect("adopted"), metadata);
-    let other = StreamRecord { stream_id: "00000000-0000-4000-8000-000000000000".to_owned(), ..record("trades") };
+    let other =
+        JournalStreamMetadata { stream_id: "00000000-0000-4000-8000-000000000000".to_owned(), ..record("trades") };
     fs::remove_dir_all(dir.path().join("trades")).expect("removed");
     ensure_metadata(dir.path(), &other, &declared).expect_err("another stream is there");
 }
@@ -359,7 +362,7 @@ fn commit_creates_nothing_on_unmounted_volume() {
     fs::rename(&mount, dir.path().join("disk")).and_then(|()| fs::create_dir(&mount)).expect("unmounted");
     let store = MetadataStore::new(dir.path(), "trades", None);
     let late = store
-        .commit(read.metadata.clone(), ManifestUpdate::Keep, Some(&read), MetadataCommitOrder::CopyFirst)
+        .commit(read.metadata.clone(), StatisticsManifestUpdate::Keep, Some(&read), MetadataCopyWriteOrder::CopyFirst)
         .now_or_never();
     assert!(matches!(late, Some(Err(MetadataError::Conflict { .. }))), "{late:?}");
     assert!(streamcast_sys::is_empty_directory(&mount));
@@ -376,8 +379,9 @@ fn commits_are_compared_numbered_and_pruned() {
     let bytes = write_manifest_parquet(&[]).expect("a manifest");
     for number in 0..14_i64 {
         let metadata = StreamMetadata { retention: Some(number), ..current.metadata.clone() };
-        let manifest = if number == 3 { ManifestUpdate::Replace(bytes.clone()) } else { ManifestUpdate::Keep };
-        current = run(store.commit(metadata, manifest, Some(&current), MetadataCommitOrder::DataRootFirst).boxed())
+        let manifest =
+            if number == 3 { StatisticsManifestUpdate::Replace(bytes.clone()) } else { StatisticsManifestUpdate::Keep };
+        current = run(store.commit(metadata, manifest, Some(&current), MetadataCopyWriteOrder::DataRootFirst).boxed())
             .expect("written");
     }
     assert!(current.version.as_deref().expect("a version").starts_with("00015-"));
@@ -389,24 +393,27 @@ fn commits_are_compared_numbered_and_pruned() {
     assert_eq!(names.iter().filter(|name| files::version_number(name).is_some()).count(), 10);
     assert_eq!(names.iter().filter(|name| files::manifest_number(name).is_some()).count(), 1);
     let retired = StreamMetadata {
-        retirement: Some(StreamRetirement { at: 1, end_offset: 1, sort_by: None, start_ts: None, end_ts: None }),
+        retirement: Some(RetiredStreamMetadata { at: 1, end_offset: 1, sort_by: None, start_ts: None, end_ts: None }),
         ..first.metadata.clone()
     };
     let late = run(store
-        .commit(retired.clone(), ManifestUpdate::Clear, Some(&first), MetadataCommitOrder::DataRootFirst)
+        .commit(retired.clone(), StatisticsManifestUpdate::Clear, Some(&first), MetadataCopyWriteOrder::DataRootFirst)
         .boxed());
     assert!(matches!(late, Err(MetadataError::Conflict { .. })), "{late:?}");
-    let last =
-        run(store.commit(retired, ManifestUpdate::Clear, Some(&current), MetadataCommitOrder::DataRootFirst).boxed())
-            .expect("written");
+    let last = run(store
+        .commit(retired, StatisticsManifestUpdate::Clear, Some(&current), MetadataCopyWriteOrder::DataRootFirst)
+        .boxed())
+    .expect("written");
     assert_eq!(last.metadata.manifest, None);
     assert!(read_current(dir.path()).1.contains("\"streamcast_metadata\": 3"));
     // The manifest is deleted once no retained version references it.
     let mut current = last;
     for number in 0..10 {
         let metadata = StreamMetadata { retention: Some(number), ..current.metadata.clone() };
-        current = run(store.commit(metadata, ManifestUpdate::Keep, None, MetadataCommitOrder::DataRootFirst).boxed())
-            .expect("written");
+        current = run(store
+            .commit(metadata, StatisticsManifestUpdate::Keep, None, MetadataCopyWriteOrder::DataRootFirst)
+            .boxed())
+        .expect("written");
     }
     let names = files::list_names(&versions(dir.path())).expect("listed");
     assert_eq!(names.iter().filter(|name| files::manifest_number(name).is_some()).count(), 0);
@@ -422,7 +429,8 @@ fn the_newest_versions_are_kept_when_their_numbers_get_a_sixth_digit() {
     let store = MetadataStore::new(dir.path(), "trades", None);
     for number in 1..=12_i64 {
         let metadata = StreamMetadata { retention: Some(number), ..metadata.clone() };
-        let commit = store.commit(metadata, ManifestUpdate::Keep, None, MetadataCommitOrder::DataRootFirst).boxed();
+        let commit =
+            store.commit(metadata, StatisticsManifestUpdate::Keep, None, MetadataCopyWriteOrder::DataRootFirst).boxed();
         commit.now_or_never().expect("ready").expect("written");
     }
     let names = files::list_names(&folder).expect("listed");
@@ -445,13 +453,16 @@ fn restore_fences_previous_owner_of_bucket_copy() {
     let [lost, new] = [lost, new].map(|root| MetadataStore::new(&root, "trades", Some(Arc::clone(&bucket))));
     let owner = OwnerFencingToken::new(dir.path(), "2026-11-29T19:17:55+00:00".to_owned());
     let metadata = StreamMetadata { owner: Some(owner), ..first.clone() };
-    let written =
-        new.commit_local(metadata, ManifestUpdate::Clear, None).now_or_never().expect("ready").expect("written");
+    let written = new
+        .commit_local(metadata, StatisticsManifestUpdate::Clear, None)
+        .now_or_never()
+        .expect("ready")
+        .expect("written");
     new.take_over_copy(&written, ready(Ok::<_, MetadataError>(()))).now_or_never().expect("ready").expect("taken over");
-    let holes = HolesFile { stream_id: first.stream_id.clone(), ..HolesFile::default() };
+    let holes = OffsetHolesFile { stream_id: first.stream_id.clone(), ..OffsetHolesFile::default() };
     for result in [
         lost.sync_copies().now_or_never(),
-        lost.commit(first.clone(), ManifestUpdate::Keep, None, MetadataCommitOrder::CopyFirst)
+        lost.commit(first.clone(), StatisticsManifestUpdate::Keep, None, MetadataCopyWriteOrder::CopyFirst)
             .map(|done| done.map(drop))
             .now_or_never(),
         lost.write_holes(&first, &holes).now_or_never(),
@@ -474,7 +485,7 @@ async fn commit_deletes_leftover_temporary_files() {
     let left = [version, manifest, "notes".to_owned()].map(|name| versions(dir.path()).join(name + ".tmp"));
     left.iter().for_each(|path| fs::write(path, "").expect("written"));
     let store = MetadataStore::new(dir.path(), "trades", None);
-    store.commit_local(metadata, ManifestUpdate::Keep, None).await.expect("written");
+    store.commit_local(metadata, StatisticsManifestUpdate::Keep, None).await.expect("written");
     assert_eq!(left.map(|path| path.exists()), [false, false, true]);
 }
 

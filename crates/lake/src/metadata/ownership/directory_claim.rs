@@ -7,9 +7,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
-use streamcast_proto::{StreamRecord, json};
+use streamcast_proto::{JournalStreamMetadata, json};
 use streamcast_sys::remove_durable;
-use streamcast_table::{StoreLock, check_mounted, host_name, put_file_if_absent};
+use streamcast_table::{AdvisoryFileLockGuard, check_mounted, host_name, put_file_if_absent};
 
 use super::relocation::is_inside;
 use crate::metadata::error::MetadataError;
@@ -67,7 +67,7 @@ pub(crate) fn check_claim(directory: &Path, stream: &str, stream_id: Option<&str
 ///
 /// If so, the stream must keep its UUID: with a new UUID it could no longer use the directory.
 #[must_use]
-pub fn may_own_directory_claim(stream: &StreamRecord, published: &str) -> bool {
+pub fn may_own_directory_claim(stream: &JournalStreamMetadata, published: &str) -> bool {
     let Some(prefix) = file_uri_to_path(published) else { return false };
     read_claim(&prefix.join(&stream.name).join(CLAIM_FILE))
         .map_or(true, |found| found.is_some_and(|found| found.stream_id == stream.stream_id))
@@ -99,9 +99,9 @@ impl StreamMetadata {
     ///
     /// # Errors
     /// Fails if the claim file cannot be opened or the lock times out.
-    pub(crate) async fn lock_claim(&self, root: &Path) -> Result<Option<StoreLock>, MetadataError> {
+    pub(crate) async fn lock_claim(&self, root: &Path) -> Result<Option<AdvisoryFileLockGuard>, MetadataError> {
         let Some(directory) = self.directory_to_claim(root) else { return Ok(None) };
-        Ok(Some(StoreLock::on_existing_file(directory.join(CLAIM_FILE)).await?))
+        Ok(Some(AdvisoryFileLockGuard::on_existing_file(directory.join(CLAIM_FILE)).await?))
     }
 
     /// Makes this stream the owner of its table directory by atomically replacing the `.claim` file, whichever stream
@@ -152,7 +152,8 @@ impl StreamMetadata {
         }
     }
 
-    /// Whether the claim file of the table directory is corrupt. Fails on an I/O error.
+    /// Whether the `.claim` file, which records the stream that owns the table directory, is corrupt. Fails on an I/O
+    /// error.
     pub(crate) fn has_corrupt_claim(&self) -> Result<bool, MetadataError> {
         match self.external_directory().map(|directory| read_claim(&directory.join(CLAIM_FILE))).transpose() {
             Err(MetadataError::Corrupt { .. }) => Ok(true),

@@ -6,13 +6,13 @@
 use std::path::{Path, PathBuf};
 
 use streamcast_journal::{JOURNAL_FILE, may_be_stale_copy};
-use streamcast_proto::{StreamRecord, TRASH_DIRECTORY};
+use streamcast_proto::{JournalStreamMetadata, TRASH_DIRECTORY};
 use streamcast_sys::may_exist;
 use streamcast_table::{ObjectStoreClient, check_mounted, is_same_directory};
 
 use crate::metadata::error::MetadataError;
 use crate::metadata::init::{default_table_prefix, validated_default_prefix};
-use crate::metadata::model::{SealedLog, StreamMetadata, log_number};
+use crate::metadata::model::{FinishedLogMetadata, StreamMetadata, log_number};
 use crate::metadata::store::{MetadataStore, MetadataVersion};
 use crate::metadata::uri::file_uri_to_path;
 
@@ -29,7 +29,7 @@ impl MetadataStore {
     pub(crate) async fn relocate(
         &self,
         root: &Path,
-        record: &StreamRecord,
+        record: &JournalStreamMetadata,
         current: MetadataVersion,
     ) -> Result<MetadataVersion, MetadataError> {
         let mut metadata = current.metadata.clone();
@@ -65,8 +65,8 @@ impl StreamMetadata {
     /// stream was not deleted there. The caller treats a missing or empty directory as an unmounted volume.
     fn former_stream_dir(&self, root: &Path) -> Option<PathBuf> {
         let stream_dir = root.join(&self.stream);
-        // To distinguish a deleted stream from an unmounted volume, look for the data root's trash directory. A journal
-        // proves nothing, because any startup creates one in an empty mount point.
+        // A missing stream directory means that the stream was deleted only if the data root's trash directory exists;
+        // otherwise the volume may be unmounted. A journal file would prove nothing, because any startup creates one.
         let is_deleted = || stream_dir.symlink_metadata().is_err() && root.join(TRASH_DIRECTORY).is_dir();
         (self.owner.is_some() && !self.is_written_by(root) && !is_deleted()).then_some(stream_dir)
     }
@@ -107,8 +107,8 @@ impl StreamMetadata {
         before.map(str::to_owned).into_iter().chain(own).find(|prefix| has_table(prefix, log))
     }
 
-    /// Whether the table prefix `published` is inside a data root other than `root`, and `root` has not become the
-    /// stream's writer by restoring it.
+    /// Whether the table prefix `published` belongs to another data root: it is inside a data root other than `root`,
+    /// and the stream metadata does not name `root` as the stream's writer.
     #[must_use]
     pub(crate) fn is_in_other_data_root(&self, published: &str, root: &Path) -> bool {
         !self.is_written_by(root)
@@ -130,13 +130,13 @@ impl StreamMetadata {
     }
 }
 
-/// Like [`relocate`], but leaves the metadata unchanged if `root` may be a copied data root and the table volume is
-/// unmounted. The original data root may be on that volume too, so a move cannot be confirmed. Maintenance later
-/// rejects such a stream.
+/// Records a move of the data root in the stream metadata like [`relocate`], unless `root` may be a copy and the table
+/// volume is unmounted. The original data root may still exist on that volume, so the move cannot be confirmed, and
+/// maintenance later rejects the stream.
 pub(crate) fn relocate_if_verifiable(
     metadata: &mut StreamMetadata,
     root: &Path,
-    record: &StreamRecord,
+    record: &JournalStreamMetadata,
 ) -> Result<bool, MetadataError> {
     let is_unmounted = || metadata.required_directory().is_some_and(|directory| check_mounted(&directory).is_err());
     if !metadata.is_written_by(root) && is_unmounted() && may_be_stale_copy(root, record) {
@@ -166,16 +166,16 @@ fn relocate(metadata: &mut StreamMetadata, root: &Path) -> Result<bool, Metadata
     }
     let foreign_root =
         |published: &str| data_root_of(published, &stream).filter(|other| !is_same_directory(other, root));
-    // Tables taken over by a restore stay in their original data root and do not move with this one. Their volume may
-    // be unmounted.
+    // A table in another data root does not indicate a copy or a move if this data root took the table over by
+    // restoring the stream. Such tables stay where they are, and their volume may be unmounted.
     let is_taken_over = |other: &Path| writer.as_deref().is_some_and(|writer| !is_same_directory(writer, other));
     let mut changed = writer.is_some();
     for (published, log) in metadata.tables() {
         let Some(other) = foreign_root(published) else { continue };
         changed = true;
         let is_duplicated = has_table(&default_table_prefix(root, &stream, log)?, log);
-        // Older metadata has no `data_root` field. In that case a copied data root is recognized by having its own
-        // duplicate of the table, which a restored one does not.
+        // Older stream metadata does not record which data root writes the stream. In that case, distinguish a copied
+        // data root from a restored one by the table: only a copy has its own duplicate of it.
         let is_restored =
             is_taken_over(&other) || writer.is_none() && data_root_has_stream(&other, metadata) && !is_duplicated;
         // Reject a table that exists in two data roots even if the other root's journal is gone: erasures and retention
@@ -191,7 +191,8 @@ fn relocate(metadata: &mut StreamMetadata, root: &Path) -> Result<bool, Metadata
         && !has_table(recorded, &live.name)
     {
         let default = default_table_prefix(root, &stream, &live.name)?;
-        let gone = |log: &SealedLog| log.published.as_deref().is_none_or(|prefix| !has_table(prefix, &log.name));
+        let gone =
+            |log: &FinishedLogMetadata| log.published.as_deref().is_none_or(|prefix| !has_table(prefix, &log.name));
         let may_have_moved =
             file_uri_to_path(&default).is_none_or(|path| may_exist(&path.join(&live.name).join(TABLE_VERSION_HINT)));
         if may_have_moved || metadata.sealed_logs.iter().any(gone) {
@@ -212,7 +213,7 @@ pub(crate) fn check_sibling_directories(root: &Path, prefix: &Path) -> Result<()
     if entries(prefix).next().is_some() {
         return Ok(());
     }
-    // Skip unreadable metadata; that error is reported for the stream it belongs to.
+    // Skip streams with unreadable metadata; that error is reported when those streams are opened.
     let streams = entries(root)
         .filter_map(|stream_dir| MetadataStore::read_local(root, stream_dir.file_name().to_str()?).ok()?);
     let required = streams.filter_map(|current| current.metadata.required_directory());
@@ -235,7 +236,7 @@ fn data_root_of(published: &str, stream: &str) -> Option<PathBuf> {
 }
 
 /// Derives the configured table prefix from a table URI. Returns `None` for the default location in a data root.
-pub(crate) fn external_prefix<'a>(table: &'a str, stream: &StreamRecord) -> Option<&'a str> {
+pub(crate) fn external_prefix<'a>(table: &'a str, stream: &JournalStreamMetadata) -> Option<&'a str> {
     let published = table.strip_suffix(stream.log.as_str())?.strip_suffix('/')?;
     let prefix = published.strip_suffix(stream.name.as_str())?.strip_suffix('/')?;
     data_root_of(published, &stream.name).is_none().then_some(prefix)

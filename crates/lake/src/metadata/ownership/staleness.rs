@@ -16,10 +16,11 @@ use crate::metadata::store::{MetadataStore, MetadataVersion};
 pub(crate) enum MetadataStaleness {
     /// The metadata copy next to the tables shows no change that the data root lacks.
     UpToDate,
-    /// The metadata copy next to the tables shows that the data root's live log was migrated or retired.
+    /// The data root is an outdated backup: the metadata copy next to the tables shows that its live log was since
+    /// migrated or retired.
     LogEnded,
-    /// The metadata copy next to the tables records an erasure at this offset, which the data root has not assigned
-    /// yet.
+    /// The data root is an outdated backup: the metadata copy next to the tables records an erasure at this offset,
+    /// which the data root has not assigned yet.
     UnknownErasure(i64),
     /// The metadata copy next to the tables has a newer retention period, in microseconds (`None` is unlimited).
     RetentionChanged(Option<i64>),
@@ -140,8 +141,8 @@ impl MetadataStore {
             return Ok(false);
         }
         let mut later = local.list_files().await?;
-        // Include other metadata versions with the current version's number: startup commits such a version if the
-        // backup lacked the timestamp of the first row.
+        // Also examine other metadata versions with the same number as the current one. A startup from a backup can
+        // commit a version that reuses the number of a newer one.
         let lowest = Some(ours.number().unwrap_or(0));
         later.retain(|name| files::version_number(name) >= lowest && ours.version.as_ref() != Some(name));
         for name in later {
@@ -172,8 +173,8 @@ impl MetadataStore {
         if local_metadata.live_log_ended_in(other) || other.live_log_ended_in(local_metadata) {
             return Ok(local_metadata.live_log_ended_in(other));
         }
-        // Version numbers are not comparable across owners: two restores can continue from the same number, and older
-        // releases restarted at 1.
+        // If the two metadata versions have different owners, compare the owners' restore times instead of version
+        // numbers: two restores can continue from the same number, and older releases restarted at 1.
         if other.owner != local_metadata.owner {
             return Ok(
                 other.owner.as_ref().map(|owner| &owner.at) >= local_metadata.owner.as_ref().map(|owner| &owner.at)

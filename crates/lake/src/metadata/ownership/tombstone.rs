@@ -40,7 +40,8 @@ impl MetadataStore {
     pub(crate) async fn check_not_deleted(&self, ours: &StreamMetadata) -> Result<(), MetadataError> {
         let (backend, path) = self.tombstone_path(ours)?;
         let Some(bytes) = backend.get(&path).await? else { return Ok(()) };
-        // A corrupt tombstone still counts: its file name identifies the deleted stream.
+        // Treat the stream as deleted even if the tombstone file is corrupt, because the file's name already contains
+        // the stream's UUID.
         let by = json::deserialize::<OwnerFencingToken>(&bytes).ok();
         if by.is_some() && OwnerFencingToken::permits_write(by.as_ref(), ours.owner.as_ref()) {
             return Ok(());

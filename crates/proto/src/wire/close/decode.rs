@@ -11,18 +11,18 @@ use crate::json;
 #[derive(Debug, Clone, PartialEq, thiserror::Error, miette::Diagnostic)]
 #[error("{kind}")]
 #[diagnostic(forward(kind))]
-pub struct ReceivedClose {
+pub struct ReceivedCloseFrame {
     /// WebSocket close code.
     pub code: u16,
-    /// Reason text, as received.
+    /// Unparsed reason text of the WebSocket close frame.
     pub reason: String,
-    /// Decoded meaning of the code and reason.
-    pub kind: CloseKind,
+    /// Cause of the disconnect, decoded from the WebSocket close code and reason text.
+    pub kind: DecodedCloseReason,
 }
 
 /// Decoded meaning of a close frame from the broker.
 #[derive(Debug, Clone, PartialEq, thiserror::Error, miette::Diagnostic)]
-pub enum CloseKind {
+pub enum DecodedCloseReason {
     /// 1000 or 1001: the broker or the stream is shutting down. Holds the reason text.
     #[error("the broker closed the connection{}", reason_suffix(.0))]
     #[diagnostic(code(broker_going_away))]
@@ -87,7 +87,7 @@ pub enum CloseKind {
     Other {
         /// WebSocket close code.
         code: u16,
-        /// Reason text, as received.
+        /// Unparsed reason text of the WebSocket close frame.
         reason: String,
     },
 }
@@ -95,23 +95,23 @@ pub enum CloseKind {
 /// Reason that the broker gave for refusing a replay (docs/reference/protocol.md#replay).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 pub enum NotReplayableReason {
-    /// The stream is live-only and stores no rows.
+    /// The replay was refused because the stream is live-only and stores no rows.
     #[error("the stream is live-only and cannot be replayed")]
     #[diagnostic(
         code(replay_not_durable),
         help("Subscribe without an offset, or declare the stream with `durable = true`.")
     )]
     NotDurable,
-    /// The requested offset is above the stream's frontier.
+    /// The replay was refused because the requested offset is beyond the end of the stream.
     #[error("offset {} is beyond the end of the stream at {}", number(.offset), number(.end_offset))]
     #[diagnostic(code(replay_offset_ahead))]
     Ahead {
         /// Offset that the subscriber requested.
         offset: Option<u64>,
-        /// The stream's frontier.
+        /// The stream's frontier: the offset after its last row.
         end_offset: Option<u64>,
     },
-    /// The replay would exceed the stream's `max_replay`.
+    /// The replay was refused because it would have more rows than the stream's `max_replay` limit.
     #[error("offset {} is {} rows behind, the replay limit is {}", number(.offset), number(.behind), number(.max_replay))]
     #[diagnostic(
         code(replay_too_old),
@@ -120,12 +120,12 @@ pub enum NotReplayableReason {
     TooOld {
         /// Offset that the subscriber requested.
         offset: Option<u64>,
-        /// Number of rows between the requested offset and the frontier.
+        /// Number of rows that the refused replay would have had.
         behind: Option<u64>,
         /// The stream's replay limit, in rows.
         max_replay: Option<u64>,
     },
-    /// The row at the requested offset is no longer available for replay.
+    /// The replay was refused because the row at the requested offset is no longer available.
     #[error("offset {} is no longer available, the earliest is {}", number(.offset), number(.earliest))]
     #[diagnostic(
         code(replay_evicted),
@@ -146,7 +146,7 @@ pub enum NotReplayableReason {
     Other(String),
 }
 
-impl ReceivedClose {
+impl ReceivedCloseFrame {
     /// Decodes a close code and its reason. The code alone selects the kind; a malformed reason only loses the details.
     #[must_use]
     pub fn new(code: u16, reason: &str) -> Self {
@@ -154,16 +154,19 @@ impl ReceivedClose {
         let text = |key: &str| fields.get(key).and_then(Value::as_str).map(str::to_owned);
         let count = |key: &str| fields.get(key).and_then(Value::as_u64);
         let kind = match code {
-            code::NORMAL | code::GOING_AWAY => CloseKind::GoingAway(reason.to_owned()),
-            code::TOO_BIG => CloseKind::TooBig { size: count("size"), limit: count("limit") },
-            code::BAD_REQUEST => CloseKind::BadRequest(text("detail").unwrap_or_else(|| "no detail given".to_owned())),
-            code::NO_SUCH_STREAM => CloseKind::NoSuchStream(served_streams(&fields)),
-            code::SUPERSEDED => CloseKind::Superseded,
-            code::STREAM_RETIRED => {
-                CloseKind::Retired { at: fields.get("at").and_then(Value::as_i64), end_offset: count("end_offset") }
+            code::NORMAL | code::GOING_AWAY => DecodedCloseReason::GoingAway(reason.to_owned()),
+            code::TOO_BIG => DecodedCloseReason::TooBig { size: count("size"), limit: count("limit") },
+            code::BAD_REQUEST => {
+                DecodedCloseReason::BadRequest(text("detail").unwrap_or_else(|| "no detail given".to_owned()))
             }
-            code::EXACTLY_ONCE_UNAVAILABLE => CloseKind::ExactlyOnceUnavailable,
-            code::NOT_REPLAYABLE => CloseKind::NotReplayable(match text("why").as_deref() {
+            code::NO_SUCH_STREAM => DecodedCloseReason::NoSuchStream(served_streams(&fields)),
+            code::SUPERSEDED => DecodedCloseReason::Superseded,
+            code::STREAM_RETIRED => DecodedCloseReason::Retired {
+                at: fields.get("at").and_then(Value::as_i64),
+                end_offset: count("end_offset"),
+            },
+            code::EXACTLY_ONCE_UNAVAILABLE => DecodedCloseReason::ExactlyOnceUnavailable,
+            code::NOT_REPLAYABLE => DecodedCloseReason::NotReplayable(match text("why").as_deref() {
                 Some("not_durable") => NotReplayableReason::NotDurable,
                 Some("ahead") => {
                     NotReplayableReason::Ahead { offset: count("offset"), end_offset: count("end_offset") }
@@ -178,8 +181,8 @@ impl ReceivedClose {
                 }
                 other => NotReplayableReason::Other(other.unwrap_or("no reason given").to_owned()),
             }),
-            code::TOO_SLOW => CloseKind::TooSlow(count("backlog")),
-            code => CloseKind::Other { code, reason: reason.to_owned() },
+            code::TOO_SLOW => DecodedCloseReason::TooSlow(count("backlog")),
+            code => DecodedCloseReason::Other { code, reason: reason.to_owned() },
         };
         Self { code, reason: reason.to_owned(), kind }
     }
@@ -188,19 +191,19 @@ impl ReceivedClose {
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match &self.kind {
-            CloseKind::GoingAway(_) | CloseKind::TooSlow(_) => true,
-            // The broker uses 1008 for "forbidden"; the other RFC 6455 codes indicate transient failures. After 4401
-            // the next connection may have fresh credentials.
-            CloseKind::Other { code, .. } => {
+            DecodedCloseReason::GoingAway(_) | DecodedCloseReason::TooSlow(_) => true,
+            // Standard WebSocket close codes are retryable, except 1008, which the broker uses for "forbidden". Code
+            // 4401 (credentials expired) is retryable too, because the next connection may have fresh credentials.
+            DecodedCloseReason::Other { code, .. } => {
                 *code == code::CREDENTIALS_EXPIRED || (*code < 4000 && *code != code::FORBIDDEN)
             }
-            CloseKind::BadRequest(_)
-            | CloseKind::NoSuchStream(_)
-            | CloseKind::Superseded
-            | CloseKind::Retired { .. }
-            | CloseKind::ExactlyOnceUnavailable
-            | CloseKind::NotReplayable(_)
-            | CloseKind::TooBig { .. } => false,
+            DecodedCloseReason::BadRequest(_)
+            | DecodedCloseReason::NoSuchStream(_)
+            | DecodedCloseReason::Superseded
+            | DecodedCloseReason::Retired { .. }
+            | DecodedCloseReason::ExactlyOnceUnavailable
+            | DecodedCloseReason::NotReplayable(_)
+            | DecodedCloseReason::TooBig { .. } => false,
         }
     }
 }
@@ -225,32 +228,37 @@ fn number(value: &Option<u64>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{CloseReason, OffsetParam};
+    use crate::{OffsetQueryParam, WebSocketCloseReason};
 
     #[test]
     fn decodes_close_codes_and_reasons() {
-        let table: &[(u16, &str, CloseKind, bool)] = &[
-            (1000, "", CloseKind::GoingAway(String::new()), true),
-            (1001, "stream stopping", CloseKind::GoingAway("stream stopping".into()), true),
-            (1008, "forbidden", CloseKind::Other { code: 1008, reason: "forbidden".into() }, false),
-            (4401, "x", CloseKind::Other { code: 4401, reason: "x".into() }, true),
-            (1011, "x", CloseKind::Other { code: 1011, reason: "x".into() }, true),
-            (1012, "", CloseKind::Other { code: 1012, reason: String::new() }, true),
-            (4400, r#"{"error":"bad_request","detail":"d"}"#, CloseKind::BadRequest("d".into()), false),
-            (4400, "rubbish", CloseKind::BadRequest("no detail given".into()), false),
+        let table: &[(u16, &str, DecodedCloseReason, bool)] = &[
+            (1000, "", DecodedCloseReason::GoingAway(String::new()), true),
+            (1001, "stream stopping", DecodedCloseReason::GoingAway("stream stopping".into()), true),
+            (1008, "forbidden", DecodedCloseReason::Other { code: 1008, reason: "forbidden".into() }, false),
+            (4401, "x", DecodedCloseReason::Other { code: 4401, reason: "x".into() }, true),
+            (1011, "x", DecodedCloseReason::Other { code: 1011, reason: "x".into() }, true),
+            (1012, "", DecodedCloseReason::Other { code: 1012, reason: String::new() }, true),
+            (4400, r#"{"error":"bad_request","detail":"d"}"#, DecodedCloseReason::BadRequest("d".into()), false),
+            (4400, "rubbish", DecodedCloseReason::BadRequest("no detail given".into()), false),
             (
                 4404,
                 r#"{"error":"no_such_stream","serves":["a","b"]}"#,
-                CloseKind::NoSuchStream(vec!["a".into(), "b".into()]),
+                DecodedCloseReason::NoSuchStream(vec!["a".into(), "b".into()]),
                 false,
             ),
-            (4409, "{}", CloseKind::Superseded, false),
-            (4410, r#"{"at":5,"end_offset":6}"#, CloseKind::Retired { at: Some(5), end_offset: Some(6) }, false),
-            (4412, "", CloseKind::ExactlyOnceUnavailable, false),
+            (4409, "{}", DecodedCloseReason::Superseded, false),
+            (
+                4410,
+                r#"{"at":5,"end_offset":6}"#,
+                DecodedCloseReason::Retired { at: Some(5), end_offset: Some(6) },
+                false,
+            ),
+            (4412, "", DecodedCloseReason::ExactlyOnceUnavailable, false),
             (
                 4416,
                 r#"{"error":"not_replayable","why":"too_old","offset":1,"behind":4,"max_replay":3}"#,
-                CloseKind::NotReplayable(NotReplayableReason::TooOld {
+                DecodedCloseReason::NotReplayable(NotReplayableReason::TooOld {
                     offset: Some(1),
                     behind: Some(4),
                     max_replay: Some(3),
@@ -260,27 +268,27 @@ mod tests {
             (
                 4416,
                 r#"{"why":"evicted","offset":1,"earliest":11}"#,
-                CloseKind::NotReplayable(NotReplayableReason::Evicted { offset: Some(1), earliest: Some(11) }),
+                DecodedCloseReason::NotReplayable(NotReplayableReason::Evicted { offset: Some(1), earliest: Some(11) }),
                 false,
             ),
             (
                 4416,
                 r#"{"why":"ahead","offset":"x"}"#,
-                CloseKind::NotReplayable(NotReplayableReason::Ahead { offset: None, end_offset: None }),
+                DecodedCloseReason::NotReplayable(NotReplayableReason::Ahead { offset: None, end_offset: None }),
                 false,
             ),
-            (4416, "", CloseKind::NotReplayable(NotReplayableReason::Other("no reason given".into())), false),
-            (4429, r#"{"error":"too_slow","backlog":4}"#, CloseKind::TooSlow(Some(4)), true),
+            (4416, "", DecodedCloseReason::NotReplayable(NotReplayableReason::Other("no reason given".into())), false),
+            (4429, r#"{"error":"too_slow","backlog":4}"#, DecodedCloseReason::TooSlow(Some(4)), true),
             (
                 1009,
                 r#"{"error":"too_big","size":208,"limit":200}"#,
-                CloseKind::TooBig { size: Some(208), limit: Some(200) },
+                DecodedCloseReason::TooBig { size: Some(208), limit: Some(200) },
                 false,
             ),
-            (4999, "new", CloseKind::Other { code: 4999, reason: "new".into() }, false),
+            (4999, "new", DecodedCloseReason::Other { code: 4999, reason: "new".into() }, false),
         ];
         for (code, reason, kind, retryable) in table {
-            let closed = ReceivedClose::new(*code, reason);
+            let closed = ReceivedCloseFrame::new(*code, reason);
             assert_eq!((&closed.kind, closed.is_retryable()), (kind, *retryable), "{code} {reason}");
             assert!(!closed.to_string().is_empty());
         }
@@ -289,37 +297,40 @@ mod tests {
     #[test]
     fn encoded_reasons_decode() {
         use NotReplayableReason as Replay;
-        let replay = CloseKind::NotReplayable;
+        let replay = DecodedCloseReason::NotReplayable;
         for (reason, kind) in [
-            (CloseReason::BadRequest { detail: "d".into() }, CloseKind::BadRequest("d".into())),
-            (CloseReason::NoSuchStream { serves: Some(vec!["a".into()]) }, CloseKind::NoSuchStream(vec!["a".into()])),
-            (CloseReason::Superseded, CloseKind::Superseded),
+            (WebSocketCloseReason::BadRequest { detail: "d".into() }, DecodedCloseReason::BadRequest("d".into())),
             (
-                CloseReason::StreamRetired { at_us: 5, end_offset: 6 },
-                CloseKind::Retired { at: Some(5), end_offset: Some(6) },
+                WebSocketCloseReason::NoSuchStream { serves: Some(vec!["a".into()]) },
+                DecodedCloseReason::NoSuchStream(vec!["a".into()]),
             ),
-            (CloseReason::ExactlyOnceUnavailable, CloseKind::ExactlyOnceUnavailable),
-            (CloseReason::NotDurable, replay(Replay::NotDurable)),
+            (WebSocketCloseReason::Superseded, DecodedCloseReason::Superseded),
             (
-                CloseReason::Ahead { offset: OffsetParam::At(7), end_offset: 6 },
+                WebSocketCloseReason::StreamRetired { at_us: 5, end_offset: 6 },
+                DecodedCloseReason::Retired { at: Some(5), end_offset: Some(6) },
+            ),
+            (WebSocketCloseReason::ExactlyOnceUnavailable, DecodedCloseReason::ExactlyOnceUnavailable),
+            (WebSocketCloseReason::NotDurable, replay(Replay::NotDurable)),
+            (
+                WebSocketCloseReason::Ahead { offset: OffsetQueryParam::At(7), end_offset: 6 },
                 replay(Replay::Ahead { offset: Some(7), end_offset: Some(6) }),
             ),
             (
-                CloseReason::TooOld { offset: 1, behind: 4, max_replay: 3 },
+                WebSocketCloseReason::TooOld { offset: 1, behind: 4, max_replay: 3 },
                 replay(Replay::TooOld { offset: Some(1), behind: Some(4), max_replay: Some(3) }),
             ),
             (
-                CloseReason::Evicted { offset: 1, earliest: 9 },
+                WebSocketCloseReason::Evicted { offset: 1, earliest: 9 },
                 replay(Replay::Evicted { offset: Some(1), earliest: Some(9) }),
             ),
-            (CloseReason::TooSlow { backlog: 4 }, CloseKind::TooSlow(Some(4))),
+            (WebSocketCloseReason::TooSlow { backlog: 4 }, DecodedCloseReason::TooSlow(Some(4))),
             (
-                CloseReason::TooBig { size: 2, limit: 1, stream: "s".into() },
-                CloseKind::TooBig { size: Some(2), limit: Some(1) },
+                WebSocketCloseReason::TooBig { size: 2, limit: 1, stream: "s".into() },
+                DecodedCloseReason::TooBig { size: Some(2), limit: Some(1) },
             ),
-            (CloseReason::FrameTooLarge, CloseKind::TooBig { size: None, limit: None }),
+            (WebSocketCloseReason::FrameTooLarge, DecodedCloseReason::TooBig { size: None, limit: None }),
         ] {
-            assert_eq!(ReceivedClose::new(reason.code(), &reason.reason()).kind, kind);
+            assert_eq!(ReceivedCloseFrame::new(reason.code(), &reason.reason()).kind, kind);
         }
     }
 }

@@ -14,7 +14,7 @@ fn sample_schema() -> Schema {
 /// Parses a frame, asserts that the strict parser agrees, and returns the rows or the reply's error code.
 fn parse_both_ways(
     schema: Option<&Schema>,
-    numbering: PublishMode,
+    numbering: PublishFrameFormat,
     frame: impl AsRef<[u8]>,
 ) -> Result<Vec<String>, &'static str> {
     let parsed = PublishFrameParser::new().parse(schema, numbering, frame.as_ref());
@@ -32,7 +32,7 @@ fn parse_both_ways(
     }
 }
 
-fn check(schema: Option<&Schema>, numbering: PublishMode, table: &[(&str, Result<&[&str], &'static str>)]) {
+fn check(schema: Option<&Schema>, numbering: PublishFrameFormat, table: &[(&str, Result<&[&str], &'static str>)]) {
     for (frame, expected) in table {
         let expected = expected.map(|rows| rows.iter().map(|row| (*row).to_owned()).collect::<Vec<_>>());
         assert_eq!(parse_both_ways(schema, numbering, frame), expected, "{frame}");
@@ -43,7 +43,7 @@ fn check(schema: Option<&Schema>, numbering: PublishMode, table: &[(&str, Result
 fn whitespace_does_not_inflate_batch_capacity() {
     let frame = format!(r#"{{"id":1,"price":2}}{}"#, " ".repeat(100_000));
     for schema in [Some(&sample_schema()), None] {
-        let rows = PublishFrameParser::new().parse(schema, PublishMode::Plain, frame.as_bytes()).unwrap().rows;
+        let rows = PublishFrameParser::new().parse(schema, PublishFrameFormat::Plain, frame.as_bytes()).unwrap().rows;
         assert!(rows.body.capacity() < 500);
     }
 }
@@ -53,7 +53,7 @@ fn plain_frame_test_vectors() {
     let schema = sample_schema();
     check(
         Some(&schema),
-        PublishMode::Plain,
+        PublishFrameFormat::Plain,
         &[
             (r#"{"id":1,"price":1.5,"name":"a"}"#, Ok(&[r#"{"id":1,"price":1.5,"name":"a"}"#])),
             (
@@ -89,7 +89,7 @@ fn exactly_once_frame_test_vectors() {
     let schema = sample_schema();
     let first_seq = |frame: &str| match PublishFrameParser::new().parse(
         Some(&schema),
-        PublishMode::ExactlyOnce,
+        PublishFrameFormat::ExactlyOnce,
         frame.as_bytes(),
     ) {
         Ok(frame) => frame.first_seq,
@@ -104,13 +104,13 @@ fn exactly_once_frame_test_vectors() {
     );
     for seq in ["0", "-1", "true", "1.0", "\"1\"", "null", "-18446744073709551616"] {
         assert_eq!(
-            parse_both_ways(Some(&schema), PublishMode::ExactlyOnce, format!("[{seq},{row}]")),
+            parse_both_ways(Some(&schema), PublishFrameFormat::ExactlyOnce, format!("[{seq},{row}]")),
             Err("bad_frame"),
             "{seq}"
         );
     }
     for frame in [row, "[6]", "[6,[]]", "[6,5]", "[6,[5]]", "[]", "6", &format!("[6,{row},1]"), &format!("[{row}]")] {
-        assert_eq!(parse_both_ways(Some(&schema), PublishMode::ExactlyOnce, frame), Err("bad_frame"), "{frame}");
+        assert_eq!(parse_both_ways(Some(&schema), PublishFrameFormat::ExactlyOnce, frame), Err("bad_frame"), "{frame}");
     }
 }
 
@@ -119,7 +119,7 @@ fn fast_path_validates_the_sequence_number() {
     let row = r#"{"id":1,"price":1.5,"name":null}"#;
     for (seq, expected) in [("1", Ok(vec![row.to_owned()])), ("0", Err("bad_frame")), ("01", Err("bad_frame"))] {
         assert_eq!(
-            parse_both_ways(Some(&sample_schema()), PublishMode::ExactlyOnce, format!("[{seq},{row}]")),
+            parse_both_ways(Some(&sample_schema()), PublishFrameFormat::ExactlyOnce, format!("[{seq},{row}]")),
             expected,
             "{seq}"
         );
@@ -134,8 +134,9 @@ fn keys_are_compared_in_full() {
         let schema = Schema::compile_text(&document, true).unwrap();
         // With a space, the key is not matched as part of an exact canonical prefix.
         for space in ["", " "] {
-            let row =
-                |key: &str| parse_both_ways(Some(&schema), PublishMode::Plain, format!(r#"{{"{key}":{space}1}}"#));
+            let row = |key: &str| {
+                parse_both_ways(Some(&schema), PublishFrameFormat::Plain, format!(r#"{{"{key}":{space}1}}"#))
+            };
             assert_eq!(row(&name), Ok(vec![format!(r#"{{"{name}":1}}"#)]));
             for position in 0..length {
                 let other = format!("{}b{}", &name[..position], &name[position + 1..]);
@@ -153,7 +154,7 @@ fn duplicate_keys_are_merged_at_any_object_size() {
         let others = (0..count).map(|key| format!(r#","k{key}":0"#)).collect::<Vec<_>>().concat();
         let (sent, stored) = (format!(r#"{{"m":{{"a":1{others},"a":2}}}}"#), format!(r#"{{"m":{{"a":2{others}}}}}"#));
         for schema in [None, Some(&schema)] {
-            assert_eq!(parse_both_ways(schema, PublishMode::Plain, &sent), Ok(vec![stored.clone()]));
+            assert_eq!(parse_both_ways(schema, PublishFrameFormat::Plain, &sent), Ok(vec![stored.clone()]));
         }
     }
 }
@@ -162,7 +163,7 @@ fn duplicate_keys_are_merged_at_any_object_size() {
 fn schemaless_frames_are_canonicalized() {
     check(
         None,
-        PublishMode::Plain,
+        PublishFrameFormat::Plain,
         &[
             (" \t\r\n{\"a\":1}\r\n\t ", Ok(&[r#"{"a":1}"#])),
             (r#"{ "a" : [ 1 , 2 ] }"#, Ok(&[r#"{"a":[1,2]}"#])),
@@ -189,17 +190,17 @@ fn schemaless_frames_are_canonicalized() {
             ("\u{c}{}", Err("bad_frame")),
         ],
     );
-    assert_eq!(parse_both_ways(None, PublishMode::Plain, b"{\"a\":\"\xff\"}"), Err("bad_frame"));
+    assert_eq!(parse_both_ways(None, PublishFrameFormat::Plain, b"{\"a\":\"\xff\"}"), Err("bad_frame"));
 }
 
 #[test]
 fn nesting_is_bounded() {
     let nested = |depth: usize| format!("{{\"a\":{}{}}}", "[".repeat(depth), "]".repeat(depth));
     for depth in [MAX_DEPTH - 5, MAX_DEPTH - 4, MAX_DEPTH - 3, MAX_DEPTH - 2, MAX_DEPTH - 1] {
-        assert!(parse_both_ways(None, PublishMode::Plain, nested(depth)).is_ok(), "{depth}");
+        assert!(parse_both_ways(None, PublishFrameFormat::Plain, nested(depth)).is_ok(), "{depth}");
     }
     for depth in [MAX_DEPTH, MAX_DEPTH + 1, 100_000] {
-        assert_eq!(parse_both_ways(None, PublishMode::Plain, nested(depth)), Err("bad_frame"), "{depth}");
+        assert_eq!(parse_both_ways(None, PublishFrameFormat::Plain, nested(depth)), Err("bad_frame"), "{depth}");
     }
 }
 
@@ -209,15 +210,15 @@ fn a_frame_cannot_grow_without_bound() {
         (0..200).map(|index| format!("\"column_{index:040}\":{{\"type\":[\"integer\",\"null\"]}}")).collect();
     let schema = Schema::compile_text(&format!("{{\"properties\":{{{}}}}}", columns.join(",")), true).unwrap();
     let frame = |rows: usize| format!("[{}]", vec!["{}"; rows].join(","));
-    assert!(parse_both_ways(Some(&schema), PublishMode::Plain, frame(100)).is_ok());
-    assert_eq!(parse_both_ways(Some(&schema), PublishMode::Plain, frame(10_000)), Err("rejected"));
+    assert!(parse_both_ways(Some(&schema), PublishFrameFormat::Plain, frame(100)).is_ok());
+    assert_eq!(parse_both_ways(Some(&schema), PublishFrameFormat::Plain, frame(10_000)), Err("rejected"));
     // The limit also applies to a single row that expands through a list of structs.
     let within = format!("{{\"type\":\"object\",\"properties\":{{{}}}}}", columns.join(","));
     let list = format!("{{\"properties\":{{\"l\":{{\"type\":\"array\",\"items\":{within}}}}},\"required\":[\"l\"]}}");
     let schema = Schema::compile_text(&list, true).unwrap();
     let row = |items: usize| format!("{{\"l\":[{}]}}", vec!["{}"; items].join(","));
-    assert!(parse_both_ways(Some(&schema), PublishMode::Plain, row(100)).is_ok());
-    assert_eq!(parse_both_ways(Some(&schema), PublishMode::Plain, row(300_000)), Err("rejected"));
+    assert!(parse_both_ways(Some(&schema), PublishFrameFormat::Plain, row(100)).is_ok());
+    assert_eq!(parse_both_ways(Some(&schema), PublishFrameFormat::Plain, row(300_000)), Err("rejected"));
 }
 
 /// Generates JSON frames, some with an inserted or changed byte or a truncation.
@@ -286,15 +287,15 @@ fn canonical_rows_are_copied_and_others_are_not() {
     let row = |x: &str, s: &str| format!(r#"{{"n":-12,"i":0,"x":{x},"s":{s},"a column of a long name":true}}"#);
     // "Copied" means that the fast path accepts the row and leaves it unchanged.
     let is_copied = |row: &str| {
-        let rows =
-            copy_canonical(&schema, PublishMode::Plain, format!("[{row},{row}]").as_bytes()).map(|frame| frame.rows);
-        let numbered = copy_canonical(&schema, PublishMode::ExactlyOnce, format!("[5,{row}]").as_bytes());
-        let single = copy_canonical(&schema, PublishMode::Plain, row.as_bytes());
+        let rows = copy_canonical(&schema, PublishFrameFormat::Plain, format!("[{row},{row}]").as_bytes())
+            .map(|frame| frame.rows);
+        let numbered = copy_canonical(&schema, PublishFrameFormat::ExactlyOnce, format!("[5,{row}]").as_bytes());
+        let single = copy_canonical(&schema, PublishFrameFormat::Plain, row.as_bytes());
         assert_eq!(
             rows.is_some(),
             single.is_some() && numbered.is_some_and(|it| it.first_seq == Some(SequenceNumber::Small(5)))
         );
-        let _ = parse_both_ways(Some(&schema), PublishMode::Plain, row);
+        let _ = parse_both_ways(Some(&schema), PublishFrameFormat::Plain, row);
         rows.is_some_and(|rows| rows.iter().eq([row.as_bytes(); 2]))
     };
     for x in [
@@ -341,9 +342,9 @@ fn canonical_rows_are_copied_and_others_are_not() {
     }
     assert!(is_copied(&row("1.5", "null").replace("true", "false")));
     assert!(!is_copied(&row("1.5", "null").replace("true", "1")));
-    assert!(copy_canonical(&schema, PublishMode::Plain, b"[]").is_none());
+    assert!(copy_canonical(&schema, PublishFrameFormat::Plain, b"[]").is_none());
     let not_utf8 = row("1.5", "\"\u{e9}\"").into_bytes().into_iter().filter(|byte| *byte != 0xa9).collect::<Vec<_>>();
-    assert!(copy_canonical(&schema, PublishMode::Plain, &not_utf8).is_none());
+    assert!(copy_canonical(&schema, PublishFrameFormat::Plain, &not_utf8).is_none());
 }
 
 #[test]
@@ -360,9 +361,9 @@ fn fast_path_accepts_common_serializer_output() {
             r#"{"a":null,"f":null,"h":null,"l":[{"x":5.0,"i":null},{"x":1e-7,"i":1767225600}]}"#,
         ),
     ] {
-        let copied = copy_canonical(&schema, PublishMode::Plain, frame.as_bytes()).expect(frame);
+        let copied = copy_canonical(&schema, PublishFrameFormat::Plain, frame.as_bytes()).expect(frame);
         assert_eq!(String::from_utf8_lossy(copied.rows.row(0)), expected);
-        assert_eq!(Ok(copied), parse_strict(Some(&schema), PublishMode::Plain, frame.as_bytes()));
+        assert_eq!(Ok(copied), parse_strict(Some(&schema), PublishFrameFormat::Plain, frame.as_bytes()));
     }
     for frame in [
         r#","f":1.0}"#,
@@ -383,7 +384,7 @@ fn fast_path_accepts_common_serializer_output() {
         r#"{"l":[{"x":1},]}"#,
         "{\"a\":1}\u{c}",
     ] {
-        assert_eq!(copy_canonical(&schema, PublishMode::Plain, frame.as_bytes()), None, "{frame}");
+        assert_eq!(copy_canonical(&schema, PublishFrameFormat::Plain, frame.as_bytes()), None, "{frame}");
     }
 }
 
@@ -393,7 +394,7 @@ proptest! {
     #[test]
     fn fast_path_matches_strict_parser(frame in nearly_canonical()) {
         let schema = Schema::compile_text(FLAT_SCHEMA, true).unwrap();
-        for numbering in [PublishMode::Plain, PublishMode::ExactlyOnce] {
+        for numbering in [PublishFrameFormat::Plain, PublishFrameFormat::ExactlyOnce] {
             let _ = parse_both_ways(Some(&schema), numbering, &frame);
         }
     }
@@ -403,13 +404,13 @@ proptest! {
         text in "-?(0|[1-9][0-9]{0,14})[.](0{0,5}[0-9]{0,14}[1-9]|0)(e-?[0-9]{1,2})?",
     ) {
         let schema = Schema::compile_text(r#"{"properties":{"x":{"type":"number"}},"required":["x"]}"#, true).unwrap();
-        let _ = parse_both_ways(Some(&schema), PublishMode::Plain, format!("{{\"x\":{text}}}"));
+        let _ = parse_both_ways(Some(&schema), PublishFrameFormat::Plain, format!("{{\"x\":{text}}}"));
     }
 
     #[test]
     fn simd_parser_matches_strict_parser(frame in mutated_frame()) {
         let schema = sample_schema();
-        for numbering in [PublishMode::Plain, PublishMode::ExactlyOnce] {
+        for numbering in [PublishFrameFormat::Plain, PublishFrameFormat::ExactlyOnce] {
             let _ = parse_both_ways(None, numbering, &frame);
             let _ = parse_both_ways(Some(&schema), numbering, &frame);
         }
@@ -418,7 +419,7 @@ proptest! {
     #[test]
     fn doubles_are_read_exactly(text in "-?(0|[1-9][0-9]{0,30})([.][0-9]{1,30})?([eE][-+]?[0-9]{1,3})?") {
         let frame = format!("{{\"a\":[{text}]}}");
-        if let Ok(rows) = parse_both_ways(None, PublishMode::Plain, &frame)
+        if let Ok(rows) = parse_both_ways(None, PublishFrameFormat::Plain, &frame)
             && text.contains(['.', 'e', 'E'])
         {
             let expected = ryu::Buffer::new().format_finite(text.parse::<f64>().unwrap()).to_owned();
@@ -432,7 +433,7 @@ fn buffers_are_freed_after_a_large_frame() {
     let mut parser = PublishFrameParser::new();
     let frame = format!("{{\"a\":\"{}\"}}", "x".repeat(4 * MAX_RETAINED_FRAME_BYTES));
     for _ in 0..2 {
-        let rows = parser.parse(None, PublishMode::Plain, frame.as_bytes()).unwrap().rows;
+        let rows = parser.parse(None, PublishFrameFormat::Plain, frame.as_bytes()).unwrap().rows;
         assert_eq!(rows.row(0), frame.as_bytes());
         assert!(parser.input.capacity() < 2 * INITIAL_BUFFER_BYTES);
     }
@@ -442,7 +443,7 @@ fn buffers_are_freed_after_a_large_frame() {
 fn parser_keeps_no_state_between_frames() {
     let mut parser = PublishFrameParser::new();
     for frame in ["{\"a\":\"\\u0041long enough to leave something behind\"}", "{", "{\"b\":1}", "", "{}"] {
-        let fresh = PublishFrameParser::new().parse(None, PublishMode::Plain, frame.as_bytes());
-        assert_eq!(parser.parse(None, PublishMode::Plain, frame.as_bytes()), fresh);
+        let fresh = PublishFrameParser::new().parse(None, PublishFrameFormat::Plain, frame.as_bytes());
+        assert_eq!(parser.parse(None, PublishFrameFormat::Plain, frame.as_bytes()), fresh);
     }
 }

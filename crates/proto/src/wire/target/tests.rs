@@ -16,7 +16,7 @@ fn detail(target: &str) -> String {
 }
 
 /// Parses `offset=value`; `None` if the target is rejected.
-fn offset_of(value: &str) -> Option<OffsetParam> {
+fn offset_of(value: &str) -> Option<OffsetQueryParam> {
     parse_target(format!("/d?offset={value}").as_bytes()).ok().and_then(|target| target.offset)
 }
 
@@ -65,8 +65,8 @@ fn validates_managed_names() {
 #[test]
 fn parses_query_parameters() {
     let target = parse_target(b"/d?&&offset=1&%6Fffset=5&where={%22a%22:+%22x=y%22}&&").unwrap();
-    assert_eq!(target.offset, Some(OffsetParam::At(5)));
-    assert_eq!(target.filter.as_ref().map(RowFilter::text), Some(r#"{"a":"x=y"}"#));
+    assert_eq!(target.offset, Some(OffsetQueryParam::At(5)));
+    assert_eq!(target.filter.as_ref().map(ParsedRowFilter::text), Some(r#"{"a":"x=y"}"#));
     assert!(!target.publish);
 
     for query in ["publish", "publish=0", "publish=", "publish&publish=1"] {
@@ -76,7 +76,7 @@ fn parses_query_parameters() {
     let target = parse_target(b"/d?publish&publisher=en%20r%2F1").unwrap();
     assert_eq!(target.publisher.as_deref(), Some("en r/1"));
     assert_eq!(parse_target(b"/d?").unwrap(), parse_target(b"/d").unwrap());
-    assert_eq!(parse_target(b"/d?where={}").unwrap().filter.as_ref().map(RowFilter::text), Some("{}"));
+    assert_eq!(parse_target(b"/d?where={}").unwrap().filter.as_ref().map(ParsedRowFilter::text), Some("{}"));
 }
 
 #[test]
@@ -94,11 +94,11 @@ fn parses_offsets() {
         ("%C2%A05%E2%80%A8", 5),
         ("9223372036854775807", i64::MAX),
     ] {
-        assert_eq!(offset_of(value), Some(OffsetParam::At(expected)), "{value}");
+        assert_eq!(offset_of(value), Some(OffsetQueryParam::At(expected)), "{value}");
     }
     for digits in ["9223372036854775808", &"9".repeat(60)] {
-        assert_eq!(offset_of(digits), Some(OffsetParam::BeyondI64(digits.to_owned())));
-        assert_eq!(offset_of(&format!("+00_0{digits}")), Some(OffsetParam::BeyondI64(digits.to_owned())));
+        assert_eq!(offset_of(digits), Some(OffsetQueryParam::BeyondI64(digits.to_owned())));
+        assert_eq!(offset_of(&format!("+00_0{digits}")), Some(OffsetQueryParam::BeyondI64(digits.to_owned())));
     }
     for value in [
         "",
@@ -152,7 +152,7 @@ fn parses_conflation_parameters() {
     let parsed = |query: &str| parse_target(format!("/d?{query}").as_bytes()).map(|target| target.conflate);
     let conflate = |columns: &[&str], every_ms| {
         let columns = columns.iter().map(ToString::to_string).collect();
-        Ok(Some(ConflationParams { columns, every_ms }))
+        Ok(Some(ConflationQueryParams { columns, every_ms }))
     };
     assert_eq!(parsed("conflate=symbol"), conflate(&["symbol"], 100));
     assert_eq!(parsed("every_ms=%2060_000&conflate=a%20b,%C3%A9&offset=0"), conflate(&["a b", "\u{e9}"], 60_000));
@@ -267,14 +267,14 @@ proptest! {
         prop_assert_eq!(target.publisher.as_deref(), Some(id.as_str()));
         let text = crate::json::JsonValue::Object(vec![(key, crate::json::JsonValue::Int(1))]).to_text();
         let target = parse_target(format!("/{}?where={}", encode(&name).replace('+', "%20"), encode(&text)).as_bytes()).unwrap();
-        prop_assert_eq!(target.filter.as_ref().map(RowFilter::text), Some(text.as_str()));
+        prop_assert_eq!(target.filter.as_ref().map(ParsedRowFilter::text), Some(text.as_str()));
     }
 
     #[test]
     fn offset_parsing_matches_reference(text in "[ \t]{0,2}[-+]?[0-9_]{0,24}[ x.]{0,1}") {
         let got = match offset(&text) {
-            Ok(OffsetParam::At(value)) => Some(value.to_string()),
-            Ok(OffsetParam::BeyondI64(digits)) => Some(digits),
+            Ok(OffsetQueryParam::At(value)) => Some(value.to_string()),
+            Ok(OffsetQueryParam::BeyondI64(digits)) => Some(digits),
             Err(_) => None,
         };
         prop_assert_eq!(got, reference_offset(&text));

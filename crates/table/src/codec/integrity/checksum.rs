@@ -56,7 +56,7 @@ impl<W> ChecksumWriter<W> {
         self.hasher.reset();
     }
 
-    /// Records the checksum of the bytes written since the row group began.
+    /// Finishes the CRC-32 of the Parquet row group just written and keeps it for the file's footer.
     pub(crate) fn end_group(&mut self) {
         self.checksums += &format!("{:0CRC_HEX_DIGITS$x}", std::mem::take(&mut self.hasher).finalize());
     }

@@ -26,11 +26,11 @@ enum ThriftType {
     Double,
     Text,
     List(&'static ThriftType),
-    /// A Thrift struct with the types of its fields, starting at field id 1.
+    /// Expects a Thrift struct whose fields have these types, in order from field id 1.
     Struct(&'static [ThriftType]),
-    /// The `name` field of a `SchemaElement`.
+    /// Expects the `name` of a Parquet `SchemaElement`, whose length counts towards the memory limit for column paths.
     Name,
-    /// The `num_children` field of a `SchemaElement`.
+    /// Expects the `num_children` of a Parquet `SchemaElement`, which is used to track the schema's nesting depth.
     Children,
     /// A Thrift field that the parquet crate does not know and skips according to its wire type.
     Unknown,
@@ -73,19 +73,19 @@ pub(crate) fn check(footer: &[u8]) -> Result<(), String> {
 
 struct FooterValidator<'a> {
     rest: &'a [u8],
-    /// `num_children` of the schema element being parsed.
+    /// Child count (`num_children`) of the Parquet schema element being parsed.
     children: Option<u64>,
     name_bytes: u64,
     /// Stack of the Parquet schema groups that enclose the schema element being parsed.
-    open_groups: Vec<EnclosingParquetGroup>,
+    open_groups: Vec<ParquetSchemaStackFrame>,
     /// Remaining bytes of memory that the Parquet footer's column paths may take when decoded.
     path_budget: u64,
 }
 
-struct EnclosingParquetGroup {
-    /// Number of the group's children not yet parsed.
+struct ParquetSchemaStackFrame {
+    /// Number of child fields of a Parquet schema group that have not been parsed yet.
     remaining_children: u64,
-    /// Memory taken by the names from the schema root down to this group, in bytes.
+    /// Bytes of memory taken by a Parquet schema group's path: all field names from the schema root down to the group.
     path_bytes: u64,
 }
 
@@ -185,7 +185,9 @@ impl FooterValidator<'_> {
         }
         match self.children.take() {
             None | Some(0) => self.path_budget = self.path_budget.checked_sub(path_bytes)?,
-            Some(remaining_children) => self.open_groups.push(EnclosingParquetGroup { remaining_children, path_bytes }),
+            Some(remaining_children) => {
+                self.open_groups.push(ParquetSchemaStackFrame { remaining_children, path_bytes })
+            }
         }
         (self.open_groups.len() <= MAX_SCHEMA_DEPTH).then_some(())
     }

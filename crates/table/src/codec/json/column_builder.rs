@@ -9,7 +9,7 @@ use arrow::array::{
 use arrow::buffer::{Buffer, NullBuffer, OffsetBuffer, ScalarBuffer};
 use arrow::datatypes::{ArrowPrimitiveType, DataType, Field, Float32Type, Float64Type, Int32Type, Int64Type};
 use arrow::error::ArrowError;
-use streamcast_proto::{BinaryEncoding, Column, ColumnKind};
+use streamcast_proto::{BinaryTextEncoding, Column, ColumnDataType};
 
 use super::scanner::{JsonCursor, JsonScanError};
 
@@ -30,8 +30,8 @@ enum ColumnValueBuffer {
     Float32(Vec<f32>),
     Float64(Vec<f64>),
     String(ByteStringBuffer),
-    Binary { encoding: BinaryEncoding, strings: ByteStringBuffer },
-    Fixed { encoding: BinaryEncoding, width: usize, bytes: Vec<u8> },
+    Binary { encoding: BinaryTextEncoding, strings: ByteStringBuffer },
+    Fixed { encoding: BinaryTextEncoding, width: usize, bytes: Vec<u8> },
     Struct { key_prefixes: Vec<Box<[u8]>>, fields: Vec<ColumnBuilder> },
     Map { ends: Vec<i32>, keys: ByteStringBuffer, values: Box<ColumnBuilder> },
     List { ends: Vec<i32>, items: Box<ColumnBuilder> },
@@ -72,7 +72,8 @@ fn offsets(ends: &mut Vec<i32>) -> OffsetBuffer<i32> {
     OffsetBuffer::new(ScalarBuffer::from(taken))
 }
 
-/// Takes the vector's contents and preallocates as much again, because consecutive batches have similar sizes.
+/// Like `mem::take`, but leaves a vector with capacity for as many values again, because the next record batch will
+/// have a similar size.
 pub(crate) fn take_keeping_capacity<T>(values: &mut Vec<T>) -> Vec<T> {
     let empty = Vec::with_capacity(values.len());
     std::mem::replace(values, empty)
@@ -83,30 +84,30 @@ impl ColumnBuilder {
         Self::new(&column.kind, column.nullable)
     }
 
-    fn new(kind: &ColumnKind, nullable: bool) -> Self {
+    fn new(kind: &ColumnDataType, nullable: bool) -> Self {
         let values = match kind {
-            ColumnKind::Bool => ColumnValueBuffer::Bool(BooleanBufferBuilder::new(0)),
-            ColumnKind::Int32 => ColumnValueBuffer::Int32(Vec::new()),
-            ColumnKind::Int64 => ColumnValueBuffer::Int64(Vec::new()),
-            ColumnKind::Float32 => ColumnValueBuffer::Float32(Vec::new()),
-            ColumnKind::Float64 => ColumnValueBuffer::Float64(Vec::new()),
-            ColumnKind::String => ColumnValueBuffer::String(ByteStringBuffer::new()),
-            ColumnKind::Binary { encoding, width_bytes: None | Some(0) } => {
+            ColumnDataType::Bool => ColumnValueBuffer::Bool(BooleanBufferBuilder::new(0)),
+            ColumnDataType::Int32 => ColumnValueBuffer::Int32(Vec::new()),
+            ColumnDataType::Int64 => ColumnValueBuffer::Int64(Vec::new()),
+            ColumnDataType::Float32 => ColumnValueBuffer::Float32(Vec::new()),
+            ColumnDataType::Float64 => ColumnValueBuffer::Float64(Vec::new()),
+            ColumnDataType::String => ColumnValueBuffer::String(ByteStringBuffer::new()),
+            ColumnDataType::Binary { encoding, width_bytes: None | Some(0) } => {
                 ColumnValueBuffer::Binary { encoding: *encoding, strings: ByteStringBuffer::new() }
             }
-            ColumnKind::Binary { encoding, width_bytes: Some(width) } => {
+            ColumnDataType::Binary { encoding, width_bytes: Some(width) } => {
                 ColumnValueBuffer::Fixed { encoding: *encoding, width: *width as usize, bytes: Vec::new() }
             }
-            ColumnKind::Struct(fields) => ColumnValueBuffer::Struct {
+            ColumnDataType::Struct(fields) => ColumnValueBuffer::Struct {
                 key_prefixes: fields.as_slice().iter().map(|field| field.key_prefix().into()).collect(),
                 fields: fields.as_slice().iter().map(Self::for_column).collect(),
             },
-            ColumnKind::Map(element) => ColumnValueBuffer::Map {
+            ColumnDataType::Map(element) => ColumnValueBuffer::Map {
                 ends: vec![0],
                 keys: ByteStringBuffer::new(),
                 values: Box::new(Self::new(&element.kind, element.nullable)),
             },
-            ColumnKind::List(element) => {
+            ColumnDataType::List(element) => {
                 ColumnValueBuffer::List { ends: vec![0], items: Box::new(Self::new(&element.kind, element.nullable)) }
             }
         };
@@ -309,7 +310,11 @@ fn parse_f32(cursor: &mut JsonCursor<'_>) -> Result<f32, JsonScanError> {
     Ok(value as f32)
 }
 
-fn parse_binary(encoding: BinaryEncoding, cursor: &mut JsonCursor<'_>, out: &mut Vec<u8>) -> Result<(), JsonScanError> {
+fn parse_binary(
+    encoding: BinaryTextEncoding,
+    cursor: &mut JsonCursor<'_>,
+    out: &mut Vec<u8>,
+) -> Result<(), JsonScanError> {
     let text = cursor.plain_string()?;
     let decoded = std::str::from_utf8(text).ok().and_then(|text| encoding.decode(text, out));
     match decoded {

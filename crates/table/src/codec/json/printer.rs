@@ -8,7 +8,7 @@ use arrow::array::{
 use arrow::buffer::{NullBuffer, OffsetBuffer};
 use arrow::datatypes::{Float32Type, Float64Type, Int32Type, Int64Type};
 use streamcast_proto::json::{push_f64, push_i64, push_string};
-use streamcast_proto::{BinaryEncoding, Column, ColumnKind};
+use streamcast_proto::{BinaryTextEncoding, Column, ColumnDataType};
 
 /// Prints the values of one Arrow column as canonical JSON.
 #[derive(Debug)]
@@ -25,8 +25,8 @@ enum DowncastArrowArray {
     Float32(Float32Array),
     Float64(Float64Array),
     String(StringArray),
-    Binary(BinaryArray, BinaryEncoding),
-    Fixed(FixedSizeBinaryArray, BinaryEncoding),
+    Binary(BinaryArray, BinaryTextEncoding),
+    Fixed(FixedSizeBinaryArray, BinaryTextEncoding),
     Struct(Vec<(Box<[u8]>, ColumnJsonPrinter)>),
     Map { offsets: OffsetBuffer<i32>, keys: StringArray, values: Box<ColumnJsonPrinter> },
     List { offsets: OffsetBuffer<i32>, items: Box<ColumnJsonPrinter> },
@@ -42,28 +42,28 @@ impl ColumnJsonPrinter {
             .ok_or_else(|| format!("column {:?} has unexpected type {}", column.name, array.data_type()))
     }
 
-    fn new(kind: &ColumnKind, nullable: bool, array: &ArrayRef) -> Option<Self> {
+    fn new(kind: &ColumnDataType, nullable: bool, array: &ArrayRef) -> Option<Self> {
         let values = match kind {
-            ColumnKind::Bool => DowncastArrowArray::Bool(array.as_boolean_opt()?.clone()),
-            ColumnKind::Int32 => DowncastArrowArray::Int32(array.as_primitive_opt::<Int32Type>()?.clone()),
-            ColumnKind::Int64 => DowncastArrowArray::Int64(array.as_primitive_opt::<Int64Type>()?.clone()),
-            ColumnKind::Float32 => DowncastArrowArray::Float32(array.as_primitive_opt::<Float32Type>()?.clone()),
-            ColumnKind::Float64 => DowncastArrowArray::Float64(array.as_primitive_opt::<Float64Type>()?.clone()),
-            ColumnKind::String => DowncastArrowArray::String(array.as_string_opt::<i32>()?.clone()),
-            ColumnKind::Binary { encoding, width_bytes: None | Some(0) } => {
+            ColumnDataType::Bool => DowncastArrowArray::Bool(array.as_boolean_opt()?.clone()),
+            ColumnDataType::Int32 => DowncastArrowArray::Int32(array.as_primitive_opt::<Int32Type>()?.clone()),
+            ColumnDataType::Int64 => DowncastArrowArray::Int64(array.as_primitive_opt::<Int64Type>()?.clone()),
+            ColumnDataType::Float32 => DowncastArrowArray::Float32(array.as_primitive_opt::<Float32Type>()?.clone()),
+            ColumnDataType::Float64 => DowncastArrowArray::Float64(array.as_primitive_opt::<Float64Type>()?.clone()),
+            ColumnDataType::String => DowncastArrowArray::String(array.as_string_opt::<i32>()?.clone()),
+            ColumnDataType::Binary { encoding, width_bytes: None | Some(0) } => {
                 DowncastArrowArray::Binary(array.as_binary_opt::<i32>()?.clone(), *encoding)
             }
-            ColumnKind::Binary { encoding, .. } => {
+            ColumnDataType::Binary { encoding, .. } => {
                 DowncastArrowArray::Fixed(array.as_fixed_size_binary_opt()?.clone(), *encoding)
             }
-            ColumnKind::Struct(fields) => {
+            ColumnDataType::Struct(fields) => {
                 let arrays = array.as_struct_opt()?.columns();
                 let printers = fields.as_slice().iter().zip(arrays).map(|(field, array)| {
                     Some((field.key_prefix().into(), Self::new(&field.kind, field.nullable, array)?))
                 });
                 DowncastArrowArray::Struct(printers.collect::<Option<_>>()?)
             }
-            ColumnKind::Map(element) => {
+            ColumnDataType::Map(element) => {
                 let map = array.as_map_opt()?;
                 DowncastArrowArray::Map {
                     offsets: map.offsets().clone(),
@@ -71,7 +71,7 @@ impl ColumnJsonPrinter {
                     values: Box::new(Self::new(&element.kind, element.nullable, map.values())?),
                 }
             }
-            ColumnKind::List(element) => {
+            ColumnDataType::List(element) => {
                 let list = array.as_list_opt::<i32>()?;
                 DowncastArrowArray::List {
                     offsets: list.offsets().clone(),
@@ -148,7 +148,7 @@ fn push_finite(out: &mut Vec<u8>, value: f64) {
     }
 }
 
-fn push_bytes(out: &mut Vec<u8>, bytes: &[u8], encoding: BinaryEncoding) {
+fn push_bytes(out: &mut Vec<u8>, bytes: &[u8], encoding: BinaryTextEncoding) {
     out.push(b'"');
     encoding.encode(bytes, out);
     out.push(b'"');

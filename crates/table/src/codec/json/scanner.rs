@@ -4,7 +4,7 @@
 /// Position and cause of a deviation from canonical JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct JsonScanError {
-    /// Byte position in the row.
+    /// Byte position in the row's JSON text at which parsing failed.
     pub position: usize,
     /// Description of the JSON token that the scanner expected.
     pub reason: &'static str,
@@ -50,7 +50,7 @@ impl<'a> JsonCursor<'a> {
         Ok(())
     }
 
-    /// Consumes `text` if it comes next, and returns whether it did.
+    /// Advances the JSON scanner past `text` if the input continues with it, and returns whether it did.
     #[inline]
     pub(crate) fn eat(&mut self, text: &[u8]) -> bool {
         let found = self.line[self.position..].starts_with(text);
@@ -107,7 +107,8 @@ impl<'a> JsonCursor<'a> {
             0 => return self.fail("expected an integer"),
             1..=18 => value as i64,
             _ => {
-                // The slice is ASCII digits with an optional sign, so it is valid UTF-8.
+                // UTF-8 decoding cannot fail here, because the scanned integer consists of ASCII digits and an optional
+                // sign.
                 let text =
                     std::str::from_utf8(&self.line[start - usize::from(negative)..self.position]).unwrap_or_default();
                 return match text.parse() {

@@ -19,14 +19,14 @@ pub(crate) struct OrderedBatchReader {
     file: ParquetFile,
     clusters: VecDeque<OverlappingRowGroups>,
     from: i64,
-    /// Remaining batches of the current row group.
+    /// Iterator over the unread record batches of the Parquet row group being read.
     reader: Option<RowGroupBatches>,
 }
 
 /// A record batch with the permutation that sorts it by offset. May include rows outside the requested range.
 #[derive(Debug)]
 pub(crate) struct OffsetOrderedBatch {
-    /// The decoded rows, with all columns of the table.
+    /// Rows decoded from a Parquet file, with all columns of the Iceberg table.
     pub rows: RecordBatch,
     /// Row indices in offset order; `None` if the rows are already sorted.
     pub order: Option<Vec<u32>>,
@@ -47,13 +47,13 @@ impl OrderedBatchReader {
         &self.file
     }
 
-    /// Returns the number of column decoders currently allocated.
+    /// Returns the number of Parquet column decoders that the reader currently holds, for estimating its memory use.
     pub(crate) fn decoder_count(&self) -> usize {
         let columns = self.file.metadata().file_metadata().schema_descr().num_columns();
         if matches!(self.reader, Some(RowGroupBatches::Streamed(_))) { columns } else { 0 }
     }
 
-    /// Returns the next batch, or `None` at the end of the range.
+    /// Returns the Parquet file's next record batch, or `None` once the requested offset range has been read.
     pub(crate) fn next(&mut self) -> Result<Option<OffsetOrderedBatch>, String> {
         loop {
             if let Some(reader) = &mut self.reader {
@@ -87,7 +87,8 @@ impl OrderedBatchReader {
         }
         let mut batches = Vec::new();
         for group in &cluster.groups {
-            // A row group that is read on its own was already fetched when its offset column was scanned.
+            // Download the Parquet row groups only if several are sorted together. A single one was already downloaded
+            // to check whether its rows are in offset order.
             if cluster.groups.len() > 1 {
                 self.file.fetch(*group)?;
             }

@@ -26,16 +26,17 @@ pub(crate) struct ParquetFile {
     source: ParquetSource,
     metadata: ArrowReaderMetadata,
     layout: TableLayout,
-    /// Ascending indices of the file's top-level columns that exist in the layout.
+    /// Indices of the Parquet file's top-level columns to decode, ascending; columns that the table does not have are
+    /// left out.
     projection: Vec<usize>,
 }
 
 /// Iterator over the record batches of one row group.
 #[derive(Debug)]
 pub(crate) enum RowGroupBatches {
-    /// The row group's record batches are decoded on demand.
+    /// Decodes the Parquet row group lazily, one record batch at a time.
     Streamed(ParquetRecordBatchReader),
-    /// The whole row group, already decoded into one batch.
+    /// Yields the whole Parquet row group as a single record batch that was decoded in advance.
     Materialized(Option<RecordBatch>),
 }
 
@@ -76,7 +77,8 @@ impl ParquetFile {
                 Err(_) => return Err(format!("missing column {name:?}")),
             }
         }
-        // Older footers have no checksum, and a column with a corrupt name would be read as all nulls.
+        // Reject unknown column names in Parquet files that this program wrote. Older footers have no checksum, so a
+        // corrupted name would otherwise make the real column read as all nulls.
         let is_unknown = |name: &&String| layout.column_index(name).is_none();
         if let Some(name) = schema.fields().iter().map(|field| field.name()).find(is_unknown)
             && checksum::stored_checksums(metadata.metadata()).is_some()
@@ -122,8 +124,9 @@ impl ParquetFile {
             .is_err())
     }
 
-    /// Reads a Parquet row group in stored order. If the column encodings allow it, skips the rows before the first
-    /// requested offset, which `probe` has counted. Cast the batches with [`ParquetFile::conform`].
+    /// Reads a Parquet row group in stored order, skipping the leading rows that `probe` found to be below the
+    /// requested offset if the column encodings allow it. Callers cast the batches to the table's types with
+    /// [`ParquetFile::conform`].
     pub(crate) fn read_row_group(
         &self,
         group: usize,
@@ -154,8 +157,9 @@ impl ParquetFile {
         reader(&self.projection, plan::batch_rows(group_metadata)).map(RowGroupBatches::Streamed)
     }
 
-    /// Decodes a row group one column band at a time and joins the bands into one batch. Returns `None` unless each
-    /// band yields exactly `rows` rows, since the footer's row count may be corrupt.
+    /// Decodes a wide Parquet row group a few columns at a time, to limit decoder memory, and joins the columns into
+    /// one batch. Returns `None` unless every column has exactly `rows` rows, since the footer's row count may be
+    /// corrupt.
     fn read_in_bands(
         &self,
         rows: usize,
@@ -181,7 +185,7 @@ impl ParquetFile {
         RecordBatch::try_new(Arc::new(Schema::new(fields)), columns).map(Some).map_err(|error| error.to_string())
     }
 
-    /// Casts a decoded batch to the table layout.
+    /// Casts a record batch decoded from the Parquet file to the table's Arrow schema.
     pub(crate) fn conform(&self, batch: &RecordBatch) -> Result<RecordBatch, String> {
         conform::batch(batch, &self.layout)
     }
@@ -293,7 +297,8 @@ impl ParquetFile {
             .collect()
     }
 
-    /// Builds the file's [`DataFile`] entry for the catalog and the Iceberg table.
+    /// Builds the Parquet file's [`DataFile`] metadata (offset range, size, column statistics), which the catalog and
+    /// the Iceberg table record.
     pub(crate) fn describe(&self, uri: &str) -> Result<DataFile, String> {
         let extent = |name: &str| {
             let all = self.extents(name)?.into_iter().flatten();

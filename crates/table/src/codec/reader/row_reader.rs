@@ -47,7 +47,7 @@ pub struct ParquetRow<'a> {
 #[derive(Debug)]
 struct DecodedBatch {
     rows: RecordBatch,
-    /// The rows' JSON text, for a schemaless stream.
+    /// For a stream without a schema, the single string column that holds each row's JSON text.
     raw_json: Option<StringArray>,
     key_prefixes: Vec<Box<[u8]>>,
     printers: Vec<ColumnJsonPrinter>,
@@ -171,7 +171,8 @@ impl ParquetRowReader {
         self.lines.next += 1;
     }
 
-    /// Returns the bytes held in decoded batches and decoders; `None` after the file was released.
+    /// Returns the bytes of memory that the reader's Arrow batches and Parquet decoders use; `None` once the reader has
+    /// closed its file.
     #[must_use]
     pub fn decoded_bytes(&self) -> Option<usize> {
         let decoders = self.batches.as_ref()?.decoder_count();
@@ -184,8 +185,8 @@ impl ParquetRowReader {
         self.lines.bytes()
     }
 
-    /// Buffers about `bytes` of upcoming rows, then closes the file and frees the decoders. Returns the offset of the
-    /// first row that was not buffered, if any.
+    /// Reduces the reader's memory use: buffers about `bytes` of upcoming rows as JSON, then closes the Parquet file
+    /// and frees its decoders. Returns the offset of the first row that was not buffered, if any.
     ///
     /// # Errors
     /// [`ParquetCodecError::Unreadable`] if the file is corrupt. Every later call fails too.
@@ -257,7 +258,8 @@ impl DecodedBatch {
         })
     }
 
-    /// Prints the next rows whose offsets are in `range`. Returns false once the batch is exhausted.
+    /// Serializes the record batch's next rows with offsets in `range` as JSON into `lines`. Returns false once the
+    /// batch is exhausted.
     fn print(
         &mut self,
         lines: &mut JsonRowBuffer,

@@ -26,14 +26,14 @@ pub trait RangeReader: Send + Sync {
 
 /// Random-access source of one Parquet file's bytes. Clones share the file handle and the prefetch buffer.
 #[derive(Clone)]
-pub struct ParquetSource(Arc<ParquetSourceState>);
+pub struct ParquetSource(Arc<ParquetSourceInner>);
 
-struct ParquetSourceState {
-    /// Path or URI shown in errors.
+struct ParquetSourceInner {
+    /// Path or URI of the Parquet file, for error messages.
     name: String,
     length: u64,
     backend: ParquetSourceBackend,
-    /// Start position and bytes of the most recently prefetched range.
+    /// Read cache for a remote Parquet file: the start position and bytes of the last prefetched byte range.
     prefetched: Mutex<Option<(u64, Bytes)>>,
     had_io_error: AtomicBool,
 }
@@ -77,7 +77,7 @@ impl ParquetSource {
     }
 
     fn new(name: String, length: u64, bytes: ParquetSourceBackend) -> Self {
-        Self(Arc::new(ParquetSourceState {
+        Self(Arc::new(ParquetSourceInner {
             name,
             length,
             backend: bytes,
@@ -105,7 +105,7 @@ impl ParquetSource {
         self.0.had_io_error.load(Relaxed)
     }
 
-    /// Whether the source is a local file.
+    /// Whether the Parquet data is read from a local file, as opposed to memory or an object store.
     pub(crate) fn is_local(&self) -> bool {
         matches!(self.0.backend, ParquetSourceBackend::File(_))
     }
@@ -138,7 +138,7 @@ impl ParquetSource {
         Some(bytes.slice(from..to))
     }
 
-    /// Returns how many prefetched bytes are available from position `start`.
+    /// Returns how many bytes of the Parquet file, from position `start`, are already in the prefetch buffer.
     fn prefetched_len_from(&self, start: u64) -> u64 {
         let fetched = self.lock();
         let end = fetched
@@ -196,8 +196,8 @@ impl ChunkReader for ParquetSource {
     }
 
     fn get_bytes(&self, start: u64, length: usize) -> Result<Bytes> {
-        // Check the CPU throttle for each Parquet page read. All columns reach a page boundary at the same row and
-        // would otherwise be decompressed in one burst.
+        // Let a background thread pause before each Parquet page read, to limit its CPU use. Otherwise the pages of all
+        // columns, which end at the same row, would be decompressed in one long burst.
         throttle();
         self.read(start, length)
     }

@@ -64,7 +64,8 @@ enum ColumnBoundType {
 pub(crate) struct ColumnBounds {
     kind: ColumnBoundType,
     min_max: Option<(ColumnBoundValue, ColumnBoundValue)>,
-    /// Set when a row group had no usable statistics; the column then gets no bounds.
+    /// Whether a Parquet row group lacked usable min/max statistics for the column, in which case the Iceberg manifest
+    /// gets no bounds for it.
     unknown: bool,
 }
 
@@ -154,12 +155,14 @@ fn min_max_of(kind: ColumnBoundType, statistics: &Statistics) -> Option<(ColumnB
             Some((ColumnBoundValue::Double(*values.min_opt()?), ColumnBoundValue::Double(*values.max_opt()?)))
         }
         (ColumnBoundType::Text | ColumnBoundType::Bytes, Statistics::ByteArray(values)) => {
-            // The deprecated min/max fields were computed with signed byte comparison and are unusable.
+            // Ignore Parquet's deprecated min/max statistics for byte strings: they use signed byte comparison and
+            // would give wrong Iceberg bounds.
             (!statistics.is_min_max_deprecated()).then_some(())?;
             Some((bytes(values.min_opt()?.data()), bytes(values.max_opt()?.data())))
         }
         (ColumnBoundType::Fixed, Statistics::FixedLenByteArray(values)) => {
-            // The bound of a fixed-width column must have the full width, so truncated statistics are unusable.
+            // Ignore truncated Parquet min/max statistics for a fixed-width column, because its Iceberg bounds must
+            // have the full width.
             (values.min_is_exact() && values.max_is_exact() && !statistics.is_min_max_deprecated()).then_some(())?;
             Some((bytes(values.min_opt()?.data()), bytes(values.max_opt()?.data())))
         }

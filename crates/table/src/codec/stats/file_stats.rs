@@ -73,9 +73,9 @@ fn column_stats(groups: &[RowGroupMetaData], index: usize, leaf: &LeafColumn) ->
 
 /// A Parquet leaf column that maps to a field of the table layout.
 pub(crate) struct LeafColumn {
-    /// Iceberg field id of the leaf.
+    /// Iceberg field id of the Parquet leaf column.
     pub id: i32,
-    /// The Arrow field, if the leaf is a top-level column.
+    /// Arrow field of the Parquet leaf column; `None` if it is nested in a list, map or struct.
     top_level_field: Option<Field>,
 }
 

@@ -23,11 +23,11 @@ pub enum StatisticValue {
 /// Statistics of one log; one row of `manifest.parquet`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LogStatistics {
-    /// Name of the log.
+    /// Name of the log (one schema generation of a stream) that the statistics describe.
     pub log: String,
-    /// First offset of the log.
+    /// Stream offset at which the log (one schema generation of the stream) starts.
     pub start_offset: i64,
-    /// Exclusive end offset; `None` while the log is still being written.
+    /// Exclusive stream offset at which the log ends; `None` while rows are still being appended to it.
     pub end_offset: Option<i64>,
     /// Number of rows in the log's table, if known.
     pub record_count: Option<i64>,
@@ -38,15 +38,15 @@ pub struct LogStatistics {
 /// Value range and null count of one column over a whole log.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LogColumnStats {
-    /// Name of the column.
+    /// Name of the table column that the statistics describe.
     pub name: String,
     /// Arrow type of the column; always one that [`StatisticValue`] covers.
     pub data_type: DataType,
-    /// Minimum and maximum value; `None` if all values are null.
+    /// Minimum and maximum value of the column across all of the log's files; `None` if all values are null.
     pub range: Option<(StatisticValue, StatisticValue)>,
-    /// Number of null values.
+    /// Number of nulls in the column across all of the log's files.
     pub nulls: i64,
-    /// Number of values, including nulls.
+    /// Number of values in the column across all of the log's files, including nulls.
     pub values: i64,
 }
 

@@ -112,7 +112,7 @@ fn stats_array(
     ];
     let mut arrays = vec![bound(false), bound(true), counts(|column| column.nulls), counts(|column| column.values)];
     if data_type.is_floating() {
-        // The NaN count is always zero, because rows cannot contain NaN.
+        // Write a `nan_count` statistic of zero for float columns, because validation rejects rows that contain NaN.
         fields.push(Field::new("nan_count", DataType::Int64, true));
         arrays.push(counts(|_| 0));
     }
@@ -196,7 +196,8 @@ fn column_range_at(name: &str, array: &StructArray, row: usize) -> Option<LogCol
     let (nulls, values) = (count("null_count")?, count("value_count")?);
     let min_max = match (scalar_at(min, row), scalar_at(max, row)) {
         (Some(min), Some(max)) => Some((min, max)),
-        // A missing min/max is only valid for an all-null column.
+        // Column statistics without a min/max are usable only if the column is all null; otherwise treat them as
+        // unknown.
         _ if nulls >= values => None,
         _ => return None,
     };

@@ -8,7 +8,8 @@ use streamcast_proto::{Schema, push_canonical_row};
 use crate::DataFile;
 use crate::codec::integrity::footer;
 use crate::codec::{
-    FileNameFormat, JsonToParquetWriter, ParquetRowReader, ParquetSource, ParquetWriteOptions, StagedFile, TableLayout,
+    FileNameFormat, JsonToParquetWriter, ParquetRowReader, ParquetSource, ParquetWriteOptions, StagedParquetFile,
+    TableLayout,
 };
 
 pub(crate) type TestRow = (i64, i64, String);
@@ -29,7 +30,7 @@ pub(crate) fn schema(properties: &str) -> Schema {
 pub(crate) fn canonical(schema: &Schema, row: &str) -> Option<String> {
     let Ok(JsonValue::Object(members)) = parse(row.as_bytes()) else { return None };
     let row = JsonValue::Object(members);
-    let streamcast_proto::JsonView::Object(entries) = streamcast_proto::JsonNode::view(&row) else {
+    let streamcast_proto::JsonValueView::Object(entries) = streamcast_proto::JsonNode::view(&row) else {
         return None;
     };
     let mut line = Vec::new();
@@ -91,8 +92,8 @@ pub(crate) fn assert_same(found: &[TestRow], expected: &[TestRow]) {
 }
 
 /// Gives the staged outputs of a merge their final names.
-pub(crate) fn persist_all(merged: Vec<StagedFile>) -> Vec<DataFile> {
-    let persist = |staged: StagedFile| {
+pub(crate) fn persist_all(merged: Vec<StagedParquetFile>) -> Vec<DataFile> {
+    let persist = |staged: StagedParquetFile| {
         let name = FileNameFormat::StartOnly.new_name(staged.file().start, staged.file().end);
         staged.persist(&name).expect("persisted")
     };

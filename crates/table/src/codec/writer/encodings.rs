@@ -40,7 +40,8 @@ pub(crate) fn properties(first: &RecordBatch) -> WriterProperties {
         .set_compression(Compression::ZSTD(ZstdLevel::default()))
         .set_dictionary_enabled(true)
         .set_statistics_enabled(EnabledStatistics::Chunk)
-        // Some readers crash on min/max statistics shorter than a fixed-width column's width.
+        // Never truncate Parquet min/max statistics below the width of a fixed-width column, because some readers crash
+        // on shorter values.
         .set_statistics_truncate_length(Some(max_fixed_width(first.schema_ref().fields()).max(STATISTICS_BYTES)))
         // Use the field names that the Parquet specification requires inside lists and maps.
         .set_coerce_types(true)
@@ -55,7 +56,7 @@ pub(crate) fn properties(first: &RecordBatch) -> WriterProperties {
         let is_narrow =
             |numbers: &Int32Array| deltas_fit_i32(numbers.iter().flatten().min(), numbers.iter().flatten().max());
         if *field.data_type() == DataType::Int64 || values.as_primitive_opt().is_some_and(is_narrow) {
-            // Delta encoding is usually smaller than plain encoding and never much larger.
+            // Prefer delta to plain encoding for integer Parquet columns: it is usually smaller and never much larger.
             builder = builder.set_column_encoding(path.clone(), Encoding::DELTA_BINARY_PACKED);
         }
         if rising || !benefits_from_dictionary(values) {
@@ -86,8 +87,8 @@ fn max_fixed_width(fields: &[FieldRef]) -> usize {
     fields.iter().map(width).max().unwrap_or(0)
 }
 
-/// Whether at most [`MAX_DISTINCT_RATIO`] of the values are distinct. Always true for nested columns, which are not
-/// sampled.
+/// Whether a column's sample values repeat enough for Parquet dictionary encoding: at most [`MAX_DISTINCT_RATIO`] of
+/// them are distinct. Always true for nested columns, which are not sampled.
 fn benefits_from_dictionary(values: &ArrayRef) -> bool {
     // Exclude nulls from the sample size: Parquet does not store them, and their Arrow slots mostly hold one
     // placeholder value.

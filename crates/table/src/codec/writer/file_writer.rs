@@ -14,10 +14,10 @@ use parquet::arrow::arrow_writer::{
 use parquet::errors::ParquetError;
 use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::types::Type;
-use streamcast_sys::{WritebackWriter, chown_to_parent_owner, create_dir_durable_below, throttle};
+use streamcast_sys::{IncrementalWritebackWriter, chown_to_parent_owner, create_dir_durable_below, throttle};
 
 use super::encodings;
-use super::staged_file::{StagedFile, remove_temp_file};
+use super::staged_file::{StagedParquetFile, remove_temp_file};
 use crate::codec::error::ParquetCodecError;
 use crate::codec::integrity::checksum::ChecksumWriter;
 use crate::codec::integrity::footer;
@@ -42,7 +42,8 @@ pub struct ParquetWriteOptions {
 /// Default size of an unsorted row group, which is written and read incrementally.
 const ROW_GROUP_BYTES: u64 = 64 << 20;
 
-/// Default size of a sorted row group. Smaller, because reading in offset order loads the whole group.
+/// Default size of a Parquet row group whose rows are sorted by user-chosen columns. It is kept small, because reading
+/// such rows in offset order loads the whole group into memory.
 const SORTED_ROW_GROUP_BYTES: u64 = 8 << 20;
 
 impl ParquetWriteOptions {
@@ -109,7 +110,8 @@ pub const TEMP_FILE_SUFFIX: &str = ".parquet.tmp";
 /// Minimum rows in a batch for multi-threaded encoding.
 const PARALLEL_ROWS: usize = 8192;
 
-/// Approximate fixed overhead of an Arrow array. Buffered batches are concatenated until their data exceeds it.
+/// Approximate fixed memory overhead of an Arrow array. The Parquet writer concatenates buffered batches that hold less
+/// data per column than this, to save memory.
 const ARRAY_OVERHEAD_BYTES: u64 = 512;
 
 /// Length of the `PAR1` magic at the start of a Parquet file.
@@ -126,27 +128,27 @@ pub(crate) struct ParquetFileWriter {
     file: File,
     /// The Parquet encoder. It is created with the first batch of rows, which determines the column encodings.
     encoder: Option<ParquetFileEncoder>,
-    group: Option<OpenRowGroup>,
+    group: Option<InProgressRowGroup>,
     offsets: Option<(i64, i64)>,
     ts_us: Option<(i64, i64)>,
 }
 
 /// The underlying Parquet writer, and the subsets of the file's columns that are encoded one after another.
 struct ParquetFileEncoder {
-    writer: SerializedFileWriter<ChecksumWriter<WritebackWriter<File>>>,
+    writer: SerializedFileWriter<ChecksumWriter<IncrementalWritebackWriter<File>>>,
     bands: Vec<ColumnSubsetEncoder>,
 }
 
-/// A subset of a wide Parquet file's columns (a band) that is encoded together, so that not all column encoders are in
-/// memory at once.
+/// Encodes one subset of a wide Parquet file's columns. Subsets are encoded one after another, so that not all column
+/// encoders are in memory at once.
 struct ColumnSubsetEncoder {
     indices: Vec<usize>,
     factory: ArrowRowGroupWriterFactory,
 }
 
 impl ColumnSubsetEncoder {
-    /// Creates the encoder factory for only the columns at `indices`. The parquet crate's factory covers all columns of
-    /// a file, so it is built from a dummy file with just those columns.
+    /// Creates a Parquet encoder for only the columns at `indices`. The parquet crate only creates encoders for all
+    /// columns of a file, so they are taken from a dummy file with just those columns.
     fn new<W: std::io::Write + Send>(
         writer: &SerializedFileWriter<W>,
         schema: &Schema,
@@ -162,19 +164,19 @@ impl ColumnSubsetEncoder {
 
 /// The row group currently being written.
 #[derive(Default)]
-struct OpenRowGroup {
+struct InProgressRowGroup {
     bytes: u64,
     /// Column encoders of the open row group, used when rows need no sorting and the file is narrow enough to encode
     /// all columns at once.
     columns: Option<Vec<ArrowColumnWriter>>,
-    /// Rows buffered until the row group ends, because they must be sorted or the file has too many columns to encode
-    /// at once.
+    /// Record batches held in memory until the Parquet row group is complete, because they must be sorted or have too
+    /// many columns to encode at once.
     buffered: Vec<RecordBatch>,
-    /// Arrow size in bytes of the last buffered batch.
+    /// Memory size of the last buffered record batch, which decides whether the next batch is concatenated to it.
     last_bytes: u64,
 }
 
-impl OpenRowGroup {
+impl InProgressRowGroup {
     /// Buffers a batch whose Arrow size is `bytes`, concatenating tiny batches.
     fn buffer(&mut self, batch: RecordBatch, bytes: u64) -> Result<(), ParquetError> {
         match self.buffered.last_mut() {
@@ -219,7 +221,7 @@ impl ParquetFileWriter {
         })
     }
 
-    /// Returns the bytes written so far, excluding the open row group.
+    /// Returns the size in bytes of the Parquet file so far, excluding the unfinished row group.
     pub(crate) fn written_bytes(&self) -> u64 {
         self.encoder.as_ref().map_or(MAGIC_BYTES, |encoder| encoder.writer.bytes_written() as u64)
     }
@@ -229,7 +231,7 @@ impl ParquetFileWriter {
         let file = self.file.try_clone().map_err(ParquetCodecError::io("open", &self.temp_path))?;
         let options = ArrowWriterOptions::new().with_properties(encodings::properties(first));
         let encoder = ArrowWriter::try_new_with_options(
-            ChecksumWriter::new(WritebackWriter::new(file)),
+            ChecksumWriter::new(IncrementalWritebackWriter::new(file)),
             self.layout.arrow().clone(),
             options,
         )
@@ -290,7 +292,7 @@ impl ParquetFileWriter {
         self.write_group(group).map_err(failed)
     }
 
-    fn write_group(&mut self, mut group: OpenRowGroup) -> Result<(), ParquetError> {
+    fn write_group(&mut self, mut group: InProgressRowGroup) -> Result<(), ParquetError> {
         if !self.sort_indices.is_empty() {
             group.buffered = vec![sort::by_columns(self.layout.arrow(), group.buffered, &self.sort_indices)?];
         }
@@ -316,7 +318,7 @@ impl ParquetFileWriter {
     }
 
     /// Writes the footer and checksums and syncs the file, which keeps its temporary name.
-    pub(crate) fn finish(mut self) -> Result<StagedFile, ParquetCodecError> {
+    pub(crate) fn finish(mut self) -> Result<StagedParquetFile, ParquetCodecError> {
         self.end_group()?;
         let (Some(offsets), Some(ts_us)) = (self.offsets, self.ts_us) else { return Err(ParquetCodecError::NoRows) };
         let Some(encoder) = &mut self.encoder else { return Err(ParquetCodecError::NoRows) };
@@ -329,8 +331,8 @@ impl ParquetFileWriter {
         let name = self.temp_path.display().to_string();
         let file = file_stats::data_file(&metadata, &self.layout, String::new(), size, offsets, ts_us)
             .map_err(|reason| ParquetCodecError::file(&name, reason))?;
-        // Clear the temporary path, so that the returned `StagedFile`, not the writer, deletes the file on drop.
-        Ok(StagedFile::new(self.directory.clone(), std::mem::take(&mut self.temp_path), file))
+        // Clear the temporary path, so that the returned `StagedParquetFile`, not the writer, deletes the file on drop.
+        Ok(StagedParquetFile::new(self.directory.clone(), std::mem::take(&mut self.temp_path), file))
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use streamcast_sys::throttle;
 
 use super::file_writer::{FileNameFormat, ParquetFileWriter, ParquetWriteOptions};
-use super::staged_file::StagedFile;
+use super::staged_file::StagedParquetFile;
 use crate::DataFile;
 use crate::codec::error::ParquetCodecError;
 use crate::codec::json::batch_builder::RecordBatchBuilder;
@@ -21,7 +21,7 @@ pub struct JsonToParquetWriter {
     bytes: u64,
 }
 
-/// Limits on the row count and Arrow size in bytes at which buffered rows are encoded as Parquet.
+/// The Parquet writer encodes its buffered rows once they reach this row count or the byte size below.
 const BATCH_ROWS: usize = 16 << 10;
 const BATCH_BYTES: u64 = 4 << 20;
 
@@ -80,7 +80,7 @@ impl JsonToParquetWriter {
     ///
     /// # Errors
     /// [`ParquetCodecError::NoRows`] if no row was appended; otherwise as for [`JsonToParquetWriter::push`].
-    pub fn finish(mut self) -> Result<StagedFile, ParquetCodecError> {
+    pub fn finish(mut self) -> Result<StagedParquetFile, ParquetCodecError> {
         if self.rows.len() > 0 {
             self.flush_batch()?;
         }

@@ -8,28 +8,29 @@ use streamcast_sys::sync_directory;
 use crate::DataFile;
 use crate::codec::error::ParquetCodecError;
 
-/// A complete, synced Parquet file under a temporary name. Deleted on drop unless [`StagedFile::persist`] renames it.
+/// A complete, synced Parquet file under a temporary name. Deleted on drop unless [`StagedParquetFile::persist`] renames it.
 #[must_use = "a staged file is deleted unless it is persisted"]
 #[derive(Debug)]
-pub struct StagedFile {
+pub struct StagedParquetFile {
     directory: PathBuf,
     temp_path: PathBuf,
     file: DataFile,
     is_persisted: bool,
 }
 
-impl StagedFile {
+impl StagedParquetFile {
     pub(crate) fn new(directory: PathBuf, temp_path: PathBuf, file: DataFile) -> Self {
         Self { directory, temp_path, file, is_persisted: false }
     }
 
-    /// Returns the file's metadata. Its `uri` is empty until the file is persisted.
+    /// Returns the staged Parquet file's offset range, size and statistics. Its `uri` is empty until the file gets its
+    /// final name.
     #[must_use]
     pub fn file(&self) -> &DataFile {
         &self.file
     }
 
-    /// Returns the file's temporary path.
+    /// Returns the path of the Parquet file before it is renamed to its final name.
     pub(crate) fn temp_path(&self) -> &Path {
         &self.temp_path
     }
@@ -48,7 +49,7 @@ impl StagedFile {
     }
 }
 
-impl Drop for StagedFile {
+impl Drop for StagedParquetFile {
     fn drop(&mut self) {
         if !self.is_persisted {
             remove_temp_file(&self.temp_path);

@@ -58,7 +58,7 @@ fn check(file: &[u8]) -> AvroValidationResult {
     if schema.len() > MAX_SCHEMA_BYTES {
         return Err(UNEXPECTED_SCHEMA);
     }
-    let encoding = AvroEncoding::from_schema(&json::deserialize::<Value>(schema).map_err(|_| UNEXPECTED_SCHEMA)?, 0)
+    let encoding = AvroWireType::from_schema(&json::deserialize::<Value>(schema).map_err(|_| UNEXPECTED_SCHEMA)?, 0)
         .ok_or(UNEXPECTED_SCHEMA)?;
     input.take(MARKER_BYTES)?;
     while !input.0.is_empty() {
@@ -78,17 +78,17 @@ fn charge(budget: &mut usize, bytes: usize) -> AvroValidationResult {
 }
 
 /// The binary encoding of an Avro type, in enough detail to skip its values.
-enum AvroEncoding {
+enum AvroWireType {
     Fixed(usize),
     Varint,
     Bytes,
-    Array(Box<AvroEncoding>),
-    Union(Vec<AvroEncoding>),
-    /// An Avro record, with the name length and encoding of each field.
-    Record(Vec<(usize, AvroEncoding)>),
+    Array(Box<AvroWireType>),
+    Union(Vec<AvroWireType>),
+    /// The value is an Avro record. Holds, for each field, the length of its name and its binary encoding.
+    Record(Vec<(usize, AvroWireType)>),
 }
 
-impl AvroEncoding {
+impl AvroWireType {
     /// Parses an Avro schema. Returns `None` for features that manifests do not use, notably references to named types.
     fn from_schema(schema: &Value, depth: usize) -> Option<Self> {
         let inner = |schema: &Value| if depth < MAX_DEPTH { Self::from_schema(schema, depth + 1) } else { None };

@@ -11,7 +11,7 @@ pub(crate) fn decompress<'a>(codec: &[u8], block: &'a [u8]) -> Result<Cow<'a, [u
     let decompressed = match codec {
         b"null" => return Ok(Cow::Borrowed(block)),
         b"deflate" => miniz_oxide::inflate::decompress_to_vec_with_limit(block, MAX_BLOCK_BYTES).ok(),
-        // Avro appends a four-byte CRC to each Snappy block.
+        // Strip the four-byte CRC that Avro appends to each Snappy block, since it is not part of the compressed data.
         b"snappy" => block.split_last_chunk::<4>().and_then(|(compressed, _)| {
             snap::raw::decompress_len(compressed).ok().filter(|length| *length <= MAX_BLOCK_BYTES)?;
             snap::raw::Decoder::new().decompress_vec(compressed).ok()

@@ -15,7 +15,7 @@ use super::avro;
 use super::parse::parse_blocking;
 use crate::data_file::{ColumnStats, DataFile, UNKNOWN_TIMESTAMPS};
 use crate::iceberg_table::error::TableError;
-use crate::iceberg_table::file_index::{LiveFile, SnapshotFileIndex};
+use crate::iceberg_table::file_index::{SnapshotDataFile, SnapshotFileIndex};
 use crate::iceberg_table::spec::{OFFSET_COLUMN, TIMESTAMP_COLUMN};
 use crate::iceberg_table::write::commit::is_our_snapshot;
 use crate::store::{ObjectStoreClient, strip_temp_suffix};
@@ -36,8 +36,8 @@ pub(crate) enum NewManifestEntry {
 }
 
 impl NewManifestEntry {
-    /// Returns a lower bound on the entry's encoded size. An overestimate would end manifests before they are
-    /// [full](is_full), and each commit would rewrite them.
+    /// Returns a lower bound on an Iceberg manifest entry's encoded size. An overestimate would close manifests before
+    /// they are [full](is_full), and each later commit would merge and rewrite them.
     pub(crate) fn min_encoded_bytes(&self) -> i64 {
         let file = match self {
             Self::Added(file) => file,
@@ -223,8 +223,8 @@ pub(crate) fn take_mergeable(listed: &mut Vec<ManifestFile>, new: usize) -> Vec<
     small
 }
 
-/// Converts a manifest entry to a [`LiveFile`], taking its offset and timestamp ranges from the column bounds.
-pub(crate) fn to_live_file(metadata: &TableMetadata, entry: &Entry) -> Result<LiveFile, TableError> {
+/// Converts a manifest entry to a [`SnapshotDataFile`], taking its offset and timestamp ranges from the column bounds.
+pub(crate) fn to_live_file(metadata: &TableMetadata, entry: &Entry) -> Result<SnapshotDataFile, TableError> {
     let make_error =
         |reason: &str| TableError::Corrupt { uri: entry.file_path().to_owned(), reason: reason.to_owned() };
     if entry.file_format() != DataFileFormat::Parquet {
@@ -237,7 +237,7 @@ pub(crate) fn to_live_file(metadata: &TableMetadata, entry: &Entry) -> Result<Li
     let Some((first, last)) = bounds(OFFSET_COLUMN) else {
         return Err(make_error("the manifest entry has no offset bounds"));
     };
-    Ok(LiveFile {
+    Ok(SnapshotDataFile {
         uri: entry.file_path().into(),
         start: first,
         end: last.saturating_add(1),

@@ -66,8 +66,8 @@ impl TableMetadataJson {
         let current_ms = self.time("last-updated-ms");
         let log = self.list("metadata-log");
         let time = |entry: &Value| entry.get("timestamp-ms").and_then(Value::as_i64).unwrap_or(i64::MAX);
-        // A metadata version is superseded at the timestamp of the next metadata log entry, or for the last entry, at
-        // that of the current version.
+        // Expire an Iceberg metadata version by when it was superseded, not when it was written: use the timestamp of
+        // the next metadata log entry or, for the last entry, of the current version.
         let superseded: Vec<i64> = log.iter().skip(1).map(time).chain([current_ms]).collect();
         let mut at = superseded.into_iter();
         let mut removed = Vec::new();

@@ -13,7 +13,7 @@ use super::parse::parse_blocking;
 use super::paths;
 use crate::iceberg_table::error::TableError;
 use crate::iceberg_table::spec::OFFSET_COLUMN;
-use crate::store::{ObjectInfo, ObjectStoreClient, PutOutcome};
+use crate::store::{ObjectMetadata, ObjectStoreClient, PutOutcome};
 
 /// Maximum number of metadata versions read beyond the one named in `version-hint.text`, which normally lags by at most
 /// one.
@@ -45,8 +45,8 @@ pub(crate) async fn find_current(
     let Some(hinted_stem) = read_hint(store, location).await? else { return Ok(None) };
     let uri = paths::metadata(location, &hinted_stem);
     let Some(bytes) = store.get(&uri).await? else {
-        // `version-hint.text` names a missing metadata file. If an equal or higher version exists, the hint is stale or
-        // truncated; otherwise the newest metadata file is lost.
+        // `version-hint.text` names a missing Iceberg metadata file. Report the hint as corrupt if an equal or higher
+        // version exists; otherwise report that the table's newest metadata file is lost.
         let newest = highest_stem(store, location, |_| true).await.ok().flatten();
         if newest.is_some_and(|newest| paths::version_number(&newest) >= paths::version_number(&hinted_stem)) {
             let reason = format!("version {hinted_stem} does not exist");
@@ -87,7 +87,7 @@ pub(crate) async fn read_hint(store: &ObjectStoreClient, location: &str) -> Resu
     let uri = paths::hint(location);
     let Some(bytes) = store.get(&uri).await? else { return Ok(None) };
     let stem = std::str::from_utf8(&bytes).map(str::trim).unwrap_or_default();
-    // Some Iceberg writers store the full metadata file name in `version-hint.text`.
+    // Strip the extension, because some Iceberg writers store the full metadata file name in `version-hint.text`.
     let stem = stem.strip_suffix(".metadata.json").unwrap_or(stem);
     if paths::is_stem(stem) {
         Ok(Some(stem.to_owned()))
@@ -169,7 +169,7 @@ pub(crate) async fn read_highest(
     Ok(Some(MetadataVersion { metadata: decode(location, &uri, bytes).await?, stem }))
 }
 
-/// Reads the highest-numbered metadata version that parses and is supported.
+/// Reads the Iceberg table's highest-numbered metadata file that parses and uses no unsupported features.
 pub(crate) async fn read_highest_valid(
     store: &ObjectStoreClient,
     location: &str,
@@ -177,7 +177,7 @@ pub(crate) async fn read_highest_valid(
     let mut above = u64::MAX;
     loop {
         let is_lower =
-            move |it: &ObjectInfo| paths::stem_of(&it.uri).is_some_and(|stem| paths::version_number(stem) < above);
+            move |it: &ObjectMetadata| paths::stem_of(&it.uri).is_some_and(|stem| paths::version_number(stem) < above);
         let Some(stem) = highest_stem(store, location, is_lower).await? else { return Ok(None) };
         let uri = paths::metadata(location, &stem);
         if let Some(bytes) = store.get(&uri).await?
@@ -193,7 +193,7 @@ pub(crate) async fn read_highest_valid(
 pub(crate) async fn highest_stem(
     store: &ObjectStoreClient,
     location: &str,
-    filter: impl Fn(&ObjectInfo) -> bool,
+    filter: impl Fn(&ObjectMetadata) -> bool,
 ) -> Result<Option<String>, TableError> {
     let mut best = None;
     let listing = store.list(&paths::metadata_directory(location))?;

@@ -7,21 +7,21 @@ use crate::iceberg_table::error::TableError;
 use crate::iceberg_table::format::{paths, version};
 use crate::iceberg_table::handle::IcebergTable;
 use crate::iceberg_table::properties::RETIRED;
-use crate::store::{ObjectInfo, ObjectStoreClient};
+use crate::store::{ObjectMetadata, ObjectStoreClient};
 
 /// Number of files per bulk delete.
 const BATCH_FILES: usize = 1000;
 
-/// Paths outside `data/` that belong to a table. The Python server keeps a WAL replica, which contains rows, and a
-/// lease there.
+/// Paths besides `data/` that are removed when an Iceberg table is deleted. They include the WAL replica, which
+/// contains rows, and the lease files that the Python server keeps in the table directory.
 const NON_DATA_PATHS: [&str; 4] = ["metadata/", "_wal/", "_lease.json", "_lease.lock"];
 
 /// Totals of the files that a table deletion removed, or would remove in a dry run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TableDeletionStats {
-    /// Number of files.
+    /// Number of files that deleting the Iceberg table removes.
     pub files: u64,
-    /// Total size in bytes.
+    /// Total size in bytes of the files that deleting the Iceberg table removes.
     pub bytes: u64,
 }
 
@@ -87,8 +87,8 @@ pub async fn delete_stray_data_files(store: &ObjectStoreClient, location: &str) 
     delete_data(store, location, false, &mut TableDeletionStats::default()).await
 }
 
-/// Completes an interrupted table deletion that left only the last metadata file, if that file has a fencing token. The
-/// token could never be replaced and would lock out every later writer at the location.
+/// Finishes an interrupted deletion of an Iceberg table whose last remaining metadata file holds a fencing token. If
+/// left in place, that token would lock out every later writer at the same location.
 ///
 /// # Errors
 /// As for [`IcebergTable::open_partial`], or a store error.
@@ -184,7 +184,7 @@ async fn delete_matching(
     }
 }
 
-fn count(stats: &mut TableDeletionStats, object: &ObjectInfo) {
+fn count(stats: &mut TableDeletionStats, object: &ObjectMetadata) {
     stats.files += 1;
     stats.bytes += object.size_bytes;
 }

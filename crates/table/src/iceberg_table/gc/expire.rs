@@ -94,8 +94,8 @@ impl IcebergTable {
             }
             let (old, all_snapshots) =
                 if branches { (HashSet::new(), Vec::new()) } else { self.classify_snapshots(&history, cutoff_ms) };
-            // Expiring a metadata version commits a new one, so expiring just one would repeat forever on an idle
-            // table. Wait until there are more.
+            // Do nothing if only one Iceberg metadata version is due to expire. Expiry itself commits a new version, so
+            // on an idle table it would otherwise repeat forever.
             let is_single = expired_versions.len() == 1 && history.versions.len() == 1 && !history.has_corrupt;
             if is_single && expired_current.is_empty() && old.is_empty() {
                 return Ok(SnapshotExpiryResult::default());

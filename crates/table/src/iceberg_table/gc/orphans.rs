@@ -11,7 +11,7 @@ use crate::iceberg_table::error::TableError;
 use crate::iceberg_table::format::{manifests, paths};
 use crate::iceberg_table::handle::IcebergTable;
 use crate::iceberg_table::write::commit::now_ms;
-use crate::store::{ObjectInfo, ObjectStoreClient, StoreError};
+use crate::store::{ObjectMetadata, ObjectStoreClient, StoreError};
 
 /// Options for [`IcebergTable::find_orphans`].
 #[derive(Debug, Clone)]
@@ -23,7 +23,7 @@ pub struct OrphanScanOptions {
     /// URIs of unreferenced files to treat as orphans before they reach `min_age`, provided that a newer metadata
     /// version exists, so that no pending commit can still add them.
     pub urgent: HashSet<String>,
-    /// Maximum number of orphans returned per scan.
+    /// Maximum number of orphan (unreferenced) files that one scan of an Iceberg table returns.
     pub max_files: usize,
     /// Current time in Unix milliseconds; defaults to the system clock.
     pub now_ms: Option<i64>,
@@ -40,13 +40,13 @@ impl Default for OrphanScanOptions {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OrphanScanResult {
     /// Unreferenced files that are safe to delete.
-    pub orphans: Vec<ObjectInfo>,
-    /// Whether more than `max_files` orphans exist.
+    pub orphans: Vec<ObjectMetadata>,
+    /// Whether the list of orphan files is incomplete, because the scan found more than `max_files`.
     pub is_truncated: bool,
     /// Whether a file in [`OrphanScanOptions::urgent`] was kept because a pending commit could still add it. It becomes
     /// an orphan after the table's next commit.
     pub needs_commit: bool,
-    /// Number of files listed.
+    /// Number of files that the orphan scan listed under the Iceberg table.
     pub scanned: usize,
 }
 
@@ -108,7 +108,8 @@ impl IcebergTable {
                 }
                 result.scanned += page.len();
                 for object in page {
-                    // No pending commit can add a file that is older than the last commit or dated far in the future.
+                    // No in-flight Iceberg commit can add a file that is older than the last commit or dated far in the
+                    // future, so such a file may be deleted early if its removal is urgent.
                     let cannot_be_committed =
                         object.modified_ms < version_ms || object.modified_ms > now_ms.saturating_add(min_age_ms);
                     let old = object.modified_ms.saturating_add(min_age_ms) < now_ms
@@ -171,7 +172,8 @@ impl IcebergTable {
         Ok(reachable)
     }
 
-    /// Adds a snapshot's manifests and data files. Missing files are tolerated except in the current snapshot.
+    /// Marks an Iceberg snapshot's manifests and data files as referenced, so that orphan cleanup keeps them. A missing
+    /// manifest is an error only for the current snapshot.
     async fn add_snapshot_files(
         &self,
         reachable: &mut ReachableFiles,

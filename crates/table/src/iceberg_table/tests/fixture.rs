@@ -7,7 +7,7 @@ use std::sync::Arc;
 use iceberg::spec::{ListType, NestedField, PrimitiveType, Schema, Type};
 
 use crate::data_file::{ColumnStats, DataFile};
-use crate::iceberg_table::file_index::LiveFile;
+use crate::iceberg_table::file_index::SnapshotDataFile;
 use crate::iceberg_table::format::manifests;
 use crate::iceberg_table::{CommitOptions, IcebergTable, TableSpec};
 use crate::store::ObjectStoreClient;
@@ -77,7 +77,7 @@ pub(super) async fn files_at(table: &IcebergTable, snapshot_id: i64) -> Vec<Data
     let snapshot = table.metadata().snapshot_by_id(snapshot_id).expect("not expired");
     let listed = manifests::read_list(&table.store, &table.location, snapshot).await.expect("a list");
     let index = manifests::read_index(&table.store, table.metadata(), listed).await.expect("manifests");
-    index.files.iter().map(LiveFile::to_data_file).collect()
+    index.files.iter().map(SnapshotDataFile::to_data_file).collect()
 }
 
 /// Returns the sorted names of all files under `directory`, recursively.

@@ -2,10 +2,10 @@
 
 use iceberg::spec::{ManifestEntry, ManifestFile, Operation};
 
-use super::commit::{CommitOptions, MAX_ATTEMPTS, SnapshotChange, SnapshotDraft, TableCommitResult};
+use super::commit::{CommitOptions, MAX_ATTEMPTS, PendingIcebergSnapshot, SnapshotChange, TableCommitResult};
 use crate::data_file::DataFile;
 use crate::iceberg_table::error::TableError;
-use crate::iceberg_table::file_index::{AppendOverlapCheck, LiveFile};
+use crate::iceberg_table::file_index::{AppendOffsetOverlap, SnapshotDataFile};
 use crate::iceberg_table::format::manifests;
 use crate::iceberg_table::format::manifests::{FULL_MANIFEST_BYTES, MAX_FILES_PER_MANIFEST, NewManifestEntry};
 use crate::iceberg_table::handle::IcebergTable;
@@ -58,9 +58,9 @@ impl IcebergTable {
         let mut new = Vec::new();
         for file in files {
             match index.check_append(file) {
-                AppendOverlapCheck::After => new.push(file),
-                AppendOverlapCheck::Covered => {}
-                AppendOverlapCheck::Conflict(reason) => return Err(file_conflict(&location, file, reason)),
+                AppendOffsetOverlap::After => new.push(file),
+                AppendOffsetOverlap::Covered => {}
+                AppendOffsetOverlap::Conflict(reason) => return Err(file_conflict(&location, file, reason)),
             }
         }
         Ok(new)
@@ -71,8 +71,8 @@ impl IcebergTable {
         files: &[&DataFile],
         commit: &CommitOptions,
     ) -> Result<Option<TableCommitResult>, TableError> {
-        let mut draft = SnapshotDraft::new(self.metadata(), commit);
-        let added: Vec<LiveFile> = files.iter().map(|file| LiveFile::from_data_file(file)).collect();
+        let mut draft = PendingIcebergSnapshot::new(self.metadata(), commit);
+        let added: Vec<SnapshotDataFile> = files.iter().map(|file| SnapshotDataFile::from_data_file(file)).collect();
         let mut new = Vec::with_capacity(files.len());
         for file in files {
             new.push(manifests::to_manifest_entry(&self.location, self.schema(), file)?);
@@ -103,7 +103,7 @@ impl IcebergTable {
     /// Writes `entries` to new manifests, splitting at the file count and size limits.
     pub(crate) async fn write_manifests(
         &self,
-        draft: &mut SnapshotDraft,
+        draft: &mut PendingIcebergSnapshot,
         entries: Vec<NewManifestEntry>,
     ) -> Result<Vec<ManifestFile>, TableError> {
         let (mut written, mut pending, mut bytes) = (Vec::new(), Vec::new(), 0);

@@ -9,14 +9,14 @@ use streamcast_sys::failpoint;
 use uuid::Uuid;
 
 use crate::iceberg_table::error::TableError;
-use crate::iceberg_table::file_index::{LiveFile, SnapshotFileIndex};
+use crate::iceberg_table::file_index::{SnapshotDataFile, SnapshotFileIndex};
 use crate::iceberg_table::format::metadata_json::TableMetadataJson;
 use crate::iceberg_table::format::{manifests, paths, version};
 use crate::iceberg_table::handle::IcebergTable;
 use crate::iceberg_table::properties::{ISSUED_THROUGH, OWNER, PropertyChanges, WRITER_EPOCH};
 use crate::iceberg_table::spec::{MAX_RECENT_ENTRIES, METADATA_RETENTION_PROPERTIES};
 use crate::owner::OwnerFencingToken;
-use crate::store::{StoreError, StoreLock};
+use crate::store::{AdvisoryFileLockGuard, StoreError};
 
 /// Maximum commit attempts when concurrent writers keep winning.
 pub(crate) const MAX_ATTEMPTS: usize = 5;
@@ -44,7 +44,7 @@ pub struct CommitOptions {
 /// The result of a table commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TableCommitResult {
-    /// Number of the metadata version that contains the change.
+    /// Version number of the Iceberg table metadata after the commit.
     pub version: u64,
     /// Id of the new snapshot; `None` if no files changed.
     pub snapshot_id: Option<i64>,
@@ -56,8 +56,8 @@ pub struct TableCommitResult {
     pub extent: Option<(i64, i64)>,
 }
 
-/// Ids and file names for the snapshot of one commit attempt. Each retry uses a new draft.
-pub(crate) struct SnapshotDraft {
+/// Ids and file names of an Iceberg snapshot that is not yet committed. Each commit retry generates new ones.
+pub(crate) struct PendingIcebergSnapshot {
     pub snapshot_id: i64,
     parent_id: Option<i64>,
     sequence_number: i64,
@@ -70,15 +70,15 @@ pub(crate) struct SnapshotDraft {
 pub(crate) struct SnapshotChange {
     pub operation: Operation,
     pub manifests: Vec<ManifestFile>,
-    pub added: Vec<LiveFile>,
-    pub removed: Vec<LiveFile>,
-    /// All data files of the new snapshot.
-    pub files: Vec<LiveFile>,
-    /// The affected offset range `[start, end)`.
+    pub added: Vec<SnapshotDataFile>,
+    pub removed: Vec<SnapshotDataFile>,
+    /// All data files of the new Iceberg snapshot, including unchanged ones.
+    pub files: Vec<SnapshotDataFile>,
+    /// Range `[start, end)` of stream offsets whose data files the new Iceberg snapshot adds, replaces or removes.
     pub range: (i64, i64),
 }
 
-impl SnapshotDraft {
+impl PendingIcebergSnapshot {
     pub(crate) fn new(metadata: &TableMetadata, commit: &CommitOptions) -> Self {
         let attempt = Uuid::new_v4();
         let (high, low) = Uuid::new_v4().as_u64_pair();
@@ -118,7 +118,7 @@ pub(crate) fn monotonic_time_ms(before_ms: i64, now_ms: i64) -> i64 {
 
 impl IcebergTable {
     /// Locks the table against other processes on this machine. Does nothing for a table in a bucket.
-    pub(crate) async fn lock(&self) -> Result<StoreLock, TableError> {
+    pub(crate) async fn lock(&self) -> Result<AdvisoryFileLockGuard, TableError> {
         match self.store.lock(&format!("{}/.lock", paths::metadata_directory(&self.location))).await {
             Err(StoreError::NotFound { .. }) => Err(TableError::NotFound { location: self.location.clone() }),
             lock => Ok(lock?),
@@ -140,7 +140,7 @@ impl IcebergTable {
         }
     }
 
-    /// Returns the properties in `commit` that differ from the table's current values.
+    /// Returns the Iceberg table properties that `commit` would set and that differ from their current values.
     pub(crate) fn changed_properties(&self, commit: &CommitOptions) -> PropertyChanges {
         let mut changes = commit.properties.clone();
         if let Some(through) = commit.issued_through {
@@ -174,7 +174,7 @@ impl IcebergTable {
     /// Writes a snapshot's manifest list and commits it. Returns `None` if a concurrent writer committed first.
     pub(crate) async fn commit_snapshot(
         &mut self,
-        draft: SnapshotDraft,
+        draft: PendingIcebergSnapshot,
         change: SnapshotChange,
         commit: &CommitOptions,
     ) -> Result<Option<TableCommitResult>, TableError> {
@@ -261,7 +261,7 @@ impl IcebergTable {
         Ok(ordered[..excess].iter().map(|it| it.snapshot_id()).filter(|id| Some(*id) != current).collect())
     }
 
-    /// Returns the commit result for a call that changed no files.
+    /// Returns the result to report when an Iceberg commit added and removed no data files.
     pub(crate) async fn no_op_result(&mut self) -> Result<TableCommitResult, TableError> {
         let extent = self.extent().await?;
         Ok(TableCommitResult { version: self.version_number(), snapshot_id: None, added: 0, removed: 0, extent })
@@ -273,9 +273,13 @@ impl IcebergTable {
 }
 
 /// Builds Iceberg's standard snapshot summary counters.
-fn snapshot_summary(added: &[LiveFile], removed: &[LiveFile], after: &SnapshotFileIndex) -> HashMap<String, String> {
-    let rows = |files: &[LiveFile]| files.iter().map(|file| file.rows).sum::<u64>();
-    let bytes = |files: &[LiveFile]| files.iter().map(|file| file.size_bytes).sum::<u64>();
+fn snapshot_summary(
+    added: &[SnapshotDataFile],
+    removed: &[SnapshotDataFile],
+    after: &SnapshotFileIndex,
+) -> HashMap<String, String> {
+    let rows = |files: &[SnapshotDataFile]| files.iter().map(|file| file.rows).sum::<u64>();
+    let bytes = |files: &[SnapshotDataFile]| files.iter().map(|file| file.size_bytes).sum::<u64>();
     let mut summary = HashMap::new();
     let mut put = |key: &str, value: u64| summary.insert(key.to_owned(), value.to_string());
     if !added.is_empty() {

@@ -10,7 +10,7 @@ use super::commit::{CommitOptions, TableCommitResult};
 use super::replace::check_new_uris;
 use crate::data_file::DataFile;
 use crate::iceberg_table::error::TableError;
-use crate::iceberg_table::file_index::LiveFile;
+use crate::iceberg_table::file_index::SnapshotDataFile;
 use crate::iceberg_table::format::manifests;
 use crate::iceberg_table::handle::IcebergTable;
 
@@ -50,7 +50,12 @@ impl IcebergTable {
     }
 }
 
-fn check_purge(location: &str, range: &Range<i64>, old: &[LiveFile], new: &[DataFile]) -> Result<(), TableError> {
+fn check_purge(
+    location: &str,
+    range: &Range<i64>,
+    old: &[SnapshotDataFile],
+    new: &[DataFile],
+) -> Result<(), TableError> {
     if let Some(straddling) = old.iter().find(|file| file.start < range.start || file.end > range.end) {
         return Err(file_conflict(location, &straddling.to_data_file(), "the file straddles the purged range"));
     }

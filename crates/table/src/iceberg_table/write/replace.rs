@@ -6,17 +6,18 @@ use std::ops::Range;
 use iceberg::spec::{ManifestEntry, ManifestFile, Operation};
 
 use super::append::{check_order, file_conflict};
-use super::commit::{CommitOptions, MAX_ATTEMPTS, SnapshotChange, SnapshotDraft, TableCommitResult};
+use super::commit::{CommitOptions, MAX_ATTEMPTS, PendingIcebergSnapshot, SnapshotChange, TableCommitResult};
 use crate::data_file::DataFile;
 use crate::iceberg_table::error::TableError;
-use crate::iceberg_table::file_index::{LiveFile, SnapshotFileIndex};
+use crate::iceberg_table::file_index::{SnapshotDataFile, SnapshotFileIndex};
 use crate::iceberg_table::format::manifests;
 use crate::iceberg_table::format::manifests::NewManifestEntry;
 use crate::iceberg_table::handle::IcebergTable;
 
 /// Function that checks whether new data files may replace old ones in a table. Arguments: table location (for errors),
 /// offset range, old files, new files.
-pub(crate) type FileReplacementValidator = fn(&str, &Range<i64>, &[LiveFile], &[DataFile]) -> Result<(), TableError>;
+pub(crate) type FileReplacementValidator =
+    fn(&str, &Range<i64>, &[SnapshotDataFile], &[DataFile]) -> Result<(), TableError>;
 
 impl IcebergTable {
     /// Replaces all files within `range` with `files`, which must have the same offset range and row count, in one
@@ -100,8 +101,8 @@ impl IcebergTable {
         files: &[DataFile],
         commit: &CommitOptions,
     ) -> Result<Option<TableCommitResult>, TableError> {
-        let mut draft = SnapshotDraft::new(self.metadata(), commit);
-        let added: Vec<LiveFile> = files.iter().map(LiveFile::from_data_file).collect();
+        let mut draft = PendingIcebergSnapshot::new(self.metadata(), commit);
+        let added: Vec<SnapshotDataFile> = files.iter().map(SnapshotDataFile::from_data_file).collect();
         let mut new = Vec::with_capacity(files.len());
         for file in files {
             new.push((
@@ -110,7 +111,7 @@ impl IcebergTable {
             ));
         }
         let index = self.index().await?.clone();
-        let removed: Vec<LiveFile> = index.files[index.overlapping(&range)].to_vec();
+        let removed: Vec<SnapshotDataFile> = index.files[index.overlapping(&range)].to_vec();
         let mut after = SnapshotFileIndex { files: index.files, manifests: Vec::new() };
         after.splice(&range, added.iter().cloned());
         let (kept, mut entries) = self.split_manifests(index.manifests, &removed, new.len()).await?;
@@ -129,12 +130,13 @@ impl IcebergTable {
         self.commit_snapshot(draft, change, commit).await
     }
 
-    /// Returns the manifests to keep and the entries to rewrite. A manifest is rewritten if it lists a removed file or
-    /// is small enough to merge ([`manifests::take_mergeable`]).
+    /// For a commit that replaces data files, returns the Iceberg manifests to keep and the manifest entries to
+    /// rewrite. A manifest is rewritten if it lists a removed file or is small enough to merge
+    /// ([`manifests::take_mergeable`]).
     async fn split_manifests(
         &mut self,
         listed: Vec<ManifestFile>,
-        removed: &[LiveFile],
+        removed: &[SnapshotDataFile],
         new: usize,
     ) -> Result<(Vec<ManifestFile>, Vec<(i64, NewManifestEntry)>), TableError> {
         let removed_uris: HashSet<&str> = removed.iter().map(|file| &*file.uri).collect();
@@ -195,7 +197,12 @@ impl IcebergTable {
     }
 }
 
-fn check_replacement(location: &str, range: &Range<i64>, old: &[LiveFile], new: &[DataFile]) -> Result<(), TableError> {
+fn check_replacement(
+    location: &str,
+    range: &Range<i64>,
+    old: &[SnapshotDataFile],
+    new: &[DataFile],
+) -> Result<(), TableError> {
     if let Some(straddling) = old.iter().find(|file| file.start < range.start || file.end > range.end) {
         return Err(file_conflict(location, &straddling.to_data_file(), "the file straddles the replaced range"));
     }
@@ -224,7 +231,7 @@ fn check_replacement(location: &str, range: &Range<i64>, old: &[LiveFile], new: 
 }
 
 /// Checks that no new file reuses the URI of a file it replaces.
-pub(crate) fn check_new_uris(location: &str, old: &[LiveFile], new: &[DataFile]) -> Result<(), TableError> {
+pub(crate) fn check_new_uris(location: &str, old: &[SnapshotDataFile], new: &[DataFile]) -> Result<(), TableError> {
     match new.iter().find(|file| old.iter().any(|old| *old.uri == file.uri)) {
         Some(same) => Err(file_conflict(location, same, "the file has the same URI as a file it replaces")),
         None => Ok(()),

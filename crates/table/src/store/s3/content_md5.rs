@@ -40,8 +40,8 @@ impl ContentMd5Signer {
         self.credential_provider.get_or_init(|| Arc::downgrade(client.credentials()));
     }
 
-    /// Adds the header to a signed PUT. Other requests, including unsigned ones to the instance metadata service, are
-    /// unchanged.
+    /// Adds a `Content-MD5` header to a signed S3 PUT request. Other requests, including unsigned ones to the instance
+    /// metadata service, are unchanged.
     pub(crate) async fn add_header(&self, request: &mut HttpRequest) -> Result<(), Box<dyn Error + Send + Sync>> {
         let signed = request.headers().get("x-amz-content-sha256").filter(|_| request.method().as_str() == "PUT");
         let sha256 = signed.and_then(|hex| HEXLOWER.decode(hex.as_bytes()).ok());

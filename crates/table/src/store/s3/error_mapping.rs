@@ -13,7 +13,7 @@ pub(crate) enum S3RequestKind {
     Read,
     List,
     Delete,
-    /// A request that writes an object. It may have taken effect even if it failed.
+    /// The failed S3 request was a write, which may have taken effect despite the error.
     Write,
 }
 
@@ -30,8 +30,8 @@ pub(crate) fn to_store_error(
     let reason = redact(&summarize(&full), secrets);
     match error {
         _ if full.contains("NoSuchBucket") => StoreError::BucketNotFound { uri },
-        // The instance metadata service is the last credential source. Without a role it issues a token and then
-        // returns 404.
+        // Report any error from the EC2 instance metadata service as missing credentials, since it is the last source
+        // tried. Without an IAM role it returns 404, which must not be taken for a missing object.
         _ if full.contains("/latest/api/token") || full.contains("/latest/meta-data/iam/") => {
             StoreError::NoCredentials { uri, reason }
         }
@@ -40,9 +40,11 @@ pub(crate) fn to_store_error(
         // rustls does not.
         _ if full.contains("CaUsedAsEndEntity") => StoreError::CaCertificateAsLeaf { uri, reason },
         Error::NotFound { .. } if is_missing_key(&full, kind) => StoreError::NotFound { uri },
-        // Garage reports NoSuchKey when deleting a missing key, where AWS reports success.
+        // Map `NoSuchKey` from a delete to "not found", which deletion ignores. The S3-compatible store Garage returns
+        // it for a missing key, where AWS reports success.
         _ if is_per_key_delete_error(error) && full.contains("(code: NoSuchKey)") => StoreError::NotFound { uri },
-        // AWS returns token errors with status 400 rather than 403.
+        // Recognize an expired or invalid session token by its error code and report it as access denied, because AWS
+        // returns it with status 400 rather than 403.
         _ if xml_element(&full, "Code").is_some_and(|code| INVALID_TOKEN_CODES.contains(&code)) => {
             StoreError::AccessDenied { uri, reason }
         }
@@ -73,7 +75,7 @@ fn is_missing_key(text: &str, kind: S3RequestKind) -> bool {
         || kind == S3RequestKind::Read && (text.contains("<Code>") || text.contains("Error performing HEAD "))
 }
 
-/// Whether the store answered 501 Not Implemented.
+/// Whether an S3 request failed with HTTP 501 Not Implemented.
 pub(crate) fn is_not_implemented(error: &object_store::Error) -> bool {
     let full = error_chain_text(error);
     full.contains("status code: 501") || full.contains("<Code>NotImplemented</Code>")
@@ -150,7 +152,7 @@ fn redact(text: &str, secrets: &[String]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use streamcast_proto::ErrorExt as _;
+    use streamcast_proto::DiagnosticDisplayExt as _;
 
     use super::*;
 

@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 /// temporary.
 const RETRY_AFTER: Duration = Duration::from_secs(600);
 
-/// The last time a store rejected a write with `If-Match` and then accepted it unconditionally.
+/// Tracks whether an S3 store supports `If-Match` on PUT. Holds the last time that it rejected a write with the header
+/// and then accepted the write without it.
 #[derive(Default)]
-pub(crate) struct IfMatchSupport(Mutex<Option<Instant>>);
+pub(crate) struct S3IfMatchSupportTracker(Mutex<Option<Instant>>);
 
-impl IfMatchSupport {
+impl S3IfMatchSupportTracker {
     pub(crate) fn is_enabled(&self, now: Instant) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).is_none_or(|rejected_at| now >= rejected_at + RETRY_AFTER)
     }
@@ -31,7 +32,7 @@ mod tests {
 
     #[test]
     fn if_match_is_retried_after_the_suspension() {
-        let (if_match, now) = (IfMatchSupport::default(), Instant::now());
+        let (if_match, now) = (S3IfMatchSupportTracker::default(), Instant::now());
         assert!(if_match.is_enabled(now));
         if_match.suspend("b", now);
         assert!(!if_match.is_enabled(now + RETRY_AFTER / 2));

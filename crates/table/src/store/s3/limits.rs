@@ -34,7 +34,8 @@ pub(crate) const UPLOAD_BUDGET_MIB: usize = 48;
 /// Maximum size of a listing response; some stores return 10,000 keys per page.
 const MAX_LISTING_BYTES: usize = 64 << 20;
 
-/// Maximum size of other responses, such as an error or the result of deleting 1,000 keys.
+/// Maximum size in bytes of an S3 response that is neither a listing nor object data, such as an error or the result of
+/// deleting 1,000 keys.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
 /// HTTP connector whose clients limit concurrency and add `Content-MD5`. The duration is the timeout for acquiring a
@@ -68,7 +69,8 @@ impl HttpService for ConcurrencyLimiter {
         Box::pin(async move {
             let _permit = timeout(self.wait_timeout, self.permits.acquire()).await.map_err(|_| {
                 let reason = format!("timed out behind {MAX_CONCURRENT_REQUESTS} unanswered requests");
-                // Report the timeout as a connect error, because the request was never sent.
+                // Report a timeout while waiting for a free S3 request slot as a connect error, because the request was
+                // never sent and is safe to retry.
                 HttpError::new(HttpErrorKind::Connect, io::Error::new(io::ErrorKind::TimedOut, reason))
             })?;
             self.md5_signer
@@ -76,7 +78,8 @@ impl HttpService for ConcurrencyLimiter {
                 .await
                 .map_err(|reason| HttpError::new_boxed(HttpErrorKind::Connect, reason))?;
             let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type=2"));
-            // Only signed requests read S3 objects; requests to credential providers are unsigned.
+            // Recognize S3 object reads by their signature header, so that the unsigned requests to credential
+            // providers are not validated as object responses.
             let is_read = request.method().is_safe() && request.headers().contains_key("x-amz-content-sha256");
             let response = self.client.execute(request).await?;
             match response.status().as_u16() {
@@ -167,7 +170,8 @@ impl UploadBudget {
 }
 
 impl UploadPermit {
-    /// Keeps the upload's bytes reserved until `transfer` ends, and counts the upload as completed if it succeeds.
+    /// Runs the S3 upload `transfer` while its size counts against the bucket's limit on in-flight bytes. A success is
+    /// recorded, so that waiting uploads see progress and do not time out.
     pub(crate) async fn hold_during<E>(self, transfer: impl Future<Output = Result<(), E>>) -> Result<(), E> {
         transfer.await?;
         if let Some((_, completed)) = &self.0 {

@@ -8,12 +8,12 @@ use super::error_mapping::{S3RequestKind, is_not_implemented};
 use crate::store::uri::ObjectLocation;
 use crate::store::{ObjectStoreClient, StoreError};
 
-/// A well-formed ETag that matches no object.
+/// A well-formed ETag that matches no object, sent to test whether an S3 store enforces `If-Match`.
 const BOGUS_ETAG: &str = "\"00000000000000000000000000000000\"";
 
 /// The write preconditions that an S3 store enforces.
 #[derive(Debug, Clone, Copy)]
-pub struct PreconditionSupport {
+pub struct S3ConditionalWriteSupport {
     /// Whether `If-None-Match: *` is enforced, as used by [`ObjectStoreClient::put_if_absent`].
     pub if_none_match: bool,
     /// Whether `If-Match` is enforced, as used by [`ObjectStoreClient::replace`] and
@@ -27,7 +27,7 @@ impl ObjectStoreClient {
     ///
     /// # Errors
     /// If a write fails for another reason, or `conditional_put` is disabled.
-    pub async fn probe_preconditions(&self, uri: &str) -> Result<PreconditionSupport, StoreError> {
+    pub async fn probe_preconditions(&self, uri: &str) -> Result<S3ConditionalWriteSupport, StoreError> {
         let ObjectLocation::S3 { bucket, key } = self.resolve(uri)? else {
             return Err(StoreError::InvalidUri { uri: uri.to_owned(), reason: "not an s3:// URI".into() });
         };
@@ -35,7 +35,7 @@ impl ObjectStoreClient {
         let if_none_match = bucket.rejects_put(&key, PutMode::Create).await?;
         let stale_version = UpdateVersion { e_tag: Some(BOGUS_ETAG.to_owned()), version: None };
         let if_match = bucket.rejects_put(&key, PutMode::Update(stale_version)).await?;
-        Ok(PreconditionSupport { if_none_match, if_match })
+        Ok(S3ConditionalWriteSupport { if_none_match, if_match })
     }
 }
 

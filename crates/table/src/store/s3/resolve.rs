@@ -29,7 +29,8 @@ pub(super) fn resolve_config(config: &S3Config, aws_env: &AwsEnv) -> Result<Reso
         .map(|(id, key)| (S3Secret::new(id), S3Secret::new(key), variable("AWS_SESSION_TOKEN").map(S3Secret::new)));
     let named = config.profile.clone().or_else(|| variable("AWS_PROFILE")).or_else(|| variable("AWS_DEFAULT_PROFILE"));
     let name = named.as_deref().unwrap_or("default");
-    // Skip the profile files when they cannot contribute anything, so that they need not be readable.
+    // Do not read the AWS profile files if the endpoint, region and credentials are already known, so that an
+    // unreadable file causes no error.
     let profile = if endpoint.is_some() && region.is_some() && config.profile.is_none() && from_env.is_some() {
         AwsProfile::new()
     } else {
@@ -114,8 +115,8 @@ fn incomplete_profile(name: &str) -> StoreError {
     }
 }
 
-/// Fails if the client would fall back to instance metadata although other credentials are intended. `missing` is a
-/// named profile that was not found.
+/// Fails if the S3 client would fall back to EC2 instance credentials although that is disabled or the user selected an
+/// AWS profile. `missing` is the name of a selected profile that was not found.
 fn check_credential_provider(aws_env: &AwsEnv, missing: Option<&str>) -> Result<(), StoreError> {
     let has = |name: &str| aws_env.variable(name).is_some();
     let has_container_credentials = has("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI")
@@ -136,7 +137,7 @@ fn check_credential_provider(aws_env: &AwsEnv, missing: Option<&str>) -> Result<
     Ok(())
 }
 
-/// Whether `text` is free of whitespace, control characters, `?` and `#`.
+/// Whether `text` can be used in an S3 endpoint URL: it has no whitespace, control characters, `?` or `#`.
 fn is_url_safe(text: &str) -> bool {
     !text.contains(|character: char| character.is_whitespace() || character.is_control() || "?#".contains(character))
 }

@@ -15,12 +15,12 @@ use super::error_mapping::is_unknown_issuer;
 const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Tracks whether an S3 client's root certificates need reloading.
-pub(crate) struct RootCertificateReloadState {
+pub(crate) struct TlsRootReloadTracker {
     loaded_at: Instant,
     saw_unknown_issuer: AtomicBool,
 }
 
-impl RootCertificateReloadState {
+impl TlsRootReloadTracker {
     /// Adds the system's root certificates to `options`. `object_store`'s own loading fails on a host without any, even
     /// for `http://`.
     pub(crate) fn load_into(options: ClientOptions) -> (ClientOptions, Self) {
@@ -36,7 +36,8 @@ impl RootCertificateReloadState {
         self.saw_unknown_issuer.fetch_or(is_unknown_issuer(error), Relaxed);
     }
 
-    /// Whether the client should be rebuilt with freshly loaded root certificates.
+    /// Whether the S3 client should be rebuilt with freshly loaded TLS root certificates, because it rejected a server
+    /// certificate's issuer.
     pub(crate) fn is_outdated(&self) -> bool {
         self.saw_unknown_issuer.load(Relaxed) && self.loaded_at.elapsed() >= MIN_RELOAD_INTERVAL
     }

@@ -12,7 +12,7 @@ fn rendered(telemetry: &BrokerTelemetry) -> String {
 fn counters_carry_shard_and_cause() {
     let telemetry = BrokerTelemetry::new(2);
     telemetry.shards[1].connections.store(7, Relaxed);
-    telemetry.shards[1].closed_total[CloseCause::TooSlow as usize].store(3, Relaxed);
+    telemetry.shards[1].closed_total[WebSocketCloseCause::TooSlow as usize].store(3, Relaxed);
     telemetry.shards[0].core_plus_one.store(5, Relaxed);
     let text = rendered(&telemetry);
     for line in [

@@ -4,11 +4,11 @@ use std::fs;
 
 use super::*;
 use crate::metadata::files;
-use crate::metadata::model::{LiveLog, system_schema};
+use crate::metadata::model::{LiveLogMetadata, system_schema};
 
 /// Creates a data root with one stream whose table prefix is `published`, and returns the stream's metadata.
 fn create_stream(root: &Path, published: &str) -> StreamMetadata {
-    let live = LiveLog {
+    let live = LiveLogMetadata {
         name: "t".to_owned(),
         published: Some(published.to_owned()),
         start_offset: 1,
