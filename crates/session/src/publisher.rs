@@ -9,17 +9,18 @@ use std::time::{Duration, Instant};
 use streamcast_journal::{AppendOutcome, AppendRequest, WriterJob};
 use streamcast_proto::{
     BorrowedGreetingFrame, OPCODE_TEXT, PublishFrame, PublishFrameError, PublishFrameFormat, PublisherProcessIdentity,
-    PublisherResumePositionRef, WebSocketCloseReason, build_block, push_bad_frame_reply, push_commit_failed_reply,
-    push_frame, push_gap_reply, push_ok_reply, push_rejected_reply,
+    PublisherResumePositionRef, WebSocketCloseReason, push_bad_frame_reply, push_commit_failed_reply, push_frame,
+    push_gap_reply, push_ok_reply, push_rejected_reply,
 };
 use streamcast_shards::ConnId;
 use streamcast_sys::now_us;
 
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine, text_frame};
 use crate::greeting::EncodedGreeting;
-use crate::hub::ShardSubscriptionStatus;
-use crate::message::{GlobalConnectionId, LIVE_ORIGIN_NONE, NonDurableRowBatch, SessionInboxMessage};
+use crate::message::{NonDurableRowBatch, SessionInboxMessage};
 use crate::stream_table::{ServedStream, load_end_offset};
+
+mod live_only;
 
 /// Small publish frames can expand greatly when their rows are re-encoded in canonical form. After this many bytes of
 /// such rows, the shard reads other connections first.
@@ -556,56 +557,4 @@ impl PubSubSessionHandler {
             self.hubs[publisher.stream.index as usize].waiting_publishers.retain(|waiting| *waiting != id);
         }
     }
-
-    /// Orders and encodes rows published to a live-only stream, and forwards them to every shard that has subscribers.
-    /// Runs on the one shard assigned to the stream.
-    pub(super) fn sequence_live_rows(&mut self, engine: &mut PubSubShardEngine, live: NonDurableRowBatch) {
-        let hub = &self.hubs[live.stream as usize];
-        let count = live.rows.count() as u32;
-        let counters = &hub.stream.counters;
-        // Keep timestamps monotonic: rows from another shard may have been stamped slightly earlier.
-        let ts_us = live.ts_us.max(counters.last_send_us.load(Relaxed));
-        let block = build_block(None, &[(count, ts_us)], live.rows.iter(), live.rows.body.len());
-        counters.rows_total.fetch_add(u64::from(count), Relaxed);
-        counters.frame_bytes_total.fetch_add(block.frames.len() as u64, Relaxed);
-        counters.last_send_us.store(ts_us, Relaxed);
-        counters.last_send_after_us.store(counters.started.1.elapsed().as_micros() as i64, Relaxed);
-        let block = Arc::new(block);
-        if hub.interest == ShardSubscriptionStatus::On {
-            self.append(engine, live.stream, &block);
-        }
-        let origin = (live.origin != LIVE_ORIGIN_NONE).then(|| GlobalConnectionId::from_word(live.origin));
-        let mut shards = self.hubs[live.stream as usize].interested_shards.clone();
-        if let Some(origin) = origin
-            && origin.shard != self.context.shard
-            && !shards.contains(&origin.shard)
-        {
-            shards.push(origin.shard);
-        }
-        for shard in shards {
-            let wants = self.hubs[live.stream as usize].interested_shards.contains(&shard);
-            let blocks = if wants { vec![(live.stream, Arc::clone(&block))] } else { Vec::new() };
-            let outcomes = match origin {
-                Some(origin) if origin.shard == shard => vec![(origin.conn, live_outcome(count))],
-                _ => Vec::new(),
-            };
-            // Forward live-only rows even if the other shard's inbox is full: publisher backpressure bounds them, and
-            // they cannot be replayed.
-            let bytes = if wants { block.frames.len() } else { 0 };
-            self.hubs[live.stream as usize].stream.add_fanout_bytes(bytes);
-            self.send_to_shard(shard, SessionInboxMessage::Commit { blocks, outcomes }, bytes);
-        }
-        self.check_backpressure(engine, live.stream, block.frames.len());
-        if let Some(origin) = origin
-            && origin.shard == self.context.shard
-        {
-            self.on_outcomes(engine, vec![(origin.conn, live_outcome(count))]);
-        }
-    }
-}
-
-/// Builds the successful publish result for `count` rows of a live-only stream. Such rows have no offsets, so the first
-/// offset is 0.
-fn live_outcome(count: u32) -> AppendOutcome {
-    AppendOutcome::Ok { prior: Vec::new(), first: 0, count }
 }

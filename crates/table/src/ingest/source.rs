@@ -187,7 +187,10 @@ impl Iterator for BulkLoadFileReader {
 
 impl std::fmt::Debug for BulkLoadFileReader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("BulkLoadFileReader").field("path", &self.path).field("format", &self.format).finish_non_exhaustive()
+        f.debug_struct("BulkLoadFileReader")
+            .field("path", &self.path)
+            .field("format", &self.format)
+            .finish_non_exhaustive()
     }
 }
 
