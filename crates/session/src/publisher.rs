@@ -29,7 +29,7 @@ const MAX_EXPANDED_BYTES: usize = 256 * 1024;
 /// Retrying waiting publishers stops after this many failures, because there may be thousands at every commit.
 const MAX_FAILED_RETRIES: usize = 16;
 
-/// How to close a publisher's connection once the replies to all its publish frames are queued.
+/// Close action for a publisher's connection, applied once the replies to all its publish frames are queued.
 enum PublisherCloseAction {
     /// The broker initiates the WebSocket close, with the given reason.
     Close(WebSocketCloseReason),

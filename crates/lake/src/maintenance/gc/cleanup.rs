@@ -191,7 +191,7 @@ pub(crate) async fn expire_snapshots(
 }
 
 /// Returns the URIs of uncataloged local files that may hold the only copy of a missing Parquet file's rows, such as
-/// its compaction inputs. They are deleted as orphans once the missing file is put back.
+/// its compaction inputs. They are deleted as orphans once the missing file is restored.
 pub(crate) async fn files_kept_for_recovery(
     context: &Arc<SharedMaintenanceResources>,
     stream: &Arc<StreamMaintenanceState>,
