@@ -1,7 +1,6 @@
 //! Options and checks shared by the offline commands, which work on a data root while the broker is stopped.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use streamcast_api::{DesiredStreamState, StreamRegistryRecord, read_declaration};
 use streamcast_journal::JournalError;
@@ -152,56 +151,4 @@ pub(crate) fn lifecycle_failure(error: LifecycleError) -> CliExitCode {
         _ => CliExitCode::File,
     };
     exit.report(&error)
-}
-
-/// Value of `retain --max-age`: a retention period, or `None` to keep rows forever.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RetentionMaxAgeArg(pub Option<Duration>);
-
-/// Parses a duration such as `30d`, `12h`, `90s` or `1.5h`, or the word `none`.
-///
-/// # Errors
-/// Returns a message for clap if the unit is missing or the duration is out of range.
-pub(crate) fn parse_max_age(text: &str) -> Result<RetentionMaxAgeArg, String> {
-    const UNITS: [(&str, f64); 7] =
-        [("ms", 1e-3), ("s", 1.0), ("min", 60.0), ("m", 60.0), ("h", 3_600.0), ("d", 86_400.0), ("w", 604_800.0)];
-    if text == "none" {
-        return Ok(RetentionMaxAgeArg(None));
-    }
-    let digits = text.find(|character: char| !character.is_ascii_digit() && character != '.').unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let unit = UNITS.iter().find(|(name, _)| *name == unit.trim()).map(|(_, seconds)| *seconds);
-    match number.parse::<f64>().ok().zip(unit).map(|(number, unit)| number * unit) {
-        Some(seconds) if (1e-6..=1e10).contains(&seconds) => {
-            Ok(RetentionMaxAgeArg(Some(Duration::from_secs_f64(seconds))))
-        }
-        _ => Err("expected a positive duration with a unit, such as 30d, 12h, 45m or 90s, or `none`".to_owned()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn max_age_needs_a_unit() {
-        for (text, seconds) in
-            [("30d", 2_592_000.0), ("12h", 43_200.0), ("0.5s", 0.5), ("500ms", 0.5), ("2w", 1_209_600.0)]
-        {
-            assert_eq!(parse_max_age(text), Ok(RetentionMaxAgeArg(Some(Duration::from_secs_f64(seconds)))), "{text}");
-        }
-        assert_eq!(parse_max_age("none"), Ok(RetentionMaxAgeArg(None)));
-        for text in ["", "30", "d", "-1s", "0s", "1y", "1e3s", "99999999w", "1.2.3s"] {
-            assert!(parse_max_age(text).is_err(), "{text}");
-        }
-    }
-
-    proptest::proptest! {
-        #[test]
-        fn accepted_max_age_fits_i64_microseconds(text in "[-é]?[0-9.]{0,22}(e9)? ?(ms|min|[smhdwé])?") {
-            if let Ok(RetentionMaxAgeArg(Some(age))) = parse_max_age(&text) {
-                assert!(i64::try_from(age.as_micros()).is_ok());
-            }
-        }
-    }
 }

@@ -1,6 +1,9 @@
 //! Human-readable durations and timestamps.
 
 use chrono::DateTime;
+use streamcast_lake::RetentionPolicy;
+
+use crate::config::format_size;
 
 const SECOND_US: i64 = 1_000_000;
 const DAY_S: i64 = 86_400;
@@ -15,9 +18,14 @@ fn format_duration(us: i64) -> String {
     }
 }
 
-/// Formats a retention period in microseconds as `for 30d`, or `forever` if there is none.
-pub(crate) fn format_retention(us: Option<i64>) -> String {
-    us.map_or_else(|| "forever".to_owned(), |us| format!("for {}", format_duration(us)))
+/// Formats a retention policy as `for 30d`, `up to 2GiB`, both, or `forever`.
+pub(crate) fn format_retention(policy: RetentionPolicy) -> String {
+    match (policy.max_age_us.map(format_duration), policy.max_bytes.map(format_size)) {
+        (None, None) => "forever".to_owned(),
+        (Some(age), None) => format!("for {age}"),
+        (None, Some(size)) => format!("up to {size}"),
+        (Some(age), Some(size)) => format!("for {age}, up to {size}"),
+    }
 }
 
 /// Formats microseconds since the Unix epoch as a UTC date and time, to the second.

@@ -21,7 +21,7 @@ use super::model::{BrokerConfig, KeepaliveConfig, LogLevel, LoggingConfig, Stats
 use super::problem::{ConfigErrorKind, abbreviate, did_you_mean};
 use super::registry::StreamRegistryTomlSection;
 use super::stream::StreamTomlSection;
-use super::values::{BoundedInt, SpannedTomlTable, TomlTable, convert_value, read_section};
+use super::values::{BoundedBytes, BoundedInt, SpannedTomlTable, TomlTable, WholeSeconds, convert_value, read_section};
 
 /// Maximum size of a configuration or schema file.
 const MAX_FILE_BYTES: u64 = 4 << 20;
@@ -44,21 +44,21 @@ struct TopLevelTomlKeys {
     background_cores: Option<Spanned<CpuListSetting>>,
     control_listen: Option<Spanned<String>>,
     insecure: Option<bool>,
-    transport_max_bytes: Option<BoundedInt<1, MAX_TRANSPORT_BYTES>>,
-    keepalive_ping_s: Option<BoundedInt<1, 86_400>>,
-    keepalive_timeout_s: Option<BoundedInt<1, 86_400>>,
+    transport_max_bytes: Option<BoundedBytes<1, MAX_TRANSPORT_BYTES>>,
+    keepalive_ping_s: Option<WholeSeconds<86_400>>,
+    keepalive_timeout_s: Option<WholeSeconds<86_400>>,
     stats: Option<StatsEndpointSetting>,
     group_rows: Option<BoundedInt<1, 1_000_000>>,
     compression: Option<bool>,
     max_connections: Option<BoundedInt<1, { 1 << 24 }>>,
-    max_memory_bytes: Option<BoundedInt<0, { 1 << 50 }>>,
-    max_backlog_bytes: Option<BoundedInt<{ 1 << 20 }, { 1 << 40 }>>,
-    max_shard_backlog_bytes: Option<BoundedInt<{ 4 << 20 }, { 1 << 42 }>>,
-    max_shard_buffer_bytes: Option<BoundedInt<{ 1 << 20 }, { 1 << 40 }>>,
-    max_shard_filter_bytes: Option<BoundedInt<{ 1 << 20 }, { 1 << 40 }>>,
-    max_inbound_bytes: Option<BoundedInt<{ 1 << 20 }, { 1 << 40 }>>,
+    max_memory_bytes: Option<BoundedBytes<0, { 1 << 50 }>>,
+    max_backlog_bytes: Option<BoundedBytes<{ 1 << 20 }, { 1 << 40 }>>,
+    max_shard_backlog_bytes: Option<BoundedBytes<{ 4 << 20 }, { 1 << 42 }>>,
+    max_shard_buffer_bytes: Option<BoundedBytes<{ 1 << 20 }, { 1 << 40 }>>,
+    max_shard_filter_bytes: Option<BoundedBytes<{ 1 << 20 }, { 1 << 40 }>>,
+    max_inbound_bytes: Option<BoundedBytes<{ 1 << 20 }, { 1 << 40 }>>,
     reader_threads: Option<BoundedInt<1, 64>>,
-    stop_timeout_s: Option<BoundedInt<1, 3_600>>,
+    stop_timeout_s: Option<WholeSeconds<3_600>>,
     log: Option<Spanned<LoggingTomlValue>>,
     auth: Option<SpannedTomlTable<AuthTomlSection>>,
     tls: Option<SpannedTomlTable<TlsTomlSection>>,
@@ -104,8 +104,8 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
         },
         transport_max_bytes: top.transport_max_bytes.map_or(default.transport_max_bytes, BoundedInt::as_u32),
         keepalive: KeepaliveConfig {
-            ping: top.keepalive_ping_s.map_or(default.keepalive.ping, BoundedInt::as_secs),
-            timeout: top.keepalive_timeout_s.map_or(default.keepalive.timeout, BoundedInt::as_secs),
+            ping: top.keepalive_ping_s.map_or(default.keepalive.ping, WholeSeconds::get),
+            timeout: top.keepalive_timeout_s.map_or(default.keepalive.timeout, WholeSeconds::get),
         },
         stats: top.stats.map_or(default.stats, |stats| stats.0),
         group_rows: top.group_rows.map_or(default.group_rows, BoundedInt::as_u32),
@@ -121,7 +121,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
             shards: 0,
         },
         reader_threads: top.reader_threads.map(BoundedInt::as_u32),
-        stop_timeout: top.stop_timeout_s.map_or(default.stop_timeout, BoundedInt::as_secs),
+        stop_timeout: top.stop_timeout_s.map_or(default.stop_timeout, WholeSeconds::get),
         log: top.log.map_or(Ok(default.log), |log| resolve_log(document, log))?,
         auth: read_section(top.auth, |auth, span| auth.resolve(document, span))?.unwrap_or(default.auth),
         tls: read_section(top.tls, |tls, span| tls.resolve(document, span))?.unwrap_or(default.tls),

@@ -10,7 +10,7 @@ use toml::Spanned;
 use super::document::ParsedTomlConfig;
 use super::error::ConfigError;
 use super::problem::{ConfigErrorKind, abbreviate};
-use super::values::{BoundedInt, BoundedSeconds, keyword};
+use super::values::{BoundedBytes, BoundedInt, BoundedSeconds, keyword};
 
 /// Schedule, file sizes and retention of maintenance (docs/internals/storage-format.md, "Maintenance").
 #[derive(Debug, Clone, PartialEq)]
@@ -104,11 +104,11 @@ pub(super) struct TableMaintenanceTomlSection {
     publish_every_s: Option<MaintenanceInterval>,
     compact_every_s: Option<MaintenanceInterval>,
     clean_every_s: Option<MaintenanceInterval>,
-    target_seal_bytes: Option<BoundedInt<1_024, { 1 << 30 }>>,
+    target_seal_bytes: Option<BoundedBytes<1_024, { 1 << 30 }>>,
     target_seal_rows: Option<BoundedInt<0, { 1 << 40 }>>,
-    target_compact_bytes: Option<BoundedInt<1_024, { 1 << 40 }>>,
+    target_compact_bytes: Option<BoundedBytes<1_024, { 1 << 40 }>>,
     compact_min_files: Option<BoundedInt<2, 64>>,
-    local_max_bytes: Option<BoundedInt<0, { 1 << 50 }>>,
+    local_max_bytes: Option<BoundedBytes<0, { 1 << 50 }>>,
     local_retention_s: Option<BoundedSeconds<0, 36_500>>,
     snapshot_retention_s: Option<BoundedSeconds<1_000, 3_650>>,
     acknowledge: Option<Spanned<InsertAckModeSetting>>,

@@ -16,7 +16,7 @@ mod registry;
 mod schema;
 mod setting;
 mod stream;
-
+mod units;
 mod validate;
 mod values;
 
@@ -33,6 +33,7 @@ pub(crate) use problem::ConfigErrorKind;
 pub use registry::{StorageProfile, StreamCompletenessCheckConfig, StreamRegistryConfig};
 pub use setting::{ConfigFile, ConfigKey, ConfigValueError};
 pub use streamcast_sys::CpuAffinityOptions;
+pub(crate) use units::{Limit, format_size, parse_max_age, parse_max_bytes, retention_update};
 pub use validate::EXAMPLE_CONFIG;
 pub(crate) use validate::load_schema;
 

@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use streamcast_lake::RetentionUpdate;
 use streamcast_sys::CpuAffinityOptions;
 
 use super::access::{AuthConfig, TlsFilesConfig};
@@ -204,6 +205,8 @@ pub struct StreamConfig {
     pub published: Option<String>,
     /// Whether replays also read the published table (docs/reference/protocol.md, "Replay").
     pub replay_published: bool,
+    /// Retention limits that are stored whenever the stream is started from this declaration.
+    pub retention: RetentionUpdate,
     /// Parquet and Iceberg maintenance settings of this stream; `None` uses the broker-wide [`BrokerConfig::lake`].
     pub lake: Option<TableMaintenanceConfig>,
 }
@@ -238,6 +241,7 @@ impl StreamConfig {
             limits: StreamLimitsConfig::default(),
             published: None,
             replay_published: false,
+            retention: RetentionUpdate::default(),
             lake: None,
         }
     }

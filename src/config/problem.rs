@@ -106,6 +106,10 @@ pub(crate) enum ConfigErrorKind {
     #[diagnostic(code(config_conflicting_keys), help("Change or remove one of the two keys."))]
     MessageAboveTransportLimit { bytes: u32, limit: u32 },
 
+    #[error("{0} is set for a stream with a history guard")]
+    #[diagnostic(code(config_conflicting_keys), help("Change or remove one of the two keys."))]
+    RetentionWithHistoryGuard(&'static str),
+
     #[error("{0} needs a durable stream")]
     #[diagnostic(code(config_needs_durable), help("Set `durable = true` for the stream, or remove the key."))]
     NeedsDurable(&'static str),

@@ -15,7 +15,7 @@ use super::error::ConfigError;
 use super::lake::resolve_location;
 use super::problem::ConfigErrorKind;
 use super::schema::object_from_toml;
-use super::values::{BoundedInt, SpannedTomlTable};
+use super::values::{BoundedBytes, BoundedInt, SpannedTomlTable};
 
 /// Settings of the control API, through which streams are declared at run time.
 #[derive(Debug, Clone, PartialEq)]
@@ -89,7 +89,7 @@ pub struct StreamCompletenessCheckConfig {
 #[serde(deny_unknown_fields)]
 pub(super) struct StreamRegistryTomlSection {
     broker_id: Option<Spanned<String>>,
-    control_max_bytes: Option<BoundedInt<1_024, { 16 << 20 }>>,
+    control_max_bytes: Option<BoundedBytes<1_024, { 16 << 20 }>>,
     max_pending: Option<BoundedInt<1, 10_000>>,
     profiles: Option<BTreeMap<String, SpannedTomlTable<StorageProfileTomlSection>>>,
     #[serde(default)]

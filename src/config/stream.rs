@@ -1,6 +1,7 @@
 //! The `[[stream]]` sections of the configuration.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
@@ -15,7 +16,8 @@ use super::lake::{TableMaintenanceTomlSection, resolve_location};
 use super::model::{BrokerConfig, SlowSubscriberPolicy, StreamConfig, StreamLimitsConfig};
 use super::problem::{ConfigErrorKind, abbreviate};
 use super::schema::{object_from_toml, parse_json, parse_json_file};
-use super::values::{BoundedInt, SpannedTomlTable, TomlTable, convert_value, keyword, read_section};
+use super::units::{Limit, retention_update};
+use super::values::{BoundedBytes, BoundedInt, SpannedTomlTable, TomlTable, convert_value, keyword, read_section};
 use crate::error_report::TypeErasedDiagnostic;
 
 /// Maximum length of a stream name, in bytes. Names of durable streams have stricter rules.
@@ -41,6 +43,8 @@ pub(super) struct StreamTomlSection {
     slow: Option<Spanned<SlowSubscriberSetting>>,
     published: Option<Spanned<String>>,
     replay_published: Option<Spanned<bool>>,
+    max_age: Option<Spanned<Limit<Duration>>>,
+    max_bytes: Option<Spanned<Limit<u64>>>,
     limits: Option<TomlTable<StreamLimitsTomlSection>>,
     lake: Option<SpannedTomlTable<TableMaintenanceTomlSection>>,
 }
@@ -60,6 +64,9 @@ impl StreamTomlSection {
         if let Some((key, span)) = self.durable_only_key().filter(|_| !durable) {
             return Err(document.error(span, &ConfigErrorKind::NeedsDurable(key)));
         }
+        if let Some((key, span)) = self.retention_key().filter(|_| broker.has_history_guard(self.name.get_ref())) {
+            return Err(document.error(span, &ConfigErrorKind::RetentionWithHistoryGuard(key)));
+        }
         let default = StreamConfig::new(self.name.into_inner(), declared.map(|declared| declared.json));
         Ok(StreamConfig {
             durable,
@@ -73,6 +80,7 @@ impl StreamTomlSection {
             limits: self.limits.map_or(Ok(default.limits), |limits| limits.0.resolve(document, broker))?,
             published: resolve_location(document, self.published)?,
             replay_published: self.replay_published.map_or(default.replay_published, Spanned::into_inner),
+            retention: retention_update(self.max_age.map(Spanned::into_inner), self.max_bytes.map(Spanned::into_inner)),
             lake: read_section(self.lake, |lake, span| lake.resolve(document, span, &broker.lake))?,
             ..default
         })
@@ -129,9 +137,6 @@ impl StreamTomlSection {
 
     /// The name and position of a setting that only a durable stream may have, if the section has one.
     fn durable_only_key(&self) -> Option<(&'static str, Range<usize>)> {
-        fn span_if<T>(value: &Option<Spanned<T>>, is_set: impl Fn(&T) -> bool) -> Option<Range<usize>> {
-            value.as_ref().filter(|value| is_set(value.get_ref())).map(Spanned::span)
-        }
         let keys = [
             ("`exactly_once`", span_if(&self.exactly_once, |enabled| *enabled)),
             ("`sort_by`", span_if(&self.sort_by, |columns| !columns.is_empty())),
@@ -141,8 +146,19 @@ impl StreamTomlSection {
             ("`replay_published`", span_if(&self.replay_published, |enabled| *enabled)),
             ("[stream.lake]", span_if(&self.lake, |_| true)),
         ];
-        keys.into_iter().find_map(|(key, span)| Some((key, span?)))
+        keys.into_iter().find_map(|(key, span)| Some((key, span?))).or_else(|| self.retention_key())
     }
+
+    /// The name and position of a key that sets a retention limit, if the section has one.
+    fn retention_key(&self) -> Option<(&'static str, Range<usize>)> {
+        let max_age = span_if(&self.max_age, |limit| limit.0.is_some()).map(|span| ("`max_age`", span));
+        max_age.or_else(|| Some(("`max_bytes`", span_if(&self.max_bytes, |limit| limit.0.is_some())?)))
+    }
+}
+
+/// The position of a value that is present and satisfies `is_set`.
+fn span_if<T>(value: &Option<Spanned<T>>, is_set: impl Fn(&T) -> bool) -> Option<Range<usize>> {
+    value.as_ref().filter(|value| is_set(value.get_ref())).map(Spanned::span)
 }
 
 /// A stream's JSON Schema before compilation, with its source for error messages.
@@ -209,7 +225,7 @@ struct StreamLimitsTomlSection {
     max_backlog: Option<PositiveU32>,
     max_inbound: Option<PositiveU32>,
     max_in_flight: Option<BoundedInt<1, { 1 << 20 }>>,
-    max_message_bytes: Option<Spanned<PositiveU32>>,
+    max_message_bytes: Option<Spanned<BoundedBytes<1, { u32::MAX as u64 }>>>,
 }
 
 impl StreamLimitsTomlSection {

@@ -169,6 +169,24 @@ fn shorthand_forms_are_equivalent() {
 }
 
 #[test]
+fn units_mean_the_same_as_plain_numbers() {
+    for (key, with_unit, plain) in [
+        ("max_memory_bytes".to_owned(), "2GB", "2_000_000_000"),
+        ("stop_timeout_s".to_owned(), "2min", "120"),
+        ("registry.control_max_bytes".to_owned(), "1MiB", "1048576"),
+        ("lake.local_max_bytes".to_owned(), "1.5GiB", "1610612736"),
+        ("lake.seal_every_s".to_owned(), "500ms", "0.5"),
+        (format!("{STREAM}limits.max_message_bytes"), "4KiB", "4096"),
+        (format!("{STREAM}max_age"), "30d", "2592000"),
+        (format!("{STREAM}max_bytes"), "1KiB", "1024"),
+    ] {
+        assert_eq!(parsed(&format!("{key} = '{with_unit}'")), parsed(&format!("{key} = {plain}")), "{key}");
+    }
+    let retention = parsed(&format!("{STREAM}max_age = 'none'")).streams[0].retention;
+    assert_eq!((retention.max_age_us, retention.max_bytes), (Some(None), None));
+}
+
+#[test]
 fn example_is_the_default_plus_three_streams() {
     let config = parsed(EXAMPLE_CONFIG);
     let names: Vec<_> = config.streams.iter().map(|stream| stream.name.as_str()).collect();
@@ -196,6 +214,8 @@ fn example_comments_show_the_defaults() {
     assert_eq!(streams[1].lake.take(), Some(TableMaintenanceConfig::default()));
     assert_eq!(streams[1].exactly_once.take(), Some(false));
     assert_eq!(streams[1].published.take().as_deref(), Some("s3://bucket/prefix"));
+    let retention = std::mem::take(&mut streams[1].retention);
+    assert_eq!((retention.max_age_us, retention.max_bytes), (Some(Some(2_592_000_000_000)), Some(Some(20 << 30))));
     assert_eq!(shown.s3.path_style, Some(true));
     assert!(shown.s3.endpoint.is_some() && shown.s3.region.is_some() && shown.s3.profile.is_some());
     assert_eq!(shown.log, LoggingConfig { level: LogLevel::Info, json: Some(false) });
@@ -288,7 +308,25 @@ fn errors_have_position_message_and_help() {
         ("group_rows = 0".into(), "1:14: `group_rows` must be an integer from 1 to 1000000, not 0"),
         ("group_rows = \"many\"".into(), "1:14: `group_rows` must be an integer"),
         ("transport_max_bytes = 99999999999999999999999".into(), "1:23: `transport_max_bytes` must be"),
-        ("keepalive_ping_s = nan".into(), "1:20: `keepalive_ping_s` must be an integer from 1 to 86400, not nan"),
+        (
+            "keepalive_ping_s = nan".into(),
+            "1:20: `keepalive_ping_s` must be a whole number of seconds from 1 to 86400, not nan",
+        ),
+        ("keepalive_ping_s = \"1500ms\"".into(), "1:20: `keepalive_ping_s` must be a whole number of seconds"),
+        (
+            "max_inbound_bytes = \"64M\"".into(),
+            "1:21: `max_inbound_bytes` must be a size from \"1MiB\" to \"1TiB\", not",
+        ),
+        ("max_inbound_bytes = \"1KiB\"".into(), "1:21: `max_inbound_bytes` must be a size"),
+        ("group_rows = \"1KiB\"".into(), "1:14: `group_rows` must be an integer"),
+        (in_stream("max_age = \"30\""), "4:11: `max_age` must be a positive duration"),
+        (in_stream("max_age = 0"), "4:11: `max_age` must be a positive duration"),
+        (in_stream("max_bytes = 0"), "4:13: `max_bytes` must be a positive size"),
+        ("[[stream]]\nname = \"r\"\nmax_bytes = 9".into(), "3:13: `max_bytes` needs a durable stream"),
+        (
+            in_stream("max_age = 9\n[registry.history_guards.r]\nstream_id = 'x'\nknown_offset = 1\nknown_row = {}"),
+            "4:11: `max_age` is set for a stream with a history guard",
+        ),
         ("keepalive_ping_s = -1".into(), "1:20: `keepalive_ping_s` must be"),
         ("stats = \"/\"".into(), "1:9: `stats` must be true, false, or an absolute path"),
         ("stats = \"stats\"".into(), "1:9: `stats` must be"),

@@ -61,7 +61,7 @@ mod registry;
 
 pub use batches::{
     BatchApiError, BrokerStreamManager, CommitEvent, CommitWaiters, HTTP_SHARD_ID, HttpBatchApiBackend,
-    NewStreamValidator, RetentionStatus, StreamCreationOutcome,
+    NewStreamValidator, RetentionLimitsChange, RetentionStatus, StreamCreationOutcome,
 };
 pub use http::{
     CONSOLE_STREAM, HttpConnectionRejectedError, HttpLimits, HttpServerError, HttpServerHandle, HttpSettings,

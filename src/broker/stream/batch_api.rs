@@ -7,12 +7,12 @@ use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use miette::Diagnostic;
 use serde_json::Value;
 use streamcast_api::{
-    BatchApiError, BrokerStreamManager, NewStreamValidator, RetentionStatus, StreamCreationOutcome,
-    StreamRegistryRecord,
+    BatchApiError, BrokerStreamManager, NewStreamValidator, RetentionLimitsChange, RetentionStatus,
+    StreamCreationOutcome, StreamRegistryRecord,
 };
 use streamcast_journal::{DeletedStream, JournalError};
 use streamcast_lake::{
-    LifecycleError, MaintenanceError, MetadataError, StreamDeletionRequest, check_stream_deletable,
+    LifecycleError, MaintenanceError, MetadataError, RetentionUpdate, StreamDeletionRequest, check_stream_deletable,
     delete_published_data, set_retention,
 };
 use streamcast_proto::{CompiledFilter, DiagnosticDisplayExt as _, JournalStreamMetadata};
@@ -266,7 +266,8 @@ impl BrokerStreamManager for StreamManager {
         let metadata = current.ok_or_else(missing)?.metadata;
         let first = metadata.sealed_logs.first().map_or(metadata.live_log.start_offset, |log| log.start_offset);
         Ok(RetentionStatus {
-            max_age_us: metadata.retention,
+            max_age_us: metadata.retention.max_age_us,
+            max_bytes: metadata.retention.max_bytes,
             first_offset: first,
             pending: metadata.pending.map(|pending| (pending.floor, pending.at)),
         })
@@ -280,14 +281,15 @@ impl BrokerStreamManager for StreamManager {
         Ok(())
     }
 
-    fn retain(&self, stream: &ServedStream, max_age_us: Option<i64>) -> Result<(), BatchApiError> {
-        if max_age_us.is_some() {
+    fn retain(&self, stream: &ServedStream, change: RetentionLimitsChange) -> Result<(), BatchApiError> {
+        let update = RetentionUpdate { max_age_us: change.max_age_us, max_bytes: change.max_bytes };
+        if update.sets_limit() {
             self.check_unguarded(&stream.name)?;
         }
         let _name_lock = self.lock_served_stream(stream)?;
         self.lake().check_before_metadata_write(&stream.name).map_err(|error| unavailable(&error))?;
         let metadata_store = self.lake().storage().metadata_store(&stream.name);
-        let outcome = self.lake().block_on(set_retention(&metadata_store, &stream.name, max_age_us));
+        let outcome = self.lake().block_on(set_retention(&metadata_store, &stream.name, update));
         match stream.journal_id {
             Some(journal_id) if outcome.is_ok() => self.lake().schedule_retention(journal_id),
             Some(journal_id) => self.lake().mark_metadata_dirty(journal_id),

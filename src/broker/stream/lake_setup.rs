@@ -48,6 +48,7 @@ impl StreamMaintenanceRegistrar<'_> {
         let bucket = Some(Arc::new(lake.store().clone()) as Arc<dyn MetadataBackend>);
         let options = MetadataInitOptions {
             published,
+            retention: self.declared.retention,
             table: lake.table_location(record),
             first_ts_us: lake.first_ts_us(record),
             has_missing_files: lake.has_missing_files(record),

@@ -174,7 +174,7 @@ impl ControlApiOperationExecutor {
                 && metadata.pending.is_none()
         });
         let Some(metadata) = intact else { return fail("was migrated, trimmed, or has no metadata") };
-        if metadata.retention.is_some() {
+        if !metadata.retention.is_unlimited() {
             return Err(transition_error(DeclaredStreamError::GuardedWithRetention { name: stream.name.clone() }));
         }
         let reader = JournalRowReader::open(&self.streams.root().join(JOURNAL_FILE));

@@ -36,7 +36,7 @@ fn as_text(report: &StreamStatusReport) -> String {
         Some(at_us) => format!("retired at {}", format_timestamp(at_us)),
         None => "writable".to_owned(),
     };
-    let retention = format_retention(report.retention_us);
+    let retention = format_retention(report.retention);
     text += &format!("  {state}; next offset {}; rows are kept {retention}\n", report.end_offset);
     if let Some(floor) = report.pending_floor {
         text += &format!("  rows below offset {floor} have expired; their files are dropped an hour later\n");
@@ -66,7 +66,8 @@ fn as_json(report: &StreamStatusReport) -> Value {
         "stream_id": report.stream_id,
         "end_offset": report.end_offset,
         "retired_us": report.retired_us,
-        "retention_us": report.retention_us,
+        "retention_us": report.retention.max_age_us,
+        "retention_bytes": report.retention.max_bytes,
         "pending_floor": report.pending_floor,
         "unsealed_rows": report.unsealed_rows,
         "unpublished_rows": report.unpublished_rows,

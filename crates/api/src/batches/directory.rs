@@ -10,7 +10,7 @@ use streamcast_proto::CompiledFilter;
 use streamcast_session::{ServedStream, ServedStreamsSnapshot};
 
 use super::error::BatchApiError;
-use super::write::retention::RetentionStatus;
+use super::write::retention::{RetentionLimitsChange, RetentionStatus};
 
 /// Validator that is stored together with a new stream.
 pub struct NewStreamValidator {
@@ -108,11 +108,11 @@ pub trait BrokerStreamManager: Send + Sync {
     /// 503 if the stream metadata cannot be read.
     fn retention(&self, stream: &ServedStream) -> Result<RetentionStatus, BatchApiError>;
 
-    /// Sets the maximum age of a stream's rows in microseconds; `None` keeps rows forever. Blocks on I/O.
+    /// Changes a stream's retention limits. Blocks on I/O.
     ///
     /// # Errors
     /// 409 if the stream has a history guard, 503 if the stream metadata cannot be written.
-    fn retain(&self, stream: &ServedStream, max_age_us: Option<i64>) -> Result<(), BatchApiError>;
+    fn retain(&self, stream: &ServedStream, change: RetentionLimitsChange) -> Result<(), BatchApiError>;
 
     /// Removes everything that a deleted stream has stored outside the journal. Blocks on I/O.
     ///

@@ -27,4 +27,4 @@ pub(crate) use service::BatchApiStreamHandle;
 pub use service::HttpBatchApiBackend;
 pub use waiters::{CommitEvent, CommitWaiters, HTTP_SHARD_ID};
 pub(crate) use write::erase::erasure_view;
-pub use write::retention::RetentionStatus;
+pub use write::retention::{RetentionLimitsChange, RetentionStatus};

@@ -1,11 +1,12 @@
-//! Time-based retention.
+//! Retention by age and by size.
 //!
-//! Retention takes two passes, an hour apart. The first commits a new floor to the metadata, so readers stop seeing the
+//! Retention takes two passes, a grace period apart. The first commits a new floor to the metadata, so readers stop seeing the
 //! rows below it. The second deletes the files, after running queries have had time to finish.
 
 use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
+use std::time::Duration;
 
 use streamcast_sys::{failpoint, now_us, remove_durable, should_log_blocker};
 use streamcast_table::{CommitOptions, IcebergTable, TableLayout, delete_table};
@@ -15,12 +16,13 @@ use super::context::DataRootStorageHandles;
 use super::delete::belongs_to_successor_stream;
 use super::error::LifecycleError;
 use super::finish_log::{manifest_rows, manifest_update, mark_table_retired, partly_expired_log, set_count};
-use super::retention_floor::{first_offset_newer_than, live_log_floor};
+use super::retention_floor::{first_offset_newer_than, live_log_floor, size_floor};
 use super::timestamp::format_iso8601;
 use crate::MetadataError;
 use crate::metadata::{
     ExpiredLogAwaitingDeletion, FinishedLogMetadata, MetadataCopyWriteOrder, MetadataStore, MetadataVersion,
-    PendingRetentionDeletion, StatisticsManifestUpdate, StreamMetadata, file_uri_to_path, is_inside,
+    PendingRetentionDeletion, RetentionPolicy, RetentionUpdate, StatisticsManifestUpdate, StreamMetadata,
+    file_uri_to_path, is_inside,
 };
 
 /// Result of one retention pass.
@@ -44,16 +46,16 @@ pub enum RetentionOutcome {
     },
 }
 
-/// Sets the stream's retention period in microseconds (`None` is unlimited). Only the metadata changes.
+/// Changes the stream's retention policy. Only the metadata changes.
 ///
 /// # Errors
 /// Fails if the metadata is missing or cannot be written.
 pub async fn set_retention(
     metadata_store: &MetadataStore,
     stream: &str,
-    window_us: Option<i64>,
+    update: RetentionUpdate,
 ) -> Result<(), LifecycleError> {
-    update_metadata(metadata_store, stream, |metadata| metadata.retention = window_us).await
+    update_metadata(metadata_store, stream, |metadata| metadata.retention = update.apply(metadata.retention)).await
 }
 
 /// Applies `change` to the stream metadata and commits the result, retrying on conflict.
@@ -69,7 +71,7 @@ async fn update_metadata(
         change(&mut metadata);
         if metadata == current.metadata {
             metadata_store.fsync_local()?;
-            // The data root already has the requested retention period, but an earlier failed request may have written
+            // The data root already has the requested retention policy, but an earlier failed request may have written
             // another one to the metadata copy in the bucket. Sync the copy to undo that.
             return Ok(metadata_store.sync_copies().await?);
         }
@@ -83,19 +85,19 @@ async fn update_metadata(
     .await
 }
 
-/// Returns the stream's retention period in microseconds (`None` is unlimited).
+/// Returns the stream's retention policy.
 ///
 /// # Errors
 /// Fails if the metadata cannot be read.
 pub(crate) async fn read_retention(
     storage: DataRootStorageHandles<'_>,
     stream: &str,
-) -> Result<Option<i64>, LifecycleError> {
-    Ok(storage.metadata_store(stream).current().await?.and_then(|current| current.metadata.retention))
+) -> Result<RetentionPolicy, LifecycleError> {
+    Ok(storage.metadata_store(stream).current().await?.map(|current| current.metadata.retention).unwrap_or_default())
 }
 
 /// Runs one retention pass: deletes the files of a pending expiry whose grace period has ended or, if none is pending,
-/// expires the rows older than the retention period at `now_us`.
+/// expires the rows that exceed the retention policy at `now_us`.
 ///
 /// # Errors
 /// Fails on a metadata, table or I/O error. The next pass continues the work.
@@ -104,7 +106,7 @@ pub(crate) async fn run_retention(
     stream: &str,
     now_us: i64,
 ) -> Result<RetentionOutcome, LifecycleError> {
-    run_retention_if(storage, stream, now_us, |_| true).await
+    run_retention_if(storage, stream, now_us, PendingRetentionDeletion::GRACE, |_| true).await
 }
 
 /// Runs only the expiry half of [`run_retention`]. Does nothing while a deletion is pending.
@@ -116,10 +118,12 @@ pub(crate) async fn expire_rows(
     stream: &str,
     now_us: i64,
 ) -> Result<RetentionOutcome, LifecycleError> {
-    run_retention_if(storage, stream, now_us, |metadata| metadata.pending.is_none()).await
+    run_retention_if(storage, stream, now_us, PendingRetentionDeletion::GRACE, |metadata| metadata.pending.is_none())
+        .await
 }
 
-/// Runs only the deletion half of [`run_retention`], also for retired and guarded streams.
+/// Runs only the deletion half of [`run_retention`], also for retired and guarded streams. Files are deleted `grace`
+/// after their rows expired.
 ///
 /// # Errors
 /// See [`run_retention`].
@@ -127,8 +131,9 @@ pub(crate) async fn delete_expired_files(
     storage: DataRootStorageHandles<'_>,
     stream: &str,
     now_us: i64,
+    grace: Duration,
 ) -> Result<RetentionOutcome, LifecycleError> {
-    run_retention_if(storage, stream, now_us, |metadata| metadata.pending.is_some()).await
+    run_retention_if(storage, stream, now_us, grace, |metadata| metadata.pending.is_some()).await
 }
 
 /// Runs a retention pass if the stream's metadata satisfies `condition`.
@@ -136,13 +141,14 @@ async fn run_retention_if(
     storage: DataRootStorageHandles<'_>,
     stream: &str,
     now_us: i64,
+    grace: Duration,
     condition: impl Fn(&StreamMetadata) -> bool,
 ) -> Result<RetentionOutcome, LifecycleError> {
     let metadata_store = storage.metadata_store(stream);
     retry_on_conflict(|| async {
         match metadata_store.current().await? {
             Some(current) if condition(&current.metadata) => {
-                run_pass(storage, &metadata_store, &current, now_us, false).await
+                run_pass(storage, &metadata_store, &current, now_us, grace, false).await
             }
             _ => Ok(RetentionOutcome::Unchanged),
         }
@@ -150,23 +156,21 @@ async fn run_retention_if(
     .await
 }
 
-/// Returns what a retention pass would do, using `window_us` instead of the stored retention period if given.
+/// Returns what a retention pass would do if `update` were applied to the stored policy.
 ///
 /// # Errors
 /// As [`run_retention`], or if the stream does not exist.
 pub(crate) async fn preview_retention(
     storage: DataRootStorageHandles<'_>,
     stream: &str,
-    window_us: Option<Option<i64>>,
+    update: RetentionUpdate,
     now_us: i64,
 ) -> Result<RetentionOutcome, LifecycleError> {
     let metadata_store = storage.metadata_store(stream);
     let missing = || LifecycleError::StreamNotFound { stream: stream.to_owned() };
     let mut current = metadata_store.current().await?.ok_or_else(missing)?;
-    if let Some(window_us) = window_us {
-        current.metadata.retention = window_us;
-    }
-    run_pass(storage, &metadata_store, &current, now_us, true).await
+    current.metadata.retention = update.apply(current.metadata.retention);
+    run_pass(storage, &metadata_store, &current, now_us, PendingRetentionDeletion::GRACE, true).await
 }
 
 async fn run_pass(
@@ -174,18 +178,22 @@ async fn run_pass(
     metadata_store: &MetadataStore,
     current: &MetadataVersion,
     now_us: i64,
+    grace: Duration,
     dry_run: bool,
 ) -> Result<RetentionOutcome, LifecycleError> {
     current.metadata.require_directory(storage.store);
+    let policy = current.metadata.retention;
     if let Some(pending) = current.metadata.pending.clone() {
-        if pending.is_due(now_us) {
+        if pending.is_due(now_us, grace) {
             return delete_pending(storage, metadata_store, current, pending, dry_run).await;
         }
         // If the clock was ahead when rows were expired, their deletion is scheduled too far in the future and would
-        // block all later retention. Cap the recorded expiry time at one retention period from now.
-        let latest_us = now_us.saturating_add(current.metadata.retention.unwrap_or(i64::MAX));
+        // block all later retention. Cap the recorded expiry time at one retention period from now. Expiry by size
+        // does not depend on the clock.
+        let period_us = policy.max_age_us.or(policy.max_bytes.map(|_| 0));
+        let latest_us = now_us.saturating_add(period_us.unwrap_or(i64::MAX));
         let stream = current.metadata.stream.as_str();
-        if current.metadata.retention.is_none() && pending.at > now_us && should_log_blocker("future expiry", stream) {
+        if policy.is_unlimited() && pending.at > now_us && should_log_blocker("future expiry", stream) {
             tracing::warn!(
                 stream,
                 until = format_iso8601(pending.at),
@@ -205,10 +213,10 @@ async fn run_pass(
         return Ok(RetentionOutcome::Unchanged);
     }
     let applies = current.metadata.retirement.is_none() && !storage.guarded_streams.contains(&current.metadata.stream);
-    let Some(window_us) = current.metadata.retention.filter(|_| applies) else {
+    if !applies || policy.is_unlimited() {
         return Ok(RetentionOutcome::Unchanged);
-    };
-    advance_floor(storage, metadata_store, current, now_us, now_us.saturating_sub(window_us), dry_run).await
+    }
+    advance_floor(storage, metadata_store, current, now_us, dry_run).await
 }
 
 async fn advance_floor(
@@ -216,24 +224,32 @@ async fn advance_floor(
     metadata_store: &MetadataStore,
     current: &MetadataVersion,
     now_us: i64,
-    cutoff_us: i64,
     dry_run: bool,
 ) -> Result<RetentionOutcome, LifecycleError> {
     let before = &current.metadata;
     let mut metadata = before.clone();
+    let cutoff_us = before.retention.max_age_us.map(|age_us| now_us.saturating_sub(age_us));
+    let by_size = size_floor(storage, before).await?;
     let mut floor = None;
     let mut dropped = Vec::new();
     while floor.is_none() && !metadata.sealed_logs.is_empty() {
-        floor = first_retained_offset(storage, &metadata.sealed_logs[0], cutoff_us).await?;
+        let oldest = &metadata.sealed_logs[0];
+        floor = match cutoff_us {
+            _ if by_size.is_some_and(|floor| floor >= oldest.end_offset) => None,
+            Some(cutoff_us) => first_retained_offset(storage, oldest, cutoff_us).await?,
+            None => Some(oldest.start_offset),
+        };
         if floor.is_none() {
             let log = metadata.sealed_logs.remove(0);
             dropped.push(ExpiredLogAwaitingDeletion { name: log.name, published: log.published });
         }
     }
-    let floor = match floor {
-        Some(floor) => floor,
-        None => live_log_floor(storage, &metadata, cutoff_us).await?,
+    let floor = match (floor, cutoff_us) {
+        (Some(floor), _) => floor,
+        (None, Some(cutoff_us)) => live_log_floor(storage, &metadata, cutoff_us).await?,
+        (None, None) => metadata.live_log.start_offset,
     };
+    let floor = floor.max(by_size.unwrap_or(floor));
     let mut rows = manifest_rows(metadata_store, current).await?;
     rows.retain(|row| !dropped.iter().any(|log| log.name == row.log));
     let start =

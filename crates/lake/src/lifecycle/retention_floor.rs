@@ -1,4 +1,4 @@
-//! Finds the retention floor: the first offset whose timestamp is after a cutoff.
+//! Finds the retention floor: the first offset that the age limit or the size limit keeps.
 
 use streamcast_table::{DataFile, IcebergTable, ObjectStoreClient, TableLayout, first_offset_after};
 
@@ -6,7 +6,7 @@ use super::context::DataRootStorageHandles;
 use super::error::LifecycleError;
 use super::file_reader::read_data_file;
 use super::finish_log::layout;
-use crate::metadata::{LiveLogMetadata, StreamMetadata};
+use crate::metadata::{FinishedLogMetadata, LiveLogMetadata, StreamMetadata};
 
 /// Returns the lowest offset in `files` (in offset order) whose timestamp is above `cutoff_us`. Normally reads at most
 /// one file; files without timestamp bounds are all read until a match is found.
@@ -52,4 +52,28 @@ pub(crate) async fn live_log_floor(
     let first_missing = sealed.find(|file| file.end > end && file.ts_us.1 > cutoff_us).map(|file| file.start);
     let floor = [first, first_missing, known.as_ref().map(|known| known.published_end)].into_iter().flatten().min();
     Ok(floor.map_or(live.start_offset, |floor| floor.max(live.start_offset)))
+}
+
+/// Returns the first offset of the fewest newest published files that together reach the stream's size limit, or `None`
+/// if it has no limit or is smaller. Files missing from a table do not count, which can only lower the floor.
+pub(crate) async fn size_floor(
+    storage: DataRootStorageHandles<'_>,
+    metadata: &StreamMetadata,
+) -> Result<Option<i64>, LifecycleError> {
+    let Some(mut remaining) = metadata.retention.max_bytes else { return Ok(None) };
+    let live = &metadata.live_log;
+    // As in `live_log_floor`, rows that the catalog considers unpublished must not expire.
+    let published_end = storage.catalog.find(&metadata.stream, &live.name).map_or(i64::MAX, |log| log.published_end);
+    let mut locations: Vec<String> = metadata.sealed_logs.iter().map(FinishedLogMetadata::table).collect();
+    locations.push(live.table());
+    while let Some(location) = locations.pop() {
+        let Some(mut table) = IcebergTable::open_for_read(storage.store, &location).await? else { continue };
+        for file in table.files().await?.iter().rev() {
+            remaining = remaining.saturating_sub(file.size_bytes);
+            if remaining == 0 {
+                return Ok(Some(file.start.min(published_end)));
+            }
+        }
+    }
+    Ok(None)
 }

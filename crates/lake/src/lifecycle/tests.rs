@@ -195,8 +195,8 @@ fn retention_expires_rows_before_deleting_them() {
     load(&mut root, &dir.path().join("rows.ndjson"), 1..6).expect("loaded");
     root.migrate("r", &second_schema(), None).expect("migrated");
     assert_eq!(root.retention_pass("r").expect("nothing set"), RetentionOutcome::Unchanged);
-    root.retain("r", Some(1)).expect("set");
-    let preview = root.preview_retention("r", None).expect("checked");
+    root.retain("r", crate::RetentionUpdate::max_age(Some(1))).expect("set");
+    let preview = root.preview_retention("r", crate::RetentionUpdate::default()).expect("checked");
     let cut = RetentionOutcome::Expired { floor: 6, dropped: vec!["r".to_owned()] };
     assert_eq!(preview, cut);
     assert_eq!(root.retention_pass("r").expect("expired"), cut);
@@ -204,8 +204,8 @@ fn retention_expires_rows_before_deleting_them() {
     assert!(path.join("r/r").exists());
     let report = root.report("r").expect("present");
     assert_eq!((report.pending_floor, report.logs.len()), (Some(6), 1));
-    root.retain("r", None).expect("for ever");
-    assert_eq!(root.report("r").expect("present").retention_us, None);
+    root.retain("r", crate::RetentionUpdate::max_age(None)).expect("for ever");
+    assert_eq!(root.report("r").expect("present").retention.max_age_us, None);
 }
 
 /// Commits a modified version of the stream's metadata.
@@ -302,7 +302,7 @@ fn future_dated_expiry_delays_retention_by_one_period() {
     let (dir, path) = root_with_metadata();
     let mut root = open(&path);
     load(&mut root, &dir.path().join("rows.ndjson"), 1..6).expect("loaded");
-    update_metadata(&path, |metadata| metadata.retention = Some(2 * DAY_US));
+    update_metadata(&path, |metadata| metadata.retention.max_age_us = Some(2 * DAY_US));
     let (lake, today_us) = (Arc::clone(&root.lake), now_us());
     let storage = lake.storage();
     let on = |day: i64| lake.block_on(run_retention(storage, "r", today_us + day * DAY_US)).expect("checked");

@@ -4,9 +4,9 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, SeqCst};
-use std::sync::atomic::{AtomicBool, AtomicI64};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use streamcast_journal::may_be_stale_copy;
 use streamcast_proto::{JournalStreamMetadata, Schema, is_s3_uri, split_s3_uri};
@@ -22,7 +22,13 @@ use super::error::MaintenanceError;
 use super::settings::MaintenanceSettings;
 use crate::MetadataError;
 use crate::catalog::{LogFileListView, LogId, NewCatalogLogEntry, ParquetFileCatalog, ParquetFileOrigin};
-use crate::metadata::{MetadataStore, data_directory, file_uri_to_path, is_inside, join_uri};
+use crate::metadata::{MetadataStore, PendingRetentionDeletion, data_directory, file_uri_to_path, is_inside, join_uri};
+
+/// A compacted file is at most about the retention size limit divided by this number.
+const FILES_PER_SIZE_LIMIT: u64 = 8;
+
+/// Longest retention grace period of a stream with a size limit, which keeps growing while its files await deletion.
+const SHORT_GRACE: Duration = Duration::from_secs(60);
 
 /// Parameters for registering a stream for table maintenance.
 pub struct StreamMaintenanceParams<'a> {
@@ -92,6 +98,8 @@ pub(crate) struct StreamMaintenanceState {
     expiry_paused_until: Mutex<Option<Instant>>,
     /// Retention period in microseconds as of the last retention pass. Zero means unlimited.
     pub retention_us: AtomicI64,
+    /// Retention size limit as of registration or the last retention pass. `u64::MAX` means unlimited.
+    pub retention_bytes: AtomicU64,
     /// Offset through which this process has confirmed that all erasures are purged.
     pub purged_through: AtomicI64,
     /// Names of finished logs whose garbage this process has fully collected.
@@ -148,6 +156,7 @@ impl StreamMaintenanceState {
         // A retired stream needs a metadata sync, because a crash may have prevented marking its Iceberg table as
         // retired.
         let is_retired = metadata.as_ref().is_some_and(|current| current.metadata.retirement.is_some());
+        let max_bytes = metadata.as_ref().and_then(|current| current.metadata.retention.max_bytes);
         let unverified_end =
             read_stale_marker(root, &record.name, log_name)?.unwrap_or(i64::MAX).min(record.end_offset);
         let layout = TableLayout::new(stream.schema)?;
@@ -184,6 +193,7 @@ impl StreamMaintenanceState {
             sweep_due: AtomicBool::new(false),
             expiry_paused_until: Mutex::default(),
             retention_us: AtomicI64::new(0),
+            retention_bytes: AtomicU64::new(max_bytes.unwrap_or(u64::MAX)),
             purged_through: AtomicI64::new(i64::MIN),
             collected_logs: Mutex::default(),
             unreadable: Mutex::default(),
@@ -233,6 +243,25 @@ impl StreamMaintenanceState {
         if !self.stopped.load(SeqCst) {
             left.await;
         }
+    }
+
+    /// Size at which a file is no longer compacted. Retention deletes whole files, so a size limit lowers it.
+    pub(crate) fn target_compact_bytes(&self) -> u64 {
+        self.settings.target_compact_bytes.min(self.retention_bytes.load(Relaxed).div_ceil(FILES_PER_SIZE_LIMIT))
+    }
+
+    /// Delay between expiring rows and removing their files from the table.
+    pub(crate) fn retention_grace(&self) -> Duration {
+        match self.retention_bytes.load(Relaxed) {
+            u64::MAX => PendingRetentionDeletion::GRACE,
+            _ => SHORT_GRACE.min(self.settings.snapshot_retention),
+        }
+    }
+
+    /// Whether the cataloged files of all logs exceed the retention size limit.
+    pub(crate) fn exceeds_size_limit(&self, catalog: &ParquetFileCatalog) -> bool {
+        let limit = self.retention_bytes.load(Relaxed);
+        limit < u64::MAX && catalog.logs_of(&self.name, &self.stream_id).map(|log| log.bytes()).sum::<u64>() > limit
     }
 
     /// Whether the stream has any background task.

@@ -20,6 +20,7 @@ use super::ownership::relocation::{
     TABLE_VERSION_HINT, check_sibling_directories, external_prefix, has_table, is_inside_foreign_log_dir,
     relocate_if_verifiable,
 };
+use super::retention_policy::{RetentionPolicy, RetentionUpdate};
 use super::store::{MetadataCopyWriteOrder, MetadataStore, MetadataVersion, StatisticsManifestUpdate};
 use super::stream_directory::{find_conflicting_file, find_nonempty_file};
 use super::uri::file_uri_to_path;
@@ -37,6 +38,8 @@ pub struct MetadataInitOptions<'a> {
     /// Configured table prefix without the stream name: `file:///prefix` or `s3://bucket/prefix`. Recorded when the
     /// stream is created and only compared afterwards.
     pub published: Option<&'a str>,
+    /// Retention limits that the stream's declaration sets.
+    pub retention: RetentionUpdate,
     /// Table location recorded in the catalog. Used if the metadata is lost and no prefix is configured.
     pub table: Option<String>,
     /// Timestamp of the live log's first row, in Unix microseconds.
@@ -169,6 +172,7 @@ async fn ensure_async(
     check_matches_journal(&found, stream)?;
     let mut metadata = found.metadata.clone();
     upgrade_metadata(&mut metadata, root, stream, options)?;
+    metadata.retention = options.retention.apply(metadata.retention);
     check_published_prefix(&metadata, options.published)?;
     // Create the table directory's `.claim` ownership file if the stream predates such files. An unmounted volume or a
     // different owner is reported when publishing.
@@ -184,7 +188,9 @@ async fn ensure_async(
             tracing::debug!(stream = stream.name, error = %error.coded(), "cannot claim the table directory");
         }
     }
-    let location_unchanged = metadata.live_log.published == found.metadata.live_log.published;
+    // Serving with the stored retention policy could expire rows that the declared one keeps.
+    let is_optional = metadata.live_log.published == found.metadata.live_log.published
+        && (metadata.retention == found.metadata.retention || found.metadata.retention.is_unlimited());
     let result = if metadata != found.metadata || found.version.is_none() {
         let manifest = store.carry_over_manifest(&found).await?;
         store.commit_local(metadata, manifest, None).await.map(|now| now.metadata)
@@ -194,7 +200,7 @@ async fn ensure_async(
     match result {
         // Start despite a full disk, so that reads can be served. The failed metadata write was not essential: it only
         // adds optional fields and refreshes the unversioned copies.
-        Err(error) if error.is_disk_full() && found.version.is_some() && location_unchanged => {
+        Err(error) if error.is_disk_full() && found.version.is_some() && is_optional => {
             tracing::warn!(
                 stream = stream.name,
                 error = %error.coded(),
@@ -219,7 +225,8 @@ pub(crate) fn initial_metadata(
     };
     let live = live_log(stream, published, options.first_ts_us)?;
     let data_root = root.to_str().map(str::to_owned);
-    Ok(StreamMetadata { data_root, ..StreamMetadata::new(&stream.name, &stream.stream_id, live) })
+    let retention = options.retention.apply(RetentionPolicy::default());
+    Ok(StreamMetadata { data_root, retention, ..StreamMetadata::new(&stream.name, &stream.stream_id, live) })
 }
 
 /// Fills in fields that older metadata lacks and updates the paths if the data root was moved.

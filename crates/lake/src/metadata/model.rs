@@ -1,5 +1,7 @@
 //! JSON data model of stream metadata, compatible with the Python implementation.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use streamcast_proto::{is_s3_uri, json};
@@ -8,6 +10,7 @@ use streamcast_table::OwnerFencingToken;
 use super::error::MetadataError;
 use super::format_version::FormatVersionField;
 use super::init::join_uri;
+use super::retention_policy::RetentionPolicy;
 
 /// Format version of the metadata of an active stream.
 const FORMAT: u32 = 2;
@@ -30,9 +33,9 @@ pub struct StreamMetadata {
     /// File name of the Parquet manifest with the statistics of finished logs, relative to this version.
     #[serde(default)]
     pub manifest: Option<String>,
-    /// Retention period in microseconds, measured against `streamcast_ts`. Unlimited if absent.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub retention: Option<i64>,
+    /// Age and size limits of the stream.
+    #[serde(flatten)]
+    pub retention: RetentionPolicy,
     /// Rows that retention has expired but not deleted yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending: Option<PendingRetentionDeletion>,
@@ -111,7 +114,7 @@ pub struct LiveLogMetadata {
     pub sort_by: Option<Vec<String>>,
 }
 
-/// Rows that retention has expired and whose files are deleted after a one-hour grace period.
+/// Rows that retention has expired and whose files are deleted after a grace period.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingRetentionDeletion {
     /// Retention floor: the first offset that is kept.
@@ -123,13 +126,13 @@ pub struct PendingRetentionDeletion {
 }
 
 impl PendingRetentionDeletion {
-    /// Delay between committing a retention floor and deleting the files below it, in microseconds.
-    const GRACE_US: i64 = 3_600_000_000;
+    /// Default delay between committing a retention floor and deleting the files below it.
+    pub(crate) const GRACE: Duration = Duration::from_secs(3600);
 
-    /// Whether the grace period has ended at `now_us`, so the expired files may be deleted.
+    /// Whether the `grace` period has ended at `now_us`, so the expired files may be deleted.
     #[must_use]
-    pub(crate) fn is_due(&self, now_us: i64) -> bool {
-        now_us >= self.at.saturating_add(Self::GRACE_US)
+    pub(crate) fn is_due(&self, now_us: i64, grace: Duration) -> bool {
+        now_us >= self.at.saturating_add(i64::try_from(grace.as_micros()).unwrap_or(i64::MAX))
     }
 }
 
@@ -176,7 +179,7 @@ impl StreamMetadata {
             sealed_logs: Vec::new(),
             live_log,
             manifest: None,
-            retention: None,
+            retention: RetentionPolicy::default(),
             pending: None,
             retirement: None,
             data_root: None,
@@ -362,7 +365,7 @@ mod tests {
     fn metadata_round_trips() {
         let mut metadata = StreamMetadata::new("t", "fe0a68ae-5f92-4e01-82e8-427adb08b71d", live("t-v2", 21));
         metadata.sealed_logs.push(live("t", 1).seal(21, None, None));
-        metadata.retention = Some(7);
+        metadata.retention = RetentionPolicy { max_age_us: Some(7), max_bytes: Some(9) };
         metadata.pending = Some(PendingRetentionDeletion {
             floor: 3,
             at: 9,

@@ -18,6 +18,7 @@ use super::files::{self, MetadataPaths};
 use super::location::{MetadataLocation, VersionHintPrecondition, check_may_replace};
 use super::model::StreamMetadata;
 use super::ownership::staleness::ignore_corrupt_metadata;
+use super::retention_policy::RetentionPolicy;
 
 /// Order in which a metadata commit writes the data root and the copy next to the tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -262,11 +263,11 @@ impl MetadataStore {
         Ok(Some((copy, existing)))
     }
 
-    /// Commits a retention period to the data root only, to match a newer metadata copy.
+    /// Commits a retention policy to the data root only, to match a newer metadata copy.
     ///
     /// # Errors
     /// Fails if the data root cannot be read or written.
-    pub(crate) async fn adopt_retention(&self, retention: Option<i64>) -> Result<(), MetadataError> {
+    pub(crate) async fn adopt_retention(&self, retention: RetentionPolicy) -> Result<(), MetadataError> {
         let local = self.local_location()?;
         let _lock = files::lock(Path::new(&local.paths.versions)).await?;
         let Some(current) = local.current(&self.stream).await? else { return Ok(()) };

@@ -1,16 +1,26 @@
-//! Reads and changes the retention period of a stream that is being served.
+//! Reads and changes the retention limits of a stream that is being served.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::batches::error::BatchApiError;
 use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend};
 
-/// A stream's retention period, and how far retention has removed its old rows.
+/// A change of a stream's retention limits. For each limit, `None` keeps the stored value and `Some(None)` removes it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RetentionLimitsChange {
+    /// Maximum row age in microseconds.
+    pub max_age_us: Option<Option<i64>>,
+    /// Size limit of the stream's published files.
+    pub max_bytes: Option<Option<u64>>,
+}
+
+/// A stream's retention limits, and how far retention has removed its old rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetentionStatus {
     /// Maximum row age in microseconds; `None` keeps rows forever.
     pub max_age_us: Option<i64>,
+    /// Size limit of the stream's published files; `None` is unlimited.
+    pub max_bytes: Option<u64>,
     /// Offset of the stream's oldest row that retention has not removed.
     pub first_offset: i64,
     /// Pending retention cutoff: the offset below which the stream's files are scheduled for deletion, and the time of
@@ -33,18 +43,17 @@ impl HttpBatchApiBackend {
         self.check_served(stream).and(status)
     }
 
-    /// Sets the maximum age of the stream's rows; `None` keeps them forever. Maintenance removes older rows later.
+    /// Changes the stream's retention limits. Maintenance removes the rows beyond them later.
     ///
     /// # Errors
     /// 409 if the stream has a history guard, 503 if the stream metadata cannot be written.
     pub(crate) async fn retain(
         &self,
         stream: &Arc<BatchApiStreamHandle>,
-        max_age: Option<Duration>,
+        change: RetentionLimitsChange,
     ) -> Result<RetentionStatus, BatchApiError> {
-        let max_age_us = max_age.map(|age| i64::try_from(age.as_micros()).unwrap_or(i64::MAX));
         let (directory, served) = (self.directory(), Arc::clone(&stream.served));
-        let set = move || directory.retain(&served, max_age_us).and_then(|()| directory.retention(&served));
+        let set = move || directory.retain(&served, change).and_then(|()| directory.retention(&served));
         let status = self.run_store_io(stream, set).await;
         self.check_served(stream).and(status)
     }

@@ -1,7 +1,6 @@
 //! Handlers for `/v1/streams/{stream}/retention`.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
@@ -18,7 +17,7 @@ use super::response::HandlerResult;
 use super::streams::{find, find_managed, reject_unknown_members};
 use crate::batches::body::parse_json_object;
 use crate::batches::time::rfc3339_millis;
-use crate::batches::write::retention::RetentionStatus;
+use crate::batches::write::retention::{RetentionLimitsChange, RetentionStatus};
 use crate::batches::{BatchApiError, HttpBatchApiBackend};
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::response::{json, method_not_allowed};
@@ -29,7 +28,10 @@ const MAX_RETENTION_BODY_BYTES: usize = 4_096;
 /// Maximum retention period in seconds: 100 years. Use null to keep rows longer.
 const MAX_AGE_S: u64 = 3_155_760_000;
 
-/// A stream's retention period, and how far its expired rows have been deleted.
+/// Maximum retention size limit: 1 PiB.
+const MAX_BYTES: u64 = 1 << 50;
+
+/// A stream's retention limits, and how far its expired rows have been deleted.
 #[derive(ToSchema)]
 #[schema(rename_all = "camelCase")]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
@@ -37,6 +39,9 @@ pub(crate) struct RetentionView {
     /// Maximum row age in seconds; null keeps rows forever.
     #[schema(required = true)]
     max_age_s: Option<f64>,
+    /// Size limit of the stream's published files; absent if there is none.
+    #[schema(nullable = false)]
+    max_bytes: Option<u64>,
     /// Offset of the stream's oldest row that retention has not removed.
     first_offset: i64,
     /// Retention has scheduled the stream's files with rows below this offset for deletion; null if no deletion is
@@ -48,15 +53,18 @@ pub(crate) struct RetentionView {
     pending_since: Option<String>,
 }
 
-/// Request to set a stream's retention period.
+/// Request to change a stream's retention limits. An omitted limit keeps its value.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(rename_all = "camelCase")]
+#[schema(rename_all = "camelCase", min_properties = 1)]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
 pub(crate) struct RetentionChange {
     /// Maximum row age in seconds; null keeps rows forever.
-    #[schema(required = true, minimum = 1, maximum = 3_155_760_000_u64)]
+    #[schema(minimum = 1, maximum = 3_155_760_000_u64)]
     max_age_s: Option<u64>,
+    /// Size limit of the stream's published files; null removes it.
+    #[schema(minimum = 1, maximum = 1_125_899_906_842_624_u64)]
+    max_bytes: Option<u64>,
 }
 
 /// Builds the router for the retention routes.
@@ -86,18 +94,24 @@ async fn change(request: &BatchApiRequestParts, body: Body) -> HandlerResult {
     let body = read_small_body(request, body, MAX_RETENTION_BODY_BYTES).await?;
     recheck.check(&stream.served.name)?;
     let mut members = parse_json_object(&body)?;
-    let max_age = match members.shift_remove("maxAgeS") {
-        Some(Value::Null) => None,
-        Some(seconds) => {
-            let seconds = seconds.as_number().and_then(as_integer).filter(|seconds| (1..=MAX_AGE_S).contains(seconds));
-            let invalid =
-                || BatchApiError::invalid(format!("maxAgeS must be an integer from 1 to {MAX_AGE_S}, or null"));
-            Some(Duration::from_secs(seconds.ok_or_else(invalid)?))
-        }
-        None => return Err(BatchApiError::invalid("maxAgeS is missing; give seconds, or null to keep rows forever")),
-    };
+    let mut limit = |name, max| members.shift_remove(name).map(|value| parse_limit(name, &value, max)).transpose();
+    let (max_age_s, max_bytes) = (limit("maxAgeS", MAX_AGE_S)?, limit("maxBytes", MAX_BYTES)?);
+    if max_age_s.is_none() && max_bytes.is_none() {
+        return Err(BatchApiError::invalid("maxAgeS or maxBytes is missing; give a limit, or null to remove it"));
+    }
     reject_unknown_members(&members)?;
-    Ok(retention_response(&request.service.retain(&stream, max_age).await?))
+    let max_age_us = max_age_s.map(|limit| limit.map(|seconds| seconds.cast_signed() * 1_000_000));
+    Ok(retention_response(&request.service.retain(&stream, RetentionLimitsChange { max_age_us, max_bytes }).await?))
+}
+
+/// Parses the member `name`: an integer from 1 to `max`, or null for no limit.
+fn parse_limit(name: &str, value: &Value, max: u64) -> Result<Option<u64>, BatchApiError> {
+    match value.as_number().and_then(as_integer).filter(|limit| (1..=max).contains(limit)) {
+        None if !value.is_null() => {
+            Err(BatchApiError::invalid(format!("{name} must be an integer from 1 to {max}, or null")))
+        }
+        limit => Ok(limit),
+    }
 }
 
 /// Converts a JSON number without a fractional part to an integer. JSON Schema counts `60.0` as an integer.
@@ -113,11 +127,14 @@ fn seconds(us: i64) -> Value {
 }
 
 fn retention_response(retention: &RetentionStatus) -> Response<Body> {
-    let text = json!({
+    let mut text = json!({
         "maxAgeS": retention.max_age_us.map(seconds),
         "firstOffset": retention.first_offset,
         "pendingFloor": retention.pending.map(|(floor, _)| floor),
         "pendingSince": retention.pending.map(|(_, at_us)| rfc3339_millis(at_us)),
     });
+    if let Some(max_bytes) = retention.max_bytes {
+        text["maxBytes"] = json!(max_bytes);
+    }
     json(StatusCode::OK, text.to_string())
 }

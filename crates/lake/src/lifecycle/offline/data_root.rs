@@ -14,6 +14,7 @@ use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema,
 use streamcast_sys::now_us;
 use streamcast_table::TableLayout;
 
+use crate::RetentionUpdate;
 use crate::catalog::CATALOG_FILE;
 use crate::lifecycle::bulk_load::{
     BulkLoadError, BulkLoadProgress, BulkLoadRequest, BulkLoadTarget, CommittedBulkLoadRange,
@@ -296,29 +297,29 @@ impl OfflineDataRoot {
         }
     }
 
-    /// Sets a stream's retention period; see [`set_retention`].
+    /// Changes a stream's retention policy; see [`set_retention`].
     ///
     /// # Errors
     /// See [`set_retention`].
-    pub fn retain(&mut self, stream: &str, window_us: Option<i64>) -> Result<(), LifecycleError> {
+    pub fn retain(&mut self, stream: &str, update: RetentionUpdate) -> Result<(), LifecycleError> {
         self.change_metadata(stream, |root| {
-            root.run(async |context| set_retention(&context.storage.metadata_store(stream), stream, window_us).await)
+            root.run(async |context| set_retention(&context.storage.metadata_store(stream), stream, update).await)
         })
     }
 
-    /// Returns what a retention pass would do now, using `window_us` instead of the stored retention period if given.
+    /// Returns what a retention pass would do now if `update` were applied to the stored policy.
     ///
     /// # Errors
     /// Fails if the stream does not exist, or its metadata or tables cannot be read.
     pub fn preview_retention(
         &mut self,
         stream: &str,
-        window_us: Option<Option<i64>>,
+        update: RetentionUpdate,
     ) -> Result<RetentionOutcome, LifecycleError> {
         if self.preview_unserved(stream)?.is_some() {
             return Ok(RetentionOutcome::Unchanged);
         }
-        self.run(async |context| preview_retention(context.storage, stream, window_us, now_us()).await)
+        self.run(async |context| preview_retention(context.storage, stream, update, now_us()).await)
     }
 
     /// Runs one retention pass on a stream; see [`run_retention`].
@@ -441,6 +442,7 @@ impl OfflineDataRoot {
     fn init_options(&self, record: &JournalStreamMetadata) -> MetadataInitOptions<'_> {
         MetadataInitOptions {
             published: self.streams.get(&record.name).and_then(|chosen| chosen.published.as_deref()),
+            retention: RetentionUpdate::default(),
             table: self.lake.table_location(record),
             first_ts_us: self.lake.first_ts_us(record),
             has_missing_files: self.lake.has_missing_files(record),

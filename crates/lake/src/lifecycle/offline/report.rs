@@ -4,6 +4,7 @@ use super::data_root::OfflineDataRoot;
 use crate::catalog::LogFileListView;
 use crate::lifecycle::error::LifecycleError;
 use crate::lifecycle::retention::RetentionOutcome;
+use crate::metadata::{RetentionPolicy, RetentionUpdate};
 
 /// Offsets, retention and logs of a stream in an offline data root.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,8 +17,8 @@ pub struct StreamStatusReport {
     pub end_offset: i64,
     /// Time of the retirement in Unix microseconds, if the stream is retired.
     pub retired_us: Option<i64>,
-    /// Retention period in microseconds. Unlimited if `None`.
-    pub retention_us: Option<i64>,
+    /// Age and size limits of the stream.
+    pub retention: RetentionPolicy,
     /// Retention floor below which files await deletion, if any do.
     pub pending_floor: Option<i64>,
     /// Number of offsets between the sealed offset and the last row, including holes.
@@ -129,7 +130,7 @@ impl OfflineDataRoot {
             stream_id: record.stream_id.clone(),
             end_offset: record.end_offset,
             retired_us: metadata.retirement.as_ref().map(|retirement| retirement.at),
-            retention_us: metadata.retention,
+            retention: metadata.retention,
             pending_floor: metadata.pending.as_ref().map(|pending| pending.floor),
             unsealed_rows: backlog(known.map(|files| files.sealed_end)),
             unpublished_rows: backlog(known.map(|files| files.published_end)),
@@ -150,9 +151,12 @@ impl OfflineDataRoot {
         let retired = current.metadata.retirement.is_some();
         let mut messages = Vec::new();
         if dry_run {
-            let outcome = self.preview_retention(stream, None)?;
+            let outcome = self.preview_retention(stream, RetentionUpdate::default())?;
             messages.extend(describe_outcome(&outcome, "would be"));
-            if matches!(outcome, RetentionOutcome::Deleted { .. }) && current.metadata.retention.is_some() && !retired {
+            if matches!(outcome, RetentionOutcome::Deleted { .. })
+                && !current.metadata.retention.is_unlimited()
+                && !retired
+            {
                 messages.push("rows that have exceeded the retention period since then would be expired".to_owned());
             }
             let (swept, local_orphans) = self.lake.sweep(stream, true)?;

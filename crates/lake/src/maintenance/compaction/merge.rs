@@ -79,12 +79,12 @@ pub(crate) async fn compact_once(
             CompactionCandidate { size_bytes: file.size_bytes, kind }
         };
         let parts: Vec<CompactionCandidate> = view.files.iter().map(part).collect();
-        next_merge(&parts, stream.settings.target_compact_bytes, stream.settings.compact_min_files)
+        next_merge(&parts, stream.target_compact_bytes(), stream.settings.compact_min_files)
     };
     let Some(range) = plan(i64::MIN) else { return Ok(false) };
     // Limit the time span of a file: retention deletes whole files, so one that kept absorbing new rows would never
     // expire.
-    let retention_us = read_retention(context.storage(), &stream.name).await;
+    let retention_us = read_retention(context.storage(), &stream.name).await.map(|policy| policy.max_age_us);
     let range = match retention_us.map_or(stream.retention_us.load(Relaxed), Option::unwrap_or_default) {
         0 => Some(range),
         period_us => plan(now_us().saturating_sub((period_us / SPANS_PER_RETENTION).max(MIN_SPAN_US))),

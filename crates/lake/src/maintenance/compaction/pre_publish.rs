@@ -34,7 +34,7 @@ pub(crate) async fn compact_unpublished(
     while !stream.stopped.load(Relaxed) && (merged == 0 || has_time()) {
         let view = stream.view(&context.catalog)?;
         let commit_attempted_end = stream.commit_attempted_end.load(Relaxed);
-        let Some(run) = next_run(&view.files, commit_attempted_end, stream.settings.target_compact_bytes) else {
+        let Some(run) = next_run(&view.files, commit_attempted_end, stream.target_compact_bytes()) else {
             break;
         };
         let inputs = &view.files[run];

@@ -270,13 +270,12 @@ async fn check_metadata_copy(
         MetadataStaleness::LogEnded => return Err(MaintenanceError::LogEnded { location }),
         // Adopt a newer retention period from the metadata copy next to the tables only if this data root may be a
         // backup. Otherwise the difference comes from a failed request, and the copy is overwritten later.
-        MetadataStaleness::RetentionChanged(window_us) if stream.may_be_copied => {
-            metadata_store.adopt_retention(window_us).await.map_err(MaintenanceError::metadata)?;
-            let (old_us, new_us) = (current.metadata.retention, window_us);
+        MetadataStaleness::RetentionChanged(retention) if stream.may_be_copied => {
+            metadata_store.adopt_retention(retention).await.map_err(MaintenanceError::metadata)?;
             tracing::warn!(
                 stream = stream.name,
-                old_us,
-                new_us,
+                old = ?current.metadata.retention,
+                new = ?retention,
                 "retention was changed after this data root was copied; adopting the newer value"
             );
         }

@@ -234,15 +234,16 @@ const RETENTION_DELETE_TASK: &str = "deleting expired rows";
 /// Maximum wait for a permit to run retention against a bucket. On timeout the next cleanup pass retries.
 const RETENTION_PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Expires rows older than the retention period. Errors are logged and retried on the next pass. The purge task deletes
+/// Expires rows that exceed the retention policy. Errors are logged and retried on the next pass. The purge task deletes
 /// the files, so a log is never truncated while a purge counts its rows.
 pub(crate) async fn apply_retention(context: &Arc<SharedMaintenanceResources>, stream: &Arc<StreamMaintenanceState>) {
-    let window_us = read_retention(context.storage(), &stream.name).await;
-    if let Ok(window_us) = window_us {
-        stream.retention_us.store(window_us.unwrap_or(0), Relaxed);
+    let policy = read_retention(context.storage(), &stream.name).await;
+    if let Ok(policy) = policy {
+        stream.retention_us.store(policy.max_age_us.unwrap_or(0), Relaxed);
+        stream.retention_bytes.store(policy.max_bytes.unwrap_or(u64::MAX), Relaxed);
     }
     let mut _permit = None;
-    if matches!(window_us, Ok(Some(_))) {
+    if policy.is_ok_and(|policy| !policy.is_unlimited()) {
         if !stream.is_local() {
             // Wait for the retention semaphore only briefly and without holding the stream's locks, so that the
             // stream's other maintenance continues.
@@ -271,7 +272,7 @@ pub(crate) async fn delete_expired(context: &Arc<SharedMaintenanceResources>, st
     report_retention(
         stream,
         RETENTION_DELETE_TASK,
-        delete_expired_files(context.storage(), &stream.name, now_us()).await,
+        delete_expired_files(context.storage(), &stream.name, now_us(), stream.retention_grace()).await,
     );
 }
 
@@ -287,7 +288,7 @@ fn report_retention(
     match result {
         Ok(RetentionOutcome::Unchanged) => {}
         Ok(RetentionOutcome::Expired { floor, dropped }) => {
-            tracing::info!(stream = stream.name, floor, ?dropped, "rows expired; their files are deleted in an hour");
+            tracing::info!(stream = stream.name, floor, ?dropped, "rows expired; their files are deleted later");
         }
         Ok(RetentionOutcome::Deleted { floor, dropped }) => {
             tracing::info!(stream = stream.name, floor, ?dropped, "deleted the files of expired rows");

@@ -119,6 +119,9 @@ async fn publish_next(
     let view = context.catalog.mark_published(stream.log, &starts, published_end)?;
     failpoint("publish: catalog updated");
     stream.counters.lake.update(&view_metrics(&view));
+    if stream.exceeds_size_limit(&context.catalog) {
+        stream.retention_due.store(true, Relaxed);
+    }
     Ok(())
 }
 

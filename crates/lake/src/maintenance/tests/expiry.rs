@@ -1,9 +1,10 @@
-//! Tests that retention expires exactly the rows that are too old.
+//! Tests that retention expires exactly the rows that are too old or beyond the size limit.
 
 use streamcast_table::IcebergTable;
 
 use super::purges::next_log;
 use super::*;
+use crate::RetentionUpdate;
 use crate::lifecycle::retention::{preview_retention, run_retention};
 use crate::lifecycle::{OfflineDataRoot, RetentionOutcome, expire_rows};
 use crate::maintenance::gc::cleanup;
@@ -19,7 +20,7 @@ fn root_with_short_retention(root: &Path, sort_by: &[&str]) -> OfflineDataRoot {
     append(root, sort_by, 1..301);
     fixture(root, sort_by, None, true).flush();
     let mut root = OfflineDataRoot::open(root, &MaintenanceRuntimeSettings::default()).expect("opens");
-    root.retain("t", Some(1)).expect("set");
+    root.retain("t", RetentionUpdate::max_age(Some(1))).expect("set");
     root
 }
 
@@ -28,7 +29,9 @@ fn pass(root: &OfflineDataRoot, now_us: i64) -> RetentionOutcome {
 }
 
 fn previewed(root: &OfflineDataRoot, now_us: i64) -> RetentionOutcome {
-    root.lake().block_on(preview_retention(root.lake().context().storage(), "t", None, now_us)).expect("checked")
+    root.lake()
+        .block_on(preview_retention(root.lake().context().storage(), "t", RetentionUpdate::default(), now_us))
+        .expect("checked")
 }
 
 fn expired_to(floor: i64) -> RetentionOutcome {
@@ -80,6 +83,28 @@ fn a_finished_log_is_dropped_only_when_its_last_row_is_too_old() {
 }
 
 #[test]
+fn size_limit_keeps_the_newest_files_that_reach_it_across_logs() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut root = root_with_short_retention(dir.path(), &[]);
+    next_log(&mut root);
+    let sizes: Vec<u64> =
+        root.lake().catalog().find("t", "t").expect("known").files.iter().map(|file| file.size_bytes).collect();
+    let mut outcome = |max_age_us, max_bytes| {
+        root.retain("t", RetentionUpdate { max_age_us: Some(max_age_us), max_bytes: Some(Some(max_bytes)) })
+            .expect("set");
+        previewed(&root, FIRST_FRAME_US + 3)
+    };
+    assert_eq!(outcome(None, 1), expired_to(201));
+    assert_eq!(outcome(None, sizes[2]), expired_to(201));
+    assert_eq!(outcome(None, sizes[2] + 1), expired_to(101));
+    assert_eq!(outcome(None, sizes[2] + sizes[1] + 1), RetentionOutcome::Unchanged);
+    assert_eq!(outcome(None, 1 << 40), RetentionOutcome::Unchanged);
+    // With both limits, the higher floor applies.
+    assert_eq!(outcome(Some(1), sizes[2] + 1), expired_to(151));
+    assert_eq!(outcome(Some(1), sizes[2]), expired_to(201));
+}
+
+#[test]
 fn rolled_back_table_does_not_expire_its_whole_log() {
     let dir = tempfile::tempdir().expect("a directory");
     let (metadata, earlier) = (dir.path().join("t/t/published/t/metadata"), dir.path().join("earlier"));
@@ -93,7 +118,7 @@ fn rolled_back_table_does_not_expire_its_whole_log() {
     fixture(dir.path(), &[], None, true).flush();
     let mut root = OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default()).expect("opens");
     next_log(&mut root);
-    root.retain("t", Some(1)).expect("set");
+    root.retain("t", RetentionUpdate::max_age(Some(1))).expect("set");
     std::fs::remove_dir_all(&metadata).and_then(|()| std::fs::rename(&earlier, &metadata)).expect("rolled back");
     assert_eq!(pass(&root, FIRST_FRAME_US + 3), expired_to(101));
 }
@@ -122,7 +147,7 @@ fn compaction_skips_files_close_to_expiry() {
         }
         OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default())
             .expect("opens")
-            .retain("t", Some(retention_us))
+            .retain("t", RetentionUpdate::max_age(Some(retention_us)))
             .expect("set");
         let env = fixture(dir.path(), &[], None, true);
         env.lake.compact("t").expect("merged");

@@ -45,13 +45,21 @@ fn rows_expired_before_retirement_are_deleted() {
     env.flush();
     drop(env);
     let mut root = OfflineDataRoot::open(dir.path(), &MaintenanceRuntimeSettings::default()).expect("opens");
-    root.retain("t", Some(1)).expect("set");
+    root.retain("t", crate::RetentionUpdate::max_age(Some(1))).expect("set");
     drop(root);
     let env = fixture(dir.path(), &[], None, true);
     let context = env.lake.context();
     let outcome = env.lake.block_on(expire_rows(context.storage(), "t", THIRD_FRAME_US)).expect("expired");
     assert_eq!(outcome, RetentionOutcome::Expired { floor: 101, dropped: vec![] });
-    let early = env.lake.block_on(delete_expired_files(context.storage(), "t", THIRD_FRAME_US + 1)).expect("too early");
+    let early = env
+        .lake
+        .block_on(delete_expired_files(
+            context.storage(),
+            "t",
+            THIRD_FRAME_US + 1,
+            crate::PendingRetentionDeletion::GRACE,
+        ))
+        .expect("too early");
     assert_eq!(early, RetentionOutcome::Unchanged);
     let later =
         env.lake.block_on(expire_rows(context.storage(), "t", i64::MAX)).expect("expiry skips a pending deletion");
@@ -325,7 +333,7 @@ fn restore_completes_interrupted_table_deletion() {
     fixture(&first, &[], Some(&published), true).flush();
     let mut root = restore_at(&dir.path().join("former"), &published);
     next_log(&mut root);
-    root.retain("t", Some(1)).expect("set");
+    root.retain("t", crate::RetentionUpdate::max_age(Some(1))).expect("set");
     assert!(matches!(root.retention_pass("t").expect("expired"), RetentionOutcome::Expired { .. }));
     let opened = root.lake().block_on(IcebergTable::open(root.lake().store(), &format!("{published}/t/t")));
     let last = std::path::PathBuf::from(&opened.expect("read").expect("a table").metadata_uri()["file://".len()..]);
@@ -336,6 +344,9 @@ fn restore_completes_interrupted_table_deletion() {
         std::fs::remove_file(entry.path()).expect("deleted");
     }
     let root = restore_at(&dir.path().join("next"), &published);
-    let outcome = root.lake().block_on(delete_expired_files(root.lake().storage(), "t", i64::MAX)).expect("deleted");
+    let outcome = root
+        .lake()
+        .block_on(delete_expired_files(root.lake().storage(), "t", i64::MAX, crate::PendingRetentionDeletion::GRACE))
+        .expect("deleted");
     assert!(matches!(outcome, RetentionOutcome::Deleted { .. }) && !last.exists(), "{outcome:?}");
 }

@@ -9,6 +9,7 @@ use crate::metadata::error::MetadataError;
 use crate::metadata::files;
 use crate::metadata::location::check_owner;
 use crate::metadata::model::StreamMetadata;
+use crate::metadata::retention_policy::RetentionPolicy;
 use crate::metadata::store::{MetadataStore, MetadataVersion};
 
 /// Result of comparing a data root's stream metadata with the copy next to the tables.
@@ -22,8 +23,8 @@ pub(crate) enum MetadataStaleness {
     /// The data root is an outdated backup: the metadata copy next to the tables records an erasure at this offset,
     /// which the data root has not assigned yet.
     UnknownErasure(i64),
-    /// The metadata copy next to the tables has a newer retention period, in microseconds (`None` is unlimited).
-    RetentionChanged(Option<i64>),
+    /// The metadata copy next to the tables has a newer retention policy.
+    RetentionChanged(RetentionPolicy),
 }
 
 impl MetadataStore {
