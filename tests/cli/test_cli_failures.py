@@ -13,7 +13,6 @@ import unittest
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
-from string import ascii_lowercase
 
 from websockets.asyncio.server import serve
 
@@ -268,50 +267,33 @@ class SubscribeCommand(CliTestCase):
             self.assertEqual((broker.home / "cursor").read_text(), kept)
 
 
-class RemoteCommand(CliTestCase):
+class ControlApi(CliTestCase):
     async def test_stream_is_created_switched_to_exactly_once_and_retired(self):
         async with Broker(registry={}) as broker:
-            remote = "remote", "--broker", f"http://127.0.0.1:{broker.port}"
             publish = "publish", broker.uri("r"), "--publisher", "p"
             (broker.home / "schema").write_text(json.dumps(A))
-            create = *remote, "create", "r", "--schema", broker.home / "schema"
-            self.assertIn("sort column `no` is not a column", await self.command(*create, "--sort-by", "no", code=3))
-            await self.command(*create)
+            create = "create", "r", "--schema", broker.home / "schema"
+            await self.control(broker, *create, "--sort-by", "no", fails=True)
+            await self.control(broker, *create)
             self.assertIn("[exactly_once_unavailable]", await self.command(*publish, code=3))
-            await self.command(*remote, "stop", "r")
-            view = json.loads(await self.command(*remote, "streams", "r"))
+            await self.control(broker, "stop", "r")
+            view = await self.control(broker, "show", "r")
             self.assertEqual((await revise(broker, "r", view["revision"], view["definition"] | {"exactly_once": True})).code, 202)
             while json.loads((await http(broker.port, "GET", "/control/v1/streams/r")).text)["pending"]:
                 pass
-            await self.command(*remote, "serve", "r")
+            await self.control(broker, "serve", "r")
             for count in 2, 3:
                 await self.command(*publish, given=lines(count))
-            await self.command(*remote, "retire", "r")
+            await self.control(broker, "retire", "r")
             self.assertIn("retired", await self.command(*publish, given=lines(4), code=3))
             self.assertEqual(await ids(broker), [0, 1, 2])
 
-    async def test_stream_created_with_wait_0_is_eventually_served(self):
-        async with Broker(registry={}) as broker:
-            (broker.home / "schema").write_text(json.dumps(A))
-            create = "remote", "--broker", f"http://127.0.0.1:{broker.port}", "--wait", 0, "create", "--schema", broker.home / "schema"
-            # Run concurrently so that the declarations queue up.
-            await asyncio.gather(*(self.command(*create, name) for name in ascii_lowercase))
-            for name in ascii_lowercase:
-                while json.loads((await http(broker.port, "GET", f"/control/v1/streams/{name}")).text)["pending"]:
-                    pass
-                self.assertEqual(await broker.publish(name, row(0)), [{"ok": [1]}])
-
-    async def test_unparsable_stream_list_is_an_error(self):
-        async with Broker(registry={}) as broker, proxy(broker, lambda data, _: data.replace(b'{"revision"', b'<"revision"')) as uri:
-            address = uri.replace("ws:", "http:").removesuffix("/r")
-            self.assertIn("is not a JSON object", await self.command("remote", "--broker", address, "streams", code=3))
-
-    async def test_schema_is_printed_with_full_64_bit_integers(self):
+    async def test_schema_is_returned_with_full_64_bit_integers(self):
         async with Broker(registry={}) as broker:
             schema = A | {"title": 2**64 - 1}
             (broker.home / "schema").write_text(json.dumps(schema))
-            await self.remote(broker, "create", "r", "--schema", broker.home / "schema")
-            self.assertEqual(json.loads(await self.remote(broker, "streams", "r"))["definition"]["schema"], schema)
+            await self.control(broker, "create", "r", "--schema", broker.home / "schema")
+            self.assertEqual((await self.control(broker, "show", "r"))["definition"]["schema"], schema)
 
     async def test_schema_nesting_limit_is_logged_when_exceeded(self):
         async with Broker(registry={}) as broker:
@@ -327,41 +309,18 @@ class RemoteCommand(CliTestCase):
                 self.assertEqual((await declare(broker, name, A | {"description": "x" * size})).code, 202)
             page = json.loads((await http(broker.port, "GET", "/control/v1/streams")).text)
             self.assertEqual([view["name"] for view in page["streams"]], ["a", "b"])
-            self.assertEqual([line[0] for line in (await self.remote(broker, "streams")).splitlines()], ["a", "b", "c"])
-
-    async def test_overflowing_wait_is_a_usage_error(self):
-        self.assertIn("--wait", await self.command("remote", "--wait", 2**64 - 1, "stop", "r", code=2))
+            page = json.loads((await http(broker.port, "GET", f"/control/v1/streams?cursor={page['next_cursor']}")).text)
+            self.assertEqual([view["name"] for view in page["streams"]], ["c"])
 
     async def test_stop_does_not_wait_for_an_already_dropped_subscriber(self):
         async with Broker(registry={}) as broker:
-            remote = "remote", "--broker", f"http://127.0.0.1:{broker.port}"
             (broker.home / "schema").write_text(json.dumps(A))
-            await self.command(*remote, "create", "r", "--schema", broker.home / "schema")
+            await self.control(broker, "create", "r", "--schema", broker.home / "schema")
             stalled, _ = await StalledSubscriber.open(broker, "r")
             self.addCleanup(stalled.abort)
             await until_dropped(broker, rows(0, 200, "x" * 200))
-            await self.command(*remote, "stop", "r")
+            await self.control(broker, "stop", "r")
             self.assertNotIn("did not close in time", broker.log_path.read_text())
-
-    async def test_listing_restarts_when_streams_change_between_pages(self):
-        names = [f"s{number:03}" for number in range(202)]
-        late = [names[0]]
-
-        def declare(name):
-            headers = {"If-None-Match": "*", "Idempotency-Key": name, "Content-Type": "application/json"}
-            body = json.dumps({"schema": A, "storage_profile": "local", "initialization": "create_if_absent"})
-            return status_of(broker, "PUT", f"/control/v1/streams/{name}", body, headers=headers)
-
-        def intercept(data, is_answer):
-            if late and not is_answer and b"&cursor=" in data:
-                self.assertEqual(declare(late.pop()), 202)
-            return data
-
-        async with Broker(**{"registry.max_pending": len(names)}) as broker, proxy(broker, intercept) as uri:
-            for name in names[1:]:
-                self.assertEqual(declare(name), 202)
-            listed = await self.command("remote", "--broker", uri.replace("ws:", "http:").removesuffix("/r"), "streams")
-        self.assertEqual([line.split()[0] for line in listed.splitlines()], names)
 
 
 class KeysCommand(CliTestCase):

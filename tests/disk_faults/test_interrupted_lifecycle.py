@@ -90,7 +90,7 @@ class InterruptedLifecycleOnFullDisk(CliTestCase):
                 os.sync()
                 self.assertEqual([(await declare(broker, "x", schema)).code for schema in (A, WIDER)], [409, 202])
                 await wait_for_operations(broker, "x")
-                await self.remote(broker, "serve", "x")
+                await self.control(broker, "serve", "x")
                 self.assertEqual(await status(broker, "x"), 200)
 
     async def test_migrated_stream_is_unavailable_until_the_catalog_has_space_for_its_log(self):

@@ -38,9 +38,9 @@ class LakeSettingsTests(AsyncCase):
 
     def test_control_api_retire_applies_global_seal_size(self):
         with LakeBroker(SMALL_FILES, "[registry]") as broker:
-            self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema(), "--exactly-once"), 0)
+            self.assertTrue(broker.control("create", "s", "--schema", broker.id_schema(), "--exactly-once"))
             broker.publish_to("s", 30, "--publisher", "p")
-            self.assertEqual(broker.remote("retire", "s"), 0)
+            self.assertTrue(broker.control("retire", "s"))
             broker.stop()
             self.assertEqual(files(broker, "s"), 3)
 

@@ -31,7 +31,7 @@ class GracefulStopTests(AsyncCase):
 
     async def test_erasures_acknowledged_during_stream_stop_are_applied_to_table(self):
         with LakeBroker(lake="", head="[registry]") as broker, closing(Api(broker.port)) as api:
-            self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema()), 0)
+            self.assertTrue(broker.control("create", "s", "--schema", broker.id_schema()))
             peers = []
             for entry in api.insert("s", [{"id": id} for id in range(101)]).json["entries"][1:]:
                 body = json.dumps({"entryIds": [entry["id"]]}).encode()
@@ -45,6 +45,6 @@ class GracefulStopTests(AsyncCase):
                 peer.sendall(b"}")
                 erased += peer.recv(4096).startswith(b"HTTP/1.1 200")
                 time.sleep(0.002)
-            self.assertEqual(broker.remote("stop", "s"), 0)
+            self.assertTrue(broker.control("stop", "s"))
             broker.stop()
             self.assertEqual(len(offsets_of(broker.root / "s/s/published/s")), 101 - erased)

@@ -27,14 +27,14 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
     def test_stream_stop_fails_early_when_bucket_stalls(self):
         profile = '[registry.profiles.far]\nrevision = "1"\npublished = "s3://tables/silent"'
         with LakeBroker("publish_every_s = 600", s3_head(self.proxy.endpoint), profile, s3_env()) as broker:
-            self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema(), "--profile", "far"), 0)
+            self.assertTrue(broker.control("create", "s", "--schema", broker.id_schema(), "--profile", "far"))
             broker.publish_to("s", 1)
             self.proxy.fail("stall", seconds=10 * TIMEOUT_S)
-            self.assertEqual(broker.remote("stop", "s"), 3)
+            self.assertFalse(broker.control("stop", "s"))
             self.assertIn("bucket of s3://tables/silent/s/s did not respond for 10 s", broker.log())
             self.proxy.heal()
             for word in "stop", "serve", "stop":
-                self.assertEqual(broker.remote(word, "s"), 0)
+                self.assertTrue(broker.control(word, "s"))
                 self.assertEqual(offsets_of("s3://tables/silent/s/s", self.store.pyiceberg()), [1])
 
     async def test_shutdown_does_not_report_restore_gap_as_erased_rows(self):

@@ -56,7 +56,7 @@ class IoErrorTests(unittest.TestCase):
 
     def test_stat_error_on_registry_does_not_bypass_or_recreate_it(self):
         with LakeBroker(head="[registry]") as broker:
-            self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema()), 0)
+            self.assertTrue(broker.control("create", "s", "--schema", broker.id_schema()))
             broker.stop()
             (broker.home / "wider").write_text('{"properties":{"id":{"type":"integer"},"x":{"type":["string","null"]}},"required":["id"]}')
             migrate = BINARY, "migrate", "s", "--schema", broker.home / "wider", "--root", broker.root

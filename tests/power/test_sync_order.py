@@ -185,11 +185,10 @@ class FailedFsyncTests(SyncTraceCase):
         broker = LakeBroker(head=f'[registry.profiles.far]\nrevision = "1"\npublished = "file://{self.top}"')
         self.addCleanup(broker.__exit__, None)
         broker.start(self.failing(self.top / "r"))
-        remote = BINARY, "remote", "--broker", f"http://127.0.0.1:{broker.port}"
-        self.stderr_of(*remote, "create", "r", "--schema", self.file("a", json.dumps(A)), "--profile", "far", code=3)
+        self.assertFalse(broker.control("create", "r", "--schema", self.file("a", json.dumps(A)), "--profile", "far"))
         broker.kill()
         broker.start()
-        self.stderr_of(*remote, "serve", "r", code=0)
+        self.assertTrue(broker.control("serve", "r"))
 
 
 class BrokerSyncTests(SyncTraceCase):

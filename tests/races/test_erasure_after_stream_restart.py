@@ -16,7 +16,7 @@ from support.table_fixtures import schema_file
 class ErasureAfterStreamRestart(CliTestCase):
     async def test_paused_shard_sends_no_row_erased_after_its_stream_was_served_again(self):
         async with Broker(stream("between", A), args=TWO_CORES, registry={}, prefix=PRESIZED_ARENAS) as broker:
-            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A))
             # Reuse one connection: the paused shard accepts no new ones.
             api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", broker.port, timeout=TIMEOUT_S)))
 

@@ -13,6 +13,7 @@ from contextlib import closing, suppress
 
 from support.broker import ADAPTER, TIMEOUT_S, A, AsyncTestCase, Broker, Closed, StartFailed, eventually, http, row, rows, stream
 from support.cli_case import declare
+from support.control_api import control
 from support.table_fixtures import WIDER, schema_file
 
 FENCE = 1 << 40
@@ -27,11 +28,6 @@ def cleaning_often(**more) -> Broker:
     broker = Broker(stream("r", A))
     broker.config["maintenance"] = {"clean_every": 0.05} | more
     return broker
-
-
-def remote(broker: Broker, *args) -> str:
-    command = [ADAPTER.program(), "remote", "--broker", f"http://127.0.0.1:{broker.port}", *args]
-    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
 async def purged(broker: Broker, within_s: float) -> bool:
@@ -145,7 +141,7 @@ class DataLoss(AsyncTestCase):
     async def test_clean_shutdown_leaves_every_wal_empty(self):
         async with Broker(stream("r", A), registry={}) as broker:
             await broker.publish("r", rows(1, 3))
-            remote(broker, "create", "m", "--schema", schema_file(broker, A))
+            control(broker.port, "create", "m", "--schema", schema_file(broker, A))
             await broker.stop()
             self.assertEqual([log.name for log in broker.root.glob("*-wal") if log.stat().st_size], [])
 
@@ -153,7 +149,7 @@ class DataLoss(AsyncTestCase):
             backup = shutil.copytree(broker.root, broker.home / "backup")
             await broker.start()
             await broker.publish("r", rows(4, 3))
-            remote(broker, "create", "n", "--schema", schema_file(broker, A))
+            control(broker.port, "create", "n", "--schema", schema_file(broker, A))
             broker.kill()
             shutil.copytree(backup, broker.root, dirs_exist_ok=True)
             self.assertEqual([log.name for log in broker.root.glob("*-wal") if log.stat().st_size], [])
@@ -206,7 +202,7 @@ class DataLoss(AsyncTestCase):
                     with closing(sqlite3.connect(f"file:{broker.root / name}?mode=ro", uri=True)) as reader:
                         reader.executescript("BEGIN; SELECT * FROM sqlite_schema")
                         # Creating a stream commits to all three databases.
-                        remote(broker, "create", "m", "--schema", schema_file(broker, A))
+                        control(broker.port, "create", "m", "--schema", schema_file(broker, A))
                         os.truncate(broker.root / f"{name}-wal", 0)
                         await asyncio.sleep(0.02)  # Longer than the interval between the journal's WAL checks.
                         with self.assertRaises((OSError, EOFError)):
@@ -279,7 +275,7 @@ class DataLoss(AsyncTestCase):
                     if way == "read":
                         reader.executescript("BEGIN; SELECT * FROM sqlite_schema")
                     await broker.publish("r", rows(1, 3))
-                    remote(broker, "create", "m", "--schema", schema_file(broker, A))
+                    control(broker.port, "create", "m", "--schema", schema_file(broker, A))
                     (broker.root / f"{name}-wal").unlink()
                     if way == "read":
                         await eventually(lambda: "before checkpointing the deleted WAL" in broker.log_path.read_text(), "the broker did not log that it is waiting")
@@ -289,7 +285,7 @@ class DataLoss(AsyncTestCase):
                     await eventually(lambda: broker.process.poll() is not None, "the broker did not exit")
                     await broker.start()
                     self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
-                    self.assertRegex(remote(broker, "streams"), "^m .*revision 2")
+                    self.assertEqual(control(broker.port, "show", "m")["revision"], 2)
 
     async def test_erasure_is_not_reported_purged_while_a_reader_pins_the_catalog_wal(self):
         # Disable periodic flushes: one could write the row to a file that is retained for an hour.

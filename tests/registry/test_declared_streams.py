@@ -33,8 +33,7 @@ class DeclaredStreams(CliTestCase):
     async def test_marks_of_a_retired_stream_are_deleted_in_batches_and_none_survives_revive(self):
         async with Broker(registry={}) as broker:
             journal = broker.root / "journal.db"
-            remote = "remote", "--broker", f"http://127.0.0.1:{broker.port}"
-            await self.command(*remote, "create", "r", "--schema", schema_file(broker, A), "--exactly-once")
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A), "--exactly-once")
             await self.command("publish", broker.uri("r"), "--publisher", "z", given=lines(1))
             await broker.stop()
             numbers = "WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 20000)"
@@ -42,7 +41,7 @@ class DeclaredStreams(CliTestCase):
             # The trigger aborts the transaction that deletes the last mark.
             execute(journal, "CREATE TRIGGER last BEFORE DELETE ON marks WHEN old.publisher = 'z' BEGIN SELECT raise(ABORT, 'kept'); END")
             await broker.start()
-            await self.begin(*remote, "retire", "r")
+            await self.control(broker, "retire", "r", "--no-wait")
             await eventually(lambda: "cannot clear publisher marks" in broker.log_path.read_text(), "the deletion of the last mark was not attempted")
             broker.kill()
             self.assertIn(execute(journal, "SELECT count(*) FROM marks")[0][0], range(1, 5_000))
@@ -69,40 +68,40 @@ class DeclaredStreams(CliTestCase):
         broker = Broker(**{"registry.profiles.local.revision": "1"})
         broker.adapter.settings["registry.profiles.local.published"] = f"file://{broker.home}/tables"
         async with broker:
-            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A))
             await broker.publish("r", row(0))
-            await self.remote(broker, "stop", "r")
+            await self.control(broker, "stop", "r")
             [plain] = (broker.home / "tables/r").glob(".documents-*/r.metadata.json")
             plain.unlink()
             plain.mkdir()
-            await self.remote(broker, "migrate", "r", "--schema", schema_file(broker, WIDER), code=3)
+            await self.control(broker, "migrate", "r", "--schema", schema_file(broker, WIDER), fails=True)
             plain.rmdir()
-            await self.remote(broker, "migrate", "r", "--schema", schema_file(broker, WIDER))
+            await self.control(broker, "migrate", "r", "--schema", schema_file(broker, WIDER))
             self.assertEqual(execute(broker.root / "lake.db", "SELECT local FROM files"), [(0,)])
 
     async def test_undeclare_clears_an_operation_that_can_never_succeed(self):
         async with Broker(registry={}) as broker:
-            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A))
             await broker.publish("r", row(0))
             self.assertEqual((await declare(broker, "again", A)).code, 202)
-            await self.remote(broker, "create", "typo", "--schema", schema_file(broker, A), "--open-existing", code=3)
-            self.assertIn("undeclare", await self.remote(broker, "stop", "typo", code=3))
+            await self.control(broker, "create", "typo", "--schema", schema_file(broker, A), "--open-existing", fails=True)
+            await self.control(broker, "stop", "typo", fails=True)
             await self.offline(broker, "undeclare", "typo", code=4)
             await broker.stop()
             for name, left in ("typo", "the name is free"), ("r", "serves it"), ("again", "no longer declared"):
                 self.assertIn(left, await self.offline(broker, "undeclare", name))
             await self.offline(broker, "undeclare", "typo", code=1)
             await broker.start()
-            await self.remote(broker, "create", "typo", "--schema", schema_file(broker, WIDER))
-            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), "--open-existing")
+            await self.control(broker, "create", "typo", "--schema", schema_file(broker, WIDER))
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A), "--open-existing")
             self.assertEqual(await ids(broker), [0])
             # Reuses the idempotency key of the removed declaration.
             await declare(broker, "again", A)
-            await self.remote(broker, "streams", "again")
+            await self.control(broker, "show", "again")
 
     async def test_startup_rejected_by_the_registry_migrates_nothing(self):
         async with Broker(registry={}) as broker:
-            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A))
             await broker.stop()
             broker.config["streams"] = [stream("r", WIDER, migrate=True)]
             with self.assertRaisesRegex(StartFailed, r"\[stream_configured_and_declared\]"):
@@ -121,7 +120,7 @@ class DeclaredStreams(CliTestCase):
 
     async def test_corrupt_declaration_is_an_error_not_a_missing_one(self):
         async with Broker(registry={}) as broker:
-            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A))
             await broker.stop()
             execute(broker.root / "registry.db", "UPDATE streams SET definition = '{'")
             self.assertIn('invalid record of stream "r"', await self.offline(broker, "retire", "r", code=4))
@@ -130,14 +129,14 @@ class DeclaredStreams(CliTestCase):
         broker = Broker(**{"registry.profiles.far.revision": "1"})
         broker.adapter.settings["registry.profiles.far.published"] = f"file://{broker.home}/tables"
         async with broker:
-            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), "--profile", "far", "--stopped")
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A), "--profile", "far", "--stopped")
             await broker.stop()
             await self.offline(broker, "create", "r", "--schema", schema_file(broker, A))
             (broker.home / "rows.ndjson").write_bytes(lines(2))
             await self.offline(broker, "ingest", "r", broker.home / "rows.ndjson")
             self.assertTrue((broker.home / "tables/r/r/metadata").is_dir())
             await broker.start()
-            await self.remote(broker, "serve", "r")
+            await self.control(broker, "serve", "r")
             self.assertEqual(await ids(broker), [0, 1])
             # The control API must not reveal the profile's location.
             for path in "/control/v1", "/control/v1/streams", "/control/v1/streams/r":
@@ -146,12 +145,12 @@ class DeclaredStreams(CliTestCase):
 
     async def test_create_rejects_a_stream_that_conflicts_with_its_declaration(self):
         async with Broker(stream("live", A, durable=False), registry={}) as broker:
-            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), "--sort-by", "id", "--stopped")
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A), "--sort-by", "id", "--stopped")
             await broker.stop()
             for name, schema, reason in ("r", WIDER, "with other columns"), ("r", A, "with --sort-by id"), ("live", A, "[stream_configured_live_only]"):
                 self.assertIn(reason, await self.offline(broker, "create", name, "--schema", schema_file(broker, schema), code=2))
             await broker.start()
-            await self.remote(broker, "serve", "r")
+            await self.control(broker, "serve", "r")
 
     async def test_history_guard_blocks_migrate_retire_and_undeclare_of_an_undeclared_stream(self):
         async with Broker(registry={}) as broker:
@@ -162,7 +161,7 @@ class DeclaredStreams(CliTestCase):
             for args in ("migrate", "g", "--schema", schema_file(broker, WIDER)), ("retire", "g"), ("undeclare", "g"):
                 self.assertIn("[stream_has_history_guard]", await self.offline(broker, *args, code=2))
 
-    async def test_remote_create_can_declare_the_settings_a_history_guard_requires(self):
+    async def test_control_api_can_declare_the_settings_a_history_guard_requires(self):
         async with Broker(registry={}) as broker:
             created = await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": "r", "schema": A}).encode())
             self.assertEqual(created.code, 201)
@@ -172,7 +171,7 @@ class DeclaredStreams(CliTestCase):
             broker.adapter.settings = GUARD | {"registry.history_guards.r.stream_id": stream_id, "registry.history_guards.r.known_row.price": 0.5}
             await broker.start()
             whole = "--open-existing", "--exactly-once", "--replay-published", "--max-replay", "unbounded"
-            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), *whole)
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A), *whole)
             self.assertEqual(await ids(broker), [0])
 
     async def test_stream_that_violates_its_history_guard_is_not_served(self):
@@ -182,12 +181,12 @@ class DeclaredStreams(CliTestCase):
             options = dict.fromkeys(["right", "other", "changed", "short", "migrated", "erased"], whole) | lacking
             guards = {}
             for name, declared in options.items():
-                await self.remote(broker, "create", name, "--schema", schema_file(broker, A), *declared)
+                await self.control(broker, "create", name, "--schema", schema_file(broker, A), *declared)
                 await broker.publish(name, row(0))
-                stream_id = json.loads(await self.remote(broker, "streams", name))["stream_id"]
+                stream_id = (await self.control(broker, "show", name))["stream_id"]
                 guards[name] = {"stream_id": stream_id, "known_offset": 1, "known_row.id": 0, "known_row.price": 0.5}
             for verb, *more in ["stop"], ["migrate", "--schema", schema_file(broker, WIDER)], ["serve"]:
-                await self.remote(broker, verb, "migrated", *more)
+                await self.control(broker, verb, "migrated", *more)
             await broker.publish("erased", row(1))
             self.assertEqual((await http(broker.port, "POST", "/v1/streams/erased/erasures", body=b'{"where":{"id":1}}')).code, 200)
             guards["other"]["stream_id"] = guards["right"]["stream_id"]
@@ -212,9 +211,9 @@ class DeclaredStreams(CliTestCase):
         unguarded = broker.adapter.settings = {"registry.profiles.local.revision": "1", "registry.profiles.local.published": tables}
         async with broker:
             whole = "--schema", schema_file(broker, A), "--exactly-once", "--replay-published", "--max-replay", "unbounded"
-            await self.remote(broker, "create", "r", *whole)
+            await self.control(broker, "create", "r", *whole)
             await broker.publish("r", row(0))
-            stream_id = json.loads(await self.remote(broker, "streams", "r"))["stream_id"]
+            stream_id = (await self.control(broker, "show", "r"))["stream_id"]
             await broker.stop()
             await self.offline(broker, "flush", "r")
             shutil.rmtree(broker.root)
@@ -222,7 +221,7 @@ class DeclaredStreams(CliTestCase):
             known = {"registry.history_guards.r.stream_id": stream_id, "registry.history_guards.r.known_row.price": 0.5}
             broker.adapter.settings = unguarded | GUARD | known
             await broker.start()
-            await self.remote(broker, "create", "r", "--open-existing", *whole, code=3)
+            await self.control(broker, "create", "r", "--open-existing", *whole, fails=True)
             await eventually(lambda: "has holes" in broker.log_path.read_text(), "the reason was not logged")
             broker.adapter.settings = unguarded
             await broker.restart()
@@ -273,12 +272,12 @@ class DeclaredStreams(CliTestCase):
     async def test_migrate_or_retire_accepted_before_a_history_guard_is_not_applied(self):
         for verb in "migrate", "retire":
             async with Broker(registry={}) as broker:
-                await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+                await self.control(broker, "create", "r", "--schema", schema_file(broker, A))
                 await broker.publish("r", row(0))
-                await self.remote(broker, "stop", "r")
+                await self.control(broker, "stop", "r")
                 # The operation fails without the stream metadata and is retried at every startup.
                 (broker.root / "r").rename(broker.home / "away")
-                await self.remote(broker, verb, "r", *["--schema", schema_file(broker, WIDER)] * (verb == "migrate"), code=3)
+                await self.control(broker, verb, "r", *["--schema", schema_file(broker, WIDER)] * (verb == "migrate"), fails=True)
                 await broker.stop()
                 (broker.home / "away").rename(broker.root / "r")
                 broker.adapter.settings = GUARD
@@ -290,8 +289,8 @@ class DeclaredStreams(CliTestCase):
 
     async def test_startup_without_the_registry_still_protects_declared_streams(self):
         async with Broker(registry={}) as broker:
-            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
-            await self.remote(broker, "create", "s", "--schema", schema_file(broker, A), "--stopped")
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A))
+            await self.control(broker, "create", "s", "--schema", schema_file(broker, A), "--stopped")
             await broker.stop()
             broker.adapter.settings = {"stop_timeout_s": 60}
             await broker.start()
@@ -324,7 +323,7 @@ class DeclaredStreams(CliTestCase):
         broker = Broker(**{"registry.profiles.far.revision": "1"})
         broker.adapter.settings["registry.profiles.far.published"] = f"file://{broker.home}/tables"
         async with broker:
-            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), "--profile", "far")
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A), "--profile", "far")
             view = json.loads((await http(broker.port, "GET", "/control/v1/streams/r")).text)
             await broker.stop()
             broker.adapter.settings = {"registry.profiles.far.revision": "2", "registry.profiles.far.published": f"file://{broker.home}/new"}
@@ -341,7 +340,7 @@ class DeclaredStreams(CliTestCase):
             with unmounted(broker):
                 await broker.start()
                 gone = json.loads((await http(broker.port, "DELETE", "/v1/streams/r")).text)
-                await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), "--profile", "far")
+                await self.control(broker, "create", "r", "--schema", schema_file(broker, A), "--profile", "far")
                 self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
                 self.assertIn('"deleting"', (await http(broker.port, "GET", f"/v1/streams/{gone['id']}")).text)
 
@@ -365,7 +364,7 @@ class DeclaredStreams(CliTestCase):
                 await broker.start()
             broker.config["streams"] = []
             await broker.start()
-            await self.remote(broker, "create", "data", "--schema", schema_file(broker, A), "--profile", "within", code=3)
+            await self.control(broker, "create", "data", "--schema", schema_file(broker, A), "--profile", "within", fails=True)
             self.assertFalse((broker.home / "tables/data").exists())
 
     async def test_stream_restored_from_a_backup_is_not_reported_as_deleted(self):
@@ -385,7 +384,7 @@ class DeclaredStreams(CliTestCase):
             shutil.copytree(broker.home / "backup/r", broker.root / "r")
             await self.offline(broker, "restore", "r", "--published", f"file://{broker.home}/backup")
             await broker.start()
-            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), "--open-existing")
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A), "--open-existing")
             self.assertIn("stream_is_declared", (await http(broker.port, "DELETE", by_id)).text)
 
     async def test_redeclaration_is_validated_like_the_first_declaration(self):
@@ -405,7 +404,7 @@ class DeclaredStreams(CliTestCase):
         async with publishing() as old, Broker(registry={}) as new:
             await old.publish("r", row(0))
             await old.stop()
-            await self.remote(new, "create", "r", "--schema", schema_file(new, WIDER), "--stopped")
+            await self.control(new, "create", "r", "--schema", schema_file(new, WIDER), "--stopped")
             await new.stop()
             output = await self.offline(new, "restore", "r", "--published", f"file://{old.home}/tables", code=2)
             self.assertIn("with other columns", output)
@@ -416,7 +415,7 @@ class DeclaredStreams(CliTestCase):
         new.adapter.settings["registry.profiles.far.published"] = f"file://{new.home}/elsewhere"
         async with publishing() as old, new:
             await old.stop()
-            await self.remote(new, "create", "r", "--schema", schema_file(new, A), "--profile", "far", "--stopped")
+            await self.control(new, "create", "r", "--schema", schema_file(new, A), "--profile", "far", "--stopped")
             await new.stop()
             self.assertIn("elsewhere", await self.offline(new, "restore", "r", "--published", f"file://{old.home}/tables", code=4))
 
@@ -438,17 +437,17 @@ class DeclaredStreams(CliTestCase):
 
     async def test_migration_succeeds_after_transport_max_bytes_is_lowered(self):
         async with Broker(registry={}) as broker:
-            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
-            await self.remote(broker, "stop", "r")
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A))
+            await self.control(broker, "stop", "r")
             await broker.stop()
             broker.adapter.settings["transport_max_bytes"] = 65536
             await broker.start()
-            await self.remote(broker, "migrate", "r", "--schema", schema_file(broker, WIDER))
+            await self.control(broker, "migrate", "r", "--schema", schema_file(broker, WIDER))
 
     async def test_restore_does_not_revive_a_stream_declared_as_retired(self):
         async with Broker(registry={}) as broker:
-            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
-            await self.remote(broker, "retire", "r")
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A))
+            await self.control(broker, "retire", "r")
             await broker.stop()
             old, broker.root = broker.root, broker.home / "new"
             broker.root.mkdir()

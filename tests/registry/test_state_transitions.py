@@ -25,7 +25,7 @@ class StreamStateTransitions(CliTestCase):
     async def asyncSetUp(self):
         await super().asyncSetUp()
         self.broker = await self.enterAsyncContext(Broker(args=TWO_CORES, registry={}, prefix=PRESIZED_ARENAS))
-        await self.remote(self.broker, "create", "r", "--schema", schema_file(self.broker, A), "--exactly-once")
+        await self.control(self.broker, "create", "r", "--schema", schema_file(self.broker, A), "--exactly-once")
         self.api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", self.broker.port, timeout=TIMEOUT_S)))
 
     def view(self) -> dict:

@@ -23,32 +23,32 @@ class UnfinishedOperations(CliTestCase):
         broker.adapter.settings["registry.profiles.local.published"] = f"file://{broker.home}/tables"
         broker.config["maintenance"] = {"flush_every": 3600}
         async with broker:
-            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A))
             await broker.publish("r", row(0))
             await broker.restart()
             with unmounted(broker):
                 await broker.publish("r", row(1))
-                await self.remote(broker, "stop", "r", code=3)
+                await self.control(broker, "stop", "r", fails=True)
                 view = json.loads((await http(broker.port, "GET", "/control/v1/streams/r")).text)
                 await broker.stop()
             broker.adapter.settings["registry.profiles.local.revision"] = "2"
             await broker.start()
             await self.put(broker, "r", view["revision"], view["definition"])
             await wait_for_operations(broker, "r")
-            await self.remote(broker, "stop", "r")
+            await self.control(broker, "stop", "r")
             self.assertEqual(query(broker.root / "lake.db", "SELECT published_end FROM logs"), [(3,)])
 
     async def test_retirement_completed_at_startup_marks_the_table_as_retired(self):
         async def stopped(broker: Broker, steps: str) -> None:
-            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A))
             await broker.publish("r", row(0))
-            await self.remote(broker, "stop", "r")
+            await self.control(broker, "stop", "r")
             broker.prefix = ["env", f"STREAMCAST_STEPS={steps}"]
             await broker.restart()
 
         async with Broker(registry={}) as twin, Broker(registry={}) as broker:
             await stopped(twin, "print")
-            await self.remote(twin, "retire", "r")
+            await self.control(twin, "retire", "r")
             self.assertIn("litelink.retired", properties(twin.root / "r/r/published/r"))
             await stopped(broker, *re.findall(r"step (\d+): journal updated", twin.log_path.read_text()))
             revision = json.loads((await http(broker.port, "GET", "/control/v1/streams/r")).text)["revision"]
@@ -58,7 +58,7 @@ class UnfinishedOperations(CliTestCase):
             await eventually(lambda: broker.process.poll() is not None, "the failpoint did not kill the broker")
             broker.prefix = []
             await self.assert_startup_marks_table(broker)
-            await self.remote(broker, "retire", "r")
+            await self.control(broker, "retire", "r")
 
     async def test_broker_marks_the_table_after_a_killed_retire_command(self):
         async def retire(broker: Broker, steps: str, code: int) -> str:
@@ -83,7 +83,7 @@ class UnfinishedOperations(CliTestCase):
     async def test_operation_result_that_startup_could_not_persist_is_persisted_later(self):
         async with Broker(registry={}) as broker:
             (broker.root / "r").write_text("in the way")
-            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), code=3)
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A), fails=True)
             await broker.stop()
             (broker.root / "r").unlink()
             [(operation,)] = query(broker.root / "registry.db", "SELECT pending FROM streams")
@@ -91,7 +91,7 @@ class UnfinishedOperations(CliTestCase):
                 other.execute("BEGIN IMMEDIATE")
                 await broker.start()
             self.assertIn("cannot store operation progress", broker.log_path.read_text())
-            await self.remote(broker, "stop", "r")
+            await self.control(broker, "stop", "r")
             await broker.restart()
             answer = await http(broker.port, "GET", f"/control/v1/operations/{operation}")
             self.assertIn('"succeeded"', answer.text)

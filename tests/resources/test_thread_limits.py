@@ -12,6 +12,7 @@ from unittest import mock
 
 from support.broker import ADAPTER, TIMEOUT_S, TWO_CORES, A, AsyncTestCase, Broker, StartFailed, eventually, http, rows, stream
 from support.cli_case import declare
+from support.control_api import try_control
 from support.disk_faults import create
 from support.paused_threads import names_of_threads
 from support.table_fixtures import FAST_MAINTENANCE
@@ -150,13 +151,12 @@ class ThreadLimit(AsyncTestCase):
             await before(broker)
         earlier = len(read_log())
         self.assertEqual((await declare(broker, "x", A)).code, 202)
-        serve = [ADAPTER.program(), "remote", "--broker", f"http://127.0.0.1:{broker.port}", "--wait", "0", "serve", "x"]
         # Retry: the HTTP worker thread may have exited in between, or the declaration may still be pending.
         deadline = time.monotonic() + TIMEOUT_S
         while True:
             await http(broker.port, "GET", "/control/v1/streams/x")
             limit(broker, len(names_of_threads(broker)) + spare_threads)
-            if subprocess.run(serve, capture_output=True, timeout=TIMEOUT_S).returncode == 0:
+            if try_control(broker.port, "serve", "x", "--no-wait"):
                 break
             self.assertLess(time.monotonic(), deadline, read_log())
             limit(broker)

@@ -47,23 +47,23 @@ class SwappedStreamDirectoryTests(AsyncCase):
 
     def with_rows(self, count: int) -> LakeBroker:
         broker = self.enterContext(LakeBroker("maintain = false", "[registry]"))
-        self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema()), 0)
+        self.assertTrue(broker.control("create", "s", "--schema", broker.id_schema()))
         broker.publish_to("s", count, "--window", "1")
-        self.assertEqual(broker.remote("stop", "s"), 0)
+        self.assertTrue(broker.control("stop", "s"))
         return broker
 
     def assert_fails_with(self, broker: LakeBroker, directory, verb: str) -> None:
         """Asserts that `verb` fails with `directory` swapped in, and succeeds with the original directory."""
         (broker.root / "s").rename(broker.home / "own")
         shutil.copytree(directory, broker.root / "s")
-        self.assertEqual(broker.remote(verb, "s"), 3)
+        self.assertFalse(broker.control(verb, "s"))
         shutil.rmtree(broker.root / "s")
         (broker.home / "own").rename(broker.root / "s")
-        self.assertEqual(broker.remote(verb, "s"), 0, broker.log())
+        self.assertTrue(broker.control(verb, "s"), broker.log())
 
     def test_retire_with_directory_of_another_stream_loses_no_rows(self):
         other, broker = self.with_rows(3), self.with_rows(5)
-        self.assertEqual(other.remote("retire", "s"), 0)
+        self.assertTrue(other.control("retire", "s"))
         self.assert_fails_with(broker, other.root / "s", "retire")
         self.assertEqual(offsets_of(broker.root / "s/s/published/s"), [1, 2, 3, 4, 5])
 
@@ -71,7 +71,7 @@ class SwappedStreamDirectoryTests(AsyncCase):
         broker = self.with_rows(3)
         shutil.copytree(broker.root / "s", broker.home / "earlier")
         (broker.home / "schema").write_text('{"properties":{"id":{"type":"integer"},"x":{"type":["string","null"]}},"required":["id"]}')
-        self.assertEqual(broker.remote("migrate", "s", "--schema", broker.home / "schema"), 0)
+        self.assertTrue(broker.control("migrate", "s", "--schema", broker.home / "schema"))
         self.assert_fails_with(broker, broker.home / "earlier", "serve")
 
 
@@ -300,7 +300,7 @@ class DiskBackupTests(CommandCase):
         with LakeBroker("flush_every_s = 0", "[registry]") as broker:
             for number, name in enumerate(("journal.db", "lake.db", "registry.db")):
                 # Put a commit into each WAL.
-                self.assertEqual(broker.remote("create", f"s{number}", "--schema", broker.id_schema()), 0)
+                self.assertTrue(broker.control("create", f"s{number}", "--schema", broker.id_schema()))
                 await broker.publish(number, 1)
                 broker.kill()
                 moved = (broker.root / name).rename(broker.home / name)
@@ -308,7 +308,7 @@ class DiskBackupTests(CommandCase):
                     broker.start()
                 moved.rename(broker.root / name)
                 broker.start()
-            self.assertEqual(broker.remote("stop", "s2"), 0)
+            self.assertTrue(broker.control("stop", "s2"))
             broker.stop()
             self.assert_succeeds(broker, "flush", "t")
             self.assertEqual(offsets_of(broker.root / "t/t/published/t"), [1, 2, 3])
@@ -317,7 +317,7 @@ class DiskBackupTests(CommandCase):
         with tempfile.TemporaryDirectory() as home:
             disk = Path(home) / "disk"
             with LakeBroker(head=f'[registry.profiles.p]\nrevision = "1"\npublished = "file://{disk}/tables"') as broker:
-                self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema(), "--profile", "p"), 0)
+                self.assertTrue(broker.control("create", "s", "--schema", broker.id_schema(), "--profile", "p"))
                 await publish_and_back_up(broker)
                 broker.start()
                 broker.publish_to("s", 2)

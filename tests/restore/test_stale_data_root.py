@@ -381,7 +381,7 @@ class ReplacedDatabaseTests(AsyncCase):
                 # Restart first, so that the WAL lacks page 1, which holds the database header.
                 broker.stop()
                 broker.start()
-                self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema()), 0)
+                self.assertTrue(broker.control("create", "s", "--schema", broker.id_schema()))
                 broker.kill()
                 log = broker.root / f"{name}-wal"
                 commits = log.read_bytes()

@@ -3,8 +3,10 @@
 import asyncio
 import json
 from asyncio.subprocess import PIPE
+from contextlib import nullcontext
 
 from support.broker import ADAPTER, TIMEOUT_S, AsyncTestCase, Broker, http, row
+from support.control_api import ControlFailed, control
 
 
 class CliTestCase(AsyncTestCase):
@@ -24,8 +26,10 @@ class CliTestCase(AsyncTestCase):
     async def command(self, *args, code: int = 0, given: bytes = b"", **options) -> str:
         return await self.end(await self.begin(*args, **options), code, given)
 
-    def remote(self, broker: Broker, *args, **options):
-        return self.command("remote", "--broker", f"http://127.0.0.1:{broker.port}", *args, **options)
+    async def control(self, broker: Broker, *args, fails: bool = False) -> dict | None:
+        """Runs a control API operation (see `support.control_api`) and checks its outcome. Returns the stream's view."""
+        with self.assertRaises(ControlFailed) if fails else nullcontext():
+            return await asyncio.to_thread(control, broker.port, *args)
 
 
 async def wait_for_stderr(process, text: str) -> None:

@@ -18,6 +18,7 @@ import websockets
 
 from harness.server import free_port
 from support.broker import TIMEOUT_S
+from support.control_api import try_control
 from support.disks import locked
 from support.faults import injecting
 from support.peer import Peer, parsed
@@ -130,10 +131,9 @@ max_replay = "unbounded"
         """Waits until the end offset of `tier` ("sealed", "published" or "evicted") equals `end`."""
         await asyncio.to_thread(until, lambda: self.metrics()[f"streamcast_stream_{tier}_end_offset"] == end, tier)
 
-    def remote(self, *args) -> int:
-        """Runs a `remote` command against the control API and returns its exit status."""
-        command = [BINARY, "remote", "--broker", f"http://127.0.0.1:{self.port}", *args]
-        return subprocess.run(command, capture_output=True, timeout=2 * TIMEOUT_S).returncode
+    def control(self, *args) -> bool:
+        """Runs a control API operation (see `support.control_api`) and returns whether it succeeded."""
+        return try_control(self.port, *args)
 
     def id_schema(self) -> Path:
         """Writes a schema with the single column `id` and returns its path."""
