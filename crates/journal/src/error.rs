@@ -22,18 +22,19 @@ fn describe_losses(lost: &[LostAcknowledgedOffsetRange]) -> String {
 /// receive it as [`crate::AppendOutcome::CommitFailed`].
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum JournalError {
-    /// Error: an admin command cannot run because the journal writer is not accepting commands.
-    #[error("journal is unavailable: {reason}")]
+    /// Error: a command or query cannot run because the journal writer has stopped.
+    #[error("journal writer has stopped")]
     #[diagnostic(
         code(journal_unavailable),
-        help(
-            "Retry when the broker is running. If the operation works only offline, stop the broker and run it on \
-             the data root."
-        )
+        help("The broker is shutting down or has failed. Retry after its restart.")
     )]
-    Unavailable {
-        /// Reason why the journal writer could not run the admin command.
-        reason: String,
+    Unavailable,
+    /// Error: a command would change the log or the end offset of a stream that still accepts rows.
+    #[error("stream {name:?} is still being served")]
+    #[diagnostic(code(journal_stream_served), help("Retry the operation. If it fails again, report it as a bug."))]
+    StreamServed {
+        /// Name of the stream.
+        name: String,
     },
     /// Error: a stream cannot be restored because the journal already has a non-empty stream of the same name.
     #[error("stream {name:?} already exists in the journal and has rows")]

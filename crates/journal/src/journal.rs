@@ -1,32 +1,32 @@
 //! Opening the journal, and changing it before the writer thread starts.
 
-pub(crate) mod adopt;
-pub(crate) mod repair;
+mod repair;
+
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rusqlite::{Connection, TransactionBehavior};
+use rusqlite::Connection;
 use streamcast_proto::{DurableStreamSpec, JournalStreamMetadata, check_durable_name};
 use streamcast_sys::{BrokerTelemetry, ShardWriterYieldFlags, StreamCounters};
 
 use super::error::JournalError;
 use super::settings::JournalSettings;
 use super::writer::JournalWriter;
-use crate::admin::deletion::DeletedStream;
-use crate::admin::transaction::in_transaction;
-use crate::admin::{deletion, log_rollover, purge};
+use crate::admin::access::JournalAccess;
+use crate::admin::command::{Command, CommandContext, CommandOutcome};
+use crate::admin::view::{JournalView, StreamAdminMetadataSnapshot};
 use crate::storage::database::JOURNAL_FILE;
-use crate::storage::eviction::StreamEndPosition;
+use crate::storage::receipts::IdempotencyReceiptCounter;
 use crate::storage::root_lock::DataRootLock;
 use crate::storage::{database, eviction, holes, receipts, stream_records};
-use crate::wal::file::chown_database_to_parent;
+use crate::wal::file::{chown_database_to_parent, wal_path};
 use crate::writer::job::CommitResultListener;
 use crate::writer::plan::WriterStreamState;
 use crate::writer::store::JournalWriteConnection;
 
-/// An open journal whose writer has not started yet. Holds the data root lock. Declare streams on it, then call
-/// [`Journal::start`].
+/// An open journal whose writer has not started yet. Holds the data root lock. Declare streams on it or apply
+/// commands through [`JournalAccess`], then call [`Journal::start`].
 pub struct Journal {
     lock: DataRootLock,
     pub(super) path: PathBuf,
@@ -42,30 +42,14 @@ pub struct Journal {
     ungrouped_streams: Vec<u32>,
     counters: HashMap<u32, Arc<StreamCounters>>,
     core: Arc<ShardWriterYieldFlags>,
+    /// Counted on first use, because the table may not exist until the format is migrated.
+    receipts: Option<IdempotencyReceiptCounter>,
 }
 
 impl std::fmt::Debug for Journal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Journal").field("path", &self.path).field("streams", &self.streams).finish_non_exhaustive()
     }
-}
-
-/// Per-stream state that the HTTP API loads from the journal at startup.
-#[derive(Debug, Default)]
-pub struct StreamAdminMetadataSnapshot {
-    /// Version and expression of each validator, by stream id.
-    pub validators: HashMap<u32, (u64, Option<String>)>,
-    /// Number of offsets in holes, by stream id.
-    pub hole_counts: HashMap<u32, i64>,
-    /// Ids of the streams that have unpurged erasures.
-    pub unpurged: Vec<u32>,
-    /// Tombstones of deleted streams.
-    pub deleted: Vec<DeletedStream>,
-    /// Names of streams that exist in the journal but that the broker failed to start serving. The journal returns an
-    /// empty list, which the broker fills in.
-    pub unserved: Vec<String>,
-    /// Names of the streams that existed at startup, by UUID.
-    pub names: HashMap<String, String>,
 }
 
 /// Locks the data root `root`, creating it if needed, and opens its journal. Performs crash recovery, migrates the
@@ -84,7 +68,7 @@ pub fn open_journal(root: &Path, settings: JournalSettings) -> Result<Journal, J
     Ok(journal)
 }
 
-/// Opens a journal that may have lost acknowledged rows, for [`Journal::repair_loss`]. Call
+/// Opens a journal that may have lost acknowledged rows, for [`Command::RepairLoss`]. Call
 /// [`Journal::check_integrity`] before changing it.
 ///
 /// # Errors
@@ -105,6 +89,7 @@ pub fn open_journal_for_repair(root: &Path, settings: JournalSettings) -> Result
         ungrouped_streams: Vec::new(),
         counters: HashMap::new(),
         core: Arc::default(),
+        receipts: None,
     };
     journal.load()?;
     Ok(journal)
@@ -135,34 +120,66 @@ impl Journal {
         self.streams.clone()
     }
 
-    /// Offset after the stream's last row, ignoring trailing holes. Falls back to the end offset if the query fails.
-    #[must_use]
-    pub fn rows_end(&self, stream: &JournalStreamMetadata) -> i64 {
-        holes::TrailingOffsetHoleCache::default()
-            .rows_end(&self.connection, stream.id, stream.end_offset)
-            .unwrap_or(stream.end_offset)
-    }
-
     /// Returns the record of the stream `name`.
     #[must_use]
     pub fn record(&self, name: &str) -> Option<&JournalStreamMetadata> {
         Some(&self.streams[self.position_of(*self.ids.get(name)?).ok()?])
     }
 
-    /// Position of a stream's record in `streams`.
-    pub(super) fn position_of(&self, stream: u32) -> Result<usize, JournalError> {
-        self.streams
-            .binary_search_by_key(&stream, |record| record.id)
-            .map_err(|_| JournalError::UnknownStream { stream })
+    /// Position of a stream's record in `streams`, or else the position at which it belongs.
+    fn position_of(&self, stream: u32) -> Result<usize, usize> {
+        self.streams.binary_search_by_key(&stream, |record| record.id)
     }
 
     /// Inserts or replaces a stream's record in the in-memory copy of the `streams` table.
-    pub(super) fn cache_record(&mut self, record: JournalStreamMetadata) {
+    fn cache_record(&mut self, (record, last_ts_us): stream_records::StreamRecordWithLastTimestamp) {
         self.ids.insert(record.name.clone(), record.id);
-        match self.streams.binary_search_by_key(&record.id, |stream| stream.id) {
+        match last_ts_us {
+            Some(ts_us) => self.last_ts_us.insert(record.id, ts_us),
+            None => self.last_ts_us.remove(&record.id),
+        };
+        match self.position_of(record.id) {
             Ok(position) => self.streams[position] = record,
             Err(position) => self.streams.insert(position, record),
         }
+    }
+
+    /// Name of the stream whose record `command` may change.
+    fn changed_stream(&self, command: &Command) -> Option<String> {
+        let name_of = |stream: &u32| Some(self.streams[self.position_of(*stream).ok()?].name.clone());
+        match command {
+            Command::CreateStream { spec, .. } => Some(spec.name.clone()),
+            Command::Adopt { restored, .. } => Some(restored.name.clone()),
+            Command::DeleteStream(deleted) => name_of(&deleted.stream),
+            Command::UndoCreate { stream }
+            | Command::SetExactlyOnce { stream, .. }
+            | Command::BeginLog { stream, .. }
+            | Command::AdvanceEnd { stream, .. }
+            | Command::RepairLoss { stream, .. }
+            | Command::Erase { stream, .. } => name_of(stream),
+            _ => None,
+        }
+    }
+
+    /// Refreshes or drops the cached record of a stream.
+    fn reload(&mut self, name: &str) -> Result<(), JournalError> {
+        match stream_records::find(&self.connection, &self.path, name)? {
+            Some(found) => self.cache_record(found),
+            None => {
+                let removed = self.ids.remove(name);
+                self.streams.retain(|record| Some(record.id) != removed);
+            }
+        }
+        Ok(())
+    }
+
+    fn view(&self) -> JournalView<'_> {
+        JournalView { connection: &self.connection, path: &self.path }
+    }
+
+    fn take_receipt_counter(&mut self) -> Result<IdempotencyReceiptCounter, JournalError> {
+        let counter = self.receipts.take().map_or_else(|| IdempotencyReceiptCounter::new(&self.connection), Ok);
+        counter.map_err(self.view().sql_error("count the receipts"))
     }
 
     /// Validates a declaration without recording it.
@@ -181,17 +198,10 @@ impl Journal {
     /// record, or if SQLite fails.
     pub fn declare(&mut self, spec: &DurableStreamSpec) -> Result<JournalStreamMetadata, JournalError> {
         self.check(spec)?;
-        let record = match self.record(&spec.name) {
-            Some(recorded) => recorded.clone(),
-            None => {
-                let fail = |source| JournalError::sql("create a stream", &self.path, source);
-                let created =
-                    in_transaction(&mut self.connection, |transaction| stream_records::create(transaction, spec));
-                let record = created.map_err(|failed| fail(failed.source))?;
-                self.cache_record(record.clone());
-                record
-            }
-        };
+        if self.record(&spec.name).is_none() {
+            self.apply(Command::create_stream(spec, None))?;
+        }
+        let record = self.record(&spec.name).cloned().ok_or(JournalError::UnknownStream { stream: 0 })?;
         self.ungrouped_streams.retain(|stream| *stream != record.id);
         if !spec.group_commit {
             self.ungrouped_streams.push(record.id);
@@ -199,94 +209,9 @@ impl Journal {
         Ok(record)
     }
 
-    /// Sets whether a stream accepts exactly-once publishers. Existing marks are kept.
-    ///
-    /// # Errors
-    /// Fails if the stream is unknown or SQLite fails.
-    pub fn set_exactly_once(&mut self, stream: u32, exactly_once: bool) -> Result<(), JournalError> {
-        let position = self.position_of(stream)?;
-        stream_records::set_exactly_once(&self.connection, stream, exactly_once)
-            .map_err(|source| JournalError::sql("update exactly_once", &self.path, source))?;
-        self.streams[position].exactly_once = exactly_once;
-        Ok(())
-    }
-
     /// Registers the metrics that the writer updates for a stream.
     pub fn attach_counters(&mut self, stream: u32, counters: Arc<StreamCounters>) {
         self.counters.insert(stream, counters);
-    }
-
-    /// Deletes a stream's batches that lie entirely below `below`. Their rows must already be sealed. Once the writer
-    /// runs, use [`WriterJob::Evict`](crate::WriterJob::Evict) instead.
-    ///
-    /// # Errors
-    /// Fails if the stream is unknown or SQLite fails. Completed steps are not rolled back.
-    pub fn evict(&mut self, stream: u32, below: i64) -> Result<(), JournalError> {
-        let record = &self.streams[self.position_of(stream)?];
-        let end = StreamEndPosition { offset: record.end_offset, last_ts_us: self.last_ts_us.get(&stream).copied() };
-        let path = self.path.clone();
-        let fail = |source| JournalError::sql("evict sealed rows", &path, source);
-        let mut batches = 0;
-        loop {
-            // Take the write lock up front with `BEGIN IMMEDIATE`. A deferred transaction that starts with a read would
-            // fail with `SQLITE_BUSY` instead of waiting for the lock.
-            let transaction =
-                self.connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(fail)?;
-            let step = eviction::step(&transaction, stream, below, end, eviction::OFFLINE_STEP).map_err(fail)?;
-            transaction.commit().map_err(fail)?;
-            batches += step.batches;
-            if !step.has_more {
-                break;
-            }
-        }
-        // Skip the WAL checkpoint if nothing was evicted. Eviction runs for each retired stream at every startup, and
-        // must then succeed even on a full disk.
-        if batches == 0 {
-            return Ok(());
-        }
-        // Checkpoint the WAL here, because the background checkpoint thread does not run until the writer starts.
-        database::empty_wal(&self.connection, &self.path, &self.settings).map_err(fail)
-    }
-
-    /// Timestamp of a stream's last row, in microseconds.
-    #[must_use]
-    pub fn last_ts_us(&self, stream: u32) -> Option<i64> {
-        self.last_ts_us.get(&stream).copied()
-    }
-
-    /// Starts a new log with a new schema at the stream's current end offset. All rows of the previous log must have
-    /// been evicted. Idempotent.
-    ///
-    /// # Errors
-    /// Fails if the stream is unknown, rows remain in the journal, or SQLite fails.
-    pub fn begin_log(
-        &mut self,
-        stream: u32,
-        log: &str,
-        schema_canonical: &str,
-        sort_by: &[String],
-        floor: Option<i64>,
-    ) -> Result<JournalStreamMetadata, JournalError> {
-        let path = self.path.clone();
-        let fail = |source| JournalError::sql("start a new log", &path, source);
-        let position = self.position_of(stream)?;
-        let record = &mut self.streams[position];
-        let changed = JournalStreamMetadata {
-            log: log.to_owned(),
-            schema_canonical: schema_canonical.to_owned(),
-            sort_by: sort_by.to_vec(),
-            floor,
-            ..record.clone()
-        };
-        if changed == *record {
-            return Ok(changed);
-        }
-        let result = in_transaction(&mut self.connection, |connection| log_rollover::begin_log(connection, &changed));
-        if let Some(first) = result.map_err(|failed| fail(failed.source))? {
-            return Err(JournalError::UnsealedRows { name: changed.name, first });
-        }
-        *record = changed.clone();
-        Ok(changed)
     }
 
     /// Starts the writer thread, pinned to `core` if given. The writer reports its results to `sink`.
@@ -294,19 +219,20 @@ impl Journal {
     /// # Errors
     /// Fails if the WAL cannot be prepared or a thread cannot be spawned.
     pub fn start(
-        self,
+        mut self,
         sink: Box<dyn CommitResultListener>,
         telemetry: Arc<BrokerTelemetry>,
         core: Option<usize>,
     ) -> Result<JournalWriter, JournalError> {
         let validators = self.validators()?;
+        let receipts = self.take_receipt_counter()?;
         let fail = |source| JournalError::sql("find the first row", &self.path, source);
         for record in &self.streams {
             if let Some(counters) = self.counters.get(&record.id) {
                 init_row_counters(&self.connection, record, counters).map_err(fail)?;
             }
         }
-        let store = JournalWriteConnection::new(self.connection, self.path, self.settings)?;
+        let store = JournalWriteConnection::new(self.connection, self.path, self.settings, receipts)?;
         let streams = self.streams.iter().map(|record| {
             let last_ts_us = self.last_ts_us.get(&record.id).copied();
             let group_commit = !self.ungrouped_streams.contains(&record.id);
@@ -335,25 +261,54 @@ impl Journal {
     /// # Errors
     /// Fails if SQLite fails.
     pub fn recorded(&self) -> Result<StreamAdminMetadataSnapshot, JournalError> {
-        let fail = |source| JournalError::sql("load stream state", &self.path, source);
-        Ok(StreamAdminMetadataSnapshot {
-            unserved: Vec::new(),
-            names: self.streams.iter().map(|record| (record.stream_id.clone(), record.name.clone())).collect(),
-            validators: self.validators()?,
-            hole_counts: holes::totals(&self.connection).map_err(fail)?.into_iter().collect(),
-            unpurged: purge::unpurged(&self.connection).map_err(fail)?,
-            deleted: deletion::deleted(&self.connection, None).map_err(fail)?,
-        })
+        self.view().recorded()
     }
 
     fn load(&mut self) -> Result<(), JournalError> {
-        for (record, last_ts_us) in stream_records::all(&self.connection, &self.path)? {
-            if let Some(ts_us) = last_ts_us {
-                self.last_ts_us.insert(record.id, ts_us);
-            }
-            self.cache_record(record);
-        }
+        stream_records::all(&self.connection, &self.path)?.into_iter().for_each(|found| self.cache_record(found));
         Ok(())
+    }
+}
+
+impl JournalAccess for Journal {
+    fn path(&self) -> &Path {
+        &self.path
+    }
+
+    fn step(&mut self, command: Command) -> Result<CommandOutcome, JournalError> {
+        let (changed, is_eviction) = (self.changed_stream(&command), matches!(command, Command::Evict { .. }));
+        let (receipts, changes) = (self.take_receipt_counter()?, self.connection.total_changes());
+        let (connection, path) = (&mut self.connection, &self.path);
+        let outcome = CommandContext { connection, path, receipts: &receipts, writer: None }.apply(command);
+        self.receipts = Some(receipts);
+        let outcome = outcome?;
+        if let Some(name) = changed {
+            self.reload(&name)?;
+        }
+        // The background checkpointer runs only with the writer. Skip the checkpoint if nothing was written: retired
+        // streams are evicted at every startup, which must succeed even on a full disk.
+        let is_wal_large =
+            || wal_path(&self.path).metadata().is_ok_and(|wal| wal.len() > self.settings.wal_reserve_bytes);
+        if self.connection.total_changes() != changes
+            && (is_eviction || is_wal_large())
+            && let Err(error) = database::empty_wal(&self.connection, &self.path, &self.settings)
+        {
+            tracing::warn!(%error, journal = %self.path.display(), "cannot checkpoint the WAL");
+        }
+        Ok(outcome)
+    }
+
+    fn with_view(&self, query: Box<dyn FnOnce(JournalView<'_>) + Send>) -> Result<(), JournalError> {
+        query(self.view());
+        Ok(())
+    }
+
+    fn streams(&self) -> Result<Vec<JournalStreamMetadata>, JournalError> {
+        Ok(self.streams.clone())
+    }
+
+    fn recorded(&self) -> Result<StreamAdminMetadataSnapshot, JournalError> {
+        self.view().recorded()
     }
 }
 

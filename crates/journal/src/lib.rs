@@ -8,7 +8,8 @@
 //! - [`open_journal`] locks the data root, runs crash recovery and returns a [`Journal`] for declaring streams.
 //! - [`Journal::start`] spawns the writer thread and returns a [`JournalWriter`]. Other threads submit [`WriterJob`]s
 //!   through a [`JobSender`], and the writer reports the results to a [`CommitResultListener`].
-//! - An [`AdminCommand`] runs on the writer between two transactions, for example to attach a stream or erase rows.
+//! - Every other change is a serializable [`Command`]. [`JournalAccess`] applies it to a [`Journal`] or, through a
+//!   [`JournalHandle`], on the running writer between two transactions.
 //! - A [`ReaderPool`] serves replays page by page, and reads evicted rows from a [`RowArchive`].
 //! - A [`JournalRowReader`] reads rows in bulk for sealing.
 //!
@@ -110,14 +111,16 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
-pub use admin::context::{AdminCommand, WriterAdminHandle};
+pub use admin::access::{JournalAccess, JournalHandle};
+pub use admin::adopt::{DataLossRepairPlan, RestoredStreamDescriptor};
+pub use admin::command::{Command, CommandOutcome};
+pub use admin::context::{AdminJob, WriterAdminHandle};
 pub use admin::deletion::DeletedStream;
 pub use admin::erase::{CommittedRowErasure, RowErasureOutcome};
 pub use admin::purge::{ErasedRowPurgeCursor, WalResetOutcome};
+pub use admin::view::{JournalView, StreamAdminMetadataSnapshot};
 pub use error::JournalError;
-pub use journal::adopt::RestoredStreamDescriptor;
-pub use journal::repair::DataLossRepairPlan;
-pub use journal::{Journal, StreamAdminMetadataSnapshot, open_journal, open_journal_for_repair};
+pub use journal::{Journal, open_journal, open_journal_for_repair};
 pub use read::archive::{ArchiveReadError, EmptyArchive, RowArchive};
 pub use read::pool::{ReaderPool, ReaderPoolHandle};
 pub use read::request::{RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest, RowMatcher};

@@ -2,6 +2,7 @@
 //! delivers the results.
 
 use std::collections::{HashMap, VecDeque};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, Release};
 use std::thread::JoinHandle;
@@ -24,13 +25,14 @@ use self::sender::{JobSender, WriterMessage};
 use self::store::JournalWriteConnection;
 use super::error::JournalError;
 use super::thread::WRITER_SLICE_NS;
-use crate::admin::context::{AdminCommand, WriterAdminHandle};
-use crate::storage::eviction::{EvictionProgress, EvictionScheduler, throttle_pause};
+use crate::admin::access::JournalHandle;
+use crate::storage::eviction::{EvictionScheduler, throttle_pause};
 use crate::storage::high_watermark::HighWatermarkFile;
 use crate::storage::root_lock::DataRootLock;
 use crate::wal::checkpointer::{CheckpointAction, CheckpointerHealth, SYNC_FAILED_MESSAGE, WalCheckpointer};
 use crate::wal::preallocation::WalPreallocator;
 
+mod admin;
 mod collect;
 mod commit_delay;
 mod encode;
@@ -50,6 +52,7 @@ pub struct JournalWriter {
     commands: Sender<WriterMessage>,
     core: Arc<ShardWriterYieldFlags>,
     health: CheckpointerHealth,
+    path: PathBuf,
     done: Receiver<()>,
     thread: JoinHandle<()>,
 }
@@ -76,7 +79,7 @@ impl JournalWriter {
         preallocator.begin()?;
         let high_watermarks = HighWatermarkFile::open(lock.root(), &records);
         let checkpointer = WalCheckpointer::start(&store.path, &store.settings.checkpoint_cores)?;
-        let health = checkpointer.health();
+        let (health, path) = (checkpointer.health(), store.path.clone());
         let index = streams.iter().enumerate().map(|(index, state)| (state.id, index)).collect();
         let backlog = VecDeque::new();
         let (evictions, commit_delay) = (EvictionScheduler::default(), GroupCommitDelay::default());
@@ -113,13 +116,19 @@ impl JournalWriter {
                 let _ = finished.send(());
             })
             .map_err(|source| JournalError::ThreadSpawn { name, source })?;
-        Ok(Self { commands, core: shared_core, health, done, thread })
+        Ok(Self { commands, core: shared_core, health, path, done, thread })
     }
 
     /// Returns a handle for submitting jobs.
     #[must_use]
     pub fn sender(&self) -> JobSender {
         JobSender { queue: self.commands.clone(), core: Arc::clone(&self.core) }
+    }
+
+    /// Returns a blocking handle for commands and queries.
+    #[must_use]
+    pub fn handle(&self) -> JournalHandle {
+        JournalHandle::new(self.sender(), self.path.clone())
     }
 
     /// State through which a shard on the same CPU core coordinates with the writer.
@@ -352,38 +361,9 @@ impl WriterThread {
         for (index, publisher, token, run, previous) in claims {
             self.answer_claim(index, publisher, token, run, previous);
         }
-        if let Some(command) = group.admin_command {
-            self.run_admin_command(command);
+        if let Some(command) = group.admin_job {
+            self.run_admin_job(command);
         }
-    }
-
-    fn run_admin_command(&mut self, command: AdminCommand) {
-        let (mut advanced_streams, mut on_complete) = (Vec::new(), None);
-        self.store.with_connection(|connection, path, commit_failed, receipts| {
-            let (streams, index, checkpointer) = (&mut self.streams, &mut self.index, &mut self.checkpointer);
-            on_complete = command.run(&mut WriterAdminHandle {
-                connection,
-                path,
-                streams,
-                index,
-                checkpointer,
-                preallocator: &mut self.preallocator,
-                high_watermarks: &mut self.high_watermarks,
-                is_closed: &mut self.is_closed,
-                commit_failed,
-                receipts,
-                advanced_streams: &mut advanced_streams,
-            });
-        });
-        if !advanced_streams.is_empty() {
-            let blocks = advanced_streams.into_iter().map(|(stream, block, ts_us)| (stream, Arc::new(block), 0, ts_us));
-            let blocks = blocks.collect();
-            self.sink.deliver(GroupCommitResult { blocks, outcomes: Vec::new() });
-        }
-        if let Some(on_complete) = on_complete {
-            on_complete();
-        }
-        self.maybe_checkpoint();
     }
 
     fn plan(&mut self, plan: &mut TransactionPlan, index: usize, mut append: AppendRequest, admitted: Option<u64>) {
@@ -537,38 +517,6 @@ impl WriterThread {
             return self.sink.superseded(state.id, token);
         }
         self.sink.claimed(state.id, token, mark.last_seq, mark.last_offset);
-    }
-
-    /// Runs one step of the next pending eviction.
-    fn evict(&mut self) {
-        let Some((stream, below)) = self.evictions.next() else { return };
-        // Drop the eviction request if the stream was detached or an fsync has failed. The rows stay in the journal
-        // until eviction is requested again.
-        let index = self.index.get(&stream).copied().filter(|_| !self.checkpointer.has_sync_failed());
-        let Some(index) = index else { return self.evictions.record_step(EvictionProgress::default()) };
-        let counters = &self.telemetry.writer;
-        let step = match self.store.evict(&self.streams[index], below, self.evictions.budget()) {
-            Ok(step) => {
-                counters.evicted_batches_total.fetch_add(step.batches, Relaxed);
-                counters.evicted_bytes_total.fetch_add(step.bytes, Relaxed);
-                if step.has_more {
-                    self.evictions.request(stream, below);
-                }
-                if let (Some(evicted_below), Some(counters)) = (step.evicted_below, &self.streams[index].counters) {
-                    counters.lake.set_evicted_end(evicted_below);
-                }
-                if step.batches > 0 {
-                    self.maybe_checkpoint();
-                }
-                step
-            }
-            Err(error) => {
-                tracing::warn!(%error, stream = self.streams[index].name, "cannot evict sealed rows");
-                self.maybe_checkpoint();
-                EvictionProgress::default()
-            }
-        };
-        self.evictions.record_step(step);
     }
 
     /// Applies the checkpoint policy after a transaction and updates the WAL metrics.

@@ -10,7 +10,7 @@ use streamcast_api::{
     BatchApiError, BrokerStreamManager, NewStreamValidator, RetentionLimitsChange, RetentionStatus,
     StreamCreationOutcome, StreamRegistryRecord,
 };
-use streamcast_journal::{DeletedStream, JournalError};
+use streamcast_journal::{Command, DeletedStream, JournalAccess as _, JournalError};
 use streamcast_lake::{
     LifecycleError, MaintenanceError, MetadataError, RetentionUpdate, StreamDeletionRequest, check_stream_deletable,
     delete_published_data, set_retention,
@@ -178,13 +178,8 @@ impl BrokerStreamManager for StreamManager {
         let deleted =
             DeletedStream { stream_id, stream: journal_id, name: name.clone(), deleted_us: now_us(), purged_us: None };
         let permit = self.admin_permit();
-        let entry = deleted.clone();
-        let outcome = self.on_writer(move |writer| {
-            writer.detach(entry.stream);
-            writer.delete(&entry)
-        });
+        let outcome = self.journal().apply(Command::DeleteStream(deleted.clone())).map_err(BrokerError::from);
         drop(permit);
-        let outcome = outcome.and_then(|outcome| outcome.map_err(BrokerError::from));
         if outcome.is_ok() {
             // Remove the deleted stream from the statistics and free its name first, because stopping its file
             // maintenance may take seconds.

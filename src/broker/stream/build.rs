@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use streamcast_api::{CONSOLE_STREAM, is_internal_stream};
-use streamcast_journal::Journal;
+use streamcast_journal::{Command, Journal, JournalAccess as _};
 use streamcast_lake::TableMaintenanceService;
 use streamcast_proto::{
     DiagnosticDisplayExt as _, DurableStreamSpec, FIRST_OFFSET, JournalStreamMetadata, Schema, check_durable_name, json,
@@ -169,7 +169,7 @@ fn declare_in_journal(
     }
     let record = journal.declare(&spec)?;
     if record.exactly_once != exactly_once {
-        journal.set_exactly_once(record.id, exactly_once)?;
+        journal.apply(Command::SetExactlyOnce { stream: record.id, exactly_once })?;
     }
     Ok(JournalStreamMetadata { exactly_once, ..record })
 }

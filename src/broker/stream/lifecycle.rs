@@ -3,78 +3,16 @@
 
 use std::sync::Arc;
 
-use streamcast_journal::{JournalError, RestoredStreamDescriptor, WriterAdminHandle};
 use streamcast_lake::{
-    JournalAdminOperations, JournalToTableFlusher, LifecycleError, LiveLogMetadata, MetadataStore, MetadataVersion,
+    JournalToTableFlusher, LifecycleError, LiveLogMetadata, MetadataStore, MetadataVersion,
     StreamLifecycleDependencies, evict_finished_logs, is_journal_behind, migrate_stream, reconcile_stream,
     register_unserved_stream, retire_stream,
 };
-use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema};
+use streamcast_proto::{JournalStreamMetadata, Schema};
 
 use super::lake_setup::maintenance_settings;
 use super::manager::StreamManager;
 use crate::broker::error::BrokerError;
-
-/// Gives lifecycle operations access to the journal of a running broker, through its writer thread.
-struct WriterThreadJournalAccess<'a>(&'a StreamManager);
-
-impl WriterThreadJournalAccess<'_> {
-    /// Runs `work` on the writer thread between two transactions.
-    fn on_writer<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&mut WriterAdminHandle<'_>) -> Result<T, JournalError> + Send + 'static,
-    ) -> Result<T, JournalError> {
-        self.0.on_writer(work).map_err(|error| JournalError::Unavailable { reason: error.coded().to_string() })?
-    }
-
-    fn name(&self, stream: u32) -> Result<String, JournalError> {
-        let found = self.on_writer(move |writer| writer.name_of(stream))?;
-        found.ok_or(JournalError::UnknownStream { stream })
-    }
-}
-
-impl JournalAdminOperations for WriterThreadJournalAccess<'_> {
-    fn record(&mut self, stream: &str) -> Result<Option<JournalStreamMetadata>, JournalError> {
-        let stream = stream.to_owned();
-        self.on_writer(move |writer| writer.record(&stream))
-    }
-
-    fn evict(&mut self, stream: u32, below: i64) -> Result<(), JournalError> {
-        let name = self.name(stream)?;
-        loop {
-            let name = name.clone();
-            // Delete the rows from the journal in small batches, so that the writer can commit other streams' rows in
-            // between.
-            if !self.on_writer(move |writer| writer.evict(&name, below))? {
-                return Ok(());
-            }
-        }
-    }
-
-    fn begin_log(
-        &mut self,
-        stream: u32,
-        log: &str,
-        schema_canonical: &str,
-        sort_by: &[String],
-        floor: Option<i64>,
-    ) -> Result<(), JournalError> {
-        let (name, log, schema) = (self.name(stream)?, log.to_owned(), schema_canonical.to_owned());
-        let sort_by = sort_by.to_vec();
-        self.on_writer(move |writer| writer.begin_log(&name, &log, &schema, &sort_by, floor))
-    }
-
-    fn forget_marks(&mut self, stream: u32) -> Result<(), JournalError> {
-        while self.on_writer(move |writer| writer.clear_marks(stream))? {}
-        Ok(())
-    }
-
-    fn adopt(&mut self, adopted: &RestoredStreamDescriptor) -> Result<(), JournalError> {
-        Err(JournalError::Unavailable {
-            reason: format!("stream {:?} can be adopted only while the broker is stopped", adopted.name),
-        })
-    }
-}
 
 /// Returns the up-to-date journal record of a stream about to be served. If the stream metadata shows a migration that
 /// the journal failed to record, for example on a full disk, the journal is updated first.
@@ -95,7 +33,7 @@ fn catch_up(
     record: &JournalStreamMetadata,
     current: MetadataVersion,
 ) -> Result<(JournalStreamMetadata, MetadataVersion), BrokerError> {
-    let current = reconcile_stream(streams.root(), &mut WriterThreadJournalAccess(streams), record, current)?;
+    let current = reconcile_stream(streams.root(), &mut streams.journal(), record, current)?;
     let record =
         streams.record(&record.name)?.ok_or_else(|| LifecycleError::StreamNotFound { stream: record.name.clone() })?;
     evict_finished_logs(streams.root(), streams.lake().catalog(), &record)?;
@@ -154,11 +92,8 @@ fn run_lifecycle_operation(
         false,
     )?;
     let flusher = JournalToTableFlusher(Arc::clone(&lake));
-    let mut context = StreamLifecycleDependencies {
-        storage: lake.storage(),
-        journal: &mut WriterThreadJournalAccess(streams),
-        flusher: &flusher,
-    };
+    let mut context =
+        StreamLifecycleDependencies { storage: lake.storage(), journal: &mut streams.journal(), flusher: &flusher };
     let outcome = lake
         .check_before_metadata_write(name)
         .map_err(LifecycleError::from)

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use streamcast_api::{CommitWaiters, NewStreamValidator, StreamRegistry};
 use streamcast_journal::{
-    AdminCommand, DeletedStream, JobSender, ReaderPoolHandle, ReplayPage, ReplayPageRequest, WriterAdminHandle,
-    WriterJob,
+    AdminJob, Command, DeletedStream, JOURNAL_FILE, JobSender, JournalAccess as _, JournalHandle, ReaderPoolHandle,
+    ReplayPage, ReplayPageRequest, WriterAdminHandle, WriterJob,
 };
 use streamcast_lake::{TableMaintenanceService, check_new_stream_location, may_own_directory_claim};
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, row_of_frame};
@@ -161,8 +161,13 @@ impl StreamManager {
     /// # Errors
     /// Fails if the writer has stopped or the journal cannot be read.
     pub(crate) fn record(&self, name: &str) -> Result<Option<JournalStreamMetadata>, BrokerError> {
-        let name = name.to_owned();
-        Ok(self.on_writer(move |writer| writer.record(&name))??)
+        Ok(self.journal().record(name)?)
+    }
+
+    /// Returns a blocking handle for journal commands and queries.
+    #[must_use]
+    pub(crate) fn journal(&self) -> JournalHandle {
+        JournalHandle::new(self.jobs.clone(), self.root.join(JOURNAL_FILE))
     }
 
     /// Reads the stored JSON of the row at `offset`, or `None` if there is no such row.
@@ -278,17 +283,20 @@ impl StreamManager {
             Some(spec) => {
                 let declaration = declared.clone();
                 let (source, recorded) = validator.map(|first| (first.source, first.on_recorded)).unzip();
+                self.journal().apply(Command::create_stream(&spec, source))?;
+                let missing = || BrokerError::NotServed { name: declared.name.clone() };
+                let id = self.record(&spec.name)?.ok_or_else(missing)?.id;
+                if let Some(recorded) = recorded {
+                    recorded(id);
+                }
                 let (record, counters) = self.on_writer(move |writer| {
                     let mut counters = None;
-                    let record = writer.attach(&spec, source.as_deref(), |record| {
+                    let record = writer.attach(id, spec.group_commit, |record| {
                         let created = build::new_counters(&declaration, Some(record));
                         Arc::clone(counters.insert(created))
                     });
                     record.map(|record| (record, counters))
                 })??;
-                if let Some(recorded) = recorded {
-                    recorded(record.id);
-                }
                 let counters = counters.unwrap_or_else(|| build::new_counters(declared, Some(&record)));
                 (Some(record), counters)
             }
@@ -308,11 +316,9 @@ impl StreamManager {
                         .as_deref()
                         .is_some_and(|location| may_own_directory_claim(&record, location));
                     let rolls_back = is_new && !has_claim && !lake_setup::has_metadata(&self.root, &record);
-                    let rolled_back = self.on_writer(move |writer| {
-                        writer.detach(record.id);
-                        if rolls_back { writer.undo_create(record.id) } else { Ok(()) }
-                    })?;
-                    if let Err(error) = rolled_back {
+                    let stream = record.id;
+                    self.on_writer(move |writer| writer.detach(stream))?;
+                    if rolls_back && let Err(error) = self.journal().apply(Command::UndoCreate { stream }) {
                         tracing::warn!(error = %error.coded(), stream = declared.name, "cannot roll back the creation of a stream");
                     }
                 }
@@ -344,9 +350,8 @@ impl StreamManager {
         record: &JournalStreamMetadata,
         exactly_once: bool,
     ) -> Result<(), BrokerError> {
-        let id = record.id;
         if record.exactly_once != exactly_once {
-            self.on_writer(move |writer| writer.set_exactly_once(id, exactly_once))??;
+            self.journal().apply(Command::SetExactlyOnce { stream: record.id, exactly_once })?;
         }
         Ok(())
     }
@@ -440,7 +445,7 @@ impl StreamManager {
             for inbox in &self.inboxes {
                 inbox.send(ShardCommand::App(SessionInboxMessage::StopPublishers { stream, done: done.clone() }), 0);
             }
-            let _ = self.jobs.send(WriterJob::Admin(AdminCommand::new(move |_| drop(done))));
+            let _ = self.jobs.send(WriterJob::Admin(AdminJob::task(move |_| drop(done))));
             all_done.recv_timeout(deadline.saturating_duration_since(Instant::now()))
                 != Err(mpsc::RecvTimeoutError::Timeout)
         };
@@ -462,8 +467,8 @@ impl StreamManager {
         self.telemetry.remove_stream(&stream.counters);
     }
 
-    /// Runs `work` on the writer thread between two transactions and waits for the result. There is no timeout, because
-    /// the work would still run and the caller must handle its outcome.
+    /// Runs `work`, which cannot write, on the writer thread between two transactions and waits for the result. There is
+    /// no timeout, because the work would still run and the caller must handle its outcome.
     ///
     /// # Errors
     /// [`BrokerError::WriterStopped`] if the writer has stopped.
@@ -482,7 +487,7 @@ impl StreamManager {
         work: impl FnOnce(&mut WriterAdminHandle<'_>) -> T + Send + 'static,
     ) -> Result<T, BrokerError> {
         let (reply_tx, reply_rx) = mpsc::sync_channel(1);
-        let command = AdminCommand::new(move |writer| {
+        let command = AdminJob::task(move |writer| {
             // Ignore a failed reply: it only means that the caller has timed out waiting for the journal writer.
             let _ = reply_tx.send(TypeErasedResult::new(work(writer)));
         });

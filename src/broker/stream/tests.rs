@@ -10,7 +10,7 @@ use streamcast_client::{
     ClientError, ConnectionOptions, PublishReply, PublisherConnection, StreamAddress, SubscriberConnection,
 };
 use streamcast_faults::FaultyCall;
-use streamcast_journal::{AdminCommand, DeletedStream, JournalError, WriterJob};
+use streamcast_journal::{AdminJob, Command, DeletedStream, JournalAccess as _, JournalError, WriterJob};
 use streamcast_lake::MetadataError;
 use streamcast_session::ServedStream;
 
@@ -137,7 +137,7 @@ fn deletion_waits_for_a_stalled_writer() {
     let Ok(StreamCreationOutcome::Served(served)) = BrokerStreamManager::create(streams, "h", None, None) else {
         panic!("not created")
     };
-    let stall = AdminCommand::new(|_| std::thread::sleep(Duration::from_secs(31)));
+    let stall = AdminJob::task(|_| std::thread::sleep(Duration::from_secs(31)));
     assert!(streams.jobs().send(WriterJob::Admin(stall)).is_ok());
     delete(streams, &served).expect("the deletion runs, so it must not time out");
 }
@@ -287,11 +287,7 @@ fn deletion_removes_only_the_streams_own_table() {
         assert!(!elsewhere.path().join("x/x").exists() && table_exists("x-v2") && table_exists("x2") && other.exists());
     }
     let stream_id = deleted.stream_id.clone();
-    running
-        .streams()
-        .on_writer(move |writer| writer.mark_deletion_purged(&stream_id, 1))
-        .expect("writer responds")
-        .expect("noted");
+    running.streams().journal().apply(Command::MarkDeletionPurged { stream_id, now_us: 1 }).expect("noted");
     running.streams().start(&declared("x")).expect("location is free");
     assert_eq!(running.publish("x", 1), 1);
     // A late, repeated purge must not touch the new stream.

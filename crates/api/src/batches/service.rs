@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use bytes::Bytes;
 use serde_json::json;
 use streamcast_journal::{
-    AdminCommand, IdempotentRequestKind, JobSender, JournalError, ReaderPoolHandle, StreamAdminMetadataSnapshot,
-    WriterAdminHandle, WriterJob,
+    AdminJob, Command, CommandOutcome, IdempotentRequestKind, JobSender, JournalError, JournalView, ReaderPoolHandle,
+    StreamAdminMetadataSnapshot, WriterJob,
 };
 use streamcast_proto::{DiagnosticDisplayExt as _, json};
 use streamcast_session::ServedStream;
@@ -181,6 +181,11 @@ pub struct HttpBatchApiBackend {
     write_permit: Arc<Semaphore>,
     pub(super) read_cache: ReadCache,
     pub(super) ticker: ReaderWakeupTimer,
+}
+
+/// Error for a command that yielded the outcome of another command, which would be a bug in the journal.
+pub(super) fn unexpected_outcome(outcome: &CommandOutcome) -> BatchApiError {
+    BatchApiError::unavailable(format!("unexpected journal outcome: {outcome:?}"))
 }
 
 impl HttpBatchApiBackend {
@@ -419,19 +424,37 @@ impl HttpBatchApiBackend {
         tokio::spawn(work).await.unwrap_or_else(|error| Err(panic_error(&error)))
     }
 
-    /// Runs `work` on the writer thread between two transactions and returns its result.
-    pub(super) async fn run_command<T: Send + 'static>(
+    /// Runs the query `work` on the writer thread between two transactions and returns its result.
+    pub(super) async fn query<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut WriterAdminHandle<'_>) -> Result<T, JournalError> + Send + 'static,
+        work: impl FnOnce(&JournalView<'_>) -> Result<T, JournalError> + Send + 'static,
     ) -> Result<T, BatchApiError> {
         let (sender, receiver) = oneshot::channel();
-        let command = AdminCommand::with_completion(work, move |done| {
+        // The HTTP request may have been cancelled, so ignore a closed reply channel.
+        self.run_admin_job(AdminJob::task(move |writer| drop(sender.send(work(writer)))), receiver).await
+    }
+
+    /// Runs one transaction of `command` on the writer thread, which releases `permit` afterwards.
+    pub(super) async fn run_command(
+        &self,
+        command: Command,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<CommandOutcome, BatchApiError> {
+        let (sender, receiver) = oneshot::channel();
+        let reply = move |outcome| {
+            drop(permit);
             // The HTTP request may have been cancelled, so ignore a closed reply channel.
-            let _ = sender.send(done);
-        });
-        self.jobs
-            .send(WriterJob::Admin(command))
-            .map_err(|_| BatchApiError::unavailable("the broker is shutting down"))?;
+            let _ = sender.send(outcome);
+        };
+        self.run_admin_job(AdminJob::command(command, reply), receiver).await
+    }
+
+    async fn run_admin_job<T>(
+        &self,
+        job: AdminJob,
+        receiver: oneshot::Receiver<Result<T, JournalError>>,
+    ) -> Result<T, BatchApiError> {
+        self.jobs.send(WriterJob::Admin(job)).map_err(|_| BatchApiError::unavailable("the broker is shutting down"))?;
         match receiver.await {
             Ok(Ok(done)) => Ok(done),
             Ok(Err(error)) => {
@@ -442,18 +465,17 @@ impl HttpBatchApiBackend {
         }
     }
 
-    /// Like [`HttpBatchApiBackend::run_command`], for `work` that fsyncs. Only one such command enters the writer's queue at a
-    /// time, so that an append never waits behind many fsyncs.
-    pub(super) async fn run_write_command<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&mut WriterAdminHandle<'_>) -> Result<T, JournalError> + Send + 'static,
-    ) -> Result<T, BatchApiError> {
-        let permit = Arc::clone(&self.write_permit).acquire_owned().await;
-        self.run_command(move |writer| {
-            let _permit = permit;
-            work(writer)
-        })
-        .await
+    /// Runs all steps of `command`. Only one such step enters the writer's queue at a time, so that an append never
+    /// waits behind many fsyncs.
+    pub(super) async fn run_write_command(&self, mut command: Command) -> Result<CommandOutcome, BatchApiError> {
+        loop {
+            let permit = Arc::clone(&self.write_permit).acquire_owned().await.ok();
+            match self.run_command(command, permit).await? {
+                CommandOutcome::Continue(next) => command = *next,
+                outcome => return Ok(outcome),
+            }
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Returns a handle to the broker's stream directory.

@@ -1,8 +1,10 @@
-//! Admin operations that delete a stream, purge its data in steps, or replace its validator.
+//! Commands that delete a stream and purge its data in steps.
 
-use rusqlite::{Connection, Transaction, params};
+use rusqlite::{Connection, params};
+use serde::{Deserialize, Serialize};
 
-use super::context::WriterAdminHandle;
+use super::command::CommandContext;
+use super::view::JournalView;
 use crate::error::JournalError;
 use crate::storage::database;
 use crate::storage::eviction::ONLINE_STEP;
@@ -40,7 +42,7 @@ fn delete_some_holes(connection: &Connection, stream: u32) -> rusqlite::Result<b
 }
 
 /// Tombstone of a deleted stream.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletedStream {
     /// UUID of the deleted stream.
     pub stream_id: String,
@@ -54,43 +56,21 @@ pub struct DeletedStream {
     pub purged_us: Option<i64>,
 }
 
-/// Stores or clears a stream's validator and returns the new validator version, starting at 1.
-pub(crate) fn record_validator(
-    transaction: &Transaction<'_>,
-    stream: u32,
-    source: Option<&str>,
-) -> rusqlite::Result<u64> {
-    let version = transaction.query_row(
-        "INSERT INTO validators (stream, version, source) VALUES (?1, 1, ?2)
-         ON CONFLICT DO UPDATE SET version = version + 1, source = excluded.source RETURNING version",
-        params![stream, source],
-        |row| row.get::<_, i64>(0),
-    )?;
-    Ok(version as u64)
+impl JournalView<'_> {
+    /// Returns the tombstones of all deleted streams that had this name.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn deletions_of(&self, name: &str) -> Result<Vec<DeletedStream>, JournalError> {
+        let fail = |source| JournalError::sql("read deletions", self.path, source);
+        deleted(self.connection, Some(name)).map_err(fail)
+    }
 }
 
-impl WriterAdminHandle<'_> {
-    /// Replaces or removes a stream's validator and returns the new version. Queued inserts that were checked against
-    /// an older version get [`AppendOutcome::StaleValidator`](crate::AppendOutcome::StaleValidator).
-    ///
-    /// # Errors
-    /// Fails if SQLite fails.
-    pub fn set_validator(&mut self, stream: u32, source: Option<&str>) -> Result<u64, JournalError> {
-        let version =
-            self.transact("store a validator", |transaction| record_validator(transaction, stream, source))?;
-        if let Some(position) = self.index.get(&stream) {
-            self.streams[*position].validator_version = version;
-        }
-        Ok(version)
-    }
-
-    /// Deletes the record of a detached stream and writes its tombstone. The name becomes free; the id is never reused.
-    /// Rows, receipts, marks, holes and erasures remain until [`WriterAdminHandle::purge_deleted`] removes them.
-    ///
-    /// # Errors
-    /// Fails if SQLite fails.
-    pub fn delete(&mut self, deleted: &DeletedStream) -> Result<(), JournalError> {
+impl CommandContext<'_> {
+    pub(super) fn delete(&mut self, deleted: &DeletedStream) -> Result<(), JournalError> {
         let DeletedStream { stream_id, stream, name, deleted_us, .. } = deleted;
+        self.detach(*stream);
         self.transact("delete a stream", |connection| {
             // Use `OR REPLACE`, because the stream already has a tombstone if it was deleted before and then restored
             // from a backup.
@@ -103,21 +83,9 @@ impl WriterAdminHandle<'_> {
         })
     }
 
-    /// Returns the tombstones of all deleted streams that had this name.
-    ///
-    /// # Errors
-    /// Fails if SQLite fails.
-    pub fn deletions_of(&self, name: &str) -> Result<Vec<DeletedStream>, JournalError> {
-        let fail = |source| JournalError::sql("read deletions", self.path, source);
-        deleted(self.connection, Some(name)).map_err(fail)
-    }
-
     /// Deletes a bounded amount of a deleted stream's rows, receipts, marks, holes or erasures. Returns true while more
     /// remain.
-    ///
-    /// # Errors
-    /// Fails if SQLite fails. The step can be retried.
-    pub fn purge_deleted(&mut self, stream: u32) -> Result<bool, JournalError> {
+    pub(super) fn purge_deleted(&mut self, stream: u32) -> Result<bool, JournalError> {
         let mut receipts = 0;
         let has_more = self.transact("purge a deleted stream", |connection| {
             // The nested `SELECT` keeps SQLite from scanning the whole `receipts` table.
@@ -151,11 +119,7 @@ impl WriterAdminHandle<'_> {
         Ok(has_more)
     }
 
-    /// Records in the tombstone that all storage of a deleted stream has been removed.
-    ///
-    /// # Errors
-    /// Fails if SQLite fails.
-    pub fn mark_deletion_purged(&mut self, stream_id: &str, now_us: i64) -> Result<(), JournalError> {
+    pub(super) fn mark_deletion_purged(&mut self, stream_id: &str, now_us: i64) -> Result<(), JournalError> {
         let sql = "UPDATE deleted SET purged_us = ?2 WHERE stream_id = ?1";
         self.transact("mark a deleted stream as purged", |connection| {
             connection.execute(sql, params![stream_id, now_us]).map(drop)

@@ -7,8 +7,9 @@
 use rusqlite::{Connection, OptionalExtension as _, params};
 use streamcast_proto::{CommitProof, EncodedFrameBatch, RowErasureRecord};
 
-use super::context::WriterAdminHandle;
+use super::command::CommandContext;
 use super::transaction::{TransactionFailure, in_transaction};
+use super::view::JournalView;
 use crate::error::JournalError;
 use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotencyReceiptCounter};
 use crate::storage::{holes, receipts};
@@ -41,7 +42,7 @@ pub struct CommittedRowErasure {
     pub duplicate: bool,
 }
 
-/// Result of [`WriterAdminHandle::erase`].
+/// Result of [`Command::Erase`](crate::Command::Erase).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RowErasureOutcome {
     /// Success: the request to erase rows is committed to the journal.
@@ -57,7 +58,7 @@ pub enum RowErasureOutcome {
     OffsetsExhausted,
 }
 
-impl WriterAdminHandle<'_> {
+impl JournalView<'_> {
     /// Looks up the unexpired receipt for an idempotency key, without comparing body hashes.
     ///
     /// # Errors
@@ -98,72 +99,6 @@ impl WriterAdminHandle<'_> {
         })))
     }
 
-    /// Erases the rows at `offsets`, which must be in ascending order. Offsets that hold no row are ignored.
-    ///
-    /// # Errors
-    /// Fails if SQLite fails; nothing is erased in that case.
-    #[expect(clippy::disallowed_methods, reason = "the proof is created after COMMIT has returned")]
-    pub fn erase(
-        &mut self,
-        stream: u32,
-        offsets: &[i64],
-        idempotency_key: Option<&IdempotencyKey>,
-        now_us: i64,
-    ) -> Result<RowErasureOutcome, JournalError> {
-        let Some(position) = self.index.get(&stream).copied() else { return Ok(RowErasureOutcome::NotServed) };
-        if let Some(idempotency_key) = idempotency_key
-            && let Some(erased) = self.find_earlier_erasure(stream, idempotency_key, now_us)?
-        {
-            return Ok(erased);
-        }
-        if self.streams[position].is_stopping() {
-            return Ok(RowErasureOutcome::NotServed);
-        }
-        if idempotency_key.is_some() && !self.receipts.has_capacity(self.connection, 0, now_us) {
-            return Ok(RowErasureOutcome::ReceiptsFull);
-        }
-        self.ensure_can_commit("erase rows")?;
-        let state = &mut self.streams[position];
-        let Some(marker) = state.end.assign(1) else { return Ok(RowErasureOutcome::OffsetsExhausted) };
-        let ts_us = now_us.max(state.last_ts_us);
-        let receipts = self.receipts.get();
-        let written =
-            write(self.connection, state, (marker.get(), ts_us), offsets, idempotency_key, (self.receipts, now_us));
-        let records = match written {
-            Ok(records) => records,
-            Err(error) => {
-                state.end.rollback();
-                self.receipts.restore(receipts);
-                return Err(self.record_failure("erase rows", error));
-            }
-        };
-        let proof = CommitProof::after_commit();
-        state.end.commit(&proof);
-        self.high_watermarks.record(stream, state.tag, state.end.durable());
-        state.last_ts_us = ts_us;
-        if let Some(counters) = &state.counters {
-            let end = state.end.durable();
-            // If the query for the stream's last remaining row fails, use the erasure's own offset instead of returning
-            // an error, because the erasure is already committed.
-            let rows_end = state.trailing_holes.rows_end(self.connection, stream, end).unwrap_or(marker.get());
-            counters.note_erased_tail(rows_end, end);
-            counters.end_offset.store(end, std::sync::atomic::Ordering::Release);
-        }
-        // Queue a message without rows for the shards, so that they learn the stream's new end offset and which offsets
-        // were erased.
-        let erased_offsets = if records > 0 { offsets.to_vec() } else { Vec::new() };
-        let block =
-            EncodedFrameBatch { end_offset: Some(state.end.durable()), erased_offsets, ..EncodedFrameBatch::default() };
-        self.advanced_streams.push((stream, block, ts_us));
-        Ok(RowErasureOutcome::Recorded(CommittedRowErasure {
-            offset: marker.get(),
-            records,
-            ts_us,
-            purged_us: None,
-            duplicate: false,
-        }))
-    }
-
     /// Returns up to `limit` of a stream's most recent erasures, newest first.
     ///
     /// # Errors
@@ -194,6 +129,81 @@ impl WriterAdminHandle<'_> {
         let mut statement =
             self.connection.prepare_cached("SELECT purged_us FROM erasures WHERE stream = ?1 AND marker = ?2")?;
         Ok(statement.query_row(params![stream, marker], |row| row.get(0)).optional()?.flatten())
+    }
+}
+
+impl CommandContext<'_> {
+    #[expect(clippy::disallowed_methods, reason = "the proof is created after COMMIT has returned")]
+    pub(super) fn erase(
+        &mut self,
+        stream: u32,
+        offsets: &[i64],
+        idempotency_key: Option<&IdempotencyKey>,
+        now_us: i64,
+    ) -> Result<RowErasureOutcome, JournalError> {
+        let attached = self.writer.as_mut().map(|writer| writer.stream(stream).map(|state| state.is_stopping()));
+        let Some(is_stopping) = attached.unwrap_or(Some(false)) else { return Ok(RowErasureOutcome::NotServed) };
+        if let Some(idempotency_key) = idempotency_key
+            && let Some(erased) = self.view().find_earlier_erasure(stream, idempotency_key, now_us)?
+        {
+            return Ok(erased);
+        }
+        if is_stopping {
+            return Ok(RowErasureOutcome::NotServed);
+        }
+        if idempotency_key.is_some() && !self.receipts.has_capacity(self.connection, 0, now_us) {
+            return Ok(RowErasureOutcome::ReceiptsFull);
+        }
+        self.ensure_can_commit("erase rows")?;
+        let mut loaded;
+        let state = match self.writer.as_mut().and_then(|writer| writer.stream(stream)) {
+            Some(state) => state,
+            None => {
+                let (record, last_ts_us) = self.view().require(stream)?;
+                loaded = WriterStreamState::new(&record, last_ts_us, true, None);
+                &mut loaded
+            }
+        };
+        let Some(marker) = state.end.assign(1) else { return Ok(RowErasureOutcome::OffsetsExhausted) };
+        let ts_us = now_us.max(state.last_ts_us);
+        let receipts = self.receipts.get();
+        let written =
+            write(self.connection, state, (marker.get(), ts_us), offsets, idempotency_key, (self.receipts, now_us));
+        let records = match written {
+            Ok(records) => records,
+            Err(error) => {
+                state.end.rollback();
+                self.receipts.restore(receipts);
+                return Err(self.record_failure("erase rows", error));
+            }
+        };
+        let proof = CommitProof::after_commit();
+        state.end.commit(&proof);
+        state.last_ts_us = ts_us;
+        let (tag, end) = (state.tag, state.end.durable());
+        let counters = state.counters.clone();
+        // If the query for the stream's last remaining row fails, use the erasure's own offset instead of returning an
+        // error, because the erasure is already committed.
+        let rows_end = state.trailing_holes.rows_end(self.connection, stream, end).unwrap_or(marker.get());
+        if let Some(writer) = &mut self.writer {
+            writer.high_watermarks.record(stream, tag, end);
+            if let Some(counters) = counters {
+                counters.note_erased_tail(rows_end, end);
+                counters.end_offset.store(end, std::sync::atomic::Ordering::Release);
+            }
+            // Queue a message without rows for the shards, so that they learn the stream's new end offset and which
+            // offsets were erased.
+            let erased_offsets = if records > 0 { offsets.to_vec() } else { Vec::new() };
+            let block = EncodedFrameBatch { end_offset: Some(end), erased_offsets, ..EncodedFrameBatch::default() };
+            writer.advanced_streams.push((stream, block, ts_us));
+        }
+        Ok(RowErasureOutcome::Recorded(CommittedRowErasure {
+            offset: marker.get(),
+            records,
+            ts_us,
+            purged_us: None,
+            duplicate: false,
+        }))
     }
 }
 

@@ -1,12 +1,16 @@
-//! Admin operations on a running writer.
+//! Every change to the journal other than an append of rows.
 //!
-//! An [`AdminCommand`](context::AdminCommand) receives a [`WriterAdminHandle`](context::WriterAdminHandle) between two
-//! transactions. Each file of this module implements one group of that type's operations.
+//! Each change is a [`Command`](command::Command). [`CommandContext::apply`](command::CommandContext::apply) executes
+//! it, before the writer starts and on the writer thread alike. The other files implement one group of commands each.
 
+pub(crate) mod access;
+pub(crate) mod adopt;
+pub(crate) mod command;
 pub(crate) mod context;
+mod create;
 pub(crate) mod deletion;
 pub(crate) mod erase;
-pub(crate) mod log_rollover;
+mod log_rollover;
 pub(crate) mod purge;
-pub(crate) mod transaction;
-mod undo_create;
+mod transaction;
+pub(crate) mod view;

@@ -12,9 +12,11 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use rusqlite::{Connection, OptionalExtension as _, params};
+use serde::{Deserialize, Serialize};
 
-use super::context::WriterAdminHandle;
+use super::command::CommandContext;
 use super::transaction::{TransactionFailure, in_transaction};
+use super::view::JournalView;
 use crate::error::JournalError;
 use crate::storage::{checksum, holes};
 use crate::wal::file::checkpoint_with_timeout;
@@ -37,7 +39,7 @@ const WAL_RESET_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Position at which the incremental purge of a stream's erased rows resumes. The default starts at the first batch and
 /// covers all erasures.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ErasedRowPurgeCursor {
     /// Marker (identifying offset) of the oldest erasure whose rows this purge removes.
     since: i64,
@@ -57,7 +59,7 @@ impl ErasedRowPurgeCursor {
     }
 }
 
-/// Result of [`WriterAdminHandle::reset_wal`].
+/// Result of [`Command::ResetWal`](crate::Command::ResetWal).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WalResetOutcome {
     /// Success: the WAL was checkpointed and truncated.
@@ -68,7 +70,7 @@ pub enum WalResetOutcome {
     BlockedByReader,
 }
 
-impl WriterAdminHandle<'_> {
+impl JournalView<'_> {
     /// Returns the markers of a stream's oldest and newest unpurged erasures, and the timestamp of the oldest in
     /// microseconds. If given, `from` is a marker below which all erasures are known to be purged. Returns `None` for a
     /// deleted stream, whose rows are removed anyway.
@@ -84,12 +86,11 @@ impl WriterAdminHandle<'_> {
         let read = || self.connection.prepare_cached(sql)?.query_row(params![stream, from], |row| row.try_into());
         read().optional().map_err(self.sql_error("read erasures"))
     }
+}
 
+impl CommandContext<'_> {
     /// Purges a bounded amount of a stream's erased rows. Returns the cursor for the next step, or `None` when done.
-    ///
-    /// # Errors
-    /// Fails if SQLite fails. The step can be retried.
-    pub fn purge_step(
+    pub(super) fn purge_step(
         &mut self,
         stream: u32,
         cursor: ErasedRowPurgeCursor,
@@ -99,41 +100,43 @@ impl WriterAdminHandle<'_> {
 
     /// Overwrites a bounded number of free pages. Returns false when done. Set `first` on the first step, to restart a
     /// scrub that was interrupted while releasing pages.
-    ///
-    /// # Errors
-    /// Fails if SQLite fails. The step can be retried.
-    pub fn scrub_step(&mut self, first: bool) -> Result<bool, JournalError> {
+    pub(super) fn scrub_step(&mut self, first: bool) -> Result<bool, JournalError> {
         self.with_secure_delete("overwrite free pages", |connection| {
             in_transaction(connection, |connection| scrub(connection, first))
         })
     }
 
     /// Checkpoints and truncates the WAL, then starts preallocating it again with zeros.
-    ///
-    /// # Errors
-    /// Fails if SQLite or the file system fails.
-    pub fn reset_wal(&mut self) -> Result<WalResetOutcome, JournalError> {
-        if !self.checkpointer.can_reset_wal() {
+    pub(super) fn reset_wal(&mut self) -> Result<WalResetOutcome, JournalError> {
+        if self.writer.as_mut().is_some_and(|writer| !writer.checkpointer.can_reset_wal()) {
             return Ok(WalResetOutcome::CheckpointPending);
         }
         // Use a short timeout for the checkpoint: it blocks all commits while it waits for readers, which normally
         // finish within milliseconds.
         match checkpoint_with_timeout(self.connection, "TRUNCATE", WAL_RESET_TIMEOUT) {
-            Ok(true) => self.preallocator.begin().map(|()| WalResetOutcome::Done),
+            Ok(true) => self
+                .writer
+                .as_mut()
+                .map_or(Ok(()), |writer| writer.preallocator.begin())
+                .map(|()| WalResetOutcome::Done),
             Ok(false) => Ok(WalResetOutcome::BlockedByReader),
             Err(error) if is_busy(&error) => Ok(WalResetOutcome::BlockedByReader),
             Err(error) => {
-                self.checkpointer.record_reset_failure(&error);
-                Err(self.sql_error("reset the WAL")(error))
+                if let Some(writer) = &mut self.writer {
+                    writer.checkpointer.record_reset_failure(&error);
+                }
+                Err(self.view().sql_error("reset the WAL")(error))
             }
         }
     }
 
     /// Records that the erasures in `markers` are fully purged.
-    ///
-    /// # Errors
-    /// Fails if SQLite fails.
-    pub fn mark_purged(&mut self, stream: u32, markers: RangeInclusive<i64>, now_us: i64) -> Result<(), JournalError> {
+    pub(super) fn mark_purged(
+        &mut self,
+        stream: u32,
+        markers: RangeInclusive<i64>,
+        now_us: i64,
+    ) -> Result<(), JournalError> {
         let sql =
             "UPDATE erasures SET purged_us = ?4 WHERE stream = ?1 AND marker BETWEEN ?2 AND ?3 AND purged_us IS NULL";
         let (first, last) = markers.into_inner();
@@ -149,11 +152,11 @@ impl WriterAdminHandle<'_> {
         step: impl FnOnce(&mut Connection) -> Result<T, TransactionFailure>,
     ) -> Result<T, JournalError> {
         self.ensure_can_commit(action)?;
-        self.connection.pragma_update(None, "secure_delete", true).map_err(self.sql_error(action))?;
+        self.connection.pragma_update(None, "secure_delete", true).map_err(self.view().sql_error(action))?;
         let done = step(self.connection);
         // Switch SQLite's `secure_delete` back to `FAST`, because zeroing every freed page is too expensive for
         // ordinary deletes.
-        self.connection.pragma_update(None, "secure_delete", "FAST").map_err(self.sql_error(action))?;
+        self.connection.pragma_update(None, "secure_delete", "FAST").map_err(self.view().sql_error(action))?;
         done.map_err(|failed| self.record_failure(action, failed))
     }
 }

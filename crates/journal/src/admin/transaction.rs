@@ -1,9 +1,9 @@
-//! SQLite transactions for admin operations. If a `COMMIT` fails, a dummy commit overwrites ("voids") its WAL frames,
+//! SQLite transactions for commands. If a `COMMIT` fails, a dummy commit overwrites ("voids") its WAL frames,
 //! so that crash recovery cannot apply a change that was reported as failed.
 
 use rusqlite::{Connection, Transaction, TransactionBehavior, ffi};
 
-use super::context::WriterAdminHandle;
+use super::command::CommandContext;
 use crate::error::JournalError;
 use crate::wal::checkpointer::SYNC_FAILED_MESSAGE;
 use crate::writer::store::VOID_COMMIT_SQL;
@@ -39,7 +39,7 @@ pub(crate) fn in_transaction<T>(
     }
 }
 
-impl WriterAdminHandle<'_> {
+impl CommandContext<'_> {
     /// Runs `work` in a transaction. If the commit fails, its WAL frames are overwritten so that crash recovery cannot
     /// apply them; until that succeeds, nothing else is committed.
     pub(crate) fn transact<T>(
@@ -53,23 +53,19 @@ impl WriterAdminHandle<'_> {
 
     /// Fails if a sync of the main file has failed, after which nothing is committed until a restart.
     pub(crate) fn ensure_can_commit(&self, action: &'static str) -> Result<(), JournalError> {
-        if !self.checkpointer.has_sync_failed() {
+        if !self.writer.as_ref().is_some_and(|writer| writer.checkpointer.has_sync_failed()) {
             return Ok(());
         }
         let code = ffi::Error::new(ffi::SQLITE_IOERR_FSYNC);
-        Err(self.sql_error(action)(rusqlite::Error::SqliteFailure(code, Some(SYNC_FAILED_MESSAGE.to_owned()))))
+        Err(self.view().sql_error(action)(rusqlite::Error::SqliteFailure(code, Some(SYNC_FAILED_MESSAGE.to_owned()))))
     }
 
     /// Reports a failed transaction to the writer and the checkpointer, and converts it to a [`JournalError`].
     pub(crate) fn record_failure(&mut self, action: &'static str, failed: TransactionFailure) -> JournalError {
-        *self.commit_failed |= failed.in_doubt;
-        self.checkpointer.request_reopen();
-        self.sql_error(action)(failed.source)
-    }
-
-    /// Returns a function that wraps a SQLite error with `action` and the journal's path.
-    pub(crate) fn sql_error(&self, action: &'static str) -> impl FnOnce(rusqlite::Error) -> JournalError + use<> {
-        let path = self.path.to_owned();
-        move |source| JournalError::sql(action, &path, source)
+        if let Some(writer) = &mut self.writer {
+            *writer.commit_failed |= failed.in_doubt;
+            writer.checkpointer.request_reopen();
+        }
+        self.view().sql_error(action)(failed.source)
     }
 }

@@ -9,6 +9,7 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, OptionalExtension as _, params};
+use serde::{Deserialize, Serialize};
 use streamcast_proto::AssignedOffset;
 
 /// Normal retention of a receipt: seven days, in microseconds.
@@ -51,7 +52,7 @@ pub(crate) const TABLES: &str = "
 ";
 
 /// The kind of request that an idempotency key applies to. Each kind has its own key space.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum IdempotentRequestKind {
     /// The idempotency key belongs to an HTTP request that inserts a batch of rows.
     Insert = 1,
@@ -60,7 +61,7 @@ pub enum IdempotentRequestKind {
 }
 
 /// A request's idempotency key, with the body hash that detects reuse of the key.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdempotencyKey {
     /// Whether the idempotency key was sent with an insert or with a row erasure.
     pub operation: IdempotentRequestKind,

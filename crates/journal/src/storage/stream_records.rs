@@ -5,7 +5,6 @@ use std::path::Path;
 use rusqlite::{Connection, OptionalExtension as _, Row, Transaction, params};
 use serde_json::{Map, Value};
 use streamcast_proto::{DurableStreamSpec, FIRST_OFFSET, JournalStreamMetadata, json};
-use streamcast_sys::now_us;
 
 use super::{database, timestamps};
 use crate::error::JournalError;
@@ -41,11 +40,6 @@ pub(crate) fn find(
         .optional()
         .map_err(fail)?;
     found.map(|found| with_checked_end(connection, path, found)).transpose()
-}
-
-/// Stores whether a stream accepts exactly-once publishers.
-pub(crate) fn set_exactly_once(connection: &Connection, stream: u32, exactly_once: bool) -> rusqlite::Result<()> {
-    connection.execute("UPDATE streams SET exactly_once = ?2 WHERE id = ?1", params![stream, exactly_once]).map(drop)
 }
 
 /// Validates a stream's last batch and advances the record's end offset to the end of that batch.
@@ -89,43 +83,22 @@ fn check_marks(connection: &Connection, path: &Path, record: &JournalStreamMetad
     }
 }
 
-/// Inserts the record of a new stream and creates its batch table. The caller has validated the name.
+/// Inserts the record of a new stream, creates its batch table and returns its id. The caller has validated the name.
 pub(crate) fn create(
     transaction: &Transaction<'_>,
     spec: &DurableStreamSpec,
-) -> rusqlite::Result<JournalStreamMetadata> {
-    let mut record = JournalStreamMetadata {
-        id: 0,
-        name: spec.name.clone(),
-        log: spec.name.clone(),
-        stream_id: uuid::Uuid::new_v4().hyphenated().to_string(),
-        schema_canonical: spec.schema_canonical.clone(),
-        sort_by: spec.sort_by.clone(),
-        exactly_once: spec.exactly_once,
-        first_offset: FIRST_OFFSET,
-        floor: None,
-        end_offset: FIRST_OFFSET,
-        created_us: now_us(),
-    };
-    transaction.execute(
-        "INSERT INTO streams
-             (name, stream_id, schema, sort_by, exactly_once, first_offset, end_offset, created_us)
-         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)",
-        params![
-            record.name,
-            record.stream_id,
-            record.schema_canonical,
-            sort_by_text(&record.sort_by),
-            record.exactly_once,
-            record.first_offset,
-            record.end_offset,
-            record.created_us
-        ],
+    stream_id: &str,
+    created_us: i64,
+) -> rusqlite::Result<u32> {
+    let sort_by = sort_by_text(&spec.sort_by);
+    let id = transaction.query_row(
+        "INSERT INTO streams (name, stream_id, schema, sort_by, exactly_once, first_offset, end_offset, created_us)
+         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?6, ?7) RETURNING id",
+        params![spec.name, stream_id, spec.schema_canonical, sort_by, spec.exactly_once, FIRST_OFFSET, created_us],
+        |row| row.get(0),
     )?;
-    let number = transaction.last_insert_rowid();
-    record.id = u32::try_from(number).map_err(|_| rusqlite::Error::IntegralValueOutOfRange(0, number))?;
-    transaction.execute_batch(&database::create_batches(record.id))?;
-    Ok(record)
+    transaction.execute_batch(&database::create_batches(id))?;
+    Ok(id)
 }
 
 /// The fields of a stream's last batch that the consistency check needs.

@@ -7,7 +7,7 @@ use streamcast_proto::DurableStreamSpec;
 
 use super::support::{SinkEvent, TestJournal, rows, settings, spec};
 use crate::writer::group::{DeferredBulkPublishQueue, GroupCommitJobBatch};
-use crate::{AdminCommand, AppendOutcome, AppendRequest, JournalSettings, WriterJob};
+use crate::{AdminJob, AppendOutcome, AppendRequest, JournalSettings, WriterJob};
 
 /// Collects the connection tokens of each transaction until `count` frames were answered.
 fn transactions(rig: &TestJournal, count: usize) -> Vec<Vec<u64>> {
@@ -87,14 +87,14 @@ fn ungrouped_frames_are_limited_during_a_backfill() {
 }
 
 #[test]
-fn claim_waits_for_a_backfill_and_admin_command_only_when_draining() {
+fn claim_waits_for_a_backfill_and_admin_job_only_when_draining() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let rig = four_at_a_time(dir.path());
     let backfill = |seqs: std::ops::Range<u64>, token| seqs.for_each(|seq| rig.append_as("p", token, seq, &large(32)));
     let (sender, receiver) = std::sync::mpsc::channel();
     let count = || {
         let (sender, counters) = (sender.clone(), rig.counters[0].clone());
-        rig.send(WriterJob::Admin(AdminCommand::new(move |_| {
+        rig.send(WriterJob::Admin(AdminJob::task(move |_| {
             sender.send(counters.rows_total.load(Relaxed)).expect("send result")
         })));
     };
@@ -157,7 +157,7 @@ proptest! {
         for (stream, kib, kind) in jobs {
             match kind {
                 0 => rig.send(WriterJob::Drain { stream: Some(stream) }),
-                1 | 2 => rig.send(WriterJob::Admin(AdminCommand::new(|_| ()))),
+                1 | 2 => rig.send(WriterJob::Admin(AdminJob::task(|_| ()))),
                 _ => {
                     rig.append(stream, expected.len() as u64, 0, &large(kib));
                     expected.push((expected.len() as u64, AppendOutcome::Ok { prior: Vec::new(), first: ends[stream as usize], count: 1 }));

@@ -12,7 +12,7 @@ use streamcast_sys::ShardWriterYieldFlags;
 use super::support::{
     SinkEvent, TEST_TIMEOUT, TestJournal, UNSUBSCRIBED_STREAM, block_texts, ok, rows, run_admin, settings, spec,
 };
-use crate::{AdminCommand, AppendOutcome, AppendRequest, JOURNAL_FILE, JournalSettings, WriterJob, open_journal};
+use crate::{AdminJob, AppendOutcome, AppendRequest, JOURNAL_FILE, JournalSettings, WriterJob, open_journal};
 
 /// Submits a large frame, which keeps the writer busy while the following jobs are queued.
 fn occupy_writer(rig: &TestJournal) {
@@ -219,12 +219,12 @@ fn interest_change_follows_delivery_and_splits_no_transaction() {
 }
 
 #[test]
-fn each_admin_command_admits_one_ungrouped_frame() {
+fn each_admin_job_admits_one_ungrouped_frame() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a"), DurableStreamSpec { group_commit: false, ..spec("b") }]);
     let held = rig.hold();
     (0..100).for_each(|token| rig.append(2, token, 0, &["{}"]));
-    (0..5).for_each(|_| rig.send(WriterJob::Admin(AdminCommand::new(|_| ()))));
+    (0..5).for_each(|_| rig.send(WriterJob::Admin(AdminJob::task(|_| ()))));
     rig.append(1, 100, 0, &["{}"]);
     drop(held);
     let tokens = rig.events.iter().filter_map(|event| match event {

@@ -4,7 +4,7 @@ use rusqlite::Connection;
 use streamcast_proto::{DurableStreamSpec, JournalStreamMetadata};
 
 use super::support::{TestJournal, settings, spec};
-use crate::{JOURNAL_FILE, JournalError, open_journal};
+use crate::{Command, JOURNAL_FILE, JournalAccess as _, JournalError, open_journal};
 
 #[test]
 fn stream_keeps_its_id_and_uuid() {
@@ -46,8 +46,11 @@ fn exactly_once_setting_is_persisted() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let mut journal = open_journal(dir.path(), settings()).expect("open");
     let record = journal.declare(&spec("a")).expect("created");
-    journal.set_exactly_once(record.id, false).expect("set exactly_once");
-    assert!(matches!(journal.set_exactly_once(9, false), Err(JournalError::UnknownStream { stream: 9 })));
+    journal.apply(Command::SetExactlyOnce { stream: record.id, exactly_once: false }).expect("set exactly_once");
+    assert!(matches!(
+        journal.apply(Command::SetExactlyOnce { stream: 9, exactly_once: false }),
+        Err(JournalError::UnknownStream { stream: 9 })
+    ));
     drop(journal);
     let mut journal = open_journal(dir.path(), settings()).expect("reopen");
     let plain = JournalStreamMetadata { exactly_once: false, ..record };

@@ -8,8 +8,9 @@ use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartPosition, Repla
 
 use super::support::{SinkEvent, TestJournal, run_admin, settings, spec, texts};
 use crate::{
-    CommittedRowErasure, DeletedStream, ErasedRowPurgeCursor, IdempotencyKey, IdempotentRequestKind, JOURNAL_FILE,
-    JournalRowReader, ReplayPage, RowErasureOutcome, WalResetOutcome, WriterJob, open_journal,
+    Command, CommandOutcome, CommittedRowErasure, DeletedStream, ErasedRowPurgeCursor, IdempotencyKey,
+    IdempotentRequestKind, JOURNAL_FILE, JournalAccess as _, JournalRowReader, ReplayPage, RowErasureOutcome,
+    WalResetOutcome, WriterJob, open_journal,
 };
 
 fn erase(rig: &TestJournal, offsets: &[i64], key: Option<(&str, u8)>) -> CommittedRowErasure {
@@ -18,8 +19,7 @@ fn erase(rig: &TestJournal, offsets: &[i64], key: Option<(&str, u8)>) -> Committ
         key: key.to_owned(),
         body_hash: [body; 32],
     });
-    let offsets = offsets.to_vec();
-    match run_admin(rig, move |context| context.erase(1, &offsets, idempotency_key.as_ref(), 5)).expect("recorded") {
+    match rig.erase(1, offsets, idempotency_key.as_ref(), 5).expect("recorded") {
         RowErasureOutcome::Recorded(marker) => marker,
         other => panic!("{other:?}"),
     }
@@ -27,10 +27,7 @@ fn erase(rig: &TestJournal, offsets: &[i64], key: Option<(&str, u8)>) -> Committ
 
 /// Purges the rows of the erasure `since` and of all later erasures.
 fn purge(rig: &TestJournal, since: CommittedRowErasure) {
-    let mut from = Some(ErasedRowPurgeCursor::since(since.offset));
-    while let Some(at) = from {
-        from = run_admin(rig, move |context| context.purge_step(1, at)).expect("purged");
-    }
+    rig.apply(Command::PurgeErased { stream: 1, cursor: ErasedRowPurgeCursor::since(since.offset) }).expect("purged");
 }
 
 fn row(offset: i64) -> String {
@@ -59,11 +56,9 @@ fn erasure_consumes_an_offset_and_announces_the_new_end() {
     publish(&rig, &mut 8, &[1]);
     assert_eq!(texts(&rig.replay(1, 1, 9, 1 << 20).0), [row(1), row(4), row(6), row(8)]);
     assert_eq!(erase(&rig, &[2, 3, 5], Some(("k", 1))), CommittedRowErasure { duplicate: true, ..marker });
-    let reused = run_admin(&rig, |context| {
-        let idempotency_key =
-            IdempotencyKey { operation: IdempotentRequestKind::Erase, key: "k".to_owned(), body_hash: [2; 32] };
-        context.erase(1, &[1], Some(&idempotency_key), 60)
-    });
+    let idempotency_key =
+        IdempotencyKey { operation: IdempotentRequestKind::Erase, key: "k".to_owned(), body_hash: [2; 32] };
+    let reused = rig.erase(1, &[1], Some(&idempotency_key), 60);
     assert_eq!(reused.expect("query"), RowErasureOutcome::KeyReused);
     assert_eq!(erase(&rig, &[3, 4, 4], None).records, 1, "erased and repeated offsets are not counted");
     rig.stop();
@@ -77,7 +72,10 @@ fn batch_is_evicted_with_its_last_live_row() {
         publish(&rig, &mut 1, &[5]);
         erase(&rig, erased, None);
         rig.stop();
-        open_journal(dir.path(), settings()).expect("open").evict(1, 4).expect("deleted");
+        open_journal(dir.path(), settings())
+            .expect("open")
+            .apply(Command::Evict { stream: 1, below: 4 })
+            .expect("deleted");
         assert_eq!(open_journal(dir.path(), settings()).expect("open").streams()[0].end_offset, 7);
         let reader = JournalRowReader::open(&dir.path().join(JOURNAL_FILE)).expect("open");
         assert_eq!(reader.first_offset(1).expect("read"), left, "{erased:?}");
@@ -131,7 +129,7 @@ fn deleted_stream_has_no_unpurged_erasures() {
     assert!(has_unpurged());
     let tombstone =
         DeletedStream { stream_id: "x".to_owned(), stream: 1, name: "a".to_owned(), deleted_us: 1, purged_us: None };
-    run_admin(&rig, move |context| context.delete(&tombstone)).expect("deleted");
+    rig.apply(Command::DeleteStream(tombstone)).expect("deleted");
     assert!(!has_unpurged());
     rig.stop();
 }
@@ -202,7 +200,9 @@ fn free_pages_are_scrubbed_after_an_interrupted_scrub() {
     let mut next = 1;
     publish_and_evict(&rig, dir.path(), &mut next, "earlier");
     // Interrupt the scrub during its release phase.
-    let step = |first| run_admin(&rig, move |context| context.scrub_step(first)).expect("a step");
+    let step = |is_first_step| {
+        rig.writer.handle().step(Command::Scrub { is_first_step }).expect("a step") != CommandOutcome::Done
+    };
     let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("open");
     let is_releasing = || file.query_row("SELECT 1 FROM zeros WHERE id < 0", [], |_| Ok(())).is_ok();
     assert!(step(true));
@@ -215,7 +215,7 @@ fn free_pages_are_scrubbed_after_an_interrupted_scrub() {
     while step(first) {
         first = false;
     }
-    while run_admin(&rig, |context| context.reset_wal()).expect("query") != WalResetOutcome::Done {
+    while rig.apply(Command::ResetWal).expect("query") != CommandOutcome::WalReset(WalResetOutcome::Done) {
         std::thread::yield_now();
     }
     rig.stop();
@@ -251,11 +251,8 @@ fn purge_preserves_batch_size_and_corruption() {
 /// Completes the purge and stops the journal. Returns the sorted numbers of all `row <number>.` strings in the database
 /// file.
 fn rows_in_the_file(rig: TestJournal, root: &Path) -> Vec<i64> {
-    let mut first = true;
-    while run_admin(&rig, move |context| context.scrub_step(first)).expect("a step") {
-        first = false;
-    }
-    while run_admin(&rig, |context| context.reset_wal()).expect("query") != WalResetOutcome::Done {
+    rig.apply(Command::Scrub { is_first_step: true }).expect("scrubbed");
+    while rig.apply(Command::ResetWal).expect("query") != CommandOutcome::WalReset(WalResetOutcome::Done) {
         std::thread::yield_now();
     }
     rig.stop();

@@ -8,7 +8,8 @@ use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartPosition, Repla
 
 use super::support::{SinkEvent, TEST_TIMEOUT, TestJournal, block_texts, rows, settings, spec, texts};
 use crate::{
-    AppendRequest, ArchiveReadError, JournalError, JournalRowReader, ReplayPage, RowArchive, WriterJob, open_journal,
+    AppendRequest, ArchiveReadError, Command, JournalAccess as _, JournalError, JournalRowReader, ReplayPage,
+    RowArchive, WriterJob, open_journal,
 };
 
 /// In-memory archive that maps an offset to its timestamp and row.
@@ -135,8 +136,8 @@ fn evicted_rows_are_replayed_from_the_archive() {
 
     let mut journal = open_journal(dir.path(), settings()).expect("open");
     assert_eq!(journal.streams()[0].end_offset, 281);
-    assert_eq!(journal.last_ts_us(1), Some(1_039));
-    journal.evict(1, 500).expect("eviction is a no-op");
+    assert_eq!(journal.last_ts_us(1).expect("read"), Some(1_039));
+    journal.apply(Command::Evict { stream: 1, below: 500 }).expect("eviction is a no-op");
     drop(journal);
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     // Timestamps must not decrease, although the last row was evicted.
@@ -184,12 +185,20 @@ fn new_log_starts_after_offline_eviction() {
     rig.stop();
     let mut journal = open_journal(dir.path(), settings()).expect("open");
     let wider = r#"{"type":"object","properties":{"b":{}},"required":[]}"#;
-    journal.evict(1, 9).expect("deleted");
-    let error = journal.begin_log(1, "a-v2", wider, &["b".to_owned()], Some(31)).expect_err("rows are left");
+    journal.apply(Command::Evict { stream: 1, below: 9 }).expect("deleted");
+    let begin = Command::BeginLog {
+        stream: 1,
+        log: "a-v2".to_owned(),
+        schema_canonical: wider.to_owned(),
+        sort_by: vec!["b".to_owned()],
+        floor: Some(31),
+    };
+    let error = journal.apply(begin.clone()).expect_err("rows are left");
     assert!(matches!(error, JournalError::UnsealedRows { first: 7, .. }), "{error}");
-    journal.evict(1, 31).expect("deleted");
+    journal.apply(Command::Evict { stream: 1, below: 31 }).expect("deleted");
     for _ in 0..2 {
-        let record = journal.begin_log(1, "a-v2", wider, &["b".to_owned()], Some(31)).expect("start new log");
+        journal.apply(begin.clone()).expect("start new log");
+        let record = journal.streams().remove(0);
         assert_eq!((record.log.as_str(), record.floor, record.end_offset), ("a-v2", Some(31), 31));
     }
     drop(journal);

@@ -2,16 +2,17 @@
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_faults::{FaultyCall, inject_fault};
-use streamcast_proto::JournalStreamMetadata;
 use streamcast_sys::StreamCounters;
 
 use super::support::{SinkEvent, TEST_TIMEOUT, TestJournal, ok, run_admin, settings, spec, texts, wait_for_checkpoint};
-use crate::{AppendOutcome, DeletedStream, ErasedRowPurgeCursor, JOURNAL_FILE, Journal, JournalSettings, open_journal};
+use crate::{
+    AppendOutcome, Command, CommandOutcome, DeletedStream, ErasedRowPurgeCursor, JOURNAL_FILE, Journal,
+    JournalSettings, open_journal,
+};
 
 const ALWAYS: usize = usize::MAX;
 
@@ -29,7 +30,7 @@ fn rows_after_crash(root: &Path) -> i64 {
 fn inspect_after_crash<T>(root: &Path, inspect: impl FnOnce(&Journal) -> T) -> T {
     let copy = tempfile::tempdir().expect("create temp dir");
     for name in ["journal.db", "journal.db-wal"] {
-        let copied = Command::new("cp").arg(root.join(name)).arg(copy.path()).status().expect("cp runs");
+        let copied = std::process::Command::new("cp").arg(root.join(name)).arg(copy.path()).status().expect("cp runs");
         assert!(copied.success());
     }
     inspect(&open_journal(copy.path(), settings()).expect("recover the copy"))
@@ -85,12 +86,14 @@ fn failed_commit_is_voided_before_the_reply() {
 fn failed_admin_commit_is_reported_and_voided() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
-    assert_eq!(run_admin(&rig, |context| context.set_validator(1, Some("1 > 0"))).expect("recorded"), 1);
+    let set_validator =
+        |source: Option<&str>| rig.apply(Command::SetValidator { stream: 1, source: source.map(str::to_owned) });
+    assert_eq!(set_validator(Some("1 > 0")).expect("recorded"), CommandOutcome::ValidatorVersion(1));
     let stream_id = inspect_after_crash(dir.path(), |journal| journal.streams()[0].stream_id.clone());
     let tombstone = DeletedStream { stream_id, stream: 1, name: "a".to_owned(), deleted_us: 1, purged_us: None };
     for times in [1, ALWAYS] {
         let fault = inject_fault(FaultyCall::Sync, &dir.path().join("journal.db-wal"), libc::EIO, times);
-        assert!(run_admin(&rig, |context| context.set_validator(1, None)).is_err());
+        assert!(set_validator(None).is_err());
         drop(fault);
         // The next commit first voids the failed commit.
         rig.append(1, 1, 0, &["{}"]);
@@ -99,7 +102,7 @@ fn failed_admin_commit_is_reported_and_voided() {
         assert_eq!(validators[&1], (1, Some("1 > 0".to_owned())));
     }
     let _fault = inject_fault(FaultyCall::Sync, &dir.path().join("journal.db-wal"), libc::EIO, 1);
-    let rejected = run_admin(&rig, move |context| context.delete(&tombstone));
+    let rejected = rig.apply(Command::DeleteStream(tombstone));
     assert!(rejected.is_err());
     assert_eq!(rows_after_crash(dir.path()), 2, "the stream and its rows still exist");
     rig.stop();
@@ -109,12 +112,7 @@ fn failed_admin_commit_is_reported_and_voided() {
 fn stream_and_first_validator_are_created_atomically() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
-    let create = || {
-        run_admin(&rig, |context| {
-            let counters = |record: &JournalStreamMetadata| Arc::new(StreamCounters::new(&record.name, true, None));
-            context.attach(&spec("checked"), Some("1 > 0"), counters)
-        })
-    };
+    let create = || rig.apply(Command::create_stream(&spec("checked"), Some("1 > 0".to_owned())));
     let recorded = |journal: &Journal| (journal.streams().len(), journal.validators().expect("read"));
     let fault = inject_fault(FaultyCall::Sync, &dir.path().join("journal.db-wal"), libc::EIO, 1);
     assert!(create().is_err());
@@ -122,8 +120,8 @@ fn stream_and_first_validator_are_created_atomically() {
     rig.append(1, 1, 0, &["{}"]);
     rig.outcomes(1);
     assert_eq!(inspect_after_crash(dir.path(), recorded), (1, HashMap::new()));
-    let record = create().expect("create after the fault is gone");
-    let validators = HashMap::from([(record.id, (1, Some("1 > 0".to_owned())))]);
+    create().expect("create after the fault is gone");
+    let validators = HashMap::from([(2, (1, Some("1 > 0".to_owned())))]);
     assert_eq!(inspect_after_crash(dir.path(), recorded), (2, validators));
     rig.stop();
 }
@@ -149,7 +147,7 @@ fn jobs_from_an_earlier_generation_are_rejected() {
     let counters = Arc::clone(&new_counters);
     run_admin(&rig, |context| {
         context.detach(1);
-        context.attach(&spec("a"), None, |_| counters).expect("re-attach stream")
+        context.attach(1, true, |_| counters).expect("re-attach stream")
     });
     rig.append(1, 1, 0, &["{}"]);
     assert!(failed(&rig.outcomes(1)));
@@ -223,12 +221,13 @@ fn failed_main_file_sync_keeps_the_wal() {
     drop(fault);
     rig.append(1, 0, 0, &[&row]);
     assert!(failed(&rig.outcomes(1)), "commits stay disabled after the disk recovers");
-    let rejected = run_admin(&rig, |context| {
-        let (chosen, erased) = (context.set_exactly_once(1, true).err(), context.erase(1, &[1], None, 0).err());
-        [chosen, erased, context.purge_step(1, ErasedRowPurgeCursor::default()).err(), context.scrub_step(true).err()]
-    });
-    for error in rejected {
-        let text = error.expect("admin commits fail too").to_string();
+    for command in [
+        Command::SetExactlyOnce { stream: 1, exactly_once: true },
+        Command::Erase { stream: 1, offsets: vec![1], idempotency_key: None, now_us: 0 },
+        Command::PurgeErased { stream: 1, cursor: ErasedRowPurgeCursor::default() },
+        Command::Scrub { is_first_step: true },
+    ] {
+        let text = rig.apply(command).expect_err("commands fail too").to_string();
         assert!(text.contains("could not be synced"), "{text}");
     }
     rig.stop();

@@ -7,8 +7,8 @@ use streamcast_faults::{FaultyCall, inject_fault};
 
 use super::support::{SinkEvent, TestJournal, ok, rows, run_admin, settings, spec};
 use crate::{
-    AppendOutcome, AppendRequest, HttpInsertPreconditions, IdempotencyKey, IdempotentRequestKind, JOURNAL_FILE,
-    WriterJob, open_journal,
+    AppendOutcome, AppendRequest, Command, HttpInsertPreconditions, IdempotencyKey, IdempotentRequestKind,
+    JOURNAL_FILE, WriterJob, open_journal,
 };
 
 fn insert(rig: &TestJournal, token: u64, key: Option<(&str, u8)>, count: usize, validator_version: u64) {
@@ -149,12 +149,9 @@ fn receipts_of_a_transaction_that_failed_are_not_counted() {
     assert!(matches!(rig.outcomes(1)[0].1, AppendOutcome::CommitFailed(_)));
     drop(fault);
     let _fault = fail_once();
-    let counted = run_admin(&rig, |context| {
-        let idempotency_key =
-            IdempotencyKey { operation: IdempotentRequestKind::Erase, key: "lost".to_owned(), body_hash: [0; 32] };
-        (context.erase(1, &[1], Some(&idempotency_key), 0).is_err(), context.receipts.get())
-    });
-    assert_eq!(counted, (true, 1));
+    let key = IdempotencyKey { operation: IdempotentRequestKind::Erase, key: "lost".to_owned(), body_hash: [0; 32] };
+    assert!(rig.erase(1, &[1], Some(&key), 0).is_err());
+    assert_eq!(rig.telemetry.writer.receipts.load(Relaxed), 1);
     rig.stop();
 }
 
@@ -163,15 +160,11 @@ fn receipt_count_includes_erasures_and_drops_on_purge() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     insert(&rig, 1, Some(("k", 1)), 1, 0);
-    let counts = run_admin(&rig, |context| {
-        let idempotency_key =
-            IdempotencyKey { operation: IdempotentRequestKind::Erase, key: "k".to_owned(), body_hash: [0; 32] };
-        context.erase(1, &[1], Some(&idempotency_key), 0).expect("erased");
-        let before = context.receipts.get();
-        context.purge_deleted(1).expect("a step");
-        (before, context.receipts.get())
-    });
-    assert_eq!(counts, (2, 0));
+    let key = IdempotencyKey { operation: IdempotentRequestKind::Erase, key: "k".to_owned(), body_hash: [0; 32] };
+    rig.erase(1, &[1], Some(&key), 0).expect("erased");
+    assert_eq!(rig.telemetry.writer.receipts.load(Relaxed), 2);
+    rig.apply(Command::PurgeDeleted { stream: 1 }).expect("purged");
+    assert_eq!(rig.telemetry.writer.receipts.load(Relaxed), 0);
     rig.stop();
 }
 
@@ -183,14 +176,13 @@ fn receipt_is_kept_for_seven_days_while_others_are_written() {
     insert(&rig, 1, Some(("k", 1)), 3, 0);
     let AppendOutcome::Inserted { ts_us, .. } = rig.outcomes(1)[0].1 else { panic!("inserted") };
     // Erasures take the time as an argument, and writing any receipt expires old receipts of both kinds.
+    let idempotency_key = |operation, key: &str| IdempotencyKey { operation, key: key.to_owned(), body_hash: [1; 32] };
+    let (inserted, erased) =
+        (idempotency_key(IdempotentRequestKind::Insert, "k"), idempotency_key(IdempotentRequestKind::Erase, "k"));
+    let last_us = ts_us + WEEK_US - 1;
+    rig.erase(1, &[1], Some(&erased), ts_us).expect("erased");
+    rig.erase(1, &[2], Some(&idempotency_key(IdempotentRequestKind::Erase, "later")), last_us).expect("erased");
     let kept = run_admin(&rig, move |context| {
-        let idempotency_key =
-            |operation, key: &str| IdempotencyKey { operation, key: key.to_owned(), body_hash: [1; 32] };
-        let (inserted, erased) =
-            (idempotency_key(IdempotentRequestKind::Insert, "k"), idempotency_key(IdempotentRequestKind::Erase, "k"));
-        let last_us = ts_us + WEEK_US - 1;
-        context.erase(1, &[1], Some(&erased), ts_us).expect("erased");
-        context.erase(1, &[2], Some(&idempotency_key(IdempotentRequestKind::Erase, "later")), last_us).expect("erased");
         [(&inserted, last_us), (&erased, last_us), (&erased, last_us + 1)].map(|(idempotency_key, now_us)| {
             context.receipt(1, idempotency_key, now_us).expect("read").map(|found| found.first_offset)
         })

@@ -14,8 +14,8 @@ use super::support::{
 };
 use crate::read::pool::MAX_QUEUED_READS;
 use crate::{
-    AdminCommand, AppendRequest, CommitResultListener, GroupCommitResult, JOURNAL_FILE, JournalError, JournalSettings,
-    ReplayPage, ReplayPageRequest, WriterJob, open_journal,
+    AdminJob, AppendRequest, Command, CommandOutcome, CommitResultListener, GroupCommitResult, JOURNAL_FILE,
+    JournalAccess as _, JournalError, JournalSettings, ReplayPage, ReplayPageRequest, WriterJob, open_journal,
 };
 
 fn wal_bytes(rig: &TestJournal) -> u64 {
@@ -113,10 +113,9 @@ fn step_of_a_deletion_is_bounded_by_bytes() {
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.append(1, 0, 0, &vec![format!(r#"{{"s":"{}"}}"#, "x".repeat(600 << 10)); 10]);
     rig.outcomes(1);
-    let steps = super::support::run_admin(&rig, |context| {
-        context.detach(1);
-        std::iter::repeat_with(|| context.purge_deleted(1).expect("a step")).take_while(|more| *more).count()
-    });
+    super::support::run_admin(&rig, |context| context.detach(1));
+    let step = || rig.writer.handle().step(Command::PurgeDeleted { stream: 1 }).expect("a step");
+    let steps = std::iter::repeat_with(step).take_while(|outcome| *outcome != CommandOutcome::Done).count();
     assert_eq!(steps, 5);
     rig.stop();
 }
@@ -127,7 +126,7 @@ fn ungrouped_frames_do_not_block_other_streams() {
     let ungrouped = |name| DurableStreamSpec { group_commit: false, ..spec(name) };
     let rig = TestJournal::start(dir.path(), &[spec("a"), ungrouped("b"), ungrouped("c")]);
     let (release, held) = bounded::<()>(0);
-    rig.send(WriterJob::Admin(AdminCommand::new(move |_| held.recv().unwrap_or_default())));
+    rig.send(WriterJob::Admin(AdminJob::task(move |_| held.recv().unwrap_or_default())));
     for token in 0..100 {
         rig.append(2, token, 0, &["{}"]);
     }
@@ -179,18 +178,18 @@ fn overtaking_claims_do_not_reorder_ungrouped_frames() {
 }
 
 #[test]
-fn admin_command_waits_for_draining_streams_and_stop_for_all() {
+fn admin_job_waits_for_draining_streams_and_stop_for_all() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let rig =
         TestJournal::start(dir.path(), &["a", "b"].map(|name| DurableStreamSpec { group_commit: false, ..spec(name) }));
     let counters = [0, 1].map(|stream| Arc::clone(&rig.counters[stream]));
     let rows = move || counters.each_ref().map(|counters| counters.rows_total.load(Relaxed));
     let (release, held) = bounded::<()>(0);
-    rig.send(WriterJob::Admin(AdminCommand::new(move |_| held.recv().unwrap_or_default())));
+    rig.send(WriterJob::Admin(AdminJob::task(move |_| held.recv().unwrap_or_default())));
     (0..200).for_each(|token| rig.append(1 + token as u32 % 2, token, 0, &["{}"]));
     rig.send(WriterJob::Drain { stream: Some(1) });
     let ((sender, receiver), rows_then) = (bounded(1), rows.clone());
-    rig.send(WriterJob::Admin(AdminCommand::new(move |_| sender.send(rows_then()).unwrap_or_default())));
+    rig.send(WriterJob::Admin(AdminJob::task(move |_| sender.send(rows_then()).unwrap_or_default())));
     drop(release);
     assert_eq!(receiver.recv(), Ok([100, 1]));
     let order: Vec<u64> = rig.outcomes(116).into_iter().map(|(token, _)| token).collect();

@@ -2,14 +2,13 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use streamcast_proto::{DiagnosticDisplayExt as _, EmptyOffsetRange};
 
-use super::support::{TestJournal, ok, run_admin, settings, spec, texts};
+use super::support::{TestJournal, ok, settings, spec, texts};
 use crate::{
-    DataLossRepairPlan, HIGH_WATERMARK_FILE, JOURNAL_FILE, JournalError, LostAcknowledgedOffsetRange, open_journal,
-    open_journal_for_repair,
+    Command, DataLossRepairPlan, HIGH_WATERMARK_FILE, JOURNAL_FILE, JournalAccess as _, JournalError,
+    LostAcknowledgedOffsetRange, open_journal, open_journal_for_repair,
 };
 
 const WAL_FILE: &str = "journal.db-wal";
@@ -20,7 +19,14 @@ fn crashed(then: impl FnOnce(&TestJournal)) -> tempfile::TempDir {
     let (live, left) = (tempfile::tempdir().expect("create temp dir"), tempfile::tempdir().expect("create temp dir"));
     let copy = |name: &str| {
         // Copy in a child process, because closing the files here would release SQLite's POSIX locks.
-        assert!(Command::new("cp").arg(live.path().join(name)).arg(left.path()).status().expect("cp runs").success());
+        assert!(
+            std::process::Command::new("cp")
+                .arg(live.path().join(name))
+                .arg(left.path())
+                .status()
+                .expect("cp runs")
+                .success()
+        );
     };
     let specs = [spec("a"), spec("b")];
     let rig = TestJournal::start(live.path(), &specs);
@@ -83,7 +89,7 @@ fn corrupt_wal_is_detected_and_left_unchanged() {
 #[test]
 fn lost_erasure_is_detected() {
     let root = crashed(|rig| {
-        run_admin(rig, |context| context.erase(2, &[1], None, 5)).expect("erased");
+        rig.erase(2, &[1], None, 5).expect("erased");
     });
     fs::remove_file(root.path().join(WAL_FILE)).expect("removed");
     assert_eq!(lost_ranges(root.path()), [("b".to_owned(), 2, 3)]);
@@ -96,14 +102,14 @@ fn repair_skips_the_lost_offsets() {
     let mut journal = open_journal_for_repair(root.path(), settings()).expect("open");
     journal.check_integrity().expect("integrity check");
     journal
-        .repair_loss(
-            1,
-            &DataLossRepairPlan {
+        .apply(Command::RepairLoss {
+            stream: 1,
+            plan: DataLossRepairPlan {
                 holes: vec![EmptyOffsetRange { first: 2, end: 100, marker: None }],
                 end_offset: 100,
                 ..DataLossRepairPlan::default()
             },
-        )
+        })
         .expect("recorded");
     assert_eq!(journal.lost_offsets().expect("read"), []);
     drop(journal);

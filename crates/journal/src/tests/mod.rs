@@ -1,6 +1,7 @@
 //! Tests of the whole journal, with real files and threads and a recording sink.
 
 mod backfill;
+mod command;
 mod commit;
 mod crash;
 mod declare;

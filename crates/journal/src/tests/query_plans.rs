@@ -9,6 +9,7 @@ use crate::{JOURNAL_FILE, JournalSettings};
 /// Substrings of the statements that are allowed to scan a table.
 const MAY_SCAN: &[&str] = &[
     // These tables have at most one row per stream.
+    "SELECT stream_id, name FROM streams",
     "FROM sqlite_schema",
     "FROM streams ORDER BY id",
     "source FROM validators",

@@ -13,9 +13,10 @@ use streamcast_proto::{
 use streamcast_sys::{BrokerTelemetry, StreamCounters};
 
 use crate::{
-    AdminCommand, AppendOutcome, AppendRequest, CommitResultListener, EmptyArchive, GroupCommitResult, JobSender,
-    Journal, JournalSettings, JournalWriter, ReaderPool, ReaderPoolHandle, ReplayFilter, ReplayPage, ReplayPageRequest,
-    RowArchive, WriterAdminHandle, WriterJob, open_journal,
+    AdminJob, AppendOutcome, AppendRequest, Command, CommandOutcome, CommitResultListener, EmptyArchive,
+    GroupCommitResult, IdempotencyKey, JobSender, Journal, JournalAccess as _, JournalError, JournalSettings,
+    JournalWriter, ReaderPool, ReaderPoolHandle, ReplayFilter, ReplayPage, ReplayPageRequest, RowArchive,
+    RowErasureOutcome, WriterAdminHandle, WriterJob, open_journal,
 };
 
 /// Generous timeout that only a failing test reaches.
@@ -72,19 +73,19 @@ pub(super) fn spec(name: &str) -> DurableStreamSpec {
     }
 }
 
-/// Runs `work` as an admin command and returns its result.
+/// Runs `work` as an admin task and returns its result.
 pub(super) fn run_admin<T: Send + 'static>(
     rig: &TestJournal,
     work: impl FnOnce(&mut WriterAdminHandle<'_>) -> T + Send + 'static,
 ) -> T {
     let (answer, answered) = bounded(1);
-    rig.send(WriterJob::Admin(AdminCommand::new(move |context| answer.send(work(context)).unwrap_or_default())));
+    rig.send(WriterJob::Admin(AdminJob::task(move |context| answer.send(work(context)).unwrap_or_default())));
     answered.recv_timeout(TEST_TIMEOUT).expect("the writer answers")
 }
 
 /// Waits until no background checkpoint is running. The checkpoint thread can be descheduled for any number of commits.
 pub(super) fn wait_for_checkpoint(rig: &TestJournal) {
-    run_admin(rig, |context| context.checkpointer.wait());
+    run_admin(rig, |context| context.writer.checkpointer.wait());
 }
 
 /// Settings with a small WAL, so that tests reach its limits quickly.
@@ -162,6 +163,24 @@ impl TestJournal {
         Self { writer, jobs, events, telemetry, counters, readers, reader }
     }
 
+    /// Runs all steps of `command` on the writer.
+    pub(crate) fn apply(&self, command: Command) -> Result<CommandOutcome, JournalError> {
+        self.writer.handle().apply(command)
+    }
+
+    pub(crate) fn erase(
+        &self,
+        stream: u32,
+        offsets: &[i64],
+        key: Option<&IdempotencyKey>,
+        now_us: i64,
+    ) -> Result<RowErasureOutcome, JournalError> {
+        match self.apply(Command::Erase { stream, offsets: offsets.to_vec(), idempotency_key: key.cloned(), now_us })? {
+            CommandOutcome::Erasure(outcome) => Ok(outcome),
+            other => panic!("{other:?}"),
+        }
+    }
+
     pub(crate) fn stop(self) {
         drop(self.readers);
         self.writer.stop(TEST_TIMEOUT).expect("the writer stops");
@@ -175,7 +194,7 @@ impl TestJournal {
     /// Blocks the writer until the returned sender is dropped.
     pub(crate) fn hold(&self) -> std::sync::mpsc::Sender<()> {
         let (release, wait) = std::sync::mpsc::channel();
-        self.send(WriterJob::Admin(AdminCommand::new(move |_| wait.recv().unwrap_or_default())));
+        self.send(WriterJob::Admin(AdminJob::task(move |_| wait.recv().unwrap_or_default())));
         release
     }
 

@@ -64,7 +64,7 @@ impl WriterThread {
         while let Some(item) = next {
             self.route(&mut group, item);
             if group.stop
-                || group.admin_command.is_some()
+                || group.admin_job.is_some()
                 || group.is_filled_to(if self.backfill.is_empty() { 1 } else { 2 })
             {
                 break;
@@ -87,7 +87,7 @@ impl WriterThread {
             WriterJobOrStop::Job(WriterJob::SetInterest { stream, shard, on }) => {
                 self.sink.set_interest(stream, shard, on)
             }
-            WriterJobOrStop::Job(WriterJob::Admin(command)) => group.admin_command = Some(command),
+            WriterJobOrStop::Job(WriterJob::Admin(command)) => group.admin_job = Some(command),
             WriterJobOrStop::Job(WriterJob::Drain { stream }) => {
                 let stopping = self.streams.iter_mut().filter(|state| stream.is_none_or(|stream| state.id == stream));
                 stopping.for_each(|state| state.is_draining = true);

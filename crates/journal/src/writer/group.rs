@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::job::{AppendRequest, WriterJob};
-use crate::admin::context::AdminCommand;
+use crate::admin::context::AdminJob;
 use crate::round_robin::RoundRobinQueues;
 use crate::settings::JournalSettings;
 
@@ -40,7 +40,7 @@ pub(crate) struct GroupCommitJobBatch {
     pub bytes: usize,
     /// Admin command to run after the group's frames are committed. Once one arrives, the writer takes no further jobs
     /// from its queue for this group.
-    pub admin_command: Option<AdminCommand>,
+    pub admin_job: Option<AdminJob>,
     pub stop: bool,
     max_rows: usize,
     max_bytes: usize,
@@ -126,7 +126,7 @@ impl DeferredBulkPublishQueue {
         group: &mut GroupCommitJobBatch,
         mut add: impl FnMut(&mut GroupCommitJobBatch, WriterJob),
     ) {
-        let byte_limit = match (&group.admin_command, self.contention_left) {
+        let byte_limit = match (&group.admin_job, self.contention_left) {
             (Some(_), _) => group.bytes + QUANTUM_BYTES,
             (None, 0) => usize::MAX,
             (None, _) => group.bytes + MAX_BACKFILL_BYTES,
@@ -186,7 +186,7 @@ impl NonGroupCommitJobQueue {
     /// is waiting, moves only one frame, because hundreds of commands may follow and all other streams wait behind
     /// them.
     pub(crate) fn fill(&mut self, group: &mut GroupCommitJobBatch, backfill: &DeferredBulkPublishQueue) {
-        let limit = match (&group.admin_command, backfill.is_empty()) {
+        let limit = match (&group.admin_job, backfill.is_empty()) {
             (Some(_), _) => 1,
             (None, false) => MAX_UNGROUPED_FRAMES_DURING_BACKFILL,
             (None, true) => MAX_UNGROUPED_FRAMES,

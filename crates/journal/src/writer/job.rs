@@ -6,7 +6,7 @@ use std::time::Instant;
 use streamcast_proto::{EncodedFrameBatch, PublisherProcessIdentity, RowBatch, SequenceNumber};
 
 use super::plan::insert::HttpInsertPreconditions;
-use crate::admin::context::AdminCommand;
+use crate::admin::context::AdminJob;
 
 /// Reference-counted publisher id of an exactly-once connection.
 pub type SharedPublisherId = Arc<str>;
@@ -80,7 +80,7 @@ pub enum WriterJob {
     },
     /// Runs an admin command after all earlier jobs that were not deferred are committed and delivered, and before any
     /// later job.
-    Admin(AdminCommand),
+    Admin(AdminJob),
 }
 
 impl WriterJob {

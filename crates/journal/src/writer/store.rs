@@ -19,9 +19,8 @@ use streamcast_proto::{CommitProof, PublisherSequenceMark};
 use super::plan::{TransactionPlan, UncommittedRowBatch, WriterStreamState};
 use crate::error::JournalError;
 use crate::settings::JournalSettings;
-use crate::storage::eviction::{EvictionProgress, StreamEndPosition};
 use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotencyReceiptCounter};
-use crate::storage::{checksum, database, eviction, receipts, timestamps};
+use crate::storage::{checksum, database, receipts, timestamps};
 use crate::wal::checkpointer;
 use crate::wal::file::keep_wal_on_close;
 
@@ -62,11 +61,14 @@ impl ToSql for UncheckedUtf8SqlText<'_> {
 }
 
 impl JournalWriteConnection {
-    pub(crate) fn new(connection: Connection, path: PathBuf, settings: JournalSettings) -> Result<Self, JournalError> {
+    pub(crate) fn new(
+        connection: Connection,
+        path: PathBuf,
+        settings: JournalSettings,
+        receipts: IdempotencyReceiptCounter,
+    ) -> Result<Self, JournalError> {
         let fail = |source| JournalError::sql("read the page size", &path, source);
         let page_bytes = connection.pragma_query_value(None, "page_size", |row| row.get::<_, u32>(0)).map_err(fail)?;
-        let receipts = IdempotencyReceiptCounter::new(&connection)
-            .map_err(|source| JournalError::sql("count the receipts", &path, source))?;
         let mut store = Self {
             connection,
             path: path.clone(),
@@ -195,50 +197,18 @@ impl JournalWriteConnection {
 
     /// Runs `operation` on the writer's connection between two transactions. If it reports a failed commit that may
     /// remain in the WAL, those frames are overwritten before the next commit.
-    pub(crate) fn with_connection(
+    pub(crate) fn with_connection<T>(
         &mut self,
-        operation: impl FnOnce(&mut Connection, &Path, &mut bool, &IdempotencyReceiptCounter),
-    ) {
+        operation: impl FnOnce(&mut Connection, &Path, &mut bool, &IdempotencyReceiptCounter) -> T,
+    ) -> T {
         if self.in_doubt
             && let Err(error) = self.void_failed_commit()
         {
             tracing::error!(%error, "cannot void the failed commit");
         }
-        operation(&mut self.connection, &self.path, &mut self.in_doubt, &self.receipt_count);
+        let result = operation(&mut self.connection, &self.path, &mut self.in_doubt, &self.receipt_count);
         self.roll_back();
-    }
-
-    /// Runs one eviction step for a stream in its own transaction.
-    pub(crate) fn evict(
-        &mut self,
-        state: &WriterStreamState,
-        below: i64,
-        budget: eviction::EvictionTransactionLimits,
-    ) -> rusqlite::Result<EvictionProgress> {
-        if self.in_doubt {
-            self.void_failed_commit()?;
-        }
-        let end = StreamEndPosition {
-            offset: state.end.durable(),
-            last_ts_us: Some(state.last_ts_us).filter(|ts_us| *ts_us != i64::MIN),
-        };
-        self.run("BEGIN IMMEDIATE")?;
-        let step = match eviction::step(&self.connection, state.id, below, end, budget) {
-            Ok(step) if step.batches > 0 => step,
-            other => {
-                self.roll_back();
-                return other;
-            }
-        };
-        if let Err(error) = self.run("COMMIT") {
-            // The eviction's `COMMIT` failed. Losing the eviction is harmless, but the frames that it may have left in
-            // the WAL must be overwritten before the next commit.
-            self.roll_back();
-            self.in_doubt = true;
-            self.void_failed_commit()?;
-            return Err(error);
-        }
-        Ok(step)
+        result
     }
 
     fn write(&mut self, plan: &TransactionPlan, streams: &[WriterStreamState], now_us: i64) -> rusqlite::Result<()> {

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use streamcast_journal::JournalAccess;
 use streamcast_proto::JournalStreamMetadata;
 use streamcast_table::ObjectStoreClient;
 
 use super::error::LifecycleError;
-use super::journal_admin::JournalAdminOperations;
 use crate::catalog::ParquetFileCatalog;
 use crate::metadata::{MetadataStore, MetadataVersion};
 
@@ -38,7 +38,7 @@ pub struct StreamLifecycleDependencies<'a> {
     /// Data root, object store and catalog.
     pub storage: DataRootStorageHandles<'a>,
     /// Administrative access to the journal.
-    pub journal: &'a mut dyn JournalAdminOperations,
+    pub journal: &'a mut dyn JournalAccess,
     /// Seals and publishes a stream's pending rows.
     pub flusher: &'a dyn StreamFlusher,
 }

@@ -13,7 +13,6 @@ pub(crate) mod error;
 pub(crate) mod file_reader;
 pub(crate) mod finish_log;
 pub(crate) mod flusher;
-pub(crate) mod journal_admin;
 pub(crate) mod migration;
 pub(crate) mod migration_plan;
 pub(crate) mod offline;
@@ -31,7 +30,6 @@ pub use delete::{StreamDeletionRequest, check_stream_deletable, check_stream_dir
 pub use error::LifecycleError;
 pub(crate) use finish_log::mark_finished_table;
 pub use flusher::{JournalToTableFlusher, register_unserved_stream};
-pub use journal_admin::JournalAdminOperations;
 pub use migration::{MigrationOutcome, check_migration, migrate_stream};
 pub use offline::data_root::{OfflineDataRoot, OfflineStreamSettings, PublishedTableSummary, SchemaMigrationStatus};
 pub use offline::report::{LogFileTotals, LogStatusReport, StreamStatusReport};

@@ -2,13 +2,12 @@
 
 use std::path::Path;
 
-use streamcast_journal::{Journal, JournalRowReader};
+use streamcast_journal::{Command, Journal, JournalAccess, JournalRowReader};
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, check_durable_name};
 use streamcast_sys::now_us;
 use streamcast_table::UNKNOWN_TIMESTAMPS;
 
 use super::error::LifecycleError;
-use super::journal_admin::JournalAdminOperations;
 use super::recovery::restore::RESTORE_OFFSET_GAP;
 use crate::catalog::{LogFileListView, ParquetFileCatalog, ParquetFileOrigin};
 use crate::metadata::error::MetadataError;
@@ -86,7 +85,7 @@ fn metadata_of(root: &Path, record: &JournalStreamMetadata) -> Result<Option<Met
 /// or the journal cannot be written.
 pub fn reconcile_stream(
     root: &Path,
-    journal: &mut dyn JournalAdminOperations,
+    journal: &mut dyn JournalAccess,
     record: &JournalStreamMetadata,
     current: MetadataVersion,
 ) -> Result<MetadataVersion, LifecycleError> {
@@ -136,7 +135,7 @@ pub fn reconcile_with_catalog(
         {
             tracing::info!(stream = record.name, end = last.end, "advancing the journal past bulk-loaded files");
             let last_ts_us = if last.ts_us == UNKNOWN_TIMESTAMPS { 0 } else { last.ts_us.1 };
-            journal.advance_end(record.id, last.end, last_ts_us)?;
+            journal.apply(Command::AdvanceEnd { stream: record.id, end: last.end, last_ts_us })?;
         }
     }
     Ok(())
@@ -217,14 +216,14 @@ fn is_retired(root: &Path, record: &JournalStreamMetadata) -> Result<bool, Lifec
 /// # Errors
 /// Fails if the journal cannot be written.
 pub(crate) fn apply_metadata(
-    journal: &mut dyn JournalAdminOperations,
+    journal: &mut dyn JournalAccess,
     record: &JournalStreamMetadata,
     metadata: &StreamMetadata,
 ) -> Result<(), LifecycleError> {
     let live = &metadata.live_log;
     if let Some(retirement) = &metadata.retirement {
-        journal.evict(record.id, retirement.end_offset)?;
-        journal.forget_marks(record.id)?;
+        journal.apply(Command::Evict { stream: record.id, below: retirement.end_offset })?;
+        journal.apply(Command::ClearMarks { stream: record.id })?;
     }
     if record.log == live.name {
         return Ok(());
@@ -232,8 +231,14 @@ pub(crate) fn apply_metadata(
     let invalid_schema = |reason: String| LifecycleError::InvalidSchema { stream: record.name.clone(), reason };
     let schema = Schema::compile(&live.schema, true).map_err(|error| invalid_schema(error.to_string()))?;
     tracing::info!(stream = record.name, log = live.name, "starting a new log in the journal");
-    journal.evict(record.id, live.start_offset)?;
+    journal.apply(Command::Evict { stream: record.id, below: live.start_offset })?;
     let sort_by = live.sort_by.clone().unwrap_or_default();
-    journal.begin_log(record.id, &live.name, schema.canonical(), &sort_by, metadata.floor())?;
+    journal.apply(Command::BeginLog {
+        stream: record.id,
+        log: live.name.clone(),
+        schema_canonical: schema.canonical().to_owned(),
+        sort_by,
+        floor: metadata.floor(),
+    })?;
     Ok(())
 }

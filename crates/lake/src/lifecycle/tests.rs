@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use serde_json::{Value, json};
-use streamcast_journal::{JournalError, JournalSettings, open_journal};
+use streamcast_journal::{Command, JournalAccess as _, JournalError, JournalSettings, open_journal};
 use streamcast_proto::{DurableStreamSpec, JournalStreamMetadata, Schema};
 use streamcast_sys::now_us;
 use streamcast_table::{IcebergTable, UNKNOWN_TIMESTAMPS};
@@ -380,7 +380,10 @@ fn timestamps_stay_monotonic_after_restore_with_slow_clock() {
     for (is_migrated, revive) in [(false, false), (true, false), (false, true)] {
         let (dir, path) = root_with_metadata();
         let (file, ahead_us) = (dir.path().join("rows.ndjson"), now_us() + 3_600_000_000);
-        open_journal(&path, JournalSettings::default()).expect("opened").advance_end(1, 1, ahead_us).expect("recorded");
+        open_journal(&path, JournalSettings::default())
+            .expect("opened")
+            .apply(Command::AdvanceEnd { stream: 1, end: 1, last_ts_us: ahead_us })
+            .expect("recorded");
         let mut root = open(&path);
         load(&mut root, &file, 1..3).expect("loaded");
         if is_migrated {

@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use crossbeam_channel::{bounded, unbounded};
 use streamcast_journal::{
-    AppendRequest, CommitResultListener, GroupCommitResult, Journal, JournalSettings, ReaderPool, ReplayPage,
-    ReplayPageRequest, WriterJob, open_journal,
+    AppendRequest, Command, CommitResultListener, GroupCommitResult, Journal, JournalAccess as _, JournalSettings,
+    ReaderPool, ReplayPage, ReplayPageRequest, WriterJob, open_journal,
 };
 use streamcast_proto::{
     CompiledFilter, DurableStreamSpec, JournalStreamMetadata, ReplayDecision, ReplayRefusal, ReplayStartPosition,
@@ -172,7 +172,7 @@ impl TableMaintenanceService {
 impl LakeFixture {
     fn flush(&mut self) -> FlushOutcome {
         let flushed = self.lake.flush("t").expect("flushed");
-        self.journal.evict(self.record.id, flushed.sealed_end).expect("evicted");
+        self.journal.apply(Command::Evict { stream: self.record.id, below: flushed.sealed_end }).expect("evicted");
         flushed
     }
 

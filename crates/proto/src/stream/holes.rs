@@ -2,7 +2,7 @@
 //! (docs/internals/storage-format.md#holes).
 
 /// A hole in a stream: a range of offsets `[first, end)` whose rows were erased or never existed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct EmptyOffsetRange {
     /// First offset of the range that holds no rows.
     pub first: i64,
@@ -14,7 +14,7 @@ pub struct EmptyOffsetRange {
 }
 
 /// Stored record of one erasure of rows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RowErasureRecord {
     /// Offset of the marker that was appended to the stream to record this erasure.
     pub marker: i64,

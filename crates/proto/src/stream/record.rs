@@ -1,7 +1,7 @@
 //! The declared configuration and the journal record of a durable stream.
 
 /// Declared configuration of a durable stream.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct DurableStreamSpec {
     /// Name of the stream; must pass [`check_durable_name`](crate::check_durable_name).
     pub name: String,

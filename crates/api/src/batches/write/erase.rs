@@ -6,7 +6,10 @@ use std::time::Instant;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use streamcast_journal::{CommittedRowErasure, IdempotencyKey, IdempotentRequestKind, ReplayFilter, RowErasureOutcome};
+use streamcast_journal::{
+    Command, CommandOutcome, CommittedRowErasure, IdempotencyKey, IdempotentRequestKind, ReplayFilter,
+    RowErasureOutcome,
+};
 use streamcast_proto::CompiledFilter;
 use streamcast_proto::json::{JsonValue, parse_unique};
 use streamcast_sys::now_us;
@@ -19,7 +22,7 @@ use crate::batches::read::follow::StreamingRead;
 use crate::batches::read::page::ReadRequest;
 use crate::batches::read::render;
 use crate::batches::scan::{JsonScanner, JsonSpan};
-use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend};
+use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend, unexpected_outcome};
 use crate::batches::time::rfc3339_millis;
 
 /// Selects the entries that an erasure removes.
@@ -203,7 +206,7 @@ impl HttpBatchApiBackend {
         keyed: Option<IdempotencyKey>,
     ) -> Result<Option<CommittedRowErasure>, BatchApiError> {
         let (id, Some(keyed)) = (stream.journal_id, keyed) else { return Ok(None) };
-        match self.run_command(move |writer| writer.find_earlier_erasure(id, &keyed, now_us())).await? {
+        match self.query(move |journal| journal.find_earlier_erasure(id, &keyed, now_us())).await? {
             Some(RowErasureOutcome::Recorded(marker)) => Ok(Some(marker)),
             Some(RowErasureOutcome::KeyReused) => Err(BatchApiError::key_reused()),
             _ => Ok(None),
@@ -221,7 +224,10 @@ impl HttpBatchApiBackend {
             RowsToErase::Entries(offsets) => offsets,
             RowsToErase::Matching(filter) => self.find_matching(stream, filter).await?,
         };
-        match self.run_write_command(move |writer| writer.erase(id, &offsets, keyed.as_ref(), now_us())).await? {
+        let command = Command::Erase { stream: id, offsets, idempotency_key: keyed, now_us: now_us() };
+        let outcome = self.run_write_command(command).await?;
+        let CommandOutcome::Erasure(erasure) = outcome else { return Err(unexpected_outcome(&outcome)) };
+        match erasure {
             RowErasureOutcome::Recorded(marker) => {
                 if !marker.duplicate {
                     // Count one more hole than the number of erased rows: the marker that records the erasure in the
@@ -301,7 +307,7 @@ impl HttpBatchApiBackend {
         limit: usize,
     ) -> Result<Vec<Value>, BatchApiError> {
         let (id, limit) = (stream.journal_id, u32::try_from(limit).unwrap_or(u32::MAX));
-        let markers = self.run_command(move |writer| writer.erasures(id, limit)).await?;
+        let markers = self.query(move |journal| journal.erasures(id, limit)).await?;
         Ok(markers.iter().map(|marker| erasure_view(stream, marker)).collect())
     }
 }

@@ -166,7 +166,7 @@ impl HttpBatchApiBackend {
             return Err(error);
         };
         let (id, body_hash) = (stream.journal_id, keyed.body_hash);
-        match self.run_command(move |writer| writer.receipt(id, &keyed, now_us())).await? {
+        match self.query(move |journal| journal.receipt(id, &keyed, now_us())).await? {
             Some(IdempotencyReceipt { body_hash: known, first_offset: first, count, ts_us }) if known == body_hash => {
                 Ok((CommittedBatch { first, count, ts_us, duplicate: true }, return_entry_ids))
             }

@@ -5,14 +5,14 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use serde_json::Value;
-use streamcast_journal::DeletedStream;
+use streamcast_journal::{Command, CommandOutcome, DeletedStream};
 use streamcast_sys::now_us;
 use tokio::sync::oneshot;
 
 use crate::batches::directory::{NewStreamValidator, StreamCreationOutcome};
 use crate::batches::error::BatchApiError;
 use crate::batches::name;
-use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend, VersionedRowValidator};
+use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend, VersionedRowValidator, unexpected_outcome};
 use crate::batches::validator::CelValidator;
 
 /// Delay before a failed background step (reopen, purge) is retried.
@@ -105,10 +105,11 @@ impl HttpBatchApiBackend {
         validator: Option<CelValidator>,
     ) -> Result<Arc<VersionedRowValidator>, BatchApiError> {
         self.check_served(stream)?;
-        let (id, recorded) = (stream.journal_id, source.clone());
+        let command = Command::SetValidator { stream: stream.journal_id, source: source.clone() };
         // Use `run_command` rather than the throttled `run_write_command`. While waiting for the throttle, this update
         // of the stream's validator could be reordered after a deletion of the stream.
-        let version = self.run_command(move |writer| writer.set_validator(id, recorded.as_deref())).await?;
+        let outcome = self.run_command(command, None).await?;
+        let CommandOutcome::ValidatorVersion(version) = outcome else { return Err(unexpected_outcome(&outcome)) };
         let check = Arc::new(VersionedRowValidator::new(version, source, validator));
         stream.update_validator(&check);
         Ok(check)
@@ -235,15 +236,7 @@ impl HttpBatchApiBackend {
     }
 
     async fn try_purge_deleted(&self, deleted: &DeletedStream) -> Result<(), BatchApiError> {
-        let stream = deleted.stream;
-        let purged = loop {
-            match self.run_write_command(move |writer| writer.purge_deleted(stream)).await {
-                // More of the deleted stream's rows remain in the journal. Yield to other tasks before removing the
-                // next batch.
-                Ok(true) => tokio::task::yield_now().await,
-                ended => break ended,
-            }
-        };
+        let purged = self.run_write_command(Command::PurgeDeleted { stream: deleted.stream }).await;
         // Remove the deleted stream's files even if purging its rows from the journal failed: on a full disk, that
         // purge needs the space they free.
         let (directory, owned) = (self.directory(), deleted.clone());
@@ -251,6 +244,6 @@ impl HttpBatchApiBackend {
         purged?;
         self.scrub_until_done().await?;
         let stream_id = deleted.stream_id.clone();
-        self.run_write_command(move |writer| writer.mark_deletion_purged(&stream_id, now_us())).await
+        self.run_write_command(Command::MarkDeletionPurged { stream_id, now_us: now_us() }).await.map(drop)
     }
 }

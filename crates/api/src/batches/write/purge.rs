@@ -5,13 +5,13 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamcast_journal::{ErasedRowPurgeCursor, WalResetOutcome};
+use streamcast_journal::{Command, CommandOutcome, ErasedRowPurgeCursor, WalResetOutcome};
 use streamcast_sys::{now_us, should_log_blocker};
 use tokio::sync::Notify;
 
 use super::manage::RETRY_INTERVAL;
 use crate::batches::error::BatchApiError;
-use crate::batches::service::HttpBatchApiBackend;
+use crate::batches::service::{HttpBatchApiBackend, unexpected_outcome};
 
 /// Bounds of the exponential backoff between attempts to purge erased rows. A purge can take long, because replaced
 /// files are kept for a grace period for the Iceberg table's readers.
@@ -170,17 +170,14 @@ impl HttpBatchApiBackend {
     /// purge.
     async fn purge_pass(&self, stream: u32, progress: &mut ErasedRowPurgeProgress) -> Result<bool, BatchApiError> {
         let oldest = progress.oldest;
-        let unpurged = self.run_command(move |writer| writer.unpurged(stream, oldest)).await?;
+        let unpurged = self.query(move |journal| journal.unpurged(stream, oldest)).await?;
         self.purges.set_pending_since(stream, unpurged.map(|(_, _, since_us)| since_us));
         let Some((first, newest, _)) = unpurged else { return Ok(false) };
         progress.oldest = Some(first);
         if newest > progress.rewritten {
             self.directory().request_purge(stream);
-            let mut from = Some(ErasedRowPurgeCursor::since(first.max(progress.rewritten + 1)));
-            while let Some(at) = from {
-                from = self.run_write_command(move |writer| writer.purge_step(stream, at)).await?;
-                tokio::task::yield_now().await;
-            }
+            let cursor = ErasedRowPurgeCursor::since(first.max(progress.rewritten + 1));
+            self.run_write_command(Command::PurgeErased { stream, cursor }).await?;
             (progress.rewritten, progress.rewritten_at) = (newest, Instant::now());
         }
         if progress.rewritten > progress.scrubbed && self.scrub(progress.rewritten_at).await? {
@@ -188,7 +185,8 @@ impl HttpBatchApiBackend {
         }
         let through = self.directory().purged_through(stream).map(|through| through.min(progress.scrubbed));
         if let Some(through) = through.filter(|through| *through >= first) {
-            self.run_write_command(move |writer| writer.mark_purged(stream, first..=through, now_us())).await?;
+            self.run_write_command(Command::MarkErasuresPurged { stream, markers: first..=through, now_us: now_us() })
+                .await?;
             if through >= newest {
                 self.purges.set_pending_since(stream, None);
             }
@@ -217,11 +215,7 @@ impl HttpBatchApiBackend {
         }
         if scrubs.is_due(since) {
             let started = Instant::now();
-            let mut first = true;
-            while self.run_write_command(move |writer| writer.scrub_step(first)).await? {
-                first = false;
-                tokio::task::yield_now().await;
-            }
+            self.run_write_command(Command::Scrub { is_first_step: true }).await?;
             scrubs.overwritten = Some((started, started.elapsed()));
         }
         // Reset the WAL only after the free pages have been overwritten. Also back off if an open read transaction
@@ -231,7 +225,9 @@ impl HttpBatchApiBackend {
         }
         let deadline = Instant::now() + WAL_RESET_TIMEOUT;
         loop {
-            match self.run_command(|writer| writer.reset_wal()).await? {
+            let outcome = self.run_command(Command::ResetWal, None).await?;
+            let CommandOutcome::WalReset(reset) = outcome else { return Err(unexpected_outcome(&outcome)) };
+            match reset {
                 WalResetOutcome::Done => break,
                 WalResetOutcome::CheckpointPending if Instant::now() < deadline => {
                     tokio::time::sleep(WAL_RESET_RETRY_INTERVAL).await

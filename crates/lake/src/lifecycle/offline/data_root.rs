@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use streamcast_journal::{
-    JOURNAL_FILE, Journal, JournalError, JournalRowReader, JournalSettings, LostAcknowledgedOffsetRange,
+    Command, JOURNAL_FILE, Journal, JournalAccess as _, JournalError, JournalSettings, LostAcknowledgedOffsetRange,
     ROOT_LOCK_FILE, open_journal, open_journal_for_repair,
 };
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, check_durable_name};
@@ -126,10 +126,10 @@ impl OfflineDataRoot {
     pub fn accept_loss(mut self, report: &mut dyn FnMut(&DataLossReport)) -> Result<(), LifecycleError> {
         for lost in self.streams_with_lost_commits()? {
             let (record, current) = self.load_stream(&lost.name)?;
-            let (holes, _) = JournalRowReader::open(self.journal.path())?.holes(record.id)?;
+            let (holes, _) = self.journal.holes(record.id)?;
             let (repair, loss) =
                 self.run(async |context| plan_repair(context.storage, (&record, &current), (&lost, holes)).await)?;
-            self.journal.repair_loss(record.id, &repair)?;
+            self.journal.apply(Command::RepairLoss { stream: record.id, plan: repair })?;
             report(&loss);
             if current.metadata.retirement.is_none()
                 && let Err(error) = self.publish_through(&lost.name, loss.next_offset)
@@ -358,7 +358,7 @@ impl OfflineDataRoot {
     /// Flushes the stream's journal rows to its table, evicts them from the journal and syncs the metadata copy.
     fn drain_journal(&mut self, record: &JournalStreamMetadata) -> Result<(), LifecycleError> {
         let flushed = self.lake.flush(&record.name)?;
-        self.journal.evict(record.id, flushed.sealed_end)?;
+        self.journal.apply(Command::Evict { stream: record.id, below: flushed.sealed_end })?;
         Ok(self.lake.sync_metadata(&record.name)?)
     }
 
@@ -393,10 +393,12 @@ impl OfflineDataRoot {
             max_row_group_bytes: self.lake.max_row_group_bytes(),
             file_bytes: self.maintenance_settings(load.stream).target_compact_bytes,
             end: record.end_offset,
-            last_ts_us: self.journal.last_ts_us(record.id).unwrap_or(0),
+            last_ts_us: self.journal.last_ts_us(record.id)?.unwrap_or(0),
         };
         let journal = &mut self.journal;
-        let mut committed = |end, ts_us| Ok(journal.advance_end(record.id, end, ts_us).map(|_| ())?);
+        let mut committed = |end, last_ts_us| {
+            Ok(journal.apply(Command::AdvanceEnd { stream: record.id, end, last_ts_us }).map(|_| ())?)
+        };
         let loaded = bulk_load::run_load(&target, load, bytes_total, &mut committed, progress)?;
         // Register the stream for maintenance again, so that the Iceberg commit records the end offset after the bulk
         // load.

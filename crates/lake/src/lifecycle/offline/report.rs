@@ -1,5 +1,7 @@
 //! Stream status reports and one-shot maintenance for offline commands.
 
+use streamcast_journal::{Command, JournalAccess as _};
+
 use super::data_root::OfflineDataRoot;
 use crate::catalog::LogFileListView;
 use crate::lifecycle::error::LifecycleError;
@@ -120,7 +122,7 @@ impl OfflineDataRoot {
             sort_by: live.sort_by.clone().unwrap_or_default(),
             files: known,
         });
-        let rows_end = self.journal.rows_end(&record);
+        let rows_end = self.journal.rows_end(&record)?;
         let backlog = |end: Option<i64>| {
             let end = end.unwrap_or(live.start_offset);
             u64::try_from(rows_end - end).unwrap_or(0)
@@ -169,7 +171,7 @@ impl OfflineDataRoot {
         if !retired {
             self.lake.detect_lost_files(stream)?;
             let flushed = self.lake.flush(stream)?;
-            self.journal.evict(record.id, flushed.sealed_end)?;
+            self.journal.apply(Command::Evict { stream: record.id, below: flushed.sealed_end })?;
             messages.push(format!(
                 "{} rows sealed; everything before offset {} published",
                 flushed.rows, flushed.published_end

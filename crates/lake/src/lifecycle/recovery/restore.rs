@@ -7,7 +7,7 @@
 
 use std::path::{Path, PathBuf};
 
-use streamcast_journal::{DataRootLock, RestoredStreamDescriptor};
+use streamcast_journal::{Command, DataRootLock, RestoredStreamDescriptor};
 use streamcast_proto::{DiagnosticDisplayExt as _, RowErasureRecord, Schema};
 use streamcast_sys::{failpoint, now_us, remove_durable};
 use streamcast_table::{
@@ -257,7 +257,7 @@ pub(crate) async fn restore_stream(
         source,
     })?;
     let first = metadata.sealed_logs.first().map_or(start_offset, |log| log.start_offset);
-    context.journal.adopt(&RestoredStreamDescriptor {
+    context.journal.apply(Command::adopt(RestoredStreamDescriptor {
         name: stream.to_owned(),
         stream_id: metadata.stream_id.clone(),
         log: live.name.clone(),
@@ -270,7 +270,7 @@ pub(crate) async fn restore_stream(
         erasures: recorded.erasures,
         end_offset: next_offset,
         last_ts_us,
-    })?;
+    }))?;
     failpoint("stream recorded in journal");
     // Record the skipped offsets as sealed only after the restore has committed. A broker started after an interrupted
     // restore could assign those offsets, and rows that count as sealed are deleted from the journal.

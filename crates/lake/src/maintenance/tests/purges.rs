@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use streamcast_journal::{AdminCommand, RowErasureOutcome};
+use streamcast_journal::{Command, CommandOutcome, JournalAccess as _, RowErasureOutcome};
 use streamcast_sys::now_us;
 use streamcast_table::{ParquetRowReader, ParquetSource, TableError, TableLayout};
 
@@ -49,13 +49,8 @@ pub(super) fn erase(root: &Path, sort_by: &[&str], offsets: Vec<i64>) {
     let (sender, _done) = unbounded();
     let writer =
         journal.start(Box::new(CountingSink(sender)), Arc::new(BrokerTelemetry::new(1)), None).expect("starts");
-    let (answer, answered) = bounded(1);
-    let command = AdminCommand::new(move |writer_context| {
-        answer.send(writer_context.erase(record.id, &offsets, None, 1)).unwrap_or_default();
-    });
-    writer.sender().send(WriterJob::Admin(command)).expect("runs");
-    let erased = answered.recv_timeout(Duration::from_secs(60)).expect("answered").expect("recorded");
-    assert!(matches!(erased, RowErasureOutcome::Recorded(_)), "{erased:?}");
+    let erased = writer.handle().apply(Command::Erase { stream: record.id, offsets, idempotency_key: None, now_us: 1 });
+    assert!(matches!(erased, Ok(CommandOutcome::Erasure(RowErasureOutcome::Recorded(_)))), "{erased:?}");
     writer.stop(Duration::from_secs(60)).expect("stops");
 }
 

@@ -1,16 +1,16 @@
-//! Journal updates made by a restore or a bulk load: adopting a stream, and advancing its end offset without writing
+//! Commands behind a restore, a bulk load or a repair: adopting a stream, and advancing its end offset without writing
 //! rows.
 
 use rusqlite::{Connection, params};
-use streamcast_proto::{EmptyOffsetRange, JournalStreamMetadata, RowErasureRecord, check_durable_name};
-use streamcast_sys::now_us;
+use serde::{Deserialize, Serialize};
+use streamcast_proto::{EmptyOffsetRange, RowErasureRecord, check_durable_name};
 
-use super::Journal;
+use super::command::CommandContext;
 use crate::error::JournalError;
 use crate::storage::{database, stream_records};
 
-/// State of a stream that was written in another data root, as passed to [`Journal::adopt`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// State of a stream that was written in another data root, as passed to [`Command::adopt`](crate::Command::adopt).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoredStreamDescriptor {
     /// Name of the stream.
     pub name: String,
@@ -39,25 +39,33 @@ pub struct RestoredStreamDescriptor {
     pub last_ts_us: Option<i64>,
 }
 
-impl Journal {
-    /// Records a stream restored from another data root. An existing stream of the same name is replaced if it never
-    /// had a row.
-    ///
-    /// # Errors
-    /// Fails if the name is invalid for a durable stream, if a stream of that name already has rows, or if SQLite
-    /// fails.
-    pub fn adopt(&mut self, adopted: &RestoredStreamDescriptor) -> Result<JournalStreamMetadata, JournalError> {
+/// Input to [`Command::RepairLoss`](crate::Command::RepairLoss): the holes and the end offset with which a stream continues after committed rows
+/// were lost.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataLossRepairPlan {
+    /// Offset ranges that the data loss repair records as holes (offsets without rows), in addition to the stream's
+    /// existing holes.
+    pub holes: Vec<EmptyOffsetRange>,
+    /// Row erasures that account for some of the offset ranges in `holes`.
+    pub erasures: Vec<RowErasureRecord>,
+    /// Offset that the next row will get.
+    pub end_offset: i64,
+    /// Timestamp of the last known row, in microseconds.
+    pub last_ts_us: Option<i64>,
+}
+
+impl CommandContext<'_> {
+    pub(super) fn adopt(&mut self, adopted: &RestoredStreamDescriptor, created_us: i64) -> Result<(), JournalError> {
         check_durable_name(&adopted.name)?;
-        let path = self.path.clone();
-        let fail = |source| JournalError::sql("adopt a stream", &path, source);
-        if let Some(existing) = self.record(&adopted.name)
-            && existing.end_offset > existing.first_offset
-        {
-            return Err(JournalError::StreamExists { name: adopted.name.clone() });
+        let existing = self.view().record(&adopted.name)?;
+        if let Some(existing) = &existing {
+            if existing.end_offset > existing.first_offset {
+                return Err(JournalError::StreamExists { name: adopted.name.clone() });
+            }
+            self.require_unserved(existing.id)?;
         }
-        let transaction = self.connection.transaction().map_err(fail)?;
-        let write = || -> rusqlite::Result<i64> {
-            let id: i64 = transaction.query_row(
+        self.transact("adopt a stream", |transaction| {
+            let id: u32 = transaction.query_row(
                 "INSERT INTO streams (name, log, stream_id, schema, sort_by, exactly_once, first_offset, floor,
                                       end_offset, last_ts_us, created_us)
                  VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11)
@@ -78,7 +86,7 @@ impl Journal {
                     adopted.floor,
                     adopted.end_offset,
                     adopted.last_ts_us,
-                    now_us()
+                    created_us
                 ],
                 |row| row.get(0),
             )?;
@@ -86,74 +94,41 @@ impl Journal {
             // backup.
             transaction.execute("DELETE FROM deleted WHERE stream_id = ?1", [&adopted.stream_id])?;
             write_holes(&transaction, id, &adopted.holes, &adopted.erasures)?;
-            let existing = self.streams.iter().any(|record| i64::from(record.id) == id);
-            if let (false, Ok(id)) = (existing, u32::try_from(id)) {
+            if existing.is_none() {
                 transaction.execute_batch(&database::create_batches(id))?;
             }
-            Ok(id)
-        };
-        write().map_err(fail)?;
-        transaction.commit().map_err(fail)?;
-        self.reload(&adopted.name)
+            Ok(())
+        })
     }
 
-    /// Advances a stream's end offset to `end` after rows were loaded directly into Parquet files. `last_ts_us` is the
-    /// timestamp of the last loaded row. Idempotent: neither value ever decreases.
-    ///
-    /// # Errors
-    /// Fails if the stream is unknown or SQLite fails.
-    pub fn advance_end(
-        &mut self,
-        stream: u32,
-        end: i64,
-        last_ts_us: i64,
-    ) -> Result<JournalStreamMetadata, JournalError> {
-        let name = self.stream_name(stream)?;
-        let fail = |source| JournalError::sql("advance a stream's end offset", &self.path, source);
-        advance_stream_end(&self.connection, stream, end, Some(last_ts_us)).map_err(fail)?;
-        self.reload(&name)
+    pub(super) fn advance_end(&mut self, stream: u32, end: i64, last_ts_us: i64) -> Result<(), JournalError> {
+        self.view().require(stream)?;
+        self.require_unserved(stream)?;
+        self.transact("advance a stream's end offset", |connection| {
+            advance_stream_end(connection, stream, end, Some(last_ts_us))
+        })
     }
 
-    /// Deletes all publisher marks of a stream, so that every publisher restarts at sequence number 1.
-    ///
-    /// # Errors
-    /// Fails if SQLite fails.
-    pub fn clear_marks(&mut self, stream: u32) -> Result<(), JournalError> {
-        let fail = |source| JournalError::sql("clear publisher marks", &self.path, source);
-        self.connection.execute("DELETE FROM marks WHERE stream = ?1", [stream]).map(|_| ()).map_err(fail)
-    }
-
-    pub(crate) fn stream_name(&self, stream: u32) -> Result<String, JournalError> {
-        Ok(self.streams[self.position_of(stream)?].name.clone())
-    }
-
-    /// Refreshes the cached record of a stream from the database.
-    pub(crate) fn reload(&mut self, name: &str) -> Result<JournalStreamMetadata, JournalError> {
-        let found = stream_records::find(&self.connection, &self.path, name)?;
-        let (record, last_ts_us) = found.ok_or(JournalError::UnknownStream { stream: 0 })?;
-        if let Some(ts_us) = last_ts_us {
-            self.last_ts_us.insert(record.id, ts_us);
-        }
-        self.cache_record(record.clone());
-        Ok(record)
+    pub(super) fn repair_loss(&mut self, stream: u32, plan: &DataLossRepairPlan) -> Result<(), JournalError> {
+        self.view().require(stream)?;
+        self.require_unserved(stream)?;
+        self.transact("record lost rows", |connection| {
+            write_holes(connection, stream, &plan.holes, &plan.erasures)?;
+            advance_stream_end(connection, stream, plan.end_offset, plan.last_ts_us)
+        })
     }
 }
 
 /// Raises a stream's end offset and last timestamp; neither ever decreases.
-pub(crate) fn advance_stream_end(
-    connection: &Connection,
-    stream: u32,
-    end: i64,
-    last_ts_us: Option<i64>,
-) -> rusqlite::Result<()> {
+fn advance_stream_end(connection: &Connection, stream: u32, end: i64, last_ts_us: Option<i64>) -> rusqlite::Result<()> {
     let sql = "UPDATE streams SET end_offset = max(end_offset, ?2), last_ts_us = coalesce(max(last_ts_us, ?3), last_ts_us, ?3)
                WHERE id = ?1";
     connection.execute(sql, params![stream, end, last_ts_us]).map(drop)
 }
 
-pub(crate) fn write_holes(
+fn write_holes(
     connection: &Connection,
-    id: i64,
+    id: u32,
     holes: &[EmptyOffsetRange],
     erasures: &[RowErasureRecord],
 ) -> rusqlite::Result<()> {
@@ -176,7 +151,7 @@ mod tests {
     use streamcast_proto::DurableStreamSpec;
 
     use super::*;
-    use crate::{JournalSettings, open_journal};
+    use crate::{Command, JournalAccess as _, JournalSettings, open_journal};
 
     fn adopted(end_offset: i64) -> RestoredStreamDescriptor {
         RestoredStreamDescriptor {
@@ -211,14 +186,18 @@ mod tests {
         };
         let empty = journal.declare(&spec).expect("created");
         // A stream that was created by mistake and has no rows is replaced.
-        let record = journal.adopt(&adopted(1 << 40)).expect("adopt stream");
+        journal.apply(Command::adopt(adopted(1 << 40))).expect("adopt stream");
+        let record = journal.streams().remove(0);
         assert_eq!((record.id, record.end_offset, record.floor), (empty.id, 1 << 40, Some(5)));
         assert_eq!((record.log.as_str(), journal.streams().len()), ("t-v2", 1));
-        journal.adopt(&adopted(7)).expect_err("stream already has rows");
-        let record = journal.advance_end(record.id, (1 << 40) + 3, 70).expect("rename");
-        assert_eq!((record.end_offset, journal.last_ts_us(record.id)), ((1 << 40) + 3, Some(77)));
-        assert_eq!(journal.advance_end(record.id, 4, 80).expect("advance is idempotent").end_offset, (1 << 40) + 3);
-        journal.clear_marks(record.id).expect("clear marks");
+        journal.apply(Command::adopt(adopted(7))).expect_err("stream already has rows");
+        let mut advance = |end, last_ts_us| {
+            journal.apply(Command::AdvanceEnd { stream: record.id, end, last_ts_us }).expect("advance");
+            (journal.streams().remove(0), journal.last_ts_us(record.id).expect("read"))
+        };
+        let (record, last_ts_us) = advance((1 << 40) + 3, 70);
+        assert_eq!((record.end_offset, last_ts_us), ((1 << 40) + 3, Some(77)));
+        assert_eq!(advance(4, 80).0, record, "the end never decreases");
         drop(journal);
         let journal = open_journal(dir.path(), JournalSettings::default()).expect("reopen");
         assert_eq!(journal.streams(), [record]);

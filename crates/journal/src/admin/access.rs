@@ -1,0 +1,146 @@
+//! The blocking interface to a journal, whether or not its writer runs.
+
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+
+use streamcast_proto::{EmptyOffsetRange, JournalStreamMetadata, RowErasureRecord};
+
+use super::command::{Command, CommandOutcome};
+use super::context::AdminJob;
+use super::deletion::DeletedStream;
+use super::erase;
+use super::view::{JournalView, StreamAdminMetadataSnapshot};
+use crate::error::JournalError;
+use crate::storage::{database, holes, stream_records};
+use crate::writer::job::WriterJob;
+use crate::writer::sender::JobSender;
+
+/// Blocking access to a journal: directly through a [`Journal`](crate::Journal), or through the running writer with a
+/// [`JournalHandle`]. Reads see every command that has returned.
+///
+/// # Errors
+/// Every method fails if SQLite fails, and with [`JournalError::Unavailable`] if it needs a writer that has stopped.
+#[expect(clippy::missing_errors_doc, reason = "the errors are documented once, on the trait")]
+pub trait JournalAccess: Send {
+    /// Path of the journal's database file.
+    fn path(&self) -> &Path;
+
+    /// Runs one transaction of `command`. There is no timeout, because the command would still take effect.
+    fn step(&mut self, command: Command) -> Result<CommandOutcome, JournalError>;
+
+    /// Runs a short query between two transactions. On a running writer it delays every commit.
+    fn with_view(&self, query: Box<dyn FnOnce(JournalView<'_>) + Send>) -> Result<(), JournalError>;
+
+    /// Runs all steps of `command`. If one fails, the earlier steps stay committed.
+    fn apply(&mut self, mut command: Command) -> Result<CommandOutcome, JournalError> {
+        loop {
+            match self.step(command)? {
+                CommandOutcome::Continue(next) => command = *next,
+                outcome => return Ok(outcome),
+            }
+        }
+    }
+
+    /// Reads the record of the stream `name`.
+    fn record(&self, name: &str) -> Result<Option<JournalStreamMetadata>, JournalError> {
+        let name = name.to_owned();
+        query(self, move |view| view.record(&name))
+    }
+
+    /// Timestamp of a stream's last row, in microseconds.
+    fn last_ts_us(&self, stream: u32) -> Result<Option<i64>, JournalError> {
+        query(self, move |view| Ok(view.require(stream)?.1))
+    }
+
+    /// Reads the tombstones of all deleted streams that had this name.
+    fn deletions_of(&self, name: &str) -> Result<Vec<DeletedStream>, JournalError> {
+        let name = name.to_owned();
+        query(self, move |view| view.deletions_of(&name))
+    }
+
+    /// Offset after the stream's last row, ignoring trailing holes.
+    fn rows_end(&self, record: &JournalStreamMetadata) -> Result<i64, JournalError> {
+        let (stream, end) = (record.id, record.end_offset);
+        query(self, move |view| {
+            let rows_end = holes::TrailingOffsetHoleCache::default().rows_end(view.connection, stream, end);
+            rows_end.map_err(view.sql_error("find the last row"))
+        })
+    }
+
+    /// Reads the records of all streams in id order.
+    fn streams(&self) -> Result<Vec<JournalStreamMetadata>, JournalError> {
+        let all = scan(self.path(), |view| stream_records::all(view.connection, view.path))?;
+        Ok(all.into_iter().map(|(record, _)| record).collect())
+    }
+
+    /// Reads the validators, hole counts, unpurged erasures and tombstones of all streams.
+    fn recorded(&self) -> Result<StreamAdminMetadataSnapshot, JournalError> {
+        scan(self.path(), |view| view.recorded())
+    }
+
+    /// Reads all holes and erasures of a stream, in order.
+    fn holes(&self, stream: u32) -> Result<(Vec<EmptyOffsetRange>, Vec<RowErasureRecord>), JournalError> {
+        scan(self.path(), |view| {
+            let read = || Ok((holes::all(view.connection, stream)?, erase::all(view.connection, stream)?));
+            read().map_err(view.sql_error("read holes"))
+        })
+    }
+}
+
+/// Runs `work` through [`JournalAccess::with_view`] and returns its result.
+pub(crate) fn query<T: Send + 'static>(
+    journal: &(impl JournalAccess + ?Sized),
+    work: impl FnOnce(JournalView<'_>) -> Result<T, JournalError> + Send + 'static,
+) -> Result<T, JournalError> {
+    let (reply, result) = mpsc::sync_channel(1);
+    journal.with_view(Box::new(move |view| drop(reply.send(work(view)))))?;
+    result.recv().map_err(|_| JournalError::Unavailable)?
+}
+
+/// Runs a query of unbounded size on a snapshot, with its own connection so that it delays no commit.
+fn scan<T>(path: &Path, work: impl FnOnce(JournalView<'_>) -> Result<T, JournalError>) -> Result<T, JournalError> {
+    let fail = |source| JournalError::sql("open a reader", path, source);
+    let mut connection = database::open_reader(path).map_err(fail)?;
+    let snapshot = connection.transaction().map_err(fail)?;
+    work(JournalView { connection: &snapshot, path })
+}
+
+/// Cloneable [`JournalAccess`] to a running writer. It blocks, so it must not be used on a shard or on the writer.
+#[derive(Debug, Clone)]
+pub struct JournalHandle {
+    jobs: JobSender,
+    path: PathBuf,
+}
+
+impl JournalHandle {
+    /// Creates a handle to the writer behind `jobs`, whose database file is `path`.
+    #[must_use]
+    pub fn new(jobs: JobSender, path: PathBuf) -> Self {
+        Self { jobs, path }
+    }
+
+    fn send(&self, job: AdminJob) -> Result<(), JournalError> {
+        self.jobs.send(WriterJob::Admin(job)).map_err(|_| JournalError::Unavailable)
+    }
+}
+
+impl JournalAccess for JournalHandle {
+    fn path(&self) -> &Path {
+        &self.path
+    }
+
+    fn step(&mut self, command: Command) -> Result<CommandOutcome, JournalError> {
+        let (reply, outcome) = mpsc::sync_channel(1);
+        self.send(AdminJob::command(command, move |outcome| drop(reply.send(outcome))))?;
+        outcome.recv().map_err(|_| JournalError::Unavailable)?
+    }
+
+    fn with_view(&self, query: Box<dyn FnOnce(JournalView<'_>) + Send>) -> Result<(), JournalError> {
+        let (reply, done) = mpsc::sync_channel(1);
+        self.send(AdminJob::task(move |writer| {
+            query(**writer);
+            reply.send(()).unwrap_or_default();
+        }))?;
+        done.recv().map_err(|_| JournalError::Unavailable)
+    }
+}
