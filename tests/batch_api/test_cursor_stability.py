@@ -38,23 +38,14 @@ class CursorStabilityTests(ApiCase):
         self.assertEqual((answer.status, answer.json["erased"]), (200, len(victims)), answer.body)
         self.log = [one for one in self.log if one not in victims]
 
-    def check_cursor(self, cursor: str, floor: int) -> bool:
-        """Asserts that `cursor` reads all later rows with unchanged ids and cursors, or that it has expired and the suggested cursor
-        reads all rows from `floor` on. Returns whether it has expired.
-        """
-        first = self.api.read("t", after=cursor)
+    def check_cursor(self, cursor: str) -> None:
+        """Asserts that `cursor` reads all later rows with unchanged ids and cursors."""
         boundary = self.cursors[cursor]
-        expired = first.code == (410, "cursor_expired")
-        if expired:
-            earliest = first.json["error"]["details"]["earliest"]
-            self.assertLess(boundary, floor, "a cursor at a retained row was rejected")
-            cursor, boundary = earliest, floor
         found = self.api.everything("t", after=cursor, limit=random.choice([7, 1000]))
         self.assertEqual([(one["offset"], one["entry"]["id"]) for one in found], [one for one in self.log if one[0] >= boundary])
         for one in found:
             self.assertEqual(one["id"], self.entries[one["offset"]])
             self.assertEqual(self.cursors[one["cursor"]], one["offset"] + 1)
-        return expired
 
     async def test_cursors_survive_flush_eviction_kill_and_migration(self):
         seed = random.randrange(1 << 30)
@@ -72,20 +63,16 @@ class CursorStabilityTests(ApiCase):
                 elif move != "nothing":
                     await self.offline("flush", "t", *(["--evict"] if move == "evict" else []))
                 for cursor in some(rng, self.cursors, 8):
-                    self.assertFalse(self.check_cursor(cursor, 0), "retention dropped no rows")
-        # A migration starts a new log. Rows of the previous log can only be read from its table.
+                    self.check_cursor(cursor)
         before = dict(self.cursors)
         await self.migrate()
         self.insert(5)
-        floor = self.log[-5][0]
-        accepted = [self.check_cursor(cursor, floor) for cursor in some(rng, before, 12)]
-        print(f"(seed {seed}, {len(before)} cursors, {sum(accepted)} of {len(accepted)} are behind the migration)", end=" ")
-        for cursor in set(self.cursors) - set(before):
-            self.check_cursor(cursor, floor)
+        for cursor in [*some(rng, before, 12), *(set(self.cursors) - set(before))]:
+            self.check_cursor(cursor)
         self.insert(3)
         self.erase(self.log[-2:-1])
         for cursor in some(rng, self.cursors, 12):
-            self.check_cursor(cursor, floor)
+            self.check_cursor(cursor)
 
     async def migrate(self) -> None:
         wider = self.broker.home / "wider.json"

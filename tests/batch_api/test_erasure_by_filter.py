@@ -53,7 +53,7 @@ class FilterErasureTests(ApiCase):
         self.broker.config["streams"] = [stream("t", WIDER)]
         await self.offline("migrate", "t", "--schema", str(wider))
         self.insert("b", "c")
-        self.assertEqual([entry["entry"]["id"] for entry in self.api.everything("t")], [6, 7])
+        self.assertEqual([entry["entry"]["id"] for entry in self.api.everything("t")], [1, 3, 5, 6, 7])
         # The finished log lacks this column, so it counts as null there.
         self.erase(1, more=None, id=[3, 99])
         self.erase(3, name="b")

@@ -31,7 +31,7 @@ class FinishedLogTests(ApiCase):
         await self.migrate()
         self.api.insert("t", [{"id": 3, "price": 1}])
         self.assertEqual([entry["offset"] for entry in self.api.everything("t", after=self.made["committedCursor"])], [4])
-        self.assertEqual(self.api.read("t", after=self.made["startCursor"]).code, (410, "cursor_expired"))
+        self.assertEqual([entry["offset"] for entry in self.api.everything("t", after=self.made["startCursor"])], [2, 4])
 
     async def test_cursor_expired_error_gives_usable_earliest_cursor(self):
         await self.migrate()

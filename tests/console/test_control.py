@@ -95,7 +95,7 @@ class Control(Page):
             broker.insert("only", [{"code": "second"}])
             expect(page.locator("#tail-table")).to_contain_text("second")
             self.assertEqual([row["code"] for row in self.rows(page)], ["second"])
-            page.locator("#browse-first").click()
+            page.locator("#browse-last").click()
             expect(page.locator("#browse-table")).to_contain_text("second")
             page.locator("#publish-button").click()
             expect(page.locator("#publish-replies")).to_contain_text("stored at offset")

@@ -318,14 +318,12 @@ class History(Page):
             page.locator("#browse-first").click()
             self.status(page, "offsets 41 to 50")
 
-    def test_latest_page_starts_at_the_current_log_after_a_migration(self):
+    def test_latest_page_and_recent_rows_cross_a_migration(self):
         with self.page(strict=False) as page:
             self.select_stream(page, "moved")
-            self.status(page, "^1 row, .* \\(latest\\)$")
-            expect(page.locator("#browse-previous")).to_be_disabled()
+            self.status(page, "offsets 22 to 121 \\(latest\\)$")
             page.locator("#tail-from").select_option("recent")
-            expect(page.locator("#tail-status")).to_contain_text("earliest replayable offset")
-            self.assertEqual([row["kind"] for row in self.rows(page)], ["new"])
+            expect(page.locator("#tail-table tbody tr td:nth-child(3)")).to_have_text([str(number) for number in range(121, 21, -1)])
 
     def test_recent_rows_span_the_offset_gap_of_a_restore(self):
         source, restored = Broker(BINARY, CONFIG), Broker(BINARY, CONFIG)

@@ -137,7 +137,7 @@ async def check_serving(sandbox: Sandbox, schema, published, retired=False, ahea
         else:
             row = {"id": 900} | ({"price": 1.5} if "price" in schema["properties"] else {})
             subprocess.run([BINARY, "publish", "--quiet", uri], input=json.dumps(row) + "\n", text=True, check=True, timeout=60)
-        first = max(sandbox.logs()[-1]["start_offset"], 1) + ahead
+        first = max(sandbox.logs()[0]["start_offset"], 1) + ahead
         lines = subprocess.run(
             [BINARY, "subscribe", uri, "--offset", "0", "--limit", "1"], capture_output=True, text=True, timeout=60
         ).stdout
@@ -178,7 +178,7 @@ class CommandCase:
     """A lifecycle command with its initial state and its expected result."""
 
     schema, published, retired = A, False, False
-    # Number of offsets without rows at the start of the last log.
+    # Number of offsets without rows at the start of the first log.
     ahead = 0
 
     def __init__(self, sandbox: Sandbox):
@@ -431,7 +431,7 @@ class Purge(CommandCase):
 class PurgeSealedLog(Purge):
     """A purge in a sealed log, which must also update the row count in the manifest."""
 
-    schema, published, ahead = B, True, 1
+    schema, published = B, True
 
     def erase(self):
         call(*Migrate.command(self))

@@ -128,7 +128,6 @@ async def restore_and_continue(scratch):
     await server.start()
     import streamcast as sc
 
-    # The tables now span the offset gap, which a replay cannot cross, so the client must catch up from them.
     uri = f"ws://127.0.0.1:{server.port}/r"
     async with sc.connect(uri, offset=1, catch_up=True) as sub:
         got = [await asyncio.wait_for(sub.recv(), 30) for _ in range(45)]

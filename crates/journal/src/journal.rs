@@ -322,6 +322,7 @@ pub(super) fn init_row_counters(
     counters.lake.set_evicted_end(first.unwrap_or(record.end_offset));
     let rows_end = holes::TrailingOffsetHoleCache::default().rows_end(connection, record.id, record.end_offset)?;
     counters.note_erased_tail(rows_end, record.end_offset);
+    counters.set_offset_gaps(holes::gaps(connection, record.id)?);
     counters.gap_end.store(holes::gap_end(connection, record.id)?, std::sync::atomic::Ordering::Relaxed);
     Ok(())
 }

@@ -22,8 +22,10 @@ use streamcast_sys::{BrokerTelemetry, LogRateLimiter, ShardCounters, WebSocketCl
 use crate::filter_budget::FilterMemoryBudget;
 use crate::grants::ConnectionGrantTable;
 use crate::hub::{ShardSubscriptionStatus, StreamFanoutHub};
+use crate::inspection::DropLogLimiter;
 use crate::job_batch::WriterJobBatch;
 use crate::message::{GlobalConnectionId, LIVE_ORIGIN_NONE, SessionInboxMessage};
+use crate::metrics::close_cause;
 use crate::publisher::PublisherSession;
 use crate::stream_table::{ServedStream, ServedStreamsSnapshot, SharedServedStreams};
 use crate::subscriber::{STALL_TIMEOUT, SubscriberSession};
@@ -107,6 +109,7 @@ pub struct PubSubSessionHandler {
     pub(super) conflated_bytes: u64,
     /// Rate limiter for the warning that a subscriber closed with WebSocket code 1009 (message too big).
     too_large_log: LogRateLimiter,
+    pub(super) drop_log: DropLogLimiter,
     job_batch: WriterJobBatch,
 }
 
@@ -131,6 +134,7 @@ impl PubSubSessionHandler {
             stopping: false,
             grants: ConnectionGrantTable::default(),
             too_large_log: LogRateLimiter::default(),
+            drop_log: DropLogLimiter::default(),
             backpressured_streams: Vec::new(),
             conflated_bytes: 0,
         };
@@ -374,21 +378,6 @@ impl PubSubSessionHandler {
     }
 }
 
-fn close_cause(ended: DisconnectCause) -> WebSocketCloseCause {
-    match ended {
-        DisconnectCause::Peer | DisconnectCause::HandedOff => WebSocketCloseCause::Peer,
-        DisconnectCause::TimedOut => WebSocketCloseCause::Keepalive,
-        DisconnectCause::Closed(1011) => WebSocketCloseCause::Failed,
-        DisconnectCause::Closed(1001) => WebSocketCloseCause::Stopping,
-        DisconnectCause::Closed(1013) => WebSocketCloseCause::Unfinished,
-        DisconnectCause::Closed(4409) => WebSocketCloseCause::Superseded,
-        DisconnectCause::Closed(4429) => WebSocketCloseCause::TooSlow,
-        DisconnectCause::Closed(1002 | 1007 | 1009) => WebSocketCloseCause::Protocol,
-        DisconnectCause::Closed(code) if code >= 4400 => WebSocketCloseCause::Refused,
-        DisconnectCause::Closed(_) => WebSocketCloseCause::Peer,
-    }
-}
-
 impl App for PubSubSessionHandler {
     type Session = ConnectionSession;
     type Remote = SessionInboxMessage;
@@ -551,6 +540,7 @@ impl App for PubSubSessionHandler {
             SessionInboxMessage::CapacityAvailable { stream } => self.retry_waiting_publishers(engine, stream),
             SessionInboxMessage::Resolved { conn, resolution } => self.on_resolved(engine, conn, resolution),
             SessionInboxMessage::Page { conn, page } => self.on_page(engine, conn, page),
+            SessionInboxMessage::Query(query) => self.answer(engine, query),
             SessionInboxMessage::StopPublishers { stream, done } => {
                 self.stop_publishers(engine, stream);
                 drop(done);

@@ -55,6 +55,11 @@ impl ConnectionGrantTable {
         })
     }
 
+    /// Returns the name of the connection's principal, or `None` without a policy.
+    pub(super) fn principal(&self, id: ConnId) -> Option<&str> {
+        Some(self.by_conn.get(&id)?.grant.principal.name())
+    }
+
     /// Removes the grant of a closed connection.
     pub(super) fn remove(&mut self, id: ConnId) {
         if let Some(expires_at) = self.by_conn.remove(&id).and_then(|tracked| tracked.expires_at) {

@@ -144,8 +144,8 @@ pub(super) struct StreamFanoutHub {
     /// receiving the stream's commits: replaying subscribers need the frontier, and closing ones must learn of erased
     /// rows.
     pub(super) subscribers: BTreeSet<ConnId>,
-    /// Subscribers that were switched from live delivery back to replay. Entries may be up to a second stale.
-    pub(super) demoted: BTreeSet<ConnId>,
+    /// Subscribers that are replaying stored rows. Entries may be up to a second stale.
+    pub(super) replaying: BTreeSet<ConnId>,
     /// Publishers waiting for writer queue capacity, or for fan-out backpressure to lift.
     pub(super) waiting_publishers: VecDeque<ConnId>,
     /// Bytes appended to the stream's feeds since the last [backpressure](super::backpressure) check.
@@ -180,7 +180,7 @@ impl StreamFanoutHub {
             frontier: None,
             waiting: Vec::new(),
             subscribers: BTreeSet::new(),
-            demoted: BTreeSet::new(),
+            replaying: BTreeSet::new(),
             waiting_publishers: VecDeque::new(),
             unchecked_bytes: 0,
             feed: None,
@@ -401,13 +401,13 @@ impl StreamFanoutHub {
         outcome
     }
 
-    /// Lag of the slowest subscriber: in frames on a feed, or in rows if it was switched back to replay.
+    /// Lag of the slowest subscriber: in frames on a feed, or in rows if it is replaying.
     pub(super) fn measure_lag(&mut self, engine: &mut PubSubShardEngine) -> i64 {
         let mut lag = self.feeds().map(|feed| engine.lag_frames(feed)).max().unwrap_or(0) as i64;
-        let frontier = self.frontier.unwrap_or(0);
-        self.demoted.retain(|id| {
+        let (frontier, counters) = (self.frontier.unwrap_or(0), &self.stream.counters);
+        self.replaying.retain(|id| {
             let Some(ConnectionSession::Subscriber(session)) = engine.session(*id) else { return false };
-            session.replay_offset().inspect(|next| lag = lag.max(frontier - next)).is_some()
+            session.replay_offset().inspect(|next| lag = lag.max(counters.rows_between(*next, frontier))).is_some()
         });
         lag
     }

@@ -44,6 +44,7 @@ mod filter_budget;
 mod grants;
 mod greeting;
 mod hub;
+mod inspection;
 mod job_batch;
 mod message;
 mod metrics;
@@ -56,6 +57,7 @@ mod tls;
 pub use app::{ConnectionSession, PubSubSessionHandler, SessionDependencies};
 pub use erasure::HighestErasedOffset;
 pub use grants::attach_grant;
+pub use inspection::{ConnectionQuery, ConnectionRole, ConnectionSummary};
 pub use message::{GlobalConnectionId, LIVE_ORIGIN_NONE, NonDurableRowBatch, SessionInboxMessage, send_commit};
 pub use publisher::PublisherSession;
 pub use stream_table::{

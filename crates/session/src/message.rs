@@ -6,6 +6,8 @@ use streamcast_journal::{AppendOutcome, ReplayPage};
 use streamcast_proto::{EncodedFrameBatch, ReplayDecision, RowBatch};
 use streamcast_shards::{ConnId, ShardCommand, ShardInboxSender};
 
+use crate::inspection::ConnectionQuery;
+
 /// Identifies a connection across all shards of the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GlobalConnectionId {
@@ -27,6 +29,21 @@ impl GlobalConnectionId {
     #[must_use]
     pub fn from_word(word: u64) -> Self {
         Self { shard: (word >> 56) as usize, conn: ConnId::from_word(word) }
+    }
+
+    /// Parses an id in the form that `Display` writes.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let (shard, rest) = text.split_once('-')?;
+        let (index, generation) = rest.split_once('-')?;
+        let conn = ConnId { index: index.parse().ok()?, generation: generation.parse().ok()? };
+        Some(Self { shard: shard.parse().ok()?, conn })
+    }
+}
+
+impl std::fmt::Display for GlobalConnectionId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}-{}-{}", self.shard, self.conn.index, self.conn.generation)
     }
 }
 
@@ -132,6 +149,8 @@ pub enum SessionInboxMessage {
         /// The replayed rows as WebSocket frames, or the error from reading them.
         page: ReplayPage,
     },
+    /// A request to list, measure or close connections.
+    Query(ConnectionQuery),
     /// Stop accepting rows, and close publishers once their accepted frames are answered.
     StopPublishers {
         /// Index of the stream, or `None` for all streams.
@@ -190,6 +209,7 @@ mod tests {
         for (shard, index, generation) in [(0, 0, 1), (255, (1 << 28) - 1, (1 << 28) - 1), (3, 70_000, 5)] {
             let token = GlobalConnectionId { shard, conn: ConnId { index, generation } };
             assert_eq!(GlobalConnectionId::from_word(token.to_word()), token);
+            assert_eq!(GlobalConnectionId::parse(&token.to_string()), Some(token));
         }
     }
 

@@ -3,10 +3,29 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use streamcast_shards::DisconnectCause;
+use streamcast_sys::WebSocketCloseCause;
+
 use crate::app::{PubSubSessionHandler, PubSubShardEngine};
 
 /// A loop iteration longer than this is counted as a stall.
 const STALL_THRESHOLD: Duration = Duration::from_millis(10);
+
+/// Returns the cause under which a closed connection is counted.
+pub(super) fn close_cause(ended: DisconnectCause) -> WebSocketCloseCause {
+    match ended {
+        DisconnectCause::Peer | DisconnectCause::HandedOff => WebSocketCloseCause::Peer,
+        DisconnectCause::TimedOut => WebSocketCloseCause::Keepalive,
+        DisconnectCause::Closed(1011) => WebSocketCloseCause::Failed,
+        DisconnectCause::Closed(1001) => WebSocketCloseCause::Stopping,
+        DisconnectCause::Closed(1013) => WebSocketCloseCause::Unfinished,
+        DisconnectCause::Closed(4409) => WebSocketCloseCause::Superseded,
+        DisconnectCause::Closed(4429) => WebSocketCloseCause::TooSlow,
+        DisconnectCause::Closed(1002 | 1007 | 1009) => WebSocketCloseCause::Protocol,
+        DisconnectCause::Closed(code) if code >= 4400 => WebSocketCloseCause::Refused,
+        DisconnectCause::Closed(_) => WebSocketCloseCause::Peer,
+    }
+}
 
 impl PubSubSessionHandler {
     /// Publishes the shard's metrics at the end of a loop iteration that took `busy_time`.

@@ -63,6 +63,8 @@ pub struct ServedStream {
     pub created_us: i64,
     /// First offset of the current log, if the stream has been migrated.
     pub floor: Option<i64>,
+    /// Offset from which all rows fit `schema`, if rows from before a migration may not.
+    pub first_offset_fitting: Option<i64>,
     /// URIs of the stream's metadata file (the unversioned copy) and of its `version-hint.text`.
     pub metadata: Option<(String, String)>,
     /// Publishing, replay and backpressure settings.

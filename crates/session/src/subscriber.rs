@@ -122,6 +122,11 @@ impl SubscriberSession {
         &self.stream
     }
 
+    /// The subscriber's `where` filter as JSON text.
+    pub(super) fn filter_text(&self) -> Option<&str> {
+        self.filter.as_deref()
+    }
+
     /// Close reason for dropping this subscriber as too slow.
     pub(super) fn too_slow(&self) -> WebSocketCloseReason {
         WebSocketCloseReason::TooSlow { backlog: u64::from(self.stream.settings.max_backlog_frames) }
@@ -234,7 +239,6 @@ impl PubSubSessionHandler {
                 OffsetQueryParam::BeyondI64(digits) => ReplayStartPosition::BeyondI64(digits),
             },
             frontier,
-            floor: stream.floor,
             max_replay: stream.settings.max_replay,
         };
         let inbox = self.context.inboxes[self.context.shard].clone();
@@ -309,6 +313,7 @@ impl PubSubSessionHandler {
         let feed = hub.feed(engine, &selector);
         engine.subscribe(id, feed, !empty);
         if !empty {
+            hub.replaying.insert(id);
             self.next_page(engine, id);
         }
     }
@@ -328,6 +333,7 @@ impl PubSubSessionHandler {
             let reason = session.too_slow();
             if !std::mem::replace(&mut session.is_dropped, true) {
                 self.count_closed(WebSocketCloseCause::TooSlow);
+                self.log_slow_subscriber(engine, id);
             }
             engine.drop_lagging(lagging, reason.code(), &reason.reason());
         }
@@ -426,7 +432,7 @@ impl PubSubSessionHandler {
         // End the replay no earlier than its start offset `next`. That offset can exceed the stream's frontier (its end
         // offset on this shard) if a conflated feed ran out of memory midway through an append.
         session.phase = SubscriberPhase::Replay(ReplayCursor::new(next, frontier.max(next)));
-        self.hubs[session.stream.index as usize].demoted.insert(id);
+        self.hubs[session.stream.index as usize].replaying.insert(id);
         self.next_page(engine, id);
     }
 }

@@ -17,6 +17,7 @@ mod failpoints;
 mod pem;
 mod runtime;
 mod shared_core;
+mod subscriber_lag;
 mod telemetry;
 mod throttling;
 mod tls_roots;

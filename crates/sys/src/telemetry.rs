@@ -9,6 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use crate::subscriber_lag::SubscriberLagState;
+
 /// Log lines dropped because standard error did not accept them. A static, because logging starts before the broker.
 pub static LOST_LOG_LINES_TOTAL: AtomicU64 = AtomicU64::new(0);
 
@@ -188,9 +190,8 @@ pub struct StreamCounters {
     /// Largest subscriber lag in frames since the console last sampled it. Shards raise it with `fetch_max`; the
     /// console resets it with `swap(0)`.
     pub peak_lag_frames: AtomicI64,
-    /// Largest subscriber lag in frames, for the current and the previous refresh interval of the console display.
-    /// Shards sample the lag only once per second, so a single interval may have no sample.
-    sampled_lag: [AtomicI64; 2],
+    /// Inputs for computing subscriber lag, and its recent samples.
+    pub(crate) lag: SubscriberLagState,
     /// Metrics of the stream's Parquet files and Iceberg table.
     pub lake: StreamTableMetrics,
 }
@@ -328,21 +329,9 @@ impl StreamCounters {
             refused_frames_total: AtomicU64::new(0),
             queued_rows: AtomicI64::new(0),
             peak_lag_frames: AtomicI64::new(0),
-            sampled_lag: Default::default(),
+            lag: SubscriberLagState::default(),
             lake: StreamTableMetrics::default(),
         }
-    }
-
-    /// Records a shard's periodic sample of its slowest subscriber's lag.
-    pub fn note_lag(&self, frames: i64) {
-        self.sampled_lag[0].fetch_max(frames, Relaxed);
-    }
-
-    /// Returns the largest subscriber lag in frames since the last call, and resets it. A lag recorded with
-    /// [`Self::note_lag`] is reported by two consecutive calls.
-    pub fn take_lag(&self) -> i64 {
-        let sampled = self.sampled_lag[0].swap(0, Relaxed);
-        self.peak_lag_frames.swap(0, Relaxed).max(sampled).max(self.sampled_lag[1].swap(sampled, Relaxed))
     }
 
     /// Records that the offsets in `rows_end..end`, at the end of the stream, were erased or skipped.

@@ -125,6 +125,22 @@ impl<S> ShardEngine<S> {
         followed.map(|feed| feed.ring.retained_frames()).max().unwrap_or(0)
     }
 
+    /// Returns how many frames of its feed a subscriber has not been sent, or `None` if it is not subscribed.
+    #[must_use]
+    pub fn unsent_frames(&self, id: ConnId) -> Option<usize> {
+        let (feed, slot) = self.conn(id)?.subscription?;
+        let feed = &self.feeds[feed as usize];
+        Some(feed.ring.lag_frames(feed.slots[slot as usize].position))
+    }
+
+    /// Calls `read` with the first whole frame of its feed that a subscriber has not been sent, if there is one. For a
+    /// compressed feed, passes a prefix of the uncompressed frame.
+    pub fn with_unsent_frame<R>(&self, id: ConnId, read: impl FnOnce(&[u8]) -> R) -> Option<R> {
+        let (feed, slot) = self.conn(id)?.subscription?;
+        let feed = &self.feeds[feed as usize];
+        feed.with_next_frame(feed.slots[slot as usize].position, read)
+    }
+
     /// Returns the bytes of its feed that the shard could send to a subscriber now; `None` if the connection is not
     /// subscribed, is still replaying, or has a full socket.
     #[must_use]

@@ -111,9 +111,7 @@ impl<S> ShardEngine<S> {
     /// sent, if any; for a compressed feed, only that frame's uncompressed prefix.
     pub fn leave(&mut self, id: ConnId) -> Option<Vec<u8>> {
         self.finish_partial_frame(id);
-        let (feed, slot) = self.conn(id)?.subscription?;
-        let found = &self.feeds[feed as usize];
-        let frame = found.with_next_frame(found.slots[slot as usize].position, <[u8]>::to_vec);
+        let frame = self.with_unsent_frame(id, <[u8]>::to_vec);
         self.unsubscribe(id);
         frame
     }

@@ -275,6 +275,7 @@ pub(crate) fn served(
         first_offset: record.map_or(FIRST_OFFSET, |record| record.first_offset),
         created_us: record.map_or(0, |record| record.created_us),
         floor: record.and_then(|record| record.floor),
+        first_offset_fitting: parts.metadata.as_ref().and_then(|metadata| metadata.first_offset_fitting),
         retired: parts.metadata.as_ref().and_then(|metadata| metadata.retired),
         metadata: parts.metadata.map(|metadata| metadata.uris),
         settings,

@@ -26,6 +26,8 @@ pub(crate) struct StreamMetadataSummary {
     pub(crate) uris: (String, String),
     /// Retirement time in Unix microseconds and the final end offset, if the stream is retired.
     pub(crate) retired: Option<(i64, i64)>,
+    /// Offset from which all rows fit the current schema, if earlier rows may not.
+    pub(crate) first_offset_fitting: Option<i64>,
 }
 
 /// The configuration needed to write one stream's metadata and register the stream for Parquet and Iceberg maintenance.
@@ -71,6 +73,7 @@ impl StreamMaintenanceRegistrar<'_> {
         })?;
         Ok(StreamMetadataSummary {
             uris: metadata_uris(self.root, &metadata),
+            first_offset_fitting: metadata.first_offset_fitting(schema),
             retired: metadata.retirement.map(|retirement| (retirement.at, retirement.end_offset)),
         })
     }

@@ -26,6 +26,12 @@ pub trait RowArchive: Send + Sync {
     /// Fails if the archive cannot be queried.
     fn range_at_or_above(&self, stream: u32, offset: i64) -> Result<Option<(i64, i64)>, ArchiveReadError>;
 
+    /// Returns a value that changes whenever the encoding of the stream's archived rows may change, as in a migration.
+    /// Pages cached under another value are not reused.
+    fn generation(&self, _stream: u32) -> i64 {
+        0
+    }
+
     /// Whether rows from `offset` on are in remote storage, where a read can block indefinitely.
     fn is_remote(&self, stream: u32, offset: i64) -> bool {
         let _ = (stream, offset);

@@ -67,6 +67,8 @@ pub(crate) fn explain_deleted_stream(connection: &Connection, stream: u32, error
 /// The parameters of a [`ReplayPageRequest`](crate::ReplayPageRequest), without its reply callback.
 pub(crate) struct ReplayPageQuery<'a> {
     pub stream: u32,
+    /// The stream's [`RowArchive::generation`].
+    pub generation: i64,
     pub from: i64,
     pub until: i64,
     pub max_bytes: usize,
@@ -139,8 +141,8 @@ impl LogOffsetLookup for ReplayStartOffsetLookup<'_> {
         Ok(holes::count_between(self.connection, self.stream, offset, frontier)?)
     }
 
-    fn is_erased(&mut self, offset: i64) -> Result<bool, PageReadError> {
-        Ok(holes::is_erased(self.connection, self.stream, offset)?)
+    fn follows_lost_row(&mut self, offset: i64) -> Result<bool, PageReadError> {
+        Ok(holes::follows_lost_row(self.connection, self.stream, offset)?)
     }
 }
 

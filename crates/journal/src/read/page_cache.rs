@@ -46,6 +46,7 @@ const THROTTLE_INTERVAL_BYTES: usize = 4 << 10;
 /// A cached replay page: the WebSocket frames of all rows at offsets `[from, next)` of one stream.
 struct CachedReplayPage {
     stream: u32,
+    generation: i64,
     from: i64,
     next: i64,
     frames: Vec<u8>,
@@ -142,14 +143,22 @@ impl ReplayPageCache {
 
     fn add(
         &self,
-        &ReplayPageQuery { stream, from, .. }: &ReplayPageQuery<'_>,
+        &ReplayPageQuery { stream, generation, from, .. }: &ReplayPageQuery<'_>,
         next: i64,
         frames: Vec<u8>,
         bounds: Vec<u32>,
     ) -> Arc<CachedReplayPage> {
         let read_at = Instant::now();
-        let cached =
-            Arc::new(CachedReplayPage { stream, from, next, frames, read_at, bounds, value_index: Mutex::default() });
+        let cached = Arc::new(CachedReplayPage {
+            stream,
+            generation,
+            from,
+            next,
+            frames,
+            read_at,
+            bounds,
+            value_index: Mutex::default(),
+        });
         let mut pages = self.pages();
         pages.charged_bytes += cached.charged_bytes();
         pages.list.push_back(Arc::clone(&cached));
@@ -158,10 +167,10 @@ impl ReplayPageCache {
         cached
     }
 
-    /// Finds a cached replay page of `stream` that contains `offset`, preferring the one with the highest end offset.
-    fn find(&self, stream: u32, offset: i64, is_filtered: bool) -> Option<Arc<CachedReplayPage>> {
+    /// Finds a cached replay page of the query's stream that contains `offset`, preferring the one with the highest end offset.
+    fn find(&self, query: &ReplayPageQuery<'_>, offset: i64, is_filtered: bool) -> Option<Arc<CachedReplayPage>> {
         let contains_offset = |page: &&Arc<CachedReplayPage>| {
-            page.stream == stream
+            (page.stream, page.generation) == (query.stream, query.generation)
                 && (page.from..page.next).contains(&offset)
                 && !(is_filtered && page.bounds.is_empty())
         };
@@ -183,11 +192,11 @@ impl ReplayPageCache {
         connection: &Connection,
         query: &ReplayPageQuery<'_>,
     ) -> rusqlite::Result<Option<ReplayPage>> {
-        let &ReplayPageQuery { stream, from, until, max_bytes, .. } = query;
+        let &ReplayPageQuery { from, until, max_bytes, .. } = query;
         if !is_unfiltered(query) {
             return Ok(None);
         }
-        let Some(cached) = self.find(stream, from, false) else { return Ok(None) };
+        let Some(cached) = self.find(query, from, false) else { return Ok(None) };
         let Some(valid_until) = valid_until(connection, query)? else { return Ok(None) };
         let (frames, rows) = cached.slice(from, valid_until, max_bytes);
         let next = from + i64::from(rows);
@@ -203,11 +212,11 @@ impl ReplayPageCache {
         query: &ReplayPageQuery<'_>,
         read: Option<impl FnOnce(&ReplayPageQuery<'_>) -> Result<Option<ReplayPage>, PageReadError>>,
     ) -> Result<Option<ReplayPage>, PageReadError> {
-        let &ReplayPageQuery { stream, from, until, max_bytes, budget: None, filter: Some(filter) } = query else {
+        let &ReplayPageQuery { from, until, max_bytes, budget: None, filter: Some(filter), .. } = query else {
             return Ok(None);
         };
         let Some(predicate) = filter.predicate() else { return Ok(None) };
-        let mut found = self.find(stream, from, true);
+        let mut found = self.find(query, from, true);
         if found.is_none() && read.is_none() {
             return Ok(None);
         }
@@ -249,7 +258,7 @@ impl ReplayPageCache {
             scanned_bytes.update(|bytes| bytes + 16 * predicate.key().len());
             throttle();
             found = (next < valid_until && scanned_bytes.get() < MAX_SCANNED_BYTES)
-                .then(|| self.find(stream, next, true))
+                .then(|| self.find(query, next, true))
                 .flatten();
         }
         if is_shared {
@@ -308,7 +317,15 @@ mod tests {
     }
 
     fn query((from, rows, max_bytes): (i64, i64, usize)) -> ReplayPageQuery<'static> {
-        ReplayPageQuery { stream: 1, from, until: (from + rows).min(31), max_bytes, budget: None, filter: None }
+        ReplayPageQuery {
+            stream: 1,
+            generation: 0,
+            from,
+            until: (from + rows).min(31),
+            max_bytes,
+            budget: None,
+            filter: None,
+        }
     }
 
     fn read(connection: &Connection, query: &ReplayPageQuery<'_>) -> ReplayPage {
@@ -379,6 +396,7 @@ mod tests {
         assert_eq!(gets(&all), Some(read(&connection, &all)));
         connection.execute("INSERT INTO streams VALUES (2)", []).expect("inserted");
         assert_eq!(gets(&ReplayPageQuery { stream: 2, ..all }), None);
+        assert_eq!(gets(&ReplayPageQuery { generation: 1, ..all }), None);
         assert_eq!(gets(&ReplayPageQuery { filter: Some(&(Arc::new(|_: &[u8]| false) as _)), ..all }), None);
         connection.execute("DELETE FROM streams", []).expect("deleted");
         assert_eq!(gets(&all), None);
@@ -391,8 +409,15 @@ mod tests {
         let cached_bytes = || telemetry.writer.replay_cache_bytes.load(Relaxed) as usize;
         for (page_bytes, max_pages) in [(1 << 20, 16), (10, 1_024)] {
             for from in 0..2 * max_pages as i64 {
-                let query =
-                    ReplayPageQuery { stream: 1, from, until: i64::MAX, max_bytes: 1, budget: None, filter: None };
+                let query = ReplayPageQuery {
+                    stream: 1,
+                    generation: 0,
+                    from,
+                    until: i64::MAX,
+                    max_bytes: 1,
+                    budget: None,
+                    filter: None,
+                };
                 cache.insert(
                     &query,
                     &ReplayPage::Rows { frames: vec![0; page_bytes], rows: 1, next: from + 1, done: false },

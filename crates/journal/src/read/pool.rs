@@ -426,7 +426,8 @@ impl ReaderThread {
     /// reader thread forwards the request to the object store reader threads instead.
     fn read_page(&mut self, request: ReplayPageRequest, has_peers: bool) {
         let ReplayPageRequest { stream, from, until, max_bytes, budget, .. } = request;
-        let query = page::ReplayPageQuery { stream, from, until, max_bytes, budget, filter: request.filter.as_ref() };
+        let (generation, filter) = (self.archive.generation(stream), request.filter.as_ref());
+        let query = page::ReplayPageQuery { stream, generation, from, until, max_bytes, budget, filter };
         let (archive, cache, waiting) = (Arc::clone(&self.archive), Arc::clone(&self.cache), Arc::clone(&self.waiting));
         let local_only = self.remote_sender.is_some();
         let page = self.with_connection(stream, |connection| {

@@ -78,13 +78,40 @@ pub(crate) fn count_between(connection: &Connection, stream: u32, start: i64, en
     statement.query_row(params![stream, start, end], |row| row.get::<_, i64>(0).map(|sum| sum.max(0) as u64))
 }
 
-/// Whether `offset` is in a hole created by an erasure.
-pub(crate) fn is_erased(connection: &Connection, stream: u32, offset: i64) -> rusqlite::Result<bool> {
+/// Minimum length of an offset gap: a hole that a restore or `accept-loss` adds so that no offset is assigned twice.
+/// The Python server's gaps are this long, and this broker's are longer.
+const MIN_GAP_OFFSETS: i64 = 1 << 20;
+
+/// Returns the hole that contains `offset`, unless an erasure created it.
+fn skipped_range(connection: &Connection, stream: u32, offset: i64) -> rusqlite::Result<Option<Range<i64>>> {
     let mut statement = connection.prepare_cached(
-        "SELECT end_offset > ?2 AND marker IS NOT NULL FROM skipped WHERE stream = ?1 AND first_offset <= ?2
-         ORDER BY first_offset DESC LIMIT 1",
+        "SELECT first_offset, end_offset FROM skipped WHERE stream = ?1 AND end_offset > ?2 AND marker IS NULL
+         AND first_offset = (SELECT max(first_offset) FROM skipped WHERE stream = ?1 AND first_offset <= ?2)",
     )?;
-    Ok(statement.query_row(params![stream, offset], |row| row.get(0)).optional()?.unwrap_or(false))
+    statement.query_row(params![stream, offset], |row| Ok(row.get(0)?..row.get(1)?)).optional()
+}
+
+/// Whether the offset before `offset` may have held a row that was lost: it is in an offset gap, or in the range of
+/// known lost rows directly below one. The last offset of a gap is never assigned.
+pub(crate) fn follows_lost_row(connection: &Connection, stream: u32, offset: i64) -> rusqlite::Result<bool> {
+    let is_gap = |hole: &Range<i64>| hole.end - hole.start >= MIN_GAP_OFFSETS;
+    Ok(match skipped_range(connection, stream, offset - 1)? {
+        None => false,
+        Some(hole) if is_gap(&hole) => offset < hole.end,
+        Some(hole) => skipped_range(connection, stream, hole.end)?.is_some_and(|next| is_gap(&next)),
+    })
+}
+
+/// Returns the stream's offset gaps and the ranges of known lost rows directly below them, in order.
+pub(crate) fn gaps(connection: &Connection, stream: u32) -> rusqlite::Result<Vec<Range<i64>>> {
+    let mut statement = connection.prepare_cached(
+        "SELECT first_offset, end_offset FROM skipped AS hole WHERE stream = ?1 AND marker IS NULL AND EXISTS (
+             SELECT 1 FROM skipped WHERE stream = ?1 AND first_offset IN (hole.first_offset, hole.end_offset)
+             AND marker IS NULL AND end_offset - first_offset >= ?2
+         ) ORDER BY first_offset",
+    )?;
+    let gaps = statement.query_map(params![stream, MIN_GAP_OFFSETS], |row| Ok(row.get(0)?..row.get(1)?))?;
+    gaps.collect()
 }
 
 /// Returns the end offset of the stream's last hole (range of offsets without rows) if the offsets were skipped, for
@@ -152,4 +179,25 @@ pub(crate) fn totals(connection: &Connection) -> rusqlite::Result<Vec<(u32, i64)
     )?;
     let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
     rows.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_offsets_after_possibly_lost_rows_are_reported() {
+        const GAP: i64 = 1 << 40;
+        let connection = Connection::open_in_memory().expect("open");
+        // An erasure, an erasure without a record, lost rows with their gap, and the gap of a later restore.
+        let holes = [(2, 4, Some(9)), (5, 7, None), (10, 14, None), (14, GAP, None), (GAP, 2 * GAP, None)];
+        connection.execute_batch("CREATE TABLE skipped (stream, first_offset, end_offset, marker)").expect("created");
+        for hole in holes {
+            connection.execute("INSERT INTO skipped VALUES (1, ?1, ?2, ?3)", hole).expect("inserted");
+        }
+        let offsets = (1..=15).chain([GAP - 1, GAP, GAP + 1, 2 * GAP]);
+        let lost: Vec<i64> = offsets.filter(|at| follows_lost_row(&connection, 1, *at).expect("query")).collect();
+        assert_eq!(lost, [11, 12, 13, 14, 15, GAP - 1, GAP + 1]);
+        assert_eq!(gaps(&connection, 1).expect("query"), [10..14, 14..GAP, GAP..2 * GAP]);
+    }
 }

@@ -141,8 +141,7 @@ fn replay_from_an_erased_offset_resumes_at_the_next_row() {
     publish(&rig, &mut 1, &[5]);
     let marker = erase(&rig, &[1, 3], None);
     for step in 0..2 {
-        let resolve =
-            |offset, max_replay| rig.resolve(1, ReplayStartRequest { offset, frontier: 7, floor: None, max_replay });
+        let resolve = |offset, max_replay| rig.resolve(1, ReplayStartRequest { offset, frontier: 7, max_replay });
         for offset in [3, 6, 7] {
             assert_eq!(
                 resolve(ReplayStartPosition::At(offset), None),

@@ -111,12 +111,7 @@ fn evicted_rows_are_replayed_from_the_archive() {
     let resolve = |offset| {
         rig.resolve(
             1,
-            ReplayStartRequest {
-                offset: ReplayStartPosition::At(offset),
-                frontier: 281,
-                floor: None,
-                max_replay: Some(250),
-            },
+            ReplayStartRequest { offset: ReplayStartPosition::At(offset), frontier: 281, max_replay: Some(250) },
         )
     };
     let too_old = ReplayRefusal::TooOld { offset: 5, behind: 276, max_replay: 250 };

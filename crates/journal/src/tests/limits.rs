@@ -222,7 +222,7 @@ fn cancelled_resolve_request_is_skipped() {
     turn.send(()).expect("the reader is busy");
     let (sender, answer) = bounded(1);
     let reply = Box::new(move |resolution| sender.send(resolution).unwrap_or_default());
-    let request = ReplayStartRequest { offset: ReplayStartPosition::At(1), frontier: 1, floor: None, max_replay: None };
+    let request = ReplayStartRequest { offset: ReplayStartPosition::At(1), frontier: 1, max_replay: None };
     drop(rig.reader.resolve(1, request, reply));
     drop(turn);
     assert!(matches!(answer.recv_timeout(TEST_TIMEOUT), Ok(ReplayDecision::Failed(_))));

@@ -100,8 +100,7 @@ fn filter_selects_rows_and_empty_pages_make_progress() {
 fn offset_is_resolved_against_the_log() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
-    let resolve =
-        |offset, frontier, max_replay| rig.resolve(1, ReplayStartRequest { offset, frontier, floor: None, max_replay });
+    let resolve = |offset, frontier, max_replay| rig.resolve(1, ReplayStartRequest { offset, frontier, max_replay });
     assert_eq!(resolve(ReplayStartPosition::Earliest, 1, Some(3)), ReplayDecision::Serve { start: 1 });
     rig.append(1, 1, 0, &["{}", "{}"]);
     rig.append(1, 1, 0, &["{}", "{}"]);
@@ -113,10 +112,7 @@ fn offset_is_resolved_against_the_log() {
     let ahead = ReplayRefusal::Ahead { offset: "6".to_owned(), end_offset: 5 };
     assert_eq!(resolve(ReplayStartPosition::At(6), 5, None), ReplayDecision::Refuse(ahead));
     assert!(matches!(
-        rig.resolve(
-            9,
-            ReplayStartRequest { offset: ReplayStartPosition::At(1), frontier: 5, floor: None, max_replay: None }
-        ),
+        rig.resolve(9, ReplayStartRequest { offset: ReplayStartPosition::At(1), frontier: 5, max_replay: None }),
         ReplayDecision::Failed(_)
     ));
     rig.stop();
@@ -140,15 +136,7 @@ fn skipped_offsets_are_a_hole_that_replays_pass() {
     drop(journal);
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let resolve = |offset, frontier| {
-        rig.resolve(
-            1,
-            ReplayStartRequest {
-                offset: ReplayStartPosition::At(offset),
-                frontier,
-                floor: None,
-                max_replay: Some(100),
-            },
-        )
+        rig.resolve(1, ReplayStartRequest { offset: ReplayStartPosition::At(offset), frontier, max_replay: Some(100) })
     };
     assert_eq!(resolve(1, END), ReplayDecision::Serve { start: 1 });
     assert_eq!(resolve(1000, END), ReplayDecision::Serve { start: 1000 });
@@ -262,7 +250,7 @@ fn deleted_stream_is_not_reported_as_corruption() {
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     let is_missing = "the stream has been deleted".to_owned();
     assert_eq!(rig.page(7, 1, 2, 1 << 20, None), ReplayPage::Failed(is_missing.clone()));
-    let request = ReplayStartRequest { offset: ReplayStartPosition::At(1), frontier: 2, floor: None, max_replay: None };
+    let request = ReplayStartRequest { offset: ReplayStartPosition::At(1), frontier: 2, max_replay: None };
     assert_eq!(rig.resolve(7, request), ReplayDecision::Failed(is_missing));
     rig.stop();
 }

@@ -279,7 +279,7 @@ async fn first_retained_offset(
     if log.start_offset == log.end_offset || log.end_ts.is_some_and(|end_ts| end_ts <= cutoff_us) {
         return Ok(None);
     }
-    if !has_timestamps(log) {
+    if !log.has_timestamps() {
         return Ok(Some(log.start_offset));
     }
     let location = log.table();
@@ -294,11 +294,6 @@ async fn first_retained_offset(
     let end = files.last().map_or(log.start_offset, |file| file.end);
     let first_missing = (log.end_ts.is_some() && end < log.end_offset).then_some(end);
     Ok(first.or(first_missing).map(|offset| offset.max(log.start_offset)))
-}
-
-/// Whether the log has the `streamcast_ts` column.
-fn has_timestamps(log: &FinishedLogMetadata) -> bool {
-    log.system_schema["properties"].get("streamcast_ts").is_some()
 }
 
 async fn delete_pending(

@@ -11,6 +11,7 @@ pub(crate) mod file_source;
 pub(crate) mod gc;
 pub(crate) mod pipeline;
 pub(crate) mod replay_archive;
+mod replay_history;
 pub(crate) mod runtime;
 pub(crate) mod service;
 pub(crate) mod settings;

@@ -9,12 +9,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use streamcast_journal::{ArchiveReadError, RowArchive};
-use streamcast_proto::DiagnosticDisplayExt as _;
-use streamcast_table::{ParquetCodecError, ParquetRowReader};
+use streamcast_proto::{DiagnosticDisplayExt as _, split_s3_uri};
+use streamcast_table::{ParquetCodecError, ParquetRowReader, TableLayout};
 use tokio::runtime::Handle;
 
 use super::context::SharedMaintenanceResources;
 use super::file_source::open_source;
+use super::replay_history::{FinishedLogPosition, ReplayableLog};
 use super::stream_state::StreamMaintenanceState;
 use crate::catalog::{LogFileListView, ParquetFileEntry};
 
@@ -51,6 +52,41 @@ pub(crate) struct ParquetReplayReader {
     context: Arc<SharedMaintenanceResources>,
     /// Runtime that performs object store reads for the blocking reader threads.
     handle: Option<Handle>,
+}
+
+/// Source of a stream's first archived rows at or above some offset.
+enum ArchivedRows {
+    Live(Arc<ParquetFileEntry>),
+    Finished(FinishedLogPosition),
+}
+
+impl ArchivedRows {
+    /// Returns the file, or the finished log whose files are not listed yet.
+    fn file(&self) -> Result<&Arc<ParquetFileEntry>, &ReplayableLog> {
+        match self {
+            Self::Live(file) | Self::Finished(FinishedLogPosition::File(_, file)) => Ok(file),
+            Self::Finished(FinishedLogPosition::Unlisted(log)) => Err(log),
+        }
+    }
+
+    /// Returns the start and the exclusive end of the rows. Expired rows of a finished log are excluded.
+    fn range(&self) -> (i64, i64) {
+        match self {
+            Self::Live(file) => (file.start, file.end),
+            Self::Finished(FinishedLogPosition::File(log, file)) => {
+                (file.start.max(log.metadata.start_offset), file.end)
+            }
+            Self::Finished(FinishedLogPosition::Unlisted(log)) => (log.metadata.start_offset, log.metadata.end_offset),
+        }
+    }
+
+    /// Returns the URI from which the rows are read, or `None` if they have a local path.
+    fn remote_uri(&self) -> Option<&str> {
+        match self.file() {
+            Ok(file) => file.path.is_none().then_some(file.uri.as_str()),
+            Err(log) => Some(log.metadata.published.as_deref().unwrap_or_default()),
+        }
+    }
 }
 
 /// Open Parquet file positioned at the row where a replay page ended.
@@ -193,13 +229,41 @@ impl ParquetReplayReader {
         Some((stream, view))
     }
 
+    /// Finds the first replayable rows at or above `offset`, in a finished log or else in the live log.
+    fn locate(&self, stream: u32, offset: i64) -> Result<Option<(Arc<StreamMaintenanceState>, ArchivedRows)>, String> {
+        let Some((state, view)) = self.view(stream) else { return Ok(None) };
+        if reaches_history(&state, &view, offset)
+            && let Some(position) = state.history.locate(&self.context, &state, offset)?
+        {
+            return Ok(Some((state, ArchivedRows::Finished(position))));
+        }
+        let file = view.file_at_or_above(offset, replayable_filter(&state));
+        Ok(file.map(|(_, file)| (state, ArchivedRows::Live(Arc::clone(file)))))
+    }
+
+    /// Like [`Self::locate`], but lists the files of finished logs as needed, which may block on an object store.
+    fn locate_file(
+        &self,
+        stream: u32,
+        offset: i64,
+    ) -> Result<Option<(Arc<StreamMaintenanceState>, ArchivedRows)>, String> {
+        loop {
+            match self.locate(stream, offset)? {
+                Some((_, ArchivedRows::Finished(FinishedLogPosition::Unlisted(log)))) => {
+                    log.list_files(&self.context.store, self.handle.as_ref().ok_or("maintenance has stopped")?)?;
+                }
+                found => return Ok(found),
+            }
+        }
+    }
+
     /// Returns a cached or newly opened cursor at `from`, or `None` if no file reaches that offset. Sets `is_resumed`
     /// if a previous page ended there.
     fn cursor(&self, stream: u32, from: i64, is_resumed: &mut bool) -> Result<Option<ReplayFileCursor>, String> {
         // Discard a cursor whose file was compacted or purged, so a slow replay does not keep the deleted file open.
         let is_in_log = |saved: &ReplayFileCursor| {
-            let view = self.view(stream);
-            view.is_some_and(|(_, view)| view.file_at_or_above(from, |file| file.uri == saved.file.uri).is_some())
+            let found = self.locate(stream, from).ok().flatten();
+            found.is_some_and(|(_, rows)| rows.file().is_ok_and(|file| file.uri == saved.file.uri))
         };
         let position = self.context.cursors.take(stream, from);
         *is_resumed |= position.is_some();
@@ -209,10 +273,13 @@ impl ParquetReplayReader {
         }
         let mut failure = String::new();
         for _ in 0..MAX_ATTEMPTS {
-            let Some((state, view)) = self.view(stream) else { return Ok(None) };
-            let is_replayable = replayable_filter(&state);
-            let Some((_, file)) = view.file_at_or_above(from, is_replayable) else { return Ok(None) };
-            match self.open(&state, file, from) {
+            let Some((state, source)) = self.locate_file(stream, from)? else { return Ok(None) };
+            let Ok(file) = source.file() else { continue };
+            let layout = match &source {
+                ArchivedRows::Finished(FinishedLogPosition::File(log, _)) => log.layout()?,
+                _ => &state.layout,
+            };
+            match self.open(layout, file, from.max(source.range().0)) {
                 Ok(rows) => {
                     let (end, file) = (file.end, Arc::clone(file));
                     return Ok(Some(ReplayFileCursor { stream, next: from, end, file, rows, is_resumed }));
@@ -227,12 +294,12 @@ impl ParquetReplayReader {
 
     fn open(
         &self,
-        state: &StreamMaintenanceState,
+        layout: &TableLayout,
         file: &ParquetFileEntry,
         from: i64,
     ) -> Result<ParquetRowReader, ParquetCodecError> {
         let source = open_source(&self.context.store, self.handle.as_ref(), file)?;
-        ParquetRowReader::open(source, &state.layout, from, i64::MAX)?.expect_row_count(file.rows)
+        ParquetRowReader::open(source, layout, from, i64::MAX)?.expect_row_count(file.rows)
     }
 }
 
@@ -242,24 +309,38 @@ pub(crate) fn replayable_filter(stream: &StreamMaintenanceState) -> impl Fn(&Par
     move |file| file.local || published
 }
 
+/// Whether a replay from `offset` starts in a finished log. Replays have no gaps, so finished logs are out of reach once
+/// the live log's first rows are.
+fn reaches_history(stream: &StreamMaintenanceState, live: &LogFileListView, offset: i64) -> bool {
+    // Only a stream's first log is named after the stream.
+    offset < live.start_offset
+        && stream.log_name != stream.name
+        && live.files.first().is_none_or(|file| replayable_filter(stream)(file))
+}
+
 impl RowArchive for ParquetReplayReader {
     fn range_at_or_above(&self, stream: u32, offset: i64) -> Result<Option<(i64, i64)>, ArchiveReadError> {
-        let Some((state, view)) = self.view(stream) else { return Ok(None) };
-        Ok(view.file_at_or_above(offset, replayable_filter(&state)).map(|(_, file)| (file.start, file.end)))
+        if let Some((state, _)) = self.view(stream).filter(|(state, view)| reaches_history(state, view, offset)) {
+            state.history.refresh(&self.context, &state.name)?;
+        }
+        Ok(self.locate(stream, offset)?.map(|(_, rows)| rows.range()))
+    }
+
+    fn generation(&self, stream: u32) -> i64 {
+        self.context.stream(stream).map_or(0, |state| state.log.0)
     }
 
     fn is_remote(&self, stream: u32, offset: i64) -> bool {
-        let Some((state, view)) = self.view(stream) else { return false };
-        view.file_at_or_above(offset, replayable_filter(&state)).is_some_and(|(_, file)| file.path.is_none())
+        matches!(self.locate(stream, offset), Ok(Some((_, rows))) if rows.remote_uri().is_some())
     }
 
     fn remote_location(&self, stream: u32, offset: i64) -> String {
-        let Some((state, view)) = self.view(stream) else { return String::new() };
-        match view.file_at_or_above(offset, replayable_filter(&state)) {
-            Some((_, file)) if file.path.is_none() => state.bucket().unwrap_or(EXTERNAL_DIRECTORIES_KEY).to_owned(),
-            Some(_) if !state.seals_in_data_root => EXTERNAL_DIRECTORIES_KEY.to_owned(),
+        let Ok(Some((state, rows))) = self.locate(stream, offset) else { return String::new() };
+        match rows.remote_uri() {
+            Some(uri) => split_s3_uri(uri).map_or(EXTERNAL_DIRECTORIES_KEY, |(bucket, _)| bucket).to_owned(),
+            None if !state.seals_in_data_root => EXTERNAL_DIRECTORIES_KEY.to_owned(),
             // Return an empty string for rows that are read from the data root's own disk rather than remote storage.
-            _ => String::new(),
+            None => String::new(),
         }
     }
 

@@ -19,6 +19,7 @@ use super::consistency::startup_check::read_stale_marker;
 use super::context::SharedMaintenanceResources;
 use super::dirty_flag::DirtyFlag;
 use super::error::MaintenanceError;
+use super::replay_history::ReplayHistory;
 use super::settings::MaintenanceSettings;
 use crate::MetadataError;
 use crate::catalog::{LogFileListView, LogId, NewCatalogLogEntry, ParquetFileCatalog, ParquetFileOrigin};
@@ -66,6 +67,7 @@ pub(crate) struct StreamMaintenanceState {
     /// Whether `data_dir` is inside the stream's directory, and that directory had metadata at registration.
     pub seals_in_data_root: bool,
     pub replay_published: AtomicBool,
+    pub history: ReplayHistory,
     pub counters: Arc<StreamCounters>,
     /// Value of the stream's `frame_bytes_total` counter up to which rows are sealed; the difference is the unsealed
     /// bytes. Starts negative if the journal has unsealed rows at registration.
@@ -178,6 +180,7 @@ impl StreamMaintenanceState {
             seals_in_data_root,
             location,
             replay_published: AtomicBool::new(stream.replay_published),
+            history: ReplayHistory::default(),
             counters: Arc::clone(&stream.counters),
             sealed_frame_bytes: AtomicI64::new(0),
             seal_lock: context.seal_lock(view.id),

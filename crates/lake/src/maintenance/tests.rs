@@ -225,8 +225,7 @@ impl LakeFixture {
     fn resolve(&self, offset: i64) -> ReplayDecision {
         let (reply, answer) = bounded(1);
         let offset = if offset == 0 { ReplayStartPosition::Earliest } else { ReplayStartPosition::At(offset) };
-        let request =
-            ReplayStartRequest { offset, frontier: self.record.end_offset, floor: None, max_replay: Some(5_000) };
+        let request = ReplayStartRequest { offset, frontier: self.record.end_offset, max_replay: Some(5_000) };
         let readers = self.readers();
         let _asker = readers.handle().resolve(
             self.record.id,

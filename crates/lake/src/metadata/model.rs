@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use streamcast_proto::{is_s3_uri, json};
+use streamcast_proto::{Schema, is_s3_uri, json};
 use streamcast_table::OwnerFencingToken;
 
 use super::error::MetadataError;
@@ -85,6 +85,20 @@ pub struct FinishedLogMetadata {
 }
 
 impl FinishedLogMetadata {
+    /// Whether the log has the `streamcast_ts` column.
+    #[must_use]
+    pub(crate) fn has_timestamps(&self) -> bool {
+        self.system_schema["properties"].get("streamcast_ts").is_some()
+    }
+
+    /// Whether every row of the log is a row of `live` once absent columns are null and dropped ones are removed.
+    fn fits(&self, live: &Schema) -> bool {
+        let Ok(own) = Schema::compile(&self.schema, true) else { return false };
+        let is_required = |name: &str| own.find(name).is_some_and(|position| !own.columns()[position].nullable);
+        live.is_any_object()
+            || (!own.is_any_object() && live.columns().iter().all(|it| it.nullable || is_required(&it.name)))
+    }
+
     /// Returns the URI of the log's Iceberg table.
     #[must_use]
     pub(crate) fn table(&self) -> String {
@@ -169,6 +183,14 @@ pub struct RetiredStreamMetadata {
 }
 
 impl StreamMetadata {
+    /// Returns the offset from which all rows fit the live log's schema `live`, if there are earlier rows that may not.
+    /// Those lack a required column, or were published without a schema.
+    #[must_use]
+    pub fn first_offset_fitting(&self, live: &Schema) -> Option<i64> {
+        let mut with_rows = self.sealed_logs.iter().filter(|log| log.start_offset < log.end_offset);
+        with_rows.rfind(|log| !log.fits(live)).map(|log| log.end_offset)
+    }
+
     /// Creates the metadata of a new stream with a single log.
     #[must_use]
     pub(crate) fn new(stream: &str, stream_id: &str, live_log: LiveLogMetadata) -> Self {

@@ -43,6 +43,17 @@ impl RowFieldIndex {
         }
     }
 
+    /// Appends `row` to `out` with exactly the columns of `schema`, in its order. A column that the row lacks is null.
+    pub fn project(&mut self, schema: &Schema, row: &[u8], out: &mut Vec<u8>) {
+        self.scan(Some(schema), row);
+        for (position, column) in schema.columns().iter().enumerate() {
+            let prefix = column.key_prefix();
+            out.extend_from_slice(prefix);
+            out.extend_from_slice(self.value(row, Some(position), &prefix[1..prefix.len() - 1]).unwrap_or(b"null"));
+        }
+        out.push(b'}');
+    }
+
     /// Records the byte range of each value in `row`, in the schema's column order. Returns false unless the row has
     /// exactly the schema's columns.
     fn scan_declared(&mut self, schema: &Schema, row: &[u8]) -> bool {

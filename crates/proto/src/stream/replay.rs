@@ -9,7 +9,7 @@ pub enum ReplayStartPosition {
     /// Start the replay at exactly the given offset, which is at least 1.
     At(i64),
     /// Continue a paginated HTTP read at the first row at or above the given offset
-    /// (docs/reference/http-api.md#cursors-and-ids). Offsets that were never assigned or were erased are skipped.
+    /// (docs/reference/http-api.md#cursors-and-ids). Holes are skipped.
     After(i64),
     /// A requested offset above `i64::MAX`, as decimal digits. It is beyond the end of any stream, so the replay is
     /// refused.
@@ -23,8 +23,6 @@ pub struct ReplayStartRequest {
     pub offset: ReplayStartPosition,
     /// Exclusive end offset of the replay: the offset after the last row delivered to live subscribers.
     pub frontier: i64,
-    /// First offset of the current log, if the stream was migrated.
-    pub floor: Option<i64>,
     /// Maximum number of rows in the replay; `None` for no limit.
     pub max_replay: Option<u64>,
 }
@@ -88,14 +86,12 @@ pub trait LogOffsetLookup {
     /// If the log cannot be read.
     fn skipped_between(&mut self, offset: i64, frontier: i64) -> Result<u64, Self::Error>;
 
-    /// Returns whether `offset` is an erased row or an erasure marker (docs/reference/http-api.md#erasures). A replay
-    /// from such an offset continues at the next row.
+    /// Returns whether a reader that resumes at `offset` has received rows that were later lost: the offset before it
+    /// was skipped by a restore or by `accept-loss`.
     ///
     /// # Errors
     /// If the log cannot be read.
-    fn is_erased(&mut self, _offset: i64) -> Result<bool, Self::Error> {
-        Ok(false)
-    }
+    fn follows_lost_row(&mut self, offset: i64) -> Result<bool, Self::Error>;
 }
 
 /// Decides where a replay starts, or why it must be refused (docs/reference/protocol.md#replay).
@@ -108,62 +104,35 @@ pub fn resolve_replay<F: LogOffsetLookup>(
 ) -> Result<ReplayDecision, F::Error> {
     let frontier = request.frontier;
     let offset = match &request.offset {
-        ReplayStartPosition::Earliest => match log_offsets.first_row_at_or_above(i64::MIN, frontier)? {
-            Some(first) => first,
-            None => request.floor.unwrap_or(frontier),
-        },
+        ReplayStartPosition::Earliest => log_offsets.first_row_at_or_above(i64::MIN, frontier)?.unwrap_or(frontier),
         ReplayStartPosition::At(offset) | ReplayStartPosition::After(offset) => *offset,
         ReplayStartPosition::BeyondI64(digits) => return Ok(refuse_ahead(digits.clone(), frontier)),
     };
-    // Rows written before the stream's last schema migration (offsets below `floor`) cannot be replayed. Make an
-    // exception for an erased offset or an HTTP pagination cursor if every offset from there to `floor` is empty,
-    // because the reader then misses no row.
-    let is_after = matches!(request.offset, ReplayStartPosition::After(_));
-    if let Some(floor) = request.floor.filter(|floor| offset < *floor)
-        && !((is_after || log_offsets.is_erased(offset)?)
-            && log_offsets.skipped_between(offset, floor)? == floor.abs_diff(offset))
-    {
-        // Report to a paginating HTTP client the first row that still exists, rather than the first offset after the
-        // schema migration, because retention may have deleted that one too.
-        let earliest =
-            if is_after { log_offsets.first_row_at_or_above(floor, frontier)?.unwrap_or(frontier) } else { floor };
-        return Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { offset, earliest }));
-    }
     if offset > frontier {
         return Ok(refuse_ahead(offset.to_string(), frontier));
     }
-    let distance = frontier.abs_diff(offset);
-    let first = log_offsets.first_row_at_or_above(offset, frontier)?;
-    let is_at = matches!(request.offset, ReplayStartPosition::At(_));
-    if let Some(max_replay) = request.max_replay.filter(|max_replay| distance > *max_replay)
-        && let Some(first) = first
-    {
+    let first = log_offsets.first_row_at_or_above(offset, frontier)?.unwrap_or(frontier);
+    if let Some(max_replay) = request.max_replay.filter(|max_replay| frontier.abs_diff(first) > *max_replay) {
         // Offsets are consecutive except for holes, so the number of rows to replay is the offset distance minus the
         // offsets in holes.
         let behind = frontier.abs_diff(first).saturating_sub(log_offsets.skipped_between(first, frontier)?);
-        // Do not apply the `max_replay` limit to a replay that starts at an erased offset or an erasure marker, where
-        // subscribers resume after an erasure. If refused, the Python client would fall back to the Iceberg table,
-        // which has no row at that offset.
-        if behind > max_replay && !(is_at && log_offsets.is_erased(offset)?) {
+        // Do not apply the `max_replay` limit to a replay that starts in a hole, where subscribers resume after an
+        // erasure or a restore. If refused, the Python client would fall back to the Iceberg table, which has no row
+        // at that offset.
+        let is_at = matches!(request.offset, ReplayStartPosition::At(_));
+        if behind > max_replay && !(is_at && log_offsets.skipped_between(offset, offset + 1)? > 0) {
             return Ok(ReplayDecision::Refuse(ReplayRefusal::TooOld { offset, behind, max_replay }));
         }
     }
-    if is_after || (is_at && first != Some(offset) && log_offsets.is_erased(offset)?) {
-        let end = first.unwrap_or(frontier);
-        return Ok(if log_offsets.skipped_between(offset, end)? == end.abs_diff(offset) {
-            ReplayDecision::Serve { start: offset }
-        } else {
-            ReplayDecision::Refuse(ReplayRefusal::Evicted { offset, earliest: end })
-        });
-    }
-    match first {
-        Some(first) if first == offset => Ok(ReplayDecision::Serve { start: offset }),
-        Some(earliest) => Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { offset, earliest })),
-        None if distance > log_offsets.skipped_between(offset, frontier)? => {
-            Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { offset, earliest: frontier }))
-        }
-        None => Ok(ReplayDecision::Serve { start: offset }),
-    }
+    // The reader misses no row if only holes lie between its offset and the first row.
+    let is_continuous = first == offset
+        || (log_offsets.skipped_between(offset, first)? == first.abs_diff(offset)
+            && !log_offsets.follows_lost_row(offset)?);
+    Ok(if is_continuous {
+        ReplayDecision::Serve { start: offset }
+    } else {
+        ReplayDecision::Refuse(ReplayRefusal::Evicted { offset, earliest: first })
+    })
 }
 
 fn refuse_ahead(offset: String, end_offset: i64) -> ReplayDecision {
@@ -193,6 +162,10 @@ mod tests {
             let within = |(start, end): &(i64, i64)| (*end.min(&frontier) - *start.max(&offset)).max(0) as u64;
             Ok(self.skipped.iter().map(within).sum())
         }
+
+        fn follows_lost_row(&mut self, offset: i64) -> Result<bool, Infallible> {
+            Ok(self.skipped.iter().any(|(start, end)| *start < offset && offset < *end))
+        }
     }
 
     fn log(rows: impl IntoIterator<Item = i64>) -> FakeLog {
@@ -220,15 +193,9 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(
-        log: &mut FakeLog,
-        frontier: i64,
-        floor: Option<i64>,
-        max_replay: Option<u64>,
-        cases: &[(i64, ReplayDecision)],
-    ) {
+    fn check(log: &mut FakeLog, frontier: i64, max_replay: Option<u64>, cases: &[(i64, ReplayDecision)]) {
         for (offset, expected) in cases {
-            let request = ReplayStartRequest { offset: at(*offset), frontier, floor, max_replay };
+            let request = ReplayStartRequest { offset: at(*offset), frontier, max_replay };
             let Ok(found) = resolve_replay(&request, log);
             assert_eq!(found, *expected, "offset={offset} frontier={frontier} max_replay={max_replay:?}");
         }
@@ -236,52 +203,49 @@ mod tests {
 
     #[test]
     fn empty_log_serves_only_its_end() {
-        check(&mut log([]), 1, None, Some(100), &[(0, serve(1)), (1, serve(1)), (2, ahead("2", 1))]);
+        check(&mut log([]), 1, Some(100), &[(0, serve(1)), (1, serve(1)), (2, ahead("2", 1))]);
     }
 
     #[test]
     fn any_offset_up_to_the_frontier_is_served() {
         let cases = [(0, serve(1)), (1, serve(1)), (4, serve(4)), (5, serve(5)), (6, ahead("6", 5))];
-        check(&mut log(1..5), 5, None, Some(100), &cases);
-        check(&mut log(1..5), 5, None, None, &cases);
+        check(&mut log(1..5), 5, Some(100), &cases);
+        check(&mut log(1..5), 5, None, &cases);
     }
 
     #[test]
     fn an_integer_of_any_size_is_ahead() {
         let digits = "99999999999999999999";
-        let request = ReplayStartRequest {
-            offset: ReplayStartPosition::BeyondI64(digits.into()),
-            frontier: 5,
-            floor: None,
-            max_replay: None,
-        };
+        let request =
+            ReplayStartRequest { offset: ReplayStartPosition::BeyondI64(digits.into()), frontier: 5, max_replay: None };
         assert_eq!(resolve_replay(&request, &mut log(1..5)), Ok(ahead(digits, 5)));
     }
 
     #[test]
     fn max_replay_counts_the_requested_row() {
-        check(&mut log(1..5), 5, None, Some(3), &[(0, too_old(1, 4, 3)), (1, too_old(1, 4, 3)), (2, serve(2))]);
-        check(&mut log(1..5), 5, None, Some(0), &[(4, too_old(4, 1, 0)), (5, serve(5))]);
+        check(&mut log(1..5), 5, Some(3), &[(0, too_old(1, 4, 3)), (1, too_old(1, 4, 3)), (2, serve(2))]);
+        check(&mut log(1..5), 5, Some(0), &[(4, too_old(4, 1, 0)), (5, serve(5))]);
     }
 
     #[test]
     fn removed_rows_are_reported_as_evicted() {
         let all_gone =
             [(0, serve(11)), (1, evicted(1, 11)), (5, evicted(5, 11)), (10, evicted(10, 11)), (11, serve(11))];
-        check(&mut log([]), 11, None, Some(100), &all_gone);
-        check(&mut log([]), 11, None, Some(100), &[(12, ahead("12", 11))]);
-        check(&mut log([11]), 12, None, Some(100), &[(0, serve(11)), (1, evicted(1, 11)), (12, serve(12))]);
-        check(&mut log([11]), 12, None, Some(2), &[(1, evicted(1, 11))]);
+        check(&mut log([]), 11, Some(100), &all_gone);
+        check(&mut log([]), 11, Some(100), &[(12, ahead("12", 11))]);
+        check(&mut log([11]), 12, Some(100), &[(0, serve(11)), (1, evicted(1, 11)), (12, serve(12))]);
+        check(&mut log([11]), 12, Some(2), &[(1, evicted(1, 11))]);
     }
 
     #[test]
     fn skipped_offsets_do_not_count_as_rows() {
         const END: i64 = 1_048_582;
         let mut fenced = FakeLog { rows: (1..=5).collect(), skipped: vec![(6, END)] };
-        check(&mut fenced, END, None, Some(100), &[(0, serve(1)), (1, serve(1)), (6, serve(6)), (1000, serve(1000))]);
+        check(&mut fenced, END, Some(100), &[(0, serve(1)), (1, serve(1)), (6, serve(6)), (7, evicted(7, END))]);
         fenced.rows.push(END);
-        let after = [(5, serve(5)), (6, evicted(6, END)), (1000, evicted(1000, END)), (END, serve(END))];
-        check(&mut fenced, END + 1, None, Some(100), &after);
+        let after = [(5, serve(5)), (6, serve(6)), (1000, evicted(1000, END)), (END, serve(END))];
+        check(&mut fenced, END + 1, Some(2), &after);
+        check(&mut fenced, END + 1, Some(0), &[(5, too_old(5, 2, 0)), (6, serve(6)), (7, evicted(7, END))]);
     }
 
     #[test]
@@ -289,57 +253,22 @@ mod tests {
         const END: i64 = 1_048_582;
         let mut log = FakeLog { rows: (3..=5).chain(END..END + 2).collect(), skipped: vec![(6, END)] };
         let mut decide = |offset| {
-            let request = ReplayStartRequest {
-                offset: ReplayStartPosition::After(offset),
-                frontier: END + 2,
-                floor: None,
-                max_replay: None,
-            };
+            let request =
+                ReplayStartRequest { offset: ReplayStartPosition::After(offset), frontier: END + 2, max_replay: None };
             let Ok(resolution) = resolve_replay(&request, &mut log);
             resolution
         };
-        for offset in [3, 5, 6, 1000, END, END + 1, END + 2] {
+        for offset in [3, 5, 6, END, END + 1, END + 2] {
             assert_eq!(decide(offset), serve(offset), "{offset}");
         }
         assert_eq!((decide(1), decide(2)), (evicted(1, 3), evicted(2, 3)));
+        assert_eq!(decide(1000), evicted(1000, END));
         assert_eq!(decide(END + 3), ahead("1048585", END + 2));
     }
 
     #[test]
-    fn a_migrated_stream_starts_at_its_floor() {
-        check(&mut log([]), 21, Some(21), Some(100), &[(0, serve(21)), (20, evicted(20, 21)), (22, ahead("22", 21))]);
-        check(&mut log(21..25), 25, Some(21), Some(100), &[(0, serve(21)), (1, evicted(1, 21)), (24, serve(24))]);
-    }
-
-    #[test]
-    fn cursor_crosses_a_hole_that_ends_at_the_floor() {
-        let decide = |offset| {
-            let request = ReplayStartRequest { offset, frontier: 22, floor: Some(21), max_replay: None };
-            let Ok(resolution) = resolve_replay(&request, &mut FakeLog { rows: vec![21], skipped: vec![(5, 21)] });
-            resolution
-        };
-        let requested = [ReplayStartPosition::After(5), ReplayStartPosition::After(4), ReplayStartPosition::At(5)];
-        assert_eq!(requested.map(decide), [serve(5), evicted(4, 21), evicted(5, 21)]);
-    }
-
-    #[test]
-    fn cursor_below_the_floor_gets_the_earliest_retained_offset() {
-        for earliest in [21, 23, 25] {
-            let requested =
-                [ReplayStartPosition::After(4), ReplayStartPosition::After(earliest), ReplayStartPosition::At(4)].map(
-                    |offset| {
-                        let request = ReplayStartRequest { offset, frontier: 25, floor: Some(21), max_replay: None };
-                        let Ok(resolution) = resolve_replay(&request, &mut log(earliest..25));
-                        resolution
-                    },
-                );
-            assert_eq!(requested, [evicted(4, earliest), serve(earliest), evicted(4, 21)]);
-        }
-    }
-
-    #[test]
     fn rows_at_or_above_the_frontier_are_ignored() {
-        check(&mut log(1..9), 5, None, Some(4), &[(0, serve(1)), (5, serve(5)), (6, ahead("6", 5))]);
-        check(&mut log(5..9), 5, None, Some(4), &[(0, serve(5))]);
+        check(&mut log(1..9), 5, Some(4), &[(0, serve(1)), (5, serve(5)), (6, ahead("6", 5))]);
+        check(&mut log(5..9), 5, Some(4), &[(0, serve(5))]);
     }
 }

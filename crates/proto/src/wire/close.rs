@@ -94,6 +94,8 @@ pub enum WebSocketCloseReason {
     },
     /// 1001: the stream is being stopped.
     StreamStopping,
+    /// 1001: an operator closed this connection.
+    ClosedByOperator,
     /// 1002: the client violated the WebSocket protocol.
     ProtocolError,
     /// 1007: a text frame contained invalid UTF-8.
@@ -124,7 +126,7 @@ impl WebSocketCloseReason {
     #[must_use]
     pub fn code(&self) -> u16 {
         match self {
-            WebSocketCloseReason::StreamStopping => code::GOING_AWAY,
+            WebSocketCloseReason::StreamStopping | WebSocketCloseReason::ClosedByOperator => code::GOING_AWAY,
             WebSocketCloseReason::ProtocolError => code::PROTOCOL_ERROR,
             WebSocketCloseReason::InvalidUtf8 => code::INVALID_UTF8,
             WebSocketCloseReason::TooBig { .. } | WebSocketCloseReason::FrameTooLarge => code::TOO_BIG,
@@ -223,6 +225,7 @@ impl WebSocketCloseReason {
                 "connection limit reached or authentication unavailable; retry later".to_owned()
             }
             WebSocketCloseReason::StreamStopping => "stream stopping".to_owned(),
+            WebSocketCloseReason::ClosedByOperator => "closed by an operator".to_owned(),
             WebSocketCloseReason::ProtocolError => "protocol error".to_owned(),
             WebSocketCloseReason::InvalidUtf8 => String::new(),
             WebSocketCloseReason::FrameTooLarge => "frame too large".to_owned(),

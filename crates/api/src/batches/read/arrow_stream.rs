@@ -1,30 +1,47 @@
 //! Encodes entries as an Arrow IPC stream.
 
-use streamcast_proto::{DiagnosticDisplayExt as _, Schema};
+use std::sync::Arc;
+
+use streamcast_proto::{DiagnosticDisplayExt as _, RowFieldIndex, Schema, offset_of_frame};
+use streamcast_session::ServedStream;
 use streamcast_table::{ArrowStreamEncoder, ParquetCodecError, TableLayout};
 
+use super::page::PageOfRows;
 use super::render;
 use crate::batches::error::BatchApiError;
 use crate::batches::limits::MAX_PAGE_BYTES;
 use crate::batches::service::BatchApiStreamHandle;
 
 /// Incremental encoder from row frames to an Arrow IPC stream.
-#[derive(Debug)]
 pub(crate) struct ArrowResponseEncoder {
+    served: Arc<ServedStream>,
     ipc: ArrowStreamEncoder,
     /// Offset of the next row to encode as Arrow. Earlier rows in the input are skipped.
     next_offset: i64,
 }
 
 impl ArrowResponseEncoder {
-    /// Creates an encoder with the schema of `stream`'s Iceberg table.
+    /// Creates an encoder with the schema of `stream`'s current Iceberg table, for a response that starts with `first`.
     ///
     /// # Errors
-    /// 503 if the schema has no Arrow equivalent, which cannot happen for a served durable stream.
-    pub(crate) fn new(stream: &BatchApiStreamHandle) -> Result<Self, BatchApiError> {
+    /// 400 if the response would have rows from before a migration that do not fit that schema. 503 if the schema has
+    /// no Arrow equivalent, which cannot happen for a served durable stream.
+    pub(crate) fn new(stream: &BatchApiStreamHandle, first: &PageOfRows) -> Result<Self, BatchApiError> {
+        let start = first.frames.first().and_then(|frames| offset_of_frame(frames)).or(first.next);
+        if let Some(fitting) = stream.served.first_offset_fitting
+            && start.is_some_and(|start| start < fitting)
+        {
+            let message = format!(
+                "entries below offset {fitting} may lack a required column of the current schema, so Arrow cannot \
+                 hold them; read them as JSON or NDJSON"
+            );
+            let details = serde_json::json!({"earliest": stream.codec.cursor(fitting), "earliestOffset": fitting});
+            return Err(BatchApiError::invalid(message).with_details(details));
+        }
+        let served = Arc::clone(&stream.served);
         let layout = || TableLayout::new(stream.served.schema.as_ref().unwrap_or(&Schema::any_object()));
         let ipc = ArrowStreamEncoder::new(stream.layout.get_or_init(layout).as_ref().map_err(encoding_failed)?);
-        ipc.map(|ipc| Self { ipc, next_offset: i64::MIN }).map_err(|error| encoding_failed(&error))
+        ipc.map(|ipc| Self { served, ipc, next_offset: i64::MIN }).map_err(|error| encoding_failed(&error))
     }
 
     /// Encodes the not yet encoded rows in `frames` as Arrow IPC data, stopping at [`MAX_PAGE_BYTES`] of output.
@@ -34,13 +51,22 @@ impl ArrowResponseEncoder {
     /// 503 if a row is corrupt.
     pub(crate) fn encode(&mut self, frames: &[Vec<u8>]) -> Result<(Vec<u8>, bool), BatchApiError> {
         let (mut pushed, mut is_partial) = (Ok(()), false);
+        let (mut index, mut projected) = (RowFieldIndex::new(), Vec::new());
         for page in frames {
             render::for_each_row(page, |offset, ts_us, row| {
                 if pushed.is_err() || self.ipc.pending_bytes() >= MAX_PAGE_BYTES as u64 {
                     is_partial = true;
                 } else if offset >= self.next_offset {
                     self.next_offset = offset + 1;
-                    pushed = self.ipc.push(offset, ts_us, row);
+                    pushed = match (&self.served.schema, self.served.floor) {
+                        // A row from before a migration has the columns of its own log.
+                        (Some(schema), Some(floor)) if offset < floor => {
+                            projected.clear();
+                            index.project(schema, row, &mut projected);
+                            self.ipc.push(offset, ts_us, &projected)
+                        }
+                        _ => self.ipc.push(offset, ts_us, row),
+                    };
                 }
                 !is_partial
             });

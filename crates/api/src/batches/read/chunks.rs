@@ -89,7 +89,7 @@ impl ArrowResponseChunkIterator {
     /// # Errors
     /// As [`ArrowResponseEncoder::new`].
     pub(crate) fn new(stream: &BatchApiStreamHandle, page: Arc<CachedReadPage>) -> Result<Self, BatchApiError> {
-        Ok(Self { encoder: Some(ArrowResponseEncoder::new(stream)?), page, next: 0 })
+        Ok(Self { encoder: Some(ArrowResponseEncoder::new(stream, &page)?), page, next: 0 })
     }
 }
 

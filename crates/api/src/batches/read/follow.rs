@@ -68,6 +68,12 @@ impl StreamingRead {
         &self.stream
     }
 
+    /// The chunk that was read at the start. It is empty once [`StreamingRead::next`] has been called.
+    #[must_use]
+    pub(crate) fn first_page(&self) -> Arc<CachedReadPage> {
+        self.first.clone().unwrap_or_default()
+    }
+
     /// Exclusive end offset of the read; `None` if the read is unbounded or the stream is empty.
     #[must_use]
     pub(crate) fn until(&self) -> Option<i64> {

@@ -226,7 +226,6 @@ impl HttpBatchApiBackend {
         let request = ReplayStartRequest {
             offset: after.map_or(ReplayStartPosition::Earliest, ReplayStartPosition::After),
             frontier: until,
-            floor: stream.served.floor,
             max_replay: None,
         };
         let (reply, response) = oneshot::channel();
@@ -244,7 +243,8 @@ impl HttpBatchApiBackend {
             // A read without a cursor starts at the earliest retained row, which may be the next one written.
             Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { earliest, .. })) if after.is_none() => Ok(earliest),
             Ok(ReplayDecision::Refuse(ReplayRefusal::Evicted { earliest, .. })) => {
-                let message = "the entries after this cursor are no longer retained; resume from the earliest cursor";
+                let message =
+                    "the entries at this cursor are no longer retained or were lost; resume from the earliest cursor";
                 let details =
                     serde_json::json!({"earliest": stream.codec.cursor(earliest), "earliestOffset": earliest});
                 Err(BatchApiError::new(410, "cursor_expired", message).with_details(details))

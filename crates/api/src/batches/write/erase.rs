@@ -252,11 +252,13 @@ impl HttpBatchApiBackend {
     ) -> Result<Vec<i64>, BatchApiError> {
         self.check_served(stream)?;
         let (end, mut offsets) = (stream.end(), Vec::new());
-        while let Err(error) = self.find_matching_by_replay(stream, filter.clone(), &mut offsets).await {
+        // Replay only the live log. The search of the tables adapts the filter to the schema of each finished log.
+        let mut from = stream.served.floor;
+        while let Err(error) = self.find_matching_by_replay(stream, from, filter.clone(), &mut offsets).await {
             // Some rows were evicted from local storage before the search for rows to erase reached them. Restart the
             // search at the earliest row that is still local.
             let earliest = error.details.as_ref().and_then(|details| details["earliestOffset"].as_i64());
-            if earliest.ok_or(error)? >= end {
+            if *from.insert(earliest.ok_or(error)?) >= end {
                 break;
             }
         }
@@ -273,15 +275,16 @@ impl HttpBatchApiBackend {
         Ok(offsets)
     }
 
-    /// Scans the stream through the normal read path and appends the offsets of the rows that match `filter` to
-    /// `offsets`.
+    /// Scans the stream from the offset `after` through the normal read path, and appends the offsets of the rows that
+    /// match `filter` to `offsets`.
     async fn find_matching_by_replay(
         self: &Arc<Self>,
         stream: &Arc<BatchApiStreamHandle>,
+        after: Option<i64>,
         filter: ReplayFilter,
         offsets: &mut Vec<i64>,
     ) -> Result<(), BatchApiError> {
-        let request = ReadRequest { after: None, limit: MAX_PAGE_ROWS, filter: Some(filter), is_following: false };
+        let request = ReadRequest { after, limit: MAX_PAGE_ROWS, filter: Some(filter), is_following: false };
         let mut follower = StreamingRead::to_head(Arc::clone(self), Arc::clone(stream), request).await?;
         while let Some(page) = follower.next(Instant::now()).await? {
             for frames in &page.frames {

@@ -199,7 +199,8 @@ fn start_offset(stream: &BatchApiStreamHandle, query: &QueryParams) -> Result<Op
     if offset > head {
         return Err(BatchApiError::invalid(format!("offset {offset} is beyond the head of the stream, {head}")));
     }
-    Ok(Some(offset).filter(|offset| *offset > 0))
+    // Unlike a cursor, an offset does not claim that the rows before it were received, so it may lie in an offset gap.
+    Ok((offset > 0).then(|| stream.served.counters.skip_offset_gaps(offset)))
 }
 
 /// Parses the `after` parameter: a cursor, `head` for the current end, or empty for the earliest row.

@@ -163,10 +163,10 @@ pub(crate) async fn arrow(
     read_request: ReadRequest,
 ) -> HandlerResult {
     let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
-    let mut encoder = ArrowResponseEncoder::new(&stream)?;
+    let read = StreamingRead::to_head(Arc::clone(&request.service), stream, read_request).await?;
+    let mut encoder = ArrowResponseEncoder::new(read.stream(), &read.first_page())?;
     // Encode the Arrow schema up front, so that a response without rows is still a valid IPC stream.
     let schema = Bytes::from(encoder.encode(&[])?.0);
-    let read = StreamingRead::to_head(Arc::clone(&request.service), stream, read_request).await?;
     let head = read.until().map(|head| read.stream().codec.cursor(head));
     let batches =
         stream::unfold(Some((AuthCheckedStreamReader::new(request, read), encoder, None)), |state| async move {

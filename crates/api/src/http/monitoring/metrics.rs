@@ -203,6 +203,12 @@ impl MetricFamilies {
             let metrics = each(&|labels, stream| Some(counter(labels, total(read(stream)))));
             self.add(MetricType::COUNTER, name, help, metrics);
         }
+        self.add(
+            MetricType::GAUGE,
+            "streamcast_stream_lag_rows",
+            "Largest lag of a WebSocket subscriber of the stream in the last three seconds, in rows.",
+            each(&|labels, stream| Some(gauge(labels, stream.recent_lag() as f64))),
+        );
         for (name, help, read) in STREAM_GAUGES {
             let metrics = each(&|labels, stream| Some(gauge(labels, level(read(stream)))));
             self.add(MetricType::GAUGE, name, help, metrics);

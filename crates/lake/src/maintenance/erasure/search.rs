@@ -1,4 +1,4 @@
-//! Searches rows that replays cannot reach, for an erasure by filter: finished logs and rows that exist only in the
+//! Searches the rows that an erasure by filter does not find by replay: finished logs and rows that exist only in the
 //! table (docs/reference/http-api.md#erasures).
 
 use std::sync::Arc;
