@@ -60,8 +60,8 @@ mod http;
 mod registry;
 
 pub use batches::{
-    BatchApiError, BrokerStreamManager, CommitEvent, CommitWaiters, HTTP_SHARD_ID, HttpBatchApiBackend,
-    NewStreamValidator, RetentionLimitsChange, RetentionStatus, StreamCreationOutcome,
+    BatchApiError, BrokerStreamManager, CommitEvent, CommitWaiters, FollowerRegistry, HTTP_SHARD_ID,
+    HttpBatchApiBackend, NewStreamValidator, RetentionLimitsChange, RetentionStatus, StreamCreationOutcome,
 };
 pub use http::{
     CONSOLE_STREAM, HttpConnectionRejectedError, HttpLimits, HttpServerError, HttpServerHandle, HttpSettings,

@@ -407,6 +407,11 @@ impl StreamManager {
         Ok(())
     }
 
+    /// The inboxes of all shards, by shard index.
+    pub(crate) fn inboxes(&self) -> &[ShardInboxSender<ShardCommand<SessionInboxMessage>>] {
+        &self.inboxes
+    }
+
     /// Removes a stream from the set of served streams and closes its connections.
     pub(crate) fn disconnect_clients(&self, stream: &ServedStream) {
         self.table.change(|table| table.without(&stream.name));

@@ -20,6 +20,7 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
 use super::blocking::{BlockingTaskLimiter, panic_error};
 use super::directory::BrokerStreamManager;
 use super::error::BatchApiError;
+use super::followers::FollowerRegistry;
 use super::limits::{
     INLINE_BODY_BYTES, MAX_COMPILING, MAX_CREATING, MAX_DELETING, MAX_LARGE_ERASURES, MAX_PARSING, MAX_REMOVING,
     MAX_STORE_TASKS, MAX_VALIDATING, MAX_WAITING_INSERTS,
@@ -144,6 +145,8 @@ pub struct HttpBatchApiBackend {
     pub(super) jobs: JobSender,
     pub(super) readers: ReaderPoolHandle,
     pub(super) waiters: CommitWaiters,
+    /// The clients that follow a stream as server-sent events.
+    pub followers: Arc<FollowerRegistry>,
     pub(super) telemetry: Arc<BrokerTelemetry>,
     streams: RwLock<HashMap<u32, Arc<BatchApiStreamHandle>>>,
     pub(super) recorded: Mutex<StreamAdminMetadataSnapshot>,
@@ -206,6 +209,7 @@ impl HttpBatchApiBackend {
             jobs,
             readers,
             waiters,
+            followers: Arc::default(),
             telemetry,
             streams: RwLock::default(),
             recorded: Mutex::new(recorded),

@@ -89,14 +89,16 @@ pub(crate) async fn serve(
     stopping: watch::Receiver<Option<Duration>>,
 ) {
     let limits = app.settings.limits;
-    let peer = adopted.socket.peer_addr().ok().map(|address| address.ip());
+    let address = adopted.socket.peer_addr().ok();
+    let peer = address.map(|address| address.ip());
     // The peer's address is unknown because it has already reset the connection. Do not serve its buffered request,
     // since failed logins and changes could not be attributed to an address.
     if peer.is_none() && app.settings.authenticator.has_policy() {
         return;
     }
     let origin = (peer, adopted.is_control_listener);
-    let activity = Arc::new(ConnectionTimeoutTracker::new(!adopted.already_read.is_empty(), Instant::now()));
+    let activity =
+        Arc::new(ConnectionTimeoutTracker::new(!adopted.already_read.is_empty(), Instant::now()).with_peer(address));
     let socket = match SocketWithPrereadBytes::new(adopted.socket, adopted.already_read, activity.clone(), &limits) {
         Ok(socket) => socket,
         Err(error) => {
@@ -238,6 +240,7 @@ async fn serve_requests<S>(
                 return;
             }
             () = activity.expired(&limits) => return,
+            () = activity.close_requested() => return,
             () = shutdown_requested(&mut stopping), if !is_shutting_down => {
                 is_shutting_down = true;
                 connection.as_mut().graceful_shutdown();

@@ -78,6 +78,12 @@ impl AuthenticatedHttpCaller {
         self.principal.name()
     }
 
+    /// Name of the caller's principal, or `None` if the broker has no policy.
+    #[must_use]
+    pub(crate) fn policy_principal(&self) -> Option<&str> {
+        self.authenticator.as_ref().filter(|authenticator| authenticator.has_policy()).map(|_| self.name())
+    }
+
     /// Returns true if the request comes directly from this host: neither proxied nor cross-origin.
     #[must_use]
     pub(crate) fn is_local(&self) -> bool {

@@ -162,7 +162,14 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
                 let last = last.to_str().map_err(|_| BatchApiError::invalid_cursor())?;
                 read.after = Some(stream.decode_cursor(last)?);
             }
-            streaming::events(&request, stream, read, last.is_none() && query.get("after") == Some("head")).await
+            streaming::events(
+                &request,
+                stream,
+                read,
+                query.get("where"),
+                last.is_none() && query.get("after") == Some("head"),
+            )
+            .await
         }
         ResponseFormat::Arrow if query.get("limit").is_none() => streaming::arrow(&request, stream, read).await,
         ResponseFormat::Arrow => {

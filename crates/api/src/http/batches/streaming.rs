@@ -15,6 +15,7 @@ use streamcast_auth::AuthAction;
 use super::chunked::with_reservation;
 use super::request::BatchApiRequestParts;
 use super::response::HandlerResult;
+use crate::batches::followers::FollowerRegistration;
 use crate::batches::limits::MAX_PAGE_ROWS;
 use crate::batches::read::arrow_stream::ArrowResponseEncoder;
 use crate::batches::read::coalesce::CachedReadPage;
@@ -50,6 +51,8 @@ struct AuthCheckedStreamReader {
     read: StreamingRead,
     recheck: CredentialRevalidator,
     activity: Option<Arc<ConnectionTimeoutTracker>>,
+    /// The entry through which operators see an event stream.
+    registration: Option<FollowerRegistration>,
     /// Time that this read has spent scanning the stream since it last returned a row.
     idle: Duration,
 }
@@ -60,6 +63,7 @@ impl AuthCheckedStreamReader {
             read,
             recheck: CredentialRevalidator::new(&request.caller, AuthAction::DataRead),
             activity: request.activity.clone(),
+            registration: None,
             idle: Duration::ZERO,
         }
     }
@@ -69,6 +73,9 @@ impl AuthCheckedStreamReader {
         let started = Instant::now();
         let page = self.read.next(deadline).await?;
         self.recheck.check(&self.read.stream().served.name)?;
+        if let Some((registration, next)) = self.registration.as_ref().zip(page.as_ref().and_then(|page| page.next)) {
+            registration.advance(next);
+        }
         if let Some(activity) = &self.activity {
             // Reset the connection's idle timeout even if no rows were found, because a selective filter can match
             // nothing for minutes.
@@ -90,6 +97,7 @@ pub(crate) async fn events(
     request: &BatchApiRequestParts,
     stream: Arc<BatchApiStreamHandle>,
     read_request: ReadRequest,
+    filter: Option<&str>,
     is_at_head: bool,
 ) -> HandlerResult {
     // The server-sent events response starts with a preamble, so that the client sees at once that the connection is
@@ -100,9 +108,15 @@ pub(crate) async fn events(
     let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
     let read = StreamingRead::follow(Arc::clone(&request.service), stream, read_request).await?;
     let preamble = stream::once(async { Ok(Bytes::from(preamble)) });
+    let registration = request.activity.clone().map(|connection| {
+        let (served, principal) = (&read.stream().served, request.caller.policy_principal().map(str::to_owned));
+        let next = read.first_page().next.unwrap_or(served.first_offset);
+        request.service.followers.register(connection, principal, Arc::clone(&served.counters), filter, next)
+    });
     // An event stream's periodic keep-alive comments already reset the connection's idle timeout, so the read does not
     // have to.
-    let reader = AuthCheckedStreamReader { activity: None, ..AuthCheckedStreamReader::new(request, read) };
+    let reader =
+        AuthCheckedStreamReader { activity: None, registration, ..AuthCheckedStreamReader::new(request, read) };
     let rows = stream::unfold(Some(reader), |reader| async move {
         let mut reader = reader?;
         match reader.next(Instant::now() + KEEP_ALIVE_INTERVAL).await {

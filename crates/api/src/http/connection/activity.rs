@@ -1,11 +1,14 @@
 //! Tracks the phase of an HTTP connection, which selects its idle, header or request timeout.
 
 use std::future::poll_fn;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, ready};
 use std::time::{Duration, Instant};
+
+use tokio::sync::Notify;
 
 use crate::http::settings::HttpLimits;
 
@@ -30,6 +33,9 @@ enum HttpConnectionPhase {
 /// Timeout state of one HTTP connection, updated by its socket and by its request handlers (through a request
 /// extension).
 pub(crate) struct ConnectionTimeoutTracker {
+    /// Address of the peer, for listing the connection.
+    pub peer: Option<SocketAddr>,
+    close_request: Notify,
     phase: Mutex<(HttpConnectionPhase, Instant)>,
     /// True once the connection's current timeout has been extended because the HTTP thread was stalled.
     has_stall_grace: AtomicBool,
@@ -44,7 +50,23 @@ impl ConnectionTimeoutTracker {
     pub(crate) fn new(has_bytes: bool, now: Instant) -> Self {
         let phase = if has_bytes { HttpConnectionPhase::Head } else { HttpConnectionPhase::Idle };
         let [has_stall_grace, has_unread_input, is_long_lived, is_close_delimited] = Default::default();
-        Self { phase: Mutex::new((phase, now)), has_stall_grace, has_unread_input, is_long_lived, is_close_delimited }
+        let (phase, close_request) = (Mutex::new((phase, now)), Notify::new());
+        Self { peer: None, close_request, phase, has_stall_grace, has_unread_input, is_long_lived, is_close_delimited }
+    }
+
+    /// Sets the address of the peer.
+    pub(crate) fn with_peer(self, peer: Option<SocketAddr>) -> Self {
+        Self { peer, ..self }
+    }
+
+    /// Closes the connection without completing its response, even if the peer has stopped reading.
+    pub(crate) fn request_close(&self) {
+        self.close_request.notify_one();
+    }
+
+    /// Resolves after [`Self::request_close`].
+    pub(crate) async fn close_requested(&self) {
+        self.close_request.notified().await;
     }
 
     /// Records that the connection received bytes. The first byte of an HTTP request starts the header timeout; bytes
