@@ -40,8 +40,8 @@ mod logging;
 pub use broker::{Broker, BrokerError};
 pub use cli::{COMMAND_GROUPS, CliExitCode, EXIT_CODES, command as cli_command, main as run_cli};
 pub use config::{
-    AuthConfig, BrokerConfig, ConfigError, ConfigFile, ConfigKey, ConfigValueError, CpuAffinityOptions, EXAMPLE_CONFIG,
-    KeepaliveConfig, KernelTlsMode, LogLevel, LoggingConfig, MemoryConfig, S3AccessConfig, SlowSubscriberPolicy,
-    StatsEndpoint, StorageProfile, StreamCompletenessCheckConfig, StreamConfig, StreamLimitsConfig,
-    StreamRegistryConfig, TableMaintenanceConfig, TlsFilesConfig,
+    AuthConfig, BrokerConfig, ConfigError, ConfigFile, ConfigKey, ConfigValueError, CpuAffinityOptions, DiskConfig,
+    EXAMPLE_CONFIG, KeepaliveConfig, KernelTlsMode, LogLevel, LoggingConfig, MemoryConfig, S3AccessConfig,
+    SlowSubscriberPolicy, StatsEndpoint, StorageProfile, StreamCompletenessCheckConfig, StreamConfig,
+    StreamLimitsConfig, StreamRegistryConfig, TableMaintenanceConfig, TlsFilesConfig,
 };

@@ -2,6 +2,7 @@
 
 mod commit_dispatch;
 mod connections;
+mod disk_guard;
 mod error;
 mod error_setting;
 mod host;
@@ -19,4 +20,4 @@ pub(crate) use preflight::{check_config, config_warnings};
 pub use server::Broker;
 pub(crate) use server::{announce, serve};
 pub(crate) use stream::cleanup::vacate_name_offline;
-pub(crate) use stream::lake_setup::{accept_loss, open_data_root, s3_config};
+pub(crate) use stream::lake_setup::{accept_loss, open_data_root, store_config};

@@ -35,7 +35,11 @@ pub(crate) fn check_config(config: &BrokerConfig) -> Result<(), BrokerError> {
         if declared.durable {
             default_table_prefix(&root, &declared.name, &declared.name)?;
             if is_new {
-                check_new_stream_location(&root, &declared.name, declared.published.as_deref())?;
+                check_new_stream_location(
+                    &root,
+                    &declared.name,
+                    declared.published.as_deref().or(config.published.as_deref()),
+                )?;
             }
         }
     }
@@ -96,7 +100,7 @@ fn unusable_table_locations(config: &BrokerConfig) -> impl Iterator<Item = Confi
         let published = published.as_deref()?;
         let key = ConfigKey::stream(name, "published");
         if is_s3_uri(published) {
-            Some(ConfigValueError::new(key, &lake_setup::s3_config(config).check().err()?))
+            Some(ConfigValueError::new(key, &lake_setup::store_config(config).s3_for(published).check().err()?))
         } else if root.join(name).exists() {
             None
         } else {
@@ -106,17 +110,19 @@ fn unusable_table_locations(config: &BrokerConfig) -> impl Iterator<Item = Confi
     })
 }
 
-/// Reports storage profiles whose table location is unusable for new streams. They do not prevent the broker from
-/// starting, because existing streams may use other profiles.
+/// Reports the storage profiles and the default table location if they are unusable for new streams. They do not
+/// prevent the broker from starting, because existing streams may use other locations.
 fn unusable_profiles(config: &BrokerConfig) -> impl Iterator<Item = ConfigValueError> {
-    config.registry.iter().flat_map(|registry| &registry.profiles).filter_map(|profile| {
-        let key = ConfigKey::Profile(profile.name.clone());
-        Some(match file_uri_to_path(profile.published.as_deref()?) {
+    let profiles = config.registry.iter().flat_map(|registry| &registry.profiles);
+    let locations = profiles.map(|profile| (ConfigKey::Profile(profile.name.clone()), &profile.published));
+    locations.chain([(ConfigKey::Published, &config.published)]).filter_map(|(key, published)| {
+        let published = published.as_deref()?;
+        Some(match file_uri_to_path(published) {
             Some(path) => {
                 let source = directories::check_writable(&path).err()?;
                 UnusableSettingError::NotWritable { path, role: "the table directory", source }.for_key(key)
             }
-            None => ConfigValueError::new(key, &lake_setup::s3_config(config).check().err()?),
+            None => ConfigValueError::new(key, &lake_setup::store_config(config).s3_for(published).check().err()?),
         })
     })
 }

@@ -40,6 +40,7 @@ use streamcast_sys::{
 use self::http_setup::{handoff, start_http};
 pub(crate) use self::main_loop::{announce, serve};
 use super::commit_dispatch::CommitToShardsDispatcher;
+use super::disk_guard::DiskGuard;
 use super::error::BrokerError;
 use super::host::sockets::BoundSockets;
 use super::host::{clock, directories, limits, memory};
@@ -81,6 +82,7 @@ pub struct Broker {
     certificates: Option<ReloadableTlsConfig>,
     stop_timeout: Duration,
     watchdog: DataRootWatchdog,
+    _disk_guard: DiskGuard,
 }
 
 impl Broker {
@@ -170,6 +172,11 @@ impl Broker {
             waiters.clone(),
         );
         let writer = journal.start(Box::new(dispatcher), Arc::clone(&telemetry), Some(plan.writer))?;
+        let cores = plan.background.clone();
+        let disk_guard = DiskGuard::start(root.clone(), config.disk, Arc::clone(&telemetry), move || {
+            try_pin_current_thread(&cores);
+        })
+        .map_err(BrokerError::ThreadSpawn)?;
         lake.start(writer.sender(), Arc::clone(&telemetry));
 
         let streams = Arc::new(StreamManager::new(
@@ -210,6 +217,7 @@ impl Broker {
             lake,
             certificates,
             stop_timeout: config.stop_timeout,
+            _disk_guard: disk_guard,
             watchdog: DataRootWatchdog::new(&path, databases),
         };
         if let Err(error) = broker.start_accepting(config, sockets, inboxes, &table) {

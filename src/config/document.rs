@@ -121,7 +121,7 @@ impl<'a> ParsedTomlConfig<'a> {
         known: &[String],
         top_level: &[String],
     ) -> ConfigError {
-        if section == ["s3"] && S3_CREDENTIAL_KEYS.contains(&key) {
+        if section.last() == Some(&"s3") && S3_CREDENTIAL_KEYS.contains(&key) {
             return self.error(span, &ConfigErrorKind::CredentialInFile(key.to_owned())).without_excerpt();
         }
         if section == ["stream"] && top_level.iter().any(|known| known == key) {

@@ -13,9 +13,10 @@ use streamcast_sys::{CpuAffinityOptions, parse_core_list};
 use toml::{Spanned, Value};
 
 use super::access::{AuthTomlSection, TlsTomlSection};
+use super::disk::DiskConfig;
 use super::document::ParsedTomlConfig;
 use super::error::{ConfigError, SourceFile};
-use super::lake::{S3TomlSection, TableMaintenanceTomlSection};
+use super::lake::{S3TomlSection, TableMaintenanceTomlSection, resolve_location};
 use super::memory::MemoryConfig;
 use super::model::{BrokerConfig, KeepaliveConfig, LogLevel, LoggingConfig, StatsEndpoint};
 use super::problem::{ConfigErrorKind, abbreviate, did_you_mean};
@@ -44,6 +45,9 @@ struct TopLevelTomlKeys {
     background_cores: Option<Spanned<CpuListSetting>>,
     control_listen: Option<Spanned<String>>,
     insecure: Option<bool>,
+    published: Option<Spanned<String>>,
+    disk_low_bytes: Option<BoundedBytes<0, { 1 << 50 }>>,
+    disk_reserve_bytes: Option<BoundedBytes<0, { 1 << 40 }>>,
     transport_max_bytes: Option<BoundedBytes<1, MAX_TRANSPORT_BYTES>>,
     keepalive_ping_s: Option<WholeSeconds<86_400>>,
     keepalive_timeout_s: Option<WholeSeconds<86_400>>,
@@ -91,12 +95,18 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
     let default = BrokerConfig::default();
     let address = |text: Spanned<String>| document.check(text.span(), parse_listen(text.get_ref()));
     let cores = |list: Spanned<CpuListSetting>| document.check(list.span(), parse_cores(&list.get_ref().0));
+    let s3 = top.s3.map(|s3| s3.0.resolve(document, &default.s3)).transpose()?.unwrap_or(default.s3);
 
     let mut config = BrokerConfig {
         listen: top.listen.map_or(Ok(default.listen), address)?,
         control_listen: top.control_listen.map(address).transpose()?,
         insecure: top.insecure.unwrap_or(default.insecure),
         root: document.optional_path(top.root)?.unwrap_or(default.root),
+        published: resolve_location(document, top.published)?,
+        disk: DiskConfig {
+            low_bytes: top.disk_low_bytes.map(BoundedInt::get),
+            reserve_bytes: top.disk_reserve_bytes.map(BoundedInt::get),
+        },
         cores: CpuAffinityOptions {
             cores: top.cores.map(cores).transpose()?,
             writer_core: top.writer_core.map(|core| core.as_u32() as usize),
@@ -125,8 +135,8 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
         log: top.log.map_or(Ok(default.log), |log| resolve_log(document, log))?,
         auth: read_section(top.auth, |auth, span| auth.resolve(document, span))?.unwrap_or(default.auth),
         tls: read_section(top.tls, |tls, span| tls.resolve(document, span))?.unwrap_or(default.tls),
-        registry: read_section(top.registry, |registry, span| registry.resolve(document, span))?,
-        s3: top.s3.map_or(Ok(default.s3), |s3| s3.0.resolve(document))?,
+        registry: read_section(top.registry, |registry, span| registry.resolve(document, span, &s3))?,
+        s3,
         lake: read_section(top.lake, |lake, span| lake.resolve(document, span, &default.lake))?.unwrap_or(default.lake),
         streams: Vec::new(),
     };

@@ -77,6 +77,8 @@ pub struct S3AccessConfig {
     pub region: Option<String>,
     /// Profile name in the AWS credentials file.
     pub profile: Option<String>,
+    /// Suffix of the environment variables that hold the credentials, as in `AWS_ACCESS_KEY_ID_<suffix>`.
+    pub env_suffix: Option<String>,
     /// Whether to use path-style addressing; `None` uses it only with a custom endpoint or a dot in the bucket name.
     pub path_style: Option<bool>,
     /// Whether plain HTTP is allowed to a non-loopback endpoint.
@@ -87,7 +89,15 @@ pub struct S3AccessConfig {
 
 impl Default for S3AccessConfig {
     fn default() -> Self {
-        Self { endpoint: None, region: None, profile: None, path_style: None, allow_http: false, conditional_put: true }
+        Self {
+            endpoint: None,
+            region: None,
+            profile: None,
+            env_suffix: None,
+            path_style: None,
+            allow_http: false,
+            conditional_put: true,
+        }
     }
 }
 
@@ -161,34 +171,59 @@ impl<'de> Deserialize<'de> for InsertAckModeSetting {
     }
 }
 
-/// The `[s3]` section of the configuration file, as written.
+/// The `[s3]` or `[registry.profiles.NAME.s3]` section of the configuration file, as written.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct S3TomlSection {
     endpoint: Option<Spanned<String>>,
     region: Option<String>,
     profile: Option<String>,
+    env_suffix: Option<Spanned<String>>,
     path_style: Option<bool>,
     allow_http: Option<bool>,
     conditional_put: Option<bool>,
 }
 
 impl S3TomlSection {
-    pub(super) fn resolve(self, document: &ParsedTomlConfig<'_>) -> Result<S3AccessConfig, ConfigError> {
+    /// Builds the settings from this section, taking omitted keys from `inherited`.
+    pub(super) fn resolve(
+        self,
+        document: &ParsedTomlConfig<'_>,
+        inherited: &S3AccessConfig,
+    ) -> Result<S3AccessConfig, ConfigError> {
         let is_valid = |url: &str| (url.starts_with("http://") || url.starts_with("https://")) && !url.contains('@');
         if let Some(endpoint) = self.endpoint.as_ref().filter(|endpoint| !is_valid(endpoint.get_ref())) {
             let problem =
                 ConfigErrorKind::InvalidUrl { key: "endpoint", expected: "an HTTP(S) URL without credentials" };
             return Err(document.error(endpoint.span(), &problem).without_excerpt());
         }
-        let default = S3AccessConfig::default();
+        if let Some(suffix) = &self.env_suffix {
+            let is_valid = |byte: u8| byte.is_ascii_uppercase() || byte.is_ascii_digit() || byte == b'_';
+            if !(1..=32).contains(&suffix.get_ref().len()) || !suffix.get_ref().bytes().all(is_valid) {
+                let expected = "1 to 32 capital letters, digits or underscores";
+                let problem = ConfigErrorKind::InvalidUrl { key: "env_suffix", expected };
+                return Err(document.error(suffix.span(), &problem).without_excerpt());
+            }
+            if self.profile.is_some() {
+                return Err(document.error(suffix.span(), &ConfigErrorKind::TwoCredentialSources));
+            }
+        }
+        let inherited = inherited.clone();
+        let (profile, env_suffix) = match (self.profile, self.env_suffix) {
+            (None, None) => (inherited.profile, inherited.env_suffix),
+            (profile, suffix) => (profile, suffix.map(Spanned::into_inner)),
+        };
         Ok(S3AccessConfig {
-            endpoint: self.endpoint.map(|endpoint| endpoint.get_ref().trim_end_matches('/').to_owned()),
-            region: self.region,
-            profile: self.profile,
-            path_style: self.path_style,
-            allow_http: self.allow_http.unwrap_or(default.allow_http),
-            conditional_put: self.conditional_put.unwrap_or(default.conditional_put),
+            endpoint: self
+                .endpoint
+                .map(|endpoint| endpoint.get_ref().trim_end_matches('/').to_owned())
+                .or(inherited.endpoint),
+            region: self.region.or(inherited.region),
+            profile,
+            env_suffix,
+            path_style: self.path_style.or(inherited.path_style),
+            allow_http: self.allow_http.unwrap_or(inherited.allow_http),
+            conditional_put: self.conditional_put.unwrap_or(inherited.conditional_put),
         })
     }
 }

@@ -5,6 +5,7 @@
 //! documents every key, and `docs/reference/configuration.md` is generated from it.
 
 mod access;
+mod disk;
 mod document;
 mod error;
 mod file;
@@ -21,6 +22,7 @@ mod validate;
 mod values;
 
 pub use access::{AuthConfig, KernelTlsMode, TlsFilesConfig};
+pub use disk::DiskConfig;
 pub use error::ConfigError;
 pub(crate) use file::{MAX_CORE, parse_cores, parse_level, parse_listen};
 pub use lake::{S3AccessConfig, TableMaintenanceConfig};

@@ -8,6 +8,7 @@ use streamcast_lake::RetentionUpdate;
 use streamcast_sys::CpuAffinityOptions;
 
 use super::access::{AuthConfig, TlsFilesConfig};
+use super::disk::DiskConfig;
 use super::lake::{S3AccessConfig, TableMaintenanceConfig};
 use super::memory::MemoryConfig;
 use super::registry::StreamRegistryConfig;
@@ -19,6 +20,10 @@ pub struct BrokerConfig {
     pub listen: SocketAddr,
     /// Data root: the directory that holds the journal. Created if missing.
     pub root: PathBuf,
+    /// Table location of new streams that name none, `file:///prefix` or `s3://bucket/prefix`. `None` is the data root.
+    pub published: Option<String>,
+    /// Free space watermark and reserve of the data root's disk.
+    pub disk: DiskConfig,
     /// Requested core assignment, which is resolved against the available cores at startup.
     pub cores: CpuAffinityOptions,
     /// Maximum size of an inbound WebSocket message, in bytes (docs/reference/protocol.md, "Limits").
@@ -66,6 +71,8 @@ impl Default for BrokerConfig {
         Self {
             listen: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8765),
             root: PathBuf::from("data"),
+            published: None,
+            disk: DiskConfig::default(),
             cores: CpuAffinityOptions::default(),
             transport_max_bytes: 1 << 20,
             keepalive: KeepaliveConfig::default(),
@@ -201,7 +208,8 @@ pub struct StreamConfig {
     pub slow: SlowSubscriberPolicy,
     /// Backpressure and size limits of the stream.
     pub limits: StreamLimitsConfig,
-    /// URI prefix of the stream's tables, `file:///prefix` or `s3://bucket/prefix`. `None` keeps them in the data root.
+    /// URI prefix of the stream's tables, `file:///prefix` or `s3://bucket/prefix`. `None` keeps the stored one;
+    /// a new stream then gets [`BrokerConfig::published`].
     pub published: Option<String>,
     /// Whether replays also read the published table (docs/reference/protocol.md, "Replay").
     pub replay_published: bool,

@@ -51,7 +51,7 @@ pub(crate) enum ConfigErrorKind {
     #[diagnostic(code(config_invalid_value))]
     InvalidValue { key: String, expected: String, found: String },
 
-    /// An invalid URL, which is not quoted because it may contain credentials.
+    /// An invalid URL or credential source, which is not quoted because it may contain credentials.
     #[error("`{key}` must be {expected}")]
     #[diagnostic(code(config_invalid_value))]
     InvalidUrl { key: &'static str, expected: &'static str },
@@ -109,6 +109,14 @@ pub(crate) enum ConfigErrorKind {
     #[error("{0} is set for a stream with a history guard")]
     #[diagnostic(code(config_conflicting_keys), help("Change or remove one of the two keys."))]
     RetentionWithHistoryGuard(&'static str),
+
+    #[error("`profile` and `env_suffix` are both set")]
+    #[diagnostic(code(config_conflicting_keys), help("Change or remove one of the two keys."))]
+    TwoCredentialSources,
+
+    #[error("storage profiles `{0}` and `{1}` have overlapping locations but different S3 settings")]
+    #[diagnostic(code(config_overlapping_profiles), help("Give each storage profile its own bucket or prefix."))]
+    OverlappingProfiles(String, String),
 
     #[error("{0} needs a durable stream")]
     #[diagnostic(code(config_needs_durable), help("Set `durable = true` for the stream, or remove the key."))]

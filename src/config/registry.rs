@@ -7,15 +7,16 @@ use std::ops::Range;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
+use streamcast_proto::is_s3_uri;
 use toml::Spanned;
 use toml::de::DeValue;
 
 use super::document::ParsedTomlConfig;
 use super::error::ConfigError;
-use super::lake::resolve_location;
-use super::problem::ConfigErrorKind;
+use super::lake::{S3AccessConfig, S3TomlSection, resolve_location};
+use super::problem::{ConfigErrorKind, abbreviate};
 use super::schema::object_from_toml;
-use super::values::{BoundedBytes, BoundedInt, SpannedTomlTable};
+use super::values::{BoundedBytes, BoundedInt, SpannedTomlTable, read_section};
 
 /// Settings of the control API, through which streams are declared at run time.
 #[derive(Debug, Clone, PartialEq)]
@@ -61,11 +62,22 @@ pub struct StorageProfile {
     pub revision: String,
     /// URI prefix of the published tables; `None` keeps them in the data root.
     pub published: Option<String>,
+    /// S3 settings for every object below `published`; `None` uses `[s3]`.
+    pub s3: Option<S3AccessConfig>,
+}
+
+impl StorageProfile {
+    /// Whether the location of `other` is this profile's location or lies below it.
+    fn contains(&self, other: &Self) -> bool {
+        let locations = self.published.as_deref().zip(other.published.as_deref());
+        let rest = locations.and_then(|(own, other)| other.strip_prefix(own));
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    }
 }
 
 impl Default for StorageProfile {
     fn default() -> Self {
-        Self { name: "local".to_owned(), revision: "1".to_owned(), published: None }
+        Self { name: "local".to_owned(), revision: "1".to_owned(), published: None, s3: None }
     }
 }
 
@@ -101,6 +113,7 @@ impl StreamRegistryTomlSection {
         self,
         document: &ParsedTomlConfig<'_>,
         span: Range<usize>,
+        s3: &S3AccessConfig,
     ) -> Result<StreamRegistryConfig, ConfigError> {
         let is_valid = |id: &str| (1..=128).contains(&id.len()) && !id.contains(char::is_control);
         if let Some(id) = self.broker_id.as_ref().filter(|id| !is_valid(id.get_ref())) {
@@ -113,8 +126,15 @@ impl StreamRegistryTomlSection {
                 let problem = ConfigErrorKind::IncompleteSection { section: "[registry.profiles]", needs: "a profile" };
                 return Err(document.error(span, &problem));
             }
-            Some(profiles) => resolve_in_file_order(profiles, |name, profile| profile.resolve(document, name))?,
+            Some(profiles) => resolve_in_file_order(profiles, |name, profile| profile.resolve(document, name, s3))?,
         };
+        // S3 settings are chosen by an object's URI, so one URI cannot have two of them.
+        for outer in &profiles {
+            if let Some(inner) = profiles.iter().find(|inner| outer.contains(inner) && outer.s3 != inner.s3) {
+                let problem = ConfigErrorKind::OverlappingProfiles(abbreviate(&outer.name), abbreviate(&inner.name));
+                return Err(document.error(span, &problem));
+            }
+        }
         Ok(StreamRegistryConfig {
             broker_id: self.broker_id.map_or(default.broker_id, Spanned::into_inner),
             control_max_bytes: self.control_max_bytes.map_or(default.control_max_bytes, BoundedInt::as_u32),
@@ -142,11 +162,25 @@ fn resolve_in_file_order<S, T>(
 struct StorageProfileTomlSection {
     revision: String,
     published: Option<Spanned<String>>,
+    s3: Option<SpannedTomlTable<S3TomlSection>>,
 }
 
 impl StorageProfileTomlSection {
-    fn resolve(self, document: &ParsedTomlConfig<'_>, name: String) -> Result<StorageProfile, ConfigError> {
-        Ok(StorageProfile { name, revision: self.revision, published: resolve_location(document, self.published)? })
+    fn resolve(
+        self,
+        document: &ParsedTomlConfig<'_>,
+        name: String,
+        inherited: &S3AccessConfig,
+    ) -> Result<StorageProfile, ConfigError> {
+        let published = resolve_location(document, self.published)?;
+        let s3 = read_section(self.s3, |section, span| {
+            if !published.as_deref().is_some_and(is_s3_uri) {
+                let (section, needs) = ("[registry.profiles.NAME.s3]", "an s3:// location in `published`");
+                return Err(document.error(span, &ConfigErrorKind::IncompleteSection { section, needs }));
+            }
+            section.resolve(document, inherited)
+        })?;
+        Ok(StorageProfile { name, revision: self.revision, published, s3 })
     }
 }
 

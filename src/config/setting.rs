@@ -21,6 +21,8 @@ pub enum ConfigKey {
     ControlListen,
     /// The configuration key `root`: the data root directory.
     Root,
+    /// The top-level configuration key `published`: the default table location.
+    Published,
     /// The configuration key `cores`: the CPU cores of the shards and the journal writer.
     Cores,
     /// The configuration key `writer_core`: the CPU core of the journal writer.
@@ -76,7 +78,7 @@ impl ConfigKey {
             Self::Key => "tls.key",
             Self::ClientCa => "tls.client_ca",
             Self::Stream { key, .. } => key,
-            Self::Profile(_) => "published",
+            Self::Published | Self::Profile(_) => "published",
         }
     }
 
@@ -93,7 +95,7 @@ impl ConfigKey {
             Self::Keys => from_file.auth.keys == merged.auth.keys,
             Self::Cert => from_file.tls.cert == merged.tls.cert,
             Self::Key => from_file.tls.key == merged.tls.key,
-            Self::Stats | Self::ClientCa | Self::Stream { .. } | Self::Profile(_) => true,
+            Self::Published | Self::Stats | Self::ClientCa | Self::Stream { .. } | Self::Profile(_) => true,
         }
     }
 

@@ -43,6 +43,9 @@ fn every_key_is_parsed() {
         r#"
         listen = "localhost:0"
         root = "rows"
+        published = "file:///tables/"
+        disk_low_bytes = 0
+        disk_reserve_bytes = "1GiB"
         cores = "0-3, 6"
         writer_core = 7
         background_cores = "all"
@@ -103,6 +106,8 @@ fn every_key_is_parsed() {
     let expected = BrokerConfig {
         listen: ([127, 0, 0, 1], 0).into(),
         root: PathBuf::from("/etc/s/rows"),
+        published: Some("file:///tables".into()),
+        disk: DiskConfig { low_bytes: Some(0), reserve_bytes: Some(1 << 30) },
         cores: CpuAffinityOptions {
             cores: Some("0-3, 6".into()),
             writer_core: Some(7),
@@ -187,6 +192,33 @@ fn units_mean_the_same_as_plain_numbers() {
 }
 
 #[test]
+fn storage_profiles_override_s3_settings_for_their_own_location() {
+    let profile = |name: &str, location: &str, s3: &str| {
+        format!("[registry.profiles.{name}]\nrevision = '1'\npublished = '{location}'\n{s3}\n")
+    };
+    let cold = profile("cold", "s3://b/cold", "s3 = { endpoint = 'https://cold', env_suffix = 'COLD' }");
+    let config =
+        parsed(&format!("s3 = {{ region = 'r', profile = 'p' }}\n{cold}{}", profile("hot", "s3://b/colder", "")));
+    let own = S3AccessConfig {
+        endpoint: Some("https://cold".into()),
+        profile: None,
+        env_suffix: Some("COLD".into()),
+        ..config.s3
+    };
+    let profiles = config.registry.expect("a registry").profiles;
+    assert_eq!(profiles.into_iter().map(|profile| profile.s3).collect::<Vec<_>>(), [Some(own), None]);
+    for (other, expected) in [
+        (profile("x", "s3://b", ""), "profiles `x` and `cold` have overlapping locations"),
+        (profile("x", "s3://b/cold", "s3.region = 'r'"), "profiles `cold` and `x` have overlapping locations"),
+        (profile("x", "file:///x", "s3.region = 'r'"), "needs an s3:// location"),
+        (profile("x", "s3://c", "s3 = { profile = 'p', env_suffix = 'X' }"), "`profile` and `env_suffix` are both set"),
+    ] {
+        let found = error_text(&format!("{cold}{other}"));
+        assert!(found.contains(expected), "{found}");
+    }
+}
+
+#[test]
 fn example_is_the_default_plus_three_streams() {
     let config = parsed(EXAMPLE_CONFIG);
     let names: Vec<_> = config.streams.iter().map(|stream| stream.name.as_str()).collect();
@@ -201,8 +233,15 @@ fn example_is_the_default_plus_three_streams() {
 fn example_comments_show_the_defaults() {
     let mut shown = EXAMPLE_CONFIG.replace("\n#stats = true", "\nstats = true");
     for line in EXAMPLE_CONFIG.lines().filter(|line| line.starts_with('#') && !line.starts_with("# ")) {
-        let without_default =
-            ["#cores", "#writer_core", "#background_cores", "#control_listen", "#reader_threads", "#schema_file"];
+        let without_default = [
+            "#cores",
+            "#writer_core",
+            "#background_cores",
+            "#control_listen",
+            "#reader_threads",
+            "#schema_file",
+            "#env_suffix",
+        ];
         if !without_default.iter().any(|key| line.starts_with(key)) {
             shown = shown.replacen(line, &line[1..], 1);
         }
@@ -241,9 +280,25 @@ fn example_comments_show_the_defaults() {
         shards: 0,
     };
     assert_eq!(shown.memory, default);
+    let (disk, terabyte) = (DiskConfig::default(), 1 << 40);
+    assert_eq!(shown.disk.low_bytes, Some(disk.low_bytes(terabyte)));
+    assert_eq!(shown.disk.reserve_bytes, Some(disk.reserve_bytes(terabyte, 0)));
+    assert_eq!(disk.reserve_bytes(terabyte, terabyte), 544 << 20);
     let (auth, tls) = (AuthConfig::default(), TlsFilesConfig::default());
     assert_eq!(
-        BrokerConfig { streams, root, log, auth, tls, memory, registry: None, s3: S3AccessConfig::default(), ..shown },
+        BrokerConfig {
+            published: None,
+            disk: DiskConfig::default(),
+            streams,
+            root,
+            log,
+            auth,
+            tls,
+            memory,
+            registry: None,
+            s3: S3AccessConfig::default(),
+            ..shown
+        },
         plain
     );
 }
@@ -530,6 +585,9 @@ fn secrets_are_not_echoed_in_errors() {
         format!("{STREAM}published = 's3://id:SECRET@bucket/p'"),
         format!("{STREAM}published = 's3://bucket/p?key=SECRET'"),
         "[s3]\naws_secret_access_key = 'SECRET'".to_owned(),
+        "published = 's3://id:SECRET@bucket/p'".to_owned(),
+        "s3.env_suffix = 'a/SECRET'".to_owned(),
+        "[registry.profiles.a.s3]\naccess_key_id = 'SECRET'".to_owned(),
     ] {
         let error = parse(&text).expect_err("an error");
         assert!(error.position().is_some() && error.excerpt().is_none(), "{text}");

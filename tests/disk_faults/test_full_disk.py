@@ -1,4 +1,7 @@
-"""Full disk: commits fail atomically with `commit_failed`, no acknowledged row is lost, and freeing space recovers."""
+"""Full disk: commits fail atomically with `commit_failed`, no acknowledged row is lost, and freeing space recovers.
+
+The disk guard is off, so that writes fail as they do when the disk fills between two of its samples.
+"""
 
 import asyncio
 import contextlib
@@ -9,7 +12,7 @@ import sqlite3
 from pathlib import Path
 
 from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, eventually, http, rows, stream, wait_for_metric
-from support.disk_faults import fill_all
+from support.disk_faults import UNGUARDED, fill_all
 from support.disks import fill, keep_full, small_disk
 
 
@@ -68,7 +71,7 @@ class FullDisk(AsyncTestCase):
 
     async def test_commits_fail_on_a_full_disk_and_recover_without_a_restart(self):
         with small_disk(64) as disk:
-            async with Broker(*self.STREAMS, root=disk / "root") as broker:
+            async with Broker(*self.STREAMS, root=disk / "root", **UNGUARDED) as broker:
                 watcher, _ = await broker.attach("r")
                 await broker.publish("r", rows(0, 100))
                 ballast = fill(disk, leave=1 << 20)
@@ -111,7 +114,7 @@ class FullDisk(AsyncTestCase):
     async def full_with_files(self):
         """Yields a full disk and a broker on it whose stream `h` has 200 rows in its table."""
         with small_disk(96) as disk:
-            broker = Broker(root=disk / "root")
+            broker = Broker(root=disk / "root", **UNGUARDED)
             broker.config["maintenance"] = {"flush_every": 0.1, "seal_every": 0.02, "publish_every": 0.05}
             async with broker:
                 await http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')
@@ -140,7 +143,7 @@ class FullDisk(AsyncTestCase):
     async def test_wal_is_preallocated_once_space_is_available(self):
         with small_disk(64) as disk:
             ballast = fill(disk, leave=8 << 20)
-            async with Broker(*self.STREAMS, root=disk / "root") as broker:
+            async with Broker(*self.STREAMS, root=disk / "root", **UNGUARDED) as broker:
                 is_whole = lambda: (broker.root / "journal.db-wal").stat().st_size >= 20 << 20  # noqa: E731
                 self.assertFalse(is_whole())
                 ballast.unlink()
@@ -151,7 +154,7 @@ class FullDisk(AsyncTestCase):
     async def test_acknowledged_rows_survive_sigkill_on_a_full_disk(self):
         """The next startup serves them whether or not space has been freed."""
         with small_disk(64) as disk:
-            async with Broker(*self.STREAMS, root=disk / "root") as broker:
+            async with Broker(*self.STREAMS, root=disk / "root", **UNGUARDED) as broker:
                 await broker.publish("r", rows(0, 100))
                 ballast = fill(disk, leave=1 << 20)
                 acked, _ = await self.until_failed(broker, "?publish", "r")
@@ -178,7 +181,7 @@ class FullDisk(AsyncTestCase):
 
     async def test_broker_starts_with_no_free_space_and_failed_rows_do_not_reappear(self):
         with small_disk(64) as disk:
-            async with Broker(*self.STREAMS, root=disk / "root") as broker:
+            async with Broker(*self.STREAMS, root=disk / "root", **UNGUARDED) as broker:
                 await fill_all(disk, broker)
                 acked, _ = await self.until_failed(broker, "?publish", "r")
                 while more := (await broker.publish("r", rows(0, 1)))[0].get("ok"):
@@ -197,7 +200,7 @@ class FullDisk(AsyncTestCase):
     async def test_startup_does_not_release_preallocated_space(self):
         """A competing writer takes every freed block. The first WAL checkpoint needs no extra space."""
         with small_disk(64) as disk:
-            async with Broker(*self.STREAMS, root=disk / "root") as broker:
+            async with Broker(*self.STREAMS, root=disk / "root", **UNGUARDED) as broker:
                 await broker.restart(kill=True)
                 await broker.publish("x", rows(0, 1))
                 await fill_all(disk, broker)
@@ -214,7 +217,7 @@ class FullDisk(AsyncTestCase):
 
     async def test_retired_or_half_created_stream_does_not_block_startup_on_a_full_disk(self):
         with small_disk(64) as disk:
-            async with Broker(*self.STREAMS, root=disk / "root") as broker:
+            async with Broker(*self.STREAMS, root=disk / "root", **UNGUARDED) as broker:
                 await broker.stop()
                 broker.tool("retire", "x")
                 await broker.start()
@@ -234,7 +237,7 @@ class FullDisk(AsyncTestCase):
 
     async def test_leftover_seal_intent_does_not_block_startup_when_the_catalog_is_full(self):
         with small_disk(64) as disk:
-            broker = Broker(*self.STREAMS, root=disk / "root")
+            broker = Broker(*self.STREAMS, root=disk / "root", **UNGUARDED)
             broker.config["maintenance"] = {"flush_every": 3600}
             async with broker:
                 acked = (await broker.publish("r", rows(0, 10)))[0]["ok"]
@@ -252,7 +255,7 @@ class FullDisk(AsyncTestCase):
 
     async def test_catalog_wal_stays_preallocated_after_truncation(self):
         with small_disk(64) as disk:
-            async with Broker(root=disk / "root") as broker:
+            async with Broker(root=disk / "root", **UNGUARDED) as broker:
                 await http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')
                 await fill_all(disk, broker, leave=4 << 20)
                 log = broker.root / "lake.db-wal"
@@ -263,7 +266,7 @@ class FullDisk(AsyncTestCase):
     async def test_failed_commits_are_neither_acknowledged_nor_delivered(self):
         """Frames pipelined onto a full disk each get one reply, and subscribers see only committed rows."""
         with small_disk(64) as disk:
-            async with Broker(*self.STREAMS, root=disk / "root") as broker:
+            async with Broker(*self.STREAMS, root=disk / "root", **UNGUARDED) as broker:
                 watcher, _ = await broker.attach("r")
                 fill(disk, leave=512 << 10)
                 # Publish more than the whole disk holds, so that the preallocated WAL fills up too.

@@ -54,8 +54,9 @@ fn example_documents_exactly_the_keys_that_the_parser_accepts() {
     assert!(sections.len() > 10);
     let path = |section: &ExampleSection| section.header.trim_matches(['[', ']']).to_owned();
     for section in &sections {
-        if section.header == "[stream.lake]" {
-            assert_eq!(accepted_keys("[stream.lake]"), accepted_keys("[lake]"));
+        let overrides = [("[stream.lake]", "[lake]"), ("[registry.profiles.NAME.s3]", "[s3]")];
+        if let Some((header, overridden)) = overrides.into_iter().find(|(header, _)| section.header == *header) {
+            assert_eq!(accepted_keys(header), accepted_keys(overridden));
             continue;
         }
         let prefix = if section.header.is_empty() { String::new() } else { path(section) + "." };
@@ -90,6 +91,7 @@ fn example_sections() -> Vec<ExampleSection> {
         if line.starts_with('[') && !line.starts_with("[stream.schema") {
             let header = match line.split('.').collect::<Vec<_>>()[..] {
                 ["[registry", kind, _name] => format!("[registry.{kind}.NAME]"),
+                ["[registry", kind, _name, rest] => format!("[registry.{kind}.NAME.{rest}"),
                 _ => line.to_owned(),
             };
             current = sections.iter().position(|section| section.header == header).unwrap_or(sections.len());

@@ -10,6 +10,10 @@ from support.broker import Broker, eventually, http
 from support.disks import fill
 
 
+#: Settings that turn off the disk guard, so that writes reach the full disk.
+UNGUARDED = {"disk_low_bytes": 0, "disk_reserve_bytes": 0}
+
+
 async def fill_all(disk: Path, broker: Broker, leave: int = 0) -> None:
     """Fills the disk, leaving only the preallocated WAL and `leave` bytes."""
     await eventually(lambda: (broker.root / "journal.db-wal").stat().st_size >= 20 << 20, "the WAL was not fully preallocated")

@@ -14,6 +14,7 @@ mod cgroup;
 mod cores;
 mod disk;
 mod failpoints;
+mod histogram;
 mod pem;
 mod runtime;
 mod shared_core;
@@ -30,20 +31,20 @@ pub use cores::{
     pin_current_thread, plan_cores, request_time_slice, try_pin_current_thread,
 };
 pub use disk::{
-    chown_to_parent_owner, create_dir_durable, create_dir_durable_below, enospc_hint, ignore_not_found,
-    is_absent_or_inaccessible, is_empty_directory, is_missing_or_empty, may_exist, nofollow_options, remove_durable,
-    sync_directory,
+    DISK_RESERVE_FILE, DiskCounters, DiskSpace, chown_to_parent_owner, create_dir_durable, create_dir_durable_below,
+    enospc_hint, grow_disk_reserve, ignore_not_found, is_absent_or_inaccessible, is_empty_directory,
+    is_missing_or_empty, may_exist, nofollow_options, release_disk_reserve, remove_durable, sync_directory,
 };
 pub use failpoints::failpoint;
+pub use histogram::{Log2Histogram, LogLinearHistogramBuckets};
 pub use pem::{
     KeyPairError, PemFileError, TlsConfigError, add_trust_anchors, load_certificates, parse_certificates, read_pem_file,
 };
 pub use runtime::{TypeErasedBlockingTask, TypeErasedResult, block_on, spawn_blocking};
 pub use shared_core::ShardWriterYieldFlags;
 pub use telemetry::{
-    BrokerTelemetry, LOST_LOG_LINES_TOTAL, Log2Histogram, LogLinearHistogramBuckets, LogRateLimiter, PanicGuard,
-    PanicMonitor, ShardCounters, StreamCounters, StreamParquetFileStats, StreamTableMetrics, WebSocketCloseCause,
-    WriterCounters, now_us, should_log_blocker,
+    BrokerTelemetry, LOST_LOG_LINES_TOTAL, LogRateLimiter, PanicGuard, PanicMonitor, ShardCounters, StreamCounters,
+    StreamParquetFileStats, StreamTableMetrics, WebSocketCloseCause, WriterCounters, now_us, should_log_blocker,
 };
 pub use throttling::{ThrottlePriority, enable_throttle, throttle, with_priority};
 pub use tls_roots::{install_crypto_provider, system_root_certificates, tls_client_config};

@@ -9,6 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use crate::disk::DiskCounters;
+use crate::histogram::Log2Histogram;
 use crate::subscriber_lag::SubscriberLagState;
 
 /// Log lines dropped because standard error did not accept them. A static, because logging starts before the broker.
@@ -107,6 +109,8 @@ pub struct BrokerTelemetry {
     pub shards: Vec<ShardCounters>,
     /// Counters of the journal writer and the replay readers.
     pub writer: WriterCounters,
+    /// Free space of the data root's file system.
+    pub disk: DiskCounters,
     /// Effective connection limit, after applying the file descriptor limit.
     pub max_connections: AtomicU64,
     /// Whether the last reload of policy and certificates failed or is still running.
@@ -124,6 +128,7 @@ impl BrokerTelemetry {
         Self {
             shards: (0..shards).map(|_| ShardCounters::default()).collect(),
             writer: WriterCounters::default(),
+            disk: DiskCounters::default(),
             max_connections: AtomicU64::new(0),
             is_reload_unfinished: AtomicBool::new(false),
             panic_monitor: PanicMonitor::default(),
@@ -159,6 +164,8 @@ pub struct StreamCounters {
     pub generation: u64,
     /// Whether the stream is stopping. No more rows are accepted, and subscribers are about to be closed.
     pub is_stopping: AtomicBool,
+    /// Whether the stream's new rows are refused because the data root's disk is low on space.
+    pub is_refused_for_space: AtomicBool,
     /// Time at which the stream started being served, on the wall clock and the monotonic clock.
     pub started: (SystemTime, Instant),
     /// Offset of the next row; -1 for a live-only stream.
@@ -315,6 +322,7 @@ impl StreamCounters {
             durable,
             generation: NEXT_GENERATION.fetch_add(1, Relaxed),
             is_stopping: AtomicBool::new(false),
+            is_refused_for_space: AtomicBool::new(false),
             started: (SystemTime::now(), Instant::now()),
             end_offset: AtomicI64::new(end_offset.unwrap_or(-1)),
             erased_tail: (AtomicI64::new(-1), AtomicI64::new(-1)),
@@ -506,65 +514,6 @@ pub struct WriterCounters {
     pub replay_file_bytes: AtomicU64,
 }
 
-/// Histogram with power-of-two buckets: bucket `i` counts values in `2^(i-1)..2^i`.
-#[derive(Default)]
-pub struct Log2Histogram {
-    /// Counts per bucket, not cumulative.
-    pub buckets: [AtomicU64; 32],
-    /// Sum of all values recorded in the histogram.
-    pub sum: AtomicU64,
-    /// The same observations as in `buckets` at a finer resolution: four buckets per power of two.
-    pub fine: LogLinearHistogramBuckets,
-}
-
-/// Histogram buckets at four per power of two, not cumulative.
-///
-/// Bucket `4 * e + s` counts values from `2^e * (1 + s / 4)` up to but excluding `2^e * (1 + (s + 1) / 4)`. The first
-/// bucket also counts 0, and the last counts all larger values.
-pub struct LogLinearHistogramBuckets(pub [AtomicU64; 128]);
-
-impl Default for LogLinearHistogramBuckets {
-    fn default() -> Self {
-        Self(std::array::from_fn(|_| AtomicU64::new(0)))
-    }
-}
-
-impl LogLinearHistogramBuckets {
-    /// Returns the index of the bucket that counts `value`.
-    #[must_use]
-    #[inline]
-    pub(crate) fn index(value: u64) -> usize {
-        let value = value.max(1);
-        let exponent = value.ilog2();
-        let quarter = if exponent >= 2 { value >> (exponent - 2) } else { value << (2 - exponent) } & 3;
-        (4 * exponent as usize + quarter as usize).min(127)
-    }
-
-    /// Returns the inclusive lower and exclusive upper bound of a bucket.
-    #[must_use]
-    pub fn bounds(index: usize) -> (f64, f64) {
-        let edge = |index: usize| (1u64 << (index / 4)) as f64 * (1.0 + (index % 4) as f64 / 4.0);
-        (if index == 0 { 0.0 } else { edge(index) }, edge(index + 1))
-    }
-}
-
-impl Log2Histogram {
-    /// Records one observation.
-    #[inline]
-    pub fn record(&self, value: u64) {
-        let bucket = (64 - value.leading_zeros() as usize).min(self.buckets.len() - 1);
-        self.buckets[bucket].fetch_add(1, Relaxed);
-        self.fine.0[LogLinearHistogramBuckets::index(value)].fetch_add(1, Relaxed);
-        self.sum.fetch_add(value, Relaxed);
-    }
-
-    /// Returns the number of observations.
-    #[must_use]
-    pub fn count(&self) -> u64 {
-        self.buckets.iter().map(|bucket| bucket.load(Relaxed)).sum()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -574,15 +523,5 @@ mod tests {
         let (mut limiter, began) = (LogRateLimiter::default(), Instant::now());
         let logged = (0..150).filter(|second| limiter.is_due(began + Duration::from_secs(*second)));
         assert_eq!(Vec::from_iter(logged), [0, 60, 120]);
-    }
-
-    #[test]
-    fn every_value_is_within_the_bounds_of_its_bucket() {
-        for value in (0..3_000).chain((12..31).flat_map(|bits| [(1u64 << bits) - 1, 1 << bits, (1 << bits) + 1])) {
-            let (low, high) = LogLinearHistogramBuckets::bounds(LogLinearHistogramBuckets::index(value));
-            assert!(low <= value as f64 && (value as f64) < high, "{value} is outside {low}..{high}");
-            assert!(value < 8 || high <= low * 1.25, "bucket {low}..{high} is too wide");
-        }
-        assert_eq!(LogLinearHistogramBuckets::index(u64::MAX), 127);
     }
 }

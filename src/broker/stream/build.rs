@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -62,7 +63,7 @@ pub(crate) fn build_initial_streams(
     let mut validated = validate_streams(config, behind, journal, lake.store(), StartupMigrationPhase::Done)?;
     for recorded in undeclared(config, managed, journal)? {
         if !behind.contains(&recorded.name) {
-            validated.push(validate_stream(Cow::Owned(recorded), journal, lake.store(), false)?);
+            validated.push(validate_stream(config, Cow::Owned(recorded), journal, lake.store(), false)?);
         }
     }
     // Open existing streams before new ones. Opening one may reveal that the data root is an outdated copy (an old
@@ -145,9 +146,26 @@ pub(crate) fn check_existing_streams(
 /// Whether a stream has neither rows nor stream metadata yet. Opening such a stream reserves a location for its Iceberg
 /// table.
 fn has_no_table_location(journal: &Journal, name: &str) -> bool {
-    journal
-        .record(name)
-        .is_none_or(|record| record.end_offset == record.first_offset && !has_metadata(journal.root(), record))
+    journal.record(name).is_none_or(|record| is_unplaced(journal.root(), record))
+}
+
+/// Whether a recorded stream has neither rows nor stream metadata, and so no table location.
+pub(crate) fn is_unplaced(root: &Path, record: &JournalStreamMetadata) -> bool {
+    record.end_offset == record.first_offset && !has_metadata(root, record)
+}
+
+/// Gives the default table location to a durable stream that neither names a location nor already has one.
+pub(crate) fn with_default_location<'c>(
+    config: &BrokerConfig,
+    mut declared: Cow<'c, StreamConfig>,
+    root: &Path,
+    record: Option<&JournalStreamMetadata>,
+) -> Cow<'c, StreamConfig> {
+    let may_apply = config.published.is_some() && declared.durable && declared.published.is_none();
+    if may_apply && record.is_none_or(|record| is_unplaced(root, record)) {
+        declared.to_mut().published.clone_from(&config.published);
+    }
+    declared
 }
 
 /// Whether a stream's creation or schema migration may have been interrupted: either it has had no row since its last

@@ -191,12 +191,28 @@ pub(crate) fn accept_loss(
 }
 
 fn with_stream_settings(root: OfflineDataRoot, config: &BrokerConfig) -> OfflineDataRoot {
+    let journal = root.journal();
+    let unplaced =
+        journal.streams().into_iter().filter(|it| config.published.is_some() && build::is_unplaced(journal.root(), it));
+    let defaults: Vec<_> = unplaced
+        .map(|record| {
+            let (published, maintenance) = (config.published.clone(), maintenance_settings(&config.lake));
+            (record.name, OfflineStreamSettings { published, maintenance })
+        })
+        .collect();
     let configured = config.streams.iter().map(|stream| {
         let maintenance = maintenance_settings(stream.lake.as_ref().unwrap_or(&config.lake));
-        (stream.name.clone(), OfflineStreamSettings { published: stream.published.clone(), maintenance })
+        let default = || config.published.clone().filter(|_| defaults.iter().any(|(name, _)| *name == stream.name));
+        (
+            stream.name.clone(),
+            OfflineStreamSettings { published: stream.published.clone().or_else(default), maintenance },
+        )
     });
     let managed = profile_settings(root.journal().root(), config);
-    root.with_settings(managed.into_iter().chain(configured).collect(), maintenance_settings(&config.lake))
+    root.with_settings(
+        defaults.iter().cloned().chain(managed).chain(configured).collect(),
+        maintenance_settings(&config.lake),
+    )
 }
 
 /// Looks up the Iceberg table location of each stream declared through the control API, in the `[registry.profiles]`
@@ -242,12 +258,26 @@ pub(crate) fn maintenance_settings(lake: &config::TableMaintenanceConfig) -> Mai
     }
 }
 
-/// Converts the `[s3]` configuration to object store settings.
+/// Converts `[s3]` and the storage profiles' own S3 settings to object store settings.
 #[must_use]
-pub(crate) fn s3_config(config: &BrokerConfig) -> S3Config {
-    let config::S3AccessConfig { endpoint, region, profile, path_style, allow_http, conditional_put } =
-        config.s3.clone();
-    S3Config { endpoint, region, profile, path_style, allow_http, conditional_put, ..S3Config::default() }
+pub(crate) fn store_config(config: &BrokerConfig) -> StoreConfig {
+    let convert = |access: &config::S3AccessConfig| {
+        let config::S3AccessConfig { endpoint, region, profile, env_suffix, path_style, allow_http, conditional_put } =
+            access.clone();
+        S3Config {
+            endpoint,
+            region,
+            profile,
+            env_suffix,
+            path_style,
+            allow_http,
+            conditional_put,
+            ..S3Config::default()
+        }
+    };
+    let profiles = config.registry.iter().flat_map(|registry| &registry.profiles);
+    let prefixes = profiles.filter_map(|profile| Some((profile.published.clone()?, convert(profile.s3.as_ref()?))));
+    StoreConfig { s3: convert(&config.s3), prefixes: prefixes.collect() }
 }
 
 /// Builds the Parquet and Iceberg maintenance settings that all streams share. Offline commands pass no CPU core `plan`
@@ -259,7 +289,7 @@ pub(crate) fn lake_settings(config: &BrokerConfig, plan: Option<&ThreadCpuAssign
     let memory =
         plan.map_or_else(|| crate::broker::host::memory::effective_limits(config, 1), |_| config.memory.clone());
     MaintenanceRuntimeSettings {
-        store: StoreConfig { s3: s3_config(config) },
+        store: store_config(config),
         cores,
         shares_cores,
         max_replay_file_bytes: Some(memory.max_replay_file_bytes() as usize),

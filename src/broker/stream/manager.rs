@@ -4,6 +4,7 @@
 //! list of served streams, where connections find it. Stopping reverses this: the stream leaves the list, publishers
 //! and then subscribers are closed, and it is unregistered from the writer.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
@@ -273,6 +274,13 @@ impl StreamManager {
         }
         let (deletions, is_new) =
             if declared.durable { self.vacate_name(&declared.name)? } else { (Vec::new(), false) };
+        let mut declared = Cow::Borrowed(declared);
+        // A stream of the control API has the location of its storage profile, even if that is the data root.
+        if self.config.published.is_some() && !self.is_managed(&declared.name) {
+            let record = self.record(&declared.name)?;
+            declared = build::with_default_location(&self.config, declared, &self.root, record.as_ref());
+        }
+        let declared = &*declared;
         cleanup::check_location_free(&self.root, &deletions, &declared.name, declared.published.as_deref())?;
         if is_new {
             check_new_stream_location(&self.root, &declared.name, declared.published.as_deref())?;

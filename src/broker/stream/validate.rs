@@ -13,7 +13,7 @@ use streamcast_lake::{
 use streamcast_proto::{DurableStreamSpec, JournalStreamMetadata, Schema};
 use streamcast_table::ObjectStoreClient;
 
-use super::build::{check_name, compile_schema, config_from_record, spec};
+use super::build::{check_name, compile_schema, config_from_record, spec, with_default_location};
 use super::cleanup::{blocks_location, unfinished};
 use crate::broker::error::BrokerError;
 use crate::config::{BrokerConfig, StreamConfig};
@@ -48,21 +48,23 @@ pub(crate) fn validate_streams<'c>(
             return Err(BrokerError::DuplicateStream { name: declared.name.clone() });
         }
         let migrates = migrations == StartupMigrationPhase::Pending && declared.may_migrate();
-        validate_stream(with_stored_schema(declared, journal.record(&declared.name))?, journal, store, migrates)
+        validate_stream(config, with_stored_schema(declared, journal.record(&declared.name))?, journal, store, migrates)
     };
     config.streams.iter().filter(|declared| !behind.contains(&declared.name)).map(each).collect()
 }
 
 /// Validates one stream. The only side effect is creating the table directory of a new stream.
 pub(crate) fn validate_stream<'c>(
+    config: &BrokerConfig,
     declared: Cow<'c, StreamConfig>,
     journal: &Journal,
     store: &ObjectStoreClient,
     migrates: bool,
 ) -> Result<ValidatedStreamConfig<'c>, BrokerError> {
     check_name(&declared)?;
+    let record = journal.record(&declared.name);
+    let declared = with_default_location(config, declared, journal.root(), record);
     let (root, name, published) = (journal.root(), &declared.name, declared.published.as_deref());
-    let record = journal.record(name);
     let schema = compile_schema(&declared, record.is_none())?;
     if let (Some(spec), Some(schema)) = (spec(&declared, schema.as_ref()), &schema) {
         match record {

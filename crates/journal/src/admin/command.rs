@@ -205,6 +205,9 @@ impl CommandContext<'_> {
     pub(crate) fn apply(&mut self, command: Command) -> Result<CommandOutcome, JournalError> {
         let done = |()| CommandOutcome::Done;
         let then = |next: Option<Command>| next.map_or(CommandOutcome::Done, |it| CommandOutcome::Continue(it.into()));
+        if matches!(command, Command::Erase { .. } | Command::DeleteStream(_) | Command::PurgeDeleted { .. }) {
+            self.path.parent().into_iter().for_each(streamcast_sys::release_disk_reserve);
+        }
         match command {
             Command::CreateStream { spec, validator, stream_id, created_us } => {
                 self.create_stream(&spec, validator.as_deref(), &stream_id, created_us).map(done)

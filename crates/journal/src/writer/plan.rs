@@ -359,6 +359,12 @@ impl TransactionPlan {
         if count == 0 {
             return Ok(None);
         }
+        if state.counters.as_ref().is_some_and(|counters| counters.is_refused_for_space.load(Relaxed)) {
+            return Err(format!(
+                "the broker's disk is low on space, so stream {:?} accepts no rows for now",
+                state.name
+            ));
+        }
         let first = state.end.assign(count).ok_or_else(|| format!("stream {:?} has no offsets left", state.name))?;
         let slot = self.batch_by_stream.get(&stream).copied();
         let floor = slot.map_or(state.last_ts_us, |slot| self.batches[slot].last_ts_us());

@@ -63,7 +63,11 @@ mod tests {
             };
             let layout = TableLayout::new(&Schema::any_object()).expect("a layout");
             let read = move |source| Ok(ended.send(first_offset_after(source, &layout, 1).is_err()));
-            assert!(read_data_file(&ObjectStoreClient::new(StoreConfig { s3 }), &file, read).now_or_never().is_none());
+            assert!(
+                read_data_file(&ObjectStoreClient::new(StoreConfig { s3, prefixes: Vec::new() }), &file, read)
+                    .now_or_never()
+                    .is_none()
+            );
             timeout(TIMEOUT, bucket.accept()).await.expect("a request arrives").expect("a connection")
         });
         runtime.shutdown_background();

@@ -8,7 +8,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
-use streamcast_sys::{failpoint, now_us, remove_durable, should_log_blocker};
+use streamcast_sys::{failpoint, now_us, release_disk_reserve, remove_durable, should_log_blocker};
 use streamcast_table::{CommitOptions, IcebergTable, TableLayout, delete_table};
 
 use super::conflict_retry::retry_on_conflict;
@@ -55,6 +55,7 @@ pub async fn set_retention(
     stream: &str,
     update: RetentionUpdate,
 ) -> Result<(), LifecycleError> {
+    release_disk_reserve(&metadata_store.root);
     update_metadata(metadata_store, stream, |metadata| metadata.retention = update.apply(metadata.retention)).await
 }
 
@@ -184,8 +185,16 @@ async fn run_pass(
     current.metadata.require_directory(storage.store);
     let policy = current.metadata.retention;
     if let Some(pending) = current.metadata.pending.clone() {
-        if pending.is_due(now_us, grace) {
+        if pending.is_due(now_us) {
             return delete_pending(storage, metadata_store, current, pending, dry_run).await;
+        }
+        if let Some(due) = pending.expedited(now_us, grace).filter(|_| !dry_run) {
+            // Record that the deletion is due before starting it, so that purges and later passes see that too.
+            release_disk_reserve(storage.root);
+            let metadata = StreamMetadata { pending: Some(due.clone()), ..current.metadata.clone() };
+            let order = MetadataCopyWriteOrder::CopyFirst;
+            let current = metadata_store.commit(metadata, StatisticsManifestUpdate::Keep, Some(current), order).await?;
+            return delete_pending(storage, metadata_store, &current, due, false).await;
         }
         // If the clock was ahead when rows were expired, their deletion is scheduled too far in the future and would
         // block all later retention. Cap the recorded expiry time at one retention period from now. Expiry by size
@@ -263,6 +272,7 @@ async fn advance_floor(
     if dry_run {
         return Ok(RetentionOutcome::Expired { floor, dropped: dropped_names });
     }
+    release_disk_reserve(storage.root);
     metadata.pending = Some(PendingRetentionDeletion { floor, at: now_us, dropped });
     let manifest = manifest_update(&metadata, rows)?;
     metadata_store.commit(metadata, manifest, Some(current), MetadataCopyWriteOrder::CopyFirst).await?;
@@ -311,6 +321,7 @@ async fn delete_pending(
     // Check ownership before deleting files: another data root may have restored and deleted the stream during the
     // retention grace period.
     metadata_store.check_location_owner(&current.metadata).await?;
+    release_disk_reserve(storage.root);
     let mut metadata = current.metadata.clone();
     for log in &pending.dropped {
         drop_log(storage, &metadata, log, floor, pending.at).await?;

@@ -5,6 +5,7 @@ pub(crate) mod compaction;
 pub(crate) mod consistency;
 pub(crate) mod context;
 pub(crate) mod dirty_flag;
+mod disk_pressure;
 pub(crate) mod erasure;
 pub(crate) mod error;
 pub(crate) mod file_source;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use streamcast_journal::may_be_stale_copy;
 use streamcast_proto::{JournalStreamMetadata, Schema, is_s3_uri, split_s3_uri};
@@ -23,13 +23,10 @@ use super::replay_history::ReplayHistory;
 use super::settings::MaintenanceSettings;
 use crate::MetadataError;
 use crate::catalog::{LogFileListView, LogId, NewCatalogLogEntry, ParquetFileCatalog, ParquetFileOrigin};
-use crate::metadata::{MetadataStore, PendingRetentionDeletion, data_directory, file_uri_to_path, is_inside, join_uri};
+use crate::metadata::{MetadataStore, data_directory, file_uri_to_path, is_inside, join_uri};
 
 /// A compacted file is at most about the retention size limit divided by this number.
 const FILES_PER_SIZE_LIMIT: u64 = 8;
-
-/// Longest retention grace period of a stream with a size limit, which keeps growing while its files await deletion.
-const SHORT_GRACE: Duration = Duration::from_secs(60);
 
 /// Parameters for registering a stream for table maintenance.
 pub struct StreamMaintenanceParams<'a> {
@@ -251,14 +248,6 @@ impl StreamMaintenanceState {
     /// Size at which a file is no longer compacted. Retention deletes whole files, so a size limit lowers it.
     pub(crate) fn target_compact_bytes(&self) -> u64 {
         self.settings.target_compact_bytes.min(self.retention_bytes.load(Relaxed).div_ceil(FILES_PER_SIZE_LIMIT))
-    }
-
-    /// Delay between expiring rows and removing their files from the table.
-    pub(crate) fn retention_grace(&self) -> Duration {
-        match self.retention_bytes.load(Relaxed) {
-            u64::MAX => PendingRetentionDeletion::GRACE,
-            _ => SHORT_GRACE.min(self.settings.snapshot_retention),
-        }
     }
 
     /// Whether the cataloged files of all logs exceed the retention size limit.

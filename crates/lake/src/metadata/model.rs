@@ -143,10 +143,19 @@ impl PendingRetentionDeletion {
     /// Default delay between committing a retention floor and deleting the files below it.
     pub(crate) const GRACE: Duration = Duration::from_secs(3600);
 
-    /// Whether the `grace` period has ended at `now_us`, so the expired files may be deleted.
+    const GRACE_US: i64 = Self::GRACE.as_micros() as i64;
+
+    /// Returns this deletion backdated so that it is due, if a shorter `grace` period has ended at `now_us`.
     #[must_use]
-    pub(crate) fn is_due(&self, now_us: i64, grace: Duration) -> bool {
-        now_us >= self.at.saturating_add(i64::try_from(grace.as_micros()).unwrap_or(i64::MAX))
+    pub(crate) fn expedited(&self, now_us: i64, grace: Duration) -> Option<Self> {
+        let has_ended = u128::try_from(now_us.saturating_sub(self.at)).is_ok_and(|us| us >= grace.as_micros());
+        has_ended.then(|| Self { at: now_us.saturating_sub(Self::GRACE_US), ..self.clone() })
+    }
+
+    /// Whether the grace period has ended at `now_us`, so the expired files may be deleted.
+    #[must_use]
+    pub(crate) fn is_due(&self, now_us: i64) -> bool {
+        now_us >= self.at.saturating_add(Self::GRACE_US)
     }
 }
 

@@ -68,10 +68,13 @@ pub struct ObjectStoreClient {
     inner: Arc<ObjectStoreClientInner>,
 }
 
+/// A bucket's name, and the index of the [`StoreConfig::prefixes`] entry whose settings the connection uses.
+type BucketConnectionKey = (String, Option<usize>);
+
 struct ObjectStoreClientInner {
     config: StoreConfig,
     aws_env: AwsEnv,
-    buckets: Mutex<HashMap<String, S3Bucket>>,
+    buckets: Mutex<HashMap<BucketConnectionKey, S3Bucket>>,
     required: MountCheckedDirectories,
 }
 
@@ -112,7 +115,7 @@ impl ObjectStoreClient {
     pub async fn get(&self, uri: &str) -> Result<Option<Bytes>, StoreError> {
         match self.resolve(uri)? {
             ObjectLocation::Local(path) => run_blocking(move || local::get(&path)).await,
-            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.get(&key).await,
+            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket, &key)?.get(&key).await,
         }
     }
 
@@ -123,7 +126,7 @@ impl ObjectStoreClient {
     pub async fn get_range(&self, uri: &str, range: Range<u64>) -> Result<Bytes, StoreError> {
         match self.resolve(uri)? {
             ObjectLocation::Local(path) => run_blocking(move || local::get_range(&path, &range)).await,
-            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.get_range(&key, range).await,
+            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket, &key)?.get_range(&key, range).await,
         }
     }
 
@@ -134,7 +137,7 @@ impl ObjectStoreClient {
     pub async fn head(&self, uri: &str) -> Result<Option<ObjectMetadata>, StoreError> {
         match self.resolve(uri)? {
             ObjectLocation::Local(path) => run_blocking(move || local::head(&path)).await,
-            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.head(&key).await,
+            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket, &key)?.head(&key).await,
         }
     }
 
@@ -158,7 +161,7 @@ impl ObjectStoreClient {
                     .await?;
                 rename_and_sync(temp_file, path).await
             }
-            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.put(&key, bytes).await,
+            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket, &key)?.put(&key, bytes).await,
         }
     }
 
@@ -170,7 +173,9 @@ impl ObjectStoreClient {
     pub async fn replace(&self, uri: &str, bytes: Bytes) -> Result<(), StoreError> {
         match self.resolve(uri)? {
             ObjectLocation::Local(_) => self.put(uri, bytes).await,
-            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.replace(&key, None, bytes).await.map(drop),
+            ObjectLocation::S3 { bucket, key } => {
+                self.bucket(&bucket, &key)?.replace(&key, None, bytes).await.map(drop)
+            }
         }
     }
 
@@ -183,7 +188,9 @@ impl ObjectStoreClient {
         match self.resolve(uri)? {
             ObjectLocation::Local(_) if self.get(uri).await?.as_deref() != Some(expected) => Ok(PutOutcome::Conflict),
             ObjectLocation::Local(_) => self.put(uri, bytes).await.map(|()| PutOutcome::Written),
-            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.replace(&key, Some(expected), bytes).await,
+            ObjectLocation::S3 { bucket, key } => {
+                self.bucket(&bucket, &key)?.replace(&key, Some(expected), bytes).await
+            }
         }
     }
 
@@ -211,7 +218,7 @@ impl ObjectStoreClient {
                 })
                 .await
             }
-            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.put_if_absent(&key, bytes).await,
+            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket, &key)?.put_if_absent(&key, bytes).await,
         }
     }
 
@@ -229,18 +236,21 @@ impl ObjectStoreClient {
     /// The first failure. Other objects may have been deleted.
     pub(crate) async fn delete_many(&self, uris: &[String]) -> Result<(), StoreError> {
         let mut paths: Vec<PathBuf> = Vec::new();
-        let mut keys: HashMap<String, Vec<String>> = HashMap::new();
+        let mut keys: HashMap<BucketConnectionKey, Vec<String>> = HashMap::new();
         for uri in uris {
             match self.resolve(uri)? {
                 ObjectLocation::Local(path) => paths.push(path),
-                ObjectLocation::S3 { bucket, key } => keys.entry(bucket).or_default().push(key),
+                ObjectLocation::S3 { bucket, key } => {
+                    let prefix = self.inner.config.prefix_index(&bucket, &key);
+                    keys.entry((bucket, prefix)).or_default().push(key);
+                }
             }
         }
         if !paths.is_empty() {
             run_blocking(move || local::delete(&paths)).await?;
         }
-        for (bucket, keys) in keys {
-            self.bucket(&bucket)?.delete(keys).await?;
+        for ((bucket, _), keys) in keys {
+            self.bucket(&bucket, &keys[0])?.delete(keys).await?;
         }
         Ok(())
     }
@@ -277,7 +287,7 @@ impl ObjectStoreClient {
     pub fn list(&self, prefix: &str) -> Result<ObjectListing, StoreError> {
         match self.resolve(prefix)? {
             ObjectLocation::Local(path) => Ok(ObjectListing::local(path)),
-            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.list(&key),
+            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket, &key)?.list(&key),
         }
     }
 
@@ -285,14 +295,16 @@ impl ObjectStoreClient {
         &self.inner.required
     }
 
-    pub(crate) fn bucket(&self, name: &str) -> Result<S3Bucket, StoreError> {
+    /// Returns the connection to the bucket `name` that has the settings for the object `key`.
+    pub(crate) fn bucket(&self, name: &str, key: &str) -> Result<S3Bucket, StoreError> {
+        let connection = (name.to_owned(), self.inner.config.prefix_index(name, key));
         let mut buckets = self.inner.buckets.lock().unwrap_or_else(PoisonError::into_inner);
-        let (config, aws_env) = (&self.inner.config.s3, &self.inner.aws_env);
-        if let Some(bucket) = buckets.get(name).filter(|bucket| !bucket.is_outdated(config, aws_env)) {
+        let (config, aws_env) = (self.inner.config.s3_at(connection.1), &self.inner.aws_env);
+        if let Some(bucket) = buckets.get(&connection).filter(|bucket| !bucket.is_outdated(config, aws_env)) {
             return Ok(bucket.clone());
         }
         let bucket = s3::connect(name, config, aws_env)?;
-        buckets.insert(name.to_owned(), bucket.clone());
+        buckets.insert(connection, bucket.clone());
         Ok(bucket)
     }
 }

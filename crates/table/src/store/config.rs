@@ -3,6 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use streamcast_proto::split_s3_uri;
+
 /// An S3 credential that is redacted in `Debug` output and has no `Display`.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct S3Secret(String);
@@ -28,8 +30,33 @@ impl fmt::Debug for S3Secret {
 /// Object store configuration. The default takes all S3 settings from the environment.
 #[derive(Debug, Clone, Default)]
 pub struct StoreConfig {
-    /// Settings for `s3://` URIs.
+    /// Settings for the `s3://` URIs that no entry of `prefixes` covers.
     pub s3: S3Config,
+    /// Locations (`s3://bucket/prefix`, without a trailing slash) with their own settings, which apply to every object
+    /// below them. The first match wins.
+    pub prefixes: Vec<(String, S3Config)>,
+}
+
+impl StoreConfig {
+    /// Returns the settings that apply to the `s3://` URI `uri`.
+    #[must_use]
+    pub fn s3_for(&self, uri: &str) -> &S3Config {
+        self.s3_at(split_s3_uri(uri).and_then(|(bucket, key)| self.prefix_index(bucket, key)))
+    }
+
+    /// Returns the index of the entry of `prefixes` that covers an object.
+    pub(super) fn prefix_index(&self, bucket: &str, key: &str) -> Option<usize> {
+        let covers = |(own, prefix): (&str, &str)| {
+            let is_below = |rest: &str| prefix.is_empty() || rest.is_empty() || rest.starts_with('/');
+            own == bucket && key.strip_prefix(prefix).is_some_and(is_below)
+        };
+        self.prefixes.iter().position(|(location, _)| split_s3_uri(location).is_some_and(covers))
+    }
+
+    /// Returns the settings for a result of [`Self::prefix_index`].
+    pub(super) fn s3_at(&self, index: Option<usize>) -> &S3Config {
+        index.map_or(&self.s3, |index| &self.prefixes[index].1)
+    }
 }
 
 /// Connection settings for S3 or an S3-compatible store.
@@ -51,6 +78,9 @@ pub struct S3Config {
     pub session_token: Option<S3Secret>,
     /// Name of an AWS profile. When set here, it takes precedence over credentials in the environment.
     pub profile: Option<String>,
+    /// Takes the credentials only from `AWS_ACCESS_KEY_ID_<suffix>`, `AWS_SECRET_ACCESS_KEY_<suffix>` and
+    /// `AWS_SESSION_TOKEN_<suffix>`.
+    pub env_suffix: Option<String>,
     /// Whether to use path-style instead of virtual-hosted addressing. Defaults to true with a custom endpoint, or for
     /// a bucket name with a dot, which AWS's wildcard certificates do not cover.
     pub path_style: Option<bool>,
@@ -85,6 +115,7 @@ impl Default for S3Config {
             secret_access_key: None,
             session_token: None,
             profile: None,
+            env_suffix: None,
             path_style: None,
             allow_http: false,
             conditional_put: true,
@@ -105,6 +136,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn prefix_settings_cover_whole_path_segments_of_one_bucket() {
+        let entry = |location: &str| (location.to_owned(), S3Config::default());
+        let config = StoreConfig { prefixes: vec![entry("s3://a/cold"), entry("s3://b")], ..StoreConfig::default() };
+        for (bucket, key, index) in [
+            ("a", "cold", Some(0)),
+            ("a", "cold/t/data/1.parquet", Some(0)),
+            ("a", "colder/t", None),
+            ("a", "", None),
+            ("b", "cold/t", Some(1)),
+            ("bb", "cold/t", None),
+        ] {
+            assert_eq!(config.prefix_index(bucket, key), index, "{bucket}/{key}");
+        }
+    }
+
+    #[test]
     fn debug_output_redacts_credentials() {
         let config = StoreConfig {
             s3: S3Config {
@@ -113,6 +160,7 @@ mod tests {
                 session_token: Some(S3Secret::new("hidden-token")),
                 ..S3Config::default()
             },
+            prefixes: Vec::new(),
         };
         let shown = format!("{config:?} {config:#?}");
         for text in ["AKIAVISIBLE", "hidden-key", "hidden-token"] {

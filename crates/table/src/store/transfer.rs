@@ -29,7 +29,7 @@ impl ObjectStoreClient {
                 let (copy, size_bytes) = self.write_local(to.clone(), move |to| local::copy(&from, to)).await?;
                 rename_and_sync(copy, to).await.map(|()| size_bytes)
             }
-            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.upload(&from, &key, is_urgent).await,
+            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket, &key)?.upload(&from, &key, is_urgent).await,
         }
     }
 
@@ -47,7 +47,7 @@ impl ObjectStoreClient {
                 })
                 .await?
             }
-            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket)?.download(&key, to).await?,
+            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket, &key)?.download(&key, to).await?,
         };
         rename_and_sync(copy, to.to_owned()).await.map(|()| size_bytes)
     }

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use streamcast_proto::{DiagnosticDisplayExt as _, is_s3_uri};
 use streamcast_sys::block_on;
-use streamcast_table::{ObjectStoreClient, S3ConditionalWriteSupport, S3Config, StoreConfig, StoreError};
+use streamcast_table::{ObjectStoreClient, S3ConditionalWriteSupport, StoreError};
 
 use super::report::DoctorCheckResult;
-use crate::broker::{s3_config, with_signals_blocked};
+use crate::broker::{store_config, with_signals_blocked};
 use crate::config::BrokerConfig;
 
 const NAME: &str = "bucket";
@@ -25,15 +25,24 @@ pub(super) fn check(config: &BrokerConfig) -> Vec<DoctorCheckResult> {
     let stream_locations = config.streams.iter().filter_map(|stream| stream.published.as_deref());
     let profiles = config.registry.iter().flat_map(|registry| &registry.profiles);
     let profile_locations = profiles.filter_map(|profile| profile.published.as_deref());
-    let locations: BTreeSet<&str> =
-        stream_locations.chain(profile_locations).filter(|location| is_s3_uri(location)).collect();
+    let locations: BTreeSet<&str> = stream_locations
+        .chain(profile_locations)
+        .chain(config.published.as_deref())
+        .filter(|location| is_s3_uri(location))
+        .collect();
     if locations.is_empty() {
         return Vec::new();
     }
-    let settings = S3Config { request_timeout: REQUEST_TIMEOUT, retry_timeout: REQUEST_TIMEOUT, ..s3_config(config) };
-    let store = ObjectStoreClient::new(StoreConfig { s3: settings });
-    let all =
-        join_all(locations.into_iter().map(|location| check_location(&store, location, config.s3.conditional_put)));
+    let mut settings = store_config(config);
+    for s3 in settings.prefixes.iter_mut().map(|(_, s3)| s3).chain([&mut settings.s3]) {
+        (s3.request_timeout, s3.retry_timeout) = (REQUEST_TIMEOUT, REQUEST_TIMEOUT);
+    }
+    let store = ObjectStoreClient::new(settings.clone());
+    let all = join_all(
+        locations
+            .into_iter()
+            .map(|location| check_location(&store, location, settings.s3_for(location).conditional_put)),
+    );
     with_signals_blocked(|| block_on(all))
         .unwrap_or_else(|error| vec![DoctorCheckResult::warn(NAME, format!("unknown: {error}"), "run doctor again")])
 }

@@ -7,8 +7,8 @@ use std::time::SystemTime;
 use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 use streamcast_sys::{
-    BrokerTelemetry, LOST_LOG_LINES_TOTAL, Log2Histogram, ShardCounters, StreamCounters, WebSocketCloseCause,
-    WriterCounters,
+    BrokerTelemetry, DiskCounters, LOST_LOG_LINES_TOTAL, Log2Histogram, ShardCounters, StreamCounters,
+    WebSocketCloseCause, WriterCounters,
 };
 
 use super::process;
@@ -29,6 +29,7 @@ pub(crate) fn render(
     families.broker(ready);
     families.shards(telemetry);
     families.writer(&telemetry.writer);
+    families.disk(&telemetry.disk);
     families.streams(telemetry);
     families.process();
     families.0.extend(http_families);
@@ -188,6 +189,13 @@ impl MetricFamilies {
         self.add(MetricType::HISTOGRAM, "streamcast_group_rows", "Rows per journal transaction.", vec![group]);
     }
 
+    fn disk(&mut self, disk: &DiskCounters) {
+        let help = "Free space of the data root's file system in bytes, without the reserve.";
+        self.gauge("streamcast_disk_free_bytes", help, total(&disk.free_bytes));
+        let help = "Bytes held in reserve for deletion, retention and erasure; 0 while the reserve is released.";
+        self.gauge("streamcast_disk_reserve_bytes", help, total(&disk.reserve_bytes));
+    }
+
     fn streams(&mut self, telemetry: &BrokerTelemetry) {
         let mut streams = telemetry.streams();
         // A restarted stream can be listed twice. Export only its latest counters, to avoid duplicate Prometheus
@@ -220,6 +228,11 @@ impl MetricFamilies {
             "Offset that the next row of the durable stream will get.",
             ends,
         );
+        let refused = each(&|labels, stream| {
+            stream.durable.then(|| gauge(labels, f64::from(u8::from(stream.is_refused_for_space.load(Relaxed)))))
+        });
+        let help = "1 if the stream's rows are refused because the disk is low on space, otherwise 0.";
+        self.add(MetricType::GAUGE, "streamcast_stream_refused_for_space", help, refused);
         self.tables(&each);
         let sent = each(&|labels, stream| {
             let last = level(&stream.last_send_us);

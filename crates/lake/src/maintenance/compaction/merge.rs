@@ -91,6 +91,9 @@ pub(crate) async fn compact_once(
     };
     let Some(range) = range else { return Ok(false) };
     let inputs = view.files[range].to_vec();
+    if !context.may_compact(stream, inputs.iter().map(|file| file.size_bytes).sum()) {
+        return Ok(false);
+    }
     let merged = if inputs[0].published {
         merge_published(context, stream, &view, &inputs).await
     } else {

@@ -38,6 +38,9 @@ pub(crate) async fn compact_unpublished(
             break;
         };
         let inputs = &view.files[run];
+        if !context.may_compact(stream, inputs.iter().map(|file| file.size_bytes).sum()) {
+            break;
+        }
         let Ok(Ok(_permit)) = timeout_at(deadline, context.pre_publish_permits.acquire()).await else { break };
         let new = write_merged(context, stream, &view, inputs).await?;
         let range = (new.file.start, new.file.end);

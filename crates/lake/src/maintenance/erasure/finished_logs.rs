@@ -69,11 +69,8 @@ pub(crate) async fn find_unpurged(
     let incomplete = check_unlisted_logs(context, stream, &metadata).or(orphaned);
     // Note whether retention is deleting files: it removes them from the catalog before the Iceberg table, and a purge
     // must not mistake them for unknown files in between.
-    let deleting_below = metadata
-        .pending
-        .as_ref()
-        .filter(|pending| pending.is_due(now_us(), stream.retention_grace()))
-        .map(|pending| pending.floor);
+    let deleting_below =
+        metadata.pending.as_ref().filter(|pending| pending.is_due(now_us())).map(|pending| pending.floor);
     let has_pending_deletion =
         metadata.pending.is_some_and(|pending| !pending.dropped.is_empty()) || deleting_below.is_some();
     Ok(FinishedLogsToPurge {

@@ -15,7 +15,9 @@ use std::time::Duration;
 
 use streamcast_journal::JournalRowReader;
 use streamcast_proto::is_s3_uri;
-use streamcast_sys::{failpoint, ignore_not_found, may_exist, should_log_blocker, sync_directory};
+use streamcast_sys::{
+    failpoint, ignore_not_found, may_exist, release_disk_reserve, should_log_blocker, sync_directory,
+};
 use streamcast_table::{DataFile, IcebergTable, local_uri, rewrite_without_rows};
 use tokio::runtime::Handle;
 
@@ -63,6 +65,7 @@ pub(crate) async fn purge(
 ) -> Result<bool, MaintenanceError> {
     let id = stream.id;
     let Some(newest) = context.read_journal(|reader| Ok(reader.last_unpurged(id)?))? else { return Ok(false) };
+    release_disk_reserve(&context.root);
     let FinishedLogsToPurge { logs, is_retired, has_pending_deletion, deleting_below, incomplete } =
         finished_logs::find_unpurged(context, stream, newest).await?;
     let (mut through, mut failed) = (newest, None);

@@ -166,7 +166,7 @@ pub(crate) async fn expire_snapshots(
         keep.extend(files_kept_for_recovery(context, stream).await?);
     }
     let options = SnapshotExpiryOptions {
-        retention: stream.settings.snapshot_retention,
+        retention: context.snapshot_retention(stream),
         keep,
         owner: stream.owner.clone(),
         now_ms: None,
@@ -272,7 +272,7 @@ pub(crate) async fn delete_expired(context: &Arc<SharedMaintenanceResources>, st
     report_retention(
         stream,
         RETENTION_DELETE_TASK,
-        delete_expired_files(context.storage(), &stream.name, now_us(), stream.retention_grace()).await,
+        delete_expired_files(context.storage(), &stream.name, now_us(), context.retention_grace(stream)).await,
     );
 }
 

@@ -109,7 +109,8 @@ pub(crate) async fn seal_full(
     Ok(())
 }
 
-/// Seals one file. Returns `None` if there are no rows, or if this is a background seal and the stream is stopping.
+/// Seals one file. Returns `None` if there are no rows, or if this is a background seal and the stream is stopping or
+/// the disk is full.
 async fn seal_one(
     context: &Arc<SharedMaintenanceResources>,
     stream: &Arc<StreamMaintenanceState>,
@@ -122,6 +123,10 @@ async fn seal_one(
     if awaited_from.is_some() && stream.stopped.load(Relaxed) {
         // Skip background seals once the stream is stopping. Thousands may be queued, and would use up the shutdown
         // timeout before any row is published.
+        return Ok(None);
+    }
+    if awaited_from.is_some() && context.headroom_bytes(stream) == 0 {
+        // A seal frees no disk space, so it must not use a released reserve.
         return Ok(None);
     }
     check_directory(context, stream).await?;

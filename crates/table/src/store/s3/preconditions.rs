@@ -31,7 +31,7 @@ impl ObjectStoreClient {
         let ObjectLocation::S3 { bucket, key } = self.resolve(uri)? else {
             return Err(StoreError::InvalidUri { uri: uri.to_owned(), reason: "not an s3:// URI".into() });
         };
-        let bucket = self.bucket(&bucket)?;
+        let bucket = self.bucket(&bucket, &key)?;
         let if_none_match = bucket.rejects_put(&key, PutMode::Create).await?;
         let stale_version = UpdateVersion { e_tag: Some(BOGUS_ETAG.to_owned()), version: None };
         let if_match = bucket.rejects_put(&key, PutMode::Update(stale_version)).await?;

@@ -25,8 +25,10 @@ pub(super) fn resolve_config(config: &S3Config, aws_env: &AwsEnv) -> Result<Reso
     let endpoint =
         config.endpoint.clone().or_else(|| variable("AWS_ENDPOINT_URL_S3")).or_else(|| variable("AWS_ENDPOINT_URL"));
     let region = config.region.clone().or_else(|| variable("AWS_REGION")).or_else(|| variable("AWS_DEFAULT_REGION"));
-    let from_env = (variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY")))
-        .map(|(id, key)| (S3Secret::new(id), S3Secret::new(key), variable("AWS_SESSION_TOKEN").map(S3Secret::new)));
+    let suffix = config.env_suffix.as_ref().map(|suffix| format!("_{suffix}")).unwrap_or_default();
+    let secret = |name: &str| variable(&format!("{name}{suffix}")).map(S3Secret::new);
+    let from_env = (secret("AWS_ACCESS_KEY_ID").zip(secret("AWS_SECRET_ACCESS_KEY")))
+        .map(|(id, key)| (id, key, secret("AWS_SESSION_TOKEN")));
     let named = config.profile.clone().or_else(|| variable("AWS_PROFILE")).or_else(|| variable("AWS_DEFAULT_PROFILE"));
     let name = named.as_deref().unwrap_or("default");
     // Do not read the AWS profile files if the endpoint, region and credentials are already known, so that an
@@ -43,6 +45,11 @@ pub(super) fn resolve_config(config: &S3Config, aws_env: &AwsEnv) -> Result<Reso
             Some(profile_credentials(name, &profile)?.ok_or_else(|| incomplete_profile(name))?)
         }
         (None, None) if from_env.is_some() => from_env,
+        // Any other source would be a different identity.
+        (None, None) if config.env_suffix.is_some() => {
+            let reason = format!("AWS_ACCESS_KEY_ID{suffix} or AWS_SECRET_ACCESS_KEY{suffix} is not set");
+            return Err(StoreError::InvalidConfig { reason });
+        }
         (None, None) if variable("AWS_ACCESS_KEY_ID").is_some() => {
             return Err(StoreError::InvalidConfig {
                 reason: "AWS_ACCESS_KEY_ID is set without AWS_SECRET_ACCESS_KEY".to_owned(),

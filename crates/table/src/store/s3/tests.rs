@@ -25,6 +25,17 @@ fn key_id(resolved: &ResolvedS3Config) -> Option<&str> {
 }
 
 #[test]
+fn env_suffix_selects_its_own_variables_without_a_fallback() {
+    let config = S3Config { env_suffix: Some("COLD".to_owned()), ..S3Config::default() };
+    let mut variables = vec![("AWS_ACCESS_KEY_ID", "ENV"), ("AWS_SECRET_ACCESS_KEY", "E"), ("AWS_SESSION_TOKEN", "T")];
+    variables.push(("AWS_ACCESS_KEY_ID_COLD", "OWN"));
+    assert!(matches!(resolve_with(&config, &variables), Err(StoreError::InvalidConfig { .. })));
+    variables.push(("AWS_SECRET_ACCESS_KEY_COLD", "O"));
+    let credentials = resolve_with(&config, &variables).expect("resolved").credentials;
+    assert_eq!(credentials, Some((S3Secret::new("OWN"), S3Secret::new("O"), None)));
+}
+
+#[test]
 fn config_overrides_environment_overrides_profile() {
     let environment = [("AWS_ACCESS_KEY_ID", "ENV"), ("AWS_SECRET_ACCESS_KEY", "E"), ("AWS_REGION", "us-west-2")];
     let plain = S3Config::default();
