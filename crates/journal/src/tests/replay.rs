@@ -139,13 +139,13 @@ fn skipped_offsets_are_a_hole_that_replays_pass() {
         rig.resolve(1, ReplayStartRequest { offset: ReplayStartPosition::At(offset), frontier, max_replay: Some(100) })
     };
     assert_eq!(resolve(1, END), ReplayDecision::Serve { start: 1 });
-    assert_eq!(resolve(1000, END), ReplayDecision::Serve { start: 1000 });
+    let evicted = |offset| ReplayDecision::Refuse(ReplayRefusal::Evicted { offset, earliest: END });
+    assert_eq!((resolve(6, END), resolve(1000, END)), (ReplayDecision::Serve { start: 6 }, evicted(1000)));
     let (frames, _) = rig.replay(1, 1, END, 1 << 20);
     assert_eq!(texts(&frames).len(), 5);
     rig.append(1, 1, 2, &["{}"]);
     assert_eq!(rig.outcomes(1), [(1, super::support::ok(END, 1))]);
-    let evicted = |offset| ReplayDecision::Refuse(ReplayRefusal::Evicted { offset, earliest: END });
-    assert_eq!((resolve(6, END + 1), resolve(1000, END + 1)), (evicted(6), evicted(1000)));
+    assert_eq!((resolve(6, END + 1), resolve(1000, END + 1)), (ReplayDecision::Serve { start: 6 }, evicted(1000)));
     let (frames, _) = rig.replay(1, 5, END + 1, 1 << 20);
     assert_eq!(texts(&frames), ["[5,1,{}]".to_owned(), format!("[{END},2,{{}}]")]);
     rig.stop();
