@@ -19,6 +19,8 @@ pub struct TableMaintenanceConfig {
     pub maintain: bool,
     /// Maximum time until a row is sealed and published; `None` waits until there are enough rows for a file.
     pub flush_every: Option<Duration>,
+    /// Maximum number of streams that are flushed per `flush_every`; the others take turns in later intervals.
+    pub max_flush_streams: u32,
     /// Interval between checks for enough journal rows to seal a Parquet file.
     pub seal_every: Duration,
     /// Interval between commits of sealed files to the Iceberg table.
@@ -51,6 +53,7 @@ impl Default for TableMaintenanceConfig {
         Self {
             maintain: true,
             flush_every: Some(Duration::from_secs(60)),
+            max_flush_streams: 128,
             seal_every: Duration::from_millis(250),
             publish_every: Duration::from_secs(10),
             compact_every: Duration::from_secs(10),
@@ -110,6 +113,7 @@ type MaintenanceInterval = BoundedSeconds<10, 1>;
 pub(super) struct TableMaintenanceTomlSection {
     maintain: Option<bool>,
     flush_every_s: Option<BoundedSeconds<0, 30>>,
+    max_flush_streams: Option<BoundedInt<1, { 1 << 30 }>>,
     seal_every_s: Option<MaintenanceInterval>,
     publish_every_s: Option<MaintenanceInterval>,
     compact_every_s: Option<MaintenanceInterval>,
@@ -137,6 +141,7 @@ impl TableMaintenanceTomlSection {
         let lake = TableMaintenanceConfig {
             maintain: self.maintain.unwrap_or(inherited.maintain),
             flush_every: self.flush_every_s.map_or(inherited.flush_every, BoundedSeconds::non_zero),
+            max_flush_streams: self.max_flush_streams.map_or(inherited.max_flush_streams, BoundedInt::as_u32),
             seal_every: self.seal_every_s.map_or(inherited.seal_every, BoundedSeconds::get),
             publish_every: self.publish_every_s.map_or(inherited.publish_every, BoundedSeconds::get),
             compact_every: self.compact_every_s.map_or(inherited.compact_every, BoundedSeconds::get),

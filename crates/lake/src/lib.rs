@@ -84,7 +84,7 @@ pub use lifecycle::{
 };
 pub use maintenance::{
     FlushOutcome, MaintenanceError, MaintenanceRuntimeSettings, MaintenanceSettings, StreamMaintenanceParams,
-    TableMaintenanceService, UnflushedStream,
+    TableMaintenanceService, UnflushedStream, external_table_prefix,
 };
 pub use metadata::{
     ExpiredLogAwaitingDeletion, FinishedLogMetadata, LiveLogMetadata, MetadataBackend, MetadataError,

@@ -244,6 +244,7 @@ pub(crate) fn maintenance_settings(lake: &config::TableMaintenanceConfig) -> Mai
         // maintenance.
         purge: true,
         flush_every: lake.flush_every,
+        max_flush_streams: lake.max_flush_streams as usize,
         seal_every: lake.seal_every,
         publish_every: lake.publish_every,
         compact_every: lake.compact_every,

@@ -135,6 +135,13 @@ impl ParquetFileCatalog {
         found
     }
 
+    /// Whether more than `count` stream names have a log.
+    pub(crate) fn has_more_streams_than(&self, count: usize) -> bool {
+        let logs = self.logs.read().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let mut previous = None;
+        logs.by_stream.iter().filter(|(name, _)| previous.replace(name) != Some(name)).nth(count).is_some()
+    }
+
     /// Returns the logs of the stream with this name and UUID, excluding those of an earlier stream with the same name.
     pub fn logs_of(&self, stream: &str, stream_id: &str) -> impl Iterator<Item = Arc<LogFileListView>> {
         self.logs(stream).into_iter().filter(move |log| log.belongs_to(stream_id))

@@ -8,11 +8,14 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use streamcast_journal::{JobSender, JournalRowReader, WriterJob};
 use streamcast_sys::{BrokerTelemetry, spawn_blocking};
 use streamcast_table::ObjectStoreClient;
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use super::consistency::startup_check::StalenessCheckTimeBudget;
 use super::error::MaintenanceError;
+use super::failure_domain::FailureDomains;
 use super::replay_archive::ReplayCursorCache;
+use super::scheduler::PendingPasses;
 use super::settings::MaintenanceRuntimeSettings;
 use super::stream_state::StreamMaintenanceState;
 use crate::catalog::{LogId, ParquetFileCatalog};
@@ -21,11 +24,8 @@ use crate::lifecycle::DataRootStorageHandles;
 /// Maximum number of idle journal read connections kept in the pool.
 const MAX_IDLE_READERS: usize = 4;
 
-/// Maximum number of concurrent seals across all streams.
-const MAX_CONCURRENT_SEALS: usize = 2;
-
 /// Maximum concurrent retention passes against buckets, each of which occupies a blocking thread. With four erasure
-/// searches and one purge, this leaves one of the eight threads for local I/O.
+/// searches and one purge, this leaves most threads for local I/O.
 const MAX_BUCKET_RETENTION_PASSES: usize = 2;
 
 /// Maximum concurrent metadata syncs per bucket. Each holds a file descriptor, and startup queues one for every stream.
@@ -48,23 +48,14 @@ pub(crate) struct SharedMaintenanceResources {
     /// Channel to the journal writer. Unset in offline commands.
     pub jobs: OnceLock<JobSender>,
     pub telemetry: OnceLock<Arc<BrokerTelemetry>>,
-    /// Allows one compaction at a time, since each may use the whole compaction memory budget.
-    merge_permits: Semaphore,
-    /// Allows one purge of a bucket-only file at a time. Separate from `merge_permits`, because remote reads can stall
-    /// until they time out.
+    pub domains: FailureDomains,
+    pub pending_passes: PendingPasses,
+    /// Allows one purge of a bucket-only file at a time. Separate from the compaction permit, because remote reads can
+    /// stall until they time out.
     pub bucket_purge_permits: Semaphore,
     pub bucket_retention_permits: Semaphore,
     /// Concurrency limits by bucket name.
     buckets: Mutex<HashMap<String, Arc<BucketConcurrencyLimits>>>,
-    /// Allows one pre-publish compaction at a time, without queueing behind the longer regular compactions.
-    pub pre_publish_permits: Semaphore,
-    pub seal_permits: Semaphore,
-    /// Limits the background seals that wait for `seal_permits`. All streams flush at the same moment, and a seal that
-    /// a caller is blocked on would otherwise queue behind all of them.
-    pub background_seal_permits: Semaphore,
-    /// Held by the one task that empties the shared trash. Maps each log to its first undeletable file, the only one
-    /// that is reported.
-    pub trash_lock: tokio::sync::Mutex<HashMap<LogId, String>>,
     /// Number of running seals that may throttle the journal writer by reporting how many bytes are still unsealed.
     pub throttle_guards: Mutex<usize>,
     pub bucket_wait_budget: Mutex<StalenessCheckTimeBudget>,
@@ -79,6 +70,7 @@ impl SharedMaintenanceResources {
     pub(crate) fn open(
         root: &Path,
         journal: &Path,
+        runtime: &Handle,
         settings: &MaintenanceRuntimeSettings,
     ) -> Result<Self, MaintenanceError> {
         Ok(Self {
@@ -89,14 +81,11 @@ impl SharedMaintenanceResources {
             streams: RwLock::default(),
             jobs: OnceLock::new(),
             telemetry: OnceLock::new(),
-            merge_permits: Semaphore::new(1),
+            domains: FailureDomains::new(root, runtime.clone(), settings),
+            pending_passes: PendingPasses::default(),
             bucket_purge_permits: Semaphore::new(1),
             bucket_retention_permits: Semaphore::new(MAX_BUCKET_RETENTION_PASSES),
             buckets: Mutex::default(),
-            pre_publish_permits: Semaphore::new(1),
-            seal_permits: Semaphore::new(MAX_CONCURRENT_SEALS),
-            background_seal_permits: Semaphore::new(MAX_CONCURRENT_SEALS),
-            trash_lock: tokio::sync::Mutex::default(),
             throttle_guards: Mutex::default(),
             bucket_wait_budget: Mutex::default(),
             cursors: ReplayCursorCache::new(settings.max_replay_file_bytes),
@@ -123,14 +112,6 @@ impl SharedMaintenanceResources {
         Arc::clone(
             self.buckets.lock().unwrap_or_else(PoisonError::into_inner).entry(bucket.to_owned()).or_insert_with(new),
         )
-    }
-
-    /// Runs `write` while holding the semaphore permit that allows one compaction at a time. `write` must not wait for
-    /// an Iceberg table or a bucket, which would stall the compactions of all other streams.
-    pub(crate) async fn with_merge_permit<T>(&self, write: impl Future<Output = T>) -> T {
-        // panics: never, the semaphore is never closed
-        let _permit = self.merge_permits.acquire().await.expect("the semaphore is never closed");
-        write.await
     }
 
     /// Uploads a compacted or purged file to `uri`, one at a time per bucket.

@@ -26,7 +26,7 @@ impl SharedMaintenanceResources {
     }
 
     /// Whether publishers are refused for lack of space that deleting the stream's expired files would free.
-    fn needs_space_of(&self, stream: &StreamMaintenanceState) -> bool {
+    pub(crate) fn needs_space_of(&self, stream: &StreamMaintenanceState) -> bool {
         let has_limit = stream.retention_us.load(Relaxed) > 0 || stream.retention_bytes.load(Relaxed) < u64::MAX;
         has_limit
             && stream.seals_in_data_root

@@ -316,6 +316,16 @@ pub enum MaintenanceError {
         /// Timeout that elapsed, in seconds.
         seconds: u64,
     },
+    /// Error: a stream cannot be registered again, because one of its earlier maintenance tasks has not ended.
+    #[error("maintenance of stream {stream:?} is still blocked in a system call")]
+    #[diagnostic(
+        code(maintenance_blocked),
+        help("Check the mount of the stream's directories. The stream is served again once the call returns.")
+    )]
+    StillBlocked {
+        /// Name of the stream.
+        stream: String,
+    },
     /// Error: the stream is not registered for table maintenance.
     #[error("stream {0:?} is not registered for maintenance")]
     #[diagnostic(code(stream_not_registered), help("Declare the stream first."))]

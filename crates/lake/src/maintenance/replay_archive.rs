@@ -43,10 +43,6 @@ const MAX_ATTEMPTS: usize = 3;
 /// Idle time after which a cached replay position is dropped.
 const MAX_IDLE: Duration = Duration::from_secs(30);
 
-/// Concurrency key shared by all local directories outside the data root, since several may be on one hung disk. Not a
-/// valid bucket name.
-const EXTERNAL_DIRECTORIES_KEY: &str = "/";
-
 /// [`RowArchive`] implementation over the Parquet files of all registered streams.
 pub(crate) struct ParquetReplayReader {
     context: Arc<SharedMaintenanceResources>,
@@ -336,9 +332,11 @@ impl RowArchive for ParquetReplayReader {
 
     fn remote_location(&self, stream: u32, offset: i64) -> String {
         let Ok(Some((state, rows))) = self.locate(stream, offset) else { return String::new() };
+        // Local directories are keyed by failure domain. The slash keeps the key distinct from every bucket name.
+        let directory = || format!("/{}", state.domain.index);
         match rows.remote_uri() {
-            Some(uri) => split_s3_uri(uri).map_or(EXTERNAL_DIRECTORIES_KEY, |(bucket, _)| bucket).to_owned(),
-            None if !state.seals_in_data_root => EXTERNAL_DIRECTORIES_KEY.to_owned(),
+            Some(uri) => split_s3_uri(uri).map_or_else(directory, |(bucket, _)| bucket.to_owned()),
+            None if !state.seals_in_data_root => directory(),
             // Return an empty string for rows that are read from the data root's own disk rather than remote storage.
             None => String::new(),
         }

@@ -6,8 +6,9 @@ use std::time::Duration;
 use streamcast_sys::{BackgroundNiceLevel, enable_throttle, lower_thread_priority, try_pin_current_thread};
 use tokio::runtime::{Builder, Runtime};
 
-/// Size limit of the blocking pool, which runs seals, compactions and file I/O.
-const MAX_BLOCKING_THREADS: usize = 8;
+/// Size limit of the blocking pool, which runs seals, compactions and file I/O. A stream whose directory hangs occupies
+/// up to one thread per task.
+const MAX_BLOCKING_THREADS: usize = 16;
 
 /// Blocking threads started up front. Blocking tasks can wait on each other up to three levels deep.
 const PRESTARTED_BLOCKING_THREADS: usize = 3;

@@ -1,18 +1,21 @@
 //! [`TableMaintenanceService`]: the entry point to maintenance for one data root.
 
+mod background;
+
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamcast_journal::{JobSender, JournalRowReader, RowArchive};
+use streamcast_journal::{JournalRowReader, RowArchive};
 use streamcast_proto::{CompiledFilter, DiagnosticDisplayExt as _, JournalStreamMetadata};
-use streamcast_sys::BrokerTelemetry;
 use streamcast_table::{ObjectStoreClient, OrphanScanResult, UNKNOWN_TIMESTAMPS};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use self::background::STEP_TIMEOUT;
 use super::compaction::intent_recovery::WriteIntentRecoveryScope;
 use super::compaction::{intent_recovery, merge};
 use super::consistency::startup_check;
@@ -22,16 +25,14 @@ use super::error::MaintenanceError;
 use super::gc::{cleanup, eviction, finished_tables};
 use super::pipeline::{metadata_sync, publish_wait, publishing, republish, sealing};
 use super::replay_archive::ParquetReplayReader;
+use super::scheduler::MAX_STREAMS_AT_FULL_RATE;
 use super::settings::MaintenanceRuntimeSettings;
-use super::shutdown::{TASK_GRACE, UnflushedStream};
+use super::shutdown::TASK_GRACE;
 use super::stream_state::{StreamMaintenanceParams, StreamMaintenanceState};
-use super::{runtime, shutdown, tasks};
+use super::{runtime, shutdown};
 use crate::boxed::{boxed, boxed_local};
 use crate::catalog::{LogFileListView, ParquetFileCatalog};
 use crate::lifecycle::DataRootStorageHandles;
-
-/// Time that a running maintenance step gets to finish when its stream is unregistered.
-const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Owns a data root's catalog and runs maintenance for its registered streams, in the background for a broker or on
 /// demand for offline commands.
@@ -42,7 +43,7 @@ pub struct TableMaintenanceService {
     runtime: Option<Runtime>,
     stop: watch::Sender<bool>,
     /// Background tasks of each stream, keyed by its journal id.
-    tasks: Mutex<Vec<(u32, Vec<JoinHandle<()>>)>>,
+    tasks: Mutex<HashMap<u32, Vec<JoinHandle<()>>>>,
 }
 
 impl std::fmt::Debug for TableMaintenanceService {
@@ -69,10 +70,10 @@ impl TableMaintenanceService {
     /// # Errors
     /// Fails if the catalog cannot be opened or the runtime cannot start.
     pub fn open(root: &Path, journal: &Path, settings: &MaintenanceRuntimeSettings) -> Result<Self, MaintenanceError> {
-        let context = Arc::new(SharedMaintenanceResources::open(root, journal, settings)?);
         let runtime = runtime::start_runtime(&settings.cores, settings.shares_cores).map_err(|source| {
             MaintenanceError::Io { action: "start the maintenance runtime for", path: root.to_owned(), source }
         })?;
+        let context = Arc::new(SharedMaintenanceResources::open(root, journal, runtime.handle(), settings)?);
         let (stop, _) = watch::channel(false);
         Ok(Self { context, runtime: Some(runtime), stop, tasks: Mutex::default() })
     }
@@ -85,7 +86,9 @@ impl TableMaintenanceService {
     /// # Errors
     /// Fails if the data root is stale, the schema cannot be stored in a table, or on a catalog or journal error.
     pub fn register(&self, stream: &StreamMaintenanceParams<'_>) -> Result<(), MaintenanceError> {
-        self.unregister(stream.record.id);
+        if !self.unregister_by(stream.record.id, Instant::now() + STEP_TIMEOUT) {
+            return Err(MaintenanceError::StillBlocked { stream: stream.record.name.clone() });
+        }
         let state = Arc::new(StreamMaintenanceState::new(&self.context, stream)?);
         let view = state.view(&self.context.catalog)?;
         startup_check::check_catalog(&self.context, &state, stream.record)?;
@@ -137,33 +140,6 @@ impl TableMaintenanceService {
         Ok(())
     }
 
-    /// Stops a stream's maintenance after its current step, without flushing.
-    pub fn unregister(&self, stream: u32) {
-        self.unregister_by(stream, Instant::now() + STEP_TIMEOUT);
-    }
-
-    fn unregister_by(&self, stream: u32, deadline: Instant) {
-        let state = self.context.streams.write().unwrap_or_else(PoisonError::into_inner).remove(&stream);
-        let mut ending = Vec::new();
-        if let Some(state) = &state {
-            state.stopped.store(true, SeqCst);
-            state.unregistered.notify_waiters();
-            ending.extend(state.awaited_flush_task.lock().unwrap_or_else(PoisonError::into_inner).take());
-        }
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        ending.extend(tasks.extract_if(.., |(id, _)| *id == stream).flat_map(|(_, tasks)| tasks));
-        drop(tasks);
-        if !ending.is_empty() {
-            self.block_on(shutdown::join_or_abort(ending, deadline));
-        }
-        if let Some(state) = state.filter(|state| state.rewrite_lock.try_lock().is_err()) {
-            // Wait for a running erasure search, which is not joined with the stream's tasks. It releases
-            // `rewrite_lock` as soon as it sees that the stream is unregistered.
-            drop(self.block_on(async { tokio::time::timeout_at(deadline.into(), state.rewrite_lock.lock()).await }));
-        }
-        self.context.cursors.close(stream);
-    }
-
     /// Flushes a stream if `maintain` is set, unregisters it, and purges erased rows for at most `purge_timeout`. For
     /// streams that may stay unserved for a long time.
     ///
@@ -205,6 +181,7 @@ impl TableMaintenanceService {
     pub fn schedule_retention(&self, stream: u32) {
         if let Some(state) = self.context.stream(stream) {
             state.retention_due.store(true, Relaxed);
+            state.record_activity();
         }
     }
 
@@ -229,8 +206,14 @@ impl TableMaintenanceService {
     }
 
     /// Returns the timestamp of the live log's first row in Unix microseconds, if it can be determined.
+    ///
+    /// Returns `None` in a data root with many streams. The value is optional, and storing it costs a metadata version
+    /// and several fsyncs per stream at startup.
     #[must_use]
     pub fn first_ts_us(&self, record: &JournalStreamMetadata) -> Option<i64> {
+        if self.context.catalog.has_more_streams_than(MAX_STREAMS_AT_FULL_RATE) {
+            return None;
+        }
         let view = self.context.catalog.find(&record.name, &record.log).ok();
         let own = view.as_ref().filter(|view| view.belongs_to(&record.stream_id));
         if let Some(first) = own.and_then(|view| view.files.first()) {
@@ -254,18 +237,6 @@ impl TableMaintenanceService {
             Ok((reader.skipped_between(record.id, from, offset)? == offset.abs_diff(from)).then_some(ts_us))
         };
         self.context.read_journal(read).ok().flatten()
-    }
-
-    /// Starts the background tasks of all registered streams. `jobs` is used to ask the writer to evict sealed rows.
-    pub fn start(&self, jobs: JobSender, telemetry: Arc<BrokerTelemetry>) {
-        // If maintenance is started twice, keep the telemetry and the channel to the journal writer from the first
-        // call.
-        let _ = self.context.telemetry.set(telemetry);
-        let _ = self.context.jobs.set(jobs);
-        self.context.housekeeping();
-        for stream in self.context.all_streams() {
-            self.start_tasks(&stream);
-        }
     }
 
     /// Returns the reader through which replays access rows that have left the journal.
@@ -419,7 +390,7 @@ impl TableMaintenanceService {
         self.block_on(async {
             eviction::evict_by_policy(&self.context, &stream).await?;
             loop {
-                match cleanup::empty_trash(&self.context).await? {
+                match cleanup::empty_trash(&self.context, &stream.domain).await? {
                     cleanup::TrashDeletionOutcome { first_error: Some(error), .. } => return Err(error.into()),
                     summary if !summary.more => break,
                     _ => {}
@@ -475,6 +446,7 @@ impl TableMaintenanceService {
     pub fn schedule_purge(&self, stream: u32) {
         if let Some(stream) = self.context.stream(stream) {
             stream.purge_wakeup.notify_one();
+            stream.record_activity();
         }
     }
 
@@ -551,38 +523,6 @@ impl TableMaintenanceService {
             None => unreachable!("the runtime is taken only in drop"),
         }
     }
-
-    /// Stops all tasks, then seals, publishes and purges until `deadline`. The writer must have committed all rows and
-    /// still be running. Returns the streams that could not be fully published.
-    pub fn stop(&self, deadline: Instant) -> Vec<UnflushedStream> {
-        for stream in self.context.all_streams() {
-            stream.stopped.store(true, Relaxed);
-        }
-        self.stop.send_replace(true);
-        let tasks = std::mem::take(&mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner));
-        let unfinished = shutdown::finish_with_watchdog(self.runtime().handle(), &self.context, tasks, deadline);
-        self.context.close_readers();
-        unfinished
-    }
-
-    fn start_tasks(&self, stream: &Arc<StreamMaintenanceState>) {
-        if !stream.has_tasks() {
-            return;
-        }
-        if stream.metadata_dirty.is_set() {
-            // Wake the purge task, so the metadata sync deferred at startup runs immediately.
-            stream.purge_wakeup.notify_one();
-        }
-        let Some(runtime) = &self.runtime else { return };
-        let _entered = runtime.enter();
-        let stop = self.stop.subscribe();
-        let started = if stream.settings.maintain {
-            tasks::start(&self.context, stream, &stop)
-        } else {
-            vec![tasks::start_purging(&self.context, stream, &stop)]
-        };
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).push((stream.id, started));
-    }
 }
 
 impl Drop for TableMaintenanceService {
@@ -590,6 +530,7 @@ impl Drop for TableMaintenanceService {
         self.stop.send_replace(true);
         if let Some(runtime) = self.runtime.take() {
             // Do not wait for a running compaction; the next startup deletes its leftovers.
+            self.context.domains.shut_down(Instant::now() + TASK_GRACE);
             runtime.shutdown_timeout(TASK_GRACE);
         }
     }

@@ -13,6 +13,9 @@ pub struct MaintenanceSettings {
     pub purge: bool,
     /// Interval at which all rows are sealed, even if they do not fill a file. With `None`, only full files are sealed.
     pub flush_every: Option<Duration>,
+    /// Maximum number of streams flushed per `flush_every`, among those with the same two settings. The others take
+    /// turns in later intervals.
+    pub max_flush_streams: usize,
     /// Interval between checks for enough rows to fill a file.
     pub seal_every: Duration,
     /// Interval between table commits of sealed files.
@@ -43,6 +46,7 @@ impl Default for MaintenanceSettings {
             maintain: true,
             purge: true,
             flush_every: Some(Duration::from_secs(60)),
+            max_flush_streams: 128,
             seal_every: Duration::from_millis(250),
             publish_every: Duration::from_secs(10),
             compact_every: Duration::from_secs(10),

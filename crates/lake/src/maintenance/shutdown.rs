@@ -1,6 +1,6 @@
 //! Graceful shutdown: seals, publishes and purges what is pending within the shutdown deadline.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Acquire;
@@ -10,7 +10,6 @@ use crossbeam_channel::{RecvTimeoutError, bounded};
 use futures_util::StreamExt as _;
 use futures_util::future::{AbortHandle, Abortable, join_all};
 use streamcast_proto::DiagnosticDisplayExt as _;
-use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout, timeout_at};
 
@@ -58,56 +57,73 @@ struct StreamsToFlushAtShutdown {
     tasks: Vec<JoinHandle<()>>,
 }
 
-/// Flushes all streams after their `tasks` were signalled to stop. The calling thread only enforces the timeout,
-/// because a hung mount can block the runtime and its timers. The work runs on a new thread, since the maintenance
-/// threads have reduced priority.
+/// A registered stream and its background tasks.
+pub(crate) type StreamWithTasks = (Arc<StreamMaintenanceState>, Vec<JoinHandle<()>>);
+
+/// Flushes all streams after their `tasks`, keyed by journal id, were signalled to stop. The calling thread only
+/// enforces the timeout, because a hung mount can block a runtime and its timers. Each failure domain is flushed on a
+/// new thread, since the maintenance threads have reduced priority.
 pub(crate) fn finish_with_watchdog(
-    runtime: &Handle,
     context: &Arc<SharedMaintenanceResources>,
-    tasks: Vec<(u32, Vec<JoinHandle<()>>)>,
+    mut tasks: HashMap<u32, Vec<JoinHandle<()>>>,
     deadline: Instant,
 ) -> Vec<UnflushedStream> {
-    let ((task_sender, task_receiver), (result_sender, result_receiver), (abort_handle, abort_registration)) =
-        (bounded(1), bounded(1), AbortHandle::new_pair());
-    let (handle, finished) = (runtime.clone(), Arc::clone(context));
-    let run = move || {
-        let finishing = finish_all(&finished, task_receiver.recv().unwrap_or_default(), deadline);
-        result_sender.send(handle.block_on(Abortable::new(boxed_local(finishing), abort_registration)))
-    };
-    let Ok(thread) = std::thread::Builder::new().name("sc-lake-stop".to_owned()).spawn(run) else {
-        return runtime.block_on(boxed_local(finish_all(context, tasks, deadline)));
-    };
-    // The send cannot fail, because the shutdown thread just spawned is waiting to receive from this channel.
-    let _ = task_sender.send(tasks);
-    let answer = result_receiver.recv_deadline(deadline.max(Instant::now()) + HANG_TIMEOUT);
-    if !matches!(answer, Err(RecvTimeoutError::Timeout)) {
-        // Join the thread: if it held the last reference to the catalog, the process could exit without closing it.
-        let _sent = thread.join().unwrap_or_else(|panic| resume_unwind(panic));
-        return answer.ok().and_then(Result::ok).unwrap_or_default();
+    let mut domains: BTreeMap<usize, Vec<StreamWithTasks>> = BTreeMap::new();
+    for stream in context.all_streams() {
+        let tasks = tasks.remove(&stream.id).unwrap_or_default();
+        domains.entry(stream.domain.index).or_default().push((stream, tasks));
     }
-    abort_handle.abort();
-    tracing::warn!(
-        "shutdown is blocked by an unresponsive directory or disk; publishing and purging resume after the next \
-         startup"
-    );
-    let maintained = context.all_streams().into_iter().filter(|stream| stream.settings.maintain);
-    let left = maintained.filter_map(|stream| unflushed_report(context, &stream, &MaintenanceError::ShutdownTimeout));
-    left.filter(|left| left.unpublished_rows > 0).collect()
+    let (mut unflushed, mut running) = (Vec::new(), Vec::new());
+    for (index, streams) in domains {
+        let ((stream_sender, stream_receiver), (result_sender, result_receiver), (abort_handle, abort_registration)) =
+            (bounded(1), bounded(1), AbortHandle::new_pair());
+        let (domain, finished) = (Arc::clone(&streams[0].0.domain), Arc::clone(context));
+        let runtime = domain.runtime.clone();
+        let run = move || {
+            let finishing = finish_all(&finished, stream_receiver.recv().unwrap_or_default(), deadline);
+            result_sender.send(runtime.block_on(Abortable::new(boxed_local(finishing), abort_registration)))
+        };
+        match std::thread::Builder::new().name("sc-lake-stop".to_owned()).spawn(run) {
+            Ok(thread) => {
+                // The send cannot fail, because the thread just spawned is waiting to receive from this channel.
+                let _ = stream_sender.send(streams);
+                running.push((index, thread, result_receiver, abort_handle));
+            }
+            Err(_) => unflushed.extend(domain.runtime.block_on(boxed_local(finish_all(context, streams, deadline)))),
+        }
+    }
+    let limit = deadline.max(Instant::now()) + HANG_TIMEOUT;
+    for (index, thread, result_receiver, abort_handle) in running {
+        let answer = result_receiver.recv_deadline(limit);
+        if !matches!(answer, Err(RecvTimeoutError::Timeout)) {
+            // Join the thread: if it held the last reference to the catalog, the process could exit without closing it.
+            let _sent = thread.join().unwrap_or_else(|panic| resume_unwind(panic));
+            unflushed.extend(answer.ok().and_then(Result::ok).unwrap_or_default());
+            continue;
+        }
+        abort_handle.abort();
+        tracing::warn!(
+            "shutdown is blocked by an unresponsive directory or disk; publishing and purging resume after the next \
+             startup"
+        );
+        let blocked = context.all_streams().into_iter().filter(|it| it.settings.maintain && it.domain.index == index);
+        let left = blocked.filter_map(|stream| unflushed_report(context, &stream, &MaintenanceError::ShutdownTimeout));
+        unflushed.extend(left.filter(|left| left.unpublished_rows > 0));
+    }
+    unflushed
 }
 
 /// Finishes each bucket's streams concurrently, so an unresponsive bucket delays only its own streams.
 pub(crate) async fn finish_all(
     context: &Arc<SharedMaintenanceResources>,
-    tasks: Vec<(u32, Vec<JoinHandle<()>>)>,
+    streams: Vec<StreamWithTasks>,
     deadline: Instant,
 ) -> Vec<UnflushedStream> {
-    let bucket = |stream: &StreamMaintenanceState| stream.bucket().map(str::to_owned);
     let mut groups: BTreeMap<Option<String>, StreamsToFlushAtShutdown> = BTreeMap::new();
-    for stream in context.all_streams() {
-        groups.entry(bucket(&stream)).or_default().streams.push(stream);
-    }
-    for (id, tasks) in tasks {
-        groups.entry(context.stream(id).and_then(|stream| bucket(&stream))).or_default().tasks.extend(tasks);
+    for (stream, tasks) in streams {
+        let group = groups.entry(stream.bucket().map(str::to_owned)).or_default();
+        group.streams.push(stream);
+        group.tasks.extend(tasks);
     }
     join_all(groups.into_values().map(|group| boxed_local(finish_group(context, group, deadline)))).await.concat()
 }
@@ -117,7 +133,8 @@ async fn finish_group(
     StreamsToFlushAtShutdown { streams, tasks }: StreamsToFlushAtShutdown,
     deadline: Instant,
 ) -> Vec<UnflushedStream> {
-    join_or_abort(tasks, deadline).await;
+    // A task that is still blocked keeps its stream's locks, so the final flush cannot overlap it.
+    join_or_abort(tasks, deadline, TASK_GRACE).await;
     // Give the final flush a short minimum time even if the shutdown deadline has passed. That is enough to publish to
     // local tables.
     let last = deadline.max(Instant::now() + MIN_FLUSH_TIME);
@@ -155,15 +172,27 @@ pub(crate) async fn unless_bucket_unresponsive<T>(
     }
 }
 
-/// Waits for `tasks` to finish and aborts those that miss the deadline.
-pub(crate) async fn join_or_abort(tasks: Vec<JoinHandle<()>>, deadline: Instant) {
+/// Waits for `tasks` to finish and aborts those that miss the deadline. An aborted task keeps running until its next
+/// await point; those that do not reach it within `abort_timeout` are returned.
+pub(crate) async fn join_or_abort(
+    tasks: Vec<JoinHandle<()>>,
+    deadline: Instant,
+    abort_timeout: Duration,
+) -> Vec<JoinHandle<()>> {
+    let late = join_until(tasks, deadline + TASK_GRACE).await;
+    late.iter().for_each(JoinHandle::abort);
+    join_until(late, Instant::now() + abort_timeout).await
+}
+
+/// Returns the `tasks` that are still running at `deadline`.
+async fn join_until(tasks: Vec<JoinHandle<()>>, deadline: Instant) -> Vec<JoinHandle<()>> {
+    let mut running = Vec::new();
     for mut task in tasks {
-        if timeout_at((deadline + TASK_GRACE).into(), &mut task).await.is_err() {
-            task.abort();
-            // An aborted task keeps running until its next await point, so wait for it.
-            let _aborted = task.await;
+        if timeout_at(deadline.into(), &mut task).await.is_err() {
+            running.push(task);
         }
     }
+    running
 }
 
 async fn final_flush(

@@ -19,6 +19,7 @@ use super::consistency::startup_check::read_stale_marker;
 use super::context::SharedMaintenanceResources;
 use super::dirty_flag::DirtyFlag;
 use super::error::MaintenanceError;
+use super::failure_domain::FailureDomain;
 use super::replay_history::ReplayHistory;
 use super::settings::MaintenanceSettings;
 use crate::MetadataError;
@@ -59,6 +60,8 @@ pub(crate) struct StreamMaintenanceState {
     pub options: ParquetWriteOptions,
     pub settings: MaintenanceSettings,
     pub location: String,
+    /// Threads and permits that the stream shares with those whose files are in the same directory tree.
+    pub domain: Arc<FailureDomain>,
     /// Local `data/` directory, inside the table if that is local, else inside the log's directory.
     pub data_dir: PathBuf,
     /// Whether `data_dir` is inside the stream's directory, and that directory had metadata at registration.
@@ -104,6 +107,14 @@ pub(crate) struct StreamMaintenanceState {
     /// Names of finished logs whose garbage this process has fully collected.
     collected_logs: Mutex<HashSet<String>>,
     unreadable: Mutex<UnreadableCompactionInputs>,
+    /// Wakes the seal task.
+    pub seal_wakeup: tokio::sync::Notify,
+    /// Whether the next seal should include rows that do not fill a file.
+    pub flush_due: AtomicBool,
+    /// Number of the scheduler scan that last chose the stream for a flush.
+    pub last_flush_scan: AtomicU64,
+    /// Signals a change that may give the periodic tasks work.
+    pub activity: tokio::sync::watch::Sender<()>,
     /// Wakes the purge task.
     pub purge_wakeup: tokio::sync::Notify,
     /// Whether the stream keeps a metadata copy next to its tables.
@@ -175,6 +186,7 @@ impl StreamMaintenanceState {
             settings: stream.settings.clone(),
             data_dir,
             seals_in_data_root,
+            domain: context.domains.of_table(&record.name, &location),
             location,
             replay_published: AtomicBool::new(stream.replay_published),
             history: ReplayHistory::default(),
@@ -197,6 +209,10 @@ impl StreamMaintenanceState {
             purged_through: AtomicI64::new(i64::MIN),
             collected_logs: Mutex::default(),
             unreadable: Mutex::default(),
+            seal_wakeup: tokio::sync::Notify::new(),
+            flush_due: AtomicBool::new(false),
+            last_flush_scan: AtomicU64::new(0),
+            activity: tokio::sync::watch::Sender::new(()),
             purge_wakeup: tokio::sync::Notify::new(),
             has_copy,
             is_copy_verified: AtomicBool::new(!has_copy),
@@ -235,6 +251,11 @@ impl StreamMaintenanceState {
     /// excluded, so a stale data root cannot catch up by reusing offsets.
     pub(crate) fn trusted_end(&self) -> i64 {
         self.counters.end_offset.load(Relaxed).min(self.unverified_end.load(Relaxed))
+    }
+
+    /// Makes each periodic task run its next pass at its configured interval, however many streams there are.
+    pub(crate) fn record_activity(&self) {
+        self.activity.send_replace(());
     }
 
     /// Resolves when the stream is unregistered.
@@ -299,6 +320,7 @@ impl StreamMaintenanceState {
     pub(crate) fn mark_metadata_dirty(&self) {
         if self.has_copy {
             self.metadata_dirty.set();
+            self.record_activity();
         }
     }
 

@@ -1,26 +1,30 @@
 //! Periodic background tasks of a stream: sealing, publishing, compaction, cleanup and purging, each with its own
-//! interval and retry backoff.
+//! interval and retry backoff. See [`super::scheduler`] for when they run.
 
 use std::future::Future;
 use std::ops::RangeInclusive;
+use std::panic::AssertUnwindSafe;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::LogRateLimiter;
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinHandle;
 
 use super::compaction::{merge, pre_publish};
 use super::context::SharedMaintenanceResources;
 use super::erasure::purging;
 use super::erasure::purging::ObsoleteFileCleanupLevel;
 use super::error::MaintenanceError;
+use super::failure_domain::allow_blocking;
 use super::gc::{cleanup, eviction, finished_tables};
 use super::pipeline::{metadata_sync, publishing, sealing};
+use super::scheduler::idle_interval;
 use super::stream_state::StreamMaintenanceState;
 use crate::boxed::boxed;
 
@@ -65,11 +69,10 @@ pub(crate) fn start(
     stop: &watch::Receiver<bool>,
 ) -> Vec<JoinHandle<()>> {
     let every = &stream.settings;
-    let mut schedule = FlushSchedule::new(every.flush_every);
     let mut flushes = false;
     let sealing =
         spawn_periodic_if(context, stream, stop, SEAL_TASK, every.seal_every, move |context, stream, is_retry| {
-            flushes = schedule.advance() || (flushes && is_retry);
+            flushes = stream.flush_due.swap(false, SeqCst) || (flushes && is_retry);
             (stream.has_unsealed() && (flushes || sealing::has_full_file(&stream))).then_some(async move {
                 if flushes {
                     sealing::seal_all(&context, &stream, i64::MAX, false).await.map(drop)
@@ -115,7 +118,7 @@ pub(crate) fn start(
             let stop_signal = stop_signal.clone();
             async move {
                 context.evict_journal(&stream, stream.view(&context.catalog)?.sealed_end);
-                cleanup::empty_trash(&context).await?;
+                cleanup::empty_trash(&context, &stream.domain).await?;
                 context.housekeeping();
                 if retain {
                     cleanup::apply_retention(&context, &stream).await;
@@ -130,6 +133,9 @@ pub(crate) fn start(
                 }
                 if sweep {
                     cleanup::sweep_orphans(&context, &stream, false).await?;
+                }
+                if stream.retention_due.load(Relaxed) || stream.sweep_due.load(Relaxed) {
+                    stream.record_activity();
                 }
                 Ok(())
             }
@@ -184,7 +190,9 @@ pub(crate) fn start_purging(
                 (false, true) => ObsoleteFileCleanupLevel::ExpireSnapshots,
                 (false, false) => ObsoleteFileCleanupLevel::Skip,
             };
-            purging::purge(&context, &stream, action).await?;
+            if purging::purge(&context, &stream, action).await? {
+                stream.record_activity();
+            }
             completed
         }
     })
@@ -220,36 +228,11 @@ fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
     due
 }
 
-/// Schedule of full flushes, at wall-clock multiples of the interval. The slot in which the process started counts as
-/// done.
-#[derive(Debug, Clone, Copy)]
-struct FlushSchedule {
-    every: Option<Duration>,
-    last_slot: u128,
-}
-
-impl FlushSchedule {
-    fn new(every: Option<Duration>) -> Self {
-        let mut schedule = Self { every: every.filter(|every| !every.is_zero()), last_slot: 0 };
-        schedule.last_slot = schedule.current_slot().unwrap_or(0);
-        schedule
-    }
-
-    fn current_slot(&self) -> Option<u128> {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Some(since.as_micros() / self.every?.as_micros().max(1))
-    }
-
-    /// Returns whether a new wall-clock flush interval has started since the last call.
-    fn advance(&mut self) -> bool {
-        let now = self.current_slot().filter(|now| *now != self.last_slot);
-        self.last_slot = now.unwrap_or(self.last_slot);
-        now.is_some()
-    }
-}
-
 /// Runs `pass` at the interval `every`, with backoff after an error or panic, until the stream stops. After a failure
 /// `pass` gets `true` and must redo all its steps, or it could skip the failing one and report success.
+///
+/// Without activity of the stream, the interval is stretched to [`idle_interval`]. The seal task runs only when the
+/// scheduler wakes it.
 fn spawn_periodic<F, P>(
     context: &Arc<SharedMaintenanceResources>,
     stream: &Arc<StreamMaintenanceState>,
@@ -267,7 +250,7 @@ where
     })
 }
 
-/// Like [`spawn_periodic`], but `pass` returns `None` when it has no work, which avoids spawning a task.
+/// Like [`spawn_periodic`], but `pass` returns `None` when it has no work, which avoids a thread switch.
 fn spawn_periodic_if<F, P>(
     context: &Arc<SharedMaintenanceResources>,
     stream: &Arc<StreamMaintenanceState>,
@@ -281,9 +264,10 @@ where
     P: FnMut(Arc<SharedMaintenanceResources>, Arc<StreamMaintenanceState>, bool) -> Option<F> + Send + 'static,
 {
     let (context, stream, mut stop) = (Arc::clone(context), Arc::clone(stream), stop.clone());
-    tokio::spawn(async move {
-        // Each run of the periodic task is spawned separately, so its panics are caught. A panic in this scheduling
-        // loop would silently end the task, so report it to the panic monitor.
+    let (runtime, mut activity) = (stream.domain.runtime.clone(), stream.activity.subscribe());
+    runtime.spawn(async move {
+        // Panics of a pass are caught. A panic in this scheduling loop would silently end the task, so report it to the
+        // panic monitor.
         let _panic_guard = context.telemetry.get().map(|telemetry| telemetry.panic_monitor.guard("a maintenance task"));
         let mut backoff = FailureBackoff::default();
         let mut began: Option<Instant> = None;
@@ -291,27 +275,33 @@ where
         // Create the notification futures before checking `stopped`, so a stop signal sent in between is not lost.
         let (mut unregistered, mut stopped) =
             (pin!(stream.unregistered.notified()), pin!(stop.wait_for(|stop| *stop).map(drop)));
-        // A `JoinSet` aborts the running pass if this task is aborted.
-        let mut running = JoinSet::new();
         while !stream.stopped.load(SeqCst) {
             // Let an erasure wake the purge task early at most once per interval, since each run handles all pending
             // erasures.
             let may_wake_early = task_name == PURGE_TASK && began.is_none_or(|at| at.elapsed() >= every);
+            let is_retry = backoff.failures > 0;
+            let due = async {
+                tokio::time::sleep(wait).await;
+                match task_name {
+                    _ if is_retry => {}
+                    SEAL_TASK => stream.seal_wakeup.notified().await,
+                    _ => wait_for_activity(&context, &stream, &mut activity, every, began.is_none()).await,
+                }
+            };
             tokio::select! {
-                () = tokio::time::sleep(wait) => {}
+                () = due => {}
                 () = stream.purge_wakeup.notified(), if may_wake_early => {}
                 () = &mut unregistered => return,
                 () = &mut stopped => return,
             }
             began = Some(Instant::now());
-            if let Some(pass) = pass(Arc::clone(&context), Arc::clone(&stream), backoff.failures > 0) {
-                running.spawn(boxed(pass));
-            }
-            let result = match running.join_next().await {
-                Some(Ok(result)) => result,
-                Some(Err(error)) => Err(MaintenanceError::Aborted(error.to_string())),
+            activity.mark_unchanged();
+            context.pending_passes.begin(stream.id, task_name);
+            let result = match pass(Arc::clone(&context), Arc::clone(&stream), is_retry) {
+                Some(pass) => run_pass(boxed(pass)).await,
                 None => Ok(()),
             };
+            context.pending_passes.end(stream.id, task_name);
             wait = match result {
                 Ok(()) => {
                     backoff.succeeded(&stream, task_name);
@@ -321,6 +311,31 @@ where
             };
         }
     })
+}
+
+/// Waits for activity of the stream, or for the part of the idle interval that exceeds `every`.
+async fn wait_for_activity(
+    context: &SharedMaintenanceResources,
+    stream: &StreamMaintenanceState,
+    activity: &mut watch::Receiver<()>,
+    every: Duration,
+    is_first: bool,
+) {
+    let streams = context.streams.read().unwrap_or_else(PoisonError::into_inner).len();
+    let mut wait = idle_interval(every, streams).saturating_sub(every);
+    if is_first {
+        // Spread the first passes after startup evenly, since they are the most expensive ones.
+        wait = wait.mul_f64(f64::from(stream.id) % streams.max(1) as f64 / streams.max(1) as f64);
+    }
+    if !wait.is_zero() {
+        let _timed_out = tokio::time::timeout(wait, activity.changed()).await;
+    }
+}
+
+/// Runs one pass of a task, and converts a panic into an error.
+async fn run_pass(pass: BoxFuture<'static, Result<(), MaintenanceError>>) -> Result<(), MaintenanceError> {
+    let caught = allow_blocking(boxed(AssertUnwindSafe(pass).catch_unwind())).await;
+    caught.unwrap_or_else(|_| Err(MaintenanceError::Aborted("the task panicked".to_owned())))
 }
 
 /// Counts a task's consecutive failures, to choose the retry delay and rate-limit warnings.

@@ -30,6 +30,7 @@ mod finished;
 mod isolation;
 mod purges;
 mod replay_cursors;
+mod scheduling;
 mod throttle;
 mod version_hint;
 
@@ -494,7 +495,8 @@ fn concurrent_trash_passes_delete_each_file_once() {
             .add_to_trash(&TrashEntry { uri: format!("file://{}", path.display()), log }, 0)
             .expect("recorded");
     }
-    let all = futures_util::future::try_join_all((0..8).map(|_| cleanup::empty_trash(&context)));
+    let domain = &env.lake.stream_state("t").domain;
+    let all = futures_util::future::try_join_all((0..8).map(|_| cleanup::empty_trash(&context, domain)));
     assert_eq!(env.lake.block_on(all).expect("deleted").iter().map(|one| one.deleted).sum::<usize>(), 50);
     assert!(!dir.path().join("49.parquet").exists());
 }

@@ -150,7 +150,7 @@ async fn merge_published(
     inputs: &[Arc<ParquetFileEntry>],
 ) -> Result<(), MaintenanceError> {
     check_owner(context, stream).await?;
-    let new = context.with_merge_permit(write_merged(context, stream, view, inputs)).await?;
+    let new = stream.domain.with_merge_permit(write_merged(context, stream, view, inputs)).await?;
     let Some(path) = new.path.as_deref() else { return Ok(()) };
     if let Some(bucket) = stream.bucket() {
         context.upload_merged(bucket, path, &new.file.uri).await?;
@@ -190,7 +190,7 @@ async fn merge_unpublished(
     if !inputs.iter().all(still) {
         return Ok(());
     }
-    let new = context.with_merge_permit(write_merged(context, stream, view, inputs)).await?;
+    let new = stream.domain.with_merge_permit(write_merged(context, stream, view, inputs)).await?;
     let range = (new.file.start, new.file.end);
     let view = context.catalog.replace(stream.log, range, &[new], deadline_us(LOCAL_DELETE_DELAY))?;
     failpoint("compact: catalog updated");

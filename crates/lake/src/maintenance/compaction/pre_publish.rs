@@ -41,7 +41,7 @@ pub(crate) async fn compact_unpublished(
         if !context.may_compact(stream, inputs.iter().map(|file| file.size_bytes).sum()) {
             break;
         }
-        let Ok(Ok(_permit)) = timeout_at(deadline, context.pre_publish_permits.acquire()).await else { break };
+        let Ok(Ok(_permit)) = timeout_at(deadline, stream.domain.pre_publish_permits.acquire()).await else { break };
         let new = write_merged(context, stream, &view, inputs).await?;
         let range = (new.file.start, new.file.end);
         let after = context.catalog.replace(stream.log, range, &[new], deadline_us(LOCAL_DELETE_DELAY))?;

@@ -140,7 +140,7 @@ async fn purge_log(
             sweep_local(context, stream, Duration::ZERO, false).await?;
         }
         drop(rewriting);
-        empty_trash(context).await?;
+        empty_trash(context, &stream.domain).await?;
         // If the Iceberg table has lost rows, snapshot expiry fails. For a table in a bucket, continue and record which
         // replaced files are already deleted. For a local table, stop, because its files may merely have been moved.
         let lost = match expire_snapshots(context, stream).await {
@@ -250,7 +250,7 @@ pub(crate) async fn rewrite_file(
     // Limit concurrent downloads only for files in a bucket. A missing local path alone does not show that, because
     // catalog entries loaded from a local table have none either.
     let survivors = if file.path.is_some() || !is_s3_uri(&file.uri) {
-        context.with_merge_permit(write_survivors(context, stream, file)).await?
+        stream.domain.with_merge_permit(write_survivors(context, stream, file)).await?
     } else {
         let _permit = context.bucket_purge_permits.acquire().await;
         write_survivors(context, stream, file).await?

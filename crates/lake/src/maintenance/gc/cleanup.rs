@@ -23,6 +23,7 @@ use crate::lifecycle::{LifecycleError, RetentionOutcome, delete_expired_files, e
 use crate::maintenance::consistency::startup_check::check_before_metadata_write;
 use crate::maintenance::context::{SharedMaintenanceResources, run_blocking};
 use crate::maintenance::error::MaintenanceError;
+use crate::maintenance::failure_domain::FailureDomain;
 use crate::maintenance::pipeline::publishing::commit_options;
 use crate::maintenance::pipeline::republish;
 use crate::maintenance::stream_state::StreamMaintenanceState;
@@ -51,14 +52,17 @@ pub(crate) struct TrashDeletionOutcome {
     pub first_error: Option<StoreError>,
 }
 
-/// Deletes the trashed files of all streams that are due, unless another task is already doing so. A file that cannot
-/// be deleted is rescheduled and does not fail the call.
+/// Deletes the trashed files of a failure domain that are due, unless another task is already doing so. A file that
+/// cannot be deleted is rescheduled and does not fail the call.
 pub(crate) async fn empty_trash(
     context: &Arc<SharedMaintenanceResources>,
+    domain: &FailureDomain,
 ) -> Result<TrashDeletionOutcome, MaintenanceError> {
     let mut summary = TrashDeletionOutcome::default();
-    let Ok(mut stuck) = context.trash_lock.try_lock() else { return Ok(summary) };
-    let due = context.catalog.due_trash(MAX_DELETES_PER_PASS)?;
+    let Ok(mut stuck) = domain.trash_lock.try_lock() else { return Ok(summary) };
+    let mut due = context.catalog.due_trash(isize::MAX as usize)?;
+    due.retain(|trash| context.domains.has_file(domain, &context.catalog, trash));
+    due.truncate(MAX_DELETES_PER_PASS);
     let is_full = due.len() == MAX_DELETES_PER_PASS;
     for trash in due {
         if is_input_of_missing_file(context, &trash).await? {

@@ -42,7 +42,7 @@ pub(crate) async fn collect_all(
 ) -> Result<(), MaintenanceError> {
     // Also delete the trashed files that are due; if background maintenance is disabled for the stream, no other task
     // does.
-    empty_trash(context).await?;
+    empty_trash(context, &stream.domain).await?;
     let current =
         MetadataStore::new(&context.root, &stream.name, None).current().await.map_err(MaintenanceError::metadata)?;
     let Some(metadata) = current.map(|current| current.metadata) else { return Ok(()) };

@@ -66,8 +66,8 @@ fn spawn_flush(
     // Unregistering a stream sets `stopped` before it takes the flush task's join handle, so no flush task is spawned
     // without being joined.
     if !stream.stopped.load(SeqCst) {
-        let (context, stream) = (Arc::clone(context), Arc::clone(stream));
-        *flush_task = Some(tokio::spawn(async move {
+        let (context, domain, stream) = (Arc::clone(context), &stream.domain, Arc::clone(stream));
+        *flush_task = Some(domain.spawn(async move {
             let result = boxed(flush_through(&context, &stream, end)).await;
             let failed = result.is_err();
             // Ignore a send error: the caller may have timed out and dropped the receiver.

@@ -122,6 +122,7 @@ async fn publish_next(
     if stream.exceeds_size_limit(&context.catalog) {
         stream.retention_due.store(true, Relaxed);
     }
+    stream.record_activity();
     Ok(())
 }
 

@@ -117,9 +117,9 @@ async fn seal_one(
     awaited_from: Option<Instant>,
 ) -> Result<Option<SealedFileSummary>, MaintenanceError> {
     let _background_permit =
-        if awaited_from.is_some() { context.background_seal_permits.acquire().await.ok() } else { None };
+        if awaited_from.is_some() { stream.domain.background_seal_permits.acquire().await.ok() } else { None };
     // panics: never, the semaphore is never closed
-    let _permit = context.seal_permits.acquire().await.expect("the semaphore is never closed");
+    let _permit = stream.domain.seal_permits.acquire().await.expect("the semaphore is never closed");
     if awaited_from.is_some() && stream.stopped.load(Relaxed) {
         // Skip background seals once the stream is stopping. Thousands may be queued, and would use up the shutdown
         // timeout before any row is published.
@@ -287,6 +287,7 @@ fn seal(
     stream.counters.lake.sealed_rows_total.fetch_add(rows, Relaxed);
     stream.counters.lake.update(&view_metrics(&view));
     context.evict_journal(stream, view.sealed_end);
+    stream.record_activity();
     Ok(Some(SealedFileSummary { rows, full: read.full }))
 }
 

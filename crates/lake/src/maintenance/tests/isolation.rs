@@ -36,7 +36,10 @@ fn undeletable_file_does_not_block_the_trash() {
     for (due_us, path) in [(1, &stuck), (2, &other)] {
         context.catalog.add_to_trash(&trash(path), due_us).expect("recorded");
     }
-    let summary = env.lake.block_on(cleanup::empty_trash(&context)).expect("no failure of this stream");
+    let summary = env
+        .lake
+        .block_on(cleanup::empty_trash(&context, &env.lake.stream_state("t").domain))
+        .expect("no failure of this stream");
     assert!(summary.deleted == 1 && summary.first_error.is_some() && !other.exists());
     assert_eq!(context.catalog.trash_of(log).expect("read").len(), 1, "the undeletable file stays in the trash");
     assert!(context.catalog.due_trash(10).expect("read").is_empty());
@@ -83,7 +86,7 @@ fn a_merge_that_waits_for_its_table_lets_others_merge() {
         let table = stream.table.lock().await;
         let mut merge = std::pin::pin!(merge::compact_once(&context, &stream));
         assert!(tokio::time::timeout(Duration::from_millis(300), &mut merge).await.is_err());
-        assert!(context.with_merge_permit(async {}).now_or_never().is_some());
+        assert!(stream.domain.with_merge_permit(async {}).now_or_never().is_some());
         drop(table);
         assert!(merge.await.expect("merged"));
     });
@@ -129,7 +132,7 @@ fn bucket_purges_do_not_block_local_merges_or_purges() {
         let _another = context.bucket_purge_permits.acquire().await;
         let mut waiting = std::pin::pin!(rewrite_file(&context, &stream, &remote));
         assert!(tokio::time::timeout(Duration::from_millis(300), &mut waiting).await.is_err());
-        assert!(context.with_merge_permit(async {}).now_or_never().is_some());
+        assert!(stream.domain.with_merge_permit(async {}).now_or_never().is_some());
         let purged = tokio::time::timeout(Duration::from_secs(60), rewrite_file(&context, &stream, &local)).await;
         purged.expect("does not wait for the bucket permit").expect("purged");
     });
@@ -171,7 +174,7 @@ fn shutdown_is_not_blocked_by_another_streams_bucket() {
             .sum::<u64>()
     };
     env.lake.block_on(async {
-        let hanging = vec![(remote.id, vec![tokio::spawn(std::future::pending())])];
+        let hanging = vec![(remote, vec![tokio::spawn(std::future::pending())]), (Arc::clone(&local), vec![])];
         let mut stop =
             std::pin::pin!(shutdown::finish_all(&context, hanging, Instant::now() + Duration::from_secs(3600)));
         let began = Instant::now();
@@ -192,7 +195,7 @@ fn pre_publish_compaction_is_skipped_without_a_permit() {
     let (context, state) = (env.lake.context(), env.lake.stream_state("t"));
     env.lake.block_on(async {
         sealing::seal_all(&context, &state, i64::MAX, true).await.expect("sealed");
-        let others = context.pre_publish_permits.acquire().await.expect("free");
+        let others = state.domain.pre_publish_permits.acquire().await.expect("free");
         let merged =
             tokio::time::timeout(Duration::from_secs(60), pre_publish::compact_unpublished(&context, &state)).await;
         assert_eq!(merged.expect("gives up waiting for the permit").expect("no failure"), 0);
@@ -269,7 +272,7 @@ fn awaited_seal_overtakes_queued_background_seals() {
     let env = fixture(dir.path(), &[], None, false);
     let (context, state) = (env.lake.context(), env.lake.stream_state("t"));
     env.lake.block_on(async {
-        let taken = context.seal_permits.try_acquire_many(2).expect("nothing is sealed");
+        let taken = state.domain.seal_permits.try_acquire_many(2).expect("nothing is sealed");
         let mut seals = [false, false, false, false, true]
             .map(|awaited| Box::pin(sealing::seal_all(&context, &state, i64::MAX, awaited)));
         assert!(seals.iter_mut().all(|seal| seal.now_or_never().is_none()));
