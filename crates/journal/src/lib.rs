@@ -131,6 +131,7 @@ pub use storage::eviction::WRITE_BURST_GRACE;
 pub use storage::high_watermark::{
     HIGH_WATERMARK_FILE, LostAcknowledgedOffsetRange, mark_not_stale, mark_not_stale_while_serving, may_be_stale_copy,
 };
+pub use storage::publisher_state::{IdempotencyReceiptRecord, PublisherMarkRecord, PublisherState, ValidatorRecord};
 pub use storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotentRequestKind};
 pub use storage::root_lock::{DataRootLock, ROOT_LOCK_FILE, is_file_locked};
 pub use vfs::wal_index::{open_existing_sqlite_database, open_sqlite_database};

@@ -12,6 +12,7 @@
 //! - [`StreamMetadata`] lists a stream's logs for readers. [`ensure_metadata`] creates it; [`MetadataStore`] reads it.
 //! - [`migrate_stream`], [`retire_stream`] and [`set_retention`] are lifecycle operations for a running broker.
 //!   [`OfflineDataRoot`] offers them, plus restore and bulk load, on a data root that no broker is serving.
+//! - [`write_backup`], [`verify_backup`] and [`BackupRestore`] handle self-contained backups.
 //!
 //! # Invariants
 //!
@@ -63,6 +64,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "the rules in clippy.toml are for production code"))]
 
+mod backup;
 mod boxed;
 mod catalog;
 mod lifecycle;
@@ -70,6 +72,10 @@ mod maintenance;
 mod metadata;
 mod object_reader;
 
+pub use backup::{
+    BackupError, BackupProgress, BackupRestore, BackupStreamSummary, BackupSummary, IncompleteRestoreMarker,
+    RestoredBackupStream, verify_backup, write_backup,
+};
 pub use catalog::{
     CATALOG_FILE, CatalogError, LogFileListView, LogId, ParquetFileCatalog, ParquetFileEntry, ParquetFileOrigin,
 };

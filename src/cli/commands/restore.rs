@@ -113,16 +113,14 @@ fn print_summary(args: &RestoreCommandArgs, restored: &RestoreOutcome) -> CliRes
     let mut text = format!(
         "{} is restored: its current log {} has {} and ends before offset {}; next offset {}\n\
          older logs stay in their original locations\n\
-         validators and idempotency keys of the batch API were lost: set validators again\n\
-         erasures from the last seconds were lost: repeat them\n\
-         publisher marks were lost: sequence numbers restart at 1, and resent rows are stored again",
+         erasures and validator changes from the last seconds were lost: repeat them",
         args.name,
         restored.log,
         pluralize(restored.rows, "row"),
         restored.published_end,
         restored.next_offset,
     );
-    if !args.exactly_once {
+    if !args.exactly_once && restored.marks == 0 {
         text += "\nwithout --exactly-once, publisher ids are accepted only if the configuration enables them";
     }
     print_stdout(text)

@@ -7,6 +7,7 @@ use streamcast_proto::{EmptyOffsetRange, RowErasureRecord, check_durable_name};
 
 use super::command::CommandContext;
 use crate::error::JournalError;
+use crate::storage::publisher_state::{self, PublisherState};
 use crate::storage::{database, stream_records};
 
 /// State of a stream that was written in another data root, as passed to [`Command::adopt`](crate::Command::adopt).
@@ -37,6 +38,8 @@ pub struct RestoredStreamDescriptor {
     pub end_offset: i64,
     /// Timestamp of the last known row in microseconds; a lower bound for the timestamps of new rows.
     pub last_ts_us: Option<i64>,
+    /// Validator, marks and receipts that match the restored rows.
+    pub publishers: PublisherState,
 }
 
 /// Input to [`Command::RepairLoss`](crate::Command::RepairLoss): the holes and the end offset with which a stream continues after committed rows
@@ -93,12 +96,15 @@ impl CommandContext<'_> {
             // Remove any tombstone: the stream may have been deleted in this data root before being restored from a
             // backup.
             transaction.execute("DELETE FROM deleted WHERE stream_id = ?1", [&adopted.stream_id])?;
-            write_holes(&transaction, id, &adopted.holes, &adopted.erasures)?;
+            write_holes(transaction, id, &adopted.holes, &adopted.erasures)?;
+            publisher_state::write(transaction, id, &adopted.publishers)?;
             if existing.is_none() {
                 transaction.execute_batch(&database::create_batches(id))?;
             }
             Ok(())
-        })
+        })?;
+        self.receipts.restore(self.receipts.get() + adopted.publishers.receipts.len() as u64);
+        Ok(())
     }
 
     pub(super) fn advance_end(&mut self, stream: u32, end: i64, last_ts_us: i64) -> Result<(), JournalError> {
@@ -170,6 +176,7 @@ mod tests {
             erasures: vec![RowErasureRecord { marker: 8, records: 2, ts_us: 70 }],
             end_offset,
             last_ts_us: Some(77),
+            publishers: PublisherState::default(),
         }
     }
 

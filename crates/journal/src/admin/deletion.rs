@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use super::command::CommandContext;
 use super::view::JournalView;
 use crate::error::JournalError;
-use crate::storage::database;
 use crate::storage::eviction::ONLINE_STEP;
+use crate::storage::{database, mark_history};
 
 pub(crate) const TABLES: &str = "
     CREATE TABLE deleted (
@@ -24,11 +24,13 @@ const STEP_BATCHES: i64 = 256;
 /// Maximum number of marks, holes or erasures deleted per step. These records are small and stored contiguously.
 const STEP_RECORDS: i64 = 4096;
 
-/// Deletes up to [`STEP_RECORDS`] publisher marks of a stream. Returns false if none were left.
+/// Deletes up to [`STEP_RECORDS`] publisher marks of a stream, or some of their history. Returns false if none were
+/// left.
 pub(crate) fn delete_some_marks(connection: &Connection, stream: u32) -> rusqlite::Result<bool> {
     let sql = "DELETE FROM marks WHERE stream = ?1 AND publisher IN
                (SELECT publisher FROM marks WHERE stream = ?1 LIMIT ?2)";
-    Ok(connection.execute(sql, params![stream, STEP_RECORDS])? > 0)
+    Ok(mark_history::delete_some(connection, stream, STEP_BATCHES)?
+        || connection.execute(sql, params![stream, STEP_RECORDS])? > 0)
 }
 
 /// Deletes up to [`STEP_RECORDS`] erasures or holes of a stream. Returns false if none were left.

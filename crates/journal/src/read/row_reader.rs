@@ -11,10 +11,11 @@ use crate::error::JournalError;
 use crate::storage::holes::OffsetHoleCursor;
 use crate::storage::{database, eviction, holes};
 
-/// Read-only connection for bulk reads of the journal. Each call is one short transaction.
+/// Read-only connection for bulk reads of the journal. Each call is one short transaction, except within
+/// [`JournalRowReader::in_snapshot`].
 pub struct JournalRowReader {
-    path: PathBuf,
-    connection: Connection,
+    pub(super) path: PathBuf,
+    pub(super) connection: Connection,
 }
 
 impl std::fmt::Debug for JournalRowReader {
@@ -144,17 +145,11 @@ impl JournalRowReader {
     /// # Errors
     /// Fails if SQLite fails.
     pub fn holes(&self, stream: u32) -> Result<(Vec<EmptyOffsetRange>, Vec<RowErasureRecord>), JournalError> {
-        let read = || -> rusqlite::Result<_> {
-            let transaction = self.connection.unchecked_transaction()?;
-            let holes = holes::all(&transaction, stream)?;
-            let erasures = erase::all(&transaction, stream)?;
-            transaction.finish()?;
-            Ok((holes, erasures))
-        };
-        read().map_err(|source| self.sql_error(source))
+        let read = || Ok((holes::all(&self.connection, stream)?, erase::all(&self.connection, stream)?));
+        self.in_snapshot(|| read().map_err(|source| self.sql_error(source)))
     }
 
-    fn sql_error(&self, source: rusqlite::Error) -> JournalError {
+    pub(super) fn sql_error(&self, source: rusqlite::Error) -> JournalError {
         JournalError::sql("read rows", &self.path, source)
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
-use super::{checksum, receipts};
+use super::{checksum, publisher_state, receipts};
 use crate::admin::{deletion, erase};
 use crate::error::JournalError;
 use crate::settings::JournalSettings;
@@ -25,7 +25,7 @@ pub const JOURNAL_FILE: &str = "journal.db";
 const APPLICATION_ID: i32 = 0x7363_756a;
 
 /// Schema migrations. Format `n` is the result of applying the first `n` to an empty database.
-const MIGRATIONS: [&str; 7] = [
+const MIGRATIONS: [&str; 8] = [
     "
     CREATE TABLE streams (
         id INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -69,6 +69,7 @@ const MIGRATIONS: [&str; 7] = [
     "
     ALTER TABLE marks ADD COLUMN run INTEGER NOT NULL DEFAULT 0;
 ",
+    publisher_state::TABLES,
 ];
 
 /// Oldest format whose stream records can be read and validated without migrating first.

@@ -28,6 +28,7 @@ fn restored(name: &str) -> RestoredStreamDescriptor {
         erasures: vec![RowErasureRecord { marker: 8, records: 2, ts_us: 70 }],
         end_offset: 100,
         last_ts_us: Some(77),
+        publishers: crate::PublisherState::default(),
     }
 }
 

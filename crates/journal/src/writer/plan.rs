@@ -4,7 +4,7 @@
 //! settled with a [`CommitProof`] or abandoned.
 
 pub(crate) mod insert;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::Instant;
@@ -19,6 +19,7 @@ use super::job::{AppendOutcome, AppendRequest, SharedPublisherId};
 use crate::storage::checksum;
 use crate::storage::high_watermark::StreamUuidHash;
 use crate::storage::holes::TrailingOffsetHoleCache;
+use crate::storage::mark_history::UncommittedMarkHistory;
 use crate::storage::receipts::PendingIdempotencyReceipts;
 use crate::storage::timestamps::{TimestampRun, push_run};
 
@@ -228,9 +229,8 @@ pub(crate) struct TransactionPlan {
     pub receipts: PendingIdempotencyReceipts,
     /// Maps an index in the writer's list of streams to that stream's position in `batches`.
     batch_by_stream: HashMap<usize, usize>,
-    /// Streams in which this transaction advances a publisher's mark (last committed sequence number), as indexes into
-    /// the writer's list of streams.
-    streams_with_marks: Vec<usize>,
+    /// The exactly-once appends of this transaction, by index into the writer's list of streams.
+    streams_with_marks: BTreeMap<usize, UncommittedMarkHistory>,
     /// Number of additional publish frames that were merged into this transaction's append requests. Added to the
     /// number of requests to count the frames committed.
     merged_frames: usize,
@@ -259,8 +259,8 @@ impl TransactionPlan {
     }
 
     /// Returns the streams whose publisher marks (last committed sequence numbers) the transaction must write, as
-    /// indexes into the writer's list of streams.
-    pub(crate) fn streams_with_marks(&self) -> &[usize] {
+    /// indexes into the writer's list of streams, each with the appends that advance them.
+    pub(crate) fn streams_with_marks(&self) -> &BTreeMap<usize, UncommittedMarkHistory> {
         &self.streams_with_marks
     }
 
@@ -335,9 +335,8 @@ impl TransactionPlan {
                 let first = taken.map(|(first, _)| first);
                 if let Some(first) = first {
                     state.marks.advance(&publisher, run, count, first);
-                    if !self.streams_with_marks.contains(&stream) {
-                        self.streams_with_marks.push(stream);
-                    }
+                    let before = state.marks.committed(&publisher).unwrap_or_default();
+                    self.streams_with_marks.entry(stream).or_default().push(publisher, before, run, first.get(), count);
                 }
                 PendingAppendOutcome::Appended { prior, first, count }
             }
@@ -414,7 +413,7 @@ impl TransactionPlan {
             state.end.commit(proof);
             state.last_ts_us = batch.last_ts_us();
         }
-        for stream in &self.streams_with_marks {
+        for stream in self.streams_with_marks.keys() {
             streams[*stream].marks.commit(proof);
         }
         let outcomes = outcomes(self.pending_outcomes, &TransactionResult::Committed(proof));
@@ -434,7 +433,7 @@ impl TransactionPlan {
         for batch in &self.batches {
             streams[batch.stream].end.rollback();
         }
-        for stream in &self.streams_with_marks {
+        for stream in self.streams_with_marks.keys() {
             streams[*stream].marks.rollback();
         }
         outcomes(self.pending_outcomes, &TransactionResult::Failed(detail))

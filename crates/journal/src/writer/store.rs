@@ -216,8 +216,10 @@ impl JournalWriteConnection {
         for batch in &plan.batches {
             self.insert(&streams[batch.stream], batch)?;
         }
-        for stream in plan.streams_with_marks() {
+        for (stream, history) in plan.streams_with_marks() {
             let state = &streams[*stream];
+            let published_end = state.counters.as_ref().and_then(|counters| counters.lake.published_end());
+            history.write(&self.connection, state.id, published_end.unwrap_or(0))?;
             let mut statement = self.connection.prepare_cached(
                 "INSERT INTO marks (stream, publisher, last_seq, last_offset, run) VALUES (?1, ?2, ?3, ?4, ?5)
                  ON CONFLICT DO UPDATE SET last_seq = ?3, last_offset = ?4, run = ?5",

@@ -12,7 +12,7 @@ use super::error::LifecycleError;
 use super::finish_log::mark_table_retired;
 use crate::MetadataError;
 use crate::metadata::{
-    MetadataStore, StreamMetadata, file_uri_to_path, is_inside, is_inside_log_dir, join_uri, log_number,
+    MetadataStore, PublisherFiles, StreamMetadata, file_uri_to_path, is_inside, is_inside_log_dir, join_uri, log_number,
 };
 
 /// Identifies a deleted stream whose published data is still to be removed.
@@ -119,10 +119,8 @@ pub async fn delete_published_data(
             owns_all = false;
         }
     }
-    if metadata.has_copy(deleted.root)
-        && owned.contains(&metadata.live_log.table())
-        && !block_restores(store, metadata).await?
-    {
+    let owns_live_table = owned.contains(&metadata.live_log.table());
+    if metadata.has_copy(deleted.root) && owns_live_table && !block_restores(store, metadata).await? {
         let published = metadata.live_log.published.as_deref();
         tracing::warn!(
             stream = deleted.stream,
@@ -135,6 +133,9 @@ pub async fn delete_published_data(
     for location in owned {
         owns_all &= delete_table_if_owned(store, &location, metadata.owner.as_ref()).await?;
         failpoint("delete: table deleted");
+    }
+    if owns_all && owns_live_table {
+        PublisherFiles::of(store, metadata).delete().await?;
     }
     // Write the tombstone before removing the metadata copy, which has fenced former owners until now.
     if owns_all && !is_claimed_by_other && metadata.has_copy(deleted.root) {

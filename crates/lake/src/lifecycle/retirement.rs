@@ -8,8 +8,8 @@ use super::delete::check_stream_directory_owner;
 use super::error::LifecycleError;
 use super::{finish_log, reconciliation};
 use crate::metadata::{
-    LiveLogMetadata, MetadataCopyWriteOrder, RetiredStreamMetadata, StatisticsManifestUpdate, StreamMetadata,
-    system_schema,
+    LiveLogMetadata, MetadataCopyWriteOrder, PublisherFiles, RetiredStreamMetadata, StatisticsManifestUpdate,
+    StreamMetadata, system_schema,
 };
 
 /// Retires a stream, so that it accepts no more rows. Idempotent.
@@ -86,6 +86,7 @@ pub(crate) async fn revive_stream(
         let layout = finish_log::layout(stream, &metadata.live_log)?;
         finish_log::open_live_table(context.storage, &metadata, &layout).await?;
     }
+    PublisherFiles::of(context.storage.store, &metadata).clear_marks().await?;
     let committed = metadata_store
         .commit(metadata, StatisticsManifestUpdate::Keep, Some(&current), MetadataCopyWriteOrder::DataRootFirst)
         .await?;

@@ -23,7 +23,7 @@ use super::context::SharedMaintenanceResources;
 use super::erasure::{purging, search};
 use super::error::MaintenanceError;
 use super::gc::{cleanup, eviction, finished_tables};
-use super::pipeline::{metadata_sync, publish_wait, publishing, republish, sealing};
+use super::pipeline::{metadata_sync, publish_wait, publisher_sync, publishing, republish, sealing};
 use super::replay_archive::ParquetReplayReader;
 use super::scheduler::MAX_STREAMS_AT_FULL_RATE;
 use super::settings::MaintenanceRuntimeSettings;
@@ -297,6 +297,7 @@ impl TableMaintenanceService {
         let rows = sealing::seal_all(&self.context, stream, i64::MAX, true).await?;
         publishing::publish(&self.context, stream).await?;
         metadata_sync::publish_holes(&self.context, stream).await?;
+        publisher_sync::sync(&self.context, stream).await?;
         let view = stream.view(&self.context.catalog)?;
         Ok(FlushOutcome { sealed_end: view.sealed_end, published_end: view.published_end, rows })
     }

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout, timeout_at};
 use super::context::SharedMaintenanceResources;
 use super::erasure::purging;
 use super::error::MaintenanceError;
-use super::pipeline::{metadata_sync, publishing, sealing};
+use super::pipeline::{metadata_sync, publisher_sync, publishing, sealing};
 use super::stream_state::StreamMaintenanceState;
 use crate::boxed::boxed_local;
 
@@ -207,7 +207,8 @@ async fn final_flush(
             sealing::seal_all(context, stream, i64::MAX, true).await?;
         }
         publishing::publish(context, stream).await?;
-        metadata_sync::publish_holes(context, stream).await
+        metadata_sync::publish_holes(context, stream).await?;
+        publisher_sync::sync_if_changed(context, stream).await
     };
     timeout_at(deadline.into(), boxed_local(work)).await.unwrap_or_else(|_| Err(MaintenanceError::ShutdownTimeout))
 }

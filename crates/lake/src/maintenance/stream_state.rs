@@ -20,6 +20,7 @@ use super::context::SharedMaintenanceResources;
 use super::dirty_flag::DirtyFlag;
 use super::error::MaintenanceError;
 use super::failure_domain::FailureDomain;
+use super::pipeline::publisher_sync::PublisherSyncStatus;
 use super::replay_history::ReplayHistory;
 use super::settings::MaintenanceSettings;
 use crate::MetadataError;
@@ -129,6 +130,8 @@ pub(crate) struct StreamMaintenanceState {
     pub holes_published: tokio::sync::Mutex<i64>,
     /// Set when `holes.json` may be missing and must be rewritten.
     pub holes_dirty: DirtyFlag,
+    /// Progress of publishing the validator, marks and receipts.
+    pub publisher_sync: Mutex<PublisherSyncStatus>,
     /// Set when the stream is being unregistered or the service is shutting down.
     pub stopped: AtomicBool,
     /// Wakes sleeping tasks when the stream is unregistered.
@@ -220,6 +223,7 @@ impl StreamMaintenanceState {
             metadata_dirty: DirtyFlag::new(has_copy || is_retired),
             holes_published: tokio::sync::Mutex::new(i64::MIN),
             holes_dirty: DirtyFlag::new(false),
+            publisher_sync: Mutex::default(),
             stopped: AtomicBool::new(false),
             unregistered: tokio::sync::Notify::new(),
         })

@@ -23,7 +23,7 @@ use super::erasure::purging::ObsoleteFileCleanupLevel;
 use super::error::MaintenanceError;
 use super::failure_domain::allow_blocking;
 use super::gc::{cleanup, eviction, finished_tables};
-use super::pipeline::{metadata_sync, publishing, sealing};
+use super::pipeline::{metadata_sync, publisher_sync, publishing, sealing};
 use super::scheduler::idle_interval;
 use super::stream_state::StreamMaintenanceState;
 use crate::boxed::boxed;
@@ -193,6 +193,7 @@ pub(crate) fn start_purging(
             if purging::purge(&context, &stream, action).await? {
                 stream.record_activity();
             }
+            publisher_sync::sync_if_changed(&context, &stream).await?;
             completed
         }
     })

@@ -234,7 +234,7 @@ impl ObjectStoreClient {
     ///
     /// # Errors
     /// The first failure. Other objects may have been deleted.
-    pub(crate) async fn delete_many(&self, uris: &[String]) -> Result<(), StoreError> {
+    pub async fn delete_many(&self, uris: &[String]) -> Result<(), StoreError> {
         let mut paths: Vec<PathBuf> = Vec::new();
         let mut keys: HashMap<BucketConnectionKey, Vec<String>> = HashMap::new();
         for uri in uris {
@@ -259,7 +259,7 @@ impl ObjectStoreClient {
     ///
     /// # Errors
     /// If a file system operation fails.
-    pub(crate) async fn delete_empty_directories(&self, prefix: &str) -> Result<(), StoreError> {
+    pub async fn delete_empty_directories(&self, prefix: &str) -> Result<(), StoreError> {
         match self.resolve(prefix)? {
             ObjectLocation::Local(path) => run_blocking(move || local::delete_empty_directories(&path)).await,
             ObjectLocation::S3 { .. } => Ok(()),

@@ -31,8 +31,9 @@ use crate::lifecycle::finish_log::{layout, table_spec};
 use crate::lifecycle::retirement::revived_metadata;
 use crate::lifecycle::{finish_log, timestamp};
 use crate::metadata::{
-    LiveLogMetadata, MetadataStore, MetadataVersion, StatisticsManifestUpdate, StreamMetadata, check_published_prefix,
-    data_root_has_stream, file_uri_to_path, find_conflicting_file, is_inside, join_uri, stale_marker_path,
+    LiveLogMetadata, MetadataStore, MetadataVersion, PublisherFiles, StatisticsManifestUpdate, StreamMetadata,
+    check_published_prefix, data_root_has_stream, file_uri_to_path, find_conflicting_file, is_inside, join_uri,
+    stale_marker_path,
 };
 
 /// Number of offsets skipped after the last known offset when rows may have been lost.
@@ -47,7 +48,7 @@ pub struct RestoreOptions<'a> {
     pub published: &'a str,
     /// Whether to revive a retired stream. If false, a retired stream is rejected.
     pub revive: bool,
-    /// Whether to enable exactly-once publishing. The stream metadata does not record this setting.
+    /// Whether to enable exactly-once publishing even if no marks are restored.
     pub exactly_once: bool,
     /// Whether to ignore the Python server's buffer or its replica. Rows that exist only there are lost.
     pub ignore_replica: bool,
@@ -121,6 +122,12 @@ pub struct RestoreOutcome {
     pub tables_in_former_root: bool,
     /// Whether the metadata was derived from the Iceberg table, because none was found.
     pub from_table_only: bool,
+    /// Whether a validator was restored.
+    pub has_validator: bool,
+    /// Number of exactly-once publishers whose marks were restored.
+    pub marks: u64,
+    /// Number of idempotency receipts restored.
+    pub receipts: u64,
 }
 
 /// Restores a stream from its published tables.
@@ -221,6 +228,13 @@ pub(crate) async fn restore_stream(
     let counted = discover_purged_holes(context.storage.store, &metadata, &mut recorded.holes).await;
     let mut files = table.files().await?;
     let published_end = files.last().map_or(live.start_offset, |file| file.end);
+    let publisher_files = PublisherFiles::of(context.storage.store, &metadata);
+    if revives {
+        publisher_files.clear_marks().await?;
+    }
+    let publishers = publisher_files.read_for_restore(published_end, &recorded.holes).await?;
+    let (marks, receipts) = (publishers.publisher_count(), publishers.receipts.len() as u64);
+    let has_validator = publishers.validator.as_ref().is_some_and(|validator| validator.source.is_some());
     let last_ts_us = last_timestamp(&metadata, &files, &recorded.erasures);
     // The first file can start below the retention floor, because retention deletes only whole files.
     let start_offset = files.first().map_or(live.start_offset, |file| file.start.min(live.start_offset));
@@ -263,13 +277,14 @@ pub(crate) async fn restore_stream(
         log: live.name.clone(),
         schema_canonical: schema.canonical().to_owned(),
         sort_by: live.sort_by.clone().unwrap_or_default(),
-        exactly_once: options.exactly_once,
+        exactly_once: options.exactly_once || marks > 0,
         first_offset: first,
         floor: metadata.floor().map(|floor| floor.min(start_offset)),
         holes,
         erasures: recorded.erasures,
         end_offset: next_offset,
         last_ts_us,
+        publishers,
     }))?;
     failpoint("stream recorded in journal");
     // Record the skipped offsets as sealed only after the restore has committed. A broker started after an interrupted
@@ -294,6 +309,9 @@ pub(crate) async fn restore_stream(
         former_root,
         tables_in_former_root,
         from_table_only,
+        has_validator,
+        marks,
+        receipts,
     })
 }
 

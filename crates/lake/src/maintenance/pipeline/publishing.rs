@@ -10,7 +10,8 @@ use streamcast_sys::failpoint;
 use streamcast_table::{CommitOptions, IcebergTable, ParquetSource, read_data_file};
 
 use super::sealing::view_metrics;
-use super::{metadata_sync, republish};
+use super::{metadata_sync, publisher_sync, republish};
+use crate::boxed::boxed;
 use crate::catalog::{LogFileListView, ParquetFileEntry};
 use crate::maintenance::consistency::startup_check::check_table_not_ahead;
 use crate::maintenance::context::{SharedMaintenanceResources, run_blocking};
@@ -47,7 +48,7 @@ pub(crate) async fn publish(
 }
 
 /// Returns the oldest unpublished files that fit in one commit.
-fn next_commit(view: &LogFileListView) -> impl Iterator<Item = &Arc<ParquetFileEntry>> {
+pub(super) fn next_commit(view: &LogFileListView) -> impl Iterator<Item = &Arc<ParquetFileEntry>> {
     let mut bytes = 0;
     let fits = move |file: &&Arc<ParquetFileEntry>| {
         bytes += file.size_bytes;
@@ -113,6 +114,7 @@ async fn publish_next(
         )));
     }
     let table = open_or_create_table(context, stream, slot).await?;
+    boxed(publisher_sync::sync_before_commit(context, stream)).await?;
     stream.commit_attempted_end.fetch_max(published_end, Relaxed);
     table.append(&files, &commit_options(context, stream)).await?;
     failpoint("publish: table committed");

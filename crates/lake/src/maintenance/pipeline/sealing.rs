@@ -341,6 +341,9 @@ fn fill_sealer(
         (stream.settings.target_seal_bytes, stream.settings.target_seal_rows.unwrap_or(u64::MAX));
     let mut frame_bytes = 0;
     let mut lines = JournalRowBuffer::default();
+    // Set once the file is full. An insert with an idempotency key is not split, because its receipt would be wrong
+    // either way for a table that has only some of its rows.
+    let mut file_end = None;
     context.read_journal(|reader| {
         loop {
             lines.clear();
@@ -358,7 +361,10 @@ fn fill_sealer(
                 sealer.push(offset, ts_us, line)?;
                 next = offset + 1;
                 frame_bytes += row_frame_bytes(Some(offset), ts_us, line.len());
-                if sealer.bytes() >= max_bytes || sealer.rows() >= max_rows {
+                if file_end.is_none() && (sealer.bytes() >= max_bytes || sealer.rows() >= max_rows) {
+                    file_end = Some(reader.keyed_insert_end(stream.id, offset)?.unwrap_or(next));
+                }
+                if file_end.is_some_and(|end| next >= end) {
                     return Ok(JournalReadSummary { frame_bytes, full: true });
                 }
             }

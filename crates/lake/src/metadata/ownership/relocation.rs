@@ -227,7 +227,7 @@ pub(crate) fn has_table(published: &str, log: &str) -> bool {
 
 /// Inverse of [`default_table_prefix`]: returns the data root that contains the prefix `published`, if it has the
 /// default form.
-fn data_root_of(published: &str, stream: &str) -> Option<PathBuf> {
+pub(crate) fn data_root_of(published: &str, stream: &str) -> Option<PathBuf> {
     let log = file_uri_to_path(published)?;
     let log = log.to_str()?.strip_suffix("/published")?;
     let (stream_dir, log) = log.rsplit_once('/')?;

@@ -1,0 +1,139 @@
+//! Error type of backups.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use streamcast_journal::JournalError;
+use streamcast_table::{ParquetCodecError, StoreError, TableError};
+
+use crate::{CatalogError, LifecycleError, MetadataError};
+
+/// Failure to write, verify or restore a backup.
+#[derive(Debug, thiserror::Error, miette::Diagnostic)]
+pub enum BackupError {
+    /// The data root or a table could not be read or written.
+    #[error(transparent)]
+    #[diagnostic(transparent)]
+    Lifecycle(Box<LifecycleError>),
+    /// A file operation failed.
+    #[error("cannot {action} {}: {source}", path.display())]
+    #[diagnostic(
+        code(backup_io),
+        help("Check the path, its permissions and the free space, then run the command again.")
+    )]
+    Io {
+        /// The operation, as a verb.
+        action: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// The directory cannot hold a new backup.
+    #[error("cannot write a backup to {}: {reason}", path.display())]
+    #[diagnostic(code(backup_directory_unusable), help("Name a new or empty directory outside the data root."))]
+    DirectoryUnusable {
+        /// The requested directory.
+        path: PathBuf,
+        /// Why it was rejected.
+        reason: &'static str,
+    },
+    /// The directory has no manifest.
+    #[error("{} holds no complete backup", path.display())]
+    #[diagnostic(code(backup_incomplete), help("Check the path. If `backup` was interrupted, run it again."))]
+    Incomplete {
+        /// The backup directory.
+        path: PathBuf,
+    },
+    /// A file of the backup is missing, or differs from the manifest.
+    #[error("backup file {} is corrupt: {reason}", path.display())]
+    #[diagnostic(code(backup_corrupt), help("Use another copy of the backup, or restore only the other streams."))]
+    Corrupt {
+        /// The file.
+        path: PathBuf,
+        /// How it differs.
+        reason: String,
+    },
+    /// The backup was written by a newer version.
+    #[error("backup {} has the unsupported format {found}", path.display())]
+    #[diagnostic(code(backup_format_unsupported), help("Use the version that wrote the backup, or a later one."))]
+    UnsupportedFormat {
+        /// The manifest.
+        path: PathBuf,
+        /// Its format version.
+        found: u32,
+    },
+    /// A stream to restore is not in the backup.
+    #[error("the backup has no stream {stream:?}")]
+    #[diagnostic(code(stream_not_in_backup), help("`backup --verify DIR` lists the streams."))]
+    StreamNotInBackup {
+        /// Name of the stream.
+        stream: String,
+    },
+    /// No attempt produced a consistent copy of a stream.
+    #[error("cannot back up stream {stream:?}: {reason}")]
+    #[diagnostic(
+        code(stream_not_backed_up),
+        help("Check the stream with `show`. To back up the other streams, name them after the directory.")
+    )]
+    StreamInconsistent {
+        /// Name of the stream.
+        stream: String,
+        /// Why the last attempt was discarded.
+        reason: String,
+    },
+    /// The data root already has a stream of the same name.
+    #[error("the data root already has a stream {stream:?}")]
+    #[diagnostic(
+        code(restore_target_exists),
+        help("Restore into a new data root with --root, or delete the stream first.")
+    )]
+    StreamExists {
+        /// Name of the stream.
+        stream: String,
+    },
+    /// The restore would write into the backup.
+    #[error("{} is inside the backup", path.display())]
+    #[diagnostic(code(restore_into_backup), help("Choose a location outside the backup directory."))]
+    InsideBackup {
+        /// The data root or table location.
+        path: PathBuf,
+    },
+    /// A restore into the data root was interrupted.
+    #[error("the restore of a backup into {} is incomplete", root.display())]
+    #[diagnostic(
+        code(restore_incomplete),
+        help("Run the same `restore --backup` command again. To give up on it, delete `.restoring` in the data root.")
+    )]
+    RestoreIncomplete {
+        /// The data root.
+        root: PathBuf,
+    },
+}
+
+impl BackupError {
+    /// Returns a function that wraps the I/O error of `action` on `path`.
+    pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Io { action, path: path.to_owned(), source }
+    }
+}
+
+macro_rules! from_lifecycle_errors {
+    ($($error:ty),*) => {$(
+        impl From<$error> for BackupError {
+            fn from(error: $error) -> Self {
+                Self::Lifecycle(Box::new(error.into()))
+            }
+        }
+    )*};
+}
+
+from_lifecycle_errors!(
+    LifecycleError,
+    JournalError,
+    MetadataError,
+    CatalogError,
+    TableError,
+    StoreError,
+    ParquetCodecError
+);
