@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::fence;
 
 use streamcast_api::CommitWaiters;
-use streamcast_journal::{AppendOutcome, CommitResultListener, GroupCommitResult};
+use streamcast_journal::{AppendOutcome, CommitResultListener, FrameValidationRequest, GroupCommitResult};
 use streamcast_proto::EncodedFrameBatch;
 use streamcast_session::{
     GlobalConnectionId, ServedStreamsSnapshot, SessionInboxMessage, SharedServedStreams, load_end_offset, send_commit,
@@ -163,6 +163,10 @@ impl CommitResultListener for CommitToShardsDispatcher {
 
     fn superseded(&mut self, _stream: u32, token: u64) {
         self.send_to_connection(token, |conn| SessionInboxMessage::Superseded { conn });
+    }
+
+    fn validate(&mut self, request: FrameValidationRequest) -> bool {
+        self.waiters.request_validation(request)
     }
 
     /// Starts or stops forwarding a stream's committed rows to a shard.

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use streamcast_lake::{check_directory_unused, check_new_stream_location, default_table_prefix, file_uri_to_path};
-use streamcast_proto::{Schema, is_s3_uri};
+use streamcast_proto::is_s3_uri;
 use streamcast_shards::{ListenError, bind_listeners};
 use streamcast_sys::PanicMonitor;
 
@@ -12,7 +12,7 @@ use super::error::{BrokerError, UnusableSettingError};
 use super::host::directories;
 use super::security;
 use super::stream::{build, lake_setup};
-use crate::config::{BrokerConfig, ConfigKey, ConfigValueError, StreamConfig};
+use crate::config::{BrokerConfig, ConfigKey, ConfigValueError, StreamConfig, check_keywords};
 
 /// Validates the policy, keys, certificates, directories and stream schemas that `config` names, without changing
 /// anything.
@@ -46,20 +46,17 @@ pub(crate) fn check_config(config: &BrokerConfig) -> Result<(), BrokerError> {
     Ok(())
 }
 
-/// Warns of unsupported keywords in the configured JSON Schemas. They often mean a misplaced stream setting: TOML makes
-/// a key such as `published` part of the schema if it is written below the schema's table header.
+/// Warns of unenforced keywords in the configured JSON Schemas, which do not prevent an existing or live-only stream
+/// from starting. They often mean a misplaced stream setting: TOML makes a key such as `published` part of the schema
+/// if it is written below the schema's table header.
 pub(crate) fn warn_of_ignored_keywords(config: &BrokerConfig) {
     for declared in &config.streams {
-        let Some(mut document) = declared.schema.clone() else { continue };
-        if let Some(root) = document.as_object_mut() {
-            // Do not warn about JSON Schema keywords such as `$schema` and `$id`, which are harmless annotations.
-            root.retain(|keyword, _| !keyword.starts_with('$'));
-        }
-        if let Err(error) = Schema::compile_strict(&document, declared.durable) {
+        let Some(document) = &declared.schema else { continue };
+        if let Err(error) = check_keywords(document, declared.durable) {
             tracing::warn!(
                 stream = declared.name,
                 %error,
-            "ignoring a schema keyword; in TOML, stream and broker keys must come before the schema's tables"
+            "a schema keyword is not enforced, and a new stream or a migration refuses it; in TOML, stream and broker keys must come before the schema's tables"
             );
         }
     }

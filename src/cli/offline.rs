@@ -116,7 +116,7 @@ pub(crate) fn configured_layout(declared: StreamConfig) -> CliResult<DeclaredTab
 /// Reads and compiles the JSON Schema of a durable stream. An invalid file fails with exit code 2.
 pub(crate) fn compile_schema_file(path: &Path) -> CliResult<Schema> {
     let document = load_schema(path).map_err(CliExitCode::config)?;
-    Schema::compile(&document, true)
+    crate::config::compile_new_schema(&document)
         .map_err(|error| TypeErasedDiagnostic::new(&error).context(path.display()))
         .or_exit(CliExitCode::Usage)
 }

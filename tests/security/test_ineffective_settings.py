@@ -33,12 +33,13 @@ class IneffectiveSettingWarnings(unittest.TestCase):
             with self.subTest(value):
                 self.assertEqual("cannot load a token issuer's JWKS" in self.check_policy(issuer, env={"STREAMCAST_LOG": value}), value in enabled_levels)
 
-    def test_config_keys_misplaced_in_a_schema_table_cause_a_warning(self):
+    def test_config_keys_misplaced_in_the_schema_table_of_an_existing_stream_cause_a_warning(self):
+        (self.home / "root" / "r").mkdir(parents=True)
         schema = '[[stream]]\nname = "r"\n[stream.schema]\n"$schema" = "x"\nrequired = ["a"]\n'
         column = '[stream.schema.properties.a]\ntype = "integer"\n'
         for text, word in [(schema + 'published = "s3://b/p"\n' + column, "published"), (schema + column + 'auth.policy = "p"\n', "auth")]:
             with self.subTest(word):
-                self.assertRegex(self.stderr_of("--check", files={"streamcast.toml": text}), f"ignoring a schema keyword.*unsupported keyword .*{word}")
+                self.assertRegex(self.stderr_of("--check", "--root", "root", files={"streamcast.toml": text}), f"not enforced.*unsupported keyword .*{word}")
         self.assertEqual(self.stderr_of("--check", files={"streamcast.toml": schema + column}), "")
 
     def test_grants_and_origins_that_can_never_match_cause_a_warning(self):

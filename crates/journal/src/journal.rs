@@ -22,6 +22,7 @@ use crate::storage::root_lock::DataRootLock;
 use crate::storage::{database, eviction, holes, receipts, stream_records};
 use crate::wal::file::{chown_database_to_parent, wal_path};
 use crate::writer::job::CommitResultListener;
+use crate::writer::validation::StoredValidator;
 use crate::writer::plan::WriterStreamState;
 use crate::writer::store::JournalWriteConnection;
 
@@ -237,9 +238,9 @@ impl Journal {
             let last_ts_us = self.last_ts_us.get(&record.id).copied();
             let group_commit = !self.ungrouped_streams.contains(&record.id);
             let counters = self.counters.get(&record.id).cloned();
-            let validator_version = validators.get(&record.id).map_or(0, |(version, _)| *version);
+            let (version, source) = validators.get(&record.id).cloned().unwrap_or_default();
             WriterStreamState {
-                validator_version,
+                validator: StoredValidator { version, source: source.map(Into::into) },
                 ..WriterStreamState::new(record, last_ts_us, group_commit, counters)
             }
         });

@@ -79,7 +79,7 @@
 //!     claim: None,
 //!     first_seq: None,
 //!     rows: RowBatch { body: b"{\"id\":7}\n{\"id\":8}\n".to_vec(), ends: vec![9, 18] },
-//!     frames: 1,
+//!     frames: Default::default(),
 //!     ts_us: 1_000,
 //!     insert: None,
 //! };
@@ -145,3 +145,4 @@ pub use writer::job::{
 };
 pub use writer::plan::insert::HttpInsertPreconditions;
 pub use writer::sender::JobSender;
+pub use writer::validation::{FrameRefusal, FrameValidationRequest, FrameValidationResult, PublishFrames, StoredValidator};

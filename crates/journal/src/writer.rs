@@ -23,6 +23,7 @@ use self::plan::{PublisherIdHolder, STREAM_STOPPED_MESSAGE, TransactionPlan, Unc
 use self::queue_waiter::YieldingQueueReceiver;
 use self::sender::{JobSender, WriterMessage};
 use self::store::JournalWriteConnection;
+use self::validation::ValidationQueue;
 use super::error::JournalError;
 use super::thread::WRITER_SLICE_NS;
 use crate::admin::access::JournalHandle;
@@ -42,6 +43,7 @@ pub(crate) mod plan;
 mod queue_waiter;
 pub(crate) mod sender;
 pub(crate) mod store;
+pub(crate) mod validation;
 
 /// Idle time after which the WAL is checkpointed regardless of its size.
 const IDLE_CHECKPOINT_DELAY: Duration = Duration::from_millis(200);
@@ -96,6 +98,8 @@ impl JournalWriter {
             telemetry,
             queue,
             backlog,
+            validating: HashMap::new(),
+            admitted: VecDeque::new(),
             ungrouped: NonGroupCommitJobQueue::new(),
             backfill: DeferredBulkPublishQueue::new(),
             is_closed: false,
@@ -190,6 +194,10 @@ struct WriterThread {
     queue: Receiver<WriterMessage>,
     /// Received jobs that have not been collected into a group yet.
     backlog: VecDeque<WriterJob>,
+    /// Jobs that wait for a validator, by stream id.
+    validating: HashMap<u32, ValidationQueue>,
+    /// Jobs that need no further validation. They are collected before `backlog`.
+    admitted: VecDeque<WriterJob>,
     ungrouped: NonGroupCommitJobQueue,
     backfill: DeferredBulkPublishQueue,
     is_closed: bool,
@@ -347,9 +355,7 @@ impl WriterThread {
                 WriterJob::Evict { stream, below } => {
                     self.evictions.request(stream, below);
                 }
-                WriterJob::SetInterest { .. } | WriterJob::Drain { .. } | WriterJob::Admin(_) => {
-                    debug_assert!(false, "these jobs are handled during collection")
-                }
+                _ => debug_assert!(false, "the other jobs are handled during collection"),
             }
         }
         self.commit(shared_plan, &credits);
@@ -363,6 +369,7 @@ impl WriterThread {
         }
         if let Some(command) = group.admin_job {
             self.run_admin_job(command);
+            self.revalidate_after_change();
         }
     }
 

@@ -46,8 +46,8 @@ impl WriterJobBatch {
             _ => return Err(append),
         };
         self.bytes += append.rows.body.len();
+        last.frames.push(last.rows.count());
         last.rows.append(&append.rows, 0);
-        last.frames += append.frames;
         // A merged append takes the later of the two timestamps, so that no row is stamped before it arrived.
         last.ts_us = append.ts_us;
         Ok(self.bytes >= self.flush_bytes)
@@ -84,7 +84,7 @@ mod tests {
             claim: None,
             first_seq: None,
             rows,
-            frames: 1,
+            frames: Default::default(),
             ts_us: 0,
             insert: None,
         })
@@ -106,7 +106,7 @@ mod tests {
         assert_eq!(merge(&mut batch, append(2, FLUSH_BYTES)), Some(true));
         let jobs = batch.take();
         let WriterJob::Append(first) = &jobs[0] else { panic!("rows") };
-        assert_eq!((jobs.len(), first.frames, first.rows.ends.as_slice()), (2, 2, [5, 12].as_slice()));
+        assert_eq!((jobs.len(), first.frames.count(), first.rows.ends.as_slice()), (2, 2, [5, 12].as_slice()));
         let mut claimed = append(3, 5);
         if let WriterJob::Append(append) = &mut claimed {
             append.claim = Some("p".into());

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use streamcast_journal::{AppendOutcome, AppendRequest, WriterJob};
+use streamcast_journal::{AppendOutcome, AppendRequest, FrameRefusal, PublishFrames, WriterJob};
 use streamcast_proto::{
     BorrowedGreetingFrame, OPCODE_TEXT, PublishFrame, PublishFrameError, PublishFrameFormat, PublisherProcessIdentity,
     PublisherResumePositionRef, WebSocketCloseReason, push_bad_frame_reply, push_commit_failed_reply, push_frame,
@@ -366,7 +366,7 @@ impl PubSubSessionHandler {
             claim: session.publisher.clone(),
             first_seq: frame.first_seq,
             rows: frame.rows,
-            frames: 1,
+            frames: PublishFrames::default(),
             ts_us,
             insert: None,
         };
@@ -476,6 +476,23 @@ impl PubSubSessionHandler {
                         let count = rows - prior.len() as u32;
                         push_ok_reply(out, &prior, next, count);
                         next = next.map(|first| first + i64::from(count));
+                    });
+                }
+                AppendOutcome::Refused { refusals, first: mut next } => {
+                    session.stream.counters.refused_frames_total.fetch_add(refusals.len() as u64, Relaxed);
+                    let (mut refusals, mut frame) = (refusals.into_iter().peekable(), 0);
+                    session.complete_oldest(scratch, |out, rows| {
+                        match refusals.next_if(|(refused, _)| *refused == frame) {
+                            Some((_, FrameRefusal::InvalidRow { index, reason })) => {
+                                push_rejected_reply(out, &format!("row {index}: {reason}"));
+                            }
+                            Some((_, FrameRefusal::Unavailable(detail))) => push_commit_failed_reply(out, &detail),
+                            None => {
+                                push_ok_reply(out, &[], Some(next), rows);
+                                next += i64::from(rows);
+                            }
+                        }
+                        frame += 1;
                     });
                 }
                 AppendOutcome::Gap { expected, got } => {

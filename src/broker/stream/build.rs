@@ -21,7 +21,7 @@ use streamcast_table::TableLayout;
 use super::lake_setup::{StreamMaintenanceRegistrar, StreamMetadataSummary, has_metadata};
 use super::validate::{StartupMigrationPhase, ValidatedStreamConfig, validate_stream, validate_streams};
 use crate::broker::error::BrokerError;
-use crate::config::{BrokerConfig, SlowSubscriberPolicy, StreamConfig};
+use crate::config::{BrokerConfig, SlowSubscriberPolicy, StreamConfig, compile_new_schema};
 
 /// Per-subscriber backlog limit of the internal console stream, in bytes.
 const CONSOLE_BACKLOG_BYTES: u64 = 4 << 20;
@@ -231,9 +231,9 @@ pub(crate) fn check_name(declared: &StreamConfig) -> Result<(), BrokerError> {
 /// without a schema.
 pub(crate) fn compile_schema(declared: &StreamConfig, is_new: bool) -> Result<Option<Schema>, BrokerError> {
     let fail = |source| BrokerError::Schema { name: declared.name.clone(), source };
-    let compile = |document| Schema::compile(document, declared.durable).map_err(fail);
     let schema = match &declared.schema {
-        Some(document) => Some(compile(document)?),
+        Some(document) if is_new && declared.durable => Some(compile_new_schema(document).map_err(fail)?),
+        Some(document) => Some(Schema::compile(document, declared.durable).map_err(fail)?),
         // A durable stream needs a schema for storage, so one configured without gets the schema that accepts any JSON
         // object.
         None => declared.durable.then(Schema::any_object),

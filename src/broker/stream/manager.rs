@@ -449,6 +449,7 @@ impl StreamManager {
             // deliver.
             let _ = self.jobs.send(WriterJob::Drain { stream: stream.and_then(|stream| stream.journal_id) });
         }
+        let validated = stream.map_or(Some(None), |stream| stream.journal_id.map(Some));
         let stream = stream.map(|stream| stream.index);
         // To flush in-flight rows, send a barrier message to all shards and the journal writer, twice. After the first,
         // published rows have reached the writer (or, for a live-only stream, the shard that owns it); after the
@@ -463,6 +464,11 @@ impl StreamManager {
                 != Err(mpsc::RecvTimeoutError::Timeout)
         };
         round();
+        if let Some(stream) = validated {
+            let (done, all_done) = mpsc::channel();
+            let _ = self.jobs.send(WriterJob::AwaitValidation { stream, done });
+            let _ = all_done.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+        }
         round()
     }
 

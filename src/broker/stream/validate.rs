@@ -16,7 +16,7 @@ use streamcast_table::ObjectStoreClient;
 use super::build::{check_name, compile_schema, config_from_record, spec, with_default_location};
 use super::cleanup::{blocks_location, unfinished};
 use crate::broker::error::BrokerError;
-use crate::config::{BrokerConfig, StreamConfig};
+use crate::config::{BrokerConfig, StreamConfig, compile_new_schema};
 
 /// A stream configuration that is compatible with the data root, with its compiled schema.
 pub(crate) struct ValidatedStreamConfig<'c> {
@@ -68,7 +68,12 @@ pub(crate) fn validate_stream<'c>(
     let schema = compile_schema(&declared, record.is_none())?;
     if let (Some(spec), Some(schema)) = (spec(&declared, schema.as_ref()), &schema) {
         match record {
-            Some(_) if migrates => check_migration(root, name, schema, declared.sort_order())?,
+            Some(record) if migrates => {
+                if let Some(document) = declared.schema.as_ref().filter(|_| schema.canonical() != record.schema_canonical) {
+                    compile_new_schema(document).map_err(|source| BrokerError::Schema { name: name.clone(), source })?;
+                }
+                check_migration(root, name, schema, declared.sort_order())?;
+            }
             // The `exactly_once` setting may change at every broker start, so it is not compared with the stored value.
             Some(record) => journal.check(&DurableStreamSpec { exactly_once: record.exactly_once, ..spec })?,
             None => {

@@ -75,6 +75,13 @@ pub(crate) const MAX_PARSING: usize = 4;
 /// Maximum number of parsing threads that one stream's validator may occupy, as a run can take seconds.
 pub(crate) const MAX_VALIDATING: usize = MAX_PARSING / 2;
 
+/// Time limit for running the validator over one batch or publish frame.
+pub(crate) const VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Stack size of threads that compile or run validators. The longest allowed operator chain needs up to 1.4 MB on
+/// x86-64.
+pub(crate) const VALIDATOR_STACK_BYTES: usize = 4 << 20;
+
 /// Maximum number of erasure bodies larger than [`INLINE_BODY_BYTES`] that are parsed at once.
 pub(crate) const MAX_LARGE_ERASURES: usize = 2;
 

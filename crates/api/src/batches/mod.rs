@@ -29,4 +29,5 @@ pub(crate) use service::BatchApiStreamHandle;
 pub use service::HttpBatchApiBackend;
 pub use waiters::{CommitEvent, CommitWaiters, HTTP_SHARD_ID};
 pub(crate) use write::erase::erasure_view;
+pub use write::ndjson::check_ndjson_rows;
 pub use write::retention::{RetentionLimitsChange, RetentionStatus};

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde_json::json;
 use streamcast_journal::{
     AdminJob, Command, CommandOutcome, IdempotentRequestKind, JobSender, JournalError, JournalView, ReaderPoolHandle,
-    StreamAdminMetadataSnapshot, WriterJob,
+    StoredValidator, StreamAdminMetadataSnapshot, WriterJob,
 };
 use streamcast_proto::{DiagnosticDisplayExt as _, json};
 use streamcast_session::ServedStream;
@@ -108,6 +108,15 @@ impl BatchApiStreamHandle {
         if validator.version > current.version {
             *current = Arc::clone(validator);
         }
+    }
+
+    /// Installs the validator that the writer reported if it is newer, and returns the current version.
+    pub(super) fn sync_validator(&self, stored: &StoredValidator) -> Arc<VersionedRowValidator> {
+        if stored.version > self.validator().version {
+            let source = stored.source.as_deref().map(str::to_owned);
+            self.update_validator(&Arc::new(VersionedRowValidator::new(stored.version, source, None)));
+        }
+        self.validator()
     }
 
     /// Number of entries ever inserted, minus those erased.

@@ -1,4 +1,4 @@
-//! Validators: CEL expressions that every inserted entry must satisfy (`docs/reference/http-api.md`, "Validators").
+//! Validators: CEL expressions that every row must satisfy (`docs/reference/http-api.md`, "Validators").
 //!
 //! The CEL interpreter has no resource limits, so they are enforced here. Compilation limits an expression's size and
 //! loop depth. Before each evaluation the cost for that entry is estimated, and an entry that would cost too much
@@ -13,6 +13,7 @@ use std::time::Instant;
 use cel::common::ast::{EntryExpr, Expr, LiteralValue};
 use cel::objects::{Key, Map};
 use cel::{Context, Env, IdedExpr, Program, Value};
+use streamcast_journal::FrameRefusal;
 use streamcast_proto::json::JsonValue;
 use streamcast_proto::{RowBatch, json};
 
@@ -182,6 +183,23 @@ impl CelValidator {
             (failures, _) if failures.is_empty() => Ok(()),
             (failures, more) => Err(BatchApiError::validation_failed(&failures, more)),
         }
+    }
+
+    /// Evaluates the validator for the canonical rows of a publish frame, from the last row to the first failure.
+    pub(crate) fn check_frame<'r>(
+        &self,
+        rows: impl DoubleEndedIterator<Item = &'r [u8]> + ExactSizeIterator,
+        deadline: Instant,
+    ) -> Option<FrameRefusal> {
+        let context = Context::with_env(Arc::clone(&ENVIRONMENT));
+        let check = |(index, row)| {
+            let checked = self.check_row(&context, row);
+            if Instant::now() > deadline {
+                return Some(FrameRefusal::Unavailable("validation timed out; send smaller frames".to_owned()));
+            }
+            checked.err().map(|reason| FrameRefusal::InvalidRow { index, reason })
+        };
+        pattern::with_patterns(&self.patterns, deadline, || rows.enumerate().rev().find_map(check))
     }
 
     /// Builds the 422 error for a batch whose `invalid` entries violate the schema, adding those of the remaining

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use streamcast_journal::{AppendOutcome, GroupCommitResult};
+use streamcast_journal::{AppendOutcome, FrameValidationRequest, GroupCommitResult};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 /// Reserved shard number in the top byte of an append token that marks the append as an HTTP insert. No real shard uses
@@ -35,6 +35,9 @@ pub struct CommitWaiters(Arc<CommitWaiterRegistry>);
 struct CommitWaiterRegistry {
     sender: mpsc::UnboundedSender<CommitEvent>,
     receiver: Mutex<Option<mpsc::UnboundedReceiver<CommitEvent>>>,
+    /// Channel of the writer's validation requests, which holds at most one per stream.
+    validation_sender: mpsc::UnboundedSender<FrameValidationRequest>,
+    validation_receiver: Mutex<Option<mpsc::UnboundedReceiver<FrameValidationRequest>>>,
     next_token: AtomicU64,
     waiting: Mutex<HashMap<u64, oneshot::Sender<AppendOutcome>>>,
     /// Number of requests currently waiting for new rows, across all streams.
@@ -58,9 +61,12 @@ impl std::fmt::Debug for CommitWaiters {
 impl Default for CommitWaiters {
     fn default() -> Self {
         let (sender, receiver) = mpsc::unbounded_channel();
+        let (validation_sender, validation_receiver) = mpsc::unbounded_channel();
         Self(Arc::new(CommitWaiterRegistry {
             sender,
             receiver: Mutex::new(Some(receiver)),
+            validation_sender,
+            validation_receiver: Mutex::new(Some(validation_receiver)),
             next_token: AtomicU64::new(0),
             waiting: Mutex::default(),
             watchers: AtomicUsize::new(0),
@@ -93,6 +99,18 @@ impl CommitWaiters {
             // it.
             let _ = self.0.sender.send(event);
         }
+    }
+
+    /// Sends publish frames to the HTTP thread for validation. Called on the writer thread; never blocks. Returns
+    /// `false` if the HTTP runtime has shut down.
+    #[must_use]
+    pub fn request_validation(&self, request: FrameValidationRequest) -> bool {
+        self.0.validation_sender.send(request).is_ok()
+    }
+
+    /// Returns the receiver of validation requests to the first caller.
+    pub(crate) fn take_validation_requests(&self) -> Option<mpsc::UnboundedReceiver<FrameValidationRequest>> {
+        self.0.validation_receiver.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     /// Signals that the writer has stopped. Outcomes sent earlier are delivered first, then all remaining waiters fail.

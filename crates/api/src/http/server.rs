@@ -18,6 +18,7 @@ use super::monitoring::health::BrokerReadiness;
 use super::response::HttpServerError;
 use super::routes::HttpRequestDispatcher;
 use super::settings::HttpSettings;
+use crate::batches::limits::VALIDATOR_STACK_BYTES;
 
 /// Response to a connection over the limit. It fits in the empty socket buffer, so writing it never blocks.
 const BUSY_RESPONSE: &[u8] =
@@ -25,10 +26,6 @@ const BUSY_RESPONSE: &[u8] =
 
 /// Pause after a failed `accept`, which is usually caused by the file descriptor limit.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// Stack size of threads that compile or run validators. The longest allowed operator chain needs up to 1.4 MB on
-/// x86-64.
-const STACK_BYTES: usize = 4 << 20;
 
 /// Handle to the running HTTP server. Cheap to clone and usable from any thread.
 #[derive(Clone)]
@@ -74,10 +71,10 @@ pub fn start_http_server(
     let app = HttpRequestDispatcher::new(settings, telemetry)?;
     let (adopted, incoming) = mpsc::unbounded_channel();
     let (stopping, stop) = watch::channel(None);
-    let runtime = Builder::new_current_thread().thread_stack_size(STACK_BYTES).enable_all().build()?;
+    let runtime = Builder::new_current_thread().thread_stack_size(VALIDATOR_STACK_BYTES).enable_all().build()?;
     let handle = runtime.handle().clone();
     let served = app.clone();
-    let thread = std::thread::Builder::new().name("http".to_owned()).stack_size(STACK_BYTES).spawn(move || {
+    let thread = std::thread::Builder::new().name("http".to_owned()).stack_size(VALIDATOR_STACK_BYTES).spawn(move || {
         init_thread();
         runtime.block_on(run(served, incoming, stop));
         runtime.shutdown_background();
@@ -231,6 +228,7 @@ async fn run(
             let _vital = vital;
             waiters.run().await;
         });
+        tokio::spawn(Arc::clone(batches).validate_frames());
         batches.resume();
     }
     let mut connections = tokio::task::JoinSet::new();

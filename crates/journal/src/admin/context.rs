@@ -120,11 +120,11 @@ impl WriterAdminHandle<'_> {
     ) -> Result<JournalStreamMetadata, JournalError> {
         let (record, last_ts_us) = self.require(stream)?;
         let fail = |source| JournalError::sql("load a stream's state", self.path, source);
-        let validator_version = receipts::validator_version(self.connection, stream).map_err(fail)?;
+        let validator = receipts::validator(self.connection, stream).map_err(fail)?;
         let counters = counters(&record);
         journal::init_row_counters(self.connection, &record, &counters).map_err(fail)?;
         let state = WriterStreamState {
-            validator_version,
+            validator,
             is_closed: *self.writer.is_closed,
             ..WriterStreamState::new(&record, last_ts_us, group_commit, Some(counters))
         };

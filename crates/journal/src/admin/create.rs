@@ -5,6 +5,7 @@ use streamcast_proto::{DurableStreamSpec, check_durable_name};
 
 use super::command::CommandContext;
 use crate::error::JournalError;
+use crate::writer::validation::StoredValidator;
 use crate::storage::stream_records;
 
 /// Stores or clears a stream's validator and returns the new validator version, starting at 1.
@@ -62,7 +63,7 @@ impl CommandContext<'_> {
         let version =
             self.transact("store a validator", |transaction| record_validator(transaction, stream, source))?;
         if let Some(state) = self.writer.as_mut().and_then(|writer| writer.stream(stream)) {
-            state.validator_version = version;
+            state.validator = StoredValidator { version, source: source.map(Into::into) };
         }
         Ok(version)
     }

@@ -11,6 +11,7 @@ use super::purge;
 use crate::error::JournalError;
 use crate::storage::stream_records::StreamRecordWithLastTimestamp;
 use crate::storage::{holes, receipts, stream_records};
+use crate::writer::validation::StoredValidator;
 
 /// Per-stream state that the HTTP API loads from the journal at startup.
 #[derive(Debug, Default)]
@@ -44,6 +45,14 @@ impl JournalView<'_> {
     /// Fails if SQLite fails or the record is corrupt.
     pub fn record(&self, name: &str) -> Result<Option<JournalStreamMetadata>, JournalError> {
         Ok(stream_records::find(self.connection, self.path, name)?.map(|(record, _)| record))
+    }
+
+    /// Reads the current version of a stream's validator.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn validator(&self, stream: u32) -> Result<StoredValidator, JournalError> {
+        receipts::validator(self.connection, stream).map_err(self.sql_error("read a validator"))
     }
 
     /// Looks up a stream's name by its id.

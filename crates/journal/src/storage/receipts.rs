@@ -12,6 +12,8 @@ use rusqlite::{Connection, OptionalExtension as _, params};
 use serde::{Deserialize, Serialize};
 use streamcast_proto::AssignedOffset;
 
+use crate::writer::validation::StoredValidator;
+
 /// Normal retention of a receipt: seven days, in microseconds.
 pub(crate) const RECEIPT_RETENTION_US: i64 = 7 * 24 * 3600 * 1_000_000;
 
@@ -238,11 +240,11 @@ fn count(connection: &Connection) -> rusqlite::Result<u64> {
     connection.query_row("SELECT count(*) FROM receipts", [], |row| row.get::<_, i64>(0)).map(|count| count as u64)
 }
 
-/// Version of a stream's validator; 0 if it never had one.
-pub(crate) fn validator_version(connection: &Connection, stream: u32) -> rusqlite::Result<u64> {
-    let mut statement = connection.prepare_cached("SELECT version FROM validators WHERE stream = ?1")?;
-    let version = statement.query_row([stream], |row| row.get::<_, i64>(0)).optional()?;
-    Ok(version.unwrap_or(0) as u64)
+/// Reads the current version of a stream's validator.
+pub(crate) fn validator(connection: &Connection, stream: u32) -> rusqlite::Result<StoredValidator> {
+    let mut statement = connection.prepare_cached("SELECT version, source FROM validators WHERE stream = ?1")?;
+    let read = |row: &rusqlite::Row<'_>| Ok(StoredValidator { version: row.get::<_, i64>(0)? as u64, source: row.get(1)? });
+    Ok(statement.query_row([stream], read).optional()?.unwrap_or_default())
 }
 
 /// Reads the version and expression of every validator, keyed by stream id.

@@ -46,6 +46,8 @@ fn rows_get_adjacent_offsets_and_frames_carry_them() {
 fn merged_frames_are_counted_individually() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
+    let mut frames = crate::PublishFrames::default();
+    [1, 3].into_iter().for_each(|first_row| frames.push(first_row));
     rig.send(WriterJob::Append(AppendRequest {
         stream: 1,
         generation: rig.counters[0].generation,
@@ -53,7 +55,7 @@ fn merged_frames_are_counted_individually() {
         claim: None,
         first_seq: None,
         rows: rows(&["{}"; 5]),
-        frames: 3,
+        frames,
         ts_us: 0,
         insert: None,
     }));

@@ -143,7 +143,7 @@ fn evicted_rows_are_replayed_from_the_archive() {
         claim: None,
         first_seq: None,
         rows: rows(&["{}"]),
-        frames: 1,
+        frames: Default::default(),
         ts_us: 7,
         insert: None,
     }));

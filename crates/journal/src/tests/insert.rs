@@ -34,7 +34,7 @@ fn request(
         claim: None,
         first_seq: None,
         rows: rows(&vec!["{}"; count]),
-        frames: 1,
+        frames: Default::default(),
         ts_us: 0,
         insert: Some(Box::new(HttpInsertPreconditions { idempotency_key, validator_version })),
     }

@@ -286,7 +286,7 @@ fn append(stream: u32) -> WriterJob {
         claim: None,
         first_seq: None,
         rows,
-        frames: 1,
+        frames: Default::default(),
         ts_us: 0,
         insert: None,
     })

@@ -14,3 +14,4 @@ mod loss;
 mod query_plans;
 mod replay;
 mod support;
+mod validation;

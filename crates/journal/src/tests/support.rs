@@ -28,6 +28,7 @@ pub(super) enum SinkEvent {
     Commit(GroupCommitResult),
     Claimed { token: u64, last_seq: u64, last_offset: Option<i64> },
     ClaimFailed,
+    Validate(crate::FrameValidationRequest),
     Superseded { token: u64 },
     SetInterest { stream: u32, shard: usize, on: bool },
 }
@@ -60,6 +61,10 @@ impl CommitResultListener for RecordingSink {
 
     fn set_interest(&mut self, stream: u32, shard: usize, on: bool) {
         let _ = self.0.send(SinkEvent::SetInterest { stream, shard, on });
+    }
+
+    fn validate(&mut self, request: crate::FrameValidationRequest) -> bool {
+        self.0.send(SinkEvent::Validate(request)).is_ok()
     }
 }
 
@@ -216,7 +221,7 @@ impl TestJournal {
             claim: None,
             first_seq: None,
             rows: rows(frame),
-            frames: 1,
+            frames: Default::default(),
             ts_us,
             insert: None,
         }));
@@ -230,7 +235,7 @@ impl TestJournal {
             claim: Some(publisher.into()),
             first_seq: Some(SequenceNumber::Small(seq)),
             rows: rows(frame),
-            frames: 1,
+            frames: Default::default(),
             ts_us: 1,
             insert: None,
         }));

@@ -11,12 +11,17 @@ use super::sender::WriterMessage;
 /// One item from the writer's queue: a job or the stop signal.
 pub(super) enum WriterJobOrStop {
     Job(WriterJob),
+    /// A job that needs no further validation.
+    Admitted(WriterJob),
     Stop,
 }
 
 impl WriterThread {
     /// Returns the writer's next queued job or stop signal without blocking.
     pub(super) fn try_next(&mut self) -> Option<WriterJobOrStop> {
+        if let Some(job) = self.admitted.pop_front() {
+            return Some(WriterJobOrStop::Admitted(job));
+        }
         loop {
             if let Some(job) = self.backlog.pop_front() {
                 return Some(WriterJobOrStop::Job(job));
@@ -93,10 +98,18 @@ impl WriterThread {
                 stopping.for_each(|state| state.is_draining = true);
                 // Requeue all jobs that were deferred for fairness between streams, so that the jobs of the stopping
                 // streams can finish quickly in a group commit. Jobs of other streams are deferred again.
-                self.backlog =
-                    self.ungrouped.drain().chain(self.backfill.drain()).chain(self.backlog.drain(..)).collect();
+                self.admitted =
+                    self.ungrouped.drain().chain(self.backfill.drain()).chain(self.admitted.drain(..)).collect();
             }
+            WriterJobOrStop::Job(WriterJob::Validated(result)) => self.on_validated(result),
+            WriterJobOrStop::Job(WriterJob::AwaitValidation { stream, done }) => self.await_validation(stream, &done),
+            WriterJobOrStop::Admitted(WriterJob::AwaitValidation { done, .. }) => drop(done),
             WriterJobOrStop::Job(job) => {
+                if let Some(job) = self.hold_for_validation(job) {
+                    self.route(group, WriterJobOrStop::Admitted(job));
+                }
+            }
+            WriterJobOrStop::Admitted(job) => {
                 let state = job.stream().and_then(|stream| self.index.get(&stream)).map(|index| &self.streams[*index]);
                 let job = match state.filter(|state| !state.is_draining) {
                     Some(state) => {
@@ -119,7 +132,7 @@ impl WriterThread {
 /// Adds a job to the group commit being collected, and updates the group's frame, row and byte totals.
 fn add_to_group(group: &mut GroupCommitJobBatch, commit_delay: &mut GroupCommitDelay, job: WriterJob) {
     if let WriterJob::Append(append) = &job {
-        group.frames += append.frames as usize;
+        group.frames += append.frames.count();
         group.rows += append.rows.ends.len();
         group.bytes += append.rows.body.len();
         // An HTTP insert is a one-off request, so the group-commit delay never waits for another frame from its sender.

@@ -1,11 +1,12 @@
 //! Jobs for the writer thread, their outcomes, and the sink that receives the outcomes.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Instant;
 
 use streamcast_proto::{EncodedFrameBatch, PublisherProcessIdentity, RowBatch, SequenceNumber};
 
 use super::plan::insert::HttpInsertPreconditions;
+use super::validation::{FrameRefusal, FrameValidationRequest, FrameValidationResult, PublishFrames};
 use crate::admin::context::AdminJob;
 
 /// Reference-counted publisher id of an exactly-once connection.
@@ -13,9 +14,9 @@ pub type SharedPublisherId = Arc<str>;
 
 /// A request to the writer thread.
 ///
-/// Jobs run in the order sent, with two exceptions. A job of a stream without group commit is ordered only relative to
+/// Jobs run in the order sent, with three exceptions. A job of a stream without group commit is ordered only relative to
 /// that stream's frames and to jobs of the same publisher id. A job of a stream that publishes faster than the writer
-/// commits is ordered only relative to jobs of that stream.
+/// commits is ordered only relative to jobs of that stream. So is a job of a publisher whose stream has a validator.
 #[derive(Debug)]
 pub enum WriterJob {
     /// Asks the journal writer to append rows to a stream and commit them.
@@ -78,6 +79,15 @@ pub enum WriterJob {
         /// Journal id of the stream, or `None` for all streams.
         stream: Option<u32>,
     },
+    /// Delivers the verdicts that [`CommitResultListener::validate`] asked for.
+    Validated(FrameValidationResult),
+    /// Barrier for the frames that wait for a validator, which admin commands would otherwise overtake.
+    AwaitValidation {
+        /// Journal id of the stream, or `None` for all streams.
+        stream: Option<u32>,
+        /// Dropped once all frames sent before this job have their verdict.
+        done: mpsc::Sender<()>,
+    },
     /// Runs an admin command after all earlier jobs that were not deferred are committed and delivered, and before any
     /// later job.
     Admin(AdminJob),
@@ -91,7 +101,7 @@ impl WriterJob {
             Self::Append(AppendRequest { stream, .. }) | Self::Claim { stream, .. } | Self::Release { stream, .. } => {
                 Some(*stream)
             }
-            Self::Evict { .. } | Self::SetInterest { .. } | Self::Drain { .. } | Self::Admin(_) => None,
+            _ => None,
         }
     }
 
@@ -100,7 +110,7 @@ impl WriterJob {
         match self {
             Self::Append(append) => append.claim.as_ref(),
             Self::Claim { publisher, .. } | Self::Release { publisher, .. } => Some(publisher),
-            Self::Evict { .. } | Self::SetInterest { .. } | Self::Drain { .. } | Self::Admin(_) => None,
+            _ => None,
         }
     }
 }
@@ -123,9 +133,9 @@ pub struct AppendRequest {
     pub first_seq: Option<SequenceNumber>,
     /// Validated rows in canonical encoding.
     pub rows: RowBatch,
-    /// Number of publish frames merged into this append request. Frames of exactly-once publishers and HTTP inserts are
-    /// never merged.
-    pub frames: u32,
+    /// The publish frames merged into this append request. Frames of exactly-once publishers and HTTP inserts are never
+    /// merged.
+    pub frames: PublishFrames,
     /// Time at which the frame was validated, in microseconds. Ignored for inserts, which get their commit time.
     pub ts_us: i64,
     /// Additional checks for an HTTP batch insert; `None` for a publish frame.
@@ -151,6 +161,13 @@ pub enum AppendOutcome {
         expected: u64,
         /// Sequence number of the first row in the rejected publish frame.
         got: SequenceNumber,
+    },
+    /// The stream's validator refused at least one of the append's frames. The other frames are durable.
+    Refused {
+        /// The refused frames, by ascending index in the append.
+        refusals: Vec<(usize, FrameRefusal)>,
+        /// Offset of the first row of the other frames; meaningless if there are none.
+        first: i64,
     },
     /// The append failed for the given reason, and none of its rows were stored.
     CommitFailed(String),
@@ -209,4 +226,10 @@ pub trait CommitResultListener: Send {
 
     /// Starts or stops sending a stream's committed rows to `shard`, as requested by [`WriterJob::SetInterest`].
     fn set_interest(&mut self, stream: u32, shard: usize, on: bool);
+
+    /// Starts evaluating a validator on another thread, which must answer with exactly one [`WriterJob::Validated`].
+    /// Returns `false` if this listener cannot do so; the frames then fail.
+    fn validate(&mut self, _request: FrameValidationRequest) -> bool {
+        false
+    }
 }

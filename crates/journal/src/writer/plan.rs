@@ -16,6 +16,7 @@ use streamcast_proto::{
 use streamcast_sys::StreamCounters;
 
 use super::job::{AppendOutcome, AppendRequest, SharedPublisherId};
+use super::validation::{FrameRefusal, StoredValidator};
 use crate::storage::checksum;
 use crate::storage::high_watermark::StreamUuidHash;
 use crate::storage::holes::TrailingOffsetHoleCache;
@@ -53,8 +54,10 @@ pub(crate) struct WriterStreamState {
     pub claims: HashMap<SharedPublisherId, PublisherIdHolder>,
     pub counters: Option<Arc<StreamCounters>>,
     pub insert_sql: String,
-    /// Version of the validator that inserts must have passed; 0 if the stream never had one.
-    pub validator_version: u64,
+    /// The validator that all rows must have passed.
+    pub validator: StoredValidator,
+    /// Version of the validator under which the stream's deferred frames were admitted.
+    pub admitted_version: u64,
     /// Whether the broker is shutting down and has started its final publish to the Iceberg table.
     pub is_closed: bool,
 }
@@ -87,7 +90,8 @@ impl WriterStreamState {
                 record.id,
                 checksum::COLUMNS
             ),
-            validator_version: 0,
+            validator: StoredValidator::default(),
+            admitted_version: 0,
             is_closed: false,
         }
     }
@@ -153,6 +157,10 @@ pub(crate) enum PendingAppendOutcome {
         expected: u64,
         got: SequenceNumber,
     },
+    Refused {
+        refusals: Vec<(usize, FrameRefusal)>,
+        first: Option<AssignedOffset>,
+    },
     Fenced,
     Failed(String),
     Inserted {
@@ -204,6 +212,10 @@ impl PendingAppendOutcome {
             (_, TransactionResult::Failed(detail)) => failed(detail),
             (Self::KeyReused { .. }, _) => AppendOutcome::KeyReused,
             (Self::Gap { expected, got }, _) => AppendOutcome::Gap { expected, got },
+            (Self::Refused { refusals, first: Some(first) }, TransactionResult::Committed(proof)) => {
+                AppendOutcome::Refused { refusals, first: first.into_durable(proof).get() }
+            }
+            (Self::Refused { refusals, .. }, _) => AppendOutcome::Refused { refusals, first: 0 },
             (Self::Appended { prior, first: Some(first), count }, TransactionResult::Committed(proof)) => {
                 AppendOutcome::Ok { prior, first: first.into_durable(proof).get(), count }
             }
@@ -248,6 +260,7 @@ impl TransactionPlan {
             matches!(
                 pending,
                 PendingAppendOutcome::Appended { first: Some(_), .. }
+                    | PendingAppendOutcome::Refused { first: Some(_), .. }
                     | PendingAppendOutcome::Inserted {
                         first: HttpInsertFirstOffset::Uncommitted(_),
                         duplicate: false,
@@ -274,11 +287,13 @@ impl TransactionPlan {
         run: u64,
         load: impl FnOnce(&str) -> Result<PublisherSequenceMark, E>,
     ) {
-        let (token, frames) = (append.token, append.frames as usize);
+        let (token, frames) = (append.token, append.frames.count());
         let pending = self.evaluate(stream, state, append, run, load);
-        if matches!(pending, PendingAppendOutcome::Appended { first: Some(_), .. }) {
-            self.merged_frames += frames.saturating_sub(1);
-        }
+        self.merged_frames += match &pending {
+            PendingAppendOutcome::Appended { first: Some(_), .. } => frames - 1,
+            PendingAppendOutcome::Refused { first: Some(_), refusals } => frames - refusals.len() - 1,
+            _ => 0,
+        };
         self.pending_outcomes.push((token, state.id, pending));
     }
 
@@ -305,12 +320,21 @@ impl TransactionPlan {
         run: u64,
         load: impl FnOnce(&str) -> Result<PublisherSequenceMark, E>,
     ) -> PendingAppendOutcome {
-        let rows = append.rows.ends.len() as u32;
+        let (rows, mut frames) = (append.rows.ends.len() as u32, append.frames);
+        if state.validator.source.is_none() {
+            frames.refusals.clear();
+        } else if frames.validator_version != state.validator.version {
+            return PendingAppendOutcome::Failed("the stream's validator could not be run".to_owned());
+        }
         let (Some(publisher), Some(first_seq)) = (append.claim, append.first_seq) else {
-            let first = match self.append_rows(stream, state, append.rows, 0, append.ts_us) {
+            let accepted = if frames.refusals.is_empty() { append.rows } else { frames.accepted_rows(&append.rows) };
+            let first = match self.append_rows(stream, state, accepted, 0, append.ts_us) {
                 Ok(taken) => taken.map(|(first, _)| first),
                 Err(detail) => return PendingAppendOutcome::Failed(detail),
             };
+            if !frames.refusals.is_empty() {
+                return PendingAppendOutcome::Refused { refusals: frames.refusals, first };
+            }
             return PendingAppendOutcome::Appended { prior: Vec::new(), first, count: rows };
         };
         if state.marks.committed(&publisher).is_none() {
@@ -329,6 +353,12 @@ impl TransactionPlan {
         let count = rows - prior.len() as u32;
         if count == 0 {
             return PendingAppendOutcome::Appended { prior, first: None, count };
+        }
+        // Duplicates are exempt from the validator. If a stored row were reported as rejected, its publisher would give
+        // the sequence number to the next row, which would then be dropped as a duplicate.
+        frames.refusals.retain(|(_, it)| !matches!(it, FrameRefusal::InvalidRow { index, .. } if *index < prior.len()));
+        if !frames.refusals.is_empty() {
+            return PendingAppendOutcome::Refused { refusals: frames.refusals, first: None };
         }
         match self.append_rows(stream, state, append.rows, prior.len(), append.ts_us) {
             Ok(taken) => {

@@ -96,7 +96,7 @@ fn append(root: &Path, sort_by: &[&str], range: std::ops::Range<i64>) {
             claim: None,
             first_seq: None,
             rows,
-            frames: 1,
+            frames: Default::default(),
             ts_us,
             insert: None,
         });

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use streamcast_journal::{
     AppendOutcome, AppendRequest, HttpInsertPreconditions, IdempotencyKey, IdempotencyReceipt, IdempotentRequestKind,
-    WriterJob,
+    PublishFrames, WriterJob,
 };
 use streamcast_proto::{PublishFrameParser, RowBatch, Schema};
 use streamcast_session::ServedStream;
@@ -17,18 +17,16 @@ use streamcast_sys::now_us;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::fingerprint::RequestFingerprint;
+use super::ndjson;
 use crate::batches::body::ParsedInsertRequest;
 use crate::batches::error::BatchApiError;
 use crate::batches::limits::{
-    INLINE_BODY_BYTES, MAX_PUBLISH_WAIT, MAX_QUEUE_WAIT, MAX_STORED_BYTES, MAX_WAITING_INSERTS,
+    INLINE_BODY_BYTES, MAX_PUBLISH_WAIT, MAX_QUEUE_WAIT, MAX_STORED_BYTES, MAX_WAITING_INSERTS, VALIDATION_TIMEOUT,
 };
 use crate::batches::read::render::CommittedBatch;
 use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend, VersionedRowValidator};
 use crate::batches::validator::CelValidator;
 use crate::batches::{body, memory_budget};
-
-/// Time limit for running the validator over one batch.
-const VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum wait of a batch for a validation slot. Well below the request timeout, so that no batch is validated for a
 /// request that is about to time out.
@@ -39,6 +37,15 @@ const MAX_STALE_RETRIES: usize = 100;
 
 thread_local! {
     static PARSER: RefCell<PublishFrameParser> = RefCell::new(PublishFrameParser::new());
+}
+
+/// Syntax of the body of an insert.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum InsertBodyFormat {
+    /// The request object of the batch API.
+    Json,
+    /// One row per line, without an idempotency key.
+    Ndjson,
 }
 
 /// An insert request whose rows have passed both the stream's schema check and its CEL validator.
@@ -63,14 +70,14 @@ impl HttpBatchApiBackend {
     pub(crate) async fn insert(
         &self,
         stream: &Arc<BatchApiStreamHandle>,
-        body: Bytes,
+        (body, format): (Bytes, InsertBodyFormat),
         mut reauthorize: impl FnMut() -> Result<(), BatchApiError>,
     ) -> Result<(CommittedBatch, bool), BatchApiError> {
         for _ in 0..MAX_STALE_RETRIES {
             let current = stream.validator();
             let parsed = match stream.served.retired {
                 Some(_) => Err(BatchApiError::retired()),
-                None => self.parse(stream, &current, body.clone(), &mut reauthorize).await,
+                None => self.parse(stream, &current, (body.clone(), format), &mut reauthorize).await,
             };
             let ValidatedInsert { body: ParsedInsertRequest { return_entry_ids, rows, .. }, keyed, _permit } =
                 match parsed {
@@ -80,6 +87,7 @@ impl HttpBatchApiBackend {
                     {
                         continue;
                     }
+                    Err(error) if format == InsertBodyFormat::Ndjson => return Err(error),
                     Err(error) => return self.replay_insert_or(stream, body, error).await,
                 };
             reauthorize()?;
@@ -93,10 +101,12 @@ impl HttpBatchApiBackend {
                     self.check_served(stream)?;
                     return Err(BatchApiError::unavailable(format!("nothing was inserted: {detail}")));
                 }
-                // The stream's validator changed after this batch was validated. Sleep before retrying, as the writer
-                // sees the new version slightly before the HTTP thread does.
-                AppendOutcome::StaleValidator => tokio::time::sleep(Duration::from_millis(2)).await,
-                AppendOutcome::Ok { .. } | AppendOutcome::Gap { .. } | AppendOutcome::Fenced => {
+                // The batch was checked with an outdated validator, so get the current one from the writer.
+                AppendOutcome::StaleValidator => {
+                    let id = stream.journal_id;
+                    stream.sync_validator(&self.run_command(move |writer| writer.validator(id)).await?);
+                }
+                AppendOutcome::Ok { .. } | AppendOutcome::Refused { .. } | AppendOutcome::Gap { .. } | AppendOutcome::Fenced => {
                     return Err(BatchApiError::unavailable("the writer returned no result for the insert"));
                 }
             }
@@ -180,7 +190,7 @@ impl HttpBatchApiBackend {
     ///
     /// # Errors
     /// 503 if a validator stored by an earlier broker version no longer compiles.
-    async fn validator(
+    pub(super) async fn validator(
         &self,
         stream: &BatchApiStreamHandle,
         current: &VersionedRowValidator,
@@ -208,7 +218,7 @@ impl HttpBatchApiBackend {
         &self,
         stream: &Arc<BatchApiStreamHandle>,
         current: &VersionedRowValidator,
-        body: Bytes,
+        (body, format): (Bytes, InsertBodyFormat),
         reauthorize: impl FnOnce() -> Result<(), BatchApiError>,
     ) -> Result<ValidatedInsert, BatchApiError> {
         let validator = self.validator(stream, current).await?;
@@ -235,8 +245,10 @@ impl HttpBatchApiBackend {
         let parse = move || {
             let _validator_permits = validator_permits;
             let (schema, deadline) = (stream.served.schema.as_ref(), Instant::now() + VALIDATION_TIMEOUT);
-            let (parsed, invalid) =
-                PARSER.with_borrow_mut(|parser| body::parse_insert_partial(&body, schema, parser))?;
+            let (parsed, invalid) = PARSER.with_borrow_mut(|parser| match format {
+                InsertBodyFormat::Json => body::parse_insert_partial(&body, schema, parser),
+                InsertBodyFormat::Ndjson => ndjson::parse_lines(&body, schema, parser),
+            })?;
             if !invalid.is_empty() {
                 return Err(CelValidator::combined_error(validator.as_deref(), &parsed.rows, invalid, deadline));
             }
@@ -280,7 +292,7 @@ impl HttpBatchApiBackend {
             claim: None,
             first_seq: None,
             rows,
-            frames: 1,
+            frames: PublishFrames::default(),
             ts_us: now_us(),
             insert: Some(Box::new(HttpInsertPreconditions {
                 idempotency_key: keyed,

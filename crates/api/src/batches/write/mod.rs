@@ -2,7 +2,9 @@
 
 pub(crate) mod erase;
 pub(crate) mod fingerprint;
+pub(crate) mod frames;
 pub(crate) mod insert;
 pub(crate) mod manage;
+pub(crate) mod ndjson;
 pub(crate) mod purge;
 pub(crate) mod retention;

@@ -24,6 +24,7 @@ use crate::batches::read::chunks::{
 use crate::batches::read::coalesce::CachedReadPage;
 use crate::batches::read::page::ReadRequest;
 use crate::batches::read::render;
+use crate::batches::write::insert::InsertBodyFormat;
 use crate::batches::{BatchApiError, BatchApiStreamHandle};
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::body::read_body;
@@ -47,6 +48,7 @@ pub(crate) async fn insert(request: BatchApiRequestParts, body: Body) -> Handler
     let (permit, body) = read_large_body(&request, body).await?;
     recheck.check(&stream.served.name)?;
     let publish_slots = request.service.reserve_publish_wait(&stream)?;
+    let body = (body, InsertBodyFormat::Json);
     let (inserted, list) = request.service.insert(&stream, body, || recheck.check(&stream.served.name)).await?;
     drop(permit);
     if publish_slots.is_some() {

@@ -57,7 +57,7 @@ impl TransactionPlan {
         if !state.is_generation(append.generation) || state.is_stopping() {
             return PendingAppendOutcome::Failed(STREAM_STOPPED_MESSAGE.to_owned());
         }
-        if insert.validator_version != state.validator_version {
+        if insert.validator_version != state.validator.version {
             return PendingAppendOutcome::StaleValidator;
         }
         let count = append.rows.ends.len() as u32;
