@@ -3,6 +3,7 @@
 import asyncio
 import json
 
+import pytest
 import streamcast
 
 from batch_api.batch_api_case import ApiCase
@@ -35,7 +36,8 @@ class WebSocketValidatorTests(ApiCase):
         self.api.close()
         await self.broker.restart(kill=True)
         async with streamcast.publish(self.broker.uri("any")) as publisher:
-            with self.assertRaisesRegex(streamcast.Rejected, "validator"):
+            # `assertRaises` would clear the traceback's frames, which ends the client's reader task.
+            with pytest.raises(streamcast.Rejected, match="validator"):
                 await publisher.send({"user": ""})
             self.assertEqual(await publisher.send({"user": "a"}), 1)
 

@@ -22,9 +22,9 @@ use crate::storage::root_lock::DataRootLock;
 use crate::storage::{database, eviction, holes, receipts, stream_records};
 use crate::wal::file::{chown_database_to_parent, wal_path};
 use crate::writer::job::CommitResultListener;
-use crate::writer::validation::StoredValidator;
 use crate::writer::plan::WriterStreamState;
 use crate::writer::store::JournalWriteConnection;
+use crate::writer::validation::StoredValidator;
 
 /// An open journal whose writer has not started yet. Holds the data root lock. Declare streams on it or apply
 /// commands through [`JournalAccess`], then call [`Journal::start`].

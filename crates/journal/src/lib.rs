@@ -122,6 +122,7 @@ pub use admin::view::{JournalView, StreamAdminMetadataSnapshot};
 pub use error::JournalError;
 pub use journal::{Journal, open_journal, open_journal_for_repair};
 pub use read::archive::{ArchiveReadError, EmptyArchive, RowArchive};
+pub use read::erasures::{ErasureMarker, ErasurePage, ErasureQuery};
 pub use read::pool::{ReaderPool, ReaderPoolHandle};
 pub use read::request::{RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest, RowMatcher};
 pub use read::row_reader::JournalRowReader;
@@ -145,4 +146,6 @@ pub use writer::job::{
 };
 pub use writer::plan::insert::HttpInsertPreconditions;
 pub use writer::sender::JobSender;
-pub use writer::validation::{FrameRefusal, FrameValidationRequest, FrameValidationResult, PublishFrames, StoredValidator};
+pub use writer::validation::{
+    FrameRefusal, FrameValidationRequest, FrameValidationResult, PublishFrames, StoredValidator,
+};

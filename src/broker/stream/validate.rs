@@ -69,8 +69,11 @@ pub(crate) fn validate_stream<'c>(
     if let (Some(spec), Some(schema)) = (spec(&declared, schema.as_ref()), &schema) {
         match record {
             Some(record) if migrates => {
-                if let Some(document) = declared.schema.as_ref().filter(|_| schema.canonical() != record.schema_canonical) {
-                    compile_new_schema(document).map_err(|source| BrokerError::Schema { name: name.clone(), source })?;
+                if let Some(document) =
+                    declared.schema.as_ref().filter(|_| schema.canonical() != record.schema_canonical)
+                {
+                    compile_new_schema(document)
+                        .map_err(|source| BrokerError::Schema { name: name.clone(), source })?;
                 }
                 check_migration(root, name, schema, declared.sort_order())?;
             }

@@ -159,6 +159,8 @@ pub struct HttpBatchApiBackend {
     pub(super) telemetry: Arc<BrokerTelemetry>,
     streams: RwLock<HashMap<u32, Arc<BatchApiStreamHandle>>>,
     pub(super) recorded: Mutex<StreamAdminMetadataSnapshot>,
+    /// See [`StreamAdminMetadataSnapshot::offset_batch_id_ends`].
+    offset_ids_end: HashMap<u32, i64>,
     pub(super) purges: ErasedRowPurgeTasks,
     /// Memory budget for request bodies.
     body_budget: MemoryBudget,
@@ -221,6 +223,7 @@ impl HttpBatchApiBackend {
             followers: Arc::default(),
             telemetry,
             streams: RwLock::default(),
+            offset_ids_end: recorded.offset_batch_id_ends.clone(),
             recorded: Mutex::new(recorded),
             purges: ErasedRowPurgeTasks::default(),
             body_budget: MemoryBudget::new(budget_bytes),
@@ -360,7 +363,8 @@ impl HttpBatchApiBackend {
             served: Arc::clone(served),
             journal_id,
             id: name::id_from_uuid(stream_id),
-            codec: CursorCodec::new(stream_id),
+            codec: CursorCodec::new(stream_id)
+                .with_offset_ids_below(self.offset_ids_end.get(&journal_id).map_or(0, |end| *end)),
             retained,
             commit_rate: CommitRateTracker::default(),
             layout: OnceLock::new(),

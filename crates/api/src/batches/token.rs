@@ -1,10 +1,10 @@
 //! Batch ids, entry ids and cursors (`docs/reference/http-api.md`, "Cursors and ids").
 //!
-//! All three are derived from a row's permanent offset and the stream's UUID. No lookup table is needed, and sealing,
-//! compaction, eviction and purging cannot change them.
+//! All three are derived from the stream's UUID and a row's permanent offset or timestamp. No lookup table is needed,
+//! and sealing, compaction, eviction and purging cannot change them.
 //!
-//! A **batch id** is a UUIDv7 built from the batch's timestamp and first offset. Within a stream timestamps never
-//! decrease and offsets increase, so ids sort in commit order even if the clock steps back. A **cursor** or **entry
+//! A **batch id** is a UUIDv7 built from the batch's timestamp. The writer gives each insert and erasure a timestamp of
+//! its own, later than all before it, so ids sort in commit order even if the clock steps back. A **cursor** or **entry
 //! id** is 16 bytes: a SipHash checksum of the offset, and the offset masked with a hash of that checksum.
 
 use data_encoding::BASE64URL_NOPAD;
@@ -17,8 +17,7 @@ const ENTRY_PREFIX: &str = "ent_";
 /// Length of 16 bytes in unpadded base64.
 const CODE_CHARS: usize = 22;
 
-/// Number of bits in a batch id (a UUIDv7) that are derived from the stream, to distinguish batches of different
-/// streams with the same timestamp and offset.
+/// Number of bits in a batch id of the earlier, offset-based layout that are derived from the stream.
 const STREAM_BITS: u32 = 11;
 
 /// Encodes and decodes the cursors, entry ids and batch ids of one stream.
@@ -26,7 +25,9 @@ const STREAM_BITS: u32 = 11;
 pub(crate) struct CursorCodec {
     mac: SipHasher24,
     cipher: SipHasher24,
-    stream_bits: u64,
+    stream_hash: u64,
+    /// Batches below this offset were acknowledged with an offset-based id, by an earlier broker version.
+    offset_ids_end: i64,
 }
 
 impl CursorCodec {
@@ -41,7 +42,22 @@ impl CursorCodec {
         };
         let mac = SipHasher24::new_with_keys(word(0), word(1));
         let cipher = SipHasher24::new_with_keys(word(2), word(3));
-        Self { mac, cipher, stream_bits: hash_words(&mac, 0, 0) & ((1 << STREAM_BITS) - 1) }
+        Self { mac, cipher, stream_hash: hash_words(&mac, 0, 0), offset_ids_end: 0 }
+    }
+
+    /// Keeps the offset-based ids of the inserts and erasures below offset `end`.
+    #[must_use]
+    pub(crate) fn with_offset_ids_below(self, end: i64) -> Self {
+        Self { offset_ids_end: end, ..self }
+    }
+
+    /// Appends the id of the batch whose rows have the timestamp `ts_us`.
+    pub(crate) fn push_batch_id(&self, out: &mut Vec<u8>, ts_us: i64) {
+        // The 12 bits after the version hold the microseconds (RFC 9562, section 6.2, method 3). They start at 1, so
+        // that the id sorts after an offset-based one of the same millisecond.
+        let high = uuid_prefix(ts_us) | (ts_us.max(0) as u64 % 1000 + 1);
+        let id = uuid::Uuid::from_u64_pair(high, 0b10 << 62 | self.stream_hash >> 2);
+        out.extend_from_slice(id.hyphenated().encode_lower(&mut uuid::Uuid::encode_buffer()).as_bytes());
     }
 
     /// Appends the cursor that points just before `offset`.
@@ -85,12 +101,13 @@ impl CursorCodec {
     /// Returns the id of the batch that starts at `offset` and was committed at `ts_us`.
     #[must_use]
     pub(crate) fn batch_id(&self, ts_us: i64, offset: i64) -> String {
-        // Layout of the UUIDv7 batch id: a 48-bit millisecond timestamp, then, in place of the 74 random bits, 63 bits
-        // of row offset and 11 bits derived from the stream.
-        let millis = (ts_us.max(0) as u64 / 1000) & ((1 << 48) - 1);
+        if offset >= self.offset_ids_end {
+            return ascii_string(|out| self.push_batch_id(out, ts_us));
+        }
+        // The offset-based layout has 63 bits of offset and 11 bits from the stream in place of the random bits.
         let offset = offset.max(0) as u64;
-        let high = millis << 16 | 7 << 12 | offset >> 51;
-        let low = 0b10 << 62 | (offset & ((1 << 51) - 1)) << STREAM_BITS | self.stream_bits;
+        let high = uuid_prefix(ts_us) | offset >> 51;
+        let low = 0b10 << 62 | (offset & ((1 << 51) - 1)) << STREAM_BITS | self.stream_hash & ((1 << STREAM_BITS) - 1);
         uuid::Uuid::from_u64_pair(high, low).hyphenated().to_string()
     }
 
@@ -116,6 +133,11 @@ impl CursorCodec {
         let is_authentic = hash_words(&self.mac, kind, offset) == check;
         i64::try_from(offset).ok().filter(|offset| is_authentic && *offset > 0)
     }
+}
+
+/// Returns the first half of a UUIDv7 with its millisecond timestamp and version.
+fn uuid_prefix(ts_us: i64) -> u64 {
+    (ts_us.max(0) as u64 / 1000) << 16 | 7 << 12
 }
 
 /// SipHash-2-4 of two little-endian words. Part of the cursor format, so it must never change.
@@ -151,7 +173,9 @@ mod tests {
         let codec = CursorCodec::new(STREAM);
         assert_eq!(codec.cursor(1), "cur_g_JSyGtXhlp8bQc9LKUlQg");
         assert_eq!(codec.entry_id(1), "ent_dt3xXoNCBdmCM-dGvXDokw");
-        assert_eq!(codec.batch_id(1_795_979_200_460_601, 1), "01a228b3-c7cc-7000-8000-000000000c6e");
+        let upgraded = codec.clone().with_offset_ids_below(2);
+        assert_eq!(upgraded.batch_id(1_795_979_200_460_601, 1), "01a228b3-c7cc-7000-8000-000000000c6e");
+        assert_eq!(upgraded.batch_id(1_795_979_200_460_601, 2), "01a228b3-c7cc-725a-acc7-07bd457b071b");
         for (offset, cursor, entry_id) in [
             (2, "cur_ldYg7pw1gV14p4cxAFj8Sg", "ent_XK606LYXNis6ePSJJ3WxJQ"),
             (256, "cur_FLMlF23NOxK1Onx-vzi6wQ", "ent_T03KERhPDDPKHFfHx5eAjw"),
@@ -202,8 +226,8 @@ mod tests {
             let mut before = String::new();
             for (rows, step_us) in history {
                 clock_us += step_us;
-                // Like the writer, never let timestamps decrease within a stream.
-                stamp_us = stamp_us.max(clock_us);
+                // Like the writer, give each batch a later timestamp than the previous one.
+                stamp_us = (stamp_us + 1).max(clock_us);
                 let id = codec.batch_id(stamp_us, offset);
                 prop_assert!(id > before, "{} after {}", id, before);
                 let parsed = uuid::Uuid::parse_str(&id).expect("a uuid");

@@ -74,11 +74,12 @@ pub fn start_http_server(
     let runtime = Builder::new_current_thread().thread_stack_size(VALIDATOR_STACK_BYTES).enable_all().build()?;
     let handle = runtime.handle().clone();
     let served = app.clone();
-    let thread = std::thread::Builder::new().name("http".to_owned()).stack_size(VALIDATOR_STACK_BYTES).spawn(move || {
-        init_thread();
-        runtime.block_on(run(served, incoming, stop));
-        runtime.shutdown_background();
-    })?;
+    let thread =
+        std::thread::Builder::new().name("http".to_owned()).stack_size(VALIDATOR_STACK_BYTES).spawn(move || {
+            init_thread();
+            runtime.block_on(run(served, incoming, stop));
+            runtime.shutdown_background();
+        })?;
     Ok(HttpServerHandle(Arc::new(RunningHttpServer {
         app,
         adopted,

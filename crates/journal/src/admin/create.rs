@@ -5,8 +5,8 @@ use streamcast_proto::{DurableStreamSpec, check_durable_name};
 
 use super::command::CommandContext;
 use crate::error::JournalError;
-use crate::writer::validation::StoredValidator;
 use crate::storage::stream_records;
+use crate::writer::validation::StoredValidator;
 
 /// Stores or clears a stream's validator and returns the new validator version, starting at 1.
 fn record_validator(connection: &Connection, stream: u32, source: Option<&str>) -> rusqlite::Result<u64> {

@@ -165,7 +165,7 @@ impl CommandContext<'_> {
             }
         };
         let Some(marker) = state.end.assign(1) else { return Ok(RowErasureOutcome::OffsetsExhausted) };
-        let ts_us = now_us.max(state.last_ts_us);
+        let ts_us = now_us.max(state.last_ts_us.saturating_add(1));
         let receipts = self.receipts.get();
         let written =
             write(self.connection, state, (marker.get(), ts_us), offsets, idempotency_key, (self.receipts, now_us));
@@ -179,7 +179,7 @@ impl CommandContext<'_> {
         };
         let proof = CommitProof::after_commit();
         state.end.commit(&proof);
-        state.last_ts_us = ts_us;
+        (state.last_ts_us, state.exclusive_ts_us) = (ts_us, ts_us);
         let (tag, end) = (state.tag, state.end.durable());
         let counters = state.counters.clone();
         // If the query for the stream's last remaining row fails, use the erasure's own offset instead of returning an

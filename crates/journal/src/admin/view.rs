@@ -20,6 +20,9 @@ pub struct StreamAdminMetadataSnapshot {
     pub validators: HashMap<u32, (u64, Option<String>)>,
     /// Number of offsets in holes, by stream id.
     pub hole_counts: HashMap<u32, i64>,
+    /// End offset of each stream when the journal was upgraded from a format whose batch ids derived from offsets, by
+    /// stream id.
+    pub offset_batch_id_ends: HashMap<u32, i64>,
     /// Ids of the streams that have unpurged erasures.
     pub unpurged: Vec<u32>,
     /// Tombstones of deleted streams.
@@ -73,7 +76,11 @@ impl JournalView<'_> {
             let mut names = self.connection.prepare("SELECT stream_id, name FROM streams")?;
             let names =
                 names.query_map([], |row| row.try_into())?.collect::<rusqlite::Result<Vec<(String, String)>>>()?;
+            let mut ends = self.connection.prepare("SELECT stream, end_offset FROM offset_batch_ids")?;
+            let offset_batch_id_ends =
+                ends.query_map([], |row| row.try_into())?.collect::<rusqlite::Result<Vec<(u32, i64)>>>()?;
             Ok(StreamAdminMetadataSnapshot {
+                offset_batch_id_ends: offset_batch_id_ends.into_iter().collect(),
                 unserved: Vec::new(),
                 names: names.into_iter().collect(),
                 validators: receipts::validators(self.connection)?,

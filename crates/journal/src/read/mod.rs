@@ -3,6 +3,7 @@
 //! Readers use their own connections and keep transactions short, so that they do not block WAL resets.
 
 pub(crate) mod archive;
+pub(crate) mod erasures;
 mod export;
 mod fair_queue;
 mod page;

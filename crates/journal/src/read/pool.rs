@@ -19,6 +19,7 @@ use streamcast_proto::{ReplayDecision, ReplayStartRequest};
 use streamcast_sys::BrokerTelemetry;
 
 use super::archive::RowArchive;
+use super::erasures::{self, ErasurePage, ErasureQuery};
 use super::fair_queue::{FairQueue, ReadRequestQueueKey, RemoteReadConcurrencyLimiter};
 use super::page::{self, PageReadError};
 use super::page_cache::{CACHE_TTL, ReplayPageCache};
@@ -73,6 +74,7 @@ enum ReaderRequest {
         reply: Box<dyn FnOnce(ReplayDecision) + Send>,
     },
     Page(ReplayPageRequest),
+    Erasures(ErasureQuery, Box<dyn FnOnce(Option<ErasurePage>) + Send>),
 }
 
 impl ReaderRequest {
@@ -81,7 +83,7 @@ impl ReaderRequest {
             Self::Resolve { requester, .. } | Self::Page(ReplayPageRequest { requester: Some(requester), .. }) => {
                 requester.strong_count() == 0
             }
-            Self::Page(_) | Self::Stop => false,
+            Self::Page(_) | Self::Erasures(..) | Self::Stop => false,
         }
     }
 
@@ -102,7 +104,7 @@ impl ReaderRequest {
     fn lane(&self) -> ReadRequestQueueKey {
         let page = match self {
             Self::Stop => return ReadRequestQueueKey::default(),
-            Self::Resolve { stream, .. } => {
+            Self::Resolve { stream, .. } | Self::Erasures(ErasureQuery { stream, .. }, _) => {
                 return ReadRequestQueueKey { stream: *stream, ..ReadRequestQueueKey::default() };
             }
             Self::Page(page) => page,
@@ -335,6 +337,11 @@ impl ReaderPoolHandle {
         self.send(ReaderRequest::Page(request));
     }
 
+    /// Queues a request for erasure markers. `reply` is called once, with `None` if they cannot be read.
+    pub fn erasures(&self, query: ErasureQuery, reply: Box<dyn FnOnce(Option<ErasurePage>) + Send>) {
+        self.send(ReaderRequest::Erasures(query, reply));
+    }
+
     fn send(&self, request: ReaderRequest) {
         let waiting = self.waiting.fetch_add(1, Relaxed);
         if waiting >= MAX_QUEUED_READS && !matches!(request, ReaderRequest::Stop) {
@@ -353,6 +360,7 @@ fn reject(request: ReaderRequest, reason: &str) {
         ReaderRequest::Stop => {}
         ReaderRequest::Resolve { reply, .. } => reply(ReplayDecision::Failed(reason.to_owned())),
         ReaderRequest::Page(ReplayPageRequest { reply, .. }) => reply(ReplayPage::Failed(reason.to_owned())),
+        ReaderRequest::Erasures(_, reply) => reply(None),
     }
 }
 
@@ -418,6 +426,9 @@ impl ReaderThread {
                 reply(resolution.unwrap_or_else(ReplayDecision::Failed));
             }
             ReaderRequest::Page(request) => self.read_page(request, has_peers),
+            ReaderRequest::Erasures(query, reply) => {
+                reply(self.with_connection(query.stream, |connection| Ok(erasures::read(connection, &query)?)).ok());
+            }
         }
         (lane, started.elapsed())
     }

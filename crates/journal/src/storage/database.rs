@@ -9,6 +9,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 use super::{checksum, publisher_state, receipts};
 use crate::admin::{deletion, erase};
 use crate::error::JournalError;
+use crate::read::erasures;
 use crate::settings::JournalSettings;
 use crate::vfs::shim::connect;
 use crate::vfs::{checkpoint_io, read_ahead, wal_coalescing};
@@ -25,7 +26,7 @@ pub const JOURNAL_FILE: &str = "journal.db";
 const APPLICATION_ID: i32 = 0x7363_756a;
 
 /// Schema migrations. Format `n` is the result of applying the first `n` to an empty database.
-const MIGRATIONS: [&str; 8] = [
+const MIGRATIONS: [&str; 9] = [
     "
     CREATE TABLE streams (
         id INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -70,6 +71,7 @@ const MIGRATIONS: [&str; 8] = [
     ALTER TABLE marks ADD COLUMN run INTEGER NOT NULL DEFAULT 0;
 ",
     publisher_state::TABLES,
+    erasures::TABLES,
 ];
 
 /// Oldest format whose stream records can be read and validated without migrating first.

@@ -243,7 +243,8 @@ fn count(connection: &Connection) -> rusqlite::Result<u64> {
 /// Reads the current version of a stream's validator.
 pub(crate) fn validator(connection: &Connection, stream: u32) -> rusqlite::Result<StoredValidator> {
     let mut statement = connection.prepare_cached("SELECT version, source FROM validators WHERE stream = ?1")?;
-    let read = |row: &rusqlite::Row<'_>| Ok(StoredValidator { version: row.get::<_, i64>(0)? as u64, source: row.get(1)? });
+    let read =
+        |row: &rusqlite::Row<'_>| Ok(StoredValidator { version: row.get::<_, i64>(0)? as u64, source: row.get(1)? });
     Ok(statement.query_row([stream], read).optional()?.unwrap_or_default())
 }
 

@@ -133,8 +133,17 @@ fn backfill_transactions_are_capped_only_under_contention() {
     let rows = rows(&large(32));
     for _ in 0..1_000 {
         let (claim, first_seq, insert, rows) = (None, None, None, rows.clone());
-        let append =
-            AppendRequest { stream: 1, generation: 1, token: 1, claim, first_seq, rows, frames: Default::default(), ts_us: 0, insert };
+        let append = AppendRequest {
+            stream: 1,
+            generation: 1,
+            token: 1,
+            claim,
+            first_seq,
+            rows,
+            frames: Default::default(),
+            ts_us: 0,
+            insert,
+        };
         assert!(backfill.defer(1, WriterJob::Append(append)).is_none());
     }
     backfill.observe(2);

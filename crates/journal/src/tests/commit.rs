@@ -192,11 +192,15 @@ fn timestamps_never_decrease_within_a_stream() {
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     rig.append(1, 4, 100, &["{}"]);
     let SinkEvent::Commit(commit) = rig.event() else { panic!("expected a commit") };
-    assert_eq!(block_texts(&commit.blocks[0].1), ["[20004,600,{}]"]);
+    assert_eq!(
+        block_texts(&commit.blocks[0].1),
+        ["[20004,601,{}]"],
+        "the last batch before a restart may be an insert"
+    );
     let (frames, _) = rig.replay(1, 20_001, 20_005, 1 << 20);
     assert_eq!(
         super::support::texts(&frames),
-        ["[20001,500,{}]", "[20002,500,{}]", "[20003,600,{}]", "[20004,600,{}]"]
+        ["[20001,500,{}]", "[20002,500,{}]", "[20003,600,{}]", "[20004,601,{}]"]
     );
     rig.stop();
 }

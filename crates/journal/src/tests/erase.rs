@@ -31,7 +31,11 @@ fn purge(rig: &TestJournal, since: CommittedRowErasure) {
 }
 
 fn row(offset: i64) -> String {
-    format!("[{offset},7,{{\"x\":{offset}}}]")
+    row_at(offset, 7)
+}
+
+fn row_at(offset: i64, ts_us: i64) -> String {
+    format!("[{offset},{ts_us},{{\"x\":{offset}}}]")
 }
 
 /// Publishes frames with the given row counts. Each row contains its own offset.
@@ -50,11 +54,11 @@ fn erasure_consumes_an_offset_and_announces_the_new_end() {
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     publish(&rig, &mut 1, &[3, 3]);
     let marker = erase(&rig, &[2, 3, 5], Some(("k", 1)));
-    assert_eq!((marker.offset, marker.records, marker.ts_us, marker.duplicate), (7, 3, 7, false));
+    assert_eq!((marker.offset, marker.records, marker.ts_us, marker.duplicate), (7, 3, 8, false));
     let SinkEvent::Commit(commit) = rig.event() else { panic!("expected a commit with the new end offset") };
     assert_eq!((commit.blocks[0].1.count(), commit.blocks[0].1.end_offset), (0, Some(8)));
     publish(&rig, &mut 8, &[1]);
-    assert_eq!(texts(&rig.replay(1, 1, 9, 1 << 20).0), [row(1), row(4), row(6), row(8)]);
+    assert_eq!(texts(&rig.replay(1, 1, 9, 1 << 20).0), [row(1), row(4), row(6), row_at(8, 9)]);
     assert_eq!(erase(&rig, &[2, 3, 5], Some(("k", 1))), CommittedRowErasure { duplicate: true, ..marker });
     let idempotency_key =
         IdempotencyKey { operation: IdempotentRequestKind::Erase, key: "k".to_owned(), body_hash: [2; 32] };
@@ -242,7 +246,8 @@ fn purge_preserves_batch_size_and_corruption() {
     let before = bytes().expect("query payload size");
     purge(&rig, erase(&rig, &(1..next).step_by(2).collect::<Vec<_>>(), None));
     assert_eq!(bytes(), Ok(before));
-    assert_eq!(texts(&rig.replay(1, 1, 31, 1 << 20).0), (2..31).step_by(2).map(row).collect::<Vec<_>>());
+    let expected = (2..31).step_by(2).map(|offset| row_at(offset, if offset > 20 { 8 } else { 7 }));
+    assert_eq!(texts(&rig.replay(1, 1, 31, 1 << 20).0), expected.collect::<Vec<_>>());
     assert!(matches!(rig.page(1, 32, 33, 1 << 20, None), ReplayPage::Failed(_)));
     rig.stop();
 }
@@ -319,6 +324,7 @@ proptest! {
         let mut next = 1;
         publish(&rig, &mut next, &sizes);
         let mut left: Vec<i64> = (1..next).collect();
+        let mut markers = Vec::new();
         for (mut offsets, restart) in erasures {
             offsets.sort_unstable();
             let before = left.len();
@@ -331,7 +337,10 @@ proptest! {
                 rig.stop();
                 rig = TestJournal::start(dir.path(), &[spec("a")]);
             }
-            let expected: Vec<String> = left.iter().map(|offset| row(*offset)).collect();
+            markers.push(marker.offset);
+            // An erasure has a timestamp of its own, between those of the rows around it.
+            let ts_us = |offset| 7 + 2 * markers.partition_point(|marker| *marker < offset) as i64;
+            let expected: Vec<String> = left.iter().map(|offset| row_at(*offset, ts_us(*offset))).collect();
             prop_assert_eq!(texts(&rig.replay(1, 1, next, 512).0), expected.clone());
             purge(&rig, marker);
             prop_assert_eq!(texts(&rig.replay(1, 1, next, 512).0), expected);

@@ -148,7 +148,7 @@ fn evicted_rows_are_replayed_from_the_archive() {
         insert: None,
     }));
     let SinkEvent::Commit(commit) = rig.event() else { panic!("expected a commit") };
-    assert_eq!(block_texts(&commit.blocks[0].1), [r#"[281,1039,{}]"#]);
+    assert_eq!(block_texts(&commit.blocks[0].1), [r#"[281,1040,{}]"#]);
     rig.stop();
 }
 

@@ -85,9 +85,9 @@ fn failed_commit_is_voided_before_the_reply() {
 #[test]
 fn failed_admin_commit_is_reported_and_voided() {
     let dir = tempfile::tempdir().expect("create temp dir");
-    let rig = TestJournal::start(dir.path(), &[spec("a")]);
+    let rig = TestJournal::start(dir.path(), &[spec("a"), spec("b")]);
     let set_validator =
-        |source: Option<&str>| rig.apply(Command::SetValidator { stream: 1, source: source.map(str::to_owned) });
+        |source: Option<&str>| rig.apply(Command::SetValidator { stream: 2, source: source.map(str::to_owned) });
     assert_eq!(set_validator(Some("1 > 0")).expect("recorded"), CommandOutcome::ValidatorVersion(1));
     let stream_id = inspect_after_crash(dir.path(), |journal| journal.streams()[0].stream_id.clone());
     let tombstone = DeletedStream { stream_id, stream: 1, name: "a".to_owned(), deleted_us: 1, purged_us: None };
@@ -99,7 +99,7 @@ fn failed_admin_commit_is_reported_and_voided() {
         rig.append(1, 1, 0, &["{}"]);
         rig.outcomes(1);
         let validators = inspect_after_crash(dir.path(), |journal| journal.validators().expect("read"));
-        assert_eq!(validators[&1], (1, Some("1 > 0".to_owned())));
+        assert_eq!(validators[&2], (1, Some("1 > 0".to_owned())));
     }
     let _fault = inject_fault(FaultyCall::Sync, &dir.path().join("journal.db-wal"), libc::EIO, 1);
     let rejected = rig.apply(Command::DeleteStream(tombstone));

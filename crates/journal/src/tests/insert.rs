@@ -227,7 +227,7 @@ fn insert_timestamps_never_decrease() {
     rig.outcomes(2);
     insert(&rig, 3, None, 1, 0);
     let AppendOutcome::Inserted { ts_us, .. } = rig.outcomes(1)[0].1 else { panic!("inserted") };
-    assert_eq!(ts_us, late, "the clock is behind the last timestamp");
+    assert_eq!(ts_us, late + 1, "the clock is behind the last timestamp");
     rig.stop();
     let record = open_journal(dir.path(), settings()).expect("open").streams().remove(0);
     assert_eq!(record.end_offset, 4);

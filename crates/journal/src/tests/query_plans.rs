@@ -12,7 +12,8 @@ const MAY_SCAN: &[&str] = &[
     "SELECT stream_id, name FROM streams",
     "FROM sqlite_schema",
     "FROM streams ORDER BY id",
-    "source FROM validators",
+    "stream, version, source FROM validators",
+    "FROM offset_batch_ids",
     "UPDATE voided",
     "FROM deleted WHERE ?1 IS NULL",
     // These scans stop at their `LIMIT`.

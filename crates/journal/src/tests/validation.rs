@@ -2,7 +2,7 @@
 
 use std::sync::mpsc::{TryRecvError, channel};
 
-use super::support::{SinkEvent, TEST_TIMEOUT, TestJournal, ok, rows, run_admin, spec};
+use super::support::{SinkEvent, TEST_TIMEOUT, TestJournal, ok, rows, spec};
 use crate::{
     AppendOutcome, AppendRequest, Command, FrameRefusal, FrameValidationRequest, FrameValidationResult, PublishFrames,
     WriterJob,
@@ -10,7 +10,7 @@ use crate::{
 
 fn set_validator(rig: &TestJournal, source: Option<&str>) {
     let command = Command::SetValidator { stream: 1, source: source.map(str::to_owned) };
-    run_admin(rig, |writer| writer.apply(command)).expect("the validator is stored");
+    rig.apply(command).expect("the validator is stored");
 }
 
 fn next_request(rig: &TestJournal) -> FrameValidationRequest {
@@ -36,8 +36,17 @@ fn merged_frames_get_their_own_verdicts_across_requests() {
     let mut frames = PublishFrames::default();
     [1, 3].into_iter().for_each(|first_row| frames.push(first_row));
     let (generation, rows) = (rig.generation(1), rows(&["1", "2", "3", "4"]));
-    let append =
-        AppendRequest { stream: 1, generation, token: 7, claim: None, first_seq: None, rows, frames, ts_us: 0, insert: None };
+    let append = AppendRequest {
+        stream: 1,
+        generation,
+        token: 7,
+        claim: None,
+        first_seq: None,
+        rows,
+        frames,
+        ts_us: 0,
+        insert: None,
+    };
     rig.send(WriterJob::Append(append));
     let first = next_request(&rig);
     assert_eq!(first.frames, [0..1, 1..3, 3..4]);

@@ -47,6 +47,8 @@ pub(crate) struct WriterStreamState {
     pub end: OffsetAllocator,
     /// Timestamp of the last durable row, and the lower bound for later timestamps.
     pub last_ts_us: i64,
+    /// Timestamp of the last insert or erasure, which no other row may share: batch ids derive from timestamps.
+    pub exclusive_ts_us: i64,
     /// Whether the warning about timestamps ahead of the clock was already logged.
     pub warned_clock_skew: bool,
     pub marks: PublisherMarkCache,
@@ -80,6 +82,7 @@ impl WriterStreamState {
             is_draining: false,
             end: OffsetAllocator::new(record.end_offset),
             last_ts_us: last_ts_us.unwrap_or(i64::MIN),
+            exclusive_ts_us: last_ts_us.unwrap_or(i64::MIN),
             warned_clock_skew: false,
             marks: PublisherMarkCache::default(),
             trailing_holes: TrailingOffsetHoleCache::default(),
@@ -374,6 +377,11 @@ impl TransactionPlan {
         }
     }
 
+    /// Timestamp of the stream's last row, including the rows of this transaction.
+    fn last_ts_us(&self, stream: usize, state: &WriterStreamState) -> i64 {
+        self.batch_by_stream.get(&stream).map_or(state.last_ts_us, |slot| self.batches[*slot].last_ts_us())
+    }
+
     /// Appends `rows`, except the first `skip`, to the stream's batch. Returns their first offset and timestamp, or
     /// `None` if no rows remain.
     pub(crate) fn append_rows(
@@ -396,7 +404,7 @@ impl TransactionPlan {
         }
         let first = state.end.assign(count).ok_or_else(|| format!("stream {:?} has no offsets left", state.name))?;
         let slot = self.batch_by_stream.get(&stream).copied();
-        let floor = slot.map_or(state.last_ts_us, |slot| self.batches[slot].last_ts_us());
+        let floor = self.last_ts_us(stream, state);
         if floor.saturating_sub(ts_us) > CLOCK_SKEW_WARN_US && !std::mem::replace(&mut state.warned_clock_skew, true) {
             let ahead_s = floor.saturating_sub(ts_us) / 1_000_000;
             tracing::warn!(
@@ -406,7 +414,7 @@ impl TransactionPlan {
                  until the clock catches up"
             );
         }
-        let ts_us = ts_us.max(floor);
+        let ts_us = ts_us.max(floor).max(state.exclusive_ts_us.saturating_add(1));
         match slot {
             Some(slot) => {
                 let batch = &mut self.batches[slot];

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::arrow_stream::ArrowResponseEncoder;
 use super::coalesce::CachedReadPage;
-use super::render::{self, CommittedBatch};
+use super::render::{self, CommittedBatch, LineFormat, PagePosition};
 use crate::batches::error::BatchApiError;
 use crate::batches::service::BatchApiStreamHandle;
 
@@ -45,16 +45,14 @@ impl Iterator for InsertResponseChunkIterator {
 pub(crate) struct NdjsonResponseChunkIterator {
     stream: Arc<BatchApiStreamHandle>,
     page: Arc<CachedReadPage>,
-    /// Position of the next row to render as NDJSON: an index into `page.frames` and a byte position within that
-    /// buffer.
-    position: (usize, usize),
+    position: PagePosition,
 }
 
 impl NdjsonResponseChunkIterator {
     /// Creates an iterator that renders the rows of `page` as chunks of newline-delimited JSON.
     #[must_use]
     pub(crate) fn new(stream: Arc<BatchApiStreamHandle>, page: Arc<CachedReadPage>) -> Self {
-        Self { stream, page, position: (0, 0) }
+        Self { stream, page, position: PagePosition::default() }
     }
 }
 
@@ -62,15 +60,8 @@ impl Iterator for NdjsonResponseChunkIterator {
     type Item = Vec<u8>;
 
     fn next(&mut self) -> Option<Vec<u8>> {
-        let mut out = Vec::new();
-        while let Some(frames) = self.page.frames.get(self.position.0) {
-            let consumed = render::ndjson_until(&mut out, &self.stream.codec, &frames[self.position.1..], CHUNK_BYTES);
-            self.position.1 += consumed;
-            if out.len() >= CHUNK_BYTES {
-                break;
-            }
-            self.position = (self.position.0 + 1, 0);
-        }
+        let out =
+            render::lines_from(&self.stream.codec, &self.page, LineFormat::Ndjson, &mut self.position, CHUNK_BYTES);
         (!out.is_empty()).then_some(out)
     }
 }

@@ -35,7 +35,7 @@ const HEAD_TTL: Duration = Duration::from_millis(100);
 const TICK_TTL: Duration = Duration::from_millis(500);
 
 /// Pages whose response exceeds this many bytes are not cached.
-pub(crate) const MAX_CACHED_READ_BYTES: usize = 384 << 10;
+pub(crate) const MAX_CACHED_READ_BYTES: usize = 432 << 10;
 
 /// A page of rows shared by identical reads, with its renderings cached.
 #[derive(Debug, Default)]
@@ -60,10 +60,10 @@ impl CachedReadPage {
         self.page.get_or_init(|| render(&self.read).into()).clone()
     }
 
-    /// Total size of the page's row frames in bytes.
+    /// Total size of the page's row frames and erasure markers in bytes.
     #[must_use]
     pub(crate) fn bytes(&self) -> usize {
-        self.read.frames.iter().map(Vec::len).sum()
+        self.read.frames.iter().map(Vec::len).sum::<usize>() + self.read.erasure_bytes
     }
 }
 
@@ -98,6 +98,7 @@ pub(crate) struct ReadCacheKey {
     pub after: i64,
     pub snapshot: ReadCacheValidityCondition,
     pub limit: usize,
+    pub with_erasures: bool,
     pub max_bytes: usize,
 }
 
@@ -257,6 +258,7 @@ mod tests {
             after: 3,
             snapshot: ReadCacheValidityCondition::End(until),
             limit: 10,
+            with_erasures: false,
             max_bytes: 1000,
         }
     }

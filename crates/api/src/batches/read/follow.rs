@@ -93,7 +93,7 @@ impl StreamingRead {
     /// As [`HttpBatchApiBackend::read_until`].
     pub(crate) async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<CachedReadPage>>, BatchApiError> {
         if let Some(first) = self.first.take()
-            && first.rows > 0
+            && !first.is_empty()
         {
             return Ok(Some(first));
         }
@@ -121,7 +121,7 @@ impl StreamingRead {
             } else {
                 page?
             };
-            if page.rows > 0 || Instant::now() >= deadline {
+            if !page.is_empty() || Instant::now() >= deadline {
                 return Ok(Some(page));
             }
         }

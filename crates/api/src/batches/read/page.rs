@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicUsize, fence};
 use std::time::Instant;
 
 use futures_util::FutureExt as _;
-use streamcast_journal::{RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest};
+use streamcast_journal::{ErasureMarker, RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest};
 use streamcast_proto::{
     CompiledFilter, ParsedRowFilter, ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest,
 };
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::coalesce::{CachedReadPage, ReadCacheKey, ReadCacheValidityCondition};
-use super::render;
+use super::{erasures, render};
 use crate::batches::error::BatchApiError;
 use crate::batches::limits::{MAX_FILTERED_SCAN, MAX_PAGE_BYTES, MAX_UNFILTERED_SCAN, MAX_WAITING_READS};
 use crate::batches::memory_budget::MemoryReservation;
@@ -23,10 +23,10 @@ use crate::batches::waiters::NewRowsSubscription;
 /// Maximum bytes requested from the journal's readers in one call.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Bytes that a JSON response adds to each row frame (id, cursor and member names). `PAGE_OVERHEAD_BYTES` is added once
+/// Bytes that a JSON response adds to each row frame (ids, cursor and member names). `PAGE_OVERHEAD_BYTES` is added once
 /// per page.
-pub(crate) const ROW_OVERHEAD_BYTES: usize = 96;
-const PAGE_OVERHEAD_BYTES: usize = 128;
+pub(crate) const ROW_OVERHEAD_BYTES: usize = 145;
+const PAGE_OVERHEAD_BYTES: usize = 144;
 
 /// A reader at most this many offsets behind the end of its stream counts as caught up, and may be woken by the shared
 /// timer to coalesce its read with others.
@@ -44,6 +44,8 @@ pub(crate) struct ReadRequest {
     /// True if the client tails the stream (long poll or server-sent events). Such clients tend to reconnect at the
     /// same time, so their reads of older rows also go through the read cache.
     pub is_following: bool,
+    /// Whether the read also returns erasure markers. They are not filtered, and do not count towards `limit`.
+    pub with_erasures: bool,
 }
 
 impl ReadRequest {
@@ -81,6 +83,7 @@ impl ReadRequest {
             after,
             snapshot,
             limit: self.limit,
+            with_erasures: self.with_erasures,
             max_bytes,
         })
     }
@@ -93,12 +96,23 @@ pub(crate) struct PageOfRows {
     pub frames: Vec<Vec<u8>>,
     /// Number of rows in `frames`.
     pub rows: usize,
+    /// The erasure markers among the offsets that were read, in order.
+    pub erasures: Vec<ErasureMarker>,
+    /// Size of the markers in a response.
+    pub erasure_bytes: usize,
     /// Offset at which the client's next read should continue; `None` if the stream is empty.
     pub next: Option<i64>,
     /// End offset of the stream at the time of the read; `None` if the stream is empty.
     pub head: Option<i64>,
     /// Memory budget held for the response.
     pub reservation: MemoryReservation,
+}
+
+impl PageOfRows {
+    /// Returns true if the page has neither rows nor erasure markers.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.rows == 0 && self.erasures.is_empty()
+    }
 }
 
 impl BatchApiStreamHandle {
@@ -279,13 +293,13 @@ impl HttpBatchApiBackend {
                 rows: wanted.limit - result.rows,
                 bytes: reservation.available_bytes().min(max_bytes).saturating_sub(bytes),
                 row_overhead_bytes: ROW_OVERHEAD_BYTES,
-                always_allow_first: result.rows == 0,
+                always_allow_first: result.is_empty(),
             };
             let page = self.read_chunk(stream, wanted.filter.clone(), (next, until), left).await?;
             if let ReplayPage::Failed(detail) = &page {
                 // The read may have failed because its rows were evicted from local storage meanwhile. Return the rows
                 // read so far; if there are none, look up the start offset again to get the precise error.
-                if result.rows > 0 {
+                if !result.is_empty() {
                     break;
                 }
                 let start = self.resolve_start(stream, wanted.after, until).await?;
@@ -300,13 +314,26 @@ impl HttpBatchApiBackend {
             let mut taken = rows as usize;
             let begin = next;
             next = if done { until } else { after };
-            let wanted = bytes + frames.len() + taken * ROW_OVERHEAD_BYTES;
-            left.bytes = reservation.grow_to(wanted.min(max_bytes)).saturating_sub(bytes);
+            let needed = bytes + frames.len() + taken * ROW_OVERHEAD_BYTES;
+            left.bytes = reservation.grow_to(needed.min(max_bytes)).saturating_sub(bytes);
             if !left.covers(taken, frames.len()) {
                 // Concurrent reads have exhausted the memory budget for responses, so return fewer rows: only those
                 // that fit in the memory already reserved.
                 let kept = truncate_frames(&mut frames, left);
                 (taken, next) = (kept.rows, kept.next.unwrap_or(begin));
+            }
+            let mut is_full = taken < rows as usize;
+            // A marker takes an offset, so there is none if every offset has a row.
+            if wanted.with_erasures && next - begin > taken as i64 {
+                let used = bytes + frames.len() + taken * ROW_OVERHEAD_BYTES;
+                let free = reservation.available_bytes().min(max_bytes).saturating_sub(used);
+                let found = self.read_erasures(stream, &result, (begin..next, &frames), free).await?;
+                if let Some(marker) = found.next {
+                    (taken, next, is_full) = (erasures::truncate_at(&mut frames, marker), marker, true);
+                }
+                result.erasures.extend(found.markers);
+                result.erasure_bytes += found.bytes;
+                bytes += found.bytes;
             }
             // Free the buffer's spare capacity, because only its length is charged to the memory budget.
             frames.shrink_to_fit();
@@ -315,7 +342,7 @@ impl HttpBatchApiBackend {
             if !frames.is_empty() {
                 result.frames.push(frames);
             }
-            if taken < rows as usize || next == begin {
+            if is_full || next == begin {
                 break;
             }
         }
@@ -369,7 +396,7 @@ impl HttpBatchApiBackend {
     ) -> Result<Arc<CachedReadPage>, BatchApiError> {
         let tick = self.wait_for_tick(stream, request, deadline).await;
         let page = self.read_shared(stream, request, MAX_PAGE_BYTES, tick).await?;
-        if page.rows > 0 || Instant::now() >= deadline {
+        if !page.is_empty() || Instant::now() >= deadline {
             return Ok(page);
         }
         on_wait();
@@ -378,7 +405,7 @@ impl HttpBatchApiBackend {
         request.after = page.next;
         loop {
             let page = self.read_next(stream, &request, &watch, MAX_PAGE_BYTES, deadline).await?;
-            if page.rows > 0 || Instant::now() >= deadline {
+            if !page.is_empty() || Instant::now() >= deadline {
                 return Ok(page);
             }
             request.after = page.next;
@@ -426,7 +453,7 @@ impl HttpBatchApiBackend {
     }
 
     /// Maps a failed read to an error: shutdown or a stopped stream if that explains it, otherwise a logged 503.
-    fn read_failed(&self, stream: &BatchApiStreamHandle, detail: &str) -> BatchApiError {
+    pub(super) fn read_failed(&self, stream: &BatchApiStreamHandle, detail: &str) -> BatchApiError {
         let log_and_fail = || {
             tracing::error!(detail, stream = stream.served.name, "cannot read the stream's rows");
             BatchApiError::unavailable("cannot read the stream's rows; see the broker's log")

@@ -2,8 +2,10 @@
 
 use std::ops::Range;
 
+use streamcast_journal::ErasureMarker;
 use streamcast_proto::{frame_payload, iter_frames};
 
+use super::page::{PageOfRows, ROW_OVERHEAD_BYTES};
 use crate::batches::time::rfc3339_millis;
 use crate::batches::token::CursorCodec;
 
@@ -105,8 +107,8 @@ pub(crate) fn for_each_frame(frames: &[u8], mut visit: impl FnMut(i64, i64, &[u8
     }
 }
 
-/// Appends one entry as a JSON object with its id, cursor, offset and timestamp.
-pub(crate) fn entry(out: &mut Vec<u8>, codec: &CursorCodec, offset: i64, ts_us: i64, row: &[u8]) {
+/// Appends one entry as a JSON object with its id, cursor, offset, timestamp and batch id.
+fn entry(out: &mut Vec<u8>, codec: &CursorCodec, offset: i64, ts_us: i64, row: &[u8]) {
     push(out, r#"{"id":""#);
     codec.push_entry_id(out, offset);
     push(out, r#"","cursor":""#);
@@ -115,21 +117,42 @@ pub(crate) fn entry(out: &mut Vec<u8>, codec: &CursorCodec, offset: i64, ts_us: 
     push_number(out, offset);
     push(out, r#","ts":"#);
     push_number(out, ts_us);
-    push(out, r#","entry":"#);
+    push(out, r#","batchId":""#);
+    codec.push_batch_id(out, ts_us);
+    push(out, r#"","entry":"#);
     out.extend_from_slice(row);
     out.push(b'}');
 }
 
-/// Renders the entries and the cursor of a page, leaving the object open for [`page_end`]. The cursor is null for an
-/// empty stream.
+/// Appends an erasure marker as a JSON object with the ids of the erased entries.
+fn erasure(out: &mut Vec<u8>, codec: &CursorCodec, marker: &ErasureMarker) {
+    push(out, r#"{"cursor":""#);
+    codec.push_cursor(out, marker.offset + 1);
+    push(out, r#"","offset":"#);
+    push_number(out, marker.offset);
+    push(out, r#","ts":"#);
+    push_number(out, marker.ts_us);
+    push(out, r#","batchId":""#);
+    push(out, &codec.batch_id(marker.ts_us, marker.offset));
+    push(out, r#"","entryIds":["#);
+    for (index, offset) in marker.erased.iter().cloned().flatten().enumerate() {
+        push(out, if index == 0 { "\"" } else { ",\"" });
+        codec.push_entry_id(out, offset);
+        out.push(b'"');
+    }
+    push(out, "]}");
+}
+
+/// Renders the entries, any erasure markers and the cursor of a page, leaving the object open for [`page_end`]. The
+/// cursor is null for an empty stream.
 #[must_use]
-pub(crate) fn page(codec: &CursorCodec, frames: &[Vec<u8>], cursor: Option<i64>) -> Vec<u8> {
-    let bytes: usize = frames.iter().map(Vec::len).sum();
-    let mut out = Vec::with_capacity(bytes * 2 + 256);
+pub(crate) fn page(codec: &CursorCodec, page: &PageOfRows) -> Vec<u8> {
+    let bytes: usize = page.frames.iter().map(Vec::len).sum();
+    let mut out = Vec::with_capacity(bytes + page.rows * ROW_OVERHEAD_BYTES + page.erasure_bytes + 256);
     push(&mut out, r#"{"entries":["#);
     let mut first = true;
-    for page in frames {
-        for_each_row(page, |offset, ts_us, row| {
+    for frames in &page.frames {
+        for_each_row(frames, |offset, ts_us, row| {
             if !std::mem::take(&mut first) {
                 out.push(b',');
             }
@@ -137,8 +160,12 @@ pub(crate) fn page(codec: &CursorCodec, frames: &[Vec<u8>], cursor: Option<i64>)
             true
         });
     }
+    for (index, marker) in page.erasures.iter().enumerate() {
+        push(&mut out, if index == 0 { r#"],"erasures":["# } else { "," });
+        erasure(&mut out, codec, marker);
+    }
     push(&mut out, r#"],"cursor":"#);
-    cursor_or_null(&mut out, codec, cursor);
+    cursor_or_null(&mut out, codec, page.next);
     out
 }
 
@@ -153,37 +180,79 @@ pub(crate) fn page_end(codec: &CursorCodec, head: Option<i64>) -> Vec<u8> {
     out
 }
 
-/// Appends the rows in `frames` as newline-delimited JSON.
-pub(crate) fn ndjson(out: &mut Vec<u8>, codec: &CursorCodec, frames: &[u8]) {
-    ndjson_until(out, codec, frames, usize::MAX);
+/// Format of a response that lists entries and erasure markers in offset order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LineFormat {
+    /// Newline-delimited JSON.
+    Ndjson,
+    /// Server-sent events, with cursors as event ids.
+    Events,
 }
 
-/// Appends rows as newline-delimited JSON until `out` holds at least `bytes`. Returns the number of frame bytes
-/// consumed.
-pub(crate) fn ndjson_until(out: &mut Vec<u8>, codec: &CursorCodec, frames: &[u8], bytes: usize) -> usize {
-    let mut consumed = 0;
-    for_each_frame(frames, |offset, ts_us, row, length| {
-        if out.len() >= bytes {
-            return false;
+impl LineFormat {
+    /// Appends the item at `offset`, whose JSON `push_json` writes. `event` is the header of its server-sent event.
+    fn push_item(
+        self,
+        out: &mut Vec<u8>,
+        codec: &CursorCodec,
+        (offset, event): (i64, &str),
+        push_json: impl FnOnce(&mut Vec<u8>),
+    ) {
+        if self == Self::Events {
+            push(out, event);
+            push(out, "id: ");
+            codec.push_cursor(out, offset + 1);
+            push(out, "\ndata: ");
         }
-        entry(out, codec, offset, ts_us, row);
-        out.push(b'\n');
-        consumed += length;
-        true
-    });
-    consumed
+        push_json(out);
+        push(out, if self == Self::Events { "\n\n" } else { "\n" });
+    }
 }
 
-/// Appends the rows in `frames` as server-sent events with cursors as event ids.
-pub(crate) fn sse_events(out: &mut Vec<u8>, codec: &CursorCodec, frames: &[u8]) {
-    for_each_row(frames, |offset, ts_us, row| {
-        push(out, "id: ");
-        codec.push_cursor(out, offset + 1);
-        push(out, "\ndata: ");
-        entry(out, codec, offset, ts_us, row);
-        push(out, "\n\n");
-        true
-    });
+/// Position of the next item of a page to render.
+#[derive(Debug, Default)]
+pub(crate) struct PagePosition {
+    /// Index into the page's buffers of frames, and byte position within that buffer.
+    buffer: usize,
+    byte: usize,
+    /// Index into the page's erasure markers.
+    marker: usize,
+}
+
+/// Renders all items of `page`.
+pub(crate) fn lines(codec: &CursorCodec, page: &PageOfRows, format: LineFormat) -> Vec<u8> {
+    lines_from(codec, page, format, &mut PagePosition::default(), usize::MAX)
+}
+
+/// Renders the items of `page` from `at` on, and advances `at`. Stops at the first row after `bytes` of output.
+pub(crate) fn lines_from(
+    codec: &CursorCodec,
+    page: &PageOfRows,
+    format: LineFormat,
+    at: &mut PagePosition,
+    bytes: usize,
+) -> Vec<u8> {
+    let mut out = Vec::new();
+    let mut push_markers_below = |out: &mut Vec<u8>, offset: i64| {
+        while let Some(marker) = page.erasures.get(at.marker).filter(|marker| marker.offset < offset) {
+            format.push_item(out, codec, (marker.offset, "event: erasure\n"), |out| erasure(out, codec, marker));
+            at.marker += 1;
+        }
+    };
+    while let Some(frames) = page.frames.get(at.buffer) {
+        for_each_frame(&frames[at.byte..], |offset, ts_us, row, length| {
+            push_markers_below(&mut out, offset);
+            format.push_item(&mut out, codec, (offset, ""), |out| entry(out, codec, offset, ts_us, row));
+            at.byte += length;
+            out.len() < bytes
+        });
+        if out.len() >= bytes {
+            return out;
+        }
+        (at.buffer, at.byte) = (at.buffer + 1, 0);
+    }
+    push_markers_below(&mut out, i64::MAX);
+    out
 }
 
 fn cursor_or_null(out: &mut Vec<u8>, codec: &CursorCodec, offset: Option<i64>) {
@@ -252,7 +321,8 @@ mod tests {
         });
         let expected: Vec<_> = texts.into_iter().zip(5..).map(|(text, offset)| (offset, 77, text)).collect();
         assert_eq!(seen, expected);
-        let text = [page(&codec(), &[frames], Some(10)), page_end(&codec(), None)].concat();
+        let rows = PageOfRows { frames: vec![frames], next: Some(10), ..PageOfRows::default() };
+        let text = [page(&codec(), &rows), page_end(&codec(), None)].concat();
         let page: serde_json::Value = serde_json::from_slice(&text).expect("json");
         assert_eq!(page["entries"].as_array().map(Vec::len), Some(5));
         assert_eq!((&page["entries"][1]["offset"], &page["entries"][4]["cursor"]), (&6.into(), &page["cursor"]));
@@ -260,18 +330,25 @@ mod tests {
     }
 
     #[test]
-    fn ndjson_resumes_after_the_consumed_frames() {
-        let mut frames = Vec::new();
-        (0..50).for_each(|offset| RowFrameEncoder::default().push(&mut frames, Some(offset), 77, br#"{"a":1}"#));
-        let (mut whole, mut pieces, mut at) = (Vec::new(), Vec::new(), 0);
-        ndjson(&mut whole, &codec(), &frames);
-        while at < frames.len() {
-            let mut piece = Vec::new();
-            at += ndjson_until(&mut piece, &codec(), &frames[at..], 700);
-            assert!((700..1_000).contains(&piece.len()) || at == frames.len(), "{}", piece.len());
-            pieces.extend(piece);
+    fn lines_are_in_offset_order_however_they_are_chunked() {
+        let (markers, mut frames) = ([1, 20, 21, 30, 50], vec![Vec::new(); 2]);
+        for offset in (1..50).filter(|offset| !markers.contains(offset)) {
+            RowFrameEncoder::default().push(&mut frames[offset as usize / 30], Some(offset), 77, br#"{"a":1}"#);
         }
-        assert_eq!(pieces, whole);
+        let erasures = markers.map(|offset| ErasureMarker { offset, ts_us: 78, erased: vec![2..3, 5..7] }).to_vec();
+        let page = PageOfRows { frames, erasures, ..PageOfRows::default() };
+        let whole = lines(&codec(), &page, LineFormat::Ndjson);
+        let items: Vec<serde_json::Value> = whole
+            .split_inclusive(|byte| *byte == b'\n')
+            .map(|line| serde_json::from_slice(line).expect("json"))
+            .collect();
+        assert!(items.iter().map(|item| item["offset"].as_i64()).eq((1..=50).map(Some)));
+        assert_eq!(items[19]["entryIds"], serde_json::json!([2, 5, 6].map(|offset| codec().entry_id(offset))));
+        let mut at = PagePosition::default();
+        let pieces = std::iter::repeat_with(|| lines_from(&codec(), &page, LineFormat::Ndjson, &mut at, 700));
+        let pieces: Vec<_> = pieces.take_while(|piece| !piece.is_empty()).collect();
+        assert!(pieces.len() > 5);
+        assert_eq!(pieces.concat(), whole);
     }
 
     #[test]

@@ -284,7 +284,13 @@ impl HttpBatchApiBackend {
         filter: ReplayFilter,
         offsets: &mut Vec<i64>,
     ) -> Result<(), BatchApiError> {
-        let request = ReadRequest { after, limit: MAX_PAGE_ROWS, filter: Some(filter), is_following: false };
+        let request = ReadRequest {
+            after,
+            limit: MAX_PAGE_ROWS,
+            filter: Some(filter),
+            is_following: false,
+            with_erasures: false,
+        };
         let mut follower = StreamingRead::to_head(Arc::clone(self), Arc::clone(stream), request).await?;
         while let Some(page) = follower.next(Instant::now()).await? {
             for frames in &page.frames {

@@ -104,9 +104,12 @@ impl HttpBatchApiBackend {
                 // The batch was checked with an outdated validator, so get the current one from the writer.
                 AppendOutcome::StaleValidator => {
                     let id = stream.journal_id;
-                    stream.sync_validator(&self.run_command(move |writer| writer.validator(id)).await?);
+                    stream.sync_validator(&self.query(move |journal| journal.validator(id)).await?);
                 }
-                AppendOutcome::Ok { .. } | AppendOutcome::Refused { .. } | AppendOutcome::Gap { .. } | AppendOutcome::Fenced => {
+                AppendOutcome::Ok { .. }
+                | AppendOutcome::Refused { .. }
+                | AppendOutcome::Gap { .. }
+                | AppendOutcome::Fenced => {
                     return Err(BatchApiError::unavailable("the writer returned no result for the insert"));
                 }
             }

@@ -137,7 +137,10 @@ fn body_error(error: &(dyn std::error::Error + Send + Sync + 'static), max_bytes
 /// according to `Accept`.
 pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
     let stream = find(&request, AuthAction::DataRead)?;
-    let query = QueryParams::parse(request.query.as_deref(), &["after", "offset", "limit", "where", "wait"])?;
+    let query = QueryParams::parse(
+        request.query.as_deref(),
+        &["after", "afterCursor", "offset", "limit", "where", "wait", "erasures"],
+    )?;
     let format =
         ResponseFormat::negotiate(request.headers.get_all(ACCEPT).iter().filter_map(|accept| accept.to_str().ok()));
     let wait = Duration::from_secs_f64(query.seconds("wait", MAX_POLL_WAIT.as_secs_f64())?);
@@ -146,6 +149,7 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
         limit: query.count("limit", DEFAULT_PAGE_ROWS, MAX_PAGE_ROWS)?,
         filter: query.get("where").map(|text| request.service.filter(&stream, text)).transpose()?,
         is_following: !wait.is_zero(),
+        with_erasures: wants_erasures(&query, format)?,
     };
     if matches!(format, ResponseFormat::Ndjson | ResponseFormat::Arrow)
         && query.get("limit").is_none()
@@ -169,7 +173,7 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
                 stream,
                 read,
                 query.get("where"),
-                last.is_none() && query.get("after") == Some("head"),
+                last.is_none() && after(&query) == Some("head"),
             )
             .await
         }
@@ -196,12 +200,29 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
     }
 }
 
+/// Returns the `after` parameter, which `afterCursor` is another name for.
+fn after(query: &QueryParams) -> Option<&str> {
+    query.get("after").or_else(|| query.get("afterCursor"))
+}
+
+/// Decides whether a read returns erasure markers. In NDJSON and event streams they are opt-in, because a client that
+/// does not expect them would mistake them for entries.
+fn wants_erasures(query: &QueryParams, format: ResponseFormat) -> Result<bool, BatchApiError> {
+    match (query.get("erasures"), format) {
+        (Some("true"), ResponseFormat::Arrow) => Err(BatchApiError::invalid("Arrow responses cannot carry erasures")),
+        (Some("false"), _) | (None, ResponseFormat::Arrow) => Ok(false),
+        (Some("true"), _) | (None, ResponseFormat::JsonPage) => Ok(true),
+        (None, _) => Ok(query.get("afterCursor").is_some()),
+        (Some(_), _) => Err(BatchApiError::invalid("erasures must be true or false")),
+    }
+}
+
 /// Returns the start offset given by the `after` or `offset` parameter; `None` means the earliest row.
 fn start_offset(stream: &BatchApiStreamHandle, query: &QueryParams) -> Result<Option<i64>, BatchApiError> {
-    let Some(text) = query.get("offset") else { return parse_after(stream, query.get("after")) };
-    if query.get("after").is_some() {
-        return Err(BatchApiError::invalid("give either after or offset"));
+    if ["after", "afterCursor", "offset"].into_iter().filter_map(|key| query.get(key)).count() > 1 {
+        return Err(BatchApiError::invalid("give only one of after, afterCursor and offset"));
     }
+    let Some(text) = query.get("offset") else { return parse_after(stream, after(query)) };
     let number = text.parse().ok().filter(|_| text.bytes().all(|byte| byte.is_ascii_digit()));
     let offset: i64 = number.ok_or_else(|| BatchApiError::invalid("offset must be a non-negative integer"))?;
     let head = stream.end();
@@ -248,9 +269,8 @@ async fn json_page(
     // The response's `head` field reports the end of the stream, and a cached read result may hold an outdated value.
     // Use the current value, unless the result's rows extend up to its own `head`.
     let end = render::page_end(&stream.codec, if rows.next == rows.head { rows.head } else { stream.head() });
-    let render_page = |stream: &BatchApiStreamHandle, rows: &CachedReadPage| {
-        rows.page(|rows| render::page(&stream.codec, &rows.frames, rows.next))
-    };
+    let render_page =
+        |stream: &BatchApiStreamHandle, rows: &CachedReadPage| rows.page(|rows| render::page(&stream.codec, rows));
     let text = if rows.bytes() > INLINE_RENDER_BYTES {
         let stream = stream.clone();
         request.service.run_blocking(move || Ok(render_page(&stream, &rows))).await?

@@ -125,19 +125,34 @@ pub(crate) struct InsertedRowIdResponseDoc {
 #[schema(as = EntryPage)]
 pub(crate) struct ReadRowsResponseDoc {
     entries: Vec<RowResponseDoc>,
+    /// The erasures among the page's offsets; absent if there are none.
+    #[schema(nullable = false)]
+    erasures: Option<Vec<ErasureMarkerResponseDoc>>,
     cursor: Option<String>,
     head: Option<String>,
 }
 
-/// An entry with its id, cursor, offset and commit time in microseconds since the Unix epoch.
+/// An entry with its id, cursor, offset, batch id and commit time in microseconds since the Unix epoch.
 #[derive(ToSchema)]
-#[schema(as = EntryView)]
+#[schema(rename_all = "camelCase", as = EntryView)]
 pub(crate) struct RowResponseDoc {
     id: String,
     cursor: String,
     offset: i64,
     ts: i64,
+    batch_id: String,
     entry: Map<String, Value>,
+}
+
+/// An erasure at its position in the stream, with the ids of the entries that it removed.
+#[derive(ToSchema)]
+#[schema(rename_all = "camelCase", as = ErasureMarker)]
+pub(crate) struct ErasureMarkerResponseDoc {
+    cursor: String,
+    offset: i64,
+    ts: i64,
+    batch_id: String,
+    entry_ids: Vec<String>,
 }
 
 /// Entries as record batches in an Arrow IPC stream.

@@ -103,6 +103,8 @@ pub(crate) async fn insert(request: BatchApiRequestParts, body: Body) -> Handler
 #[utoipa::path(get, path = "/v1/streams/{stream}/entries", operation_id = "read_entries", tag = "batches",
     params(("stream" = String, Path, description = "Stream name or id"),
         ("after" = Option<String>, Query, description = "Cursor to read after, or `head` for the current end of the stream"),
+        ("afterCursor" = Option<String>, Query, description = "Like `after`, and turns `erasures` on by default"),
+        ("erasures" = Option<bool>, Query, description = "Whether to include erasure markers; on by default for a JSON page"),
         ("offset" = Option<i64>, Query, description = "Offset to start at, instead of `after`", minimum = 0),
         ("limit" = Option<u32>, Query, description = "Maximum number of entries, 1 to 10,000", minimum = 1, maximum = 10_000),
         ("where" = Option<String>, Query, description = "Row filter as a JSON object"),

@@ -21,7 +21,7 @@ use crate::batches::read::arrow_stream::ArrowResponseEncoder;
 use crate::batches::read::coalesce::CachedReadPage;
 use crate::batches::read::follow::StreamingRead;
 use crate::batches::read::page::ReadRequest;
-use crate::batches::read::render;
+use crate::batches::read::render::{self, LineFormat};
 use crate::batches::{BatchApiError, BatchApiStreamHandle};
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::connection::LongLivedResponseMarker;
@@ -81,7 +81,7 @@ impl AuthCheckedStreamReader {
             // nothing for minutes.
             let now = Instant::now();
             activity.on_bytes_sent(now);
-            let is_empty = page.as_ref().is_some_and(|page| page.rows == 0);
+            let is_empty = page.as_ref().is_some_and(|page| page.is_empty());
             self.idle = if is_empty { self.idle + (now - started) } else { Duration::ZERO };
             // While no rows are being sent, a disconnect cannot show up as a write error, so have the connection watch
             // for the client closing its side.
@@ -121,14 +121,10 @@ pub(crate) async fn events(
         let mut reader = reader?;
         match reader.next(Instant::now() + KEEP_ALIVE_INTERVAL).await {
             Ok(None) => None,
-            Ok(Some(page)) if page.rows == 0 => Some((Ok(Bytes::from_static(b": still here\n\n")), Some(reader))),
+            Ok(Some(page)) if page.is_empty() => Some((Ok(Bytes::from_static(b": still here\n\n")), Some(reader))),
             Ok(Some(page)) => {
                 let codec = &reader.read.stream().codec;
-                let events = page.events(|page| {
-                    let mut out = Vec::new();
-                    page.frames.iter().for_each(|frames| render::sse_events(&mut out, codec, frames));
-                    out
-                });
+                let events = page.events(|page| render::lines(codec, page, LineFormat::Events));
                 Some((Ok(with_reservation(events, &page.reservation)), Some(reader)))
             }
             Err(error) => Some((Ok(Bytes::from(format!("event: error\ndata: {}\n\n", error.body()))), None)),
@@ -157,9 +153,7 @@ pub(crate) async fn ndjson(
         match reader.next(Instant::now()).await {
             Ok(None) => None,
             Ok(Some(page)) => {
-                let mut out = Vec::new();
-                let codec = &reader.read.stream().codec;
-                page.frames.iter().for_each(|frames| render::ndjson(&mut out, codec, frames));
+                let out = render::lines(&reader.read.stream().codec, &page, LineFormat::Ndjson);
                 Some((Ok(with_reservation(out, &page.reservation)), Some(reader)))
             }
             // The 200 status has already been sent, so abort the NDJSON response body to show the client that it is

@@ -25,8 +25,8 @@ pub(crate) struct IdempotencyCheckInputs<F> {
 }
 
 impl TransactionPlan {
-    /// Adds an insert to the transaction unless it is a duplicate or is rejected. Its rows get the current time, or the
-    /// stream's last timestamp if that is later.
+    /// Adds an insert to the transaction unless it is a duplicate or is rejected. Its rows get the current time, or one
+    /// microsecond after the stream's last timestamp if that is later.
     pub(crate) fn insert<E: std::fmt::Display>(
         &mut self,
         stream: usize,
@@ -61,11 +61,13 @@ impl TransactionPlan {
             return PendingAppendOutcome::StaleValidator;
         }
         let count = append.rows.ends.len() as u32;
+        state.exclusive_ts_us = self.last_ts_us(stream, state);
         let (first, ts_us) = match self.append_rows(stream, state, append.rows, 0, context.now_us) {
             Ok(Some(taken)) => taken,
             Ok(None) => return PendingAppendOutcome::Failed("a batch must have at least one row".to_owned()),
             Err(detail) => return PendingAppendOutcome::Failed(detail),
         };
+        state.exclusive_ts_us = ts_us;
         if let Some(IdempotencyKey { operation, key, body_hash }) = insert.idempotency_key {
             self.receipts
                 .insert((state.id, operation, key), PendingIdempotencyReceipt { body_hash, first, count, ts_us });
