@@ -32,12 +32,6 @@ impl TypeErasedDiagnostic {
     pub(crate) fn suggest(self, help: impl Into<String>) -> Self {
         Self { help: Some(help.into()), ..self }
     }
-
-    /// Appends a sentence to the error's advice.
-    pub(crate) fn also_suggest(self, more: &str) -> Self {
-        let help = self.help.as_ref().map_or_else(|| more.to_owned(), |help| format!("{help} {more}"));
-        self.suggest(help)
-    }
 }
 
 impl Diagnostic for TypeErasedDiagnostic {

@@ -254,7 +254,7 @@ fn token_with_a_newline_is_rejected_without_being_printed() {
     for arguments in [
         &["publish", "ws://127.0.0.1:1/r"][..],
         &["subscribe", "ws://127.0.0.1:1/r"],
-        &["remote", "--broker", "http://127.0.0.1:1", "streams"],
+        &["streams", "--url", "http://127.0.0.1:1"],
     ] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_streamcast-uring"));
         let output = command.args(arguments).env("STREAMCAST_TOKEN", "s3cret\n").output().expect("the program runs");

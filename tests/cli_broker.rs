@@ -8,6 +8,7 @@ use std::process::{Child, ChildStderr, ChildStdout, Command, ExitStatus, Output,
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use streamcast_client::{ControlApiClient, Method, RevisionPrecondition};
 use streamcast_sys::{allowed_cores, parse_core_list};
 
 #[path = "cli_broker/clients.rs"]
@@ -434,69 +435,33 @@ fn background_threads_avoid_shard_cores() {
     }
 }
 
-/// Runs `remote` against the broker and returns the exit code and the combined stdout and stderr.
-fn remote(broker: &BrokerProcess, arguments: &[&str]) -> (i32, String) {
-    let url = format!("http://127.0.0.1:{}", broker.port);
-    let output = program()
-        .current_dir(broker.directory.path())
-        .env_remove("STREAMCAST_TOKEN")
-        .args(["remote", "--broker", &url])
-        .args(arguments)
-        .output()
-        .expect("the program runs");
+/// Sends a control API request and waits until its operation has succeeded. `revision` is 0 for a new stream.
+fn control(broker: &BrokerProcess, path: &str, revision: u64, body: &Value) {
+    let client = ControlApiClient::new(&format!("http://127.0.0.1:{}", broker.port), None, Default::default());
+    let (client, started) = (client.expect("a client"), Instant::now());
+    let precondition = if revision == 0 { RevisionPrecondition::New } else { RevisionPrecondition::Revision(revision) };
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(async {
+        let path = format!("/control/v1/streams/{path}");
+        let accepted = client.change(Method::PUT, &path, precondition, body).await.expect("a response").body;
+        let operation = format!("/control/v1/operations/{}", accepted["operation_id"].as_str().expect("accepted"));
+        while client.get(&operation).await.expect("a response").body["status"] != "succeeded" {
+            assert!(started.elapsed() < TIMEOUT, "{operation} did not succeed");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    });
+}
+
+/// Runs a stream command in the broker's directory and returns the exit code and the combined stdout and stderr.
+fn admin(broker: &BrokerProcess, arguments: &[&str]) -> (i32, String) {
+    let output = program().current_dir(broker.directory.path()).args(arguments).output().expect("the program runs");
     (output.status.code().unwrap_or(-1), text(&output.stdout) + &text(&output.stderr))
 }
 
 #[test]
-fn remote_declares_serves_and_stops_streams() {
-    let directory = tempfile::tempdir().expect("a directory");
-    std::fs::write(directory.path().join("streamcast.toml"), "[registry]\n").expect("a file");
-    let schema = r#"{"type":"object","properties":{"id":{"type":"integer"}},"required":["id"]}"#;
-    std::fs::write(directory.path().join("schema.json"), schema).expect("a file");
-    let (child, port) = serve(directory.path(), 0);
-    let mut broker = BrokerProcess { child, directory, port };
-    let (code, output) = remote(&broker, &["create", "orders", "--schema", "schema.json"]);
-    assert_eq!((code, output.as_str()), (0, "declared, revision 1\nserved, revision 2\n"));
-    let (code, output) = broker.publish("orders", &["-"], "{\"id\":1}\n");
-    assert_eq!(code, 0, "{output}");
-    let (code, output) = remote(&broker, &["create", "orders", "--schema", "schema.json"]);
-    assert!(code == 3 && output.contains("The stream already exists"), "{code} {output}");
-    let (code, output) = remote(&broker, &["streams"]);
-    assert!(
-        code == 0 && output.starts_with("orders ") && output.contains("serving, desired serving, revision 2"),
-        "{output}"
-    );
-    assert_eq!(remote(&broker, &["stop", "orders"]), (0, "stopped, revision 3\n".to_owned()));
-    assert_eq!(remote(&broker, &["stop", "orders"]), (0, "stopped, revision 3\n".to_owned()));
-    broker.restart();
-    let (code, output) = remote(&broker, &["streams", "orders"]);
-    assert!(code == 0 && output.contains("\"state\": \"stopped\""), "{output}");
-    assert_eq!(remote(&broker, &["serve", "orders"]), (0, "served, revision 4\n".to_owned()));
-    let (code, output) = remote(&broker, &["serve", "nope"]);
-    assert!(code == 3 && output.contains("404 unknown_stream"), "{code} {output}");
-    let (code, output) = remote(&broker, &["create", "a b", "--schema", "schema.json"]);
-    assert!(code == 3 && output.contains("422 invalid_name"), "{code} {output}");
-    let (code, _) = remote(&broker, &["create", "x", "--schema", "missing.json"]);
-    assert_eq!(code, 2);
-}
-
-#[test]
-fn remote_explains_a_missing_registry() {
-    let broker = BrokerProcess::start();
-    for arguments in [&["streams"][..], &["stop", "r"]] {
-        let (code, output) = remote(&broker, arguments);
-        assert!(
-            code == 3 && output.contains("403 forbidden [remote_rejected]") && output.contains("[registry]"),
-            "{code} {output}"
-        );
-    }
-}
-
-#[test]
-fn remote_on_the_data_port_points_to_control_listen() {
+fn url_of_the_data_port_points_to_control_listen() {
     let broker = BrokerProcess::with("control_listen = \"127.0.0.1:0\"\n[registry]\n");
-    let (code, output) = remote(&broker, &["streams"]);
-    assert!(code == 3 && output.contains("[remote_no_control_api]"), "{code} {output}");
+    let (code, output) = admin(&broker, &["streams", "--url", &format!("http://127.0.0.1:{}", broker.port)]);
+    assert!(code == 3 && output.contains("`control_listen`"), "{code} {output}");
 }
 
 #[test]
@@ -531,15 +496,14 @@ fn migration_without_sort_by_keeps_the_sort_order() {
     )
     .expect("a file");
     let order = |broker: &BrokerProcess| -> Value {
-        let (code, printed) = remote(broker, &["streams", "orders"]);
+        let (code, printed) = admin(broker, &["streams", "orders", "--json"]);
         assert_eq!(code, 0, "{printed}");
-        serde_json::from_str::<Value>(&printed).expect("JSON")["definition"]["sort_by"].clone()
+        serde_json::from_str::<Value>(&printed).expect("JSON")["sort_by"].clone()
     };
-    assert_eq!(remote(&broker, &["create", "orders", "--schema", "schema.json", "--sort-by", "id"]).0, 0);
-    assert_eq!(remote(&broker, &["stop", "orders"]).0, 0);
-    let (code, printed) = remote(&broker, &["migrate", "orders", "--schema", "wider.json"]);
+    assert_eq!(admin(&broker, &["create", "orders", "--schema", "schema.json", "--sort-by", "id"]).0, 0);
+    let (code, printed) = admin(&broker, &["migrate", "orders", "--schema", "wider.json"]);
     assert_eq!((code, order(&broker)), (0, serde_json::json!(["id"])), "{printed}");
-    let (code, printed) = remote(&broker, &["migrate", "orders", "--schema", "wider.json", "--sort-by", ""]);
+    let (code, printed) = admin(&broker, &["migrate", "orders", "--schema", "wider.json", "--sort-by", ""]);
     assert_eq!((code, order(&broker)), (0, serde_json::json!([])), "{printed}");
 
     std::fs::write(broker.directory.path().join("streamcast.toml"), format!("[registry]\n{stream}{wide}"))
@@ -553,14 +517,11 @@ fn migration_without_sort_by_keeps_the_sort_order() {
     broker.restart();
     let widest = wider.replace(r#","note""#, r#","more":{"type":["string","null"]},"note""#);
     std::fs::write(broker.directory.path().join("widest.json"), widest).expect("a file");
-    for command in [
-        &["create", "declared", "--schema", "wider.json", "--open-existing"][..],
-        &["stop", "declared"],
-        &["migrate", "declared", "--schema", "widest.json"],
-    ] {
-        let (code, printed) = remote(&broker, command);
-        assert_eq!(code, 0, "{command:?}: {printed}");
-    }
+    let schema: Value = serde_json::from_str(wider).expect("JSON");
+    control(&broker, "declared", 0, &serde_json::json!({"schema": schema, "storage_profile": "local"}));
+    control(&broker, "declared/desired", 1, &serde_json::json!({"state": "serving"}));
+    let (code, printed) = admin(&broker, &["migrate", "declared", "--schema", "widest.json"]);
+    assert_eq!(code, 0, "{printed}");
     broker.child.kill().expect("killed");
     broker.child.wait().expect("ended");
     let output =

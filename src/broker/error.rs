@@ -174,6 +174,20 @@ pub enum BrokerError {
         /// Name of the stream that is not being served.
         name: String,
     },
+    /// Another operation holds the lock on the stream's name.
+    #[error("another operation on stream {name:?} is in progress")]
+    #[diagnostic(code(stream_busy), help("Retry when it has finished."))]
+    Busy {
+        /// Name of the stream.
+        name: String,
+    },
+    /// A deleted stream's data cannot be removed from a database's WAL while a read transaction is open.
+    #[error("another process is reading {database}")]
+    #[diagnostic(code(purge_blocked), help("Stop the process that has the file open."))]
+    PurgeBlocked {
+        /// File name of the database.
+        database: &'static str,
+    },
     /// Error: the journal writer thread has stopped or did not respond in time.
     #[error("the journal writer does not respond")]
     #[diagnostic(code(writer_unresponsive), help("Find the cause in the log, then restart the broker."))]
@@ -305,10 +319,7 @@ pub(super) enum UnusableSettingError {
     #[diagnostic(code(migration_guarded), help("Keep the current schema and sort order, or remove the guard."))]
     MigrationGuarded { name: String },
     #[error("cannot migrate stream {name:?} at startup: it is declared through the control API")]
-    #[diagnostic(
-        code(migration_needs_registry),
-        help("Start with [registry] and use `streamcast-uring remote migrate`.")
-    )]
+    #[diagnostic(code(migration_needs_registry), help("Remove `migrate = true`, and use `streamcast-uring migrate`."))]
     MigrationNeedsRegistry { name: String },
 }
 

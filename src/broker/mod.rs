@@ -1,5 +1,6 @@
 //! The broker: wires the journal, lake, shards and HTTP server together, and starts and stops them in order.
 
+mod admin;
 mod commit_dispatch;
 mod connections;
 mod disk_guard;
@@ -12,12 +13,12 @@ mod security;
 mod server;
 mod stream;
 
+pub(crate) use admin::*;
 pub use error::BrokerError;
 pub(crate) use host::directories::nearest_directory;
 pub(crate) use host::limits::{check_thread_limit, locked_bytes_needed};
 pub(crate) use host::signals::{ignore_sigxfsz, is_sighup_ignored, with_signals_blocked};
 pub(crate) use preflight::{check_config, config_warnings};
 pub use server::Broker;
-pub(crate) use server::{announce, serve};
-pub(crate) use stream::cleanup::vacate_name_offline;
+pub(crate) use server::{ConfigLoader, announce, serve};
 pub(crate) use stream::lake_setup::{accept_loss, open_data_root, store_config};

@@ -1,18 +1,15 @@
 //! Authentication and TLS setup from the configuration, and the SIGHUP reload of policy, keys and certificates.
 
 use std::net::{SocketAddr, TcpStream};
-use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-use std::thread::JoinHandle;
 
 use streamcast_auth::{AuthPolicyPaths, Authenticator};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_session::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, RustlsRecordLayer, TlsFiles};
 use streamcast_shards::TlsMode;
-use streamcast_sys::{BrokerTelemetry, PanicMonitor};
+use streamcast_sys::PanicMonitor;
 
 use super::error::BrokerError;
-use crate::config::{BrokerConfig, ConfigFile, KernelTlsMode};
+use crate::config::{BrokerConfig, KernelTlsMode};
 
 /// Builds the authenticator for `config`. With a registry but no policy, only loopback clients may use the control API.
 /// Credential-checking threads call `init_thread` when they start.
@@ -92,48 +89,9 @@ pub(crate) fn tls_mode(
     }
 }
 
-/// Whether SIGHUP has a policy or certificates to reload.
-pub(crate) fn can_reload(authenticator: &Authenticator, certificates: &Option<ReloadableTlsConfig>) -> bool {
-    authenticator.has_policy() || certificates.is_some()
-}
-
-/// Reloads on a new thread, so that a hung file system cannot block the caller. Reloads inline if no thread can be
-/// spawned.
-pub(crate) fn spawn_reload(
-    authenticator: &Authenticator,
-    certificates: &Option<ReloadableTlsConfig>,
-    telemetry: &Arc<BrokerTelemetry>,
-    file: Option<ConfigFile>,
-    init_thread: impl FnOnce() + Send + 'static,
-) -> Option<JoinHandle<()>> {
-    let handles = (authenticator.clone(), certificates.clone(), Arc::clone(telemetry));
-    let spawned = std::thread::Builder::new().name("reload".to_owned()).spawn(move || {
-        init_thread();
-        reload(&handles.0, &handles.1, &handles.2);
-        // Check whether the configuration file was edited only after the credentials are reloaded, so that a hung read
-        // of that file cannot delay the reload.
-        if let Some(file) = &file {
-            warn_if_config_changed(file);
-        }
-    });
-    spawned.inspect_err(|_| reload(authenticator, certificates, telemetry)).ok()
-}
-
-/// Warns if the configuration file was edited: SIGHUP does not apply it, which an operator might assume.
-fn warn_if_config_changed(file: &ConfigFile) {
-    if file.has_changed() {
-        tracing::warn!(
-            file = %file.path().display(),
-            "the configuration file has changed; SIGHUP does not apply it, a restart does"
-        );
-    }
-}
-
 /// Reloads the policy and the certificates. A file that fails to load leaves its previous version in effect.
-fn reload(authenticator: &Authenticator, certificates: &Option<ReloadableTlsConfig>, telemetry: &BrokerTelemetry) {
-    // Mark the credential reload as unfinished before it begins, so that a reload that hangs shows up in the broker's
-    // telemetry.
-    telemetry.is_reload_unfinished.store(true, Relaxed);
+/// Returns whether all were loaded.
+pub(crate) fn reload(authenticator: &Authenticator, certificates: &Option<ReloadableTlsConfig>) -> bool {
     let policy = authenticator.reload();
     match &policy {
         Ok(()) if authenticator.has_policy() => tracing::info!(target: "audit", "policy reloaded"),
@@ -143,12 +101,12 @@ fn reload(authenticator: &Authenticator, certificates: &Option<ReloadableTlsConf
         }
     }
     let certificates = certificates.as_ref().map(ReloadableTlsConfig::reload);
-    telemetry.is_reload_unfinished.store(policy.is_err() || matches!(certificates, Some(Err(_))), Relaxed);
-    match certificates {
+    match &certificates {
         None => {}
         Some(Ok(())) => tracing::info!(target: "audit", "certificates reloaded"),
         Some(Err(error)) => {
             tracing::error!(target: "audit", error = %error.coded(), help = error.help_text(), "cannot reload the certificates; the previous ones stay in effect");
         }
     }
+    policy.is_ok() && !matches!(certificates, Some(Err(_)))
 }

@@ -5,6 +5,7 @@
 
 mod http_setup;
 mod main_loop;
+mod reload;
 mod shutdown;
 #[cfg(test)]
 mod tests;
@@ -17,8 +18,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
 use streamcast_api::{
-    BrokerStreamManager, CommitWaiters, HTTP_SHARD_ID, HttpBatchApiBackend, HttpServerHandle, REGISTRY_FILE,
-    StreamRegistry, is_internal_stream,
+    ADMIN_SOCKET_FILE, AdminSocketPath, BrokerStreamManager, CommitWaiters, HTTP_SHARD_ID, HttpBatchApiBackend,
+    HttpServerHandle, REGISTRY_FILE, StreamRegistry, is_internal_stream,
 };
 use streamcast_auth::Authenticator;
 use streamcast_journal::{JournalSettings, JournalWriter, ReaderPool, StreamAdminMetadataSnapshot, open_journal};
@@ -39,6 +40,8 @@ use streamcast_sys::{
 
 use self::http_setup::{handoff, start_http};
 pub(crate) use self::main_loop::{announce, serve};
+pub(crate) use self::reload::ConfigLoader;
+use super::admin::{BrokerAdmin, client_url};
 use super::commit_dispatch::CommitToShardsDispatcher;
 use super::disk_guard::DiskGuard;
 use super::error::BrokerError;
@@ -82,6 +85,7 @@ pub struct Broker {
     certificates: Option<ReloadableTlsConfig>,
     stop_timeout: Duration,
     watchdog: DataRootWatchdog,
+    admin_socket: Option<AdminSocketPath>,
     _disk_guard: DiskGuard,
 }
 
@@ -198,8 +202,12 @@ impl Broker {
             StreamAdminMetadataSnapshot { unserved, ..recorded },
             config.memory.max_http_bytes() as usize,
         ));
+        let url = client_url(sockets.addresses[0], certificates.is_some());
+        let admin = BrokerAdmin { manager: Arc::clone(&streams), batches, url };
         let http =
-            start_http(config, &registry, &telemetry, &plan, &peers, (&authenticator, &certificates, ktls), batches)?;
+            start_http(config, &registry, &telemetry, &plan, &peers, (&authenticator, &certificates, ktls), admin)?;
+        // Bind the socket before clients can connect, so that a command that follows them waits instead of failing.
+        let admin_socket = AdminSocketPath::open(&root).and_then(|socket| Ok((socket.bind()?, socket)));
         let databases: &[&str] = if registry.is_managed() { &[CATALOG_FILE, REGISTRY_FILE] } else { &[CATALOG_FILE] };
         let mut broker = Self {
             addresses: sockets.addresses.clone(),
@@ -217,6 +225,7 @@ impl Broker {
             lake,
             certificates,
             stop_timeout: config.stop_timeout,
+            admin_socket: None,
             _disk_guard: disk_guard,
             watchdog: DataRootWatchdog::new(&path, databases),
         };
@@ -229,11 +238,17 @@ impl Broker {
             let live = NonDurableRowBatch { stream: console, origin: LIVE_ORIGIN_NONE, rows, ts_us: now_us() };
             console_inbox.send(ShardCommand::App(SessionInboxMessage::Live(live)), 0);
         });
+        match admin_socket.and_then(|(listener, socket)| broker.http.listen_for_admin(listener).map(|()| socket)) {
+            Ok(socket) => broker.admin_socket = Some(socket),
+            Err(error) => tracing::warn!(%error, "cannot create {ADMIN_SOCKET_FILE}; stream commands need --url"),
+        }
         broker.http.set_ready();
         let address = broker.address();
         let streams = broker.telemetry.streams().iter().filter(|stream| !is_internal_stream(&stream.name)).count();
         if streams == 0 {
-            tracing::warn!("no streams yet; declare them in the configuration file (see --print-config) or over HTTP");
+            tracing::warn!(
+                "no streams yet; add one with `create`, in the configuration file (see --print-config) or over HTTP"
+            );
         }
         tracing::info!(%address, streams, root = %config.root.display(), "serving");
         Ok(broker)

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::commands::{
-    accept_loss, create, demo, doctor, flush, ingest, keys, maintain, migrate, publish, remote, restore, retain,
-    retire, schema, serve, show, streams, subscribe, undeclare,
+    accept_loss, create, delete, demo, doctor, flush, ingest, keys, maintain, migrate, publish, restore, retain,
+    retire, schema, serve, show, streams, subscribe,
 };
 use super::help::{examples_and_exit_codes, with_grouped_commands};
 use super::runtime::{exit_on_signals_as_pid_1, exit_on_thread_spawn_panic, silence_caught_decode_panics};
@@ -22,8 +22,8 @@ use super::runtime::{exit_on_signals_as_pid_1, exit_on_thread_spawn_panic, silen
         "demo",
         "create trades --schema trades.json",
         "serve",
-        "publish ws://127.0.0.1:8765/trades rows.ndjson",
-        "subscribe ws://127.0.0.1:8765/trades --offset earliest",
+        "publish trades rows.ndjson",
+        "subscribe trades --offset earliest",
         "help publish",
     ]),
     max_term_width = 120
@@ -51,13 +51,12 @@ enum CliCommand {
     Maintain(maintain::MaintainCommandArgs),
     Retire(retire::RetireStreamCommandArgs),
     Revive(retire::ReviveStreamCommandArgs),
-    Remote(remote::RemoteAdminCommandArgs),
+    Delete(delete::DeleteStreamCommandArgs),
     Keys(keys::ApiKeysCommandArgs),
     Doctor(doctor::DoctorCommandArgs),
     Schema(schema::SchemaCommandArgs),
     Restore(restore::RestoreCommandArgs),
     AcceptLoss(accept_loss::AcceptDataLossCommandArgs),
-    Undeclare(undeclare::UndeclareStreamCommandArgs),
 }
 
 /// The clap definition of the command line. Man pages, shell completions and the CLI reference are generated from it.
@@ -106,8 +105,7 @@ pub fn main() -> ExitCode {
         Some(CliCommand::Maintain(args)) => maintain::run(args),
         Some(CliCommand::Show(args)) => show::run(args),
         Some(CliCommand::Publish(args)) => publish::run(args),
-        Some(CliCommand::Remote(args)) => remote::run(args),
-        Some(CliCommand::Undeclare(args)) => undeclare::run(args),
+        Some(CliCommand::Delete(args)) => delete::run(args),
         Some(CliCommand::Subscribe(args)) => subscribe::run(args),
         Some(CliCommand::Doctor(args)) => doctor::run(args),
         Some(CliCommand::Schema(args)) => schema::run(args),

@@ -36,9 +36,22 @@ impl DataRootArgs {
         Ok(config)
     }
 
-    /// Loads the configuration, or returns `None` if `--root` was given without `--config`.
-    pub(crate) fn config_unless_root_only(&self) -> CliResult<Option<BrokerConfig>> {
-        (self.root.is_none() || self.config.is_some()).then(|| self.config()).transpose()
+    /// Like [`Self::config`], but `--root` without `--config` gives the default configuration.
+    pub(crate) fn config_unless_root_only(&self) -> CliResult<BrokerConfig> {
+        match (&self.root, &self.config) {
+            (Some(root), None) => Ok(BrokerConfig { root: root.clone(), ..BrokerConfig::default() }),
+            _ => self.config(),
+        }
+    }
+
+    /// The value of `--root`.
+    pub(crate) fn given_root(&self) -> Option<&Path> {
+        self.root.as_deref()
+    }
+
+    /// Whether `--root` or `--config` was given.
+    pub(crate) fn is_given(&self) -> bool {
+        self.root.is_some() || self.config.is_some()
     }
 
     /// Path of the data root. With `--root`, the configuration file is not read.

@@ -63,10 +63,6 @@ pub(crate) enum CliError {
     #[diagnostic(code(invalid_option))]
     InvalidPublisherId,
 
-    #[error("sort column `{column}` {reason}")]
-    #[diagnostic(code(invalid_option))]
-    InvalidSortColumn { column: String, reason: String },
-
     #[error("--refused names the input file")]
     #[diagnostic(code(invalid_option))]
     DeadLetterIsInput,
@@ -98,42 +94,18 @@ pub(crate) enum CliError {
     #[diagnostic(code(data_root_not_found), help("Name the data root with --root."))]
     DataRootNotFound(PathBuf),
 
-    #[error("stream {stream:?} is declared {source_name} {difference}")]
-    #[diagnostic(
-        code(create_conflicts_with_declaration),
-        help("Create the stream as declared, or under another name.")
-    )]
-    DeclaredDifferently { stream: String, source_name: &'static str, difference: String },
-
-    #[error("stream {0:?} is declared as not durable in the configuration")]
-    #[diagnostic(code(stream_configured_live_only), help("Set `durable = true` for the stream in the configuration."))]
-    ConfiguredLiveOnly(String),
-
-    #[error("stream {0:?} was permanently retired through the control API")]
-    #[diagnostic(
-        code(stream_retired_permanently),
-        help("The broker would retire the stream again. Declare a new one.")
-    )]
-    RetiredPermanently(String),
-
-    #[error("stream {0:?} is managed through the control API")]
-    #[diagnostic(
-        code(stream_managed_remotely),
-        help("Start the broker and use `streamcast-uring remote migrate` or `streamcast-uring remote retire`.")
-    )]
-    ManagedRemotely(String),
-
-    #[error("stream {0:?} is not declared through the control API")]
-    #[diagnostic(code(stream_not_declared))]
-    NotDeclared(String),
-
-    #[error("stream {0:?} has a history guard")]
-    #[diagnostic(
-        code(stream_has_history_guard),
-        help("Remove the stream from [registry.history_guards] in the configuration first.")
-    )]
-    HistoryGuarded(String),
-
+    #[error("cannot connect to the running broker through {}: {source}", path.display())]
+    #[diagnostic(code(admin_socket), help("Run the command as the broker's user or as root, or pass --url."))]
+    AdminSocket { path: PathBuf, source: io::Error },
+    #[error("{}: row {row} fails the stream's validator: {reason}", path.display())]
+    #[diagnostic(code(ingest_row_rejected), help("Correct or remove the row, or change the validator."))]
+    RowRejected { path: PathBuf, row: u64, reason: String },
+    #[error("not confirmed; nothing was changed")]
+    #[diagnostic(code(not_confirmed), help("Answer y, or pass --yes."))]
+    NotConfirmed,
+    #[error("cannot load rows into stream {stream:?}: it is {state}")]
+    #[diagnostic(code(stream_not_loadable), help("`ingest` needs a durable stream that the broker is serving."))]
+    NotLoadable { stream: String, state: crate::broker::StreamState },
     #[error("refusing to run the demo on {0}, because it has no authentication")]
     #[diagnostic(code(demo_insecure_listen), help("Listen on 127.0.0.1, or accept the risk with --insecure."))]
     InsecureDemo(SocketAddr),

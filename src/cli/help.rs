@@ -10,11 +10,11 @@ use super::exit::EXIT_CODES;
 pub const COMMAND_GROUPS: [(&str, &[&str]); 4] = [
     ("Serve, publish and subscribe", &["serve", "demo", "publish", "subscribe"]),
     (
-        "Manage streams while the broker is stopped",
-        &["create", "streams", "show", "ingest", "migrate", "retain", "flush", "maintain", "retire", "revive"],
+        "Manage streams, with or without a running broker",
+        &["create", "streams", "show", "ingest", "migrate", "retain", "flush", "retire", "revive", "delete"],
     ),
-    ("Manage a running broker", &["remote", "keys"]),
-    ("Diagnose and recover", &["doctor", "schema", "restore", "accept-loss", "undeclare"]),
+    ("Operate a broker", &["keys"]),
+    ("Diagnose and recover", &["doctor", "schema", "restore", "maintain", "accept-loss"]),
 ];
 
 /// Formats the `Examples:` section of a command's help. Each line holds the arguments after the program name.

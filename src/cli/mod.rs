@@ -1,5 +1,6 @@
 //! The command-line interface: argument parsing, one thin module per command, and shared exit codes.
 
+mod admin;
 mod app;
 mod commands;
 mod data_root;
@@ -11,6 +12,7 @@ mod options;
 mod print;
 mod progress;
 mod runtime;
+mod stream_url;
 mod time_format;
 
 pub use app::{command, main};

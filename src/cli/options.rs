@@ -27,21 +27,6 @@ pub(crate) struct CpuCoreArgs {
     pub background_cores: Option<String>,
 }
 
-/// The `--sort-by` option of the two `migrate` commands.
-#[derive(Debug, clap::Args)]
-pub(crate) struct SortOrderArgs {
-    /// Comma-separated sort columns of the new table; empty for none [default: unchanged]
-    #[arg(long, value_name = "COLUMNS", value_delimiter = ',')]
-    sort_by: Option<Vec<String>>,
-}
-
-impl SortOrderArgs {
-    /// The new sort columns, or `None` to keep the current sort order.
-    pub(crate) fn columns(self) -> Option<Vec<String>> {
-        self.sort_by.map(|columns| columns.into_iter().filter(|column| !column.is_empty()).collect())
-    }
-}
-
 /// Options that set the log level and format.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct LoggingArgs {
@@ -148,6 +133,13 @@ impl CpuCoreArgs {
 }
 
 impl LoggingArgs {
+    /// Starts logging for a command other than `serve`: warnings as text, unless the options say otherwise.
+    pub(crate) fn start_for_command(&self) -> CliResult {
+        let mut log = LoggingConfig { level: LogLevel::Warn, json: Some(false) };
+        self.clone().apply(&mut log);
+        start_logging(log)
+    }
+
     /// Overrides the configured log level and format with the options that were given.
     pub(crate) fn apply(self, log: &mut LoggingConfig) {
         log.level = self.log.unwrap_or(log.level);

@@ -66,6 +66,24 @@ pub struct BrokerConfig {
     pub streams: Vec<StreamConfig>,
 }
 
+impl BrokerConfig {
+    /// Names the settings in which `new` differs, other than the streams. A reload does not apply them.
+    pub(crate) fn keys_needing_restart(&self, new: &Self) -> Vec<&'static str> {
+        macro_rules! differing {
+            ($($field:ident),*) => {{
+                // The pattern makes the compiler check that the list is complete.
+                let Self { $($field,)* streams: _ } = self;
+                [$((*$field != new.$field).then_some(stringify!($field))),*].into_iter().flatten().collect()
+            }};
+        }
+        differing! {
+            listen, root, published, disk, cores, transport_max_bytes, keepalive, stats, group_rows, compression,
+            max_connections, memory, reader_threads, stop_timeout, insecure, auth, tls, log, registry, control_listen,
+            s3, lake
+        }
+    }
+}
+
 impl Default for BrokerConfig {
     fn default() -> Self {
         Self {

@@ -167,12 +167,6 @@ impl ConfigFile {
         &self.from_file
     }
 
-    /// Whether the configuration file on disk has changed since it was loaded. False for a pipe or an unreadable file.
-    #[must_use]
-    pub fn has_changed(&self) -> bool {
-        self.path.is_file() && file::read_text(&self.path).is_ok_and(|text| text != self.text)
-    }
-
     /// Adds the line and column of the offending configuration key to `error`. Returns `None` if the key's effective
     /// value in `merged` does not come from this file, for example if a command-line option overrides it.
     #[must_use]

@@ -126,7 +126,7 @@ class SignalsInNamespaces(CliTestCase):
     async def test_sigint_interrupts_a_command_running_as_pid_1(self):
         with socket.create_server(("127.0.0.1", 0)) as silent:
             silent.settimeout(TIMEOUT_S)
-            args = "remote", "--broker", f"http://127.0.0.1:{silent.getsockname()[1]}", "streams"
+            args = "streams", "--url", f"http://127.0.0.1:{silent.getsockname()[1]}"
             # The signal goes to the group; unshare waits for its child and passes the status on.
             command = await self.begin(*args, prefix=("unshare", "--pid", "--kill-child"), start_new_session=True)
             with (await asyncio.to_thread(silent.accept))[0]:

@@ -38,7 +38,7 @@ class MisbehavingServer(CliTestCase):
                 async with server(too_old, {"entries": entries, "cursor": "a", "head": head}) as at:
                     self.assertIn(reason, await self.command("subscribe", f"ws://{at}/r", "--offset", 1, "--limit", 2, "-q", code=3))
 
-    async def test_remote_rejects_malformed_control_api_responses(self):
+    async def test_stream_commands_reject_malformed_admin_api_responses(self):
         async def agree(reader, writer):
             head = await reader.readuntil(b"\r\n\r\n")
             await reader.readexactly(sum(map(int, re.findall(rb"content-length: (\d+)", head))))
@@ -47,11 +47,9 @@ class MisbehavingServer(CliTestCase):
 
         async with await asyncio.start_server(agree, "127.0.0.1") as listener:
             url = f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
-            for page, args, reason in ((b"{}", ["streams"], "no list of streams"),
-                                     (b"{}", ["stop", "r", "--wait", 0], "no operation id"),
-                                     (b'{"streams":[],"next_cursor":"a"}', ["streams"], "links to itself")):
-                with self.subTest(reason):
-                    self.assertIn(reason, await self.command("remote", "--broker", url, *args, code=3))
+            for page, reason in (b"<html>", "has no result"), (b'{"progress":null}\n', "has no result"), (b'{"result":{}}\n', "missing field"):
+                with self.subTest(page):
+                    self.assertIn(reason, await self.command("streams", "--url", url, code=3))
 
     async def test_sequence_number_or_offset_at_u64_max_is_rejected(self):
         async def boast(peer):

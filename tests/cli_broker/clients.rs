@@ -185,9 +185,13 @@ fn rows_beyond_the_replay_limit_are_fetched_over_http() {
 #[test]
 fn clients_wait_for_a_stopped_stream() {
     let broker = BrokerProcess::with("[registry]\n");
-    let schema = r#"{"type":"object","properties":{"id":{"type":"integer"}},"required":["id"]}"#;
-    fs::write(broker.directory.path().join("schema.json"), schema).expect("a file");
-    assert_eq!(remote(&broker, &["create", "orders", "--schema", "schema.json"]).0, 0);
+    let schema = serde_json::json!({"type": "object", "properties": {"id": {"type": "integer"}}, "required": ["id"]});
+    let declaration =
+        serde_json::json!({"schema": schema, "storage_profile": "local", "initialization": "create_if_absent"});
+    let set_state =
+        |revision, state| control(&broker, "orders/desired", revision, &serde_json::json!({"state": state}));
+    control(&broker, "orders", 0, &declaration);
+    set_state(1, "serving");
     let mut subscriber = broker.command("subscribe", "orders", &["--limit", "2"]).spawn().expect("the program runs");
     let mut publisher = broker.command("publish", "orders", &["--linger", "0"]).spawn().expect("the program runs");
     let (mut subscriber_messages, mut messages) = (notes(&mut subscriber), notes(&mut publisher));
@@ -196,11 +200,11 @@ fn clients_wait_for_a_stopped_stream() {
     wait_for(&mut subscriber_messages, "connected to orders");
     input.write_all(rows(1..=1).as_bytes()).expect("written");
     assert_eq!(id(&next_line(&mut out)), 1);
-    assert_eq!(remote(&broker, &["stop", "orders"]).0, 0);
+    set_state(2, "stopped");
     input.write_all(rows(2..=2).as_bytes()).expect("written");
     wait_for(&mut subscriber_messages, "no such stream");
     wait_for(&mut messages, "no such stream");
-    assert_eq!(remote(&broker, &["serve", "orders"]).0, 0);
+    set_state(3, "serving");
     assert_eq!(id(&next_line(&mut out)), 2);
     drop(input);
     assert_eq!(wait_for_exit(&mut publisher).code(), Some(0));

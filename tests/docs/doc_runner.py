@@ -196,10 +196,9 @@ class Terminal:
             "python": f'exec {shlex.quote(sys.executable)} "$@"',
             "jq": f'exec {shlex.quote(_jq())} "$@"',
             "node": f'exec {shlex.quote(_node())} "$@"',
-            # The broker and `remote` use the default port without naming it.
+            # The broker uses the default port without naming it.
             "streamcast-uring": f"""case "${{1:-serve}}" in
                 serve | -*) exec {binary} "$@" --listen 127.0.0.1:{self.port} ;;
-                remote) exec {binary} "$@" --broker http://127.0.0.1:{self.port} ;;
                 *) exec {binary} "$@" ;;
             esac""",
         }

@@ -249,7 +249,7 @@ class DeclaredStreams(CliTestCase):
             config = broker.home / "streamcast.toml"
             before = config.read_text()
             migrate = "migrate", "r", "--schema", schema_file(broker, WIDER)
-            self.assertRegex(await self.offline(broker, *migrate), "still declares .* with other columns; .* the next start fails")
+            self.assertRegex(await self.offline(broker, *migrate), "still declares .* with other columns; update it or remove")
             config.write_text(re.sub("(?m)^schema(_file)? = .*$", r"\g<0>\nmigrate = true", before))
             self.assertIn("the next start migrates the stream back", await self.offline(broker, *migrate))
             config.write_text(re.sub("(?m)^schema(_file)? = .*$", 'schema_file = "schema.json"', before))

@@ -104,7 +104,7 @@ class ThreadLimit(AsyncTestCase):
         for most, *args in (
             (1, "publish", "ws://localhost:1/r"),
             (2, "subscribe", "ws://localhost:1/r"),
-            (1, "remote", "--broker", "http://localhost:1", "streams"),
+            (1, "streams", "--url", "http://localhost:1"),
             (1, "show", "r", "--root", broker.root),
             (2, "flush", "r", "--root", broker.root),
         ):

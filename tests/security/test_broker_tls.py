@@ -326,12 +326,12 @@ class CliOverTls(TlsTestCase):
         output = await self.done("subscribe", f"wss://{user}localhost:{self.port}/r?offset=0", "--ca", self.cert, "--rows", "--limit", 2)
         self.assertEqual([json.loads(line)["id"] for line in output.splitlines()], [1, 2])
 
-    async def test_remote_manages_streams_over_tls(self):
+    async def test_stream_commands_work_over_tls(self):
         schema = self.broker.home / "schema.json"
         schema.write_text(json.dumps(A))
-        reach = ["--broker", f"https://ops:{PASSWORD}@localhost:{self.port}", "--ca", self.cert]
-        await self.done("remote", "create", "made", "--schema", schema, *reach)
-        self.assertIn("serving", await self.done("remote", "streams", *reach))
+        reach = ["--url", f"https://ops:{PASSWORD}@localhost:{self.port}", "--ca", self.cert]
+        await self.done("create", "made", "--schema", schema, *reach)
+        self.assertIn("made", await self.done("streams", *reach))
         await self.done("publish", f"wss://ops:{PASSWORD}@localhost:{self.port}/made", "--ca", self.cert, input=row(1))
 
     async def test_tls_and_credential_errors_are_explained_without_leaking_the_password(self):
@@ -344,7 +344,7 @@ class CliOverTls(TlsTestCase):
             (("subscribe", uri, "--ca", self.broker.home / "nope"), 4, "nope"),
             (("subscribe", uri.replace("wss:", "ws:"), "--ca", self.cert), 2, "wss://"),
             (("publish", f"wss://localhost:{self.port}/r", "--ca", self.cert), 3, "STREAMCAST_TOKEN"),
-            (("remote", "streams", "--broker", f"https://localhost:{self.port}"), 3, "--ca FILE"),
+            (("streams", "--url", f"https://localhost:{self.port}"), 3, "--ca FILE"),
         ]:
             done = await self.command(*args, input=row(9))
             self.assertEqual(done.returncode, status, (args, done.stderr))

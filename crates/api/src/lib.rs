@@ -5,6 +5,7 @@
 //! | HTTP server | [`start_http_server`], [`HttpServerHandle`] | the callbacks in [`HttpSettings`] |
 //! | Batch API (`/v1/streams`) | [`HttpBatchApiBackend`], [`CommitWaiters`] | [`BrokerStreamManager`] |
 //! | Control API (`/control/v1`) | [`StreamRegistry`] | [`StreamLifecycleController`] |
+//! | Admin API (`/v1/admin`) | [`AdminRequest`] | [`AdminService`] |
 //!
 //! The server runs on one thread with a single-threaded tokio runtime. It does not own the broker's main listener:
 //! shards accept all connections and pass those that speak plain HTTP to [`HttpServerHandle::adopt`]. The routes are
@@ -21,7 +22,7 @@
 //! # Dependencies
 //!
 //! This crate may use `streamcast-session`, `-journal`, `-table`, `-auth`, `-shards`, `-proto` and `-sys`. It must not
-//! depend on `streamcast-lake` or the broker, and reaches both only through the two traits above.
+//! depend on `streamcast-lake` or the broker, and reaches both only through the traits above.
 //!
 //! # Example
 //!
@@ -55,10 +56,15 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "the rules in clippy.toml are for production code"))]
 
+mod admin;
 mod batches;
 mod http;
 mod registry;
 
+pub use admin::{
+    ADMIN_SOCKET_FILE, AdminCall, AdminError, AdminErrorKind, AdminRequest, AdminService, AdminSocketPath,
+    CreateStreamArgs, RestoreStreamArgs, RetentionArgs,
+};
 pub use batches::{
     BatchApiError, BrokerStreamManager, CommitEvent, CommitWaiters, FollowerRegistry, HTTP_SHARD_ID,
     HttpBatchApiBackend, NewStreamValidator, RetentionLimitsChange, RetentionStatus, StreamCreationOutcome,

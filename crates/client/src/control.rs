@@ -1,5 +1,7 @@
 //! HTTP client for the broker's control API (docs/reference/http-api.md#control-api), also used to read pages of rows.
 
+pub(crate) mod admin;
+
 use std::error::Error;
 use std::io;
 use std::sync::Arc;
@@ -8,7 +10,7 @@ use std::time::Duration;
 
 use backon::{ConstantBuilder, Retryable as _};
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
-use reqwest::{Method, RequestBuilder};
+use reqwest::{ClientBuilder, Method, RequestBuilder};
 use rustls::RootCertStore;
 use serde_json::Value;
 use streamcast_proto::json;
@@ -81,7 +83,7 @@ impl ControlApiResponse {
     }
 }
 
-/// Client for a broker's HTTP control API. Clones share one keep-alive connection.
+/// Client for a broker's HTTP control and admin APIs. Clones share one keep-alive connection.
 ///
 /// The client connects directly: it ignores proxy environment variables and does not follow redirects.
 #[derive(Debug, Clone)]
@@ -105,6 +107,10 @@ impl ControlApiClient {
 
     /// Creates a client for the broker that serves the stream at `address`.
     pub(crate) fn for_address(address: StreamAddress, trust: &TlsTrustStore) -> Result<Self, ClientError> {
+        Self::build(reqwest::Client::builder(), address, trust)
+    }
+
+    fn build(builder: ClientBuilder, address: StreamAddress, trust: &TlsTrustStore) -> Result<Self, ClientError> {
         let tls_error = |reason| ClientError::Tls { authority: address.authority(), reason };
         // reqwest needs a TLS configuration even for plain HTTP. Give it an empty one there, to avoid loading the
         // system's root certificates.
@@ -113,7 +119,7 @@ impl ControlApiClient {
         } else {
             tls::client_config(RootCertStore::empty())
         };
-        let http = reqwest::Client::builder()
+        let http = builder
             .tls_backend_preconfigured(tls.map_err(|error| tls_error(error.into()))?)
             .http1_only()
             .no_proxy()

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rusqlite::Connection;
-use streamcast_proto::{DurableStreamSpec, JournalStreamMetadata, check_durable_name};
+use streamcast_proto::{DurableStreamSpec, JournalStreamMetadata};
 use streamcast_sys::{BrokerTelemetry, ShardWriterYieldFlags, StreamCounters};
 
 use super::error::JournalError;
@@ -181,15 +181,6 @@ impl Journal {
     fn take_receipt_counter(&mut self) -> Result<IdempotencyReceiptCounter, JournalError> {
         let counter = self.receipts.take().map_or_else(|| IdempotencyReceiptCounter::new(&self.connection), Ok);
         counter.map_err(self.view().sql_error("count the receipts"))
-    }
-
-    /// Validates a declaration without recording it.
-    ///
-    /// # Errors
-    /// Fails if [`Journal::declare`] would reject the name or the declaration.
-    pub fn check(&self, spec: &DurableStreamSpec) -> Result<(), JournalError> {
-        check_durable_name(&spec.name)?;
-        self.record(&spec.name).map_or(Ok(()), |recorded| stream_records::check_declaration(spec, recorded))
     }
 
     /// Creates the stream, or returns its record if it already exists.

@@ -10,9 +10,9 @@
 //!   replays of rows that have left the journal.
 //! - [`ParquetFileCatalog`] (`lake.db`) records each log's Parquet files and its sealed and published offsets.
 //! - [`StreamMetadata`] lists a stream's logs for readers. [`ensure_metadata`] creates it; [`MetadataStore`] reads it.
-//! - [`migrate_stream`], [`retire_stream`] and [`set_retention`] are lifecycle operations for a running broker.
-//!   [`OfflineDataRoot`] offers them, plus restore and bulk load, on a data root that no broker is serving.
 //! - [`write_backup`], [`verify_backup`] and [`BackupRestore`] handle self-contained backups.
+//! - [`DataRoot`] offers the lifecycle operations, such as migrate, retire and restore. [`OfflineDataRoot`] opens a data
+//!   root that no broker is serving.
 //!
 //! # Invariants
 //!
@@ -80,13 +80,13 @@ pub use catalog::{
     CATALOG_FILE, CatalogError, LogFileListView, LogId, ParquetFileCatalog, ParquetFileEntry, ParquetFileOrigin,
 };
 pub use lifecycle::{
-    BulkLoadError, BulkLoadProgress, BulkLoadRequest, CommittedBulkLoadRange, DataLossReport, DataRootStorageHandles,
-    DeclaredTableLayout, JournalToTableFlusher, LifecycleError, LogFileTotals, LogStatusReport, MigrationOutcome,
-    OfflineDataRoot, OfflineStreamSettings, PublishedTableSummary, RestoreOptions, RestoreOutcome, RetentionOutcome,
-    SchemaMigrationStatus, StreamDeletionRequest, StreamFlusher, StreamLifecycleDependencies, StreamStatusReport,
-    check_migration, check_stream_deletable, check_stream_directory_owner, delete_published_data, evict_finished_logs,
-    is_journal_behind, migrate_stream, reconcile_journal_for_serving, reconcile_stream, reconcile_with_catalog,
-    register_unserved_stream, retire_stream, set_retention,
+    BulkLoadError, BulkLoadProgress, BulkLoadRequest, CommittedBulkLoadRange, DataLossReport, DataRoot,
+    DataRootStorageHandles, DeclaredTableLayout, JournalToTableFlusher, LifecycleError, LogFileTotals, LogStatusReport,
+    MigrationOutcome, OfflineDataRoot, OfflineStreamSettings, PublishedTableSummary, RestoreOptions, RestoreOutcome,
+    RetentionOutcome, SchemaMigrationStatus, StreamDeletionRequest, StreamFlusher, StreamLifecycleDependencies,
+    StreamStatusReport, check_migration, check_stream_deletable, check_stream_directory_owner, delete_published_data,
+    evict_finished_logs, is_journal_behind, migrate_stream, reconcile_journal_for_serving, reconcile_stream,
+    reconcile_with_catalog, register_unserved_stream, retire_stream, set_retention,
 };
 pub use maintenance::{
     FlushOutcome, MaintenanceError, MaintenanceRuntimeSettings, MaintenanceSettings, StreamMaintenanceParams,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 /// By shell convention, a process killed by signal N exits with 128 + N.
 const SIGNAL_EXIT_BASE: i32 = 128;
 
-/// Name of the signal that makes the broker reload its access policy and TLS certificates.
+/// Name of the signal that makes the broker reload its configuration, access policy and TLS certificates.
 pub(crate) const RELOAD: &str = "SIGHUP";
 
 /// Signals within this time of the first count as one: `timeout` and some shells signal both the process and its group.

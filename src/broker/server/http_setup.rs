@@ -5,15 +5,14 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use streamcast_api::{
-    HttpBatchApiBackend, HttpServerHandle, HttpSettings, HttpUpgradeRequest, StreamRegistry, start_http_server,
-};
+use streamcast_api::{HttpServerHandle, HttpSettings, HttpUpgradeRequest, StreamRegistry, start_http_server};
 use streamcast_auth::{AuthAction, Authenticator};
 use streamcast_session::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, SessionInboxMessage, attach_grant};
 use streamcast_shards::{HttpHandoffCallback, ShardCommand, ShardHandle, UpgradeRequest, choose_shard};
 use streamcast_sys::{BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment};
 
 use super::enter_background;
+use crate::broker::admin::BrokerAdmin;
 use crate::broker::error::BrokerError;
 use crate::broker::host::limits;
 use crate::broker::security;
@@ -31,7 +30,7 @@ pub(super) fn start_http(
     plan: &ThreadCpuAssignment,
     peers: &[ShardHandle<SessionInboxMessage>],
     (authenticator, certificates, ktls): (&Authenticator, &Option<ReloadableTlsConfig>, Option<KernelTls>),
-    batches: Arc<HttpBatchApiBackend>,
+    admin: BrokerAdmin,
 ) -> Result<HttpServerHandle, BrokerError> {
     let counts: Vec<_> = peers.iter().map(|peer| Arc::clone(&peer.connections)).collect();
     let max_connections = limits::max_connections(config, peers.len()) + CONTROL_WEBSOCKETS;
@@ -65,7 +64,8 @@ pub(super) fn start_http(
         stats_path: config.stats.path().map(str::to_owned),
         registry: registry.clone(),
         has_control_listener: config.control_listen.is_some(),
-        batches: Some(batches),
+        batches: Some(Arc::clone(&admin.batches)),
+        admin: Some(Arc::new(admin)),
         authenticator: authenticator.clone(),
         certificates: certificates.clone(),
         compression: config.compression,

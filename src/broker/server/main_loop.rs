@@ -1,4 +1,4 @@
-//! The main loop of the `serve` command: waits for signals, reloads credentials and monitors the broker's health.
+//! The main loop of the `serve` command: waits for signals, starts reloads and monitors the broker's health.
 
 use std::io::Write as _;
 use std::sync::atomic::AtomicBool;
@@ -8,13 +8,12 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use sd_notify::NotifyState;
-use streamcast_sys::BackgroundNiceLevel;
 
-use super::{Broker, enter_background};
+use super::Broker;
+use super::reload::{ConfigLoader, Reloader};
 use crate::broker::error::BrokerError;
 use crate::broker::host::{notify, signals};
-use crate::broker::security;
-use crate::config::{BrokerConfig, ConfigFile};
+use crate::config::BrokerConfig;
 
 /// Interval at which a serving broker checks its threads and its data root.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -28,12 +27,11 @@ pub(crate) fn announce(text: &str) {
 
 /// Runs a broker until SIGTERM or SIGINT.
 ///
-/// SIGHUP reloads the policy and certificates, and warns if the configuration `file` has changed. With nothing to
-/// reload, SIGHUP stops the broker, except under `nohup`.
+/// SIGHUP reloads the policy, the certificates, and the configuration that `load_config` returns.
 ///
 /// # Errors
 /// Fails if the broker cannot start, loses its data root or an essential thread, or cannot stop gracefully.
-pub(crate) fn serve(config: &BrokerConfig, file: Option<&ConfigFile>) -> Result<(), BrokerError> {
+pub(crate) fn serve(config: &BrokerConfig, load_config: ConfigLoader) -> Result<(), BrokerError> {
     let is_serving = Arc::new(AtomicBool::new(false));
     let signals = signals::listen(&is_serving).map_err(BrokerError::ThreadSpawn)?;
     let mut broker = Broker::start(config)?;
@@ -43,31 +41,17 @@ pub(crate) fn serve(config: &BrokerConfig, file: Option<&ConfigFile>) -> Result<
     let control = broker.control_address().map(|address| format!("control API on {scheme}://{address}\n"));
     announce(&lines.chain(control).collect::<String>());
     notify::notify(NotifyState::Ready);
+    let reloader = Reloader::new(&broker, config, load_config);
     let (mut is_reload_due, mut reloading) = (false, None::<JoinHandle<()>>);
     while broker.failed_component().is_none() {
         broker = broker.check_data_root().inspect_err(|_| notify::notify(NotifyState::Stopping))?;
         // A reload may be slow. Requests that arrive meanwhile are coalesced into one more reload, and shutdown waits
         // for none.
         if is_reload_due && reloading.as_ref().is_none_or(JoinHandle::is_finished) {
-            let plan = broker.plan.clone();
-            let init_thread = move || enter_background(&plan, BackgroundNiceLevel::Maintenance);
-            let file = file.cloned();
-            (is_reload_due, reloading) = (
-                false,
-                security::spawn_reload(
-                    &broker.authenticator,
-                    &broker.certificates,
-                    &broker.telemetry,
-                    file,
-                    init_thread,
-                ),
-            );
+            (is_reload_due, reloading) = (false, reloader.spawn());
         }
         match signals.recv_timeout(HEALTH_CHECK_INTERVAL) {
-            Ok(signals::RELOAD) if security::can_reload(&broker.authenticator, &broker.certificates) => {
-                is_reload_due = true
-            }
-            Ok(signals::RELOAD) if signals::is_sighup_ignored() => {}
+            Ok(signals::RELOAD) => is_reload_due = true,
             Ok(signal) => {
                 tracing::info!(signal, "stopping");
                 break;

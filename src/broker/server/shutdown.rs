@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use streamcast_api::{REGISTRY_FILE, StreamRegistry};
+use streamcast_api::{AdminSocketPath, REGISTRY_FILE, StreamRegistry};
 use streamcast_lake::{CATALOG_FILE, TableMaintenanceService, UnflushedStream};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_session::SessionInboxMessage;
@@ -33,6 +33,12 @@ impl Broker {
         let panicked = self.telemetry.panic_monitor.panicked_component();
         self.http.set_draining();
         self.registry.begin_close();
+        // A socket that cannot be removed refuses connections, and the next start replaces it.
+        let _ = self.admin_socket.as_ref().map(AdminSocketPath::remove);
+        // Let admin operations end before connections are closed, because they serve their stream again at their end.
+        if !self.streams.end_operations(self.stop_timeout / 4) {
+            tracing::warn!("an admin operation is unfinished; run its command again");
+        }
         let closed: Vec<_> = self.peers.iter().map(close_listener).collect();
         for done in closed {
             // Wait until the shard has closed its listening socket, which it signals by dropping the channel's sender.

@@ -10,26 +10,17 @@ use streamcast_api::{
     BatchApiError, BrokerStreamManager, NewStreamValidator, RetentionLimitsChange, RetentionStatus,
     StreamCreationOutcome, StreamRegistryRecord,
 };
-use streamcast_journal::{Command, DeletedStream, JournalAccess as _, JournalError};
-use streamcast_lake::{
-    LifecycleError, MaintenanceError, MetadataError, RetentionUpdate, StreamDeletionRequest, check_stream_deletable,
-    delete_published_data, set_retention,
-};
-use streamcast_proto::{CompiledFilter, DiagnosticDisplayExt as _, JournalStreamMetadata};
+use streamcast_journal::{DeletedStream, JournalError};
+use streamcast_lake::{LifecycleError, MaintenanceError, MetadataError, RetentionUpdate, check_stream_deletable};
+use streamcast_proto::{CompiledFilter, DiagnosticDisplayExt as _};
 use streamcast_session::{ServedStream, ServedStreamsSnapshot};
-use streamcast_sys::now_us;
 use streamcast_table::TableError;
 
-use super::manager::{StreamManager, wait_for_disconnect};
+use super::manager::StreamManager;
 use super::name_locks::StreamNameLockGuard;
-use super::validate::with_stored_schema;
-use super::{build, cleanup, lake_setup};
+use super::{cleanup, lake_setup};
 use crate::broker::error::BrokerError;
 use crate::config::StreamConfig;
-
-/// Time that publishers of a stream being deleted get to receive their pending replies. Frames still in flight
-/// afterwards are rejected; the rows are about to be deleted anyway.
-const DELETE_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Maximum wait for another operation on the same stream name, which may be blocked on an object store. The waiting
 /// request occupies one of a few blocking threads.
@@ -64,7 +55,7 @@ impl BrokerStreamManager for StreamManager {
         // A name declared through the control API is taken even while its stream is not served. Errors from reading the
         // declarations are ignored: they block only irreversible operations, and creating a stream is reversible.
         let is_declared =
-            self.is_managed(name) || matches!(lake_setup::ignored_declaration(self.config(), name), Ok(Some(_)));
+            self.is_managed(name) || matches!(lake_setup::ignored_declaration(&self.config(), name), Ok(Some(_)));
         let is_held = self.table().is_reserved(name) && !self.unfinished().contains_key(name);
         if is_declared || self.table().find(name).is_some() || is_held {
             return Err(taken());
@@ -125,7 +116,7 @@ impl BrokerStreamManager for StreamManager {
                 409,
                 "stream_is_configured",
                 format!(
-                    "stream {name:?} is declared in the configuration; remove it there and restart the broker first"
+                    "stream {name:?} is declared in the configuration; remove it there and reload the broker first"
                 ),
             ));
         }
@@ -136,12 +127,12 @@ impl BrokerStreamManager for StreamManager {
                 format!("stream {name:?} has a history guard in the configuration"),
             ));
         }
-        let (Some(journal_id), Some(stream_id)) = (stream.journal_id, stream.stream_id.clone()) else {
+        let (Some(journal_id), Some(stream_id)) = (stream.journal_id, &stream.stream_id) else {
             return Err(BatchApiError::new(409, "stream_not_durable", "the stream has no log"));
         };
         let _name_lock = self.lock_served_stream(stream)?;
         let is_bound = |record: StreamRegistryRecord| record.stream_id == stream.stream_id;
-        let ignored_declaration = lake_setup::ignored_declaration(self.config(), name)
+        let ignored_declaration = lake_setup::ignored_declaration(&self.config(), name)
             .map_err(|error| change_failed(&BrokerError::from(error)))?;
         if self.is_managed(name) || ignored_declaration.is_some_and(is_bound) {
             // Refuse to delete a stream that is declared through the control API: the declaration would point at a
@@ -149,10 +140,7 @@ impl BrokerStreamManager for StreamManager {
             return Err(BatchApiError::new(
                 409,
                 "stream_is_declared",
-                format!(
-                    "stream {name:?} is declared through the control API; to delete it, stop the broker and \
-                     `undeclare` it first"
-                ),
+                format!("stream {name:?} is declared through the control API; delete it with the `delete` command"),
             ));
         }
         self.lake().block_on(check_stream_deletable(self.lake().store(), self.root(), name)).map_err(|error| {
@@ -168,33 +156,8 @@ impl BrokerStreamManager for StreamManager {
             );
             BatchApiError::new(409, "stream_is_taken_over", message)
         })?;
-        // Reserve the stream's name, so that clients see "unavailable" instead of "unknown stream" until the deletion
-        // is committed or the stream is served again.
-        self.hold(std::slice::from_ref(name));
-        // Disconnect the WebSocket clients of the stream being deleted. Long-polling HTTP readers are woken by the
-        // caller, once the deletion's outcome is committed.
-        self.disconnect_clients(stream);
-        wait_for_disconnect(stream, DELETE_DRAIN_TIMEOUT);
-        let deleted =
-            DeletedStream { stream_id, stream: journal_id, name: name.clone(), deleted_us: now_us(), purged_us: None };
-        let permit = self.admin_permit();
-        let outcome = self.journal().apply(Command::DeleteStream(deleted.clone())).map_err(BrokerError::from);
-        drop(permit);
-        if outcome.is_ok() {
-            // Remove the deleted stream from the statistics and free its name first, because stopping its file
-            // maintenance may take seconds.
-            self.remove_from_telemetry(stream);
-            self.release(name);
-            recorded(&deleted);
-        }
-        self.release_resources(stream);
-        outcome.map_err(|error| change_failed(&error))?;
-        tracing::info!(stream = name, "stream deleted");
-        // The stream's deletion is already committed, so a failure to move its files to the trash is only logged.
-        // Creating a stream of the same name retries the move.
-        if let Err(error) = self.vacate_name(name) {
-            tracing::warn!(error = %error.coded(), stream = name, "cannot move the files of a deleted stream to the trash");
-        }
+        let deleted = cleanup::tombstone(journal_id, stream_id, name);
+        self.delete_locked(&deleted, || recorded(&deleted)).map_err(|error| change_failed(&error))?;
         Ok(deleted)
     }
 
@@ -205,14 +168,10 @@ impl BrokerStreamManager for StreamManager {
         if self.is_managed(name) {
             return Ok(());
         }
-        let Some(record) = self.record(name).map_err(|error| change_failed(&error))? else {
-            self.release(name);
-            return Ok(());
-        };
         // After a rejected deletion the stream may still be served; restart it only if it is not. The caller logs a
         // failed restart.
         if self.find(name).is_none() {
-            self.start_recorded(record).map_err(|error| unavailable(&error))?;
+            self.start_declared(name).map_err(|error| unavailable(&error))?;
         }
         self.unfinished().remove(name);
         Ok(())
@@ -282,15 +241,7 @@ impl BrokerStreamManager for StreamManager {
             self.check_unguarded(&stream.name)?;
         }
         let _name_lock = self.lock_served_stream(stream)?;
-        self.lake().check_before_metadata_write(&stream.name).map_err(|error| unavailable(&error))?;
-        let metadata_store = self.lake().storage().metadata_store(&stream.name);
-        let outcome = self.lake().block_on(set_retention(&metadata_store, &stream.name, update));
-        match stream.journal_id {
-            Some(journal_id) if outcome.is_ok() => self.lake().schedule_retention(journal_id),
-            Some(journal_id) => self.lake().mark_metadata_dirty(journal_id),
-            None => {}
-        }
-        outcome.map_err(|error| {
+        self.data_root(&stream.name).retain(&stream.name, update).map_err(|error| {
             tracing::error!(error = %error.coded(), help = error.help_text(), "cannot set the retention");
             BatchApiError::unavailable(format!(
                 "{}; the retention may have been applied anyway, so read it back or set it again",
@@ -300,47 +251,13 @@ impl BrokerStreamManager for StreamManager {
     }
 
     fn remove_storage(&self, deleted: &DeletedStream) -> Result<(), BatchApiError> {
-        let name_lock = self.lock_name_for_request(&deleted.name)?;
-        let (deletions, is_recorded) = self.name_history(&deleted.name).map_err(|error| change_failed(&error))?;
-        cleanup::move_to_trash(self.root(), &deletions, is_recorded).map_err(|error| change_failed(&error))?;
-        drop(name_lock);
-        let trash = cleanup::trash(self.root(), deleted);
-        let target = StreamDeletionRequest {
-            stream: &deleted.name,
-            stream_id: &deleted.stream_id,
-            trash_dir: &trash,
-            root: self.root(),
-        };
-        let published = self.lake().block_on(delete_published_data(self.lake().store(), &target));
-        published.map_err(|error| unavailable(&error))?;
-        cleanup::remove_trash(&trash, &deleted.name)
-            .map_err(|source| MetadataError::Io { action: "delete", path: trash.clone(), source })
-            .map_err(|error| unavailable(&error))?;
-        // Remove the deleted stream from the file catalog too, because per-file minimum and maximum column values are
-        // user data. Do this last: on a full disk it needs the space freed by deleting the files.
-        let name_lock = self.lock_name_for_request(&deleted.name)?;
-        if self.record(&deleted.name).map_err(|error| change_failed(&error))?.is_none() {
-            cleanup::remove_from_catalog(self.lake().catalog(), deleted).map_err(|error| change_failed(&error))?;
-        }
-        drop(name_lock);
-        let is_wiped = self.lake().catalog().truncate_wal().map_err(|error| unavailable(&error))?;
-        if is_wiped { Ok(()) } else { Err(BatchApiError::unavailable("another process is reading lake.db")) }
+        let busy = || BrokerError::Busy { name: deleted.name.clone() };
+        let lock = || self.lock_name_within(&deleted.name, NAME_LOCK_TIMEOUT).ok_or_else(busy);
+        cleanup::remove_storage(self.lake(), &self.journal(), deleted, lock).map_err(|error| unavailable(&error))
     }
 }
 
 impl StreamManager {
-    /// Starts serving a stream that exists in the journal, with the settings that it would get at broker startup. The
-    /// caller holds the lock on the stream's name.
-    fn start_recorded(&self, record: JournalStreamMetadata) -> Result<Arc<ServedStream>, BrokerError> {
-        let record = super::lifecycle::current_record(self, record)?;
-        let Some(configured) = self.config().streams.iter().find(|declared| declared.name == record.name) else {
-            return self.start_locked(&build::config_from_record(record)?, None);
-        };
-        let declared = with_stored_schema(configured, Some(&record))?;
-        self.set_exactly_once(&record, declared.exactly_once == Some(true))?;
-        self.start_locked(&declared, None)
-    }
-
     fn lock_name_for_request(&self, name: &str) -> Result<StreamNameLockGuard<'_>, BatchApiError> {
         let busy =
             || BatchApiError::unavailable(format!("another operation on stream {name:?} is in progress; retry later"));

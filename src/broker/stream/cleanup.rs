@@ -6,13 +6,14 @@ use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use streamcast_journal::{DeletedStream, Journal};
+use streamcast_journal::{DeletedStream, Journal, JournalAccess};
 use streamcast_lake::{
-    MaintenanceError, MetadataError, MetadataStore, ParquetFileCatalog, StreamMetadata, TABLE_SUBDIRS,
-    TableMaintenanceService, check_stream_directory_owner, file_uri_to_path, join_uri, vacate_stream_directory,
+    CATALOG_FILE, MaintenanceError, MetadataError, MetadataStore, ParquetFileCatalog, StreamDeletionRequest,
+    StreamMetadata, TABLE_SUBDIRS, TableMaintenanceService, check_stream_directory_owner, delete_published_data,
+    file_uri_to_path, join_uri, vacate_stream_directory,
 };
 use streamcast_proto::{DiagnosticDisplayExt as _, TRASH_DIRECTORY};
-use streamcast_sys::{block_on, ignore_not_found, may_exist, remove_durable, sync_directory};
+use streamcast_sys::{block_on, ignore_not_found, may_exist, now_us, remove_durable, sync_directory};
 use streamcast_table::{ObjectStoreClient, StoreConfig};
 
 use crate::broker::error::BrokerError;
@@ -50,15 +51,47 @@ pub(crate) fn remove_from_catalog(catalog: &ParquetFileCatalog, deleted: &Delete
     Ok(())
 }
 
-/// Moves a deleted stream's directory to the trash so that an offline command can reuse `name`. The journal must have
-/// no stream of that name.
+/// The record of deleting, at this time, the stream with this journal id, UUID and name.
+pub(crate) fn tombstone(stream: u32, stream_id: &str, name: &str) -> DeletedStream {
+    DeletedStream {
+        stream_id: stream_id.to_owned(),
+        stream,
+        name: name.to_owned(),
+        deleted_us: now_us(),
+        purged_us: None,
+    }
+}
+
+/// Removes everything that a deleted stream has stored outside the journal. `lock_name` keeps a stream of the same name
+/// from being created while its guard lives; it is not held while tables are deleted.
 ///
 /// # Errors
-/// Fails on I/O errors, and while the deleted stream may still have tables under `published`.
-pub(crate) fn vacate_name_offline(journal: &Journal, name: &str, published: Option<&str>) -> Result<(), BrokerError> {
-    let (root, deletions) = (journal.root(), unfinished(journal, name)?);
-    move_to_trash(root, &deletions, false)?;
-    check_location_free(root, &deletions, name, published)
+/// Fails on an I/O error; the call can be repeated.
+pub(crate) fn remove_storage<Guard>(
+    lake: &TableMaintenanceService,
+    journal: &impl JournalAccess,
+    deleted: &DeletedStream,
+    lock_name: impl Fn() -> Result<Guard, BrokerError>,
+) -> Result<(), BrokerError> {
+    let (root, name) = (lake.root(), deleted.name.as_str());
+    let name_lock = lock_name()?;
+    move_to_trash(root, &journal.deletions_of(name)?, journal.record(name)?.is_some())?;
+    drop(name_lock);
+    let trash = trash(root, deleted);
+    let target = StreamDeletionRequest { stream: name, stream_id: &deleted.stream_id, trash_dir: &trash, root };
+    lake.block_on(delete_published_data(lake.store(), &target))?;
+    remove_trash(&trash, name).map_err(|source| MetadataError::Io { action: "delete", path: trash.clone(), source })?;
+    // Remove the deleted stream from the file catalog too, because per-file minimum and maximum column values are user
+    // data. Do this last: on a full disk it needs the space freed by deleting the files.
+    let name_lock = lock_name()?;
+    if journal.record(name)?.is_none() {
+        remove_from_catalog(lake.catalog(), deleted)?;
+    }
+    drop(name_lock);
+    match lake.catalog().truncate_wal().map_err(MaintenanceError::from)? {
+        true => Ok(()),
+        false => Err(BrokerError::PurgeBlocked { database: CATALOG_FILE }),
+    }
 }
 
 /// Fails if a deleted stream called `name` may still have Iceberg tables under the URI prefix `published`, where a new
@@ -76,9 +109,8 @@ pub(crate) fn check_location_free(
 }
 
 /// The deleted streams called `name` whose files have not been purged yet.
-pub(crate) fn unfinished(journal: &Journal, name: &str) -> Result<Vec<DeletedStream>, BrokerError> {
-    let deletions = journal.recorded()?.deleted.into_iter();
-    Ok(deletions.filter(|deleted| deleted.name == name && deleted.purged_us.is_none()).collect())
+pub(crate) fn unfinished(journal: &impl JournalAccess, name: &str) -> Result<Vec<DeletedStream>, BrokerError> {
+    Ok(journal.deletions_of(name)?.into_iter().filter(|deleted| deleted.purged_us.is_none()).collect())
 }
 
 /// Whether a deleted stream may still have Iceberg tables under the URI prefix `published`. Cleanup deletes the stream

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use streamcast_api::{REGISTRY_FILE, StreamRegistryError, StreamRegistryRecord, read_declaration, read_declarations};
-use streamcast_journal::JOURNAL_FILE;
+use streamcast_journal::{JOURNAL_FILE, Journal, JournalAccess};
 use streamcast_lake::{
-    DataLossReport, LifecycleError, MaintenanceRuntimeSettings, MaintenanceSettings, MetadataBackend,
+    DataLossReport, DataRoot, LifecycleError, MaintenanceRuntimeSettings, MaintenanceSettings, MetadataBackend,
     MetadataInitOptions, MetadataStore, MigrationOutcome, OfflineDataRoot, OfflineStreamSettings,
     SchemaMigrationStatus, StreamMaintenanceParams, TableMaintenanceService, ensure_metadata, metadata_uris,
 };
@@ -168,7 +168,7 @@ pub(crate) fn ignored_declaration(
 /// # Errors
 /// Fails if the data root is locked by another process, missing or corrupt.
 pub(crate) fn open_data_root(root: &Path, config: &BrokerConfig) -> Result<OfflineDataRoot, LifecycleError> {
-    Ok(with_stream_settings(OfflineDataRoot::open(root, &lake_settings(config, None))?, config))
+    Ok(with_stream_settings(OfflineDataRoot::open(root, &lake_settings(config, None))?, config, Journal::streams))
 }
 
 /// Accepts the loss of rows in the data root of `config`, so that a broker can start again. Calls `report` for each
@@ -180,8 +180,11 @@ pub(crate) fn accept_loss(
     config: &BrokerConfig,
     report: &mut dyn FnMut(&DataLossReport),
 ) -> Result<(), LifecycleError> {
-    let root =
-        with_stream_settings(OfflineDataRoot::open_for_repair(&config.root, &lake_settings(config, None))?, config);
+    let root = with_stream_settings(
+        OfflineDataRoot::open_for_repair(&config.root, &lake_settings(config, None))?,
+        config,
+        Journal::streams,
+    );
     // `accept-loss` cannot repair a stream that has a directory but is missing from the journal, so warn the operator
     // about it.
     if let Ok(recorded) = root.journal().recorded() {
@@ -190,10 +193,15 @@ pub(crate) fn accept_loss(
     root.accept_loss(report)
 }
 
-fn with_stream_settings(root: OfflineDataRoot, config: &BrokerConfig) -> OfflineDataRoot {
-    let journal = root.journal();
-    let unplaced =
-        journal.streams().into_iter().filter(|it| config.published.is_some() && build::is_unplaced(journal.root(), it));
+/// Gives `root` the table locations and maintenance settings that `config` declares. The default table location is
+/// considered for the streams in `records`.
+pub(super) fn with_stream_settings<J: JournalAccess>(
+    root: DataRoot<J>,
+    config: &BrokerConfig,
+    records: impl FnOnce(&J) -> Vec<JournalStreamMetadata>,
+) -> DataRoot<J> {
+    let records = if config.published.is_some() { records(root.journal()) } else { Vec::new() };
+    let unplaced = records.into_iter().filter(|record| build::is_unplaced(root.path(), record));
     let defaults: Vec<_> = unplaced
         .map(|record| {
             let (published, maintenance) = (config.published.clone(), maintenance_settings(&config.lake));

@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
+use streamcast_journal::JournalHandle;
 use streamcast_lake::{
-    JournalToTableFlusher, LifecycleError, LiveLogMetadata, MetadataStore, MetadataVersion,
-    StreamLifecycleDependencies, evict_finished_logs, is_journal_behind, migrate_stream, reconcile_stream,
-    register_unserved_stream, retire_stream,
+    DataRoot, LifecycleError, LiveLogMetadata, MetadataStore, MetadataVersion, evict_finished_logs, is_journal_behind,
+    reconcile_stream, register_unserved_stream,
 };
-use streamcast_proto::{JournalStreamMetadata, Schema};
+use streamcast_proto::JournalStreamMetadata;
 
 use super::lake_setup::maintenance_settings;
 use super::manager::StreamManager;
@@ -40,23 +40,6 @@ fn catch_up(
     Ok((record, current))
 }
 
-/// Retires a stream that is no longer served: makes it read-only and publishes its remaining rows to its Iceberg table.
-pub(crate) fn retire(streams: &Arc<StreamManager>, name: &str) -> Result<(), BrokerError> {
-    run_lifecycle_operation(streams, name, async |context| retire_stream(context, name).await.map(|_| true))
-}
-
-/// Migrates a stopped stream to a new log with `schema`.
-pub(crate) fn migrate(
-    streams: &Arc<StreamManager>,
-    name: &str,
-    schema: &Schema,
-    sort_by: Option<&[String]>,
-) -> Result<(), BrokerError> {
-    run_lifecycle_operation(streams, name, async |context| {
-        Ok(migrate_stream(context, name, schema, sort_by).await?.changed)
-    })
-}
-
 /// Reads the stored JSON of one row of a stopped stream, from the journal or from its Parquet files.
 pub(crate) fn row(
     streams: &Arc<StreamManager>,
@@ -71,36 +54,17 @@ pub(crate) fn row(
     row
 }
 
-/// Runs the lifecycle operation `work`, such as a migration or retirement, on a stopped stream. If `work` returns
-/// `true`, the stream's current log (schema generation) has ended: its local rows are evicted and remain only in the
-/// Iceberg table.
-fn run_lifecycle_operation(
-    streams: &Arc<StreamManager>,
+/// Runs `work`, such as a migration or retirement, on a stream that the control API has stopped.
+pub(crate) fn change_stopped_stream<T>(
+    streams: &StreamManager,
     name: &str,
-    work: impl AsyncFnOnce(&mut StreamLifecycleDependencies<'_>) -> Result<bool, LifecycleError>,
+    work: impl FnOnce(&mut DataRoot<JournalHandle>) -> Result<T, LifecycleError>,
 ) -> Result<(), BrokerError> {
-    let lake = Arc::clone(streams.lake());
+    let _name_lock = streams.lock_name(name);
     let missing = || LifecycleError::StreamNotFound { stream: name.to_owned() };
     let record = streams.record(name)?.ok_or_else(missing)?;
-    let current = MetadataStore::read_local(streams.root(), name)?.ok_or_else(missing)?;
-    let (record, current) = catch_up(streams, &record, current)?;
-    register_unserved_stream(
-        &lake,
-        &record,
-        &current.metadata.live_log,
-        &maintenance_settings(&streams.config().lake),
-        false,
-    )?;
-    let flusher = JournalToTableFlusher(Arc::clone(&lake));
-    let mut context =
-        StreamLifecycleDependencies { storage: lake.storage(), journal: &mut streams.journal(), flusher: &flusher };
-    let outcome = lake
-        .check_before_metadata_write(name)
-        .map_err(LifecycleError::from)
-        .and_then(|()| lake.block_on(work(&mut context)));
-    let evicted = matches!(outcome, Ok(true)).then(|| lake.evict(name));
-    lake.unregister(record.id);
-    outcome?;
-    evicted.transpose()?;
-    Ok(())
+    catch_up(streams, &record, MetadataStore::read_local(streams.root(), name)?.ok_or_else(missing)?)?;
+    let outcome = work(&mut streams.data_root(name));
+    streams.unregister_unserved(name);
+    Ok(outcome.map(drop)?)
 }

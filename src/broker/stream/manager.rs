@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, mpsc};
 use std::time::{Duration, Instant};
 
 use streamcast_api::{CommitWaiters, NewStreamValidator, StreamRegistry};
@@ -27,6 +27,7 @@ use super::batch_api::CreateStreamRequest;
 use super::build::{self, ServedStreamConstructorArgs};
 use super::lake_setup::StreamMaintenanceRegistrar;
 use super::name_locks::{StreamNameLockGuard, StreamNameLocks};
+use super::operations::OperationTracker;
 use super::throttle::{AdminOperationPermit, AdminOperationThrottle};
 use super::{cleanup, lake_setup};
 use crate::broker::error::BrokerError;
@@ -45,7 +46,8 @@ const STOP_POLL: Duration = Duration::from_millis(2);
 /// Starts and stops the streams of a running broker. Methods block on the writer, the disk and clients, so call them
 /// from a background thread.
 pub(crate) struct StreamManager {
-    config: BrokerConfig,
+    /// Replaced when the configuration is reloaded.
+    config: RwLock<Arc<BrokerConfig>>,
     root: PathBuf,
     table: Arc<SharedServedStreams>,
     jobs: JobSender,
@@ -62,6 +64,9 @@ pub(crate) struct StreamManager {
     /// Serialises operations per stream name.
     name_locks: StreamNameLocks,
     throttle: AdminOperationThrottle,
+    pub(super) operations: OperationTracker,
+    /// The settings with which each stream of the control API was last started, without its schema.
+    pub(super) managed_settings: Mutex<HashMap<String, StreamConfig>>,
     unfinished: Mutex<HashMap<String, CreateStreamRequest>>,
 }
 
@@ -86,7 +91,9 @@ impl StreamManager {
         let throttle = AdminOperationThrottle::new(Arc::clone(&telemetry));
         let (registry, waiters, name_locks) = (OnceLock::new(), OnceLock::new(), StreamNameLocks::default());
         Self {
-            config,
+            config: RwLock::new(Arc::new(config)),
+            operations: OperationTracker::default(),
+            managed_settings: Mutex::default(),
             root,
             table,
             jobs,
@@ -222,10 +229,18 @@ impl StreamManager {
         &self.jobs
     }
 
-    /// The configuration that the broker was started with.
+    /// The configuration in effect.
     #[must_use]
-    pub(crate) fn config(&self) -> &BrokerConfig {
-        &self.config
+    pub(crate) fn config(&self) -> Arc<BrokerConfig> {
+        Arc::clone(&self.config.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Puts a reloaded configuration into effect for the streams that start from now on.
+    pub(super) fn replace_config(&self, config: BrokerConfig) {
+        if let Some(registry) = self.registry.get() {
+            registry.set_static_names(config.streams.iter().map(|stream| stream.name.clone()).collect());
+        }
+        *self.config.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
     }
 
     /// Path of the data root.
@@ -276,9 +291,9 @@ impl StreamManager {
             if declared.durable { self.vacate_name(&declared.name)? } else { (Vec::new(), false) };
         let mut declared = Cow::Borrowed(declared);
         // A stream of the control API has the location of its storage profile, even if that is the data root.
-        if self.config.published.is_some() && !self.is_managed(&declared.name) {
+        if self.config().published.is_some() && !self.is_managed(&declared.name) {
             let record = self.record(&declared.name)?;
-            declared = build::with_default_location(&self.config, declared, &self.root, record.as_ref());
+            declared = build::with_default_location(&self.config(), declared, &self.root, record.as_ref());
         }
         let declared = &*declared;
         cleanup::check_location_free(&self.root, &deletions, &declared.name, declared.published.as_deref())?;
@@ -310,7 +325,7 @@ impl StreamManager {
             }
         };
         let opened = record.as_ref().zip(schema.as_ref()).map(|(record, schema)| {
-            let setup = StreamMaintenanceRegistrar { config: &self.config, declared, root: &self.root };
+            let setup = StreamMaintenanceRegistrar { config: &self.config(), declared, root: &self.root };
             setup.attach(&self.lake, record, schema, &counters)
         });
         let metadata = match opened.transpose() {
@@ -334,7 +349,7 @@ impl StreamManager {
             }
         };
         let parts = ServedStreamConstructorArgs { schema, record, metadata, counters: Arc::clone(&counters) };
-        let settings = build::settings(&self.config, declared);
+        let settings = build::settings(&self.config(), declared);
         let table = self.table.change(|table| {
             let index = table.next_index();
             let mut served = build::served(declared, settings, index, self.inboxes.len(), parts);
@@ -382,13 +397,12 @@ impl StreamManager {
 
     /// Stops serving a stream. New connections get "unknown stream"; existing ones are closed with 1001, publishers
     /// after their pending replies. Returns once the clients are gone or `timeout` has passed; frames still in flight
-    /// are then rejected.
+    /// are then rejected. The caller holds the name lock.
     ///
     /// # Errors
     /// Fails if the stream is not served, the writer has stopped, or rows could not be published. In the last case the
     /// stream is stopped anyway.
-    pub(crate) fn stop(&self, name: &str, timeout: Duration) -> Result<(), BrokerError> {
-        let _name_lock = self.lock_name(name);
+    pub(crate) fn stop_locked(&self, name: &str, timeout: Duration) -> Result<(), BrokerError> {
         let Some(stream) = self.find(name) else { return Err(BrokerError::NotServed { name: name.to_owned() }) };
         self.disconnect_clients(&stream);
         if let (Some(waiters), Some(journal_id)) = (self.waiters.get(), stream.journal_id) {

@@ -7,7 +7,9 @@ pub(super) mod lake_setup;
 pub(super) mod lifecycle;
 pub(super) mod manager;
 pub(super) mod name_locks;
+pub(super) mod operations;
 pub(super) mod registry_runtime;
+pub(super) mod reload;
 #[cfg(test)]
 mod tests;
 pub(super) mod throttle;

@@ -99,14 +99,14 @@ enum DeclaredStreamError {
     #[error("stream {name:?} does not exist and is declared without create_if_absent")]
     #[diagnostic(
         code(declared_stream_absent),
-        help("Stop the broker and `restore` or `create` the stream (without a history guard), or `undeclare` it.")
+        help("`restore` or `create` the stream (without a history guard), or `delete` its declaration.")
     )]
     Absent { name: String },
     #[error("guarded stream {name:?} {problem}")]
     #[diagnostic(code(history_guard_violated), help("Restore the guarded history, or correct or remove the guard."))]
     GuardViolated { name: String, problem: &'static str },
     #[error("guarded stream {name:?} has a retention")]
-    #[diagnostic(code(guarded_stream_has_retention), help("Stop the broker and run `retain --max-age none`."))]
+    #[diagnostic(code(guarded_stream_has_retention), help("Run `retain --max-age none`."))]
     GuardedWithRetention { name: String },
     #[error("cannot {operation} stream {name:?}: it has since been given a history guard")]
     #[diagnostic(code(operation_guarded), help("Start the broker without the guard to complete the operation."))]
@@ -287,20 +287,23 @@ impl StreamLifecycleController for ControlApiOperationExecutor {
         if let Some(record) = &record {
             self.streams.set_exactly_once(record, stream.definition.exactly_once).map_err(transition_error)?;
         }
-        let served = self.streams.start_locked(&stream_config(stream), None).map_err(transition_error)?;
+        let served = self.streams.start_managed(stream_config(stream)).map_err(transition_error)?;
         let not_durable = || transition_error(DeclaredStreamError::NotDurable { name: stream.name.clone() });
         let stream_id = served.stream_id.clone().ok_or_else(not_durable)?;
         Ok(StartedStreamIdentity { stream_id, generation: self.streams.started() })
     }
 
     fn stop(&self, name: &str) -> Result<(), StreamStateChangeError> {
+        // Take the lock first: an admin operation stops the stream only while it holds it.
+        let _name_lock = self.streams.lock_name(name);
         if self.streams.find(name).is_none() {
             return Ok(());
         }
-        self.streams.stop(name, STOP_TIMEOUT).map_err(transition_error)
+        self.streams.stop_locked(name, STOP_TIMEOUT).map_err(transition_error)
     }
 
     fn finish_stop(&self, stream: &OpenStreamParams) -> Result<(), StreamStateChangeError> {
+        let _name_lock = self.streams.lock_name(&stream.name);
         let (Some(record), Some(metadata)) = (self.record(stream)?, self.metadata(&stream.name)) else { return Ok(()) };
         if is_journal_behind(&record, &metadata) {
             // The stream metadata records a migration that the journal does not have yet. That migration already
@@ -310,7 +313,7 @@ impl StreamLifecycleController for ControlApiOperationExecutor {
         let schema = Schema::compile(&metadata.live_log.schema, true).map_err(transition_error)?;
         let counters = Arc::new(StreamCounters::new(&record.name, true, Some(record.end_offset)));
         let setup = StreamMaintenanceRegistrar {
-            config: self.streams.config(),
+            config: &self.streams.config(),
             declared: &stream_config(stream),
             root: self.streams.root(),
         };
@@ -328,7 +331,8 @@ impl StreamLifecycleController for ControlApiOperationExecutor {
         if stream.guard.is_some() && !self.is_retired(&stream.name) {
             return Err(guarded_error(stream, "retire"));
         }
-        lifecycle::retire(&self.streams, &stream.name).map_err(transition_error)
+        lifecycle::change_stopped_stream(&self.streams, &stream.name, |root| root.retire(&stream.name))
+            .map_err(transition_error)
     }
 
     fn migrate(&self, stream: &OpenStreamParams, target: &StreamDefinition) -> Result<(), StreamStateChangeError> {
@@ -340,7 +344,10 @@ impl StreamLifecycleController for ControlApiOperationExecutor {
         }
         let schema = Schema::compile(&target.schema_value(), true).map_err(transition_error)?;
         let sort_by = changed_order(&stream.definition, target);
-        lifecycle::migrate(&self.streams, &stream.name, &schema, sort_by).map_err(transition_error)
+        lifecycle::change_stopped_stream(&self.streams, &stream.name, |root| {
+            root.migrate(&stream.name, &schema, sort_by)
+        })
+        .map_err(transition_error)
     }
 
     fn admission(&self, name: &str) -> Option<StreamReadWriteAccess> {

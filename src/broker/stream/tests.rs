@@ -189,14 +189,14 @@ fn restarted_stream_continues_at_its_end_offset() {
             SubscriberConnection::open(&address, &options, Some(1), None).await.expect("a subscription");
         assert_eq!(subscription.next().await.expect("the row").json(), r#"{"id":1}"#);
         let streams = Arc::clone(running.broker.as_ref().expect("broker is running").streams());
-        let stop = tokio::task::spawn_blocking(move || streams.stop("late", TIMEOUT));
+        let stop = tokio::task::spawn_blocking(move || streams.stop_locked("late", TIMEOUT));
         let ended = subscription.next().await.expect_err("the end");
         stop.await.expect("no panic").expect("stopped");
         ended
     });
     assert!(matches!(ended, ClientError::Closed(closed) if closed.code == 1001));
     assert_eq!(running.close_code("late"), 4404);
-    assert!(matches!(running.streams().stop("late", TIMEOUT), Err(BrokerError::NotServed { .. })));
+    assert!(matches!(running.streams().stop_locked("late", TIMEOUT), Err(BrokerError::NotServed { .. })));
 
     let again = running.streams().start(&declared("late")).expect("started again");
     assert_eq!(first.stream_id, again.stream_id);
@@ -210,7 +210,7 @@ fn restarted_stream_continues_at_its_end_offset() {
 fn mismatched_schema_is_rejected_without_side_effects() {
     let running = TestBroker::start();
     running.streams().start(&declared("one")).expect("started");
-    running.streams().stop("one", TIMEOUT).expect("stopped");
+    running.streams().stop_locked("one", TIMEOUT).expect("stopped");
     let other = StreamConfig {
         schema: Some(json!({"type": "object", "properties": {"x": {"type": "string"}}, "required": ["x"]})),
         ..declared("one")
@@ -369,7 +369,7 @@ fn hung_operation_does_not_block_other_streams() {
     let served = streams.find("y").expect("served");
     delete(streams, &served).expect("deleted");
     streams.start(&declared("y")).expect("started");
-    streams.stop("y", TIMEOUT).expect("stopped");
+    streams.stop_locked("y", TIMEOUT).expect("stopped");
 }
 
 #[test]
@@ -386,7 +386,7 @@ fn deletion_does_not_seal_rows() {
     let sealed_end = |name: &str| streams.find(name).expect("served").counters.lake.sealed_end();
     assert_eq!((sealed_end("x"), sealed_end("y")), (Some(1), Some(1)));
     let (stopped, deleted) = (streams.find("x").expect("served"), streams.find("y").expect("served"));
-    streams.stop("x", TIMEOUT).expect("stopped");
+    streams.stop_locked("x", TIMEOUT).expect("stopped");
     delete(streams, &deleted).expect("deleted");
     assert_eq!(stopped.counters.lake.sealed_end(), Some(2), "stopping seals");
     assert_eq!(deleted.counters.lake.sealed_end(), Some(1));

@@ -3,12 +3,13 @@
 
 use std::borrow::Cow;
 use std::collections::HashSet;
+use std::path::Path;
 use std::sync::Arc;
 
-use streamcast_journal::Journal;
+use streamcast_journal::{Journal, JournalAccess};
 use streamcast_lake::{
-    MetadataError, MetadataInitOptions, MetadataStore, check_migration, check_published_prefix,
-    prepare_new_stream_location,
+    DeclaredTableLayout, FinishedLogMetadata, MetadataError, MetadataInitOptions, MetadataStore, check_migration,
+    check_published_prefix, prepare_new_stream_location,
 };
 use streamcast_proto::{DurableStreamSpec, JournalStreamMetadata, Schema};
 use streamcast_table::ObjectStoreClient;
@@ -48,7 +49,13 @@ pub(crate) fn validate_streams<'c>(
             return Err(BrokerError::DuplicateStream { name: declared.name.clone() });
         }
         let migrates = migrations == StartupMigrationPhase::Pending && declared.may_migrate();
-        validate_stream(config, with_stored_schema(declared, journal.record(&declared.name))?, journal, store, migrates)
+        validate_stream(
+            config,
+            with_stored_schema(journal.root(), declared, journal.record(&declared.name))?,
+            journal,
+            store,
+            migrates,
+        )
     };
     config.streams.iter().filter(|declared| !behind.contains(&declared.name)).map(each).collect()
 }
@@ -57,13 +64,13 @@ pub(crate) fn validate_streams<'c>(
 pub(crate) fn validate_stream<'c>(
     config: &BrokerConfig,
     declared: Cow<'c, StreamConfig>,
-    journal: &Journal,
+    journal: &impl JournalAccess,
     store: &ObjectStoreClient,
     migrates: bool,
 ) -> Result<ValidatedStreamConfig<'c>, BrokerError> {
     check_name(&declared)?;
-    let record = journal.record(&declared.name);
-    let declared = with_default_location(config, declared, journal.root(), record);
+    let record = journal.record(&declared.name)?;
+    let declared = with_default_location(config, declared, journal.root(), record.as_ref());
     let (root, name, published) = (journal.root(), &declared.name, declared.published.as_deref());
     let schema = compile_schema(&declared, record.is_none())?;
     if let (Some(spec), Some(schema)) = (spec(&declared, schema.as_ref()), &schema) {
@@ -115,8 +122,10 @@ pub(crate) fn validate_stream<'c>(
     Ok(ValidatedStreamConfig { declared, schema })
 }
 
-/// Fills in the stored schema if the configuration gives none. A stream that has a log is always served as durable.
+/// Fills in the stored schema if the configuration gives none, or gives one from which the stream has been migrated. A
+/// stream that has a log is always served as durable.
 pub(crate) fn with_stored_schema<'c>(
+    root: &Path,
     declared: &'c StreamConfig,
     record: Option<&JournalStreamMetadata>,
 ) -> Result<Cow<'c, StreamConfig>, BrokerError> {
@@ -124,10 +133,33 @@ pub(crate) fn with_stored_schema<'c>(
     if !declared.durable && !declared.durable_unspecified {
         return Err(BrokerError::HasLog { name: declared.name.clone() });
     }
-    if declared.schema.is_some() {
-        return Ok(Cow::Borrowed(declared));
+    let mut completed = Cow::Borrowed(declared);
+    if describes_earlier_log(root, declared, record) {
+        tracing::warn!(
+            stream = record.name,
+            "the configuration declares the stream's schema from before its migration; update it"
+        );
+        completed.to_mut().sort_by.clone_from(&record.sort_by);
+    } else if declared.schema.is_some() {
+        return Ok(completed);
     }
-    let exactly_once = declared.exactly_once.or(Some(record.exactly_once));
-    let recorded = config_from_record(record.clone())?;
-    Ok(Cow::Owned(StreamConfig { schema: recorded.schema, durable: true, exactly_once, ..declared.clone() }))
+    let stream = completed.to_mut();
+    if stream.schema.is_none() {
+        stream.exactly_once = stream.exactly_once.or(Some(record.exactly_once));
+    }
+    (stream.schema, stream.durable) = (config_from_record(record.clone())?.schema, true);
+    Ok(completed)
+}
+
+/// Whether `declared` matches a finished log of the stream but not its live log. The `migrate` command leaves the
+/// configuration file like that, and the broker must still be able to restart.
+fn describes_earlier_log(root: &Path, declared: &StreamConfig, record: &JournalStreamMetadata) -> bool {
+    let layout = DeclaredTableLayout::new(declared.schema.as_ref(), declared.sort_by.clone(), None);
+    let matches = |log: &FinishedLogMetadata| {
+        let sort_by = log.sort_by.as_deref().unwrap_or_default();
+        Schema::compile(&log.schema, true).is_ok_and(|it| layout.describe_mismatch(it.canonical(), sort_by).is_none())
+    };
+    layout.describe_mismatch(&record.schema_canonical, &record.sort_by).is_some()
+        && MetadataStore::read_local(root, &record.name)
+            .is_ok_and(|current| current.is_some_and(|current| current.metadata.sealed_logs.iter().any(matches)))
 }

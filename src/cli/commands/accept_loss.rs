@@ -23,7 +23,7 @@ pub(crate) struct AcceptDataLossCommandArgs {
 pub(crate) fn run(args: AcceptDataLossCommandArgs) -> CliResult {
     let config = args.root.load_config()?;
     let mut printed = None;
-    let accepted = accept_loss(&config, &mut |loss| printed = Some(print_stdout(describe_loss(loss))));
+    let accepted = accept_loss(&config, &mut |loss| printed = Some(print_stdout(describe_loss(loss, args.root.json))));
     if printed.is_some() {
         print_stderr(
             "warning: publisher marks, idempotency keys, validators, erasures and deletions may be out of date\n\
@@ -32,11 +32,14 @@ pub(crate) fn run(args: AcceptDataLossCommandArgs) -> CliResult {
         );
     }
     accepted.map_err(lifecycle_failure)?;
-    printed.unwrap_or_else(|| print_stdout("no stream in the journal has lost rows"))
+    printed.unwrap_or_else(|| print_stdout(if args.root.json { "" } else { "no stream in the journal has lost rows" }))
 }
 
-fn describe_loss(DataLossReport { stream, lost_offsets, next_offset }: &DataLossReport) -> String {
+fn describe_loss(DataLossReport { stream, lost_offsets, next_offset }: &DataLossReport, json: bool) -> String {
     match lost_offsets {
+        _ if json => {
+            serde_json::json!({"name": stream, "lost_offsets": lost_offsets, "next_offset": next_offset}).to_string()
+        }
         Some((first, last)) => format!("{stream}: offsets {first} to {last} are lost; next offset {next_offset}"),
         None => format!("{stream}: files and stream metadata account for all offsets; next offset {next_offset}"),
     }

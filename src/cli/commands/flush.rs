@@ -1,9 +1,11 @@
 //! The `flush` command: publishes all rows of a stream to its Iceberg table.
 
+use streamcast_api::AdminRequest;
+
+use crate::broker::FlushedStream;
+use crate::cli::admin::AdminArgs;
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
-use crate::cli::offline::{OfflineCommandCommonArgs, lifecycle_failure};
-use crate::cli::print::print_stdout;
 
 /// Publish all rows of a stream to its Iceberg table
 #[derive(Debug, clap::Args)]
@@ -15,15 +17,14 @@ pub(crate) struct FlushCommandArgs {
     #[arg(long)]
     evict: bool,
     #[command(flatten)]
-    root: OfflineCommandCommonArgs,
+    admin: AdminArgs,
 }
 
 /// Runs `flush` and prints the number of published rows.
-pub(crate) fn run(FlushCommandArgs { name, evict, root }: FlushCommandArgs) -> CliResult {
-    let mut root = root.open()?;
-    let published = root.flush(&name, evict).map_err(lifecycle_failure)?;
-    match published.rows {
-        0 => print_stdout(format_args!("{name}: no rows to publish")),
-        rows => print_stdout(format_args!("{name}: {rows} rows are published, up to offset {}", published.end - 1)),
-    }
+pub(crate) fn run(FlushCommandArgs { name, evict, admin }: FlushCommandArgs) -> CliResult {
+    let flushed = admin.call(AdminRequest::Flush { stream: name, evict })?;
+    admin.print(&flushed, |FlushedStream { name, rows, end_offset, .. }| match rows {
+        0 => format!("{name}: no rows to publish"),
+        rows => format!("{name}: {rows} rows are published, up to offset {}", end_offset - 1),
+    })
 }

@@ -1,5 +1,7 @@
 //! The `maintain` command: one maintenance pass while the broker is stopped.
 
+use serde_json::json;
+
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
 use crate::cli::offline::{OfflineCommandCommonArgs, lifecycle_failure};
@@ -7,7 +9,7 @@ use crate::cli::print::print_stdout;
 
 /// Run one maintenance pass: seal, publish, compact and delete expired data
 ///
-/// Use this if the broker runs with `maintain = false`, or before archiving a data root.
+/// The broker must be stopped. Use this if it runs with `maintain = false`, or before archiving a data root.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["maintain", "maintain trades --dry-run"]))]
 pub(crate) struct MaintainCommandArgs {
@@ -32,7 +34,10 @@ pub(crate) fn run(args: MaintainCommandArgs) -> CliResult {
         match root.maintain(&name, args.dry_run) {
             Ok(done) => {
                 nothing_done &= done.is_empty();
-                let lines: String = done.iter().map(|line| format!("{name}: {line}\n")).collect();
+                let lines: String = match args.root.json {
+                    true => json!({"name": name, "messages": done}).to_string(),
+                    false => done.iter().map(|line| format!("{name}: {line}\n")).collect(),
+                };
                 // Keep maintaining the other streams even if stdout has failed.
                 result = print_stdout(lines).and(result);
             }
@@ -43,6 +48,9 @@ pub(crate) fn run(args: MaintainCommandArgs) -> CliResult {
         return result;
     }
     let due = root.due_trash().map_err(lifecycle_failure)?;
+    if args.root.json {
+        return print_stdout(json!({"unreferenced": due}));
+    }
     if due.is_empty() && nothing_done {
         return print_stdout("nothing would be deleted");
     }

@@ -3,6 +3,7 @@
 
 pub(super) mod accept_loss;
 pub(super) mod create;
+pub(super) mod delete;
 pub(super) mod demo;
 pub(super) mod doctor;
 pub(super) mod flush;
@@ -11,7 +12,6 @@ pub(super) mod keys;
 pub(super) mod maintain;
 pub(super) mod migrate;
 pub(super) mod publish;
-pub(super) mod remote;
 pub(super) mod restore;
 pub(super) mod retain;
 pub(super) mod retire;
@@ -20,4 +20,3 @@ pub(super) mod serve;
 pub(super) mod show;
 pub(super) mod streams;
 pub(super) mod subscribe;
-pub(super) mod undeclare;

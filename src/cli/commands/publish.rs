@@ -17,12 +17,14 @@ use streamcast_client::{
 
 use self::dead_letter::{DeadLetterFile, is_device};
 use self::progress::PublishProgress;
+use crate::cli::admin::BrokerLocationArgs;
 use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::help::examples_and_exit_codes;
-use crate::cli::options::{ClientTlsArgs, parse_seconds};
+use crate::cli::options::parse_seconds;
 use crate::cli::print::{pluralize, print_stderr};
 use crate::cli::runtime::{ShutdownSignals, block_on_and_shut_down, client_runtime};
+use crate::cli::stream_url::stream_address;
 use crate::error_report::TypeErasedDiagnostic;
 
 /// Publish rows to a stream, one JSON object per line
@@ -35,13 +37,12 @@ use crate::error_report::TypeErasedDiagnostic;
 /// unless --refused is given.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples_and_exit_codes(&[
-    "publish ws://127.0.0.1:8765/trades rows.ndjson",
+    "publish trades rows.ndjson",
     "publish ws://127.0.0.1:8765/trades rows.ndjson --publisher import-1 --refused rejected.ndjson",
 ]))]
 pub(crate) struct PublishCommandArgs {
-    /// Stream URL, `ws[s]://[USER:PASSWORD@]HOST:PORT/STREAM`; STREAMCAST_TOKEN supplies a bearer token
-    #[arg(value_name = "URL")]
-    uri: String,
+    /// Stream name, or URL `ws[s]://[USER:PASSWORD@]HOST:PORT/STREAM`; STREAMCAST_TOKEN supplies a bearer token
+    stream: String,
     /// Input file; - is stdin
     #[arg(default_value = "-")]
     file: PathBuf,
@@ -78,13 +79,13 @@ pub(crate) struct PublishCommandArgs {
     #[arg(long, short)]
     quiet: bool,
     #[command(flatten)]
-    tls: ClientTlsArgs,
+    location: BrokerLocationArgs,
 }
 
 /// Runs `publish` until the input is acknowledged, an error is fatal, or a signal arrives.
 pub(crate) fn run(args: PublishCommandArgs) -> CliResult {
-    let mut address = StreamAddress::parse(&args.uri).map_err(CliExitCode::client)?.with_token(ClientTlsArgs::token()?);
-    let connection = args.tls.options(address.is_secure())?;
+    let mut address = stream_address(&args.stream, &args.location)?;
+    let connection = args.location.tls.options(address.is_secure())?;
     let publisher = validate_options(&args, &mut address).or_exit(CliExitCode::Usage)?;
     let mut dead_letters =
         DeadLetterFile::open(args.refused.as_deref(), &address.stream(), publisher.as_deref(), args.continued)

@@ -1,13 +1,15 @@
-//! The `retain` command: sets or previews a stream's retention period.
+//! The `retain` command: sets or previews a stream's retention.
 
 use std::time::Duration;
 
-use streamcast_lake::RetentionOutcome;
+use streamcast_api::{AdminRequest, RetentionArgs};
+use streamcast_lake::{RetentionPolicy, RetentionUpdate};
 
+use crate::broker::{RetainedStream, RetentionPreview};
+use crate::cli::admin::{AdminArgs, ConfirmArgs};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
-use crate::cli::offline::{OfflineCommandCommonArgs, ensure_not_guarded, lifecycle_failure, open_offline_root};
-use crate::cli::print::{print_stderr, print_stdout};
+use crate::cli::print::print_stderr;
 use crate::cli::time_format::format_retention;
 use crate::config::{Limit, parse_max_age, parse_max_bytes, retention_update};
 
@@ -31,45 +33,43 @@ pub(crate) struct RetentionCommandArgs {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    root: OfflineCommandCommonArgs,
+    confirm: ConfirmArgs,
+    #[command(flatten)]
+    admin: AdminArgs,
 }
 
-/// Runs the `retain` command, which sets or previews a stream's retention period.
+/// Runs `retain`. At a terminal, asks first if the new limits would expire rows at once.
 pub(crate) fn run(args: RetentionCommandArgs) -> CliResult {
-    let config = args.root.load_config()?;
-    let mut root = open_offline_root(&config)?;
-    let update = retention_update(args.max_age, args.max_bytes);
-    if args.dry_run {
-        let preview = root.preview_retention(&args.name, update).map_err(lifecycle_failure)?;
-        return print_stdout(describe_preview(&args.name, &preview));
+    let RetentionCommandArgs { name, max_age, max_bytes, dry_run, confirm, admin } = args;
+    let update @ RetentionUpdate { max_age_us, max_bytes } = retention_update(max_age, max_bytes);
+    let target = admin.target()?;
+    let call = |dry_run| -> CliResult<RetainedStream> {
+        target.call(AdminRequest::Retain(RetentionArgs { stream: name.clone(), max_age_us, max_bytes, dry_run }))
+    };
+    if dry_run {
+        return admin.print(&call(true)?, |result| describe_preview(&name, result.preview.as_ref()));
     }
-    if update.sets_limit() {
-        ensure_not_guarded(&config, &args.name)?;
+    if update.sets_limit()
+        && confirm.asks_at_terminal()
+        && let Some(preview) = call(true)?.preview
+    {
+        confirm.confirm(&format!("{}. Continue?", describe_preview(&name, Some(&preview))))?;
     }
-    if let Err(error) = root.retain(&args.name, update) {
-        if root.report(&args.name).is_ok_and(|report| report.retention == update.apply(report.retention)) {
-            print_stderr(
-                "note: the new retention period is already in effect; run the command again to complete the change",
-            );
-        }
-        return Err(lifecycle_failure(error));
-    }
-    let report = root.report(&args.name).map_err(lifecycle_failure)?;
-    if let Some(floor) = report.pending_floor {
+    let retained = call(false)?;
+    if let Some(floor) = retained.pending_floor {
         print_stderr(format_args!("note: rows below offset {floor} have already expired and will still be deleted"));
     }
-    print_stdout(format_args!("{} keeps rows {}", args.name, format_retention(report.retention)))
+    let policy = RetentionPolicy { max_age_us: retained.retention_us, max_bytes: retained.retention_bytes };
+    admin.print(&retained, |_| format!("{name} keeps rows {}", format_retention(policy)))
 }
 
-fn describe_preview(name: &str, preview: &RetentionOutcome) -> String {
-    let logs = |dropped: &[String]| if dropped.is_empty() { "none".to_owned() } else { dropped.join(", ") };
-    match preview {
-        RetentionOutcome::Unchanged => format!("{name}: nothing would expire or be deleted now"),
-        RetentionOutcome::Expired { floor, dropped } => {
-            format!("{name}: rows below offset {floor} would expire; whole logs: {}", logs(dropped))
-        }
-        RetentionOutcome::Deleted { floor, dropped } => {
-            format!("{name}: files below offset {floor} would be deleted; whole logs: {}", logs(dropped))
-        }
+fn describe_preview(name: &str, preview: Option<&RetentionPreview>) -> String {
+    let Some(RetentionPreview { floor, deletes_files, logs }) = preview else {
+        return format!("{name}: nothing would expire or be deleted now");
+    };
+    let logs = if logs.is_empty() { "none".to_owned() } else { logs.join(", ") };
+    match deletes_files {
+        true => format!("{name}: files below offset {floor} would be deleted; whole logs: {logs}"),
+        false => format!("{name}: rows below offset {floor} would expire; whole logs: {logs}"),
     }
 }

@@ -1,9 +1,11 @@
 //! The `retire` and `revive` commands: make a stream read-only, and writable again.
 
+use streamcast_api::AdminRequest;
+
+use crate::broker::{LiveLogChange, RetiredStream};
+use crate::cli::admin::{AdminArgs, ConfirmArgs, print_warnings};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
-use crate::cli::offline::{OfflineCommandCommonArgs, lifecycle_failure};
-use crate::cli::print::print_stdout;
 
 /// Make a stream read-only and publish its remaining rows
 #[derive(Debug, clap::Args)]
@@ -12,7 +14,9 @@ pub(crate) struct RetireStreamCommandArgs {
     /// Stream name
     name: String,
     #[command(flatten)]
-    root: OfflineCommandCommonArgs,
+    confirm: ConfirmArgs,
+    #[command(flatten)]
+    admin: AdminArgs,
 }
 
 /// Make a retired stream writable again
@@ -25,25 +29,21 @@ pub(crate) struct ReviveStreamCommandArgs {
     /// Stream name
     name: String,
     #[command(flatten)]
-    root: OfflineCommandCommonArgs,
+    admin: AdminArgs,
 }
 
 /// Runs `retire` and prints the stream's end offset.
-pub(crate) fn retire(RetireStreamCommandArgs { name, root: args }: RetireStreamCommandArgs) -> CliResult {
-    let mut root = args.open()?;
-    args.ensure_not_managed(&name)?;
-    let retirement = root.retire(&name).map_err(lifecycle_failure)?;
-    print_stdout(format_args!("{name} is retired; it ends before offset {}", retirement.end_offset))
+pub(crate) fn retire(RetireStreamCommandArgs { name, confirm, admin }: RetireStreamCommandArgs) -> CliResult {
+    confirm.confirm_at_terminal(&format!("Retire {name}? Its publishers are refused, and their marks are deleted."))?;
+    let retired = admin.call(AdminRequest::Retire { stream: name })?;
+    admin.print(&retired, |RetiredStream { name, end_offset }| {
+        format!("{name} is retired; it ends before offset {end_offset}")
+    })
 }
 
-/// Runs `revive` and prints the new log and its first offset.
-pub(crate) fn revive(ReviveStreamCommandArgs { name, root: args }: ReviveStreamCommandArgs) -> CliResult {
-    let mut root = args.open()?;
-    args.ensure_not_retired(&name)?;
-    let log = root.revive(&name).map_err(lifecycle_failure)?;
-    let mut text = format!("{name} continues in log {} from offset {}", log.name, log.start_offset);
-    if root.is_exactly_once(&name) {
-        text += "\nwarning: publisher marks were reset to 0, so rows that are resent will be stored again";
-    }
-    print_stdout(text)
+/// Runs `revive` and prints the new log, its first offset and its table.
+pub(crate) fn revive(ReviveStreamCommandArgs { name, admin }: ReviveStreamCommandArgs) -> CliResult {
+    let revived: LiveLogChange = admin.call(AdminRequest::Revive { stream: name })?;
+    print_warnings(&revived.warnings);
+    admin.print(&revived, super::migrate::describe)
 }

@@ -6,7 +6,7 @@ use streamcast_api::{is_internal_stream, is_reserved_path};
 use streamcast_proto::{DiagnosticDisplayExt as _, Schema};
 use streamcast_sys::{CpuAssignmentError, allowed_cores, format_core_list, plan_cores};
 
-use crate::broker::{self, BrokerError};
+use crate::broker::{self, BrokerError, ConfigLoader};
 use crate::cli::data_root::config_path;
 use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
@@ -20,6 +20,7 @@ use crate::config::{
 /// Run the broker (the default command)
 ///
 /// Options override the configuration file. SIGTERM or SIGINT shuts down gracefully; a second signal exits immediately.
+/// SIGHUP reloads the declared streams, the policy, the keys and the certificates.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&[
     "serve --root data --cores 0-7",
@@ -45,9 +46,12 @@ pub(crate) fn run(args: ServeCommandArgs) -> CliResult {
     if args.print_config {
         return print_stdout(EXAMPLE_CONFIG);
     }
-    let file = config_path(args.config).map(|path| ConfigFile::read(&path)).transpose().map_err(CliExitCode::config)?;
+    let file = config_path(args.config.clone())
+        .map(|path| ConfigFile::read(&path))
+        .transpose()
+        .map_err(CliExitCode::config)?;
     let mut config = file.as_ref().map(ConfigFile::config).cloned().unwrap_or_default();
-    args.overrides.apply(&mut config);
+    args.overrides.clone().apply(&mut config);
     let locate = |error: ConfigValueError| {
         file.as_ref().and_then(|file| file.locate(&error, &config)).unwrap_or_else(|| ConfigError::new(&error))
     };
@@ -55,7 +59,7 @@ pub(crate) fn run(args: ServeCommandArgs) -> CliResult {
     // Start logging before `--check` too, so that it prints the same warnings as a real start.
     start_logging(config.log)?;
     if !args.check {
-        let served = broker::serve(&config, file.as_ref());
+        let served = broker::serve(&config, config_loader(args.config, args.overrides));
         return served.map_err(|error| CliExitCode::broker(&error, error.setting_error(&config).map(locate).as_ref()));
     }
     let cores = broker::check_config(&config).and_then(|()| Ok(describe_cores(&config)?)).map_err(|error| {
@@ -65,6 +69,20 @@ pub(crate) fn run(args: ServeCommandArgs) -> CliResult {
         print_stderr(format_args!("warning: {}", locate(warning).with_help()));
     }
     print_stdout(describe(&config, file.as_ref().map(ConfigFile::path), &cores))
+}
+
+/// Reads the configuration file again for a reload, with the same options. A pipe cannot be read again.
+fn config_loader(explicit: Option<PathBuf>, overrides: ConfigOverrideCliArgs) -> ConfigLoader {
+    Box::new(move || {
+        let path = config_path(explicit.clone()).filter(|path| path.is_file() || !path.exists());
+        let Some(path) = path else { return Ok(None) };
+        let file = ConfigFile::read(&path)?;
+        let mut config = file.config().clone();
+        overrides.clone().apply(&mut config);
+        check_settings(&config)
+            .map_err(|error| file.locate(&error, &config).unwrap_or_else(|| ConfigError::new(&error)))?;
+        Ok(Some(config))
+    })
 }
 
 /// Validates the merged configuration and the files that it names, without touching the data root.

@@ -1,12 +1,13 @@
 //! The `show` command: prints the storage details of one stream.
 
-use serde_json::{Value, json};
-use streamcast_lake::{LogStatusReport, StreamStatusReport};
+use streamcast_api::AdminRequest;
+use streamcast_lake::RetentionPolicy;
 
+use crate::broker::StreamDetails;
+use crate::cli::admin::AdminArgs;
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
-use crate::cli::offline::{OfflineCommandCommonArgs, lifecycle_failure};
-use crate::cli::print::{pluralize, print_stdout};
+use crate::cli::print::pluralize;
 use crate::cli::time_format::{format_retention, format_timestamp};
 use crate::logging::printable;
 
@@ -16,28 +17,31 @@ use crate::logging::printable;
 pub(crate) struct ShowStreamCommandArgs {
     /// Stream name
     name: String,
-    /// Print one JSON object
-    #[arg(long)]
-    json: bool,
     #[command(flatten)]
-    root: OfflineCommandCommonArgs,
+    admin: AdminArgs,
 }
 
-/// Runs the `show` command, which prints the storage details of one stream as text or JSON.
-pub(crate) fn run(args: ShowStreamCommandArgs) -> CliResult {
-    let root = args.root.open()?;
-    let report = root.report(&args.name).map_err(lifecycle_failure)?;
-    if args.json { print_stdout(as_json(&report)) } else { print_stdout(as_text(&report)) }
+/// Runs `show`.
+pub(crate) fn run(ShowStreamCommandArgs { name, admin }: ShowStreamCommandArgs) -> CliResult {
+    admin.print(&admin.call(AdminRequest::Show { stream: name })?, as_text)
 }
 
-fn as_text(report: &StreamStatusReport) -> String {
-    let mut text = format!("{}  stream id {}\n", report.name, report.stream_id);
-    let state = match report.retired_us {
-        Some(at_us) => format!("retired at {}", format_timestamp(at_us)),
-        None => "writable".to_owned(),
+fn as_text(report: &StreamDetails) -> String {
+    let stream = &report.summary;
+    let (Some(stream_id), Some(end_offset)) = (&stream.stream_id, stream.end_offset) else {
+        return format!("{}  {}; no stored rows", stream.name, stream.state);
     };
-    let retention = format_retention(report.retention);
-    text += &format!("  {state}; next offset {}; rows are kept {retention}\n", report.end_offset);
+    let mut text = format!("{}  stream id {stream_id}\n", stream.name);
+    let state = match (&stream.error, stream.retired_us) {
+        (Some(error), _) => return text + &format!("  {}: {error}", stream.state),
+        (None, Some(at_us)) => format!("retired at {}", format_timestamp(at_us)),
+        (None, None) => stream.state.to_string(),
+    };
+    let retention = RetentionPolicy { max_age_us: report.retention_us, max_bytes: report.retention_bytes };
+    text += &format!("  {state}; next offset {end_offset}; rows are kept {}\n", format_retention(retention));
+    if let Some(validator) = &report.validator {
+        text += &format!("  validator {}\n", printable(validator));
+    }
     if let Some(floor) = report.pending_floor {
         text += &format!("  rows below offset {floor} have expired; their files are dropped an hour later\n");
     }
@@ -58,41 +62,4 @@ fn as_text(report: &StreamStatusReport) -> String {
         text += &format!("    columns {}\n", printable(&log.columns.join(", ")));
     }
     text
-}
-
-fn as_json(report: &StreamStatusReport) -> Value {
-    json!({
-        "name": report.name,
-        "stream_id": report.stream_id,
-        "end_offset": report.end_offset,
-        "retired_us": report.retired_us,
-        "retention_us": report.retention.max_age_us,
-        "retention_bytes": report.retention.max_bytes,
-        "pending_floor": report.pending_floor,
-        "unsealed_rows": report.unsealed_rows,
-        "unpublished_rows": report.unpublished_rows,
-        "logs": report.logs.iter().map(log_json).collect::<Vec<_>>(),
-    })
-}
-
-fn log_json(log: &LogStatusReport) -> Value {
-    let files = log.files.as_ref().map(|files| {
-        json!({
-            "files": files.files,
-            "rows": files.rows,
-            "bytes": files.bytes,
-            "local_files": files.local_files,
-            "sealed_end": files.sealed_end,
-            "published_end": files.published_end,
-        })
-    });
-    json!({
-        "name": log.name,
-        "table": log.table,
-        "start_offset": log.start_offset,
-        "end_offset": log.end_offset,
-        "columns": log.columns,
-        "sort_by": log.sort_by,
-        "files": files,
-    })
 }

@@ -9,18 +9,20 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use streamcast_client::{
     ClientError, GreetingFrame, ResumingSubscriber, ResumingSubscriberOptions, RowFrame, SavedConsumerOffset,
-    SavedOffsetFile, StreamAddress, SubscriberEvent,
+    SavedOffsetFile, SubscriberEvent,
 };
 use streamcast_proto::{DiagnosticDisplayExt as _, json};
 use tokio::sync::watch;
 
 use self::row_output::{StdoutRowBatch, StdoutWriterError, StdoutWriterThreadHandle};
+use crate::cli::admin::BrokerLocationArgs;
 use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use crate::cli::help::examples_and_exit_codes;
-use crate::cli::options::{ClientTlsArgs, parse_seconds};
+use crate::cli::options::parse_seconds;
 use crate::cli::print::print_stderr;
 use crate::cli::runtime::{ShutdownSignals, block_on_and_shut_down, client_runtime};
+use crate::cli::stream_url::stream_address;
 use crate::logging::printable;
 
 /// Size at which a batch of formatted rows is passed to the output thread.
@@ -35,13 +37,12 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// does the same across runs. Rows beyond the replay limit are fetched over HTTP first.
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples_and_exit_codes(&[
-    "subscribe ws://127.0.0.1:8765/trades --offset earliest --limit 10",
+    "subscribe trades --offset earliest --limit 10",
     r#"subscribe ws://127.0.0.1:8765/trades --where '{"symbol":"ES"}' --cursor trades.cursor"#,
 ]))]
 pub(crate) struct SubscribeCommandArgs {
-    /// Stream URL, `ws[s]://[USER:PASSWORD@]HOST:PORT/STREAM`; STREAMCAST_TOKEN supplies a bearer token
-    #[arg(value_name = "URL")]
-    uri: String,
+    /// Stream name, or URL `ws[s]://[USER:PASSWORD@]HOST:PORT/STREAM`; STREAMCAST_TOKEN supplies a bearer token
+    stream: String,
     /// First offset to print, or earliest [default: only new rows]
     #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_hyphen_values = true)]
     offset: Option<u64>,
@@ -67,13 +68,13 @@ pub(crate) struct SubscribeCommandArgs {
     #[arg(long, short)]
     quiet: bool,
     #[command(flatten)]
-    tls: ClientTlsArgs,
+    location: BrokerLocationArgs,
 }
 
 /// Runs `subscribe` until the row limit, a signal, a closed stdout or a fatal error.
 pub(crate) fn run(args: SubscribeCommandArgs) -> CliResult {
-    let mut address = StreamAddress::parse(&args.uri).map_err(CliExitCode::client)?.with_token(ClientTlsArgs::token()?);
-    let connection = args.tls.options(address.is_secure())?;
+    let mut address = stream_address(&args.stream, &args.location)?;
+    let connection = args.location.tls.options(address.is_secure())?;
     let offset = merge_url_parameter("offset", args.offset, address.offset.take(), parse_offset)?;
     let filter = merge_url_parameter("where", args.filter, address.filter.take(), parse_filter)?;
     let cursor = args.cursor.as_deref().map(SavedOffsetFile::new);

@@ -320,10 +320,11 @@ impl HttpBatchApiBackend {
         Err(self.deleted_error(&stream.id).unwrap_or_else(BatchApiError::not_served))
     }
 
-    /// Drops the cached state of a deleted stream.
-    pub(super) fn forget(&self, stream: &BatchApiStreamHandle) {
-        self.streams.write().unwrap_or_else(PoisonError::into_inner).remove(&stream.journal_id);
-        self.recorded.lock().unwrap_or_else(PoisonError::into_inner).validators.remove(&stream.journal_id);
+    /// Drops the cached state of the stream with this journal id, and returns its handle if it had one.
+    pub(super) fn forget(&self, journal_id: u32) -> Option<Arc<BatchApiStreamHandle>> {
+        let stream = self.streams.write().unwrap_or_else(PoisonError::into_inner).remove(&journal_id);
+        self.recorded.lock().unwrap_or_else(PoisonError::into_inner).validators.remove(&journal_id);
+        stream
     }
 
     /// Returns the 410 error for `id` if that stream has been deleted.

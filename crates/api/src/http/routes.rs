@@ -33,6 +33,7 @@ use super::response::{
 };
 use super::settings::HttpSettings;
 use super::{batches, console, control, cors, normalize, openapi, page};
+use crate::admin::{ADMIN_API_PREFIX, AdminEndpoint};
 use crate::batches::BatchApiError;
 
 /// Default path of the statistics. If statistics are disabled, this path returns a JSON `not_found` error.
@@ -53,6 +54,7 @@ pub(crate) struct HttpRequestDispatcher {
     pub handshake_limiter: ConnectionLimiter,
     /// Recent telemetry samples for the console.
     pub history: Arc<console::TelemetrySampleHistory>,
+    admin: Option<AdminEndpoint>,
     responses_total: IntCounterVec,
     refused_total: prometheus::IntCounter,
     router: Router,
@@ -85,6 +87,7 @@ impl HttpRequestDispatcher {
             let router = router(&settings).with_state(WeakHttpDispatcherRef(app.clone()));
             let history = Arc::default();
             Self {
+                admin: settings.admin.clone().map(AdminEndpoint::new),
                 settings,
                 telemetry,
                 health,
@@ -189,9 +192,14 @@ impl HttpRequestDispatcher {
         }
         if self.settings.has_control_listener && request.extensions().get::<ControlListenerRequestMarker>().is_none() {
             let path = request.uri().path();
-            if path.starts_with(control::CONTROL_API_PREFIX) || path == openapi::OPENAPI_PATH {
+            if matches!(route_of(path), Some("control" | "admin" | "openapi")) {
                 return not_found();
             }
+        }
+        if let Some(admin) = self.admin.as_ref().filter(|_| request.uri().path().starts_with(ADMIN_API_PREFIX)) {
+            let is_local_admin = self.settings.batches.as_ref().is_some_and(|batches| caller.is_local_admin(batches));
+            let restricted = (!is_local_admin).then(|| caller.clone());
+            return Box::pin(admin.respond(request.map(Body::new), restricted, caller.name())).await;
         }
         // The control and batch APIs enforce their own body limits, after their other checks.
         if request.uri().path().starts_with(control::CONTROL_API_PREFIX) || is_batch_api_path(request.uri().path()) {
@@ -372,6 +380,7 @@ fn route_of(path: &str) -> Option<&'static str> {
         "/readyz" => Some("readyz"),
         openapi::OPENAPI_PATH => Some("openapi"),
         path if path.starts_with(control::CONTROL_API_PREFIX) => Some("control"),
+        path if path.starts_with(ADMIN_API_PREFIX) => Some("admin"),
         path if is_batch_api_path(path) => Some("batches"),
         _ => None,
     }

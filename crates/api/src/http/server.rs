@@ -2,6 +2,7 @@
 
 use std::io::Write;
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::net::UnixListener;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -18,6 +19,7 @@ use super::monitoring::health::BrokerReadiness;
 use super::response::HttpServerError;
 use super::routes::HttpRequestDispatcher;
 use super::settings::HttpSettings;
+use crate::admin::{AdminEndpoint, serve_socket};
 use crate::batches::limits::VALIDATOR_STACK_BYTES;
 
 /// Response to a connection over the limit. It fits in the empty socket buffer, so writing it never blocks.
@@ -156,6 +158,19 @@ impl HttpServerHandle {
                 }
             }
         });
+        Ok(())
+    }
+
+    /// Serves the admin API on the data root's Unix socket until the server stops.
+    ///
+    /// # Errors
+    /// Fails if the listener cannot be registered with the runtime.
+    pub fn listen_for_admin(&self, listener: UnixListener) -> std::io::Result<()> {
+        let Some(service) = self.0.app.settings.admin.clone() else { return Ok(()) };
+        listener.set_nonblocking(true)?;
+        let _runtime_guard = self.0.runtime.enter();
+        let (listener, endpoint) = (tokio::net::UnixListener::from_std(listener)?, AdminEndpoint::new(service));
+        self.0.runtime.spawn(serve_socket(listener, Arc::new(endpoint), self.0.stopping.subscribe()));
         Ok(())
     }
 

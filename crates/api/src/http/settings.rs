@@ -7,6 +7,7 @@ use std::time::Duration;
 use streamcast_auth::{Authenticator, WebSocketAuthorization};
 use streamcast_session::{EstablishedTlsSession, ReloadableTlsConfig};
 
+use crate::admin::AdminService;
 use crate::batches::HttpBatchApiBackend;
 use crate::registry::{StreamRegistry, StreamRegistrySettings};
 
@@ -42,11 +43,13 @@ pub struct HttpSettings {
     pub authenticator: Authenticator,
     /// The stream registry behind `/control/v1`.
     pub registry: StreamRegistry,
-    /// If true, `/control/v1` and `/openapi.json` are served only on the listener passed to
+    /// If true, `/control/v1`, `/v1/admin` and `/openapi.json` are served only on the listener passed to
     /// [`HttpServerHandle::listen_for_control`](crate::HttpServerHandle::listen_for_control).
     pub has_control_listener: bool,
     /// The batch API; `None` disables it.
     pub batches: Option<Arc<HttpBatchApiBackend>>,
+    /// The admin API; `None` disables it.
+    pub admin: Option<Arc<dyn AdminService>>,
     /// TLS certificates. If set, every connection must use TLS.
     pub certificates: Option<ReloadableTlsConfig>,
     /// Whether `permessage-deflate` is negotiated with subscribers that offer it.
@@ -73,6 +76,7 @@ impl HttpSettings {
             registry: StreamRegistry::disabled(StreamRegistrySettings::new(1 << 20)),
             has_control_listener: false,
             batches: None,
+            admin: None,
             certificates: None,
             compression: false,
             has_capacity: Box::new(|| true),

@@ -81,7 +81,7 @@ pub enum StreamRegistryError {
     #[error("stream {name:?} is declared in both the configuration and the registry")]
     #[diagnostic(
         code(stream_configured_and_declared),
-        help("Rename the stream in the configuration, or remove its declaration with `streamcast-uring undeclare`.")
+        help("Remove the stream from the configuration, or rename it there.")
     )]
     DuplicateStream {
         /// Name of the stream.

@@ -1,7 +1,7 @@
 //! Public interface of the stream registry. It answers control API queries and accepts changes to streams, which a
 //! worker thread then applies.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
@@ -55,6 +55,8 @@ pub struct StreamRegistry(pub(super) Arc<StreamRegistryInner>);
 
 pub(super) struct StreamRegistryInner {
     pub(super) settings: StreamRegistrySettings,
+    /// Names of the streams in the configuration, which a reload can change.
+    static_names: Mutex<BTreeSet<String>>,
     pub(super) boot_id: String,
     /// The registry's SQLite database; `None` if the registry is disabled. Its lock is held while a change to a stream
     /// is validated and stored, which serializes changes.
@@ -119,6 +121,7 @@ impl StreamRegistry {
     ) -> Self {
         let queue = StreamChangeQueue { open: store.is_none(), idle: true, ..StreamChangeQueue::default() };
         Self(Arc::new(StreamRegistryInner {
+            static_names: Mutex::new(settings.static_names.clone()),
             settings,
             boot_id: uuid::Uuid::new_v4().simple().to_string(),
             store: store.map(Mutex::new),
@@ -140,6 +143,11 @@ impl StreamRegistry {
     #[must_use]
     pub fn is_managed(&self) -> bool {
         self.0.store.is_some()
+    }
+
+    /// Replaces the names that the configuration declares, and that the control API therefore refuses.
+    pub fn set_static_names(&self, names: BTreeSet<String>) {
+        *self.0.static_names() = names;
     }
 
     /// Names of all declared streams, whether served or not.
@@ -347,7 +355,7 @@ impl StreamRegistry {
         let _in_flight = InFlightRequestGuard::new(&inner.in_flight, inner.settings.max_pending)
             .ok_or(ControlApiError::ControlBusy)?;
         let name = request.mutation.name;
-        if inner.settings.static_names.contains(name) {
+        if inner.static_names().contains(name) {
             return Err(ControlApiError::StaticStream);
         }
         let mut store = inner.store().ok_or(ControlApiError::ManagementDisabled)?;
@@ -453,6 +461,10 @@ impl StreamRegistryInner {
 
     pub(super) fn state(&self) -> MutexGuard<'_, InMemoryStreamRegistry> {
         self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+
+    fn static_names(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.static_names.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
     pub(super) fn queue(&self) -> MutexGuard<'_, StreamChangeQueue> {

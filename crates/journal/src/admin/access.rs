@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
-use streamcast_proto::{EmptyOffsetRange, JournalStreamMetadata, RowErasureRecord};
+use streamcast_proto::{
+    DurableStreamSpec, EmptyOffsetRange, JournalStreamMetadata, RowErasureRecord, check_durable_name,
+};
 
 use super::command::{Command, CommandOutcome};
 use super::context::AdminJob;
@@ -24,6 +26,17 @@ use crate::writer::sender::JobSender;
 pub trait JournalAccess: Send {
     /// Path of the journal's database file.
     fn path(&self) -> &Path;
+
+    /// Path of the data root.
+    fn root(&self) -> &Path {
+        self.path().parent().unwrap_or(self.path())
+    }
+
+    /// Validates a declaration without recording it: the name must be valid, and an existing stream must match.
+    fn check(&self, spec: &DurableStreamSpec) -> Result<(), JournalError> {
+        check_durable_name(&spec.name)?;
+        self.record(&spec.name)?.map_or(Ok(()), |recorded| stream_records::check_declaration(spec, &recorded))
+    }
 
     /// Runs one transaction of `command`. There is no timeout, because the command would still take effect.
     fn step(&mut self, command: Command) -> Result<CommandOutcome, JournalError>;
@@ -50,6 +63,11 @@ pub trait JournalAccess: Send {
     /// Timestamp of a stream's last row, in microseconds.
     fn last_ts_us(&self, stream: u32) -> Result<Option<i64>, JournalError> {
         query(self, move |view| Ok(view.require(stream)?.1))
+    }
+
+    /// Reads the expression of a stream's validator, if it has one.
+    fn validator_source(&self, stream: u32) -> Result<Option<String>, JournalError> {
+        query(self, move |view| Ok(view.validator(stream)?.source.map(|source| source.to_string())))
     }
 
     /// Reads the tombstones of all deleted streams that had this name.

@@ -31,7 +31,9 @@ pub use error::LifecycleError;
 pub(crate) use finish_log::mark_finished_table;
 pub use flusher::{JournalToTableFlusher, register_unserved_stream};
 pub use migration::{MigrationOutcome, check_migration, migrate_stream};
-pub use offline::data_root::{OfflineDataRoot, OfflineStreamSettings, PublishedTableSummary, SchemaMigrationStatus};
+pub use offline::data_root::{
+    DataRoot, OfflineDataRoot, OfflineStreamSettings, PublishedTableSummary, SchemaMigrationStatus,
+};
 pub use offline::report::{LogFileTotals, LogStatusReport, StreamStatusReport};
 pub use reconciliation::{
     evict_finished_logs, is_journal_behind, reconcile_journal_for_serving, reconcile_stream, reconcile_with_catalog,

@@ -246,6 +246,11 @@ impl TableMaintenanceService {
         Arc::new(ParquetReplayReader::new(Arc::clone(&self.context), handle))
     }
 
+    /// Whether a broker serves the stream with this journal id, so that background tasks maintain it.
+    pub(crate) fn is_served(&self, stream: u32) -> bool {
+        self.context.stream(stream).is_some_and(|stream| stream.has_tasks())
+    }
+
     /// Returns the catalog of Parquet files.
     #[must_use]
     pub fn catalog(&self) -> &ParquetFileCatalog {

@@ -7,10 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use arrow::array::ArrayRef;
+use arrow::array::{ArrayRef, AsArray as _};
 
 use super::error::{IngestError, InputFileError};
 use super::{columnar, csv, ndjson};
+use crate::codec::error::ParquetCodecError;
+use crate::codec::json::printer::ColumnJsonPrinter;
 use crate::codec::layout::{OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout};
 use crate::panic_guard::catch_decode_panic;
 
@@ -36,6 +38,36 @@ pub struct BulkLoadRowBatch {
     pub columns: Vec<ArrayRef>,
     /// Number of rows, which is the length of every column array.
     pub rows: usize,
+}
+
+impl BulkLoadRowBatch {
+    /// Passes each row to `visit` as canonical JSON, without a newline. `layout` is the one the batch was read with.
+    ///
+    /// # Errors
+    /// The first error of `visit`, or [`ParquetCodecError::InvalidLayout`] if the batch has another layout.
+    pub fn for_each_json<E: From<ParquetCodecError>>(
+        &self,
+        layout: &TableLayout,
+        mut visit: impl FnMut(&[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let columns = layout.schema().columns();
+        let printers = columns.iter().zip(&self.columns).map(|(it, array)| ColumnJsonPrinter::for_column(it, array));
+        let printers = printers.collect::<Result<Vec<_>, _>>().map_err(ParquetCodecError::InvalidLayout)?;
+        let documents = self.columns.first().filter(|_| layout.schema().is_any_object());
+        if let Some(documents) = documents.and_then(|array| array.as_string_opt::<i32>()) {
+            return (0..self.rows).try_for_each(|row| visit(documents.value(row).as_bytes()));
+        }
+        let mut line = Vec::new();
+        (0..self.rows).try_for_each(|row| {
+            line.clear();
+            for (column, printer) in columns.iter().zip(&printers) {
+                line.extend_from_slice(column.key_prefix());
+                printer.push(row, &mut line);
+            }
+            line.push(b'}');
+            visit(&line)
+        })
+    }
 }
 
 /// Target maximum size of a chunk in bytes; a chunk with a single row may be larger.

@@ -5,7 +5,8 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use serde_json::Value;
-use streamcast_journal::{Command, CommandOutcome, DeletedStream};
+use streamcast_journal::{Command, CommandOutcome, DeletedStream, StreamAdminMetadataSnapshot};
+use streamcast_proto::JournalStreamMetadata;
 use streamcast_sys::now_us;
 use tokio::sync::oneshot;
 
@@ -73,7 +74,7 @@ impl HttpBatchApiBackend {
             // request may already have deleted the stream.
             let stream = service.stream(&served)?;
             if service.deleted_error(&stream.id).is_some() {
-                service.forget(&stream);
+                service.forget(stream.journal_id);
             }
             Ok(stream)
         })
@@ -139,19 +140,16 @@ impl HttpBatchApiBackend {
         stream: Arc<BatchApiStreamHandle>,
         done: oneshot::Sender<()>,
     ) -> Result<(), BatchApiError> {
-        let (service, known) = (Arc::clone(&self), Arc::clone(&stream));
+        let service = Arc::clone(&self);
         let recorded = move |deleted: &DeletedStream| {
-            service.recorded.lock().unwrap_or_else(PoisonError::into_inner).deleted.push(deleted.clone());
-            service.forget(&known);
-            // Wake readers only after the deletion is recorded, so that they get 410 rather than 503.
-            service.wake_readers(&known);
+            service.record_deletion(deleted);
             // The HTTP request may have been cancelled, so ignore a closed reply channel.
             let _ = done.send(());
         };
         let (directory, served) = (self.directory(), Arc::clone(&stream.served));
         match self.delete_pool.run(move || directory.delete(&served, Box::new(recorded))).await {
             Ok(deleted) => {
-                tokio::spawn(self.purge_deleted(deleted));
+                self.purge_in_background(deleted);
                 Ok(())
             }
             Err(error) => {
@@ -165,6 +163,33 @@ impl HttpBatchApiBackend {
                 let _ = tokio::time::timeout(REOPEN_TIMEOUT, reopen).await;
                 Err(self.deleted_error(&stream.id).unwrap_or(error))
             }
+        }
+    }
+
+    /// Makes requests for a stream whose deletion is durable fail with 410.
+    pub fn record_deletion(&self, deleted: &DeletedStream) {
+        self.recorded.lock().unwrap_or_else(PoisonError::into_inner).deleted.push(deleted.clone());
+        // Wake readers only after the deletion is recorded, so that they get 410 rather than 503.
+        if let Some(stream) = self.forget(deleted.stream) {
+            self.wake_readers(&stream);
+        }
+    }
+
+    /// Starts removing the storage of a deleted stream. Call this on the HTTP runtime or one of its blocking threads.
+    pub fn purge_in_background(self: &Arc<Self>, deleted: DeletedStream) {
+        tokio::spawn(Arc::clone(self).purge_deleted(deleted));
+    }
+
+    /// Replaces the cached state of a stream that was restored with its state in `journal`. Call this before the stream
+    /// is served, on the HTTP runtime or one of its blocking threads.
+    pub fn reload_stream(self: &Arc<Self>, record: &JournalStreamMetadata, mut journal: StreamAdminMetadataSnapshot) {
+        self.forget(record.id);
+        let mut recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
+        recorded.validators.extend(journal.validators.remove_entry(&record.id));
+        recorded.hole_counts.insert(record.id, journal.hole_counts.remove(&record.id).unwrap_or_default());
+        recorded.names.insert(record.stream_id.clone(), record.name.clone());
+        if journal.unpurged.contains(&record.id) {
+            self.purge(record.id);
         }
     }
 

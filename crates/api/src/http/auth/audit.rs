@@ -8,6 +8,7 @@ use axum::http::{Method, Request, Response};
 use streamcast_auth::Authenticator;
 
 use super::caller::{AuthenticatedHttpCaller, request_head};
+use crate::admin::AdminEndpoint;
 
 /// The request fields of one audit line. Inserts are not audited.
 pub(crate) struct AuditRecord {
@@ -89,7 +90,7 @@ impl AuditRecord {
             Method::PUT | Method::PATCH | Method::DELETE => true,
             // Inserts (`POST .../entries`) are left out of the audit log, because the inserted rows already record
             // them.
-            Method::POST => !path.ends_with("/entries"),
+            Method::POST => !path.ends_with("/entries") && !AdminEndpoint::is_unaudited(path),
             _ => false,
         };
         (is_api && is_mutation).then(|| Self {

@@ -12,6 +12,7 @@ use streamcast_auth::{
     ResourcePattern, WebSocketAuthorization, is_local_request,
 };
 
+use crate::batches::HttpBatchApiBackend;
 use crate::http::connection::upgrade::is_websocket_upgrade;
 use crate::http::response::{authentication_required, error_envelope, error_envelope_with_message, forbidden};
 
@@ -84,10 +85,11 @@ impl AuthenticatedHttpCaller {
         self.authenticator.as_ref().filter(|authenticator| authenticator.has_policy()).map(|_| self.name())
     }
 
-    /// Returns true if the request comes directly from this host: neither proxied nor cross-origin.
+    /// Returns true if the caller may manage streams without credentials: the broker has no policy and listens on
+    /// loopback, and the request comes directly from this host, neither proxied nor cross-origin.
     #[must_use]
-    pub(crate) fn is_local(&self) -> bool {
-        self.local
+    pub(crate) fn is_local_admin(&self, service: &HttpBatchApiBackend) -> bool {
+        self.local && self.name() == "public" && service.allows_local_admin()
     }
 
     /// Returns true if the caller's grants allow `action` on `resource`.
@@ -122,6 +124,14 @@ impl AuthenticatedHttpCaller {
             false if self.principal.is_anonymous() => Err(authentication_required()),
             false => Err(forbidden()),
         }
+    }
+
+    /// Requires a grant of `action` on at least one stream.
+    ///
+    /// # Errors
+    /// The 403 response, or 401 for an anonymous caller.
+    pub(crate) fn require_any(&self, action: AuthAction) -> Result<(), Response<Body>> {
+        if self.principal.grants().patterns(action).is_empty() { self.require_all(action) } else { Ok(()) }
     }
 
     /// Requires a grant of `action` on `resource`.

@@ -51,8 +51,7 @@ pub(crate) fn authorize_management(
     caller: &AuthenticatedHttpCaller,
     stream: &str,
 ) -> Result<(), BatchApiError> {
-    let local = service.allows_local_admin() && caller.name() == "public" && caller.is_local();
-    if local { Ok(()) } else { authorize(caller, AuthAction::ControlMutate, stream) }
+    if caller.is_local_admin(service) { Ok(()) } else { authorize(caller, AuthAction::ControlMutate, stream) }
 }
 
 fn denied(caller: &AuthenticatedHttpCaller) -> BatchApiError {

@@ -1,4 +1,4 @@
-//! [`OfflineDataRoot`]: blocking lifecycle operations on a data root that no broker is serving.
+//! [`DataRoot`]: blocking lifecycle operations on the streams of a data root, with or without a running broker.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use streamcast_journal::{
-    Command, JOURNAL_FILE, Journal, JournalAccess as _, JournalError, JournalSettings, LostAcknowledgedOffsetRange,
-    ROOT_LOCK_FILE, open_journal, open_journal_for_repair,
+    Command, JOURNAL_FILE, Journal, JournalAccess, JournalError, JournalHandle, JournalSettings,
+    LostAcknowledgedOffsetRange, ROOT_LOCK_FILE, open_journal, open_journal_for_repair,
 };
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, check_durable_name};
 use streamcast_sys::now_us;
@@ -65,21 +65,27 @@ pub enum SchemaMigrationStatus {
     NewLog,
 }
 
-/// A data root opened exclusively for offline commands. All methods block.
-pub struct OfflineDataRoot {
+/// A data root that this process has opened exclusively, without a broker.
+pub type OfflineDataRoot = DataRoot<Journal>;
+
+/// The lifecycle operations on a data root's streams. All methods block.
+///
+/// `J` is the [`Journal`] itself, or the [`JournalHandle`] of a running broker. In a broker, the caller serialises the
+/// operations on one stream, and stops serving a stream before it migrates, retires, revives or restores it.
+pub struct DataRoot<J> {
     pub(crate) root: PathBuf,
     pub(crate) lake: Arc<TableMaintenanceService>,
     flusher: JournalToTableFlusher,
     /// The journal is declared after `lake` and `flusher` so that it is dropped after them: their open read connections
     /// would prevent its final WAL checkpoint.
-    pub(crate) journal: Journal,
+    pub(crate) journal: J,
     streams: BTreeMap<String, OfflineStreamSettings>,
     default_settings: MaintenanceSettings,
 }
 
-impl std::fmt::Debug for OfflineDataRoot {
+impl<J> std::fmt::Debug for DataRoot<J> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Root").field("root", &self.root).finish_non_exhaustive()
+        f.debug_struct("DataRoot").field("root", &self.root).finish_non_exhaustive()
     }
 }
 
@@ -108,15 +114,7 @@ impl OfflineDataRoot {
         let root = journal.root().to_owned();
         reconciliation::reconcile_journal(&root, &mut journal)?;
         let lake = Arc::new(TableMaintenanceService::open(&root, journal.path(), settings)?);
-        let flusher = JournalToTableFlusher(Arc::clone(&lake));
-        Ok(Self {
-            root,
-            lake,
-            flusher,
-            journal,
-            streams: BTreeMap::new(),
-            default_settings: MaintenanceSettings::default(),
-        })
+        Ok(Self::new(lake, journal))
     }
 
     /// Accepts the loss of journal commits, stream by stream, and calls `report` for each. Idempotent.
@@ -172,9 +170,73 @@ impl OfflineDataRoot {
         Ok(())
     }
 
+    /// Deletes the data root if it has no streams and no other files, to clean up after a failed restore. Errors are
+    /// only logged.
+    pub fn remove_if_empty(self) {
+        let Self { root, lake, journal, flusher, .. } = self;
+        // Close the catalog before deleting its files, but keep the journal open: it holds the data root lock, which
+        // keeps other processes out until the deletion is done.
+        drop((lake, flusher));
+        let is_database_file = |name: &OsStr| {
+            let is_of = |file: &str| name.to_str().and_then(|name| name.strip_prefix(file));
+            let database = is_of(JOURNAL_FILE).or_else(|| is_of(CATALOG_FILE));
+            name == ROOT_LOCK_FILE || database.is_some_and(|rest| matches!(rest, "" | "-wal" | "-shm"))
+        };
+        let Ok(entries) = fs::read_dir(&root).and_then(Iterator::collect::<io::Result<Vec<_>>>) else { return };
+        if journal.streams().is_empty() && entries.iter().all(|entry| is_database_file(&entry.file_name())) {
+            let deleted = entries.iter().try_for_each(|entry| fs::remove_file(entry.path()));
+            if let Err(error) = deleted.and_then(|()| fs::remove_dir(&root)) {
+                tracing::debug!(%error, root = %root.display(), "cannot remove the empty data root");
+            }
+        }
+    }
+}
+
+impl DataRoot<JournalHandle> {
+    /// Returns the operations on the data root of a running broker.
+    #[must_use]
+    pub fn of_broker(lake: Arc<TableMaintenanceService>, journal: JournalHandle) -> Self {
+        Self::new(lake, journal)
+    }
+}
+
+impl<J: JournalAccess> DataRoot<J> {
+    fn new(lake: Arc<TableMaintenanceService>, journal: J) -> Self {
+        let (root, flusher) = (lake.root().to_owned(), JournalToTableFlusher(Arc::clone(&lake)));
+        Self {
+            root,
+            lake,
+            flusher,
+            journal,
+            streams: BTreeMap::new(),
+            default_settings: MaintenanceSettings::default(),
+        }
+    }
+
+    /// Returns the absolute path of the data root.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.root
+    }
+
+    /// Returns the journal, for applying commands.
+    pub fn journal_mut(&mut self) -> &mut J {
+        &mut self.journal
+    }
+
+    /// Fixes the table location of a stream that has no metadata yet, by writing its first metadata.
+    ///
+    /// # Errors
+    /// Fails if the stream does not exist, or the location is invalid, in use or not writable.
+    pub fn set_location(&mut self, stream: &str, published: &str) -> Result<(), LifecycleError> {
+        self.streams.entry(stream.to_owned()).or_default().published = Some(published.to_owned());
+        self.register(stream)?;
+        Ok(self.lake.sync_metadata(stream)?)
+    }
+
     /// Returns the journal, for read access.
     #[must_use]
-    pub fn journal(&self) -> &Journal {
+    pub fn journal(&self) -> &J {
         &self.journal
     }
 
@@ -211,7 +273,7 @@ impl OfflineDataRoot {
         })
     }
 
-    /// Determines whether [`OfflineDataRoot::migrate`] must run before the stream is served with this schema and sort
+    /// Determines whether [`DataRoot::migrate`] must run before the stream is served with this schema and sort
     /// order.
     ///
     /// # Errors
@@ -276,35 +338,20 @@ impl OfflineDataRoot {
         self.run(async |context| restore_stream(context, options).await)
     }
 
-    /// Deletes the data root if it has no streams and no other files, to clean up after a failed restore. Errors are
-    /// only logged.
-    pub fn remove_if_empty(self) {
-        let Self { root, lake, journal, flusher, .. } = self;
-        // Close the catalog before deleting its files, but keep the journal open: it holds the data root lock, which
-        // keeps other processes out until the deletion is done.
-        drop((lake, flusher));
-        let is_database_file = |name: &OsStr| {
-            let is_of = |file: &str| name.to_str().and_then(|name| name.strip_prefix(file));
-            let database = is_of(JOURNAL_FILE).or_else(|| is_of(CATALOG_FILE));
-            name == ROOT_LOCK_FILE || database.is_some_and(|rest| matches!(rest, "" | "-wal" | "-shm"))
-        };
-        let Ok(entries) = fs::read_dir(&root).and_then(Iterator::collect::<io::Result<Vec<_>>>) else { return };
-        if journal.streams().is_empty() && entries.iter().all(|entry| is_database_file(&entry.file_name())) {
-            let deleted = entries.iter().try_for_each(|entry| fs::remove_file(entry.path()));
-            if let Err(error) = deleted.and_then(|()| fs::remove_dir(&root)) {
-                tracing::debug!(%error, root = %root.display(), "cannot remove the empty data root");
-            }
-        }
-    }
-
     /// Changes a stream's retention policy; see [`set_retention`].
     ///
     /// # Errors
     /// See [`set_retention`].
     pub fn retain(&mut self, stream: &str, update: RetentionUpdate) -> Result<(), LifecycleError> {
-        self.change_metadata(stream, |root| {
+        let outcome = self.change_metadata(stream, |root| {
             root.run(async |context| set_retention(&context.storage.metadata_store(stream), stream, update).await)
-        })
+        });
+        match self.journal.record(stream)? {
+            Some(record) if outcome.is_ok() => self.lake.schedule_retention(record.id),
+            Some(record) => self.lake.mark_metadata_dirty(record.id),
+            None => {}
+        }
+        outcome
     }
 
     /// Returns what a retention pass would do now if `update` were applied to the stored policy.
@@ -358,7 +405,10 @@ impl OfflineDataRoot {
     /// Flushes the stream's journal rows to its table, evicts them from the journal and syncs the metadata copy.
     fn drain_journal(&mut self, record: &JournalStreamMetadata) -> Result<(), LifecycleError> {
         let flushed = self.lake.flush(&record.name)?;
-        self.journal.apply(Command::Evict { stream: record.id, below: flushed.sealed_end })?;
+        // The background tasks of a served stream evict its rows themselves.
+        if !self.lake.is_served(record.id) {
+            self.journal.apply(Command::Evict { stream: record.id, below: flushed.sealed_end })?;
+        }
         Ok(self.lake.sync_metadata(&record.name)?)
     }
 
@@ -410,7 +460,7 @@ impl OfflineDataRoot {
     /// Returns a stream's journal record and metadata, creating the metadata if the stream was never served.
     pub(crate) fn load_stream(&self, stream: &str) -> Result<(JournalStreamMetadata, MetadataVersion), LifecycleError> {
         let missing = || LifecycleError::StreamNotFound { stream: stream.to_owned() };
-        let record = self.journal.record(stream).cloned().ok_or_else(missing)?;
+        let record = self.journal.record(stream)?.ok_or_else(missing)?;
         let mut current = self.read_metadata(stream)?;
         if current.is_none() {
             ensure_metadata(&self.root, &record, &self.init_options(&record))?;
@@ -427,9 +477,10 @@ impl OfflineDataRoot {
         &self,
         stream: &str,
     ) -> Result<Option<(JournalStreamMetadata, StreamMetadata)>, LifecycleError> {
-        match self.journal.record(stream).filter(|record| record.end_offset == record.first_offset) {
+        match self.journal.record(stream)?.filter(|record| record.end_offset == record.first_offset) {
             Some(record) if self.read_metadata(stream)?.is_none() => {
-                Ok(Some((record.clone(), initial_metadata(&self.root, record, &self.init_options(record))?)))
+                let metadata = initial_metadata(&self.root, &record, &self.init_options(&record))?;
+                Ok(Some((record, metadata)))
             }
             _ => Ok(None),
         }
@@ -457,9 +508,12 @@ impl OfflineDataRoot {
         Ok(MetadataStore::read_local(&self.root, stream)?)
     }
 
-    /// Registers a stream for table maintenance, so that it can be flushed.
+    /// Registers a stream for table maintenance, so that it can be flushed. A served stream is registered already.
     pub(crate) fn register(&self, stream: &str) -> Result<(JournalStreamMetadata, MetadataVersion), LifecycleError> {
         let (record, current) = self.load_stream(stream)?;
+        if self.lake.is_served(record.id) {
+            return Ok((record, current));
+        }
         register_unserved_stream(
             &self.lake,
             &record,

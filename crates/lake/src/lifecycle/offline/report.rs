@@ -1,14 +1,16 @@
 //! Stream status reports and one-shot maintenance for offline commands.
 
-use streamcast_journal::{Command, JournalAccess as _};
+use streamcast_journal::{Command, JournalAccess};
 
-use super::data_root::OfflineDataRoot;
+use streamcast_proto::JournalStreamMetadata;
+
+use super::data_root::{DataRoot, OfflineDataRoot};
 use crate::catalog::LogFileListView;
 use crate::lifecycle::error::LifecycleError;
 use crate::lifecycle::retention::RetentionOutcome;
 use crate::metadata::{RetentionPolicy, RetentionUpdate};
 
-/// Offsets, retention and logs of a stream in an offline data root.
+/// Offsets, retention and logs of a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamStatusReport {
     /// Name of the stream.
@@ -67,25 +69,13 @@ pub struct LogFileTotals {
     pub published_end: i64,
 }
 
-impl OfflineDataRoot {
-    /// Returns the names of all streams in the journal.
+impl<J: JournalAccess> DataRoot<J> {
+    /// Returns the stream's journal record if the stream was restored into this data root.
     #[must_use]
-    pub fn stream_names(&self) -> Vec<String> {
-        self.journal.streams().into_iter().map(|record| record.name).collect()
-    }
-
-    /// Returns the stream's UUID if the stream was restored into this data root.
-    #[must_use]
-    pub fn restored_id(&self, stream: &str) -> Option<String> {
-        let record = self.journal.streams().into_iter().find(|record| record.name == stream)?;
+    pub fn restored_record(&self, stream: &str) -> Option<JournalStreamMetadata> {
+        let record = self.journal.record(stream).ok()??;
         let metadata = self.read_metadata(stream).ok()??.metadata;
-        (metadata.owner.is_some() && metadata.stream_id == record.stream_id).then_some(record.stream_id)
-    }
-
-    /// Whether the stream accepts publisher sequence numbers (exactly-once publishing).
-    #[must_use]
-    pub fn is_exactly_once(&self, stream: &str) -> bool {
-        self.journal.streams().into_iter().any(|record| record.name == stream && record.exactly_once)
+        (metadata.owner.is_some() && metadata.stream_id == record.stream_id).then_some(record)
     }
 
     /// Builds the status report of a stream.
@@ -138,6 +128,14 @@ impl OfflineDataRoot {
             unpublished_rows: backlog(known.map(|files| files.published_end)),
             logs,
         })
+    }
+}
+
+impl OfflineDataRoot {
+    /// Returns the names of all streams in the journal.
+    #[must_use]
+    pub fn stream_names(&self) -> Vec<String> {
+        self.journal.streams().into_iter().map(|record| record.name).collect()
     }
 
     /// Runs each background maintenance step once for a stream and returns messages for the operator. With `dry_run`,

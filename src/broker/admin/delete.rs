@@ -1,0 +1,60 @@
+//! The `delete` operation.
+
+use streamcast_api::AdminError;
+use streamcast_journal::{Command, CommandOutcome, DeletedStream, JOURNAL_FILE, JournalAccess, WalResetOutcome};
+use streamcast_lake::check_stream_deletable;
+use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_sys::now_us;
+
+use super::error::{RejectedOperation, lifecycle_error, not_found};
+use super::operations::StreamOperations;
+use super::report::DeletedStreamReport;
+use crate::broker::error::BrokerError;
+use crate::broker::stream::cleanup;
+
+impl<J: JournalAccess> StreamOperations<'_, J> {
+    /// Deletes a stream in any state. A running broker removes its storage in the background; without one, it is
+    /// removed before this returns.
+    pub(super) fn delete(&mut self, name: &str) -> Result<DeletedStreamReport, AdminError> {
+        if self.configured(name).is_some() {
+            return Err(RejectedOperation::Configured(name.to_owned()).into());
+        }
+        self.ensure_not_guarded(name)?;
+        if self.declared(name)?.is_some() {
+            return Err(RejectedOperation::ControlOperationPending(name.to_owned()).into());
+        }
+        let record = self.record(name)?.ok_or_else(|| not_found(name))?;
+        let lake = self.root.lake();
+        lake.block_on(check_stream_deletable(lake.store(), lake.root(), name)).map_err(lifecycle_error)?;
+        let deleted = cleanup::tombstone(record.id, &record.stream_id, name);
+        let mut warnings = Vec::new();
+        match self.broker {
+            Some(broker) => {
+                let delete = || broker.manager.delete_locked(&deleted, || broker.batches.record_deletion(&deleted));
+                broker.manager.then_resume(name, delete)?;
+                broker.batches.purge_in_background(deleted);
+            }
+            None => {
+                self.root.journal_mut().apply(Command::DeleteStream(deleted.clone())).map_err(lifecycle_error)?;
+                if let Err(error) = self.purge(&deleted) {
+                    warnings.push(format!("the next broker start removes the remaining storage: {}", error.coded()));
+                }
+            }
+        }
+        Ok(DeletedStreamReport { name: name.to_owned(), stream_id: Some(record.stream_id), warnings })
+    }
+
+    /// Removes the files, tables and journal rows of a deleted stream. Files go first, because on a full disk the
+    /// journal needs the space that they free.
+    fn purge(&mut self, deleted: &DeletedStream) -> Result<(), BrokerError> {
+        cleanup::remove_storage(self.root.lake(), self.root.journal(), deleted, || Ok(()))?;
+        let journal = self.root.journal_mut();
+        journal.apply(Command::PurgeDeleted { stream: deleted.stream })?;
+        journal.apply(Command::Scrub { is_first_step: true })?;
+        if journal.apply(Command::ResetWal)? != CommandOutcome::WalReset(WalResetOutcome::Done) {
+            return Err(BrokerError::PurgeBlocked { database: JOURNAL_FILE });
+        }
+        journal.apply(Command::MarkDeletionPurged { stream_id: deleted.stream_id.clone(), now_us: now_us() })?;
+        Ok(())
+    }
+}

@@ -1,0 +1,17 @@
+//! The operations of the admin API. One implementation serves a running broker and, without one, the command line.
+
+mod create;
+mod delete;
+mod error;
+mod listing;
+mod offline;
+mod online;
+mod operations;
+mod report;
+mod restore;
+
+pub(crate) use error::lifecycle_error;
+pub(crate) use offline::execute_offline;
+pub(super) use online::BrokerAdmin;
+pub(crate) use online::client_url;
+pub(crate) use report::*;

@@ -1,0 +1,41 @@
+//! Runs admin operations in the command's own process, on a data root that no broker serves.
+
+use serde_json::Value;
+use streamcast_api::{AdminCall, AdminError, AdminRequest};
+use streamcast_journal::{JournalSettings, open_journal};
+
+use super::error::lifecycle_error;
+use super::operations::{StreamOperations, to_json};
+use super::report::StreamList;
+use super::{create, listing};
+use crate::broker::stream::lake_setup::open_data_root;
+use crate::config::BrokerConfig;
+
+/// Locks the data root of `config`, creating it if it is missing, and runs one operation. A failed operation removes a
+/// data root that it created.
+///
+/// # Errors
+/// The operation's error, or if the data root is in use or cannot be opened.
+pub(crate) fn execute_offline(
+    config: &BrokerConfig,
+    request: AdminRequest,
+    call: AdminCall<'_>,
+) -> Result<Value, AdminError> {
+    match &request {
+        // Only the journal is opened, so that a data root with other faults can still be listed.
+        AdminRequest::Streams { stream } => {
+            let journal = open_journal(&config.root, JournalSettings::default()).map_err(lifecycle_error)?;
+            let streams = listing::list(config, &journal, None, stream.as_deref());
+            return to_json(streams.map(|streams| StreamList { streams }));
+        }
+        AdminRequest::Create(args) => drop(create::check_request(args)?),
+        _ => {}
+    }
+    let is_new = !config.root.exists();
+    let mut root = open_data_root(&config.root, config).map_err(lifecycle_error)?;
+    let result = StreamOperations { config, root: &mut root, broker: None, call }.execute(request);
+    if result.is_err() && is_new {
+        root.remove_if_empty();
+    }
+    result
+}

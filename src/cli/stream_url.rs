@@ -1,0 +1,39 @@
+//! Resolves the stream argument of `publish` and `subscribe`, which is a URL or a bare stream name.
+
+use streamcast_api::AdminRequest;
+use streamcast_client::{StreamAddress, percent_encode};
+
+use super::admin::{AdminCallError, BrokerConnection, BrokerLocationArgs};
+use super::exit::{CliExitCode, CliResult};
+use super::options::ClientTlsArgs;
+use crate::broker::{BrokerStatus, client_url};
+
+/// The address of `stream`, with the token from the environment.
+///
+/// A bare name, optionally followed by a query, refers to the broker that `location` selects: the one at `--url`, the
+/// one that serves the data root, or else the one that the configuration describes.
+pub(crate) fn stream_address(stream: &str, location: &BrokerLocationArgs) -> CliResult<StreamAddress> {
+    let (name, query) = stream.split_at(stream.find('?').unwrap_or(stream.len()));
+    let url = match name.is_empty() || name.contains([':', '/']) {
+        true => stream.to_owned(),
+        false => {
+            let broker = broker_url(location)?;
+            let broker = broker.strip_prefix("http").map_or(broker.clone(), |rest| format!("ws{rest}"));
+            format!("{}/{}{query}", broker.trim_end_matches('/'), percent_encode(name))
+        }
+    };
+    Ok(StreamAddress::parse(&url).map_err(CliExitCode::client)?.with_token(ClientTlsArgs::token()?))
+}
+
+fn broker_url(location: &BrokerLocationArgs) -> CliResult<String> {
+    if let Some(url) = location.url() {
+        return Ok(url);
+    }
+    // Other users than the broker's cannot open the socket, but may still publish and subscribe.
+    match BrokerConnection::to_data_root(&location.data_root.root()?) {
+        Ok(Some(broker)) => {
+            Ok(broker.call::<BrokerStatus>(AdminRequest::Status {}, &|_| {}).map_err(AdminCallError::report)?.url)
+        }
+        _ => location.data_root.config().map(|config| client_url(config.listen, config.tls.cert.is_some())),
+    }
+}

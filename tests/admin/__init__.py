@@ -1,0 +1,1 @@
+"""Stream commands with and without a running broker, the admin API and configuration reload."""
