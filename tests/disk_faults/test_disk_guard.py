@@ -105,6 +105,13 @@ class DiskGuard(AsyncTestCase):
             until(lambda: self.metric("disk_reserve_bytes") < 1 << 20 and self.metric("disk_free_bytes") > 4 << 20)
             self.assertEqual(self.api.insert("small", [entry(10)]).status, 503)
 
+    async def test_deletion_works_on_a_full_disk_without_a_broker(self):
+        async with self.filled_by_another_process() as broker:
+            await broker.stop()
+            broker.tool("delete", "big", "--yes")
+            self.assertEqual(parquet_files(broker, "big"), [])
+            self.assertEqual(parquet_files(broker, ".deleted"), [])
+
     async def test_retention_can_be_set_on_a_full_disk_without_a_broker(self):
         async with self.filled_by_another_process() as broker:
             broker.kill()
