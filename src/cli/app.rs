@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::commands::{
-    accept_loss, create, delete, demo, doctor, flush, ingest, keys, maintain, migrate, publish, restore, retain,
-    retire, schema, serve, show, streams, subscribe,
+    accept_loss, connections, create, delete, demo, doctor, flush, ingest, keys, maintain, migrate, publish, restore,
+    retain, retire, schema, serve, show, streams, subscribe,
 };
 use super::help::{examples_and_exit_codes, with_grouped_commands};
 use super::runtime::{exit_on_signals_as_pid_1, exit_on_thread_spawn_panic, silence_caught_decode_panics};
@@ -52,6 +52,7 @@ enum CliCommand {
     Retire(retire::RetireStreamCommandArgs),
     Revive(retire::ReviveStreamCommandArgs),
     Delete(delete::DeleteStreamCommandArgs),
+    Connections(connections::ConnectionsCommandArgs),
     Keys(keys::ApiKeysCommandArgs),
     Doctor(doctor::DoctorCommandArgs),
     Schema(schema::SchemaCommandArgs),
@@ -105,6 +106,7 @@ pub fn main() -> ExitCode {
         Some(CliCommand::Maintain(args)) => maintain::run(args),
         Some(CliCommand::Show(args)) => show::run(args),
         Some(CliCommand::Publish(args)) => publish::run(args),
+        Some(CliCommand::Connections(args)) => connections::run(args),
         Some(CliCommand::Delete(args)) => delete::run(args),
         Some(CliCommand::Subscribe(args)) => subscribe::run(args),
         Some(CliCommand::Doctor(args)) => doctor::run(args),

@@ -11,7 +11,7 @@ import streamcast as sc
 
 from batch_api.batch_api_case import ApiCase
 from harness.schemas import schema
-from support.batch_api_client import until
+from support.batch_api_client import in_thread, until
 from support.broker import parsed, with_timeout
 from support.lake_broker import LakeBroker
 from support.lake_case import AsyncCase, SharedBucketMixin, s3_env, s3_head
@@ -33,7 +33,7 @@ class MigratedStreamTests(ApiCase):
     async def migrate(self, columns: dict) -> None:
         path = self.broker.home / "next.json"
         path.write_text(json.dumps(columns))
-        await self.offline("migrate", "t", "--schema", path)
+        await in_thread(self.broker.tool, "migrate", "t", "--schema", path)
 
     async def frames(self, query: str, count: int) -> list[bytes]:
         peer, _ = await self.broker.attach("t", query)
@@ -113,7 +113,9 @@ class MigratedStreamTests(ApiCase):
         store = await sc.SqliteStore.open(str(self.broker.home / "inbox.db"))
         # With room for one row, the inbox reconnects at every offset.
         async with sc.inbox(self.broker.uri("t"), subscriber="s", store=store, offset=1, inbox_max_rows=1) as inbox:
-            self.assertEqual([(await with_timeout(inbox.recv()))[2]["id"] for _ in range(6)], [1, 2, 3, 4, 5, 6])
+            await self.migrate(FIRST)
+            self.api.insert("t", [{"id": 7}])
+            self.assertEqual([(await with_timeout(inbox.recv()))[2]["id"] for _ in range(7)], [1, 2, 3, 4, 5, 6, 7])
         await store.close()
 
 

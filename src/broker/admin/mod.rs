@@ -1,5 +1,6 @@
 //! The operations of the admin API. One implementation serves a running broker and, without one, the command line.
 
+mod connections;
 mod create;
 mod delete;
 mod error;
@@ -10,6 +11,7 @@ mod operations;
 mod report;
 mod restore;
 
+pub(crate) use connections::{ConnectionList, ListedConnection};
 pub(crate) use error::lifecycle_error;
 pub(crate) use offline::execute_offline;
 pub(super) use online::BrokerAdmin;

@@ -60,6 +60,8 @@ impl AdminService for BrokerAdmin {
                 streams.retain(|stream| (call.is_visible)(&stream.name));
                 return to_json(Ok(StreamList { streams }));
             }
+            AdminRequest::Connections { stream } => return to_json(self.connections(stream.as_deref())),
+            AdminRequest::Disconnect { id } => return to_json(self.disconnect(id)),
             AdminRequest::Append { stream, stream_id, rows } => return to_json(self.append(&stream, &stream_id, rows)),
             AdminRequest::Show { .. } => None,
             _ => request.stream().map(str::to_owned),

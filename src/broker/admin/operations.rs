@@ -7,6 +7,7 @@ use streamcast_lake::{
 };
 use streamcast_proto::JournalStreamMetadata;
 
+use super::connections::ConnectionList;
 use super::error::{RejectedOperation, lifecycle_error, not_found};
 use super::online::BrokerAdmin;
 use super::report::{FlushedStream, LiveLogChange, RetainedStream, RetentionPreview, RetiredStream};
@@ -48,6 +49,13 @@ impl<'a, J: JournalAccess> StreamOperations<'a, J> {
             AdminRequest::Retire { stream } => to_json(self.retire(&stream)),
             AdminRequest::Revive { stream } => to_json(self.revive(&stream)),
             AdminRequest::Restore(args) => to_json(self.restore(&args)),
+            // Only reached without a broker, when nothing can be connected.
+            AdminRequest::Connections { stream } => {
+                if let Some(name) = stream.filter(|name| self.configured(name).is_none()) {
+                    self.record(&name)?.ok_or_else(|| not_found(&name))?;
+                }
+                to_json(Ok(ConnectionList::default()))
+            }
             AdminRequest::Delete { stream } => to_json(self.delete(&stream)),
             _ => Err(RejectedOperation::NeedsBroker.into()),
         }

@@ -77,6 +77,16 @@ pub enum AdminRequest {
     },
     /// Restores a stream from its published tables.
     Restore(RestoreStreamArgs),
+    /// Lists the open connections that lag the most.
+    Connections {
+        /// Lists only the connections of this stream.
+        stream: Option<String>,
+    },
+    /// Closes one connection.
+    Disconnect {
+        /// The connection's id, as listed by `connections`.
+        id: String,
+    },
     /// Deletes a stream with its rows and tables.
     Delete {
         /// Stream name.
@@ -160,7 +170,7 @@ pub(super) enum GrantScope<'a> {
 /// The action that an operation needs. Takes the name, so that callers are checked before their body is read.
 pub(super) fn required_action(operation: &str) -> AuthAction {
     match operation {
-        "status" | "streams" | "show" => AuthAction::ControlRead,
+        "status" | "streams" | "show" | "connections" => AuthAction::ControlRead,
         "migrate" => AuthAction::ControlMigrate,
         _ => AuthAction::ControlMutate,
     }
@@ -195,8 +205,8 @@ impl AdminRequest {
     #[must_use]
     pub fn stream(&self) -> Option<&str> {
         match self {
-            Self::Status {} => None,
-            Self::Streams { stream } => stream.as_deref(),
+            Self::Status {} | Self::Disconnect { .. } => None,
+            Self::Streams { stream } | Self::Connections { stream } => stream.as_deref(),
             Self::Show { stream }
             | Self::Create(CreateStreamArgs { stream, .. })
             | Self::Migrate { stream, .. }
