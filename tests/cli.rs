@@ -47,7 +47,7 @@ fn check(files: &[(&str, &str)], arguments: &[&str], code: i32, out: &str, err: 
 fn invalid_arguments_exit_2() {
     for (arguments, err) in [
         (&["--bogus"][..], "--bogus"),
-        (&["subscribe"], "URL"),
+        (&["subscribe"], "STREAM"),
         (&["serve", "--listen", "8765"], "expected ADDRESS:PORT"),
         (&["--cores", "3-1"], "runs backwards"),
         (&["--log", "loud"], "unknown log level"),

@@ -62,6 +62,7 @@ class CommandScenarios:
     async def test_rejected_commands_change_nothing(self):
         broker = self.broker
         await self.create("r")
+        await self.admin(broker, "flush", "r")
         before = await self.result(broker, "show", "r")
         retyped = {**A, "properties": A["properties"] | {"id": {"type": "string"}}}
         (broker.home / "bad.ndjson").write_bytes(lines(20_000) + b'{"id":"x"}\n')
@@ -110,7 +111,7 @@ class CommandScenarios:
             other.tool("flush", "r")
             self.assertEqual((await self.result(self.broker, "restore", "r", "--published", location))["rows"], 2)
             page = json.loads((await http((await self.serving()).port, "GET", "/v1/streams/r/entries?limit=2")).text)
-            self.assertEqual([entry["value"]["id"] for entry in page["entries"]], [0, 1])
+            self.assertEqual([entry["entry"]["id"] for entry in page["entries"]], [0, 1])
             self.assertIn("ok", (await self.broker.publish("r", row(2)))[0])
 
     async def test_outdated_schema_in_the_configuration_does_not_prevent_a_restart(self):

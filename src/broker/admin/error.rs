@@ -2,7 +2,7 @@
 
 use streamcast_api::{AdminError, AdminErrorKind, BatchApiError};
 use streamcast_journal::JournalError;
-use streamcast_lake::{LifecycleError, MetadataError};
+use streamcast_lake::LifecycleError;
 
 use crate::broker::error::BrokerError;
 
@@ -66,8 +66,7 @@ impl From<BrokerError> for AdminError {
             BrokerError::Schema { .. }
             | BrokerError::Table { .. }
             | BrokerError::ReservedName { .. }
-            | BrokerError::HasLog { .. }
-            | BrokerError::Lake(MetadataError::InvalidPrefix { .. }) => AdminErrorKind::Invalid,
+            | BrokerError::HasLog { .. } => AdminErrorKind::Invalid,
             BrokerError::WriterStopped | BrokerError::NotServed { .. } | BrokerError::Busy { .. } => {
                 AdminErrorKind::Unavailable
             }
