@@ -56,7 +56,8 @@ pub(crate) fn warn_of_ignored_keywords(config: &BrokerConfig) {
             tracing::warn!(
                 stream = declared.name,
                 %error,
-            "a schema keyword is not enforced, and a new stream or a migration refuses it; in TOML, stream and broker keys must come before the schema's tables"
+                "a schema keyword is not enforced, and a new stream or a migration refuses it; in TOML, stream and \
+                 broker keys must come before the schema's tables"
             );
         }
     }

@@ -9,6 +9,7 @@ from contextlib import closing
 
 from batch_api.batch_api_case import ApiCase
 from support.batch_api_client import Api, in_thread, until
+from support.broker import A
 
 PATH = "/v1/streams/s/entries"
 NDJSON = {"Accept": "application/x-ndjson"}
@@ -108,6 +109,19 @@ class DownstreamCopyTests(ApiCase):
         await follow()
         self.assertEqual([copy.entries for copy in copies], [self.expected] * 4)
         self.assertEqual(self.batch_ids, sorted(set(self.batch_ids)))
+
+    async def test_markers_and_batch_ids_cross_a_migration(self):
+        self.api.create("m", schema=A)
+        batch = self.api.insert("m", [{"id": number, "price": 1} for number in range(3)]).json
+        ids = [one["id"] for one in batch["entries"]]
+        self.api.erase("m", entryIds=ids[:1])
+        path = self.broker.home / "wider.json"
+        path.write_text(json.dumps(A | {"properties": A["properties"] | {"more": {"type": ["string", "null"]}}}))
+        self.broker.tool("migrate", "m", "--schema", str(path))
+        self.api.erase("m", entryIds=ids[:2])
+        page = self.api.read("m", afterCursor=batch["startCursor"]).json
+        self.assertEqual([(one["id"], one["batchId"]) for one in page["entries"]], [(ids[2], batch["batchId"])])
+        self.assertEqual([marker["entryIds"] for marker in page["erasures"]], [ids[:1], ids[1:2]])
 
     async def test_concurrent_batches_keep_their_own_ids(self):
         def insert(writer: int) -> list[str]:

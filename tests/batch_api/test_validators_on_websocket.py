@@ -2,13 +2,14 @@
 
 import asyncio
 import json
+from contextlib import suppress
 
 import pytest
 import streamcast
 
 from batch_api.batch_api_case import ApiCase
 from support.batch_api_client import in_thread
-from support.broker import A, row, rows, stream, with_timeout
+from support.broker import A, Closed, row, rows, stream, wait_for_metric, with_timeout
 
 EVEN = "entry.id % 2 == 0"
 
@@ -96,3 +97,31 @@ class WebSocketValidatorTests(ApiCase):
             self.assertEqual(await with_timeout(self.broker.publish("t", row(number))), [{"ok": [number + 1]}])
         self.assertFalse(slow.done())
         self.assertEqual((await slow)[0], {"error": "commit_failed", "detail": "validation timed out; send smaller frames"})
+
+    async def test_stop_delivers_frames_that_wait_for_the_validator(self):
+        self.api.create("slow", validator="entry.l.all(a, entry.l.all(b, a <= b))")
+        subscriber, _ = await self.broker.attach("slow")
+        publisher, _ = await self.broker.attach("slow", "?publish")
+        for _ in range(6):
+            publisher.send(json.dumps({"l": [1] * 150}).encode())
+        await wait_for_metric(self.broker, "queued_rows", lambda queued: queued > 0)
+        self.api.close()
+
+        async def until_closed(peer) -> list:
+            found = []
+            with suppress(Closed):
+                while True:
+                    found += map(json.loads, await peer.take())
+            return found
+
+        status, replies, delivered = await asyncio.gather(self.broker.stop(), until_closed(publisher), until_closed(subscriber))
+        self.assertEqual((status, replies[0]), (0, {"ok": [1]}))
+        self.assertEqual([{"ok": [offset]} for offset, _, _ in delivered], replies)
+
+    async def test_validator_holds_after_an_online_migration(self):
+        self.api.create("m", schema=A, validator=EVEN)
+        path = self.broker.home / "wider.json"
+        path.write_text(json.dumps(A | {"properties": A["properties"] | {"more": {"type": ["string", "null"]}}}))
+        self.broker.tool("migrate", "m", "--schema", str(path))
+        replies = await self.broker.publish("m", row(1), row(2))
+        self.assertEqual([reply.get("error", reply) for reply in replies], ["rejected", {"ok": [1]}])

@@ -14,9 +14,9 @@ pub type SharedPublisherId = Arc<str>;
 
 /// A request to the writer thread.
 ///
-/// Jobs run in the order sent, with three exceptions. A job of a stream without group commit is ordered only relative to
-/// that stream's frames and to jobs of the same publisher id. A job of a stream that publishes faster than the writer
-/// commits is ordered only relative to jobs of that stream. So is a job of a publisher whose stream has a validator.
+/// Jobs run in the order sent, with three exceptions. A job of a stream without group commit is ordered only relative
+/// to that stream's frames and to jobs of the same publisher id. A job of a stream that publishes faster than the
+/// writer commits is ordered only relative to jobs of that stream. So is a publisher's job if there is a validator.
 #[derive(Debug)]
 pub enum WriterJob {
     /// Asks the journal writer to append rows to a stream and commit them.

@@ -23,8 +23,8 @@ use crate::batches::waiters::NewRowsSubscription;
 /// Maximum bytes requested from the journal's readers in one call.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Bytes that a JSON response adds to each row frame (ids, cursor and member names). `PAGE_OVERHEAD_BYTES` is added once
-/// per page.
+/// Bytes that a JSON response adds to each row frame (ids, cursor and member names). `PAGE_OVERHEAD_BYTES` is added
+/// once per page.
 pub(crate) const ROW_OVERHEAD_BYTES: usize = 145;
 const PAGE_OVERHEAD_BYTES: usize = 144;
 
