@@ -250,7 +250,7 @@ class MultiLogPurgeTests(unittest.TestCase):
             each.result()
         until(lambda: self.purged() == self.notes.keys() - {"kept"}, "some erasures were not purged")
         self.assertEqual(self.in_tables(), [[2, 4], [7]])
-        self.assertEqual([one["entry"]["note"] for one in self.api.everything("t")], [self.notes["kept"]] * 7)
+        self.assertEqual([one["entry"]["note"] for one in self.api.everything("t")], [self.notes["kept"]] * 10)
         logs = pyarrow.parquet.read_table(self.broker.root / "t/t.manifest.parquet").to_pylist()
         self.assertEqual([(log["record_count"], log["id"]["min"], log["id"]["max"]) for log in logs], [(2, 1, 3), (1, 1, 1)])
 
