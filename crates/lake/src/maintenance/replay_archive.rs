@@ -305,8 +305,8 @@ pub(crate) fn replayable_filter(stream: &StreamMaintenanceState) -> impl Fn(&Par
     move |file| file.local || published
 }
 
-/// Whether a replay from `offset` starts in a finished log. Replays have no gaps, so finished logs are out of reach once
-/// the live log's first rows are.
+/// Whether a replay from `offset` starts in a finished log. Replays have no gaps, so finished logs are out of reach
+/// once the live log's first rows are.
 fn reaches_history(stream: &StreamMaintenanceState, live: &LogFileListView, offset: i64) -> bool {
     // Only a stream's first log is named after the stream.
     offset < live.start_offset
