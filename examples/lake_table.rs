@@ -35,7 +35,6 @@ enum TableRequest {
     Append {
         files: Vec<DataFile>,
         issued_through: Option<i64>,
-        writer_epoch: Option<u64>,
         now_ms: Option<i64>,
     },
     Replace {
@@ -120,8 +119,8 @@ impl TableDriver {
                 self.table = IcebergTable::open(&self.store, &location).await?;
                 if self.table.is_none() { Ok(json!(null)) } else { self.state().await }
             }
-            TableRequest::Append { files, issued_through, writer_epoch, now_ms } => {
-                let commit = CommitOptions { issued_through, writer_epoch, now_ms, ..CommitOptions::default() };
+            TableRequest::Append { files, issued_through, now_ms } => {
+                let commit = CommitOptions { issued_through, now_ms, ..CommitOptions::default() };
                 Ok(committed(&self.table()?.append(&files, &commit).await?))
             }
             TableRequest::Replace { start, end, files, now_ms } => {
@@ -197,7 +196,6 @@ impl TableDriver {
             "extent": table.extent().await?,
             "rows": table.row_count().await?,
             "issued_through": table.issued_through(),
-            "writer_epoch": table.writer_epoch(),
             "retired": table.retired(),
             "sort_by": table.sort_by(),
             "arrow_schema": table.arrow_schema(),

@@ -155,8 +155,8 @@ fn check_warns_of_conditions_that_may_change_before_startup() {
     let (bucket, tables) = (stream("s3://b"), format!("file://{}/tables", dir.path().display()));
     std::os::unix::fs::symlink("unmounted", dir.path().join("link")).expect("a link");
     std::fs::create_dir_all(dir.path().join("tables/r")).expect("a directory");
-    std::fs::write(dir.path().join("tables/r/.claim"), r#"{"stream_id":"x","host":"h","data_root":"/d"}"#)
-        .expect("a claim");
+    let record = r#"{"stream_id":"x","epoch":1,"holder":"h","issued_through":0,"state":"active","revision":1}"#;
+    std::fs::write(dir.path().join("tables/r/.ownership"), record).expect("an ownership record");
     let warnings = |config: &str| {
         std::fs::write(dir.path().join("streamcast.toml"), config).expect("a file");
         let output = run(dir.path(), &["--check", "--insecure"]);
@@ -171,7 +171,7 @@ fn check_warns_of_conditions_that_may_change_before_startup() {
         ("root = 'link/data'".to_owned(), "1:8", "link is a dangling symlink"),
         (format!("{bucket}[s3]\nendpoint = 'http://192.0.2.1'"), "4:13", "uses http:// to a remote host"),
         (format!("{bucket}[s3]\nprofile = 'no such profile'"), "4:13", "lacks aws_access_key_id"),
-        (stream(&tables), "4:13", ".claim"),
+        (stream(&tables), "4:13", "another stream has a table"),
         (profile("file:///dev/null/tables"), "3:13", "/dev/null/tables"),
         (profile("s3://b/p") + "[s3]\nendpoint = 'http://192.0.2.1'", "3:13", "uses http:// to a remote host"),
     ] {

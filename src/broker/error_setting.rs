@@ -38,12 +38,9 @@ impl BrokerError {
                 let is_stream = config.streams.iter().any(|stream| stream.name == part);
                 if is_stream { ConfigKey::stream(part, "name") } else { ConfigKey::Root }
             }
-            Self::Lake(
-                MetadataError::PrefixChanged { stream, .. }
-                | MetadataError::TableExists { stream, .. }
-                | MetadataError::StrayCopy { stream, .. }
-                | MetadataError::DirectoryClaimed { stream, .. },
-            ) => ConfigKey::stream(stream, "published"),
+            Self::Lake(MetadataError::PrefixChanged { stream, .. } | MetadataError::TableExists { stream, .. }) => {
+                ConfigKey::stream(stream, "published")
+            }
             Self::Lake(MetadataError::PathOccupied { stream, .. }) => ConfigKey::stream(stream, "name"),
             Self::Journal(JournalError::DeclarationMismatch { name, field, .. }) => ConfigKey::stream(name, field),
             Self::Schema { name, .. } | Self::Table { name, .. } => ConfigKey::stream(name, "schema"),

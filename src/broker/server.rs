@@ -152,6 +152,8 @@ impl Broker {
         cleanup::vacate_all_names(config, &lake, &journal, &recorded.deleted)?;
         cleanup::warn_of_orphaned_streams(&journal, &recorded.deleted);
         reconcile_with_catalog(&root, lake.catalog(), &mut journal)?;
+        let records = journal.streams();
+        lake.claim_streams(&mut journal, &records)?;
         let built =
             build::build_initial_streams(config, names.as_deref(), &behind, &mut journal, &lake, &telemetry, shards)?;
         let readers = ReaderPool::start(

@@ -249,7 +249,7 @@ class FullDisk(AsyncTestCase):
                         self.assertEqual(catalog.execute(note, ["r/r/data/sealed/1-11-left.parquet"]).rowcount, 1)
                         with self.assertRaisesRegex(sqlite3.OperationalError, "full"):
                             while True:
-                                catalog.execute("UPDATE meta SET writer_epoch = writer_epoch + 1")
+                                catalog.execute("UPDATE logs SET created_us = created_us + 1")
                     await broker.restart(kill=True)
                     await self.check(broker, "r", acked)
 

@@ -27,8 +27,8 @@ class CommitterCrashTests(unittest.TestCase):
         parts = [self.file(log, start, start + 10) for start in range(1, 41, 10)]
         return [
             ("create", {"location": location, "schema": tables.SCHEMA}),
-            ("append", {"files": parts[:2], "issued_through": 20, "writer_epoch": 1, "now_ms": NOON_MS}),
-            ("append", {"files": parts[2:], "issued_through": 40, "writer_epoch": 1, "now_ms": NOON_MS + 1}),
+            ("append", {"files": parts[:2], "issued_through": 20, "now_ms": NOON_MS}),
+            ("append", {"files": parts[2:], "issued_through": 40, "now_ms": NOON_MS + 1}),
             ("replace", {"start": 1, "end": 31, "files": [self.file(log, 1, 31, "compacted")],
                          "now_ms": NOON_MS + 2}),
             ("truncate", {"floor": 31, "now_ms": NOON_MS + 3}),

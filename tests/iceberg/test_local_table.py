@@ -43,7 +43,7 @@ class LocalTableTests(unittest.TestCase):
     def test_readers_agree_after_each_table_operation(self) -> None:
         self.create(sort_by=["symbol", "price"], arrow_schema="ffffffff")
         parts = [self.file(start, start + 60) for start in range(1, 600, 60)]
-        self.committer.do("append", files=parts[:4], issued_through=400, writer_epoch=1)
+        self.committer.do("append", files=parts[:4], issued_through=400)
         self.check(1, 241)
         for part in parts[4:]:
             self.committer.do("append", files=[part])
@@ -89,8 +89,8 @@ class LocalTableTests(unittest.TestCase):
 
         self.create(sort_by=["symbol"], arrow_schema="00ff")
         parts = [self.file(1, 120), self.file(120, 130)]
-        self.committer.do("append", files=parts[:1], issued_through=119, writer_epoch=7)
-        self.committer.do("append", files=parts[1:], issued_through=129, writer_epoch=7)
+        self.committer.do("append", files=parts[:1], issued_through=119)
+        self.committer.do("append", files=parts[1:], issued_through=129)
         state = self.committer.do("state")
         self.assertEqual([1, 130], state["extent"])
         table = pyiceberg.table.StaticTable.from_metadata(state["metadata"].removeprefix("file://"))

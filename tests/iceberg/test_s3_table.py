@@ -65,7 +65,7 @@ class S3TableTests(unittest.TestCase):
         self.check(1, 1)
         parts = [self.file(start, start + 40) for start in range(1, 241, 40)]
         for part in parts:
-            self.committer.do("append", files=[part], issued_through=part["end"] - 1, writer_epoch=1)
+            self.committer.do("append", files=[part], issued_through=part["end"] - 1)
         self.check(1, 241)
         self.committer.do("replace", start=41, end=161, files=[self.file(41, 161, "compacted")])
         self.check(1, 241)

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from harness.lake import duck, metadata_file
 from harness.server import Adapter, Server
+from support.disks import roll_back
 from support.settings import BINARY, BROKER_ADAPTER
 
 A = {"type": "object", "properties": {"id": {"type": "integer"}, "price": {"type": "number"}, "name": {"type": ["string", "null"]}}, "required": ["id", "price"]}
@@ -58,8 +59,7 @@ class Sandbox:
         shutil.copytree(self.live, self.saved)
 
     def restore(self):
-        shutil.rmtree(self.live, ignore_errors=True)
-        shutil.copytree(self.saved, self.live)
+        roll_back(self.saved, self.live)
 
     def attempt(self, work):
         """Runs the command under test. The `power` suite overrides this to add a power loss."""
@@ -388,8 +388,7 @@ class Restore(CommandCase):
         state = super().result()
         waiting = json.loads(call("show", "r", "--root", self.sandbox.root, "--json").stdout)["unpublished_rows"]
         check(waiting == 0, f"{waiting} skipped offsets are counted as unpublished rows")
-        # An interrupted restore may already have skipped 2**40 offsets.
-        return state | {"end": state["end"] % (1 << 40)}
+        return state
 
 
 class Purge(CommandCase):

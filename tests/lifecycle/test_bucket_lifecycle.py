@@ -95,8 +95,7 @@ async def full_lifecycle(scratch, step):
     check(await replay(server, 1, 60) == want, "catching up after the restore")
     check(await replay(server, 41, 20, catch_up=False) == want[40:], "the end of the log is back on this machine")
     new = await publish(server, [{"id": 61}, {"id": 62}])
-    # An interrupted restore may already have skipped offsets.
-    check(new[0] in ([61 + FENCE, 61 + 2 * FENCE] if step else [61 + FENCE]) and new[1] == new[0] + 1, f"new offsets {new}")
+    check(new == [61, 62], f"new offsets {new}")
     await server.stop()
     call("retire", "r", "--root", root, step=step)
     want += list(zip(new, (61, 62)))
@@ -163,13 +162,13 @@ async def restore_twice(scratch):
     call("flush", "r", "--root", roots[0])
     offsets = []
     for root in roots[1:]:
-        call("restore", "r", "--published", f"{prefix}/pre", "--root", root)
+        call("restore", "r", "--published", f"{prefix}/pre", "--take-over", "--root", root)
         server = serve(BROKER, root, A)
         await server.start()
         offsets += await publish(server, [{"id": 100 + len(offsets), "price": 0.5}])
         if root != roots[-1]:
             server.kill()
-    check(offsets == [11 + FENCE, 11 + 2 * FENCE], f"offsets after each loss: {offsets}")
+    check(offsets == [11, 11 + FENCE], f"offsets after each loss: {offsets}")
     await server.stop()
     call("flush", "r", "--root", roots[2])
     want = [(i, i) for i in range(1, 11)] + [(offsets[1], 101)]
@@ -223,7 +222,7 @@ async def stale_backup(scratch):
     try:
         await server.start()
     except StartFailed as refused:
-        return check("[stale_journal]" in str(refused), refused)
+        return check("[stale_data_root]" in str(refused), refused)
     await server.stop()
     check(False, "offset 2 would have been given out again")
 

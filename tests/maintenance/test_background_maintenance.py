@@ -112,28 +112,19 @@ class StaleDataRootTests(AsyncCase):
                 backup.rename(broker.root)
                 with self.assertRaisesRegex(AssertionError, "stale data root"):
                     broker.start()
-                # If the table is unreadable at startup, the check is deferred until rows are published.
+                # The ownership record shows it even if the table is unreadable.
                 versions = {path: path.read_bytes() for path in Path(table).glob("metadata/*.json")}
                 for path in versions:
                     path.write_bytes(b"{")
-                with self.assertRaisesRegex(AssertionError, r"\[stale_marker_present\]"):
-                    broker.start()
-                # That applies only if no earlier start was refused, so remove the staleness marker.
-                (broker.root / "t/t.behind").unlink()
                 (broker.home / "log").unlink()
-                broker.start()
+                with self.assertRaisesRegex(AssertionError, "stale data root"):
+                    broker.start()
                 for path, text in versions.items():
                     path.write_bytes(text)
-                await broker.publish(1000, 100)
-                until(lambda: "stale data root" in broker.log(), "the warning was not logged")
-                # The data root stays fenced after its offsets have passed the end of the table.
-                await broker.publish(1100, 900)
-                time.sleep(2)
                 self.assertEqual(offsets_of(table), list(range(1, 601)))
-                broker.kill()
-                # Follow the advice in the warning.
-                moved = broker.root.rename(broker.home / "away")
-                command = [served.BINARY, "restore", "t", "--published", f"file://{moved}", "--config", broker.config]
+                # Follow the advice in the error.
+                broker.root.rename(broker.home / "away")
+                command = [served.BINARY, "restore", "t", "--published", f"file://{tables}", "--config", broker.config]
                 done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
                 self.assertEqual(done.returncode, 0, done.stderr)
                 broker.start()

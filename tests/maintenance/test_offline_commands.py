@@ -33,7 +33,7 @@ def restore_three_rows(broker: LakeBroker) -> None:
     broker.stop()
     for database in broker.root.glob("*.db*"):
         database.unlink()
-    call("restore", "t", "--published", broker.root.as_uri(), "--config", broker.config)
+    call("restore", "t", "--take-over", "--published", broker.root.as_uri(), "--config", broker.config)
     broker.start()
 
 

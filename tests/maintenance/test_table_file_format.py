@@ -52,16 +52,13 @@ class TableFileFormatTests(unittest.TestCase):
                     for chunk in map(file.metadata.row_group(0).column, range(file.metadata.num_columns)):
                         self.assertEqual((chunk.compression, chunk.statistics.has_min_max), ("ZSTD", True), chunk.path_in_schema)
 
-    def test_snapshot_summary_records_offsets_and_writer_epoch(self):
+    def test_snapshot_summary_records_offsets_and_table_records_epoch(self):
         with LakeBroker("flush_every_s = 3600") as broker:
-            epochs = [0]
             for first in 1, 2:
                 broker.publish_to("t", 1)
                 broker.stop()
                 table = StaticTable.from_metadata(str(broker.table()))
                 summary = table.current_snapshot().summary
                 self.assertEqual((summary["streamcast.offsets"], table.properties["litelink.issued_through"]), (f"{first}-{first + 1}", str(first)))
-                self.assertEqual(summary["streamcast.writer-epoch"], table.properties["streamcast.writer-epoch"])
-                epochs.append(int(summary["streamcast.writer-epoch"]))
-                self.assertGreater(epochs[-1], epochs[-2])
+                self.assertEqual(json.loads(table.properties["streamcast.owner"])["epoch"], 1, "a restart is no change of owner")
                 broker.start()

@@ -40,9 +40,9 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
     async def test_shutdown_does_not_report_restore_gap_as_erased_rows(self):
         with LakeBroker(head=s3_head(self.proxy.endpoint), stream='published = "s3://tables/gap"', env=s3_env()) as broker:
             await broker.publish(0, 3)
-            broker.stop()
+            broker.kill()
             shutil.rmtree(broker.root)
-            self.assertEqual(command(broker, "restore", "t", "--published", "s3://tables/gap").returncode, 0)
+            self.assertEqual(command(broker, "restore", "t", "--take-over", "--published", "s3://tables/gap").returncode, 0)
             self.proxy.fail("deny")
             broker.start()
             broker.stop()

@@ -38,13 +38,13 @@ class DelayedMetadataWriteTests(SharedBucketMixin, AsyncCase):
             served = lambda endpoint: LakeBroker(head=s3_head(endpoint), stream=f'published = "s3://tables/{prefix}"', env=s3_env())
             slower = served(proxy.endpoint)
             self.addCleanup(slower.__exit__, None)
-            proxy.fail("hold", method="PUT", path="/t.metadata/0", times=1)
+            proxy.fail("hold", method="PUT", path="/t/.ownership", times=1)
             starting = asyncio.get_running_loop().run_in_executor(None, slower.start)
             until(lambda: proxy.struck, "no metadata write was intercepted")
             with served(store.endpoint) as first:
                 before = store.keys("tables", f"{prefix}/")
                 proxy.heal()
-                with self.assertRaisesRegex(AssertionError, "another stream of the same name"):
+                with self.assertRaisesRegex(AssertionError, r"\[metadata_conflict\]"):
                     await starting
                 self.assertEqual(store.keys("tables", f"{prefix}/"), before)
                 first.stop()

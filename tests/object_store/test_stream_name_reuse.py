@@ -56,13 +56,13 @@ class StreamNameReuseTests(SharedBucketMixin, CommandCase):
         self.assert_succeeds(broker, "create", "t", "--schema", schema)
         await self.assert_can_publish()
 
-    async def test_startup_error_names_leftover_metadata_object(self):
+    async def test_leftover_metadata_object_blocks_the_location(self):
         client, plain = self.store.client(), {"Bucket": "tables", "Key": f"{self.bucket_prefix}/t/t.metadata.json"}
         late = client.get_object(**plain)["Body"].read()
         self.deleted()
         client.put_object(**plain, Body=late)
         self.broker.config.write_text(self.declared)
-        self.assert_refused(self.broker, "serve", reason=f"{self.published}/t/t.metadata.json [stray_metadata_copy]")
+        self.assert_refused(self.broker, "serve", reason=f"{self.published}/t [published_location_in_use]")
         client.delete_object(**plain)
         await self.assert_can_publish()
 
@@ -73,14 +73,3 @@ class StreamNameReuseTests(SharedBucketMixin, CommandCase):
                 self.store.client().delete_object(Bucket="tables", Key=key)
         self.broker.config.write_text(self.declared)
         self.assert_refused(self.broker, "serve", reason="[deletion_pending]")
-
-    async def test_deletion_removes_empty_table_left_by_failed_restore(self):
-        broker = self.broker
-        self.assert_succeeds(broker, "retire", "t")
-        # Reject the table version that would record the new owner.
-        self.proxy.fail("deny", "PUT", "/t-v2/metadata/00001-")
-        self.assert_refused(broker, "restore", "t", "--revive", "--published", self.published, root=broker.home / "new", reason="t-v2")
-        self.proxy.heal()
-        self.assertIn(f"{self.bucket_prefix}/t/t-v2/metadata/version-hint.text", self.store.keys("tables", self.bucket_prefix))
-        self.deleted()
-        self.assertEqual(self.store.keys("tables", self.bucket_prefix), [])

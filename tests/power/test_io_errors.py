@@ -94,7 +94,7 @@ class IoErrorTests(unittest.TestCase):
             self.assertEqual(call(broker, "DELETE", "/v1/streams/t", None), 202)
             broker.kill()
             (broker.root / ".deleted").unlink()
-            restore = BINARY, "restore", "t", "--published", f"file://{broker.root}", "--root", broker.home / "heir"
+            restore = BINARY, "restore", "t", "--take-over", "--published", f"file://{broker.root}", "--root", broker.home / "heir"
             subprocess.run(restore, capture_output=True, timeout=TIMEOUT_S, check=True)
             table = broker.root / "t/t/published/t"
             self.assertTrue(table.exists())
@@ -124,8 +124,8 @@ class IoErrorTests(unittest.TestCase):
             theirs = tables / "u/u/metadata/version-hint.text"
             self.assertTrue(theirs.exists())
             broker.config.write_text(declared)
-            broker.start(failing(tables / "u/.claim", "read", "EIO:when=1"))
-            until(lambda: ".claim: Input/output" in broker.log() or not theirs.exists(), "the deletion neither failed nor completed")
+            broker.start(failing(tables / "u/.ownership", "read", "EIO:when=1"))
+            until(lambda: ".ownership: Input/output" in broker.log() or not theirs.exists(), "the deletion neither failed nor completed")
             self.assertTrue(theirs.exists())
 
     def test_stat_error_on_version_hint_does_not_hide_moved_data_root(self):

@@ -132,7 +132,7 @@ class EndToEndPurgeTests(AsyncCase):
 
     def restore(self, broker: LakeBroker, left: list[int]) -> None:
         root = broker.home / "fresh"
-        command = [served.BINARY, "restore", "t", "--published", "s3://tables/pre", "--root", root, "--config", broker.config]
+        command = [served.BINARY, "restore", "t", "--take-over", "--published", "s3://tables/pre", "--root", root, "--config", broker.config]
         done = served.subprocess.run(list(map(str, command)), capture_output=True, text=True, env=broker.env, timeout=60)
         self.assertEqual(done.returncode, 0, done.stderr)
         broker.config.write_text(broker.config.read_text().replace('root = "root"', 'root = "fresh"'))
@@ -269,7 +269,7 @@ class MultiLogPurgeTests(unittest.TestCase):
         self.assertEqual(self.in_tables(), [[1, 2, 3, 4, 5], [6, 7, 8]])
         lost, self.broker.root = self.broker.root, self.broker.home / "fresh"
         self.broker.config.write_text(self.broker.config.read_text().replace('root = "root"', 'root = "fresh"'))
-        offline(self.broker, "restore", "t", "--published", f"file://{lost}")
+        offline(self.broker, "restore", "t", "--take-over", "--published", f"file://{lost}")
         self.broker.start()
         until(self.purged, "the erasure was not purged")
         self.assertEqual(self.in_tables(), [[2, 3, 4, 5], [6, 7]])

@@ -176,7 +176,7 @@ class PurgeFaultTests(SharedBucketMixin, CommandCase):
         self.broker.kill()
         self.proxy.heal()
         shutil.rmtree(self.broker.root)
-        restore = "restore", "t", "--published", f"s3://tables/{self.bucket_prefix}"
+        restore = "restore", "t", "--take-over", "--published", f"s3://tables/{self.bucket_prefix}"
         self.proxy.fail("unrouted", "GET", "holes.json", times=1)
         self.assert_refused(self.broker, *restore, reason="404 page not found")
         self.assert_succeeds(self.broker, *restore)

@@ -60,8 +60,8 @@ class ClosedLogs(AsyncTestCase):
         async with publishing() as broker:
             await in_files(broker, rows(1, 3))
             broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
-            old, broker.root = broker.root, broker.home / "new"
-            broker.tool("restore", "r", "--published", f"file://{old}")
+            broker.root = broker.home / "new"
+            broker.tool("restore", "r", "--published", f"file://{broker.home}/tables")
             broker.config["streams"] = []
             await broker.start()
             self.assertIn('"erased":1', (await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":2}}')).text)
@@ -87,7 +87,9 @@ class ClosedLogs(AsyncTestCase):
             shutil.copytree(broker.root, broker.home / "backup")
             await erase(2)
             old, broker.root = broker.root, broker.home / "new"
-            broker.tool("restore", "r", "--published", f"file://{broker.home}/backup")
+            shutil.rmtree(old / "r/r.metadata")
+            (broker.home / "backup/r/r.metadata").rename(old / "r/r.metadata")
+            broker.tool("restore", "r", "--take-over", "--published", f"file://{old}")
             self.assertEqual(await snapshot(broker), [1, 3, 4, 5, 6])
             await erase(4)
             self.assertEqual(table(old / "r/r/published/r").scan().to_arrow()["id"].to_pylist(), [1, 3, 5])

@@ -225,7 +225,7 @@ class DataLoss(AsyncTestCase):
             self.assertIn("lake.db was deleted, truncated or replaced", broker.log_path.read_text())
             self.assertIn("help: Restart the broker, which reports any loss", broker.log_path.read_text())
             shutil.rmtree(broker.root)
-            self.assertIn("has 3 rows", broker.tool("restore", "r", "--published", tables))
+            self.assertIn("has 3 rows", broker.tool("restore", "r", "--take-over", "--published", tables))
 
     async def test_corrupt_catalog_fails_startup_with_a_remedy(self):
         async with Broker(stream("r", A)) as broker:
@@ -326,7 +326,7 @@ class DataLoss(AsyncTestCase):
             shutil.rmtree(broker.root)
             broker.tool("restore", "r", "--published", tables, "--table-only")
             await broker.start()
-            self.assertEqual(await broker.publish("r", row(5)), [{"ok": [5 + 2 * FENCE]}])
+            self.assertEqual(await broker.publish("r", row(5)), [{"ok": [5 + FENCE]}])
 
     async def test_schemaless_stream_is_restored_from_its_table_as_schemaless(self):
         broker = Broker(stream("r", None, durable=True))

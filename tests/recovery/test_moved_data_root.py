@@ -247,7 +247,7 @@ class MovedDataRoot(AsyncTestCase):
         broker = await self.with_rows()
         original, broker.root = broker.root, shutil.copytree(broker.root, broker.home / "copy")
         (original / "journal.db").unlink()
-        with self.assertRaisesRegex(AssertionError, r"\[data_root_copied\]"):
+        with self.assertRaisesRegex(AssertionError, r"\[data_root_moved\]"):
             broker.tool("flush", "r")
         shutil.rmtree(original)
         original.symlink_to(broker.root)

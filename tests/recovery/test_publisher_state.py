@@ -50,7 +50,7 @@ async def restore(broker: Broker, *options: str) -> None:
     """Loses the data root, restores `r` into a new one and serves only that stream."""
     shutil.rmtree(broker.root)
     broker.root = broker.root.with_name(broker.root.name + "-next")
-    broker.tool("restore", "r", "--published", f"file://{broker.home}/tables", *options)
+    broker.tool("restore", "r", "--take-over", "--published", f"file://{broker.home}/tables", *options)
     broker.config["streams"] = broker.config["streams"][:1]
     await broker.start()
 

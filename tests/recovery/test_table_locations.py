@@ -59,7 +59,7 @@ class UnmountedTableDirectory(AsyncTestCase):
                 (broker.root, "retire", "r"),
                 (broker.root, "migrate", "r", "--schema", schema_file(broker, WIDER)),
                 (broker.root, "ingest", "r", broker.home / "rows.json"),
-                (broker.home / "new", "restore", "r", "--published", f"file://{broker.root}"),
+                (broker.home / "new", "restore", "r", "--published", f"file://{broker.home}/tables"),
             ]
             for _ in "with rows in the journal", "with all in the table":
                 with unmounted(broker):
@@ -82,26 +82,13 @@ class UnmountedTableDirectory(AsyncTestCase):
             shutil.copytree(broker.root, broker.home / "copy")
             shutil.rmtree(broker.root)
             (broker.home / "copy").rename(broker.root)
-            with unmounted(broker), self.assertRaisesRegex(StartFailed, r"\[staleness_unverifiable\]"):
+            with unmounted(broker), self.assertRaisesRegex(StartFailed, r"\[table_directory_missing\]"):
                 await broker.start()
             # Once the tables confirm that the copy is not stale, it is treated as the original.
             await broker.start()
             await broker.stop()
             with unmounted(broker):
                 await broker.start()
-
-    async def test_directory_that_never_existed_is_not_reported_as_unmounted(self):
-        async with publishing() as broker:
-            await broker.publish("r", row(1))
-            await broker.stop()
-            with edit_stream_metadata(broker.root) as metadata:
-                del metadata["has_directory"]
-            shutil.rmtree(broker.home / "tables/r")
-            broker.tool("flush", "r")
-            await broker.start()
-            await broker.stop()
-            with unmounted(broker):
-                self.assertIn("[table_directory_missing]", on(broker.root, "flush", "r").stderr)
 
 
 class TableDirectoryConflicts(AsyncTestCase):
@@ -167,7 +154,7 @@ class TableDirectoryConflicts(AsyncTestCase):
             for name, (_, at) in locations.items():
                 second = Broker(stream(name, A) | {"published": f"file://{first.home}/{at}"})
                 self.addAsyncCleanup(second.__aexit__)
-                with self.subTest(name), self.assertRaisesRegex(StartFailed, r"\[directory_claimed\]"):
+                with self.subTest(name), self.assertRaisesRegex(StartFailed, r"\[published_location_in_use\]"):
                     await second.start()
 
     async def test_rows_stay_in_the_journal_while_the_symlink_to_a_moved_root_is_missing(self):
@@ -263,7 +250,7 @@ class TableDirectoryConflicts(AsyncTestCase):
 
 class TableTakeover(AsyncTestCase):
     def restore(self, broker: Broker) -> None:
-        done = on(broker.home / "new", "restore", "r", "--published", f"file://{broker.root}")
+        done = on(broker.home / "new", "restore", "r", "--published", f"file://{broker.home}/tables")
         self.assertEqual(done.returncode, 0, done.stderr)
 
     async def test_former_root_cannot_retire_migrate_or_flush(self):
@@ -274,11 +261,11 @@ class TableTakeover(AsyncTestCase):
             self.restore(broker)
             before = files(broker)
             for command in ("retire", "r"), ("migrate", "r", "--schema", schema_file(broker, WIDER)):
-                self.assertIn("(restored at ", on(broker.root, *command).stderr)
+                self.assertIn("belongs to", on(broker.root, *command).stderr)
             await broker.start()
-            await broker.publish("r", row(4))
+            self.assertEqual((await http(broker.port, "POST", "/v1/streams/r/entries", body=b'{"entries":[{"id":4}]}')).code, 503)
             await broker.stop()
-            self.assertIn("(restored at ", on(broker.root, "flush", "r").stderr)
+            self.assertIn("belongs to", on(broker.root, "flush", "r").stderr)
             self.assertEqual(files(broker), before)
 
     async def test_former_root_does_not_garbage_collect_unpublished_files_of_the_new_owner(self):
@@ -296,9 +283,9 @@ class TableTakeover(AsyncTestCase):
             before = files(broker)
             for path in before:
                 os.utime(path, (0, 0))
-            self.assertIn("(restored at ", on(former, "maintain", "r").stderr)
+            self.assertIn("belongs to", on(former, "maintain", "r").stderr)
             self.assertEqual(files(broker), before)
-            self.assertIn("(restored at ", on(former, "maintain", "r", "--dry-run").stderr)
+            self.assertIn("belongs to", on(former, "maintain", "r", "--dry-run").stderr)
 
     async def test_retention_in_the_former_root_deletes_no_table(self):
         async with publishing() as broker:
@@ -306,20 +293,14 @@ class TableTakeover(AsyncTestCase):
             await broker.stop()
             broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
             self.restore(broker)
-            self.assertIn("(restored at ", on(broker.root, "retain", "r", "--max-age", "1ms").stderr)
-            # Without the metadata copy and the claim, the tables themselves still record their owner.
+            self.assertIn("belongs to", on(broker.root, "retain", "r", "--max-age", "1ms").stderr)
+            # Without the metadata copy and the ownership record, the tables themselves still record their owner.
             shutil.rmtree(*broker.home.glob("tables/r/.documents-*"))
-            (broker.home / "tables/r/.claim").write_text("of no stream")
-            before = files(broker)
-            broker.tool("retain", "r", "--max-age", "1ms")
-            broker.config |= {"streams": [], "maintenance": FAST_MAINTENANCE}
-            await broker.start()
-            await eventually(lambda: '"pending"' in (broker.root / "r/r.metadata.json").read_text(), "no pending retention floor was recorded")
-            await broker.stop()
-            expire_retention_grace(broker.root)
-            await broker.start()
-            await eventually(lambda: "retention failed" in broker.log_path.read_text(), "the retention failure was not logged")
-            self.assertEqual(files(broker), before)
+            (broker.home / "tables/r/.ownership").unlink()
+            tables = lambda: [path for path in files(broker) if "/." not in str(path.relative_to(broker.home))]
+            before = tables()
+            self.assertIn("belongs to", on(broker.root, "retain", "r", "--max-age", "1ms").stderr)
+            self.assertEqual(tables(), before)
 
     async def test_retention_in_the_former_root_spares_a_recreated_stream(self):
         async with publishing() as former, Broker() as new_owner:
@@ -333,7 +314,7 @@ class TableTakeover(AsyncTestCase):
             former.config["maintenance"] = FAST_MAINTENANCE | {"snapshot_retention": 1}
             await asyncio.gather(former.start(), new_owner.start())
             self.assertEqual((await http(new_owner.port, "DELETE", "/v1/streams/r")).code, 202)
-            await eventually(lambda: not (former.home / "tables/r/.claim").exists() and not has_any(new_owner, "r.metadata"), "the deletion did not finish")
+            await eventually(lambda: not has_any(new_owner, "r.metadata"), "the deletion did not finish")
             await new_owner.stop()
             new_owner.config["streams"] = declared
             await new_owner.start()
@@ -352,16 +333,16 @@ class TableTakeover(AsyncTestCase):
             # Simulate a network partition of the former broker's machine.
             former.freeze()
             moved = former.root.rename(former.home / "away")
-            new_owner.tool("restore", "r", "--published", f"file://{former.home}/tables")
+            new_owner.tool("restore", "r", "--take-over", "--published", f"file://{former.home}/tables")
             await new_owner.start()
             self.assertEqual((await http(new_owner.port, "DELETE", "/v1/streams/r")).code, 202)
-            await eventually(lambda: not (former.home / "tables/r/.claim").exists() and not has_any(new_owner, "r.metadata"), "the deletion did not finish")
+            await eventually(lambda: not has_any(new_owner, "r.metadata"), "the deletion did not finish")
             new_owner.config["streams"] = former.config["streams"]
             await new_owner.restart()
             await new_owner.stop()
             moved.rename(former.root)
             former.signal(signal.SIGCONT)
-            await former.publish("r", rows(1, 3))
+            await http(former.port, "POST", "/v1/streams/r/entries", body=b'{"entries":[{"id":1}]}')
             await former.stop()
             self.assertEqual([path for path in files(former) if path.suffix == ".parquet"], [])
 
@@ -375,7 +356,7 @@ class TableTakeover(AsyncTestCase):
             broker.tool("retain", "r", "--max-age", "1ms")
             broker.tool("maintain", "r")
             broker.root = broker.home / "newer"
-            broker.tool("restore", "r", "--published", f"file://{broker.home}/new")
+            broker.tool("restore", "r", "--published", f"file://{broker.home}/tables")
             expire_retention_grace(broker.root)
             broker.tool("maintain", "r")
             self.assertFalse((broker.home / "tables/r/r").exists())
@@ -395,7 +376,7 @@ class TableLocationClaim(AsyncTestCase):
         async with publishing() as broker:
             await broker.stop()
             second, first = broker.root, broker.root.rename(broker.home / "moved")
-            with self.assertRaisesRegex(StartFailed, rf"claimed by data root {second} on host .* in .*/r/.claim \[directory_claimed\]"):
+            with self.assertRaisesRegex(StartFailed, r"\[published_location_in_use\]"):
                 await broker.start()
             self.assertNotIn("no rows", broker.tool("streams"))
             broker.root = first
@@ -404,13 +385,13 @@ class TableLocationClaim(AsyncTestCase):
             broker.root = second
             await broker.start()
 
-    async def test_startup_rewrites_a_missing_claim(self):
+    async def test_owner_rewrites_a_missing_ownership_record(self):
         async with publishing() as broker:
-            claim = broker.home / "tables/r/.claim"
-            before = claim.read_text()
-            claim.unlink()
-            await broker.restart()
-            self.assertEqual(claim.read_text(), before)
+            record = broker.home / "tables/r/.ownership"
+            before = record.read_text()
+            record.unlink()
+            await eventually(record.exists, "the record was not written")
+            self.assertEqual(record.read_text(), before)
 
     async def test_declaring_a_name_whose_deletion_is_pending_fails_with_a_remedy(self):
         async with publishing() as broker:
@@ -432,20 +413,6 @@ class TableLocationClaim(AsyncTestCase):
             await eventually(lambda: not has_any(broker, "r.metadata"), "the deletion did not finish")
             broker.config["streams"] = declared
             await broker.restart()
-
-    async def test_deleting_a_restored_stream_removes_its_claim(self):
-        for source, options in ("data", []), ("tables", ["--table-only"]):
-            with self.subTest(source):
-                async with publishing() as broker:
-                    await broker.publish("r", row(1))
-                    await broker.stop()
-                    broker.tool("flush", "r")
-                    location = broker.root if source == "data" else broker.home / source
-                    broker.root = broker.home / "new"
-                    broker.tool("restore", "r", "--published", f"file://{location}", *options)
-                    self.assertIn(str(broker.root), (broker.home / "tables/r/.claim").read_text())
-                    await self.deleted(broker)
-                    self.assertEqual([path.name[:9] for path in files(broker)], [".deleted-"], "only the tombstone should remain")
 
 
 class IgnoredRegistry(AsyncTestCase):
@@ -495,7 +462,7 @@ class RejectedStartup(AsyncTestCase):
             later = broker.root.rename(broker.home / "later")
             backup.rename(broker.root)
             broker.config["streams"][0] = quiet | stream("quiet", WIDER, migrate=True)
-            with self.assertRaisesRegex(StartFailed, r"has offsets up to 1,.*\[stale_journal\]"):
+            with self.assertRaisesRegex(StartFailed, r"has offsets up to 1,.*\[stale_data_root\]"):
                 await broker.start()
             shutil.rmtree(broker.root)
             later.rename(broker.root)

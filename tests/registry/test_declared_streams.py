@@ -214,10 +214,10 @@ class DeclaredStreams(CliTestCase):
             await self.control(broker, "create", "r", *whole)
             await broker.publish("r", row(0))
             stream_id = (await self.control(broker, "show", "r"))["stream_id"]
-            await broker.stop()
-            await self.offline(broker, "flush", "r")
+            await broker.restart()
+            broker.kill()
             shutil.rmtree(broker.root)
-            await self.offline(broker, "restore", "r", "--published", tables)
+            await self.offline(broker, "restore", "r", "--take-over", "--published", tables)
             known = {"registry.history_guards.r.stream_id": stream_id, "registry.history_guards.r.known_row.price": 0.5}
             broker.adapter.settings = unguarded | GUARD | known
             await broker.start()
@@ -382,7 +382,7 @@ class DeclaredStreams(CliTestCase):
                     await asyncio.sleep(0.05)
             await broker.stop()
             shutil.copytree(broker.home / "backup/r", broker.root / "r")
-            await self.offline(broker, "restore", "r", "--published", f"file://{broker.home}/backup")
+            await self.offline(broker, "restore", "r", "--take-over", "--published", f"file://{broker.home}/backup")
             await broker.start()
             await self.control(broker, "create", "r", "--schema", schema_file(broker, A), "--open-existing")
             self.assertIn("stream_is_declared", (await http(broker.port, "DELETE", by_id)).text)
@@ -431,7 +431,7 @@ class DeclaredStreams(CliTestCase):
                 self.assertIn(reason, await self.command("restore", "r", "--published", tables, *root_args, code=code))
                 self.assertFalse((old.home / "new").exists())
             config.write_text(f'[[stream]]\nname = "r"\ndurable = true\npublished = "{tables}"\n')
-            self.assertIn("[directory_claimed]", await self.command("create", "r", "--schema", schema_file(old, A), *root_args, code=4))
+            self.assertIn("[published_location_in_use]", await self.command("create", "r", "--schema", schema_file(old, A), *root_args, code=4))
             await self.offline(old, "flush", "r")
             await self.command("restore", "r", "--published", tables, *root_args)
 

@@ -14,7 +14,7 @@ from support.batch_api_client import Api
 from support.disks import locked, unmounted
 from support.lake_broker import EAGER, LakeBroker, offsets_of, until
 from support.lake_case import s3_env, s3_head
-from support.lake_commands import STALE_ROOT_ERROR, CommandCase, call, command, delete, publish_and_back_up, restore_backup, undeclare
+from support.lake_commands import STALE_ROOT_ERROR, CommandCase, call, command, delete, publish_and_back_up, restore_backup, undeclare, wait_until_fenced
 
 HINT = "t.metadata/version-hint.text"
 
@@ -105,7 +105,7 @@ class LocalTableSafeguardTests(TwoBrokerCase):
         remove_stream_metadata(broker)
         for file in filter(Path.is_file, broker.root.iterdir()):
             file.unlink()
-        self.assert_succeeds(broker, "restore", "t", "--published", f"file://{self.new_owner.root}")
+        self.assert_succeeds(broker, "restore", "t", "--published", f"file://{broker.root}")
         broker.start()
         newest_version(broker.table()).write_text("")
         self.assertEqual(request_deletion(broker), 202)
@@ -149,7 +149,7 @@ class LocalTableSafeguardTests(TwoBrokerCase):
 class ExternalTableSafeguardMixin:
     """Subclasses provide `served()`, a broker publishing to `self.published`, and `put()`, which writes a metadata replica file."""
 
-    async def test_former_owner_keeps_table_of_recreated_stream_despite_corrupt_claim(self):
+    async def test_former_owner_keeps_table_of_recreated_stream_despite_corrupt_metadata_copy(self):
         for is_corrupt in False, True:
             with self.subTest(is_damaged=is_corrupt), self.served() as former:
                 await former.publish(0, 3)
@@ -159,7 +159,7 @@ class ExternalTableSafeguardMixin:
                 undeclare(new_owner)
                 former.start()
                 with former.unreachable(former.root / "t/t.metadata", *self.lockable_tables()):
-                    self.assert_succeeds(new_owner, "restore", "t", "--published", self.published)
+                    self.assert_succeeds(new_owner, "restore", "t", "--take-over", "--published", self.published)
                     new_owner.start()
                     delete(new_owner, "t")
                     new_owner.stop()
@@ -167,7 +167,7 @@ class ExternalTableSafeguardMixin:
                     await successor.publish(100, 2)
                     successor.stop()
                     if is_corrupt:
-                        self.corrupt_claim(former)
+                        self.corrupt_copy(former)
                     before = self.files()
                 delete(former, "t")
                 self.assertEqual(self.files(), before)
@@ -188,15 +188,14 @@ class ExternalTableSafeguardMixin:
                 with self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR):
                     broker.start()
 
-    async def test_restore_from_backup_keeps_erasure_despite_corrupt_hint(self):
-        for hint in True, False:
-            with self.subTest(hint=hint), self.served() as broker:
-                await self.record_erasure_in_replica(broker, hint)
-                shutil.rmtree(broker.root)
-                self.assert_succeeds(broker, "restore", "t", "--published", f"file://{broker.home}/backup")
-                broker.start()
-                with closing(Api(broker.port)) as api:
-                    self.assertEqual(api.get("/v1/streams/t").json["entryCount"], 2)
+    async def test_restore_keeps_erasure_of_the_metadata_copy(self):
+        with self.served() as broker:
+            await self.record_erasure_in_replica(broker, True)
+            shutil.rmtree(broker.root)
+            self.assert_succeeds(broker, "restore", "t", "--take-over", "--published", self.published)
+            broker.start()
+            with closing(Api(broker.port)) as api:
+                self.assertEqual(api.get("/v1/streams/t").json["entryCount"], 2)
 
     async def test_backup_does_not_reinstate_retention_despite_corrupt_hint(self):
         with self.served() as broker:
@@ -219,11 +218,8 @@ class DiskSafeguardTests(ExternalTableSafeguardMixin, TwoBrokerCase):
         (copy,) = self.tables.glob("t/.documents-*")
         (copy / name).write_text(text)
 
-    def corrupt_claim(self, former: LakeBroker) -> None:
-        (self.tables / "t/.claim").write_text("")
-        # Simulate a former owner that was suspended just before it wrote its metadata replica.
-        (tombstone,) = self.tables.glob("t/.deleted-*")
-        shutil.copytree(former.home / "away/t/t.metadata", f"{tombstone}/t.metadata".replace(".deleted-", ".documents-"))
+    def corrupt_copy(self, former: LakeBroker) -> None:
+        self.put(HINT, "")
 
     def lockable_tables(self) -> list[Path]:
         return [self.tables / "t/t/metadata"]
@@ -250,7 +246,7 @@ class DiskSafeguardTests(ExternalTableSafeguardMixin, TwoBrokerCase):
             await publish_and_back_up(broker)
             self.put("t.metadata/holes.json", "")
             shutil.rmtree(broker.root)
-            args = "restore", "t", "--published", f"file://{broker.home}/backup"
+            args = "restore", "t", "--published", self.published
             self.assertRegex(command(broker, *args).stderr, "error: .*holes.json")
             self.assert_succeeds(broker, *args, "--table-only")
 
@@ -294,7 +290,7 @@ class DiskSafeguardTests(ExternalTableSafeguardMixin, TwoBrokerCase):
 
 
 class BucketSafeguardTests(BucketPrefixMixin, ExternalTableSafeguardMixin, TwoBrokerCase):
-    def corrupt_claim(self, former: LakeBroker) -> None:
+    def corrupt_copy(self, former: LakeBroker) -> None:
         self.put(HINT, "")
 
     def lockable_tables(self) -> list[Path]:
@@ -321,7 +317,7 @@ class BucketSafeguardTests(BucketPrefixMixin, ExternalTableSafeguardMixin, TwoBr
                         successor.start()
                         await successor.publish(100, 2)
                         successor.stop()
-                        self.corrupt_claim(former)
+                        self.corrupt_copy(former)
                     self.put("t.metadata.json", late)
                     before = self.files()
                 # Start only now: with the table already open, it would upload a file before it notices the takeover.
@@ -329,9 +325,9 @@ class BucketSafeguardTests(BucketPrefixMixin, ExternalTableSafeguardMixin, TwoBr
                 if is_recreated:
                     delete(former, "t")
                 else:
-                    await former.publish(3, 1)
+                    wait_until_fenced(former)
                     former.stop()
-                    self.assert_refused(former, "flush", "t", reason="was deleted by the data root")
+                    self.assert_refused(former, "flush", "t", reason="belongs to")
                 self.assertEqual(self.files(), before)
 
     async def test_purge_does_not_stage_files_on_unmounted_disk(self):

@@ -13,7 +13,7 @@ import streamcast
 from support.batch_api_client import Api
 from support.lake_broker import LakeBroker, offsets_of, until
 from support.lake_case import SharedBucketMixin, s3_env, s3_head
-from support.lake_commands import STALE_ROOT_ERROR, CommandCase, call, command, log_ending_commands, publish_and_back_up, restore_backup
+from support.lake_commands import STALE_ROOT_ERROR, CommandCase, call, command, log_ending_commands, publish_and_back_up, restore_backup, wait_until_fenced
 from support.table_reader_mixin import TableReaderMixin
 
 
@@ -45,21 +45,22 @@ class MetadataReplicaMixin:
             restore_backup(broker)
             with self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR):
                 broker.start()
-            moved = broker.root.rename(broker.home / "away")
-            self.assertIn("t-v2 has 2 rows", command(broker, "restore", "t", "--published", f"file://{moved}").stdout)
+            shutil.rmtree(broker.root)
+            self.assertIn("t-v2 has 2 rows", command(broker, "restore", "t", "--published", self.published).stdout)
 
-    async def test_backup_from_before_restore_is_refused_but_original_starts(self):
+    async def test_original_and_its_backup_are_fenced_after_a_restore_at_the_same_path(self):
         with self.served() as broker:
             await publish_and_back_up(broker)
             original = broker.root.rename(broker.home / "original")
-            self.assert_succeeds(broker, "restore", "t", "--published", f"file://{original}")
+            self.assert_succeeds(broker, "restore", "t", "--published", self.published)
             shutil.rmtree(broker.root)
             original.rename(broker.root)
             broker.start()
+            wait_until_fenced(broker)
             broker.kill()
             restore_backup(broker)
-            with self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR):
-                broker.start()
+            broker.start()
+            wait_until_fenced(broker)
 
     async def test_reviving_backup_does_not_reinstate_removed_retention(self):
         with self.served() as broker:
@@ -136,7 +137,8 @@ class BucketMetadataReplicaTests(BucketPrefixMixin, MetadataReplicaMixin, TableR
 class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCase):
     def served(self) -> LakeBroker:
         self.tables = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        return LakeBroker(stream=f'published = "file://{self.tables}"')
+        self.published = f"file://{self.tables}"
+        return LakeBroker(stream=f'published = "{self.published}"')
 
     def put_holes(self, holes: dict) -> None:
         (self.copy() / "t.metadata/holes.json").write_text(json.dumps(holes))
@@ -145,23 +147,22 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
         shutil.rmtree(self.tables / "t/t")
 
     async def test_restore_preserves_stream_id_logs_retention_and_erasures(self):
-        for source in "tables", "backup":
-            with self.subTest(source), self.served() as broker:
-                await self.migrated(broker)
-                self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 3600}), 200)
-                self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
-                broker.stop()
-                self.assert_succeeds(broker, "maintain")
-                self.assertEqual(offsets_of(self.tables / "t/t"), [1, 3])
-                before = document(broker)
-                shutil.rmtree(broker.root)
-                self.assert_succeeds(broker, "restore", "t", "--published", f"file://{self.tables if source == 'tables' else broker.home / source}")
-                for key in "stream_id", "retention", "sealed_logs":
-                    self.assertEqual(document(broker)[key], before[key])
-                self.assertEqual(await ids(broker), [0, 2, 3, 4])
-                broker.start()
-                with closing(Api(broker.port)) as api:
-                    self.assertEqual(len(api.get("/v1/streams/t/erasures").json["erasures"]), 1)
+        with self.served() as broker:
+            await self.migrated(broker)
+            self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 3600}), 200)
+            self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
+            broker.stop()
+            self.assert_succeeds(broker, "maintain")
+            self.assertEqual(offsets_of(self.tables / "t/t"), [1, 3])
+            before = document(broker)
+            shutil.rmtree(broker.root)
+            self.assert_succeeds(broker, "restore", "t", "--published", self.published)
+            for key in "stream_id", "retention", "sealed_logs":
+                self.assertEqual(document(broker)[key], before[key])
+            self.assertEqual(await ids(broker), [0, 2, 3, 4])
+            broker.start()
+            with closing(Api(broker.port)) as api:
+                self.assertEqual(len(api.get("/v1/streams/t/erasures").json["erasures"]), 1)
 
     async def test_lost_local_metadata_is_recovered_from_replica(self):
         with self.served() as broker:
@@ -184,15 +185,6 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
             (broker.root / "t/t.metadata.json").rename(broker.root / "t/any")
             broker.start()
             self.assertEqual(document(broker)["retirement"]["end_offset"], 4)
-
-    async def test_table_only_restore_refuses_corrupt_holes_file_in_data_root(self):
-        with self.served() as broker:
-            await publish_and_back_up(broker)
-            (broker.home / "backup/t/t.metadata/holes.json").write_text("{")
-            shutil.rmtree(broker.root)
-            output = command(broker, "restore", "t", "--published", f"file://{broker.home}/backup", "--table-only")
-            self.assertRegex(output.stderr, "error: .*holes.json")
-            self.assertNotEqual(output.returncode, 0)
 
     def copy(self) -> Path:
         (copy,) = self.tables.glob("t/.documents-*")
@@ -295,17 +287,12 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
             shutil.copytree(copy, broker.home / "older")
             self.assert_succeeds(broker, "retain", "t", "--max-age", "none")
             shutil.copytree(broker.root, broker.home / "backup")
-            for way in "start", "restore":
-                shutil.rmtree(copy)
-                shutil.copytree(broker.home / "older", copy)
-                shutil.rmtree(broker.root)
-                if way == "start":
-                    shutil.copytree(broker.home / "backup", broker.root)
-                else:
-                    self.assert_succeeds(broker, "restore", "t", "--published", f"file://{broker.home}/backup")
-                broker.start()
-                broker.stop()
-                self.assertNotIn("retention", document(broker), way)
+            shutil.rmtree(copy)
+            shutil.copytree(broker.home / "older", copy)
+            restore_backup(broker)
+            broker.start()
+            broker.stop()
+            self.assertNotIn("retention", document(broker))
 
     async def test_restore_refuses_running_broker_and_copied_tables(self):
         with self.served() as broker:

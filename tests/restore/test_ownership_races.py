@@ -11,14 +11,14 @@ from support.lake_broker import LakeBroker, until
 from support.lake_case import SharedBucketMixin, s3_env, s3_head
 from support.lake_commands import CommandCase, call, command, delete, log_ending_commands, undeclare
 
-TABLE_VERSION, HINT = r"/metadata/\d+.*json$", "/t.metadata/version-hint.text$"
+RECORD, TABLE_VERSION, HINT = "/t/.ownership$", r"/metadata/\d+.*json$", "/t.metadata/version-hint.text$"
 
 
 class OwnershipRaceTests(SharedBucketMixin, CommandCase):
     async def asyncSetUp(self):
         """`former` has published three rows. `former` and `rival` reach the bucket through `proxy`; `new_owner` reaches it directly."""
         await super().asyncSetUp()
-        self.restore = "restore", "t", "--published", f"s3://tables/{self.bucket_prefix}"
+        self.restore = "restore", "t", "--take-over", "--published", f"s3://tables/{self.bucket_prefix}"
         self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
         self.former = self.enterContext(LakeBroker(head=s3_head(self.proxy.endpoint), stream=f'published = "{self.restore[-1]}"', env=s3_env()))
         await self.former.publish(0, 3)
@@ -60,14 +60,19 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         broker.stop()
         self.assert_succeeds(broker, "flush", "t", "--evict")
         self.assert_succeeds(broker, "retain", "t", "--max-age", "90d")
-        self.assertEqual(json.loads(self.objects("t.metadata.json").popitem()[1])["data_root"], str(broker.root))
+        self.assertEqual(json.loads(self.objects("t.metadata.json").popitem()[1])["owner"]["data_root"], str(broker.root))
 
     async def test_deletion_keeps_concurrently_restored_table(self):
         self.former.start()
-        with self.delayed_request(TABLE_VERSION, lambda: delete(self.former, "t")) as deleted:
+        with self.delayed_request(RECORD, lambda: call(self.former, "DELETE", "/v1/streams/t", None)) as deleted:
             self.assertEqual(self.restored().returncode, 0)
             files = self.objects("t/data/")
         deleted.result()
+        until(lambda: "cannot purge deleted stream" in self.former.log(), "the cleanup failure was not logged")
+        # Restart instead of waiting 30 s for the retry.
+        self.former.stop()
+        self.former.start()
+        until(lambda: not any((self.former.root / ".deleted").iterdir()), "the stream was not deleted")
         self.assertEqual(self.objects("t/data/"), files)
         await self.assert_can_publish(self.new_owner)
 
@@ -102,11 +107,11 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
             self.new_owner.stop()
             self.assert_succeeds(self.new_owner, "flush", "t")
             files = list(self.objects("t/data/"))
-            self.assert_refused(self.former, "maintain", reason="(restored at ")
+            self.assert_refused(self.former, "maintain", reason="belongs to")
             self.assertEqual(list(self.objects("t/data/")), files)
 
     async def test_restore_is_refused_after_concurrent_migration(self):
-        with self.delayed_request(TABLE_VERSION, lambda: command(self.rival, *self.restore)) as restored:
+        with self.delayed_request(RECORD, lambda: command(self.rival, *self.restore)) as restored:
             self.assert_succeeds(self.former, *log_ending_commands(self.former)["migrate"])
         self.assertIn("[metadata_conflict]", restored.result().stderr)
         self.assert_succeeds(self.former, "maintain", "t")
@@ -114,7 +119,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
 
     async def test_slower_restore_is_refused_when_log_has_no_table(self):
         self.assert_succeeds(self.former, *log_ending_commands(self.former)["migrate"])
-        with self.delayed_request(TABLE_VERSION, lambda: command(self.rival, *self.restore)) as restored:
+        with self.delayed_request(RECORD, lambda: command(self.rival, *self.restore)) as restored:
             self.assert_succeeds(self.new_owner, *self.restore)
         self.assertIn("[metadata_conflict]", restored.result().stderr)
         await self.assert_can_publish(self.new_owner)
@@ -143,7 +148,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         await self.former.publish(3, 1)
         await self.former.wait_for_end_offset("published", 5)
         with self.delayed_request("", lambda: delete(self.former, "t"), "POST") as deleted:
-            self.assertIn("marked as finished", self.restored().stderr)
+            self.assertIn("which has deleted it", self.restored().stderr)
         deleted.result()
         self.assertEqual(self.objects(), {})
 
@@ -158,31 +163,14 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         self.assertEqual(restored.result().returncode, 0, restored.result().stderr)
         await self.assert_can_publish(self.rival)
 
-    async def test_deletion_yields_to_restore_that_claims_next_table_first(self):
-        former, self.restore = self.former, (*self.restore, "--revive")
-        self.assert_succeeds(former, "retire", "t")
-        # Reject the table version that would record the new owner.
-        self.proxy.fail("deny", "PUT", "/t-v2/metadata/00001-")
-        self.assert_refused(self.rival, *self.restore, reason="t-v2")
-        self.proxy.heal()
-        self.proxy.struck.clear()
-        former.start()
-        with self.delayed_request("/t-v2" + TABLE_VERSION, lambda: call(former, "DELETE", "/v1/streams/t", None)):
-            self.assertEqual(self.restored().returncode, 0)
-            restored = self.objects()
-        until(lambda: "cannot purge deleted stream" in former.log(), "the cleanup failure was not logged")
-        # Restart instead of waiting 30 s for the retry.
-        former.stop()
-        former.start()
-        until(lambda: not any((former.root / ".deleted").iterdir()), "the stream was not deleted")
-        self.assertLessEqual(restored.items(), self.objects().items())
-        await self.assert_can_publish(self.new_owner)
-
     async def test_offsets_are_not_reused_after_revive_missing_from_bucket_metadata(self):
         self.assert_succeeds(self.former, "retire", "t")
         self.proxy.fail("deny", "PUT", r"t\.metadata/\d")
         # The revive takes effect locally, so this data root would assign offsets from 4 on.
         self.assertEqual(command(self.former, "revive", "t").returncode, 4)
+        self.former.start()
+        await self.former.publish(3, 1)
+        self.former.kill()
         self.former.root.rename(self.former.home / "lost")
         done = command(self.new_owner, *self.restore, "--revive")
         self.assertIn(f"next offset {4 + 2**40}\n", done.stdout, done)
@@ -245,7 +233,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         await new.publish(0, 1)
         new.kill()
         self.assert_refused(new, "flush", "t", reason="access denied to")
-        self.assertEqual(self.store.keys("tables", f"{self.bucket_prefix}/new/"), [])
+        self.assertEqual(self.store.keys("tables", f"{self.bucket_prefix}/new/t/t"), [])
 
     async def test_ending_empty_log_creates_no_table_before_metadata_upload(self):
         location = f"{self.restore[-1]}/new"
@@ -257,7 +245,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         for args in log_ending_commands(new).values():
             self.assert_refused(new, *args, reason="access denied to")
             # After a crash the log would stay live, and an existing table lets rows be published without the metadata.
-            self.assertEqual(self.store.keys("tables", f"{self.bucket_prefix}/new/"), [])
+            self.assertEqual(self.store.keys("tables", f"{self.bucket_prefix}/new/t/t"), [])
         self.proxy.heal()
         self.assert_succeeds(new, "retire", "t")
         self.assert_succeeds(self.new_owner, "restore", "t", "--published", location, "--revive")
@@ -286,7 +274,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
         # Delete the table as the new owner's retention would.
         for key in table():
             self.store.client().delete_object(Bucket="tables", Key=key)
-        self.assert_refused(empty, "retire", "t", reason="(restored at ")
+        self.assert_refused(empty, "retire", "t", reason="belongs to")
         self.assertEqual(table(), [])
 
     def restored_after_loss(self) -> subprocess.CompletedProcess:
@@ -295,7 +283,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
 
     async def test_revive_overtaken_by_deletion_leaves_no_table(self):
         self.assert_succeeds(self.former, "retire", "t")
-        with self.delayed_request("/t-v2" + TABLE_VERSION, lambda: command(self.rival, *self.restore, "--revive")) as restored:
+        with self.delayed_request(RECORD, lambda: command(self.rival, *self.restore, "--revive")) as restored:
             self.former.start()
             delete(self.former, "t")
         self.assertNotEqual(restored.result().returncode, 0)
@@ -304,7 +292,7 @@ class OwnershipRaceTests(SharedBucketMixin, CommandCase):
     async def test_overtaken_revive_keeps_files_uploaded_by_next_stream(self):
         self.assert_succeeds(self.former, "retire", "t")
         waiting = f"{self.bucket_prefix}/t/t-v2/data/sealed/4-5-00000000.parquet"
-        with self.delayed_request("/t-v2" + TABLE_VERSION, lambda: command(self.rival, *self.restore, "--revive")) as restored:
+        with self.delayed_request(RECORD, lambda: command(self.rival, *self.restore, "--revive")) as restored:
             self.former.start()
             delete(self.former, "t")
             # Simulate an upload by the next stream of the same name.

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from support import s3
 from support.broker import TIMEOUT_S
+from support.disks import roll_back
 from support.lake_broker import LakeBroker, offsets_of, until
 from support.lake_case import AsyncCase, SharedBucketMixin, s3_env, s3_head
 from support.lake_commands import (
@@ -24,6 +25,7 @@ from support.lake_commands import (
     publish_and_back_up,
     restore_backup,
     undeclare,
+    wait_until_fenced,
 )
 
 
@@ -97,47 +99,26 @@ class DiskBackupTests(CommandCase):
                 restore_backup(broker)
                 with self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR):
                     broker.start()
-                moved = broker.root.rename(broker.home / "away")
-                self.assert_succeeds(broker, "restore", "t", "--published", f"file://{moved}", *["--revive"] * (way == "retire"))
+                shutil.rmtree(broker.root)
+                self.assert_succeeds(broker, "restore", "t", "--published", f"file://{tables}", *["--revive"] * (way == "retire"))
                 broker.start()
                 await broker.publish(3 + later, 1)
                 broker.stop()
                 self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3])
-                self.assertEqual(offsets_of(f"{tables}/t/t-v2"), [*range(4, 4 + later), 4 + later + 2**40 * (way == "migrate")])
+                self.assertEqual(offsets_of(f"{tables}/t/t-v2"), [*range(4, 5 + later)])
                 async with await streamcast.Stream.snapshot(f"file://{broker.root}/t/t.metadata/version-hint.text") as snapshot:
                     self.assertEqual((await snapshot.scan().read_all()).column("id").to_pylist(), list(range(4 + later)))
 
     async def test_backup_does_not_affect_recreated_stream(self):
         with tempfile.TemporaryDirectory() as tables, LakeBroker(stream=f'published = "file://{tables}"') as broker:
             await recreate_stream_and_restore_backup(broker)
-            with self.assertRaisesRegex(AssertionError, "another stream of the same name"):
-                broker.start()
+            broker.start()
+            wait_until_fenced(broker)
+            broker.stop()
             moved = broker.root.rename(broker.home / "away")
-            self.assert_refused(broker, "restore", "t", "--published", f"file://{moved}", reason=f'file://{tables}/t now belongs to another stream named "t" [restore_stream_replaced]')
+            self.assert_refused(broker, "restore", "t", "--published", f"file://{moved}", reason="[restore_table_elsewhere]")
             self.assert_succeeds(broker, "restore", "t", "--published", f"file://{tables}/t")
             self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3])
-
-    async def test_restore_from_backup_finds_newer_logs_in_data_root(self):
-        with LakeBroker() as broker:
-            broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
-            await publish_and_back_up(broker)
-            self.assert_succeeds(broker, *log_ending_commands(broker)["migrate"])
-            broker.start()
-            await broker.publish(3, 2)
-            broker.stop()
-            done = command(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
-            self.assertIn("t-v2 has 2 rows", done.stdout, done)
-
-    async def test_restore_from_backup_finds_log_of_interrupted_migration(self):
-        with LakeBroker() as broker:
-            broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
-            await publish_and_back_up(broker)
-            killed_at(broker, "metadata committed", *log_ending_commands(broker)["migrate"])
-            broker.start()
-            await broker.publish(3, 2)
-            broker.stop()
-            done = command(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
-            self.assertIn("t-v2 has 2 rows", done.stdout, done)
 
     async def test_former_owner_cannot_change_metadata_used_by_restore(self):
         with LakeBroker() as broker:
@@ -147,7 +128,7 @@ class DiskBackupTests(CommandCase):
             self.assert_refused(broker, "retain", "t", "--max-age", "1s", reason="belongs to")
             broker.start()
             self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 1}), 503)
-            self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
+            self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 503)
             broker.stop()
             self.assertFalse((broker.root / "t/t.metadata/holes.json").exists())
             broker.config.write_text(broker.config.read_text() + "migrate = true")
@@ -155,20 +136,6 @@ class DiskBackupTests(CommandCase):
             broker.stop()
             self.assert_succeeds(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "third")
             self.assert_refused(broker, "retain", "t", "--max-age", "1s", root=broker.home / "new", reason="belongs to")
-
-    async def test_restore_creates_no_second_table_for_log(self):
-        with LakeBroker() as broker:
-            await broker.publish(0, 3)
-            broker.stop()
-            self.assert_succeeds(broker, "retire", "t")
-            shutil.copytree(broker.root, broker.home / "backup")
-            self.assert_succeeds(broker, "revive", "t")
-            (broker.home / "rows.ndjson").write_text('{"id":9}\n')
-            restore = "restore", "t", "--revive", "--published", f"file://{broker.home}/backup"
-            for args in restore, ("ingest", "t", broker.home / "rows.ndjson"), ("flush", "t"):
-                self.assert_succeeds(broker, *args, root=broker.home / "new")
-            done = command(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "third")
-            self.assertIn("t-v2 has 1 row", done.stdout, done)
 
     async def test_second_restore_finds_log_started_after_first_restore(self):
         with LakeBroker() as broker:
@@ -183,20 +150,6 @@ class DiskBackupTests(CommandCase):
             self.assertIn("t-v2 has 1 row", done.stdout, done)
             self.assert_refused(broker, "flush", "t", root=broker.home / "new", reason="belongs to")
 
-    async def test_revive_from_backup_keeps_rows_of_earlier_revival(self):
-        with LakeBroker() as broker:
-            await broker.publish(0, 3)
-            broker.stop()
-            self.assert_succeeds(broker, "retire", "t")
-            shutil.copytree(broker.root, broker.home / "backup")
-            self.assert_succeeds(broker, "revive", "t")
-            broker.start()
-            await broker.publish(3, 2)
-            broker.stop()
-            done = command(broker, "restore", "t", "--revive", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
-            self.assertIn("t-v2 has 2 rows", done.stdout, done)
-            self.assert_refused(broker, "flush", "t", reason="belongs to")
-
     async def test_revive_is_refused_after_restore_took_over_next_table(self):
         broker = LakeBroker()
         tables = broker.home / "tables"
@@ -207,39 +160,6 @@ class DiskBackupTests(CommandCase):
             self.assert_succeeds(broker, "retire", "t")
             killed_at(broker, "table taken over", "restore", "t", "--revive", "--published", f"file://{tables}", root=broker.home / "new")
             self.assert_refused(broker, "revive", "t", reason="belongs to")
-
-    async def test_restore_from_backup_continues_log_without_table(self):
-        with LakeBroker() as broker:
-            await broker.publish(0, 3)
-            broker.stop()
-            self.assert_succeeds(broker, *log_ending_commands(broker)["migrate"])
-            shutil.copytree(broker.root, broker.home / "backup")
-            broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
-            self.assert_succeeds(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
-
-    async def test_restore_refuses_to_drop_rows_that_only_backup_has(self):
-        with LakeBroker() as broker:
-            await broker.publish(0, 3)
-            broker.stop()
-            self.assert_succeeds(broker, *log_ending_commands(broker)["migrate"])
-            broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
-            broker.start()
-            await publish_and_back_up(broker)
-            shutil.rmtree(broker.root / "t/t-v2")
-            self.assert_refused(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new", reason="[restore_table_not_found]")
-
-    async def test_revive_from_backup_does_not_reuse_erasure_offset(self):
-        with LakeBroker() as broker:
-            await broker.publish(0, 3)
-            broker.stop()
-            self.assert_succeeds(broker, "retire", "t")
-            shutil.copytree(broker.root, broker.home / "backup")
-            self.assert_succeeds(broker, "revive", "t")
-            broker.start()
-            self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
-            broker.stop()
-            done = command(broker, "restore", "t", "--revive", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
-            self.assertIn(f"next offset {4 + 2**40}\n", done.stdout, done)
 
     async def test_erasure_is_not_purged_while_row_is_in_file_unknown_to_catalog(self):
         # Use a long flush interval: a periodic flush would seal the rows into a file that the catalog knows.
@@ -256,7 +176,7 @@ class DiskBackupTests(CommandCase):
             self.assertFalse(is_purged(broker), f"the table has {offsets_of(f'{tables}/t/t')}")
             broker.stop()
             broker.root.rename(broker.home / "away")
-            self.assert_succeeds(broker, "restore", "t", "--published", f"file://{tables}/t")
+            self.assert_succeeds(broker, "restore", "t", "--take-over", "--published", f"file://{tables}/t")
             broker.start()
             until(lambda: is_purged(broker), "the erasure was not purged")
             self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 3])
@@ -270,7 +190,7 @@ class DiskBackupTests(CommandCase):
                 broker.stop()
                 broker.root.rename(broker.home / "backup")
                 new = broker.root if in_place else broker.home / "new"
-                self.assert_succeeds(broker, "restore", "t", "--published", f"file://{tables}/t", root=new)
+                self.assert_succeeds(broker, "restore", "t", "--take-over", "--published", f"file://{tables}/t", root=new)
                 if way:
                     self.assert_succeeds(broker, *log_ending_commands(broker)[way], root=new)
                 new.rename(broker.home / "away")
@@ -280,7 +200,7 @@ class DiskBackupTests(CommandCase):
                 (broker.root / "t/t.metadata.json").rename(broker.root / "t/any")
                 # Start twice, as a service manager would.
                 for _ in range(2):
-                    with self.assertRaisesRegex(AssertionError, r"\[metadata_copy_not_adoptable\]"):
+                    with self.assertRaisesRegex(AssertionError, r"\[stream_fenced\]"):
                         broker.start()
                 with closing(sqlite3.connect(broker.root / "journal.db")) as journal:
                     self.assertEqual(journal.execute("SELECT sum(count) FROM batches_1").fetchone(), (3,))
@@ -292,9 +212,9 @@ class DiskBackupTests(CommandCase):
                 await publish_and_back_up(broker)
                 moved = disk.rename(Path(home) / "away")
                 for args in ("flush", "t"), ():
-                    self.assert_refused(broker, *args, root=broker.home / "backup", reason="[staleness_unverifiable]")
+                    self.assert_refused(broker, *args, root=broker.home / "backup", reason="[table_directory_missing]")
                 moved.rename(disk)
-                self.assert_refused(broker, "flush", "t", root=broker.home / "backup", reason="[data_root_copied]")
+                self.assert_refused(broker, "flush", "t", root=broker.home / "backup", reason="[data_root_moved]")
 
     async def test_start_with_missing_database_preserves_its_wal(self):
         with LakeBroker("flush_every_s = 0", "[registry]") as broker:
@@ -324,9 +244,9 @@ class DiskBackupTests(CommandCase):
                 broker.stop()
                 restore_backup(broker)
                 disk.rename(Path(home) / "away")
-                broker.start()
-                until(lambda: "this possibly copied data root" in broker.log(), "the copied data root was not rejected")
-                self.assertNotEqual(call(broker, "POST", "/v1/streams/s/entries", {"entries": [{"id": 1}]}), 200)
+                self.assertRaisesRegex(AssertionError, r"\[table_directory_missing\]", broker.start)
+                (Path(home) / "away").rename(disk)
+                self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR, broker.start)
 
     async def test_stale_journal_does_not_drop_files_of_recreated_stream(self):
         with LakeBroker() as broker:
@@ -424,29 +344,25 @@ class BucketBackupTests(SharedBucketMixin, CommandCase):
             await publish_and_back_up(broker)
             self.assert_succeeds(broker, *log_ending_commands(broker)["migrate"])
             hint = self.hint("late")
-            restore_backup(broker)
+            roll_back(broker.home / "backup", broker.root)
             proxy.fail("deny")
             broker.start()
-            proxy.heal()
             await broker.publish(3, 1)
-            until(lambda: broker.metrics()["streamcast_stream_sealed_end_offset"] == 5, "the row was not sealed")
+            proxy.heal()
+            wait_until_fenced(broker)
             broker.process.terminate()
             broker.process.wait(2 * TIMEOUT_S)
             self.assertIn(STALE_ROOT_ERROR, broker.log())
             self.assertEqual(self.hint("late"), hint)
 
     async def test_backup_does_not_affect_recreated_stream(self):
-        with s3.FaultProxy(self.store.endpoint) as proxy, self.served("again", proxy.endpoint) as broker:
+        with self.served("again") as broker:
             await recreate_stream_and_restore_backup(broker)
             hint = self.hint("again")
-            # A start that cannot read the metadata defers the check to the next start.
-            proxy.fail("deny", path="/t.metadata/")
             broker.start()
-            broker.kill()
-            proxy.heal()
-            with self.assertRaisesRegex(AssertionError, "another stream of the same name"):
-                broker.start()
-            self.assert_refused(broker, "flush", "t")
+            wait_until_fenced(broker)
+            broker.stop()
+            self.assert_refused(broker, "flush", "t", reason="another stream of the same name")
             self.assertEqual(self.hint("again"), hint)
 
     async def test_backup_cannot_undo_erasure_or_change_retention_after_new_rows(self):
@@ -459,9 +375,10 @@ class BucketBackupTests(SharedBucketMixin, CommandCase):
             self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 2}}), 200)
             broker.stop()
             before = self.hint("erased"), self.hint("erased", "holes.json"), self.store.keys("tables", "erased/")
-            restore_backup(broker)
+            roll_back(broker.home / "backup", broker.root)
             for args in ("flush", "t"), ("retain", "t", "--max-age", "1s"):
                 self.assert_refused(broker, *args)
+            roll_back(broker.home / "backup", broker.root)
             proxy.fail("deny")
             broker.start()
             await broker.publish(3, 10)

@@ -11,7 +11,7 @@ from pathlib import Path
 from restore.test_metadata_replica import document
 from support import s3
 from support.broker import TIMEOUT_S
-from support.disks import unmounted
+from support.disks import roll_back, unmounted
 from support.lake_broker import EAGER, LakeBroker, failing, offsets_of, received, until
 from support.lake_case import AsyncCase, SharedBucketMixin, s3_env, s3_head
 from support.lake_commands import (
@@ -23,6 +23,7 @@ from support.lake_commands import (
     log_ending_commands,
     publish_and_back_up,
     restore_backup,
+    wait_until_fenced,
 )
 
 
@@ -72,22 +73,17 @@ class StaleRootBucketTests(SharedBucketMixin, AsyncCase):
                 self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": [0, 1, 2]}}), 200)
                 broker.stop()
                 before = self.published()
-                restore_backup(broker)
+                roll_back(broker.home / "backup", broker.root)
                 proxy.fail("deny")
                 broker.start()
                 await broker.publish(3, 10)
                 proxy.heal()
+                wait_until_fenced(broker)
                 end(broker)
                 self.assertIn(STALE_ROOT_ERROR, broker.log())
-                errors_before = broker.log().count(STALE_ROOT_ERROR)
-                with self.assertRaises(AssertionError):
-                    broker.start()
-                self.assertGreater(broker.log().count(STALE_ROOT_ERROR), errors_before)
-                # Startup also fails if the staleness marker is unreadable, as it would be with EMFILE.
-                note = broker.root / "t/t.behind"
-                note.unlink()
-                note.symlink_to(note.name)
-                self.assertRaisesRegex(AssertionError, "cannot read .*t.behind", broker.start)
+                broker.start()
+                wait_until_fenced(broker)
+                end(broker)
                 self.assertEqual(self.published(), before)
 
     async def test_refused_start_stays_refused_while_bucket_is_unreachable(self):
@@ -102,33 +98,25 @@ class StaleRootBucketTests(SharedBucketMixin, AsyncCase):
                 with self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR):
                     broker.start()
                 proxy.fail("deny")
-                with self.assertRaisesRegex(AssertionError, r"\[stale_marker_present\]"):
-                    broker.start()
-                # It is also refused if stat on the staleness marker fails.
-                self.assertRaises(AssertionError, broker.start, failing(broker.root / "t/t.behind"))
+                self.assertRaises(AssertionError, broker.start)
                 proxy.heal()
                 shutil.copytree(broker.home / "later", broker.root, dirs_exist_ok=True)
                 broker.start()
-                self.assertFalse((broker.root / "t/t.behind").exists())
+                await broker.publish(5, 1)
 
-    async def test_refusal_caused_by_wrong_bucket_is_cleared_for_stream_without_table(self):
+    async def test_refusal_caused_by_wrong_bucket_ends_with_the_right_one(self):
         served = lambda endpoint: LakeBroker(head=s3_head(endpoint), stream='published = "s3://tables/moved"', env=s3_env())
-        with s3.Server("tables") as wrong, s3.FaultProxy(self.store.endpoint) as proxy:
-            with served(wrong.endpoint), served(proxy.endpoint) as broker:
-                broker.stop()
-                # Recreate the data root from a copy, as after a move to another machine.
-                shutil.copytree(broker.root, broker.home / "backup")
-                restore_backup(broker)
-                right = broker.config.read_text()
-                broker.config.write_text(right.replace(proxy.endpoint, wrong.endpoint))
-                with self.assertRaisesRegex(AssertionError, "another stream of the same name"):
-                    broker.start()
-                broker.config.write_text(right)
-                broker.start()
-                await broker.publish(0, 3)
-                broker.stop()
-                proxy.fail("deny")
-                broker.start()
+        with s3.Server("tables") as wrong, served(wrong.endpoint), served(self.store.endpoint) as broker:
+            broker.stop()
+            right = broker.config.read_text()
+            broker.config.write_text(right.replace(self.store.endpoint, wrong.endpoint))
+            broker.start()
+            wait_until_fenced(broker)
+            broker.stop()
+            broker.config.write_text(right)
+            broker.start()
+            until(lambda: not broker.metrics()["streamcast_stream_fenced"], "the stream stayed fenced")
+            await broker.publish(0, 3)
 
     async def test_backup_copied_over_data_root_deletes_no_newer_file(self):
         with LakeBroker(SEAL_ONLY, s3_head(self.store.endpoint), 'published = "s3://tables/over"', s3_env()) as broker:
@@ -149,51 +137,24 @@ class StaleRootBucketTests(SharedBucketMixin, AsyncCase):
         with LakeBroker(SEAL_ONLY, s3_head(self.store.endpoint), 'published = "s3://tables/elsewhere"', s3_env()) as broker:
             await roll_back_databases(broker)
             (later,) = broker.root.glob("t/t/data/sealed/4-*.parquet")
-            restored = command(broker, "restore", "t", "--published", "s3://tables/elsewhere", root=broker.home / "new")
+            restored = command(broker, "restore", "t", "--take-over", "--published", "s3://tables/elsewhere", root=broker.home / "new")
             self.assertEqual(restored.returncode, 0, restored)
             self.assertIn(f"{later.name} has rows", command(broker, "accept-loss").stderr)
 
-    async def test_restore_in_place_clears_staleness_marker(self):
-        with s3.FaultProxy(self.store.endpoint) as proxy:
-            with LakeBroker(head=s3_head(proxy.endpoint), stream='published = "s3://tables/empty"', env=s3_env()) as broker:
-                broker.stop()
-                shutil.copytree(broker.root, broker.home / "backup")
-                broker.start()
-                await broker.publish(0, 3)
-                broker.stop()
-                restore_backup(broker)
-                proxy.fail("deny")
-                broker.start()
-                proxy.heal()
-                until((broker.root / "t/t.behind").exists, "the stale data root was not detected")
-                # The marker must not be rewritten while the stream's disk is unmounted.
-                with unmounted(broker, broker.root / "t"):
-                    failures = lambda: broker.metrics()["streamcast_stream_table_errors_total"]
-                    before = failures()
-                    # Two failures may come from tasks that were already running.
-                    until(lambda: failures() >= before + 3, "the stale data root was not detected again")
-                end(broker)
-                self.assertEqual(command(broker, "restore", "t", "--published", "s3://tables/empty").returncode, 0)
-                broker.start()
-                await broker.publish(3, 1)
-                broker.stop()
-                self.assertEqual(len(offsets_of("s3://tables/empty/t/t", self.store.pyiceberg())), 4)
-
-    async def test_copy_is_still_detected_after_accepting_row_during_bucket_outage(self):
-        with s3.FaultProxy(self.store.endpoint) as proxy:
-            with LakeBroker(head=s3_head(proxy.endpoint), stream='published = "s3://tables/still"', env=s3_env()) as broker:
-                self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 3600}), 200)
-                await publish_and_back_up(broker)
-                self.assertEqual(command(broker, "retain", "t", "--max-age", "none").returncode, 0)
-                restore_backup(broker)
-                proxy.fail("deny")
-                broker.start()
-                await broker.publish(3, 1)
-                broker.kill()
-                proxy.heal()
-                broker.start()
-                broker.stop()
-                self.assertNotIn("retention", document(broker))
+    async def test_restore_in_place_replaces_an_empty_stale_stream(self):
+        with LakeBroker(head=s3_head(self.store.endpoint), stream='published = "s3://tables/empty"', env=s3_env()) as broker:
+            broker.stop()
+            shutil.copytree(broker.root, broker.home / "backup")
+            broker.start()
+            await broker.publish(0, 3)
+            broker.stop()
+            restore_backup(broker)
+            self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR, broker.start)
+            self.assertEqual(command(broker, "restore", "t", "--published", "s3://tables/empty").returncode, 0)
+            broker.start()
+            await broker.publish(3, 1)
+            broker.stop()
+            self.assertEqual(offsets_of("s3://tables/empty/t/t", self.store.pyiceberg()), [1, 2, 3, 4])
 
 
 class BackupOverlayTests(AsyncCase):
@@ -206,7 +167,7 @@ class BackupOverlayTests(AsyncCase):
             shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
             self.assertRaisesRegex(AssertionError, f"{STALE_ROOT_ERROR}: .*{later.name} has offsets up to 4", broker.start)
             new = broker.home / "new"
-            self.assertEqual(command(broker, "restore", "t", "--published", f"file://{broker.root}", root=new).returncode, 0)
+            self.assertEqual(command(broker, "restore", "t", "--take-over", "--published", f"file://{broker.root}", root=new).returncode, 0)
             self.assertEqual(command(broker, "flush", "t", root=new).returncode, 0)
             # Once another data root owns the table, its files no longer mark the former data root as stale.
             broker.start()
@@ -230,7 +191,7 @@ class BackupOverlayTests(AsyncCase):
                 shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
                 self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR, broker.start)
                 self.assertIn(STALE_ROOT_ERROR, command(broker, *migrate).stderr)
-                done = command(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "new")
+                done = command(broker, "restore", "t", "--take-over", "--published", f"file://{broker.root}", root=broker.home / "new")
                 self.assertIn(f"t-v2 has {later} rows", done.stdout, done)
 
     async def test_restore_keeps_erasures_of_newer_log(self):
@@ -245,7 +206,7 @@ class BackupOverlayTests(AsyncCase):
             holes = {"streamcast_holes": 1, "stream_id": document(broker)["stream_id"], "holes": [[5, 6, 7], [7, 8, 7]], "erasures": [[7, 1, 1]]}
             (broker.root / "t/t.metadata/holes.json").write_text(json.dumps(holes))
             shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
-            done = command(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "new")
+            done = command(broker, "restore", "t", "--take-over", "--published", f"file://{broker.root}", root=broker.home / "new")
             self.assertIn("t-v2 has 3 rows", done.stdout, done)
             broker.config.write_text(broker.config.read_text().replace('root = "root"', 'root = "new"'))
             broker.start()
@@ -290,7 +251,7 @@ class FilesystemSnapshotTests(AsyncCase):
             with unmounted(broker, Path(tables)):
                 broker.start()
                 await broker.publish(5, 3)
-            until((broker.root / "t/t.behind").exists, "the stale data root was not detected")
+            wait_until_fenced(broker)
             broker.kill()
             self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR, broker.start)
             self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3, 4, 5])
@@ -304,7 +265,7 @@ class FilesystemSnapshotTests(AsyncCase):
             with unmounted(broker, Path(tables)):
                 broker.start()
                 await broker.publish(4, 3)
-            until((broker.root / "t/t.behind").exists, "the stale data root was not detected")
+            wait_until_fenced(broker)
             broker.kill()
             (broker.home / "log").unlink()
             self.assertRaisesRegex(AssertionError, f"{STALE_ROOT_ERROR}: .*{later.name} has offsets up to 4", broker.start)
@@ -317,10 +278,9 @@ class FilesystemSnapshotTests(AsyncCase):
             restore_backup(broker)
             self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR, broker.start)
             with unmounted(broker, Path(tables)):
-                self.assertRaisesRegex(AssertionError, r"\[staleness_unverifiable\]", broker.start)
+                self.assertRaisesRegex(AssertionError, r"\[table_directory_missing\]", broker.start)
             later.rename(broker.home / later.name)
             broker.start()
-            self.assertFalse((broker.root / "t/t.behind").exists())
 
     async def test_files_compacted_while_table_is_unreadable_do_not_imply_staleness(self):
         with LakeBroker() as broker:
@@ -339,20 +299,20 @@ class FilesystemSnapshotTests(AsyncCase):
             broker.stop()
             self.assertEqual(offsets_of(str(broker.table())), [1, 2, 3, 4, 5])
 
-    async def test_replaced_journal_ends_file_requires_table_disk_at_start(self):
+    async def test_replaced_journal_file_requires_table_disk_at_start(self):
         with tempfile.TemporaryDirectory() as tables, LakeBroker(stream=f'published = "file://{tables}"') as broker:
             await roll_back_in_place(broker)
-            shutil.copy2(broker.root / "journal.ends", broker.root / "ends").rename(broker.root / "journal.ends")
+            shutil.copy2(broker.root / "journal.db", broker.root / "copy").rename(broker.root / "journal.db")
             with unmounted(broker, Path(tables)):
                 for _ in "by hand", "by the service manager":
-                    self.assertRaisesRegex(AssertionError, r"\[staleness_unverifiable\]", broker.start)
+                    self.assertRaisesRegex(AssertionError, r"\[table_directory_missing\]", broker.start)
             self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR, broker.start)
 
     async def test_snapshot_taken_mid_seal_deletes_no_file_referenced_by_table(self):
         with tempfile.TemporaryDirectory() as tables, LakeBroker("flush_every_s = 0", stream=f'published = "file://{tables}"') as broker:
             await publish_and_back_up(broker)
             self.assertEqual(command(broker, "flush", "t").returncode, 0)
-            restore_backup(broker)
+            roll_back(broker.home / "backup", broker.root)
             (named,) = Path(tables).glob("t/t/data/sealed/*.parquet")
             left = shutil.copy(named, named.with_name("1-4-left.parquet"))
             with closing(sqlite3.connect(broker.root / "lake.db")) as catalog, catalog:

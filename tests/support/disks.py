@@ -101,3 +101,15 @@ def unmounted(broker, mount: Path | None = None, *idle: Path):
     yield
     assert not (created := list(mount.iterdir())), f"created in the mount point: {created}"
     disk.rename(mount)
+
+
+def roll_back(saved: Path, live: Path) -> None:
+    """Replaces the directory `live` with a copy of `saved`, as a file system snapshot would: each journal keeps its inode, so its
+    data root does not count as a copy.
+    """
+    journals = [path.relative_to(live) for path in live.rglob("journal.db") if (saved / path.relative_to(live)).exists()]
+    for path in sorted(live.rglob("*"), reverse=True):
+        name = path.relative_to(live)
+        if not any(journal.is_relative_to(name) for journal in journals):
+            path.rmdir() if path.is_dir() and not path.is_symlink() else path.unlink()
+    shutil.copytree(saved, live, dirs_exist_ok=True)

@@ -10,6 +10,7 @@ import subprocess
 import tempfile
 import time
 import unittest
+import urllib.error
 import urllib.request
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
 from pathlib import Path
@@ -71,15 +72,23 @@ max_replay = "unbounded"
         until = time.monotonic() + TIMEOUT_S
         while time.monotonic() < until:
             try:
-                with urllib.request.urlopen(f"http://127.0.0.1:{self.port}/readyz", timeout=5) as answer:
-                    if answer.status == 200:
-                        return
+                if self.readiness()[1]["status"] != "starting":
+                    return
             except OSError:
                 pass
             if self.process.poll() is not None:
                 break
             time.sleep(0.05)
         raise AssertionError(f"the broker did not start: {self.log()[-2000:]}")
+
+    def readiness(self) -> tuple[int, dict]:
+        """Returns the status code and the body of `/readyz`."""
+        try:
+            answer = urllib.request.urlopen(f"http://127.0.0.1:{self.port}/readyz", timeout=5)
+        except urllib.error.HTTPError as refused:
+            answer = refused
+        with answer:
+            return answer.status, json.load(answer)
 
     def kill(self) -> None:
         if self.process and self.process.poll() is None:

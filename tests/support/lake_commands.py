@@ -11,6 +11,7 @@ from pathlib import Path
 
 from support.batch_api_client import Api
 from support.broker import TIMEOUT_S
+from support.disks import roll_back
 from support.lake_broker import LakeBroker, until
 from support.lake_case import AsyncCase
 from support.settings import BINARY
@@ -30,8 +31,7 @@ def killed_at(broker: LakeBroker, step: str, *args, root=None) -> None:
         shutil.copytree(broker.home, before, dirs_exist_ok=True)
         broker.env = env | {"STREAMCAST_STEPS": "print"}
         number = re.search(rf"step (\d+): {step}", command(broker, *args, root=root).stderr)[1]
-        shutil.rmtree(broker.home)
-        shutil.copytree(before, broker.home)
+        roll_back(Path(before), broker.home)
     broker.env = env | {"STREAMCAST_STEPS": number}
     assert command(broker, *args, root=root).returncode == -9
     broker.env = env
@@ -71,6 +71,12 @@ def call(broker: LakeBroker, method: str, path: str, body: dict | None) -> int:
         return api.call(method, path, body, {}).status
 
 
+def wait_until_fenced(broker: LakeBroker) -> None:
+    """Waits until the broker reports that it has lost stream `t`, and asserts that it refuses a row."""
+    until(lambda: broker.metrics()["streamcast_stream_fenced"], "the broker did not notice that it has lost the stream")
+    assert call(broker, "POST", "/v1/streams/t/entries", {"entries": [{"id": 1}]}) == 503
+
+
 def is_purged(broker: LakeBroker) -> bool:
     with closing(Api(broker.port)) as api:
         return bool(api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"])
@@ -95,30 +101,23 @@ class CommandCase(AsyncCase):
         shutil.rmtree(new_owner.root)
         undeclare(new_owner)
         with former.unreachable(former.root / "t/t.metadata"):
-            self.assert_succeeds(new_owner, "restore", "t", "--published", published)
+            self.assert_succeeds(new_owner, "restore", "t", "--published", published, "--take-over")
             new_owner.start()
             delete(new_owner, "t")
             new_owner.stop()
-            self.assertEqual([Path(name).name[:9] for name in listed()], [".deleted-"])
+            self.assertEqual([Path(name).name for name in listed()], [".ownership"])
             if is_recreated:
                 new_owner.config.write_text(new_owner.config.read_text() + "".join(former.config.read_text().partition("[[stream]]")[1:]))
                 new_owner.start()
                 await new_owner.publish(100, 1)
                 new_owner.stop()
             left = listed()
-        reason = "another stream of the same name" if is_recreated else "was deleted by the data root"
-        await former.publish(0, 3)
-        until(lambda: reason in former.log(), "the expected rejection did not occur")
+        wait_until_fenced(former)
         former.stop()
-        if not is_recreated:
-            # Give journal.ends a new inode, so that the data root looks copied and startup checks the table location.
-            ends = former.root / "journal.ends"
-            shutil.move(shutil.copy(ends, former.home), ends)
-            former.start()
-            self.assertNotIn("cannot check whether the table is ahead", former.log())
-            await former.publish(3, 3)
-            former.stop()
-            self.assert_refused(former, "flush", "t", reason=reason)
+        former.start()
+        wait_until_fenced(former)
+        former.stop()
+        self.assert_refused(former, "flush", "t", reason="belongs to")
         self.assertEqual(listed(), left)
 
 

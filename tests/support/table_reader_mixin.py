@@ -93,7 +93,7 @@ class TableReaderMixin:
             broker.root.rename(broker.home / "lost")
             self.assert_succeeds(broker, "restore", "t", "--published", re.search('published = "(.*)"', config)[1])
             await takes(9)
-            await assert_readers_find(expected_rows([7, 8, 9, *range(10 + 2**40, 13 + 2**40)], 6))
+            await assert_readers_find(expected_rows(range(7, 13), 6))
 
     async def test_official_client_reads_tables_by_snapshot_catch_up_and_live_view(self):
         self.export_credentials()

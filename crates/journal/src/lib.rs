@@ -125,13 +125,11 @@ pub use read::archive::{ArchiveReadError, EmptyArchive, RowArchive};
 pub use read::erasures::{ErasureMarker, ErasurePage, ErasureQuery};
 pub use read::pool::{ReaderPool, ReaderPoolHandle};
 pub use read::request::{RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest, RowMatcher};
-pub use read::row_reader::JournalRowReader;
+pub use read::row_reader::{JournalRowReader, end_offset_if_closed};
 pub use settings::JournalSettings;
 pub use storage::database::JOURNAL_FILE;
 pub use storage::eviction::WRITE_BURST_GRACE;
-pub use storage::high_watermark::{
-    HIGH_WATERMARK_FILE, LostAcknowledgedOffsetRange, mark_not_stale, mark_not_stale_while_serving, may_be_stale_copy,
-};
+pub use storage::high_watermark::{HIGH_WATERMARK_FILE, LostAcknowledgedOffsetRange, was_copied_before_upgrade};
 pub use storage::publisher_state::{IdempotencyReceiptRecord, PublisherMarkRecord, PublisherState, ValidatorRecord};
 pub use storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotentRequestKind};
 pub use storage::root_lock::{DataRootLock, ROOT_LOCK_FILE, is_file_locked};

@@ -20,8 +20,8 @@
 //! - A row leaves the journal only after the catalog has durably recorded the file that contains it.
 //! - A write intent is recorded before a Parquet file gets its final name, so recovery can complete or delete the file.
 //! - Each lifecycle operation has one commit point and can be repeated after a crash.
-//! - Offsets are never reused. A restore skips 2^40 offsets and fences the previous owner, and a data root that is
-//!   found to be older than its tables is rejected.
+//! - Offsets are never reused. A new owner fences the previous one and skips offsets unless that one released the
+//!   stream, and a data root that is found to be older than its tables is rejected.
 //!
 //! The crate depends on `streamcast-table`, `streamcast-journal`, `streamcast-proto` and `streamcast-sys`. It knows
 //! nothing of connections, HTTP or the configuration file.
@@ -71,6 +71,7 @@ mod lifecycle;
 mod maintenance;
 mod metadata;
 mod object_reader;
+mod ownership;
 
 pub use backup::{
     BackupError, BackupProgress, BackupRestore, BackupStreamSummary, BackupSummary, IncompleteRestoreMarker,
@@ -96,6 +97,6 @@ pub use metadata::{
     ExpiredLogAwaitingDeletion, FinishedLogMetadata, LiveLogMetadata, MetadataBackend, MetadataError,
     MetadataInitOptions, MetadataStore, MetadataVersion, PendingRetentionDeletion, RetentionPolicy, RetentionUpdate,
     RetiredStreamMetadata, StreamMetadata, TABLE_SUBDIRS, check_directory_unused, check_new_stream_location,
-    check_published_prefix, default_table_prefix, ensure_metadata, file_uri_to_path, join_uri, may_own_directory_claim,
-    metadata_uris, prepare_new_stream_location, vacate_stream_directory,
+    check_published_prefix, default_table_prefix, ensure_metadata, file_uri_to_path, join_uri, metadata_uris,
+    prepare_new_stream_location, vacate_stream_directory,
 };

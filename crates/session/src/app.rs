@@ -257,6 +257,10 @@ impl PubSubSessionHandler {
             if let Some((at_us, end_offset)) = stream.retired {
                 return Err(WebSocketCloseReason::StreamRetired { at_us, end_offset });
             }
+            // Clients retry after this close code, and may then reach the stream's new owner.
+            if stream.counters.is_fenced.load(Relaxed) {
+                return Err(WebSocketCloseReason::StreamStopping);
+            }
             self.begin_publisher(engine, id, stream, target.publisher, run)
         } else {
             self.begin_subscriber(engine, id, stream, target)

@@ -164,6 +164,8 @@ pub struct StreamCounters {
     pub generation: u64,
     /// Whether the stream is stopping. No more rows are accepted, and subscribers are about to be closed.
     pub is_stopping: AtomicBool,
+    /// Whether rows are refused because this data root does not own the stream, or cannot confirm that it does.
+    pub is_fenced: AtomicBool,
     /// Whether the stream's new rows are refused because the data root's disk is low on space.
     pub is_refused_for_space: AtomicBool,
     /// Time at which the stream started being served, on the wall clock and the monotonic clock.
@@ -322,6 +324,7 @@ impl StreamCounters {
             durable,
             generation: NEXT_GENERATION.fetch_add(1, Relaxed),
             is_stopping: AtomicBool::new(false),
+            is_fenced: AtomicBool::new(false),
             is_refused_for_space: AtomicBool::new(false),
             started: (SystemTime::now(), Instant::now()),
             end_offset: AtomicI64::new(end_offset.unwrap_or(-1)),

@@ -18,7 +18,7 @@
 //! - A row read from a Parquet file has the same canonical JSON bytes as the row that was sealed.
 //! - A Parquet file gets its final name only after it is complete and synced.
 //! - A table commit is one put-if-absent of the next metadata version, so no catalog service is needed. A commit can be
-//!   retried after a crash or a lost response, and is rejected if its [`OwnerFencingToken`] or writer epoch is outdated.
+//!   retried after a crash or a lost response, and is rejected if its [`OwnerFencingToken`] is of an earlier epoch.
 //! - Corrupt files produce errors: declared lengths are checked before decoding, and decoder panics are caught.
 //!
 //! Within the workspace, this crate depends only on `streamcast-proto` and `streamcast-sys`.
@@ -72,7 +72,7 @@ pub use iceberg_table::{
 pub use ingest::{
     BulkLoadFileReader, BulkLoadPrefetcher, BulkLoadRowBatch, IngestError, IngestFormat, IngestWriter, InputFileError,
 };
-pub use owner::{OwnerFencingToken, host_name};
+pub use owner::OwnerFencingToken;
 pub use panic_guard::is_catching_decode_panics;
 pub use store::{
     AdvisoryFileLockGuard, ObjectListing, ObjectMetadata, ObjectStoreClient, PutOutcome, S3ConditionalWriteSupport,

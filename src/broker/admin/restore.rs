@@ -23,6 +23,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             stream: name,
             published: &args.published,
             revive: args.revive,
+            take_over: args.take_over,
             exactly_once: args.exactly_once,
             ignore_replica: args.ignore_replica,
             table_only: args.table_only,
@@ -63,7 +64,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
 
 fn summarise(args: &RestoreStreamArgs, outcome: RestoreOutcome) -> RestoredStream {
     let mut warnings = Vec::new();
-    if let Some(former) = &outcome.former_root {
+    if let Some(former) = outcome.former_root.as_ref().filter(|_| args.take_over) {
         warnings.push(format!(
             "the old data root {} still exists. Unpublished rows are only there, or in files beside local tables that \
              the next start may delete; copy both now if you need those rows",
@@ -81,10 +82,10 @@ fn summarise(args: &RestoreStreamArgs, outcome: RestoreOutcome) -> RestoredStrea
                 .into(),
         );
     }
-    let mut notes = vec![
-        "older logs stay in their original locations".to_owned(),
-        "erasures and validator changes from the last seconds were lost: repeat them".to_owned(),
-    ];
+    let mut notes = vec!["older logs stay in their original locations".to_owned()];
+    if args.take_over {
+        notes.push("erasures and validator changes from the last seconds may be lost: repeat them".into());
+    }
     if !args.exactly_once && outcome.marks == 0 {
         notes.push("without --exactly-once, publisher ids are accepted only if the configuration enables them".into());
     }

@@ -135,8 +135,7 @@ pub(crate) fn blocks_location(root: &Path, deleted: &DeletedStream, published: &
         return false;
     };
     let location = join_uri(published, &deleted.name);
-    let same_location =
-        metadata.has_directory && metadata.has_copy(root) && metadata.tables().any(|(prefix, _)| prefix == location);
+    let same_location = metadata.has_copy(root) && metadata.tables().any(|(prefix, _)| prefix == location);
     contains_new_table(&metadata, published)
         || same_location && file_uri_to_path(&location).is_some_and(|directory| !may_exist(&directory))
 }

@@ -17,7 +17,7 @@ use streamcast_journal::{
     AdminJob, Command, DeletedStream, JOURNAL_FILE, JobSender, JournalAccess as _, JournalHandle, ReaderPoolHandle,
     ReplayPage, ReplayPageRequest, WriterAdminHandle, WriterJob,
 };
-use streamcast_lake::{TableMaintenanceService, check_new_stream_location, may_own_directory_claim};
+use streamcast_lake::{TableMaintenanceService, check_new_stream_location};
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, row_of_frame};
 use streamcast_session::{ServedStream, ServedStreamsSnapshot, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ShardCommand, ShardInboxSender};
@@ -333,12 +333,8 @@ impl StreamManager {
             Err(error) => {
                 if let Some(record) = record {
                     // Undo the creation of a stream that failed to start, so that its name stays free, unless it has
-                    // already written metadata or reserved a table location.
-                    let has_claim = declared
-                        .published
-                        .as_deref()
-                        .is_some_and(|location| may_own_directory_claim(&record, location));
-                    let rolls_back = is_new && !has_claim && !lake_setup::has_metadata(&self.root, &record);
+                    // already written metadata.
+                    let rolls_back = is_new && !lake_setup::has_metadata(&self.root, &record);
                     let stream = record.id;
                     self.on_writer(move |writer| writer.detach(stream))?;
                     if rolls_back && let Err(error) = self.journal().apply(Command::UndoCreate { stream }) {

@@ -99,11 +99,7 @@ pub(crate) fn validate_stream<'c>(
                     ..MetadataInitOptions::default()
                 };
                 match prepare_new_stream_location(root, name, &declared) {
-                    Err(
-                        MetadataError::TableExists { .. }
-                        | MetadataError::StrayCopy { .. }
-                        | MetadataError::DirectoryClaimed { .. },
-                    ) if !unfinished(journal, name)?.is_empty() => {
+                    Err(MetadataError::TableExists { .. }) if !unfinished(journal, name)?.is_empty() => {
                         return Err(BrokerError::DeletionPending { name: name.clone() });
                     }
                     prepared => prepared?,

@@ -140,6 +140,9 @@ pub struct RestoreStreamArgs {
     /// Revives a retired stream at its end offset.
     #[serde(default)]
     pub revive: bool,
+    /// Fences an owner that has not released the stream. Its unpublished rows are lost.
+    #[serde(default)]
+    pub take_over: bool,
     /// Enables exactly-once publishing on the restored stream.
     #[serde(default)]
     pub exactly_once: bool,

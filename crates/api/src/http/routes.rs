@@ -341,7 +341,17 @@ impl HttpRequestDispatcher {
 
     fn ready(&self) -> Response<Body> {
         let readiness = self.health.readiness();
+        let streams = self.telemetry.streams();
+        let fenced = streams.iter().filter(|stream| stream.is_fenced.load(Relaxed)).count();
         let status = match readiness {
+            // A broker that still owns a stream must stay in its load balancer. One that has been replaced must not.
+            BrokerReadiness::Ready if fenced > 0 => {
+                let (status, text) = match streams.iter().filter(|stream| stream.durable).count() > fenced {
+                    true => (StatusCode::OK, "degraded"),
+                    false => (StatusCode::SERVICE_UNAVAILABLE, "fenced"),
+                };
+                return json(status, format!(r#"{{"status":"{text}","fenced_streams":{fenced}}}"#));
+            }
             BrokerReadiness::Ready => StatusCode::OK,
             BrokerReadiness::Starting | BrokerReadiness::Draining => StatusCode::SERVICE_UNAVAILABLE,
         };

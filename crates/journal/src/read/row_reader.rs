@@ -1,15 +1,33 @@
 //! Bulk reads of journal rows for maintenance tasks such as sealing.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use rusqlite::{Connection, OptionalExtension as _};
-use streamcast_proto::{EmptyOffsetRange, RowErasureRecord};
+use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
+use streamcast_proto::{EmptyOffsetRange, JournalStreamMetadata, RowErasureRecord};
 
 use super::scan::{BatchScanError, scan};
 use crate::admin::erase;
 use crate::error::JournalError;
 use crate::storage::holes::OffsetHoleCursor;
-use crate::storage::{database, eviction, holes};
+use crate::storage::{database, eviction, high_watermark, holes, stream_records};
+use crate::wal::file::wal_path;
+
+/// Returns a stream's end offset in another data root, if that root's journal was closed gracefully and so has an empty
+/// WAL. Creates no files. The caller keeps the data root from being opened.
+#[must_use]
+pub fn end_offset_if_closed(root: &Path, stream: &str, stream_id: &str) -> Option<i64> {
+    let path = root.join(database::JOURNAL_FILE);
+    let escaped = path.to_str()?.replace('%', "%25").replace('?', "%3f").replace('#', "%23");
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
+    if wal_path(&path).metadata().map_or_else(|error| error.kind() != ErrorKind::NotFound, |wal| wal.len() > 0) {
+        return None;
+    }
+    let connection = Connection::open_with_flags(format!("file://{escaped}?immutable=1"), flags).ok()?;
+    let (record, _) = stream_records::find(&connection, &path, stream).ok()??;
+    let is_complete = high_watermark::lost(root, std::slice::from_ref(&record)).ok()?.is_empty();
+    (is_complete && record.stream_id == stream_id).then_some(record.end_offset)
+}
 
 /// Read-only connection for bulk reads of the journal. Each call is one short transaction, except within
 /// [`JournalRowReader::in_snapshot`].
@@ -33,6 +51,14 @@ impl JournalRowReader {
         let connection = database::open_reader(path)
             .map_err(|source| JournalError::sql("open the file for reading", path, source))?;
         Ok(Self { path: path.to_owned(), connection })
+    }
+
+    /// Returns the committed records of all streams.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn streams(&self) -> Result<Vec<JournalStreamMetadata>, JournalError> {
+        Ok(stream_records::all(&self.connection, &self.path)?.into_iter().map(|(record, _)| record).collect())
     }
 
     /// Calls `visit` with the offset, timestamp in microseconds and canonical encoding of each row in `[from, until)`,

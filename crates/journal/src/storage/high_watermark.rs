@@ -6,9 +6,6 @@
 //! The writer stores the end offset through a memory map after the transaction's sync, and never syncs the map. So the
 //! file is never ahead of an intact journal. It is exact after a process crash; after a power loss it may lag and
 //! detect fewer losses.
-//!
-//! Once a stream's Iceberg table was verified not to be ahead of the journal, the slot also records this file's
-//! identity. In a data root restored from a backup the file has a different identity, which triggers the check again.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -26,7 +23,7 @@ use crate::error::JournalError;
 pub const HIGH_WATERMARK_FILE: &str = "journal.ends";
 
 /// A stream's record in the high-watermark file, indexed by stream id: the end offset, the end offset XOR the
-/// [`StreamUuidHash`], the file's [`identity`], and padding.
+/// [`StreamUuidHash`], the file's [`identity`] if an earlier release wrote it, and padding.
 type HighWatermarkFileRecord = [[u8; 8]; 4];
 
 /// The first two words of a stream's slot in the high-watermark file: the end offset and its check word. A commit
@@ -51,8 +48,8 @@ impl StreamUuidHash {
         Self(i64::from(crc32fast::hash(record.stream_id.as_bytes())) << 1 | 1)
     }
 
-    fn slot(self, end: i64, identity: i64) -> HighWatermarkFileRecord {
-        [end, end ^ self.0, identity, 0].map(i64::to_le_bytes)
+    fn slot(self, end: i64) -> HighWatermarkFileRecord {
+        [end, end ^ self.0, 0, 0].map(i64::to_le_bytes)
     }
 }
 
@@ -77,41 +74,12 @@ fn read_slot(file: &File, record: &JournalStreamMetadata) -> io::Result<Option<(
     Ok((end ^ check == StreamUuidHash::of(record).0).then_some((end, identity)))
 }
 
-/// Whether this data root may be an outdated copy, with the stream's Iceberg table ahead of the journal. True until the
-/// two have been compared in this very data root.
+/// Whether the data root is a copy of one last written by a release without ownership records. Those releases stored
+/// the identity of the high-watermark file in each slot.
 #[must_use]
-pub fn may_be_stale_copy(root: &Path, record: &JournalStreamMetadata) -> bool {
-    let Ok(file) = File::open(root.join(HIGH_WATERMARK_FILE)) else { return true };
-    !matches!((read_slot(&file, record), identity(&file)), (Ok(Some((_, recorded))), Ok(now)) if recorded == now)
-}
-
-/// Records that this data root is not an outdated copy: the stream's Iceberg table has no rows beyond the journal's
-/// end. Later startups then skip that comparison. The stream must not accept rows during the call.
-pub fn mark_not_stale(root: &Path, record: &JournalStreamMetadata) {
-    write_slot(root, record.id, |file, position| {
-        let end = read_slot(file, record)?.map_or(record.end_offset, |(end, _)| end);
-        file.write_all_at(StreamUuidHash::of(record).slot(end, identity(file)?).as_flattened(), position)
-    });
-}
-
-/// Like [`mark_not_stale`], but safe while the stream accepts rows, because it does not touch the end offset that the
-/// writer updates in the high-watermark file.
-pub fn mark_not_stale_while_serving(root: &Path, stream: u32) {
-    write_slot(root, stream, |file, position| {
-        file.write_all_at(&identity(file)?.to_le_bytes(), position + size_of::<EndOffsetWithChecksumBytes>() as u64)
-    });
-}
-
-/// Calls `write` with the high-watermark file and the position of the stream's slot. Errors are only logged.
-fn write_slot(root: &Path, stream: u32, write: impl FnOnce(&File, u64) -> io::Result<()>) {
-    let position = u64::from(stream) * SLOT_BYTES as u64;
-    if let Err(error) = open(&root.join(HIGH_WATERMARK_FILE)).and_then(|file| write(&file, position)) {
-        tracing::debug!(
-            %error,
-            stream,
-            "cannot update the high-watermark file; the next start may repeat the stale-copy check"
-        );
-    }
+pub fn was_copied_before_upgrade(root: &Path, record: &JournalStreamMetadata) -> bool {
+    let Ok(file) = File::open(root.join(HIGH_WATERMARK_FILE)) else { return false };
+    matches!((read_slot(&file, record), identity(&file)), (Ok(Some((_, then))), Ok(now)) if then != 0 && then != now)
 }
 
 /// A range of acknowledged offsets that is missing from the journal.
@@ -177,12 +145,9 @@ impl HighWatermarkFile {
         ends.slot(streams.iter().map(|record| record.id).max().unwrap_or(0));
         let Ok(file) = File::open(&ends.path) else { return ends };
         for record in streams.iter().filter(|record| matches!(read_slot(&file, record), Ok(None))) {
-            // Initialise the slot with file identity 0, which forces a check of whether the stream's Iceberg table is
-            // ahead of this data root. Even an empty stream needs that check, as another data root may have written
-            // rows.
             if let Some(slot) = ends.slot(record.id) {
                 // SAFETY: the slot lies within the mapping, to which no Rust reference exists.
-                unsafe { slot.write_volatile(StreamUuidHash::of(record).slot(record.end_offset, 0)) };
+                unsafe { slot.write_volatile(StreamUuidHash::of(record).slot(record.end_offset)) };
             }
         }
         ends
@@ -191,7 +156,7 @@ impl HighWatermarkFile {
     /// Records that a stream's rows below `end` are durable. Makes no system call unless the file must grow.
     pub(crate) fn record(&mut self, stream: u32, tag: StreamUuidHash, end: i64) {
         if let Some(slot) = self.slot(stream) {
-            let [end, check, ..] = tag.slot(end, 0);
+            let [end, check, ..] = tag.slot(end);
             // SAFETY: the slot lies within the mapping, to which no Rust reference exists.
             unsafe { slot.cast::<EndOffsetWithChecksumBytes>().write_volatile([end, check]) };
         }
@@ -294,26 +259,16 @@ mod tests {
     }
 
     #[test]
-    fn stream_may_be_stale_until_marked() {
+    fn copy_is_recognized_by_the_identity_that_an_earlier_release_stored() {
         let (original, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let streams = [record(1, "a"), record(2, "b"), record(3, "never served")];
-        let copied = |root: &Path| streams.each_ref().map(|record| may_be_stale_copy(root, record));
-        assert_eq!(copied(original.path()), [true; 3]);
-        HighWatermarkFile::open(
-            original.path(),
-            &[JournalStreamMetadata { end_offset: 1, ..record(1, "a") }, record(2, "b")],
-        );
-        assert_eq!(copied(original.path()), [true; 3], "an empty stream may have rows in another data root");
-        streams[..2].iter().for_each(|record| mark_not_stale(original.path(), record));
+        let streams = [record(1, "a"), record(2, "b")];
+        HighWatermarkFile::open(original.path(), &streams);
+        let file = open(&original.path().join(HIGH_WATERMARK_FILE)).unwrap();
+        let position = SLOT_BYTES + size_of::<EndOffsetWithChecksumBytes>();
+        file.write_all_at(&identity(&file).unwrap().to_le_bytes(), position as u64).unwrap();
         fs::copy(original.path().join(HIGH_WATERMARK_FILE), copy.path().join(HIGH_WATERMARK_FILE)).unwrap();
-        assert_eq!((copied(original.path()), copied(copy.path())), ([false, false, true], [true; 3]));
-        HighWatermarkFile::open(copy.path(), &streams[..2]).record(1, StreamUuidHash::of(&streams[0]), 6);
-        assert_eq!(copied(copy.path()), [true; 3], "a commit does not clear the stale flag");
-        mark_not_stale_while_serving(copy.path(), 1);
-        assert_eq!(copied(copy.path()), [false, true, true]);
-        streams.iter().for_each(|record| mark_not_stale(copy.path(), record));
-        assert_eq!(copied(copy.path()), [false; 3]);
-        assert_eq!(lost_ends(copy.path(), &streams), [6]);
+        let copied = |root: &Path| streams.each_ref().map(|record| was_copied_before_upgrade(root, record));
+        assert_eq!((copied(original.path()), copied(copy.path())), ([false, false], [true, false]));
     }
 
     #[test]

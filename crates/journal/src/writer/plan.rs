@@ -120,9 +120,16 @@ impl WriterStreamState {
         self.counters.as_ref().is_none_or(|counters| counters.generation == generation)
     }
 
-    /// Whether the stream is stopping, so that an insert or erasure would miss the final publish to its Iceberg table.
+    /// Whether the stream is stopping or fenced, so that an insert or erasure would not reach its Iceberg table.
     pub(crate) fn is_stopping(&self) -> bool {
-        self.is_closed || self.counters.as_ref().is_some_and(|counters| counters.is_stopping.load(SeqCst))
+        self.is_closed
+            || self.is_fenced()
+            || self.counters.as_ref().is_some_and(|counters| counters.is_stopping.load(SeqCst))
+    }
+
+    /// Whether another data root may own the stream, so that no offset may be assigned here.
+    fn is_fenced(&self) -> bool {
+        self.counters.as_ref().is_some_and(|counters| counters.is_fenced.load(SeqCst))
     }
 }
 
@@ -395,6 +402,9 @@ impl TransactionPlan {
         let count = (rows.ends.len() - skip) as u32;
         if count == 0 {
             return Ok(None);
+        }
+        if state.is_fenced() {
+            return Err(format!("this broker does not own stream {:?}", state.name));
         }
         if state.counters.as_ref().is_some_and(|counters| counters.is_refused_for_space.load(Relaxed)) {
             return Err(format!(

@@ -21,13 +21,14 @@ use super::manifest::{BackupManifest, ManifestStream, read_json};
 use super::write::resolve;
 use crate::catalog::{NewCatalogLogEntry, ParquetFileOrigin};
 use crate::lifecycle::finish_log::{layout, manifest_update, mark_table_retired, table_spec};
-use crate::lifecycle::recovery::restore::{RESTORE_OFFSET_GAP, last_timestamp};
+use crate::lifecycle::recovery::restore::last_timestamp;
 use crate::lifecycle::recovery::warm_up::warm_local_tier;
 use crate::metadata::{
     LiveLogMetadata, MetadataInitOptions, MetadataStore, OffsetHolesFile, StreamMetadata, check_published_prefix,
     default_table_prefix, file_uri_to_path, join_uri, prepare_new_stream_location,
 };
-use crate::{LifecycleError, TableMaintenanceService};
+use crate::ownership::RESTORE_OFFSET_GAP;
+use crate::{LifecycleError, MetadataError, TableMaintenanceService};
 
 /// Key in the stream metadata whose value is the id of the backup that the stream was restored from.
 const RESTORED_FROM_KEY: &str = "restored_from_backup";
@@ -217,10 +218,12 @@ impl BackupRestore {
         let (state, mut holes) = read_state(&directory, entry)?;
         let age_us = now_us().saturating_sub(self.manifest.created_us).max(0);
         let gap = RESTORE_OFFSET_GAP.saturating_add(age_us.saturating_mul(OFFSETS_PER_MICROSECOND));
-        let exhausted = || LifecycleError::OffsetsExhausted { stream: stream.to_owned() };
+        let exhausted = || MetadataError::OffsetsExhausted { stream: stream.to_owned() };
         let next_offset = state.end_offset.checked_add(gap).ok_or_else(exhausted)?;
         holes.holes.push(EmptyOffsetRange { first: state.end_offset, end: next_offset, marker: None });
-        let metadata = self.relocate(lake.root(), state.metadata, next_offset)?;
+        let mut metadata = self.relocate(lake.root(), state.metadata, next_offset)?;
+        let (storage, store) = (lake.storage(), lake.storage().metadata_store(stream));
+        lake.block_on(store.start_ownership(&mut metadata, next_offset - 1))?;
         let live = &metadata.live_log;
         let schema = Schema::compile(&live.schema, true)
             .map_err(|error| LifecycleError::InvalidSchema { stream: stream.to_owned(), reason: error.to_string() })?;
@@ -235,11 +238,9 @@ impl BackupRestore {
             statistics.extend(end.map(|end| log_statistics(&layout, &log.name, log.start_offset, Some(end), &files)));
             tables.push((log, end, files));
         }
-        let (storage, store) = (lake.storage(), lake.storage().metadata_store(stream));
         let (log, last_ts_us) = lake.block_on(async {
             store.commit_local(metadata.clone(), manifest_update(&metadata, statistics)?, None).await?;
             failpoint("restore: metadata written");
-            store.claim_directory(&metadata).await?;
             store.write_holes(&metadata, &holes).await?;
             for (log, end, files) in &tables {
                 let issued_through = end.unwrap_or(next_offset) - 1;
@@ -303,8 +304,6 @@ impl BackupRestore {
         if let Some(retirement) = &mut metadata.retirement {
             retirement.end_offset = next_offset;
         }
-        metadata.data_root = root.to_str().map(str::to_owned);
-        metadata.has_directory = metadata.external_directory().is_some();
         metadata.others.insert(RESTORED_FROM_KEY.to_owned(), self.manifest.id.clone().into());
         Ok(metadata)
     }

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use rusqlite::{Connection, OptionalExtension as _, Params, Transaction, params};
-use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::now_us;
 use streamcast_table::{DataFile, local_uri};
 
@@ -65,7 +64,6 @@ pub struct ParquetFileCatalog {
     pub(super) root: PathBuf,
     database: Mutex<CatalogConnection>,
     logs: RwLock<LogFileListCache>,
-    writer_epoch: u64,
     /// Paths of the write intents that existed when the catalog was opened.
     inherited_intents: HashSet<PathBuf>,
 }
@@ -77,46 +75,22 @@ impl std::fmt::Debug for ParquetFileCatalog {
 }
 
 impl ParquetFileCatalog {
-    /// Opens or creates the catalog in the data root `root` (an absolute path) and starts a new writer epoch.
+    /// Opens or creates the catalog in the data root `root` (an absolute path).
     ///
     /// # Errors
     /// Fails if SQLite fails, or if the file is not a catalog of a supported format.
     pub(crate) fn open(root: &Path) -> Result<Self, CatalogError> {
         let mut database = CatalogConnection::open(root.join(CATALOG_FILE))?;
-        let action = "start a writer epoch";
-        let number = |connection: &Connection, sql| connection.query_row(sql, [now_us() / 1000], |row| row.get(0));
-        let sql = "UPDATE meta SET writer_epoch = max(writer_epoch + 1, ?1) RETURNING writer_epoch";
-        let epoch: i64 = match database.write(action, |transaction| number(transaction, sql)) {
-            // A full disk must not prevent reads, so continue without persisting the writer epoch. The next process
-            // still gets a higher epoch, because epochs follow the wall clock.
-            Err(error) if error.is_disk_full() => {
-                tracing::warn!(
-                    error = %error.coded(),
-                    help = error.help_text(),
-                    "disk is full; the writer epoch is not persisted"
-                );
-                database.read(action, |connection| number(connection, "SELECT max(writer_epoch + 1, ?1) FROM meta"))?
-            }
-            epoch => epoch?,
-        };
+        database.reserve_wal_space();
         let mut catalog = Self {
             root: root.to_owned(),
             database: Mutex::new(database),
             logs: RwLock::default(),
-            writer_epoch: epoch.max(0) as u64,
             inherited_intents: HashSet::new(),
         };
         catalog.load()?;
         catalog.inherited_intents = catalog.intents()?.into_iter().map(|intent| intent.path).collect();
         Ok(catalog)
-    }
-
-    /// Returns the epoch that distinguishes this process's table commits from those of earlier processes.
-    ///
-    /// Each open sets it to the previous epoch plus one or to the Unix time in milliseconds, whichever is higher.
-    #[must_use]
-    pub(crate) fn writer_epoch(&self) -> u64 {
-        self.writer_epoch
     }
 
     /// Returns the current view of a log.

@@ -4,6 +4,7 @@
 //! files in between (docs/internals/storage-format.md#catalog). Every change is one synced transaction. Readers use
 //! immutable [`LogFileListView`] snapshots, so a replay never waits for a compaction.
 
+pub(crate) mod claims;
 pub(crate) mod connection;
 pub(crate) mod error;
 pub(crate) mod file_catalog;
@@ -14,6 +15,7 @@ pub(crate) mod row_mapping;
 pub(crate) mod schema;
 pub(crate) mod trash;
 
+pub(crate) use claims::ClaimNote;
 pub use error::CatalogError;
 pub use file_catalog::ParquetFileCatalog;
 pub(crate) use file_catalog::{FileWriteIntent, NewParquetFileEntry};

@@ -8,7 +8,7 @@ use rusqlite::{Connection, OptionalExtension as _};
 use streamcast_journal::{chown_database_to_parent, keep_wal_on_close, open_sqlite_database, rewrite_wal};
 
 use super::error::CatalogError;
-use super::purges;
+use super::{claims, purges};
 
 /// File name of the catalog database in the data root.
 pub const CATALOG_FILE: &str = "lake.db";
@@ -20,7 +20,7 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 const APPLICATION_ID: i32 = 0x7363_756c;
 
 /// Schema migrations. Format version `n` is the result of applying the first `n` to an empty database.
-const MIGRATIONS: [&str; 3] = [
+const MIGRATIONS: [&str; 4] = [
     "
     CREATE TABLE meta (
         one INTEGER PRIMARY KEY CHECK (one = 1),
@@ -72,6 +72,7 @@ const MIGRATIONS: [&str; 3] = [
 ",
     purges::TABLES,
     "ALTER TABLE logs ADD COLUMN stream_id TEXT;",
+    claims::TABLES,
 ];
 
 /// Opens the catalog database and migrates it to the current format. The caller holds the data root lock.

@@ -85,7 +85,6 @@ fn update_reloads_only_changed_files_and_matches_database() {
 fn files_and_watermarks_survive_reopen() {
     let dir = tempfile::tempdir().expect("a directory");
     let (catalog, log) = open(dir.path());
-    let epoch = catalog.writer_epoch();
     let intent = file(dir.path(), 1, 6);
     let path = intent.path.clone().expect("local");
     catalog.record_intent(log, ParquetFileOrigin::Sealed, &path, (1, 6)).expect("recorded");
@@ -102,7 +101,6 @@ fn files_and_watermarks_survive_reopen() {
     drop(catalog);
 
     let (catalog, log) = open(dir.path());
-    assert!(catalog.writer_epoch() > epoch);
     let view = catalog.find("t", "t").expect("present");
     assert_eq!((view.id, view.sealed_end, view.published_end), (log, 11, 6));
     assert_eq!(ranges(&view), [(1, 6, true, true), (8, 11, true, false)]);
@@ -212,7 +210,11 @@ fn migration_to_stream_ids_keeps_files() {
     catalog.append(log, &[file(dir.path(), 1, 5)]).expect("recorded");
     drop(catalog);
     let connection = rusqlite::Connection::open(dir.path().join(CATALOG_FILE)).expect("opens");
-    connection.execute_batch("ALTER TABLE logs DROP COLUMN stream_id; PRAGMA user_version = 2").expect("changed");
+    connection
+        .execute_batch(
+            "ALTER TABLE logs DROP COLUMN stream_id; ALTER TABLE claims RENAME TO meta; PRAGMA user_version = 2",
+        )
+        .expect("changed");
     drop(connection);
     let (catalog, log) = open(dir.path());
     assert_eq!(catalog.log(log).expect("present").files.len(), 1);

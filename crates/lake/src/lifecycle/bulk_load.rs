@@ -196,7 +196,8 @@ impl BulkLoader<'_> {
             }
         };
         let end = self.next.checked_add(chunk.rows as i64);
-        let end = end.ok_or_else(|| LifecycleError::OffsetsExhausted { stream: self.target.log.stream.clone() })?;
+        let end =
+            end.ok_or_else(|| crate::MetadataError::OffsetsExhausted { stream: self.target.log.stream.clone() })?;
         writer.push(chunk, self.next, self.file_ts_us)?;
         self.next = end;
         Ok(())

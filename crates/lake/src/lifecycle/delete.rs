@@ -12,8 +12,10 @@ use super::error::LifecycleError;
 use super::finish_log::mark_table_retired;
 use crate::MetadataError;
 use crate::metadata::{
-    MetadataStore, PublisherFiles, StreamMetadata, file_uri_to_path, is_inside, is_inside_log_dir, join_uri, log_number,
+    MetadataStore, PublisherFiles, StreamMetadata, file_uri_to_path, ignore_corrupt_metadata, is_inside,
+    is_inside_log_dir, join_uri, log_number,
 };
+use crate::ownership::{OwnershipRecord, OwnershipState, OwnershipStore as _};
 
 /// Identifies a deleted stream whose published data is still to be removed.
 #[derive(Debug, Clone, Copy)]
@@ -98,56 +100,71 @@ pub async fn delete_published_data(
         return Ok(());
     }
     metadata.require_directory(store);
-    let _claim = metadata.lock_claim(deleted.root).await?;
-    let is_claimed_by_other = metadata.is_claimed_by_other(deleted.root)?;
-    let (mut owned, mut owns_all) = (Vec::new(), true);
+    let is_external = metadata.has_external_record(deleted.root);
+    if is_external {
+        store.check_available(&metadata.live_log.table())?;
+        if let Some(owner) = mark_deleted(&metadata_store, metadata).await? {
+            tracing::info!(
+                stream = deleted.stream,
+                owner,
+                "keeping the tables of a deleted stream, which has a new owner"
+            );
+            return Ok(());
+        }
+    }
     for (prefix, log) in metadata.tables() {
         // Do not delete tables that were inside the deleted stream's log directories. They were removed with those
         // directories, and a new stream may use the same paths by now.
         let is_missing = || file_uri_to_path(prefix).is_some_and(|path| !may_exist(&path));
         let moved = is_inside_log_dir(&format!("{prefix}/{log}"), deleted.root, deleted.stream)
             || is_inside(prefix, deleted.root, deleted.stream) && is_missing();
-        if moved || is_claimed_by_other || metadata.is_in_other_data_root(prefix, deleted.root) {
+        if moved
+            || metadata.is_in_other_data_root(prefix, deleted.root)
+            || belongs_to_successor_stream(store, metadata, prefix, log).await?
+        {
             continue;
         }
-        if belongs_to_successor_stream(store, metadata, prefix, log).await? {
-            continue;
-        }
-        if metadata_store.owns_prefix(prefix, metadata).await? {
-            owned.push(join_uri(prefix, log));
-        } else {
-            owns_all = false;
-        }
-    }
-    let owns_live_table = owned.contains(&metadata.live_log.table());
-    if metadata.has_copy(deleted.root) && owns_live_table && !block_restores(store, metadata).await? {
-        let published = metadata.live_log.published.as_deref();
-        tracing::warn!(
-            stream = deleted.stream,
-            published,
-            help = "Finish the restore, then delete the stream in the new data root.",
-            "a restore has started to take over the tables, so they are not deleted"
-        );
-        return Ok(());
-    }
-    for location in owned {
-        owns_all &= delete_table_if_owned(store, &location, metadata.owner.as_ref()).await?;
+        let is_own = delete_table_if_owned(store, &join_uri(prefix, log), metadata.owner.as_ref()).await?;
         failpoint("delete: table deleted");
+        if is_own && log == metadata.live_log.name {
+            PublisherFiles::of(store, metadata).delete().await?;
+        }
     }
-    if owns_all && owns_live_table {
-        PublisherFiles::of(store, metadata).delete().await?;
-    }
-    // Write the tombstone before removing the metadata copy, which has fenced former owners until now.
-    if owns_all && !is_claimed_by_other && metadata.has_copy(deleted.root) {
-        metadata_store.write_tombstone(metadata).await?;
-    }
-    for (prefix, _) in metadata.tables() {
-        metadata_store.remove_bucket_copy(prefix, metadata).await?;
-    }
-    if owns_all {
-        metadata.release_claim(|claimant| claimant == metadata.stream_id)?;
+    if is_external {
+        metadata_store.remove_copy(metadata).await?;
+        // The record of a stream that has had other owners stays, to keep them fenced.
+        if !metadata.owner.as_ref().is_some_and(OwnerFencingToken::is_successor) {
+            metadata_store.ownership(metadata)?.delete().await?;
+        }
     }
     Ok(())
+}
+
+/// Marks the stream as deleted in its ownership record, which a restore then refuses. If another data root or stream
+/// owns the location, returns its description instead.
+async fn mark_deleted(
+    metadata_store: &MetadataStore,
+    metadata: &StreamMetadata,
+) -> Result<Option<String>, LifecycleError> {
+    let (file, id, ours) = (metadata_store.ownership(metadata)?, &metadata.stream_id, metadata.owner.as_ref());
+    match file.read().await? {
+        Some(record) if record.fences(id, ours) => Ok(Some(record.describe(id))),
+        Some(record) if record.state == OwnershipState::Deleted => Ok(None),
+        Some(record) => {
+            let state = OwnershipState::Deleted;
+            let new = OwnershipRecord::after(Some(&record), (id, &record.owner), record.issued_through, state);
+            let conflict = || MetadataError::Conflict { stream: metadata.stream.clone() }.into();
+            file.swap(Some(&record), &new).await?.then_some(None).ok_or_else(conflict)
+        }
+        // An earlier release wrote no record. Its metadata copy names the owner.
+        None => {
+            let copy = ignore_corrupt_metadata(metadata_store.read_copy(metadata).await)?.map(|copy| copy.metadata);
+            let is_other = |copy: &StreamMetadata| {
+                copy.stream_id != *id || !OwnerFencingToken::permits_write(copy.owner.as_ref(), ours)
+            };
+            Ok(copy.filter(is_other).map(|copy| copy.owner.unwrap_or_default().to_string()))
+        }
+    }
 }
 
 /// Whether the table location of `log` has been reused by a newer stream with the same name, in the data root that this
@@ -164,27 +181,10 @@ pub(crate) async fn belongs_to_successor_stream(
         return Ok(false);
     }
     let location = format!("{prefix}/{log}");
-    Ok(IcebergTable::open_partial(store, &location).await?.is_none_or(|table| table.check_owner(None).is_ok()))
-}
-
-/// Blocks concurrent restores of a stream being deleted, by marking its last Iceberg table as retired: a restore takes
-/// over that table first and rejects a marked one. Returns false if a restore has already taken over or revived the
-/// stream.
-async fn block_restores(store: &ObjectStoreClient, metadata: &StreamMetadata) -> Result<bool, LifecycleError> {
-    let (live, owner) = (&metadata.live_log, metadata.owner.as_ref());
-    let name = metadata.next_log_name().ok().filter(|_| metadata.retirement.is_some());
-    let next = match live.published.as_deref().zip(name) {
-        Some((published, name)) => IcebergTable::open_partial(store, &join_uri(published, &name)).await?,
-        None => None,
-    };
-    let is_revived = next.as_ref().is_some_and(|next| next.check_owner(owner).is_err());
-    if is_revived || !mark_table_if_owned(store, &live.table(), owner).await? {
-        return Ok(false);
-    }
-    // An interrupted restore may have created an empty table for the next log. Delete it, or it would block a schema
-    // migration of a future stream with the same name.
-    let Some(next) = next.filter(|next| next.snapshot_count() == 0) else { return Ok(true) };
-    delete_table_if_owned(store, next.location(), owner).await
+    Ok(IcebergTable::open_partial(store, &location)
+        .await?
+        .and_then(|table| table.owner())
+        .is_none_or(|it| !it.is_successor()))
 }
 
 /// Deletes a table. Returns false, and keeps the table, if it has another owner.

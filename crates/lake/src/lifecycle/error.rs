@@ -153,20 +153,6 @@ pub enum LifecycleError {
         /// Expected URI of the table.
         location: String,
     },
-    /// Error: the `accept-loss` command repairs only a journal with lost commits, but the whole data root is an
-    /// outdated backup.
-    #[error("stale data root: the metadata copy of stream {stream:?} is newer")]
-    #[diagnostic(
-        code(accept_loss_stale_data_root),
-        help(
-            "This data root was restored from an outdated backup, which `accept-loss` cannot repair. Move it \
-              away and `restore` the stream."
-        )
-    )]
-    StaleDataRoot {
-        /// Name of the stream.
-        stream: String,
-    },
     /// Error: the declared schema or sort order differs from that of the tables being restored.
     #[error("stream {stream:?} is declared with other columns or another sort order than its tables have")]
     #[diagnostic(
@@ -208,32 +194,21 @@ pub enum LifecycleError {
         /// URI prefix that was searched for stream metadata.
         published: String,
     },
-    /// Error: the Iceberg table to restore from was moved or copied, so the absolute file paths in it do not match its
-    /// location.
-    #[error("table at {found} was created at {recorded}")]
+    /// Error: the stream to restore has a table outside the given location, which is therefore a copy, or a data root
+    /// whose tables are elsewhere. A restore would write to that table.
+    #[error("the stream at {published} has its table at {table}, outside that location")]
     #[diagnostic(
-        code(restore_table_moved),
-        help("A table references its files by absolute path. Move it back, or create a symlink at the original path.")
-    )]
-    TableMoved {
-        /// URI at which the table was found.
-        found: String,
-        /// URI recorded in the table's metadata.
-        recorded: String,
-    },
-    /// Error: the stream metadata to restore from was moved, and no Iceberg table exists at the location it records.
-    #[error("metadata at {published} references table {table}, which does not exist")]
-    #[diagnostic(
-        code(restore_table_not_found),
+        code(restore_table_elsewhere),
         help(
-            "A table references its files by absolute path: move it back or create a symlink there, and restore \
-              from that path. If the stream never had a table, restore from its own data root."
+            "Nothing was changed. To continue the stream in that table, pass its location to `--published`. \
+              Tables reference their files by absolute path: put a moved one back, or symlink its old path. For an \
+              independent copy use `backup`."
         )
     )]
-    TableNotAtRecordedPath {
-        /// URI prefix at which the restore found the stream metadata.
+    TableElsewhere {
+        /// URI prefix that was given.
         published: String,
-        /// Table URI recorded in the metadata.
+        /// URI that the metadata or the table records.
         table: String,
     },
     /// Error: the data root already has rows of a stream with the name being restored.
@@ -374,7 +349,7 @@ pub enum LifecycleError {
     #[error("data root {} of stream {stream:?} is in use", .root.display())]
     #[diagnostic(
         code(restore_source_in_use),
-        help("Stop its broker first; it would keep accepting rows that can no longer be published.")
+        help("Stop its broker first. Its rows are then published, and no offsets are skipped.")
     )]
     SourceInUse {
         /// Name of the stream.
@@ -390,12 +365,5 @@ pub enum LifecycleError {
         skipped: u64,
         /// Number of rows in the input files.
         rows: u64,
-    },
-    /// Error: the stream's next offset would overflow `i64`.
-    #[error("stream {stream:?} has no offsets left")]
-    #[diagnostic(code(stream_offsets_exhausted))]
-    OffsetsExhausted {
-        /// Name of the stream.
-        stream: String,
     },
 }

@@ -95,7 +95,7 @@ pub(crate) async fn open_live_table(
             let metadata_store = storage.metadata_store(&metadata.stream);
             // Check that this data root still owns the stream before creating the missing table. Another data root may
             // have restored the stream and expired the table, and a recreated one would never be deleted.
-            metadata_store.check_location_owner(metadata).await?;
+            metadata_store.check_epoch(metadata).await?;
             // Update the copy of the stream metadata next to the tables before creating the table. Once the table
             // exists, rows are published without waiting for that copy, and a restore from an outdated copy would miss
             // them.

@@ -8,10 +8,10 @@ use streamcast_sys::now_us;
 use streamcast_table::UNKNOWN_TIMESTAMPS;
 
 use super::error::LifecycleError;
-use super::recovery::restore::RESTORE_OFFSET_GAP;
 use crate::catalog::{LogFileListView, ParquetFileCatalog, ParquetFileOrigin};
 use crate::metadata::error::MetadataError;
 use crate::metadata::{MetadataStore, MetadataVersion, StreamMetadata, block_on_local, check_matches_journal};
+use crate::ownership::RESTORE_OFFSET_GAP;
 
 /// Updates the journal to match each stream's metadata. Call this after opening the data root and before declaring
 /// streams.
@@ -93,8 +93,10 @@ pub fn reconcile_stream(
     let metadata_store = MetadataStore::new(root, &record.name, None);
     // Check that this data root owns the stream before changing anything: a copy of a data root must not modify the
     // original's data.
-    let current = block_on_local(metadata_store.relocate(root, record, current)).map_err(|source| {
-        MetadataError::Io { action: "wait for the metadata lock in", path: root.to_owned(), source }
+    let current = block_on_local(metadata_store.relocate(root, current)).map_err(|source| MetadataError::Io {
+        action: "wait for the metadata lock in",
+        path: root.to_owned(),
+        source,
     })??;
     if is_journal_behind(record, &current.metadata) || current.metadata.retirement.is_some() {
         metadata_store.fsync_local()?;

@@ -320,7 +320,7 @@ async fn delete_pending(
     }
     // Check ownership before deleting files: another data root may have restored and deleted the stream during the
     // retention grace period.
-    metadata_store.check_location_owner(&current.metadata).await?;
+    metadata_store.check_epoch(&current.metadata).await?;
     release_disk_reserve(storage.root);
     let mut metadata = current.metadata.clone();
     for log in &pending.dropped {
@@ -412,8 +412,7 @@ async fn truncate_table(
         storage.catalog.remove_files(known.id, &starts)?;
         failpoint("files removed from catalog");
     }
-    let (writer_epoch, owner) = (Some(storage.catalog.writer_epoch()), metadata.owner.clone());
-    table.truncate(floor, &CommitOptions { writer_epoch, owner, ..CommitOptions::default() }).await?;
+    table.truncate(floor, &CommitOptions { owner: metadata.owner.clone(), ..CommitOptions::default() }).await?;
     failpoint("files removed from table");
     Ok(Some(table.row_count().await?))
 }

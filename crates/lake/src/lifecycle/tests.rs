@@ -13,7 +13,6 @@ use streamcast_table::{IcebergTable, UNKNOWN_TIMESTAMPS};
 
 use super::bulk_load::BulkLoadError;
 use super::reconciliation::reconcile_journal;
-use super::recovery::restore::RESTORE_OFFSET_GAP;
 use super::retention::run_retention;
 use super::retention_floor::first_offset_newer_than;
 use super::*;
@@ -25,6 +24,7 @@ use crate::metadata::{
     MetadataCopyWriteOrder, MetadataInitOptions, MetadataStore, MetadataVersion, PendingRetentionDeletion,
     StatisticsManifestUpdate, StreamMetadata, ensure_metadata,
 };
+use crate::ownership::RESTORE_OFFSET_GAP;
 
 fn schema(properties: Value) -> Schema {
     let required: Vec<String> = properties
@@ -141,7 +141,7 @@ fn copied_data_root_is_rejected_and_moved_one_works() {
     let copied = dir.path().join("copied");
     copy_dir(&moved, &copied);
     let refused = OfflineDataRoot::open(&copied, &MaintenanceRuntimeSettings::default());
-    assert!(matches!(refused, Err(LifecycleError::Metadata(MetadataError::DataRootCopied { .. }))), "{refused:?}");
+    assert!(matches!(refused, Err(LifecycleError::Metadata(MetadataError::DataRootMoved { .. }))), "{refused:?}");
     load(&mut open(&moved), &file, 4..6).expect("the original goes on");
 }
 
@@ -341,7 +341,7 @@ fn retention_floor_is_found_without_timestamp_bounds() {
 }
 
 #[test]
-fn restore_resumes_after_offset_gap() {
+fn restore_of_a_closed_data_root_resumes_at_its_next_offset() {
     let (dir, path) = root_with_metadata();
     let mut root = open(&path);
     load(&mut root, &dir.path().join("rows.ndjson"), 1..6).expect("loaded");
@@ -351,7 +351,7 @@ fn restore_resumes_after_offset_gap() {
     let published = format!("file://{}", path.display());
     let options = RestoreOptions { exactly_once: true, ..RestoreOptions::with_defaults("r", &published) };
     let restored = root.restore(&options).expect("restored");
-    assert_eq!((restored.rows, restored.published_end, restored.next_offset), (5, 6, 6 + RESTORE_OFFSET_GAP));
+    assert_eq!((restored.rows, restored.published_end, restored.next_offset), (5, 6, 6));
     let report = root.report("r").expect("present");
     assert_eq!(report.logs[0].files.map(|files| (files.files, files.local_files)), Some((1, 1)));
     assert_eq!((report.unsealed_rows, report.unpublished_rows), (0, 0), "skipped offsets are not backlog");
@@ -360,7 +360,7 @@ fn restore_resumes_after_offset_gap() {
     assert!(matches!(root.restore(&nowhere), Err(LifecycleError::MetadataNotFound { .. })));
     // `remove_if_empty` deletes a data root only if it has no streams.
     root.remove_if_empty();
-    assert_eq!(open(&other).report("r").expect("still present").end_offset, 6 + RESTORE_OFFSET_GAP);
+    assert_eq!(open(&other).report("r").expect("still present").end_offset, 6);
     let empty = dir.path().join("empty");
     let mut root = open(&empty);
     assert!(matches!(root.restore(&nowhere), Err(LifecycleError::MetadataNotFound { .. })));
@@ -425,7 +425,8 @@ fn table_only_restore_requires_an_active_table() {
         }
         drop(root);
         fs::remove_dir_all(&path).expect("lost");
-        fs::remove_file(dir.path().join("tables/r/.claim")).expect("claim removed");
+        let copy = crate::metadata::files::metadata_copy_dir(&dir.path().join("tables/r"), &record.stream_id);
+        fs::remove_dir_all(copy).expect("lost");
         let options = RestoreOptions::with_defaults("r", &published);
         let mut root = open(&path);
         assert!(
@@ -434,11 +435,7 @@ fn table_only_restore_requires_an_active_table() {
         );
         match root.restore(&RestoreOptions { table_only: true, ..options }) {
             Ok(found) => {
-                assert!(
-                    !is_migrated
-                        && found.from_table_only
-                        && (found.rows, found.next_offset) == (5, 6 + RESTORE_OFFSET_GAP)
-                )
+                assert!(!is_migrated && found.from_table_only && (found.rows, found.next_offset) == (5, 6))
             }
             Err(error) => assert!(is_migrated && matches!(error, LifecycleError::MetadataNotFound { .. }), "{error}"),
         }
@@ -462,11 +459,12 @@ fn table_only_restore_uses_recorded_table_location() {
     .expect("metadata");
     load(&mut open(&path), &dir.path().join("rows.ndjson"), 1..6).expect("loaded");
     fs::remove_dir_all(&path).expect("lost");
-    fs::remove_file(dir.path().join("tables/r/.claim")).expect("claim removed");
+    let copy = crate::metadata::files::metadata_copy_dir(&dir.path().join("tables/r"), &record.stream_id);
+    fs::remove_dir_all(copy).expect("lost");
     fs::rename(dir.path().join("tables"), dir.path().join("disk")).expect("moved");
     let (mut root, published) = (open(&path), uri("disk"));
     let options = RestoreOptions { table_only: true, ..RestoreOptions::with_defaults("r", &published) };
-    assert!(matches!(root.restore(&options), Err(LifecycleError::TableMoved { .. })));
+    assert!(matches!(root.restore(&options), Err(LifecycleError::TableElsewhere { .. })));
     std::os::unix::fs::symlink("disk", dir.path().join("tables")).expect("linked");
     assert_eq!(root.restore(&options).expect("restored").rows, 5);
     assert_eq!(root.load_stream("r").expect("present").1.metadata.live_log.table(), uri("tables/r/r"));
@@ -489,7 +487,7 @@ fn a_stream_whose_table_was_moved_is_not_restored_without_its_rows() {
     let published = format!("file://{}", moved.display());
     let options = RestoreOptions { exactly_once: true, ..RestoreOptions::with_defaults("r", &published) };
     let mut root = open(&dir.path().join("other"));
-    assert!(matches!(root.restore(&options), Err(LifecycleError::TableNotAtRecordedPath { .. })));
+    assert!(matches!(root.restore(&options), Err(LifecycleError::TableElsewhere { .. })));
     std::os::unix::fs::symlink(&moved, &path).expect("linked");
     assert_eq!(root.restore(&options).expect("restored").rows, 5);
 }
@@ -509,7 +507,7 @@ fn partly_expired_file_is_restored_whole() {
     let files = |root: &OfflineDataRoot| root.report("r").expect("present").logs[0].files.expect("files");
     assert_eq!((files(&root).files, files(&root).rows), (1, 5));
     let loaded = load(&mut root, &file, 6..8).expect("loads after the restore");
-    assert_eq!((loaded.start, files(&root).rows), (6 + RESTORE_OFFSET_GAP, 7));
+    assert_eq!((loaded.start, files(&root).rows), (6, 7));
 }
 
 #[test]
@@ -519,12 +517,22 @@ fn repeated_restores_never_reuse_offsets_and_fence_the_original() {
     let options = RestoreOptions::with_defaults("r", &published);
     let restored = |name: &str| {
         let root = dir.path().join(name);
-        let next_offset = open(&root).restore(&options).expect("restored").next_offset;
+        let mut opened = open(&root);
+        let next_offset =
+            opened.restore(&RestoreOptions { take_over: name == "b", ..options }).expect("restored").next_offset;
+        // Loading makes the record active. The data root is then lost without releasing the stream.
+        load(&mut opened, &dir.path().join("rows.ndjson"), 1..3).expect("loaded");
+        let record = fs::read(path.join("r/.ownership")).expect("a record");
+        drop(opened);
+        fs::write(path.join("r/.ownership"), record).expect("written");
         fs::remove_dir_all(&root).expect("lost");
         next_offset
     };
     // The first restore creates the table; the second finds it.
-    assert_eq!((restored("a"), restored("b")), (1 + RESTORE_OFFSET_GAP, 1 + 2 * RESTORE_OFFSET_GAP));
+    assert_eq!(restored("a"), 1);
+    let refused = open(&dir.path().join("unforced")).restore(&options).expect_err("the stream is not released");
+    assert!(matches!(refused, LifecycleError::Metadata(crate::MetadataError::NotReleased { .. })), "{refused}");
+    assert_eq!(restored("b"), 3 + RESTORE_OFFSET_GAP);
     let refused = load(&mut open(&path), &dir.path().join("rows.ndjson"), 1..6).expect_err("it has another owner");
     assert!(refused.to_string().contains(&format!("belongs to the data root {}", dir.path().join("b").display())));
     // The fenced data root must not have loaded any row.

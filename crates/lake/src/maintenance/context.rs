@@ -7,11 +7,10 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use streamcast_journal::{JobSender, JournalRowReader, WriterJob};
 use streamcast_sys::{BrokerTelemetry, spawn_blocking};
-use streamcast_table::ObjectStoreClient;
+use streamcast_table::{ObjectStoreClient, OwnerFencingToken};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-use super::consistency::startup_check::StalenessCheckTimeBudget;
 use super::error::MaintenanceError;
 use super::failure_domain::FailureDomains;
 use super::replay_archive::ReplayCursorCache;
@@ -20,6 +19,7 @@ use super::settings::MaintenanceRuntimeSettings;
 use super::stream_state::StreamMaintenanceState;
 use crate::catalog::{LogId, ParquetFileCatalog};
 use crate::lifecycle::DataRootStorageHandles;
+use crate::ownership::this_root;
 
 /// Maximum number of idle journal read connections kept in the pool.
 const MAX_IDLE_READERS: usize = 4;
@@ -36,6 +36,8 @@ pub(crate) struct BucketConcurrencyLimits {
     /// Allows one upload of a compacted file at a time, leaving bandwidth for publishing.
     merge_uploads: Semaphore,
     pub metadata_syncs: Semaphore,
+    /// Separate from `metadata_syncs`, so that a backlog of those does not delay fencing.
+    pub ownership_checks: Semaphore,
 }
 
 /// Catalog, object store, registered streams and concurrency limits shared by all maintenance tasks.
@@ -58,7 +60,8 @@ pub(crate) struct SharedMaintenanceResources {
     buckets: Mutex<HashMap<String, Arc<BucketConcurrencyLimits>>>,
     /// Number of running seals that may throttle the journal writer by reporting how many bytes are still unsealed.
     pub throttle_guards: Mutex<usize>,
-    pub bucket_wait_budget: Mutex<StalenessCheckTimeBudget>,
+    /// Identity, host and path of the data root, for ownership records.
+    pub this_root: OwnerFencingToken,
     pub cursors: ReplayCursorCache,
     pub max_row_group_bytes: u64,
     guarded_streams: Vec<String>,
@@ -87,7 +90,7 @@ impl SharedMaintenanceResources {
             bucket_retention_permits: Semaphore::new(MAX_BUCKET_RETENTION_PASSES),
             buckets: Mutex::default(),
             throttle_guards: Mutex::default(),
-            bucket_wait_budget: Mutex::default(),
+            this_root: this_root(root).map_err(MaintenanceError::metadata)?,
             cursors: ReplayCursorCache::new(settings.max_replay_file_bytes),
             max_row_group_bytes: settings.max_row_group_bytes.unwrap_or(u64::MAX),
             guarded_streams: settings.guarded_streams.clone(),
@@ -107,6 +110,7 @@ impl SharedMaintenanceResources {
             Arc::new(BucketConcurrencyLimits {
                 merge_uploads: Semaphore::new(1),
                 metadata_syncs: Semaphore::new(MAX_CONCURRENT_METADATA_SYNCS),
+                ownership_checks: Semaphore::new(MAX_CONCURRENT_METADATA_SYNCS),
             })
         };
         Arc::clone(

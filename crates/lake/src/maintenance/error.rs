@@ -127,44 +127,6 @@ pub enum MaintenanceError {
         /// Number of purge commits whose outcome is unknown.
         attempts: usize,
     },
-    /// Error: the data root is an outdated backup, since the table records offsets that the journal has not assigned
-    /// yet.
-    #[error("stale data root: table {location} has offsets up to {issued}, but the next offset here is {end}")]
-    #[diagnostic(
-        code(stale_journal),
-        help(
-            "This data root was restored from an outdated backup. Stop the broker, leave the data root in place, \
-              `restore` each of its streams into a new data root, and publish the newer rows again. If a newer \
-              backup has since been copied over it, delete `<stream>/<log>.behind`."
-        )
-    )]
-    TableAhead {
-        /// URI of the table.
-        location: String,
-        /// Highest offset recorded by the table.
-        issued: i64,
-        /// Next offset the journal would assign.
-        end: i64,
-    },
-    /// Error: the data root is an outdated backup, since an uncataloged Parquet file has offsets that the journal has
-    /// not assigned yet.
-    #[error("stale data root: {} has offsets up to {issued}, but the next offset here is {end}", .file.display())]
-    #[diagnostic(
-        code(stale_newer_file),
-        help(
-            "This data root was restored from an outdated backup, and the newer files may have the only copy of \
-              their rows. Copy them, leave the data root in place, `restore` each of its streams into a new one, \
-              and publish the missing rows again."
-        )
-    )]
-    FileAhead {
-        /// Path of the uncataloged file.
-        file: PathBuf,
-        /// Last offset in the file.
-        issued: i64,
-        /// Next offset the journal would assign.
-        end: i64,
-    },
     /// Error: an uncataloged file cannot be read, so the staleness check cannot rule out that it has newer offsets.
     #[error("cannot read {}, which is not in lake.db and may have newer offsets", .file.display())]
     #[diagnostic(
@@ -174,75 +136,6 @@ pub enum MaintenanceError {
     UnreadableFile {
         /// Path of the unreadable file.
         file: PathBuf,
-    },
-    /// Error: the data root is an outdated backup, in which a log still accepts rows although it was since ended by a
-    /// migration or retirement.
-    #[error("stale data root: the log of table {location} was already migrated or retired")]
-    #[diagnostic(
-        code(stale_log_ended),
-        help(
-            "This data root was restored from an outdated backup. Stop the broker, leave the data root in place, \
-              `restore` each of its streams into a new data root, and publish the newer rows again."
-        )
-    )]
-    LogEnded {
-        /// URI of the log's table.
-        location: String,
-    },
-    /// Error: the stream was restored into this data root, but an older backup was later copied over the data root.
-    #[error("stale data root: table {location} was restored at {at} into another data root at this path")]
-    #[diagnostic(
-        code(stale_after_restore),
-        help(
-            "An outdated backup was copied over the restored data root. Stop the broker and put the restored \
-              data root back, or `restore` each stream into a new one."
-        )
-    )]
-    RestoredOverDataRoot {
-        /// URI of the table.
-        location: String,
-        /// Time of the restore, in ISO 8601.
-        at: String,
-    },
-    /// Error: the table location no longer belongs to the stream: [`MetadataError::StreamReplaced`] or
-    /// [`MetadataError::DeletedByNewOwner`].
-    #[error(transparent)]
-    #[diagnostic(transparent)]
-    LocationLost(Box<MetadataError>),
-    /// Error: the data root may be an outdated backup, and the Iceberg table needed to check that is on an unmounted
-    /// volume.
-    #[error(
-        "cannot check this possibly copied data root against table {location}: {} is missing",
-        .directory.display()
-    )]
-    #[diagnostic(
-        code(staleness_unverifiable),
-        help(
-            "Mount the table's disk, then start or serve the stream again. Only if the directory is lost, create \
-              it with any file in it."
-        )
-    )]
-    StalenessUnverifiable {
-        /// Directory that is missing or empty.
-        directory: PathBuf,
-        /// URI of the table.
-        location: String,
-    },
-    /// Error: an earlier run found the data root to be an outdated backup, and the Iceberg table cannot be read to
-    /// check again.
-    #[error("stale data root: marked by {}, and table {location} cannot be checked again", .marker.display())]
-    #[diagnostic(
-        code(stale_marker_present),
-        help(
-            "Start or serve the stream again when the table is reachable. Delete the marker only if a newer \
-              backup has since been copied over the data root."
-        )
-    )]
-    MarkedStale {
-        /// URI of the table.
-        location: String,
-        /// Path of the stale marker file.
-        marker: PathBuf,
     },
     /// Error: the catalog's sealed offset is beyond the journal's end, so the journal is older than the catalog.
     #[error(
@@ -382,41 +275,26 @@ pub enum MaintenanceError {
 }
 
 impl MaintenanceError {
-    /// Whether the error shows that the data root is older than the table or one of its files.
-    pub(crate) fn is_stale_data_root(&self) -> bool {
-        match self {
-            Self::LocationLost(reason) => matches!(**reason, MetadataError::StreamReplaced { .. }),
-            _ => {
-                matches!(
-                    self,
-                    Self::TableAhead { .. }
-                        | Self::FileAhead { .. }
-                        | Self::LogEnded { .. }
-                        | Self::RestoredOverDataRoot { .. }
-                )
-            }
-        }
+    /// Builds the error for a data root that is older than the `evidence`.
+    pub(crate) fn stale(stream: &str, evidence: String) -> Self {
+        Self::metadata(MetadataError::Stale { stream: stream.to_owned(), evidence })
     }
 
-    /// Whether the error is a result of the consistency check, as opposed to a failure to run the check.
-    pub(crate) fn is_consistency_verdict(&self) -> bool {
-        self.is_stale_data_root() || matches!(self, Self::LocationLost(_))
+    /// Whether the error shows that the data root is older than the stream's record, tables or files.
+    pub(crate) fn is_stale_data_root(&self) -> bool {
+        matches!(self, Self::Metadata(error) if matches!(**error, MetadataError::Stale { .. }))
+    }
+
+    /// Whether the error shows that another data root or stream owns the table location.
+    pub(crate) fn is_fenced(&self) -> bool {
+        matches!(self, Self::Table(TableError::OwnerMismatch { .. }))
+            || matches!(self, Self::Metadata(error) if matches!(**error, MetadataError::Fenced { .. }))
     }
 
     /// Whether a catalog write failed because the disk is full.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
         matches!(self, Self::Catalog(error) if error.is_disk_full())
-    }
-
-    /// Converts the error of an ownership check on the table location.
-    pub(crate) fn from_location_check(error: MetadataError) -> Self {
-        match error {
-            MetadataError::StreamReplaced { .. } | MetadataError::DeletedByNewOwner { .. } => {
-                Self::LocationLost(Box::new(error))
-            }
-            _ => Self::metadata(error),
-        }
     }
 
     /// Wraps a metadata error. The result is never transient, even if the cause is.

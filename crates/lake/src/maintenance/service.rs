@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 use self::background::STEP_TIMEOUT;
 use super::compaction::intent_recovery::WriteIntentRecoveryScope;
 use super::compaction::{intent_recovery, merge};
-use super::consistency::startup_check;
+use super::consistency::{claims, fencing, startup_check};
 use super::context::SharedMaintenanceResources;
 use super::erasure::{purging, search};
 use super::error::MaintenanceError;
@@ -95,7 +95,7 @@ impl TableMaintenanceService {
         state.counters.lake.update(&sealing::view_metrics(&view));
         sealing::measure_unsealed(&self.context, &state)?;
         self.block_on(async {
-            startup_check::check_before_serving(&self.context, &state, stream.record).await?;
+            startup_check::check_before_serving(&self.context, &state).await?;
             // Fail if a local Parquet file that the catalog does not list has rows newer than the journal. For a local
             // table, `check_before_serving` has already checked this.
             if !state.is_local() {
@@ -357,7 +357,7 @@ impl TableMaintenanceService {
         self.block_on(async {
             let mut slot = stream.table.lock().await;
             if slot.is_none() {
-                startup_check::check_location_owner(&self.context, &stream).await?;
+                fencing::confirm_ownership(&self.context, &stream).await?;
                 publishing::open_or_create_table(&self.context, &stream, &mut slot).await?;
             }
             Ok(())
@@ -481,7 +481,6 @@ impl TableMaintenanceService {
     }
 
     /// Returns the state shared by all maintenance tasks.
-    #[cfg(test)]
     pub(crate) fn context(&self) -> Arc<SharedMaintenanceResources> {
         Arc::clone(&self.context)
     }
@@ -534,6 +533,11 @@ impl TableMaintenanceService {
 impl Drop for TableMaintenanceService {
     fn drop(&mut self) {
         self.stop.send_replace(true);
+        // An offline command releases the streams that it has registered. A broker does so in `stop`.
+        if self.context.jobs.get().is_none() && !self.context.all_streams().is_empty() {
+            claims::release_streams(&self.context, |record| self.context.stream(record.id).is_some(), None);
+            self.context.close_readers();
+        }
         if let Some(runtime) = self.runtime.take() {
             // Do not wait for a running compaction; the next startup deletes its leftovers.
             self.context.domains.shut_down(Instant::now() + TASK_GRACE);

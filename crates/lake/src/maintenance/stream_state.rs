@@ -8,14 +8,13 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
-use streamcast_journal::may_be_stale_copy;
 use streamcast_proto::{JournalStreamMetadata, Schema, is_s3_uri, split_s3_uri};
 use streamcast_sys::{StreamCounters, is_missing_or_empty};
 use streamcast_table::{IcebergTable, OwnerFencingToken, ParquetWriteOptions, TableLayout, TableSpec};
 use tokio::task::JoinHandle;
 
 use super::compaction::merge::UnreadableCompactionInputs;
-use super::consistency::startup_check::read_stale_marker;
+use super::consistency::fencing::StreamOwnership;
 use super::context::SharedMaintenanceResources;
 use super::dirty_flag::DirtyFlag;
 use super::error::MaintenanceError;
@@ -55,8 +54,10 @@ pub(crate) struct StreamMaintenanceState {
     pub stream_id: String,
     pub log: LogId,
     pub log_name: String,
-    /// Fencing token of this data root, if it restored the stream.
+    /// Fencing token under which this data root writes the stream.
     pub owner: Option<OwnerFencingToken>,
+    /// State of the ownership checks. `None` for a stream without metadata.
+    pub ownership: Option<StreamOwnership>,
     pub layout: TableLayout,
     pub options: ParquetWriteOptions,
     pub settings: MaintenanceSettings,
@@ -122,8 +123,6 @@ pub(crate) struct StreamMaintenanceState {
     pub has_copy: bool,
     /// Whether the metadata copy was verified not to be newer than the data root.
     pub is_copy_verified: AtomicBool,
-    /// Whether the data root may be a copy or backup of the one that last wrote the stream.
-    pub may_be_copied: bool,
     /// Set when the metadata copy or the retired mark of a finished table may be out of date.
     pub metadata_dirty: DirtyFlag,
     /// End of the last hole that this process wrote to `holes.json`. Locked during the write.
@@ -170,8 +169,8 @@ impl StreamMaintenanceState {
         // retired.
         let is_retired = metadata.as_ref().is_some_and(|current| current.metadata.retirement.is_some());
         let max_bytes = metadata.as_ref().and_then(|current| current.metadata.retention.max_bytes);
-        let unverified_end =
-            read_stale_marker(root, &record.name, log_name)?.unwrap_or(i64::MAX).min(record.end_offset);
+        let ownership = metadata.as_ref().map(|it| StreamOwnership::new(context, record, &it.metadata)).transpose()?;
+        let unverified_end = ownership.as_ref().map_or(record.end_offset, |ownership| ownership.claim.end);
         let layout = TableLayout::new(stream.schema)?;
         layout.sort_indices(&record.sort_by)?;
         Ok(Self {
@@ -181,6 +180,7 @@ impl StreamMaintenanceState {
             log: view.id,
             log_name: log_name.clone(),
             owner: metadata.and_then(|current| current.metadata.owner),
+            ownership,
             options: ParquetWriteOptions {
                 required_directory: context.store.required_ancestor(&data_dir),
                 ..ParquetWriteOptions::new(&record.sort_by).with_max_row_group_bytes(context.max_row_group_bytes)
@@ -219,7 +219,6 @@ impl StreamMaintenanceState {
             purge_wakeup: tokio::sync::Notify::new(),
             has_copy,
             is_copy_verified: AtomicBool::new(!has_copy),
-            may_be_copied: may_be_stale_copy(root, record),
             metadata_dirty: DirtyFlag::new(has_copy || is_retired),
             holes_published: tokio::sync::Mutex::new(i64::MIN),
             holes_dirty: DirtyFlag::new(false),
@@ -249,6 +248,19 @@ impl StreamMaintenanceState {
 
     pub(crate) fn mark_verified(&self) {
         self.unverified_end.store(i64::MAX, Relaxed);
+    }
+
+    /// Makes the staleness check run again, against the returned offset.
+    pub(crate) fn mark_unverified(&self) -> i64 {
+        let end = self.trusted_end();
+        self.unverified_end.store(end, Relaxed);
+        self.is_copy_verified.store(!self.has_copy, Relaxed);
+        end
+    }
+
+    /// Whether the data root is a copy that has not taken an epoch of its own.
+    pub(crate) fn is_copy(&self) -> bool {
+        self.ownership.as_ref().is_some_and(|ownership| ownership.claim.is_copy)
     }
 
     /// Returns the stream's next offset. Until the staleness check passes, rows accepted since registration are

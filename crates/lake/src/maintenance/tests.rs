@@ -536,7 +536,7 @@ fn file_with_commit_in_doubt_is_not_merged() {
         let files = context.catalog.data_files(state.log, &[1]).expect("described");
         let mut slot = state.table.lock().await;
         let table = publishing::open_or_create_table(&context, &state, &mut slot).await.expect("created");
-        table.append(&files, &publishing::commit_options(&context, &state)).await.expect("the table has it");
+        table.append(&files, &publishing::commit_options(&state)).await.expect("the table has it");
     });
     // Simulate a crash before the catalog update, followed by a startup that cannot reach the table.
     drop((env, context, state));

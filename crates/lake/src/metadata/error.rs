@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use streamcast_sys::enospc_hint;
-use streamcast_table::{OwnerFencingToken, StoreError};
+use streamcast_table::StoreError;
 
 /// Failure to read, validate or commit stream metadata.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
@@ -36,8 +36,8 @@ pub enum MetadataError {
     #[diagnostic(
         code(metadata_corrupt),
         help(
-            "Restore the file from a backup. A corrupt `.claim` file can instead be deleted if no stream \
-              publishes to its directory."
+            "Restore the file from a backup. A corrupt `.ownership` file can instead be deleted if only one data \
+              root has the stream."
         )
     )]
     Corrupt {
@@ -213,48 +213,15 @@ pub enum MetadataError {
         /// Table prefix that another stream already uses.
         published: String,
     },
-    /// Error: a stream cannot be created, because its bucket prefix has another stream's unversioned metadata file,
-    /// possibly written after that stream was deleted.
-    #[error("cannot create stream {stream:?}: found metadata of another stream at {copy}")]
-    #[diagnostic(
-        code(stray_metadata_copy),
-        help(
-            "If that stream was deleted, this file is a delayed write: delete it. Otherwise continue that stream \
-              with `restore`, or publish elsewhere."
-        )
-    )]
-    StrayCopy {
-        /// Name of the new stream.
-        stream: String,
-        /// URI of the other stream's metadata file.
-        copy: String,
-    },
-    /// Error: the table directory's `.claim` ownership file names a stream of another data root.
-    #[error(
-        "table directory of stream {stream:?} is claimed by data root {} on host {host:?} in {}",
-        .data_root.display(), .path.display()
-    )]
-    #[diagnostic(
-        code(directory_claimed),
-        help("Publish elsewhere. Delete the claim file only if the other stream no longer exists.")
-    )]
-    DirectoryClaimed {
-        /// Name of the stream.
-        stream: String,
-        /// Path of the `.claim` file that records the owner of the table directory.
-        path: PathBuf,
-        /// Host of the stream that owns the table directory, as recorded in its `.claim` file.
-        host: String,
-        /// Data root of the stream that owns the table directory, as recorded in its `.claim` file.
-        data_root: PathBuf,
-    },
-    /// Error: the data root was moved together with its tables, which reference their files by absolute path.
-    #[error("data root of stream {stream:?} was moved from {} to {}", .original.display(), .current.display())]
+    /// Error: the data root was moved or copied, but its tables reference their files by absolute path or the original
+    /// still has the stream.
+    #[error("data root of stream {stream:?} was moved or copied from {} to {}", .original.display(), .current.display())]
     #[diagnostic(
         code(data_root_moved),
         help(
-            "Its tables reference their files by absolute path. Move the data root back, or make the old path a \
-              symlink to the new one."
+            "Tables reference their files by absolute path, and a copy cannot run beside its original. Move the \
+              data root back, or replace the old path with a symlink to the new one. For an independent copy use \
+              `backup`."
         )
     )]
     DataRootMoved {
@@ -265,106 +232,58 @@ pub enum MetadataError {
         /// Current path of the data root.
         current: PathBuf,
     },
-    /// Error: this data root is a copy of another one that still exists and writes the same tables.
-    #[error(
-        "data root {} is a copy of {}, which writes the tables of stream {stream:?}",
-        .current.display(), .original.display()
-    )]
-    #[diagnostic(
-        code(data_root_copied),
-        help(
-            "A copy cannot run beside the original. If the original will never run again and has accepted no row \
-              since the copy, replace it with a symlink to the copy; otherwise copy it again."
-        )
-    )]
-    DataRootCopied {
-        /// Name of the stream.
-        stream: String,
-        /// Data root that owns the tables.
-        original: PathBuf,
-        /// Data root that was being opened.
-        current: PathBuf,
-    },
-    /// Error: another data root has restored the stream, so this one may no longer write it.
+    /// Error: another data root has taken the stream over or deleted it, or another stream has its table location.
     #[error("stream {stream:?} belongs to {owner}")]
     #[diagnostic(
         code(stream_fenced),
         help(
-            "Another data root has restored the stream. Stop this broker and keep its data root, which has the \
-              only copy of its unpublished rows; to continue from it instead, stop the other broker and `restore` \
-              the stream into a new data root."
+            "Send publishers to the new owner. Keep this data root, which has the only copy of its unpublished \
+              rows, until you have read them; then delete the stream here."
         )
     )]
     Fenced {
         /// Name of the stream.
         stream: String,
-        /// Fencing token of the new owner.
-        owner: Box<OwnerFencingToken>,
+        /// Description of the owner.
+        owner: String,
     },
-    /// Error: the table location now belongs to a different stream with the same name.
-    #[error("table location {location} belongs to another stream of the same name (possibly a stale data root)")]
+    /// Error: a restore or a copied data root needs a stream whose owner is running or has crashed.
+    #[error("stream {stream:?} was not released by {owner}")]
     #[diagnostic(
-        code(stream_replaced),
+        code(stream_not_released),
         help(
-            "This data root is an outdated backup, or another data root deleted or created the stream. Stop the \
-              broker and `restore` its streams into a new data root, including the one now at this location \
-              unless another broker serves it."
+            "Stop that broker gracefully, and repeat the restore or the copy. If it is lost, fence it with \
+              `restore --take-over`, or with `accept-loss` in a copy of its data root."
         )
     )]
-    StreamReplaced {
-        /// URI of the table.
-        location: String,
-    },
-    /// Error: another data root has restored the stream and then deleted it.
-    #[error("stream {stream:?} was deleted by {by} (tombstone {path})")]
-    #[diagnostic(
-        code(stream_deleted_by_new_owner),
-        help(
-            "Nothing is published from this data root any more, and it has the only copy of its unpublished \
-              rows. Delete the stream here too."
-        )
-    )]
-    DeletedByNewOwner {
+    NotReleased {
         /// Name of the stream.
         stream: String,
-        /// Description of the data root that deleted the stream.
-        by: String,
-        /// Path or URI of the tombstone.
-        path: String,
+        /// Description of the owner.
+        owner: String,
     },
-    /// Error: the data root is an outdated backup. The metadata copy next to the tables records a migration, a
-    /// retirement or a newer stream that the data root does not know.
-    #[error("stale data root: the metadata copy shows that log {log:?} of stream {stream:?} has ended")]
+    /// Error: the data root is older than the stream's ownership record, metadata copy, tables or files.
+    #[error("stale data root: {evidence} (stream {stream:?})")]
     #[diagnostic(
-        code(stale_metadata),
+        code(stale_data_root),
         help(
-            "This data root was restored from an outdated backup. Stop the broker, leave the data root in place, \
-              `restore` each of its streams into a new data root, and publish the newer rows again."
+            "This data root was put back from an outdated backup. Stop the broker, keep the data root and any \
+              file named above, `restore` each of its streams into a new data root, and publish the missing rows \
+              again."
         )
     )]
-    StaleDataRoot {
+    Stale {
         /// Name of the stream.
         stream: String,
-        /// Name of the log that the outdated data root still considers live.
-        log: String,
+        /// The finding that the data root does not account for.
+        evidence: String,
     },
-    /// Error: the data root has lost its stream metadata, and the copy next to the tables cannot replace it because it
-    /// has another owner or is ahead of the journal.
-    #[error("stream {stream:?} has no metadata in the data root and cannot adopt {copy}: {reason}")]
-    #[diagnostic(
-        code(metadata_copy_not_adoptable),
-        help(
-            "Put the data root's own `<stream>/<stream>.metadata` directory back. Otherwise keep the data root, \
-              which may have unpublished rows, and `restore` the stream into a new one."
-        )
-    )]
-    CopyNotAdoptable {
+    /// Error: the stream's next offset would overflow `i64`.
+    #[error("stream {stream:?} has no offsets left")]
+    #[diagnostic(code(stream_offsets_exhausted))]
+    OffsetsExhausted {
         /// Name of the stream.
         stream: String,
-        /// Path or URI of the metadata copy.
-        copy: String,
-        /// Reason why the metadata copy cannot replace the lost metadata.
-        reason: String,
     },
     /// Error: an object store operation failed.
     #[error(transparent)]

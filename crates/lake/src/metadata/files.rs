@@ -65,6 +65,13 @@ impl MetadataPaths {
     }
 }
 
+/// Returns the directory of a stream's metadata copy in the local table directory `directory`, which may be inside a
+/// data root that keeps its primary metadata there. The name includes the UUID, so the leftovers of an earlier stream
+/// are never mistaken for the copy.
+pub(crate) fn metadata_copy_dir(directory: &Path, stream_id: &str) -> PathBuf {
+    directory.join(format!("{COPY_DIR_PREFIX}{}", stream_id.replace('/', "-")))
+}
+
 /// Returns unique file names for version `number` and its manifest. Both share one random tag.
 pub(crate) fn version_names(number: u64) -> (String, String) {
     let tag = uuid::Uuid::new_v4().simple();

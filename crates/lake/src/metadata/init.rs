@@ -6,25 +6,27 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use serde_json::Value;
+use streamcast_journal::was_copied_before_upgrade;
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, is_s3_uri, json};
 use streamcast_sys::{block_on, create_dir_durable, is_empty_directory, is_missing_or_empty};
-use streamcast_table::{StoreError, local_uri};
+use streamcast_table::{OwnerFencingToken, StoreError, local_uri};
 
 use super::backend::MetadataBackend;
 use super::error::MetadataError;
 use super::files::block_on_local;
 use super::model::{LiveLogMetadata, StreamMetadata, system_schema};
-use super::ownership::directory_claim::check_claim;
-use super::ownership::relocation::{
-    TABLE_VERSION_HINT, check_sibling_directories, external_prefix, has_table, is_inside_foreign_log_dir,
-    relocate_if_verifiable,
+use super::relocation::{
+    TABLE_VERSION_HINT, check_sibling_directories, external_prefix, has_table, is_inside_foreign_log_dir, relocate,
 };
 use super::retention_policy::{RetentionPolicy, RetentionUpdate};
 use super::store::{MetadataCopyWriteOrder, MetadataStore, MetadataVersion, StatisticsManifestUpdate};
 use super::stream_directory::{find_conflicting_file, find_nonempty_file};
 use super::uri::file_uri_to_path;
 use crate::boxed::boxed;
+use crate::ownership::store::owner_copy_dir;
+use crate::ownership::{OwnershipStore as _, root_identity, this_root};
 
 /// Total timeout for the bucket requests of a stream that has no metadata in the data root.
 const BUCKET_TIMEOUT: Duration = Duration::from_secs(20);
@@ -160,10 +162,8 @@ async fn ensure_async(
         }
         if let Some(directory) = metadata.external_directory() {
             directory.parent().map_or(Ok(()), |prefix| check_sibling_directories(root, prefix))?;
-            create_table_directory(&directory)?;
-            store.claim_directory(&metadata).await?;
-            metadata.has_directory = true;
         }
+        store.start_ownership(&mut metadata, stream.end_offset - 1).await?;
         return Ok(store
             .commit(metadata, StatisticsManifestUpdate::Clear, None, MetadataCopyWriteOrder::DataRootFirst)
             .await?
@@ -174,20 +174,6 @@ async fn ensure_async(
     upgrade_metadata(&mut metadata, root, stream, options)?;
     metadata.retention = options.retention.apply(metadata.retention);
     check_published_prefix(&metadata, options.published)?;
-    // Create the table directory's `.claim` ownership file if the stream predates such files. An unmounted volume or a
-    // different owner is reported when publishing.
-    if let Err(error) = store.claim_directory(&metadata).await {
-        if matches!(error, MetadataError::Corrupt { .. }) {
-            tracing::warn!(
-                stream = stream.name,
-                error = %error.coded(),
-                help = error.help_text(),
-                "no metadata copy is kept next to the tables until the directory claim is rewritten"
-            );
-        } else {
-            tracing::debug!(stream = stream.name, error = %error.coded(), "cannot claim the table directory");
-        }
-    }
     // Serving with the stored retention policy could expire rows that the declared one keeps.
     let is_optional = metadata.live_log.published == found.metadata.live_log.published
         && (metadata.retention == found.metadata.retention || found.metadata.retention.is_unlimited());
@@ -224,9 +210,8 @@ pub(crate) fn initial_metadata(
         None => validated_default_prefix(root, &stream.name, &stream.log)?,
     };
     let live = live_log(stream, published, options.first_ts_us)?;
-    let data_root = root.to_str().map(str::to_owned);
     let retention = options.retention.apply(RetentionPolicy::default());
-    Ok(StreamMetadata { data_root, retention, ..StreamMetadata::new(&stream.name, &stream.stream_id, live) })
+    Ok(StreamMetadata { retention, ..StreamMetadata::new(&stream.name, &stream.stream_id, live) })
 }
 
 /// Fills in fields that older metadata lacks and updates the paths if the data root was moved.
@@ -243,10 +228,12 @@ fn upgrade_metadata(
     if live.start_ts.is_none() {
         live.start_ts = options.first_ts_us;
     }
-    relocate_if_verifiable(metadata, root, stream)?;
-    metadata.has_directory |= metadata.external_directory().is_some_and(|directory| directory.exists());
-    if metadata.data_root.is_none() {
-        metadata.data_root = root.to_str().map(str::to_owned);
+    relocate(metadata, root)?;
+    let owner = metadata.owner.get_or_insert_default();
+    // Metadata of a release without epochs names no holder. A copy gets one when it takes an epoch.
+    if owner.holder.is_empty() && !was_copied_before_upgrade(root, stream) {
+        let this = this_root(root)?;
+        (owner.holder, owner.host, owner.data_root) = (this.holder, this.host, this.data_root);
     }
     Ok(())
 }
@@ -286,14 +273,20 @@ fn check_copy_adoptable(
 ) -> Result<(), MetadataError> {
     check_matches_journal(copy, stream)?;
     let StreamMetadata { owner, live_log, retirement, .. } = &copy.metadata;
-    let reason = if let Some(owner) = owner.as_ref().filter(|owner| !owner.was_at(root)) {
-        format!("the stream belongs to {owner}")
-    } else if live_log.name != stream.log || retirement.as_ref().is_some_and(|end| end.end_offset > stream.end_offset) {
-        format!("it records an end of log {:?} that the journal has not reached", stream.log)
-    } else {
-        return Ok(());
+    let identity = root_identity(root)?;
+    let is_other = |owner: &&OwnerFencingToken| match owner.holder.is_empty() {
+        true => owner.is_successor() && Path::new(&owner.data_root) != root,
+        false => owner.holder != identity,
     };
-    Err(MetadataError::CopyNotAdoptable { stream: stream.name.clone(), copy: copy.source.clone(), reason })
+    if let Some(owner) = owner.as_ref().filter(is_other) {
+        return Err(MetadataError::Fenced { stream: stream.name.clone(), owner: owner.to_string() });
+    }
+    if live_log.name != stream.log || retirement.as_ref().is_some_and(|end| end.end_offset > stream.end_offset) {
+        let evidence =
+            format!("{} records an end of log {:?} that the journal has not reached", copy.source, stream.log);
+        return Err(MetadataError::Stale { stream: stream.name.clone(), evidence });
+    }
+    Ok(())
 }
 
 /// Returns the default table prefix of a log: `file://<root>/<stream>/<log>/published`. It is not percent-encoded,
@@ -329,7 +322,7 @@ pub(crate) fn validated_default_prefix(root: &Path, stream: &str, log: &str) -> 
 ///
 /// # Errors
 /// [`MetadataError::InvalidPrefix`], [`MetadataError::InvalidDataRoot`], [`MetadataError::TableExists`],
-/// [`MetadataError::DirectoryClaimed`] or [`MetadataError::PathOccupied`].
+/// or [`MetadataError::PathOccupied`].
 pub fn check_new_stream_location(root: &Path, stream: &str, published: Option<&str>) -> Result<(), MetadataError> {
     let prefix =
         published.map_or_else(|| default_table_prefix(root, stream, stream), |prefix| Ok(join_uri(prefix, stream)))?;
@@ -340,7 +333,7 @@ pub fn check_new_stream_location(root: &Path, stream: &str, published: Option<&s
     }
     let nested = published.map(|published| nested_prefixes(stream, published)).unwrap_or_default();
     for directory in nested.iter().filter_map(|other_prefix| file_uri_to_path(other_prefix)) {
-        check_claim(&directory, stream, None)?;
+        check_no_owner(root, &directory, stream)?;
     }
     let has_metadata = || matches!(MetadataStore::read_local(root, stream), Ok(Some(_)));
     let Some(path) = find_conflicting_file(root, stream)?.filter(|_| !has_metadata()) else { return Ok(()) };
@@ -352,8 +345,8 @@ pub fn check_new_stream_location(root: &Path, stream: &str, published: Option<&s
 /// Call this before recording the stream, because the location cannot be changed afterwards.
 ///
 /// # Errors
-/// Those of [`check_new_stream_location`], [`MetadataError::NotInJournal`], [`MetadataError::StrayCopy`], or an I/O or
-/// object store error.
+/// Those of [`check_new_stream_location`], [`MetadataError::NotInJournal`], or an I/O or object
+/// store error.
 pub fn prepare_new_stream_location(
     root: &Path,
     stream: &str,
@@ -372,10 +365,6 @@ pub fn prepare_new_stream_location(
     let store = MetadataStore::new(root, stream, options.bucket.clone());
     block_on_bucket(root, &prefix, BUCKET_TIMEOUT, async {
         match store.current_at_prefix(&prefix).await? {
-            Some(MetadataVersion { version: None, source, .. }) => {
-                check_bucket_unused(&store, stream, published).await?;
-                Err(MetadataError::StrayCopy { stream: stream.to_owned(), copy: source })
-            }
             Some(_) => Err(MetadataError::TableExists { stream: stream.to_owned(), published: prefix.clone() }),
             None => check_bucket_unused(&store, stream, published).await,
         }
@@ -413,13 +402,27 @@ async fn check_bucket_unused(store: &MetadataStore, stream: &str, published: &st
 /// Rejects a local table directory that belongs to another stream or data root. Bucket prefixes are not checked.
 ///
 /// # Errors
-/// [`MetadataError::TableExists`], [`MetadataError::DirectoryClaimed`], [`MetadataError::PathOccupied`], or an
-/// unmounted volume.
+/// [`MetadataError::TableExists`], [`MetadataError::PathOccupied`], or an unmounted volume.
 pub fn check_directory_unused(root: &Path, stream: &str, published: &str) -> Result<(), MetadataError> {
     let Some(directory) = file_uri_to_path(published) else { return Ok(()) };
     check_sibling_directories(root, &directory)?;
     check_no_table(stream, &join_uri(published, stream))?;
-    check_claim(&directory.join(stream), stream, None)
+    check_no_owner(root, &directory.join(stream), stream)
+}
+
+/// Fails if the local table directory `directory` has an owner, other than an interrupted creation in `root`.
+fn check_no_owner(root: &Path, directory: &Path, stream: &str) -> Result<(), MetadataError> {
+    let is_own = || {
+        let record =
+            MetadataStore::new(root, stream, None).ownership_at(&local_uri(directory)).ok()?.read().now_or_never();
+        Some(record?.ok()??.owner.holder == root_identity(root).ok()?)
+    };
+    match owner_copy_dir(directory)? {
+        Some(copy) if copy.exists() || is_own() != Some(true) => {
+            Err(MetadataError::TableExists { stream: stream.to_owned(), published: local_uri(directory) })
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Checks that the configured table prefix, if any, equals the one recorded in the metadata.

@@ -44,17 +44,17 @@ pub(super) fn check_may_replace(
     let Some(MetadataVersion { metadata: existing, .. }) = existing else { return Ok(()) };
     check_owner(existing, ours)?;
     if existing.stream_id != ours.stream_id || ours.live_log_ended_in(existing) {
-        return Err(MetadataError::StaleDataRoot { stream: ours.stream.clone(), log: ours.live_log.name.clone() });
+        return Err(ours.log_ended());
     }
     Ok(())
 }
 
-/// Fencing check: fails if another data root has restored the stream since `ours` was written.
+/// The epoch check: fails if `existing` was written in a later epoch than `ours`.
 pub(crate) fn check_owner(existing: &StreamMetadata, ours: &StreamMetadata) -> Result<(), MetadataError> {
     if let Some(owner) =
         existing.owner.as_ref().filter(|owner| !OwnerFencingToken::permits_write(Some(owner), ours.owner.as_ref()))
     {
-        return Err(MetadataError::Fenced { stream: ours.stream.clone(), owner: Box::new(owner.clone()) });
+        return Err(MetadataError::Fenced { stream: ours.stream.clone(), owner: owner.to_string() });
     }
     Ok(())
 }
@@ -165,20 +165,16 @@ impl MetadataLocation<'_> {
     }
 
     async fn write_hint(&self, version: &str, metadata: &StreamMetadata) -> Result<(), MetadataError> {
-        let (previous, conflict) = match &self.hint {
+        let previous = match &self.hint {
             VersionHintPrecondition::Any => return self.backend.put(&self.paths.hint, version.into()).await,
-            VersionHintPrecondition::Missing => {
-                (None, MetadataError::StreamReplaced { location: metadata.live_log.table() })
-            }
-            VersionHintPrecondition::Bytes(previous) => {
-                (Some(&previous[..]), MetadataError::Conflict { stream: metadata.stream.clone() })
-            }
+            VersionHintPrecondition::Missing => None,
+            VersionHintPrecondition::Bytes(previous) => Some(&previous[..]),
         };
         if self.backend.compare_and_swap(&self.paths.hint, previous, version.into()).await? {
             return Ok(());
         }
         self.delete_file(version).await?;
-        Err(conflict)
+        Err(MetadataError::Conflict { stream: metadata.stream.clone() })
     }
 
     /// Writes the plain (unversioned) copies of the metadata and the manifest if they are out of date.

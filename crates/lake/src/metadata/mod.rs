@@ -1,4 +1,4 @@
-//! Stream metadata: its format, its commit protocol and its ownership checks
+//! Stream metadata: its format and its commit protocol
 //! (docs/internals/storage-format.md#stream-metadata).
 //!
 //! The metadata lists a stream's logs. Committing a new version is the commit point of a migration, a retirement or a
@@ -14,10 +14,11 @@ pub(crate) mod holes_file;
 pub(crate) mod init;
 pub(crate) mod location;
 pub(crate) mod model;
-pub(crate) mod ownership;
 pub(crate) mod publisher_files;
+pub(crate) mod relocation;
 pub(crate) mod remove;
 pub(crate) mod retention_policy;
+pub(crate) mod staleness;
 pub(crate) mod store;
 pub(crate) mod stream_directory;
 pub(crate) mod uri;
@@ -36,14 +37,13 @@ pub use model::{
     StreamMetadata,
 };
 pub(crate) use model::{log_number, system_schema};
-pub use ownership::directory_claim::may_own_directory_claim;
-pub(crate) use ownership::relocation::{data_root_has_stream, has_table, is_inside, is_inside_log_dir};
-pub(crate) use ownership::staleness::{MetadataStaleness, ignore_corrupt_metadata};
 pub(crate) use publisher_files::PublisherFiles;
+pub(crate) use relocation::{data_root_has_stream, has_table, is_inside, is_inside_log_dir};
 pub use retention_policy::{RetentionPolicy, RetentionUpdate};
+pub(crate) use staleness::{MetadataStaleness, ignore_corrupt_metadata};
 pub(crate) use store::{MetadataCopyWriteOrder, StatisticsManifestUpdate};
 pub use store::{MetadataStore, MetadataVersion};
+pub(crate) use stream_directory::find_conflicting_file;
 pub use stream_directory::vacate_stream_directory;
-pub(crate) use stream_directory::{find_conflicting_file, stale_marker_path};
 pub(crate) use uri::data_directory;
 pub use uri::{file_uri_to_path, metadata_uris};

@@ -42,14 +42,7 @@ pub struct StreamMetadata {
     /// Final state of the stream, if it is retired.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retirement: Option<RetiredStreamMetadata>,
-    /// Absolute path of the data root that writes the stream. Absent in older metadata.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub data_root: Option<String>,
-    /// Whether the configured table directory has existed. If set, a missing directory means an unmounted volume and is
-    /// not recreated.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_directory: bool,
-    /// Fencing token of the data root that last restored the stream. Absent if the stream was never restored.
+    /// Fencing token of the data root that writes the stream. Absent in the Python server's metadata.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<OwnerFencingToken>,
     /// Unknown JSON fields written by other programs, preserved across commits.
@@ -213,8 +206,6 @@ impl StreamMetadata {
             retention: RetentionPolicy::default(),
             pending: None,
             retirement: None,
-            data_root: None,
-            has_directory: false,
             owner: None,
             others: Map::new(),
         }
@@ -228,7 +219,12 @@ impl StreamMetadata {
     /// # Errors
     /// Fails on invalid JSON, an unsupported format version, inconsistent offsets, or an unsafe log or file name.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let metadata: Self = json::deserialize(text).map_err(|error| error.to_string())?;
+        let mut metadata: Self = json::deserialize(text).map_err(|error| error.to_string())?;
+        // Releases without epochs recorded the writer in two further fields.
+        metadata.others.remove("has_directory");
+        if let Some(Value::String(data_root)) = metadata.others.remove("data_root") {
+            metadata.owner.get_or_insert_default().data_root = data_root;
+        }
         if !(1..=FORMAT_RETIRED).contains(&metadata.streamcast_metadata) {
             return Err(format!("unsupported format {}, expected 1 to 3", metadata.streamcast_metadata));
         }

@@ -14,7 +14,7 @@ use streamcast_table::{ObjectStoreClient, PutOutcome, local_uri};
 
 use super::error::MetadataError;
 use super::model::StreamMetadata;
-use super::ownership::relocation::data_root_of;
+use super::relocation::data_root_of;
 
 /// Format version of the state file.
 const FORMAT: u32 = 1;

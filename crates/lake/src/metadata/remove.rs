@@ -1,28 +1,27 @@
-//! Removes the metadata copy of a deleted stream from its bucket.
+//! Removes the metadata copy of a deleted stream.
 
-use streamcast_proto::is_s3_uri;
-use streamcast_sys::failpoint;
-use streamcast_table::OwnerFencingToken;
+use streamcast_sys::{failpoint, remove_durable};
 
 use super::error::MetadataError;
 use super::model::StreamMetadata;
-use super::store::{MetadataStore, MetadataVersion};
+use super::store::MetadataStore;
 use super::{files, holes_file};
 
 impl MetadataStore {
-    /// Deletes the stream's metadata files under a bucket `prefix`, unless they belong to another stream or owner. The
-    /// hint and the current version go last, so an interrupted call can be repeated.
+    /// Deletes the metadata copy next to the stream's tables. In a bucket the hint and the current version go last, so
+    /// an interrupted call can be repeated.
     ///
     /// # Errors
-    /// Fails on an object store error.
-    pub(crate) async fn remove_bucket_copy(
-        &self,
-        prefix: &str,
-        metadata: &StreamMetadata,
-    ) -> Result<(), MetadataError> {
-        if !is_s3_uri(prefix) || !self.owns_prefix(prefix, metadata).await? {
-            return Ok(());
-        }
+    /// Fails on an I/O or object store error.
+    pub(crate) async fn remove_copy(&self, metadata: &StreamMetadata) -> Result<(), MetadataError> {
+        let Some(prefix) = metadata.bucket_prefix() else {
+            let Some(directory) = metadata.external_directory() else { return Ok(()) };
+            let path = files::metadata_copy_dir(&directory, &metadata.stream_id);
+            // Releases without ownership records reserved the directory with this file.
+            files::delete(&directory.join(".claim"))?;
+            let removed = remove_durable(&path, std::fs::remove_dir_all);
+            return removed.map_err(|source| MetadataError::Io { action: "delete", path, source });
+        };
         let location = self.location_at_prefix(prefix)?;
         let current = match self.current_at_prefix(prefix).await {
             // Tolerate corrupt metadata: a delayed write of the version hint file can name a version that an earlier
@@ -48,39 +47,5 @@ impl MetadataStore {
             location.delete_file(&version).await?;
         }
         Ok(())
-    }
-
-    /// Whether the metadata under `prefix` is absent or belongs to this stream and owner.
-    ///
-    /// # Errors
-    /// Fails if the metadata cannot be read.
-    pub(crate) async fn owns_prefix(&self, prefix: &str, metadata: &StreamMetadata) -> Result<bool, MetadataError> {
-        let existing = match self.location_at_prefix(prefix)?.current_or_plain(&self.stream).await {
-            Ok(None) if !is_s3_uri(prefix) => self.read_local_copy(metadata).await,
-            existing => existing,
-        };
-        // An unversioned metadata file alone may be a delayed write by a former owner, so it does not prove that this
-        // stream owns the prefix.
-        if matches!(existing, Err(MetadataError::Corrupt { .. }) | Ok(Some(MetadataVersion { version: None, .. })))
-            || metadata.has_corrupt_claim()?
-        {
-            // If another data root has restored and deleted the stream, any files at this prefix belong to a later
-            // stream with the same name.
-            match self.check_not_deleted(metadata).await {
-                Err(MetadataError::DeletedByNewOwner { .. }) => return Ok(false),
-                result => result?,
-            }
-        }
-        match existing {
-            Ok(existing) => Ok(existing.is_none_or(|MetadataVersion { metadata: existing, .. }| {
-                existing.stream_id == metadata.stream_id
-                    && OwnerFencingToken::permits_write(existing.owner.as_ref(), metadata.owner.as_ref())
-            })),
-            Err(MetadataError::StreamMismatch { .. }) => Ok(false),
-            // Treat corrupt metadata as this stream's own: an interrupted deletion can leave a version hint file that
-            // names a missing version.
-            Err(MetadataError::Corrupt { .. }) => Ok(true),
-            Err(error) => Err(error),
-        }
     }
 }

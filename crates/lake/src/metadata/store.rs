@@ -10,15 +10,15 @@ use std::sync::Arc;
 use futures_util::future::FutureExt as _;
 use streamcast_proto::{DiagnosticDisplayExt as _, is_s3_uri};
 use streamcast_sys::may_exist;
-use streamcast_table::read_manifest_parquet;
+use streamcast_table::{check_mounted, read_manifest_parquet};
 
 use super::backend::{LocalDiskBackend, MetadataBackend};
 use super::error::MetadataError;
 use super::files::{self, MetadataPaths};
 use super::location::{MetadataLocation, VersionHintPrecondition, check_may_replace};
 use super::model::StreamMetadata;
-use super::ownership::staleness::ignore_corrupt_metadata;
 use super::retention_policy::RetentionPolicy;
+use super::staleness::ignore_corrupt_metadata;
 
 /// Order in which a metadata commit writes the data root and the copy next to the tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -251,14 +251,13 @@ impl MetadataStore {
         &self,
         ours: &StreamMetadata,
     ) -> Result<Option<(MetadataLocation<'_>, Option<MetadataVersion>)>, MetadataError> {
-        let Some(copy) = self.pinned_copy(ours).await? else { return Ok(None) };
+        let copy = self.pinned_copy(ours).await?;
+        self.check_epoch(ours).await?;
+        let Some(copy) = copy else { return Ok(None) };
         let existing = copy.current(&self.stream).await;
-        // A corrupt metadata copy on a local disk may be overwritten, because the `.claim` file and the tables' fencing
-        // tokens establish ownership there.
+        // A corrupt metadata copy on a local disk may be overwritten, because its directory is named after the stream
+        // UUID.
         let existing = if ours.bucket_prefix().is_some() { existing? } else { ignore_corrupt_metadata(existing)? };
-        if existing.as_ref().is_none_or(|existing| existing.version.is_none()) {
-            self.check_not_deleted(ours).await?;
-        }
         check_may_replace(existing.as_ref(), ours)?;
         Ok(Some((copy, existing)))
     }
@@ -323,22 +322,16 @@ impl MetadataStore {
         }
     }
 
-    /// Overwrites the metadata copy next to the tables with `current`, regardless of its owner, provided `check`
-    /// succeeds. In a bucket the write is a compare-and-swap on the version hint as it was before `check` ran.
+    /// Overwrites the metadata copy next to the tables with `current`, the first version of a new epoch, whatever the
+    /// copy contains.
     ///
     /// # Errors
-    /// The error of `check`, [`MetadataError::Conflict`] after a concurrent commit, or an I/O error.
-    pub(crate) async fn take_over_copy<E: From<MetadataError>>(
-        &self,
-        current: &MetadataVersion,
-        check: impl Future<Output = Result<(), E>>,
-    ) -> Result<(), E> {
+    /// [`MetadataError::Fenced`], [`MetadataError::Conflict`] after a concurrent commit, or an I/O error.
+    pub(crate) async fn take_over_copy(&self, current: &MetadataVersion) -> Result<(), MetadataError> {
         let copy = self.pinned_copy(&current.metadata).await?;
-        check.await?;
+        self.check_epoch(&current.metadata).await?;
         let (Some(copy), Some(version)) = (copy, &current.version) else { return Ok(()) };
-        let manifest = self.manifest(current).await?;
-        copy.write(version, &current.metadata, manifest.as_deref()).await?;
-        Ok(self.remove_tombstone(&current.metadata).await?)
+        copy.write(version, &current.metadata, self.manifest(current).await?.as_deref()).await
     }
 
     async fn sync_copies_locked(
@@ -367,7 +360,11 @@ impl MetadataStore {
     /// reads use that version, and writes compare-and-swap against it.
     async fn pinned_copy(&self, metadata: &StreamMetadata) -> Result<Option<MetadataLocation<'_>>, MetadataError> {
         let Some(prefix) = metadata.bucket_prefix() else {
-            return metadata.local_copy_dir(&self.root)?.map(|directory| self.location_in_dir(&directory)).transpose();
+            let Some(directory) = metadata.external_directory().filter(|_| metadata.has_copy(&self.root)) else {
+                return Ok(None);
+            };
+            check_mounted(&directory)?;
+            return self.location_in_dir(&files::metadata_copy_dir(&directory, &metadata.stream_id)).map(Some);
         };
         let location = self.location_at_prefix(prefix)?;
         let hint = location

@@ -13,20 +13,12 @@ use streamcast_sys::{
 use super::error::MetadataError;
 use super::files::{MANIFEST_SUFFIX, TEMP_SUFFIX, VERSION_SUFFIX, VERSIONS_DIR_SUFFIX};
 use super::model::log_number;
+use crate::ownership::OWNERSHIP_FILE;
 
 /// Staging directory names for the metadata of a deleted stream, during and after copying. Neither is a valid stream
 /// name.
 const PARTIAL_COPY_DIR: &str = ".partial";
 const COMPLETE_COPY_DIR: &str = ".complete";
-
-const STALE_MARKER_SUFFIX: &str = ".behind";
-
-/// Returns the path of the stale marker `<stream>/<log>.behind`, which records that the data root was restored from an
-/// outdated backup. The file contains the log's end offset at that time, or is empty if the stream was rejected before
-/// accepting a row.
-pub(crate) fn stale_marker_path(root: &Path, stream: &str, log: &str) -> PathBuf {
-    root.join(stream).join(format!("{log}{STALE_MARKER_SUFFIX}"))
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StreamDirEntryKind {
@@ -41,9 +33,7 @@ impl StreamDirEntryKind {
         match name.strip_prefix(stream).map(|rest| rest.trim_end_matches(TEMP_SUFFIX)) {
             Some(VERSIONS_DIR_SUFFIX | VERSION_SUFFIX | MANIFEST_SUFFIX) => Self::Metadata,
             _ if log_number(stream, name).is_some() => Self::Log,
-            _ if name.strip_suffix(STALE_MARKER_SUFFIX).is_some_and(|log| log_number(stream, log).is_some()) => {
-                Self::Metadata
-            }
+            _ if name.trim_end_matches(TEMP_SUFFIX) == OWNERSHIP_FILE => Self::Metadata,
             _ => Self::Foreign,
         }
     }

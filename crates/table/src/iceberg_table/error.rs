@@ -131,8 +131,8 @@ pub enum TableError {
         /// Number of Iceberg commit attempts that lost to a concurrent writer.
         attempts: usize,
     },
-    /// Error: this broker may no longer write the Iceberg table, because the stream was restored into another data
-    /// root, which now owns it.
+    /// Error: this broker may no longer write the Iceberg table, because another data root has taken the stream
+    /// over in a later epoch.
     #[error("table {location} belongs to {owner}")]
     #[diagnostic(
         code(table_owner_mismatch),
@@ -146,21 +146,6 @@ pub enum TableError {
         location: String,
         /// Fencing token recorded in the table, which identifies the data root that may write to it.
         owner: Box<OwnerFencingToken>,
-    },
-    /// Error: this broker is fenced out, because a broker with a higher writer epoch has committed to the Iceberg
-    /// table.
-    #[error("table {location} was written by a newer broker (writer epoch {found}, ours {ours})")]
-    #[diagnostic(
-        code(table_fenced),
-        help("Only one broker may write a stream; stop one of the two and restart the other.")
-    )]
-    Fenced {
-        /// URI of the Iceberg table from which this broker is fenced out.
-        location: String,
-        /// Writer epoch recorded in the table.
-        found: u64,
-        /// Writer epoch of the rejected commit.
-        ours: u64,
     },
     /// Error: deleting the Iceberg table was refused, because its log is not marked as retired (closed to further
     /// writes).

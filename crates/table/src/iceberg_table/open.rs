@@ -88,11 +88,8 @@ impl IcebergTable {
             Err(
                 TableError::Corrupt { .. } | TableError::CorruptVersionHint { .. } | TableError::Unsupported { .. },
             ) => {
-                // The Iceberg table is corrupt, so fall back to its last readable metadata version. That version may be
-                // outdated, so its fencing token rejects the caller only if it is newer than the caller's own.
-                let may_be_later = |table: &Self| table.owner().map(|it| it.at) > owner.map(|it| it.at.clone());
                 let last = version::read_highest_valid(store, location).await;
-                last.map(|last| last.map(|last| Self::at_version(store, location, last)).filter(may_be_later))
+                last.map(|last| last.map(|last| Self::at_version(store, location, last)))
             }
             found => found,
         };

@@ -1,4 +1,4 @@
-//! Table properties that record offsets, retirement, ownership and writer epochs.
+//! Table properties that record offsets, retirement and ownership.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,6 @@ use crate::owner::OwnerFencingToken;
 
 pub(crate) const ISSUED_THROUGH: &str = "litelink.issued_through";
 pub(crate) const RETIRED: &str = "litelink.retired";
-pub(crate) const WRITER_EPOCH: &str = "streamcast.writer-epoch";
 pub(crate) const OWNER: &str = "streamcast.owner";
 const CLEARED: &str = "streamcast.cleared";
 
@@ -87,13 +86,7 @@ impl IcebergTable {
         Ok(Duration::from_millis(u64::try_from(now_ms - since_ms).unwrap_or(0)))
     }
 
-    /// Returns the writer epoch recorded in the table.
-    #[must_use]
-    pub fn writer_epoch(&self) -> Option<u64> {
-        self.properties().get(WRITER_EPOCH)?.parse().ok()
-    }
-
-    /// Returns the table's fencing token, which is set once its stream has been restored.
+    /// Returns the fencing token of the highest epoch that has committed to the table.
     #[must_use]
     pub fn owner(&self) -> Option<OwnerFencingToken> {
         json::deserialize(self.properties().get(OWNER)?).ok()
@@ -113,16 +106,15 @@ impl IcebergTable {
         }
     }
 
-    /// Takes ownership of the table by recording the fencing token and writer epoch of `commit`, which fences out all
-    /// other writers. Returns false and changes nothing if the table was retired since it was read.
+    /// Takes ownership of the table by recording the fencing token of `commit`, which fences out writers of
+    /// earlier epochs. Returns false and changes nothing if the table was retired since it was read.
     ///
     /// # Errors
-    /// As for [`IcebergTable::set_properties`]; [`TableError::OwnerMismatch`] if another owner took over since the
-    /// table was read.
+    /// As for [`IcebergTable::set_properties`]; [`TableError::OwnerMismatch`] if a later epoch has taken it over.
     pub async fn take_over(&mut self, commit: &CommitOptions) -> Result<bool, TableError> {
-        let (former, was_retired) = (self.owner(), self.retired().is_some());
+        let was_retired = self.retired().is_some();
         self.update_properties(commit.now_ms, |table| {
-            table.check_owner(former.as_ref())?;
+            table.check_writer(commit)?;
             Ok((was_retired || table.retired().is_none()).then(|| table.changed_properties(commit)))
         })
         .await

@@ -233,6 +233,14 @@ impl MetricFamilies {
         });
         let help = "1 if the stream's rows are refused because the disk is low on space, otherwise 0.";
         self.add(MetricType::GAUGE, "streamcast_stream_refused_for_space", help, refused);
+        self.add(
+            MetricType::GAUGE,
+            "streamcast_stream_fenced",
+            "1 if the durable stream refuses rows because this broker does not own it.",
+            each(&|labels, stream| {
+                stream.durable.then(|| gauge(labels, f64::from(u8::from(stream.is_fenced.load(Relaxed)))))
+            }),
+        );
         self.tables(&each);
         let sent = each(&|labels, stream| {
             let last = level(&stream.last_send_us);

@@ -97,6 +97,11 @@ impl OfflineDataRoot {
     pub fn open(root: &Path, settings: &MaintenanceRuntimeSettings) -> Result<Self, LifecycleError> {
         let mut opened = Self::with_journal(open_journal(root, JournalSettings::default())?, settings)?;
         reconciliation::reconcile_with_catalog(&opened.root, opened.lake.catalog(), &mut opened.journal)?;
+        // A copy that cannot take over can still be inspected. A command that writes one of its streams is refused.
+        let records = opened.journal.streams();
+        if let Err(error) = opened.lake.adopt_copied_streams(&mut opened.journal, &records, false) {
+            tracing::warn!(error = %error.coded(), help = error.help_text(), "this data root is a copy and is read-only");
+        }
         Ok(opened)
     }
 
@@ -117,7 +122,8 @@ impl OfflineDataRoot {
         Ok(Self::new(lake, journal))
     }
 
-    /// Accepts the loss of journal commits, stream by stream, and calls `report` for each. Idempotent.
+    /// Accepts the loss of journal commits, stream by stream, and calls `report` for each. A copied data
+    /// root also takes its streams over from an original that has not released them. Idempotent.
     ///
     /// # Errors
     /// Fails if the catalog has lost commits too, or on an I/O error.
@@ -140,7 +146,8 @@ impl OfflineDataRoot {
                 );
             }
         }
-        Ok(())
+        let records = self.journal.streams();
+        Ok(self.lake.adopt_copied_streams(&mut self.journal, &records, true).map(drop)?)
     }
 
     /// Returns the streams with lost commits, whether the journal detected the loss or only the catalog shows it.
@@ -320,7 +327,7 @@ impl<J: JournalAccess> DataRoot<J> {
 
     /// Restores a stream from its published tables into this data root and fences its previous owner.
     ///
-    /// Unpublished rows are lost, and 2^40 offsets are skipped if the previous owner may have assigned more. An
+    /// Unless the previous owner released the stream, unpublished rows are lost and 2^40 offsets are skipped. An
     /// interrupted restore can be repeated.
     ///
     /// # Errors

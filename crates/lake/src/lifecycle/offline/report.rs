@@ -75,7 +75,8 @@ impl<J: JournalAccess> DataRoot<J> {
     pub fn restored_record(&self, stream: &str) -> Option<JournalStreamMetadata> {
         let record = self.journal.record(stream).ok()??;
         let metadata = self.read_metadata(stream).ok()??.metadata;
-        (metadata.owner.is_some() && metadata.stream_id == record.stream_id).then_some(record)
+        (metadata.owner.is_some_and(|owner| owner.is_successor()) && metadata.stream_id == record.stream_id)
+            .then_some(record)
     }
 
     /// Builds the status report of a stream.

@@ -6,7 +6,7 @@ use streamcast_proto::{DiagnosticDisplayExt as _, EmptyOffsetRange, JournalStrea
 use streamcast_table::{DataFile, IcebergTable, TableError, local_uri};
 
 use super::hole_scan::{scan_holes, unknown_holes};
-use super::restore::{RESTORE_OFFSET_GAP, last_timestamp};
+use super::restore::last_timestamp;
 use crate::MetadataError;
 use crate::catalog::ParquetFileEntry;
 use crate::lifecycle::context::DataRootStorageHandles;
@@ -14,6 +14,7 @@ use crate::lifecycle::error::LifecycleError;
 use crate::lifecycle::finish_log::{layout, table_spec};
 use crate::maintenance::find_newer_file;
 use crate::metadata::{MetadataStaleness, MetadataStore, MetadataVersion, data_directory, file_uri_to_path};
+use crate::ownership::RESTORE_OFFSET_GAP;
 
 /// Result of accepting the loss of a stream's last journal commits.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,21 +54,17 @@ pub(crate) async fn plan_repair(
     let mut known = metadata_store.read_holes(current).await?.unwrap_or_default();
     // Check now whether the data root is an outdated backup. Once the repair has skipped offsets, no later startup
     // could detect that.
-    let staleness = metadata_store.staleness(current, known.end().unwrap_or(0).max(record.end_offset)).await;
-    if matches!(
-        staleness,
-        Err(MetadataError::StreamReplaced { .. })
-            | Ok(MetadataStaleness::LogEnded | MetadataStaleness::UnknownErasure(_))
-    ) {
-        return Err(LifecycleError::StaleDataRoot { stream: record.name.clone() });
-    }
-    // Repair the journal even if another data root has restored and deleted the stream; otherwise this data root could
-    // not be opened.
-    let is_deleted = matches!(staleness, Err(MetadataError::DeletedByNewOwner { .. }));
+    let staleness = match metadata_store.check_epoch(&current.metadata).await {
+        Ok(()) => metadata_store.staleness(current, known.end().unwrap_or(0).max(record.end_offset)).await,
+        Err(error) => Err(error),
+    };
+    // Repair the journal even if another data root has taken the stream over; otherwise this data root could not be
+    // opened.
+    let is_fenced = matches!(staleness, Err(MetadataError::Fenced { .. }));
     // If the metadata copy next to the tables has a newer retention period, it already lists the live log and must not
     // be overwritten with this data root's older metadata.
     let is_copy_newer = matches!(staleness, Ok(MetadataStaleness::RetentionChanged(_)));
-    if !is_deleted {
+    if !is_fenced {
         staleness?;
     }
     known.holes.retain(|hole| hole.marker.unwrap_or(hole.first) >= record.end_offset);
@@ -94,13 +91,12 @@ pub(crate) async fn plan_repair(
         lost_ranges.next().map(|first| (first.first.max(sealed_end), lost_ranges.next_back().unwrap_or(first).end - 1));
     // After a power loss, more offsets may have been assigned than any record shows, so skip a safety gap.
     let needs_gap = current.metadata.retirement.is_none() && (lost_offsets.is_some() || known_end > lost.end);
-    let exhausted = || LifecycleError::OffsetsExhausted { stream: record.name.clone() };
+    let exhausted = || MetadataError::OffsetsExhausted { stream: record.name.clone() };
     let next_offset = if needs_gap { end.checked_add(RESTORE_OFFSET_GAP).ok_or_else(exhausted)? } else { end };
     if needs_gap {
         holes.push(EmptyOffsetRange { first: end, end: next_offset, marker: None });
     }
-    if needs_gap && !is_deleted && (table.is_some() || is_copy_newer || sync_copy_before_table(&metadata_store).await?)
-    {
+    if needs_gap && !is_fenced && (table.is_some() || is_copy_newer || sync_copy_before_table(&metadata_store).await?) {
         let mut table = match table {
             Some(table) => table,
             None => IcebergTable::create_or_open(storage.store, &table_spec(&layout, live)?).await?,

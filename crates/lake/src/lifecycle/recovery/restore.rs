@@ -1,15 +1,15 @@
 //! Restores a stream from its published tables into a data root that does not have it.
 //!
-//! Unpublished rows are lost. The lost broker may have assigned further offsets, so the stream resumes 2^40 above the
-//! last known offset and no offset is ever reused. Before any new row is written, the table records that gap and a new
-//! fencing token, in case this data root is lost too or the old broker returns. Erasures are restored from
-//! `holes.json`.
+//! If the previous owner released the stream, it continues at the next offset. Otherwise unpublished rows are lost, and
+//! the stream resumes 2^40 above the last known offset, so that no offset is reused. Before any new row is written, the
+//! ownership record and the table record the new epoch and the gap, in case this data root is lost too or the old broker
+//! returns. Erasures are restored from `holes.json`.
 
 use std::path::{Path, PathBuf};
 
 use streamcast_journal::{Command, DataRootLock, RestoredStreamDescriptor};
 use streamcast_proto::{DiagnosticDisplayExt as _, RowErasureRecord, Schema};
-use streamcast_sys::{failpoint, now_us, remove_durable};
+use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{
     CommitOptions, DataFile, IcebergTable, LogStatistics, ObjectStoreClient, OwnerFencingToken, TableLayout,
     UNKNOWN_TIMESTAMPS, is_same_directory,
@@ -18,26 +18,21 @@ use streamcast_table::{
 use super::hole_scan::scan_holes;
 use super::python_buffer::check_python_buffer;
 use super::roll_forward::{adopt_existing_table, discover_later_logs, discover_purged_holes};
-use super::source::{RestoreSource, candidate_prefixes, check_table_not_moved, find_source, may_be_outdated_backup};
-use super::takeover::{
-    create_live_table, lock_out_deletion, take_over_finished_table, take_over_live_table, take_over_metadata_copy,
-};
+use super::source::{candidate_prefixes, find_source};
+use super::takeover::{take_epoch, take_over_finished_table, take_over_live_table};
 use super::warm_up::warm_local_tier;
 use crate::MetadataError;
-use crate::catalog::{NewCatalogLogEntry, ParquetFileCatalog};
+use crate::catalog::{ClaimNote, NewCatalogLogEntry, ParquetFileCatalog};
+use crate::lifecycle::conflict_retry::retry_on_conflict;
 use crate::lifecycle::context::{DataRootStorageHandles, StreamLifecycleDependencies};
 use crate::lifecycle::error::LifecycleError;
+use crate::lifecycle::finish_log;
 use crate::lifecycle::finish_log::{layout, table_spec};
 use crate::lifecycle::retirement::revived_metadata;
-use crate::lifecycle::{finish_log, timestamp};
 use crate::metadata::{
     LiveLogMetadata, MetadataStore, MetadataVersion, PublisherFiles, StatisticsManifestUpdate, StreamMetadata,
     check_published_prefix, data_root_has_stream, file_uri_to_path, find_conflicting_file, is_inside, join_uri,
-    stale_marker_path,
 };
-
-/// Number of offsets skipped after the last known offset when rows may have been lost.
-pub(crate) const RESTORE_OFFSET_GAP: i64 = 1 << 40;
 
 /// Source and options of a restore.
 #[derive(Debug, Clone)]
@@ -48,6 +43,8 @@ pub struct RestoreOptions<'a> {
     pub published: &'a str,
     /// Whether to revive a retired stream. If false, a retired stream is rejected.
     pub revive: bool,
+    /// Whether to fence an owner that has not released the stream, and so may be running or have unpublished rows.
+    pub take_over: bool,
     /// Whether to enable exactly-once publishing even if no marks are restored.
     pub exactly_once: bool,
     /// Whether to ignore the Python server's buffer or its replica. Rows that exist only there are lost.
@@ -97,6 +94,7 @@ impl<'a> RestoreOptions<'a> {
             stream,
             published,
             revive: false,
+            take_over: false,
             exactly_once: false,
             ignore_replica: false,
             table_only: false,
@@ -132,9 +130,8 @@ pub struct RestoreOutcome {
 
 /// Restores a stream from its published tables.
 ///
-/// Steps: take over the tables, download the newest files, fill the catalog, commit the metadata (data root first), and
-/// record the stream in the journal, which is the commit point. An interrupted restore can be repeated; each attempt
-/// skips another offset gap.
+/// Steps: take the epoch and the tables, download the newest files, fill the catalog, commit the metadata (data root first), and
+/// record the stream in the journal, which is the commit point. An interrupted restore can be repeated.
 ///
 /// # Errors
 /// Fails if the source is missing, inconsistent or not writable, or the data root already has the stream.
@@ -144,16 +141,15 @@ pub(crate) async fn restore_stream(
 ) -> Result<RestoreOutcome, LifecycleError> {
     let stream = options.stream;
     let metadata_store = context.storage.metadata_store(stream);
-    let RestoreSource { current: found, holes: mut recorded, from_table_only } =
-        find_source(context.storage, options).await?;
+    let source = find_source(context.storage, options).await?;
+    let (found, mut recorded) = (&source.current, source.holes.clone());
     let former_root = former_root(context.storage.root, options, &found.metadata)?;
-    check_table_not_moved(context.storage.store, options, &found.metadata).await?;
-    found.metadata.require_directory(context.storage.store);
     let existing = metadata_store.current().await?;
     check_no_conflicting_stream(context, stream, existing.as_ref(), &found.metadata)?;
-    let is_resumed = existing
-        .as_ref()
-        .is_some_and(|existing| existing.metadata.owner.is_some() && existing.metadata.owner == found.metadata.owner);
+    let is_resumed = existing.as_ref().is_some_and(|existing| {
+        existing.metadata.owner.as_ref().is_some_and(OwnerFencingToken::is_successor)
+            && existing.metadata.owner == found.metadata.owner
+    });
     let (mut metadata, revives) = match (&found.metadata.retirement, options.revive) {
         (Some(_), true) => (revived_metadata(context.storage, &found.metadata)?, true),
         (Some(_), false) => return Err(LifecycleError::SourceRetired { stream: stream.to_owned() }),
@@ -162,9 +158,6 @@ pub(crate) async fn restore_stream(
     };
     adopt_existing_table(&mut metadata, revives);
     let finished = discover_later_logs(context.storage.store, &mut metadata, &mut recorded.holes).await?;
-    metadata.data_root = context.storage.root.to_str().map(str::to_owned);
-    let owner = OwnerFencingToken::new(context.storage.root, timestamp::format_iso8601(now_us()));
-    metadata.owner = Some(owner.clone());
     let live = &metadata.live_log;
     let invalid_schema = |reason: String| LifecycleError::InvalidSchema { stream: stream.to_owned(), reason };
     let schema = Schema::compile(&live.schema, true).map_err(|error| invalid_schema(error.to_string()))?;
@@ -195,21 +188,15 @@ pub(crate) async fn restore_stream(
         }
         older.push(location);
     }
-    let exhausted = || LifecycleError::OffsetsExhausted { stream: stream.to_owned() };
-    // A restore normally skips offsets that the previous broker may have assigned. That is unnecessary if the restore
-    // revives a retired stream, because no broker has written to the new log.
-    let is_new_log = revives
-        && finished.is_empty()
-        && table.is_none()
-        && !may_be_outdated_backup(context.storage.root, options, &found.metadata);
-    let next_offset = issued.checked_add(if is_new_log { 1 } else { 1 + RESTORE_OFFSET_GAP }).ok_or_else(exhausted)?;
-    let layout = layout(stream, live)?;
-    let (issued_through, writer_epoch) = (Some(next_offset - 1), Some(context.storage.catalog.writer_epoch()));
-    let commit = CommitOptions { issued_through, writer_epoch, owner: Some(owner), ..CommitOptions::default() };
-    let _claim = lock_out_deletion(context.storage, options, &found.metadata).await?;
+    let (layout, begins_log) = (layout(stream, live)?, revives && finished.is_empty() && table.is_none());
+    let known = (issued.saturating_add(1), table.as_ref().and_then(IcebergTable::owner));
+    let ownership = take_epoch(context.storage, options, &source, known, begins_log).await?;
+    let (next_offset, owner) = (ownership.issued_through + 1, Some(ownership.owner));
+    metadata.owner.clone_from(&owner);
+    let commit = CommitOptions { issued_through: Some(next_offset - 1), owner, ..CommitOptions::default() };
     let mut table = match table {
         Some(table) => table,
-        None => create_live_table(context.storage.store, &found.metadata, &table_spec(&layout, live)?).await?,
+        None => IcebergTable::create_or_open(context.storage.store, &table_spec(&layout, live)?).await?,
     };
     take_over_live_table(context.storage, options, &found.metadata, &mut table, &commit).await?;
     failpoint("table taken over");
@@ -218,12 +205,6 @@ pub(crate) async fn restore_stream(
         take_over_finished_table(context.storage.store, &metadata, &location, &commit).await?;
     }
     failpoint("older tables taken over");
-    // Rewrite the `.claim` file that names the owner of the table directory, because a `--table-only` restore gives the
-    // stream a new UUID.
-    metadata.overwrite_claim(context.storage.root)?;
-    // Record in the stream metadata that the configured table directory exists. Otherwise a startup with that volume
-    // unmounted would recreate the directory in the empty mount point.
-    metadata.has_directory |= metadata.external_directory().is_some();
     // List the table's data files only after fencing the previous owner, which could add files until then.
     let counted = discover_purged_holes(context.storage.store, &metadata, &mut recorded.holes).await;
     let mut files = table.files().await?;
@@ -254,22 +235,17 @@ pub(crate) async fn restore_stream(
     failpoint("files downloaded");
     context.storage.catalog.append(log.id, &new)?;
     failpoint("catalog updated");
-    let manifest = manifest(&metadata_store, (&found, &metadata), &counted, finished).await?;
-    let written = metadata_store.commit_local(metadata.clone(), manifest, Some(&found)).await?;
+    let manifest = manifest(&metadata_store, (found, &metadata), &counted, finished).await?;
+    let written = metadata_store.commit_local(metadata.clone(), manifest, Some(found)).await?;
     failpoint("metadata written");
-    take_over_metadata_copy(context.storage, &written).await?;
+    retry_on_conflict(|| async { Ok(metadata_store.take_over_copy(&written).await?) }).await?;
     failpoint("metadata copy taken over");
-    if !metadata.has_copy(context.storage.root) {
-        metadata.release_claim(|_| true)?;
-    }
-    // Remove the marker file that flags this data root as an outdated backup: the stream now resumes after every offset
-    // that the table records.
-    let path = stale_marker_path(context.storage.root, stream, &live.name);
-    remove_durable(&path, std::fs::remove_file).map_err(|source| MetadataError::Io {
-        action: "delete",
-        path: path.clone(),
-        source,
-    })?;
+    // The record stays released until this data root first writes the stream.
+    let released_end = metadata.has_external_record(context.storage.root).then_some(next_offset);
+    context
+        .storage
+        .catalog
+        .set_claim_notes(&[(&metadata.stream_id, ClaimNote { released_end, ..ClaimNote::default() })])?;
     let first = metadata.sealed_logs.first().map_or(start_offset, |log| log.start_offset);
     context.journal.apply(Command::adopt(RestoredStreamDescriptor {
         name: stream.to_owned(),
@@ -308,7 +284,7 @@ pub(crate) async fn restore_stream(
         next_offset,
         former_root,
         tables_in_former_root,
-        from_table_only,
+        from_table_only: source.from_table_only,
         has_validator,
         marks,
         receipts,
@@ -412,7 +388,7 @@ fn former_root(
     let published = options.published.strip_prefix("file://").map(Path::new);
     // When looking for the stream's former data root, prefer the path in the stream metadata: the other candidates may
     // be copies of that root.
-    let candidates = [metadata.data_root.as_deref().map(Path::new), published, published.and_then(Path::parent)];
+    let candidates = [metadata.writer_root(), published, published.and_then(Path::parent)];
     let roots = candidates
         .into_iter()
         .flatten()

@@ -26,7 +26,7 @@ pub(crate) async fn discover_later_logs(
 ) -> Result<Vec<LogStatistics>, LifecycleError> {
     let mut finished = Vec::new();
     let is_on_disk = file_uri_to_path(&metadata.live_log.table()).is_some();
-    let Some(root) = metadata.data_root.as_ref().filter(|_| is_on_disk).map(PathBuf::from) else { return Ok(finished) };
+    let Some(root) = metadata.writer_root().filter(|_| is_on_disk).map(PathBuf::from) else { return Ok(finished) };
     while let Some(mut table) = IcebergTable::open_strict(store, &metadata.live_log.table()).await? {
         let (name, mark) = (metadata.next_log_name()?, table.retired());
         let existing_prefix = metadata.find_successor_prefix(metadata.live_log.published.as_deref(), &name);

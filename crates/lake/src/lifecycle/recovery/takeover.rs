@@ -1,61 +1,80 @@
 //! Fencing during a restore, against a data root that is still running and against concurrent restores.
 //!
-//! The owner of the live log's table owns the stream. Every other table, and the metadata copy, is taken over in three
-//! steps: read it, verify that this restore still owns the live table, then write it conditionally.
+//! The restore first takes the next epoch in the ownership record. It then writes that epoch to each table and to the
+//! metadata copy, which rejects commits of the previous owner that are already under way.
 
-use streamcast_proto::DiagnosticDisplayExt as _;
-use streamcast_table::{
-    AdvisoryFileLockGuard, CommitOptions, IcebergTable, ObjectStoreClient, OwnerFencingToken, TableError, TableSpec,
-    finish_table_deletion,
-};
+use std::fs::File;
+use std::path::Path;
+
+use streamcast_journal::{ROOT_LOCK_FILE, end_offset_if_closed};
+use streamcast_table::{CommitOptions, IcebergTable, ObjectStoreClient, OwnerFencingToken, finish_table_deletion};
 
 use super::restore::RestoreOptions;
-use super::source::find_source;
+use super::source::{RestoreSource, find_source};
 use crate::MetadataError;
 use crate::lifecycle::conflict_retry::retry_on_conflict;
 use crate::lifecycle::context::DataRootStorageHandles;
-use crate::lifecycle::delete::delete_table_if_owned;
 use crate::lifecycle::error::LifecycleError;
-use crate::metadata::{MetadataVersion, StreamMetadata};
+use crate::metadata::{StreamMetadata, file_uri_to_path};
+use crate::ownership::protocol::Takeover;
+use crate::ownership::{OwnershipRecord, OwnershipState, RESTORE_OFFSET_GAP, root_identity, this_root};
 
-/// Waits for a running deletion of local tables, and blocks new ones until the returned lock is dropped.
+/// Takes the next epoch of the stream `source`, and returns the new ownership record. `known_end` is the offset after
+/// the last one that its tables and holes show, and `table_owner` is the token in its live table.
 ///
 /// # Errors
-/// Fails if the stream changed since it was `found`, or the lock times out.
-pub(crate) async fn lock_out_deletion(
+/// [`MetadataError::NotReleased`], [`MetadataError::Conflict`] if the record changed since it was read, or a write
+/// error.
+pub(crate) async fn take_epoch(
     storage: DataRootStorageHandles<'_>,
     options: &RestoreOptions<'_>,
-    found: &StreamMetadata,
-) -> Result<Option<AdvisoryFileLockGuard>, LifecycleError> {
-    let lock = found.lock_claim(storage.root).await?;
-    if lock.is_some() {
-        check_unchanged(found, &find_source(storage, options).await?.current.metadata)?;
+    source: &RestoreSource,
+    (known_end, table_owner): (i64, Option<OwnerFencingToken>),
+    begins_log: bool,
+) -> Result<OwnershipRecord, LifecycleError> {
+    let (metadata, record) = (&source.current.metadata, source.ownership.as_ref());
+    let tokens = [metadata.owner.as_ref(), table_owner.as_ref(), record.map(|record| &record.owner)];
+    let owner = tokens.into_iter().flatten().reduce(|one, other| if other.supersedes(one) { other } else { one });
+    let this = this_root(storage.root)?;
+    let stopped_root = owner.and_then(|owner| lock_if_stopped_at(metadata, owner, known_end));
+    // The Python server keeps no record, and `--table-only` has a warning of its own.
+    let is_unrecorded = record.is_none() && metadata.owner.is_none();
+    let force = options.take_over || stopped_root.is_some() || is_unrecorded;
+    if let Some(owner) = owner.filter(|_| record.is_none() && !force) {
+        return Err(MetadataError::NotReleased { stream: metadata.stream.clone(), owner: owner.to_string() }.into());
     }
-    Ok(lock)
+    let takeover = Takeover {
+        stream: &metadata.stream,
+        stream_id: &metadata.stream_id,
+        known_epoch: owner.map_or(0, |owner| owner.epoch).max(1),
+        known_end,
+        gap: if stopped_root.is_some() || is_unrecorded && begins_log { 0 } else { RESTORE_OFFSET_GAP },
+        force,
+        state: if metadata.has_external_record(storage.root) {
+            OwnershipState::Released
+        } else {
+            OwnershipState::Active
+        },
+    };
+    let metadata_store = storage.metadata_store(&metadata.stream);
+    Ok(takeover.commit(&metadata_store.ownership(metadata)?, &this, record).await?)
 }
 
-/// Creates the live log's table, which did not exist when the restore read its source.
-///
-/// # Errors
-/// [`MetadataError::Conflict`] if the table was created concurrently.
-pub(crate) async fn create_live_table(
-    store: &ObjectStoreClient,
-    found: &StreamMetadata,
-    spec: &TableSpec,
-) -> Result<IcebergTable, LifecycleError> {
-    match IcebergTable::create(store, spec).await {
-        Err(TableError::AlreadyExists { .. }) => Err(conflict(found)),
-        made => Ok(made?),
-    }
+/// Checks whether the tables are inside the data root of `owner`, and that root was stopped gracefully with `end` as the
+/// stream's next offset. Such an owner releases its streams by closing its journal, without a write per stream. Returns
+/// a lock that keeps its broker from starting.
+fn lock_if_stopped_at(metadata: &StreamMetadata, owner: &OwnerFencingToken, end: i64) -> Option<File> {
+    let directory = file_uri_to_path(&metadata.ownership_prefix())?;
+    let root = directory.ancestors().find(|above| root_identity(above).is_ok_and(|it| it == owner.holder));
+    let root: &Path = root.filter(|root| !owner.holder.is_empty() && !metadata.has_external_record(root))?;
+    let lock = File::open(root.join(ROOT_LOCK_FILE)).ok().filter(|lock| lock.try_lock().is_ok())?;
+    (end_offset_if_closed(root, &metadata.stream, &metadata.stream_id) == Some(end)).then_some(lock)
 }
 
-/// Fences the previous owner by committing this restore's fencing token to the live log's table.
-///
-/// If the stream was deleted meanwhile and the table was never used, the table is deleted: its fencing token would
-/// block a future stream with the same name.
+/// Writes the new epoch to the live log's table.
 ///
 /// # Errors
-/// [`MetadataError::Conflict`] if the previous owner has ended the log or deleted the stream.
+/// [`MetadataError::Conflict`] if the previous owner has ended the log since the stream was `found`.
 pub(crate) async fn take_over_live_table(
     storage: DataRootStorageHandles<'_>,
     options: &RestoreOptions<'_>,
@@ -63,51 +82,18 @@ pub(crate) async fn take_over_live_table(
     table: &mut IcebergTable,
     commit: &CommitOptions,
 ) -> Result<(), LifecycleError> {
-    let was_unused = table.issued_through().is_none();
-    if !table.take_over(commit).await? {
-        return Err(conflict(found));
-    }
+    let is_live = table.take_over(commit).await?;
     // Read the stream metadata again to detect a concurrent migration or retirement. Those commit the metadata first,
     // so the Iceberg table may not show them yet.
-    let now = find_source(storage, options).await.map(|origin| origin.current.metadata);
-    let is_deleted = match &now {
-        Ok(now) => now.stream_id != found.stream_id,
-        Err(error) => matches!(error, LifecycleError::MetadataNotFound { .. }),
-    };
-    if is_deleted
-        && was_unused
-        && table.snapshot_count() == 0
-        && let Err(error) = delete_if_no_data(storage.store, table.location(), commit.owner.as_ref()).await
-    {
-        tracing::warn!(
-            table = table.location(),
-            error = %error.coded(),
-            help = error.help_text(),
-            "cannot delete the empty table of a deleted stream; delete it by hand"
-        );
+    let now = find_source(storage, options).await?.current.metadata;
+    if is_live && now.stream_id == found.stream_id && !found.live_log_ended_in(&now) {
+        Ok(())
+    } else {
+        Err(conflict(found))
     }
-    check_unchanged(found, &now?)
 }
 
-/// Deletes a table unless its `data` directory has files. Uncommitted files may belong to a new stream with this name,
-/// or to this stream if its metadata was only temporarily invisible.
-async fn delete_if_no_data(
-    store: &ObjectStoreClient,
-    location: &str,
-    owner: Option<&OwnerFencingToken>,
-) -> Result<(), LifecycleError> {
-    let mut data = store.list(&format!("{location}/data"))?;
-    if data.next_page().await?.is_empty() {
-        delete_table_if_owned(store, location, owner).await?;
-    }
-    Ok(())
-}
-
-fn check_unchanged(found: &StreamMetadata, now: &StreamMetadata) -> Result<(), LifecycleError> {
-    if now.stream_id != found.stream_id || found.live_log_ended_in(now) { Err(conflict(found)) } else { Ok(()) }
-}
-
-/// Takes over the table of a finished log, which purging and retention will modify later.
+/// Writes the new epoch to the table of a finished log, which purging and retention will modify later.
 pub(crate) async fn take_over_finished_table(
     store: &ObjectStoreClient,
     metadata: &StreamMetadata,
@@ -118,32 +104,9 @@ pub(crate) async fn take_over_finished_table(
         let Some(mut table) = IcebergTable::open(store, location).await? else {
             return Ok(finish_table_deletion(store, location).await?);
         };
-        check_owns_live_table(store, metadata).await?;
-        match table.take_over(commit).await {
-            Ok(true) => Ok(()),
-            Ok(false) | Err(TableError::OwnerMismatch { .. }) => Err(conflict(metadata)),
-            Err(error) => Err(error.into()),
-        }
+        table.take_over(commit).await?.then_some(()).ok_or_else(|| conflict(metadata))
     })
     .await
-}
-
-/// Overwrites the metadata copy with the version that the restore committed to the data root.
-pub(crate) async fn take_over_metadata_copy(
-    storage: DataRootStorageHandles<'_>,
-    written: &MetadataVersion,
-) -> Result<(), LifecycleError> {
-    let metadata_store = storage.metadata_store(&written.metadata.stream);
-    retry_on_conflict(|| {
-        metadata_store.take_over_copy(written, check_owns_live_table(storage.store, &written.metadata))
-    })
-    .await
-}
-
-async fn check_owns_live_table(store: &ObjectStoreClient, metadata: &StreamMetadata) -> Result<(), LifecycleError> {
-    let location = metadata.live_log.table();
-    let table = IcebergTable::open(store, &location).await?.ok_or(TableError::NotFound { location })?;
-    Ok(table.check_owner(metadata.owner.as_ref())?)
 }
 
 fn conflict(metadata: &StreamMetadata) -> LifecycleError {

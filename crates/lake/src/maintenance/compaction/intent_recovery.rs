@@ -117,7 +117,7 @@ async fn resolve_intent(
             // An in-flight commit request to the object store can take effect at any later time, even after its process
             // died. Commit a new table version to fence it, then check the table again.
             if let Some(table) = &mut table {
-                table.fence(&commit_options(context, stream)).await?;
+                table.fence(&commit_options(stream)).await?;
             }
             is_committed = table_has_file(table.as_mut(), &file.uri).await?;
         }

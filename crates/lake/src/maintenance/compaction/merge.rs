@@ -159,7 +159,7 @@ async fn merge_published(
     let mut slot = stream.table.lock().await;
     let table = open_or_create_table(context, stream, &mut slot).await?;
     let range = new.file.start..new.file.end;
-    if let Err(error) = table.replace(range, std::slice::from_ref(&new.file), &commit_options(context, stream)).await {
+    if let Err(error) = table.replace(range, std::slice::from_ref(&new.file), &commit_options(stream)).await {
         // The table commit may have succeeded despite the error. Recovery of the write intent checks that before the
         // next compaction.
         *slot = None;

@@ -1,50 +1,23 @@
 //! Consistency check of a stream's journal, catalog and table. Detects that one of them was deleted or restored from an
 //! older backup, before an offset is reused or a file is deleted as an orphan.
 
-use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, PoisonError};
-use std::time::{Duration, Instant};
 
-use streamcast_journal::{mark_not_stale, mark_not_stale_while_serving};
-use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata};
-use streamcast_sys::{is_missing_or_empty, may_exist};
-use streamcast_table::{IcebergTable, StoreError, TableError, is_missing_path, put_file_if_absent};
-use tokio::runtime::Handle;
+use streamcast_proto::JournalStreamMetadata;
+use streamcast_table::{IcebergTable, TableError};
 use tokio::time::timeout;
 
+use super::fencing::{RECORD_TIMEOUT, confirm_ownership, fence_if_lost, mark_verified, update_note};
 use super::newer_files::find_newer_file;
 use crate::MetadataError;
 use crate::boxed::boxed;
 use crate::catalog::LogFileListView;
 use crate::maintenance::context::{SharedMaintenanceResources, run_blocking};
 use crate::maintenance::error::MaintenanceError;
-use crate::maintenance::gc::cleanup::{list_data_files, recorded_local_paths, remove_file_durably};
+use crate::maintenance::gc::cleanup::{list_data_files, recorded_local_paths};
 use crate::maintenance::stream_state::StreamMaintenanceState;
-use crate::metadata::{MetadataStaleness, MetadataStore, MetadataVersion, is_inside, stale_marker_path};
-
-/// Total time, across all streams, that the startup of a possibly copied data root waits for buckets.
-const BUCKET_WAIT_BUDGET: Duration = Duration::from_secs(10);
-
-/// After startup the wait budget is renewed at this interval, since an unresponsive bucket may have recovered.
-const BUDGET_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Time spent waiting for buckets during staleness checks.
-#[derive(Default)]
-pub(crate) struct StalenessCheckTimeBudget {
-    spent: Duration,
-    since: Option<Instant>,
-}
-
-impl StalenessCheckTimeBudget {
-    /// Returns how long the next staleness check may wait for a bucket to respond.
-    fn remaining(&mut self, now: Instant, is_startup: bool) -> Duration {
-        if self.since.is_none_or(|since| !is_startup && now >= since + BUDGET_RENEWAL_INTERVAL) {
-            *self = Self { spent: Duration::ZERO, since: Some(now) };
-        }
-        BUCKET_WAIT_BUDGET.saturating_sub(self.spent)
-    }
-}
+use crate::metadata::{MetadataStaleness, MetadataStore, MetadataVersion, is_inside};
 
 /// Checks that the catalog is not ahead of the journal and has not lost files whose rows were evicted from the journal.
 pub(crate) fn check_catalog(
@@ -88,7 +61,15 @@ pub(crate) fn check_no_newer_files(
     end: i64,
 ) -> Result<(), MaintenanceError> {
     let newer = find_newer_file(&context.catalog, Some(stream.log), &stream.data_dir, &stream.layout, end)?;
-    newer.map_or(Ok(()), |(file, issued)| Err(MaintenanceError::FileAhead { file, issued, end }))
+    newer.map_or(Ok(()), |(file, issued)| Err(offsets_ahead(stream, &file.display().to_string(), issued, end)))
+}
+
+fn offsets_ahead(stream: &StreamMaintenanceState, source: &str, issued: i64, end: i64) -> MaintenanceError {
+    MaintenanceError::stale(&stream.name, format!("{source} has offsets up to {issued}, but the next here is {end}"))
+}
+
+fn log_ended(stream: &StreamMaintenanceState) -> MaintenanceError {
+    MaintenanceError::stale(&stream.name, format!("log {:?} was already migrated or retired", stream.log_name))
 }
 
 /// Logs a warning if cataloged files are missing. The stream is still served; only reads of those rows fail.
@@ -113,50 +94,6 @@ pub(crate) fn warn_missing_files(
     }
 }
 
-/// Reads the end offset from the marker file that flags the data root as stale. An earlier broker writes that file when
-/// it finds the Iceberg table ahead of the journal.
-pub(crate) fn read_stale_marker(root: &Path, stream: &str, log: &str) -> Result<Option<i64>, MaintenanceError> {
-    let path = stale_marker_path(root, stream, log);
-    match std::fs::read(&path) {
-        Ok(marker) => Ok(String::from_utf8_lossy(&marker).strip_suffix('\n').and_then(|end| end.parse().ok())),
-        Err(error) if is_missing_path(&error) => Ok(None),
-        // Fail if the marker file that flags this data root as an outdated backup is unreadable. Without the offset in
-        // it, the data root could wrongly pass the staleness check.
-        Err(source) => Err(MaintenanceError::Io { action: "read", path, source }),
-    }
-}
-
-/// Builds the error for an Iceberg table whose offsets are ahead of the journal. A running broker also records the
-/// journal's end in a marker file, because rows accepted from now on could hide the gap from the next startup.
-fn table_ahead_error(
-    context: &SharedMaintenanceResources,
-    stream: &StreamMaintenanceState,
-    issued: i64,
-    end: i64,
-) -> MaintenanceError {
-    if context.jobs.get().is_some() && !stream.is_verified() {
-        write_stale_marker(context, stream, &format!("{end}\n"));
-    }
-    MaintenanceError::TableAhead { location: stream.location.clone(), issued, end }
-}
-
-/// Creates the marker file that flags the data root as stale, unless it exists. Skipped if the stream's volume is
-/// unmounted, since the file would make the mount point look mounted.
-fn write_stale_marker(context: &SharedMaintenanceResources, stream: &StreamMaintenanceState, text: &str) {
-    let marker = stale_marker_path(&context.root, &stream.name, &stream.log_name);
-    if !marker.exists()
-        && !is_missing_or_empty(&context.root.join(&stream.name))
-        && let Err(error) = put_file_if_absent(&marker, text.as_bytes())
-    {
-        tracing::warn!(
-            error = %error.coded(),
-            help = error.help_text(),
-            stream = stream.name,
-            "cannot write the stale marker; the next startup may miss the outdated backup"
-        );
-    }
-}
-
 /// Checks that the table records no offset the journal has yet to assign, and is not marked as retired while the log is
 /// live.
 pub(crate) fn check_table_not_ahead(
@@ -166,7 +103,7 @@ pub(crate) fn check_table_not_ahead(
 ) -> Result<(), MaintenanceError> {
     let (issued, end) = (table.issued_through().unwrap_or(i64::MIN), stream.trusted_end());
     if issued >= end {
-        return Err(table_ahead_error(context, stream, issued, end));
+        return Err(offsets_ahead(stream, &format!("table {}", stream.location), issued, end));
     }
     // A table marked as retired shows that the data root is an outdated backup only if the table is outside it. A table
     // inside is backed up with the data root, so there the mark means lost metadata, which the `retire` command
@@ -180,47 +117,56 @@ pub(crate) fn check_table_not_ahead(
         Some(MetadataVersion { metadata, .. })
             if metadata.retirement.is_none() && metadata.live_log.name == stream.log_name =>
         {
-            Err(MaintenanceError::LogEnded { location: stream.location.clone() })
+            Err(log_ended(stream))
         }
         _ => Ok(()),
     }
 }
 
-/// Checks, once per registration, that the data root is not an outdated backup, using the Iceberg table, the metadata
-/// versions, the metadata copy and the data files.
-///
-/// A table owned by another data root is left for publishing to report, unless this data root is a backup copied over
-/// that owner's path.
-pub(crate) async fn verify_not_stale(
+/// Checks that this data root may write the newly opened `table`: it owns the stream and, once per registration, is not
+/// an outdated backup. Otherwise the stream's publishers are refused.
+pub(crate) async fn verify_writer(
     context: &Arc<SharedMaintenanceResources>,
     stream: &Arc<StreamMaintenanceState>,
     table: Option<&IcebergTable>,
 ) -> Result<(), MaintenanceError> {
-    if stream.is_verified() {
-        return Ok(());
-    }
-    if let Some(Err(TableError::OwnerMismatch { location, owner })) =
-        table.map(|table| table.check_owner(stream.owner.as_ref()))
-    {
-        let is_backup = stream.may_be_copied && owner.was_at(&context.root);
-        return if is_backup { Err(MaintenanceError::RestoredOverDataRoot { location, at: owner.at }) } else { Ok(()) };
-    }
+    confirm_ownership(context, stream).await?;
+    let check = async {
+        table.map_or(Ok(()), |table| table.check_owner(stream.owner.as_ref()))?;
+        if stream.is_verified() {
+            return Ok(());
+        }
+        check_not_stale(context, stream, table).await.map(|()| mark_verified(context, stream))
+    };
+    check.await.inspect_err(|error| fence_if_lost(context, stream, error))
+}
+
+/// Compares the data root with the Iceberg table, the metadata versions, the metadata copy and the data files.
+async fn check_not_stale(
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
+    table: Option<&IcebergTable>,
+) -> Result<(), MaintenanceError> {
     table.map_or(Ok(()), |table| check_table_not_ahead(context, stream, table))?;
     check_local_versions(context, stream, table).await?;
     check_metadata_copy(context, stream).await?;
-    check_table_directory(context, stream).await?;
-    let (root, name, log) = (&context.root, &stream.name, &stream.log_name);
-    if stale_marker_path(root, name, log).exists() && (table.is_some() || read_stale_marker(root, name, log)?.is_none())
-    {
-        // The data root is not stale, so remove the marker file that says it is. If no table was found, keep a marker
-        // that records an offset, since the wrong bucket may be configured.
-        remove_file_durably(&stale_marker_path(root, name, log))?;
+    check_table_directory(context, stream).await
+}
+
+/// Checks that a copied data root lacks nothing that the stream's ownership record, table and files show. Afterwards
+/// it may skip offsets, which would hide that.
+pub(crate) async fn verify_copy(
+    context: &Arc<SharedMaintenanceResources>,
+    stream: &Arc<StreamMaintenanceState>,
+) -> Result<(), MaintenanceError> {
+    match confirm_ownership(context, stream).await {
+        Err(MaintenanceError::Metadata(error)) if matches!(*error, MetadataError::NotReleased { .. }) => {}
+        confirmed => confirmed?,
     }
-    stream.mark_verified();
-    if stream.may_be_copied {
-        mark_not_stale_while_serving(&context.root, stream.id);
-    }
-    Ok(())
+    let table = IcebergTable::open_for_read(&context.store, &stream.location).await?;
+    table.as_ref().map_or(Ok(()), |table| table.check_owner(stream.owner.as_ref()))?;
+    check_not_stale(context, stream, table.as_ref()).await?;
+    if stream.is_local() { Ok(()) } else { check_no_newer_files(context, stream, stream.trusted_end()) }
 }
 
 /// Detects a backup that was copied over the data root, by looking for a newer metadata version that records a
@@ -236,7 +182,7 @@ async fn check_local_versions(
     let metadata_store = context.storage().metadata_store(&stream.name);
     let is_marked = table.is_some_and(|table| table.retired().is_some());
     if metadata_store.has_newer_local_version(&stream.log_name, is_marked).await.map_err(MaintenanceError::metadata)? {
-        return Err(MaintenanceError::LogEnded { location: stream.location.clone() });
+        return Err(log_ended(stream));
     }
     Ok(())
 }
@@ -250,27 +196,12 @@ async fn check_metadata_copy(
     if stream.is_copy_verified.load(Relaxed) {
         return Ok(());
     }
-    let (metadata_store, location) = (context.storage().metadata_store(&stream.name), stream.location.clone());
-    let current = match metadata_store.current().await {
-        Ok(Some(current)) => current,
-        // Fail if the stream metadata of a possibly copied data root is unreadable. If the staleness check were
-        // skipped, the copy would be trusted as the original from now on.
-        Err(error @ MetadataError::Io { .. }) if stream.may_be_copied => return Err(MaintenanceError::metadata(error)),
-        _ => return Ok(()),
-    };
-    let end = stream.trusted_end();
-    let staleness = match metadata_store.staleness(&current, end).await {
-        // Tolerate an unreadable metadata copy, which publishing does not need, unless this data root may be a backup:
-        // the copy is then its only source for the current retention period.
-        Err(MetadataError::Io { .. }) if !stream.may_be_copied => MetadataStaleness::UpToDate,
-        staleness => staleness.map_err(MaintenanceError::from_location_check)?,
-    };
-    match staleness {
-        MetadataStaleness::UnknownErasure(issued) => return Err(table_ahead_error(context, stream, issued, end)),
-        MetadataStaleness::LogEnded => return Err(MaintenanceError::LogEnded { location }),
-        // Adopt a newer retention period from the metadata copy next to the tables only if this data root may be a
-        // backup. Otherwise the difference comes from a failed request, and the copy is overwritten later.
-        MetadataStaleness::RetentionChanged(retention) if stream.may_be_copied => {
+    let metadata_store = context.storage().metadata_store(&stream.name);
+    let Some(current) = metadata_store.current().await.map_err(MaintenanceError::metadata)? else { return Ok(()) };
+    match metadata_store.staleness(&current, stream.trusted_end()).await {
+        // Adopt a newer retention policy from the metadata copy only if this data root is a copy too. Otherwise the
+        // difference comes from a failed request, and the metadata copy is overwritten later.
+        Ok(MetadataStaleness::RetentionChanged(retention)) if stream.is_copy() => {
             metadata_store.adopt_retention(retention).await.map_err(MaintenanceError::metadata)?;
             tracing::warn!(
                 stream = stream.name,
@@ -279,7 +210,9 @@ async fn check_metadata_copy(
                 "retention was changed after this data root was copied; adopting the newer value"
             );
         }
-        MetadataStaleness::RetentionChanged(_) | MetadataStaleness::UpToDate => {}
+        // An unreadable local metadata copy must not block publishing, retention or purging.
+        Err(MetadataError::Io { .. }) if !stream.is_copy() => {}
+        staleness => drop(staleness.map_err(MaintenanceError::metadata)?),
     }
     stream.is_copy_verified.store(true, Relaxed);
     Ok(())
@@ -298,167 +231,70 @@ async fn check_table_directory(
     let checked = run_blocking(move || check_no_newer_files(&lake, &worker, end)).await;
     // Discard this search for newer Parquet files if another task has meanwhile verified that the data root is not
     // stale: files written since then would be false positives.
-    if stream.is_verified() {
-        return Ok(());
-    }
-    checked.inspect_err(|error| {
-        // If the stream is already accepting rows, record in a marker file that the data root is stale, because new
-        // rows could hide that from the next startup. A stream that is not registered yet is simply rejected.
-        if error.is_stale_data_root() && context.stream(stream.id).is_some() {
-            write_stale_marker(context, stream, &format!("{end}\n"));
-        }
-    })
+    if stream.is_verified() { Ok(()) } else { checked }
 }
 
-/// Checks that the table location still belongs to the stream. Another data root may have restored and deleted the
-/// stream while this broker was running.
-pub(crate) async fn check_location_owner(
-    context: &SharedMaintenanceResources,
-    stream: &StreamMaintenanceState,
-) -> Result<(), MaintenanceError> {
-    if !stream.has_copy {
-        return Ok(());
-    }
-    let (metadata_store, is_local) = (context.storage().metadata_store(&stream.name), stream.is_local());
-    let check = boxed(async move {
-        let Ok(Some(ours)) = metadata_store.current().await else { return Ok(()) };
-        metadata_store.check_location_owner(&ours.metadata).await.map_err(MaintenanceError::from_location_check)
-    });
-    // Check a local directory on the blocking pool, because a hung mount blocks the calling thread.
-    if is_local { run_blocking(move || Handle::current().block_on(check)).await } else { check.await }
-}
-
-async fn open_and_verify(
+/// Opens the table for reading and runs [`verify_writer`].
+pub(crate) async fn open_and_verify(
     context: &Arc<SharedMaintenanceResources>,
     stream: &Arc<StreamMaintenanceState>,
 ) -> Result<(), MaintenanceError> {
     let error = match IcebergTable::open_for_read(&context.store, &stream.location).await {
-        Ok(table) => return verify_not_stale(context, stream, table.as_ref()).await,
+        Ok(table) => return verify_writer(context, stream, table.as_ref()).await,
         Err(error) => error,
     };
-    // If the table is corrupt but its location is reachable, the metadata copy can still reveal a stale data root.
-    let is_reachable = if stream.is_local() {
-        context.store.check_available(&stream.location).is_ok()
-    } else {
-        !matches!(error, TableError::Store(_))
-    };
-    if is_reachable {
-        check_metadata_copy(context, stream).await?;
+    // If the table is corrupt but its location is reachable, the record and the metadata copy can still be checked.
+    if stream.is_local() || !matches!(error, TableError::Store(_)) {
+        confirm_ownership(context, stream).await?;
+        check_metadata_copy(context, stream).await.inspect_err(|error| fence_if_lost(context, stream, error))?;
     }
     Err(error.into())
 }
 
-/// Checks that the data root is not stale before stream metadata is written. A corrupt table or an unmounted volume is
-/// left for publishing to report. For a stream without a metadata copy, only table ownership is checked.
+/// Checks that the data root owns the stream and is not stale, before stream metadata is written. A corrupt table or an
+/// unmounted volume is left for publishing to report.
 pub(crate) async fn check_before_metadata_write(
     context: &Arc<SharedMaintenanceResources>,
     stream: &Arc<StreamMaintenanceState>,
 ) -> Result<(), MaintenanceError> {
-    if !stream.has_copy {
-        return Ok(IcebergTable::check_owner_at(&context.store, &stream.location, stream.owner.as_ref()).await?);
-    }
-    if stream.is_verified() {
-        return Ok(());
-    }
-    match open_and_verify(context, stream).await {
+    let checked = if stream.is_verified() {
+        confirm_ownership(context, stream).await
+    } else {
+        open_and_verify(context, stream).await
+    };
+    match checked {
+        Err(error) if error.is_fenced() => Err(error),
         Err(MaintenanceError::Table(error)) if stream.is_local() || !matches!(error, TableError::Store(_)) => Ok(()),
+        Err(MaintenanceError::Store(_)) if stream.is_local() => Ok(()),
         result => result,
     }
 }
 
-/// Checks that the data root is not an outdated backup before the stream accepts rows. The check waits for a bucket, or
-/// requires the table volume to be mounted, only if the data root may have been copied. An unreadable table is left for
-/// publishing to report.
+/// Checks a stream before it accepts rows. A fenced stream is served to subscribers only. The check waits for a bucket
+/// only if the stream could not accept rows without it. An unreadable table is left for publishing to report.
 pub(crate) async fn check_before_serving(
     context: &Arc<SharedMaintenanceResources>,
     stream: &Arc<StreamMaintenanceState>,
-    record: &JournalStreamMetadata,
 ) -> Result<(), MaintenanceError> {
-    let marker = stale_marker_path(&context.root, &stream.name, &stream.log_name);
-    let is_marked_stale = may_exist(&marker);
-    let may_be_copied = stream.may_be_copied || is_marked_stale;
+    update_note(context, stream, |_| {});
+    let (is_refusing, location) = (stream.counters.is_fenced.load(Relaxed), stream.location.clone());
     let result = if stream.is_local() {
-        if may_be_copied
-            && let Err(StoreError::DirectoryMissing { directory }) = context.store.check_available(&stream.location)
-        {
-            return Err(MaintenanceError::StalenessUnverifiable { directory, location: stream.location.clone() });
-        }
-        Some(open_and_verify(context, stream).await)
-    } else if may_be_copied && stream.has_tasks() {
-        let (began, is_startup) = (Instant::now(), context.jobs.get().is_none());
-        let budget = || context.bucket_wait_budget.lock().unwrap_or_else(PoisonError::into_inner);
-        let remaining = budget().remaining(began, is_startup);
-        let result = timeout(remaining, boxed(open_and_verify(context, stream))).await.ok();
-        let is_answered =
-            result.as_ref().is_some_and(|it| it.as_ref().err().is_none_or(MaintenanceError::is_consistency_verdict));
-        // Charge the elapsed time to the shared budget for waiting on buckets. After startup, only checks that got no
-        // answer are charged.
-        if is_startup || !is_answered {
-            budget().spent += began.elapsed();
-        }
-        if !is_answered && !is_marked_stale {
-            tracing::warn!(
-                stream = stream.name,
-                table = stream.location,
-                "cannot check whether the table is ahead; if this data root is an outdated backup, offsets will be \
-                 reused"
-            );
-        }
-        result
+        open_and_verify(context, stream).await
+    } else if stream.is_copy() || is_refusing && stream.has_tasks() && context.jobs.get().is_some() {
+        let timed_out = |_| Err(MaintenanceError::BucketUnresponsive { location, seconds: RECORD_TIMEOUT.as_secs() });
+        timeout(RECORD_TIMEOUT, boxed(open_and_verify(context, stream))).await.unwrap_or_else(timed_out)
     } else {
-        None
+        Ok(())
     };
     match result {
-        Some(Ok(())) if may_be_copied => mark_not_stale(&context.root, record),
-        Some(Err(error)) if error.is_stale_data_root() => {
-            // Flag the data root as stale in a marker file, because a service manager may restart the broker while the
-            // table is unreachable. The file needs no offset, as no row was accepted.
-            if stream.has_tasks() {
-                write_stale_marker(context, stream, "");
-            }
-            return Err(error);
-        }
-        // Reject the stream: the search for Parquet files with newer offsets failed, so the data root may be an
-        // outdated backup.
-        Some(Err(
+        Err(error) if error.is_fenced() => Ok(()),
+        Err(error) if error.is_stale_data_root() || stream.is_copy() => Err(error),
+        // The search for Parquet files with newer offsets failed, so the data root may be an outdated backup.
+        Err(
             error @ (MaintenanceError::UnreadableFile { .. }
             | MaintenanceError::Io { .. }
             | MaintenanceError::Catalog(_)),
-        )) => {
-            return Err(error);
-        }
-        // If an earlier run found the data root to be an outdated backup, keep rejecting the stream until a new check
-        // against its Iceberg table passes.
-        Some(Err(error)) if is_marked_stale && stream.has_tasks() && error.is_consistency_verdict() => {
-            return Err(error);
-        }
-        result if is_marked_stale && stream.has_tasks() => {
-            if let Some(Err(error)) = result {
-                tracing::warn!(
-                    stream = stream.name,
-                    error = %error.coded(),
-                    help = error.help_text(),
-                    "cannot check whether the table is ahead"
-                );
-            }
-            return Err(MaintenanceError::MarkedStale { location: stream.location.clone(), marker });
-        }
-        _ => {}
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn bucket_wait_budget_renews_only_after_startup() {
-        let (mut budget, began) = (StalenessCheckTimeBudget::default(), Instant::now());
-        assert_eq!(budget.remaining(began, true), BUCKET_WAIT_BUDGET);
-        budget.spent += BUCKET_WAIT_BUDGET;
-        assert_eq!(budget.remaining(began + BUDGET_RENEWAL_INTERVAL / 2, false), Duration::ZERO);
-        assert_eq!(budget.remaining(began + BUDGET_RENEWAL_INTERVAL, true), Duration::ZERO);
-        assert_eq!(budget.remaining(began + BUDGET_RENEWAL_INTERVAL, false), BUCKET_WAIT_BUDGET);
+        ) => Err(error),
+        _ => Ok(()),
     }
 }

@@ -263,7 +263,7 @@ pub(crate) async fn rewrite_file(
     let mut slot = stream.table.lock().await;
     let table = open_or_create_table(context, stream, &mut slot).await?;
     let files: Vec<DataFile> = survivors.iter().map(|(data, _)| data.clone()).collect();
-    if let Err(error) = table.purge(range.0..range.1, &files, &commit_options(context, stream)).await {
+    if let Err(error) = table.purge(range.0..range.1, &files, &commit_options(stream)).await {
         // The table commit may have succeeded despite the error. Recovery of the write intent checks that before the
         // next purge attempt.
         *slot = None;

@@ -383,7 +383,7 @@ pub(crate) async fn sweep_table(
         if swept.needs_commit {
             // An orphan file with erased rows can be deleted only once a newer Iceberg metadata version exists. Commit
             // one, since an idle table would not get one otherwise.
-            table.fence(&commit_options(context, stream)).await?;
+            table.fence(&commit_options(stream)).await?;
         }
     }
     Ok(swept)

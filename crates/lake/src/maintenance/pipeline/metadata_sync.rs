@@ -6,7 +6,6 @@ use std::sync::Arc;
 use futures_util::future::OptionFuture;
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::now_us;
-use streamcast_table::TableError;
 
 use crate::boxed::boxed;
 use crate::lifecycle::mark_finished_table;
@@ -32,7 +31,7 @@ pub(crate) async fn sync_metadata(
     match sync_copy(context, stream).await {
         // Another data root now owns the Iceberg table, so treat the metadata sync as done. With no metadata copy to
         // update, all that remained was marking a finished table as retired, which is left to the new owner.
-        Err(MaintenanceError::Table(TableError::OwnerMismatch { .. })) if !stream.has_copy => {
+        Err(error) if error.is_fenced() && !stream.has_copy => {
             stream.metadata_dirty.complete(&ticket);
             return Ok(());
         }

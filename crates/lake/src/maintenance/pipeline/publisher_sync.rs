@@ -7,7 +7,7 @@ use streamcast_sys::now_us;
 
 use super::metadata_sync;
 use super::publishing::{has_backlog, next_commit};
-use crate::maintenance::consistency::startup_check::{check_before_metadata_write, check_location_owner};
+use crate::maintenance::consistency::startup_check::check_before_metadata_write;
 use crate::maintenance::context::{SharedMaintenanceResources, run_blocking};
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::stream_state::StreamMaintenanceState;
@@ -130,8 +130,7 @@ async fn check_may_write(
     stream.check_directory_mounted(context)?;
     // The metadata copy reserves the location for this stream, and lets its deletion remove the files.
     metadata_sync::sync_copy_before_table(context, stream).await?;
-    check_before_metadata_write(context, stream).await?;
-    check_location_owner(context, stream).await
+    check_before_metadata_write(context, stream).await
 }
 
 fn read_version(reader: &JournalRowReader, stream: u32) -> Result<PublisherStateVersion, JournalError> {

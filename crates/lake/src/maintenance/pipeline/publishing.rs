@@ -13,6 +13,7 @@ use super::sealing::view_metrics;
 use super::{metadata_sync, publisher_sync, republish};
 use crate::boxed::boxed;
 use crate::catalog::{LogFileListView, ParquetFileEntry};
+use crate::maintenance::consistency::fencing::fence_if_lost;
 use crate::maintenance::consistency::startup_check::check_table_not_ahead;
 use crate::maintenance::context::{SharedMaintenanceResources, run_blocking};
 use crate::maintenance::error::MaintenanceError;
@@ -79,7 +80,7 @@ async fn publish_next(
     // Validate before uploading, so nothing is uploaded to a table that has another owner or cannot be created.
     if let Some(table) = slot.as_ref() {
         table.check_owner(stream.owner.as_ref())?;
-        check_table_not_ahead(context, stream, table)?;
+        check_table_not_ahead(context, stream, table).inspect_err(|error| fence_if_lost(context, stream, error))?;
     } else {
         metadata_sync::sync_copy_before_table(context, stream).await?;
     }
@@ -116,7 +117,7 @@ async fn publish_next(
     let table = open_or_create_table(context, stream, slot).await?;
     boxed(publisher_sync::sync_before_commit(context, stream)).await?;
     stream.commit_attempted_end.fetch_max(published_end, Relaxed);
-    table.append(&files, &commit_options(context, stream)).await?;
+    table.append(&files, &commit_options(stream)).await?;
     failpoint("publish: table committed");
     let view = context.catalog.mark_published(stream.log, &starts, published_end)?;
     failpoint("publish: catalog updated");
@@ -156,11 +157,10 @@ pub(crate) async fn check_owner(
         .check_owner(stream.owner.as_ref())?)
 }
 
-/// Returns the values recorded with every table commit: highest assigned offset, writer epoch and fencing token.
-pub(crate) fn commit_options(context: &SharedMaintenanceResources, stream: &StreamMaintenanceState) -> CommitOptions {
+/// Returns the values recorded with every table commit: highest assigned offset and fencing token.
+pub(crate) fn commit_options(stream: &StreamMaintenanceState) -> CommitOptions {
     CommitOptions {
         issued_through: Some(stream.trusted_end() - 1).filter(|issued| *issued >= 0),
-        writer_epoch: Some(context.catalog.writer_epoch()),
         owner: stream.owner.clone(),
         ..CommitOptions::default()
     }

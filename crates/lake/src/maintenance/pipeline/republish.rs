@@ -24,14 +24,7 @@ pub(crate) async fn open_table(
 ) -> Result<(), MaintenanceError> {
     if slot.is_none() {
         let mut table = IcebergTable::open_for_write(&context.store, &stream.location, stream.owner.as_ref()).await?;
-        // Check that this data root still owns the table location whenever the Iceberg table is reopened or about to be
-        // created. The first open needs no separate check, because its staleness check covers ownership.
-        let is_in_doubt =
-            if table.is_some() { stream.is_verified() } else { !stream.view(&context.catalog)?.files.is_empty() };
-        startup_check::verify_not_stale(context, stream, table.as_ref()).await?;
-        if is_in_doubt {
-            startup_check::check_location_owner(context, stream).await?;
-        }
+        startup_check::verify_writer(context, stream, table.as_ref()).await?;
         unpublish_lost_files(context, stream, table.as_mut()).await?;
         *slot = table;
     }

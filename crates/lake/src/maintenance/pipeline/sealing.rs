@@ -15,7 +15,7 @@ use streamcast_table::{FileNameFormat, IcebergTable, JsonToParquetWriter};
 
 use crate::catalog::{LogFileListView, NewParquetFileEntry, ParquetFileOrigin};
 use crate::maintenance::compaction::intent_recovery::may_be_in_table;
-use crate::maintenance::consistency::startup_check;
+use crate::maintenance::consistency::fencing;
 use crate::maintenance::context::{SharedMaintenanceResources, run_blocking};
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::gc::cleanup::remove_file_durably;
@@ -156,10 +156,12 @@ async fn check_directory(
         return Ok(());
     }
     context.store.check_available(&stream.location)?;
-    startup_check::check_location_owner(context, stream).await?;
-    // Before sealing, check only that this data root still owns the Iceberg table. Publishing reports other problems
-    // with the table.
-    Ok(IcebergTable::check_owner_at(&context.store, &stream.location, stream.owner.as_ref()).await?)
+    fencing::confirm_ownership(context, stream).await?;
+    // A takeover by an earlier release shows only in the table. Publishing reports the table's other problems.
+    if !stream.is_verified() {
+        IcebergTable::check_owner_at(&context.store, &stream.location, stream.owner.as_ref()).await?;
+    }
+    Ok(())
 }
 
 /// Returns the unsealed backlog of all streams minus [`BACKLOG_THRESHOLD_BYTES`], in frame bytes; the journal writer is

@@ -1,6 +1,6 @@
 //! Starts, stops and monitors the background tasks of the registered streams.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -12,6 +12,7 @@ use tokio::task::JoinHandle;
 
 use super::TableMaintenanceService;
 use crate::boxed::boxed;
+use crate::maintenance::consistency::{claims, fencing};
 use crate::maintenance::shutdown::{self, TASK_GRACE, UnflushedStream};
 use crate::maintenance::stream_state::StreamMaintenanceState;
 use crate::maintenance::{scheduler, tasks};
@@ -30,6 +31,7 @@ impl TableMaintenanceService {
         for stream in self.context.all_streams() {
             self.start_tasks(&stream);
         }
+        self.runtime().spawn(boxed(fencing::watch_ownership(Arc::clone(&self.context), self.stop.subscribe())));
         let (scan, mut stop) = (scheduler::run(Arc::clone(&self.context)), self.stop.subscribe());
         self.runtime().spawn(boxed(async move {
             tokio::select! {
@@ -117,8 +119,8 @@ impl TableMaintenanceService {
         overdue.into_iter().filter_map(|id| Some(self.context.stream(id)?.name.clone())).collect()
     }
 
-    /// Stops all tasks, then seals, publishes and purges until `deadline`. The writer must have committed all rows and
-    /// still be running. Returns the streams that could not be fully published.
+    /// Stops all tasks, then seals, publishes and purges until `deadline`, and releases the published streams. The
+    /// writer must accept no more rows and still be running. Returns the streams that could not be fully published.
     pub fn stop(&self, deadline: Instant) -> Vec<UnflushedStream> {
         for stream in self.context.all_streams() {
             stream.stopped.store(true, Relaxed);
@@ -126,6 +128,8 @@ impl TableMaintenanceService {
         self.stop.send_replace(true);
         let tasks = std::mem::take(&mut *self.tasks());
         let unfinished = shutdown::finish_with_watchdog(&self.context, tasks, deadline);
+        let failed: HashSet<&str> = unfinished.iter().map(|left| left.stream.as_str()).collect();
+        claims::release_streams(&self.context, |record| !failed.contains(record.name.as_str()), Some(deadline));
         self.context.close_readers();
         unfinished
     }

@@ -90,8 +90,11 @@ fn future_dated_finished_log_is_collected() {
     let open =
         || env.lake.block_on(IcebergTable::open(env.lake.store(), &stream.location)).expect("read").expect("a table");
     let year = Duration::from_secs(365 * 86_400);
-    let ahead =
-        SnapshotExpiryOptions { now_ms: Some(eviction::deadline_us(year) / 1000), ..SnapshotExpiryOptions::default() };
+    let ahead = SnapshotExpiryOptions {
+        now_ms: Some(eviction::deadline_us(year) / 1000),
+        owner: stream.owner.clone(),
+        ..SnapshotExpiryOptions::default()
+    };
     env.lake.block_on(open().expire(&ahead)).expect("a future-dated version");
     let version = std::fs::File::open(&open().metadata_uri()["file://".len()..]).expect("present");
     version.set_modified(std::time::SystemTime::now() + year).expect("dated");
@@ -217,9 +220,7 @@ fn interrupted_purge_leaves_no_file_in_finished_log() {
     let location = format!("file://{}", table_dir.display());
     let mut table = env.lake.block_on(IcebergTable::open(env.lake.store(), &location)).expect("read").expect("a table");
     // Commit the purge to the table without updating the catalog.
-    env.lake
-        .block_on(table.purge(1..11, &[], &publishing::commit_options(&context, &stream)))
-        .expect("the table has none");
+    env.lake.block_on(table.purge(1..11, &[], &publishing::commit_options(&stream))).expect("the table has none");
     std::thread::sleep(Duration::from_millis(3));
     env.lake.block_on(finished_tables::collect_all(&context, &stream, Duration::ZERO)).expect("cleared");
     super::purges::purge_fully(&env.lake);
@@ -293,7 +294,8 @@ fn compaction_inputs_are_kept_while_their_output_is_missing() {
 /// Restores the stream from `published` into a data root at `path`.
 fn restore_at(path: &Path, published: &str) -> OfflineDataRoot {
     let mut root = OfflineDataRoot::open(path, &MaintenanceRuntimeSettings::default()).expect("opens");
-    root.restore(&RestoreOptions::with_defaults("t", published)).expect("restored");
+    root.restore(&RestoreOptions { take_over: true, ..RestoreOptions::with_defaults("t", published) })
+        .expect("restored");
     root
 }
 

@@ -197,17 +197,7 @@ fn data_root_can_move_only_before_it_has_tables() {
     files::write(&new.join("trades/trades/published/trades/metadata/version-hint.text"), b"1").expect("written");
     fs::rename(&new, &old).expect("moved back");
     let error = ensure_local(&old).expect_err("it has tables").to_string();
-    assert!(error.contains(&new.display().to_string()) && error.contains("was moved from"), "{error}");
-    // Tables that still exist under the old data root keep their location.
-    let table = new.join("trades/trades/published/trades/metadata");
-    files::write(&table.join("version-hint.text"), b"1").expect("written");
-    assert!(
-        matches!(ensure_local(&old), Err(MetadataError::DataRootCopied { .. })),
-        "tables in both data roots mean a copy"
-    );
-    fs::remove_dir_all(old.join("trades/trades")).expect("removed");
-    let kept = ensure_local(&old).expect("they are there").live_log.published;
-    assert_eq!(kept, Some(format!("file://{}/trades/trades/published", new.display())));
+    assert!(error.contains(&new.display().to_string()) && error.contains("was moved or copied from"), "{error}");
 }
 
 #[test]
@@ -451,14 +441,14 @@ fn restore_fences_previous_owner_of_bucket_copy() {
     let (lost, new) = (dir.path().join("lost"), dir.path().join("new"));
     let first = ensure_metadata(&lost, &record("trades"), &declared).expect("written");
     let [lost, new] = [lost, new].map(|root| MetadataStore::new(&root, "trades", Some(Arc::clone(&bucket))));
-    let owner = OwnerFencingToken::new(dir.path(), "2026-11-29T19:17:55+00:00".to_owned());
+    let owner = OwnerFencingToken { epoch: 2, ..OwnerFencingToken::default() };
     let metadata = StreamMetadata { owner: Some(owner), ..first.clone() };
     let written = new
         .commit_local(metadata, StatisticsManifestUpdate::Clear, None)
         .now_or_never()
         .expect("ready")
         .expect("written");
-    new.take_over_copy(&written, ready(Ok::<_, MetadataError>(()))).now_or_never().expect("ready").expect("taken over");
+    new.take_over_copy(&written).now_or_never().expect("ready").expect("taken over");
     let holes = OffsetHolesFile { stream_id: first.stream_id.clone(), ..OffsetHolesFile::default() };
     for result in [
         lost.sync_copies().now_or_never(),
@@ -470,10 +460,9 @@ fn restore_fences_previous_owner_of_bucket_copy() {
         let error = result.expect("ready").expect_err("it has another owner");
         assert!(matches!(error, MetadataError::Fenced { .. }), "{error}");
     }
-    let prefix = "s3://b/pre/trades";
-    assert!(!lost.owns_prefix(prefix, &first).now_or_never().expect("ready").expect("read"));
     new.sync_copies().now_or_never().expect("ready").expect("owned");
-    let there = new.current_at_prefix(prefix).now_or_never().expect("ready").expect("read").expect("present");
+    let there =
+        new.current_at_prefix("s3://b/pre/trades").now_or_never().expect("ready").expect("read").expect("present");
     assert_eq!(there.metadata, written.metadata);
 }
 

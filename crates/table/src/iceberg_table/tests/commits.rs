@@ -79,7 +79,7 @@ async fn append_is_idempotent() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut table = table(dir.path()).await;
     let files = [file(&table, 1, 10), file(&table, 10, 20), file(&table, 25, 30)];
-    let commit = CommitOptions { issued_through: Some(29), writer_epoch: Some(3), ..CommitOptions::default() };
+    let commit = CommitOptions { issued_through: Some(29), ..CommitOptions::default() };
     let first = table.append(&files, &commit).await.expect("added");
     assert_eq!((first.version, first.added, first.extent), (1, 3, Some((1, 30))));
     let again = table.append(&files, &commit).await.expect("nothing to add");
@@ -87,7 +87,7 @@ async fn append_is_idempotent() {
     let mut other = reopened(&table).await;
     assert_eq!(ranges(&other.files().await.expect("read")), [(1, 10), (10, 20), (25, 30)]);
     assert_eq!(other.row_count().await.expect("read"), 24);
-    assert_eq!((other.issued_through(), other.writer_epoch()), (Some(29), Some(3)));
+    assert_eq!(other.issued_through(), Some(29));
     // A repeated seal produces a file with a new name for offsets that are already committed.
     let repeated = named_file(&table, "sealed/1-10-other", 1, 10);
     assert_eq!(other.append(&[repeated, file(&table, 30, 31)], &commit).await.expect("added").added, 1);
@@ -284,32 +284,18 @@ async fn truncate_removes_whole_files() {
 }
 
 #[tokio::test]
-async fn lower_writer_epoch_is_fenced() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut table = table(dir.path()).await;
-    let epoch = |epoch| CommitOptions { writer_epoch: Some(epoch), ..CommitOptions::default() };
-    table.append(&[file(&table, 1, 2)], &epoch(5)).await.expect("added");
-    let mut older = reopened(&table).await;
-    let added = older.append(&[file(&table, 2, 3)], &epoch(4)).await;
-    assert!(matches!(added, Err(TableError::Fenced { found: 5, ours: 4, .. })), "{added:?}");
-    table.append(&[file(&table, 2, 3)], &epoch(6)).await.expect("added");
-}
-
-#[tokio::test]
 async fn takeover_fences_the_previous_owner() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut lost = table(dir.path()).await;
-    let of_lost = CommitOptions { writer_epoch: Some(9), ..CommitOptions::default() };
+    let owner = |epoch| OwnerFencingToken { epoch, ..OwnerFencingToken::default() };
+    let of_lost = CommitOptions { owner: Some(owner(1)), ..CommitOptions::default() };
     lost.append(&[file(&lost, 1, 2)], &of_lost).await.expect("added");
     let commit = |issued, owner: &OwnerFencingToken| CommitOptions {
-        // The new owner's epoch is lower than the old writer's; a takeover must still succeed.
-        writer_epoch: Some(5),
         issued_through: Some(issued),
         owner: Some(owner.clone()),
         ..CommitOptions::default()
     };
-    let owner = |at: &str| OwnerFencingToken::new(dir.path(), at.to_owned());
-    let (first, second) = (owner("1"), owner("2"));
+    let (first, second) = (owner(2), owner(3));
     let mut restored = reopened(&lost).await;
     restored.take_over(&commit(99, &first)).await.expect("taken over");
     assert_eq!(reopened(&lost).await.issued_through(), Some(99));
@@ -319,6 +305,8 @@ async fn takeover_fences_the_previous_owner() {
     reopened(&lost).await.take_over(&commit(199, &second)).await.expect("taken over");
     let rejected = restored.replace(1..2, &[file(&lost, 1, 2)], &commit(100, &first)).await;
     assert!(matches!(&rejected, Err(TableError::OwnerMismatch { owner, .. }) if **owner == second), "{rejected:?}");
+    let delayed = reopened(&lost).await.take_over(&commit(99, &first)).await;
+    assert!(matches!(delayed, Err(TableError::OwnerMismatch { .. })), "an earlier epoch took the table back");
 }
 
 #[tokio::test]
@@ -378,7 +366,7 @@ async fn property_updates_use_the_latest_version() {
     table.issue_through(9, None).await.expect("set");
     stale.issue_through(5, None).await.expect("nothing to do");
     assert_eq!(reopened(&table).await.issued_through(), Some(9));
-    let owner = crate::OwnerFencingToken::new(dir.path(), "2026-11-29T19:17:55+00:00".to_owned());
+    let owner = OwnerFencingToken { epoch: 2, ..OwnerFencingToken::default() };
     assert!(
         table.take_over(&CommitOptions { owner: Some(owner), ..CommitOptions::default() }).await.expect("accepted")
     );

@@ -331,7 +331,7 @@ async fn previous_owner_cannot_expire_after_a_takeover() {
         former.append(&[file(&former, start, start + 2)], &CommitOptions::default()).await.expect("added");
     }
     let mut new_owner = IcebergTable::open(&former.store, former.location()).await.expect("read").expect("a table");
-    let owner = Some(OwnerFencingToken::new(dir.path(), String::new()));
+    let owner = Some(OwnerFencingToken { epoch: 2, ..OwnerFencingToken::default() });
     new_owner.take_over(&CommitOptions { owner: owner.clone(), ..CommitOptions::default() }).await.expect("taken over");
     let (before, late) = (file_names(dir.path()), expire(later() + HOUR_MS));
     assert!(matches!(former.expire(&late).await, Err(TableError::OwnerMismatch { .. })));

@@ -15,7 +15,7 @@ impl IcebergTable {
     /// are skipped. If none remain, only changed properties are committed.
     ///
     /// # Errors
-    /// [`TableError::FileConflict`] if files overlap each other or the table, [`TableError::Fenced`], or a store error.
+    /// [`TableError::FileConflict`] if files overlap each other or the table, [`TableError::OwnerMismatch`], or a store error.
     /// After a transient error the commit may have succeeded; retry the call.
     pub async fn append(
         &mut self,

@@ -13,7 +13,7 @@ use crate::iceberg_table::file_index::{SnapshotDataFile, SnapshotFileIndex};
 use crate::iceberg_table::format::metadata_json::TableMetadataJson;
 use crate::iceberg_table::format::{manifests, paths, version};
 use crate::iceberg_table::handle::IcebergTable;
-use crate::iceberg_table::properties::{ISSUED_THROUGH, OWNER, PropertyChanges, WRITER_EPOCH};
+use crate::iceberg_table::properties::{ISSUED_THROUGH, OWNER, PropertyChanges};
 use crate::iceberg_table::spec::{MAX_RECENT_ENTRIES, METADATA_RETENTION_PROPERTIES};
 use crate::owner::OwnerFencingToken;
 use crate::store::{AdvisoryFileLockGuard, StoreError};
@@ -23,17 +23,13 @@ pub(crate) const MAX_ATTEMPTS: usize = 5;
 
 /// Snapshot summary key for the offset range that the snapshot added or replaced, as `start-end`.
 pub(crate) const OFFSETS_SUMMARY_KEY: &str = "streamcast.offsets";
-/// Snapshot summary key for the writer epoch of the broker that made the snapshot.
-const EPOCH_SUMMARY_KEY: &str = "streamcast.writer-epoch";
 
-/// Fencing tokens and table properties that accompany a commit.
+/// Fencing token and table properties that accompany a commit.
 #[derive(Debug, Clone, Default)]
 pub struct CommitOptions {
     /// Highest offset that the log has issued (`litelink.issued_through`). The recorded value never decreases.
     pub issued_through: Option<i64>,
-    /// Epoch of the committing broker. The commit is rejected if the table records a higher epoch.
-    pub writer_epoch: Option<u64>,
-    /// Fencing token of a restored stream. The commit is rejected if the table has a different owner.
+    /// Fencing token of the writer. The commit is rejected if the table records a later epoch.
     pub owner: Option<OwnerFencingToken>,
     /// Additional table properties to set in the same commit.
     pub properties: BTreeMap<String, String>,
@@ -129,15 +125,9 @@ impl IcebergTable {
         TableError::Contended { location: self.location.clone(), attempts: MAX_ATTEMPTS }
     }
 
-    /// Fencing check: fails if the table records a different fencing token or a higher writer epoch than `commit`.
+    /// The epoch check: fails if the table records a later epoch than that of `commit`.
     pub(crate) fn check_writer(&self, commit: &CommitOptions) -> Result<(), TableError> {
-        self.check_owner(commit.owner.as_ref())?;
-        match (self.writer_epoch(), commit.writer_epoch) {
-            (Some(found), Some(ours)) if found > ours => {
-                Err(TableError::Fenced { location: self.location.clone(), found, ours })
-            }
-            _ => Ok(()),
-        }
+        self.check_owner(commit.owner.as_ref())
     }
 
     /// Returns the Iceberg table properties that `commit` would set and that differ from their current values.
@@ -146,9 +136,6 @@ impl IcebergTable {
         if let Some(through) = commit.issued_through {
             let through = self.issued_through().map_or(through, |recorded| recorded.max(through));
             changes.insert(ISSUED_THROUGH.to_owned(), through.to_string());
-        }
-        if let Some(epoch) = commit.writer_epoch {
-            changes.insert(WRITER_EPOCH.to_owned(), epoch.to_string());
         }
         if let Some(owner) = &commit.owner {
             changes.insert(OWNER.to_owned(), json!(owner).to_string());
@@ -193,7 +180,6 @@ impl IcebergTable {
         let index = SnapshotFileIndex { files: change.files, manifests: listed };
         let mut summary = snapshot_summary(&change.added, &change.removed, &index);
         summary.insert(OFFSETS_SUMMARY_KEY.to_owned(), format!("{}-{}", change.range.0, change.range.1));
-        summary.extend(commit.writer_epoch.map(|epoch| (EPOCH_SUMMARY_KEY.to_owned(), epoch.to_string())));
         let snapshot = Snapshot::builder()
             .with_snapshot_id(draft.snapshot_id)
             .with_parent_snapshot_id(draft.parent_id)

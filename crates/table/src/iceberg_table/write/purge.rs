@@ -20,7 +20,7 @@ impl IcebergTable {
     ///
     /// # Errors
     /// [`TableError::FileConflict`] if an old file straddles the range, or the new files lie outside it or have more
-    /// rows; [`TableError::Fenced`]; or a store error.
+    /// rows; [`TableError::OwnerMismatch`]; or a store error.
     pub async fn purge(
         &mut self,
         range: Range<i64>,

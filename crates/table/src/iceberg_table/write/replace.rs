@@ -25,7 +25,7 @@ impl IcebergTable {
     ///
     /// # Errors
     /// [`TableError::FileConflict`] if an old file straddles the range or the new files do not match the old;
-    /// [`TableError::Fenced`]; or a store error.
+    /// [`TableError::OwnerMismatch`]; or a store error.
     pub async fn replace(
         &mut self,
         range: Range<i64>,
@@ -71,7 +71,7 @@ impl IcebergTable {
     /// offset may be below `floor`.
     ///
     /// # Errors
-    /// [`TableError::Fenced`] or a store error.
+    /// [`TableError::OwnerMismatch`] or a store error.
     pub async fn truncate(&mut self, floor: i64, commit: &CommitOptions) -> Result<TableCommitResult, TableError> {
         let _lock = self.lock().await?;
         for _ in 0..MAX_ATTEMPTS {

@@ -18,7 +18,7 @@ fn create_stream(root: &Path, published: &str) -> StreamMetadata {
         sort_by: None,
     };
     let mut metadata = StreamMetadata::new("t", "79c6ab49-7ea5-482d-8bb0-9eef7a4b4b14", live);
-    metadata.data_root = root.to_str().map(str::to_owned);
+    metadata.owner.get_or_insert_default().data_root = root.display().to_string();
     fs::create_dir_all(root).expect("created");
     fs::write(root.join(JOURNAL_FILE), "").expect("written");
     files::write(&root.join("t/t.metadata.json"), metadata.to_json().as_bytes()).expect("written");
@@ -45,48 +45,38 @@ fn copy_is_rejected_while_original_exists() {
         if published.starts_with("file://") {
             make_table(&published);
         }
-        let mut copies = vec![metadata.clone()];
-        if published == default_prefix_of(&original) {
-            // Older metadata lacks `data_root`; the copy is then detected by the table existing in both data roots.
-            make_table(&default_prefix_of(&copy));
-            copies.push(StreamMetadata { data_root: None, ..metadata.clone() });
-        }
-        for mut copied in copies {
-            let error = relocate(&mut copied, &copy).expect_err("refused");
-            let MetadataError::DataRootCopied { original: found, current, .. } = &error else { panic!("{error}") };
-            assert_eq!((found, current), (&original, &copy));
-        }
+        let error = relocate(&mut metadata.clone(), &copy).expect_err("refused");
+        let MetadataError::DataRootMoved { original: found, current, .. } = &error else { panic!("{error}") };
+        assert_eq!((found, current), (&original, &copy));
         assert!(!relocate(&mut metadata.clone(), &original).expect("the original goes on"));
         // Decommission the original data root.
         fs::remove_file(original.join(JOURNAL_FILE)).expect("removed");
         let mut taken = metadata.clone();
         if published == default_prefix_of(&original) {
-            assert!(
-                matches!(relocate(&mut taken, &copy), Err(MetadataError::DataRootCopied { .. })),
-                "the table is there twice"
-            );
-            fs::remove_dir_all(copy.join("t")).expect("removed");
+            relocate(&mut taken, &copy).expect_err("the table is inside the original");
+            continue;
         }
         assert!(relocate(&mut taken, &copy).expect("taken over"));
-        assert_eq!(taken.data_root.as_deref(), copy.to_str());
-        assert_eq!(taken.live_log, metadata.live_log);
+        assert_eq!((taken.writer_root(), &taken.live_log), (Some(copy.as_path()), &metadata.live_log));
     }
 }
 
 #[test]
-fn restored_stream_without_data_root_field_is_accepted() {
+fn writer_path_of_an_earlier_release_moves_into_the_token() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (other, here) = (dir.path().join("other"), dir.path().join("here"));
-    // The other data root still contains the table and serves other streams.
-    let mut metadata = create_stream(&other, &default_prefix_of(&other));
-    make_table(&default_prefix_of(&other));
-    metadata.data_root = None;
-    fs::create_dir(&here).expect("created");
-    assert!(relocate(&mut metadata, &here).expect("served"));
-    assert_eq!(
-        (metadata.data_root.as_deref(), metadata.live_log.published),
-        (here.to_str(), Some(default_prefix_of(&other)))
-    );
+    let metadata = StreamMetadata { owner: None, ..create_stream(dir.path(), "s3://bucket/t") };
+    let parse = |fields: &str| {
+        let text =
+            metadata.to_json().replacen('{', &format!(r#"{{"data_root":"/now","has_directory":true,{fields}"#), 1);
+        StreamMetadata::parse(&text).expect("valid")
+    };
+    let restorer = |at| parse(&format!(r#""owner":{{"id":"x","at":"{at}","host":"h","data_root":"/then"}},"#));
+    let owners = [parse(""), restorer("2026-01-01"), restorer("2026-01-02")].map(|upgraded| {
+        assert_eq!((upgraded.writer_root(), upgraded.others.len()), (Some(Path::new("/now")), 0));
+        upgraded.owner.expect("a token")
+    });
+    assert!(owners[2].supersedes(&owners[1]) && owners[1].supersedes(&owners[0]));
+    assert_eq!(owners.map(|owner| owner.is_successor()), [false, true, true]);
 }
 
 #[test]
@@ -104,7 +94,7 @@ fn another_data_root_at_the_old_path_keeps_its_tables() {
             && !other.is_in_other_data_root(&default_prefix_of(&old), &old)
     );
     let error = relocate(&mut metadata, &new).expect_err("refused");
-    assert!(matches!(error, MetadataError::DataRootCopied { .. }), "{error}");
+    assert!(matches!(error, MetadataError::DataRootMoved { .. }), "{error}");
 }
 
 #[test]
@@ -121,12 +111,12 @@ fn restored_tables_keep_their_location() {
     let copy = dir.path().join("copy");
     fs::create_dir(&copy).expect("created");
     let result = relocate(&mut metadata.clone(), &copy);
-    assert!(matches!(result, Err(MetadataError::DataRootCopied { original, .. }) if original == here));
+    assert!(matches!(result, Err(MetadataError::DataRootMoved { original, .. }) if original == here));
     // The restored data root can move without changing the table location.
     fs::remove_dir_all(&here).expect("gone");
     let mut moved = metadata.clone();
     assert!(relocate(&mut moved, &copy).expect("moved"));
-    assert_eq!((moved.data_root.as_deref(), &moved.live_log), (copy.to_str(), &metadata.live_log));
+    assert_eq!((moved.writer_root(), &moved.live_log), (Some(copy.as_path()), &metadata.live_log));
 }
 
 #[test]

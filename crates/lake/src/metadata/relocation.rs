@@ -1,20 +1,20 @@
-//! Decides which data root may write a stream, using the `data_root` path in its metadata.
+//! Locations of a stream's tables relative to data roots, and their update after a data root was moved.
 //!
-//! A moved data root keeps its streams. A copied data root would assign the same offsets to different rows, so it must
-//! not write the original's tables.
+//! Tables reference their files by absolute path, so those in the default location cannot move with their data root.
 
 use std::path::{Path, PathBuf};
 
-use streamcast_journal::{JOURNAL_FILE, may_be_stale_copy};
+use streamcast_journal::JOURNAL_FILE;
 use streamcast_proto::{JournalStreamMetadata, TRASH_DIRECTORY};
 use streamcast_sys::may_exist;
-use streamcast_table::{ObjectStoreClient, check_mounted, is_same_directory};
+use streamcast_table::{ObjectStoreClient, check_mounted, is_same_directory, local_uri};
 
 use crate::metadata::error::MetadataError;
 use crate::metadata::init::{default_table_prefix, validated_default_prefix};
-use crate::metadata::model::{FinishedLogMetadata, StreamMetadata, log_number};
+use crate::metadata::model::{StreamMetadata, log_number};
 use crate::metadata::store::{MetadataStore, MetadataVersion};
 use crate::metadata::uri::file_uri_to_path;
+use crate::ownership::root_identity;
 
 /// Path of an Iceberg table's version hint. Its presence shows that the table exists.
 pub(crate) const TABLE_VERSION_HINT: &str = "metadata/version-hint.text";
@@ -24,16 +24,14 @@ impl MetadataStore {
     /// metadata copy is not accessed; it is updated once the stream is served.
     ///
     /// # Errors
-    /// [`MetadataError::DataRootCopied`] if the original data root still exists, [`MetadataError::DataRootMoved`] if
-    /// tables were moved with it, or an I/O error.
+    /// [`MetadataError::DataRootMoved`], or an I/O error.
     pub(crate) async fn relocate(
         &self,
         root: &Path,
-        record: &JournalStreamMetadata,
         current: MetadataVersion,
     ) -> Result<MetadataVersion, MetadataError> {
         let mut metadata = current.metadata.clone();
-        if !relocate_if_verifiable(&mut metadata, root, record)? {
+        if !relocate(&mut metadata, root)? {
             return Ok(current);
         }
         let manifest = self.carry_over_manifest(&current).await?;
@@ -45,7 +43,32 @@ impl StreamMetadata {
     /// Whether the metadata names `root` as the stream's writer. The writer may have taken over tables inside another
     /// data root.
     fn is_written_by(&self, root: &Path) -> bool {
-        self.data_root.as_ref().is_some_and(|writer| is_same_directory(Path::new(writer), root))
+        self.writer_root().is_some_and(|writer| is_same_directory(writer, root))
+    }
+
+    /// Returns the path of the data root that writes the stream.
+    pub(crate) fn writer_root(&self) -> Option<&Path> {
+        self.owner.as_ref().filter(|owner| !owner.data_root.is_empty()).map(|owner| Path::new(&owner.data_root))
+    }
+
+    /// Returns the URI of the directory that holds the stream's ownership record: `<prefix>/<stream>`, or the stream's
+    /// directory in the data root that contains its tables.
+    pub(crate) fn ownership_prefix(&self) -> String {
+        let published = self.live_log.published.as_deref().unwrap_or_default();
+        let in_root = data_root_of(published, &self.stream).map(|root| local_uri(&root.join(&self.stream)));
+        in_root.unwrap_or_else(|| published.to_owned())
+    }
+
+    /// Whether the ownership record is outside the stream's directory in the data root `root`.
+    pub(crate) fn has_external_record(&self, root: &Path) -> bool {
+        !is_inside(&self.ownership_prefix(), root, &self.stream)
+    }
+
+    /// Whether the stream keeps a metadata copy next to its tables, which is the case if they are in a bucket or in a
+    /// configured directory outside its directory in the data root `root`.
+    #[must_use]
+    pub fn has_copy(&self, root: &Path) -> bool {
+        self.bucket_prefix().is_some() || self.external_directory().is_some() && self.has_external_record(root)
     }
 
     /// Makes `store` report an unmounted volume, instead of a missing Iceberg table, when the directory that contains
@@ -56,7 +79,7 @@ impl StreamMetadata {
         let root = || data_root_of(self.live_log.published.as_deref()?, &self.stream);
         if let Some(stream_dir) = root().and_then(|root| self.former_stream_dir(&root)) {
             store.require_nonempty_directory(stream_dir);
-        } else if let Some(directory) = self.required_directory().or_else(root) {
+        } else if let Some(directory) = self.external_directory().or_else(root) {
             store.require_directory(directory);
         }
     }
@@ -68,11 +91,7 @@ impl StreamMetadata {
         // A missing stream directory means that the stream was deleted only if the data root's trash directory exists;
         // otherwise the volume may be unmounted. A journal file would prove nothing, because any startup creates one.
         let is_deleted = || stream_dir.symlink_metadata().is_err() && root.join(TRASH_DIRECTORY).is_dir();
-        (self.owner.is_some() && !self.is_written_by(root) && !is_deleted()).then_some(stream_dir)
-    }
-
-    fn required_directory(&self) -> Option<PathBuf> {
-        self.external_directory().filter(|_| self.has_directory)
+        (self.writer_root().is_some() && !self.is_written_by(root) && !is_deleted()).then_some(stream_dir)
     }
 
     /// Returns the configured local table directory, or `None` for a bucket or the default location in a data root. It
@@ -130,80 +149,42 @@ impl StreamMetadata {
     }
 }
 
-/// Records a move of the data root in the stream metadata like [`relocate`], unless `root` may be a copy and the table
-/// volume is unmounted. The original data root may still exist on that volume, so the move cannot be confirmed, and
-/// maintenance later rejects the stream.
-pub(crate) fn relocate_if_verifiable(
-    metadata: &mut StreamMetadata,
-    root: &Path,
-    record: &JournalStreamMetadata,
-) -> Result<bool, MetadataError> {
-    let is_unmounted = || metadata.required_directory().is_some_and(|directory| check_mounted(&directory).is_err());
-    if !metadata.is_written_by(root) && is_unmounted() && may_be_stale_copy(root, record) {
-        return relocate(&mut metadata.clone(), root).map(|_| false);
-    }
-    relocate(metadata, root)
-}
-
-/// Updates the metadata to name `root` as the stream's writer. Returns whether the metadata changed.
+/// Updates the paths in the metadata after the data root was moved or copied to `root`. Returns whether it changed.
 ///
 /// # Errors
-/// [`MetadataError::DataRootCopied`] if the original data root still exists, or [`MetadataError::DataRootMoved`] if
-/// tables were moved with it.
-fn relocate(metadata: &mut StreamMetadata, root: &Path) -> Result<bool, MetadataError> {
-    if metadata.is_written_by(root) {
-        return Ok(false);
-    }
-    let writer = metadata.data_root.as_ref().map(PathBuf::from);
-    let stream = metadata.stream.clone();
-    let copied = |original: &Path| MetadataError::DataRootCopied {
-        stream: stream.clone(),
-        original: original.to_owned(),
-        current: root.to_owned(),
-    };
-    if let Some(writer) = writer.as_deref().filter(|writer| data_root_has_stream(writer, metadata)) {
-        return Err(copied(writer));
-    }
-    let foreign_root =
-        |published: &str| data_root_of(published, &stream).filter(|other| !is_same_directory(other, root));
-    // A table in another data root does not indicate a copy or a move if this data root took the table over by
-    // restoring the stream. Such tables stay where they are, and their volume may be unmounted.
-    let is_taken_over = |other: &Path| writer.as_deref().is_some_and(|writer| !is_same_directory(writer, other));
-    let mut changed = writer.is_some();
-    for (published, log) in metadata.tables() {
-        let Some(other) = foreign_root(published) else { continue };
-        changed = true;
-        let is_duplicated = has_table(&default_table_prefix(root, &stream, log)?, log);
-        // Older stream metadata does not record which data root writes the stream. In that case, distinguish a copied
-        // data root from a restored one by the table: only a copy has its own duplicate of it.
-        let is_restored =
-            is_taken_over(&other) || writer.is_none() && data_root_has_stream(&other, metadata) && !is_duplicated;
-        // Reject a table that exists in two data roots even if the other root's journal is gone: erasures and retention
-        // would reach only one of the two tables.
-        if has_table(published, log) && (is_duplicated || other.join(JOURNAL_FILE).exists()) && !is_restored {
-            return Err(copied(&other));
-        }
-    }
-    let live = &metadata.live_log;
-    let recorded = live.published.as_deref().unwrap_or_default();
-    if let Some(other) = foreign_root(recorded)
-        && !(metadata.owner.is_some() && is_taken_over(&other))
-        && !has_table(recorded, &live.name)
+/// [`MetadataError::DataRootMoved`] if the original still has the stream or contained one of its tables.
+pub(crate) fn relocate(metadata: &mut StreamMetadata, root: &Path) -> Result<bool, MetadataError> {
+    let (stream, live) = (&metadata.stream, &metadata.live_log);
+    let table_root = |published: &str| data_root_of(published, stream);
+    let live_root = live.published.as_deref().and_then(table_root);
+    let writer = metadata.writer_root().map(Path::to_owned).or_else(|| live_root.clone());
+    let Some(writer) = writer.filter(|writer| !is_same_directory(writer, root)) else { return Ok(false) };
+    let was_inside = |other: &PathBuf| *other == writer || is_same_directory(other, &writer);
+    let mut is_bound = data_root_has_stream(&writer, metadata);
+    for (published, log) in metadata.tables().filter(|(prefix, _)| table_root(prefix).as_ref().is_some_and(was_inside))
     {
-        let default = default_table_prefix(root, &stream, &live.name)?;
-        let gone =
-            |log: &FinishedLogMetadata| log.published.as_deref().is_none_or(|prefix| !has_table(prefix, &log.name));
-        let may_have_moved =
-            file_uri_to_path(&default).is_none_or(|path| may_exist(&path.join(&live.name).join(TABLE_VERSION_HINT)));
-        if may_have_moved || metadata.sealed_logs.iter().any(gone) {
-            return Err(MetadataError::DataRootMoved { stream, original: other, current: root.to_owned() });
-        }
-        metadata.live_log.published = Some(validated_default_prefix(root, &stream, &live.name)?);
+        let here = file_uri_to_path(&default_table_prefix(root, stream, log)?);
+        let has_moved = here.is_none_or(|path| may_exist(&path.join(log).join(TABLE_VERSION_HINT)));
+        is_bound |= has_moved || has_table(published, log) || metadata.sealed_logs.iter().any(|it| it.name == log);
     }
-    if changed {
-        metadata.data_root = root.to_str().map(str::to_owned);
+    if is_bound {
+        return Err(MetadataError::DataRootMoved {
+            stream: stream.clone(),
+            original: writer,
+            current: root.to_owned(),
+        });
     }
-    Ok(changed)
+    let moves_tables = live_root.as_ref().is_some_and(was_inside);
+    if moves_tables {
+        metadata.live_log.published = Some(validated_default_prefix(root, stream, &live.name)?);
+    }
+    let owner = metadata.owner.get_or_insert_default();
+    // A copy keeps the original's path until it has its own epoch, in case the original is on an unmounted volume.
+    let is_updated = moves_tables || owner.holder.is_empty() || owner.holder == root_identity(root)?;
+    if is_updated {
+        owner.data_root = root.display().to_string();
+    }
+    Ok(is_updated)
 }
 
 /// Refuses to create tables under an empty `prefix` while other streams expect theirs there, which means its volume is
@@ -216,7 +197,7 @@ pub(crate) fn check_sibling_directories(root: &Path, prefix: &Path) -> Result<()
     // Skip streams with unreadable metadata; that error is reported when those streams are opened.
     let streams = entries(root)
         .filter_map(|stream_dir| MetadataStore::read_local(root, stream_dir.file_name().to_str()?).ok()?);
-    let required = streams.filter_map(|current| current.metadata.required_directory());
+    let required = streams.filter_map(|current| current.metadata.external_directory());
     Ok(required.filter(|other| other.parent() == Some(prefix)).try_for_each(|other| check_mounted(&other))?)
 }
 

@@ -3,26 +3,22 @@
 
 use std::path::Path;
 
-use super::directory_claim::{claimant_copy_dir, metadata_copy_dir};
+use streamcast_table::OwnerFencingToken;
+
 use super::relocation::has_table;
 use crate::metadata::error::MetadataError;
 use crate::metadata::files;
-use crate::metadata::location::check_owner;
+use crate::metadata::location::check_may_replace;
 use crate::metadata::model::StreamMetadata;
 use crate::metadata::retention_policy::RetentionPolicy;
 use crate::metadata::store::{MetadataStore, MetadataVersion};
+use crate::ownership::store::owner_copy_dir;
 
 /// Result of comparing a data root's stream metadata with the copy next to the tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MetadataStaleness {
     /// The metadata copy next to the tables shows no change that the data root lacks.
     UpToDate,
-    /// The data root is an outdated backup: the metadata copy next to the tables shows that its live log was since
-    /// migrated or retired.
-    LogEnded,
-    /// The data root is an outdated backup: the metadata copy next to the tables records an erasure at this offset,
-    /// which the data root has not assigned yet.
-    UnknownErasure(i64),
     /// The metadata copy next to the tables has a newer retention policy.
     RetentionChanged(RetentionPolicy),
 }
@@ -40,89 +36,42 @@ impl MetadataStore {
         }
     }
 
-    pub(crate) async fn read_local_copy(
-        &self,
-        metadata: &StreamMetadata,
-    ) -> Result<Option<MetadataVersion>, MetadataError> {
+    async fn read_local_copy(&self, metadata: &StreamMetadata) -> Result<Option<MetadataVersion>, MetadataError> {
         let Some(directory) = metadata.external_directory() else { return Ok(None) };
         ignore_corrupt_metadata(
-            self.location_in_dir(&metadata_copy_dir(&directory, &metadata.stream_id))?
+            self.location_in_dir(&files::metadata_copy_dir(&directory, &metadata.stream_id))?
                 .current_or_plain(&self.stream)
                 .await,
         )
     }
 
-    /// Reads the metadata copy of the stream that has claimed `directory`.
+    /// Reads the metadata copy of the stream that owns the table directory `directory`.
     ///
     /// # Errors
     /// Fails if a file is unreadable or corrupt.
-    pub(crate) async fn read_claimant_copy(&self, directory: &Path) -> Result<Option<MetadataVersion>, MetadataError> {
-        let Some(copy) = claimant_copy_dir(directory)? else { return Ok(None) };
+    pub(crate) async fn read_owner_copy(&self, directory: &Path) -> Result<Option<MetadataVersion>, MetadataError> {
+        let Some(copy) = owner_copy_dir(directory)? else { return Ok(None) };
         self.location_in_dir(&copy)?.current(&self.stream).await
     }
 
-    /// Checks that the table location still belongs to this stream and data root, using the metadata copy and, for a
-    /// local directory, its `.claim` file.
-    ///
-    /// The Iceberg table is not consulted: a new owner may not have created one for this log, or may have deleted the
-    /// stream.
-    ///
-    /// # Errors
-    /// [`MetadataError::Fenced`], [`MetadataError::StreamReplaced`], [`MetadataError::DeletedByNewOwner`], or an object
-    /// store error.
-    pub(crate) async fn check_location_owner(&self, ours: &StreamMetadata) -> Result<(), MetadataError> {
-        match self.own_copy(ours).await {
-            Ok(Some(copy)) => check_owner(&copy.metadata, ours),
-            Ok(None) | Err(MetadataError::Io { .. }) => Ok(()),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Reads this stream's metadata copy. Returns `None` if the copy is missing or corrupt.
-    async fn own_copy(&self, ours: &StreamMetadata) -> Result<Option<MetadataVersion>, MetadataError> {
-        let replaced = || MetadataError::StreamReplaced { location: ours.live_log.table() };
-        // Ignore an unreadable `.claim` file: the UUID in the metadata copy can still show that another stream now uses
-        // the table directory.
-        if matches!(ours.is_claimed_by_other(&self.root), Ok(true)) {
-            return Err(replaced());
-        }
-        match self.read_copy(ours).await {
-            Ok(Some(copy)) if copy.metadata.stream_id != ours.stream_id => Err(replaced()),
-            // An unversioned metadata file alone does not prove ownership: this data root may have written it late,
-            // after a new owner deleted the stream. Check for a deletion tombstone.
-            Ok(Some(copy)) if copy.version.is_none() => self.check_not_deleted(ours).await.map(|()| Some(copy)),
-            Ok(Some(copy)) => Ok(Some(copy)),
-            Err(
-                error @ (MetadataError::Store(_) | MetadataError::Io { .. } | MetadataError::UnsupportedFormat { .. }),
-            ) => Err(error),
-            _ if ours.has_copy(&self.root) => self.check_not_deleted(ours).await.map(|()| None),
-            _ => Ok(None),
-        }
-    }
-
     /// Checks whether the data root's stream metadata is older than the copy next to the tables. `end` is the next
-    /// offset the data root will assign. A corrupt copy or a newer owner is not reported here; the next metadata write
-    /// detects both.
+    /// offset the data root will assign. A corrupt copy is not reported here; the next metadata write detects it.
     ///
     /// # Errors
-    /// [`MetadataError::StreamReplaced`], [`MetadataError::DeletedByNewOwner`], or a read error.
+    /// [`MetadataError::Stale`], [`MetadataError::Fenced`], or a read error.
     pub(crate) async fn staleness(&self, ours: &MetadataVersion, end: i64) -> Result<MetadataStaleness, MetadataError> {
-        let Some(copy) = self.own_copy(&ours.metadata).await? else { return Ok(MetadataStaleness::UpToDate) };
-        let (local_metadata, other) = (&ours.metadata, &copy.metadata);
-        Ok(if check_owner(other, local_metadata).is_err() {
-            MetadataStaleness::UpToDate
-        } else if local_metadata.live_log_ended_in(other) {
-            MetadataStaleness::LogEnded
-        } else if let Some(last) = ignore_corrupt_metadata(self.read_holes(&copy).await)?
-            .and_then(|holes| holes.end())
-            .filter(|last| *last > end)
-        {
-            MetadataStaleness::UnknownErasure(last - 1)
-        } else if other.retention != local_metadata.retention && self.is_copy_newer(&copy, ours).await? {
-            MetadataStaleness::RetentionChanged(other.retention)
-        } else {
-            MetadataStaleness::UpToDate
-        })
+        let Some(copy) = ignore_corrupt_metadata(self.read_copy(&ours.metadata).await)? else {
+            return Ok(MetadataStaleness::UpToDate);
+        };
+        check_may_replace(Some(&copy), &ours.metadata)?;
+        let holes = ignore_corrupt_metadata(self.read_holes(&copy).await)?;
+        if let Some(last) = holes.and_then(|holes| holes.end()).filter(|last| *last > end) {
+            let evidence = format!("holes.json has offsets up to {}, but the next here is {end}", last - 1);
+            return Err(MetadataError::Stale { stream: self.stream.clone(), evidence });
+        }
+        let retention = copy.metadata.retention;
+        let is_changed = retention != ours.metadata.retention && self.is_copy_newer(&copy, ours).await?;
+        Ok(if is_changed { MetadataStaleness::RetentionChanged(retention) } else { MetadataStaleness::UpToDate })
     }
 
     /// Whether the data root contains a metadata version in which the live `log` has a successor. Used for streams
@@ -174,12 +123,12 @@ impl MetadataStore {
         if local_metadata.live_log_ended_in(other) || other.live_log_ended_in(local_metadata) {
             return Ok(local_metadata.live_log_ended_in(other));
         }
-        // If the two metadata versions have different owners, compare the owners' restore times instead of version
-        // numbers: two restores can continue from the same number, and older releases restarted at 1.
-        if other.owner != local_metadata.owner {
-            return Ok(
-                other.owner.as_ref().map(|owner| &owner.at) >= local_metadata.owner.as_ref().map(|owner| &owner.at)
-            );
+        // Two epochs can continue from the same version number, so compare the epochs first.
+        let (ours, theirs) = (local_metadata.owner.as_ref(), other.owner.as_ref());
+        match (OwnerFencingToken::permits_write(theirs, ours), OwnerFencingToken::permits_write(ours, theirs)) {
+            (false, _) => return Ok(true),
+            (_, false) => return Ok(false),
+            _ => {}
         }
         let Some(version) = self.version_of(copy).await? else { return Ok(false) };
         // Compare metadata versions by file name, not by number, because the data root has versions that are never
@@ -198,6 +147,14 @@ impl MetadataStore {
         let location = self.location_at_prefix(current.directory())?;
         let versions = location.list_files().await?.into_iter().filter(|name| files::version_number(name).is_some());
         Ok(versions.max_by_key(|name| files::version_number(name)))
+    }
+}
+
+impl StreamMetadata {
+    /// Returns the error for a data root in which this metadata's live log has ended without its knowledge.
+    pub(crate) fn log_ended(&self) -> MetadataError {
+        let evidence = format!("log {:?} was already migrated, retired or deleted", self.live_log.name);
+        MetadataError::Stale { stream: self.stream.clone(), evidence }
     }
 }
 
