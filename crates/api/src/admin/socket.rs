@@ -4,10 +4,9 @@
 //! connect, and both can already change every file in the data root.
 
 use std::convert::Infallible;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,7 +16,9 @@ use axum::body::Body;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use streamcast_sys::ignore_not_found;
+use rustix::fs::Mode;
+use socket2::{Domain, SockAddr, Socket, Type};
+use streamcast_sys::{chown_to_parent_owner, ignore_not_found};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -28,6 +29,9 @@ pub const ADMIN_SOCKET_FILE: &str = ".admin.sock";
 
 /// Maximum number of open connections. Further clients wait in the listen queue.
 const MAX_CONNECTIONS: usize = 64;
+
+/// Length of the listen queue.
+const LISTEN_BACKLOG: i32 = 1_024;
 
 /// Time that a connection may stay open without sending a request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -69,9 +73,13 @@ impl AdminSocketPath {
     /// If the file system is full or does not support sockets.
     pub fn bind(&self) -> io::Result<UnixListener> {
         self.remove()?;
-        let listener = UnixListener::bind(&self.path)?;
-        fs::set_permissions(&self.path, Permissions::from_mode(0o600))?;
-        Ok(listener)
+        let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+        // Linux creates the file with the mode of the unbound socket, so it is never accessible to other users.
+        rustix::fs::fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
+        socket.bind(&SockAddr::unix(&self.path)?)?;
+        chown_to_parent_owner(&self.path);
+        socket.listen(LISTEN_BACKLOG)?;
+        Ok(OwnedFd::from(socket).into())
     }
 
     /// Removes the socket file, if there is one. The caller holds the data root's lock.
@@ -100,11 +108,7 @@ pub(crate) async fn serve_socket(
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        // The file mode alone is not enough, because it is set only after the socket starts to listen.
         let Ok(uid) = socket.peer_cred().map(|peer| peer.uid()) else { continue };
-        if uid != 0 && uid != rustix::process::geteuid().as_raw() {
-            continue;
-        }
         let endpoint = Arc::clone(&endpoint);
         connections.spawn(async move {
             let (endpoint, principal) = (&endpoint, &format!("uid:{uid}"));
