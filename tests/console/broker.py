@@ -58,6 +58,9 @@ class Broker:
         with urllib.request.urlopen(request, timeout=60) as answer:
             return json.loads(answer.read())
 
+    def admin(self, operation: str, **members) -> dict:
+        return self.call("POST", f"/v1/admin/{operation}", members, {"Content-Type": "application/json"})
+
     def insert(self, stream: str, entries: list) -> dict:
         return self.call("POST", f"/v1/streams/{stream}/entries", {"entries": entries})
 

@@ -10,6 +10,9 @@ from pathlib import Path
 
 from playwright.sync_api import expect, sync_playwright
 
+from console.broker import Broker
+from support.settings import BINARY
+
 #: A directory in which the tests save screenshots.
 SCREENSHOTS = Path(os.environ["CONSOLE_SCREENSHOTS"]) if "CONSOLE_SCREENSHOTS" in os.environ else None
 CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium-headless-shell") or shutil.which("chromium")
@@ -18,6 +21,7 @@ FLAGS = [
     "--disable-component-update", "--disable-sync", "--disable-dev-shm-usage",
 ]
 WAIT_MS = 60_000
+expect.set_options(timeout=WAIT_MS)
 # Returns [WCAG contrast ratio, text, foreground, background] for every visible element that has its own text.
 CONTRASTS = """() => {
   const parse = (text) => {
@@ -92,11 +96,11 @@ class Page(unittest.TestCase):
         cls.addClassCleanup(cls.browser.close)
 
     @contextmanager
-    def page(self, *, width=1440, height=900, scheme="light", strict=True, prepare=None, stopping=None, **context):
-        """Opens the console and waits until it is live.
+    def page(self, route="/", *, width=1440, height=900, scheme="light", strict=True, prepare=None, allowed=(), **context):
+        """Opens the console at `route` and waits until it is live.
 
-        With `strict`, any browser console message or cross-origin request fails the test. 404 and 503 responses for the stream
-        `stopping` are allowed, because the page only learns from the next sample that it is gone. `prepare` runs before navigation.
+        With `strict`, any browser console message or cross-origin request fails the test, except for HTTP responses with one of the
+        statuses in `allowed`. `prepare` runs before navigation.
         """
         messages, requests = [], []
         context = self.browser.new_context(viewport={"width": width, "height": height}, color_scheme=scheme, **context)
@@ -108,14 +112,48 @@ class Page(unittest.TestCase):
             page.on("request", lambda request: requests.append(request.url))
             if prepare:
                 prepare(page)
-            page.goto(f"http://{self.address}/")
+            page.goto(f"http://{self.address}/#{route}")
             expect(page.locator("#connection")).to_have_text("live", timeout=WAIT_MS)
             yield page
         finally:
             context.close()
         if strict:
-            self.assertEqual([line for line in messages if not (stopping and re.search(rf" (404|503) .* at \S+/v1/streams/{stopping}\b", line))], [])
+            self.assertEqual([line for line in messages if not any(f"status of {status}" in line for status in allowed)], [])
             self.assertEqual([url for url in requests if not url.startswith((f"http://{self.address}/", "data:"))], [])
+
+    def start_broker(self, config: str) -> Broker:
+        """Starts a separate broker and points this test's pages at it."""
+        broker = Broker(BINARY, config)
+        self.addCleanup(broker.folder.cleanup)
+        broker.start()
+        self.addCleanup(broker.kill)
+        self.address = broker.address
+        return broker
+
+    def go(self, page, route):
+        """Changes the route without reloading, and waits until the page has handled the change."""
+        page.evaluate("""(route) => new Promise((done) => {
+          addEventListener("hashchange", () => done(), { once: true });
+          if (location.hash === `#${route}`) done();
+          location.hash = route;
+        })""", route)
+
+    def open_tab(self, page, label):
+        page.locator("#stream-tabs").get_by_role("link", name=label).click()
+
+    def detail(self, page, term):
+        """Locates the value of `term` in the visible description lists."""
+        return page.locator(f'dt:text-is("{term}") + dd:visible')
+
+    def confirm(self, page):
+        """Accepts the confirmation dialog and waits for its action to succeed."""
+        page.locator("#confirm-button").click()
+        expect(page.locator("#confirm")).to_be_hidden()
+
+    def assert_readable(self, page):
+        """Checks the text contrast, and that nothing makes the page scroll sideways."""
+        self.assertEqual([entry for entry in page.evaluate(CONTRASTS) if entry[0] < 4.5], [], page.url)
+        self.assertLessEqual(page.evaluate("document.documentElement.scrollWidth"), page.viewport_size["width"], page.url)
 
     def rows(self, page, minimum=1):
         """Waits for at least `minimum` rows in the tail and returns them as {column: text}, newest first."""

@@ -22,10 +22,12 @@ def take(binary, chromium, flags, folder):
     demo = Demo(binary)
     demo.start()
     try:
-        time.sleep(WARM_UP_S)
         with sync_playwright() as driver, driver.chromium.launch(executable_path=chromium, args=flags) as browser:
+            # A live tail gives the charts a subscriber.
+            browser.new_page().goto(f"http://{demo.address}/#/streams/trades/tail")
+            time.sleep(WARM_UP_S)
             for scheme in ("light", "dark"):
-                with browser.new_context(viewport={"width": 1440, "height": 1000}, color_scheme=scheme) as context:
+                with browser.new_context(viewport={"width": 1440, "height": 900}, color_scheme=scheme) as context:
                     page = context.new_page()
                     page.goto(f"http://{demo.address}/")
                     expect(page.locator("#connection")).to_have_text("live", timeout=15_000)

@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from playwright.sync_api import expect
 
 from console.broker import Broker
-from console.browser import CONTRASTS, WAIT_MS, Page
+from console.browser import WAIT_MS, Page
 from support.settings import BINARY
 
 CONFIG = """
@@ -91,7 +91,7 @@ class Access(Page):
                 self.assertLess(time.monotonic(), deadline, "the key file was not reloaded")
                 time.sleep(0.5)
 
-    def open_sign_in(self, **context):
+    def open_sign_in(self, route="/", **context):
         """Opens the sign-in form, recording console messages and requested URLs."""
         context = self.browser.new_context(viewport={"width": 1440, "height": 900}, **context)
         self.addCleanup(context.close)
@@ -102,7 +102,7 @@ class Access(Page):
         page.on("pageerror", lambda error: page.messages.append(f"error: {error}"))
         page.on("request", lambda request: page.requests.append(request.url))
         page.on("websocket", lambda socket: page.requests.append(socket.url))
-        page.goto(f"http://{self.address}/")
+        page.goto(f"http://{self.address}/#{route}")
         expect(page.locator("#signin")).to_be_visible()
         expect(page.locator("#signin-name")).to_be_focused()
         return page
@@ -138,16 +138,15 @@ class Access(Page):
                 self.assertEqual(page.evaluate(subscribe, [self.address, self.key]), expected)
 
     def test_password_sign_in_keeps_credentials_in_memory_only(self):
-        page = self.open_sign_in()
+        page = self.open_sign_in("/streams/trades/tail")
         self.sign_in(page, "ops", PASSWORD)
         expect(page.locator("#connection")).to_have_text("live")
         expect(page.locator("#account-name")).to_have_text("ops")
-        expect(page.locator("#control-body")).to_be_visible()
-        page.locator("#streams-table").get_by_role("button", name="trades", exact=True).click()
         self.write_row(page, '{"id": 7}')
         page.locator("#publish-button").click()
         expect(page.locator("#publish-replies li").first).to_contain_text("stored at offset")
         self.rows(page)
+        page.locator("#menu").get_by_role("link", name="Access").click()
         expect(page.locator("#principals-table tbody tr")).to_have_count(2)
         expect(page.locator("#keys-table tbody")).to_contain_text("reader")
         text = page.locator("body").inner_text()
@@ -167,44 +166,71 @@ class Access(Page):
         page = self.open_sign_in(color_scheme="dark", reduced_motion="reduce")
         self.sign_in(page, "", self.key)
         expect(page.locator("#connection")).to_have_text("live")
-        page.locator("#streams-table").get_by_role("button", name="trades", exact=True).click()
+        self.go(page, "/streams/trades/tail")
         expect(page.locator("#tail-status")).to_contain_text("Subscribed")
-        expect(page.locator("#publish-status")).to_have_text("Publishing requires data.publish on trades.")
-        expect(page.locator("#publish-button")).to_be_disabled()
-        expect(page.locator("#retain-status")).to_have_text("Changing retention requires control.mutate on trades.")
-        expect(page.locator("#retain-button")).to_be_disabled()
-        expect(page.locator("#control-aside")).to_contain_text("requires control.read")
-        expect(page.locator("#access-aside")).to_contain_text("requires control.read on *")
-        page.locator("#streams-table").get_by_role("button", name="secret", exact=True).click()
-        expect(page.locator("#tail-status")).to_contain_text("requires data.read on secret")
-        expect(page.locator("#browse-table")).to_contain_text("requires data.read on secret")
-        page.wait_for_timeout(1_000)
-        self.assertEqual([entry for entry in page.evaluate(CONTRASTS) if entry[0] < 4.5], [])
-        self.screenshot(page, "access-dark")
+        for route, selector, reason, button in [
+            ("/streams/trades/tail", "#publish-status", "Publishing requires data.publish on trades.", "#publish-button"),
+            ("/streams/trades/settings", "#retain-status", "Changing retention requires control.mutate on trades.", "#retain-button"),
+            ("/streams/trades/settings", "#migrate-status", "Migrating requires control.migrate on trades.", "#migrate-button"),
+            ("/streams/trades/settings", "#delete-status", "Deleting requires control.mutate on trades.", "#delete-button"),
+            ("/streams/trades", "#logs-table", "requires control.read on trades", None),
+            ("/streams/secret/tail", "#tail-status", "requires data.read on secret", None),
+            ("/streams/secret/history", "#browse-table", "requires data.read on secret", None),
+            ("/streams", "#streams-notice", "The full list requires control.read", None),
+            ("/create", "#create-status", "Creating a stream requires control.mutate", "#create-button"),
+            ("/connections", "#view-connections", "Listing connections requires control.read", None),
+            ("/access", "#access-notice", "requires control.read on *", None),
+        ]:
+            self.go(page, route)
+            expect(page.locator(selector)).to_contain_text(reason)
+            expect(page.locator(selector)).to_be_visible()
+            if button:
+                expect(page.locator(button)).to_be_disabled()
+            self.assert_readable(page)
         self.assert_no_console_messages(page)
+
+    def test_grants_on_a_prefix_allow_managing_only_those_streams(self):
+        key = self.new_key("team", "--grant", "control.*=team.*", "--grant", "control.read=trades")
+        self.wait_for_key(key)
+        page = self.open_sign_in("/create")
+        self.sign_in(page, "", key)
+        page.locator("#create-name").fill("other")
+        expect(page.locator("#create-status")).to_have_text("Creating a stream requires control.mutate on other.")
+        page.locator("#create-name").fill("team.a")
+        page.locator("#create-button").click()
+        expect(page.locator("#logs-table")).to_contain_text("file://")
+        self.go(page, "/streams")
+        expect(page.locator("#streams-table a")).to_have_text(["team.a", "trades"])
+        self.go(page, "/streams/team.a/settings")
+        page.locator("#delete-button").click()
+        page.locator("#confirm-input").fill("team.a")
+        self.confirm(page)
+        expect(page.locator("#streams-table a")).to_have_text(["trades"])
+        self.assert_no_console_messages(page, allowed=["Failed to load resource: the server responded with a status of 404"])
 
     def test_user_without_metrics_access_sees_readable_streams(self):
         page = self.open_sign_in()
         self.sign_in(page, "desk", PASSWORD)
         expect(page.locator("#no-metrics")).to_be_visible()
         expect(page.locator("#charts")).to_be_hidden()
-        expect(page.locator("#tail-stream option")).to_have_text(["trades"])
-        expect(page.locator("#tail-status")).to_contain_text("Subscribed")
-        expect(page.locator("#browse-stream")).to_have_text("trades")
-        self.assert_no_console_messages(page)
-        page = self.open_sign_in()
+        page.locator("#no-metrics a").click()
+        expect(page.locator("#streams-table a")).to_have_text(["trades"])
+        page.locator("#streams-table a").click()
+        expect(page.locator("#columns-table")).to_contain_text("int64")
+        expect(self.detail(page, "Retention")).to_have_text("forever")
         # Mock a full first page of the listing, because creating 1,000 streams is slow.
-        first = {"streams": [{"name": f"s{number:03}", "endOffset": 1} for number in range(1_000)], "next": "s999"}
+        first = {"streams": [{"name": f"s{number:03}", "state": "active", "endOffset": 1} for number in range(1_000)], "next": "s999"}
         page.route(re.compile(r"/v1/streams\?limit=1000$"), lambda route: route.fulfill(json=first))
-        self.sign_in(page, "desk", PASSWORD)
-        expect(page.locator("#tail-stream option").last).to_have_text("trades")
+        self.go(page, "/streams?page=21")
+        expect(page.locator("#streams-count")).to_have_text("1,001 to 1,001 of 1,001 streams")
+        expect(page.locator("#streams-table a")).to_have_text(["trades"])
         self.assert_no_console_messages(page)
 
     def test_user_without_metrics_access_sees_latest_rows_after_an_erasure(self):
         ops = {"Authorization": "Basic " + base64.b64encode(f"ops:{PASSWORD}".encode()).decode()}
         counts = self.broker.call("POST", "/v1/streams/trades/entries", {"entries": [{"id": 0}] * 200 + [{"id": 1}] * 200}, ops)
         self.broker.call("POST", "/v1/streams/trades/erasures", {"where": {"id": 0}}, ops)
-        page = self.open_sign_in()
+        page = self.open_sign_in("/streams/trades/history")
         self.sign_in(page, "desk", PASSWORD)
         expect(page.locator("#browse-status")).to_contain_text(f"to {counts['entries'][-1]['offset']} (latest)")
         self.assert_no_console_messages(page)
@@ -234,7 +260,7 @@ class Access(Page):
         expect(page.locator("#connection")).to_contain_text("the proxy must forward the Host header")
 
     def test_expired_key_prompts_for_sign_in_and_resumes(self):
-        page = self.open_sign_in()
+        page = self.open_sign_in("/streams/trades/tail")
         late = []
         for lifetime_s in (10, 30, 90):
             short = self.new_key(f"for-{lifetime_s}-s", "--grant", "data.*=*", "--grant", "stats.read=*", "--expires", f"{lifetime_s}s")
@@ -279,10 +305,10 @@ class Access(Page):
             page.keyboard.type("ops")
         page.keyboard.press("Tab")
         page.keyboard.type(PASSWORD)
-        self.assertEqual([entry for entry in page.evaluate(CONTRASTS) if entry[0] < 4.5], [])
-        self.assertLessEqual(page.evaluate("document.documentElement.scrollWidth"), 375)
+        self.assert_readable(page)
         self.screenshot(page, "signin-dark")
         page.keyboard.press("Tab")
         page.keyboard.press("Enter")
         expect(page.locator("#connection")).to_have_text("live")
-        self.assertLessEqual(page.evaluate("document.documentElement.scrollWidth"), 375)
+        self.assert_readable(page)
+        self.screenshot(page, "signed-in-phone")

@@ -1,18 +1,14 @@
-"""Browser tests of declaring streams, changing their state, publishing rows and tracking operations."""
+"""Browser tests of creating and declaring streams, changing their state and publishing rows."""
 
 import json
 import re
-import time
 import urllib.request
 
 from playwright.sync_api import expect
 
 from console.broker import Broker
-from console.browser import CONTRASTS, WAIT_MS, Page, SampleProxy
+from console.browser import Page, SampleProxy
 from support.settings import BINARY
-
-# Stopping a stream first flushes it to its Iceberg table, which can be slow on a loaded machine.
-expect.set_options(timeout=WAIT_MS)
 
 SCHEMA = {"type": "object", "properties": {"id": {"type": "integer"}, "note": {"type": ["string", "null"]}}, "required": ["id"]}
 
@@ -27,26 +23,33 @@ class Control(Page):
         cls.address = cls.broker.address
         cls.open_browser()
 
-    def declare(self, page, name, schema=None):
-        page.locator("#declare-name").fill(name)
-        page.locator("#declare-schema").fill(json.dumps(schema or SCHEMA))
-        page.locator("#declare-button").click()
+    def create(self, page, name, schema=SCHEMA, declare=False):
+        page.locator("#create-name").fill(name)
+        page.locator("#create-schema").fill(json.dumps(schema) if schema else "")
+        page.locator("#create-declare").set_checked(declare)
+        page.locator("#create-button").click()
 
-    def row_of(self, page, name):
-        return page.locator("#control-table tbody tr", has=page.get_by_role("cell", name=name, exact=True))
+    def test_create_opens_the_new_stream(self):
+        with self.page("/streams") as page:
+            page.get_by_role("link", name="Create stream").click()
+            page.locator("#create-sort").fill("id")
+            page.locator("#create-once").check()
+            self.create(page, "created")
+            expect(page.locator("#stream-tags .tag")).to_have_text(["active", "exactly once"])
+            expect(page.locator('#columns-table [data-label="Nullable"]')).to_have_text(["no", "yes"])
+            self.assertEqual(self.broker.admin("show", stream="created")["sort_by"], ["id"])
+            page.go_back()
+            expect(page.locator("#streams-table").get_by_role("link", name="created")).to_be_visible()
+            self.go(page, "/create")
+            self.create(page, "anything", schema=None)
+            expect(page.locator("#columns-table")).to_contain_text("any JSON object")
+            self.broker.insert("anything", [{"any": ["thing"]}])
 
-    def test_declare_serve_publish_and_stop(self):
-        samples = SampleProxy()
-        with self.page(prepare=samples.watch, stopping="orders") as page:
-            expect(page.locator("#control-body")).to_be_visible()
-            self.declare(page, "orders")
-            expect(page.locator("#operations")).to_contain_text("Declare orders")
-            expect(page.locator("#operations li", has_text="Serve orders").locator(".tag")).to_have_text("done")
-            row = self.row_of(page, "orders")
-            expect(row.locator("td").nth(1)).to_have_text("serving")
-            # The declared stream can be tailed and published to.
-            page.locator("#streams-table").get_by_role("button", name="orders", exact=True).click()
-            expect(page.locator("#publish-stream")).to_have_text("orders")
+    def test_declare_publish_stop_serve_and_retire(self):
+        with self.page("/create") as page:
+            self.create(page, "orders", declare=True)
+            expect(page.locator("#stream-tags .tag")).to_have_text(["active", "control API"])
+            self.open_tab(page, "Live tail")
             self.write_row(page, '{"id": 7, "note": "by hand"}')
             page.locator("#publish-button").click()
             expect(page.locator("#publish-replies")).to_contain_text("stored at offset 1")
@@ -55,70 +58,61 @@ class Control(Page):
             with urllib.request.urlopen(f"http://{self.address}/metrics", timeout=60) as answer:
                 counts = re.findall(r"^streamcast_deflate_output_bytes_total\S* (\d+)", answer.read().decode(), re.MULTILINE)
             self.assertGreater(sum(map(int, counts)), 0, "rows sent to the browser must be compressed")
-            self.screenshot(page, "control-light")
-            # The retention poll (every 10 s) can run before a sample reports that the stream has stopped.
-            samples.paused = True
-            page.get_by_role("button", name="Stop orders").click()
-            expect(row.locator("td").nth(1)).to_have_text("stopped")
-            expect(page.locator("#retain-details")).to_contain_text('stream "orders" not found')
-            samples.paused = False
-            expect(page.locator("#retain-stream")).not_to_have_text("orders")
-            expect(page.get_by_role("button", name="Stop orders")).to_be_disabled()
-            page.get_by_role("button", name="Serve orders").click()
-            expect(row.locator("td").nth(1)).to_have_text("serving")
+            self.open_tab(page, "Settings")
+            state = self.detail(page, "State")
+            expect(state).to_have_text("serving")
+            page.locator("#serving-stop").click()
+            self.confirm(page)
+            expect(state).to_have_text("stopped")
+            expect(page.locator("#serving-stop")).to_be_disabled()
+            expect(page.locator("#stream-notice")).to_contain_text("stopped")
+            self.go(page, "/streams?state=stopped")
+            page.locator("#streams-table").get_by_role("link", name="orders").click()
+            self.open_tab(page, "Settings")
+            page.locator("#serving-serve").click()
+            expect(state).to_have_text("serving")
+            page.locator("#serving-retire").click()
+            self.confirm(page)
+            expect(state).to_have_text("retired")
+            expect(page.locator("#migrate-status")).to_have_text("A retired stream cannot be migrated.")
 
-    def start_broker(self, config: str) -> Broker:
-        """Starts a separate broker and points this test's pages at it."""
-        broker = Broker(BINARY, config)
-        self.addCleanup(broker.folder.cleanup)
-        broker.start()
-        self.addCleanup(broker.kill)
-        self.address = broker.address
-        return broker
-
-    def test_panels_follow_migration_recreation_and_restart(self):
-        broker = self.start_broker("[registry]\n")
-        broker.call("POST", "/v1/streams", {"name": "only", "schema": SCHEMA})
-        broker.insert("only", [{"id": 1, "note": "first"}] * 300)
+    def test_tail_follows_migration_and_recreation(self):
+        self.broker.admin("create", stream="only", schema=SCHEMA)
+        self.broker.insert("only", [{"id": 1, "note": "first"}] * 300)
         samples = SampleProxy()
-        with self.page(strict=False, prepare=samples.watch) as page:
-            status = page.locator("#browse-status")
-            expect(status).to_contain_text("offsets 201 to 300")
+        with self.page("/streams/only/tail", strict=False, prepare=samples.watch) as page:
             self.rows(page, 100)
             samples.paused = True
-            # Migrate to a different schema.
-            broker.stop()
-            broker.path("other.json").write_text(json.dumps({"properties": {"code": {"type": "string"}}, "required": ["code"]}))
-            broker.command("migrate", "only", "--schema", str(broker.path("other.json")), "--root", str(broker.path("root")))
-            broker.start()
-            expect(page.locator("#browse-table")).not_to_contain_text("first")
-            broker.insert("only", [{"code": "second"}])
+            self.broker.admin("migrate", stream="only", schema={"properties": {"code": {"type": "string"}}, "required": ["code"]})
+            self.broker.insert("only", [{"code": "second"}])
             expect(page.locator("#tail-table")).to_contain_text("second")
             self.assertEqual([row["code"] for row in self.rows(page)], ["second"])
-            page.locator("#browse-offset").fill("301")
-            page.locator("#browse-go").click()
-            expect(page.locator("#browse-table")).to_contain_text("second")
             page.locator("#publish-button").click()
             expect(page.locator("#publish-replies")).to_contain_text("stored at offset")
             # Recreate the stream while the last sample still describes the old one.
-            broker.call("DELETE", "/v1/streams/only")
-            broker.call("POST", "/v1/streams", {"name": "only"})
-            broker.insert("only", [{"of": "third"}])
+            self.broker.call("DELETE", "/v1/streams/only")
+            self.broker.call("POST", "/v1/streams", {"name": "only"})
+            self.broker.insert("only", [{"of": "third"}])
             expect(page.locator("#tail-table")).to_contain_text("third")
-            expect(status).to_have_text(re.compile("^(1 row, offsets 1 to 1|No rows yet)"))
-            # After a 404, the history panel recovers on the next greeting.
+
+    def test_history_follows_migration_and_recovers_from_a_404(self):
+        self.broker.admin("create", stream="changing", schema=SCHEMA)
+        self.broker.insert("changing", [{"id": 1, "note": "first"}])
+        with self.page("/streams/changing/history", strict=False) as page:
+            expect(page.locator("#browse-table")).to_contain_text("first")
+            self.broker.admin("migrate", stream="changing", schema={"properties": {"code": {"type": "string"}}, "required": ["code"]})
+            # The older row keeps its dropped columns.
+            expect(page.locator("#browse-table th")).to_have_text(["offset", "committed", "code", "id", "note"])
             page.route("**/entries?*", lambda route: route.fulfill(status=404), times=1)
-            page.locator("#browse-last").click()
-            expect(page.locator("#browse-last")).to_be_disabled()
-            broker.stop()
-            broker.start()
-            expect(status).to_contain_text("1 row, offsets 1 to 1")
+            with page.expect_response(lambda response: response.status == 404):
+                page.locator("#browse-last").click()
+            expect(page.locator("#browse-status")).to_contain_text("1 row, offsets 1 to 1")
 
     def test_tail_starts_within_max_replay_despite_holes(self):
         broker = self.start_broker(f"[[stream]]\nname = 'long'\nmax_replay = 10\nschema = '{json.dumps(SCHEMA)}'\n")
         broker.insert("long", [{"id": number} for number in range(1, 31)])
         broker.call("POST", "/v1/streams/long/erasures", {"where": {"id": [2, 3]}})
-        with self.page() as page:
+        with self.page("/streams/long/tail") as page:
             page.locator("#tail-from").select_option("earliest")
             expect(page.locator("#tail-status")).to_contain_text("Subscribed, from offset")
             expect(page.locator("#tail-table tbody tr td:first-child").first).to_have_text("30")
@@ -126,7 +120,7 @@ class Control(Page):
     def test_snippets_replay_only_within_max_replay(self):
         broker = self.start_broker(f"[[stream]]\nname = 'long'\nmax_replay = 10\nschema = '{json.dumps(SCHEMA)}'\n")
         broker.insert("long", [{"id": number} for number in range(10)])
-        with self.page() as page:
+        with self.page("/streams/long/snippets") as page:
             expect(page.locator("#connect")).to_contain_text("/long?offset=0'")
             broker.insert("long", [{"id": 10}])
             expect(page.locator("#connect")).not_to_contain_text("offset=0")
@@ -134,55 +128,36 @@ class Control(Page):
     def test_batch_reply_shows_offset_range_and_stats_snippet_follows_config(self):
         for stats, offered in (("'/info'", ["/info'"]), ("false", [])):
             self.start_broker(f"stats = {stats}\n[[stream]]\nname = 't'\nschema = '{json.dumps(SCHEMA)}'\n")
-            with self.page() as page:
-                expect(page.locator("#publish-stream")).to_have_text("t")
+            with self.page("/streams/t/tail") as page:
                 self.write_row(page, json.dumps([{"id": number} for number in range(4)]))
                 page.locator("#publish-button").click()
                 expect(page.locator("#publish-replies li span")).to_have_text("stored at offsets 1 to 4")
+                self.open_tab(page, "Snippets")
                 expect(page.locator("#connect .snippet:visible", has_text="Statistics")).to_contain_text(offered)
                 expect(page.locator("#connect .snippet:visible")).to_have_count(5 + len(offered))
 
-    def test_unlisted_live_stream_is_counted_and_selectable_by_url(self):
+    def test_live_stream_beyond_the_sample_is_counted_and_has_a_page(self):
         self.start_broker("".join(f'[[stream]]\nname = "s{number:03}"\n' for number in range(257)))
         with self.page() as page:
             page.evaluate("window.peers = ['', '', '?publish'].map((query) => new WebSocket(`ws://${location.host}/s256${query}`))")
-            # The third subscriber is the page's own tail.
-            expect(page.locator('[data-tile="connections"]')).to_contain_text("3 subscribers, 1 publisher")
-
-        def link(page):
-            page.add_init_script("if (location.host) history.replaceState(null, '', '#s256')")
-
-        # Not strict: the browser logs the 409 response that identifies the stream as non-durable.
-        with self.page(prepare=link, strict=False) as page:
-            expect(page.locator("#tail-stream")).to_have_value("s256")
+            expect(page.locator('[data-tile="connections"]')).to_contain_text("2 subscribers, 1 publisher")
+            self.go(page, "/streams")
+            expect(page.locator("#streams-count")).to_have_text("1 to 50 of 257 streams · live metrics cover the busiest 256")
+            self.go(page, "/streams/s256/tail")
             expect(page.locator("#tail-status")).to_contain_text("Subscribed")
+            self.open_tab(page, "History")
             expect(page.locator("#browse-table")).to_contain_text("not durable")
+            self.open_tab(page, "Settings")
+            expect(page.locator("#retain-status")).to_contain_text("requires a durable stream")
 
-    def test_unlisted_durable_stream_is_selectable_by_url_and_browsable(self):
-        broker = self.start_broker("[registry]\n" + "".join(f'[[stream]]\nname = "s{number:03}"\n' for number in range(256)))
-        broker.call("POST", "/v1/streams", {"name": "unlisted"})
-        broker.insert("unlisted", [{"id": 0}])
-
-        def omits_stream(sample):
-            return sample["stream_count"] == 257 and all(stream["name"] != "unlisted" for stream in sample["streams"])
-
-        # The page starts from the latest sample, so wait for one that omits the stream.
-        deadline = time.monotonic() + WAIT_MS / 1000
-        while not any(map(omits_stream, broker.call("GET", "/console/history")[-1:])):
-            self.assertLess(time.monotonic(), deadline)
-            time.sleep(0.2)
+    def test_durable_stream_beyond_the_sample_is_browsable(self):
+        self.broker.call("POST", "/v1/streams", {"name": "unlisted"})
+        self.broker.insert("unlisted", [{"id": 0}])
         samples = SampleProxy()
         samples.omit = "unlisted"
-
-        def prepare(page):
-            samples.watch(page)
-            page.add_init_script("if (location.host) history.replaceState(null, '', '#unlisted')")
-
-        with self.page(prepare=prepare) as page:
-            expect(page.locator("#tail-stream")).to_have_value("unlisted")
+        with self.page("/streams/unlisted/history", prepare=samples.watch) as page:
             expect(page.locator("#browse-status")).to_contain_text("to 1 (latest)")
-            expect(page.locator("#lake-aside")).to_contain_text("limited to the busiest 256 of 257")
-            broker.insert("unlisted", [{"id": number} for number in range(300)])
+            self.broker.insert("unlisted", [{"id": number} for number in range(300)])
             expect(page.locator("#browse-next")).to_be_enabled()
             page.locator("#browse-last").click()
             expect(page.locator("#browse-status")).to_contain_text("to 301 (latest)")
@@ -194,12 +169,11 @@ class Control(Page):
         broker.stop()
         broker.config = broker.config.replace("1", "2")
         broker.start()
-        with self.page(strict=False) as page:
-            expect(page.locator("#control-aside")).to_contain_text("profile revision changed")
+        with self.page("/streams/old/settings", strict=False) as page:
+            expect(page.locator("#serving-status")).to_contain_text("profile revision changed")
 
     def test_rejected_row_shows_the_reason(self):
-        with self.page() as page:
-            page.locator("#streams-table").get_by_role("button", name="fixed", exact=True).click()
+        with self.page("/streams/fixed/tail") as page:
             self.write_row(page, '{"id": "x"}')
             page.keyboard.press("Tab")
             page.keyboard.press("Enter")
@@ -211,9 +185,9 @@ class Control(Page):
             expect(page.locator("#publish-button")).to_be_disabled()
 
     def test_schema_is_validated_on_input(self):
-        with self.page() as page:
-            status, editor, button = page.locator("#declare-status"), page.locator("#declare-schema"), page.locator("#declare-button")
-            page.locator("#declare-name").fill("validated")
+        with self.page("/create") as page:
+            status, editor, button = page.locator("#create-status"), page.locator("#create-schema"), page.locator("#create-button")
+            page.locator("#create-name").fill("validated")
             for text, expected in [
                 ('{"type": "object",\n "properties": ', "invalid JSON"),
                 ('{"type": "object"}', "at least one column"),
@@ -238,69 +212,54 @@ class Control(Page):
             }))
             expect(status).to_have_text("4 columns: a int64, b bytes?, c struct {d: double}, e list of boolean")
             expect(button).to_be_enabled()
-            page.locator("#declare-name").fill("bad name")
+            page.locator("#create-name").fill("bad name")
             expect(status).to_contain_text("A name must start with a letter")
             expect(button).to_be_disabled()
 
-    def test_declaration_preserves_column_order(self):
+    def test_creation_preserves_column_order(self):
         names = ["id", "2025", "2024"]
+        schema = {"properties": dict.fromkeys(names, {"type": "integer"}), "required": names}
         with self.page() as page:
-            expect(page.locator("#control-body")).to_be_visible()
-            with page.expect_request(lambda request: request.method == "PUT") as sent:
-                self.declare(page, "years", {"properties": dict.fromkeys(names, {"type": "integer"}), "required": names})
-            self.assertEqual(list(json.loads(sent.value.post_data)["schema"]["properties"]), names)
-            expect(page.locator("#operations li", has_text="Serve years").locator(".tag")).to_have_text("done")
+            for name, declare in (("years", False), ("declared-years", True)):
+                self.go(page, "/create")
+                self.create(page, name, schema, declare)
+                expect(page.locator("#stream-name")).to_have_text(name)
+                expect(page.locator('#columns-table [data-label="Name"]')).to_have_text(names)
+                self.assertEqual(list(self.broker.admin("show", stream=name)["schema"]["properties"]), names)
 
-    def test_rejected_declaration_shows_the_reason(self):
-        with self.page(strict=False) as page:
-            expect(page.locator("#control-body")).to_be_visible()
-            self.declare(page, "fixed")
-            expect(page.locator("#operations li").first).to_contain_text("declared in the configuration file")
+    def test_rejected_creation_shows_the_reason(self):
+        with self.page("/create", strict=False) as page:
+            status = page.locator("#create-status")
+            self.create(page, "fixed", declare=True)
+            expect(status).to_contain_text("declared in the configuration file")
+            page.locator("#create-sort").fill("nowhere")
+            self.create(page, "unsorted")
+            expect(status).to_contain_text("nowhere")
+            expect(status).to_have_attribute("data-tone", "bad")
 
     def test_operation_polling_stops_on_403_and_404(self):
         statuses = []
-        with self.page(strict=False) as page:
+        with self.page("/create", strict=False) as page:
             page.route("**/operations/*", lambda route: route.fulfill(status=statuses.pop(0) if statuses else 500))
-            expect(page.locator("#control-body")).to_be_visible()
             for permanent in (403, 404):
                 statuses[:] = [503, permanent, 200]
-                self.declare(page, f"unseen{permanent}")
-                expect(page.locator("#operations li").first).to_contain_text(f"status unavailable: HTTP {permanent}")
+                self.create(page, f"unseen{permanent}", declare=True)
+                expect(page.locator("#create-status")).to_contain_text(f"status unavailable: HTTP {permanent}")
                 # Two polling intervals.
                 page.wait_for_timeout(500)
                 self.assertEqual(statuses, [200])
 
-    def test_stale_list_response_is_discarded(self):
-        held = []
-        with self.page() as page:
-            expect(page.locator("#control-aside")).to_have_text(re.compile(r"^\d+ streams? declared$"))
-            page.route("**/control/v1/streams?*", lambda route: held.append(route))
-            self.declare(page, "newer")
-            expect(page.locator("#operations li", has_text="Serve newer").locator(".tag")).to_have_text("done")
-            # At least three list requests are pending. Answer the second, then the first; the last stays in flight.
-            held[1].continue_()
-            expect(self.row_of(page, "newer")).to_be_visible()
-            held[0].fulfill(json={"streams": [], "next_cursor": None})
-            page.wait_for_timeout(300)
-            self.assertEqual(self.row_of(page, "newer").count(), 1)
-
-    def test_keyboard_operation_and_contrast_in_dark_theme(self):
-        with self.page(scheme="dark", reduced_motion="reduce") as page:
-            expect(page.locator("#control-body")).to_be_visible()
-            page.locator("#declare-name").focus()
+    def test_creation_by_keyboard(self):
+        with self.page("/create", scheme="dark") as page:
+            expect(page.locator("#create-declare")).to_be_visible()
+            page.locator("#create-name").focus()
             page.keyboard.type("by-keyboard")
-            for wanted in ["declare-profile", "declare-schema", "declare-once", "declare-serve", "declare-button"]:
+            for wanted in ["schema", "sort", "once", "declare", "profile", "serve", "button"]:
                 page.keyboard.press("Tab")
-                self.assertEqual(page.evaluate("document.activeElement.id"), wanted)
+                expect(page.locator(f"#create-{wanted}")).to_be_focused()
+                if wanted == "declare":
+                    page.keyboard.press("Space")
+            self.assert_readable(page)
             page.keyboard.press("Enter")
-            expect(page.locator("#operations li", has_text="Serve by-keyboard").locator(".tag")).to_have_text("done")
-            page.wait_for_timeout(1_500)
-            low_contrast = [entry for entry in page.evaluate(CONTRASTS) if entry[0] < 4.5]
-            self.assertEqual(low_contrast, [])
-            self.screenshot(page, "control-dark")
-
-    def test_no_horizontal_overflow(self):
-        for width in (360, 1_000):
-            with self.page(width=width, height=800) as page:
-                expect(page.locator("#control-body")).to_be_visible()
-                self.assertLessEqual(page.evaluate("document.documentElement.scrollWidth"), width)
+            expect(page.locator("#stream-name")).to_be_focused()
+            expect(page.locator("#stream-tags")).to_contain_text("control API")

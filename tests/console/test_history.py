@@ -1,4 +1,4 @@
-"""Browser tests of the history, storage and retention panels."""
+"""Browser tests of a stream's history, live tail and storage details."""
 
 import json
 import re
@@ -7,7 +7,7 @@ import subprocess
 from playwright.sync_api import expect
 
 from console.broker import Broker
-from console.browser import CONTRASTS, Page, SampleProxy
+from console.browser import Page, SampleProxy
 from support.settings import BINARY
 
 # Periodic flushing is disabled, so that the sealed and published offsets are deterministic.
@@ -76,10 +76,6 @@ class History(Page):
         cls.address = cls.broker.address
         cls.open_browser()
 
-    def select_stream(self, page, name):
-        page.locator("#streams-table").get_by_role("button", name=name, exact=True).click()
-        expect(page.locator("#browse-stream")).to_have_text(name)
-
     def offsets(self, page):
         cells = page.locator("#browse-table tbody tr:not(.hole) td:first-child")
         return [int(text) for text in cells.all_text_contents()]
@@ -88,8 +84,7 @@ class History(Page):
         expect(page.locator("#browse-status")).to_have_text(re.compile(text))
 
     def test_paging_forward_backward_and_by_offset(self):
-        with self.page() as page:
-            self.select_stream(page, "orders")
+        with self.page("/streams/orders/history") as page:
             self.status(page, "^100 rows, offsets 301 to 400 \\(latest\\)$")
             expect(page.locator("#browse-next")).to_be_disabled()
             page.locator("#browse-previous").click()
@@ -123,8 +118,7 @@ class History(Page):
         for _ in range(4):
             self.broker.insert("large", [{"text": "x" * 200_000}] * 11)
         self.broker.insert("large", [{"text": "last"}])
-        with self.page() as page:
-            self.select_stream(page, "large")
+        with self.page("/streams/large/history") as page:
             self.status(page, "to 45 \\(latest\\)$")
             page.locator("#browse-offset").fill("45")
             page.locator("#browse-go").click()
@@ -135,8 +129,7 @@ class History(Page):
 
     def test_unanswered_request_times_out(self):
         held, wanted = [], "**/entries?limit=100&offset=201"
-        with self.page(prepare=lambda page: page.clock.install()) as page:
-            self.select_stream(page, "orders")
+        with self.page("/streams/orders/history", prepare=lambda page: page.clock.install()) as page:
             self.status(page, "offsets 301 to 400")
             page.route(wanted, lambda route: held.append(route))
             with page.expect_request(wanted):
@@ -147,11 +140,8 @@ class History(Page):
             self.status(page, "offsets 1 to 100$")
 
     def test_each_response_chunk_resets_the_timeout(self):
-        with self.page(prepare=lambda page: page.clock.install()) as page:
-            self.select_stream(page, "orders")
+        with self.page("/streams/orders/history", prepare=lambda page: page.clock.install()) as page:
             self.status(page, "offsets 301 to 400")
-            # Wait until the tail's own entries requests have finished.
-            expect(page.locator("#tail-status")).to_contain_text("Subscribed")
             page.evaluate(SLOW_FETCH)
             for button, chunks, expected in ("#browse-previous", 4, "offsets 201 to 300$"), ("#browse-first", 1, "is unreachable"):
                 page.locator(button).click()
@@ -165,8 +155,7 @@ class History(Page):
     def test_appended_rows_enable_the_next_page(self):
         self.broker.call("POST", "/v1/streams", {"name": "growing"})
         self.broker.insert("growing", [{"n": 1}])
-        with self.page() as page:
-            self.select_stream(page, "growing")
+        with self.page("/streams/growing/history") as page:
             self.status(page, "^1 row, offsets 1 to 1 \\(latest\\)$")
             expect(page.locator("#browse-next")).to_be_disabled()
             self.broker.insert("growing", [{"n": 2}, {"n": 3}])
@@ -175,40 +164,40 @@ class History(Page):
             self.status(page, "^2 rows, offsets 2 to 3 \\(latest\\)$")
 
     def test_prefilled_row_preserves_large_integers(self):
-        with self.page() as page:
-            self.select_stream(page, "events")
+        with self.page("/streams/events/tail") as page:
             expect(page.locator("#publish-row")).to_have_value(re.compile('"exact":9007199254740993}$'))
+            self.open_tab(page, "Snippets")
             expect(page.locator("#connect")).to_contain_text('"exact":9007199254740993}\' |')
 
     def test_unusual_rows_are_displayed_exactly_and_shell_quoted(self):
         self.broker.call("POST", "/v1/streams", {"name": "odd"})
         row = {"text": "\x7f\x7f';\n\\n", "nested": [9007199254740993]}
         self.broker.insert("odd", [row])
-        with self.page() as page:
-            self.select_stream(page, "odd")
+        with self.page("/streams/odd/tail") as page:
             self.assertEqual(json.loads(self.rows(page)[0]["row"]), row)
+            self.open_tab(page, "Snippets")
             expect(page.locator("#connect")).to_contain_text(f"wscat -c 'ws://{self.address}/odd?offset=0'")
             line = page.locator("#connect code", has_text="streamcast-uring publish").text_content()
             self.assertTrue(line.isprintable(), line)
             self.assertEqual(json.loads(subprocess.check_output(["sh", "-c", line.split(" | ")[0]])), row)
+            self.open_tab(page, "Live tail")
             self.broker.insert("odd", [{"wide": "x" * 100_000}])
             self.assertLess(len(self.rows(page, 2)[0]["row"]), 1_100)
 
     def test_tail_shows_rows_published_since_the_last_sample(self):
         self.broker.call("POST", "/v1/streams", {"name": "early"})
         samples = SampleProxy()
-        with self.page(prepare=samples.watch) as page:
-            expect(page.locator("#streams-table").get_by_role("button", name="early", exact=True)).to_be_visible()
+        with self.page("/streams/early", prepare=samples.watch) as page:
+            expect(self.detail(page, "Offsets")).to_have_text("no rows")
             samples.paused = True
             self.broker.insert("early", [{"n": 1}])
-            self.select_stream(page, "early")
+            self.open_tab(page, "Live tail")
             self.assertEqual([shown["offset"] for shown in self.rows(page)], ["1"])
 
     def test_tail_resumes_after_restart_and_resets_for_a_recreated_stream(self):
         self.broker.call("POST", "/v1/streams", {"name": "twice"})
         samples = SampleProxy()
-        with self.page(strict=False, prepare=samples.watch) as page:
-            self.select_stream(page, "twice")
+        with self.page("/streams/twice/tail", strict=False, prepare=samples.watch) as page:
             expect(page.locator("#tail-status")).to_contain_text("Subscribed")
             # Drop samples, so that the page learns neither of the deletion nor of the new rows from them.
             samples.paused = True
@@ -217,7 +206,7 @@ class History(Page):
             self.broker.insert("twice", [{"of": "first"}] * 2)
             self.assertEqual([shown["offset"] for shown in self.rows(page, 2)], ["2", "1"])
             self.broker.call("DELETE", "/v1/streams/twice")
-            expect(page.locator("#tail-status")).to_contain_text("4404 no such stream")
+            expect(page.locator("#stream-notice")).to_have_text("There is no stream named twice.")
             self.broker.call("POST", "/v1/streams", {"name": "twice"})
             self.broker.insert("twice", [{"of": "second"}] * 5)
             expect(page.locator("#tail-table")).not_to_contain_text("first")
@@ -227,20 +216,17 @@ class History(Page):
         with self.page() as page:
             page.evaluate("""async () => {
                 for (let turn = 0; turn < 10; turn += 1) {
-                    for (const button of document.querySelectorAll("#streams-table button.name")) {
-                        // Its history request returns an error status, which the browser would log.
-                        if (button.textContent === "moved") continue;
-                        button.click();
-                        await new Promise((done) => setTimeout(done));
+                    for (const route of ["events/tail", "orders/history", "nested/settings", "moved/tail", "moved/connections"]) {
+                        location.hash = `/streams/${route}`;
+                        await new Promise((done) => setTimeout(done, 5 * turn));
                     }
                 }
             }""")
-            self.select_stream(page, "orders")
+            self.go(page, "/streams/orders/tail")
             expect(page.locator("#tail-table tbody tr")).to_have_count(100)
 
     def test_filter_applies_when_paging_in_both_directions(self):
-        with self.page() as page:
-            self.select_stream(page, "orders")
+        with self.page("/streams/orders/history") as page:
             self.status(page, "latest")
             page.locator("#browse-limit").select_option("50")
             page.locator("#browse-where").fill("kind=a")
@@ -263,8 +249,7 @@ class History(Page):
             expect(page.locator("#browse-table")).to_contain_text("No rows match the filter")
 
     def test_invalid_filters_and_offsets_show_an_error(self):
-        with self.page(strict=False) as page:
-            self.select_stream(page, "orders")
+        with self.page("/streams/orders/history", strict=False) as page:
             self.status(page, "latest")
             for text, expected in [("kind", "expected column=value"), ("nowhere=1", "nowhere")]:
                 page.locator("#browse-where").fill(text)
@@ -280,8 +265,7 @@ class History(Page):
             self.status(page, "beyond the head of the stream, 401")
 
     def test_erased_rows_are_shown_as_holes(self):
-        with self.page() as page:
-            self.select_stream(page, "events")
+        with self.page("/streams/events/history") as page:
             expect(page.locator("#browse-table tbody tr")).to_have_count(9)
             self.assertEqual(self.offsets(page), [1, 2, 3, 6, 7, 9, 10])
             holes = page.locator("#browse-table tr.hole").all_text_contents()
@@ -294,8 +278,7 @@ class History(Page):
         kinds = ["gone"] * 150 + ["old"] * 3 + ["gone"] * 250 + ["new"] * 2 + ["gone"] * 150
         self.broker.insert("sparse", [{"id": 0, "kind": kind} for kind in kinds])
         self.broker.call("POST", "/v1/streams/sparse/erasures", {"where": {"kind": "gone"}})
-        with self.page() as page:
-            self.select_stream(page, "sparse")
+        with self.page("/streams/sparse/history") as page:
             self.status(page, "^2 rows, offsets 404 to 405 \\(latest\\)$")
             page.locator("#browse-previous").click()
             self.status(page, "^3 rows, offsets 151 to 153$")
@@ -304,8 +287,7 @@ class History(Page):
             self.status(page, "^3 rows, offsets 151 to 153$")
 
     def test_evicted_rows_link_to_the_earliest_offset(self):
-        with self.page(strict=False) as page:
-            self.select_stream(page, "trimmed")
+        with self.page("/streams/trimmed/history", strict=False) as page:
             self.status(page, "offsets 41 to 50")
             expect(page.locator("#browse-previous")).to_be_disabled()
             page.locator("#browse-offset").fill("5")
@@ -319,10 +301,9 @@ class History(Page):
             self.status(page, "offsets 41 to 50")
 
     def test_latest_page_and_recent_rows_cross_a_migration(self):
-        with self.page(strict=False) as page:
-            self.select_stream(page, "moved")
+        with self.page("/streams/moved/history", strict=False) as page:
             self.status(page, "offsets 22 to 121 \\(latest\\)$")
-            page.locator("#tail-from").select_option("recent")
+            self.open_tab(page, "Live tail")
             expect(page.locator("#tail-table tbody tr td:nth-child(3)")).to_have_text([str(number) for number in range(121, 21, -1)])
 
     def test_recent_rows_span_the_offset_gap_of_a_restore(self):
@@ -339,35 +320,17 @@ class History(Page):
         restored.start()
         restored.insert("back", [{"id": number, "kind": "new"} for number in range(151, 154)])
         self.address = restored.address
-        with self.page() as page:
-            self.select_stream(page, "back")
-            page.locator("#tail-from").select_option("recent")
+        with self.page("/streams/back/tail") as page:
             expect(page.locator("#tail-table tbody tr td:nth-child(3)")).to_have_text([str(number) for number in range(153, 53, -1)])
 
     def test_prefilled_row_is_valid_for_a_nested_schema(self):
-        with self.page() as page:
-            self.select_stream(page, "nested")
+        with self.page("/streams/nested/tail") as page:
             expect(page.locator("#publish-row")).to_have_value(re.compile('"leg":{"id":1}'))
             page.locator("#publish-button").click()
             expect(page.locator("#publish-replies li").first).to_contain_text("stored at offset 1")
 
-    def test_selection_persists_when_samples_omit_the_stream(self):
-        samples = SampleProxy()
-        with self.page(prepare=samples.watch) as page:
-            self.select_stream(page, "orders")
-            # First let one complete sample through.
-            samples.wait_for_next(page)
-            samples.omit = "orders"
-            expect(page.locator("#streams-aside")).to_contain_text("the busiest")
-            expect(page.locator("#tail-stream")).to_have_value("orders")
-            page.locator("#browse-first").click()
-            self.status(page, "offsets 1 to")
-            page.locator("#browse-last").click()
-            self.status(page, "latest")
-
     def test_first_filtered_page_remains_when_paging_backward(self):
-        with self.page() as page:
-            self.select_stream(page, "orders")
+        with self.page("/streams/orders/history") as page:
             self.status(page, "latest")
             page.locator("#browse-where").fill("kind=b")
             page.locator("#browse-offset").fill("2")
@@ -377,74 +340,26 @@ class History(Page):
             expect(page.locator("#browse-previous")).to_be_disabled()
             self.status(page, "offsets 2 to .* where")
 
-    def test_deleted_stream_shows_an_error(self):
+    def test_deleted_stream_is_reported(self):
         self.broker.call("POST", "/v1/streams", {"name": "shortlived"})
-        samples = SampleProxy()
-        with self.page(strict=False, prepare=samples.watch) as page:
-            self.select_stream(page, "shortlived")
+        with self.page("/streams/shortlived/history", allowed=[404]) as page:
             expect(page.locator("#browse-table")).to_contain_text("No rows.")
-            # Request a page before a sample reports the deletion.
-            samples.paused = True
             self.broker.call("DELETE", "/v1/streams/shortlived")
-            page.locator("#browse-last").click()
-            self.status(page, 'stream "shortlived" not found')
-            # Once a sample reports it, the page selects another stream.
-            samples.paused = False
-            expect(page.locator("#browse-stream")).not_to_have_text("shortlived")
+            expect(page.locator("#stream-notice")).to_have_text("There is no stream named shortlived.")
+            expect(page.locator("#browse-table")).to_be_hidden()
 
-    def test_storage_panel_shows_seal_and_publish_progress(self):
-        with self.page() as page:
-            row = page.locator("#lake-table tbody tr", has=page.get_by_role("button", name="trimmed", exact=True))
-            cells = row.locator("td")
-            expect(cells.nth(1)).to_have_text("51")
-            expect(cells.nth(2)).to_have_text("41 (10 behind)")
-            expect(cells.nth(3)).to_have_text("41 (10 behind)")
-            expect(cells.nth(4)).to_have_text("41")
-            expect(cells.nth(5)).to_have_text(re.compile(r"^\d+ (s|min)"))
-            expect(cells.nth(6)).to_have_text("1")
-            expect(cells.nth(8)).to_have_text("ok")
+    def test_details_show_seal_and_publish_progress(self):
+        with self.page("/streams/trimmed") as page:
+            expect(page.locator('#stream-tiles [data-tile="end"] .value')).to_have_text("51")
+            expect(page.locator('#logs-table [data-label="Files"]')).to_have_text("1")
+            for term, expected in [
+                ("Sealed to", "41 (10 behind)"), ("Published to", "41 (10 behind)"), ("Journal from", "41"),
+                ("Publishing lag", re.compile(r"^\d+ (s|min)")), ("Maintenance", "ok"),
+            ]:
+                expect(self.detail(page, term)).to_have_text(expected)
 
-    def test_retention_is_displayed_and_updated(self):
-        # Use a separate stream, because other tests depend on the rows of the shared ones.
-        self.broker.call("POST", "/v1/streams", {"name": "kept"})
-        self.broker.insert("kept", [{"n": 1}])
-        with self.page() as page:
-            self.select_stream(page, "kept")
-            details, field, button = page.locator("#retain-details"), page.locator("#retain-duration"), page.locator("#retain-button")
-            expect(details).to_contain_text("forever")
-            expect(field).to_have_value("forever")
-            expect(button).to_be_disabled()
-            for text in ("", "30", "d", "-1d", "30 weeks", "0d", "40000d"):
-                field.fill(text)
-                expect(field).to_have_attribute("aria-invalid", "true")
-                expect(button).to_be_disabled()
-            requested = []
-            page.on("request", lambda request: request.method == "PUT" and requested.append(request.post_data_json["maxAgeS"]))
-            page.once("dialog", lambda dialog: dialog.dismiss())
-            field.fill("12h")
-            button.click()
-            expect(details).to_contain_text("forever")
-            page.on("dialog", lambda dialog: dialog.accept())
-            field.fill("36h")
-            field.press("Enter")
-            expect(page.locator("#retain-status")).to_have_text("Retention set to 1 d 12 h.")
-            self.assertEqual(self.broker.call("GET", "/v1/streams/kept/retention")["maxAgeS"], 129_600)
-            # The shortest allowed retention is accepted too.
-            field.fill("1s")
-            button.click()
-            expect(page.locator("#retain-status")).to_have_text("Retention set to 1 s.")
-            field.fill("none")
-            button.click()
-            expect(page.locator("#retain-status")).to_have_text("Retention set to forever.")
-            self.assertIsNone(self.broker.call("GET", "/v1/streams/kept/retention")["maxAgeS"])
-            self.assertEqual(requested, [129_600, 1, None], "a dismissed confirmation must not send a request")
-
-    def test_text_contrast_and_no_horizontal_overflow(self):
+    def test_holes_are_readable_in_both_themes(self):
         for width, scheme in ((375, "dark"), (1_440, "light")):
-            with self.page(width=width, height=800, scheme=scheme, reduced_motion="reduce") as page:
-                self.select_stream(page, "events")
+            with self.page("/streams/events/history", width=width, height=800, scheme=scheme) as page:
                 expect(page.locator("#browse-table tr.hole").first).to_be_visible()
-                page.wait_for_timeout(1_500)
-                self.assertLessEqual(page.evaluate("document.documentElement.scrollWidth"), width)
-                self.assertEqual([entry for entry in page.evaluate(CONTRASTS) if entry[0] < 4.5], [])
-                self.screenshot(page, f"history-{width}-{scheme}")
+                self.assert_readable(page)

@@ -1,4 +1,4 @@
-"""Browser tests of the console's dashboard, live tail and accessibility."""
+"""Browser tests of the console's overview, live tail and accessibility."""
 
 import json
 import os
@@ -8,18 +8,23 @@ import unittest
 
 from playwright.sync_api import expect
 
-from console.browser import CONTRASTS, WAIT_MS, Page, SampleProxy
+from console.browser import WAIT_MS, Page, SampleProxy
 from console.demo import Demo
 from support.settings import BINARY
 
 #: HOST:PORT of a running demo for the overview tests. By default they start their own.
 ADDRESS = os.environ.get("CONSOLE_ADDRESS")
-
+TAIL = "/streams/trades/tail"
+#: Every page, with text that it shows once it has loaded.
+PAGES = {
+    "/": "trades", "/streams": "2 streams", "/create": "3 columns", "/streams/trades": "file://", TAIL: "-USD",
+    "/streams/trades/history": "-USD", "/streams/trades/connections": "publisher", "/streams/trades/snippets": "wscat",
+    "/streams/trades/settings": "Remove it there first", "/connections": "publisher", "/access": "Authentication is disabled",
+}
 
 FOCUSED = """() => {
   const node = document.activeElement;
   if (!node || node === document.body) return "end";
-  const section = node.closest("section, header.top");
   return node.id || node.getAttribute("aria-label") || node.getAttribute("aria-labelledby") || node.textContent.trim();
 }"""
 
@@ -37,21 +42,18 @@ class Console(Page):
             cls.address = cls.demo.address
         cls.open_browser()
 
-    # Dashboard
+    # Overview
 
     def test_streams_are_listed_with_their_rates(self):
         with self.page() as page:
-            table = page.locator("#streams-table tbody tr")
-            expect(table).to_have_count(2)
-            names = table.locator("button.name").all_text_contents()
-            self.assertEqual(names, ["trades", "host"])
-            page.wait_for_function("() => Number(document.querySelector('#streams-table tbody tr td:nth-child(3)').textContent) > 0")
-            first = table.nth(0).locator("td").all_text_contents()
-            self.assertGreater(int(first[5].replace(",", "")), 1, "end offset")
-            self.assertGreaterEqual(int(first[7]), 1, "publishers")
-            self.assertNotIn("_console", page.locator("main").inner_text())
+            expect(page.locator("#busiest-table a")).to_have_text(["trades", "host"])
             expect(page.locator("#shards-table tbody tr").first).to_be_visible()
             expect(page.locator("#drops-table")).to_contain_text("too slow (4429)")
+            page.get_by_role("link", name="All streams").click()
+            expect(page.locator("#streams-table a")).to_have_text(["host", "trades"])
+            trades = page.locator("#streams-table tr", has_text="trades")
+            for column in ("Rows/s", "Next offset", "Publishers"):
+                expect(trades.locator(f'[data-label="{column}"]')).to_have_text(re.compile("^[1-9]"))
 
     def test_summary_tiles_update(self):
         with self.page() as page:
@@ -59,7 +61,6 @@ class Console(Page):
             expect(value).to_have_text(re.compile("^[1-9]"))
             expect(value).not_to_have_text(value.text_content())
             expect(page.locator("[data-tile=commit] .value")).to_have_text(re.compile(r"^[\d.]+ ?(µs|ms)$"))
-            expect(page).to_have_title(re.compile("rows/s"))
 
     def test_metrics_keep_updating_after_the_clock_steps_back(self):
         samples = SampleProxy()
@@ -72,6 +73,7 @@ class Console(Page):
 
     def test_charts_update_and_support_keyboard_navigation(self):
         with self.page() as page:
+            page.evaluate("window.subscriber = new WebSocket(`ws://${location.host}/host`)")
             charts = page.locator(".chart canvas")
             expect(charts).to_have_count(6)
             page.wait_for_function("() => document.querySelector('.chart .legend').textContent.includes('trades')")
@@ -99,7 +101,6 @@ class Console(Page):
             page.mouse.move(0, 0)
             expect(page.locator(".chart .legend .time")).to_have_count(0)
             expect(charts.nth(2)).to_have_attribute("aria-label", re.compile(r"Commit latency.*p99 [\d.]+ (µs|ms)"))
-            # The page's own tail counts as a subscriber.
             expect(charts.nth(4)).to_have_attribute("aria-label", re.compile(r"^Subscribers.*connected [1-9]"))
             expect(charts.nth(5)).to_have_attribute("aria-label", re.compile(r"^Lag.*shard 0 \d"))
 
@@ -121,7 +122,7 @@ class Console(Page):
     # Live tail
 
     def test_the_tail_shows_rows_newest_first(self):
-        with self.page() as page:
+        with self.page(TAIL) as page:
             found = self.rows(page, 60)
             self.assertEqual(list(found[0]), ["offset", "committed", "event_ts", "symbol", "venue", "price", "amount", "side"])
             offsets = [int(row["offset"]) for row in found]
@@ -140,23 +141,29 @@ class Console(Page):
             page.add_init_script("{ const set = setTimeout; window.setTimeout = (work, ms) => set(work, ms >= 15000 ? 500 : ms); }")
             page.route("**/entries?*", lambda route: held.append(route))
 
-        with self.page(prepare=prepare) as page:
+        with self.page(TAIL, prepare=prepare) as page:
             self.rows(page, 60)
             self.assertTrue(held, "the page sent no entries request")
 
-    def test_selecting_a_stream_updates_the_panels(self):
-        with self.page() as page:
-            page.locator("#streams-table").get_by_role("button", name="host").click()
-            found = self.rows(page)
-            self.assertIn("busy_per_core", found[0])
-            self.assertIsInstance(json.loads(found[0]["busy_per_core"]), list)
-            expect(page.locator("#connect")).to_contain_text("/host")
-            self.assertTrue(page.url.endswith("#host"))
-            page.locator("#tail-stream").select_option("trades")
-            page.wait_for_function("() => [...document.querySelectorAll('#tail-table th')].some((cell) => cell.textContent === 'symbol')")
+    def test_tail_follows_the_stream_in_the_address(self):
+        with self.page("/streams/host/tail") as page:
+            self.assertIsInstance(json.loads(self.rows(page)[0]["busy_per_core"]), list)
+            self.go(page, TAIL)
+            expect(page.locator("#tail-table thead")).to_contain_text("symbol")
+            expect(page.locator("#publish-row")).to_have_value(re.compile("symbol"))
+
+    def test_details_show_columns_and_the_table_location(self):
+        with self.page("/streams/trades", permissions=["clipboard-read", "clipboard-write"]) as page:
+            expect(page.locator('#columns-table [data-label="Name"]')).to_have_text(["event_ts", "symbol", "venue", "price", "amount", "side"])
+            expect(page.locator('#columns-table [data-label="Type"]')).to_have_text(["int64", "string", "string", "double", "double", "int32"])
+            expect(page.locator("#columns-aside")).to_have_text("sorted by event_ts")
+            expect(page.locator("#stream-tags .tag")).to_have_text(["active", "exactly once", "configuration file"])
+            page.get_by_role("button", name="Copy: Location of trades").click()
+            expect(page.locator("#announcer")).to_contain_text("copied")
+            self.assertRegex(page.evaluate("navigator.clipboard.readText()"), r"^file:///.*/trades/published/trades$")
 
     def test_tail_shows_only_rows_matching_the_filter(self):
-        with self.page() as page:
+        with self.page(TAIL) as page:
             self.rows(page, 20)
             for text, expected in [
                 ("symbol=BTC-USD", {"BTC-USD"}),
@@ -172,7 +179,7 @@ class Console(Page):
                     self.assertEqual({row["side"] for row in found}, {"-1"} if "-1" in text else {"1"})
 
     def test_invalid_tail_filters_show_an_error(self):
-        with self.page() as page:
+        with self.page(TAIL) as page:
             self.rows(page, 5)
             status, field = page.locator("#tail-status"), page.locator("#tail-where")
             for text, expected in [
@@ -192,7 +199,7 @@ class Console(Page):
             self.rows(page, 5)
 
     def test_pause_freezes_the_tail_and_resume_catches_up(self):
-        with self.page() as page:
+        with self.page(TAIL) as page:
             self.rows(page, 20)
             page.locator("#tail-pause").click()
             held = self.rows(page)
@@ -203,8 +210,7 @@ class Console(Page):
             page.wait_for_function("last => Number(document.querySelector('#tail-table tbody td').textContent) > last", arg=int(held[0]["offset"]))
 
     def test_tail_replays_from_the_earliest_offset(self):
-        with self.page() as page:
-            page.locator("#streams-table").get_by_role("button", name="host").click()
+        with self.page("/streams/host/tail") as page:
             self.rows(page)
             page.locator("#tail-pause").click()
             page.locator("#tail-from").select_option("earliest")
@@ -216,8 +222,7 @@ class Console(Page):
     # Usability and accessibility
 
     def test_snippets_are_copied_to_the_clipboard(self):
-        with self.page(permissions=["clipboard-read", "clipboard-write"]) as page:
-            self.rows(page)
+        with self.page("/streams/trades/snippets", permissions=["clipboard-read", "clipboard-write"]) as page:
             for label, expected in [
                 ("wscat", f"wscat -c 'ws://{self.address}/trades"),
                 ("Command line", f"streamcast-uring subscribe 'ws://{self.address}/trades' --offset earliest"),
@@ -236,7 +241,7 @@ class Console(Page):
                 self.assertIn(expected, page.evaluate("navigator.clipboard.readText()"))
 
     def test_tab_order_and_skip_link(self):
-        with self.page() as page:
+        with self.page(TAIL) as page:
             self.rows(page, 5)
             order = []
             for _ in range(62):
@@ -244,10 +249,8 @@ class Console(Page):
                 order.append(page.evaluate(FOCUSED))
                 if len(order) > 3 and order[-1] in ("end", order[0]):
                     break
-            wanted = ["Skip to streams", "Rows, the last", "Deliveries, the last", "Commit latency, the last", "Network, the last",
-                      "Subscribers, the last", "Lag, the last",
-                      "streams-title", "trades", "host", "shards-title", "tail-stream", "tail-from", "tail-where", "Apply", "tail-pause",
-                      "tail-rows", "Copy: Command line", "Copy: wscat", "Copy: Python", "Copy: Publish", "Copy: Statistics"]
+            wanted = ["skip", "Overview", "Streams", "Connections", "Access", "Details", "Live tail", "History", "Connections", "Snippets",
+                      "Settings", "tail-from", "tail-where", "Apply", "tail-pause", "tail-rows", "publish-row", "publish-button"]
             at = 0
             for step in wanted:
                 ahead = [index for index in range(at, len(order)) if order[index].startswith(step)]
@@ -263,33 +266,31 @@ class Console(Page):
                 page.wait_for_timeout(100)
             self.assertEqual(page.evaluate(FOCUSED), wanted[0])
             page.keyboard.press("Enter")
-            # Focus moves asynchronously after the key press.
-            page.wait_for_function("() => document.activeElement.id === 'streams'")
+            expect(page.locator("#stream-name")).to_be_focused()
+            self.assertTrue(page.url.endswith(TAIL), page.url)
 
-    def test_text_contrast_in_light_and_dark_themes(self):
+    def test_every_page_is_readable_in_both_themes_and_at_every_width(self):
         backgrounds = set()
-        for scheme in ("light", "dark"):
+        for scheme, widths in (("light", (1_440, 390, 600)), ("dark", (390, 360, 1_000, 2_000))):
             # Disable animations, so that contrast is not measured mid-transition.
             with self.page(scheme=scheme, reduced_motion="reduce") as page:
-                self.rows(page, 20)
-                page.wait_for_timeout(1_500)
-                low_contrast = [entry for entry in page.evaluate(CONTRASTS) if entry[0] < 4.5]
-                self.assertEqual(low_contrast, [], scheme)
                 backgrounds.add(page.evaluate("getComputedStyle(document.body).backgroundColor"))
-                self.screenshot(page, scheme)
+                for route, text in PAGES.items():
+                    self.go(page, route)
+                    expect(page.locator("main")).to_contain_text(text, use_inner_text=True)
+                    for width in widths:
+                        page.set_viewport_size({"width": width, "height": 844})
+                        self.assert_readable(page)
+                        for link in page.locator("#menu a, #stream-tabs a:visible").all():
+                            box = link.bounding_box()
+                            self.assertLessEqual(box["x"] + box["width"], width, route)
+                        self.screenshot(page, f"{scheme}-{width}{route.replace('/', '-')}")
         self.assertEqual(len(backgrounds), 2)
-
-    def test_no_horizontal_overflow(self):
-        for width in (360, 600, 1_000, 2_000):
-            with self.page(width=width, height=800) as page:
-                self.rows(page, 5)
-                self.assertLessEqual(page.evaluate("document.documentElement.scrollWidth"), width)
-                self.screenshot(page, f"width-{width}")
 
     # Load and failures
 
     def test_large_replay_does_not_block_rendering(self):
-        with self.page() as page:
+        with self.page(TAIL) as page:
             longest = self.max_frame_interval(page)
             if longest >= 5_000:
                 longest = self.max_frame_interval(page)
@@ -320,7 +321,7 @@ class Console(Page):
             if "/trades" in socket.url:
                 socket.on("framereceived", lambda frame: frame.startswith("[") and sent.append(json.loads(frame)[0]))
 
-        with self.page(strict=False, prepare=lambda page: page.on("websocket", record)) as page:
+        with self.page(TAIL, strict=False, prepare=lambda page: page.on("websocket", record)) as page:
             self.rows(page, 50)
             self.demo.kill()
             expect(page.locator("#connection")).to_have_attribute("data-state", "lost")

@@ -1,4 +1,4 @@
-// Access panel: the caller's grants and, with control.read, the policy's principals and API keys. Secrets are never shown.
+// The access page: the caller's grants and, with control.read, the policy's principals and API keys. Secrets are never shown.
 
 const LIST_PAGE_SIZE = 1000, MAX_LIST_PAGES = 10;
 
@@ -9,9 +9,10 @@ function grantsText(grants) {
   return entries.length ? entries.map(([action, patterns]) => `${action}${streams(patterns)}`).join("; ") : "none";
 }
 
-class AccessPanel {
+class AccessPage {
   constructor() {
-    const grants = { title: "Permissions", fill: (cell, item) => { setText(cell, grantsText(item.grants)); cell.classList.add("wrap"); } };
+    Object.assign(this, { node: byId("view-access"), section: "access" });
+    const grants = { title: "Permissions", class: "wrap", text: (item) => grantsText(item.grants) };
     this.principals = new KeyedTable(byId("principals-table"), [
       { title: "Principal", text: (item) => item.name },
       { title: "Passwords", number: true, text: (item) => formatCount(item.passwords) },
@@ -19,7 +20,7 @@ class AccessPanel {
       grants,
     ], "The policy file defines no principals.");
     this.keys = new KeyedTable(byId("keys-table"), [
-      { title: "Key", text: (item) => item.id },
+      { title: "Key", class: "code", text: (item) => item.id },
       { title: "Principal", text: (item) => item.name },
       { title: "Created", text: (item) => formatDate(item.created * 1000) },
       { title: "Expires", fill: (cell, item) => {
@@ -29,24 +30,22 @@ class AccessPanel {
       { title: "Granted to", text: (item) => (item.own_grants ? "key" : "principal") },
       grants,
     ], "No API keys. Create one with “streamcast-uring keys add NAME”.");
-    session.onChange(() => this.show());
   }
 
-  show() {
+  enter() {
     const { policy, principal, anonymous, expires, grants } = session.access;
     byId("access-lists").hidden = true;
-    const details = [];
-    if (!policy) details.push(["Policy", "none: any client that can reach this broker may read, publish and view statistics"]);
-    details.push(["Principal", anonymous ? "anonymous" : principal ?? "–"], ["Permissions", grantsText(grants)]);
-    if (expires) details.push(["Expires", `${formatDate(expires * 1000)} ${formatTime(expires * 1000)}`]);
-    byId("access-caller").replaceChildren(...details.map(([term, text]) => el("div", {}, el("dt", { text: term }), el("dd", { text }))));
-    if (!policy) { setText(byId("access-aside"), "authentication disabled"); return; }
-    setText(byId("access-aside"), "");
-    if (!session.canOnAllStreams("control.read")) {
-      setText(byId("access-aside"), "Listing principals and keys requires control.read on *.");
-      return;
-    }
-    this.load();
+    setDetails(byId("access-caller"), [
+      ["Principal", anonymous ? "anonymous" : principal ?? "–"],
+      ["Permissions", grantsText(grants)],
+      ["Managing streams", !policy && (session.adminDenial || "allowed")],
+      ["Expires", expires && `${formatDate(expires * 1000)} ${formatTime(expires * 1000)}`],
+    ]);
+    const notice = !policy ? "Authentication is disabled: any client that can reach this broker may read, publish and view statistics. Start the broker with --policy to require credentials."
+      : !session.canOnAllStreams("control.read") ? "Listing principals and keys requires control.read on *."
+        : session.adminDenial && `Listing principals and keys ${session.adminDenial}.`;
+    setNotice(byId("access-notice"), notice);
+    if (!notice) this.load();
   }
 
   async load() {
@@ -56,8 +55,9 @@ class AccessPanel {
     this.principals.update(principals.items, (item) => item.name);
     this.keys.update(keys.items, (item) => item.id);
     const issuers = principals.first.issuers.map((issuer) => issuer.issuer);
-    setText(byId("access-aside"), `${pluralize(principals.items.length, "principal")}, ${pluralize(keys.items.length, "key")}`
-      + `${issuers.length ? `, token issuers: ${issuers.join(", ")}` : ""}${principals.more || keys.more ? " (list truncated)" : ""}`);
+    const count = ({ items, more }, noun) => `${more ? "the first " : ""}${pluralize(items.length, noun)}`;
+    setText(byId("principals-aside"), `${count(principals, "principal")}${issuers.length ? `; token issuers: ${issuers.join(", ")}` : ""}`);
+    setText(byId("keys-aside"), count(keys, "key"));
   }
 
   /** Fetches up to MAX_LIST_PAGES pages of a control API listing. Returns null on an error. */
@@ -67,7 +67,7 @@ class AccessPanel {
     for (let page = 0; page < MAX_LIST_PAGES; page += 1) {
       const query = new URLSearchParams({ limit: LIST_PAGE_SIZE, ...(next === null ? {} : { after: next }) });
       const { status, body } = await session.request("GET", `${CONTROL_PATH}/${resource}?${query}`);
-      if (status !== 200) { setText(byId("access-aside"), controlErrorText({ status, body })); return null; }
+      if (status !== 200) { setNotice(byId("access-notice"), errorText({ status, body }), "bad"); return null; }
       first ??= body;
       items.push(...body[resource]);
       next = body.next;

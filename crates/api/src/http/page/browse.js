@@ -4,12 +4,6 @@ const STREAMS_PATH = "/v1/streams", SCAN_CHUNK_ROWS = 10000, MAX_SCAN_STEPS = 20
 
 const streamApiPath = (name) => `${STREAMS_PATH}/${encodeURIComponent(name)}`;
 
-/** Formats a batch API error response for display. */
-function batchErrorText({ status, body }) {
-  if (status === 0) return "the broker is unreachable";
-  return body?.error?.message ?? `HTTP ${status}`;
-}
-
 /** Label for the hole that covers offsets [from, until). */
 function holeText(from, until) {
   const range = until - from === 1 ? `offset ${formatCount(from)}` : `offsets ${formatCount(from)} to ${formatCount(until - 1)}`;
@@ -58,7 +52,7 @@ async function findStartOfLastRows(name, rows, end, isCurrent) {
 
 class HistoryPanel {
   constructor(endOffsetOf) {
-    Object.assign(this, { endOffsetOf, name: null, columns: null, fields: null, generation: 0, where: null, entries: [], from: null, next: null, head: null, first: 1 });
+    Object.assign(this, { endOffsetOf, name: null, columns: null, generation: 0, where: null, entries: [], from: null, next: null, head: null, first: 1 });
     byId("browse-form").addEventListener("submit", (event) => { event.preventDefault(); this.submit(); });
     byId("browse-first").addEventListener("click", () => this.load({ offset: 0 }));
     byId("browse-last").addEventListener("click", () => this.loadNewest());
@@ -71,15 +65,16 @@ class HistoryPanel {
   get limit() { return Number(byId("browse-limit").value); }
 
   /** Selects a stream and loads its newest page. */
-  async show(name, durable) {
+  async show(name, state) {
     if (name === this.name) return;
-    Object.assign(this, { name, columns: null, fields: null, where: null, entries: [], from: null, next: null, head: null, first: 1, unavailable: false });
+    Object.assign(this, { name, columns: null, where: null, entries: [], from: null, next: null, head: null, first: 1, unavailable: false });
     const generation = ++this.generation;
-    setText(byId("browse-stream"), displayName(name));
     byId("browse-where").value = byId("browse-offset").value = "";
     this.setEnabled(false);
     this.setStatus("");
-    if (!durable) { this.showEmpty("This stream is not durable, so it has no history."); return; }
+    this.showEmpty("Loading…");
+    if (state === "stopped" || state === "failed") { this.showEmpty("The history is available while the stream is served."); return; }
+    if (state === "live_only") { this.showEmpty("This stream is not durable, so it has no history."); return; }
     if (name === "") { this.showEmpty("The batch API cannot address the unnamed stream."); return; }
     const denial = session.denialReason("data.read", name);
     if (denial) { this.showEmpty(`Browsing ${denial}.`); return; }
@@ -87,16 +82,14 @@ class HistoryPanel {
     if (generation !== this.generation) return;
     if (response.status !== 200) { this.unavailable = true; this.showError(response); return; }
     this.columns = response.body.schema?.properties ?? null;
-    const names = Object.keys(this.columns ?? {});
-    this.fields = names.length && names.length <= MAX_COLUMNS ? names : null;
     this.setEnabled(true);
     this.loadNewest(response.body.endOffset);
   }
 
-  reload() {
-    const name = this.name;
-    this.name = null;
-    if (name !== null) this.show(name, this.endOffsetOf(name) !== null);
+  close() {
+    this.generation += 1;
+    Object.assign(this, { name: null, unavailable: false });
+    byId("browse-rows").removeAttribute("aria-busy");
   }
 
   setEnabled(enabled) {
@@ -253,16 +246,13 @@ class HistoryPanel {
       this.unavailable = true;
       this.setEnabled(false);
     }
-    const text = batchErrorText(response);
+    const text = errorText(response);
     this.setStatus(text, "bad");
     if (!this.entries.length) this.showEmpty(`${text.charAt(0).toUpperCase()}${text.slice(1)}.`);
   }
 
   setStatus(text, tone) {
-    const status = byId("browse-status");
-    setText(status, text);
-    status.toggleAttribute("data-tone", false);
-    if (tone) status.setAttribute("data-tone", tone);
+    setStatus(byId("browse-status"), text, tone);
   }
 
   showEmpty(text) {
@@ -270,7 +260,10 @@ class HistoryPanel {
   }
 
   draw() {
-    const { fields, columns } = this;
+    const { columns } = this;
+    // Rows from before a migration may have columns that were dropped since.
+    const names = columns && [...new Set([columns, ...this.entries.map(({ entry }) => entry)].flatMap((row) => Object.keys(row ?? {})))];
+    const fields = names?.length && names.length <= MAX_COLUMNS ? names : null;
     if (!this.entries.length) { this.showEmpty(this.where === null ? "No rows." : "No rows match the filter."); return; }
     const rows = [];
     let expected = this.where === null ? this.entries[0].offset : null;

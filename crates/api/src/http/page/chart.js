@@ -4,7 +4,7 @@
 const MIN_WINDOW_S = 60, MAX_WINDOW_S = 300;
 /** Lines are interrupted between samples that are further apart than this. */
 const MAX_SAMPLE_GAP_S = 4;
-const CHART_HEIGHT_PX = 168;
+const CHART_HEIGHT_PX = 148;
 
 /** Current value of a CSS custom property, which depends on the light or dark theme. */
 const themeValue = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();

@@ -1,4 +1,4 @@
-// Connect panel: copyable client snippets for the selected stream.
+// Copyable client snippets for a stream.
 
 /** Quotes a string as one POSIX shell word. */
 const shellQuote = (text) => `'${text.replaceAll("'", "'\\''")}'`;
@@ -45,18 +45,10 @@ function clientSnippets({ name, durable, end_offset, max_replay }, row, statsPat
   ];
 }
 
-async function copyText(text, node) {
-  try { await navigator.clipboard.writeText(text); return true; } catch { /* the Clipboard API requires a secure context and permission */ }
-  const selection = getSelection();
-  selection.selectAllChildren(node);
-  return document.execCommand("copy");
-}
-
 class ConnectPanel {
   constructor() { this.snippets = new Map(); }
 
   show(stream, row, statsPath = "/stats") {
-    setText(byId("connect-stream"), displayName(stream.name));
     for (const [label, text] of clientSnippets(stream, row, statsPath)) {
       let line = this.snippets.get(label);
       if (!line) {
@@ -70,15 +62,8 @@ class ConnectPanel {
 
   createSnippet(label) {
     const code = el("code");
-    const button = el("button", { type: "button", text: "Copy", "aria-label": `Copy: ${label}` });
-    button.addEventListener("click", async () => {
-      const done = await copyText(code.textContent, code);
-      setText(button, done ? "Copied" : "Select and copy");
-      setText(byId("announcer"), done ? `${label} copied` : "Clipboard access denied");
-      setTimeout(() => setText(button, "Copy"), 1600);
-    });
-    const box = el("div", { class: "snippet" },
-      el("div", { class: "row" }, el("h3", { text: label }), button), el("pre", { tabindex: "0", "aria-label": label }, code));
+    const box = el("section", { class: "panel snippet" },
+      el("div", { class: "copyable" }, el("h2", { text: label }), copyButton(label, code)), el("pre", {}, code));
     byId("connect").append(box);
     return { box, code };
   }

@@ -16,7 +16,7 @@ function scaleToUnit(value, units) {
   return [size.toFixed(digits), units[index]];
 }
 
-const formatCompact = (value) => scaleToUnit(value, ["", "k", "M", "G"]).join("");
+const formatCompact = (value) => value === null || value === undefined ? "–" : scaleToUnit(value, ["", "k", "M", "G", "T"]).join("");
 const BYTE_UNITS = ["B", "kB", "MB", "GB", "TB"];
 const formatBytes = (value) => value === null || value === undefined ? "–" : scaleToUnit(value, BYTE_UNITS).join(" ");
 

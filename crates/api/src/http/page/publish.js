@@ -4,7 +4,7 @@ const MAX_REPLIES = 20;
 
 class PublishForm {
   constructor() {
-    Object.assign(this, { name: null, columns: null, socket: null, opening: false, pending: [], edited: false });
+    Object.assign(this, { name: null, socket: null, opening: false, pending: [], edited: false });
     byId("publish-form").addEventListener("submit", (event) => { event.preventDefault(); this.send(); });
     byId("publish-row").addEventListener("input", () => { this.edited = true; this.validate(); });
   }
@@ -14,8 +14,6 @@ class PublishForm {
     if (name !== this.name) {
       this.name = name;
       this.edited = false;
-      this.disconnect();
-      setText(byId("publish-stream"), displayName(name));
     }
     if (!this.edited && byId("publish-row").value !== row) byId("publish-row").value = row;
     this.validate();
@@ -76,7 +74,8 @@ class PublishForm {
     };
   }
 
-  disconnect() {
+  close() {
+    this.name = null;
     if (this.socket) closeSocket(this.socket);
     this.socket = null;
     this.pending = [];

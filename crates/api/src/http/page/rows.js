@@ -93,6 +93,31 @@ function columnsOf(schema) {
   return columns;
 }
 
+/** Returns [name, type] for each column of a schema that the broker has accepted, given as from `parseOrdered`. */
+function describeColumns(orderedSchema) {
+  return Object.entries(orderedSchema?.properties ?? {}).map(([key, spec]) => {
+    const name = key.replace(/^\0(?=\d+$)/, ""), plain = JSON.parse(stringifyOrdered(spec));
+    try { return [name, checkValue(plain, name)]; } catch { return [name, JSON.stringify(plain)]; }
+  });
+}
+
+/** JavaScript objects list numeric keys first, which would reorder columns. A NUL prefix prevents that. */
+const orderedKey = (key) => (/^\d+$/.test(key) ? `\0${key}` : key);
+/** Parses JSON, with each key converted as by `orderedKey`. */
+const parseOrdered = (text) => JSON.parse(text.replace(/"(?=\d+"\s*:)/g, '"\\u0000'));
+const stringifyOrdered = (value) => JSON.stringify(value).replace(/"\\u0000(?=\d+":)/g, '"');
+
+/** Formats a schema from `parseOrdered` for the editor, with one column per line. */
+function formatSchema(orderedSchema) {
+  const member = (key, value) => stringifyOrdered({ [key]: value }).slice(1, -1).replace(/("(?:[^"\\]|\\.)*")|[:,]/g, (token, string) => string ?? `${token} `);
+  const lines = Object.entries(orderedSchema ?? {}).map(([key, value]) => (key === "properties"
+    ? `"properties": {\n    ${Object.entries(value).map((column) => member(...column)).join(",\n    ")}\n  }` : member(key, value)));
+  return `{\n  ${lines.join(",\n  ")}\n}`;
+}
+
+/** Parses a comma-separated list of column names. */
+const splitColumns = (text) => text.split(",").map((name) => name.trim()).filter(Boolean);
+
 /** Parses the editor's JSON. Throws SchemaError, with line and column if the browser reports a position. */
 function parseEditor(text) {
   try { return JSON.parse(text); } catch (error) {

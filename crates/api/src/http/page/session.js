@@ -1,7 +1,8 @@
 // Authentication state and HTTP client. Credentials are held only in memory. HTTP requests send them in the Authorization
 // header; WebSockets use a ticket obtained with them.
 
-const ACCESS_PATH = "/v1/access", TICKETS_PATH = "/v1/tickets", ACCESS_RETRY_MS = 2000, MAX_TIMER_MS = 2 ** 31 - 1;
+const ACCESS_PATH = "/v1/access", TICKETS_PATH = "/v1/tickets", ADMIN_PATH = "/v1/admin/";
+const ACCESS_RETRY_MS = 2000, MAX_TIMER_MS = 2 ** 31 - 1;
 /** Default inactivity timeout of an HTTP request; longer than the broker's own request timeouts. */
 const REQUEST_TIMEOUT_MS = 50000;
 
@@ -17,28 +18,28 @@ function base64(text) {
   return btoa(String.fromCharCode(...new TextEncoder().encode(text)));
 }
 
-/** Whether a policy pattern matches a stream name. A null name stands for listing endpoints. */
+/** Whether a policy pattern matches a stream name. A null name stands for listing endpoints, and undefined for any stream. */
 function patternMatches(pattern, name) {
-  if (pattern === "*") return true;
+  if (pattern === "*" || name === undefined) return true;
   if (name === null) return pattern === "/";
   return pattern.endsWith("*") ? name.startsWith(pattern.slice(0, -1)) : pattern !== "/" && name === pattern;
 }
 
 class Session {
   constructor() {
-    Object.assign(this, { authorization: null, access: null, listeners: [], expiry: 0, originRejected: false });
+    Object.assign(this, { authorization: null, access: null, listeners: [], expiry: 0, originRejected: false, adminDenial: "" });
     this.blockRequests();
     byId("signin-form").addEventListener("submit", (event) => { event.preventDefault(); this.signIn(); });
     byId("signin-anonymous").addEventListener("click", () => this.open());
     byId("account-button").addEventListener("click", () => (this.authorization ? location.reload() : this.showSignIn("", true)));
   }
 
-  /** True while the dashboard is hidden pending sign-in. Periodic polling is suspended meanwhile. */
+  /** True while the pages are hidden pending sign-in. Periodic polling is suspended meanwhile. */
   get locked() { return byId("content").hidden; }
 
   blockRequests() { this.ready = new Promise((open) => { this.unblockRequests = open; }); }
 
-  /** Fetches the caller's grants, then shows the sign-in form or the dashboard. Retries until the broker responds. */
+  /** Fetches the caller's grants, then shows the sign-in form or the pages. Retries until the broker responds. */
   async start() {
     const { status, body } = await this.send("GET", ACCESS_PATH);
     if (status !== 200) { setTimeout(() => this.start(), ACCESS_RETRY_MS); return; }
@@ -47,13 +48,14 @@ class Session {
     else this.open();
   }
 
-  /** Registers a listener that runs whenever the dashboard opens, including after each sign-in. */
+  /** Registers a listener that runs whenever `locked` or the credentials change. */
   onChange(listener) { this.listeners.push(listener); }
 
   get signedIn() { return this.authorization !== null; }
 
   showSignIn(message, cancellable = false) {
-    byId("content").hidden = true;
+    byId("content").hidden = byId("menu").hidden = byId("account").hidden = true;
+    this.listeners.forEach((listener) => listener());
     byId("signin").hidden = false;
     byId("signin-anonymous").hidden = !cancellable;
     if (!cancellable) showConnectionState("waiting", "not signed in");
@@ -62,8 +64,7 @@ class Session {
   }
 
   setStatus(text) {
-    setText(byId("signin-status"), text);
-    byId("signin-status").setAttribute("data-tone", "bad");
+    setStatus(byId("signin-status"), text, "bad");
   }
 
   async signIn() {
@@ -81,9 +82,19 @@ class Session {
     this.open();
   }
 
-  open() {
+  /** Finds out whether this address serves the admin API to the caller. Without a policy, the grants do not show that. */
+  async probeAdminApi() {
+    this.adminDenial = "";
+    if (this.access.policy && !this.can("control.read")) return;
+    const { status } = await this.send("POST", `${ADMIN_PATH}status`, { headers: this.authorization ? { Authorization: this.authorization } : {} });
+    if (status === 404) this.adminDenial = "requires the broker's control_listen address";
+    else if (!this.access.policy && (status === 401 || status === 403)) this.adminDenial = "requires a policy, or a direct connection to a broker on loopback";
+  }
+
+  async open() {
+    await this.probeAdminApi();
     byId("signin").hidden = true;
-    byId("content").hidden = false;
+    byId("content").hidden = byId("menu").hidden = false;
     clearTimeout(this.expiry);
     const { policy, principal, anonymous, expires } = this.access;
     if (this.authorization && expires) {
@@ -123,16 +134,15 @@ class Session {
   /** Describes the missing permission, or returns "" if the action is allowed. */
   denialReason(action, name) {
     if (this.can(action, name)) return "";
-    const on = name === null ? "" : ` on ${displayName(name)}`;
-    return this.access?.policy ? `requires ${action}${on}${this.signedIn ? "" : " (not signed in)"}`
-      : "requires [registry] in the configuration, or a policy";
+    const on = name === null || name === undefined ? "" : ` on ${displayName(name)}`;
+    return `requires ${action}${on}${this.signedIn ? "" : " (not signed in)"}`;
   }
 
-  /** Like `denialReason`, for batch API admin calls. A broker without a policy accepts those from localhost. */
-  adminDenialReason(name) { return this.access && !this.access.policy ? "" : this.denialReason("control.mutate", name); }
+  /** Like `denialReason`, for the admin API. */
+  adminDenialReason(action, name) { return (this.access.policy && this.denialReason(action, name)) || this.adminDenial; }
 
   /**
-   * Sends a request without adding credentials. Resolves to {status, body}; status is 0 after a network error or `timeoutMs`
+   * Sends a request without adding credentials. Resolves to {status, body, text}; status is 0 after a network error or `timeoutMs`
    * without data. `exact` preserves integers beyond 2^53.
    */
   async send(method, path, { headers = {}, body, exact = false, timeoutMs = REQUEST_TIMEOUT_MS } = {}) {
@@ -152,9 +162,9 @@ class Session {
       }
       let parsed = null;
       try { parsed = exact ? parseRow(text) : JSON.parse(text); } catch { /* empty or non-JSON body */ }
-      return { status: response.status, body: parsed };
+      return { status: response.status, body: parsed, text };
     } catch {
-      return { status: 0, body: null };
+      return { status: 0, body: null, text: "" };
     } finally {
       clearTimeout(timer);
     }

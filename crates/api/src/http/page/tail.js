@@ -113,11 +113,15 @@ class TailPanel {
     setInterval(() => this.showRate(), 1000);
   }
 
-  show(name) {
-    if (name === this.name) return;
-    this.name = name;
-    this.columns = null;
+  show(name, columns) {
+    Object.assign(this, { name, columns, fields: null });
     this.restart();
+  }
+
+  close() {
+    this.generation += 1;
+    this.subscription?.close();
+    Object.assign(this, { name: null, subscription: null });
   }
 
   async restart() {
@@ -252,10 +256,7 @@ class TailPanel {
   }
 
   setStatus(text, tone) {
-    const status = byId("tail-status");
-    setText(status, text);
-    status.toggleAttribute("data-tone", false);
-    if (tone) status.setAttribute("data-tone", tone);
+    setStatus(byId("tail-status"), text, tone);
   }
 
   showRate() {
@@ -266,12 +267,7 @@ class TailPanel {
   }
 
   draw() {
-    if (this.paused) return;
-    if (this.name === null) {
-      this.drawn = null;
-      this.table.replaceChildren(el("tbody", {}, el("tr", {}, el("td", { class: "empty", text: "Select a stream." }))));
-      return;
-    }
+    if (this.paused || this.name === null) return;
     const fields = this.fields ?? null;
     const newest = this.rows.slice(-TAIL_ROWS).reverse();
     const fresh = this.received - (this.receivedAtLastDraw ?? 0);
@@ -290,7 +286,7 @@ class TailPanel {
     }
     this.drawn = newest.length ? { rows: this.rows, greeting: this.greeting } : null;
     this.receivedAtLastDraw = this.received;
-    if (newest.length) this.onRow(this.name, newest[0]);
+    if (newest.length) this.onRow(newest[0]);
   }
 
   drawRow(text, fields, fresh) {
