@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime};
 
 use streamcast_api::{
     ADMIN_SOCKET_FILE, AdminSocketPath, BrokerStreamManager, CommitWaiters, HTTP_SHARD_ID, HttpBatchApiBackend,
-    HttpServerHandle, REGISTRY_FILE, StreamRegistry, is_internal_stream,
+    HttpServerHandle, StreamRegistry, is_internal_stream,
 };
 use streamcast_auth::Authenticator;
 use streamcast_journal::{JournalSettings, JournalWriter, ReaderPool, StreamAdminMetadataSnapshot, open_journal};
@@ -142,8 +142,8 @@ impl Broker {
         let mut journal = open_journal(&config.root, settings)?;
         let root = journal.root().to_owned();
         let behind = reconcile_journal_for_serving(&root, &mut journal)?;
-        let registry = registry_runtime::open_registry(config, &root)?;
-        let names = registry.is_managed().then(|| registry.names());
+        let names = registry_runtime::declared_names(config, &journal)?;
+        registry_runtime::reconcile_declarations(config, &mut journal)?;
         registry_runtime::warn_of_unused_guards(config, names.as_deref().unwrap_or_default());
         let path = journal.path().to_owned();
         let lake =
@@ -183,6 +183,7 @@ impl Broker {
             try_pin_current_thread(&cores);
         })
         .map_err(BrokerError::ThreadSpawn)?;
+        let registry = registry_runtime::open_registry(config, writer.handle())?;
         lake.start(writer.sender(), Arc::clone(&telemetry));
 
         let streams = Arc::new(StreamManager::new(
@@ -210,7 +211,6 @@ impl Broker {
             start_http(config, &registry, &telemetry, &plan, &peers, (&authenticator, &certificates, ktls), admin)?;
         // Bind the socket before clients can connect, so that a command that follows them waits instead of failing.
         let admin_socket = AdminSocketPath::open(&root).and_then(|socket| Ok((socket.bind()?, socket)));
-        let databases: &[&str] = if registry.is_managed() { &[CATALOG_FILE, REGISTRY_FILE] } else { &[CATALOG_FILE] };
         let mut broker = Self {
             addresses: sockets.addresses.clone(),
             plan,
@@ -229,7 +229,7 @@ impl Broker {
             stop_timeout: config.stop_timeout,
             admin_socket: None,
             _disk_guard: disk_guard,
-            watchdog: DataRootWatchdog::new(&path, databases),
+            watchdog: DataRootWatchdog::new(&path, &[CATALOG_FILE]),
         };
         if let Err(error) = broker.start_accepting(config, sockets, inboxes, &table) {
             return Err(broker.abort_start(error));
@@ -407,7 +407,7 @@ impl Broker {
     /// once. If only a WAL, the catalog or the registry is gone, the broker has been stopped gracefully.
     pub fn check_data_root(self) -> Result<Self, BrokerError> {
         let sync_failed = || self.writer.has_sync_failed().then_some(BrokerError::SyncFailed);
-        // Check the WALs and the other databases before the journal, so that a data root removed between the two checks
+        // Check the WALs and the catalog before the journal, so that a data root removed between the two checks
         // is not mistaken for a single missing file.
         let others = self.watchdog.check_other_files();
         if let Some(error) = self.watchdog.check_journal().err().or_else(sync_failed) {

@@ -65,12 +65,12 @@ class UnwritableDisk(AsyncTestCase):
     async def test_read_only_database_fails_startup(self):
         async with Broker(stream("r", A), registry={}, prefix=[] if os.getuid() else ["setpriv", "--bounding-set=-dac_override"]) as broker:
             await broker.stop()
-            for name in "registry.db", "lake.db-shm", "journal.db-shm", "journal.db-wal", "journal.db":
+            for name in "lake.db", "lake.db-shm", "journal.db-shm", "journal.db-wal", "journal.db":
                 (broker.root / name).chmod(0o444)
                 with self.assertRaisesRegex(StartFailed, f"cannot write .*/{name}: Permission denied"):
                     await broker.start()
                 (broker.root / name).chmod(0o644)
-            for name, attribute in ("journal.db", "i"), ("registry.db", "a"):
+            for name, attribute in ("journal.db", "i"), ("lake.db", "a"):
                 # chattr is not available to every user or on every file system.
                 if shutil.which("chattr") and subprocess.run(["chattr", f"+{attribute}", broker.root / name], capture_output=True).returncode == 0:
                     try:

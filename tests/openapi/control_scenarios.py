@@ -167,7 +167,7 @@ async def locked_registry() -> None:
         await broker.desire("a", "serving", 1)
         await broker.desire("a", "stopped", 2)
         view = (await broker.ask("GET", "/control/v1/streams/a")).json
-        with contextlib.closing(sqlite3.connect(broker.root / "registry.db", isolation_level=None)) as other:
+        with contextlib.closing(sqlite3.connect(broker.root / "journal.db", isolation_level=None)) as other:
             # Another connection holds the write lock.
             other.execute("BEGIN IMMEDIATE")
             for method, target, body in changes("a", view["stream_id"]):

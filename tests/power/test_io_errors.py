@@ -54,20 +54,6 @@ class IoErrorTests(unittest.TestCase):
         subprocess.run([*failing(keys), *add, "second"], capture_output=True, timeout=TIMEOUT_S)
         self.assertIn('"first"', keys.read_text())
 
-    def test_stat_error_on_registry_does_not_bypass_or_recreate_it(self):
-        with LakeBroker(head="[registry]") as broker:
-            self.assertTrue(broker.control("create", "s", "--schema", broker.id_schema()))
-            broker.stop()
-            (broker.home / "wider").write_text('{"properties":{"id":{"type":"integer"},"x":{"type":["string","null"]}},"required":["id"]}')
-            migrate = BINARY, "migrate", "s", "--schema", broker.home / "wider", "--root", broker.root
-            done = subprocess.run([*failing(broker.root / "registry.db"), *migrate], capture_output=True, text=True, timeout=TIMEOUT_S)
-            self.assertIn("[stream_managed_remotely]", done.stderr)
-            for file in broker.root.glob("registry.db*"):
-                file.unlink()
-            undeclare = BINARY, "undeclare", "s", "--root", broker.root
-            done = subprocess.run([*failing(broker.root / "registry.db"), *undeclare], capture_output=True, timeout=TIMEOUT_S)
-            self.assertEqual((list(broker.root.glob("registry.db*")), done.returncode), ([], 4))
-
     def test_stat_error_on_table_does_not_skip_its_deletion(self):
         with LakeBroker() as broker:
             broker.stop()

@@ -162,7 +162,7 @@ class DataLoss(AsyncTestCase):
             self.assertEqual([log.name for log in broker.root.glob("*-wal") if log.stat().st_size], [])
 
     async def test_deleted_wal_is_checkpointed_before_the_broker_exits(self):
-        for name in "journal.db-wal", "lake.db-wal", "registry.db-wal":
+        for name in "journal.db-wal", "lake.db-wal":
             with self.subTest(name):
                 async with Broker(stream("r", A), registry={}) as broker:
                     self.assertEqual(await broker.publish("r", rows(1, 3)), [{"ok": [1, 2, 3]}])
@@ -196,12 +196,12 @@ class DataLoss(AsyncTestCase):
                         await broker.start()
 
     async def test_truncated_wal_accepts_no_commit_and_its_database_stays_intact(self):
-        for name in "journal.db", "lake.db", "registry.db":
+        for name in "journal.db", "lake.db":
             with self.subTest(name):
                 async with Broker(stream("r", A), registry={}) as broker:
                     with closing(sqlite3.connect(f"file:{broker.root / name}?mode=ro", uri=True)) as reader:
                         reader.executescript("BEGIN; SELECT * FROM sqlite_schema")
-                        # Creating a stream commits to all three databases.
+                        # Creating a stream commits to both databases.
                         control(broker.port, "create", "m", "--schema", schema_file(broker, A))
                         os.truncate(broker.root / f"{name}-wal", 0)
                         await asyncio.sleep(0.02)  # Longer than the interval between the journal's WAL checks.
@@ -268,7 +268,7 @@ class DataLoss(AsyncTestCase):
             self.assertEqual(recreated["live_log"]["start_ts"], metadata["live_log"]["start_ts"])
 
     async def test_deleted_wal_is_recovered_despite_an_open_reader_or_an_early_shutdown(self):
-        for name, way in itertools.product(("journal.db", "lake.db", "registry.db"), ("read", "stopped")):
+        for name, way in itertools.product(("journal.db", "lake.db"), ("read", "stopped")):
             with self.subTest(name, way=way):
                 async with Broker(stream("r", A), registry={}) as broker:
                     reader = self.enterContext(closing(sqlite3.connect(f"file:{broker.root / name}?mode=ro", uri=True)))

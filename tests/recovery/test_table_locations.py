@@ -9,6 +9,7 @@ import subprocess
 from pathlib import Path
 
 from support.broker import ADAPTER, A, AsyncTestCase, Broker, StartFailed, eventually, http, row, rows, stream
+from support.control_api import control
 from support.disks import unmounted
 from support.table_fixtures import (
     FAST_MAINTENANCE,
@@ -418,11 +419,13 @@ class TableLocationClaim(AsyncTestCase):
 class IgnoredRegistry(AsyncTestCase):
     async def test_startup_warns_when_an_existing_registry_is_not_enabled(self):
         async with Broker(stream("r", A), registry={}) as broker:
+            control(broker.port, "create", "m", "--schema", schema_file(broker, A))
+            await broker.restart()
             await broker.stop()
-            self.assertNotIn("ignoring registry.db", broker.log_path.read_text())
+            self.assertNotIn("ignoring the control API's declarations", broker.log_path.read_text())
             del broker.adapter.settings["registry"]
             await broker.start()
-            await eventually(lambda: "ignoring registry.db" in broker.log_path.read_text(), "the warning was not logged")
+            await eventually(lambda: "ignoring the control API's declarations" in broker.log_path.read_text(), "the warning was not logged")
 
 
 async def stale_backup(broker):

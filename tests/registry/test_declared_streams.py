@@ -46,8 +46,7 @@ class DeclaredStreams(CliTestCase):
             broker.kill()
             self.assertIn(execute(journal, "SELECT count(*) FROM marks")[0][0], range(1, 5_000))
             execute(journal, "DROP TRIGGER last")
-            for verb in "undeclare", "revive":
-                await self.offline(broker, verb, "r")
+            await self.offline(broker, "revive", "r")
             self.assertEqual(execute(journal, "SELECT count(*) FROM marks"), [(0,)])
 
     async def test_command_that_fails_after_its_commit_reports_that_the_change_took_effect(self):
@@ -79,26 +78,6 @@ class DeclaredStreams(CliTestCase):
             await self.control(broker, "migrate", "r", "--schema", schema_file(broker, WIDER))
             self.assertEqual(execute(broker.root / "lake.db", "SELECT local FROM files"), [(0,)])
 
-    async def test_undeclare_clears_an_operation_that_can_never_succeed(self):
-        async with Broker(registry={}) as broker:
-            await self.control(broker, "create", "r", "--schema", schema_file(broker, A))
-            await broker.publish("r", row(0))
-            self.assertEqual((await declare(broker, "again", A)).code, 202)
-            await self.control(broker, "create", "typo", "--schema", schema_file(broker, A), "--open-existing", fails=True)
-            await self.control(broker, "stop", "typo", fails=True)
-            await self.offline(broker, "undeclare", "typo", code=4)
-            await broker.stop()
-            for name, left in ("typo", "the name is free"), ("r", "serves it"), ("again", "no longer declared"):
-                self.assertIn(left, await self.offline(broker, "undeclare", name))
-            await self.offline(broker, "undeclare", "typo", code=1)
-            await broker.start()
-            await self.control(broker, "create", "typo", "--schema", schema_file(broker, WIDER))
-            await self.control(broker, "create", "r", "--schema", schema_file(broker, A), "--open-existing")
-            self.assertEqual(await ids(broker), [0])
-            # Reuses the idempotency key of the removed declaration.
-            await declare(broker, "again", A)
-            await self.control(broker, "show", "again")
-
     async def test_startup_rejected_by_the_registry_migrates_nothing(self):
         async with Broker(registry={}) as broker:
             await self.control(broker, "create", "r", "--schema", schema_file(broker, A))
@@ -122,7 +101,7 @@ class DeclaredStreams(CliTestCase):
         async with Broker(registry={}) as broker:
             await self.control(broker, "create", "r", "--schema", schema_file(broker, A))
             await broker.stop()
-            execute(broker.root / "registry.db", "UPDATE streams SET definition = '{'")
+            execute(broker.root / "journal.db", "UPDATE declarations SET definition = '{'")
             self.assertIn('invalid record of stream "r"', await self.offline(broker, "retire", "r", code=4))
 
     async def test_ingest_writes_to_the_location_of_the_storage_profile(self):
@@ -152,13 +131,13 @@ class DeclaredStreams(CliTestCase):
             await broker.start()
             await self.control(broker, "serve", "r")
 
-    async def test_history_guard_blocks_migrate_retire_and_undeclare_of_an_undeclared_stream(self):
+    async def test_history_guard_blocks_migrate_retire_and_delete_of_an_undeclared_stream(self):
         async with Broker(registry={}) as broker:
             await broker.stop()
             await self.offline(broker, "create", "g", "--schema", schema_file(broker, A))
             guard = '[registry.history_guards.g]\nstream_id = "x"\nknown_offset = 1\nknown_row = { id = 0 }\n'
             (broker.home / "streamcast.toml").write_text(guard)
-            for args in ("migrate", "g", "--schema", schema_file(broker, WIDER)), ("retire", "g"), ("undeclare", "g"):
+            for args in ("migrate", "g", "--schema", schema_file(broker, WIDER)), ("retire", "g"), ("delete", "g", "--yes"):
                 self.assertIn("[stream_has_history_guard]", await self.offline(broker, *args, code=2))
 
     async def test_control_api_can_declare_the_settings_a_history_guard_requires(self):
@@ -295,18 +274,11 @@ class DeclaredStreams(CliTestCase):
             broker.adapter.settings = {"stop_timeout_s": 60}
             await broker.start()
             self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"s"}')).code, 409)
-            self.assertRegex((await http(broker.port, "DELETE", "/v1/streams/r")).text, "stream_is_declared.*`undeclare`")
-            registry = broker.root / "registry.db"
-            intact = registry.read_bytes()
-            registry.write_bytes(b"x" * len(intact))
-            self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 503)
+            self.assertRegex((await http(broker.port, "DELETE", "/v1/streams/r")).text, "stream_is_declared")
             self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"u"}')).code, 201)
             await broker.stop()
             broker.config["streams"] = [stream("r", WIDER, migrate=True)]
-            with self.assertRaisesRegex(StartFailed, r"\[registry_not_a_database\]"):
-                await broker.start()
-            registry.write_bytes(intact)
-            with self.assertRaisesRegex(StartFailed, "remote migrate"):
+            with self.assertRaisesRegex(StartFailed, "control API"):
                 await broker.start()
 
     async def test_only_one_of_a_concurrent_create_and_conflicting_declaration_succeeds(self):
@@ -443,17 +415,6 @@ class DeclaredStreams(CliTestCase):
             broker.adapter.settings["transport_max_bytes"] = 65536
             await broker.start()
             await self.control(broker, "migrate", "r", "--schema", schema_file(broker, WIDER))
-
-    async def test_restore_does_not_revive_a_stream_declared_as_retired(self):
-        async with Broker(registry={}) as broker:
-            await self.control(broker, "create", "r", "--schema", schema_file(broker, A))
-            await self.control(broker, "retire", "r")
-            await broker.stop()
-            old, broker.root = broker.root, broker.home / "new"
-            broker.root.mkdir()
-            for file in old.glob("registry.db*"):
-                shutil.copy(file, broker.root)
-            self.assertIn("[stream_retired_permanently]", await self.offline(broker, "restore", "r", "--published", f"file://{old}", "--revive", code=2))
 
     async def test_schema_with_a_duplicate_column_name_is_rejected(self):
         async with Broker() as broker:

@@ -39,6 +39,15 @@ class StreamStateTransitions(CliTestCase):
         with self.api.getresponse() as answer:
             self.assertEqual(answer.status, 202, answer.read())
 
+    @contextlib.contextmanager
+    def in_progress(self, body: dict):
+        """Requests an operation, and pauses the writer after it has stored the request but before the operation starts."""
+        with contextlib.ExitStack() as stack:
+            with paused_thread(self.broker, "registry"):
+                self.ask(body)
+                stack.enter_context(paused_thread(self.broker, "sc-writer"))
+            yield
+
     def wait_for_state(self, state: str, is_pending: bool = False) -> None:
         deadline = time.monotonic() + TIMEOUT_S
         while ((view := self.view())["observed"]["state"], bool(view["pending"])) != (state, is_pending):
@@ -54,8 +63,7 @@ class StreamStateTransitions(CliTestCase):
             ({"state": "stopped"}, "stopping", "stopped"),
             ({"state": "retired"}, "retiring", "retired"),
         ]:
-            with paused_thread(self.broker, "sc-writer"):
-                self.ask(body)
+            with self.in_progress(body):
                 self.wait_for_state(meanwhile, is_pending=True)
                 for query in "?publish", "":
                     with self.assertRaises(Closed) as end:
@@ -96,8 +104,7 @@ class StreamStateTransitions(CliTestCase):
             await passes(1)
             self.ask({"state": "stopped"})
             self.wait_for_state("stopped")
-            with paused_thread(self.broker, "sc-writer"):
-                self.ask({"state": "serving"})
+            with self.in_progress({"state": "serving"}):
                 self.wait_for_state("starting", is_pending=True)
                 second = asyncio.create_task(passes(2))
                 await eventually(lambda: min(connections.values()) >= 3, "not every client connected three times")

@@ -3,13 +3,11 @@
 import json
 import re
 import signal
-import sqlite3
-from contextlib import closing
 
 from support.broker import A, Broker, eventually, http, row, stream
 from support.cli_case import CliTestCase, revise, wait_for_operations
 from support.disks import locked, unmounted
-from support.stored import properties, query
+from support.stored import execute, properties, query
 from support.table_fixtures import schema_file
 
 
@@ -86,10 +84,11 @@ class UnfinishedOperations(CliTestCase):
             await self.control(broker, "create", "r", "--schema", schema_file(broker, A), fails=True)
             await broker.stop()
             (broker.root / "r").unlink()
-            [(operation,)] = query(broker.root / "registry.db", "SELECT pending FROM streams")
-            with closing(sqlite3.connect(broker.root / "registry.db")) as other:
-                other.execute("BEGIN IMMEDIATE")
-                await broker.start()
+            journal = broker.root / "journal.db"
+            [(operation,)] = query(journal, "SELECT pending FROM declarations")
+            execute(journal, "CREATE TRIGGER refuse BEFORE UPDATE ON operations BEGIN SELECT raise(ABORT, 'refused'); END")
+            await broker.start()
+            execute(journal, "DROP TRIGGER refuse")
             self.assertIn("cannot store operation progress", broker.log_path.read_text())
             await self.control(broker, "stop", "r")
             await broker.restart()

@@ -218,7 +218,7 @@ class DiskBackupTests(CommandCase):
 
     async def test_start_with_missing_database_preserves_its_wal(self):
         with LakeBroker("flush_every_s = 0", "[registry]") as broker:
-            for number, name in enumerate(("journal.db", "lake.db", "registry.db")):
+            for number, name in enumerate(("journal.db", "lake.db")):
                 # Put a commit into each WAL.
                 self.assertTrue(broker.control("create", f"s{number}", "--schema", broker.id_schema()))
                 await broker.publish(number, 1)
@@ -228,10 +228,10 @@ class DiskBackupTests(CommandCase):
                     broker.start()
                 moved.rename(broker.root / name)
                 broker.start()
-            self.assertTrue(broker.control("stop", "s2"))
+            self.assertTrue(broker.control("stop", "s1"))
             broker.stop()
             self.assert_succeeds(broker, "flush", "t")
-            self.assertEqual(offsets_of(broker.root / "t/t/published/t"), [1, 2, 3])
+            self.assertEqual(offsets_of(broker.root / "t/t/published/t"), [1, 2])
 
     async def test_backup_is_detected_for_stream_that_had_no_rows(self):
         with tempfile.TemporaryDirectory() as home:

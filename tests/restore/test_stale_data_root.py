@@ -336,7 +336,7 @@ class FilesystemSnapshotTests(AsyncCase):
 
 class ReplacedDatabaseTests(AsyncCase):
     async def test_wal_is_preserved_when_database_file_is_invalid(self):
-        for name in "lake.db", "registry.db":
+        for name in "lake.db", "journal.db":
             with self.subTest(name), LakeBroker("flush_every_s = 0", "[registry]") as broker:
                 # Restart first, so that the WAL lacks page 1, which holds the database header.
                 broker.stop()

@@ -75,9 +75,9 @@ pub use http::{
     HttpUpgradeRequest, UpgradeCallback, is_internal_stream, is_reserved_path, start_http_server,
 };
 pub use registry::{
-    ControlApiError, DesiredStreamState, FullHistoryRequirement, OpenStreamParams, REGISTRY_FILE,
+    ControlApiError, DesiredStreamState, ExternalChangeGuard, FullHistoryRequirement, OpenStreamParams,
     StartedStreamIdentity, StorageProfile, StreamCreationPolicy, StreamDeclarationConstraints, StreamDefinition,
     StreamDefinitionLimits, StreamLifecycleController, StreamReadWriteAccess, StreamRegistry, StreamRegistryError,
-    StreamRegistryRecord, StreamRegistrySettings, StreamStateChangeError, read_declaration, read_declarations,
-    rebind_stream, undeclare_stream,
+    StreamRegistryRecord, StreamRegistrySettings, StreamStateChangeError, check_registry, read_declaration,
+    read_declarations, sync_declaration,
 };

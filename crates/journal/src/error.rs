@@ -162,6 +162,18 @@ pub enum JournalError {
         /// The missing offset range of each affected stream.
         lost: Vec<LostAcknowledgedOffsetRange>,
     },
+    /// Error: the `registry.db` of an earlier version cannot be moved into the journal.
+    #[error("cannot import registry {}: {detail}", .path.display())]
+    #[diagnostic(
+        code(registry_import_failed),
+        help("Restore registry.db from a backup, or move it and its -wal file aside to give up its declarations.")
+    )]
+    RegistryImport {
+        /// Path of the registry database.
+        path: PathBuf,
+        /// Reason for the failure.
+        detail: String,
+    },
     /// Error: the requested name is not valid for a durable stream.
     #[error(transparent)]
     #[diagnostic(transparent)]

@@ -1,5 +1,6 @@
 //! Opening the journal, and changing it before the writer thread starts.
 
+mod registry_import;
 mod repair;
 
 use std::collections::HashMap;
@@ -60,12 +61,12 @@ impl std::fmt::Debug for Journal {
 /// Fails if another process holds the data root, if the file system or SQLite fails, or if the journal is foreign, too
 /// new, corrupt or has lost acknowledged rows. A rejected journal's files are left unchanged.
 pub fn open_journal(root: &Path, settings: JournalSettings) -> Result<Journal, JournalError> {
-    let journal = open_journal_for_repair(root, settings)?;
+    let mut journal = open_journal_for_repair(root, settings)?;
     let lost = journal.lost_offsets()?;
     if !lost.is_empty() {
         return Err(JournalError::RowsLost { path: journal.path, lost });
     }
-    database::prepare_for_commits(&journal.connection, &journal.path, &journal.settings)?;
+    journal.prepare_for_commits()?;
     Ok(journal)
 }
 
@@ -172,6 +173,12 @@ impl Journal {
             }
         }
         Ok(())
+    }
+
+    /// Migrates a validated journal to the current format.
+    fn prepare_for_commits(&mut self) -> Result<(), JournalError> {
+        database::prepare_for_commits(&self.connection, &self.path, &self.settings)?;
+        self.import_registry()
     }
 
     fn view(&self) -> JournalView<'_> {

@@ -13,7 +13,7 @@
 //! - A [`ReaderPool`] serves replays page by page, and reads evicted rows from a [`RowArchive`].
 //! - A [`JournalRowReader`] reads rows in bulk for sealing.
 //!
-//! The crate also exports its SQLite helpers, such as [`open_sqlite_database`], for the other databases of a data root.
+//! The crate also exports its SQLite helpers, such as [`open_sqlite_database`], for the catalog of a data root.
 //!
 //! # Invariants
 //!
@@ -118,6 +118,7 @@ pub use admin::context::{AdminJob, WriterAdminHandle};
 pub use admin::deletion::DeletedStream;
 pub use admin::erase::{CommittedRowErasure, RowErasureOutcome};
 pub use admin::purge::{ErasedRowPurgeCursor, WalResetOutcome};
+pub use admin::registry::{DeclarationRow, OperationRow, RegistryContents};
 pub use admin::view::{JournalView, StreamAdminMetadataSnapshot};
 pub use error::JournalError;
 pub use journal::{Journal, open_journal, open_journal_for_repair};
@@ -133,7 +134,7 @@ pub use storage::high_watermark::{HIGH_WATERMARK_FILE, LostAcknowledgedOffsetRan
 pub use storage::publisher_state::{IdempotencyReceiptRecord, PublisherMarkRecord, PublisherState, ValidatorRecord};
 pub use storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotentRequestKind};
 pub use storage::root_lock::{DataRootLock, ROOT_LOCK_FILE, is_file_locked};
-pub use vfs::wal_index::{open_existing_sqlite_database, open_sqlite_database};
+pub use vfs::wal_index::open_sqlite_database;
 pub use wal::file::{
     WalSyncError, checkpoint_with_timeout, chown_database_to_parent, keep_wal_on_close, rewrite_wal, sync_wal, wal_path,
 };

@@ -20,10 +20,13 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             return Err(RejectedOperation::Configured(name.to_owned()).into());
         }
         self.ensure_not_guarded(name)?;
-        if self.declared(name)?.is_some() {
-            return Err(RejectedOperation::ControlOperationPending(name.to_owned()).into());
-        }
-        let record = self.record(name)?.ok_or_else(|| not_found(name))?;
+        let Some(record) = self.record(name)? else {
+            // A stream that is declared through the control API does not exist until it is first served.
+            let journal = self.root.journal_mut();
+            journal.declaration(name).map_err(lifecycle_error)?.ok_or_else(|| not_found(name))?;
+            journal.apply(Command::RemoveDeclaration { name: name.to_owned() }).map_err(lifecycle_error)?;
+            return Ok(DeletedStreamReport { name: name.to_owned(), stream_id: None, warnings: Vec::new() });
+        };
         let lake = self.root.lake();
         lake.block_on(check_stream_deletable(lake.store(), lake.root(), name)).map_err(lifecycle_error)?;
         let deleted = cleanup::tombstone(record.id, &record.stream_id, name);

@@ -1,6 +1,6 @@
 //! Errors that admin operations detect themselves, and the classification of all their errors.
 
-use streamcast_api::{AdminError, AdminErrorKind, BatchApiError};
+use streamcast_api::{AdminError, AdminErrorKind, BatchApiError, StreamRegistryError};
 use streamcast_journal::JournalError;
 use streamcast_lake::LifecycleError;
 
@@ -36,9 +36,6 @@ pub(super) enum RejectedOperation {
         help("Remove the stream from [registry.history_guards] in the configuration first.")
     )]
     HistoryGuarded(String),
-    #[error("stream {0:?} has an unfinished control API operation")]
-    #[diagnostic(code(control_operation_pending), help("Wait for it, or repeat its request if it has failed."))]
-    ControlOperationPending(String),
     #[error("stream {0:?} was deleted and created again")]
     #[diagnostic(code(stream_replaced))]
     Replaced(String),
@@ -67,9 +64,10 @@ impl From<BrokerError> for AdminError {
             | BrokerError::Table { .. }
             | BrokerError::ReservedName { .. }
             | BrokerError::HasLog { .. } => AdminErrorKind::Invalid,
-            BrokerError::WriterStopped | BrokerError::NotServed { .. } | BrokerError::Busy { .. } => {
-                AdminErrorKind::Unavailable
-            }
+            BrokerError::Registry(StreamRegistryError::OperationPending { .. })
+            | BrokerError::WriterStopped
+            | BrokerError::NotServed { .. }
+            | BrokerError::Busy { .. } => AdminErrorKind::Unavailable,
             _ => AdminErrorKind::Storage,
         };
         Self::new(kind, &error)

@@ -69,6 +69,15 @@ impl AdminService for BrokerAdmin {
         let lock = |name: &str| {
             manager.lock_name_within(name, NAME_LOCK_TIMEOUT).ok_or(BrokerError::Busy { name: name.to_owned() })
         };
+        // These operations may change or remove a control API declaration.
+        let _external_change = match &request {
+            AdminRequest::Migrate { stream, .. }
+            | AdminRequest::Retire { stream }
+            | AdminRequest::Revive { stream }
+            | AdminRequest::Delete { stream } => manager.begin_external_change(stream)?,
+            AdminRequest::Restore(args) => manager.begin_external_change(&args.stream)?,
+            _ => None,
+        };
         let _name_lock = locked_name.as_deref().map(lock).transpose()?;
         let (config, mut root) = (manager.config(), manager.data_root(request.stream().unwrap_or_default()));
         let result = StreamOperations { config: &config, root: &mut root, broker: Some(self), call }.execute(request);

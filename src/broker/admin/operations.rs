@@ -1,9 +1,13 @@
 //! Dispatch of admin requests, and the operations that change one existing stream.
 
-use streamcast_api::{AdminCall, AdminError, AdminRequest, RetentionArgs, StreamRegistryRecord, read_declarations};
+use streamcast_api::{
+    AdminCall, AdminError, AdminRequest, RetentionArgs, StreamRegistryRecord, read_declaration, read_declarations,
+    sync_declaration,
+};
 use streamcast_journal::JournalAccess;
 use streamcast_lake::{
-    DataRoot, DeclaredTableLayout, LifecycleError, RetentionOutcome, RetentionUpdate, SchemaMigrationStatus,
+    DataRoot, DeclaredTableLayout, LifecycleError, MetadataStore, RetentionOutcome, RetentionUpdate,
+    SchemaMigrationStatus,
 };
 use streamcast_proto::JournalStreamMetadata;
 
@@ -32,7 +36,7 @@ pub(super) fn to_json(result: Result<impl serde::Serialize, AdminError>) -> Resu
 
 /// Reads the declarations that were made through the control API.
 pub(super) fn declarations(journal: &impl JournalAccess) -> Result<Vec<StreamRegistryRecord>, AdminError> {
-    Ok(read_declarations(journal.root()).map_err(BrokerError::from)?)
+    Ok(read_declarations(journal).map_err(BrokerError::from)?)
 }
 
 impl<'a, J: JournalAccess> StreamOperations<'a, J> {
@@ -72,7 +76,13 @@ impl<'a, J: JournalAccess> StreamOperations<'a, J> {
 
     /// The stream's control API declaration, if it has one.
     pub(super) fn declared(&self, name: &str) -> Result<Option<StreamRegistryRecord>, AdminError> {
-        Ok(declarations(self.root.journal())?.into_iter().find(|declared| declared.name == name))
+        Ok(read_declaration(self.root.journal(), name).map_err(BrokerError::from)?)
+    }
+
+    /// Makes the stream's control API declaration match its schema, sort order and retirement.
+    pub(super) fn update_declaration(&mut self, name: &str) -> Result<(), BrokerError> {
+        let Some(current) = MetadataStore::read_local(self.root.path(), name)? else { return Ok(()) };
+        Ok(sync_declaration(self.root.journal_mut(), name, current.metadata.retirement.is_some())?)
     }
 
     pub(super) fn record(&self, name: &str) -> Result<Option<JournalStreamMetadata>, AdminError> {
@@ -106,15 +116,19 @@ impl<'a, J: JournalAccess> StreamOperations<'a, J> {
         name: &str,
         work: impl FnOnce(&mut DataRoot<J>) -> Result<T, LifecycleError>,
     ) -> Result<T, AdminError> {
-        if self.declared(name)?.is_some() {
-            return Err(RejectedOperation::ControlOperationPending(name.to_owned()).into());
-        }
+        let declared = self.declared(name)?;
         // Publish while the stream is still served. That shortens the pause, and an unreachable table location fails
         // the operation before any client is disconnected.
         if self.manager().and_then(|manager| manager.find(name)).is_some_and(|served| served.retired.is_none()) {
             self.root.flush(name, false).map_err(lifecycle_error)?;
         }
-        self.while_stopped(name, |this| work(this.root).map_err(lifecycle_error))
+        self.while_stopped(name, |this| {
+            let outcome = work(this.root).map_err(lifecycle_error);
+            // A failed change may have taken effect too. Only a successful one supersedes a control API operation.
+            let is_due = declared.is_some_and(|declared| outcome.is_ok() || declared.pending.is_none());
+            let updated = if is_due { this.update_declaration(name) } else { Ok(()) };
+            outcome.and_then(|value| Ok(updated.map(|()| value)?))
+        })
     }
 
     fn migrate(

@@ -1,6 +1,6 @@
 //! The `restore` operation.
 
-use streamcast_api::{AdminError, RestoreStreamArgs, rebind_stream};
+use streamcast_api::{AdminError, RestoreStreamArgs};
 use streamcast_journal::JournalAccess;
 use streamcast_lake::{DeclaredTableLayout, LifecycleError, RestoreOptions, RestoreOutcome};
 
@@ -8,7 +8,6 @@ use super::create::configured_layout;
 use super::error::lifecycle_error;
 use super::operations::StreamOperations;
 use super::report::RestoredStream;
-use crate::broker::error::BrokerError;
 
 impl<J: JournalAccess> StreamOperations<'_, J> {
     /// Restores a stream from its published tables. A running broker then serves it.
@@ -54,7 +53,9 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
     /// Updates the control API's declaration and the batch API's state for a stream that was restored.
     pub(super) fn adopt_restored(&mut self, name: &str) -> Result<(), AdminError> {
         let Some(record) = self.root.restored_record(name) else { return Ok(()) };
-        rebind_stream(self.root.path(), name, &record.stream_id).map_err(BrokerError::from)?;
+        if self.declared(name)?.is_some_and(|declared| declared.pending.is_none()) {
+            self.update_declaration(name)?;
+        }
         if let Some(broker) = self.broker {
             broker.batches.reload_stream(&record, self.root.journal().recorded().map_err(lifecycle_error)?);
         }

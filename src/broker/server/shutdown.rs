@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use streamcast_api::{AdminSocketPath, REGISTRY_FILE, StreamRegistry};
+use streamcast_api::AdminSocketPath;
 use streamcast_lake::{CATALOG_FILE, TableMaintenanceService, UnflushedStream};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_session::SessionInboxMessage;
@@ -73,15 +73,13 @@ impl Broker {
         // Close the replay readers first: an open SQLite read connection would block the journal's final WAL
         // checkpoint.
         drop(self.readers);
-        // The file catalog and the stream registry have too many shared handles to be closed here, so their SQLite WALs
-        // are checkpointed explicitly.
+        // The file catalog has too many shared handles to be closed here, so its WAL is checkpointed explicitly.
         let committed = if self.watchdog.check_other_files().is_ok() {
             let limit = deadline.saturating_duration_since(Instant::now()) / 2;
-            checkpoint_databases(Arc::clone(&self.lake), self.registry.clone(), limit);
+            checkpoint_catalog(Arc::clone(&self.lake), limit);
             self.writer.stop(deadline.saturating_duration_since(Instant::now()).max(Duration::from_secs(1)))
         } else {
-            checkpoint_until_done(CATALOG_FILE, || self.lake.catalog().truncate_wal());
-            checkpoint_until_done(REGISTRY_FILE, || self.registry.truncate_wal());
+            checkpoint_catalog_until_done(&self.lake);
             self.writer.stop_and_checkpoint()
         };
         self.streams.fail_pending_requests();
@@ -132,25 +130,26 @@ impl Broker {
     }
 }
 
-/// Checkpoints the WALs of the catalog and the registry, as far as time and other readers allow. SQLite would replay a
-/// leftover WAL into any database restored to the same path.
-fn checkpoint_databases(lake: Arc<TableMaintenanceService>, registry: StreamRegistry, timeout: Duration) {
+/// Checkpoints the catalog's WAL, as far as time and other readers allow. SQLite would replay a leftover WAL into
+/// any database restored to the same path.
+fn checkpoint_catalog(lake: Arc<TableMaintenanceService>, timeout: Duration) {
     let (done, finished) = mpsc::channel();
     // Use a separate thread, so that a hung disk cannot block shutdown.
     let _ = std::thread::Builder::new().name("stop".to_owned()).spawn(move || {
-        let (catalog, declared) = (lake.catalog().truncate_wal(), registry.truncate_wal());
-        drop((lake, registry));
-        done.send(matches!((catalog, declared), (Ok(true), Ok(true))))
+        let truncated = lake.catalog().truncate_wal();
+        drop(lake);
+        done.send(matches!(truncated, Ok(true)))
     });
     if finished.recv_timeout(timeout) != Ok(true) {
-        tracing::info!("the WAL of {CATALOG_FILE} or {REGISTRY_FILE} was not fully checkpointed");
+        tracing::info!("the WAL of {CATALOG_FILE} was not fully checkpointed");
     }
 }
 
-/// Checkpoints a database's WAL, retrying while another process is reading it.
-fn checkpoint_until_done<E: miette::Diagnostic>(database: &str, checkpoint: impl Fn() -> Result<bool, E>) {
+/// Checkpoints the catalog's WAL, retrying while another process is reading it.
+fn checkpoint_catalog_until_done(lake: &TableMaintenanceService) {
+    let database = CATALOG_FILE;
     loop {
-        match checkpoint() {
+        match lake.catalog().truncate_wal() {
             Ok(true) => return,
             Ok(false) => {
                 tracing::warn!(

@@ -54,8 +54,8 @@ impl BrokerStreamManager for StreamManager {
         let _name_lock = self.lock_name_for_request(name)?;
         // A name declared through the control API is taken even while its stream is not served. Errors from reading the
         // declarations are ignored: they block only irreversible operations, and creating a stream is reversible.
-        let is_declared =
-            self.is_managed(name) || matches!(lake_setup::ignored_declaration(&self.config(), name), Ok(Some(_)));
+        let is_declared = self.is_managed(name)
+            || matches!(lake_setup::ignored_declaration(&self.config(), &self.journal(), name), Ok(Some(_)));
         let is_held = self.table().is_reserved(name) && !self.unfinished().contains_key(name);
         if is_declared || self.table().find(name).is_some() || is_held {
             return Err(taken());
@@ -132,7 +132,7 @@ impl BrokerStreamManager for StreamManager {
         };
         let _name_lock = self.lock_served_stream(stream)?;
         let is_bound = |record: StreamRegistryRecord| record.stream_id == stream.stream_id;
-        let ignored_declaration = lake_setup::ignored_declaration(&self.config(), name)
+        let ignored_declaration = lake_setup::ignored_declaration(&self.config(), &self.journal(), name)
             .map_err(|error| change_failed(&BrokerError::from(error)))?;
         if self.is_managed(name) || ignored_declaration.is_some_and(is_bound) {
             // Refuse to delete a stream that is declared through the control API: the declaration would point at a

@@ -2,7 +2,7 @@
 //! removed later. The deletion is committed to the journal before any file is touched, so every step can be retried
 //! after a crash or on a full disk.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -171,19 +171,24 @@ pub(crate) fn vacate_all_names(
     Ok(())
 }
 
-/// Warns of streams that have metadata in the data root but are unknown to the journal. The directory is the only trace
-/// of a stream whose creation was lost with the WAL.
-pub(crate) fn warn_of_orphaned_streams(journal: &Journal, deletions: &[DeletedStream]) {
+/// Lists the streams that have metadata in the data root but are unknown to the journal, each with the path of that
+/// metadata. The directory is the only trace of a stream whose creation was lost with the WAL.
+pub(crate) fn orphaned_streams(journal: &Journal, deletions: &[DeletedStream]) -> Vec<(String, PathBuf)> {
     let names =
         journal.root().read_dir().into_iter().flatten().filter_map(|home| home.ok()?.file_name().into_string().ok());
-    let recorded: HashSet<String> = journal.streams().into_iter().map(|record| record.name).collect();
-    for stream in names.filter(|name| !recorded.contains(name)) {
-        if let Ok(Some(found)) = MetadataStore::read_local(journal.root(), &stream)
-            && !deletions.iter().any(|deleted| deleted.stream_id == found.metadata.stream_id)
-        {
-            let error = MetadataError::NotInJournal { stream, path: found.source.into() };
-            tracing::warn!(error = %error.coded(), help = error.help_text(), "not serving a stream that the journal does not know; if journal.db-wal was lost, so were its unsealed rows");
-        }
+    let orphan = |stream: String| {
+        let found = MetadataStore::read_local(journal.root(), &stream).ok()??;
+        let is_deleted = deletions.iter().any(|deleted| deleted.stream_id == found.metadata.stream_id);
+        (!is_deleted).then(|| (stream, found.source.into()))
+    };
+    names.filter(|name| journal.record(name).is_none()).filter_map(orphan).collect()
+}
+
+/// Warns of each of the [`orphaned_streams`].
+pub(crate) fn warn_of_orphaned_streams(journal: &Journal, deletions: &[DeletedStream]) {
+    for (stream, path) in orphaned_streams(journal, deletions) {
+        let error = MetadataError::NotInJournal { stream, path };
+        tracing::warn!(error = %error.coded(), help = error.help_text(), "not serving a stream that the journal does not know; if journal.db-wal was lost, so were its unsealed rows");
     }
 }
 

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use streamcast_api::{REGISTRY_FILE, StreamRegistryError, StreamRegistryRecord, read_declaration, read_declarations};
+use streamcast_api::{StreamRegistryError, StreamRegistryRecord, read_declaration, read_declarations};
 use streamcast_journal::{JOURNAL_FILE, Journal, JournalAccess};
 use streamcast_lake::{
     DataLossReport, DataRoot, LifecycleError, MaintenanceRuntimeSettings, MaintenanceSettings, MetadataBackend,
@@ -115,7 +115,7 @@ pub(crate) fn migrate_declared(config: &BrokerConfig) -> Result<(), BrokerError>
                 let error = UnusableSettingError::MigrationGuarded { name: declared.name.clone() };
                 return Err(error.for_key(ConfigKey::stream(&declared.name, "migrate")).into());
             }
-            SchemaMigrationStatus::NewLog if ignored_declaration(config, &declared.name)?.is_some() => {
+            SchemaMigrationStatus::NewLog if ignored_declaration(config, root.journal(), &declared.name)?.is_some() => {
                 let error = UnusableSettingError::MigrationNeedsRegistry { name: declared.name.clone() };
                 return Err(error.for_key(ConfigKey::stream(&declared.name, "migrate")).into());
             }
@@ -125,11 +125,9 @@ pub(crate) fn migrate_declared(config: &BrokerConfig) -> Result<(), BrokerError>
     }
     if begins_log {
         let (journal, lake) = (root.journal(), root.lake());
-        let has_registry = config.registry.is_some() && journal.root().join(REGISTRY_FILE).exists();
-        // Open the control API's registry before migrating, so that a start that fails on the registry has not changed
+        // Check the control API's registry before migrating, so that a start that fails on the registry has not changed
         // any stream.
-        let names =
-            if has_registry { registry_runtime::open_registry(config, journal.root())?.names() } else { Vec::new() };
+        let names = registry_runtime::declared_names(config, journal)?.unwrap_or_default();
         cleanup::vacate_all_names(config, lake, journal, &journal.recorded()?.deleted)?;
         validate_streams(config, &[], journal, lake.store(), StartupMigrationPhase::Pending)?;
         // Check all streams before migrating any, because any of them may reveal that the data root is an outdated
@@ -154,13 +152,14 @@ pub(crate) fn migrate_declared(config: &BrokerConfig) -> Result<(), BrokerError>
     Ok(())
 }
 
-/// Reads a stream's control API declaration from the data root if the control API is disabled (no `[registry]`
+/// Reads a stream's control API declaration from the journal if the control API is disabled (no `[registry]`
 /// section), in which case the declaration has no effect.
 pub(crate) fn ignored_declaration(
     config: &BrokerConfig,
+    journal: &dyn JournalAccess,
     stream: &str,
 ) -> Result<Option<StreamRegistryRecord>, StreamRegistryError> {
-    if config.registry.is_some() { Ok(None) } else { read_declaration(&config.root, stream) }
+    if config.registry.is_some() { Ok(None) } else { read_declaration(journal, stream) }
 }
 
 /// Opens the data root at `root` for offline operations, with the stream settings from `config`.
@@ -216,7 +215,7 @@ pub(super) fn with_stream_settings<J: JournalAccess>(
             OfflineStreamSettings { published: stream.published.clone().or_else(default), maintenance },
         )
     });
-    let managed = profile_settings(root.journal().root(), config);
+    let managed = profile_settings(root.journal(), config);
     root.with_settings(
         defaults.iter().cloned().chain(managed).chain(configured).collect(),
         maintenance_settings(&config.lake),
@@ -225,9 +224,9 @@ pub(super) fn with_stream_settings<J: JournalAccess>(
 
 /// Looks up the Iceberg table location of each stream declared through the control API, in the `[registry.profiles]`
 /// entry that its declaration names.
-fn profile_settings(root: &Path, config: &BrokerConfig) -> Vec<(String, OfflineStreamSettings)> {
+fn profile_settings(journal: &dyn JournalAccess, config: &BrokerConfig) -> Vec<(String, OfflineStreamSettings)> {
     let Some(registry) = &config.registry else { return Vec::new() };
-    let records = read_declarations(root).unwrap_or_else(|error| {
+    let records = read_declarations(journal).unwrap_or_else(|error| {
         tracing::warn!(error = %error.coded(), "cannot read the registry; a declared stream without metadata gets its table in the data root");
         Vec::new()
     });

@@ -8,7 +8,7 @@ use streamcast_lake::{
     DataRoot, LifecycleError, LiveLogMetadata, MetadataStore, MetadataVersion, evict_finished_logs, is_journal_behind,
     reconcile_stream, register_unserved_stream,
 };
-use streamcast_proto::JournalStreamMetadata;
+use streamcast_proto::{JournalStreamMetadata, row_of_frame};
 
 use super::lake_setup::maintenance_settings;
 use super::manager::StreamManager;
@@ -40,18 +40,31 @@ fn catch_up(
     Ok((record, current))
 }
 
-/// Reads the stored JSON of one row of a stopped stream, from the journal or from its Parquet files.
-pub(crate) fn row(
+/// Replays a stopped stream from its first offset to its end, as a subscriber would. Returns the number of rows, and the
+/// stored JSON of the row at `offset` if there is one.
+pub(crate) fn scan_history(
     streams: &Arc<StreamManager>,
     record: &JournalStreamMetadata,
     live: &LiveLogMetadata,
     offset: i64,
-) -> Result<Option<String>, BrokerError> {
+) -> Result<(i64, Option<Vec<u8>>), BrokerError> {
     let lake = streams.lake();
     register_unserved_stream(lake, record, live, &maintenance_settings(&streams.config().lake), true)?;
-    let row = streams.row(record.id, offset);
+    let scan = || {
+        let (mut from, mut total) = (record.first_offset, 0);
+        while from < record.end_offset {
+            let (_, rows, next) = streams.read_page(record.id, from..record.end_offset)?;
+            (from, total) = (next, total + i64::from(rows));
+        }
+        if !(record.first_offset..record.end_offset).contains(&offset) {
+            return Ok((total, None));
+        }
+        let (frame, rows, _) = streams.read_page(record.id, offset..offset + 1)?;
+        Ok((total, (rows > 0).then(|| row_of_frame(&frame).to_vec())))
+    };
+    let scanned = scan();
     lake.unregister(record.id);
-    row
+    scanned
 }
 
 /// Runs `work`, such as a migration or retirement, on a stream that the control API has stopped.

@@ -6,19 +6,20 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, mpsc};
 use std::time::{Duration, Instant};
 
-use streamcast_api::{CommitWaiters, NewStreamValidator, StreamRegistry};
+use streamcast_api::{CommitWaiters, ExternalChangeGuard, NewStreamValidator, StreamRegistry};
 use streamcast_journal::{
     AdminJob, Command, DeletedStream, JOURNAL_FILE, JobSender, JournalAccess as _, JournalHandle, ReaderPoolHandle,
     ReplayPage, ReplayPageRequest, WriterAdminHandle, WriterJob,
 };
 use streamcast_lake::{TableMaintenanceService, check_new_stream_location};
-use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, row_of_frame};
+use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata};
 use streamcast_session::{ServedStream, ServedStreamsSnapshot, SessionInboxMessage, SharedServedStreams};
 use streamcast_shards::{ShardCommand, ShardInboxSender};
 use streamcast_sys::{BrokerTelemetry, TypeErasedResult};
@@ -33,8 +34,9 @@ use super::{cleanup, lake_setup};
 use crate::broker::error::BrokerError;
 use crate::config::{BrokerConfig, StreamConfig};
 
-/// Timeout for reading a single row through the reader pool.
-const ROW_TIMEOUT: Duration = Duration::from_secs(30);
+/// Size limit and timeout of a page that is read through the reader pool.
+const PAGE_BYTES: usize = 1 << 20;
+const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// When a stream is stopped, the maximum time to wait for its last rows to reach the shards before its subscribers are
 /// disconnected.
@@ -140,6 +142,14 @@ impl StreamManager {
         self.waiters.get().into_iter().for_each(CommitWaiters::close);
     }
 
+    /// Excludes control API operations on `name` until the result is dropped. Call it before locking the name.
+    ///
+    /// # Errors
+    /// Fails if the stream is declared and another change of it is in progress.
+    pub(crate) fn begin_external_change(&self, name: &str) -> Result<Option<ExternalChangeGuard>, BrokerError> {
+        Ok(self.registry.get().map(|registry| registry.begin_external_change(name)).transpose()?)
+    }
+
     /// Whether `name` is declared through the control API, served or not.
     pub(crate) fn is_managed(&self, name: &str) -> bool {
         self.registry.get().is_some_and(|registry| registry.declares(name))
@@ -178,31 +188,28 @@ impl StreamManager {
         JournalHandle::new(self.jobs.clone(), self.root.join(JOURNAL_FILE))
     }
 
-    /// Reads the stored JSON of the row at `offset`, or `None` if there is no such row.
+    /// Reads one replay page of `offsets`. Returns its frames, the number of rows, and the offset of the next page.
     ///
     /// # Errors
     /// Fails if the log cannot be read.
-    pub(crate) fn row(&self, stream: u32, offset: i64) -> Result<Option<String>, BrokerError> {
+    pub(crate) fn read_page(&self, stream: u32, offsets: Range<i64>) -> Result<(Vec<u8>, u32, i64), BrokerError> {
         let (reply_tx, reply_rx) = mpsc::sync_channel(1);
         self.readers.page(ReplayPageRequest {
             stream,
-            from: offset,
-            until: offset.saturating_add(1),
-            max_bytes: usize::MAX,
+            from: offsets.start,
+            until: offsets.end,
+            max_bytes: PAGE_BYTES,
             budget: None,
             filter: None,
             requester: None,
             reply: Box::new(move |page| {
-                // Ignore a failed reply: it only means that the caller has timed out waiting for the row.
+                // Ignore a failed reply: it only means that the caller has timed out waiting for the page.
                 let _ = reply_tx.send(page);
             }),
         });
-        match reply_rx.recv_timeout(ROW_TIMEOUT).map_err(|_| BrokerError::ReadersUnresponsive)? {
+        match reply_rx.recv_timeout(PAGE_TIMEOUT).map_err(|_| BrokerError::ReadersUnresponsive)? {
             ReplayPage::Failed(detail) => Err(BrokerError::LogUnreadable { detail }),
-            ReplayPage::Rows { frames, rows, .. } if rows > 0 => {
-                Ok(Some(String::from_utf8_lossy(row_of_frame(&frames)).into_owned()))
-            }
-            ReplayPage::Rows { .. } => Ok(None),
+            ReplayPage::Rows { frames, rows, next, done } => Ok((frames, rows, if done { offsets.end } else { next })),
         }
     }
 

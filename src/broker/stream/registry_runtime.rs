@@ -1,17 +1,16 @@
 //! Implements the registry's [`StreamLifecycleController`]: applies control API decisions to the streams of a running broker.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use miette::Diagnostic;
 use streamcast_api::{
-    ControlApiError, FullHistoryRequirement, OpenStreamParams, REGISTRY_FILE, StartedStreamIdentity, StorageProfile,
-    StreamDefinition, StreamLifecycleController, StreamReadWriteAccess, StreamRegistry, StreamRegistrySettings,
-    StreamStateChangeError,
+    ControlApiError, FullHistoryRequirement, OpenStreamParams, StartedStreamIdentity, StorageProfile, StreamDefinition,
+    StreamLifecycleController, StreamReadWriteAccess, StreamRegistry, StreamRegistryError, StreamRegistrySettings,
+    StreamStateChangeError, check_registry, read_declarations, sync_declaration,
 };
-use streamcast_journal::{JOURNAL_FILE, JournalRowReader};
+use streamcast_journal::{JOURNAL_FILE, Journal, JournalHandle, JournalRowReader};
 use streamcast_lake::{MetadataStore, StreamMetadata, check_migration, check_published_prefix, is_journal_behind};
 use streamcast_proto::json::JsonValue;
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, is_s3_uri, json};
@@ -20,27 +19,68 @@ use streamcast_table::TableLayout;
 
 use super::batch_api::NAME_LOCK_TIMEOUT;
 use super::lake_setup::StreamMaintenanceRegistrar;
-use super::lifecycle;
 use super::manager::StreamManager;
+use super::{cleanup, lifecycle};
 use crate::broker::error::BrokerError;
 use crate::config::{self, BrokerConfig, StreamConfig, StreamLimitsConfig};
 
 /// Time that clients get to disconnect from a stream that is being stopped.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Opens the data root's stream registry, or a disabled one if the configuration has no `[registry]`.
-pub(crate) fn open_registry(config: &BrokerConfig, root: &Path) -> Result<StreamRegistry, BrokerError> {
+/// Opens the journal's stream registry, or a disabled one if the configuration has no `[registry]`.
+pub(crate) fn open_registry(config: &BrokerConfig, journal: JournalHandle) -> Result<StreamRegistry, BrokerError> {
+    let settings = registry_settings(config);
+    Ok(match config.registry {
+        Some(_) => StreamRegistry::open(Box::new(journal), settings)?,
+        None => StreamRegistry::disabled(settings),
+    })
+}
+
+/// Checks, before any stream is changed or served, that [`open_registry`] will succeed. Returns the names of the declared
+/// streams, or `None` if the configuration has no `[registry]`.
+pub(crate) fn declared_names(config: &BrokerConfig, journal: &Journal) -> Result<Option<Vec<String>>, BrokerError> {
+    if config.registry.is_none() {
+        return Ok(None);
+    }
+    let settings = registry_settings(config);
+    let records = check_registry(journal, &settings)?;
+    if records.is_none() {
+        // A registry is created only in a journal that knows the data root's streams. A configured stream that is
+        // missing from the journal gets its own error.
+        let orphans = cleanup::orphaned_streams(journal, &journal.recorded()?.deleted);
+        if let Some((stream, _)) = orphans.into_iter().find(|(name, _)| !settings.static_names.contains(name)) {
+            return Err(StreamRegistryError::Missing { stream }.into());
+        }
+    }
+    Ok(Some(records.into_iter().flatten().map(|record| record.name).collect()))
+}
+
+/// Updates the declarations of streams whose migration, retirement or revival outside the control API was interrupted
+/// before it reached the declaration. Warns if the declarations have no effect.
+pub(crate) fn reconcile_declarations(config: &BrokerConfig, journal: &mut Journal) -> Result<(), BrokerError> {
+    let declarations = read_declarations(journal)?;
+    if config.registry.is_none() && !declarations.is_empty() {
+        tracing::warn!(
+            "ignoring the control API's declarations because the configuration has no [registry]; their streams, even \
+             stopped ones, accept rows with default limits"
+        );
+    }
+    for declared in declarations.into_iter().filter(|declared| declared.pending.is_none()) {
+        // Unreadable metadata is reported when the stream is started.
+        let Ok(Some(current)) = MetadataStore::read_local(journal.root(), &declared.name) else { continue };
+        if declared.stream_id == Some(current.metadata.stream_id)
+            && let Err(error) = sync_declaration(journal, &declared.name, current.metadata.retirement.is_some())
+        {
+            tracing::warn!(stream = declared.name, error = %error.coded(), "cannot update the stream's declaration");
+        }
+    }
+    Ok(())
+}
+
+fn registry_settings(config: &BrokerConfig) -> StreamRegistrySettings {
     let mut settings = StreamRegistrySettings::new(config.transport_max_bytes);
     settings.static_names = config.streams.iter().map(|stream| stream.name.clone()).collect::<BTreeSet<_>>();
-    let Some(registry_config) = &config.registry else {
-        if root.join(REGISTRY_FILE).exists() {
-            tracing::warn!(
-                "ignoring {REGISTRY_FILE} because the configuration has no [registry]; its streams, even stopped ones, \
-                 accept rows with default limits"
-            );
-        }
-        return Ok(StreamRegistry::disabled(settings));
-    };
+    let Some(registry_config) = &config.registry else { return settings };
     settings.broker_id = registry_config.broker_id.clone();
     settings.control_max_bytes = registry_config.control_max_bytes as usize;
     settings.max_pending = registry_config.max_pending as usize;
@@ -51,7 +91,7 @@ pub(crate) fn open_registry(config: &BrokerConfig, root: &Path) -> Result<Stream
     for guard in &registry_config.history_guards {
         settings.history_guards.insert(guard.name.clone(), history_guard(guard));
     }
-    Ok(StreamRegistry::open(root, settings)?)
+    settings
 }
 
 /// Warns of `[registry.history_guards]` entries whose stream is not `declared` through the control API, because only
@@ -105,6 +145,14 @@ enum DeclaredStreamError {
     #[error("guarded stream {name:?} {problem}")]
     #[diagnostic(code(history_guard_violated), help("Restore the guarded history, or correct or remove the guard."))]
     GuardViolated { name: String, problem: &'static str },
+    #[error("cannot replay the whole history of guarded stream {name:?}: {detail}")]
+    #[diagnostic(
+        code(history_guard_unverifiable),
+        help(
+            "Make the stream's table reachable, or put back its damaged or missing files. Then serve the stream again."
+        )
+    )]
+    GuardUnverifiable { name: String, detail: String },
     #[error("guarded stream {name:?} has a retention")]
     #[diagnostic(code(guarded_stream_has_retention), help("Run `retain --max-age none`."))]
     GuardedWithRetention { name: String },
@@ -148,7 +196,7 @@ impl ControlApiOperationExecutor {
     }
 
     /// Verifies a stream against its `[registry.history_guards]` entry: it has the expected stream id and sample row,
-    /// has every row from offset 1, and is configured to keep them all.
+    /// replays every row from offset 1 to its end, and is configured to keep them all.
     fn check_history(
         &self,
         stream: &OpenStreamParams,
@@ -181,13 +229,16 @@ impl ControlApiOperationExecutor {
         if reader.and_then(|reader| reader.last_hole(record.id)).map_err(transition_error)?.is_some() {
             return fail("has holes from an erasure, `restore` or `accept-loss`");
         }
-        let row = match lifecycle::row(&self.streams, record, &metadata.live_log, guard.known_offset) {
-            // The stream ends before the sample row configured in `[registry.history_guards]`, for example after an old
-            // backup was restored. Report the row as missing rather than as a read error.
-            Err(_) if guard.known_offset >= record.end_offset => None,
-            read => read.map_err(transition_error)?,
+        let scanned = lifecycle::scan_history(&self.streams, record, &metadata.live_log, guard.known_offset);
+        let unreadable = |error: BrokerError| {
+            let (name, detail) = (stream.name.clone(), error.coded().to_string());
+            transition_error(DeclaredStreamError::GuardUnverifiable { name, detail })
         };
-        match row.and_then(|row| json::parse(row.as_bytes()).ok()) {
+        let (rows, known_row) = scanned.map_err(unreadable)?;
+        if rows != record.end_offset - record.first_offset {
+            return fail("does not have a row at every offset");
+        }
+        match known_row.and_then(|row| json::parse(&row).ok()) {
             Some(row) if same_row(&row, &guard.known_row) => Ok(()),
             _ => fail("does not have the known row"),
         }

@@ -149,7 +149,7 @@ impl StreamDefinition {
     }
 }
 
-/// The JSON keys of a stream declaration. Adding one requires a new format version of the registry database, because
+/// The JSON keys of a stream declaration. Adding one requires a new format version of the journal, because
 /// older brokers would report stored declarations as corrupt.
 const KEYS: [&str; 9] = [
     "schema",

@@ -1,81 +1,53 @@
-//! Errors of opening and writing the registry database.
+//! Errors of opening and writing the registry.
 
-use std::path::PathBuf;
+use streamcast_journal::JournalError;
 
 /// Failure to open, read or write the registry.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub enum StreamRegistryError {
-    /// Error: an SQLite call on the stream registry's database failed.
-    #[error("registry {}: cannot {action}: {source}", .path.display())]
-    #[diagnostic(
-        code(registry_io),
-        help("Check free space and permissions in the data root, and that no other process has locked registry.db.")
-    )]
-    Sql {
-        /// The database operation that failed, such as "open the database", for the error message.
-        action: &'static str,
-        /// Path of the registry database.
-        path: PathBuf,
-        /// The error that SQLite returned.
-        source: rusqlite::Error,
-    },
-    /// Error: the registry database's WAL, left by the previous process, could not be synced to disk.
+    /// Error: the journal, which holds the registry, could not be read or written.
     #[error(transparent)]
     #[diagnostic(transparent)]
-    Unsynced(#[from] streamcast_journal::WalSyncError),
-    /// Error: the stream registry's file is not an SQLite database.
-    #[error("registry {} is not an SQLite database", .path.display())]
+    Journal(#[from] JournalError),
+    /// Error: the journal has no registry, and was evidently lost or replaced. A new registry would drop the
+    /// declarations, and with them the checks of stream ids and history guards.
+    #[error("the journal has no registry, and does not know stream {stream:?} of this data root")]
     #[diagnostic(
-        code(registry_not_a_database),
-        help("Restore registry.db from a backup, or move it and its -wal file aside and declare the streams again.")
+        code(registry_missing),
+        help(
+            "Put the lost journal.db back. To begin with an empty registry instead, `restore` each stream or move its \
+             directory away, then declare the streams again."
+        )
     )]
-    NotADatabase {
-        /// Path of the registry database.
-        path: PathBuf,
+    Missing {
+        /// A stream that has a directory in the data root.
+        stream: String,
     },
-    /// Error: the stream registry's file is an SQLite database of another application.
-    #[error("registry {} is a database of another program", .path.display())]
-    #[diagnostic(code(registry_foreign_database), help("Check the data root path, or move the file aside."))]
-    ForeignDatabase {
-        /// Path of the registry database.
-        path: PathBuf,
-    },
-    /// Error: the registry database was written by a newer version of the broker.
-    #[error("registry {} has format {found}, newer than the supported format {supported}", .path.display())]
-    #[diagnostic(
-        code(registry_format_too_new),
-        help("Run the broker version that wrote the registry, or a later one.")
-    )]
-    FormatTooNew {
-        /// Path of the registry database.
-        path: PathBuf,
-        /// Format version found in the registry database.
-        found: i32,
-        /// Newest format version that this build can read.
-        supported: i32,
-    },
-    /// Error: the registry database was created by a broker with a different `broker_id`.
-    #[error("registry {} belongs to broker {recorded:?}, but broker_id is {configured:?}", .path.display())]
+    /// Error: the registry was created by a broker with a different `broker_id`.
+    #[error("the registry belongs to broker {recorded:?}, but broker_id is {configured:?}")]
     #[diagnostic(
         code(broker_id_mismatch),
-        help("Set broker_id to the id stored in the registry, or move registry.db aside.")
+        help("Set broker_id to the id stored in the registry, or check the data root.")
     )]
     BrokerIdMismatch {
-        /// Path of the registry database.
-        path: PathBuf,
         /// The `broker_id` stored in the registry.
         recorded: String,
         /// The `broker_id` in the configuration.
         configured: String,
     },
-    /// Error: the registry database is corrupt; a row cannot be parsed or refers to a missing row.
-    #[error("registry {} is corrupt: {detail}", .path.display())]
-    #[diagnostic(code(registry_corrupt), help("Restore registry.db from a backup."))]
+    /// Error: the registry is corrupt; a row cannot be parsed or refers to a missing row.
+    #[error("the registry is corrupt: {detail}")]
+    #[diagnostic(code(registry_corrupt), help("Restore the data root from a backup."))]
     Corrupt {
-        /// Path of the registry database.
-        path: PathBuf,
-        /// Description of the corrupt database row, for the error message.
+        /// Description of the corrupt row, for the error message.
         detail: String,
+    },
+    /// Error: a declared stream cannot be changed from outside the control API while one of its operations runs.
+    #[error("stream {name:?} has an operation in progress")]
+    #[diagnostic(code(control_operation_pending), help("Retry when the operation has finished."))]
+    OperationPending {
+        /// Name of the stream.
+        name: String,
     },
     /// Error: the same stream is defined both in the configuration file and through the control API.
     #[error("stream {name:?} is declared in both the configuration and the registry")]

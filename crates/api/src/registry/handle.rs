@@ -2,13 +2,13 @@
 //! worker thread then applies.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::path::Path;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use sha2::{Digest as _, Sha256};
+use streamcast_journal::{JournalAccess, JournalError};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_proto::json::JsonValue;
 
@@ -23,7 +23,7 @@ use super::record::{
 use super::runtime::StreamLifecycleController;
 use super::settings::StreamRegistrySettings;
 use super::state::InMemoryStreamRegistry;
-use super::store::{IdempotencyKeyAndDigest, StoredIdempotentResponse, StreamRegistryDatabase};
+use super::store::{IdempotencyKeyAndDigest, StoredIdempotentResponse, StreamRegistryStore};
 use super::validate::{StreamChangeRequest, StreamChangeValidationInputs, ValidatedStreamChange, validate_mutation};
 
 /// Delay before an accepted operation starts, so that an immediate GET sees it pending, as with the Python server.
@@ -58,9 +58,9 @@ pub(super) struct StreamRegistryInner {
     /// Names of the streams in the configuration, which a reload can change.
     static_names: Mutex<BTreeSet<String>>,
     pub(super) boot_id: String,
-    /// The registry's SQLite database; `None` if the registry is disabled. Its lock is held while a change to a stream
+    /// Access to the journal; `None` if the registry is disabled. Its lock is held while a change to a stream
     /// is validated and stored, which serializes changes.
-    pub(super) store: Option<Mutex<StreamRegistryDatabase>>,
+    pub(super) store: Option<Mutex<StreamRegistryStore>>,
     /// In-memory copy of the stream registry. Hold its lock only briefly, and take the `store` lock first if both are
     /// needed.
     pub(super) state: Mutex<InMemoryStreamRegistry>,
@@ -68,7 +68,7 @@ pub(super) struct StreamRegistryInner {
     pub(super) queued: Condvar,
     pub(super) in_flight: AtomicUsize,
     /// Interface to the broker for starting and stopping streams. Set once startup recovery has finished.
-    runtime: OnceLock<Arc<dyn StreamLifecycleController>>,
+    pub(super) runtime: OnceLock<Arc<dyn StreamLifecycleController>>,
 }
 
 /// Work queue and lifecycle flags of the registry's worker thread.
@@ -79,9 +79,6 @@ pub(super) struct StreamChangeQueue {
     /// True once the stream registry has finished startup recovery and accepts requests.
     pub(super) open: bool,
     pub(super) closing: bool,
-    /// True if a transaction whose commit failed may still be in the registry database's WAL, where a restart could
-    /// recover it as committed. The worker thread must then overwrite those WAL frames.
-    pub(super) needs_wal_overwrite: bool,
     /// Operations that finished during startup but could not be written to the database. The worker retries the write.
     pub(super) unpersisted: Vec<StreamChangeOperation>,
     /// True once the registry has started a stream, which also starts the broker's background maintenance.
@@ -91,22 +88,21 @@ pub(super) struct StreamChangeQueue {
 }
 
 impl StreamRegistry {
-    /// Returns a registry without a database, which answers queries and rejects all mutations.
+    /// Returns a registry without storage, which answers queries and rejects all mutations.
     #[must_use]
     pub fn disabled(settings: StreamRegistrySettings) -> Self {
         Self::new(settings, None, InMemoryStreamRegistry::default())
     }
 
-    /// Opens or creates the registry in the data root `root`. Requests are rejected until [`StreamRegistry::recover`]
-    /// has run.
+    /// Opens or creates the registry in `journal`. Requests are rejected until [`StreamRegistry::recover`] has run.
     ///
     /// # Errors
-    /// Fails if the database cannot be opened, or if one of its streams is also in the configuration.
-    pub fn open(root: &Path, settings: StreamRegistrySettings) -> Result<Self, StreamRegistryError> {
-        let (store, loaded) = StreamRegistryDatabase::open(root, &settings.broker_id)?;
-        if let Some(duplicate) = loaded.records.iter().find(|record| settings.static_names.contains(&record.name)) {
-            return Err(StreamRegistryError::DuplicateStream { name: duplicate.name.clone() });
-        }
+    /// As [`check_registry`](super::check_registry), and if the journal cannot be written.
+    pub fn open(
+        journal: Box<dyn JournalAccess>,
+        settings: StreamRegistrySettings,
+    ) -> Result<Self, StreamRegistryError> {
+        let (store, loaded) = StreamRegistryStore::open(journal, &settings)?;
         let now = Instant::now();
         let waiting = loaded.pending.iter().map(|operation| (operation.id.clone(), now)).collect();
         let registry = Self::new(settings, Some(store), InMemoryStreamRegistry::new(loaded));
@@ -116,7 +112,7 @@ impl StreamRegistry {
 
     fn new(
         settings: StreamRegistrySettings,
-        store: Option<StreamRegistryDatabase>,
+        store: Option<StreamRegistryStore>,
         state: InMemoryStreamRegistry,
     ) -> Self {
         let queue = StreamChangeQueue { open: store.is_none(), idle: true, ..StreamChangeQueue::default() };
@@ -139,7 +135,7 @@ impl StreamRegistry {
         &self.0.settings
     }
 
-    /// Returns true if the registry has a database, so that streams can be declared.
+    /// Returns true if the registry is enabled, so that streams can be declared.
     #[must_use]
     pub fn is_managed(&self) -> bool {
         self.0.store.is_some()
@@ -148,12 +144,6 @@ impl StreamRegistry {
     /// Replaces the names that the configuration declares, and that the control API therefore refuses.
     pub fn set_static_names(&self, names: BTreeSet<String>) {
         *self.0.static_names() = names;
-    }
-
-    /// Names of all declared streams, whether served or not.
-    #[must_use]
-    pub fn names(&self) -> Vec<String> {
-        self.0.state().records.keys().cloned().collect()
     }
 
     /// Number of declared streams whose last operation or recovery failed.
@@ -203,14 +193,6 @@ impl StreamRegistry {
             queue = self.0.queued.wait_timeout(queue, left).unwrap_or_else(|poisoned| poisoned.into_inner()).0;
         }
         true
-    }
-
-    /// Checkpoints and truncates the registry's WAL. Returns false if another connection prevents that.
-    ///
-    /// # Errors
-    /// Fails on an SQLite or disk error.
-    pub fn truncate_wal(&self) -> Result<bool, StreamRegistryError> {
-        self.0.store().map_or(Ok(true), |store| store.truncate_wal())
     }
 
     /// Starts rejecting requests without waiting for the running operation.
@@ -370,6 +352,9 @@ impl StreamRegistry {
         let closing = inner.queue().closing;
         let (accepted, is_first) = {
             let state = inner.state();
+            if state.external_changes.iter().any(|changing| changing == name) {
+                return Err(ControlApiError::TransitionPending);
+            }
             let record = state.records.get(name);
             let context = StreamChangeValidationInputs {
                 rules: &inner.settings.rules,
@@ -388,13 +373,9 @@ impl StreamRegistry {
         let _reserved = inner.runtime.get().filter(|_| is_first).map(|runtime| runtime.reserve(name)).transpose()?;
         inner.check(&accepted)?;
         let key = IdempotencyKeyAndDigest { principal: request.principal, key: request.key, digest };
-        if let Err(error) = store.accept(&accepted.record, &accepted.operation, key, accepted.no_op) {
-            if !store.overwrite_failed_commit() {
-                inner.queue().needs_wal_overwrite = true;
-                inner.queued.notify_all();
-            }
-            return Err(storage_error(&error));
-        }
+        store
+            .accept(&accepted.record, &accepted.operation, key, accepted.no_op)
+            .map_err(|error| storage_error(&error))?;
         let receipt = StoredIdempotentResponse {
             no_op: accepted.no_op,
             operation_id: accepted.operation.id.clone(),
@@ -471,7 +452,7 @@ impl StreamRegistryInner {
         self.queue.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    pub(super) fn store(&self) -> Option<MutexGuard<'_, StreamRegistryDatabase>> {
+    pub(super) fn store(&self) -> Option<MutexGuard<'_, StreamRegistryStore>> {
         Some(self.store.as_ref()?.lock().unwrap_or_else(|poisoned| poisoned.into_inner()))
     }
 
@@ -530,13 +511,16 @@ fn digest(request: &IdempotentStreamChangeRequest<'_>) -> [u8; 32] {
 }
 
 fn storage_error(error: &StreamRegistryError) -> ControlApiError {
-    use rusqlite::ErrorCode::{DiskFull, ReadOnly, SystemIoFailure};
+    use rusqlite::ErrorCode::{ReadOnly, SystemIoFailure};
     tracing::error!(error = %error.coded(), "control request failed");
     match error {
         // Report disk errors as retryable: they may be transient, so the client can repeat the request with the same
         // idempotency key.
-        StreamRegistryError::Sql { source, .. }
-            if matches!(source.sqlite_error_code(), Some(DiskFull | ReadOnly | SystemIoFailure)) =>
+        StreamRegistryError::Journal(JournalError::Unavailable | JournalError::DiskFull { .. }) => {
+            ControlApiError::BrokerUnavailable
+        }
+        StreamRegistryError::Journal(JournalError::Sql { source, .. })
+            if matches!(source.sqlite_error_code(), Some(ReadOnly | SystemIoFailure)) =>
         {
             ControlApiError::BrokerUnavailable
         }

@@ -1,4 +1,4 @@
-//! The registry of streams declared at run time through the control API, stored in its own SQLite database.
+//! The registry of streams declared at run time through the control API, stored in the journal.
 //!
 //! A mutation is validated, stored with its idempotency receipt and acknowledged. A worker thread then carries it out
 //! by calling the broker through [`StreamLifecycleController`].
@@ -7,6 +7,7 @@ pub(crate) mod api_error;
 pub(crate) mod cursor;
 pub(crate) mod definition;
 pub(crate) mod error;
+mod external;
 pub(crate) mod handle;
 pub(crate) mod profile;
 pub(crate) mod record;
@@ -23,6 +24,7 @@ pub use api_error::ControlApiError;
 pub(crate) use cursor::StreamListCursor;
 pub use definition::{StreamCreationPolicy, StreamDeclarationConstraints, StreamDefinition, StreamDefinitionLimits};
 pub use error::StreamRegistryError;
+pub use external::ExternalChangeGuard;
 pub(crate) use handle::IdempotentStreamChangeRequest;
 pub use handle::StreamRegistry;
 pub use profile::{FullHistoryRequirement, StorageProfile};
@@ -33,5 +35,5 @@ pub use runtime::{
 };
 pub use settings::StreamRegistrySettings;
 pub(crate) use store::StoredIdempotentResponse;
-pub use store::{REGISTRY_FILE, read_declaration, read_declarations, rebind_stream, undeclare_stream};
+pub use store::{check_registry, read_declaration, read_declarations, sync_declaration};
 pub(crate) use validate::{StreamChangeRequest, revision_etag};

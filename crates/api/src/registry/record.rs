@@ -102,7 +102,7 @@ impl StreamChangeKind {
 /// Progress of a control operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StreamChangeStatus {
-    /// The requested change to the stream is stored in the registry database, but has not started.
+    /// The requested change to the stream is stored in the registry, but has not started.
     Accepted,
     /// The registry's worker thread is executing the operation.
     Running,

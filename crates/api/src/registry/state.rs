@@ -25,10 +25,12 @@ pub(super) struct InMemoryStreamRegistry {
     pub(super) failed_at: HashMap<String, Instant>,
     /// Version of the list of declared streams, incremented by every accepted change to any of them.
     pub(super) collection: u64,
+    /// Streams that are being changed outside the control API, once for each change.
+    pub(super) external_changes: Vec<String>,
 }
 
 impl InMemoryStreamRegistry {
-    /// Builds the in-memory stream registry from the contents of its database. Every stream's observed state starts as
+    /// Builds the in-memory stream registry from the stored contents. Every stream's observed state starts as
     /// `Unknown`.
     pub(super) fn new(loaded: LoadedStreamRegistry) -> Self {
         let mut state = Self { collection: loaded.collection, ..Self::default() };
@@ -107,6 +109,20 @@ impl InMemoryStreamRegistry {
                     self.pending.insert(operation.id.clone(), operation);
                 }
             }
+        }
+    }
+
+    /// Replaces a stream's record with the stored one, or removes it if the stream is no longer declared.
+    pub(super) fn reload(&mut self, name: &str, stored: Option<StreamRegistryRecord>) {
+        let Some(before) = self.records.remove(name) else { return };
+        if stored.as_ref().is_none_or(|stored| stored.revision != before.revision) {
+            self.collection += 1;
+            self.failed_at.remove(name);
+            self.pending.retain(|_, operation| operation.name != name);
+        }
+        match stored {
+            Some(record) => drop(self.records.insert(name.to_owned(), record)),
+            None => drop(self.observed.remove(name)),
         }
     }
 

@@ -18,7 +18,7 @@ use super::record::{
 use super::runtime::{OpenStreamParams, StreamLifecycleController, StreamStateChangeError};
 use super::validate::revision_etag;
 
-/// Delay before a failed write to the registry database is retried.
+/// Delay before a failed write to the registry is retried.
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Startup recovery: runs the pending operations, then brings all other streams to their desired state.
@@ -47,13 +47,32 @@ pub(super) fn recover(shared: &Arc<StreamRegistryInner>, runtime: &Arc<dyn Strea
         {
             continue;
         }
-        if let Err(error) = runner.reconcile(&mut record) {
-            tracing::error!(stream = record.name, %error, "stream recovery failed");
-            runner.observe(&record.name, ObservedStreamState::RecoveryFailed, None);
-        }
-        runner.update_hold(&record);
+        runner.recover_stream(&mut record);
     }
     shared.queue().open = true;
+}
+
+/// Brings a stream to its desired state after a change outside the control API, and records the state it is in.
+pub(super) fn settle(
+    shared: &StreamRegistryInner,
+    runtime: &dyn StreamLifecycleController,
+    mut record: StreamRegistryRecord,
+) {
+    let runner = StreamChangeExecutor { shared, runtime, booting: false };
+    let observed = shared.state().observed.get(&record.name).cloned();
+    let (generation, admission) = (observed.and_then(|it| it.generation), runtime.admission(&record.name));
+    match (record.desired, generation, admission.map(|it| it.write)) {
+        (DesiredStreamState::Serving, Some(_), Some(true)) => {
+            runner.observe(&record.name, ObservedStreamState::Serving, generation)
+        }
+        (DesiredStreamState::Retired, Some(_), Some(false)) => {
+            runner.observe(&record.name, ObservedStreamState::Retired, generation)
+        }
+        _ => {
+            runtime.hold(std::slice::from_ref(&record.name));
+            runner.recover_stream(&mut record);
+        }
+    }
 }
 
 /// Starts the stream registry's worker thread. The thread first calls `init_thread` and keeps the returned guard until
@@ -104,12 +123,6 @@ impl Drop for WorkerExitGuard<'_> {
 fn next(shared: &StreamRegistryInner) -> Option<String> {
     let mut queue = shared.queue();
     loop {
-        if std::mem::take(&mut queue.needs_wal_overwrite) {
-            drop(queue);
-            let is_overwritten = shared.store().is_none_or(|mut store| store.overwrite_failed_commit());
-            queue = shared.queue();
-            queue.needs_wal_overwrite |= !is_overwritten;
-        }
         if !queue.unpersisted.is_empty() {
             let mut unpersisted = std::mem::take(&mut queue.unpersisted);
             drop(queue);
@@ -121,7 +134,7 @@ fn next(shared: &StreamRegistryInner) -> Option<String> {
         if queue.closing {
             return None;
         }
-        let retry_after = (queue.needs_wal_overwrite || !queue.unpersisted.is_empty()).then_some(WRITE_RETRY_INTERVAL);
+        let retry_after = (!queue.unpersisted.is_empty()).then_some(WRITE_RETRY_INTERVAL);
         let left = queue.waiting.front().map(|(_, begin)| begin.saturating_duration_since(Instant::now()));
         queue = match left.into_iter().chain(retry_after).min() {
             Some(Duration::ZERO) => return queue.waiting.pop_front().map(|(id, _)| id),
@@ -131,7 +144,7 @@ fn next(shared: &StreamRegistryInner) -> Option<String> {
     }
 }
 
-/// Retries writing the result of a control API operation to the registry database, after that write failed during
+/// Retries writing the result of a control API operation to the registry, after that write failed during
 /// startup. Returns false if it fails again.
 fn persist_deferred(shared: &StreamRegistryInner, operation: &StreamChangeOperation) -> bool {
     let Some(mut store) = shared.store() else { return true };
@@ -165,7 +178,7 @@ impl StreamChangeExecutor<'_> {
     }
 
     fn run(&self, id: &str) {
-        // Lock the registry database, because a concurrent request may be replacing this stream's failed operation.
+        // Lock the registry, because a concurrent request may be replacing this stream's failed operation.
         let store_lock = self.shared.store();
         let Some((mut operation, mut record)) = self.pending(id) else { return };
         // Mark the operation as `Running` in memory only. Persisting that is unnecessary: after a crash, started and
@@ -203,6 +216,15 @@ impl StreamChangeExecutor<'_> {
         }
         self.update_hold(&record);
         self.persist(&record, Some(&operation));
+    }
+
+    /// Brings a stream without a pending operation to its desired state.
+    fn recover_stream(&self, record: &mut StreamRegistryRecord) {
+        if let Err(error) = self.reconcile(record) {
+            tracing::error!(stream = record.name, %error, "stream recovery failed");
+            self.observe(&record.name, ObservedStreamState::RecoveryFailed, None);
+        }
+        self.update_hold(record);
     }
 
     /// Sets the WebSocket close code for clients of a stream that is not running: 1001 (reconnect later) if only its
@@ -319,19 +341,19 @@ impl StreamChangeExecutor<'_> {
         self.shared.state().observe(name, state, generation, admission, children_ready);
     }
 
-    /// Writes a stream's record and its operation's status to the registry database, retrying until that succeeds.
+    /// Writes a stream's record and its operation's status to the registry, retrying until that succeeds.
     /// Returns false if the broker shuts down first.
     fn persist(&self, record: &StreamRegistryRecord, operation: Option<&StreamChangeOperation>) -> bool {
         let mut is_logged = false;
         loop {
-            // `store()` cannot return `None` here: only a disabled registry has no database, and it runs no operations.
+            // `store()` cannot return `None` here: only a disabled registry has no store, and it runs no operations.
             let Some(mut store) = self.shared.store() else { return false };
             match store.update(record, operation) {
                 Ok(()) => {
                     self.shared.state().update(record.clone(), operation.cloned());
                     return true;
                 }
-                // Do not block startup on a failing write to the registry database. The worker thread retries the write
+                // Do not block startup on a failing write to the registry. The worker thread retries the write
                 // later; if it never succeeds, the operation is repeated at the next start.
                 Err(error) if self.booting => {
                     tracing::error!(error = %error.coded(), "cannot store operation progress, will retry after startup");

@@ -11,6 +11,7 @@ use super::command::{Command, CommandOutcome};
 use super::context::AdminJob;
 use super::deletion::DeletedStream;
 use super::erase;
+use super::registry::{self, DeclarationRow, OperationRow, RegistryContents};
 use super::view::{JournalView, StreamAdminMetadataSnapshot};
 use crate::error::JournalError;
 use crate::storage::{database, holes, stream_records};
@@ -85,6 +86,33 @@ pub trait JournalAccess: Send {
         })
     }
 
+    /// Reads the control API declaration of the stream `name`.
+    fn declaration(&self, name: &str) -> Result<Option<DeclarationRow>, JournalError> {
+        let name = name.to_owned();
+        query(self, move |view| {
+            registry::declaration(view.connection, &name).map_err(view.sql_error("read a declaration"))
+        })
+    }
+
+    /// Reads the control operation `id`.
+    fn operation(&self, id: &str) -> Result<Option<OperationRow>, JournalError> {
+        let id = id.to_owned();
+        query(self, move |view| registry::operation(view.connection, &id).map_err(view.sql_error("read an operation")))
+    }
+
+    /// Reads the control operation that `principal` requested with the idempotency key `key`.
+    fn operation_by_key(&self, principal: &str, key: &str) -> Result<Option<OperationRow>, JournalError> {
+        let (principal, key) = (principal.to_owned(), key.to_owned());
+        query(self, move |view| {
+            registry::operation_by_key(view.connection, &principal, &key).map_err(view.sql_error("read an operation"))
+        })
+    }
+
+    /// Reads the control API's registry with its pending operations; `None` if it was never created.
+    fn registry(&self) -> Result<Option<RegistryContents>, JournalError> {
+        scan(self.path(), |view| registry::read(view.connection, true).map_err(view.sql_error("read the registry")))
+    }
+
     /// Reads the records of all streams in id order.
     fn streams(&self) -> Result<Vec<JournalStreamMetadata>, JournalError> {
         let all = scan(self.path(), |view| stream_records::all(view.connection, view.path))?;
@@ -106,7 +134,7 @@ pub trait JournalAccess: Send {
 }
 
 /// Runs `work` through [`JournalAccess::with_view`] and returns its result.
-pub(crate) fn query<T: Send + 'static>(
+fn query<T: Send + 'static>(
     journal: &(impl JournalAccess + ?Sized),
     work: impl FnOnce(JournalView<'_>) -> Result<T, JournalError> + Send + 'static,
 ) -> Result<T, JournalError> {

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use streamcast_proto::{EmptyOffsetRange, RowErasureRecord, check_durable_name};
 
 use super::command::CommandContext;
+use super::registry;
 use crate::error::JournalError;
 use crate::storage::publisher_state::{self, PublisherState};
 use crate::storage::{database, stream_records};
@@ -96,6 +97,7 @@ impl CommandContext<'_> {
             // Remove any tombstone: the stream may have been deleted in this data root before being restored from a
             // backup.
             transaction.execute("DELETE FROM deleted WHERE stream_id = ?1", [&adopted.stream_id])?;
+            registry::rebind(transaction, &adopted.name, &adopted.stream_id)?;
             write_holes(transaction, id, &adopted.holes, &adopted.erasures)?;
             publisher_state::write(transaction, id, &adopted.publishers)?;
             if existing.is_none() {

@@ -13,6 +13,7 @@ use super::context::WriterState;
 use super::deletion::DeletedStream;
 use super::erase::RowErasureOutcome;
 use super::purge::{ErasedRowPurgeCursor, WalResetOutcome};
+use super::registry::{DeclarationRow, OperationRow, RegistryContents};
 use super::view::JournalView;
 use crate::error::JournalError;
 use crate::storage::eviction::{OFFLINE_STEP, ONLINE_STEP};
@@ -74,7 +75,7 @@ pub enum Command {
         floor: Option<i64>,
     },
     /// Records a stream restored from another data root. An existing stream of the same name is replaced if it never
-    /// had a row and is not served. See [`Command::adopt`].
+    /// had a row and is not served. A declaration of the stream is bound to the restored UUID. See [`Command::adopt`].
     Adopt {
         /// State of the restored stream.
         restored: Box<RestoredStreamDescriptor>,
@@ -144,8 +145,8 @@ pub enum Command {
     },
     /// Checkpoints and truncates the WAL, and yields [`CommandOutcome::WalReset`].
     ResetWal,
-    /// Detaches a stream, deletes its record and writes its tombstone. The name becomes free; the id is never reused.
-    /// Rows, receipts, marks, holes and erasures remain until [`Command::PurgeDeleted`].
+    /// Detaches a stream, deletes its record and its declaration, and writes its tombstone. The name becomes free; the
+    /// id is never reused. Rows, receipts, marks, holes and erasures remain until [`Command::PurgeDeleted`].
     DeleteStream(DeletedStream),
     /// Deletes the rows, receipts, marks, holes and erasures of a deleted stream, in steps.
     PurgeDeleted {
@@ -158,6 +159,27 @@ pub enum Command {
         stream_id: String,
         /// Time at which the removal ended.
         now_us: i64,
+    },
+    /// Creates the control API's registry. Fails if the journal already has one.
+    CreateRegistry(RegistryContents),
+    /// Stores an accepted control operation with the resulting declaration, and drops the oldest finished operations.
+    AcceptOperation {
+        /// The new or changed declaration.
+        declaration: Box<DeclarationRow>,
+        /// The operation and its receipt.
+        operation: Box<OperationRow>,
+    },
+    /// Replaces a declaration. Does nothing if the stream is no longer declared.
+    UpdateDeclaration {
+        /// The changed declaration.
+        declaration: Box<DeclarationRow>,
+        /// Id and new status of an operation to update in the same transaction.
+        operation_status: Option<(String, String)>,
+    },
+    /// Deletes a declaration and its operations, but not the stream.
+    RemoveDeclaration {
+        /// Name of the declared stream.
+        name: String,
     },
 }
 
@@ -246,6 +268,14 @@ impl CommandContext<'_> {
             Command::MarkDeletionPurged { stream_id, now_us } => {
                 self.mark_deletion_purged(&stream_id, now_us).map(done)
             }
+            Command::CreateRegistry(contents) => self.create_registry(&contents).map(done),
+            Command::AcceptOperation { declaration, operation } => {
+                self.accept_operation(&declaration, &operation).map(done)
+            }
+            Command::UpdateDeclaration { declaration, operation_status } => {
+                self.update_declaration(&declaration, operation_status).map(done)
+            }
+            Command::RemoveDeclaration { name } => self.remove_declaration(&name).map(done),
         }
     }
 

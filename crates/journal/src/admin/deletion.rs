@@ -4,6 +4,7 @@ use rusqlite::{Connection, params};
 use serde::{Deserialize, Serialize};
 
 use super::command::CommandContext;
+use super::registry;
 use super::view::JournalView;
 use crate::error::JournalError;
 use crate::storage::eviction::ONLINE_STEP;
@@ -80,6 +81,7 @@ impl CommandContext<'_> {
                 "INSERT OR REPLACE INTO deleted (stream_id, stream, name, deleted_us) VALUES (?1, ?2, ?3, ?4)",
                 params![stream_id, stream, name, deleted_us],
             )?;
+            registry::remove(connection, name)?;
             connection.execute("DELETE FROM validators WHERE stream = ?1", [stream])?;
             connection.execute("DELETE FROM streams WHERE id = ?1", [stream]).map(drop)
         })

@@ -12,5 +12,6 @@ pub(crate) mod deletion;
 pub(crate) mod erase;
 mod log_rollover;
 pub(crate) mod purge;
+pub(crate) mod registry;
 mod transaction;
 pub(crate) mod view;

@@ -2,8 +2,8 @@
 
 use super::Journal;
 use crate::error::JournalError;
+use crate::storage::high_watermark;
 use crate::storage::high_watermark::LostAcknowledgedOffsetRange;
-use crate::storage::{database, high_watermark};
 
 impl Journal {
     /// Returns the acknowledged offsets that lie beyond the streams' ends in the journal.
@@ -19,10 +19,10 @@ impl Journal {
     ///
     /// # Errors
     /// [`JournalError::Corrupt`] if the check fails.
-    pub fn check_integrity(&self) -> Result<(), JournalError> {
+    pub fn check_integrity(&mut self) -> Result<(), JournalError> {
         let found = self.connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get::<_, String>(0));
         match found.unwrap_or_else(|error| error.to_string()) {
-            found if found == "ok" => database::prepare_for_commits(&self.connection, &self.path, &self.settings),
+            found if found == "ok" => self.prepare_for_commits(),
             found => Err(JournalError::Corrupt { path: self.path.clone(), detail: found.replace('\n', " ") }),
         }
     }

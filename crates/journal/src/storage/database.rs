@@ -7,7 +7,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
 use super::{checksum, publisher_state, receipts};
-use crate::admin::{deletion, erase};
+use crate::admin::{deletion, erase, registry};
 use crate::error::JournalError;
 use crate::read::erasures;
 use crate::settings::JournalSettings;
@@ -26,7 +26,7 @@ pub const JOURNAL_FILE: &str = "journal.db";
 const APPLICATION_ID: i32 = 0x7363_756a;
 
 /// Schema migrations. Format `n` is the result of applying the first `n` to an empty database.
-const MIGRATIONS: [&str; 9] = [
+const MIGRATIONS: [&str; 10] = [
     "
     CREATE TABLE streams (
         id INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -72,6 +72,7 @@ const MIGRATIONS: [&str; 9] = [
 ",
     publisher_state::TABLES,
     erasures::TABLES,
+    registry::TABLES,
 ];
 
 /// Oldest format whose stream records can be read and validated without migrating first.

@@ -8,13 +8,15 @@ use rusqlite::Connection;
 use streamcast_proto::{EmptyOffsetRange, RowErasureRecord, json};
 use streamcast_sys::StreamCounters;
 
+use super::registry::{accept, declaration};
 use super::support::{TestJournal, run_admin, settings, spec};
 use crate::{
     AppendOutcome, Command, DataLossRepairPlan, DeletedStream, ErasedRowPurgeCursor, IdempotencyKey,
-    IdempotentRequestKind, JOURNAL_FILE, JournalAccess, JournalError, RestoredStreamDescriptor, open_journal,
+    IdempotentRequestKind, JOURNAL_FILE, JournalAccess, JournalError, RegistryContents, RestoredStreamDescriptor,
+    open_journal,
 };
 
-fn restored(name: &str) -> RestoredStreamDescriptor {
+pub(super) fn restored(name: &str) -> RestoredStreamDescriptor {
     RestoredStreamDescriptor {
         name: name.to_owned(),
         stream_id: format!("uuid of {name}"),
@@ -67,6 +69,15 @@ fn every_command() -> Vec<Command> {
             sort_by: vec!["x".to_owned()],
             floor: Some(200),
         },
+        Command::CreateRegistry(RegistryContents::default()),
+        accept("b", "first"),
+        accept("d", "second"),
+        accept("e", "third"),
+        Command::UpdateDeclaration {
+            declaration: declaration("b", None).into(),
+            operation_status: Some(("first".to_owned(), "succeeded".to_owned())),
+        },
+        Command::RemoveDeclaration { name: "e".to_owned() },
         Command::adopt(restored("d")),
         Command::DeleteStream(deleted),
         Command::PurgeDeleted { stream: 5 },

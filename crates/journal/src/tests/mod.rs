@@ -12,6 +12,7 @@ mod insert;
 mod limits;
 mod loss;
 mod query_plans;
+mod registry;
 mod replay;
 mod support;
 mod validation;

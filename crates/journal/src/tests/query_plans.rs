@@ -10,6 +10,7 @@ use crate::{JOURNAL_FILE, JournalSettings};
 const MAY_SCAN: &[&str] = &[
     // These tables have at most one row per stream.
     "SELECT stream_id, name FROM streams",
+    "FROM declarations ORDER BY name",
     "FROM sqlite_schema",
     "FROM streams ORDER BY id",
     "stream, version, source FROM validators",
@@ -20,6 +21,7 @@ const MAY_SCAN: &[&str] = &[
     "FROM batches_1 ORDER BY first_offset LIMIT",
     "FROM batches_1 ORDER BY first_offset DESC LIMIT",
     // These run at startup; receipts are also recounted while the table is full.
+    "FROM operations WHERE NOT ?1",
     "FROM skipped AS hole",
     "DISTINCT stream FROM erasures",
     "count(*) FROM receipts",

@@ -105,20 +105,8 @@ pub fn open_sqlite_database(path: &Path) -> rusqlite::Result<Connection> {
         let message = format!("cannot write {}: {error}", file.display());
         rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_READONLY), Some(message))
     })?;
-    open_with(path, OpenFlags::default())
-}
-
-/// Like [`open_sqlite_database`], but does not create the database, and opens it read-only if it is not writable.
-///
-/// # Errors
-/// Fails if the database is missing or SQLite fails.
-pub fn open_existing_sqlite_database(path: &Path) -> rusqlite::Result<Connection> {
-    open_with(path, OpenFlags::default().difference(OpenFlags::SQLITE_OPEN_CREATE))
-}
-
-fn open_with(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
     static REGISTERED: OnceLock<Option<&CStr>> = OnceLock::new();
-    shim::connect(path, flags, *REGISTERED.get_or_init(|| shim::register(c"streamcast-index", on_open)))
+    shim::connect(path, OpenFlags::default(), *REGISTERED.get_or_init(|| shim::register(c"streamcast-index", on_open)))
 }
 
 /// Installs the sync shim on a main database file.

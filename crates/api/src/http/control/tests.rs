@@ -44,7 +44,8 @@ fn api() -> ControlApiFixture {
     let root = tempfile::tempdir().expect("a directory");
     let mut settings = settings();
     settings.control_max_bytes = 1_000;
-    let registry = StreamRegistry::open(root.path(), settings).expect("a registry");
+    let registry = StreamRegistry::open(crate::registry::tests::shared_journal::journal(root.path()), settings)
+        .expect("a registry");
     let runtime: Arc<dyn StreamLifecycleController> = Arc::new(FakeRuntime::default());
     registry.recover(runtime, || {}).expect("a worker");
     ControlApiFixture { _root: root, router: router(registry.clone()), registry }

@@ -216,7 +216,7 @@ pub(crate) fn settings() -> StreamRegistrySettings {
     settings
 }
 
-/// Blocks all access to the registry database, like a stalled disk, until the result is dropped.
+/// Blocks all access to the registry store, like a stalled disk, until the result is dropped.
 pub(crate) fn stall(registry: &StreamRegistry) -> impl Sized {
     registry.0.store()
 }
@@ -224,7 +224,7 @@ pub(crate) fn stall(registry: &StreamRegistry) -> impl Sized {
 /// Opens and recovers a registry in `root` without starting its worker thread.
 pub(crate) fn open(root: &std::path::Path, fake: &FakeRuntime) -> StreamRegistry {
     fake.reboot();
-    let registry = StreamRegistry::open(root, settings()).expect("a registry");
+    let registry = StreamRegistry::open(super::shared_journal::journal(root), settings()).expect("a registry");
     let runtime: Arc<dyn StreamLifecycleController> = Arc::new(fake.clone());
     super::super::worker::recover(&registry.0, &runtime);
     registry

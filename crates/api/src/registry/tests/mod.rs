@@ -5,4 +5,5 @@ pub(crate) mod fake_runtime;
 mod model;
 mod recovery;
 mod requests;
+pub(crate) mod shared_journal;
 mod validation;

@@ -312,7 +312,7 @@ fn run(steps: &[ModelStep]) {
 }
 
 fn check(fixture: &RegistryFixture, model: &RegistryModel, ids: &mut BTreeMap<&'static str, String>, number: usize) {
-    assert_eq!(fixture.registry.names().len(), model.streams.len());
+    assert_eq!(fixture.registry.0.state().records.len(), model.streams.len());
     let listed = fixture.registry.list(10, None, |_| true).expect("a list").to_text();
     assert!(listed.starts_with(&format!(r#"{{"revision":{},"#, model.collection)), "step {number}: {listed}");
     for (name, stream) in &model.streams {

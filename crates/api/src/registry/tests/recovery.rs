@@ -108,7 +108,8 @@ fn startup_defers_operations_that_need_a_bucket() {
     let mut bucket_settings = settings();
     let profile = StorageProfile { published: Some("s3://bucket/prefix".to_owned()), ..StorageProfile::new("1") };
     bucket_settings.rules.profiles.insert("local".to_owned(), profile);
-    fixture.registry = StreamRegistry::open(fixture.root.path(), bucket_settings).expect("a registry");
+    fixture.registry =
+        StreamRegistry::open(super::shared_journal::journal(fixture.root.path()), bucket_settings).expect("a registry");
     worker::recover(&fixture.registry.0, &(Arc::new(fixture.fake.clone()) as Arc<dyn StreamLifecycleController>));
     assert_eq!(fixture.fake.state().running.keys().collect::<Vec<_>>(), ["retired", "settled"]);
     assert_eq!(fixture.fake.state().held, ["failed", "waiting"], "deferred streams stay held");
@@ -142,7 +143,8 @@ fn name_stays_held_while_its_profile_is_missing() {
     fixture.fake.reboot();
     let mut other = settings();
     other.rules.profiles.remove("local");
-    fixture.registry = StreamRegistry::open(fixture.root.path(), other).expect("a registry");
+    fixture.registry =
+        StreamRegistry::open(super::shared_journal::journal(fixture.root.path()), other).expect("a registry");
     worker::recover(&fixture.registry.0, &(Arc::new(fixture.fake.clone()) as Arc<dyn StreamLifecycleController>));
     assert_eq!(fixture.fake.state().held, ["served"]);
 }

@@ -111,8 +111,11 @@ fn concurrent_mutations_are_limited_to_max_pending() {
 #[test]
 fn requests_are_accepted_between_recovery_and_close() {
     let root = tempfile::tempdir().expect("a directory");
-    let registry =
-        super::super::StreamRegistry::open(root.path(), super::fake_runtime::settings()).expect("a registry");
+    let registry = super::super::StreamRegistry::open(
+        super::shared_journal::journal(root.path()),
+        super::fake_runtime::settings(),
+    )
+    .expect("a registry");
     assert_eq!(registry.check_open(), Err(ControlApiError::BrokerUnavailable));
     let fake = super::fake_runtime::FakeRuntime::default();
     let runtime: Arc<dyn StreamLifecycleController> = Arc::new(fake.clone());
@@ -134,8 +137,11 @@ fn requests_are_accepted_between_recovery_and_close() {
 #[test]
 fn worker_panic_is_reported() {
     let root = tempfile::tempdir().expect("a directory");
-    let registry =
-        super::super::StreamRegistry::open(root.path(), super::fake_runtime::settings()).expect("a registry");
+    let registry = super::super::StreamRegistry::open(
+        super::shared_journal::journal(root.path()),
+        super::fake_runtime::settings(),
+    )
+    .expect("a registry");
     let (fake, vitals) = (super::fake_runtime::FakeRuntime::default(), PanicMonitor::default());
     let vital = vitals.guard("the registry");
     registry.recover(Arc::new(fake.clone()), move || vital).expect("a worker");

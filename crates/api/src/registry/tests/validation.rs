@@ -340,7 +340,8 @@ fn failed_operation_can_finish_after_a_profile_change() {
         fixture.fake.state().failing.clear();
         let mut changed = settings();
         changed.rules.profiles.insert("local".to_owned(), super::super::StorageProfile::new("2"));
-        fixture.registry = StreamRegistry::open(fixture.root.path(), changed).expect("a registry");
+        fixture.registry =
+            StreamRegistry::open(super::shared_journal::journal(fixture.root.path()), changed).expect("a registry");
         let sent = if redeclares { fixture.change("a", "", 2) } else { fixture.desire("a", "serving", 2) };
         assert_eq!(status(&sent), 202);
         assert_eq!(fixture.settled("a"), ("serving".to_owned(), "serving".to_owned()));
@@ -354,7 +355,8 @@ fn changed_profile_revision_is_reported() {
     fixture.work();
     let mut changed = settings();
     changed.rules.profiles.insert("local".to_owned(), super::super::StorageProfile::new("2"));
-    fixture.registry = StreamRegistry::open(fixture.root.path(), changed).expect("a registry");
+    fixture.registry =
+        StreamRegistry::open(super::shared_journal::journal(fixture.root.path()), changed).expect("a registry");
     assert_eq!(fixture.registry.view("a").map(drop), Err(ControlApiError::ProfileRevisionChanged));
     assert_eq!(fixture.registry.list(10, None, |_| true).map(drop), Err(ControlApiError::ProfileRevisionChanged));
 }

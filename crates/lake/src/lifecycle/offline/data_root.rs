@@ -110,7 +110,7 @@ impl OfflineDataRoot {
     /// # Errors
     /// As [`OfflineDataRoot::open`], or if the journal is corrupt.
     pub fn open_for_repair(root: &Path, settings: &MaintenanceRuntimeSettings) -> Result<Self, LifecycleError> {
-        let journal = open_journal_for_repair(root, JournalSettings::default())?;
+        let mut journal = open_journal_for_repair(root, JournalSettings::default())?;
         journal.check_integrity()?;
         Self::with_journal(journal, settings)
     }
