@@ -188,6 +188,16 @@ pub enum BrokerError {
         /// File name of the database.
         database: &'static str,
     },
+    /// Error: a system call on a stream's directory, or on its table directory, does not return.
+    #[error("directory {} does not respond", directory.display())]
+    #[diagnostic(
+        code(directory_unresponsive),
+        help("Check its mount. The stream is served again as soon as the directory responds.")
+    )]
+    DirectoryUnresponsive {
+        /// The directory that was probed.
+        directory: PathBuf,
+    },
     /// Error: the journal writer thread has stopped or did not respond in time.
     #[error("the journal writer does not respond")]
     #[diagnostic(code(writer_unresponsive), help("Find the cause in the log, then restart the broker."))]
@@ -284,10 +294,39 @@ pub enum BrokerError {
 }
 
 impl BrokerError {
-    /// Whether writing stream metadata or a catalog entry failed because the disk is full.
+    /// Whether opening a stream failed because the disk is full.
     pub(super) fn is_disk_full(&self) -> bool {
-        matches!(self, Self::Lake(error) if error.is_disk_full())
-            || matches!(self, Self::Maintenance(error) if error.is_disk_full())
+        match self {
+            Self::Lake(error) | Self::Lifecycle(LifecycleError::Metadata(error)) => error.is_disk_full(),
+            Self::Lifecycle(LifecycleError::Journal(error)) => error.is_disk_full(),
+            Self::Maintenance(error) => error.is_disk_full(),
+            _ => false,
+        }
+    }
+
+    /// Whether a stream cannot be opened because its files are corrupt, missing or inaccessible. Such a fault can be
+    /// repaired while the broker runs, and says nothing about the configuration or the rest of the data root.
+    pub(super) fn is_storage_fault(&self) -> bool {
+        let metadata = match self {
+            _ if self.is_disk_full() => return true,
+            Self::DirectoryUnresponsive { .. }
+            | Self::Maintenance(
+                MaintenanceError::Io { .. }
+                | MaintenanceError::UnreadableFile { .. }
+                | MaintenanceError::StillBlocked { .. },
+            ) => return true,
+            Self::Lake(error) | Self::Lifecycle(LifecycleError::Metadata(error)) => error,
+            Self::Maintenance(MaintenanceError::Metadata(error)) => error,
+            _ => return false,
+        };
+        matches!(
+            metadata,
+            MetadataError::Io { .. }
+                | MetadataError::Store(_)
+                | MetadataError::Corrupt { .. }
+                | MetadataError::UnsupportedFormat { .. }
+                | MetadataError::StreamDirectoryMissing { .. }
+        )
     }
 }
 

@@ -22,8 +22,8 @@ use streamcast_api::{
     HttpServerHandle, StreamRegistry, is_internal_stream,
 };
 use streamcast_auth::Authenticator;
-use streamcast_journal::{JournalSettings, JournalWriter, ReaderPool, StreamAdminMetadataSnapshot, open_journal};
-use streamcast_lake::{CATALOG_FILE, TableMaintenanceService, reconcile_journal_for_serving, reconcile_with_catalog};
+use streamcast_journal::{JournalSettings, JournalWriter, ReaderPool, open_journal};
+use streamcast_lake::{CATALOG_FILE, TableMaintenanceService};
 use streamcast_proto::{DiagnosticDisplayExt as _, RowBatch};
 use streamcast_session::{
     LIVE_ORIGIN_NONE, NonDurableRowBatch, PubSubSessionHandler, ReloadableTlsConfig, SessionDependencies,
@@ -50,6 +50,7 @@ use super::host::{clock, directories, limits, memory};
 use super::root_watchdog::DataRootWatchdog;
 use super::stream::build::StartupStreams;
 use super::stream::manager::StreamManager;
+use super::stream::startup::StartupFailures;
 use super::stream::{build, cleanup, lake_setup, registry_runtime};
 use super::{preflight, security};
 use crate::config::BrokerConfig;
@@ -141,9 +142,9 @@ impl Broker {
         lake_setup::migrate_declared(config)?;
         let mut journal = open_journal(&config.root, settings)?;
         let root = journal.root().to_owned();
-        let behind = reconcile_journal_for_serving(&root, &mut journal)?;
+        let mut failures = StartupFailures::recover(config, &mut journal)?;
         let names = registry_runtime::declared_names(config, &journal)?;
-        registry_runtime::reconcile_declarations(config, &mut journal)?;
+        registry_runtime::reconcile_declarations(config, &failures, &mut journal)?;
         registry_runtime::warn_of_unused_guards(config, names.as_deref().unwrap_or_default());
         let path = journal.path().to_owned();
         let lake =
@@ -151,11 +152,10 @@ impl Broker {
         let recorded = journal.recorded()?;
         cleanup::vacate_all_names(config, &lake, &journal, &recorded.deleted)?;
         cleanup::warn_of_orphaned_streams(&journal, &recorded.deleted);
-        reconcile_with_catalog(&root, lake.catalog(), &mut journal)?;
-        let records = journal.streams();
-        lake.claim_streams(&mut journal, &records)?;
+        failures.claim(&lake, &mut journal)?;
+        let managed = names.as_deref();
         let built =
-            build::build_initial_streams(config, names.as_deref(), &behind, &mut journal, &lake, &telemetry, shards)?;
+            build::build_initial_streams(config, managed, &mut failures, &mut journal, &lake, &telemetry, shards)?;
         let readers = ReaderPool::start(
             &path,
             &lake.archive(),
@@ -168,7 +168,7 @@ impl Broker {
         )?;
         let (peers, inboxes) = create_inboxes(shards).map_err(BrokerError::ThreadSpawn)?;
         let senders: Vec<_> = peers.iter().map(|peer| peer.inbox.clone()).collect();
-        let StartupStreams { table, console_index: console, unserved } = built;
+        let StartupStreams { table, console_index: console } = built;
         let table = Arc::new(SharedServedStreams::new(table));
         let waiters = CommitWaiters::default();
         let dispatcher = CommitToShardsDispatcher::new(
@@ -196,13 +196,14 @@ impl Broker {
             Arc::clone(&lake),
         ));
         streams.set_waiters(&waiters);
+        failures.report(&streams, managed.unwrap_or_default());
         let batches = Arc::new(HttpBatchApiBackend::new(
             Arc::clone(&streams) as Arc<dyn BrokerStreamManager>,
             writer.sender(),
             readers.handle(),
             waiters,
             Arc::clone(&telemetry),
-            StreamAdminMetadataSnapshot { unserved, ..recorded },
+            recorded,
             config.memory.max_http_bytes() as usize,
         ));
         let url = client_url(sockets.addresses[0], certificates.is_some());
@@ -247,7 +248,7 @@ impl Broker {
         broker.http.set_ready();
         let address = broker.address();
         let streams = broker.telemetry.streams().iter().filter(|stream| !is_internal_stream(&stream.name)).count();
-        if streams == 0 {
+        if streams == 0 && broker.streams.failed_streams().is_empty() {
             tracing::warn!(
                 "no streams yet; add one with `create`, in the configuration file (see --print-config) or over HTTP"
             );
@@ -269,6 +270,11 @@ impl Broker {
         let (plan, panic_guard) = (self.plan.clone(), self.telemetry.panic_monitor.guard("the registry"));
         registry_runtime::recover_registry(&self.registry, &self.streams, move || {
             enter_background(&plan, BackgroundNiceLevel::Lowest);
+            panic_guard
+        })?;
+        let (plan, panic_guard) = (self.plan.clone(), self.telemetry.panic_monitor.guard("the stream supervisor"));
+        self.streams.start_supervisor(move || {
+            enter_background(&plan, BackgroundNiceLevel::Maintenance);
             panic_guard
         })?;
         let listening = sockets.listen(self.plan.shards.len())?;

@@ -29,13 +29,13 @@ class IoErrorTests(unittest.TestCase):
             broker.stop()
             self.assertRaisesRegex(AssertionError, "cannot read .*journal.ends", broker.start, failing(broker.root / "journal.ends"))
 
-    def test_stat_error_on_data_file_fails_startup(self):
+    def test_stat_error_on_data_file_fails_the_stream(self):
         """Purges use the same directory listing as the startup sweep, so this covers them too."""
         with LakeBroker() as broker:
             broker.publish_to("t", 3)
             broker.stop()
             (broker.table() / "data/sealed/stray.parquet").touch()
-            self.assertRaisesRegex(AssertionError, "cannot stat .*stray.parquet", broker.start, failing("stray.parquet"))
+            broker.start_without_stream("cannot stat .*stray.parquet", failing("stray.parquet"))
 
     def test_unreadable_directory_blocks_stream_creation(self):
         with LakeBroker() as broker:

@@ -8,7 +8,7 @@ import signal
 import subprocess
 from pathlib import Path
 
-from support.broker import ADAPTER, A, AsyncTestCase, Broker, StartFailed, eventually, http, row, rows, stream
+from support.broker import ADAPTER, A, AsyncTestCase, Broker, StartFailed, eventually, http, row, rows, stream, wait_for_metric
 from support.control_api import control
 from support.disks import unmounted
 from support.table_fixtures import (
@@ -196,21 +196,25 @@ class TableDirectoryConflicts(AsyncTestCase):
             await broker.stop()
             self.assertEqual(list(old.iterdir()), [])
 
-    async def test_empty_stream_directory_fails_startup_until_it_is_mounted(self):
+    async def test_empty_stream_directory_fails_the_stream_until_it_is_mounted(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", rows(1, 3))
             await broker.stop()
-            with unmounted(broker, broker.root / "r"), self.assertRaisesRegex(StartFailed, r"\[stream_directory_missing\]"):
+            with unmounted(broker, broker.root / "r"):
                 await broker.start()
-            await broker.start()
+                self.assertIn("[stream_directory_missing]", (await http(broker.port, "GET", "/v1/streams/r")).text)
+                self.assertEqual(list((broker.root / "r").iterdir()), [])
+            await wait_for_metric(broker, "streamcast_failed_streams", lambda count: count == 0)
             self.assertEqual(await ids(broker), [1, 2, 3])
 
-    async def test_empty_stream_directory_fails_startup_even_without_rows(self):
+    async def test_empty_stream_directory_fails_the_stream_even_without_rows(self):
         async with Broker(stream("r", A)) as broker:
             await broker.stop()
-            with unmounted(broker, broker.root / "r"), self.assertRaisesRegex(StartFailed, r"\[stream_directory_missing\]"):
+            with unmounted(broker, broker.root / "r"):
                 await broker.start()
-            await broker.start()
+                self.assertIn("[stream_directory_missing]", (await http(broker.port, "GET", "/v1/streams/r")).text)
+                self.assertEqual(list((broker.root / "r").iterdir()), [])
+            await wait_for_metric(broker, "streamcast_failed_streams", lambda count: count == 0)
 
     async def test_rows_stay_in_the_journal_when_the_stream_directory_disappears(self):
         for is_mount_point in True, False:

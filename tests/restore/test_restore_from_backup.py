@@ -268,7 +268,7 @@ class DiskBackupTests(CommandCase):
             broker.stop()
             self.assertEqual(offsets_of(broker.root / "s/s/published/s"), [1, 2, 3])
 
-    async def test_start_is_refused_while_stream_directory_is_missing(self):
+    async def test_stream_is_not_served_while_its_directory_is_missing(self):
         for is_declared in False, True:
             broker = LakeBroker()
             broker.config.write_text(broker.config.read_text() + f'published = "file://{broker.root}"' * is_declared)
@@ -276,8 +276,7 @@ class DiskBackupTests(CommandCase):
                 await publish_and_back_up(broker)
                 self.assert_succeeds(broker, "flush", "t")
                 moved = (broker.root / "t").rename(broker.home / "away")
-                with self.assertRaisesRegex(AssertionError, r"\[stream_directory_missing\]"):
-                    broker.start()
+                broker.start_without_stream(r"\[stream_directory_missing\]")
                 moved.rename(broker.root / "t")
                 broker.start()
 

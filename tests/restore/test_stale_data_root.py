@@ -127,7 +127,7 @@ class StaleRootBucketTests(SharedBucketMixin, AsyncCase):
             self.assertIn(STALE_ROOT_ERROR, command(broker, "flush", "t").stderr)
             # A compacted file's name does not show its end offset, and opening the file may fail.
             later = later.rename(later.with_name("1-00000000.parquet"))
-            self.assertRaisesRegex(AssertionError, later.name, broker.start, failing(later, "openat", "EMFILE"))
+            broker.start_without_stream(later.name, failing(later, "openat", "EMFILE"))
             # An interrupted ingest leaves such a temporary file.
             unfinished = later.rename(f"{later}.tmp")
             broker.start()

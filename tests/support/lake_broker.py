@@ -90,6 +90,13 @@ max_replay = "unbounded"
         with answer:
             return answer.status, json.load(answer)
 
+    def start_without_stream(self, reason: str, prefix=()) -> None:
+        """Starts the broker, asserts that a stream is out of service for a `reason` that matches, and kills the broker."""
+        earlier = len(self.log())
+        self.start(prefix)
+        assert self.metrics()["streamcast_failed_streams"] == 1 and re.search(f"out of service.*{reason}", self.log()[earlier:]), self.log()
+        self.kill()
+
     def kill(self) -> None:
         if self.process and self.process.poll() is None:
             self.process.send_signal(signal.SIGKILL)

@@ -67,8 +67,7 @@ pub use admin::{
 };
 pub use batches::{
     BatchApiError, BrokerStreamManager, CommitEvent, CommitWaiters, FollowerRegistry, HTTP_SHARD_ID,
-    HttpBatchApiBackend, NewStreamValidator, RetentionLimitsChange, RetentionStatus, StreamCreationOutcome,
-    check_ndjson_rows,
+    HttpBatchApiBackend, NewStreamValidator, RetentionLimitsChange, RetentionStatus, check_ndjson_rows,
 };
 pub use http::{
     CONSOLE_STREAM, HttpConnectionRejectedError, HttpLimits, HttpServerError, HttpServerHandle, HttpSettings,

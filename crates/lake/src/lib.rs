@@ -86,7 +86,7 @@ pub use lifecycle::{
     MigrationOutcome, OfflineDataRoot, OfflineStreamSettings, PublishedTableSummary, RestoreOptions, RestoreOutcome,
     RetentionOutcome, SchemaMigrationStatus, StreamDeletionRequest, StreamFlusher, StreamLifecycleDependencies,
     StreamStatusReport, check_migration, check_stream_deletable, check_stream_directory_owner, delete_published_data,
-    evict_finished_logs, is_journal_behind, migrate_stream, reconcile_journal_for_serving, reconcile_stream,
+    evict_finished_logs, is_journal_behind, migrate_stream, reconcile_for_serving, reconcile_stream,
     reconcile_with_catalog, register_unserved_stream, retire_stream, set_retention,
 };
 pub use maintenance::{

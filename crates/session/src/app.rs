@@ -238,7 +238,11 @@ impl PubSubSessionHandler {
         let names = self.streams.listed_names.iter().filter(|name| self.grants.allows_stream(id, name));
         // The "no such stream" close reason lists stream names. Each takes at least a byte, so collecting more names
         // than the reason's byte limit would be wasted.
-        let serves = self.streams.limits.lists_names.then(|| names.take(MAX_CLOSE_REASON_BYTES).cloned().collect());
+        let serves = self
+            .streams
+            .limits
+            .lists_names
+            .then(|| names.take(MAX_CLOSE_REASON_BYTES).map(ToString::to_string).collect());
         Err(WebSocketCloseReason::NoSuchStream { serves })
     }
 

@@ -205,12 +205,13 @@ impl BrokerPublishLimits {
 pub struct ServedStreamsSnapshot {
     /// Streams by index. A removed stream keeps its entry, so that in-flight messages can still resolve it.
     streams: Vec<Arc<ServedStream>>,
-    by_name: HashMap<String, u32>,
+    /// Names are shared between snapshots, because a startup may copy the snapshot once per stream.
+    by_name: HashMap<Arc<str>, u32>,
     by_journal_id: HashMap<u32, u32>,
     /// Names of streams that are starting or stopping. Clients that request one are asked to retry.
     reserved_names: HashSet<String>,
     /// Sorted stream names to list in the close reason when a client requests an unknown stream (close code 4404).
-    pub listed_names: Vec<String>,
+    pub listed_names: Vec<Arc<str>>,
     /// Broker-wide publish limits, shared by all snapshots of the served streams.
     pub limits: Arc<BrokerPublishLimits>,
 }
@@ -243,13 +244,18 @@ impl ServedStreamsSnapshot {
         for stream in streams {
             debug_assert_eq!(stream.index, next.next_index(), "stream indexes must be consecutive");
             next.reserved_names.remove(&stream.name);
-            next.by_name.insert(stream.name.clone(), stream.index);
+            let name = Arc::<str>::from(stream.name.as_str());
+            if let Err(position) = next.listed_names.binary_search(&name)
+                && !(self.limits.hidden)(&name)
+            {
+                next.listed_names.insert(position, Arc::clone(&name));
+            }
+            next.by_name.insert(name, stream.index);
             if let Some(journal_id) = stream.journal_id {
                 next.by_journal_id.insert(journal_id, stream.index);
             }
             next.streams.push(stream);
         }
-        next.rebuild_listed_names();
         next
     }
 
@@ -258,7 +264,7 @@ impl ServedStreamsSnapshot {
     pub fn without(&self, name: &str) -> Self {
         let mut next = self.clone();
         next.by_name.remove(name);
-        next.rebuild_listed_names();
+        next.listed_names.retain(|listed| **listed != *name);
         next
     }
 
@@ -310,11 +316,6 @@ impl ServedStreamsSnapshot {
         self.reserved_names.contains(name)
     }
 
-    fn rebuild_listed_names(&mut self) {
-        self.listed_names = self.by_name.keys().filter(|name| !(self.limits.hidden)(name)).cloned().collect();
-        self.listed_names.sort();
-    }
-
     /// Returns the stream served under `name`.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<&Arc<ServedStream>> {
@@ -341,7 +342,7 @@ impl ServedStreamsSnapshot {
 
     /// Iterates over the currently served streams in index order.
     pub fn served(&self) -> impl Iterator<Item = &Arc<ServedStream>> {
-        self.streams.iter().filter(|stream| self.by_name.get(&stream.name) == Some(&stream.index))
+        self.streams.iter().filter(|stream| self.by_name.get(stream.name.as_str()) == Some(&stream.index))
     }
 
     /// Requests a [`CapacityAvailable`](crate::SessionInboxMessage::CapacityAvailable) message on `shard` when the writer's

@@ -2,7 +2,7 @@
 
 use streamcast_api::AdminError;
 use streamcast_journal::{Command, CommandOutcome, DeletedStream, JOURNAL_FILE, JournalAccess, WalResetOutcome};
-use streamcast_lake::check_stream_deletable;
+use streamcast_lake::{LifecycleError, MetadataError, check_stream_deletable};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::now_us;
 
@@ -11,6 +11,7 @@ use super::operations::StreamOperations;
 use super::report::DeletedStreamReport;
 use crate::broker::error::BrokerError;
 use crate::broker::stream::cleanup;
+use crate::broker::stream::probe::{OPEN_PROBE_TIMEOUT, check_responsive};
 
 impl<J: JournalAccess> StreamOperations<'_, J> {
     /// Deletes a stream in any state. A running broker removes its storage in the background; without one, it is
@@ -28,9 +29,23 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             return Ok(DeletedStreamReport { name: name.to_owned(), stream_id: None, warnings: Vec::new() });
         };
         let lake = self.root.lake();
-        lake.block_on(check_stream_deletable(lake.store(), lake.root(), name)).map_err(lifecycle_error)?;
-        let deleted = cleanup::tombstone(record.id, &record.stream_id, name);
         let mut warnings = Vec::new();
+        let checked = check_responsive(lake.root(), name, None, OPEN_PROBE_TIMEOUT)
+            .and_then(|()| Ok(lake.block_on(check_stream_deletable(lake.store(), lake.root(), name))?));
+        match checked {
+            // The removal of the stream's files repeats the ownership check, and is retried until it succeeds.
+            Err(error)
+                if error.is_storage_fault()
+                    || matches!(
+                        error,
+                        BrokerError::Lifecycle(LifecycleError::Metadata(MetadataError::Missing { .. }))
+                    ) =>
+            {
+                warnings.push(format!("the stream's tables may remain: {}", error.coded()));
+            }
+            checked => checked?,
+        }
+        let deleted = cleanup::tombstone(record.id, &record.stream_id, name);
         match self.broker {
             Some(broker) => {
                 let delete = || broker.manager.delete_locked(&deleted, || broker.batches.record_deletion(&deleted));

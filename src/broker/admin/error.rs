@@ -66,6 +66,7 @@ impl From<BrokerError> for AdminError {
             | BrokerError::HasLog { .. } => AdminErrorKind::Invalid,
             BrokerError::Registry(StreamRegistryError::OperationPending { .. })
             | BrokerError::WriterStopped
+            | BrokerError::DirectoryUnresponsive { .. }
             | BrokerError::NotServed { .. }
             | BrokerError::Busy { .. } => AdminErrorKind::Unavailable,
             _ => AdminErrorKind::Storage,

@@ -55,7 +55,7 @@ pub(super) fn list(
 fn summarise(root: &Path, manager: Option<&StreamManager>, name: String, sources: StreamSources<'_>) -> StreamSummary {
     let StreamSources { record, configured, declared } = sources;
     let served = manager.and_then(|manager| manager.find(&name));
-    let mut error = None;
+    let mut error = manager.and_then(|manager| manager.failure(&name));
     let retired_us = match &served {
         Some(served) => served.retired.map(|(at_us, _)| at_us),
         None if record.is_none() || error.is_some() => None,

@@ -66,6 +66,10 @@ impl AdminService for BrokerAdmin {
             AdminRequest::Show { .. } => None,
             _ => request.stream().map(str::to_owned),
         };
+        // Fail instead of hanging with the stream's name locked. A deletion makes its own check, and goes ahead.
+        if let Some(name) = locked_name.as_deref().filter(|_| !matches!(request, AdminRequest::Delete { .. })) {
+            manager.check_responsive(name, None)?;
+        }
         let lock = |name: &str| {
             manager.lock_name_within(name, NAME_LOCK_TIMEOUT).ok_or(BrokerError::Busy { name: name.to_owned() })
         };

@@ -7,6 +7,7 @@ use rustix::fs::{Access, PROC_SUPER_MAGIC, access, statfs};
 use streamcast_lake::file_uri_to_path;
 
 use crate::broker::error::{BrokerError, UnusableSettingError};
+use crate::broker::stream::probe::{OPEN_PROBE_TIMEOUT, check_responsive};
 use crate::config::{BrokerConfig, ConfigKey, ConfigValueError};
 
 /// `f_type` of sysfs in statfs(2).
@@ -21,11 +22,13 @@ struct ConfiguredDirectory {
 }
 
 /// Lists the data root, the directories of existing streams, and the local table locations of new streams. Table
-/// locations of existing streams are omitted: the broker can serve while they are unmounted.
+/// locations of existing streams are omitted: the broker can serve while they are unmounted. So are streams whose
+/// directories hang.
 fn directories(config: &BrokerConfig) -> impl Iterator<Item = ConfiguredDirectory> {
     let root = ConfiguredDirectory { key: ConfigKey::Root, path: config.root.clone(), role: "the data root" };
     let stream_directories = config.streams.iter().filter_map(|stream| {
-        let home = config.root.join(&stream.name);
+        let (home, root) = (config.root.join(&stream.name), config.root.canonicalize().unwrap_or(config.root.clone()));
+        check_responsive(&root, &stream.name, stream.published.as_deref(), OPEN_PROBE_TIMEOUT).ok()?;
         let (field, path, role) = if home.exists() {
             ("name", stream.durable.then_some(home)?, "the stream's directory")
         } else {

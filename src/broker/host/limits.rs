@@ -28,7 +28,7 @@ const DEFAULT_MAX_READERS: usize = 2;
 
 /// Number of threads that a broker needs besides its shards and replay readers, for the thread limit check. About two
 /// thirds are permanent; the rest are spawned for blocking work.
-const OTHER_THREADS: usize = 23;
+const OTHER_THREADS: usize = 24;
 
 /// Stack size of the idle threads that probe the thread limit.
 const PROBE_STACK_BYTES: usize = 64 << 10;

@@ -105,7 +105,7 @@ impl Broker {
         if let Err(error) = self.streams.on_writer_within(timeout, |writer| writer.close_all()) {
             tracing::warn!(error = %error.coded(), "the last rows may not be published before the next start");
         }
-        for left in self.lake.stop(deadline) {
+        for left in self.lake.stop(deadline, &self.streams.failed_streams()) {
             let UnflushedStream { stream, unsealed_rows, unpublished_rows, error } = left;
             if unpublished_rows == 0 {
                 tracing::warn!(

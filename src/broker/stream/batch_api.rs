@@ -8,7 +8,7 @@ use miette::Diagnostic;
 use serde_json::Value;
 use streamcast_api::{
     BatchApiError, BrokerStreamManager, NewStreamValidator, RetentionLimitsChange, RetentionStatus,
-    StreamCreationOutcome, StreamRegistryRecord,
+    StreamRegistryRecord,
 };
 use streamcast_journal::{DeletedStream, JournalError};
 use streamcast_lake::{LifecycleError, MaintenanceError, MetadataError, RetentionUpdate, check_stream_deletable};
@@ -47,7 +47,7 @@ impl BrokerStreamManager for StreamManager {
         name: &str,
         schema: Option<&Value>,
         validator: Option<NewStreamValidator>,
-    ) -> Result<StreamCreationOutcome, BatchApiError> {
+    ) -> Result<Arc<ServedStream>, BatchApiError> {
         let taken = || BatchApiError::new(409, "stream_exists", format!("stream {name:?} already exists"));
         // Lock the stream's name, so that creating the stream waits for a concurrent deletion of the same name to
         // finish.
@@ -68,12 +68,20 @@ impl BrokerStreamManager for StreamManager {
             let first = self.unfinished().get(name).cloned().ok_or_else(taken)?;
             let served = self.start_locked(&first.declared, None).map_err(|error| change_failed(&error))?;
             self.unfinished().remove(name);
-            return if first == request { Ok(StreamCreationOutcome::Served(served)) } else { Err(taken()) };
+            return if first == request { Ok(served) } else { Err(taken()) };
         }
         // Refuse a name listed in `[registry.history_guards]`: the configuration reserves it for an existing stream
         // whose rows must all be kept.
         self.check_unguarded(name)?;
-        let started = self.start_locked(&request.declared, validator).map_err(|error| match error {
+        let started = self.start_locked(&request.declared, validator);
+        match &started {
+            Err(error) if !matches!(self.record(name), Ok(None)) => {
+                self.unfinished().insert(name.to_owned(), request);
+                self.mark_failed(name, error);
+            }
+            _ => drop(self.unfinished().remove(name)),
+        }
+        started.map_err(|error| match error {
             BrokerError::AlreadyServed { .. } => taken(),
             BrokerError::Lake(MetadataError::PathOccupied { .. }) => {
                 tracing::warn!(error = %error.coded(), help = error.help_text(), "cannot create a stream");
@@ -91,18 +99,7 @@ impl BrokerStreamManager for StreamManager {
                 BatchApiError::new(422, "invalid_schema", error.to_string())
             }
             other => change_failed(&other),
-        });
-        match started {
-            Err(error) if !matches!(self.record(name), Ok(None)) => {
-                self.unfinished().insert(name.to_owned(), request);
-                self.hold(&[name.to_owned()]);
-                Ok(StreamCreationOutcome::NotServed(error))
-            }
-            started => {
-                self.unfinished().remove(name);
-                started.map(StreamCreationOutcome::Served)
-            }
-        }
+        })
     }
 
     fn delete(
@@ -157,24 +154,20 @@ impl BrokerStreamManager for StreamManager {
             BatchApiError::new(409, "stream_is_taken_over", message)
         })?;
         let deleted = cleanup::tombstone(journal_id, stream_id, name);
-        self.delete_locked(&deleted, || recorded(&deleted)).map_err(|error| change_failed(&error))?;
+        if let Err(error) = self.delete_locked(&deleted, || recorded(&deleted)) {
+            // Serve the stream again before responding, so that a retry finds it. If that fails, the supervisor retries.
+            let _marked_as_failed = self.start_declared(name);
+            return Err(change_failed(&error));
+        }
         Ok(deleted)
     }
 
-    fn reopen(&self, name: &str) -> Result<(), BatchApiError> {
-        let _name_lock = self.lock_name_for_request(name)?;
-        // Do not reopen a stream that the control API manages. It may have been declared there while this call waited
-        // for the lock on its name.
-        if self.is_managed(name) {
-            return Ok(());
-        }
-        // After a rejected deletion the stream may still be served; restart it only if it is not. The caller logs a
-        // failed restart.
-        if self.find(name).is_none() {
-            self.start_declared(name).map_err(|error| unavailable(&error))?;
-        }
-        self.unfinished().remove(name);
-        Ok(())
+    fn failed_names(&self) -> Vec<String> {
+        self.failed_streams()
+    }
+
+    fn failure_reason(&self, name: &str) -> Option<String> {
+        self.failure(name)
     }
 
     fn find_in_tables(

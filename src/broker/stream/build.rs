@@ -11,14 +11,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use streamcast_api::{CONSOLE_STREAM, is_internal_stream};
 use streamcast_journal::{Command, Journal, JournalAccess as _};
 use streamcast_lake::TableMaintenanceService;
-use streamcast_proto::{
-    DiagnosticDisplayExt as _, DurableStreamSpec, FIRST_OFFSET, JournalStreamMetadata, Schema, check_durable_name, json,
-};
+use streamcast_proto::{DurableStreamSpec, FIRST_OFFSET, JournalStreamMetadata, Schema, check_durable_name, json};
 use streamcast_session::{BrokerPublishLimits, ServedStream, ServedStreamsSnapshot, StreamSettings};
 use streamcast_sys::{BrokerTelemetry, StreamCounters};
 use streamcast_table::TableLayout;
 
 use super::lake_setup::{StreamMaintenanceRegistrar, StreamMetadataSummary, has_metadata};
+use super::startup::{StartupFailures, map_in_parallel};
 use super::validate::{StartupMigrationPhase, ValidatedStreamConfig, validate_stream, validate_streams};
 use crate::broker::error::BrokerError;
 use crate::config::{BrokerConfig, SlowSubscriberPolicy, StreamConfig, compile_new_schema};
@@ -30,20 +29,17 @@ const CONSOLE_BACKLOG_BYTES: u64 = 4 << 20;
 pub(crate) struct StartupStreams {
     pub(crate) table: ServedStreamsSnapshot,
     pub(crate) console_index: u32,
-    /// Names of the streams that are not served at startup, because a full disk prevents completing their creation or
-    /// migration.
-    pub(crate) unserved: Vec<String>,
 }
 
 /// Builds the table of streams to serve at startup: the configured streams, those that exist only in the journal, and
 /// the web console's internal stream.
 ///
-/// `managed` names the streams declared through the control API, which the registry starts itself. `behind` names
-/// streams whose journal record is older than their stream metadata; they are served later.
+/// `managed` names the streams declared through the control API, which the registry starts itself. Streams in
+/// `failures` are skipped, and those that cannot be opened are added to it.
 pub(crate) fn build_initial_streams(
     config: &BrokerConfig,
     managed: Option<&[String]>,
-    behind: &[String],
+    failures: &mut StartupFailures,
     journal: &mut Journal,
     lake: &TableMaintenanceService,
     telemetry: &Arc<BrokerTelemetry>,
@@ -59,47 +55,35 @@ pub(crate) fn build_initial_streams(
     );
     limits.lists_names = managed.is_none();
     let (mut streams, managed) = (Vec::new(), managed.unwrap_or_default());
-    let mut unserved: Vec<String> = behind.iter().filter(|name| !managed.contains(name)).cloned().collect();
-    let mut validated = validate_streams(config, behind, journal, lake.store(), StartupMigrationPhase::Done)?;
+    let mut validated = validate_streams(config, failures, journal, lake.store(), StartupMigrationPhase::Done)?;
     for recorded in undeclared(config, managed, journal)? {
-        if !behind.contains(&recorded.name) {
+        if !failures.contains(&recorded.name) {
             validated.push(validate_stream(config, Cow::Owned(recorded), journal, lake.store(), false)?);
         }
     }
     // Open existing streams before new ones. Opening one may reveal that the data root is an outdated copy (an old
     // backup, say), and a start that fails for this reason must not have reserved an Iceberg table location for a new
     // stream.
-    let mut ordered: Vec<_> = validated.into_iter().enumerate().collect();
-    ordered.sort_by_cached_key(|(_, validated)| has_no_table_location(journal, &validated.declared.name));
-    let mut ready = Vec::new();
-    for (position, ValidatedStreamConfig { declared: config_entry, schema }) in ordered {
-        let declared = &*config_entry;
-        let record = match spec(declared, schema.as_ref()) {
-            Some(spec) => Some(declare_in_journal(journal, spec)?),
-            None => None,
-        };
-        if declared.durable_unspecified && record.is_none() {
-            tracing::info!(
-                stream = declared.name,
-                "stream is live-only, so its rows are not stored; give it a schema or `durable = true` to keep them"
-            );
+    let (new, existing): (Vec<_>, Vec<_>) =
+        validated.iter().enumerate().partition(|(_, it)| has_no_table_location(journal, &it.declared.name));
+    let (root, mut ready) = (journal.root().to_owned(), Vec::new());
+    for batch in std::iter::once(&existing[..]).chain(new.chunks(1)) {
+        let is_created = batch.iter().all(|(_, it)| journal.record(&it.declared.name).is_none());
+        let mut declared_batch = Vec::new();
+        for &(position, stream) in batch {
+            let record = spec(&stream.declared, stream.schema.as_ref()).map(|spec| declare_in_journal(journal, spec));
+            declared_batch.push((position, stream, record.transpose()?));
         }
-        let counters = new_counters(declared, record.as_ref());
-        let metadata = match (&record, &schema) {
-            (Some(record), Some(schema)) => {
-                let setup = StreamMaintenanceRegistrar { config, declared, root: journal.root() };
-                match setup.attach(lake, record, schema, &counters) {
-                    Err(error) if error.is_disk_full() && may_be_incomplete(config, record) => {
-                        tracing::warn!(error = %error.coded(), stream = declared.name, "disk full; this stream will be served once space is available");
-                        unserved.push(declared.name.clone());
-                        continue;
-                    }
-                    attached => Some(attached?),
-                }
-            }
-            _ => None,
-        };
-        ready.push((position, config_entry, ServedStreamConstructorArgs { schema, record, metadata, counters }));
+        let opened =
+            map_in_parallel(&declared_batch, |(_, stream, record)| open(config, &root, lake, stream, record.as_ref()));
+        for ((position, ValidatedStreamConfig { declared, .. }, _), parts) in declared_batch.into_iter().zip(opened) {
+            let parts = match parts {
+                // A configured stream that cannot be created points to a wrong setting, such as its table location.
+                Err(error) if is_created && !error.is_disk_full() => return Err(error),
+                parts => failures.isolate(&declared.name, parts)?,
+            };
+            ready.extend(parts.map(|parts| (position, declared, parts)));
+        }
     }
     ready.sort_by_key(|(position, ..)| *position);
     for (_, declared, parts) in ready {
@@ -107,35 +91,55 @@ pub(crate) fn build_initial_streams(
             journal.attach_counters(record.id, Arc::clone(&parts.counters));
         }
         telemetry.add_stream(Arc::clone(&parts.counters));
-        let settings = settings(config, &declared);
-        streams.push(Arc::new(served(&declared, settings, streams.len() as u32, shards, parts)));
+        let settings = settings(config, declared);
+        streams.push(Arc::new(served(declared, settings, streams.len() as u32, shards, parts)));
     }
     let console = streams.len() as u32;
     streams.push(Arc::new(console_stream(console, config)));
-    Ok(StartupStreams {
-        table: ServedStreamsSnapshot::new(limits).with(streams).with_reserved(&unserved),
-        console_index: console,
-        unserved,
-    })
+    Ok(StartupStreams { table: ServedStreamsSnapshot::new(limits).with(streams), console_index: console })
+}
+
+/// Creates or verifies the metadata of a stream that the journal has as `record`, and registers it for maintenance.
+fn open(
+    config: &BrokerConfig,
+    root: &Path,
+    lake: &TableMaintenanceService,
+    ValidatedStreamConfig { declared, schema }: &ValidatedStreamConfig<'_>,
+    record: Option<&JournalStreamMetadata>,
+) -> Result<ServedStreamConstructorArgs, BrokerError> {
+    if declared.durable_unspecified && record.is_none() {
+        tracing::info!(
+            stream = declared.name,
+            "stream is live-only, so its rows are not stored; give it a schema or `durable = true` to keep them"
+        );
+    }
+    let (counters, setup) = (new_counters(declared, record), StreamMaintenanceRegistrar { config, declared, root });
+    let metadata = record.zip(schema.as_ref()).map(|(record, schema)| setup.attach(lake, record, schema, &counters));
+    let metadata = metadata.transpose()?;
+    Ok(ServedStreamConstructorArgs { schema: schema.clone(), record: record.cloned(), metadata, counters })
 }
 
 /// Runs the startup checks of [`build_initial_streams`] on the streams that the data root already has, using their
-/// stored schemas. A full disk does not fail the check.
+/// stored schemas. Streams in `failures` are skipped, and a storage fault does not fail the check.
 pub(crate) fn check_existing_streams(
     config: &BrokerConfig,
     managed: &[String],
+    failures: &StartupFailures,
     journal: &Journal,
     lake: &TableMaintenanceService,
 ) -> Result<(), BrokerError> {
     let others = undeclared(config, managed, journal)?;
-    for declared in
-        config.streams.iter().chain(&others).filter(|declared| !has_no_table_location(journal, &declared.name))
+    for declared in config
+        .streams
+        .iter()
+        .chain(&others)
+        .filter(|it| !failures.contains(&it.name) && !has_no_table_location(journal, &it.name))
     {
         let Some(record) = journal.record(&declared.name) else { continue };
         let Some(schema) = compile_schema(&config_from_record(record.clone())?, false)? else { continue };
         let setup = StreamMaintenanceRegistrar { config, declared, root: journal.root() };
         if let Err(error) = setup.attach(lake, record, &schema, &new_counters(declared, Some(record)))
-            && !error.is_disk_full()
+            && !error.is_storage_fault()
         {
             return Err(error);
         }
@@ -166,13 +170,6 @@ pub(crate) fn with_default_location<'c>(
         declared.to_mut().published.clone_from(&config.published);
     }
     declared
-}
-
-/// Whether a stream's creation or schema migration may have been interrupted: either it has had no row since its last
-/// migration, or it is not in the configuration and has never had a row.
-fn may_be_incomplete(config: &BrokerConfig, record: &JournalStreamMetadata) -> bool {
-    let is_configured = || config.streams.iter().any(|declared| declared.name == record.name);
-    record.floor == Some(record.end_offset) || (record.end_offset == record.first_offset && !is_configured())
 }
 
 /// Creates or opens a stream in the journal. `exactly_once` may change at every start, so it is updated instead of

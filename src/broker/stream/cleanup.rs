@@ -16,6 +16,7 @@ use streamcast_proto::{DiagnosticDisplayExt as _, TRASH_DIRECTORY};
 use streamcast_sys::{block_on, ignore_not_found, may_exist, now_us, remove_durable, sync_directory};
 use streamcast_table::{ObjectStoreClient, StoreConfig};
 
+use super::probe::{OPEN_PROBE_TIMEOUT, check_responsive};
 use crate::broker::error::BrokerError;
 use crate::config::BrokerConfig;
 
@@ -162,7 +163,9 @@ pub(crate) fn vacate_all_names(
     }
     for (name, same) in by_name {
         let cleared = vacate_name(lake.root(), lake.catalog(), same, journal.record(name).is_some());
-        if config.streams.iter().any(|declared| declared.name == name) {
+        // A configured stream whose directory hangs has failed already, and its next start moves the files.
+        let hangs = matches!(cleared, Err(BrokerError::DirectoryUnresponsive { .. }));
+        if !hangs && config.streams.iter().any(|declared| declared.name == name) {
             cleared?;
         } else if let Err(error) = cleared {
             tracing::warn!(error = %error.coded(), stream = name, "cannot move the files of a deleted stream to the trash");
@@ -177,6 +180,7 @@ pub(crate) fn orphaned_streams(journal: &Journal, deletions: &[DeletedStream]) -
     let names =
         journal.root().read_dir().into_iter().flatten().filter_map(|home| home.ok()?.file_name().into_string().ok());
     let orphan = |stream: String| {
+        check_responsive(journal.root(), &stream, None, OPEN_PROBE_TIMEOUT).ok()?;
         let found = MetadataStore::read_local(journal.root(), &stream).ok()??;
         let is_deleted = deletions.iter().any(|deleted| deleted.stream_id == found.metadata.stream_id);
         (!is_deleted).then(|| (stream, found.source.into()))
@@ -204,6 +208,7 @@ pub(crate) fn move_to_trash<'a>(
 ) -> Result<(), BrokerError> {
     let mut unfinished = deletions.into_iter().filter(|deleted| deleted.purged_us.is_none()).peekable();
     let Some(&DeletedStream { name, .. }) = unfinished.peek() else { return Ok(()) };
+    check_responsive(root, name, None, OPEN_PROBE_TIMEOUT)?;
     let owner = match MetadataStore::read_local_if_valid(root, name) {
         Ok(Some(metadata)) => unfinished.find(|deleted| deleted.stream_id == metadata.stream_id),
         // No valid stream metadata says which stream owns the directory, so assume the most recently deleted stream of

@@ -15,6 +15,7 @@ use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema}
 use streamcast_sys::{StreamCounters, ThreadCpuAssignment};
 use streamcast_table::{S3Config, StoreConfig};
 
+use super::startup::StartupFailures;
 use super::validate::{StartupMigrationPhase, validate_streams};
 use super::{build, cleanup, registry_runtime};
 use crate::broker::error::{BrokerError, UnusableSettingError};
@@ -105,9 +106,14 @@ pub(crate) fn migrate_declared(config: &BrokerConfig) -> Result<(), BrokerError>
         opened => opened?,
     };
     let (known, mut due, mut begins_log) = (root.stream_names(), Vec::new(), false);
+    let mut failures = StartupFailures::probe(config, root.journal());
     for declared in migrating.into_iter().filter(|declared| known.contains(&declared.name)) {
+        if failures.contains(&declared.name) {
+            continue;
+        }
         let Some(schema) = build::compile_schema(declared, false)? else { continue };
-        let pending = root.pending_migration(&declared.name, &schema, declared.sort_order())?;
+        let pending = root.pending_migration(&declared.name, &schema, declared.sort_order());
+        let Some(pending) = failures.isolate(&declared.name, pending.map_err(Into::into))? else { continue };
         match pending {
             SchemaMigrationStatus::UpToDate => continue,
             SchemaMigrationStatus::MaybeInterrupted => {}
@@ -129,11 +135,11 @@ pub(crate) fn migrate_declared(config: &BrokerConfig) -> Result<(), BrokerError>
         // any stream.
         let names = registry_runtime::declared_names(config, journal)?.unwrap_or_default();
         cleanup::vacate_all_names(config, lake, journal, &journal.recorded()?.deleted)?;
-        validate_streams(config, &[], journal, lake.store(), StartupMigrationPhase::Pending)?;
+        validate_streams(config, &failures, journal, lake.store(), StartupMigrationPhase::Pending)?;
         // Check all streams before migrating any, because any of them may reveal that the data root is an outdated
         // copy, such as an old backup. Migrating there would finalise the old schema's table without the rows that only
         // the newer copy has.
-        build::check_existing_streams(config, &names, journal, lake)?;
+        build::check_existing_streams(config, &names, &failures, journal, lake)?;
     }
     for (declared, schema, pending) in due {
         match root.migrate(&declared.name, &schema, declared.sort_order()) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use streamcast_journal::JournalHandle;
 use streamcast_lake::{
     DataRoot, LifecycleError, LiveLogMetadata, MetadataStore, MetadataVersion, evict_finished_logs, is_journal_behind,
-    reconcile_stream, register_unserved_stream,
+    reconcile_stream, reconcile_with_catalog, register_unserved_stream,
 };
 use streamcast_proto::{JournalStreamMetadata, row_of_frame};
 
@@ -14,16 +14,29 @@ use super::lake_setup::maintenance_settings;
 use super::manager::StreamManager;
 use crate::broker::error::BrokerError;
 
-/// Returns the up-to-date journal record of a stream about to be served. If the stream metadata shows a migration that
-/// the journal failed to record, for example on a full disk, the journal is updated first.
+/// Returns the up-to-date journal record of a stream about to be served. Completes the recovery that startup skips for a
+/// failed stream, such as a migration that the journal could not record on a full disk.
 pub(crate) fn current_record(
     streams: &StreamManager,
     record: JournalStreamMetadata,
 ) -> Result<JournalStreamMetadata, BrokerError> {
-    match MetadataStore::read_local(streams.root(), &record.name)? {
-        Some(current) if is_journal_behind(&record, &current.metadata) => Ok(catch_up(streams, &record, current)?.0),
-        _ => Ok(record),
+    streams.check_responsive(&record.name, None)?;
+    let is_unrecovered = streams.failed.unrecovered().contains(&record.name);
+    let record = match MetadataStore::read_local(streams.root(), &record.name)? {
+        Some(current) if is_unrecovered || is_journal_behind(&record, &current.metadata) => {
+            catch_up(streams, &record, current)?.0
+        }
+        _ => return Ok(record),
+    };
+    if !is_unrecovered {
+        return Ok(record);
     }
+    let (lake, mut journal) = (streams.lake(), streams.journal());
+    let reread = || streams.record(&record.name)?.ok_or_else(|| BrokerError::NotServed { name: record.name.clone() });
+    reconcile_with_catalog(streams.root(), lake.catalog(), &mut journal, &record)?;
+    lake.claim_streams(&mut journal, &[reread()?])?;
+    streams.failed.unrecovered().remove(&record.name);
+    reread()
 }
 
 /// Completes an interrupted lifecycle operation according to the stream metadata. Returns the updated record and
@@ -73,6 +86,7 @@ pub(crate) fn change_stopped_stream<T>(
     name: &str,
     work: impl FnOnce(&mut DataRoot<JournalHandle>) -> Result<T, LifecycleError>,
 ) -> Result<(), BrokerError> {
+    streams.check_responsive(name, None)?;
     let _name_lock = streams.lock_name(name);
     let missing = || LifecycleError::StreamNotFound { stream: name.to_owned() };
     let record = streams.record(name)?.ok_or_else(missing)?;

@@ -26,6 +26,7 @@ use streamcast_sys::{BrokerTelemetry, TypeErasedResult};
 
 use super::batch_api::CreateStreamRequest;
 use super::build::{self, ServedStreamConstructorArgs};
+use super::failed::FailedStreams;
 use super::lake_setup::StreamMaintenanceRegistrar;
 use super::name_locks::{StreamNameLockGuard, StreamNameLocks};
 use super::operations::OperationTracker;
@@ -67,6 +68,7 @@ pub(crate) struct StreamManager {
     name_locks: StreamNameLocks,
     throttle: AdminOperationThrottle,
     pub(super) operations: OperationTracker,
+    pub(super) failed: FailedStreams,
     /// The settings with which each stream of the control API was last started, without its schema.
     pub(super) managed_settings: Mutex<HashMap<String, StreamConfig>>,
     unfinished: Mutex<HashMap<String, CreateStreamRequest>>,
@@ -95,6 +97,7 @@ impl StreamManager {
         Self {
             config: RwLock::new(Arc::new(config)),
             operations: OperationTracker::default(),
+            failed: FailedStreams::default(),
             managed_settings: Mutex::default(),
             root,
             table,
@@ -112,8 +115,8 @@ impl StreamManager {
         }
     }
 
-    /// Streams whose creation over HTTP failed after the journal recorded them, by name. A retry of the request,
-    /// `BrokerStreamManager::reopen` or the next broker start completes the creation.
+    /// Streams whose creation over HTTP failed after the journal recorded them, by name. A retry of the request, the
+    /// supervisor or the next broker start completes the creation.
     pub(crate) fn unfinished(&self) -> MutexGuard<'_, HashMap<String, CreateStreamRequest>> {
         self.unfinished.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -171,6 +174,7 @@ impl StreamManager {
     /// Ends the reservation of a stream name made by [`Self::hold`]. Unless the stream is served, clients get "unknown
     /// stream" again.
     pub(crate) fn release(&self, name: &str) {
+        self.failed.clear(name);
         self.table.change(|table| table.without_reserved(name));
     }
 
@@ -305,6 +309,7 @@ impl StreamManager {
         let declared = &*declared;
         cleanup::check_location_free(&self.root, &deletions, &declared.name, declared.published.as_deref())?;
         if is_new {
+            self.check_responsive(&declared.name, declared.published.as_deref())?;
             check_new_stream_location(&self.root, &declared.name, declared.published.as_deref())?;
         }
         let schema = build::compile_schema(declared, is_new)?;
@@ -365,6 +370,7 @@ impl StreamManager {
             table.with([Arc::new(served)])
         });
         self.telemetry.add_stream(counters);
+        self.failed.clear(&declared.name);
         self.started.fetch_add(1, Relaxed);
         tracing::info!(stream = declared.name, "stream started");
         table.find(&declared.name).cloned().ok_or_else(|| BrokerError::NotServed { name: declared.name.clone() })
@@ -408,10 +414,7 @@ impl StreamManager {
     pub(crate) fn stop_locked(&self, name: &str, timeout: Duration) -> Result<(), BrokerError> {
         let Some(stream) = self.find(name) else { return Err(BrokerError::NotServed { name: name.to_owned() }) };
         self.disconnect_clients(&stream);
-        if let (Some(waiters), Some(journal_id)) = (self.waiters.get(), stream.journal_id) {
-            stream.is_stopped.store(true, SeqCst);
-            waiters.wake(journal_id);
-        }
+        self.wake_http_readers(&stream);
         if !wait_for_disconnect(&stream, timeout) {
             tracing::warn!(stream = name, "stopping the stream although some connections did not close in time");
         }
@@ -435,6 +438,26 @@ impl StreamManager {
     /// The inboxes of all shards, by shard index.
     pub(crate) fn inboxes(&self) -> &[ShardInboxSender<ShardCommand<SessionInboxMessage>>] {
         &self.inboxes
+    }
+
+    /// Stops serving a durable stream without accessing its files, which hang. Its rows stay in the journal. The caller
+    /// holds the name lock.
+    pub(super) fn stop_without_flush(&self, stream: &ServedStream) {
+        let Some(id) = stream.journal_id else { return };
+        self.disconnect_clients(stream);
+        self.wake_http_readers(stream);
+        // An error means that the writer has stopped, and accepts no rows either.
+        let _ = self.on_writer(move |writer| writer.detach(id));
+        self.lake.abandon(id);
+        self.table.change(|table| table.with_tombstone(stream));
+        self.remove_from_telemetry(stream);
+    }
+
+    fn wake_http_readers(&self, stream: &ServedStream) {
+        if let (Some(waiters), Some(journal_id)) = (self.waiters.get(), stream.journal_id) {
+            stream.is_stopped.store(true, SeqCst);
+            waiters.wake(journal_id);
+        }
     }
 
     /// Removes a stream from the set of served streams and closes its connections.

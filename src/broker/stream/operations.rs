@@ -131,15 +131,19 @@ impl StreamManager {
                 Ok(())
             }
         };
-        if let Err(error) = &resumed {
-            tracing::error!(stream = name, error = %error.coded(), help = error.help_text(), "cannot serve the stream");
-        }
         outcome.and_then(|value| Ok(resumed.map(|()| value)?))
     }
 
     /// Starts serving a stream with the settings that it would get at broker startup, or frees its name if neither the
     /// journal nor the configuration has it. The caller holds the name lock.
+    ///
+    /// # Errors
+    /// Fails if the stream cannot be opened, and marks it as failed.
     pub(super) fn start_declared(&self, name: &str) -> Result<(), BrokerError> {
+        self.try_start_declared(name).inspect_err(|error| self.mark_failed(name, error))
+    }
+
+    fn try_start_declared(&self, name: &str) -> Result<(), BrokerError> {
         let record = self.record(name)?.map(|record| lifecycle::current_record(self, record)).transpose()?;
         let (config, mut managed) = (self.config(), None);
         if self.is_managed(name) {

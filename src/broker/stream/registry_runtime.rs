@@ -20,6 +20,7 @@ use streamcast_table::TableLayout;
 use super::batch_api::NAME_LOCK_TIMEOUT;
 use super::lake_setup::StreamMaintenanceRegistrar;
 use super::manager::StreamManager;
+use super::startup::StartupFailures;
 use super::{cleanup, lifecycle};
 use crate::broker::error::BrokerError;
 use crate::config::{self, BrokerConfig, StreamConfig, StreamLimitsConfig};
@@ -57,7 +58,11 @@ pub(crate) fn declared_names(config: &BrokerConfig, journal: &Journal) -> Result
 
 /// Updates the declarations of streams whose migration, retirement or revival outside the control API was interrupted
 /// before it reached the declaration. Warns if the declarations have no effect.
-pub(crate) fn reconcile_declarations(config: &BrokerConfig, journal: &mut Journal) -> Result<(), BrokerError> {
+pub(crate) fn reconcile_declarations(
+    config: &BrokerConfig,
+    failures: &StartupFailures,
+    journal: &mut Journal,
+) -> Result<(), BrokerError> {
     let declarations = read_declarations(journal)?;
     if config.registry.is_none() && !declarations.is_empty() {
         tracing::warn!(
@@ -65,7 +70,7 @@ pub(crate) fn reconcile_declarations(config: &BrokerConfig, journal: &mut Journa
              stopped ones, accept rows with default limits"
         );
     }
-    for declared in declarations.into_iter().filter(|declared| declared.pending.is_none()) {
+    for declared in declarations.into_iter().filter(|it| it.pending.is_none() && !failures.contains(&it.name)) {
         // Unreadable metadata is reported when the stream is started.
         let Ok(Some(current)) = MetadataStore::read_local(journal.root(), &declared.name) else { continue };
         if declared.stream_id == Some(current.metadata.stream_id)
@@ -190,6 +195,14 @@ impl ControlApiOperationExecutor {
         }
     }
 
+    /// Converts the error of opening a stream. After a storage fault, the stream is marked as failed and retried.
+    fn open_error(&self, name: &str, error: BrokerError) -> StreamStateChangeError {
+        if error.is_storage_fault() {
+            self.streams.mark_failed(name, &error);
+        }
+        transition_error(error)
+    }
+
     /// Reads a stream's metadata from the data root. Read errors are ignored here and reported when the stream starts.
     fn metadata(&self, name: &str) -> Option<StreamMetadata> {
         MetadataStore::read_local(self.streams.root(), name).ok()?.map(|current| current.metadata)
@@ -251,7 +264,10 @@ impl StreamLifecycleController for ControlApiOperationExecutor {
     }
 
     fn release(&self, name: &str) {
-        self.streams.release(name);
+        // Clients of a failed stream must keep retrying, because it returns by itself.
+        if self.streams.failure(name).is_none() {
+            self.streams.release(name);
+        }
     }
 
     fn reserve(&self, name: &str) -> Result<Box<dyn Send + '_>, ControlApiError> {
@@ -313,7 +329,8 @@ impl StreamLifecycleController for ControlApiOperationExecutor {
     }
 
     fn is_retired(&self, name: &str) -> bool {
-        self.metadata(name).is_some_and(|metadata| metadata.retirement.is_some())
+        self.streams.check_responsive(name, None).is_ok()
+            && self.metadata(name).is_some_and(|metadata| metadata.retirement.is_some())
     }
 
     fn has_bucket(&self, name: &str) -> bool {
@@ -325,8 +342,9 @@ impl StreamLifecycleController for ControlApiOperationExecutor {
     fn start(&self, stream: &OpenStreamParams) -> Result<StartedStreamIdentity, StreamStateChangeError> {
         // Lock the stream's name, so that no other admin operation changes the stream between checking and starting it.
         let _name_lock = self.streams.lock_name(&stream.name);
+        let failed = |error| self.open_error(&stream.name, error);
         let record = self.record(stream)?.map(|record| lifecycle::current_record(&self.streams, record));
-        let record = record.transpose().map_err(transition_error)?;
+        let record = record.transpose().map_err(failed)?;
         if record.is_none() && !stream.create {
             return Err(transition_error(DeclaredStreamError::Absent { name: stream.name.clone() }));
         }
@@ -338,7 +356,7 @@ impl StreamLifecycleController for ControlApiOperationExecutor {
         if let Some(record) = &record {
             self.streams.set_exactly_once(record, stream.definition.exactly_once).map_err(transition_error)?;
         }
-        let served = self.streams.start_managed(stream_config(stream)).map_err(transition_error)?;
+        let served = self.streams.start_managed(stream_config(stream)).map_err(failed)?;
         let not_durable = || transition_error(DeclaredStreamError::NotDurable { name: stream.name.clone() });
         let stream_id = served.stream_id.clone().ok_or_else(not_durable)?;
         Ok(StartedStreamIdentity { stream_id, generation: self.streams.started() })
@@ -348,6 +366,7 @@ impl StreamLifecycleController for ControlApiOperationExecutor {
         // Take the lock first: an admin operation stops the stream only while it holds it.
         let _name_lock = self.streams.lock_name(name);
         if self.streams.find(name).is_none() {
+            self.streams.failed.clear(name);
             return Ok(());
         }
         self.streams.stop_locked(name, STOP_TIMEOUT).map_err(transition_error)
@@ -383,7 +402,7 @@ impl StreamLifecycleController for ControlApiOperationExecutor {
             return Err(guarded_error(stream, "retire"));
         }
         lifecycle::change_stopped_stream(&self.streams, &stream.name, |root| root.retire(&stream.name))
-            .map_err(transition_error)
+            .map_err(|error| self.open_error(&stream.name, error))
     }
 
     fn migrate(&self, stream: &OpenStreamParams, target: &StreamDefinition) -> Result<(), StreamStateChangeError> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use streamcast_api::{BatchApiError, BrokerStreamManager, StreamCreationOutcome};
+use streamcast_api::{BatchApiError, BrokerStreamManager};
 use streamcast_client::{
     ClientError, ConnectionOptions, PublishReply, PublisherConnection, StreamAddress, SubscriberConnection,
 };
@@ -134,9 +134,7 @@ fn writer_panic_is_detected_and_fails_the_stop() {
 fn deletion_waits_for_a_stalled_writer() {
     let running = TestBroker::start();
     let streams = running.streams();
-    let Ok(StreamCreationOutcome::Served(served)) = BrokerStreamManager::create(streams, "h", None, None) else {
-        panic!("not created")
-    };
+    let Ok(served) = BrokerStreamManager::create(streams, "h", None, None) else { panic!("not created") };
     let stall = AdminJob::task(|_| std::thread::sleep(Duration::from_secs(31)));
     assert!(streams.jobs().send(WriterJob::Admin(stall)).is_ok());
     delete(streams, &served).expect("the deletion runs, so it must not time out");
@@ -242,10 +240,7 @@ fn failed_creation_leaves_the_name_free() {
 fn retry_completes_an_interrupted_creation() {
     let running = TestBroker::start();
     let schema = declared("a").schema;
-    let create = |name, schema| match running.streams().create(name, schema, None) {
-        Ok(StreamCreationOutcome::Served(_)) => Ok(()),
-        Ok(StreamCreationOutcome::NotServed(error)) | Err(error) => Err(error.status),
-    };
+    let create = |name, schema| running.streams().create(name, schema, None).map(drop).map_err(|error| error.status);
     for (name, asked_again, answer) in [("a", schema.as_ref(), Ok(())), ("b", None, Err(409))] {
         let fault = streamcast_faults::inject_fault(
             FaultyCall::Sync,
@@ -308,12 +303,8 @@ fn stream_is_served_again_after_failed_deletion() {
     other.execute_batch("BEGIN IMMEDIATE").expect("locked");
     let refused = delete(streams, &served).expect_err("the journal is locked");
     assert_eq!(refused.status, 503);
-    assert!(running.streams().find("x").is_none());
     other.execute_batch("ROLLBACK").expect("unlocked");
-    for offset in [2, 3] {
-        streams.reopen("x").expect("journal is writable again");
-        assert_eq!(running.publish("x", 1), offset);
-    }
+    assert_eq!(running.publish("x", 1), 2);
 }
 
 #[test]

@@ -16,6 +16,7 @@ use streamcast_table::ObjectStoreClient;
 
 use super::build::{check_name, compile_schema, config_from_record, spec, with_default_location};
 use super::cleanup::{blocks_location, unfinished};
+use super::startup::StartupFailures;
 use crate::broker::error::BrokerError;
 use crate::config::{BrokerConfig, StreamConfig, compile_new_schema};
 
@@ -34,30 +35,32 @@ pub(crate) enum StartupMigrationPhase {
     Done,
 }
 
-/// Validates the configured streams against the data root. Skips the streams named in `behind`, whose last migration is
-/// in their stream metadata but not yet in the journal.
+/// Validates the configured streams against the data root. Those in `failures` are not returned, and are checked only as
+/// far as that needs none of their files.
 pub(crate) fn validate_streams<'c>(
     config: &'c BrokerConfig,
-    behind: &[String],
+    failures: &StartupFailures,
     journal: &Journal,
     store: &ObjectStoreClient,
     migrations: StartupMigrationPhase,
 ) -> Result<Vec<ValidatedStreamConfig<'c>>, BrokerError> {
     let mut names = HashSet::new();
-    let each = |declared: &'c StreamConfig| {
+    let mut validated = Vec::new();
+    for declared in &config.streams {
         if !names.insert(declared.name.as_str()) {
             return Err(BrokerError::DuplicateStream { name: declared.name.clone() });
         }
+        let record = journal.record(&declared.name);
+        if failures.contains(&declared.name) {
+            check_name(declared)?;
+            compile_schema(declared, record.is_none())?;
+            continue;
+        }
         let migrates = migrations == StartupMigrationPhase::Pending && declared.may_migrate();
-        validate_stream(
-            config,
-            with_stored_schema(journal.root(), declared, journal.record(&declared.name))?,
-            journal,
-            store,
-            migrates,
-        )
-    };
-    config.streams.iter().filter(|declared| !behind.contains(&declared.name)).map(each).collect()
+        let declared = with_stored_schema(journal.root(), declared, record)?;
+        validated.push(validate_stream(config, declared, journal, store, migrates)?);
+    }
+    Ok(validated)
 }
 
 /// Validates one stream. The only side effect is creating the table directory of a new stream.

@@ -21,15 +21,6 @@ pub struct NewStreamValidator {
     pub on_recorded: Box<dyn FnOnce(u32) + Send>,
 }
 
-/// Outcome of creating a stream once it has been stored in the journal: the stream either opened or failed to open.
-pub enum StreamCreationOutcome {
-    /// Success: the new stream is open and accepts clients.
-    Served(Arc<ServedStream>),
-    /// Partial failure: the new stream is stored in the journal but could not be opened. Repeating the request or
-    /// calling [`BrokerStreamManager::reopen`] completes the creation.
-    NotServed(BatchApiError),
-}
-
 /// Operations on the broker's streams that the batch API needs. Implemented by the broker.
 pub trait BrokerStreamManager: Send + Sync {
     /// Returns true if local clients may create and delete streams without credentials, which is the case when the
@@ -43,13 +34,14 @@ pub trait BrokerStreamManager: Send + Sync {
     /// accepts any JSON object. Blocks on disk I/O.
     ///
     /// # Errors
-    /// 409 if the name is taken, 422 for an invalid schema.
+    /// 409 if the name is taken, 422 for an invalid schema. After a 503 the stream may exist as a failed stream, whose
+    /// creation a repeated request completes.
     fn create(
         &self,
         name: &str,
         schema: Option<&Value>,
         validator: Option<NewStreamValidator>,
-    ) -> Result<StreamCreationOutcome, BatchApiError>;
+    ) -> Result<Arc<ServedStream>, BatchApiError>;
 
     /// Deletes a stream and calls `on_recorded` as soon as the deletion is durable. Then waits for running work on the
     /// stream's files and frees its name.
@@ -68,12 +60,11 @@ pub trait BrokerStreamManager: Send + Sync {
     /// 409 `history_is_guarded`.
     fn check_unguarded(&self, name: &str) -> Result<(), BatchApiError>;
 
-    /// Reopens a stream that exists in the journal but is closed to clients because its creation, deletion or startup
-    /// failed.
-    ///
-    /// # Errors
-    /// Fails on a disk error.
-    fn reopen(&self, name: &str) -> Result<(), BatchApiError>;
+    /// Returns the names of the streams that should be served but cannot be opened.
+    fn failed_names(&self) -> Vec<String>;
+
+    /// Returns the reason why the stream `name` cannot be opened, if it has failed.
+    fn failure_reason(&self, name: &str) -> Option<String>;
 
     /// Returns up to `limit` offsets of rows that match `filter` and are out of reach of replays, because they are in
     /// an earlier log or only in the Iceberg table. Blocks on the disk and the object store.

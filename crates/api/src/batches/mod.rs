@@ -22,7 +22,7 @@ pub(crate) mod waiters;
 pub(crate) mod write;
 
 pub(crate) use blocking::try_spawn_blocking;
-pub use directory::{BrokerStreamManager, NewStreamValidator, StreamCreationOutcome};
+pub use directory::{BrokerStreamManager, NewStreamValidator};
 pub use error::BatchApiError;
 pub use followers::FollowerRegistry;
 pub(crate) use service::BatchApiStreamHandle;

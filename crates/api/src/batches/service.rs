@@ -286,8 +286,10 @@ impl HttpBatchApiBackend {
         // Fall back to a lookup by name, because a stream in the configuration file can have a name that looks like a
         // `str_` id.
         let served = catalog.find(name).filter(|stream| !(catalog.limits.hidden)(&stream.name));
-        let absent = || {
-            if catalog.is_reserved(name) { BatchApiError::not_served() } else { BatchApiError::stream_not_found(name) }
+        let absent = || match self.directory.failure_reason(name) {
+            Some(reason) => BatchApiError::unavailable(format!("the stream is out of service; retry later: {reason}")),
+            None if catalog.is_reserved(name) => BatchApiError::not_served(),
+            None => BatchApiError::stream_not_found(name),
         };
         self.stream(served.ok_or_else(absent)?)
     }

@@ -290,6 +290,8 @@ impl HttpRequestDispatcher {
     fn metrics(&self) -> Response<Body> {
         let mut families = self.responses_total.collect();
         families.extend(self.refused_total.collect());
+        let mut failed = self.settings.registry.failed_names();
+        failed.extend(self.settings.batches.iter().flat_map(|batches| batches.failed_names()));
         for (name, help, value) in [
             (
                 "streamcast_http_connections",
@@ -298,10 +300,9 @@ impl HttpRequestDispatcher {
             ),
             (
                 "streamcast_failed_streams",
-                "Declared streams whose last operation or recovery failed, plus stored streams that \
-                     cannot be opened.",
-                self.settings.registry.failed_count()
-                    + self.settings.batches.as_ref().map_or(0, |it| it.unserved_count()),
+                "Streams that are out of service because they cannot be opened, a directory hangs, or their last \
+                     control API operation failed.",
+                failed.len(),
             ),
             (
                 "streamcast_unpurged_seconds",

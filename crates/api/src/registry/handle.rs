@@ -146,12 +146,13 @@ impl StreamRegistry {
         *self.0.static_names() = names;
     }
 
-    /// Number of declared streams whose last operation or recovery failed.
+    /// Names of the declared streams whose last operation or recovery failed.
     #[must_use]
-    pub(crate) fn failed_count(&self) -> usize {
+    pub(crate) fn failed_names(&self) -> BTreeSet<String> {
         let has_failed =
             |state| matches!(state, ObservedStreamState::TransitionFailed | ObservedStreamState::RecoveryFailed);
-        self.0.state().observed.values().filter(|observed| has_failed(observed.state)).count()
+        let state = self.0.state();
+        state.observed.iter().filter(|(_, observed)| has_failed(observed.state)).map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns true if a stream with this name is declared, whether served or not.

@@ -27,9 +27,6 @@ pub struct StreamAdminMetadataSnapshot {
     pub unpurged: Vec<u32>,
     /// Tombstones of deleted streams.
     pub deleted: Vec<DeletedStream>,
-    /// Names of streams that exist in the journal but that the broker failed to start serving. The journal returns an
-    /// empty list, which the broker fills in.
-    pub unserved: Vec<String>,
     /// Names of the streams that existed at startup, by UUID.
     pub names: HashMap<String, String>,
 }
@@ -81,7 +78,6 @@ impl JournalView<'_> {
                 ends.query_map([], |row| row.try_into())?.collect::<rusqlite::Result<Vec<(u32, i64)>>>()?;
             Ok(StreamAdminMetadataSnapshot {
                 offset_batch_id_ends: offset_batch_id_ends.into_iter().collect(),
-                unserved: Vec::new(),
                 names: names.into_iter().collect(),
                 validators: receipts::validators(self.connection)?,
                 hole_counts: holes::totals(self.connection)?.into_iter().collect(),

@@ -17,54 +17,49 @@ use crate::ownership::RESTORE_OFFSET_GAP;
 /// streams.
 ///
 /// # Errors
-/// Fails if metadata is unreadable, the data root is a copy of an existing one, or the journal cannot be written.
+/// Fails on an I/O error, if the data root is a copy of an existing one, or if the journal cannot be written.
 pub(crate) fn reconcile_journal(root: &Path, journal: &mut Journal) -> Result<(), LifecycleError> {
     for record in journal.streams() {
-        if let Some(current) = metadata_of(root, &record)? {
+        if let Some(current) = skip_if_corrupt(metadata_of(root, &record))? {
             reconcile_stream(root, journal, &record, current)?;
         }
     }
     Ok(())
 }
 
-/// Updates the journal to match each stream's metadata at broker startup, tolerating a full disk.
-///
-/// Returns the names of streams whose journal record is still in an old log. They must not be served until
-/// [`reconcile_stream`] succeeds. Retired streams may be served, since their leftover journal rows matter only on
-/// revival.
+/// Ignores corrupt metadata while the data root is opened, so that the other streams stay usable. Each operation on the
+/// stream itself reads its metadata and reports the error.
+pub(crate) fn skip_if_corrupt<T: Default>(result: Result<T, LifecycleError>) -> Result<T, LifecycleError> {
+    match result {
+        Err(LifecycleError::Metadata(MetadataError::Corrupt { .. })) => Ok(T::default()),
+        result => result,
+    }
+}
+
+/// Updates the journal record of a stream to match its metadata at broker startup. A retired stream may be served even
+/// if the disk is full, since its leftover journal rows matter only on revival.
 ///
 /// # Errors
-/// Fails if metadata is unreadable, the data root is a copy of an existing one, or on a journal error other than a full
-/// disk.
-pub fn reconcile_journal_for_serving(root: &Path, journal: &mut Journal) -> Result<Vec<String>, LifecycleError> {
-    let mut behind = Vec::new();
-    for record in journal.streams() {
-        let Some(current) = metadata_of(root, &record)? else { continue };
-        let needs_new_log = is_journal_behind(&record, &current.metadata);
-        let error = match reconcile_stream(root, journal, &record, current) {
-            Ok(_) => continue,
-            Err(LifecycleError::Journal(error)) if error.is_disk_full() => error,
-            Err(error) => return Err(error),
-        };
-        let stream = record.name;
-        if needs_new_log {
+/// Fails if the metadata is unreadable, or as [`reconcile_stream`]. The stream must then not be served.
+pub fn reconcile_for_serving(
+    root: &Path,
+    journal: &mut dyn JournalAccess,
+    record: &JournalStreamMetadata,
+) -> Result<(), LifecycleError> {
+    let Some(current) = metadata_of(root, record)? else { return Ok(()) };
+    let needs_new_log = is_journal_behind(record, &current.metadata);
+    match reconcile_stream(root, journal, record, current) {
+        Err(LifecycleError::Journal(error)) if error.is_disk_full() && !needs_new_log => {
             tracing::warn!(
                 error = %error.coded(),
                 help = error.help_text(),
-                stream,
-                "stream is not served until the journal has disk space to start its new log"
-            );
-            behind.push(stream);
-        } else {
-            tracing::warn!(
-                error = %error.coded(),
-                help = error.help_text(),
-                stream,
+                stream = record.name,
                 "disk is full; the retired stream's rows are evicted from the journal at a later startup"
             );
+            Ok(())
         }
+        result => result.map(drop),
     }
-    Ok(behind)
 }
 
 /// Reads the stream's metadata from the data root, if its UUID matches `record`.
@@ -111,34 +106,33 @@ pub fn is_journal_behind(record: &JournalStreamMetadata, metadata: &StreamMetada
     metadata.stream_id == record.stream_id && metadata.live_log.name != record.log
 }
 
-/// Advances each stream's end offset past its bulk-loaded files, whose rows never pass through the journal.
+/// Advances the end offset of a stream that is not served past its bulk-loaded files, whose rows never pass through the journal.
 ///
 /// # Errors
 /// Fails if metadata is unreadable or the journal cannot be written.
 pub fn reconcile_with_catalog(
     root: &Path,
     catalog: &ParquetFileCatalog,
-    journal: &mut Journal,
+    journal: &mut dyn JournalAccess,
+    record: &JournalStreamMetadata,
 ) -> Result<(), LifecycleError> {
-    for record in journal.streams() {
-        evict_finished_logs(root, catalog, &record)?;
-        let Ok(log) = catalog.find(&record.name, &record.log) else { continue };
-        if !log.belongs_to(&record.stream_id) {
-            // Skip a catalog entry left by an earlier stream with the same name.
-            continue;
-        }
-        record_restore_gap(catalog, journal, &log, &record)?;
-        // Only bulk-loaded files may advance the journal. A sealed file beyond the journal's end means the journal has
-        // lost commits, which is reported when the stream is registered.
-        let last = log.files.last().filter(|last| last.end > record.end_offset && !is_catalog_ahead(&log, &record));
-        let Some(last) = last else { continue };
-        if MetadataStore::read_local(root, &record.name)?
-            .is_some_and(|current| current.metadata.stream_id == record.stream_id)
-        {
-            tracing::info!(stream = record.name, end = last.end, "advancing the journal past bulk-loaded files");
-            let last_ts_us = if last.ts_us == UNKNOWN_TIMESTAMPS { 0 } else { last.ts_us.1 };
-            journal.apply(Command::AdvanceEnd { stream: record.id, end: last.end, last_ts_us })?;
-        }
+    evict_finished_logs(root, catalog, record)?;
+    let Ok(log) = catalog.find(&record.name, &record.log) else { return Ok(()) };
+    if !log.belongs_to(&record.stream_id) {
+        // Skip a catalog entry left by an earlier stream with the same name.
+        return Ok(());
+    }
+    record_restore_gap(catalog, journal, &log, record)?;
+    // Only bulk-loaded files may advance the journal. A sealed file beyond the journal's end means the journal has
+    // lost commits, which is reported when the stream is registered.
+    let last = log.files.last().filter(|last| last.end > record.end_offset && !is_catalog_ahead(&log, record));
+    let Some(last) = last else { return Ok(()) };
+    if MetadataStore::read_local(root, &record.name)?
+        .is_some_and(|current| current.metadata.stream_id == record.stream_id)
+    {
+        tracing::info!(stream = record.name, end = last.end, "advancing the journal past bulk-loaded files");
+        let last_ts_us = if last.ts_us == UNKNOWN_TIMESTAMPS { 0 } else { last.ts_us.1 };
+        journal.apply(Command::AdvanceEnd { stream: record.id, end: last.end, last_ts_us })?;
     }
     Ok(())
 }
@@ -176,7 +170,7 @@ pub fn evict_finished_logs(
 /// Records a restore's offset gap in the catalog, if the restore was interrupted before doing so.
 fn record_restore_gap(
     catalog: &ParquetFileCatalog,
-    journal: &Journal,
+    journal: &dyn JournalAccess,
     log: &LogFileListView,
     record: &JournalStreamMetadata,
 ) -> Result<(), LifecycleError> {

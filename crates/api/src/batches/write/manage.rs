@@ -10,17 +10,14 @@ use streamcast_proto::JournalStreamMetadata;
 use streamcast_sys::now_us;
 use tokio::sync::oneshot;
 
-use crate::batches::directory::{NewStreamValidator, StreamCreationOutcome};
+use crate::batches::directory::NewStreamValidator;
 use crate::batches::error::BatchApiError;
 use crate::batches::name;
 use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend, VersionedRowValidator, unexpected_outcome};
 use crate::batches::validator::CelValidator;
 
-/// Delay before a failed background step (reopen, purge) is retried.
+/// Delay before a failed purge is retried.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(30);
-
-/// Maximum time that the response to a failed deletion waits for the stream to be reopened.
-const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl HttpBatchApiBackend {
     /// Creates a stream and starts serving it.
@@ -56,20 +53,8 @@ impl HttpBatchApiBackend {
                 };
                 NewStreamValidator { source, on_recorded: Box::new(recorded) }
             });
-            let name = owned.clone();
             let create = move || directory.create(&owned, schema.as_ref(), validator);
-            let served = match service.create_pool.run(create).await? {
-                StreamCreationOutcome::Served(served) => served,
-                StreamCreationOutcome::NotServed(error) => {
-                    tokio::spawn(async move {
-                        // The new stream is in the journal but failed to open. Wait before reopening it in the
-                        // background, so that the client's retry of the create request can complete the creation first.
-                        tokio::time::sleep(RETRY_INTERVAL).await;
-                        service.reopen_with_retry(name).await;
-                    });
-                    return Err(error);
-                }
-            };
+            let served = service.create_pool.run(create).await?;
             // Use the stream handle that the creation returned rather than a lookup by name, because a concurrent
             // request may already have deleted the stream.
             let stream = service.stream(&served)?;
@@ -158,9 +143,6 @@ impl HttpBatchApiBackend {
                     // rows, so that they get an error instead of waiting until their timeout.
                     self.wake_readers(&stream);
                 }
-                // Reopen the stream before responding, so that a retry finds it unless the disk is still failing.
-                let reopen = tokio::spawn(Arc::clone(&self).reopen_with_retry(stream.served.name.clone()));
-                let _ = tokio::time::timeout(REOPEN_TIMEOUT, reopen).await;
                 Err(self.deleted_error(&stream.id).unwrap_or(error))
             }
         }
@@ -199,48 +181,22 @@ impl HttpBatchApiBackend {
         self.waiters.wake(stream.journal_id);
     }
 
-    /// Retries until a stream that exists in the journal is served. A failed creation or deletion, or a start on a full
-    /// disk, can leave a stream unserved.
-    async fn reopen_with_retry(self: Arc<Self>, name: String) {
-        let _vital = self.telemetry.panic_monitor.guard("the stream reopen task");
-        loop {
-            let (directory, owned) = (self.directory(), name.clone());
-            let outcome = self.create_pool.run(move || directory.reopen(&owned)).await;
-            self.record_reopen_result(&name, outcome.is_ok());
-            let Err(error) = outcome else { return };
-            tracing::warn!(%error, stream = name, "cannot open stream, will retry");
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
-    }
-
-    fn record_reopen_result(&self, name: &str, is_served: bool) {
-        let mut recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
-        recorded.unserved.retain(|other| other != name);
-        if !is_served {
-            recorded.unserved.push(name.to_owned());
-        }
-    }
-
-    /// Number of streams in the journal whose last attempt to open failed.
+    /// Names of the streams that should be served but cannot be opened.
     #[must_use]
-    pub(crate) fn unserved_count(&self) -> usize {
-        self.recorded.lock().unwrap_or_else(PoisonError::into_inner).unserved.len()
+    pub(crate) fn failed_names(&self) -> Vec<String> {
+        self.directory().failed_names()
     }
 
-    /// Resumes the purges, deletions and stream openings that were unfinished at startup. Call once on the HTTP
-    /// runtime.
+    /// Resumes the purges and deletions that were unfinished at startup. Call once on the HTTP runtime.
     pub(crate) fn resume(self: &Arc<Self>) {
-        let (unpurged, unserved_count, deleted) = {
+        let (unpurged, deleted) = {
             let mut recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
             let unfinished = recorded.deleted.iter().filter(|deleted| deleted.purged_us.is_none()).cloned();
             let unfinished: Vec<DeletedStream> = unfinished.collect();
-            (std::mem::take(&mut recorded.unpurged), recorded.unserved.clone(), unfinished)
+            (std::mem::take(&mut recorded.unpurged), unfinished)
         };
         for deleted in deleted {
             tokio::spawn(Arc::clone(self).purge_deleted(deleted));
-        }
-        for name in unserved_count {
-            tokio::spawn(Arc::clone(self).reopen_with_retry(name));
         }
         for stream in unpurged {
             self.purge(stream);

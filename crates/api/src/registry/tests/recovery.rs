@@ -76,10 +76,10 @@ fn failed_recovery_is_reported_and_isolated() {
         fixture.desire(name, "serving", 1).expect("accepted");
         fixture.work();
     }
-    assert_eq!(fixture.registry.failed_count(), 0);
+    assert_eq!(fixture.registry.failed_names().len(), 0);
     fixture.fake.state().stored.remove("a");
     fixture.restart();
-    assert_eq!(fixture.registry.failed_count(), 1);
+    assert_eq!(fixture.registry.failed_names().len(), 1);
     assert_eq!(fixture.settled("a"), ("serving".to_owned(), "error".to_owned()));
     assert!(fixture.view("a").ends_with(r#""error":"recovery_failed"}}"#), "{}", fixture.view("a"));
     assert_eq!(fixture.settled("b"), ("serving".to_owned(), "serving".to_owned()));

@@ -96,7 +96,15 @@ impl OfflineDataRoot {
     /// Fails if another process holds the data root, or on an I/O error.
     pub fn open(root: &Path, settings: &MaintenanceRuntimeSettings) -> Result<Self, LifecycleError> {
         let mut opened = Self::with_journal(open_journal(root, JournalSettings::default())?, settings)?;
-        reconciliation::reconcile_with_catalog(&opened.root, opened.lake.catalog(), &mut opened.journal)?;
+        for record in opened.journal.streams() {
+            let reconciled = reconciliation::reconcile_with_catalog(
+                &opened.root,
+                opened.lake.catalog(),
+                &mut opened.journal,
+                &record,
+            );
+            reconciliation::skip_if_corrupt(reconciled)?;
+        }
         // A copy that cannot take over can still be inspected. A command that writes one of its streams is refused.
         let records = opened.journal.streams();
         if let Err(error) = opened.lake.adopt_copied_streams(&mut opened.journal, &records, false) {

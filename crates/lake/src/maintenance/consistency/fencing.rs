@@ -209,9 +209,12 @@ async fn check_once(context: Arc<SharedMaintenanceResources>, stream: Arc<Stream
         confirm_ownership(&context, &stream).await?;
         if stream.is_verified() { Ok(()) } else { open_and_verify(&context, &stream).await }
     };
+    // A hung directory blocks this check even if the stream has nothing to publish, and must be noticed.
+    context.pending_passes.begin(stream.id, OWNERSHIP_TASK);
     // An unreachable record does not stop the stream. Publishing reports the outage.
     if let Ok(Ok(())) = tokio::time::timeout(RECORD_TIMEOUT, boxed(check)).await {
         ownership.checked_end.store(end, Relaxed);
     }
+    context.pending_passes.end(stream.id, OWNERSHIP_TASK);
     ownership.is_checking.store(false, SeqCst);
 }

@@ -121,15 +121,17 @@ impl TableMaintenanceService {
 
     /// Stops all tasks, then seals, publishes and purges until `deadline`, and releases the published streams. The
     /// writer must accept no more rows and still be running. Returns the streams that could not be fully published.
-    pub fn stop(&self, deadline: Instant) -> Vec<UnflushedStream> {
+    ///
+    /// The streams named in `failed` are not released, because their directories may hang.
+    pub fn stop(&self, deadline: Instant, failed: &[String]) -> Vec<UnflushedStream> {
         for stream in self.context.all_streams() {
             stream.stopped.store(true, Relaxed);
         }
         self.stop.send_replace(true);
         let tasks = std::mem::take(&mut *self.tasks());
         let unfinished = shutdown::finish_with_watchdog(&self.context, tasks, deadline);
-        let failed: HashSet<&str> = unfinished.iter().map(|left| left.stream.as_str()).collect();
-        claims::release_streams(&self.context, |record| !failed.contains(record.name.as_str()), Some(deadline));
+        let failed: HashSet<_> = unfinished.iter().map(|left| &left.stream).chain(failed).collect();
+        claims::release_streams(&self.context, |record| !failed.contains(&record.name), Some(deadline));
         self.context.close_readers();
         unfinished
     }

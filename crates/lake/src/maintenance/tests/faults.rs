@@ -189,7 +189,7 @@ fn shutdown_returns_although_runtime_hangs() {
     hanging.recv().expect("the task started");
     let state = env.lake.stream_state("t");
     let _as_if_it_had = state.table.try_lock().expect("free");
-    let left = env.lake.stop(std::time::Instant::now());
+    let left = env.lake.stop(std::time::Instant::now(), &[]);
     assert_eq!(left.iter().map(|left| left.unpublished_rows).collect::<Vec<_>>(), [10]);
 }
 

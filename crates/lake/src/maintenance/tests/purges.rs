@@ -191,7 +191,7 @@ fn shutdown_purges_recent_erasures() {
     fixture(dir.path(), &[], None, true).flush();
     erase(dir.path(), &[], (50..150).collect());
     let env = fixture(dir.path(), &[], None, true);
-    assert_eq!(env.lake.stop(std::time::Instant::now() + Duration::from_secs(60)), []);
+    assert_eq!(env.lake.stop(std::time::Instant::now() + Duration::from_secs(60), &[]), []);
     assert_eq!(env.table_rows(), 200);
 }
 
