@@ -73,6 +73,10 @@ pub enum BrokerError {
     #[error(transparent)]
     #[diagnostic(transparent)]
     Lifecycle(#[from] LifecycleError),
+    /// Error: the data root holds an incomplete restore of a backup.
+    #[error(transparent)]
+    #[diagnostic(transparent)]
+    Backup(#[from] streamcast_lake::BackupError),
     /// Error: maintenance of Parquet files or Iceberg tables failed.
     #[error(transparent)]
     #[diagnostic(transparent)]

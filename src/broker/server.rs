@@ -139,6 +139,7 @@ impl Broker {
             checkpoint_cores,
             ..JournalSettings::default()
         };
+        streamcast_lake::IncompleteRestoreMarker::check_absent(&config.root)?;
         lake_setup::migrate_declared(config)?;
         let mut journal = open_journal(&config.root, settings)?;
         let root = journal.root().to_owned();

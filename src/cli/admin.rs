@@ -112,6 +112,11 @@ impl AdminArgs {
         Ok(AdminTarget::Offline(Box::new(config)))
     }
 
+    /// Whether the command runs on a broker that may be on another host.
+    pub(crate) fn is_remote(&self) -> bool {
+        self.location.url().is_some()
+    }
+
     /// Runs one operation on the selected broker or data root.
     pub(crate) fn call<T: DeserializeOwned>(&self, request: AdminRequest) -> CliResult<T> {
         self.target()?.call(request)
@@ -141,7 +146,10 @@ impl AdminTarget {
         let result = match self {
             Self::Broker(broker) => broker.call(request, progress),
             Self::Offline(config) => {
-                if !matches!(request, AdminRequest::Create(_) | AdminRequest::Restore(_)) {
+                if !matches!(
+                    request,
+                    AdminRequest::Create(_) | AdminRequest::Restore(_) | AdminRequest::RestoreBackup(_)
+                ) {
                     ensure_data_root_exists(&config.root)?;
                 }
                 let result = execute_offline(config, request, AdminCall { is_visible: &|_| true, progress });

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::commands::{
-    accept_loss, connections, create, delete, demo, doctor, flush, ingest, keys, maintain, migrate, publish, restore,
-    retain, retire, schema, serve, show, streams, subscribe,
+    accept_loss, backup, connections, create, delete, demo, doctor, flush, ingest, keys, maintain, migrate, publish,
+    restore, retain, retire, schema, serve, show, streams, subscribe,
 };
 use super::help::{examples_and_exit_codes, with_grouped_commands};
 use super::runtime::{exit_on_signals_as_pid_1, exit_on_thread_spawn_panic, silence_caught_decode_panics};
@@ -54,6 +54,7 @@ enum CliCommand {
     Delete(delete::DeleteStreamCommandArgs),
     Connections(connections::ConnectionsCommandArgs),
     Keys(keys::ApiKeysCommandArgs),
+    Backup(backup::BackupCommandArgs),
     Doctor(doctor::DoctorCommandArgs),
     Schema(schema::SchemaCommandArgs),
     Restore(restore::RestoreCommandArgs),
@@ -99,6 +100,7 @@ pub fn main() -> ExitCode {
         Some(CliCommand::Retire(args)) => retire::retire(args),
         Some(CliCommand::Revive(args)) => retire::revive(args),
         Some(CliCommand::Retain(args)) => retain::run(args),
+        Some(CliCommand::Backup(args)) => backup::run(args),
         Some(CliCommand::Restore(args)) => restore::run(args),
         Some(CliCommand::AcceptLoss(args)) => accept_loss::run(args),
         Some(CliCommand::Ingest(args)) => ingest::run(args),

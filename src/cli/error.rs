@@ -7,6 +7,9 @@ use std::path::PathBuf;
 /// An error that a CLI command detects itself. The exit code is chosen where the error is reported.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
 pub(crate) enum CliError {
+    #[error("--published restores one stream at a time")]
+    #[diagnostic(code(invalid_option))]
+    SeveralStreamsToRestore,
     #[error("cannot start the async runtime: {0}")]
     #[diagnostic(code(cli_runtime), help("Check the limits on open files and memory."))]
     Runtime(io::Error),

@@ -28,6 +28,8 @@ class WithPolicy(AuthTestCase):
             ("append", {"stream": "r", "stream_id": "", "rows": ""}, 403),
             ("create", {"stream": "made", "published": "file:///tmp/elsewhere"}, 403),
             ("restore", {"stream": "made", "published": "file:///tmp/elsewhere"}, 403),
+            ("backup", {"directory": "/tmp/elsewhere", "streams": ["r"]}, 403),
+            ("restore_backup", {"directory": "/tmp/elsewhere", "streams": ["made"]}, 403),
             ("create", {"stream": "made"}, 200),
             ("delete", {"stream": "made"}, 200),
         ]:

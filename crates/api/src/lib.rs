@@ -63,7 +63,7 @@ mod registry;
 
 pub use admin::{
     ADMIN_SOCKET_FILE, AdminCall, AdminError, AdminErrorKind, AdminRequest, AdminService, AdminSocketPath,
-    CreateStreamArgs, RestoreStreamArgs, RetentionArgs,
+    CreateStreamArgs, RestoreBackupArgs, RestoreStreamArgs, RetentionArgs,
 };
 pub use batches::{
     BatchApiError, BrokerStreamManager, CommitEvent, CommitWaiters, FollowerRegistry, HTTP_SHARD_ID,

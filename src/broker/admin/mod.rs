@@ -1,5 +1,6 @@
 //! The operations of the admin API. One implementation serves a running broker and, without one, the command line.
 
+mod backup;
 mod connections;
 mod create;
 mod delete;
@@ -11,6 +12,7 @@ mod operations;
 mod report;
 mod restore;
 
+pub(crate) use backup::backup_error;
 pub(crate) use connections::{ConnectionList, ListedConnection};
 pub(crate) use error::lifecycle_error;
 pub(crate) use offline::execute_offline;

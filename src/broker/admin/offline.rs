@@ -3,7 +3,9 @@
 use serde_json::Value;
 use streamcast_api::{AdminCall, AdminError, AdminRequest};
 use streamcast_journal::{JournalSettings, open_journal};
+use streamcast_lake::{BackupRestore, IncompleteRestoreMarker};
 
+use super::backup::backup_error;
 use super::error::lifecycle_error;
 use super::operations::{StreamOperations, to_json};
 use super::report::StreamList;
@@ -31,6 +33,11 @@ pub(crate) fn execute_offline(
         AdminRequest::Create(args) => drop(create::check_request(args)?),
         _ => {}
     }
+    match &request {
+        AdminRequest::RestoreBackup(args) => BackupRestore::check_outside(&args.directory, &config.root),
+        _ => IncompleteRestoreMarker::check_absent(&config.root),
+    }
+    .map_err(backup_error)?;
     let is_new = !config.root.exists();
     let mut root = open_data_root(&config.root, config).map_err(lifecycle_error)?;
     let result = StreamOperations { config, root: &mut root, broker: None, call }.execute(request);

@@ -16,7 +16,7 @@ use crate::broker::error::BrokerError;
 use crate::broker::stream::manager::StreamManager;
 
 /// Maximum wait for another operation on the same stream.
-const NAME_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const NAME_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Time that an `append` waits for the slowest subscriber to read a row. A subscriber that stalls for longer is left to
 /// the stream's backlog limit, so that it cannot block a load.

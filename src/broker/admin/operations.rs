@@ -60,6 +60,8 @@ impl<'a, J: JournalAccess> StreamOperations<'a, J> {
                 }
                 to_json(Ok(ConnectionList::default()))
             }
+            AdminRequest::Backup { directory, streams } => to_json(self.backup(&directory, streams)),
+            AdminRequest::RestoreBackup(args) => to_json(self.restore_backup(&args)),
             AdminRequest::Delete { stream } => to_json(self.delete(&stream)),
             _ => Err(RejectedOperation::NeedsBroker.into()),
         }

@@ -217,3 +217,10 @@ pub(crate) struct DeletedStreamReport {
     pub stream_id: Option<String>,
     pub warnings: Vec<String>,
 }
+
+/// Result of `restore_backup`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct RestoredBackup {
+    pub streams: Vec<streamcast_lake::RestoredBackupStream>,
+    pub warnings: Vec<String>,
+}

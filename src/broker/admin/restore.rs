@@ -39,7 +39,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
 
     /// The schema, sort order and table location that the stream is declared with. They are checked first, so that a
     /// restore that could not be served does not fence the broker that owns the tables.
-    fn required_layout(&self, name: &str) -> Result<DeclaredTableLayout, AdminError> {
+    pub(super) fn required_layout(&self, name: &str) -> Result<DeclaredTableLayout, AdminError> {
         // Ignore a declaration with a pending operation: an unfinished migration may already have changed the tables.
         if let Some(declared) = self.declared(name)?.filter(|it| it.stream_id.is_none() || it.pending.is_none()) {
             let definition = declared.definition;

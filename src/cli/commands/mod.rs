@@ -2,6 +2,7 @@
 //! function.
 
 pub(super) mod accept_loss;
+pub(super) mod backup;
 pub(super) mod connections;
 pub(super) mod create;
 pub(super) mod delete;

@@ -1,26 +1,40 @@
-//! The `restore` command: rebuilds a stream from its published tables and metadata.
+//! The `restore` command: rebuilds streams from a backup, or one stream from its published tables and metadata.
 
-use streamcast_api::{AdminRequest, RestoreStreamArgs};
+use std::path::PathBuf;
 
+use streamcast_api::{AdminRequest, RestoreBackupArgs, RestoreStreamArgs};
+
+use super::backup;
 use crate::broker::RestoredStream;
 use crate::cli::admin::{AdminArgs, ConfirmArgs, print_warnings};
-use crate::cli::exit::CliResult;
+use crate::cli::error::CliError;
+use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
 use crate::cli::print::pluralize;
 
-/// Restore a stream from its published tables
+/// Restore streams from a backup, or a stream from its published tables
 ///
-/// The data root must not have the stream yet. After a graceful stop of the old broker, the stream continues at its
-/// next offset; otherwise pass --take-over. The old broker is fenced. Also restores streams of the Python server.
+/// With --backup, the streams get new tables, and neither the backup nor the original is changed.
+///
+/// The data root must not have the stream yet. With --published, the stream continues at its next offset after a
+/// graceful stop of the old broker; otherwise pass --take-over. The old broker is fenced. Also restores streams of the
+/// Python server.
 #[derive(Debug, clap::Args)]
-#[command(after_help = examples(&["restore trades --published s3://bucket/prefix"]))]
+#[command(after_help = examples(&["restore --backup /backups/monday --root restored", "restore trades --published s3://bucket/prefix"]))]
 pub(crate) struct RestoreCommandArgs {
-    /// Stream name
-    name: String,
+    /// Stream name; with --backup, any number of them [default: all in the backup]
+    #[arg(value_name = "STREAM", required_unless_present = "backup")]
+    streams: Vec<String>,
+    /// Directory that `backup` wrote; with --url, a path on the broker's host
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["published", "revive", "take_over", "exactly_once", "ignore_replica", "table_only"])]
+    backup: Option<PathBuf>,
+    /// With --backup, an unused s3:// or file:// prefix for the new tables [default: inside the data root]
+    #[arg(long, value_name = "URI", requires = "backup", conflicts_with = "published")]
+    publish_to: Option<String>,
     /// Location of the tables: the s3:// or file:// prefix they were published to, or file:// of the data root that
     /// contains them. Nothing is written elsewhere
-    #[arg(long, value_name = "URI", required = true)]
-    published: String,
+    #[arg(long, value_name = "URI", required_unless_present = "backup")]
+    published: Option<String>,
     /// Revive a retired stream at its end offset
     #[arg(long)]
     revive: bool,
@@ -45,17 +59,15 @@ pub(crate) struct RestoreCommandArgs {
 
 /// Runs `restore` and prints what was restored.
 pub(crate) fn run(args: RestoreCommandArgs) -> CliResult {
-    let RestoreCommandArgs {
-        name: stream,
-        published,
-        revive,
-        take_over,
-        exactly_once,
-        ignore_replica,
-        table_only,
-        confirmation,
-        admin,
-    } = args;
+    if let Some(directory) = args.backup {
+        let request = RestoreBackupArgs { directory, streams: args.streams, publish_to: args.publish_to };
+        return backup::restore(&args.admin, request);
+    }
+    let RestoreCommandArgs { revive, take_over, exactly_once, ignore_replica, table_only, confirmation, admin, .. } =
+        args;
+    let (Ok([stream]), Some(published)) = (<[String; 1]>::try_from(args.streams), args.published) else {
+        return Err(CliExitCode::Usage.report(&CliError::SeveralStreamsToRestore));
+    };
     if take_over {
         confirmation.confirm_at_terminal(&format!(
             "Take {stream} over, and give up the rows that its owner has not published?"

@@ -10,7 +10,7 @@ mod socket;
 mod transport;
 
 pub use error::{AdminError, AdminErrorKind};
-pub use request::{AdminRequest, CreateStreamArgs, RestoreStreamArgs, RetentionArgs};
+pub use request::{AdminRequest, CreateStreamArgs, RestoreBackupArgs, RestoreStreamArgs, RetentionArgs};
 pub use service::{AdminCall, AdminService};
 pub(crate) use socket::serve_socket;
 pub use socket::{ADMIN_SOCKET_FILE, AdminSocketPath};

@@ -1,5 +1,7 @@
 //! The operations of the admin API, and the grants that each needs.
 
+use std::path::PathBuf;
+
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 use streamcast_auth::AuthAction;
@@ -87,6 +89,16 @@ pub enum AdminRequest {
         /// The connection's id, as listed by `connections`.
         id: String,
     },
+    /// Writes a backup to a directory on the broker's host.
+    Backup {
+        /// Absolute path of a new or empty directory.
+        directory: PathBuf,
+        /// The streams to back up; empty for all.
+        #[serde(default)]
+        streams: Vec<String>,
+    },
+    /// Restores streams from a backup, with new tables.
+    RestoreBackup(RestoreBackupArgs),
     /// Deletes a stream with its rows and tables.
     Delete {
         /// Stream name.
@@ -154,6 +166,19 @@ pub struct RestoreStreamArgs {
     pub table_only: bool,
 }
 
+/// Body of the `restore_backup` operation.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RestoreBackupArgs {
+    /// Directory of the backup, on the broker's host.
+    pub directory: PathBuf,
+    /// The streams to restore; empty for all.
+    #[serde(default)]
+    pub streams: Vec<String>,
+    /// Unused `s3://` or `file://` prefix for the new tables; `None` puts them in the data root.
+    pub publish_to: Option<String>,
+}
+
 /// Deserializes a member that is present, so that `null` differs from an absent member.
 fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(member: D) -> Result<Option<T>, D::Error> {
     T::deserialize(member).map(Some)
@@ -208,7 +233,7 @@ impl AdminRequest {
     #[must_use]
     pub fn stream(&self) -> Option<&str> {
         match self {
-            Self::Status {} | Self::Disconnect { .. } => None,
+            Self::Status {} | Self::Disconnect { .. } | Self::Backup { .. } | Self::RestoreBackup(_) => None,
             Self::Streams { stream } | Self::Connections { stream } => stream.as_deref(),
             Self::Show { stream }
             | Self::Create(CreateStreamArgs { stream, .. })

@@ -162,6 +162,9 @@ pub enum Command {
     },
     /// Creates the control API's registry. Fails if the journal already has one.
     CreateRegistry(RegistryContents),
+    /// Adds the declarations of a backup with their operations, and creates the registry if the journal has none. A
+    /// name that is already declared keeps its declaration.
+    RestoreDeclarations(RegistryContents),
     /// Stores an accepted control operation with the resulting declaration, and drops the oldest finished operations.
     AcceptOperation {
         /// The new or changed declaration.
@@ -269,6 +272,7 @@ impl CommandContext<'_> {
                 self.mark_deletion_purged(&stream_id, now_us).map(done)
             }
             Command::CreateRegistry(contents) => self.create_registry(&contents).map(done),
+            Command::RestoreDeclarations(contents) => self.restore_declarations(&contents).map(done),
             Command::AcceptOperation { declaration, operation } => {
                 self.accept_operation(&declaration, &operation).map(done)
             }

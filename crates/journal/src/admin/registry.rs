@@ -102,6 +102,14 @@ pub struct RegistryContents {
     pub operations: Vec<OperationRow>,
 }
 
+impl RegistryContents {
+    /// Keeps only the declarations that satisfy `keep`, and their operations.
+    pub fn retain(&mut self, keep: impl FnMut(&DeclarationRow) -> bool) {
+        self.declarations.retain(keep);
+        self.operations.retain(|operation| self.declarations.iter().any(|row| row.name == operation.name));
+    }
+}
+
 impl CommandContext<'_> {
     pub(super) fn create_registry(&mut self, contents: &RegistryContents) -> Result<(), JournalError> {
         self.transact("create the registry", |connection| {
@@ -109,6 +117,21 @@ impl CommandContext<'_> {
             contents.operations.iter().try_for_each(|row| insert_operation(connection, row))?;
             let RegistryContents { broker_id, collection, .. } = contents;
             connection.execute("INSERT INTO registry VALUES (1, ?1, ?2)", params![broker_id, collection]).map(drop)
+        })
+    }
+
+    pub(super) fn restore_declarations(&mut self, contents: &RegistryContents) -> Result<(), JournalError> {
+        self.transact("restore declarations", |connection| {
+            let RegistryContents { broker_id, collection, declarations, operations } = contents;
+            connection.execute("INSERT OR IGNORE INTO registry VALUES (1, ?1, ?2)", params![broker_id, collection])?;
+            for row in declarations {
+                if declaration(connection, &row.name)?.is_none() {
+                    write_declaration(connection, row)?;
+                    let mut own = operations.iter().filter(|operation| operation.name == row.name);
+                    own.try_for_each(|operation| insert_operation(connection, operation))?;
+                }
+            }
+            connection.execute(NEXT_COLLECTION_SQL, []).map(drop)
         })
     }
 

@@ -70,6 +70,10 @@ fn every_command() -> Vec<Command> {
             floor: Some(200),
         },
         Command::CreateRegistry(RegistryContents::default()),
+        Command::RestoreDeclarations(RegistryContents {
+            declarations: vec![declaration("restored", None)],
+            ..RegistryContents::default()
+        }),
         accept("b", "first"),
         accept("d", "second"),
         accept("e", "third"),

@@ -82,6 +82,10 @@ pub enum BackupError {
         /// Why the last attempt was discarded.
         reason: String,
     },
+    /// The caller stopped the backup.
+    #[error("the backup was cancelled because the broker is shutting down")]
+    #[diagnostic(code(backup_cancelled), help("Run the same command again."))]
+    Cancelled,
     /// The data root already has a stream of the same name.
     #[error("the data root already has a stream {stream:?}")]
     #[diagnostic(

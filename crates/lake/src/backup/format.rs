@@ -6,8 +6,6 @@ use serde::{Deserialize, Serialize};
 use streamcast_journal::PublisherState;
 use streamcast_proto::JournalStreamMetadata;
 
-use super::error::BackupError;
-use crate::lifecycle::LifecycleError;
 use crate::metadata::{FinishedLogMetadata, LiveLogMetadata, StreamMetadata};
 
 /// Directory with one subdirectory per stream.
@@ -102,8 +100,4 @@ pub(super) fn portable_metadata(metadata: &StreamMetadata) -> StreamMetadata {
 /// Whether `metadata` describes the stream and the live log of `record`.
 pub(super) fn describes(metadata: &StreamMetadata, record: &JournalStreamMetadata) -> bool {
     metadata.stream_id == record.stream_id && metadata.live_log.name == record.log
-}
-
-pub(super) fn stream_not_found(stream: &str) -> BackupError {
-    LifecycleError::StreamNotFound { stream: stream.to_owned() }.into()
 }

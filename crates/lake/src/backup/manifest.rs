@@ -7,6 +7,7 @@ use std::path::Path;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
+use streamcast_journal::RegistryContents;
 use streamcast_proto::{check_durable_name, json};
 use streamcast_sys::throttle;
 
@@ -37,6 +38,8 @@ pub(super) struct BackupManifest {
     /// Time at which the backup began, in Unix microseconds.
     pub created_us: i64,
     pub streams: Vec<ManifestStream>,
+    /// The control API's declarations and pending operations, if the data root has a registry.
+    pub registry: Option<RegistryContents>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

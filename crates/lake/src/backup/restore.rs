@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use streamcast_journal::{Command, IdempotencyReceiptRecord, JournalAccess, RestoredStreamDescriptor};
+use streamcast_journal::{
+    Command, IdempotencyReceiptRecord, JournalAccess, RegistryContents, RestoredStreamDescriptor,
+};
 use streamcast_proto::{EmptyOffsetRange, Schema};
 use streamcast_sys::{failpoint, may_exist, now_us, remove_durable, sync_directory};
 use streamcast_table::{CommitOptions, DataFile, IcebergTable, ParquetSource, log_statistics, read_data_file};
@@ -28,7 +30,7 @@ use crate::metadata::{
     default_table_prefix, file_uri_to_path, join_uri, prepare_new_stream_location,
 };
 use crate::ownership::RESTORE_OFFSET_GAP;
-use crate::{LifecycleError, MetadataError, TableMaintenanceService};
+use crate::{DataRoot, LifecycleError, MetadataError, TableMaintenanceService};
 
 /// Key in the stream metadata whose value is the id of the backup that the stream was restored from.
 const RESTORED_FROM_KEY: &str = "restored_from_backup";
@@ -120,21 +122,38 @@ impl BackupRestore {
         report: &mut dyn FnMut(&BackupProgress),
     ) -> Result<Self, BackupError> {
         let mut manifest = BackupManifest::read(directory)?;
-        let mut targets = published.and_then(file_uri_to_path).into_iter().chain([root.to_owned()]);
-        if let Some(path) = targets.find(|path| resolve(path).starts_with(resolve(directory))) {
-            return Err(BackupError::InsideBackup { path });
-        }
+        Self::check_outside(directory, root)?;
+        published.and_then(file_uri_to_path).map_or(Ok(()), |tables| Self::check_outside(directory, &tables))?;
         if let Some(stream) = streams.iter().find(|name| manifest.streams.iter().all(|entry| entry.name != **name)) {
             return Err(BackupError::StreamNotInBackup { stream: stream.clone() });
         }
-        manifest.streams.retain(|entry| streams.is_empty() || streams.contains(&entry.name));
+        let is_selected = |name: &String| streams.is_empty() || streams.contains(name);
+        manifest.streams.retain(|entry| is_selected(&entry.name));
+        manifest.registry.iter_mut().for_each(|registry| registry.retain(|declared| is_selected(&declared.name)));
         manifest.verify(directory, report)?;
         Ok(Self { directory: directory.to_owned(), manifest, published: published.map(str::to_owned) })
+    }
+
+    /// Checks that `target`, to which a restore will write, is not inside the backup in `directory`.
+    ///
+    /// # Errors
+    /// [`BackupError::InsideBackup`].
+    pub fn check_outside(directory: &Path, target: &Path) -> Result<(), BackupError> {
+        match resolve(target).starts_with(resolve(directory)) {
+            true => Err(BackupError::InsideBackup { path: target.to_owned() }),
+            false => Ok(()),
+        }
     }
 
     /// Names of the selected streams.
     pub fn streams(&self) -> impl Iterator<Item = &str> {
         self.manifest.streams.iter().map(|entry| entry.name.as_str())
+    }
+
+    /// The control API declarations of the selected streams, if the original had a registry.
+    #[must_use]
+    pub fn registry(&self) -> Option<&RegistryContents> {
+        self.manifest.registry.as_ref()
     }
 
     /// Checks that `stream` can be restored into the data root of `lake`. Returns its record's end offset and its
@@ -177,11 +196,7 @@ impl BackupRestore {
         Ok(None)
     }
 
-    /// Restores one of the selected streams, and calls `copied` with the size of each file. Idempotent.
-    ///
-    /// # Errors
-    /// Those of [`BackupRestore::check`], or an I/O or object store error.
-    pub fn restore(
+    fn restore(
         &self,
         lake: &TableMaintenanceService,
         journal: &mut dyn JournalAccess,
@@ -243,10 +258,11 @@ impl BackupRestore {
             failpoint("restore: metadata written");
             store.write_holes(&metadata, &holes).await?;
             for (log, end, files) in &tables {
-                let issued_through = end.unwrap_or(next_offset) - 1;
-                build_table(lake, (stream, &directory), log, files, issued_through, copied).await?;
+                let (issued_through, owner) = (Some(end.unwrap_or(next_offset) - 1), metadata.owner.clone());
+                let commit = CommitOptions { issued_through, owner, ..CommitOptions::default() };
+                build_table(lake, (stream, &directory), log, files, &commit, copied).await?;
                 if let Some(end) = end {
-                    mark_table_retired(storage.store, &log.table(), None, *end, now_us()).await?;
+                    mark_table_retired(storage.store, &log.table(), metadata.owner.as_ref(), *end, now_us()).await?;
                 }
                 failpoint("restore: table written");
             }
@@ -309,6 +325,21 @@ impl BackupRestore {
     }
 }
 
+impl<J: JournalAccess> DataRoot<J> {
+    /// Restores one of the selected streams of `backup`, and calls `copied` with the size of each file. Idempotent.
+    ///
+    /// # Errors
+    /// Those of [`BackupRestore::check`], or an I/O or object store error.
+    pub fn restore_backup(
+        &mut self,
+        backup: &BackupRestore,
+        stream: &str,
+        copied: &mut dyn FnMut(u64),
+    ) -> Result<RestoredBackupStream, BackupError> {
+        backup.restore(&self.lake, &mut self.journal, stream, copied)
+    }
+}
+
 /// Reads a stream's state, including its receipts, and its holes.
 fn read_state(directory: &Path, entry: &ManifestStream) -> Result<(BackupStreamState, OffsetHolesFile), BackupError> {
     let path = directory.join(STATE_FILE);
@@ -338,21 +369,20 @@ async fn build_table(
     (stream, directory): (&str, &Path),
     log: &LiveLogMetadata,
     files: &[DataFile],
-    issued_through: i64,
+    commit: &CommitOptions,
     copied: &mut dyn FnMut(u64),
 ) -> Result<(), BackupError> {
     let mut table = IcebergTable::create_or_open(lake.store(), &table_spec(&layout(stream, log)?, log)?).await?;
-    let commit = CommitOptions { issued_through: Some(issued_through), ..CommitOptions::default() };
     let committed_end = table.extent().await?.map_or(i64::MIN, |(_, end)| end);
     for batch in files[files.partition_point(|file| file.end <= committed_end)..].chunks(FILES_PER_COMMIT) {
         for file in batch {
             let name = file.uri.rsplit('/').next().unwrap_or_default();
             copied(lake.store().upload(&directory.join(name), &file.uri).await?);
         }
-        table.append(batch, &commit).await?;
+        table.append(batch, commit).await?;
     }
     // A table without files, or one from an earlier attempt, has yet to record the skipped offsets.
-    table.append(&[], &commit).await?;
+    table.append(&[], commit).await?;
     let (published, sealed) = (table.row_count().await?, files.iter().map(|file| file.rows).sum());
     if published != sealed {
         return Err(LifecycleError::RowCountMismatch { location: log.table(), published, sealed }.into());

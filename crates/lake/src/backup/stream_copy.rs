@@ -79,7 +79,7 @@ pub(super) struct StreamCopy<'a> {
     copies: HashMap<String, WrittenFile>,
     /// Number of files written so far, which makes their names unique.
     sequence: u64,
-    report_bytes: &'a mut dyn FnMut(u64),
+    report_bytes: &'a mut dyn FnMut(u64) -> Result<(), BackupError>,
 }
 
 impl<'a> StreamCopy<'a> {
@@ -88,7 +88,7 @@ impl<'a> StreamCopy<'a> {
         reader: &'a JournalRowReader,
         backup: &Path,
         stream: &'a str,
-        report_bytes: &'a mut dyn FnMut(u64),
+        report_bytes: &'a mut dyn FnMut(u64) -> Result<(), BackupError>,
     ) -> Self {
         let directory = stream_directory(backup, stream);
         Self { lake, reader, stream, directory, copies: HashMap::new(), sequence: 0, report_bytes }
@@ -330,7 +330,7 @@ impl<'a> StreamCopy<'a> {
     fn checksum(&mut self, name: &str) -> Result<ManifestFile, BackupError> {
         let entry =
             ManifestFile::of(&self.directory, name).map_err(BackupError::io("read", &self.directory.join(name)))?;
-        (self.report_bytes)(entry.bytes);
+        (self.report_bytes)(entry.bytes)?;
         Ok(entry)
     }
 

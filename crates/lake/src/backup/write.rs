@@ -1,13 +1,14 @@
 //! Writes a backup of a data root, whether or not a broker serves it.
 
 use std::fs::{self, File};
+use std::ops::ControlFlow;
 use std::path::{Component, Path, PathBuf};
 
-use streamcast_journal::{JOURNAL_FILE, JournalRowReader};
+use streamcast_journal::{JournalAccess, JournalRowReader};
 use streamcast_sys::{create_dir_durable, failpoint, is_empty_directory, nofollow_options, now_us, remove_durable};
 
 use super::error::BackupError;
-use super::format::{BackupProgress, BackupSummary, STREAMS_DIRECTORY, stream_not_found};
+use super::format::{BackupProgress, BackupSummary, STREAMS_DIRECTORY};
 use super::manifest::{BackupManifest, MANIFEST_FILE};
 use super::stream_copy::StreamCopy;
 use crate::TableMaintenanceService;
@@ -15,40 +16,51 @@ use crate::TableMaintenanceService;
 /// File that exists, and is locked, while a backup is written. A later backup may replace a directory that has it.
 const INCOMPLETE_MARKER: &str = "backup.incomplete";
 
-/// Writes a backup of `streams` to `directory`, which must be absolute. Blocks, and takes no lock that a publisher, a
+/// Writes a backup of `streams`, or of all streams if it is empty, to `directory`, which must be absolute. Blocks, and takes no lock that a publisher, a
 /// subscriber or maintenance waits for.
 ///
 /// Each stream is copied as of one journal commit after the call began. A stream that is deleted meanwhile is left out.
-/// After a failure or a crash, the call can be repeated with the same directory.
+/// After a failure or a crash, the call can be repeated with the same directory. `report` is called after each file,
+/// and can cancel the backup.
 ///
 /// # Errors
-/// Fails if the directory has other contents or is inside the data root, if a stream is unknown, if a stream's files
+/// Fails if the directory has other contents or is inside the data root, if a stream's files
 /// are missing or unreadable, or on an I/O error.
 pub fn write_backup(
     lake: &TableMaintenanceService,
+    journal: &dyn JournalAccess,
     directory: &Path,
     mut streams: Vec<String>,
-    report: &mut dyn FnMut(&BackupProgress),
+    report: &mut dyn FnMut(&BackupProgress) -> ControlFlow<()>,
 ) -> Result<BackupSummary, BackupError> {
+    // Read the declarations first. One that is older than its stream is updated at startup.
+    let mut registry = journal.registry()?;
+    if streams.is_empty() {
+        streams.extend(journal.streams()?.into_iter().map(|record| record.name));
+    } else if let Some(registry) = &mut registry {
+        registry.retain(|declared| streams.contains(&declared.name));
+    }
     streams.sort_unstable();
     streams.dedup();
-    let reader = JournalRowReader::open(&lake.root().join(JOURNAL_FILE))?;
-    for stream in &streams {
-        reader.stream(stream)?.ok_or_else(|| stream_not_found(stream))?;
-    }
+    let reader = JournalRowReader::open(journal.path())?;
     let _lock = claim_directory(directory, lake.root())?;
     failpoint("backup: directory claimed");
     let mut manifest =
-        BackupManifest { id: uuid::Uuid::new_v4().to_string(), created_us: now_us(), streams: Vec::new() };
+        BackupManifest { id: uuid::Uuid::new_v4().to_string(), created_us: now_us(), streams: Vec::new(), registry };
     let mut progress = BackupProgress { streams: streams.len() as u64, ..BackupProgress::default() };
     for stream in &streams {
         let mut copied = |bytes| {
             progress.bytes += bytes;
-            report(&progress);
+            if report(&progress).is_break() { Err(BackupError::Cancelled) } else { Ok(()) }
         };
         manifest.streams.extend(StreamCopy::new(lake, &reader, directory, stream, &mut copied).run()?);
         progress.streams_done += 1;
         failpoint("backup: stream copied");
+    }
+    if let Some(registry) = &mut manifest.registry {
+        // Leave out the declarations of streams that were deleted meanwhile.
+        let is_copied = |name: &String| manifest.streams.binary_search_by(|entry| entry.name.cmp(name)).is_ok();
+        registry.retain(|declared| declared.stream_id.is_none() || is_copied(&declared.name));
     }
     manifest.write(directory)?;
     let marker = directory.join(INCOMPLETE_MARKER);

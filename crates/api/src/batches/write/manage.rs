@@ -98,6 +98,8 @@ impl HttpBatchApiBackend {
         let CommandOutcome::ValidatorVersion(version) = outcome else { return Err(unexpected_outcome(&outcome)) };
         let check = Arc::new(VersionedRowValidator::new(version, source, validator));
         stream.update_validator(&check);
+        // The purge task also publishes the validator for a restore.
+        self.directory().request_purge(stream.journal_id);
         Ok(check)
     }
 
