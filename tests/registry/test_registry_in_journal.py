@@ -104,6 +104,21 @@ class RegistryInJournal(CliTestCase):
                 await self.control(broker, "serve", "r")
                 self.assertEqual(await ids(broker), [0])
 
+    async def test_command_abandons_a_failed_operation_and_keeps_the_rows(self):
+        async with Broker(registry={}) as broker:
+            await self.control(broker, "create", "r", "--schema", schema_file(broker, A))
+            await broker.publish("r", row(0))
+            await self.control(broker, "stop", "r")
+            # The migration fails without the stream metadata.
+            (broker.root / "r").rename(broker.home / "away")
+            await self.control(broker, "migrate", "r", "--schema", schema_file(broker, WIDER), fails=True)
+            (broker.home / "away").rename(broker.root / "r")
+            await self.control(broker, "serve", "r", fails=True)
+            await self.operate(broker, "migrate", "r", "--schema", schema_file(broker, A))
+            self.assertEqual(await self.state(broker), "stopped")
+            await self.control(broker, "serve", "r")
+            self.assertEqual(await ids(broker), [0])
+
     async def test_startup_updates_a_declaration_that_a_crash_left_behind(self):
         async with Broker(registry={}) as broker:
             await self.control(broker, "create", "r", "--schema", schema_file(broker, A))

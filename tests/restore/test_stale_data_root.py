@@ -347,7 +347,7 @@ class ReplacedDatabaseTests(AsyncCase):
                 commits = log.read_bytes()
                 self.assertTrue(commits)
                 (broker.root / name).write_bytes(b"junk" * 10)
-                self.assertRaisesRegex(AssertionError, f"{name}.* not (a|an SQLite) database", broker.start)
+                self.assertRaisesRegex(AssertionError, f"{name}.* (not a database|is malformed)", broker.start)
                 self.assertTrue(log.read_bytes() == commits, "the WAL changed after the crash")
 
 
