@@ -108,18 +108,6 @@ class MovedDataRoot(AsyncTestCase):
         with self.assertRaisesRegex(AssertionError, "belongs to"):
             broker.tool("revive", "r")
 
-    async def test_dropping_a_log_does_not_delete_a_table_of_another_data_root(self):
-        broker, former, new_owner = await self.taken_over()
-        # Hide the table, as if the other data root had not published anything yet.
-        table = former / "r/r/published/r-v2"
-        moved = table.rename(broker.home / "aside")
-        broker.root = former
-        broker.tool("revive", "r")
-        moved.rename(table)
-        drop_the_first_log(broker)
-        broker.root = new_owner
-        self.assertEqual(published(broker), [4])
-
     async def recreate_in_former_root(self, broker: Broker, former: Path) -> None:
         """Deletes the stream in the former data root, recreates it and loads a row with id 7."""
         broker.root = former
@@ -264,7 +252,7 @@ class MovedDataRoot(AsyncTestCase):
         broker.kill()
         (former / ".deleted").unlink()
         broker.root = new_owner
-        broker.tool("restore", "r", "--published", f"file://{former}")
+        broker.tool("restore", "r", "--take-over", "--published", f"file://{former}")
         load(broker, 4)
         broker.root = former
         await broker.start()

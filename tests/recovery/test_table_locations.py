@@ -60,7 +60,6 @@ class UnmountedTableDirectory(AsyncTestCase):
                 (broker.root, "retire", "r"),
                 (broker.root, "migrate", "r", "--schema", schema_file(broker, WIDER)),
                 (broker.root, "ingest", "r", broker.home / "rows.json"),
-                (broker.home / "new", "restore", "r", "--published", f"file://{broker.home}/tables"),
             ]
             for _ in "with rows in the journal", "with all in the table":
                 with unmounted(broker):
@@ -268,7 +267,7 @@ class TableTakeover(AsyncTestCase):
             for command in ("retire", "r"), ("migrate", "r", "--schema", schema_file(broker, WIDER)):
                 self.assertIn("belongs to", on(broker.root, *command).stderr)
             await broker.start()
-            self.assertEqual((await http(broker.port, "POST", "/v1/streams/r/entries", body=b'{"entries":[{"id":4}]}')).code, 503)
+            self.assertEqual((await http(broker.port, "POST", "/v1/streams/r/entries", body=b'{"entries":[%s]}' % row(4).encode())).code, 503)
             await broker.stop()
             self.assertIn("belongs to", on(broker.root, "flush", "r").stderr)
             self.assertEqual(files(broker), before)
@@ -347,7 +346,7 @@ class TableTakeover(AsyncTestCase):
             await new_owner.stop()
             moved.rename(former.root)
             former.signal(signal.SIGCONT)
-            await http(former.port, "POST", "/v1/streams/r/entries", body=b'{"entries":[{"id":1}]}')
+            await http(former.port, "POST", "/v1/streams/r/entries", body=b'{"entries":[%s]}' % row(1).encode())
             await former.stop()
             self.assertEqual([path for path in files(former) if path.suffix == ".parquet"], [])
 

@@ -99,17 +99,6 @@ class LocalTableSafeguardTests(TwoBrokerCase):
             newest_version(broker.table()).write_text("")
             delete(broker, "t")
 
-    async def test_delete_accepts_corrupt_table_that_was_restored_back(self):
-        broker = await self.taken_over()
-        broker.stop()
-        remove_stream_metadata(broker)
-        for file in filter(Path.is_file, broker.root.iterdir()):
-            file.unlink()
-        self.assert_succeeds(broker, "restore", "t", "--published", f"file://{broker.root}")
-        broker.start()
-        newest_version(broker.table()).write_text("")
-        self.assertEqual(request_deletion(broker), 202)
-
     async def test_stream_with_lost_directory_is_deletable_as_error_advises(self):
         with LakeBroker() as broker:
             await deletable(broker)

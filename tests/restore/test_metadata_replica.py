@@ -243,7 +243,7 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
                 for kept in broker.root, self.copy():
                     shutil.rmtree(kept)
                     shutil.move(Path(scratch_dir, kept.name), kept)
-            self.assert_refused(broker, "revive", "t", reason="t-v2 has rows of a log that the stream does not list [next_log_table_exists]")
+            self.assert_refused(broker, "revive", "t", reason=STALE_ROOT_ERROR)
             restore = "restore", "t", "--revive", "--published", f"file://{self.tables}"
             self.assertIn("t-v2 has 1 row", command(broker, *restore, root=broker.home / "new").stdout)
 

@@ -230,7 +230,7 @@ class InterruptedIngestTests(AsyncCase):
             await broker.publish(0, 3)
             broker.stop()
             (broker.home / "rows.ndjson").write_text('{"id":3}\n')
-            env, broker.env = broker.env, broker.env | {"STREAMCAST_STEPS": "1"}
+            env, broker.env = broker.env, broker.env | {"STREAMCAST_STEPS": "2"}
             self.assertEqual(command(broker, "ingest", "t", broker.home / "rows.ndjson").returncode, -9)
             broker.env = env
             (left,) = Path(mount).glob("t/t/data/ingested/4-*.parquet")

@@ -56,7 +56,7 @@ pub(crate) struct StreamMaintenanceState {
     pub log_name: String,
     /// Fencing token under which this data root writes the stream.
     pub owner: Option<OwnerFencingToken>,
-    /// State of the ownership checks. `None` for a stream without metadata.
+    /// State of the ownership checks. `None` for a finished log, or a stream without metadata.
     pub ownership: Option<StreamOwnership>,
     pub layout: TableLayout,
     pub options: ParquetWriteOptions,
@@ -169,7 +169,8 @@ impl StreamMaintenanceState {
         // retired.
         let is_retired = metadata.as_ref().is_some_and(|current| current.metadata.retirement.is_some());
         let max_bytes = metadata.as_ref().and_then(|current| current.metadata.retention.max_bytes);
-        let ownership = metadata.as_ref().map(|it| StreamOwnership::new(context, record, &it.metadata)).transpose()?;
+        let live = metadata.as_ref().filter(|it| it.metadata.sealed_logs.iter().all(|log| log.name != *log_name));
+        let ownership = live.map(|it| StreamOwnership::new(context, record, &it.metadata)).transpose()?;
         let unverified_end = ownership.as_ref().map_or(record.end_offset, |ownership| ownership.claim.end);
         let layout = TableLayout::new(stream.schema)?;
         layout.sort_indices(&record.sort_by)?;

@@ -29,6 +29,7 @@ use crate::lifecycle::error::LifecycleError;
 use crate::lifecycle::finish_log;
 use crate::lifecycle::finish_log::{layout, table_spec};
 use crate::lifecycle::retirement::revived_metadata;
+use crate::maintenance::find_newer_file;
 use crate::metadata::{
     LiveLogMetadata, MetadataStore, MetadataVersion, PublisherFiles, StatisticsManifestUpdate, StreamMetadata,
     check_published_prefix, data_root_has_stream, file_uri_to_path, find_conflicting_file, is_inside, join_uri,
@@ -189,6 +190,13 @@ pub(crate) async fn restore_stream(
         older.push(location);
     }
     let (layout, begins_log) = (layout(stream, live)?, revives && finished.is_empty() && table.is_none());
+    // A sealed file beyond the table's end shows offsets that were assigned, whatever the owner's records say.
+    if let Some(data) = file_uri_to_path(&live.table()).map(|table| table.join("data"))
+        && let Ok(Some((_, last))) =
+            find_newer_file(context.storage.catalog, None, &data, &layout, issued.saturating_add(1))
+    {
+        issued = last;
+    }
     let known = (issued.saturating_add(1), table.as_ref().and_then(IcebergTable::owner));
     let ownership = take_epoch(context.storage, options, &source, known, begins_log).await?;
     let (next_offset, owner) = (ownership.issued_through + 1, Some(ownership.owner));

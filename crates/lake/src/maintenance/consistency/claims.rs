@@ -13,7 +13,7 @@ use streamcast_table::{CommitOptions, IcebergTable, TableError};
 
 use super::fencing::{RECORD_TIMEOUT, is_copy, local_claim};
 use super::startup_check::{check_catalog, verify_copy};
-use crate::catalog::ClaimNote;
+use crate::catalog::{ClaimNote, LogFileListView};
 use crate::maintenance::context::SharedMaintenanceResources;
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::stream_state::{StreamMaintenanceParams, StreamMaintenanceState};
@@ -273,9 +273,13 @@ fn prepare_release(
     context: &SharedMaintenanceResources,
     record: JournalStreamMetadata,
 ) -> Result<Option<RecordedStream>, MaintenanceError> {
-    let Ok(view) = context.catalog.find(&record.name, &record.log) else { return Ok(None) };
     let own_prefix = format!("file://{}/{}/", context.root.display(), record.name);
-    if view.location.starts_with(&own_prefix) || view.files.iter().any(|file| !file.published) {
+    // The catalog has no entry for a log that has not been registered since its migration.
+    let view = context.catalog.find(&record.name, &record.log).ok().filter(|view| view.belongs_to(&record.stream_id));
+    let is_held = |view: &Arc<LogFileListView>| {
+        view.location.starts_with(&own_prefix) || view.files.iter().any(|file| !file.published)
+    };
+    if view.as_ref().is_some_and(is_held) {
         return Ok(None);
     }
     let (id, end, note) = (record.id, record.end_offset, context.catalog.claim_note(&record.stream_id)?);
@@ -287,11 +291,12 @@ fn prepare_release(
     }
     let holes_end = registered.and_then(|stream| stream.holes_published.try_lock().ok().map(|end| *end));
     let is_published = context.read_journal(|reader| {
-        let from = view.sealed_end.min(end);
+        let from = view.map_or(record.floor.unwrap_or(record.first_offset), |view| view.sealed_end).min(end);
         let has_holes = reader.last_unpurged(id)?.is_none() || holes_end == reader.last_hole(id)?;
         Ok(has_holes && reader.skipped_between(id, from, end)? == end.abs_diff(from))
     })?;
     let current = if is_published { read_metadata(context, &record) } else { None };
+    let current = current.filter(|current| !current.metadata.live_log.table().starts_with(&own_prefix));
     Ok(current.map(|current| RecordedStream { record, metadata: current.metadata, note }))
 }
 

@@ -10,6 +10,7 @@ use streamcast_table::IcebergTable;
 use super::purging::list_table_data;
 use crate::catalog::{NewParquetFileEntry, ParquetFileOrigin};
 use crate::lifecycle::{self, LifecycleError};
+use crate::maintenance::consistency::fencing::confirm_ownership;
 use crate::maintenance::context::SharedMaintenanceResources;
 use crate::maintenance::error::MaintenanceError;
 use crate::maintenance::stream_state::{StreamMaintenanceParams, StreamMaintenanceState};
@@ -115,6 +116,7 @@ pub(crate) async fn open_finished_log(
     log: &FinishedLogMetadata,
 ) -> Result<Arc<StreamMaintenanceState>, MaintenanceError> {
     let published = log.published.as_deref().unwrap_or_default();
+    confirm_ownership(context, stream).await?;
     let table = IcebergTable::open_for_write(&context.store, &log.table(), stream.owner.as_ref()).await?;
     let files = match table {
         Some(mut table) => table.files().await?,
