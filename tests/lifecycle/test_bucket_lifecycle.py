@@ -208,7 +208,7 @@ async def catch_up_from_bucket(scratch):
 
 
 async def stale_backup(scratch):
-    """A backup of the data root can serve only while the bucket has no newer rows."""
+    """A backup of the data root is refused if the bucket has newer rows."""
     server, backup = serve(BROKER, scratch / "root", A), scratch / "backup"
     for number in (1, 2):
         await server.start()
@@ -217,8 +217,8 @@ async def stale_backup(scratch):
         call("flush", "r", "--root", server.root)
         if number == 1:
             shutil.copytree(server.root, backup)
-        shutil.rmtree(server.root)
-        shutil.copytree(backup, server.root)
+    shutil.rmtree(server.root)
+    shutil.copytree(backup, server.root)
     try:
         await server.start()
     except StartFailed as refused:

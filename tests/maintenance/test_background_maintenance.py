@@ -332,8 +332,8 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                 await asyncio.to_thread(broker.stop)
                 broker.env |= s3_env()
                 await asyncio.to_thread(broker.start)
-                published = "streamcast_stream_published_end_offset"
-                await asyncio.to_thread(until, lambda: broker.metrics()[published] == last + 1, "publishing did not catch up")
+                table = f"s3://tables/{self.bucket_prefix}/t/t"
+                await asyncio.to_thread(until, lambda: len(offsets_of(table, self.store.pyiceberg())) == last, "publishing did not catch up")
 
     def test_stalled_bucket_does_not_block_local_streams_or_responses(self):
         schema = '{"type":"object","properties":{"id":{"type":"integer"}},"required":["id"]}'

@@ -260,16 +260,16 @@ class MultiLogPurgeTests(unittest.TestCase):
         for path in in_the_way:
             path.touch(exist_ok=False)
         self.erase("first", 2)
-        holes = self.broker.root / "t/t.metadata/holes.json"
+        holes = next(self.tables.glob("t/.documents-*")) / "t.metadata/holes.json"
         until(lambda: holes.exists() and json.loads(holes.read_text())["erasures"], "the erasure was not published")
         self.broker.kill()
         self.api.close()
         for path in in_the_way:
             path.unlink()
         self.assertEqual(self.in_tables(), [[1, 2, 3, 4, 5], [6, 7, 8]])
-        lost, self.broker.root = self.broker.root, self.broker.home / "fresh"
+        self.broker.root = self.broker.home / "fresh"
         self.broker.config.write_text(self.broker.config.read_text().replace('root = "root"', 'root = "fresh"'))
-        offline(self.broker, "restore", "t", "--take-over", "--published", f"file://{lost}")
+        offline(self.broker, "restore", "t", "--take-over", "--published", f"file://{self.tables}")
         self.broker.start()
         until(self.purged, "the erasure was not purged")
         self.assertEqual(self.in_tables(), [[2, 3, 4, 5], [6, 7]])

@@ -193,7 +193,7 @@ class DeclaredStreams(CliTestCase):
             await self.control(broker, "create", "r", *whole)
             await broker.publish("r", row(0))
             stream_id = (await self.control(broker, "show", "r"))["stream_id"]
-            await broker.restart()
+            broker.tool("flush", "r")
             broker.kill()
             shutil.rmtree(broker.root)
             await self.offline(broker, "restore", "r", "--take-over", "--published", tables)
