@@ -19,7 +19,7 @@ from pathlib import Path
 
 from harness.lake import duck, metadata_file
 from harness.server import Adapter, Server
-from support.disks import roll_back
+from support.disks import copy_root, roll_back
 from support.settings import BINARY, BROKER_ADAPTER
 
 A = {"type": "object", "properties": {"id": {"type": "integer"}, "price": {"type": "number"}, "name": {"type": ["string", "null"]}}, "required": ["id", "price"]}
@@ -56,7 +56,7 @@ class Sandbox:
 
     def save(self):
         shutil.rmtree(self.saved, ignore_errors=True)
-        shutil.copytree(self.live, self.saved)
+        copy_root(self.live, self.saved)
 
     def restore(self):
         roll_back(self.saved, self.live)

@@ -14,6 +14,7 @@ import pytest
 
 from harness.server import Adapter, Server, StartFailed
 from support import s3
+from support.disks import copy_root
 from support.settings import BINARY, BROKER_ADAPTER, REFERENCE_ADAPTER
 
 BROKER = Adapter(BROKER_ADAPTER)
@@ -216,7 +217,7 @@ async def stale_backup(scratch):
         await server.stop()
         call("flush", "r", "--root", server.root)
         if number == 1:
-            shutil.copytree(server.root, backup)
+            copy_root(server.root, backup)
     shutil.rmtree(server.root)
     shutil.copytree(backup, server.root)
     try:

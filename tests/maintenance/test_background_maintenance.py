@@ -17,6 +17,7 @@ from pathlib import Path
 
 from support import lake_broker as served
 from support.broker import TIMEOUT_S
+from support.disks import copy_root
 from support.lake_broker import LakeBroker, offsets_of, received, until
 from support.lake_case import AsyncCase, SharedBucketMixin, s3_env, s3_head
 from support.settings import size
@@ -57,7 +58,7 @@ class OrphanSweepTests(AsyncCase):
                 await broker.wait_for_end_offset("published", row + 2)
             broker.stop()
             # Simulate a slow backup: metadata from before the compaction, data files from after its inputs were deleted.
-            copy = shutil.copytree(broker.root, broker.home / "copy", ignore=shutil.ignore_patterns("sealed"))
+            copy = copy_root(broker.root, broker.home / "copy", skip=("sealed",))
             subprocess.run([served.BINARY, "maintain", "--config", broker.config], check=True, capture_output=True)
             (merged,) = broker.table().glob("data/compacted/*.parquet")
             shutil.copytree(merged.parent, copy / merged.parent.relative_to(broker.root), dirs_exist_ok=True)
@@ -103,7 +104,7 @@ class StaleDataRootTests(AsyncCase):
                 await broker.publish(0, 300)
                 broker.stop()
                 backup = broker.home / "backup"
-                shutil.copytree(broker.root, backup)
+                copy_root(broker.root, backup)
                 broker.start()
                 await broker.publish(300, 300)
                 broker.stop()

@@ -6,6 +6,7 @@ import sqlite3
 
 from recovery.test_data_loss import flushed
 from support.broker import A, AsyncTestCase, Broker, http, rows, stream
+from support.disks import copy_root
 from support.table_fixtures import WIDER, expire_retention_grace, publishing, schema_file
 
 
@@ -84,7 +85,7 @@ class ClosedLogs(AsyncTestCase):
             broker.config["streams"] = []
             await broker.start()
             await in_files(broker, rows(6, 1))
-            shutil.copytree(broker.root, broker.home / "backup")
+            copy_root(broker.root, broker.home / "backup")
             await erase(2)
             old, broker.root = broker.root, broker.home / "new"
             shutil.rmtree(old / "r/r.metadata")

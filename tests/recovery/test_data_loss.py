@@ -14,6 +14,7 @@ from contextlib import closing, suppress
 from support.broker import ADAPTER, TIMEOUT_S, A, AsyncTestCase, Broker, Closed, StartFailed, eventually, http, row, rows, stream
 from support.cli_case import declare
 from support.control_api import control
+from support.disks import copy_root
 from support.table_fixtures import WIDER, schema_file
 
 FENCE = 1 << 40
@@ -146,7 +147,7 @@ class DataLoss(AsyncTestCase):
             self.assertEqual([log.name for log in broker.root.glob("*-wal") if log.stat().st_size], [])
 
             # Restoring the backup over a crashed data root also overwrites the stale WALs.
-            backup = shutil.copytree(broker.root, broker.home / "backup")
+            backup = copy_root(broker.root, broker.home / "backup")
             await broker.start()
             await broker.publish("r", rows(4, 3))
             control(broker.port, "create", "n", "--schema", schema_file(broker, A))

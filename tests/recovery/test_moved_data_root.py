@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 
 from support.broker import A, AsyncTestCase, Broker, eventually, http, row, rows, stream
+from support.disks import copy_root
 from support.stored import execute
 from support.table_fixtures import WIDER, edit_stream_metadata, expire_retention_grace, has_any, schema_file
 
@@ -233,7 +234,7 @@ class MovedDataRoot(AsyncTestCase):
 
     async def test_copied_data_root_with_tables_needs_a_symlink_at_the_original_path(self):
         broker = await self.with_rows()
-        original, broker.root = broker.root, shutil.copytree(broker.root, broker.home / "copy")
+        original, broker.root = broker.root, copy_root(broker.root, broker.home / "copy")
         (original / "journal.db").unlink()
         with self.assertRaisesRegex(AssertionError, r"\[data_root_moved\]"):
             broker.tool("flush", "r")

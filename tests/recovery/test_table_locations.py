@@ -10,7 +10,7 @@ from pathlib import Path
 
 from support.broker import ADAPTER, A, AsyncTestCase, Broker, StartFailed, eventually, http, row, rows, stream, wait_for_metric
 from support.control_api import control
-from support.disks import unmounted
+from support.disks import copy_root, unmounted
 from support.table_fixtures import (
     FAST_MAINTENANCE,
     WIDER,
@@ -79,7 +79,7 @@ class UnmountedTableDirectory(AsyncTestCase):
         async with publishing() as broker:
             await broker.publish("r", rows(1, 3))
             await broker.stop()
-            shutil.copytree(broker.root, broker.home / "copy")
+            copy_root(broker.root, broker.home / "copy")
             shutil.rmtree(broker.root)
             (broker.home / "copy").rename(broker.root)
             with unmounted(broker), self.assertRaisesRegex(StartFailed, r"\[table_directory_missing\]"):
@@ -434,7 +434,7 @@ class IgnoredRegistry(AsyncTestCase):
 async def stale_backup(broker):
     """Returns a copy of the data root that lacks a row present in the table of `r`. Leaves the broker stopped."""
     await broker.stop()
-    backup = shutil.copytree(broker.root, broker.home / "backup")
+    backup = copy_root(broker.root, broker.home / "backup")
     await broker.start()
     await broker.publish("r", row(1))
     await broker.stop()

@@ -7,7 +7,7 @@ import shutil
 
 from support.broker import TIMEOUT_S, A, Broker, StartFailed, eventually, http, row, stream
 from support.cli_case import CliTestCase, declare, lines, wait_for_operations
-from support.disks import unmounted
+from support.disks import copy_root, unmounted
 from support.stored import execute
 from support.table_fixtures import WIDER, ids, publishing, schema_file
 
@@ -346,7 +346,7 @@ class DeclaredStreams(CliTestCase):
             await broker.publish("r", row(0))
             await broker.stop()
             await self.offline(broker, "flush", "r")
-            shutil.copytree(broker.root, broker.home / "backup")
+            copy_root(broker.root, broker.home / "backup")
             await broker.start()
             await http(broker.port, "DELETE", by_id)
             async with asyncio.timeout(TIMEOUT_S):

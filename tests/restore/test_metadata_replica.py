@@ -11,6 +11,7 @@ from pathlib import Path
 import streamcast
 
 from support.batch_api_client import Api
+from support.disks import copy_root
 from support.lake_broker import LakeBroker, offsets_of, until
 from support.lake_case import SharedBucketMixin, s3_env, s3_head
 from support.lake_commands import STALE_ROOT_ERROR, CommandCase, call, command, log_ending_commands, publish_and_back_up, restore_backup, wait_until_fenced
@@ -68,7 +69,7 @@ class MetadataReplicaMixin:
             broker.stop()
             self.assert_succeeds(broker, "retain", "t", "--max-age", "1h")
             self.assert_succeeds(broker, "retire", "t")
-            shutil.copytree(broker.root, broker.home / "backup")
+            copy_root(broker.root, broker.home / "backup")
             self.assert_succeeds(broker, "retain", "t", "--max-age", "none")
             restore_backup(broker)
             self.assert_succeeds(broker, "revive", "t")
@@ -286,7 +287,7 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
             copy = self.copy()
             shutil.copytree(copy, broker.home / "older")
             self.assert_succeeds(broker, "retain", "t", "--max-age", "none")
-            shutil.copytree(broker.root, broker.home / "backup")
+            copy_root(broker.root, broker.home / "backup")
             shutil.rmtree(copy)
             shutil.copytree(broker.home / "older", copy)
             restore_backup(broker)

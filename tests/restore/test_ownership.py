@@ -10,6 +10,7 @@ import websockets
 
 from support import s3
 from support.batch_api_client import Api
+from support.disks import copy_root
 from support.lake_broker import LakeBroker, offsets_of, received, until
 from support.lake_case import SharedBucketMixin, s3_env, s3_head
 from support.lake_commands import CommandCase, call, command, publish_and_back_up, restore_backup, wait_until_fenced
@@ -105,7 +106,7 @@ class ExternalRecordMixin:
         with self.served(lake="flush_every_s = 3600") as broker:
             await broker.publish(0, 3)
             broker.kill()
-            shutil.copytree(broker.root, broker.home / "backup", ignore=shutil.ignore_patterns("*.sock"))
+            copy_root(broker.root, broker.home / "backup")
             broker.start()
             self.assertEqual(insert(broker), [4])
             broker.kill()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from support import s3
 from support.broker import TIMEOUT_S
-from support.disks import roll_back
+from support.disks import copy_root, roll_back
 from support.lake_broker import LakeBroker, offsets_of, until
 from support.lake_case import AsyncCase, SharedBucketMixin, s3_env, s3_head
 from support.lake_commands import (
@@ -167,7 +167,7 @@ class DiskBackupTests(CommandCase):
         with tempfile.TemporaryDirectory() as tables, LakeBroker(lake, stream=f'published = "file://{tables}"') as broker:
             await broker.publish(0, 3)
             broker.kill()
-            shutil.copytree(broker.root, broker.home / "backup")
+            copy_root(broker.root, broker.home / "backup")
             self.assert_succeeds(broker, "flush", "t")
             restore_backup(broker)
             broker.start()

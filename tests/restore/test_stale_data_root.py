@@ -11,7 +11,7 @@ from pathlib import Path
 from restore.test_metadata_replica import document
 from support import s3
 from support.broker import TIMEOUT_S
-from support.disks import roll_back, unmounted
+from support.disks import copy_root, roll_back, unmounted
 from support.lake_broker import EAGER, LakeBroker, failing, offsets_of, received, until
 from support.lake_case import AsyncCase, SharedBucketMixin, s3_env, s3_head
 from support.lake_commands import (
@@ -93,7 +93,7 @@ class StaleRootBucketTests(SharedBucketMixin, AsyncCase):
                 broker.start()
                 await broker.publish(3, 2)
                 broker.stop()
-                shutil.copytree(broker.root, broker.home / "later")
+                copy_root(broker.root, broker.home / "later")
                 restore_backup(broker)
                 with self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR):
                     broker.start()
@@ -144,7 +144,7 @@ class StaleRootBucketTests(SharedBucketMixin, AsyncCase):
     async def test_restore_in_place_replaces_an_empty_stale_stream(self):
         with LakeBroker(head=s3_head(self.store.endpoint), stream='published = "s3://tables/empty"', env=s3_env()) as broker:
             broker.stop()
-            shutil.copytree(broker.root, broker.home / "backup")
+            copy_root(broker.root, broker.home / "backup")
             broker.start()
             await broker.publish(0, 3)
             broker.stop()

@@ -103,6 +103,11 @@ def unmounted(broker, mount: Path | None = None, *idle: Path):
     disk.rename(mount)
 
 
+def copy_root(source: Path, target: Path, skip: tuple[str, ...] = (), **options) -> Path:
+    """Copies a data root without the names in `skip` and without the admin socket, which `shutil.copytree` cannot copy."""
+    return shutil.copytree(source, target, ignore=shutil.ignore_patterns(".admin.sock", *skip), **options)
+
+
 def roll_back(saved: Path, live: Path) -> None:
     """Replaces the directory `live` with a copy of `saved`, as a file system snapshot would: each journal keeps its inode, so its
     data root does not count as a copy.

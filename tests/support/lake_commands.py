@@ -11,7 +11,7 @@ from pathlib import Path
 
 from support.batch_api_client import Api
 from support.broker import TIMEOUT_S
-from support.disks import roll_back
+from support.disks import copy_root, roll_back
 from support.lake_broker import LakeBroker, until
 from support.lake_case import AsyncCase
 from support.settings import BINARY
@@ -28,7 +28,7 @@ def killed_at(broker: LakeBroker, step: str, *args, root=None) -> None:
     """Runs a command and kills it at the failpoint `step`. A trial run, which is rolled back, finds the failpoint's number."""
     env = broker.env
     with tempfile.TemporaryDirectory() as before:
-        shutil.copytree(broker.home, before, dirs_exist_ok=True)
+        copy_root(broker.home, before, dirs_exist_ok=True)
         broker.env = env | {"STREAMCAST_STEPS": "print"}
         number = re.search(rf"step (\d+): {step}", command(broker, *args, root=root).stderr)[1]
         roll_back(Path(before), broker.home)
@@ -47,7 +47,7 @@ def log_ending_commands(broker: LakeBroker) -> dict[str, tuple]:
 async def publish_and_back_up(broker: LakeBroker) -> None:
     await broker.publish(0, 3)
     broker.stop()
-    shutil.copytree(broker.root, broker.home / "backup")
+    copy_root(broker.root, broker.home / "backup")
 
 
 def restore_backup(broker: LakeBroker) -> None:
