@@ -1,4 +1,4 @@
-//! Tests of `publish`, `subscribe`, `remote` and `serve`. Each test starts its own broker.
+//! Tests of `publish`, `subscribe`, the stream commands and `serve`. Each test starts its own broker.
 
 #![expect(clippy::disallowed_methods, reason = "the tests parse trusted JSON")]
 

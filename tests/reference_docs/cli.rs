@@ -8,8 +8,9 @@ use crate::{check_page, markdown_table};
 /// An option that at least this many commands define identically is described once, under "Shared options".
 const MIN_SHARING_COMMANDS: usize = 4;
 
-const ENVIRONMENT: [[&str; 2]; 3] = [
-    ["`STREAMCAST_TOKEN`", "Bearer token that `publish`, `subscribe` and `remote` send"],
+const ENVIRONMENT: [[&str; 2]; 4] = [
+    ["`STREAMCAST_URL`", "Address of the broker; the default of `--url`"],
+    ["`STREAMCAST_TOKEN`", "Bearer token for that broker"],
     ["`STREAMCAST_LOG`", "Log filter directives that add to `--log`, such as `streamcast_lake=debug`"],
     ["`AWS_*`", "S3 credentials, region and endpoint; see the [S3 guide](../guides/s3.md)"],
 ];
