@@ -44,7 +44,7 @@ class Actions(Page):
             page.locator("#column-button").click()
             page.locator("#migrate-sort").fill("id")
             page.locator("#migrate-button").click()
-            expect(page.locator("#confirm-text")).to_contain_text("Adds 7 (double?). Sorts by id.")
+            expect(page.locator("#confirm-text")).to_contain_text("Adds column 7 (nullable double). Sorts by id.")
             self.screenshot(page, "migrate")
             self.confirm(page)
             old, new = self.broker.admin("show", stream="wider")["logs"]
@@ -119,6 +119,36 @@ class Actions(Page):
             self.assertNotIn("doomed", self.names())
             expect(page.locator("#streams-table")).to_contain_text("fixed")
             expect(page.locator("#streams-table")).not_to_contain_text("doomed")
+
+    def test_deletion_removes_a_declaration(self):
+        headers = {"If-None-Match": "*", "Idempotency-Key": "first", "Content-Type": "application/json"}
+        self.broker.call("PUT", "/control/v1/streams/declared", {"schema": SCHEMA, "storage_profile": "local"}, headers)
+        with self.page("/streams/declared/settings", allowed=[404]) as page:
+            expect(self.detail(page, "State")).to_have_text("stopped")
+            page.locator("#delete-button").click()
+            page.locator("#confirm-input").fill("declared")
+            self.confirm(page)
+            self.assertEqual(self.broker.call("GET", "/control/v1/streams")["streams"], [])
+
+    def test_failed_stream_is_reported_and_can_be_deleted(self):
+        broker = self.start_broker(CONFIG)
+        broker.admin("create", stream="broken", schema=SCHEMA)
+        broker.stop()
+        for path in broker.path("root/broken").glob("broken.metadata*/**/*.json"):
+            path.write_text("{")
+        broker.path("root/broken/broken.metadata.json").write_text("{")
+        broker.start()
+        with self.page(allowed=[404]) as page:
+            expect(page.locator("#problems")).to_contain_text("broken is out of service")
+            self.screenshot(page, "failed")
+            page.locator("#problems a").click()
+            expect(page.locator("#stream-notice")).to_contain_text(broker.admin("show", stream="broken")["error"])
+            self.open_tab(page, "Settings")
+            expect(page.locator("#migrate-status")).to_have_text("Migrating requires a stream that is in service.")
+            page.locator("#delete-button").click()
+            page.locator("#confirm-input").fill("broken")
+            self.confirm(page)
+            expect(page.locator("#streams-table a")).to_have_text(["fixed"])
 
     def test_back_button_cancels_a_confirmation(self):
         with self.settings("spared") as page:

@@ -314,11 +314,13 @@ class History(Page):
         source.start()
         source.call("POST", "/v1/streams", {"name": "back", "schema": COLUMNS})
         source.insert("back", [{"id": number, "kind": "old"} for number in range(1, 151)])
-        source.stop()
-        source.command("flush", "back", "--root", str(source.path("root")))
-        restored.command("restore", "back", "--published", f"file://{source.path('root')}", "--root", str(restored.path("root")))
+        source.admin("flush", stream="back")
+        # Only a takeover from a broker that has not released the stream skips offsets.
+        source.kill()
+        restored.command("restore", "back", "--take-over", "--published", f"file://{source.path('root')}", "--root", str(restored.path("root")))
         restored.start()
-        restored.insert("back", [{"id": number, "kind": "new"} for number in range(151, 154)])
+        inserted = restored.insert("back", [{"id": number, "kind": "new"} for number in range(151, 154)])
+        self.assertGreater(inserted["offset"], 1 << 32)
         self.address = restored.address
         with self.page("/streams/back/tail") as page:
             expect(page.locator("#tail-table tbody tr td:nth-child(3)")).to_have_text([str(number) for number in range(153, 53, -1)])

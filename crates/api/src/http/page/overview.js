@@ -136,7 +136,7 @@ class OverviewPage {
     const subscribers = sumOverStreams(sample, "subscribers"), publishers = sumOverStreams(sample, "publishers");
     const perSecond = (value, units) => { const [number, unit] = scaleToUnit(value, units); return [number, `${unit}/s`]; };
     tiles.set("rows", perSecond(rows, ["", "k", "M", "G"]), `${formatCompact(writer.commits_per_s)} commits/s`);
-    tiles.set("deliveries", perSecond(deliveries, ["", "k", "M", "G"]), rows > 0 ? `${formatCompact(deliveries / rows)} per row` : "row frames to subscribers");
+    tiles.set("deliveries", perSecond(deliveries, ["", "k", "M", "G"]), rows > 0 ? `${formatCompact(deliveries / rows)} per row` : "to subscribers");
     tiles.set("out", perSecond(total(sample.shards, "sent_bytes_per_s"), BYTE_UNITS), `${formatBytes(total(sample.shards, "received_bytes_per_s"))}/s received`);
     tiles.set("connections", [formatCount(total(sample.shards, "connections")), ""], `${pluralize(subscribers, "subscriber")}, ${pluralize(publishers, "publisher")}`);
     tiles.set("commit", writer.commit_p99_us === null ? ["–", ""] : scaleToUnit(writer.commit_p99_us, ["µs", "ms", "s"]),

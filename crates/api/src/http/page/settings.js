@@ -222,10 +222,12 @@ class MigrationForm {
 
   changes(columns) {
     const before = new Map(describeColumns(this.info.orderedSchema)), after = new Map(columns);
+    const inWords = (type) => type.replace(/^(.*)\?$/, "nullable $1");
     const changes = [
-      ...columns.filter(([name]) => !before.has(name)).map(([name, type]) => `Adds ${name} (${type}).`),
-      ...columns.filter(([name, type]) => before.has(name) && before.get(name) !== type).map(([name, type]) => `Changes ${name} from ${before.get(name)} to ${type}.`),
-      ...[...before.keys()].filter((name) => !after.has(name)).map((name) => `Drops ${name}.`),
+      ...columns.filter(([name]) => !before.has(name)).map(([name, type]) => `Adds column ${name} (${inWords(type)}).`),
+      ...columns.filter(([name, type]) => before.has(name) && before.get(name) !== type)
+        .map(([name, type]) => `Changes column ${name} from ${inWords(before.get(name))} to ${inWords(type)}.`),
+      ...[...before.keys()].filter((name) => !after.has(name)).map((name) => `Drops column ${name}.`),
     ];
     if (!changes.length && formatSchema(parseOrdered(this.editor.value)) !== formatSchema(this.info.orderedSchema)) changes.push("Changes the order or the keywords of the columns.");
     const sortBy = this.changedSortBy();
