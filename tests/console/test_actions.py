@@ -150,6 +150,19 @@ class Actions(Page):
             self.confirm(page)
             expect(page.locator("#streams-table a")).to_have_text(["fixed"])
 
+    def test_stream_that_was_taken_over_is_reported_as_fenced(self):
+        broker, successor = self.start_broker(CONFIG), Broker(BINARY)
+        self.addCleanup(successor.folder.cleanup)
+        broker.insert("fixed", [{"id": 1}])
+        broker.stop()
+        successor.command("restore", "fixed", "--published", f"file://{broker.path('root')}", "--root", str(successor.path("root")))
+        broker.start()
+        with self.page("/streams/fixed/tail") as page:
+            expect(page.locator("#stream-tags")).to_contain_text("fenced")
+            expect(page.locator("#stream-notice")).to_contain_text("refuses publishers")
+            self.go(page, "/")
+            expect(page.locator("#problems")).to_contain_text("fixed refuses publishers")
+
     def test_back_button_cancels_a_confirmation(self):
         with self.settings("spared") as page:
             self.go(page, "/streams/fixed/settings")

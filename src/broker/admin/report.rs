@@ -29,6 +29,8 @@ pub(crate) enum StreamState {
     Active,
     /// Accepts only subscribers.
     Retired,
+    /// Refuses publishers, because this data root does not own the stream or cannot confirm that it does.
+    Fenced,
     /// Stopped through the control API, or for the duration of an admin operation.
     Stopped,
     /// Out of service because of an error.
@@ -42,6 +44,7 @@ impl fmt::Display for StreamState {
         f.write_str(match self {
             Self::Active => "writable",
             Self::Retired => "retired",
+            Self::Fenced => "fenced",
             Self::Stopped => "stopped",
             Self::Failed => "failed",
             Self::LiveOnly => "live-only",

@@ -121,9 +121,9 @@ class OverviewPage {
   }
 
   showProblems() {
-    const problems = this.directory.streams().filter((stream) => stream.state === "failed" || stream.table_error);
-    const items = problems.slice(0, MAX_PROBLEMS).map(({ name, state, error, table_error }) =>
-      el("li", {}, streamLink(name), state === "failed" ? ` is out of service: ${error ?? "see the broker's log output"}` : ` has a maintenance error: ${table_error}`));
+    const problems = this.directory.streams().filter((stream) => describeProblem(stream) || stream.table_error);
+    const items = problems.slice(0, MAX_PROBLEMS).map((stream) =>
+      el("li", {}, streamLink(stream.name), ` ${describeProblem(stream) || `has a maintenance error: ${stream.table_error}`}`));
     if (problems.length > items.length) items.push(el("li", { text: `and ${formatCount(problems.length - items.length)} more` }));
     if (byId("problems").textContent !== items.map((item) => item.textContent).join("")) byId("problems").replaceChildren(...items);
     byId("problems").hidden = items.length === 0;

@@ -170,7 +170,7 @@ class StreamPage {
     if (missing) {
       this.closePanels();
       setNotice(notice, `There is no stream named ${displayName(name)}.`);
-    } else if (info.state === "failed") setNotice(notice, `This stream is out of service: ${info.error ?? "see the broker's log output"}`, "bad");
+    } else if (describeProblem(info)) setNotice(notice, `This stream ${describeProblem(info)}`, "bad");
     else setNotice(notice, info.state === "stopped" ? "This stream is stopped and accepts no clients." : "");
     this.render();
     if (tab === "settings" && !missing) await Promise.all(this.settings.map((form) => form.show(info, isCurrent)));

@@ -1,11 +1,17 @@
 // The list of all streams, and its page.
 
 const LIST_POLL_MS = 10000, STREAMS_PER_PAGE = 50;
-const STATE_TONES = { active: "good", stopped: "warn", failed: "bad" };
+const STATE_TONES = { active: "good", stopped: "warn", fenced: "bad", failed: "bad" };
 
 const nameOrder = new Intl.Collator("en-US", { numeric: true });
 const stateText = (state) => state.replaceAll("_", " ");
 const sampledState = (stream) => (stream.durable ? "active" : "live_only");
+
+/** Completes the sentence "The stream …" for a stream in a state that needs attention. Returns "" for the others. */
+function describeProblem({ state, error }) {
+  if (state === "fenced") return "refuses publishers, because this broker does not own it or cannot confirm that it does";
+  return state === "failed" ? `is out of service: ${error ?? "see the broker's log output"}` : "";
+}
 
 /** Polls the list of streams, because a metric sample holds only the busiest of those that are being served. */
 class StreamDirectory {
