@@ -23,6 +23,12 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         if let Some(unknown) = streams.iter().find(|name| matches!(self.record(name), Ok(None))) {
             return Err(not_found(unknown));
         }
+        if let Some(manager) = self.manager() {
+            // Reading an unresponsive directory would block the backup indefinitely.
+            for failed in manager.failed_streams().iter().filter(|it| streams.is_empty() || streams.contains(it)) {
+                manager.check_responsive(failed, None)?;
+            }
+        }
         let mut report = |progress: &BackupProgress| {
             (self.call.progress)(json!(progress));
             let is_stopping = self.manager().is_some_and(|manager| manager.begin_operation().is_none());

@@ -40,9 +40,14 @@ pub(crate) struct BackupCommandArgs {
 /// Runs `backup` and prints what the backup holds.
 pub(crate) fn run(BackupCommandArgs { directory, streams, verify, admin }: BackupCommandArgs) -> CliResult {
     if !verify {
-        let written = call(&admin, AdminRequest::Backup { directory: broker_path(&admin, directory), streams })?;
-        return admin
-            .print(&written, |it: &BackupSummary| format!("backed up {} to {}", contents(it), it.directory.display()));
+        let written: BackupSummary =
+            call(&admin, AdminRequest::Backup { directory: broker_path(&admin, directory), streams })?;
+        if !admin.is_remote() && !written.directory.exists() {
+            print_warnings(&[
+                "the backup is in a directory that only the broker sees, such as a private /tmp".to_owned()
+            ]);
+        }
+        return admin.print(&written, |it| format!("backed up {} to {}", contents(it), it.directory.display()));
     }
     let bar = progress_bar(PROGRESS_TEMPLATE, false);
     let verified = verify_backup(&absolute(&directory), &mut |progress| show_progress(&bar, progress));

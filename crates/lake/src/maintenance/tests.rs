@@ -24,6 +24,7 @@ use crate::maintenance::gc::cleanup;
 use crate::maintenance::pipeline::{publishing, sealing};
 use crate::metadata;
 
+mod backups;
 mod disk_pressure;
 mod expiry;
 mod faults;
