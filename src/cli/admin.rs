@@ -70,7 +70,7 @@ pub(crate) struct AdminArgs {
 /// Where a stream command runs.
 pub(crate) enum AdminTarget {
     /// On a running broker.
-    Broker(BrokerConnection),
+    Broker(Box<BrokerConnection>),
     /// In this process, on the data root of this configuration.
     Offline(Box<BrokerConfig>),
 }
@@ -90,7 +90,8 @@ impl AdminArgs {
         if let Some(url) = self.location.url() {
             let trust = self.location.tls.trust(url.starts_with("https://"))?;
             let client = ControlApiClient::new(&url, ClientTlsArgs::token()?, trust).map_err(CliExitCode::client)?;
-            return BrokerConnection::new(client, None).map(AdminTarget::Broker).or_exit(CliExitCode::Failed);
+            let broker = BrokerConnection::new(client, None).or_exit(CliExitCode::Failed)?;
+            return Ok(AdminTarget::Broker(Box::new(broker)));
         }
         // Read the configuration at most once, because it may be a pipe. With `--root`, a running broker is found
         // even if the file is invalid.
@@ -100,7 +101,7 @@ impl AdminArgs {
         let deadline = Instant::now() + LOCKED_ROOT_TIMEOUT;
         while let Some(root) = root {
             if let Some(broker) = BrokerConnection::to_data_root(root).or_exit(CliExitCode::File)? {
-                return Ok(AdminTarget::Broker(broker));
+                return Ok(AdminTarget::Broker(Box::new(broker)));
             }
             if !DataRootLock::is_held(root) || Instant::now() >= deadline {
                 break;

@@ -227,7 +227,7 @@ class DeclaredStreams(CliTestCase):
             await broker.stop()
             config = broker.home / "streamcast.toml"
             before = config.read_text()
-            migrate = "migrate", "r", "--schema", schema_file(broker, WIDER)
+            migrate = "migrate", "r", "--schema", schema_file(broker, WIDER), "--json"
             self.assertRegex(await self.offline(broker, *migrate), "still declares .* with other columns; update it or remove")
             config.write_text(re.sub("(?m)^schema(_file)? = .*$", r"\g<0>\nmigrate = true", before))
             self.assertIn("the next start migrates the stream back", await self.offline(broker, *migrate))

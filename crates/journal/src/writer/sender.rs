@@ -36,6 +36,7 @@ impl JobSender {
     ///
     /// # Errors
     /// Returns the job if the writer has stopped.
+    #[expect(clippy::result_large_err, reason = "the error returns the argument, which is passed by value anyway")]
     pub fn send(&self, job: WriterJob) -> Result<(), WriterJob> {
         self.core.set_writer_busy();
         self.queue.send(WriterMessage::Job(job)).map_err(|rejected| match rejected.0 {
