@@ -168,7 +168,7 @@ class FailedFsyncTests(SyncTraceCase):
 
     def test_retain_reports_change_in_force_despite_failed_fsync(self):
         self.loaded()
-        self.assertIn("already in effect", self.stderr_of(*self.failing(self.root / "r"), *self.on_stream("retain", "--max-age", "1s")))
+        self.assertIn("[change_partially_applied]", self.stderr_of(*self.failing(self.root / "r"), *self.on_stream("retain", "--max-age", "1s")))
 
     def test_retried_retain_syncs_stream_metadata_again(self):
         self.loaded()

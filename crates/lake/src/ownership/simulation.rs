@@ -179,6 +179,7 @@ impl Process<'_> {
     }
 
     fn disk<T>(&self, work: impl FnOnce(&mut Disk) -> T) -> T {
+        // panics: never, only `restore` runs on a machine without the stream
         self.machine(|machine| work(machine.disk.as_mut().expect("the machine has the stream")))
     }
 
