@@ -78,7 +78,8 @@ class PowerLossMixin(PowerLossFixture):
     def test_broker_recovers_from_power_loss_at_each_failpoint(self):
         for step in itertools.count(1):
             self.root, stored, status = self.disk.path / f"root-{step}", 0, None
-            broker = self.served(EAGER, env={"STREAMCAST_STEPS": str(step)})
+            # On this small disk, the default free-space threshold would suspend compaction.
+            broker = self.served(EAGER, head="disk_low_bytes = 0\ndisk_reserve_bytes = 0", env={"STREAMCAST_STEPS": str(step)})
             with self.subTest(step=step), contextlib.ExitStack() as end:
                 end.push(broker)
                 with contextlib.suppress(AssertionError, OSError, websockets.WebSocketException):
