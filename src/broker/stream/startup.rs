@@ -15,8 +15,9 @@ use super::probe::{OPEN_PROBE_TIMEOUT, check_responsive};
 use crate::broker::error::BrokerError;
 use crate::config::BrokerConfig;
 
-/// Maximum number of threads that open streams. They mostly wait for small reads.
-const MAX_THREADS: usize = 8;
+/// Maximum number of threads that open streams. It equals the size of maintenance's pool of journal
+/// connections, because each further connection would parse the schema of every stream's table again.
+const MAX_THREADS: usize = 4;
 
 /// Number of streams for which one more thread is spawned.
 const STREAMS_PER_THREAD: usize = 16;
