@@ -58,7 +58,8 @@ class FailedStreamCase(AsyncTestCase):
         await wait_for_metric(broker, f'published_end_offset{{stream="{name}"}}', lambda end: end == earlier_rows + 2)
         self.assertEqual([row["id"] for _, _, row in await broker.log_of(name)], list(range(earlier_rows + 1)))
 
-    async def recovered(self, broker: Broker) -> None:
+    async def recovered(self, broker: Broker, name: str) -> None:
+        await wait_for_metric(broker, f'streamcast_stream_end_offset{{stream="{name}"}}', lambda end: end > 0)
         await wait_for_metric(broker, "streamcast_failed_streams", lambda count: count == 0)
 
 
@@ -82,7 +83,7 @@ class CorruptMetadata(FailedStreamCase):
             await self.assert_failed(broker, "metadata_corrupt", "bad")
             await self.assert_works(broker, "good", 1)
             repair()
-            await self.recovered(broker)
+            await self.recovered(broker, "bad")
             await self.assert_works(broker, "bad", 1)
 
     async def test_stream_of_the_control_api_returns_too(self):
@@ -96,7 +97,7 @@ class CorruptMetadata(FailedStreamCase):
             await broker.start()
             await self.assert_failed(broker, "metadata_corrupt", "bad")
             repair()
-            await self.recovered(broker)
+            await self.recovered(broker, "bad")
             await self.assert_works(broker, "bad", 1)
 
     async def test_failed_stream_can_be_deleted_and_created_again(self):
@@ -148,7 +149,7 @@ class HungDirectory(FailedStreamCase):
                 await broker.start()
                 await self.assert_failed(broker, "directory_unresponsive", *lost)
                 await self.assert_works(broker, "near", 2)
-            await self.recovered(broker)
+            await self.recovered(broker, "far7")
             await self.assert_works(broker, "far7", 2)
 
     async def test_hung_directory_in_the_data_root_affects_only_its_stream(self):
@@ -158,7 +159,7 @@ class HungDirectory(FailedStreamCase):
                 await broker.publish("bad", rows(1, 1))
                 await self.assert_failed(broker, "directory_unresponsive", "bad")
                 await self.assert_works(broker, "good", 0)
-            await self.recovered(broker)
+            await self.recovered(broker, "bad")
             await self.assert_works(broker, "bad", 2)
             broker.kill()
             with self.hanging(broker.root / "bad"):
