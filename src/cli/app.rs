@@ -48,7 +48,6 @@ enum CliCommand {
     Migrate(migrate::MigrateSchemaCommandArgs),
     Retain(retain::RetentionCommandArgs),
     Flush(flush::FlushCommandArgs),
-    Maintain(maintain::MaintainCommandArgs),
     Retire(retire::RetireStreamCommandArgs),
     Revive(retire::ReviveStreamCommandArgs),
     Delete(delete::DeleteStreamCommandArgs),
@@ -58,6 +57,7 @@ enum CliCommand {
     Doctor(doctor::DoctorCommandArgs),
     Schema(schema::SchemaCommandArgs),
     Restore(restore::RestoreCommandArgs),
+    Maintain(maintain::MaintainCommandArgs),
     AcceptLoss(accept_loss::AcceptDataLossCommandArgs),
 }
 

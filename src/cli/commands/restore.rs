@@ -25,7 +25,7 @@ pub(crate) struct RestoreCommandArgs {
     /// Stream name; with --backup, any number of them [default: all in the backup]
     #[arg(value_name = "STREAM", required_unless_present = "backup")]
     streams: Vec<String>,
-    /// Directory that `backup` wrote; with --url, a path on the broker's host
+    /// Directory that `backup` wrote; with --url, a path on the broker's host [default: restore from the table]
     #[arg(long, value_name = "DIR", conflicts_with_all = ["published", "revive", "take_over", "exactly_once", "ignore_replica", "table_only"])]
     backup: Option<PathBuf>,
     /// With --backup, an unused s3:// or file:// prefix for the new tables [default: inside the data root]
