@@ -67,7 +67,7 @@ pub(crate) struct AdminArgs {
     log: LoggingArgs,
 }
 
-/// Where a stream command runs.
+/// The broker or data root that a stream command runs on.
 pub(crate) enum AdminTarget {
     /// On a running broker.
     Broker(Box<BrokerConnection>),

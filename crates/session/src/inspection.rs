@@ -44,7 +44,7 @@ pub enum ConnectionQuery {
     },
 }
 
-/// What a connection does with its stream.
+/// The role of a connection on its stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConnectionRole {
     /// Receives rows over a WebSocket.

@@ -154,7 +154,7 @@ enum DeclaredStreamError {
     #[diagnostic(
         code(history_guard_unverifiable),
         help(
-            "Make the stream's table reachable, or put back its damaged or missing files. Then serve the stream again."
+            "Make the stream's table reachable, or restore its corrupt or missing files. Then serve the stream again."
         )
     )]
     GuardUnverifiable { name: String, detail: String },

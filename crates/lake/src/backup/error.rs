@@ -35,7 +35,7 @@ pub enum BackupError {
     DirectoryUnusable {
         /// The requested directory.
         path: PathBuf,
-        /// Why it was rejected.
+        /// The reason for the rejection.
         reason: &'static str,
     },
     /// The directory has no manifest.
@@ -51,7 +51,7 @@ pub enum BackupError {
     Corrupt {
         /// The file.
         path: PathBuf,
-        /// How it differs.
+        /// A description of the difference.
         reason: String,
     },
     /// The backup was written by a newer version.
@@ -79,7 +79,7 @@ pub enum BackupError {
     StreamInconsistent {
         /// Name of the stream.
         stream: String,
-        /// Why the last attempt was discarded.
+        /// The reason that the last attempt was discarded.
         reason: String,
     },
     /// The caller stopped the backup.

@@ -43,7 +43,7 @@ const JOURNAL_FILE_BYTES: u64 = 256 << 20;
 /// Maximum number of receipts per file.
 const RECEIPTS_PER_FILE: usize = 16 << 10;
 
-/// Why an attempt produced no copy.
+/// The reason that an attempt produced no copy.
 enum AttemptFailure {
     /// The stream changed during the attempt, or is damaged.
     Inconsistent(String),

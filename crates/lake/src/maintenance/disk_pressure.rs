@@ -1,4 +1,4 @@
-//! How maintenance adapts while the data root's disk is low on space. Offline commands do not adapt.
+//! Maintenance rules for a data root whose disk is low on space. Offline commands ignore them.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;

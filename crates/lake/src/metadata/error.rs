@@ -267,7 +267,7 @@ pub enum MetadataError {
     #[diagnostic(
         code(stale_data_root),
         help(
-            "This data root was put back from an outdated backup. Stop the broker, keep the data root and any \
+            "This data root was restored from an outdated backup. Stop the broker, keep the data root and any \
               file named above, `restore` each of its streams into a new data root, and publish the missing rows \
               again."
         )

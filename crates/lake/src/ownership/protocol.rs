@@ -17,7 +17,7 @@ const MAX_ATTEMPTS: usize = 3;
 /// Returns the number of offsets to skip when the jump cannot be stored in an ownership record first. Both times are in
 /// Unix microseconds.
 ///
-/// The gap grows by one offset per microsecond since the stream's creation, so a backup that is put back twice
+/// The gap grows by one offset per microsecond since the stream's creation, so a backup that is restored twice
 /// continues in two different ranges. It starts halfway between the offsets that one and two restores would reach.
 pub(crate) fn unrecorded_gap(created_us: i64, now_us: i64) -> i64 {
     let age_us = if created_us > 0 { now_us.saturating_sub(created_us).max(0) } else { now_us % RESTORE_OFFSET_GAP };

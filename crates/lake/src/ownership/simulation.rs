@@ -2,7 +2,7 @@
 //!
 //! The machines run the ownership protocol against an in-memory object store that fails requests, loses answers and
 //! delivers writes late. Their operations interleave at every request. They crash, restore the stream from its table,
-//! and put back old backups of either machine. A model of the journal and the table stands in for the real ones.
+//! and restore old backups of either machine. A model of the journal and the table replaces the real ones.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;

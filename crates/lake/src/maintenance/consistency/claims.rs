@@ -301,12 +301,12 @@ fn prepare_release(
 }
 
 /// Concurrently gives the streams' records the `state`. Stops waiting at `deadline`, or when none has completed for
-/// `patience`.
+/// `stall_timeout`.
 fn write_records(
     context: &Arc<SharedMaintenanceResources>,
     streams: &[RecordedStream],
     state: OwnershipState,
-    patience: Duration,
+    stall_timeout: Duration,
     deadline: Option<Instant>,
 ) -> Vec<Result<(), MaintenanceError>> {
     let (sender, receiver) = crossbeam_channel::bounded(streams.len());
@@ -317,11 +317,11 @@ fn write_records(
             // The receiver is gone if this write took too long.
             let _ = sender.send((index, write_record(&context, &stream, state).await));
         }));
-        results.push(Err(unresponsive(table, patience)));
+        results.push(Err(unresponsive(table, stall_timeout)));
     }
     drop(sender);
-    let limit = deadline.map(|deadline| deadline.max(Instant::now() + patience));
-    let next_timeout = || limit.into_iter().fold(Instant::now() + patience, Instant::min);
+    let limit = deadline.map(|deadline| deadline.max(Instant::now() + stall_timeout));
+    let next_timeout = || limit.into_iter().fold(Instant::now() + stall_timeout, Instant::min);
     while let Ok((index, result)) = receiver.recv_deadline(next_timeout()) {
         results[index] = result;
     }

@@ -27,7 +27,7 @@ struct PublisherStateVersion {
     last_hole: Option<i64>,
 }
 
-/// What this process knows about a stream's published publisher state.
+/// This process's cached view of a stream's published publisher state.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct PublisherSyncStatus {
     version: Option<PublisherStateVersion>,
