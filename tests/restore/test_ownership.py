@@ -46,10 +46,9 @@ class ExternalRecordMixin:
             successor, restore = self.successor(), ("restore", "t", "--published", self.published)
             async with websockets.connect(f"ws://127.0.0.1:{former.port}/t?publish=1") as attached:
                 await attached.recv()
-                with former.unreachable(former.root / "t/t.metadata"):
-                    self.assert_refused(successor, *restore, reason="[stream_not_released]")
-                    self.assertEqual(self.record()["epoch"], 1)
-                    self.assert_succeeds(successor, *restore, "--take-over")
+                self.assert_refused(successor, *restore, reason="[stream_not_released]")
+                self.assertEqual(self.record()["epoch"], 1)
+                self.assert_succeeds(successor, *restore, "--take-over")
                 wait_until_fenced(former)
                 await attached.send('{"id": 3}')
                 self.assertNotIn("ok", json.loads(await attached.recv()))
@@ -98,7 +97,7 @@ class ExternalRecordMixin:
             self.assert_refused(copy, "serve", reason="[data_root_moved]")
             with original.unreachable():
                 copy.start()
-            self.assertEqual(insert(copy), [4])
+            self.assertGreater(insert(copy), [4 + GAP])
             original.start()
             wait_until_fenced(original)
 
@@ -117,9 +116,10 @@ class ExternalRecordMixin:
             self.assert_refused(copy, "serve", reason="[stream_not_released]")
             self.assert_succeeds(copy, "accept-loss")
             copy.start()
-            self.assertEqual(insert(copy), [4 + GAP])
+            [offset] = insert(copy)
+            self.assertGreater(offset, 4 + GAP)
             copy.stop()
-            self.assertEqual(self.offsets(), [1, 2, 3, 4 + GAP])
+            self.assertEqual(self.offsets(), [1, 2, 3, offset])
 
 
 class DirectoryRecordTests(ExternalRecordMixin, CommandCase):
@@ -135,6 +135,26 @@ class DirectoryRecordTests(ExternalRecordMixin, CommandCase):
 
     def offsets(self) -> list[int]:
         return offsets_of(self.tables / "t/t")
+
+    async def test_tables_from_a_file_backup_reissue_no_offset(self):
+        """The backup includes the released record. It is restored with its data root, or alone for `restore`."""
+        with self.served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            backups = {path: copy_root(path, broker.home / name) for path, name in ((broker.root, "saved"), (self.tables, "tables"))}
+            broker.start()
+            offsets = insert(broker)
+            for with_root in True, True, False, False:
+                broker.stop()
+                for path, backup in backups.items():
+                    shutil.rmtree(path)
+                    if with_root or path == self.tables:
+                        shutil.copytree(backup, path)
+                if not with_root:
+                    self.assert_succeeds(broker, "restore", "t", "--published", self.published)
+                broker.start()
+                offsets += insert(broker)
+            self.assertEqual((offsets[0], len(set(offsets))), (4, 5), offsets)
 
     async def test_restore_from_a_backup_or_from_copied_tables_leaves_the_tables_alone(self):
         with self.served() as broker:
@@ -231,7 +251,7 @@ class BucketRecordTests(SharedBucketMixin, ExternalRecordMixin, CommandCase):
             self.assertRaisesRegex(AssertionError, "access denied", broker.start)
             self.proxy.heal()
             broker.start()
-            self.assertEqual(insert(broker), [4])
+            self.assertGreater(insert(broker), [4 + GAP])
 
 
 class TablesInDataRootTests(CommandCase):

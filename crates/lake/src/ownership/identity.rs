@@ -15,20 +15,27 @@ use crate::metadata::MetadataError;
 static HOST_NAME: LazyLock<String> =
     LazyLock::new(|| std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned());
 
-/// Returns the inode number of the data root's journal and, because inode numbers are reused, its birth time where
-/// available. A rename keeps both. Empty if the data root has no journal.
+/// Returns the [`file_identity`] of the data root's journal.
 ///
 /// # Errors
 /// Fails if the journal cannot be examined.
 pub(crate) fn root_identity(root: &Path) -> Result<String, MetadataError> {
-    let path = root.join(JOURNAL_FILE);
+    file_identity(&root.join(JOURNAL_FILE))
+}
+
+/// Returns the inode number of a file or directory and, because inode numbers are reused, its birth time where
+/// available. A rename keeps both, and a copy keeps neither. Empty if `path` does not exist.
+///
+/// # Errors
+/// Fails if `path` cannot be examined.
+pub(super) fn file_identity(path: &Path) -> Result<String, MetadataError> {
     match path.metadata() {
         Ok(found) => {
             let born = found.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
             Ok(format!("{:x}-{:x}", found.ino(), born.as_nanos()))
         }
         Err(error) if streamcast_table::is_missing_path(&error) => Ok(String::new()),
-        Err(source) => Err(MetadataError::Io { action: "stat", path, source }),
+        Err(source) => Err(MetadataError::Io { action: "stat", path: path.to_owned(), source }),
     }
 }
 

@@ -15,7 +15,7 @@ pub(crate) const RESTORE_OFFSET_GAP: i64 = 1 << 40;
 const MAX_ATTEMPTS: usize = 3;
 
 /// Returns the number of offsets to skip when the jump cannot be stored in an ownership record first. Both times are in
-/// Unix microseconds.
+/// Unix microseconds; `created_us` is 0 if it is unknown.
 ///
 /// The gap grows by one offset per microsecond since the stream's creation, so a backup that is restored twice
 /// continues in two different ranges. It starts halfway between the offsets that one and two restores would reach.
@@ -176,7 +176,8 @@ impl LocalClaim {
     /// it calls [`LocalClaim::confirm`]. `unrecorded_gap` comes from [`unrecorded_gap`].
     ///
     /// An original that has not released the stream may be running. It is fenced only if the copy has taken its place
-    /// on the same host, or if `force` is set.
+    /// on the same host, or if `force` is set. A copy always skips offsets, because the record may come from the same
+    /// backup.
     ///
     /// # Errors
     /// As [`LocalClaim::confirm`].
@@ -191,18 +192,16 @@ impl LocalClaim {
         self.require(&this.holder, record.as_ref())?;
         let before = record.as_ref().filter(|_| self.is_external).map_or(&self.owner, |record| &record.owner);
         let is_in_place = before.data_root == this.data_root && (before.host == this.host || before.host.is_empty());
-        let mut takeover = Takeover {
+        let takeover = Takeover {
             stream: &self.stream,
             stream_id: &self.stream_id,
             known_epoch: self.owner.epoch,
             known_end: self.end,
-            gap: RESTORE_OFFSET_GAP,
+            gap: unrecorded_gap,
+            trusts_release: false,
             force: force || is_in_place || !self.is_external,
             state: OwnershipState::Released,
         };
-        if record.is_none() || !self.is_external {
-            takeover.gap = unrecorded_gap;
-        }
         if !takeover.force && record.is_none() {
             return Err(self.not_released(None));
         }
@@ -225,6 +224,8 @@ pub(crate) struct Takeover<'a> {
     pub known_end: i64,
     /// Number of offsets to skip unless the record proves that no more were assigned.
     pub gap: i64,
+    /// Whether a released record is such a proof. One that may have been restored from a backup is not.
+    pub trusts_release: bool,
     /// Whether to fence an owner that has not released the stream.
     pub force: bool,
     /// State of the new record. It is `Released` if the new owner calls [`LocalClaim::confirm`] before it assigns an
@@ -248,7 +249,8 @@ impl Takeover<'_> {
         }
         let issued = live.map_or(i64::MIN, |record| record.issued_through).max(self.known_end - 1);
         let exhausted = || MetadataError::OffsetsExhausted { stream: self.stream.to_owned() };
-        let next = issued.checked_add(1).and_then(|end| end.checked_add(if is_released { 0 } else { self.gap }));
+        let gap = if is_released && self.trusts_release { 0 } else { self.gap };
+        let next = issued.checked_add(1).and_then(|end| end.checked_add(gap));
         let epoch = record.map_or(0, |record| record.owner.epoch).max(self.known_epoch).checked_add(1);
         let owner = OwnerFencingToken { epoch: epoch.ok_or_else(exhausted)?, ..this.clone() };
         Ok(OwnershipRecord::after(record, (self.stream_id, &owner), next.ok_or_else(exhausted)? - 1, self.state))

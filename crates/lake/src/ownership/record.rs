@@ -16,6 +16,9 @@ pub(crate) struct OwnershipRecord {
     pub state: OwnershipState,
     /// Number of writes so far. No content ever recurs, so a delayed conditional put cannot succeed after a later one.
     pub revision: u64,
+    /// Whether the record was read from a copy of the directory that it was written to. Such a record may be outdated.
+    #[serde(skip)]
+    pub is_copy: bool,
 }
 
 /// Whether the owner may have assigned offsets that the ownership record does not show.
@@ -40,7 +43,7 @@ impl OwnershipRecord {
         state: OwnershipState,
     ) -> Self {
         let revision = before.map_or(0, |before| before.revision).wrapping_add(1);
-        Self { stream_id: stream_id.to_owned(), owner: owner.clone(), issued_through, state, revision }
+        Self { stream_id: stream_id.to_owned(), owner: owner.clone(), issued_through, state, revision, is_copy: false }
     }
 
     /// Whether the record gives the location to another stream, or the stream to a later owner than `ours`.

@@ -295,7 +295,8 @@ impl Process<'_> {
         pause().await;
         let (this, known_end) = (self.machine(|machine| machine.this.clone()), self.world.borrow().table_end);
         let (gap, state) = (RESTORE_OFFSET_GAP, OwnershipState::Released);
-        let takeover = Takeover { stream: STREAM, stream_id: STREAM, known_epoch: 1, known_end, gap, force, state };
+        let (stream, stream_id, trusts_release) = (STREAM, STREAM, true);
+        let takeover = Takeover { stream, stream_id, known_epoch: 1, known_end, gap, trusts_release, force, state };
         let Ok(taken) = takeover.commit(&self, &this, record.as_ref()).await else { return };
         let (end, created_us) = (taken.issued_through + 1, self.world.borrow().now_us);
         if self.world.borrow_mut().commit(&taken.owner, end) {

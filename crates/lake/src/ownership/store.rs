@@ -3,11 +3,12 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use serde::{Deserialize, Serialize};
 use streamcast_proto::{is_s3_uri, json};
 use streamcast_sys::{failpoint, nofollow_options};
 use streamcast_table::{OwnerFencingToken, check_mounted, put_file_if_absent};
 
-use super::identity::this_root;
+use super::identity::{file_identity, this_root};
 use super::protocol::{OwnershipStore, Takeover};
 use super::record::{OwnershipRecord, OwnershipState};
 use crate::metadata::{MetadataBackend, MetadataError, MetadataStore, StreamMetadata, files};
@@ -23,10 +24,26 @@ pub(crate) struct OwnershipFile<'a> {
     path: String,
 }
 
+/// The content of an ownership file.
+#[derive(Serialize, Deserialize)]
+struct StoredRecord {
+    #[serde(flatten)]
+    record: OwnershipRecord,
+    /// Identity of the directory that the file was written to; empty in a bucket.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    directory: String,
+}
+
 impl OwnershipFile<'_> {
+    fn directory_identity(&self) -> Result<String, MetadataError> {
+        let directory = Path::new(&self.path).parent().filter(|_| !is_s3_uri(&self.path));
+        directory.map_or(Ok(String::new()), file_identity)
+    }
+
     fn parse(&self, bytes: &[u8]) -> Result<OwnershipRecord, MetadataError> {
         let corrupt = |error| MetadataError::Corrupt { path: PathBuf::from(&self.path), reason: format!("{error}") };
-        json::deserialize(bytes).map_err(corrupt)
+        let StoredRecord { record, directory } = json::deserialize(bytes).map_err(corrupt)?;
+        Ok(OwnershipRecord { is_copy: directory != self.directory_identity()?, ..record })
     }
 
     /// Locks a local record against other processes. The lock is on the file that the next write replaces, so the
@@ -57,6 +74,7 @@ impl OwnershipStore for OwnershipFile<'_> {
     }
 
     async fn swap(&self, expected: Option<&OwnershipRecord>, new: &OwnershipRecord) -> Result<bool, MetadataError> {
+        let new = StoredRecord { record: new.clone(), directory: self.directory_identity()? };
         let (new, path) = (serde_json::json!(new).to_string().into_bytes(), Path::new(&self.path));
         let is_written = match expected {
             None if is_s3_uri(&self.path) => self.backend.compare_and_swap(&self.path, None, new).await?,
@@ -133,6 +151,7 @@ impl MetadataStore {
             known_epoch,
             known_end: issued_through + 1,
             gap: 0,
+            trusts_release: true,
             force: false,
             state: OwnershipState::Active,
         };

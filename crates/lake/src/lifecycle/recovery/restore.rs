@@ -144,7 +144,7 @@ pub(crate) async fn restore_stream(
     let metadata_store = context.storage.metadata_store(stream);
     let source = find_source(context.storage, options).await?;
     let (found, mut recorded) = (&source.current, source.holes.clone());
-    let former_root = former_root(context.storage.root, options, &found.metadata)?;
+    let former_root = former_root(context.storage.root, options, &found.metadata, source.ownership.is_some())?;
     let existing = metadata_store.current().await?;
     check_no_conflicting_stream(context, stream, existing.as_ref(), &found.metadata)?;
     let is_resumed = existing.as_ref().is_some_and(|existing| {
@@ -387,11 +387,13 @@ pub(crate) fn last_timestamp(
     all.filter(|ts_us| *ts_us != UNKNOWN_TIMESTAMPS.1).max()
 }
 
-/// Returns the data root that wrote the stream, if it is on this machine. Fails if that data root is in use.
+/// Returns the data root that wrote the stream, if it is on this machine. Fails if that data root is in use,
+/// unless its broker checks an ownership record outside it, and so can be fenced.
 fn former_root(
     own: &Path,
     options: &RestoreOptions<'_>,
     metadata: &StreamMetadata,
+    has_record: bool,
 ) -> Result<Option<PathBuf>, LifecycleError> {
     let published = options.published.strip_prefix("file://").map(Path::new);
     // When looking for the stream's former data root, prefer the path in the stream metadata: the other candidates may
@@ -402,7 +404,8 @@ fn former_root(
         .flatten()
         .filter(|root| !is_same_directory(root, own) && data_root_has_stream(root, metadata));
     let roots: Vec<&Path> = roots.collect();
-    if let Some(root) = roots.iter().find(|root| DataRootLock::is_held(root)) {
+    let can_be_fenced = |root: &Path| has_record && metadata.has_external_record(root);
+    if let Some(root) = roots.iter().find(|root| DataRootLock::is_held(root) && !can_be_fenced(root)) {
         return Err(LifecycleError::SourceInUse { stream: options.stream.to_owned(), root: root.to_path_buf() });
     }
     let has_tables = |root: &&&Path| metadata.tables().any(|(prefix, _)| is_inside(prefix, root, ""));

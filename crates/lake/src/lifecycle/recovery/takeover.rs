@@ -7,6 +7,7 @@ use std::fs::File;
 use std::path::Path;
 
 use streamcast_journal::{ROOT_LOCK_FILE, end_offset_if_closed};
+use streamcast_sys::now_us;
 use streamcast_table::{CommitOptions, IcebergTable, ObjectStoreClient, OwnerFencingToken, finish_table_deletion};
 
 use super::restore::RestoreOptions;
@@ -17,7 +18,7 @@ use crate::lifecycle::context::DataRootStorageHandles;
 use crate::lifecycle::error::LifecycleError;
 use crate::metadata::{StreamMetadata, file_uri_to_path};
 use crate::ownership::protocol::Takeover;
-use crate::ownership::{OwnershipRecord, OwnershipState, RESTORE_OFFSET_GAP, root_identity, this_root};
+use crate::ownership::{OwnershipRecord, OwnershipState, RESTORE_OFFSET_GAP, root_identity, this_root, unrecorded_gap};
 
 /// Takes the next epoch of the stream `source`, and returns the new ownership record. `known_end` is the offset after
 /// the last one that its tables and holes show, and `table_owner` is the token in its live table.
@@ -43,12 +44,21 @@ pub(crate) async fn take_epoch(
     if let Some(owner) = owner.filter(|_| record.is_none() && !force) {
         return Err(MetadataError::NotReleased { stream: metadata.stream.clone(), owner: owner.to_string() }.into());
     }
+    let is_copy = record.is_some_and(|record| record.is_copy);
+    let gap = if stopped_root.is_some() || is_unrecorded && begins_log {
+        0
+    } else if is_copy {
+        unrecorded_gap(0, now_us())
+    } else {
+        RESTORE_OFFSET_GAP
+    };
     let takeover = Takeover {
         stream: &metadata.stream,
         stream_id: &metadata.stream_id,
         known_epoch: owner.map_or(0, |owner| owner.epoch).max(1),
         known_end,
-        gap: if stopped_root.is_some() || is_unrecorded && begins_log { 0 } else { RESTORE_OFFSET_GAP },
+        gap,
+        trusts_release: !is_copy,
         force,
         state: if metadata.has_external_record(storage.root) {
             OwnershipState::Released

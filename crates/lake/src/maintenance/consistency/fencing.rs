@@ -25,8 +25,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time after which an ownership record counts as unreachable.
 pub(crate) const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum number of streams without new rows that are checked per interval. They take turns.
-const MAX_IDLE_CHECKS: usize = 32;
+/// Number of intervals within which every stream without new rows is checked.
+const IDLE_INTERVALS: usize = 3;
+
+/// Bounds of the number of such checks per interval. The maximum limits the request rate to a bucket.
+const MIN_IDLE_CHECKS: usize = 32;
+const MAX_IDLE_CHECKS: usize = 512;
 
 /// Name of the ownership check in the stream's status.
 const OWNERSHIP_TASK: &str = "ownership";
@@ -171,6 +175,11 @@ pub(crate) async fn confirm_ownership(
     Ok(())
 }
 
+/// Returns how many of `count` streams are checked per interval even without new rows. They take turns.
+fn idle_checks(count: usize) -> usize {
+    count.div_ceil(IDLE_INTERVALS).clamp(MIN_IDLE_CHECKS, MAX_IDLE_CHECKS)
+}
+
 /// Checks the ownership records outside the data root until `stop` is set. A stream that gets rows is checked at every
 /// interval. A record inside the data root is checked before each seal instead, because a restore refuses a data root
 /// that is in use.
@@ -186,11 +195,12 @@ pub(crate) async fn watch_ownership(context: Arc<SharedMaintenanceResources>, mu
             streams.values().filter(is_watched).cloned().collect()
         };
         let count = watched.len().max(1);
-        turn = (turn + MAX_IDLE_CHECKS) % count;
+        let idle_checks = idle_checks(count);
+        turn = (turn + idle_checks) % count;
         for (index, stream) in watched.into_iter().enumerate() {
             let Some(ownership) = &stream.ownership else { continue };
             let end = stream.counters.end_offset.load(Relaxed);
-            let is_due = ownership.checked_end.load(Relaxed) != end || (index + turn) % count < MAX_IDLE_CHECKS;
+            let is_due = ownership.checked_end.load(Relaxed) != end || (index + turn) % count < idle_checks;
             if is_due && !ownership.is_checking.swap(true, SeqCst) {
                 stream.domain.spawn(check_once(Arc::clone(&context), Arc::clone(&stream), end));
             }
@@ -217,4 +227,18 @@ async fn check_once(context: Arc<SharedMaintenanceResources>, stream: Arc<Stream
     }
     context.pending_passes.end(stream.id, OWNERSHIP_TASK);
     ownership.is_checking.store(false, SeqCst);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn up_to_1536_idle_streams_are_checked_within_six_seconds() {
+        for count in 1..=1536 {
+            let intervals = usize::div_ceil(count, idle_checks(count));
+            assert!(CHECK_INTERVAL * intervals as u32 <= Duration::from_secs(6), "{count} streams");
+        }
+        assert_eq!(idle_checks(100_000), MAX_IDLE_CHECKS);
+    }
 }
