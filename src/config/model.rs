@@ -271,6 +271,12 @@ impl StreamConfig {
             lake: None,
         }
     }
+
+    /// Returns the settings of a durable stream that has no `[[stream]]` section or control API declaration. Its replays
+    /// read the published table, because no setting could enable that.
+    pub(crate) fn undeclared(name: impl Into<String>, schema: Option<serde_json::Value>) -> Self {
+        Self { durable: true, replay_published: true, ..Self::new(name, schema) }
+    }
 }
 
 /// Handling of a subscriber that exceeds its backlog limit.

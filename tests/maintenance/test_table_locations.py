@@ -6,6 +6,7 @@ import subprocess
 from support.batch_api_client import Api
 from support.lake_broker import EAGER, LakeBroker, offsets_of, until
 from support.lake_case import AsyncCase, SharedBucketMixin
+from support.lake_commands import command
 from support.settings import BINARY
 
 
@@ -40,6 +41,25 @@ class TableLocationTests(SharedBucketMixin, AsyncCase):
             for name in remote:
                 self.assertEqual(self.published(location, name), [1, 2], name)
             self.assertEqual({key.split("/")[1] for key in self.store.keys("tables", f"{self.bucket_prefix}/")}, set(remote))
+
+    async def test_undeclared_streams_serve_rows_that_only_the_bucket_holds(self):
+        with LakeBroker(head=f'published = "s3://tables/{self.bucket_prefix}"', env=self.store.environment()) as broker:
+
+            def read(name: str) -> list[int]:
+                with contextlib.closing(Api(broker.port)) as api:
+                    return [entry["offset"] for entry in api.get(f"/v1/streams/{name}/entries").json["entries"]]
+
+            with contextlib.closing(Api(broker.port)) as api:
+                self.assertEqual(api.create("posted").status, 201)
+            self.assertEqual(command(broker, "create", "made").returncode, 0)
+            for name in "posted", "made":
+                broker.publish_to(name, 2)
+                self.assertEqual(command(broker, "flush", name, "--evict").returncode, 0)
+                broker.publish_to(name, 1)
+                self.assertEqual(read(name), [1, 2, 3], name)
+            broker.stop()
+            broker.start()
+            self.assertEqual(read("posted"), [1, 2, 3])
 
     async def test_each_storage_profile_uses_its_own_endpoint_and_credentials(self):
         from support import s3

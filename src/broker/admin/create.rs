@@ -20,11 +20,10 @@ use crate::config::StreamConfig;
 pub(super) fn check_request(args: &CreateStreamArgs) -> Result<(StreamConfig, DurableStreamSpec), AdminError> {
     check_durable_name(&args.stream).map_err(|error| AdminError::new(AdminErrorKind::Invalid, &error))?;
     let mut declared = StreamConfig {
-        durable: true,
         durable_unspecified: false,
         exactly_once: Some(args.exactly_once),
         published: args.published.clone(),
-        ..StreamConfig::new(&args.stream, args.schema.clone())
+        ..StreamConfig::undeclared(&args.stream, args.schema.clone())
     };
     build::check_name(&declared)?;
     let schema = build::compile_schema(&declared, true)?.unwrap_or_else(Schema::any_object);

@@ -60,7 +60,7 @@ impl BrokerStreamManager for StreamManager {
         if is_declared || self.table().find(name).is_some() || is_held {
             return Err(taken());
         }
-        let declared = StreamConfig { durable: true, ..StreamConfig::new(name, schema.cloned()) };
+        let declared = StreamConfig::undeclared(name, schema.cloned());
         let request = CreateStreamRequest { declared, validator: validator.as_ref().map(|first| first.source.clone()) };
         if self.record(name).map_err(|error| change_failed(&error))?.is_some() {
             // The journal has this stream, but it is not served. If an earlier request to create it failed midway,

@@ -212,7 +212,7 @@ pub(crate) fn config_from_record(record: JournalStreamMetadata) -> Result<Stream
     Ok(StreamConfig {
         exactly_once: Some(record.exactly_once),
         sort_by: record.sort_by,
-        ..StreamConfig::new(record.name, Some(schema))
+        ..StreamConfig::undeclared(record.name, Some(schema))
     })
 }
 
