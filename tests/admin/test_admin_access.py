@@ -41,6 +41,11 @@ class WithPolicy(AuthTestCase):
         self.assertEqual([it["name"] for it in listed["streams"]], ["r"])
         self.assertRegex(self.log(), '"principal":"own","operation":"delete","stream":"made"')
 
+    async def test_backup_also_needs_a_read_grant_on_all_streams(self):
+        body = {"directory": str(self.broker.home / "backup")}
+        self.assertEqual(await status(self.port, "backup", body, await self.bearer("control.mutate=*", "data.read=r")), 403)
+        self.assertFalse((self.broker.home / "backup").exists())
+
     async def test_socket_needs_no_credentials_and_is_audited(self):
         self.broker.tool("create", "made")
         self.assertRegex(self.log(), r'"principal":"uid:\d+","operation":"create","stream":"made"')

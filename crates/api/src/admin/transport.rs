@@ -137,6 +137,9 @@ fn authorize(
     if let AdminRequest::Append { stream, .. } = request {
         caller.require(AuthAction::DataPublish, AuthResource::Stream(stream))?;
     }
+    if let AdminRequest::Backup { .. } = request {
+        caller.require_all(AuthAction::DataRead)?;
+    }
     match caller.still_allows(action, request.stream().unwrap_or_default()) {
         true => Ok(()),
         false => Err(authentication_required()),
