@@ -40,6 +40,9 @@ class InterruptedLifecycleOnFullDisk(CliTestCase):
             [step] = re.findall(r"step (\d+): metadata committed", run_with_failpoints(twin, "print", *args).stderr)
         self.assertEqual(run_with_failpoints(broker, step, *args).returncode, -signal.SIGKILL)
         subprocess.run([sys.executable, "-c", TRUNCATE_WAL, broker.root / "journal.db"], check=True, timeout=TIMEOUT_S)
+        # Unlike the broker, Python's SQLite leaves the WAL index sparse, and then the journal cannot open on a full disk.
+        index = broker.root / "journal.db-shm"
+        index.write_bytes(index.read_bytes())
 
     async def test_half_retired_stream_is_served(self):
         with small_disk(64) as disk:

@@ -83,7 +83,8 @@ class ShutdownRaces(PausedThreadTestCase):
             self.assertEqual(kept.getresponse().status, 200)
 
     async def test_unfinished_cleanup_of_a_deleted_stream_is_not_a_shutdown_error(self):
-        async with Broker(stream("r", A), prefix=PRESIZED_ARENAS, stop_timeout_s=TIMEOUT_S) as broker:
+        # With a registry, the deletion needs the writer only after it has stopped serving the stream.
+        async with Broker(stream("r", A), registry={}, prefix=PRESIZED_ARENAS, stop_timeout_s=TIMEOUT_S) as broker:
             call, writer = await self.ready_caller(broker), thread_of(broker, "sc-writer")
             self.assertEqual(call("POST", "/v1/streams", name="s"), 201)
             deleter = self.enterContext(closing(HTTPConnection("127.0.0.1", broker.port, timeout=TIMEOUT_S)))

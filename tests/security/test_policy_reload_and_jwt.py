@@ -53,10 +53,10 @@ class PolicyReload(AuthTestCase):
         # Reload twice: the warning is logged last, and the second reload starts only after the first has finished.
         for _ in range(2):
             await self.reload("policy reloaded")
-        self.assertNotIn("configuration file has changed", self.log())
+        self.assertNotIn("need a restart", self.log())
         config = self.broker.home / "streamcast.toml"
         config.write_text("stats = false\n" + config.read_text())
-        await self.reload("configuration file has changed")
+        await self.reload("need a restart")
 
     async def test_revocation_ends_waiting_http_reads(self):
         target = "/v1/streams/r/entries?after=head"

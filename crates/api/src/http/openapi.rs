@@ -9,7 +9,7 @@ use axum::routing::get;
 use utoipa::OpenApi;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{
-    ContentBuilder, InfoBuilder, OpenApi as Document, Ref, RefOr, Response as ApiResponse, ResponseBuilder,
+    ContentBuilder, InfoBuilder, OpenApi as Document, Ref, RefOr, Response as ApiResponse, ResponseBuilder, Schema,
     SecurityRequirement,
 };
 
@@ -47,6 +47,10 @@ fn build_document() -> Document {
         ))
         .build();
     let components = document.components.get_or_insert_default();
+    // The derive macro ignores `min_properties` on a struct.
+    if let Some(RefOr::T(Schema::Object(change))) = components.schemas.get_mut("RetentionChange") {
+        change.min_properties = Some(1);
+    }
     components.add_security_scheme("basic", SecurityScheme::Http(Http::new(HttpAuthScheme::Basic)));
     components.add_security_scheme("bearer", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
     let either = ["basic", "bearer"].map(|scheme| SecurityRequirement::new(scheme, Vec::<String>::new()));

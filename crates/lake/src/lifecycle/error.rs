@@ -224,8 +224,8 @@ pub enum LifecycleError {
     #[diagnostic(
         code(restore_deletion_pending),
         help(
-            "A broker resumes deleting its tables at startup. Restore the stream into another data root before \
-              that."
+            "To restore from a backup, retry when the broker has finished the deletion. To save the tables instead, \
+              restore the stream into another data root before the broker starts."
         )
     )]
     DeletionPending {

@@ -56,7 +56,7 @@ pub(crate) struct RetentionView {
 /// Request to change a stream's retention limits. An omitted limit keeps its value.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(rename_all = "camelCase", min_properties = 1)]
+#[schema(rename_all = "camelCase")]
 #[expect(dead_code, reason = "used only for its OpenAPI schema")]
 pub(crate) struct RetentionChange {
     /// Maximum row age in seconds; null keeps rows forever.
