@@ -27,7 +27,7 @@ pub(crate) struct BackupCommandArgs {
     /// A new or empty directory outside the data root; with --url, an absolute path on the broker's host
     #[arg(value_name = "DIR")]
     directory: PathBuf,
-    /// Back up only these streams
+    /// Back up only these streams [default: all]
     #[arg(value_name = "STREAM")]
     streams: Vec<String>,
     /// Check the checksums of the backup in DIR instead; needs no broker and no data root

@@ -21,7 +21,7 @@ const HEADINGS: [&str; 8] = ["ID", "ADDRESS", "PRINCIPAL", "ROLE", "STREAM", "OF
 pub(crate) struct ConnectionsCommandArgs {
     /// List only the connections of this stream [default: all streams]
     stream: Option<String>,
-    /// Close the connection with this id; its client may reconnect
+    /// Close the connection with this id; its client may reconnect [default: only list]
     #[arg(long, value_name = "ID", conflicts_with = "stream")]
     close: Option<String>,
     #[command(flatten)]

@@ -32,7 +32,7 @@ pub(crate) struct RestoreCommandArgs {
     #[arg(long, value_name = "URI", requires = "backup", conflicts_with = "published")]
     publish_to: Option<String>,
     /// Location of the tables: the s3:// or file:// prefix they were published to, or file:// of the data root that
-    /// contains them. Nothing is written elsewhere
+    /// contains them. Nothing is written elsewhere [default: none; required without --backup]
     #[arg(long, value_name = "URI", required_unless_present = "backup")]
     published: Option<String>,
     /// Revive a retired stream at its end offset
