@@ -5,7 +5,7 @@ import time
 
 from batch_api.batch_api_case import ApiCase
 from support.batch_api_client import until
-from support.broker import A
+from support.broker import A, stream
 
 WIDER = A | {"properties": A["properties"] | {"more": {"type": ["string", "null"]}}}
 
@@ -36,6 +36,8 @@ class FinishedLogTests(ApiCase):
     async def test_cursor_expired_error_gives_usable_earliest_cursor(self):
         await self.migrate()
         self.api.insert("t", [{"id": 3, "price": 1}])
+        # Only a configured stream does not replay from its table.
+        self.broker.config["streams"] = [stream("t", WIDER)]
         await self.offline("flush", "t", "--evict")
         self.api.insert("t", [{"id": 4, "price": 1}])
         earliest = self.api.read("t", after=self.made["startCursor"]).json["error"]["details"]["earliest"]

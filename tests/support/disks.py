@@ -109,12 +109,15 @@ def copy_root(source: Path, target: Path, skip: tuple[str, ...] = (), **options)
 
 
 def roll_back(saved: Path, live: Path) -> None:
-    """Replaces the directory `live` with a copy of `saved`, as a file system snapshot would: each journal keeps its inode, so its
-    data root does not count as a copy.
+    """Replaces the directory `live` with a copy of `saved`, as a file system snapshot would: journals and directories keep their
+    inodes, so they do not count as copies.
     """
     journals = [path.relative_to(live) for path in live.rglob("journal.db") if (saved / path.relative_to(live)).exists()]
     for path in sorted(live.rglob("*"), reverse=True):
         name = path.relative_to(live)
-        if not any(journal.is_relative_to(name) for journal in journals):
-            path.rmdir() if path.is_dir() and not path.is_symlink() else path.unlink()
+        if path.is_symlink() or not path.is_dir():
+            if name not in journals:
+                path.unlink()
+        elif not (saved / name).is_dir():
+            path.rmdir()
     shutil.copytree(saved, live, dirs_exist_ok=True)
