@@ -178,3 +178,16 @@ class Page(unittest.TestCase):
     def filter(self, page, text):
         page.locator("#tail-where").fill(text)
         page.locator("#tail-where").press("Enter")
+
+
+class BrokerPage(Page):
+    """Tests that share one broker with the default configuration."""
+
+    @classmethod
+    def setUpClass(cls):
+        cls.broker = Broker(BINARY)
+        cls.broker.start()
+        cls.addClassCleanup(cls.broker.folder.cleanup)
+        cls.addClassCleanup(cls.broker.kill)
+        cls.address = cls.broker.address
+        cls.open_browser()

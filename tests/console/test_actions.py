@@ -6,22 +6,13 @@ import socket
 from playwright.sync_api import expect
 
 from console.broker import CONFIG, Broker
-from console.browser import Page
+from console.browser import BrokerPage
 from support.settings import BINARY
 
 SCHEMA = {"type": "object", "properties": {"id": {"type": "integer"}, "2025": {"type": ["string", "null"]}}, "required": ["id"]}
 
 
-class Actions(Page):
-    @classmethod
-    def setUpClass(cls):
-        cls.broker = Broker(BINARY)
-        cls.broker.start()
-        cls.addClassCleanup(cls.broker.folder.cleanup)
-        cls.addClassCleanup(cls.broker.kill)
-        cls.address = cls.broker.address
-        cls.open_browser()
-
+class Actions(BrokerPage):
     def settings(self, name, **options):
         """Creates a stream with one row and opens its settings."""
         self.broker.admin("create", stream=name, schema=SCHEMA)

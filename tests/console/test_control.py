@@ -6,23 +6,12 @@ import urllib.request
 
 from playwright.sync_api import expect
 
-from console.broker import Broker
-from console.browser import Page, SampleProxy
-from support.settings import BINARY
+from console.browser import BrokerPage, SampleProxy
 
 SCHEMA = {"type": "object", "properties": {"id": {"type": "integer"}, "note": {"type": ["string", "null"]}}, "required": ["id"]}
 
 
-class Control(Page):
-    @classmethod
-    def setUpClass(cls):
-        cls.broker = Broker(BINARY)
-        cls.broker.start()
-        cls.addClassCleanup(cls.broker.folder.cleanup)
-        cls.addClassCleanup(cls.broker.kill)
-        cls.address = cls.broker.address
-        cls.open_browser()
-
+class Control(BrokerPage):
     def create(self, page, name, schema=SCHEMA, declare=False):
         page.locator("#create-name").fill(name)
         page.locator("#create-schema").fill(json.dumps(schema) if schema else "")

@@ -35,8 +35,7 @@ pub struct JournalStreamMetadata {
     pub exactly_once: bool,
     /// Offset of the stream's first row, whether or not that row has been written yet.
     pub first_offset: i64,
-    /// First offset written under the stream's current schema, if the schema was migrated. Replays cannot start below
-    /// it.
+    /// First offset written under the stream's current schema, if the schema was migrated.
     pub floor: Option<i64>,
     /// Offset that the next row will get.
     pub end_offset: i64,
