@@ -1,0 +1,1 @@
+//! SQL over streams, on DataFusion.
