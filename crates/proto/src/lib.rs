@@ -6,6 +6,7 @@
 //! | Subject | Entry points |
 //! |---|---|
 //! | Schemas | [`Schema`], compiled from JSON Schema |
+//! | Timestamps and decimals | [`parse_timestamp`], [`write_timestamp`], [`parse_decimal`], [`write_decimal`] |
 //! | Publishing | [`PublishFrameParser`], [`RowBatch`], [`push_ok_reply`], [`PublisherMarkCache`] for exactly-once |
 //! | Subscribing | [`parse_target`], [`CompiledFilter`], [`resolve_replay`], [`RowFrameEncoder`], [`EncodedFrameBatch`] |
 //! | Connection setup and close | [`BorrowedGreetingFrame`], [`WebSocketCloseReason`] |
@@ -58,6 +59,7 @@ mod schema;
 #[cfg(any(test, feature = "proptest"))]
 pub mod strategies;
 mod stream;
+mod value;
 mod websocket;
 mod wire;
 
@@ -83,6 +85,10 @@ pub use stream::offsets::{AssignedOffset, CommitProof, DurableOffset, FIRST_OFFS
 pub use stream::record::{DurableStreamSpec, JournalStreamMetadata};
 pub use stream::replay::{
     LogOffsetLookup, ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest, resolve_replay,
+};
+pub use value::{
+    EpochUnit, MAX_DECIMAL_PRECISION, TIMESTAMP_RANGE_MICROS, ValueError, parse_decimal, parse_timestamp,
+    parse_timestamp_nanos, write_decimal, write_timestamp,
 };
 pub use websocket::block::EncodedFrameBatch;
 pub use websocket::frame::{

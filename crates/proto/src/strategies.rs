@@ -8,6 +8,10 @@ use crate::schema::Schema;
 /// Names used for generated columns, struct fields and map keys.
 const NAMES: [&str; 6] = ["a", "b", "cc", "\u{e9}", "q\"", ""];
 
+/// One decimal format for each Parquet physical type: INT32, INT64 and FIXED_LEN_BYTE_ARRAY.
+const DECIMAL_FORMATS: [&str; 3] =
+    [r#","format":"decimal(4,4)""#, r#","format":"decimal(18,0)""#, r#","format":"decimal(38,9)""#];
+
 /// Generates the JSON Schema definition of one value, nullable or not.
 fn spec() -> impl Strategy<Value = String> {
     let scalar = prop_oneof![
@@ -17,6 +21,9 @@ fn spec() -> impl Strategy<Value = String> {
         Just(("number", "")),
         Just(("number", ",\"format\":\"float\"")),
         Just(("string", "")),
+        Just(("string", ",\"format\":\"date-time\"")),
+        proptest::sample::select(&DECIMAL_FORMATS[..]).prop_map(|format| ("string", format)),
+        Just(("integer", ",\"format\":\"epoch-ms\"")),
         Just(("string", ",\"contentEncoding\":\"base16\"")),
         Just(("string", ",\"contentEncoding\":\"base64\",\"format\":\"bytes2\"")),
     ];
@@ -173,6 +180,17 @@ pub fn arb_row_for(schema: &Schema, shuffled: bool) -> BoxedStrategy<String> {
             ColumnDataType::Float32 => (-1e30f32..1e30).prop_map(|value| format!("{value:?}")).boxed(),
             ColumnDataType::Float64 => (-1e300..1e300).prop_map(|value| format!("{value:?}")).boxed(),
             ColumnDataType::String => string().boxed(),
+            ColumnDataType::Timestamp => {
+                r#""[1-8][0-9]{3}-0[1-9]-[12][1-8][T ][01][0-9]:[0-5]7:[0-5]9(\.[0-9]{3}|\.[0-9]{6})?(Z|[+-]0[0-9]:30)""#
+                    .boxed()
+            }
+            &ColumnDataType::Decimal { precision, scale } => {
+                let limit = 10_i128.pow(precision.into());
+                (1 - limit..limit, 0..u32::from(precision))
+                    .prop_map(move |(unscaled, dropped)| format!("\"{}e-{scale}\"", unscaled / 10_i128.pow(dropped)))
+                    .boxed()
+            }
+            ColumnDataType::EpochTime(unit) => unit.range().prop_map(|value| value.to_string()).boxed(),
             ColumnDataType::Binary { encoding: BinaryTextEncoding::Base16, .. } => Just("\"01ff\"".to_owned()).boxed(),
             ColumnDataType::Binary { .. } => Just("\"AQI=\"".to_owned()).boxed(),
             ColumnDataType::Struct(fields) => members(fields.as_slice(), shuffled),

@@ -11,5 +11,5 @@ mod value;
 
 pub use de::{RESERVED_KEY, deserialize};
 pub use encode::{push_f64, push_i64, push_plain_string, push_string};
-pub use parse::{JsonError, MAX_DEPTH, MAX_INTEGER_DIGITS, parse, parse_unique};
+pub use parse::{JsonError, MAX_DEPTH, MAX_INTEGER_DIGITS, parse, parse_floats_as_text, parse_unique};
 pub use value::{JsonObjectBuilder, JsonValue};

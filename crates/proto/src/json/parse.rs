@@ -26,7 +26,7 @@ pub struct JsonError {
 /// [`JsonError`] for input that violates RFC 8259, and for byte order marks, lone surrogates, floats that overflow,
 /// integers longer than [`MAX_INTEGER_DIGITS`] and nesting deeper than [`MAX_DEPTH`].
 pub fn parse(text: &[u8]) -> Result<JsonValue, JsonError> {
-    read(text, false)
+    read(text, ParseMode::Plain)
 }
 
 /// Parses one JSON value like [`parse`], but rejects duplicate object keys.
@@ -34,15 +34,31 @@ pub fn parse(text: &[u8]) -> Result<JsonValue, JsonError> {
 /// # Errors
 /// As [`parse`], and if an object has a duplicate key.
 pub fn parse_unique(text: &[u8]) -> Result<JsonValue, JsonError> {
-    read(text, true)
+    read(text, ParseMode::UniqueKeys)
 }
 
-fn read(text: &[u8], unique_keys: bool) -> Result<JsonValue, JsonError> {
+/// Parses one JSON value like [`parse`], but returns each number with a fraction or exponent as a string that holds
+/// its source text. Decimals are read from that text, because a double would lose digits.
+///
+/// # Errors
+/// As [`parse`].
+pub fn parse_floats_as_text(text: &[u8]) -> Result<JsonValue, JsonError> {
+    read(text, ParseMode::FloatsAsText)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ParseMode {
+    Plain,
+    UniqueKeys,
+    FloatsAsText,
+}
+
+fn read(text: &[u8], mode: ParseMode) -> Result<JsonValue, JsonError> {
     let text = match std::str::from_utf8(text) {
         Ok(text) => text,
         Err(error) => return Err(JsonError { position: error.valid_up_to(), reason: "invalid UTF-8" }),
     };
-    let mut parser = JsonParser { text, position: 0, depth: 0, unique_keys };
+    let mut parser = JsonParser { text, position: 0, depth: 0, mode };
     let value = parser.value()?;
     parser.skip_whitespace();
     match parser.peek() {
@@ -55,8 +71,7 @@ struct JsonParser<'a> {
     text: &'a str,
     position: usize,
     depth: usize,
-    /// Whether the parser rejects JSON objects with duplicate keys.
-    unique_keys: bool,
+    mode: ParseMode,
 }
 
 impl JsonParser<'_> {
@@ -147,7 +162,7 @@ impl JsonParser<'_> {
                     return self.fail("expected : after a key");
                 }
                 let value = self.value()?;
-                if !members.insert(key, value) && self.unique_keys {
+                if !members.insert(key, value) && self.mode == ParseMode::UniqueKeys {
                     return self.fail("duplicate key");
                 }
                 self.skip_whitespace();
@@ -273,6 +288,9 @@ impl JsonParser<'_> {
         let text = &self.text[start..self.position];
         if is_float {
             return match text.parse::<f64>() {
+                Ok(value) if value.is_finite() && self.mode == ParseMode::FloatsAsText => {
+                    Ok(JsonValue::String(text.to_owned()))
+                }
                 Ok(value) if value.is_finite() => Ok(JsonValue::Float(value)),
                 _ => {
                     self.position = start;

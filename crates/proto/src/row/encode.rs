@@ -11,6 +11,7 @@ use self::RowEncodeError::{Invalid, TooLarge};
 use super::node::{BigInteger, JsonNode, JsonValueView};
 use crate::json::{push_f64, push_i64, push_plain_string, push_string};
 use crate::schema::{BinaryTextEncoding, ColumnDataType, ListOrMapElementType, OrderedColumns, Schema};
+use crate::value::{parse_decimal, parse_timestamp, write_decimal, write_timestamp};
 
 /// Largest integer accepted by a 64-bit float column: all integers up to 2^53 are exactly representable.
 pub(crate) const FLOAT64_MAX_EXACT_INTEGER: u64 = 1 << 53;
@@ -56,6 +57,7 @@ struct RowEncoder<'w> {
 /// Validates a row against `schema` and appends its canonical JSON, without a trailing newline.
 ///
 /// `escape_free` asserts that no string in the row needs escaping, which holds if the source text has no backslash.
+/// A float is invalid in a decimal column, because its source text is no longer known.
 ///
 /// # Errors
 /// [`RowEncodeError::Invalid`] if the row does not match the schema. [`RowEncodeError::TooLarge`] if `out` grows beyond
@@ -162,6 +164,14 @@ impl RowEncoder<'_> {
                     return Err(Invalid);
                 }
             }
+            (ColumnDataType::Timestamp, JsonValueView::String(text)) => {
+                let micros = parse_timestamp(text.as_bytes()).map_err(|_| Invalid)?;
+                push_quoted(self.out, |out| write_timestamp(out, micros));
+            }
+            (ColumnDataType::EpochTime(unit), JsonValueView::Int(value)) if unit.range().contains(&value) => {
+                push_i64(self.out, value);
+            }
+            (&ColumnDataType::Decimal { precision, scale }, view) => self.decimal::<N>(view, precision, scale)?,
             (ColumnDataType::Struct(fields), JsonValueView::Object(entries)) => {
                 self.columns::<N>(fields, entries, ValueNestingLevel::Nested)?;
             }
@@ -217,10 +227,26 @@ impl RowEncoder<'_> {
         }
         let mut bytes = Vec::new();
         encoding.decode(text, &mut bytes)?;
-        self.out.push(b'"');
-        encoding.encode(&bytes, self.out);
-        self.out.push(b'"');
+        push_quoted(self.out, |out| encoding.encode(&bytes, out));
         Some(bytes.len())
+    }
+
+    fn decimal<'a, N: JsonNode<'a>>(
+        &mut self,
+        view: JsonValueView<'a, N>,
+        precision: u8,
+        scale: u8,
+    ) -> Result<(), RowEncodeError> {
+        let mut digits = itoa::Buffer::new();
+        let text = match view {
+            JsonValueView::String(text) | JsonValueView::BigInt(BigInteger::Digits(text)) => text,
+            JsonValueView::Int(value) => digits.format(value),
+            JsonValueView::BigInt(BigInteger::Unsigned(value)) => digits.format(value),
+            _ => return Err(Invalid),
+        };
+        let unscaled = parse_decimal(text.as_bytes(), precision, scale).map_err(|_| Invalid)?;
+        push_quoted(self.out, |out| write_decimal(out, unscaled, scale));
+        Ok(())
     }
 
     fn float(&mut self, in_range: bool, value: f64) -> Result<(), RowEncodeError> {
@@ -298,6 +324,14 @@ impl RowEncoder<'_> {
             push_string(self.out, text);
         }
     }
+}
+
+/// Appends a JSON string whose contents, written by `write`, need no escaping.
+#[inline]
+pub(super) fn push_quoted(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+    out.push(b'"');
+    write(out);
+    out.push(b'"');
 }
 
 /// String equality that avoids a `memcmp` call for keys of up to 16 bytes.

@@ -8,6 +8,7 @@
 use super::encode::{FLOAT32_LIMIT, FLOAT32_MAX_EXACT_INTEGER, FLOAT64_MAX_EXACT_INTEGER};
 use crate::json::JsonValue;
 use crate::schema::{ColumnDataType, OFFSET_COLUMN, OrderedColumns, Schema, TIMESTAMP_COLUMN};
+use crate::value::{ValueError, parse_decimal, parse_timestamp};
 
 /// The members of a JSON row, with unique keys.
 type RowKeyValuePairs = [(String, JsonValue)];
@@ -200,7 +201,24 @@ fn check_top_level(kind: &ColumnDataType, value: &JsonValue) -> Option<SchemaVio
 
 /// Checks the type and range of a non-null value, without coercion.
 fn check_type(kind: &ColumnDataType, value: &JsonValue) -> Option<SchemaViolation> {
+    let invalid = |type_name: &str, error: ValueError| {
+        SchemaViolation::new(format!("is not a valid {type_name}: {error}, found {}", value.to_text()))
+    };
     let is_valid = match (kind, value) {
+        (ColumnDataType::Timestamp, JsonValue::String(text)) => {
+            return parse_timestamp(text.as_bytes()).err().map(|error| invalid("timestamp", error));
+        }
+        (ColumnDataType::EpochTime(unit), JsonValue::Int(count)) => {
+            return (!unit.range().contains(count)).then(|| invalid(unit.format_name(), ValueError::TimeOutOfRange));
+        }
+        (
+            &ColumnDataType::Decimal { precision, scale },
+            JsonValue::String(_) | JsonValue::Int(_) | JsonValue::BigInt(_),
+        ) => {
+            let text = if let JsonValue::String(text) = value { text } else { &value.to_text() };
+            let error = parse_decimal(text.as_bytes(), precision, scale).err()?;
+            return Some(invalid(&format!("decimal({precision},{scale})"), error));
+        }
         (ColumnDataType::Bool, JsonValue::Bool(_)) | (ColumnDataType::Int64, JsonValue::Int(_)) => true,
         (ColumnDataType::Int32, JsonValue::Int(value)) => i32::try_from(*value).is_ok(),
         (ColumnDataType::Float64, JsonValue::Float(_)) => true,
@@ -227,6 +245,9 @@ fn check_type(kind: &ColumnDataType, value: &JsonValue) -> Option<SchemaViolatio
         ColumnDataType::Float32 => "a 32-bit float or an integer up to 2^24".to_owned(),
         ColumnDataType::Float64 => "a number with a fraction or exponent, or an integer up to 2^53".to_owned(),
         ColumnDataType::String => "a string".to_owned(),
+        ColumnDataType::Timestamp => "an RFC 3339 timestamp string".to_owned(),
+        ColumnDataType::Decimal { .. } => "a decimal string or number".to_owned(),
+        ColumnDataType::EpochTime(unit) => format!("a 64-bit integer ({})", unit.format_name()),
         ColumnDataType::Binary { encoding, width_bytes: None } => format!("{} text", encoding.name()),
         ColumnDataType::Binary { encoding, width_bytes: Some(width) } => {
             format!("{} text of {width} bytes", encoding.name())
@@ -246,7 +267,8 @@ fn check_type(kind: &ColumnDataType, value: &JsonValue) -> Option<SchemaViolatio
 }
 
 fn is_number(kind: &ColumnDataType) -> bool {
-    matches!(kind, ColumnDataType::Int32 | ColumnDataType::Int64 | ColumnDataType::Float32 | ColumnDataType::Float64)
+    use ColumnDataType::{EpochTime, Float32, Float64, Int32, Int64};
+    matches!(kind, Int32 | Int64 | Float32 | Float64 | EpochTime(_))
 }
 
 /// Recursively checks a non-null value of, or within, a struct, map or list column.

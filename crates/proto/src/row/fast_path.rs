@@ -6,9 +6,10 @@
 //! The scanner only accepts rows, it never rejects them: on any other input the general parser starts over at the
 //! beginning of the frame.
 
-use super::encode::FLOAT32_LIMIT;
+use super::encode::{FLOAT32_LIMIT, push_quoted};
 use crate::json::push_f64;
 use crate::schema::{BinaryTextEncoding, Column, ColumnDataType, ListOrMapElementType, Schema};
+use crate::value::{EpochUnit, parse_decimal, parse_timestamp, write_decimal, write_timestamp};
 
 /// Decimal digits of `i64::MAX` and `i32::MAX`. The minimum values have a larger magnitude and are left to the general
 /// parser.
@@ -209,11 +210,36 @@ impl<'t> CanonicalJsonScanner<'t> {
 
     /// Consumes a binary value if it is canonically encoded and has the required length.
     fn binary(&mut self, encoding: BinaryTextEncoding, width_bytes: Option<u32>) -> Option<()> {
+        let bytes = encoding.canonical_decoded_len(self.raw_string()?)?;
+        width_bytes.is_none_or(|width| width as usize == bytes).then_some(())
+    }
+
+    /// Consumes the text between two quotes and returns it unchecked. The caller must reject backslashes.
+    #[inline]
+    fn raw_string(&mut self) -> Option<&'t [u8]> {
         let quoted = self.rest.strip_prefix(b"\"")?;
         let end = memchr::memchr(b'"', quoted)?;
         self.rest = &quoted[end + 1..];
-        let bytes = encoding.canonical_decoded_len(&quoted[..end])?;
-        width_bytes.is_none_or(|width| width as usize == bytes).then_some(())
+        Some(&quoted[..end])
+    }
+
+    /// Consumes a JSON number and returns its text.
+    fn number(&mut self) -> Option<&'t [u8]> {
+        let start = self.rest;
+        self.skip(b'-');
+        if matches!(self.digits(), [] | [b'0', _, ..]) {
+            return None;
+        }
+        self.fraction_and_exponent()?;
+        Some(self.consumed_since(start))
+    }
+
+    /// Consumes a canonical integer within the range of `unit`.
+    fn epoch_time(&mut self, unit: EpochUnit) -> Option<()> {
+        let start = self.rest;
+        self.integer(INT64_MAX)?;
+        let value = str::from_utf8(self.consumed_since(start)).ok()?.parse().ok()?;
+        unit.range().contains(&value).then_some(())
     }
 }
 
@@ -332,6 +358,9 @@ impl<'t> FastPathRowEncoder<'t, '_> {
                 self.float(text, matches!(kind, ColumnDataType::Float32))
             }
             ColumnDataType::Binary { encoding, width_bytes } => text.binary(*encoding, *width_bytes).map(|()| text),
+            ColumnDataType::Timestamp => self.timestamp(text),
+            ColumnDataType::Decimal { precision, scale } => self.decimal(text, *precision, *scale),
+            ColumnDataType::EpochTime(unit) => text.epoch_time(*unit).map(|()| text),
             ColumnDataType::Struct(fields) => self.object(text, fields.as_slice()),
             ColumnDataType::List(items) => self.list(text, items),
             // The fast path does not handle map columns, because it cannot detect duplicate keys. Return `None` to fall
@@ -356,6 +385,34 @@ impl<'t> FastPathRowEncoder<'t, '_> {
             let (limit, stored) = if is_float32 { (FLOAT32_LIMIT, f64::from(value as f32)) } else { (f64::MAX, value) };
             (value.abs() <= limit).then(|| push_f64(self.replace(from, text), stored))?;
         }
+        Some(text)
+    }
+
+    /// Consumes a timestamp, and rewrites it unless it is already in UTC with six fraction digits.
+    fn timestamp(&mut self, from: CanonicalJsonScanner<'t>) -> Option<CanonicalJsonScanner<'t>> {
+        let mut text = from;
+        let literal = text.raw_string()?;
+        let micros = parse_timestamp(literal).ok()?;
+        if !matches!(literal.get(10..), Some([b'T', time @ .., b'Z']) if time.len() == "05:06:07.123456".len()) {
+            push_quoted(self.replace(from, text), |out| write_timestamp(out, micros));
+        }
+        Some(text)
+    }
+
+    /// Consumes a decimal, given as a string or a number, and writes it in canonical form.
+    fn decimal(
+        &mut self,
+        from: CanonicalJsonScanner<'t>,
+        precision: u8,
+        scale: u8,
+    ) -> Option<CanonicalJsonScanner<'t>> {
+        let mut text = from;
+        let literal = match text.raw_string() {
+            Some(literal) => literal,
+            None => text.number().filter(|number| number.len() <= MAX_NUMBER_BYTES)?,
+        };
+        let unscaled = parse_decimal(literal, precision, scale).ok()?;
+        push_quoted(self.replace(from, text), |out| write_decimal(out, unscaled, scale));
         Some(text)
     }
 

@@ -3,12 +3,13 @@
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 
+use super::decimal_literals::restore_decimal_literals;
 use super::encode::{push_canonical_row, push_canonical_value};
 use super::explain::explain_invalid_rows;
 use super::fast_path::CanonicalJsonScanner;
 use crate::json::JsonValue;
 use crate::schema::{BinaryTextEncoding, ColumnDataType, OrderedColumns, Schema};
-use crate::{json, strategies};
+use crate::{json, parse_decimal, parse_timestamp, strategies, write_decimal, write_timestamp};
 
 /// Reference implementation of the canonical JSON of a valid row.
 fn reference_text(columns: &OrderedColumns, row: &[(String, JsonValue)]) -> String {
@@ -44,6 +45,16 @@ fn reference_value(kind: &ColumnDataType, value: &JsonValue) -> String {
                 }
             }
         }
+        (ColumnDataType::Timestamp, JsonValue::String(text)) => {
+            let mut out = Vec::new();
+            write_timestamp(&mut out, parse_timestamp(text.as_bytes()).unwrap());
+            format!("\"{}\"", String::from_utf8(out).unwrap())
+        }
+        (&ColumnDataType::Decimal { precision, scale }, value) => {
+            let (text, mut out) = (value.to_text().replace('"', ""), Vec::new());
+            write_decimal(&mut out, parse_decimal(text.as_bytes(), precision, scale).unwrap(), scale);
+            format!("\"{}\"", String::from_utf8(out).unwrap())
+        }
         (ColumnDataType::Struct(fields), JsonValue::Object(entries)) => reference_text(fields, entries),
         (ColumnDataType::Map(values), JsonValue::Object(entries)) => {
             let entry = |(key, value): &(String, JsonValue)| {
@@ -67,10 +78,17 @@ fn number(value: &JsonValue) -> f64 {
     }
 }
 
+/// Parses a row as the strict path for publish frames does.
+fn parse_row(schema: &Schema, text: &[u8]) -> Result<JsonValue, json::JsonError> {
+    let mut row = json::parse(text)?;
+    restore_decimal_literals(&schema.columns, &mut row, json::parse_floats_as_text(text)?);
+    Ok(row)
+}
+
 /// Asserts that the encoder and the explainer agree on validity, and that the output matches the reference. Returns
 /// whether the row is valid.
 fn check(schema: &Schema, text: &str) -> Result<bool, TestCaseError> {
-    let Ok(JsonValue::Object(row)) = json::parse(text.as_bytes()) else { return Ok(false) };
+    let Ok(JsonValue::Object(row)) = parse_row(schema, text.as_bytes()) else { return Ok(false) };
     let document = JsonValue::Object(row.clone());
     let super::node::JsonValueView::Object(entries) = super::node::JsonNode::view(&document) else { unreachable!() };
     let mut out = Vec::new();
@@ -91,7 +109,7 @@ fn copied(schema: &Schema, text: &[u8]) -> Option<String> {
     let (mut reader, mut out) = (CanonicalJsonScanner::new(text), Vec::new());
     reader.copy_row(schema, &mut out, usize::MAX).filter(|()| reader.is_at_end())?;
     let lossy = String::from_utf8_lossy(text);
-    let Ok(JsonValue::Object(row)) = json::parse(text) else { panic!("{lossy} is not a row") };
+    let Ok(JsonValue::Object(row)) = parse_row(schema, text) else { panic!("{lossy} is not a row") };
     assert_eq!(explain_invalid_rows(schema, &[row.as_slice()]), None, "{lossy}");
     let out = String::from_utf8(out).unwrap();
     assert_eq!(out, reference_text(&schema.columns, &row), "{lossy}");
@@ -216,6 +234,29 @@ fn violations_are_reported_in_rule_order() {
             .starts_with("row 6: column m must be an object")
     );
     assert!(check(r#"{"h":"zz","m":[]}"#, "column h is not valid base16").starts_with("row 7: column h is not valid"));
+}
+
+#[test]
+fn decimal_numbers_are_read_from_their_text_on_every_path() {
+    let decimal = r#"{"type":["string","null"],"format":"decimal(30,20)"}"#;
+    let schema = schema(&format!(
+        r#"{{"properties":{{"d":{decimal},"f":{{"type":["number","null"]}},
+        "m":{{"type":["object","null"],"additionalProperties":{{"type":"array","items":{decimal}}}}}}}}}"#
+    ));
+    let publish = |frame: &str| {
+        let parsed =
+            crate::PublishFrameParser::new().parse(Some(&schema), crate::PublishFrameFormat::Plain, frame.as_bytes());
+        parsed.map_or_else(|error| error.to_string(), |frame| String::from_utf8(frame.rows.row(0).to_vec()).unwrap())
+    };
+    let row = r#"{"d":"0.10000000000000000001","f":0.5,"m":null}"#;
+    assert_eq!(publish(r#"{"d":0.10000000000000000001,"f":0.5}"#), row);
+    assert_eq!(publish(r#"[{"f":0.5,"d":0.10000000000000000001}]"#), row);
+    assert_eq!(publish(r#"{"m":{"k":[1e-20]}}"#), r#"{"d":null,"f":null,"m":{"k":["0.00000000000000000001"]}}"#);
+    assert_eq!(
+        publish(r#"{"d":1e-400}"#),
+        r#"column d is not a valid decimal(30,20): more than 20 digits after the decimal point, found "1e-400""#
+    );
+    assert_eq!(publish(r#"{"d":true}"#), "column d must be a decimal string or number, found a boolean");
 }
 
 #[test]

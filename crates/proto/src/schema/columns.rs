@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::binary::BinaryTextEncoding;
 use crate::json::push_string;
+use crate::value::EpochUnit;
 
 /// Column lookup by name is a linear search up to this many columns, and uses a hash map above.
 const LINEAR_SEARCH_MAX_COLUMNS: usize = 12;
@@ -24,6 +25,17 @@ pub enum ColumnDataType {
     Float64,
     /// A UTF-8 string.
     String,
+    /// An instant with microsecond precision: an RFC 3339 string in JSON, `timestamptz` in Iceberg.
+    Timestamp,
+    /// An exact decimal number: a string with `scale` fraction digits in JSON.
+    Decimal {
+        /// Total number of digits, 1 to 38.
+        precision: u8,
+        /// Number of digits after the decimal point, at most `precision`.
+        scale: u8,
+    },
+    /// An instant as an integer count of the unit since the Unix epoch: an integer in JSON, `long` in Iceberg.
+    EpochTime(EpochUnit),
     /// A byte string, encoded as text in JSON.
     Binary {
         /// Text encoding (hex or base64) that represents the binary column's values in JSON.
@@ -48,7 +60,8 @@ impl ColumnDataType {
         match self {
             Self::Bool => 2,
             Self::Int32 | Self::Float32 => 33,
-            Self::Int64 | Self::Float64 => 65,
+            Self::Int64 | Self::Float64 | Self::Timestamp | Self::EpochTime(_) => 65,
+            Self::Decimal { .. } => 129,
             Self::Binary { width_bytes: Some(width), .. } => 8 * u64::from(*width) + 1,
             Self::String | Self::Binary { .. } | Self::Map(_) | Self::List(_) => 33,
             Self::Struct(fields) => 1 + fields.slot_bits,
@@ -60,6 +73,15 @@ impl ColumnDataType {
     #[must_use]
     pub fn is_nested(&self) -> bool {
         matches!(self, ColumnDataType::Struct(_) | ColumnDataType::Map(_) | ColumnDataType::List(_))
+    }
+
+    fn has_decimals(&self) -> bool {
+        match self {
+            Self::Decimal { .. } => true,
+            Self::Struct(fields) => fields.has_decimals,
+            Self::Map(element) | Self::List(element) => element.kind.has_decimals(),
+            _ => false,
+        }
     }
 }
 
@@ -104,6 +126,8 @@ pub struct OrderedColumns {
     /// Cached fixed size of one row of these columns in Arrow arrays, in bits.
     slot_bits: u64,
     pub(crate) required_count: usize,
+    /// Whether a column is a decimal or contains one.
+    pub(crate) has_decimals: bool,
 }
 
 impl OrderedColumns {
@@ -123,7 +147,8 @@ impl OrderedColumns {
         };
         let slot_bits = list.iter().map(|column| column.kind.slot_bits()).sum();
         let required_count = list.iter().filter(|column| !column.nullable).count();
-        OrderedColumns { list, by_name, slot_bits, required_count }
+        let has_decimals = list.iter().any(|column| column.kind.has_decimals());
+        OrderedColumns { list, by_name, slot_bits, required_count, has_decimals }
     }
 
     /// Returns the columns in declaration order.

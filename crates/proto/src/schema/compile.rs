@@ -10,6 +10,7 @@ use super::columns::{ANY_OBJECT_SCHEMA, Column, ColumnDataType, ListOrMapElement
 use super::keywords;
 use crate::json;
 use crate::json::{RESERVED_KEY, push_string};
+use crate::value::{EpochUnit, MAX_DECIMAL_PRECISION};
 
 /// Size limit of the canonical schema text. The greeting includes the schema, and clients may reject messages over 1
 /// MiB.
@@ -265,7 +266,9 @@ impl SchemaCompiler {
             "integer" => match format(spec) {
                 None | Some("int64") => ColumnDataType::Int64,
                 Some("int32") => ColumnDataType::Int32,
-                Some(other) => return Err(unknown_format(type_name, other)),
+                Some(other) => ColumnDataType::EpochTime(
+                    EpochUnit::from_format_name(other).ok_or_else(|| unknown_format(type_name, other))?,
+                ),
             },
             "number" => match format(spec) {
                 None | Some("double") => ColumnDataType::Float64,
@@ -339,7 +342,7 @@ fn format(spec: &Map<String, Value>) -> Option<&str> {
 
 fn unknown_format(type_name: &str, format: &str) -> NestedSchemaError {
     let known = match type_name {
-        "integer" => "\"int64\" or \"int32\"",
+        "integer" => "\"int64\", \"int32\", \"epoch-s\", \"epoch-ms\", \"epoch-us\" or \"epoch-ns\"",
         "number" => "\"double\" or \"float\"",
         _ => "no format",
     };
@@ -350,6 +353,15 @@ fn string_kind(spec: &Map<String, Value>) -> Result<ColumnDataType, NestedSchema
     let encoding = match spec.get("contentEncoding") {
         None => match format(spec) {
             None => return Ok(ColumnDataType::String),
+            Some("date-time") => return Ok(ColumnDataType::Timestamp),
+            Some(decimal) if decimal.starts_with("decimal") => {
+                return parse_decimal_format(decimal).ok_or_else(|| {
+                    nested_error(format!(
+                        "invalid format \"{decimal}\", expected \"decimal(P,S)\" with a precision P of 1 to \
+                         {MAX_DECIMAL_PRECISION} and a scale S of 0 to P"
+                    ))
+                });
+            }
             Some(other) => {
                 return Err(nested_error(format!(
                     "unsupported format \"{other}\" for a string without \"contentEncoding\""
@@ -374,6 +386,14 @@ fn string_kind(spec: &Map<String, Value>) -> Result<ColumnDataType, NestedSchema
         },
     };
     Ok(ColumnDataType::Binary { encoding, width_bytes })
+}
+
+/// Parses the format `decimal(P,S)`.
+fn parse_decimal_format(format: &str) -> Option<ColumnDataType> {
+    let (precision, scale) = format.strip_prefix("decimal(")?.strip_suffix(')')?.split_once(',')?;
+    let (precision, scale) = (precision.trim().parse().ok()?, scale.trim().parse().ok()?);
+    ((1..=MAX_DECIMAL_PRECISION).contains(&precision) && scale <= precision)
+        .then_some(ColumnDataType::Decimal { precision, scale })
 }
 
 /// Parses the width of a fixed-size binary column from its schema `format`, such as 16 from `bytes16`.
@@ -418,6 +438,14 @@ fn push_element(out: &mut Vec<u8>, kind: &ColumnDataType, nullable: bool) {
         ColumnDataType::Float32 => out.extend_from_slice(plain("number", ",\"format\":\"float\"").as_bytes()),
         ColumnDataType::Float64 => out.extend_from_slice(plain("number", ",\"format\":\"double\"").as_bytes()),
         ColumnDataType::String => out.extend_from_slice(plain("string", "").as_bytes()),
+        ColumnDataType::Timestamp => out.extend_from_slice(plain("string", ",\"format\":\"date-time\"").as_bytes()),
+        ColumnDataType::Decimal { precision, scale } => {
+            let more = format!(",\"format\":\"decimal({precision},{scale})\"");
+            out.extend_from_slice(plain("string", &more).as_bytes());
+        }
+        ColumnDataType::EpochTime(unit) => {
+            out.extend_from_slice(plain("integer", &format!(",\"format\":\"{}\"", unit.format_name())).as_bytes());
+        }
         ColumnDataType::Binary { encoding, width_bytes } => {
             let mut more = format!(",\"contentEncoding\":\"{}\"", encoding.name());
             if let Some(width) = width_bytes {

@@ -4,7 +4,7 @@
 //! 1. Rows in or near canonical form are validated and copied without parsing.
 //! 2. Other frames are parsed by simd-json into reused buffers.
 //! 3. Frames that simd-json rejects (invalid JSON, integers beyond 64 bits, deep nesting) go to the strict parser,
-//!    which is authoritative.
+//!    which is authoritative. So do frames with a float in a decimal column, whose source text simd-json discards.
 //!
 //! Both parsers feed the same encoder.
 
@@ -13,6 +13,7 @@ use simd_json::{Buffers, INPUT_PADDING, Tape};
 use super::batch::RowBatch;
 use crate::json;
 use crate::json::{JsonValue, MAX_DEPTH};
+use crate::row::decimal_literals::restore_decimal_literals;
 use crate::row::encode::{RowEncodeError, push_canonical_row, push_canonical_value};
 use crate::row::explain::explain_invalid_rows;
 use crate::row::fast_path::CanonicalJsonScanner;
@@ -135,6 +136,9 @@ impl PublishFrameParser {
         let mut tape = std::mem::replace(&mut self.tape, Tape(Vec::new())).reset();
         let parsed = simd_json::fill_tape_padded(&mut self.input, payload.len(), &mut self.buffers, &mut tape);
         let result = match (parsed, SimdJsonNode::root(&tape)) {
+            (Ok(()), Some(root)) if schema.is_some_and(|schema| schema.columns.has_decimals) => {
+                encode_frame(root, schema, mode, escape_free, payload.len()).ok().map(Ok)
+            }
             (Ok(()), Some(root)) => Some(encode_or_explain(root, schema, mode, escape_free, payload.len())),
             _ => None,
         };
@@ -176,7 +180,11 @@ fn parse_strict(
     mode: PublishFrameFormat,
     payload: &[u8],
 ) -> Result<PublishFrame, PublishFrameError> {
-    let value = json::parse(payload).map_err(|error| PublishFrameError::BadFrame(error.to_string()))?;
+    let bad_frame = |error: json::JsonError| PublishFrameError::BadFrame(error.to_string());
+    let mut value = json::parse(payload).map_err(bad_frame)?;
+    if let Some(schema) = schema.filter(|schema| schema.columns.has_decimals) {
+        restore_decimal_literals(&schema.columns, &mut value, json::parse_floats_as_text(payload).map_err(bad_frame)?);
+    }
     encode_or_explain(&value, schema, mode, false, payload.len())
 }
 

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use arrow::datatypes::{DataType, Field, FieldRef, Fields, SchemaRef};
+use arrow::datatypes::{DataType, Field, FieldRef, Fields, SchemaRef, TimeUnit};
 use streamcast_proto::{Column, ColumnDataType, Schema};
 
 use super::error::ParquetCodecError;
@@ -17,6 +17,12 @@ pub(crate) const TIMESTAMP_COLUMN: &str = "streamcast_ts";
 
 /// Arrow field metadata key for a binary column's JSON encoding (`base16` or `base64`).
 pub(crate) const ENCODING_KEY: &str = "streamcast.encoding";
+
+/// Arrow field metadata key for the unit of an epoch time column, as its schema format (`epoch-ms`).
+pub(crate) const EPOCH_UNIT_KEY: &str = "streamcast.epoch_unit";
+
+/// Arrow time zone of timestamp columns, spelled as the iceberg crate spells it for `timestamptz`.
+pub(crate) const UTC_ZONE: &str = "+00:00";
 
 /// Maximum nesting depth of a column. Each level takes three levels in Iceberg's metadata JSON, whose parsers stop at
 /// 128.
@@ -229,6 +235,9 @@ fn element_field(name: &str, kind: &ColumnDataType, nullable: bool) -> Field {
         ColumnDataType::Binary { encoding, .. } => {
             field.with_metadata(HashMap::from([(ENCODING_KEY.to_owned(), encoding.name().to_owned())]))
         }
+        ColumnDataType::EpochTime(unit) => {
+            field.with_metadata(HashMap::from([(EPOCH_UNIT_KEY.to_owned(), unit.format_name().to_owned())]))
+        }
         _ => field,
     }
 }
@@ -237,10 +246,12 @@ fn data_type(kind: &ColumnDataType) -> DataType {
     match kind {
         ColumnDataType::Bool => DataType::Boolean,
         ColumnDataType::Int32 => DataType::Int32,
-        ColumnDataType::Int64 => DataType::Int64,
+        ColumnDataType::Int64 | ColumnDataType::EpochTime(_) => DataType::Int64,
         ColumnDataType::Float32 => DataType::Float32,
         ColumnDataType::Float64 => DataType::Float64,
         ColumnDataType::String => DataType::Utf8,
+        ColumnDataType::Timestamp => DataType::Timestamp(TimeUnit::Microsecond, Some(UTC_ZONE.into())),
+        ColumnDataType::Decimal { precision, scale } => DataType::Decimal128(*precision, scale.cast_signed()),
         // Parquet has no zero-width fixed type, so such a column is stored as variable-length binary.
         ColumnDataType::Binary { width_bytes: None | Some(0), .. } => DataType::Binary,
         // The cast cannot overflow: schema validation limits the width of a fixed-size binary column to the `i32`

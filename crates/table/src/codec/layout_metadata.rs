@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use arrow::datatypes::{DataType, Field, Schema as ArrowSchema};
+use arrow::datatypes::{DataType, Field, Schema as ArrowSchema, TimeUnit};
 use arrow::ipc::writer::{DictionaryTracker, IpcDataGenerator, IpcWriteOptions, write_message};
 use arrow::ipc::{MetadataVersion, convert, root_as_message_with_opts};
 use flatbuffers::VerifierOptions;
@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use streamcast_proto::Schema;
 
 use super::error::ParquetCodecError;
-use super::layout::{ENCODING_KEY, OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout, field_id};
+use super::layout::{ENCODING_KEY, EPOCH_UNIT_KEY, OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout, field_id};
 use crate::panic_guard::catch_decode_panic;
 
 /// Arrow schema metadata key that marks a schemaless stream, whose single column holds each row's JSON text.
@@ -137,6 +137,11 @@ fn iceberg_type(field: &Field) -> Result<Type, ParquetCodecError> {
         DataType::Float32 => Type::Primitive(PrimitiveType::Float),
         DataType::Float64 => Type::Primitive(PrimitiveType::Double),
         DataType::Utf8 => Type::Primitive(PrimitiveType::String),
+        DataType::Timestamp(TimeUnit::Microsecond, Some(_)) => Type::Primitive(PrimitiveType::Timestamptz),
+        DataType::Decimal128(precision, scale) => Type::Primitive(PrimitiveType::Decimal {
+            precision: (*precision).into(),
+            scale: u32::try_from(*scale).map_err(|_| unknown())?,
+        }),
         DataType::Binary => Type::Primitive(PrimitiveType::Binary),
         DataType::FixedSizeBinary(width) => {
             Type::Primitive(PrimitiveType::Fixed(u64::try_from(*width).map_err(|_| unknown())?))
@@ -180,7 +185,13 @@ fn field_json_schema(field: &Field) -> Result<Value, ParquetCodecError> {
     let mut spec = match field.data_type() {
         DataType::Boolean => json!({"type": "boolean"}),
         DataType::Int32 => json!({"type": "integer", "format": "int32"}),
-        DataType::Int64 => json!({"type": "integer", "format": "int64"}),
+        DataType::Int64 => {
+            json!({"type": "integer", "format": field.metadata().get(EPOCH_UNIT_KEY).map_or("int64", String::as_str)})
+        }
+        DataType::Timestamp(TimeUnit::Microsecond, Some(_)) => json!({"type": "string", "format": "date-time"}),
+        DataType::Decimal128(precision, scale) => {
+            json!({"type": "string", "format": format!("decimal({precision},{scale})")})
+        }
         DataType::Float32 => json!({"type": "number", "format": "float"}),
         DataType::Float64 => json!({"type": "number", "format": "double"}),
         DataType::Utf8 | DataType::LargeUtf8 => json!({"type": "string"}),

@@ -7,9 +7,12 @@ use arrow::array::{
     NullBufferBuilder, PrimitiveArray, StringArray, StructArray,
 };
 use arrow::buffer::{Buffer, NullBuffer, OffsetBuffer, ScalarBuffer};
-use arrow::datatypes::{ArrowPrimitiveType, DataType, Field, Float32Type, Float64Type, Int32Type, Int64Type};
+use arrow::datatypes::{
+    ArrowPrimitiveType, DataType, Decimal128Type, Field, Float32Type, Float64Type, Int32Type, Int64Type,
+    TimestampMicrosecondType,
+};
 use arrow::error::ArrowError;
-use streamcast_proto::{BinaryTextEncoding, Column, ColumnDataType};
+use streamcast_proto::{BinaryTextEncoding, Column, ColumnDataType, parse_decimal, parse_timestamp};
 
 use super::scanner::{JsonCursor, JsonScanError};
 
@@ -30,6 +33,8 @@ enum ColumnValueBuffer {
     Float32(Vec<f32>),
     Float64(Vec<f64>),
     String(ByteStringBuffer),
+    Timestamp(Vec<i64>),
+    Decimal { precision: u8, scale: u8, values: Vec<i128> },
     Binary { encoding: BinaryTextEncoding, strings: ByteStringBuffer },
     Fixed { encoding: BinaryTextEncoding, width: usize, bytes: Vec<u8> },
     Struct { key_prefixes: Vec<Box<[u8]>>, fields: Vec<ColumnBuilder> },
@@ -88,7 +93,11 @@ impl ColumnBuilder {
         let values = match kind {
             ColumnDataType::Bool => ColumnValueBuffer::Bool(BooleanBufferBuilder::new(0)),
             ColumnDataType::Int32 => ColumnValueBuffer::Int32(Vec::new()),
-            ColumnDataType::Int64 => ColumnValueBuffer::Int64(Vec::new()),
+            ColumnDataType::Int64 | ColumnDataType::EpochTime(_) => ColumnValueBuffer::Int64(Vec::new()),
+            ColumnDataType::Timestamp => ColumnValueBuffer::Timestamp(Vec::new()),
+            &ColumnDataType::Decimal { precision, scale } => {
+                ColumnValueBuffer::Decimal { precision, scale, values: Vec::new() }
+            }
             ColumnDataType::Float32 => ColumnValueBuffer::Float32(Vec::new()),
             ColumnDataType::Float64 => ColumnValueBuffer::Float64(Vec::new()),
             ColumnDataType::String => ColumnValueBuffer::String(ByteStringBuffer::new()),
@@ -137,6 +146,16 @@ impl ColumnBuilder {
             }
             ColumnValueBuffer::Float32(values) => values.push(parse_f32(cursor)?),
             ColumnValueBuffer::Bool(values) => values.append(cursor.bool()?),
+            ColumnValueBuffer::Timestamp(values) => match parse_timestamp(cursor.plain_string()?) {
+                Ok(micros) => values.push(micros),
+                Err(_) => return cursor.fail("invalid timestamp"),
+            },
+            ColumnValueBuffer::Decimal { precision, scale, values } => {
+                match parse_decimal(cursor.plain_string()?, *precision, *scale) {
+                    Ok(unscaled) => values.push(unscaled),
+                    Err(_) => return cursor.fail("invalid decimal"),
+                }
+            }
             ColumnValueBuffer::Binary { encoding, strings } => {
                 parse_binary(*encoding, cursor, &mut strings.bytes)?;
                 *bits += 8 * strings.end_string(cursor)?;
@@ -221,7 +240,8 @@ impl ColumnBuilder {
         match &mut self.values {
             ColumnValueBuffer::Bool(values) => values.append(false),
             ColumnValueBuffer::Int32(values) => values.push(0),
-            ColumnValueBuffer::Int64(values) => values.push(0),
+            ColumnValueBuffer::Int64(values) | ColumnValueBuffer::Timestamp(values) => values.push(0),
+            ColumnValueBuffer::Decimal { values, .. } => values.push(0),
             ColumnValueBuffer::Float32(values) => values.push(0.0),
             ColumnValueBuffer::Float64(values) => values.push(0.0),
             ColumnValueBuffer::String(ByteStringBuffer { ends, .. })
@@ -252,6 +272,8 @@ impl ColumnBuilder {
             ColumnValueBuffer::Int64(values) => primitive::<Int64Type>(values, nulls),
             ColumnValueBuffer::Float32(values) => primitive::<Float32Type>(values, nulls),
             ColumnValueBuffer::Float64(values) => primitive::<Float64Type>(values, nulls),
+            ColumnValueBuffer::Timestamp(values) => parameterized::<TimestampMicrosecondType>(values, nulls, field)?,
+            ColumnValueBuffer::Decimal { values, .. } => parameterized::<Decimal128Type>(values, nulls, field)?,
             ColumnValueBuffer::String(strings) => {
                 let (offsets, bytes) = strings.take();
                 Arc::new(StringArray::try_new(offsets, bytes, nulls)?)
@@ -291,6 +313,19 @@ fn type_mismatch(field: &Field) -> ArrowError {
 
 fn primitive<T: ArrowPrimitiveType>(values: &mut Vec<T::Native>, nulls: Option<NullBuffer>) -> ArrayRef {
     Arc::new(PrimitiveArray::<T>::new(ScalarBuffer::from(take_keeping_capacity(values)), nulls))
+}
+
+/// Builds an array whose type has parameters (a time zone, or precision and scale), which are taken from `field`.
+fn parameterized<T: ArrowPrimitiveType>(
+    values: &mut Vec<T::Native>,
+    nulls: Option<NullBuffer>,
+    field: &Field,
+) -> Result<ArrayRef, ArrowError> {
+    if !PrimitiveArray::<T>::is_compatible(field.data_type()) {
+        return Err(type_mismatch(field));
+    }
+    let array = PrimitiveArray::<T>::new(ScalarBuffer::from(take_keeping_capacity(values)), nulls);
+    Ok(Arc::new(array.with_data_type(field.data_type().clone())))
 }
 
 /// Appends the end offset of a list or map with `count` items.

@@ -2,13 +2,13 @@
 //! (docs/reference/column-types.md, "Canonical encoding").
 
 use arrow::array::{
-    Array, ArrayRef, AsArray as _, BinaryArray, BooleanArray, FixedSizeBinaryArray, Float32Array, Float64Array,
-    Int32Array, Int64Array, StringArray,
+    Array, ArrayRef, AsArray as _, BinaryArray, BooleanArray, Decimal128Array, FixedSizeBinaryArray, Float32Array,
+    Float64Array, Int32Array, Int64Array, StringArray, TimestampMicrosecondArray,
 };
 use arrow::buffer::{NullBuffer, OffsetBuffer};
-use arrow::datatypes::{Float32Type, Float64Type, Int32Type, Int64Type};
+use arrow::datatypes::{Decimal128Type, Float32Type, Float64Type, Int32Type, Int64Type, TimestampMicrosecondType};
 use streamcast_proto::json::{push_f64, push_i64, push_string};
-use streamcast_proto::{BinaryTextEncoding, Column, ColumnDataType};
+use streamcast_proto::{BinaryTextEncoding, Column, ColumnDataType, write_decimal, write_timestamp};
 
 /// Prints the values of one Arrow column as canonical JSON.
 #[derive(Debug)]
@@ -25,6 +25,8 @@ enum DowncastArrowArray {
     Float32(Float32Array),
     Float64(Float64Array),
     String(StringArray),
+    Timestamp(TimestampMicrosecondArray),
+    Decimal { values: Decimal128Array, scale: u8 },
     Binary(BinaryArray, BinaryTextEncoding),
     Fixed(FixedSizeBinaryArray, BinaryTextEncoding),
     Struct(Vec<(Box<[u8]>, ColumnJsonPrinter)>),
@@ -46,7 +48,16 @@ impl ColumnJsonPrinter {
         let values = match kind {
             ColumnDataType::Bool => DowncastArrowArray::Bool(array.as_boolean_opt()?.clone()),
             ColumnDataType::Int32 => DowncastArrowArray::Int32(array.as_primitive_opt::<Int32Type>()?.clone()),
-            ColumnDataType::Int64 => DowncastArrowArray::Int64(array.as_primitive_opt::<Int64Type>()?.clone()),
+            ColumnDataType::Timestamp => {
+                DowncastArrowArray::Timestamp(array.as_primitive_opt::<TimestampMicrosecondType>()?.clone())
+            }
+            &ColumnDataType::Decimal { scale, .. } => {
+                let values = array.as_primitive_opt::<Decimal128Type>()?.clone();
+                (values.scale() == scale.cast_signed()).then_some(DowncastArrowArray::Decimal { values, scale })?
+            }
+            ColumnDataType::Int64 | ColumnDataType::EpochTime(_) => {
+                DowncastArrowArray::Int64(array.as_primitive_opt::<Int64Type>()?.clone())
+            }
             ColumnDataType::Float32 => DowncastArrowArray::Float32(array.as_primitive_opt::<Float32Type>()?.clone()),
             ColumnDataType::Float64 => DowncastArrowArray::Float64(array.as_primitive_opt::<Float64Type>()?.clone()),
             ColumnDataType::String => DowncastArrowArray::String(array.as_string_opt::<i32>()?.clone()),
@@ -101,6 +112,10 @@ impl ColumnJsonPrinter {
             DowncastArrowArray::Bool(values) => {
                 out.extend_from_slice(if values.value(row) { b"true" } else { b"false" });
             }
+            DowncastArrowArray::Timestamp(values) => push_quoted(out, |out| write_timestamp(out, values.value(row))),
+            DowncastArrowArray::Decimal { values, scale } => {
+                push_quoted(out, |out| write_decimal(out, values.value(row), *scale));
+            }
             DowncastArrowArray::Binary(values, encoding) => push_bytes(out, values.value(row), *encoding),
             DowncastArrowArray::Fixed(values, encoding) => push_bytes(out, values.value(row), *encoding),
             DowncastArrowArray::Struct(fields) => {
@@ -149,7 +164,13 @@ fn push_finite(out: &mut Vec<u8>, value: f64) {
 }
 
 fn push_bytes(out: &mut Vec<u8>, bytes: &[u8], encoding: BinaryTextEncoding) {
+    push_quoted(out, |out| encoding.encode(bytes, out));
+}
+
+/// Appends a JSON string whose contents, written by `write`, need no escaping.
+#[inline]
+fn push_quoted(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     out.push(b'"');
-    encoding.encode(bytes, out);
+    write(out);
     out.push(b'"');
 }

@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use arrow::datatypes::DataType;
+use arrow::datatypes::{DataType, TimeUnit};
 use parquet::file::statistics::Statistics;
 
 /// String bounds are truncated to this many characters, binary bounds to this many bytes.
@@ -16,6 +16,8 @@ pub(crate) enum ColumnBoundValue {
     Long(i64),
     Float(f32),
     Double(f64),
+    /// An unscaled decimal.
+    Decimal(i128),
     Bytes(Vec<u8>),
 }
 
@@ -28,6 +30,11 @@ impl ColumnBoundValue {
             Self::Long(value) => value.to_le_bytes().to_vec(),
             Self::Float(value) => value.to_le_bytes().to_vec(),
             Self::Double(value) => value.to_le_bytes().to_vec(),
+            Self::Decimal(value) => {
+                // Big-endian two's complement in the fewest bytes that keep the sign bit.
+                let sign_bits = if value < 0 { value.leading_ones() } else { value.leading_zeros() };
+                value.to_be_bytes()[(sign_bits as usize - 1) / 8..].to_vec()
+            }
             Self::Bytes(value) => value,
         }
     }
@@ -39,6 +46,7 @@ impl ColumnBoundValue {
             (Self::Long(a), Self::Long(b)) => a.cmp(b),
             (Self::Float(a), Self::Float(b)) => a.total_cmp(b),
             (Self::Double(a), Self::Double(b)) => a.total_cmp(b),
+            (Self::Decimal(a), Self::Decimal(b)) => a.cmp(b),
             (Self::Bytes(a), Self::Bytes(b)) => a.cmp(b),
             _ => Ordering::Equal,
         }
@@ -53,6 +61,7 @@ enum ColumnBoundType {
     Long,
     Float,
     Double,
+    Decimal,
     Text,
     Bytes,
     Fixed,
@@ -74,7 +83,8 @@ impl ColumnBounds {
         let kind = match data_type {
             DataType::Boolean => ColumnBoundType::Bool,
             DataType::Int32 => ColumnBoundType::Int,
-            DataType::Int64 => ColumnBoundType::Long,
+            DataType::Int64 | DataType::Timestamp(TimeUnit::Microsecond, _) => ColumnBoundType::Long,
+            DataType::Decimal128(..) => ColumnBoundType::Decimal,
             DataType::Float32 => ColumnBoundType::Float,
             DataType::Float64 => ColumnBoundType::Double,
             DataType::Utf8 => ColumnBoundType::Text,
@@ -154,6 +164,17 @@ fn min_max_of(kind: ColumnBoundType, statistics: &Statistics) -> Option<(ColumnB
         (ColumnBoundType::Double, Statistics::Double(values)) => {
             Some((ColumnBoundValue::Double(*values.min_opt()?), ColumnBoundValue::Double(*values.max_opt()?)))
         }
+        (ColumnBoundType::Decimal, Statistics::Int32(values)) => {
+            Some((decimal(*values.min_opt()?), decimal(*values.max_opt()?)))
+        }
+        (ColumnBoundType::Decimal, Statistics::Int64(values)) => {
+            Some((decimal(*values.min_opt()?), decimal(*values.max_opt()?)))
+        }
+        (ColumnBoundType::Decimal, Statistics::FixedLenByteArray(values)) => {
+            (values.min_is_exact() && values.max_is_exact() && !statistics.is_min_max_deprecated()).then_some(())?;
+            let (min, max) = (values.min_opt()?.data(), values.max_opt()?.data());
+            Some((decimal(decimal_from_be_bytes(min)?), decimal(decimal_from_be_bytes(max)?)))
+        }
         (ColumnBoundType::Text | ColumnBoundType::Bytes, Statistics::ByteArray(values)) => {
             // Ignore Parquet's deprecated min/max statistics for byte strings: they use signed byte comparison and
             // would give wrong Iceberg bounds.
@@ -168,6 +189,16 @@ fn min_max_of(kind: ColumnBoundType, statistics: &Statistics) -> Option<(ColumnB
         }
         _ => None,
     }
+}
+
+fn decimal(unscaled: impl Into<i128>) -> ColumnBoundValue {
+    ColumnBoundValue::Decimal(unscaled.into())
+}
+
+/// Decodes an unscaled decimal from 1 to 16 bytes of big-endian two's complement.
+pub(super) fn decimal_from_be_bytes(bytes: &[u8]) -> Option<i128> {
+    let (first, rest) = bytes.split_first().filter(|_| bytes.len() <= size_of::<i128>())?;
+    Some(rest.iter().fold(first.cast_signed().into(), |value: i128, byte| value << 8 | i128::from(*byte)))
 }
 
 fn bytes(value: &[u8]) -> ColumnBoundValue {

@@ -1,7 +1,8 @@
 //! Aggregates per-file column statistics into statistics for a whole log.
 
-use arrow::datatypes::DataType;
+use arrow::datatypes::{DataType, TimeUnit};
 
+use super::bounds::decimal_from_be_bytes;
 use crate::codec::layout::{OFFSET_COLUMN, TableLayout};
 use crate::{ColumnStats, DataFile};
 
@@ -18,6 +19,10 @@ pub enum StatisticValue {
     Float32(f32),
     /// Bound of a 64-bit float column.
     Float64(f64),
+    /// A timestamp in microseconds since the Unix epoch.
+    Timestamp(i64),
+    /// An unscaled decimal; the column's type has the scale.
+    Decimal(i128),
 }
 
 /// Statistics of one log; one row of `manifest.parquet`.
@@ -59,6 +64,8 @@ impl StatisticValue {
             DataType::Int64 => Self::Int64(i64::from_le_bytes(bytes.try_into().ok()?)),
             DataType::Float32 => Self::Float32(f32::from_le_bytes(bytes.try_into().ok()?)),
             DataType::Float64 => Self::Float64(f64::from_le_bytes(bytes.try_into().ok()?)),
+            DataType::Timestamp(..) => Self::Timestamp(i64::from_le_bytes(bytes.try_into().ok()?)),
+            DataType::Decimal128(..) => Self::Decimal(decimal_from_be_bytes(bytes)?),
             _ => return None,
         })
     }
@@ -67,7 +74,8 @@ impl StatisticValue {
         match (self, other) {
             (Self::Bool(a), Self::Bool(b)) => !a & b,
             (Self::Int32(a), Self::Int32(b)) => a < b,
-            (Self::Int64(a), Self::Int64(b)) => a < b,
+            (Self::Int64(a), Self::Int64(b)) | (Self::Timestamp(a), Self::Timestamp(b)) => a < b,
+            (Self::Decimal(a), Self::Decimal(b)) => a < b,
             (Self::Float32(a), Self::Float32(b)) => a.total_cmp(&b).is_lt(),
             (Self::Float64(a), Self::Float64(b)) => a.total_cmp(&b).is_lt(),
             _ => false,
@@ -77,7 +85,16 @@ impl StatisticValue {
 
 /// Whether `manifest.parquet` keeps statistics for columns of this type.
 pub(crate) fn is_prunable(data_type: &DataType) -> bool {
-    matches!(data_type, DataType::Boolean | DataType::Int32 | DataType::Int64 | DataType::Float32 | DataType::Float64)
+    matches!(
+        data_type,
+        DataType::Boolean
+            | DataType::Int32
+            | DataType::Int64
+            | DataType::Float32
+            | DataType::Float64
+            | DataType::Timestamp(TimeUnit::Microsecond, _)
+            | DataType::Decimal128(..)
+    )
 }
 
 /// Aggregates the statistics of `files`, which must be all data files of the log.

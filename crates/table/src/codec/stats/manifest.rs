@@ -4,13 +4,14 @@
 use std::sync::Arc;
 
 use arrow::array::{
-    Array, ArrayRef, AsArray as _, BooleanArray, Float32Array, Float64Array, Int32Array, Int64Array, RecordBatch,
-    StringArray, StructArray,
+    Array, ArrayRef, AsArray as _, BooleanArray, Decimal128Array, Float32Array, Float64Array, Int32Array, Int64Array,
+    RecordBatch, StringArray, StructArray, TimestampMicrosecondArray,
 };
 use arrow::buffer::NullBuffer;
 use arrow::compute::{cast, concat_batches};
 use arrow::datatypes::{
-    DataType, Field, Fields, Float32Type, Float64Type, Int32Type, Int64Type, Schema as ArrowSchema,
+    DataType, Decimal128Type, Field, Fields, Float32Type, Float64Type, Int32Type, Int64Type, Schema as ArrowSchema,
+    TimeUnit, TimestampMicrosecondType,
 };
 use bytes::Bytes;
 use parquet::arrow::ArrowWriter;
@@ -21,6 +22,7 @@ use parquet::file::properties::WriterProperties;
 use super::log_stats::{LogColumnStats, LogStatistics, StatisticValue, is_prunable};
 use crate::codec::error::ParquetCodecError;
 use crate::codec::integrity::footer;
+use crate::codec::layout::UTC_ZONE;
 use crate::codec::reader::source::ParquetSource;
 use crate::panic_guard::catch_decode_panic;
 
@@ -138,6 +140,20 @@ fn scalar_array(data_type: &DataType, values: impl Iterator<Item = Option<Statis
             Some(StatisticValue::Float64(value)) => Some(value),
             _ => None,
         }))),
+        DataType::Timestamp(..) => {
+            let micros = values.map(|value| match value {
+                Some(StatisticValue::Timestamp(value)) => Some(value),
+                _ => None,
+            });
+            Arc::new(TimestampMicrosecondArray::from_iter(micros).with_data_type(data_type.clone()))
+        }
+        DataType::Decimal128(..) => {
+            let unscaled = values.map(|value| match value {
+                Some(StatisticValue::Decimal(value)) => Some(value),
+                _ => None,
+            });
+            Arc::new(Decimal128Array::from_iter(unscaled).with_data_type(data_type.clone()))
+        }
         _ => Arc::new(Int64Array::from_iter(values.map(|value| match value {
             Some(StatisticValue::Int64(value)) => Some(value),
             _ => None,
@@ -201,7 +217,12 @@ fn column_range_at(name: &str, array: &StructArray, row: usize) -> Option<LogCol
         _ if nulls >= values => None,
         _ => return None,
     };
-    Some(LogColumnStats { name: name.to_owned(), data_type: min.data_type().clone(), range: min_max, nulls, values })
+    let data_type = match min.data_type() {
+        // The Parquet reader calls the zone "UTC"; statistics are matched by the layout's type.
+        DataType::Timestamp(unit, Some(_)) => DataType::Timestamp(*unit, Some(UTC_ZONE.into())),
+        other => other.clone(),
+    };
+    Some(LogColumnStats { name: name.to_owned(), data_type, range: min_max, nulls, values })
 }
 
 fn scalar_at(array: &ArrayRef, row: usize) -> Option<StatisticValue> {
@@ -214,6 +235,10 @@ fn scalar_at(array: &ArrayRef, row: usize) -> Option<StatisticValue> {
         DataType::Int64 => StatisticValue::Int64(array.as_primitive::<Int64Type>().value(row)),
         DataType::Float32 => StatisticValue::Float32(array.as_primitive::<Float32Type>().value(row)),
         DataType::Float64 => StatisticValue::Float64(array.as_primitive::<Float64Type>().value(row)),
+        DataType::Timestamp(TimeUnit::Microsecond, _) => {
+            StatisticValue::Timestamp(array.as_primitive::<TimestampMicrosecondType>().value(row))
+        }
+        DataType::Decimal128(..) => StatisticValue::Decimal(array.as_primitive::<Decimal128Type>().value(row)),
         _ => return None,
     })
 }

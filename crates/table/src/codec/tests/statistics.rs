@@ -3,22 +3,29 @@
 use std::cmp::Ordering;
 
 use proptest::prelude::*;
+use streamcast_proto::{TIMESTAMP_RANGE_MICROS, write_timestamp};
 
 use super::support::{canonical, path, persist_all, schema, seal, test_rows};
 use crate::DataFile;
 use crate::codec::stats::log_stats::StatisticValue;
-use crate::codec::{ParquetSource, ParquetWriteOptions, TableLayout, log_statistics, merge_files, read_data_file};
+use crate::codec::{
+    ParquetSource, ParquetWriteOptions, TableLayout, log_statistics, merge_files, read_data_file,
+    read_manifest_parquet, write_manifest_parquet,
+};
 
 /// One column of every type that has bounds.
 const SPECS: &str = r#"{"bool":{"type":["boolean","null"]},"int":{"type":["integer","null"],"format":"int32"},
     "long":{"type":["integer","null"]},"float":{"type":["number","null"],"format":"float"},
-    "double":{"type":["number","null"]},"text":{"type":["string","null"]},
+    "double":{"type":["number","null"]},"time":{"type":["string","null"],"format":"date-time"},
+    "d9":{"type":["string","null"],"format":"decimal(9,0)"},"d18":{"type":["string","null"],"format":"decimal(18,0)"},
+    "d38":{"type":["string","null"],"format":"decimal(38,0)"},"text":{"type":["string","null"]},
     "bytes":{"type":["string","null"],"contentEncoding":"base16"},
     "fixed":{"type":["string","null"],"contentEncoding":"base16","format":"bytes2"}}"#;
-const NAMES: [&str; 8] = ["bool", "int", "long", "float", "double", "text", "bytes", "fixed"];
+const NAMES: [&str; 12] =
+    ["bool", "int", "long", "float", "double", "time", "d9", "d18", "d38", "text", "bytes", "fixed"];
 
 /// The number of leading test columns that have log-level statistics.
-const PRUNABLE_COLUMNS: usize = 5;
+const PRUNABLE_COLUMNS: usize = 9;
 
 /// Maximum length of a bound in characters or bytes.
 const BOUND_LENGTH: usize = 16;
@@ -30,6 +37,8 @@ enum CellValue {
     Long(i64),
     Float(f32),
     Double(f64),
+    Timestamp(i64),
+    Decimal(i128),
     Text(String),
     Bytes(Vec<u8>),
 }
@@ -44,6 +53,12 @@ impl CellValue {
             Self::Long(value) => value.to_string(),
             Self::Float(value) => format!("{:?}", f64::from(*value)),
             Self::Double(value) => format!("{value:?}"),
+            Self::Timestamp(micros) => {
+                let mut text = Vec::new();
+                write_timestamp(&mut text, *micros);
+                format!("\"{}\"", String::from_utf8_lossy(&text))
+            }
+            Self::Decimal(value) => format!("\"{value}\""),
             Self::Text(value) => format!("\"{value}\""),
             Self::Bytes(value) => format!("\"{}\"", data_encoding::HEXLOWER.encode(value)),
         }
@@ -58,6 +73,12 @@ impl CellValue {
             Self::Long(_) => Self::Long(i64::from_le_bytes(bytes.try_into().expect("eight bytes"))),
             Self::Float(_) => Self::Float(f32::from_le_bytes(bytes.try_into().expect("four bytes"))),
             Self::Double(_) => Self::Double(f64::from_le_bytes(bytes.try_into().expect("eight bytes"))),
+            Self::Timestamp(_) => Self::Timestamp(i64::from_le_bytes(bytes.try_into().expect("eight bytes"))),
+            Self::Decimal(_) => {
+                let mut wide = [if bytes[0] < 0x80 { 0 } else { 0xff }; 16];
+                wide[16 - bytes.len()..].copy_from_slice(bytes);
+                Self::Decimal(i128::from_be_bytes(wide))
+            }
             Self::Text(_) => Self::Text(String::from_utf8(bytes.to_vec()).expect("utf-8")),
             Self::Bytes(_) => Self::Bytes(bytes.to_vec()),
         }
@@ -70,6 +91,8 @@ impl CellValue {
             StatisticValue::Int64(value) => Self::Long(value),
             StatisticValue::Float32(value) => Self::Float(value),
             StatisticValue::Float64(value) => Self::Double(value),
+            StatisticValue::Timestamp(value) => Self::Timestamp(value),
+            StatisticValue::Decimal(value) => Self::Decimal(value),
         }
     }
 
@@ -93,12 +116,17 @@ impl CellValue {
 
 fn row() -> impl Strategy<Value = ModelRow> {
     let bytes = |length| prop::collection::vec(prop::sample::select(vec![0_u8, 0x7f, 0x80, 0xff]), length);
+    let decimal = |digits| prop_oneof![1 - 10_i128.pow(digits)..10_i128.pow(digits), -130..130_i128];
     let values = [
         any::<bool>().prop_map(CellValue::Bool).boxed(),
         any::<i32>().prop_map(CellValue::Int).boxed(),
         any::<i64>().prop_map(CellValue::Long).boxed(),
         prop_oneof![any::<f32>(), Just(0.0), Just(-0.0)].prop_map(CellValue::Float).boxed(),
         prop_oneof![4 => any::<f64>(), 1 => Just(0.0), 1 => Just(-0.0)].prop_map(CellValue::Double).boxed(),
+        TIMESTAMP_RANGE_MICROS.prop_map(CellValue::Timestamp).boxed(),
+        decimal(9).prop_map(CellValue::Decimal).boxed(),
+        decimal(18).prop_map(CellValue::Decimal).boxed(),
+        decimal(38).prop_map(CellValue::Decimal).boxed(),
         prop_oneof!["[azé😀]{0,3}", "[azé😀]{15,40}"].prop_map(CellValue::Text).boxed(),
         prop_oneof![bytes(0..4), bytes(15..80)].prop_map(CellValue::Bytes).boxed(),
         bytes(2..3).prop_map(CellValue::Bytes).boxed(),
@@ -179,6 +207,8 @@ proptest! {
         assert_file_stats(&layout, &merged[0], &all);
 
         let log = log_statistics(&layout, "t", 1, Some(end), &files);
+        let stored = write_manifest_parquet(std::slice::from_ref(&log)).expect("encoded");
+        prop_assert_eq!(&read_manifest_parquet("manifest", stored.into()).expect("decoded")[0], &log);
         prop_assert_eq!(log.record_count, Some(all.len() as i64));
         for (column, name) in NAMES[..PRUNABLE_COLUMNS].iter().enumerate() {
             let known = log.columns.iter().find(|known| known.name == *name).expect("column statistics");

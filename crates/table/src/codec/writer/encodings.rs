@@ -7,7 +7,10 @@
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use arrow::array::{Array, ArrayRef, AsArray as _, Int32Array, RecordBatch};
-use arrow::datatypes::{DataType, FieldRef, Float32Type, Float64Type, Int32Type, Int64Type};
+use arrow::datatypes::{
+    DataType, Decimal128Type, FieldRef, Float32Type, Float64Type, Int32Type, Int64Type, TimeUnit,
+    TimestampMicrosecondType,
+};
 use parquet::basic::{Compression, Encoding, ZstdLevel};
 use parquet::file::metadata::ParquetMetaData;
 use parquet::file::properties::{EnabledStatistics, WriterProperties, WriterVersion};
@@ -55,7 +58,10 @@ pub(crate) fn properties(first: &RecordBatch) -> WriterProperties {
         // Parquet reader cannot skip rows.
         let is_narrow =
             |numbers: &Int32Array| deltas_fit_i32(numbers.iter().flatten().min(), numbers.iter().flatten().max());
-        if *field.data_type() == DataType::Int64 || values.as_primitive_opt().is_some_and(is_narrow) {
+        // Parquet stores timestamps, and decimals of 10 to 18 digits, as INT64.
+        let is_int64 =
+            matches!(field.data_type(), DataType::Int64 | DataType::Timestamp(..) | DataType::Decimal128(10..=18, _));
+        if is_int64 || values.as_primitive_opt().is_some_and(is_narrow) {
             // Prefer delta to plain encoding for integer Parquet columns: it is usually smaller and never much larger.
             builder = builder.set_column_encoding(path.clone(), Encoding::DELTA_BINARY_PACKED);
         }
@@ -118,6 +124,14 @@ fn benefits_from_dictionary(values: &ArrayRef) -> bool {
                 .values()
                 .iter()
                 .for_each(|value| sketch.insert_number(value.to_bits()));
+        }
+        DataType::Timestamp(TimeUnit::Microsecond, _) => {
+            let micros = values.as_primitive::<TimestampMicrosecondType>().values();
+            micros.iter().for_each(|value| sketch.insert_number(*value as u64));
+        }
+        DataType::Decimal128(..) => {
+            let unscaled = values.as_primitive::<Decimal128Type>().values();
+            unscaled.iter().for_each(|value| sketch.insert_number(*value as u64));
         }
         DataType::Utf8 => values.as_string::<i32>().iter().for_each(|text| sketch.insert_hash(hasher.hash_one(text))),
         DataType::Binary => {

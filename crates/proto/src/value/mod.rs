@@ -1,0 +1,9 @@
+//! Text forms of timestamps and decimals, and the units of epoch times (docs/reference/column-types.md#types).
+
+mod decimal;
+mod error;
+mod time;
+
+pub use decimal::{MAX_DECIMAL_PRECISION, parse_decimal, write_decimal};
+pub use error::ValueError;
+pub use time::{EpochUnit, TIMESTAMP_RANGE_MICROS, parse_timestamp, parse_timestamp_nanos, write_timestamp};
