@@ -162,8 +162,8 @@ class OfficialClientApi(AsyncTestCase):
                 self.assertIn(column, str(refused))
             self.assertEqual(await pub.send(trade(1)), 1)
 
-    async def test_filter_with_an_operator_is_rejected_with_an_untruncated_reason(self):
+    async def test_filter_with_an_unknown_operator_is_rejected_with_an_untruncated_reason(self):
         with self.assertRaises(websockets.ConnectionClosed) as closed:
-            async with websockets.connect(f"{self.uri}?where=" + quote('{"price":{"gt":1}}')) as refused:
+            async with websockets.connect(f"{self.uri}?where=" + quote('{"price":{"over":1}}')) as refused:
                 await refused.recv()
-        self.assertEqual(json.loads(closed.exception.rcvd.reason)["detail"], "where column price: expected a scalar or an array of scalars")
+        self.assertEqual(json.loads(closed.exception.rcvd.reason)["detail"], "where column price: the operator must be gt, gte, lt, lte or prefix")

@@ -1,7 +1,7 @@
 //! Conflation keys: the columns whose values identify rows that replace each other
 //! (docs/reference/protocol.md#conflation).
 
-use crate::json::push_string;
+use super::field_path::{FieldPath, quoted};
 use crate::row::index::RowFieldIndex;
 use crate::schema::Schema;
 
@@ -17,39 +17,31 @@ pub struct UnknownKeyColumn {
 /// The columns that form a conflation key, such as the symbol of a price update.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct ConflationKey {
-    /// For each key column, its position in the schema (if any) and its name as canonical JSON.
-    columns: Vec<(Option<usize>, Box<[u8]>)>,
+    columns: Vec<FieldPath>,
 }
 
 impl ConflationKey {
-    /// Resolves the key column `names` against the stream's schema.
+    /// Resolves the key's column names or [paths](FieldPath) against the stream's schema.
     ///
     /// # Errors
     /// [`UnknownKeyColumn`] if the stream has a schema and one of the names is not a column of it.
     pub fn new(names: &[String], schema: Option<&Schema>) -> Result<Self, UnknownKeyColumn> {
-        let column = |name: &String| {
-            let position = schema.and_then(|schema| schema.find(name));
-            if schema.is_some() && position.is_none() {
-                return Err(UnknownKeyColumn { name: name.clone() });
-            }
-            let mut text = Vec::new();
-            push_string(&mut text, name);
-            Ok((position, text.into()))
-        };
-        Ok(Self { columns: names.iter().map(column).collect::<Result<_, _>>()? })
+        let resolve =
+            |name: &String| FieldPath::resolve(name, schema).ok_or_else(|| UnknownKeyColumn { name: name.clone() });
+        Ok(Self { columns: names.iter().map(resolve).collect::<Result<_, _>>()? })
     }
 
     /// Returns the key column names as canonical JSON.
-    pub(crate) fn names(&self) -> impl Iterator<Item = &[u8]> {
-        self.columns.iter().map(|(_, name)| &**name)
+    pub(crate) fn names(&self) -> impl Iterator<Item = Box<[u8]>> {
+        self.columns.iter().map(|path| quoted(path.name()))
     }
 
     /// Appends the conflation key of `row`: the canonical JSON of each key column, with `null` for absent values.
     /// `index` must have been scanned from `row`.
     #[inline]
     pub fn push(&self, row: &[u8], index: &RowFieldIndex, out: &mut Vec<u8>) {
-        for (position, name) in &self.columns {
-            out.extend_from_slice(index.value(row, *position, name).unwrap_or(b"null"));
+        for path in &self.columns {
+            out.extend_from_slice(path.find_indexed(row, index).unwrap_or(b"null"));
             // Separate the key's column values with newlines. Canonical JSON never contains one, so distinct keys
             // cannot collide.
             out.push(b'\n');
@@ -79,6 +71,7 @@ mod tests {
             assert_eq!(key(&["n"], schema, r#"{"s":"a","n":null}"#), "null\n");
         }
         assert_eq!(key(&["n"], None, r#"{"s":"a"}"#), "null\n");
+        assert_eq!(key(&["d.s", "d.n"], None, r#"{"d":{"s":"a"}}"#), "\"a\"\nnull\n");
         assert_eq!(
             ConflationKey::new(&["s".into(), "x\"".into()], Some(&schema)).map_err(|error| error.to_string()),
             Err(r#"conflate: the stream has no column "x\"""#.to_owned())

@@ -2,11 +2,14 @@
 //!
 //! A filter is a conjunction of terms, so one failing term rules it out. Each filter is indexed under the values of its
 //! most selective term and evaluated only for rows with one of those values. For `{"account":7,"region":"eu"}` that
-//! term is `account` once another filter is indexed under the same region.
+//! term is `account` once another filter is indexed under the same region. Only equality terms can be indexed, so a
+//! filter that has only ranges and prefixes is a candidate for every row.
 
 use std::collections::HashMap;
 
-use super::compile::{CompiledFilter, FilterTerm};
+use super::compile::CompiledFilter;
+use super::field_path::FieldPath;
+use super::term::FilterTerm;
 use crate::row::index::RowFieldIndex;
 
 /// Inverted index from column values to the subscriber filters of one stream.
@@ -14,19 +17,17 @@ use crate::row::index::RowFieldIndex;
 pub struct FilterIndex {
     columns: Vec<FilterIdsByColumnValue>,
     /// Maps a column name to its position in `columns`. On a stream without a schema, each filter may add a new column.
-    column_positions: HashMap<Box<[u8]>, usize>,
-    /// Ids of filters without terms, which match every row.
+    column_positions: HashMap<Box<str>, usize>,
+    /// Ids of filters without an equality term, which may match any row.
     unconditional: Vec<u32>,
-    /// Maps a filter's id to the position, within that filter, of the column condition (term) under which it is
-    /// indexed.
+    /// Maps a filter's id to the position, among that filter's equality terms, of the term under which it is indexed.
     indexed_terms: HashMap<u32, usize>,
 }
 
 /// Posting lists of one column: for each value, the ids of the filters indexed under it, ascending.
 #[derive(Debug)]
 struct FilterIdsByColumnValue {
-    name: Box<[u8]>,
-    schema_position: Option<usize>,
+    path: FieldPath,
     by_text: HashMap<Box<[u8]>, Vec<u32>>,
     /// Ids of the filters that accept a null or absent value in this column.
     null: Vec<u32>,
@@ -41,15 +42,13 @@ impl FilterIndex {
 
     /// Adds a filter to the index under the caller-chosen `filter_id`.
     pub fn insert(&mut self, filter_id: u32, predicate: &CompiledFilter) {
-        let Some(at) = self.most_selective_term(predicate) else {
+        let Some((at, term)) = self.most_selective_term(predicate) else {
             return insert_sorted(&mut self.unconditional, filter_id);
         };
         self.indexed_terms.insert(filter_id, at);
-        let term = &predicate.terms()[at];
-        let position = *self.column_positions.entry(term.name.clone()).or_insert_with(|| {
+        let position = *self.column_positions.entry(term.path.name().into()).or_insert_with(|| {
             let column = FilterIdsByColumnValue {
-                name: term.name.clone(),
-                schema_position: term.position,
+                path: term.path.clone(),
                 by_text: HashMap::new(),
                 null: Vec::new(),
             };
@@ -67,21 +66,21 @@ impl FilterIndex {
 
     /// Chooses the column condition under which the filter `predicate` is indexed: the one whose values are shared with
     /// the fewest other filters on average. Ties go to the condition with fewer values.
-    fn most_selective_term(&self, predicate: &CompiledFilter) -> Option<usize> {
-        let terms = predicate.terms();
-        if terms.len() == 1 {
-            return Some(0);
+    fn most_selective_term<'p>(&self, predicate: &'p CompiledFilter) -> Option<(usize, &'p FilterTerm)> {
+        let mut terms = predicate.equality_terms().enumerate();
+        if predicate.equality_terms().count() == 1 {
+            return terms.next();
         }
         let selectivity = |term: &FilterTerm| {
             let values = term.texts.len() + usize::from(term.matches_null);
             let indexed =
-                self.column_positions.get(&term.name).map(|position| &self.columns[*position]).map_or(0, |column| {
+                self.column_positions.get(term.path.name()).map(|position| &self.columns[*position]).map_or(0, |column| {
                     let by_text = term.texts.iter().filter_map(|text| column.by_text.get(text)).map(Vec::len);
                     by_text.sum::<usize>() + if term.matches_null { column.null.len() } else { 0 }
                 });
             (indexed / values.max(1), values)
         };
-        (0..terms.len()).min_by_key(|at| selectivity(&terms[*at]))
+        terms.min_by_key(|(_, term)| selectivity(term))
     }
 
     /// Removes a filter. `filter_id` and `predicate` must be those passed to [`FilterIndex::insert`].
@@ -89,8 +88,8 @@ impl FilterIndex {
         let Some(at) = self.indexed_terms.remove(&filter_id) else {
             return remove_sorted(&mut self.unconditional, filter_id);
         };
-        let term = &predicate.terms()[at];
-        let Some(&position) = self.column_positions.get(&term.name) else { return };
+        let Some(term) = predicate.equality_terms().nth(at) else { return };
+        let Some(&position) = self.column_positions.get(term.path.name()) else { return };
         let column = &mut self.columns[position];
         remove_sorted(&mut column.null, filter_id);
         for text in &term.texts {
@@ -105,9 +104,9 @@ impl FilterIndex {
             column.by_text.shrink_to(2 * column.by_text.len());
         }
         if column.by_text.is_empty() && column.null.is_empty() {
-            self.column_positions.remove(&self.columns.swap_remove(position).name);
+            self.column_positions.remove(self.columns.swap_remove(position).path.name());
             if let Some(moved) =
-                self.columns.get(position).and_then(|column| self.column_positions.get_mut(&column.name))
+                self.columns.get(position).and_then(|column| self.column_positions.get_mut(column.path.name()))
             {
                 *moved = position;
             }
@@ -120,7 +119,7 @@ impl FilterIndex {
     pub fn candidates(&self, row: &[u8], index: &RowFieldIndex, mut candidate: impl FnMut(u32)) {
         self.unconditional.iter().copied().for_each(&mut candidate);
         for column in &self.columns {
-            let indexed = match index.value(row, column.schema_position, &column.name) {
+            let indexed = match column.path.find_indexed(row, index) {
                 None | Some(b"null") => Some(&column.null),
                 Some(value) => column.by_text.get(value),
             };
@@ -158,7 +157,7 @@ mod tests {
     #[test]
     fn shared_term_does_not_make_every_filter_a_candidate() {
         let schema = schema();
-        for form in [r#"{"a":N,"b":"eu"}"#, r#"{"b":"eu","a":[N,-N]}"#, r#"{"a":null,"c":true,"b":"N"}"#] {
+        for form in [r#"{"a":N,"b":"eu"}"#, r#"{"b":"eu","a":[N,-N]}"#, r#"{"a":null,"c":true,"b":"N"}"#, r#"{"b":{"prefix":"e"},"a":N}"#] {
             let (mut filter_index, mut index) = (FilterIndex::new(), RowFieldIndex::new());
             for filter_id in 2..1_000 {
                 let filter = ParsedRowFilter::parse(&form.replace('N', &filter_id.to_string())).expect("a filter");
@@ -193,6 +192,8 @@ mod tests {
             filters in prop::collection::vec(
                 prop_oneof![
                     Just("{}".to_owned()),
+                    (0..4).prop_map(|a| format!(r#"{{"a":{{"gt":{a}}}}}"#)),
+                    (0..4, 0..3).prop_map(|(a, b)| format!(r#"{{"a":{{"lte":{a}}},"b":"{b}"}}"#)),
                     (0..4).prop_map(|a| format!(r#"{{"a":{a}}}"#)),
                     (0..4, 0..3).prop_map(|(a, b)| format!(r#"{{"a":[{a},null],"b":"{b}"}}"#)),
                     (0..3, any::<bool>()).prop_map(|(b, c)| format!(r#"{{"b":["{b}","9"],"c":{c}}}"#)),

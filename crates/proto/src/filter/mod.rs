@@ -1,9 +1,15 @@
-//! Subscriber filters and conflation keys, evaluated directly on canonical JSON rows.
+//! Subscriber filters, projections and conflation keys, evaluated directly on canonical JSON rows.
 
+mod comparison;
 pub(crate) mod compile;
 pub(crate) mod conflation_key;
+mod exact_decimal;
+pub(crate) mod field_path;
 pub(crate) mod filter_index;
+mod operand;
 pub(crate) mod parse;
+pub(crate) mod projection;
+mod term;
 pub(crate) mod value_index;
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Parsing of a subscriber's `where=` filter (docs/reference/protocol.md#filters).
 
-use crate::json::{JsonError, JsonValue, parse};
+use crate::json::{JsonError, JsonValue, parse, parse_floats_as_text};
 
 /// Error returned when a `where=` filter is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
@@ -13,7 +13,7 @@ pub enum FilterError {
     #[error("where must be a JSON object, found {0}")]
     #[diagnostic(
         code(filter_not_object),
-        help("Write the filter as an object that maps column names to a value or an array of values.")
+        help("Write the filter as an object that maps column names to a value, an array of values or a range.")
     )]
     NotAnObject(&'static str),
     /// The filter exceeds a limit. Holds the limit and a description of the counted items.
@@ -24,7 +24,7 @@ pub enum FilterError {
     #[error("where column {column}: {reason}")]
     #[diagnostic(
         code(invalid_filter_term),
-        help("A filter compares top-level scalar columns with a scalar or a non-empty array of scalars.")
+        help("A term on a scalar column or field is a value, an array of values, or an object such as {{\"gte\":10}}.")
     )]
     Column {
         /// Name of the column in the invalid term.
@@ -40,6 +40,8 @@ pub enum FilterError {
 pub struct ParsedRowFilter {
     pub(crate) terms: Vec<(String, JsonValue)>,
     text: String,
+    /// The filter as the client wrote it.
+    source: Box<str>,
 }
 
 impl ParsedRowFilter {
@@ -50,10 +52,18 @@ impl ParsedRowFilter {
     /// [`CompiledFilter::compile`](crate::CompiledFilter::compile).
     pub fn parse(text: &str) -> Result<ParsedRowFilter, FilterError> {
         let value = parse(text.as_bytes())?;
-        let text = value.to_text();
+        let (source, text) = (text.into(), value.to_text());
         match value {
-            JsonValue::Object(terms) => Ok(ParsedRowFilter { terms, text }),
+            JsonValue::Object(terms) => Ok(ParsedRowFilter { terms, text, source }),
             other => Err(FilterError::NotAnObject(other.kind())),
+        }
+    }
+
+    /// Returns the terms with each float replaced by its source text, as a string. A decimal column needs all digits.
+    pub(super) fn terms_with_float_literals(&self) -> Vec<(String, JsonValue)> {
+        match parse_floats_as_text(self.source.as_bytes()) {
+            Ok(JsonValue::Object(terms)) => terms,
+            _ => self.terms.clone(),
         }
     }
 

@@ -1,5 +1,9 @@
 //! Tests that compare compiled filters with a reference implementation on parsed values.
 
+mod paths;
+mod projection;
+mod ranges;
+
 use proptest::prelude::*;
 
 use super::compile::CompiledFilter;
@@ -58,6 +62,10 @@ fn exact_decimal(value: &JsonValue) -> Option<(bool, String, i64)> {
 }
 
 fn equal(kind: Option<&ColumnDataType>, term: &JsonValue, value: &JsonValue) -> bool {
+    if let (Some(&ColumnDataType::Decimal { precision, scale }), JsonValue::String(value)) = (kind, value) {
+        let unscaled = |text: &str| crate::parse_decimal(text.as_bytes(), precision, scale);
+        return unscaled(term.to_text().trim_matches('"')) == unscaled(value);
+    }
     match (term, value) {
         (JsonValue::Null, JsonValue::Null) => true,
         (JsonValue::String(term), JsonValue::String(value)) => match kind {
@@ -105,7 +113,8 @@ fn filter() -> impl Strategy<Value = String> {
 fn check(filter: String, schema: Option<&Schema>, row: &str) {
     let Some(row) = canonical(schema, row) else { return };
     let Ok(JsonValue::Object(members)) = json::parse(&row) else { panic!("it is an object") };
-    for filter in members.into_iter().map(|member| JsonValue::Object(vec![member]).to_text()).chain([filter]) {
+    let scalars = members.into_iter().filter(|(_, value)| !matches!(value, JsonValue::Object(_)));
+    for filter in scalars.map(|member| JsonValue::Object(vec![member]).to_text()).chain([filter]) {
         if let Ok(predicate) = compile(&filter, schema) {
             assert_eq!(matches(&predicate, schema, &row), reference_matches(&filter, schema, &row), "{filter}");
         }
@@ -257,7 +266,7 @@ fn earlier_log_columns_match_case_insensitively() {
     let matches = |filter| {
         compile(filter, Some(&new_schema))
             .unwrap()
-            .for_earlier_log(&new_schema, &old_schema)
+            .for_earlier_log(&old_schema)
             .matches(br#"{"Email":"a"}"#)
     };
     assert_eq!([r#"{"email":"a"}"#, r#"{"email":"b"}"#, r#"{"email":null}"#].map(matches), [true, false, false]);
@@ -266,9 +275,9 @@ fn earlier_log_columns_match_case_insensitively() {
 #[test]
 fn schemaless_filter_matches_binary_column_of_earlier_log() {
     let old_schema = r#"{"properties":{"id":{"type":["string","null"],"contentEncoding":"base16"}}}"#;
-    let (old_schema, new_schema) = (Schema::compile_text(old_schema, true).unwrap(), Schema::any_object());
+    let old_schema = Schema::compile_text(old_schema, true).unwrap();
     let matches =
-        |filter| compile(filter, None).unwrap().for_earlier_log(&new_schema, &old_schema).matches(br#"{"id":"abcd"}"#);
+        |filter| compile(filter, None).unwrap().for_earlier_log(&old_schema).matches(br#"{"id":"abcd"}"#);
     assert_eq!([r#"{"id":"ABCD"}"#, r#"{"id":["x","abcd"]}"#, r#"{"id":"ABCE"}"#].map(matches), [true, true, false]);
 }
 

@@ -1,14 +1,14 @@
 //! Hash index over a fixed set of rows, so that many filters can select from the rows without scanning them all.
 //!
-//! A filter is a conjunction of terms, so one failing term rules a row out. A column is indexed by value hash when a
-//! filter first needs it. Results are cached for identical filters, within a memory budget.
+//! A filter is a conjunction of terms, so one failing term rules a row out. A column is indexed by value hash when an
+//! equality term first needs it. Results are cached for identical filters, within a memory budget.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use super::compile::{CompiledFilter, FilterTerm};
+use super::compile::CompiledFilter;
 use super::conflation_key::ConflationKey;
-use crate::row::index;
+use super::term::FilterTerm;
 use crate::row::index::RowFieldIndex;
 
 /// Maximum number of indexed columns. Filters that use only other columns are evaluated on every row.
@@ -29,8 +29,8 @@ const CACHE_ENTRY_OVERHEAD_BYTES: usize = 96;
 /// Lazily built hash index over the column values of a fixed set of canonical JSON rows.
 #[derive(Debug, Default)]
 pub struct RowsByColumnValueIndex {
-    /// The columns indexed so far, as pairs of the column name (canonical JSON) and its hash index.
-    columns: Vec<(Box<[u8]>, ValueHashPostingList)>,
+    /// The columns indexed so far, as pairs of the column name or path and its hash index.
+    columns: Vec<(Box<str>, ValueHashPostingList)>,
     /// Cache of filter results (matching row numbers), keyed by the subscriber's conflation columns and normalized
     /// filter ([`CompiledFilter::key`]).
     cached_results: HashMap<Vec<u8>, Arc<[u32]>>,
@@ -65,7 +65,7 @@ impl RowsByColumnValueIndex {
         let names = conflation_key.into_iter().flat_map(ConflationKey::names);
         // Join the parts of the cache key with newlines. Canonical JSON never contains one, so distinct keys cannot
         // collide.
-        let cache_key = names.chain([predicate.key().as_bytes()]).collect::<Vec<_>>().join(&b'\n');
+        let cache_key = names.chain([predicate.key().as_bytes().into()]).collect::<Vec<_>>().join(&b'\n');
         if let Some(numbers) = self.cached_results.get(&cache_key) {
             return FilterCandidateRows { row_numbers: Arc::clone(numbers), is_exact: true };
         }
@@ -106,28 +106,27 @@ impl RowsByColumnValueIndex {
         // rows is cheaper.
         let terms = || {
             predicate
-                .terms()
-                .iter()
-                .filter(|term| term.texts.len() <= count as usize && term.name.len() <= MAX_NAME_BYTES)
+                .equality_terms()
+                .filter(|term| term.texts.len() <= count as usize && term.path.name().len() <= MAX_NAME_BYTES)
         };
         let found = self.smallest_candidate_set(terms());
         let is_enough =
             self.columns.len() == MAX_COLUMNS || found.as_ref().is_some_and(|found| found.len() <= count as usize / 8);
-        let Some(FilterTerm { name, .. }) = terms().find(|term| !is_enough && self.postings(&term.name).is_none())
+        let Some(term) = terms().find(|term| !is_enough && self.postings(term).is_none())
         else {
             return found;
         };
-        let mut postings: ValueHashPostingList =
-            (0..count).map(|number| (crc32fast::hash(value(row(number), name)), number)).collect();
+        let hash = |row| crc32fast::hash(&term.canonical(term.path.find(row).unwrap_or(NULL_TEXT)));
+        let mut postings: ValueHashPostingList = (0..count).map(|number| (hash(row(number)), number)).collect();
         postings.sort_unstable();
-        self.columns.push((name.clone(), postings));
+        self.columns.push((term.path.name().into(), postings));
         self.smallest_candidate_set(terms())
     }
 
     /// Looks up each filter term in its column's hash index and returns the shortest list of row numbers found. Returns
     /// `None` if no term's column is indexed.
     fn smallest_candidate_set<'t>(&self, terms: impl Iterator<Item = &'t FilterTerm>) -> Option<Vec<u32>> {
-        let found = terms.filter_map(|term| Some(posting_ranges(self.postings(&term.name)?, term)));
+        let found = terms.filter_map(|term| Some(posting_ranges(self.postings(term)?, term)));
         let smallest = found.min_by_key(|ranges| ranges.iter().map(|run| run.len()).sum::<usize>())?;
         let mut numbers: Vec<u32> = smallest.into_iter().flatten().map(|(_, number)| *number).collect();
         numbers.sort();
@@ -136,17 +135,13 @@ impl RowsByColumnValueIndex {
         Some(numbers)
     }
 
-    fn postings(&self, name: &[u8]) -> Option<&ValueHashPostingList> {
-        self.columns.iter().find(|(known, _)| **known == *name).map(|(_, postings)| postings)
+    fn postings(&self, term: &FilterTerm) -> Option<&ValueHashPostingList> {
+        self.columns.iter().find(|(known, _)| **known == *term.path.name()).map(|(_, postings)| postings)
     }
 }
 
 /// A row that lacks a column is indexed as if that column held JSON `null`.
 const NULL_TEXT: &[u8] = b"null";
-
-fn value<'r>(row: &'r [u8], name: &[u8]) -> &'r [u8] {
-    index::members(row).find(|(key, _)| *key == name).map_or(NULL_TEXT, |(_, value)| value)
-}
 
 /// Looks up each value that a filter condition accepts in a column's hash index, and returns one slice of `(hash, row
 /// number)` entries per value.
@@ -180,7 +175,7 @@ mod tests {
         #[test]
         fn candidates_include_every_matching_row(
             rows in prop::collection::vec(objects(&["null", "1", "1.0", "true", "\"1\"", "\"null\"", "{\"c0\":1}"]), 0..80),
-            filters in prop::collection::vec(objects(&["null", "1", "\"1\"", "\"null\"", "[null,1]", "[2,\"1\"]"]), 1..8),
+            filters in prop::collection::vec(objects(&["null", "1", "\"1\"", "\"null\"", "[null,1]", "[2,\"1\"]", "{\"gte\":1}"]), 1..8),
         ) {
             let mut index = RowsByColumnValueIndex::default();
             for predicate in filters.iter().chain(&filters).map(|filter| compile(filter)) {

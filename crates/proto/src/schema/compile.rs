@@ -112,6 +112,16 @@ impl Schema {
     pub fn compile_types(document: &Value) -> Result<Schema, SchemaError> {
         SchemaCompiler { names: ColumnNameRules::Any, strict: false }.schema(document)
     }
+
+    /// Builds a schema from `(name, kind, nullable)` tuples, without any checks. Names must be unique.
+    pub(crate) fn from_columns(parts: Vec<(String, ColumnDataType, bool)>) -> Schema {
+        let columns = OrderedColumns::new(parts);
+        let mut canonical = Vec::new();
+        push_object(&mut canonical, &columns, "\"object\"");
+        canonical.push(b'}');
+        // The conversion is lossless, because the text was built only from `str` contents and ASCII literals.
+        Schema { columns, canonical: String::from_utf8_lossy(&canonical).into() }
+    }
 }
 
 /// Returns whether `document` is the stored form of [`Schema::any_object`].
@@ -166,20 +176,15 @@ impl SchemaCompiler {
             }
         })?;
         self.check_names(&parts)?;
-        let columns = OrderedColumns::new(parts);
-        let mut canonical = Vec::new();
-        push_object(&mut canonical, &columns, "\"object\"");
-        canonical.push(b'}');
+        let schema = Schema::from_columns(parts);
+        let canonical = schema.canonical();
         if canonical.len() > MAX_CANONICAL_SCHEMA_BYTES {
             return Err(root_error(format!(
                 "has {} bytes in canonical form, the limit is {MAX_CANONICAL_SCHEMA_BYTES}",
                 canonical.len()
             )));
         }
-        // The UTF-8 conversion cannot fail, because the schema text was built only from `str` contents and ASCII
-        // literals.
-        let canonical = String::from_utf8(canonical).map_err(|_| root_error("has a name that is not UTF-8"))?;
-        Ok(Schema { columns, canonical: canonical.into() })
+        Ok(schema)
     }
 
     /// Rejects reserved column names and names that a table cannot store or distinguish, so that the declaration fails

@@ -71,7 +71,7 @@ fn split_sign(text: &[u8]) -> (bool, &[u8]) {
 }
 
 /// Splits `text` after its leading ASCII digits.
-pub(super) fn split_digits(text: &[u8]) -> (&[u8], &[u8]) {
+pub(crate) fn split_digits(text: &[u8]) -> (&[u8], &[u8]) {
     text.split_at(text.iter().take_while(|byte| byte.is_ascii_digit()).count())
 }
 

@@ -4,6 +4,7 @@ mod decimal;
 mod error;
 mod time;
 
+pub(crate) use decimal::split_digits;
 pub use decimal::{MAX_DECIMAL_PRECISION, parse_decimal, write_decimal};
 pub use error::ValueError;
 pub use time::{EpochUnit, TIMESTAMP_RANGE_MICROS, parse_timestamp, parse_timestamp_nanos, write_timestamp};

@@ -77,7 +77,8 @@ fn parse_filter(
         Ok(JsonValue::Object(terms)) if terms.is_empty() => {
             "where must name at least one column; an empty filter would erase every entry"
         }
-        Ok(filter) => return stream.predicate(&filter.to_text()),
+        // Pass the source text, because parsing rounds the long number literals that a decimal column needs.
+        Ok(_) => return stream.predicate(&String::from_utf8_lossy(&body[span.start..span.end])),
         Err(_) => {
             // The `where` filter failed to parse. Parse it again with duplicate keys allowed, to distinguish a syntax
             // error from a duplicate key.

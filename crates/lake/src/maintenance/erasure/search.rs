@@ -40,7 +40,7 @@ pub(crate) async fn find_unreplayable(
             for log in &logs {
                 let view = log.view(&context.catalog)?;
                 let replayed = replayable_filter(log);
-                let filter = filter.for_earlier_log(current.layout.schema(), log.layout.schema());
+                let filter = filter.for_earlier_log(log.layout.schema());
                 for file in view.files.iter().filter(|file| log.log != current.log || !replayed(file)) {
                     let source = open_source(&context.store, Some(&handle), file)?;
                     let mut rows = ParquetRowReader::open(source, &log.layout, view.start_offset, i64::MAX)?

@@ -1,0 +1,179 @@
+//! Range and prefix conditions of a filter: `gt`, `gte`, `lt`, `lte` and `prefix`
+//! (docs/reference/protocol.md#filters).
+
+use std::cmp::Ordering;
+use std::fmt;
+
+use super::exact_decimal::ExactDecimal;
+use super::field_path::unquoted;
+use super::operand;
+use crate::json::JsonValue;
+use crate::parse_timestamp_nanos;
+use crate::schema::ColumnDataType;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ComparisonOperator {
+    Gt,
+    Gte,
+    Lt,
+    Lte,
+    Prefix,
+}
+
+impl ComparisonOperator {
+    pub(super) fn from_name(name: &str) -> Result<Self, &'static str> {
+        match name {
+            "gt" => Ok(Self::Gt),
+            "gte" => Ok(Self::Gte),
+            "lt" => Ok(Self::Lt),
+            "lte" => Ok(Self::Lte),
+            "prefix" => Ok(Self::Prefix),
+            _ => Err("the operator must be gt, gte, lt, lte or prefix"),
+        }
+    }
+}
+
+/// The right-hand side of a comparison. Its variant determines how a row's value is read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum ComparisonBound {
+    /// Compared with JSON numbers: integers with `exact`, and floats with the nearest `f64`.
+    Number {
+        exact: ExactDecimal<Box<[u8]>>,
+        nearest_bits: u64,
+        /// Order of the nearest `f64` relative to the bound, which decides when a row holds that very float.
+        rounding: Ordering,
+    },
+    /// Compared with the values of a decimal column.
+    Decimal(ExactDecimal<Box<[u8]>>),
+    /// Nanoseconds since the Unix epoch, compared with RFC 3339 strings.
+    Instant(i128),
+    /// Compared with strings, by their UTF-8 bytes.
+    Text(Box<str>),
+}
+
+/// One operator of a filter term with its bound, such as `"gte":10`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Comparison {
+    operator: ComparisonOperator,
+    bound: ComparisonBound,
+}
+
+impl Comparison {
+    /// Compiles the members of an operator object for a column of type `kind`, in a normalized order.
+    pub(super) fn compile_all(
+        members: &[(String, JsonValue)],
+        kind: Option<&ColumnDataType>,
+    ) -> Result<Box<[Self]>, &'static str> {
+        let mut all = Vec::with_capacity(members.len());
+        for (name, value) in members {
+            let operator = ComparisonOperator::from_name(name)?;
+            let bound = match (operator, kind, value) {
+                (ComparisonOperator::Prefix, None | Some(ColumnDataType::String), JsonValue::String(text)) => {
+                    ComparisonBound::Text(text.as_str().into())
+                }
+                (ComparisonOperator::Prefix, ..) => return Err("prefix needs a string column and a string"),
+                _ => ComparisonBound::compile(value, kind)?,
+            };
+            all.push(Self { operator, bound });
+        }
+        if all.windows(2).any(|pair| std::mem::discriminant(&pair[0].bound) != std::mem::discriminant(&pair[1].bound)) {
+            return Err("the bounds must be all numbers or all strings");
+        }
+        all.sort_by_key(|comparison| comparison.operator);
+        Ok(all.into())
+    }
+
+    /// Returns whether the canonical JSON `value` satisfies the comparison. Null and values of other types never do.
+    pub(super) fn matches(&self, value: &[u8]) -> bool {
+        let accepts = match self.operator {
+            ComparisonOperator::Gt => Ordering::is_gt,
+            ComparisonOperator::Gte => Ordering::is_ge,
+            ComparisonOperator::Lt => Ordering::is_lt,
+            ComparisonOperator::Lte => Ordering::is_le,
+            ComparisonOperator::Prefix => {
+                let (ComparisonBound::Text(prefix), Some(text)) = (&self.bound, unquoted(value)) else { return false };
+                return unescaped(text).take(prefix.len()).eq(prefix.bytes());
+            }
+        };
+        self.bound.order_of(value).is_some_and(accepts)
+    }
+}
+
+impl fmt::Display for Comparison {
+    /// Prints the comparison for a filter's key: the same text for every spelling of the bound.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} ", self.operator)?;
+        match &self.bound {
+            ComparisonBound::Number { exact, .. } | ComparisonBound::Decimal(exact) => write!(f, "{exact}"),
+            ComparisonBound::Instant(nanos) => write!(f, "{nanos}"),
+            ComparisonBound::Text(text) => write!(f, "{text:?}"),
+        }
+    }
+}
+
+impl ComparisonBound {
+    fn compile(value: &JsonValue, kind: Option<&ColumnDataType>) -> Result<Self, &'static str> {
+        use ColumnDataType as Type;
+        match (kind, value) {
+            (Some(Type::Bool | Type::Binary { .. }), _) => Err("boolean and binary columns have no ranges"),
+            (Some(Type::Decimal { .. }), _) => operand::decimal(value).map(Self::Decimal),
+            (Some(Type::Timestamp), JsonValue::String(text)) => operand::instant_nanos(text).map(Self::Instant),
+            (Some(Type::Timestamp), _) => Err("expected an RFC 3339 timestamp with an offset"),
+            (Some(Type::EpochTime(unit)), JsonValue::String(text)) => {
+                let (nanos, shift) = (operand::instant_nanos(text)?, operand::unit_nanos(*unit).ilog10());
+                Self::number(&format!("{nanos}e-{shift}"))
+            }
+            (None | Some(Type::String), JsonValue::String(text)) => Ok(Self::Text(text.as_str().into())),
+            (Some(Type::String), _) => Err("the bound must be a string"),
+            (_, JsonValue::Float(value)) if value.fract() == 0.0 => Self::number(&operand::integer_digits(*value)),
+            // No integer lies between a float with a fraction and its shortest decimal text.
+            (_, JsonValue::Int(_) | JsonValue::BigInt(_) | JsonValue::Float(_)) => Self::number(&value.to_text()),
+            (Some(_), _) => Err("the bound must be a number"),
+            (None, _) => Err("the bound must be a number or a string"),
+        }
+    }
+
+    fn number(text: &str) -> Result<Self, &'static str> {
+        let parsed = ExactDecimal::parse(text.as_bytes()).zip(text.parse::<f64>().ok());
+        let (exact, nearest) = parsed.ok_or("the bound must be a number")?;
+        let integer = (nearest.fract() == 0.0).then(|| operand::integer_digits(nearest));
+        let rounded = integer.as_ref().and_then(|digits| ExactDecimal::parse(digits.as_bytes()));
+        let rounding = rounded.map_or(Ordering::Equal, |rounded| rounded.compare(&exact));
+        Ok(Self::Number { exact: exact.to_boxed(), nearest_bits: nearest.to_bits(), rounding })
+    }
+
+    /// Orders the canonical JSON `value` relative to the bound. Returns `None` for a value of another type.
+    fn order_of(&self, value: &[u8]) -> Option<Ordering> {
+        match self {
+            Self::Number { nearest_bits, rounding, .. } if value.iter().any(|byte| matches!(byte, b'.' | b'e')) => {
+                let float: f64 = str::from_utf8(value).ok()?.parse().ok()?;
+                Some(float.partial_cmp(&f64::from_bits(*nearest_bits))?.then(*rounding))
+            }
+            Self::Number { exact, .. } => Some(ExactDecimal::parse(value)?.compare(exact)),
+            // A row that was stored before the stream had a schema may hold a JSON number.
+            Self::Decimal(bound) => Some(ExactDecimal::parse(unquoted(value).unwrap_or(value))?.compare(bound)),
+            Self::Instant(bound) => Some(parse_timestamp_nanos(unquoted(value)?).ok()?.cmp(bound)),
+            Self::Text(bound) => Some(unescaped(unquoted(value)?).cmp(bound.bytes())),
+        }
+    }
+}
+
+/// Iterates over the UTF-8 bytes of a canonical JSON string without its quotes. Only ASCII characters are escaped.
+fn unescaped(text: &[u8]) -> impl Iterator<Item = u8> {
+    let mut bytes = text.iter().copied();
+    std::iter::from_fn(move || match bytes.next()? {
+        b'\\' => match bytes.next()? {
+            b'b' => Some(0x08),
+            b't' => Some(b'\t'),
+            b'n' => Some(b'\n'),
+            b'f' => Some(0x0c),
+            b'r' => Some(b'\r'),
+            b'u' => {
+                let mut digits = bytes.by_ref().take(4);
+                digits.try_fold(0, |code: u8, digit| Some(code << 4 | char::from(digit).to_digit(16)? as u8))
+            }
+            escaped => Some(escaped),
+        },
+        byte => Some(byte),
+    })
+}
