@@ -54,7 +54,7 @@ pub(crate) enum CliError {
     #[diagnostic(code(invalid_option))]
     InvalidUrlParameter(String),
 
-    #[error("the URL parameters `offset` and `where` are only for subscribers")]
+    #[error("the URL parameters `offset`, `where` and `columns` are only for subscribers")]
     #[diagnostic(code(invalid_option))]
     SubscriberParameter,
 

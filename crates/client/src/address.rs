@@ -66,6 +66,8 @@ pub struct StreamAddress {
     pub offset: Option<String>,
     /// Value of the URL's `where=` parameter, as JSON text.
     pub filter: Option<String>,
+    /// Value of the URL's `columns=` parameter: the comma-separated fields that a subscriber receives.
+    pub columns: Option<String>,
     /// Value of the URL's `publisher=` parameter.
     pub publisher: Option<String>,
 }
@@ -118,6 +120,7 @@ impl StreamAddress {
             query: Vec::new(),
             offset: None,
             filter: None,
+            columns: None,
             publisher: None,
         };
         for segment in query.split('&') {
@@ -125,6 +128,7 @@ impl StreamAddress {
             match &*key {
                 "offset" => address.offset = Some(value.into_owned()),
                 "where" => address.filter = Some(value.into_owned()),
+                "columns" => address.columns = Some(value.into_owned()),
                 "publisher" => address.publisher = Some(value.into_owned()),
                 "publish" => {}
                 _ => address.query.push(encode_query(segment)),
@@ -199,7 +203,7 @@ impl StreamAddress {
     pub fn subscribe_target(&self, offset: Option<u64>, filter: Option<&str>) -> String {
         let offset = offset.map(|offset| format!("offset={offset}"));
         let filter = filter.map(|filter| format!("where={}", percent_encode(filter)));
-        self.target([offset, filter])
+        self.target([offset, filter, self.columns_parameter()])
     }
 
     /// Builds the request target for a publisher. A `publisher` id enables exactly-once publishing
@@ -218,7 +222,12 @@ impl StreamAddress {
         format!("/v1/streams/str_{}/entries?limit={PAGE_ROWS}{filter}", percent_encode(&stream_id.replace('-', "")))
     }
 
-    fn target(&self, added: [Option<String>; 2]) -> String {
+    /// Returns the `columns=` query parameter, if the address has one.
+    pub(crate) fn columns_parameter(&self) -> Option<String> {
+        self.columns.as_ref().map(|columns| format!("columns={}", percent_encode(columns)))
+    }
+
+    fn target<const N: usize>(&self, added: [Option<String>; N]) -> String {
         let parts: Vec<String> = self.query.iter().cloned().chain(added.into_iter().flatten()).collect();
         if parts.is_empty() { self.path.clone() } else { format!("{}?{}", self.path, parts.join("&")) }
     }

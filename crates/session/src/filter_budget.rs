@@ -6,6 +6,8 @@ use std::rc::Rc;
 use streamcast_proto::{CompiledFilter, ParsedRowFilter, WebSocketCloseReason};
 use streamcast_shards::{MemoryUsageCounter, MemoryUsageGuard};
 
+use crate::hub::SubscriptionFilterSpec;
+
 /// Tracks the memory of a shard's subscriber filters against its limit.
 pub(super) struct FilterMemoryBudget {
     max_bytes: u64,
@@ -21,17 +23,19 @@ impl FilterMemoryBudget {
         self.used.bytes()
     }
 
-    /// Reserves memory for a filter, or returns the close reason. A reconnecting subscriber can take over the
-    /// `reusable` reservation of its previous feed.
+    /// Reserves memory for a filter and a projection, or returns the close reason. A reconnecting subscriber can take
+    /// over the `reusable` reservation of its previous feed.
     pub(super) fn reserve(
         &self,
-        filter: &ParsedRowFilter,
-        predicate: &CompiledFilter,
+        filter: Option<&ParsedRowFilter>,
+        selector: &SubscriptionFilterSpec,
         reusable: Option<&Rc<MemoryUsageGuard>>,
     ) -> Result<Rc<MemoryUsageGuard>, WebSocketCloseReason> {
         // Charge the filter's source text as well as its compiled form: a filter that repeats one value is long but
         // compiles to little.
-        let bytes = filter.text().len() + predicate.memory_bytes();
+        let bytes = filter.map_or(0, |filter| filter.text().len())
+            + selector.predicate.as_ref().map_or(0, |predicate| predicate.memory_bytes())
+            + selector.projection.as_ref().map_or(0, |projection| projection.memory_bytes());
         if let Some(reusable) = reusable.filter(|reusable| reusable.bytes() >= bytes) {
             return Ok(Rc::clone(reusable));
         }

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use streamcast_proto::{CompiledFilter, EncodedFrameBatch, FilterIndex, RowFieldIndex, row_of_frame};
+use streamcast_proto::{
+    CompiledFilter, EncodedFrameBatch, FilterIndex, FrameProjector, RowFieldIndex, RowProjection, row_of_frame,
+};
 use streamcast_shards::{ConnId, FeedId, LaggingSubscriber, MemoryUsageGuard, SubscriberBacklogLimits};
 
 use crate::app::{ConnectionSession, PubSubShardEngine};
@@ -32,8 +34,8 @@ pub(super) enum ShardSubscriptionStatus {
     On,
 }
 
-/// Identity of a filtered feed: the predicate's canonical key and the conflation parameters.
-type FilteredFeedKey = (String, Option<Arc<ConflationSpec>>);
+/// Identity of a filtered feed: the predicate's canonical key, the conflation parameters and the projection.
+type FilteredFeedKey = (String, Option<Arc<ConflationSpec>>, Option<Arc<RowProjection>>);
 
 /// A subscriber filter's share of the shard's filter memory limit. A filtered feed holds its first subscriber's
 /// reservation until the filter is removed.
@@ -42,6 +44,7 @@ type FilterMemoryReservation = Option<Rc<MemoryUsageGuard>>;
 struct FilteredFeed {
     feed: FeedId,
     predicate: Arc<CompiledFilter>,
+    projection: Option<Arc<RowProjection>>,
     reservation: FilterMemoryReservation,
     /// The latest unsent row of each key, if this feed's subscribers requested conflation.
     conflation_buffer: Option<ConflationBuffer>,
@@ -73,7 +76,7 @@ pub(super) struct LaggingSubscriberLists {
     pub(super) overrun: Vec<LaggingSubscriber>,
 }
 
-/// Selects the feed for a subscriber, by filter and conflation.
+/// Selects the feed for a subscriber, by filter, conflation and projection.
 #[derive(Clone)]
 pub(super) struct SubscriptionFilterSpec {
     /// Row filter; `None` selects all rows.
@@ -81,13 +84,15 @@ pub(super) struct SubscriptionFilterSpec {
     /// The subscriber's conflation key and interval, if it requested conflation. A conflated subscription always has a
     /// `predicate`.
     pub(super) conflation: Option<Arc<ConflationSpec>>,
-    /// Memory reservation for the compiled filter.
+    /// The fields that the subscriber receives; `None` for whole rows. A projection always has a `predicate`.
+    pub(super) projection: Option<Arc<RowProjection>>,
+    /// Memory reservation for the compiled filter and projection.
     pub(super) reservation: FilterMemoryReservation,
 }
 
 impl SubscriptionFilterSpec {
     fn key(&self) -> Option<FilteredFeedKey> {
-        Some((self.predicate.as_ref()?.key().to_owned(), self.conflation.clone()))
+        Some((self.predicate.as_ref()?.key().to_owned(), self.conflation.clone(), self.projection.clone()))
     }
 }
 
@@ -208,7 +213,7 @@ impl StreamFanoutHub {
     /// Pending conflated rows must be [flushed](StreamFanoutHub::flush_conflated_feed) before a subscriber joins.
     pub(super) fn feed(&mut self, engine: &mut PubSubShardEngine, selector: &SubscriptionFilterSpec) -> FeedId {
         let limits = self.limits();
-        let SubscriptionFilterSpec { predicate, conflation, reservation } = selector;
+        let SubscriptionFilterSpec { predicate, conflation, projection, reservation } = selector;
         match predicate.as_ref().zip(selector.key()) {
             None => *self.feed.get_or_insert_with(|| engine.create_feed(limits)),
             Some((predicate, key)) => {
@@ -232,6 +237,7 @@ impl StreamFanoutHub {
                 self.filtered[at] = Some(FilteredFeed {
                     feed,
                     predicate,
+                    projection: projection.clone(),
                     reservation,
                     conflation_buffer,
                     timer: None,
@@ -346,6 +352,7 @@ impl StreamFanoutHub {
         let schema = self.stream.schema.as_ref();
         let conflated_bytes = self.conflation_share_bytes();
         let Self { filtered, dispatch, touched, timers, .. } = self;
+        let mut projector = FrameProjector::default();
         for number in 0..block.count() {
             let frame = block.frame(number);
             let row = row_of_frame(frame);
@@ -359,6 +366,10 @@ impl StreamFanoutHub {
                     touched.push(slot_index);
                     FilteredFeedMemoryUsage::default()
                 });
+                let frame = match &filtered.projection {
+                    Some(projection) if !usage.is_overrun => projector.project(projection, frame, index),
+                    _ => frame,
+                };
                 usage.is_overrun |= budget_bytes <= 0 && usage.bytes + frame.len() as isize > share_bytes;
                 if usage.is_overrun {
                     return;

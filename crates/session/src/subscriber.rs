@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use streamcast_journal::ReplayFilter;
 use streamcast_proto::{
     BorrowedGreetingFrame, CompiledFilter, ConflationKey, ConflationQueryParams, OffsetQueryParam, ParsedRowFilter,
-    ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest, RequestTarget, Schema,
+    ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest, RequestTarget, RowProjection, Schema,
     WebSocketCloseReason, offset_of_frame,
 };
 use streamcast_shards::{ConnId, LaggingSubscriber, MemoryUsageGuard, ShardCommand};
@@ -178,16 +178,17 @@ impl PubSubSessionHandler {
         stream: Arc<ServedStream>,
         target: RequestTarget,
     ) -> Result<(), WebSocketCloseReason> {
-        let RequestTarget { offset, filter, conflate, .. } = target;
-        let mut selector = feed_selector(filter.as_ref(), conflate.as_ref(), stream.schema.as_ref())
-            .map_err(|detail| WebSocketCloseReason::BadRequest { detail })?;
+        let RequestTarget { offset, filter, conflate, columns, .. } = target;
+        let mut selector =
+            feed_selector(filter.as_ref(), conflate.as_ref(), columns.as_deref(), stream.schema.as_ref())
+                .map_err(|detail| WebSocketCloseReason::BadRequest { detail })?;
         if offset.is_some() && !stream.durable() {
             return Err(WebSocketCloseReason::NotDurable);
         }
-        if let Some((filter, predicate)) = filter.as_ref().zip(selector.predicate.as_ref()) {
+        if filter.is_some() || columns.is_some() {
             let reservation = self.filter_budget.reserve(
-                filter,
-                predicate,
+                filter.as_ref(),
+                &selector,
                 self.hubs[stream.index as usize].reusable_reservation(&selector),
             );
             selector.reservation = Some(reservation?);
@@ -289,7 +290,11 @@ impl PubSubSessionHandler {
             Some(start) if gap_end != Some(end) => counters.rows_end(end).max(start),
             _ => end,
         };
+        let projection = session.selector.projection.as_deref();
+        let schema = projection.map_or(session.stream.schema.as_ref(), RowProjection::schema);
         let greeting = BorrowedGreetingFrame {
+            schema: schema.map(Schema::shared_canonical),
+            columns: projection,
             end_offset: frontier.map(reported_end),
             replay: replay.map(|(start, end)| (start, reported_end(end))),
             filter: session.filter.as_deref(),
@@ -437,10 +442,11 @@ impl PubSubSessionHandler {
     }
 }
 
-/// Compiles a subscriber's filter and conflation parameters. The error is the detail for a 4400 close.
+/// Compiles a subscriber's filter, conflation parameters and projection. The error is the detail for a 4400 close.
 fn feed_selector(
     filter: Option<&ParsedRowFilter>,
     conflate: Option<&ConflationQueryParams>,
+    columns: Option<&str>,
     schema: Option<&Schema>,
 ) -> Result<SubscriptionFilterSpec, String> {
     let predicate = filter.map(|filter| CompiledFilter::compile(filter, schema)).transpose();
@@ -450,8 +456,11 @@ fn feed_selector(
     };
     let predicate = predicate.map_err(|error| error.to_string())?;
     let conflation = conflate.map(conflation).transpose()?;
-    let predicate = predicate.or_else(|| conflation.is_some().then(CompiledFilter::match_all));
-    Ok(SubscriptionFilterSpec { predicate: predicate.map(Arc::new), conflation, reservation: None })
+    let projection = columns.map(|names| RowProjection::parse(names, schema).map(Arc::new)).transpose();
+    let projection = projection.map_err(|error| error.to_string())?;
+    let predicate =
+        predicate.or_else(|| (conflation.is_some() || projection.is_some()).then(CompiledFilter::match_all));
+    Ok(SubscriptionFilterSpec { predicate: predicate.map(Arc::new), conflation, projection, reservation: None })
 }
 
 /// Converts the reason why a replay request was refused into the WebSocket close reason for the subscriber.

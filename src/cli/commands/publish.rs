@@ -133,7 +133,7 @@ pub(crate) fn run(args: PublishCommandArgs) -> CliResult {
 /// Checks that the options of `publish` do not conflict with the query parameters of the stream URL. Returns the
 /// publisher id, which it removes from `address`.
 fn validate_options(args: &PublishCommandArgs, address: &mut StreamAddress) -> Result<Option<String>, CliError> {
-    if address.offset.is_some() || address.filter.is_some() {
+    if address.offset.is_some() || address.filter.is_some() || address.columns.is_some() {
         return Err(CliError::SubscriberParameter);
     }
     if args.publisher.is_some() && address.publisher.is_some() {

@@ -39,6 +39,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 #[command(after_help = examples_and_exit_codes(&[
     "subscribe trades --offset earliest --limit 10",
     r#"subscribe ws://127.0.0.1:8765/trades --where '{"symbol":"ES"}' --cursor trades.cursor"#,
+    r#"subscribe trades --where '{"price":{"gte":10,"lt":20}}' --columns symbol,price"#,
 ]))]
 pub(crate) struct SubscribeCommandArgs {
     /// Stream name, or URL `ws[s]://[USER:PASSWORD@]HOST:PORT/STREAM`; STREAMCAST_TOKEN supplies a bearer token
@@ -46,9 +47,12 @@ pub(crate) struct SubscribeCommandArgs {
     /// First offset to print, or earliest [default: only new rows]
     #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_hyphen_values = true)]
     offset: Option<u64>,
-    /// Filter: a JSON object that maps columns to a value or an array of values [default: all rows]
+    /// Filter: a JSON object that maps columns to a value, an array of values, a range or a prefix [default: all rows]
     #[arg(long = "where", value_name = "JSON", value_parser = parse_filter)]
     filter: Option<String>,
+    /// Comma-separated columns or paths to print [default: all columns]
+    #[arg(long, value_name = "NAMES")]
+    columns: Option<String>,
     /// File that records the last printed offset; the next run resumes there and ignores --offset [default: none]
     #[arg(long, value_name = "FILE")]
     cursor: Option<PathBuf>,
@@ -77,6 +81,7 @@ pub(crate) fn run(args: SubscribeCommandArgs) -> CliResult {
     let connection = args.location.tls.options(address.is_secure())?;
     let offset = merge_url_parameter("offset", args.offset, address.offset.take(), parse_offset)?;
     let filter = merge_url_parameter("where", args.filter, address.filter.take(), parse_filter)?;
+    address.columns = merge_url_parameter("columns", args.columns, address.columns.take(), |names| Ok(names.into()))?;
     let cursor = args.cursor.as_deref().map(SavedOffsetFile::new);
     let _lock = cursor.as_ref().map(SavedOffsetFile::lock).transpose().or_exit(CliExitCode::File)?;
     let saved = cursor.as_ref().map(SavedOffsetFile::load).transpose().or_exit(CliExitCode::File)?.flatten();

@@ -1,12 +1,12 @@
 //! Paginated HTTP reads of rows that are too old for a replay (docs/reference/http-api.md#reading).
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashSet, VecDeque};
 use std::pin::Pin;
 
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
-use streamcast_proto::json;
+use streamcast_proto::{ConflationKey, GreetingFrame, RowFieldIndex, Schema, json};
 
 use super::connection::RowFrame;
 use crate::address::StreamAddress;
@@ -40,7 +40,7 @@ pub(crate) struct HttpRowPageReader {
     /// Earliest available offset, if the broker reported that the requested rows were evicted.
     earliest: Option<u64>,
     /// Conflation key columns, if the subscription is conflated.
-    conflate: Option<Vec<String>>,
+    conflate: Option<ConflationKey>,
 }
 
 #[derive(Deserialize)]
@@ -68,9 +68,10 @@ impl HttpRowPageReader {
         (offset, end): (u64, u64),
         filter: Option<&str>,
     ) -> Result<Self, ClientError> {
+        let columns = address.columns_parameter().map(|columns| format!("&{columns}")).unwrap_or_default();
         Ok(Self {
             control: ControlApiClient::for_address(address.clone(), trust)?,
-            target: StreamAddress::page_target(id, filter),
+            target: StreamAddress::page_target(id, filter) + &columns,
             fetch: None,
             rows: VecDeque::new(),
             next: Some(format!("offset={offset}")),
@@ -83,9 +84,12 @@ impl HttpRowPageReader {
     }
 
     /// Keeps only the last row per conflation key within each page, like a conflated replay
-    /// (docs/reference/protocol.md#conflation).
-    pub(crate) fn conflated(self, columns: Option<Vec<String>>) -> Self {
-        Self { conflate: columns, ..self }
+    /// (docs/reference/protocol.md#conflation). Keeps all rows if a projection omits a key column.
+    pub(crate) fn conflated(self, greeting: &GreetingFrame) -> Self {
+        let is_received = |name: &String| greeting.columns.as_ref().is_none_or(|columns| columns.contains(name));
+        let names = greeting.conflate.as_ref().filter(|names| names.iter().all(is_received));
+        let schema = greeting.schema.as_ref().and_then(|schema| Schema::compile_types(schema).ok());
+        Self { conflate: names.and_then(|names| ConflationKey::new(names, schema.as_ref()).ok()), ..self }
     }
 
     /// Returns the exclusive end offset of the HTTP read, which is the stream's frontier when reading started.
@@ -145,8 +149,8 @@ impl HttpRowPageReader {
             self.rows.push_back(RowFrame::parse(format!("[{offset},{ts},{}]", entry.get()).into())?);
             self.min_offset = offset + 1;
         }
-        if let Some(columns) = &self.conflate {
-            keep_latest(&mut self.rows, columns);
+        if let Some(key) = &self.conflate {
+            keep_latest(&mut self.rows, key);
         }
         let is_last = page.cursor == page.head || page.entries.last().is_some_and(|last| last.offset + 1 >= self.end);
         let next = (!is_last).then(|| format!("after={}", page.cursor));
@@ -159,16 +163,15 @@ impl HttpRowPageReader {
     }
 }
 
-/// Keeps only the last row for each combination of values in `columns`. An absent value equals null.
-#[expect(clippy::disallowed_methods, reason = "the target type contains no `serde_json::Value`")]
-fn keep_latest(rows: &mut VecDeque<RowFrame>, columns: &[String]) {
-    let key = |row: &RowFrame| -> Option<Vec<String>> {
-        let values: HashMap<String, &RawValue> = serde_json::from_str(row.json()).ok()?;
-        Some(columns.iter().map(|column| values.get(column).map_or("null", |value| value.get()).to_owned()).collect())
-    };
+/// Keeps only the last row for each value of `key`.
+fn keep_latest(rows: &mut VecDeque<RowFrame>, key: &ConflationKey) {
+    let mut index = RowFieldIndex::new();
     let mut later = HashSet::new();
     for row in std::mem::take(rows).into_iter().rev() {
-        if key(&row).is_none_or(|key| later.insert(key)) {
+        let mut value = Vec::new();
+        index.scan(None, row.json().as_bytes());
+        key.push(row.json().as_bytes(), &index, &mut value);
+        if later.insert(value) {
             rows.push_front(row);
         }
     }

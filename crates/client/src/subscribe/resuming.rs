@@ -202,7 +202,7 @@ impl ResumingSubscriber {
             return Err(refusal.into());
         };
         let mut pages = HttpRowPageReader::new(address, &connection.trust, id, (from, end), filter.as_deref())?
-            .conflated(greeting.conflate);
+            .conflated(&greeting);
         match pages.fetch_page().await {
             Ok(()) => {}
             Err(error) if error.is_retryable() => return self.on_error(error),

@@ -188,7 +188,8 @@ fn longest_column<'n>(columns: &OrderedColumns, name: &'n str) -> Option<(usize,
 /// Replaces the quoted `key` with its spelling in `columns`, and returns the position and type of that column.
 fn adapt_key<'s>(key: &mut Box<[u8]>, columns: &'s [Column]) -> Option<(usize, &'s ColumnDataType)> {
     let keys = || columns.iter().map(|column| quoted(&column.name));
-    let position = keys().position(|old| old == *key).or_else(|| keys().position(|old| old.eq_ignore_ascii_case(key)))?;
+    let position =
+        keys().position(|old| old == *key).or_else(|| keys().position(|old| old.eq_ignore_ascii_case(key)))?;
     *key = quoted(&columns[position].name);
     Some((position, &columns[position].kind))
 }

@@ -47,11 +47,7 @@ impl FilterIndex {
         };
         self.indexed_terms.insert(filter_id, at);
         let position = *self.column_positions.entry(term.path.name().into()).or_insert_with(|| {
-            let column = FilterIdsByColumnValue {
-                path: term.path.clone(),
-                by_text: HashMap::new(),
-                null: Vec::new(),
-            };
+            let column = FilterIdsByColumnValue { path: term.path.clone(), by_text: HashMap::new(), null: Vec::new() };
             self.columns.push(column);
             self.columns.len() - 1
         });
@@ -73,11 +69,13 @@ impl FilterIndex {
         }
         let selectivity = |term: &FilterTerm| {
             let values = term.texts.len() + usize::from(term.matches_null);
-            let indexed =
-                self.column_positions.get(term.path.name()).map(|position| &self.columns[*position]).map_or(0, |column| {
+            let indexed = self.column_positions.get(term.path.name()).map(|position| &self.columns[*position]).map_or(
+                0,
+                |column| {
                     let by_text = term.texts.iter().filter_map(|text| column.by_text.get(text)).map(Vec::len);
                     by_text.sum::<usize>() + if term.matches_null { column.null.len() } else { 0 }
-                });
+                },
+            );
             (indexed / values.max(1), values)
         };
         terms.min_by_key(|(_, term)| selectivity(term))
@@ -157,7 +155,12 @@ mod tests {
     #[test]
     fn shared_term_does_not_make_every_filter_a_candidate() {
         let schema = schema();
-        for form in [r#"{"a":N,"b":"eu"}"#, r#"{"b":"eu","a":[N,-N]}"#, r#"{"a":null,"c":true,"b":"N"}"#, r#"{"b":{"prefix":"e"},"a":N}"#] {
+        for form in [
+            r#"{"a":N,"b":"eu"}"#,
+            r#"{"b":"eu","a":[N,-N]}"#,
+            r#"{"a":null,"c":true,"b":"N"}"#,
+            r#"{"b":{"prefix":"e"},"a":N}"#,
+        ] {
             let (mut filter_index, mut index) = (FilterIndex::new(), RowFieldIndex::new());
             for filter_id in 2..1_000 {
                 let filter = ParsedRowFilter::parse(&form.replace('N', &filter_id.to_string())).expect("a filter");

@@ -24,7 +24,9 @@ pub enum FilterError {
     #[error("where column {column}: {reason}")]
     #[diagnostic(
         code(invalid_filter_term),
-        help("A term on a scalar column or field is a value, an array of values, or an object such as {{\"gte\":10}}.")
+        help(
+            "A term on a scalar column or field is a value, an array of values, or an object such as {{\"gte\":10}}."
+        )
     )]
     Column {
         /// Name of the column in the invalid term.

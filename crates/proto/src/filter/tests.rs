@@ -263,12 +263,8 @@ fn earlier_log_columns_match_case_insensitively() {
         Schema::compile_text(&text, true).unwrap()
     };
     let (old_schema, new_schema) = (schema("Email"), schema("email"));
-    let matches = |filter| {
-        compile(filter, Some(&new_schema))
-            .unwrap()
-            .for_earlier_log(&old_schema)
-            .matches(br#"{"Email":"a"}"#)
-    };
+    let matches =
+        |filter| compile(filter, Some(&new_schema)).unwrap().for_earlier_log(&old_schema).matches(br#"{"Email":"a"}"#);
     assert_eq!([r#"{"email":"a"}"#, r#"{"email":"b"}"#, r#"{"email":null}"#].map(matches), [true, false, false]);
 }
 
@@ -276,8 +272,7 @@ fn earlier_log_columns_match_case_insensitively() {
 fn schemaless_filter_matches_binary_column_of_earlier_log() {
     let old_schema = r#"{"properties":{"id":{"type":["string","null"],"contentEncoding":"base16"}}}"#;
     let old_schema = Schema::compile_text(old_schema, true).unwrap();
-    let matches =
-        |filter| compile(filter, None).unwrap().for_earlier_log(&old_schema).matches(br#"{"id":"abcd"}"#);
+    let matches = |filter| compile(filter, None).unwrap().for_earlier_log(&old_schema).matches(br#"{"id":"abcd"}"#);
     assert_eq!([r#"{"id":"ABCD"}"#, r#"{"id":["x","abcd"]}"#, r#"{"id":"ABCE"}"#].map(matches), [true, true, false]);
 }
 

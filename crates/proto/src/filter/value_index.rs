@@ -112,8 +112,7 @@ impl RowsByColumnValueIndex {
         let found = self.smallest_candidate_set(terms());
         let is_enough =
             self.columns.len() == MAX_COLUMNS || found.as_ref().is_some_and(|found| found.len() <= count as usize / 8);
-        let Some(term) = terms().find(|term| !is_enough && self.postings(term).is_none())
-        else {
+        let Some(term) = terms().find(|term| !is_enough && self.postings(term).is_none()) else {
             return found;
         };
         let hash = |row| crc32fast::hash(&term.canonical(term.path.find(row).unwrap_or(NULL_TEXT)));

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::error::FrameDecodeError;
+use crate::RowProjection;
 use crate::json::{self, push_i64, push_string};
 
 /// Wire protocol version that the broker announces in the greeting.
@@ -39,6 +40,8 @@ pub struct BorrowedGreetingFrame<'a> {
     /// Conflation settings: the key columns, and the minimum interval between rows with the same key, in milliseconds.
     /// Omitted from the JSON if `None`.
     pub conflate: Option<(&'a [String], u32)>,
+    /// The subscriber's `columns=` list. Omitted from the JSON if `None`.
+    pub columns: Option<&'a RowProjection>,
     /// Id and last stored sequence number of an exactly-once publisher. Omitted from the greeting's JSON if `None`.
     pub publisher: Option<PublisherResumePositionRef<'a>>,
 }
@@ -100,14 +103,12 @@ impl BorrowedGreetingFrame<'_> {
         push_key(&mut out, "where");
         out.extend_from_slice(self.filter.unwrap_or("null").as_bytes());
         if let Some((columns, every_ms)) = self.conflate {
-            push_key(&mut out, "conflate");
-            for (at, column) in columns.iter().enumerate() {
-                out.push(if at == 0 { b'[' } else { b',' });
-                push_string(&mut out, column);
-            }
-            out.push(b']');
+            push_names(&mut out, "conflate", columns.iter().map(String::as_str));
             push_key(&mut out, "every_ms");
             push_i64(&mut out, i64::from(every_ms));
+        }
+        if let Some(projection) = self.columns {
+            push_names(&mut out, "columns", projection.names());
         }
         if let Some(mark) = self.publisher {
             push_key(&mut out, "publisher");
@@ -128,6 +129,16 @@ fn push_key(out: &mut Vec<u8>, name: &str) {
     out.extend_from_slice(b",\"");
     out.extend_from_slice(name.as_bytes());
     out.extend_from_slice(b"\":");
+}
+
+/// Appends the member `key` with a non-empty array of `names`.
+fn push_names<'n>(out: &mut Vec<u8>, key: &str, names: impl Iterator<Item = &'n str>) {
+    push_key(out, key);
+    for (at, name) in names.enumerate() {
+        out.push(if at == 0 { b'[' } else { b',' });
+        push_string(out, name);
+    }
+    out.push(b']');
 }
 
 fn push_optional_integer(out: &mut Vec<u8>, value: Option<i64>) {
@@ -166,6 +177,9 @@ pub struct GreetingFrame {
     /// Key columns of a conflated subscription (docs/reference/protocol.md#conflation).
     #[serde(default)]
     pub conflate: Option<Vec<String>>,
+    /// Names of the fields in each row, if the subscriber requested a projection.
+    #[serde(default)]
+    pub columns: Option<Vec<String>>,
     /// Id and last stored sequence number of an exactly-once publisher; `None` on other connections.
     #[serde(default)]
     pub publisher: Option<PublisherResumePosition>,
@@ -244,6 +258,7 @@ mod tests {
             stream_id: Some("79c6ab49-7ea5-482d-8bb0-9eef7a4b4b14"),
             filter: Some("{\"a\":1.0}"),
             conflate: Some((&["a".to_owned(), "b\"".to_owned()], 250)),
+            columns: None,
             publisher: Some(PublisherResumePositionRef { id: "en r/1", last_seq: u64::MAX, last_offset: Some(5) }),
         };
         assert_eq!(
@@ -287,6 +302,7 @@ mod tests {
             ..BorrowedGreetingFrame::default()
         });
         let expected = GreetingFrame {
+            columns: None,
             streamcast: 4,
             stream: "trades".to_owned(),
             end_offset: Some(6),

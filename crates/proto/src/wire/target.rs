@@ -52,6 +52,8 @@ pub struct RequestTarget {
     pub filter: Option<ParsedRowFilter>,
     /// Conflation settings, not yet checked against the stream's schema.
     pub conflate: Option<ConflationQueryParams>,
+    /// The `columns=` list, not yet [parsed](crate::RowProjection::parse).
+    pub columns: Option<String>,
     /// Whether the connection is a publisher rather than a subscriber.
     pub publish: bool,
     /// Exactly-once publisher id.
@@ -87,7 +89,8 @@ pub fn parse_target(raw_target: &[u8]) -> Result<RequestTarget, InvalidRequestTa
     let publish = parameters.publish.is_some();
     match parameters.check() {
         Ok((offset, filter, conflate)) => {
-            Ok(RequestTarget { name, offset, filter, conflate, publish, publisher: parameters.publisher })
+            let QueryParameters { columns, publisher, .. } = parameters;
+            Ok(RequestTarget { name, offset, filter, conflate, columns, publish, publisher })
         }
         Err(detail) => Err(InvalidRequestTarget { detail, name, publish }),
     }
@@ -124,6 +127,7 @@ struct QueryParameters {
     filter: Option<String>,
     conflate: Option<String>,
     every_ms: Option<String>,
+    columns: Option<String>,
     publish: Option<String>,
     publisher: Option<String>,
     unknown: Vec<String>,
@@ -147,6 +151,7 @@ impl QueryParameters {
                 "where" => parameters.filter = value,
                 "conflate" => parameters.conflate = value,
                 "every_ms" => parameters.every_ms = value,
+                "columns" => parameters.columns = value,
                 "publish" => parameters.publish = value,
                 "publisher" => parameters.publisher = value,
                 _ => parameters.unknown.push(key),
@@ -181,6 +186,9 @@ impl QueryParameters {
             }
             if self.conflate.is_some() {
                 return Err("publish cannot be combined with conflate".to_owned());
+            }
+            if self.columns.is_some() {
+                return Err("publish cannot be combined with columns".to_owned());
             }
             if self.publisher.as_ref().is_some_and(|id| id.is_empty() || id.len() > MAX_PUBLISHER_ID_BYTES) {
                 return Err(format!("the exactly-once id must have 1 to {MAX_PUBLISHER_ID_BYTES} bytes"));

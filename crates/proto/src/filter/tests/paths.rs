@@ -79,7 +79,8 @@ fn wide_filters_check_their_paths_and_are_limited() {
         compile(&Value::Object(terms).to_string(), None)
     };
     let predicate = filter(20, "c").unwrap();
-    for (row, expected) in [(r#"{"d":{"s":1}}"#, true), (r#"{"d":{"s":2}}"#, false), (r#"{"d":{"s":1},"c7":0}"#, false)] {
+    for (row, expected) in [(r#"{"d":{"s":1}}"#, true), (r#"{"d":{"s":2}}"#, false), (r#"{"d":{"s":1},"c7":0}"#, false)]
+    {
         assert_eq!(matches(&predicate, None, row.as_bytes()), expected, "{row}");
     }
     assert!(filter(255, "c.").is_ok() && filter(256, "c.").unwrap_err().contains("256 paths"));
@@ -102,7 +103,8 @@ fn paths_are_adapted_to_earlier_logs() {
     let binary = |encoding| json!({"type": ["string", "null"], "contentEncoding": encoding});
     let old = schema(&json!({"Data": object(&json!({"Id": binary("base16")}))}));
     let new = schema(&json!({"data": object(&json!({"id": binary("base64"), "added": text()}))}));
-    let holds = |filter, schema| compile(filter, schema).unwrap().for_earlier_log(&old).matches(br#"{"Data":{"Id":"01ab"}}"#);
+    let holds =
+        |filter, schema| compile(filter, schema).unwrap().for_earlier_log(&old).matches(br#"{"Data":{"Id":"01ab"}}"#);
     assert!(holds(r#"{"data.id":"Aas=","data.added":null}"#, Some(&new)));
     assert!(!holds(r#"{"data.id":"01ab"}"#, Some(&new)));
     assert!(holds(r#"{"Data.Id":"01AB"}"#, None));

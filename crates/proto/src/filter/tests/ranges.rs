@@ -156,9 +156,12 @@ fn rows_from_before_the_schema_match_in_any_spelling() {
         r#"{"t":"soon","d":"zero"}"#,
     ];
     let mut index = RowsByColumnValueIndex::default();
-    for filter in
-        [r#"{"t":"2025-01-01T00:00:00Z"}"#, r#"{"t":{"gte":"2025-01-01T00:00:00Z"}}"#, r#"{"d":0}"#, r#"{"d":{"gt":-1}}"#]
-    {
+    for filter in [
+        r#"{"t":"2025-01-01T00:00:00Z"}"#,
+        r#"{"t":{"gte":"2025-01-01T00:00:00Z"}}"#,
+        r#"{"d":0}"#,
+        r#"{"d":{"gt":-1}}"#,
+    ] {
         let predicate = compile(filter, Some(&schema)).unwrap();
         for predicate in [&predicate, &predicate.for_earlier_log(&Schema::any_object())] {
             let found = rows.map(|row| matches(predicate, Some(&schema), row.as_bytes()));
