@@ -10,7 +10,8 @@
 //!   through a [`JobSender`], and the writer reports the results to a [`CommitResultListener`].
 //! - Every other change is a serializable [`Command`]. [`JournalAccess`] applies it to a [`Journal`] or, through a
 //!   [`JournalHandle`], on the running writer between two transactions.
-//! - A [`ReaderPool`] serves replays page by page, and reads evicted rows from a [`RowArchive`].
+//! - A [`ReaderPool`] serves replays page by page, and reads evicted rows from a [`RowArchive`]. Each request has a
+//!   [`PageEncoder`], which decides the format of its page.
 //! - A [`JournalRowReader`] reads rows in bulk for sealing.
 //!
 //! The crate also exports its SQLite helpers, such as [`open_sqlite_database`], for the catalog of a data root.
@@ -122,7 +123,8 @@ pub use admin::registry::{DeclarationRow, OperationRow, RegistryContents};
 pub use admin::view::{JournalView, StreamAdminMetadataSnapshot};
 pub use error::JournalError;
 pub use journal::{Journal, open_journal, open_journal_for_repair};
-pub use read::archive::{ArchiveReadError, EmptyArchive, RowArchive};
+pub use read::archive::{ArchiveReadError, EmptyArchive, RowArchive, RowVisitor};
+pub use read::encoder::{PageEncodeError, PageEncoder, RowPage, StoredRow};
 pub use read::erasures::{ErasureMarker, ErasurePage, ErasureQuery};
 pub use read::pool::{ReaderPool, ReaderPoolHandle};
 pub use read::request::{RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest, RowMatcher};

@@ -1,13 +1,16 @@
 //! Conflation: sends only the latest row per key, at most once per interval (docs/reference/protocol.md, "Conflation").
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamcast_journal::RowMatcher;
-use streamcast_proto::{CompiledFilter, ConflationKey, RowFieldIndex, Schema, iter_frames, row_of_frame};
+use streamcast_journal::{PageEncodeError, PageEncoder, RowMatcher, RowPage, StoredRow};
+use streamcast_proto::{CompiledFilter, ConflationKey, RowFieldIndex, Schema};
 use streamcast_sys::throttle;
+
+use crate::output::FrameWriter;
+use crate::stream_table::ServedStream;
 
 /// Pending bytes per feed above which conflated rows are flushed early.
 const MAX_PENDING_BYTES: usize = 2 << 20;
@@ -142,24 +145,62 @@ impl ConflationBuffer {
     }
 }
 
-/// Reduces a replay page to the latest row of each key.
+/// Encoder that reduces a replay page to the latest row of each key.
+pub(super) struct ConflatingEncoder {
+    rows: RowPage,
+    writer: FrameWriter,
+    conflation: Arc<ConflationSpec>,
+    stream: Arc<ServedStream>,
+}
+
+impl ConflatingEncoder {
+    pub(super) fn new(writer: FrameWriter, conflation: Arc<ConflationSpec>, stream: Arc<ServedStream>) -> Self {
+        Self { rows: RowPage::default(), writer, conflation, stream }
+    }
+}
+
+impl PageEncoder for ConflatingEncoder {
+    type Page = Vec<u8>;
+
+    fn push(&mut self, row: StoredRow<'_>, max_bytes: usize) -> bool {
+        self.rows.push(row, max_bytes)
+    }
+
+    fn bytes(&self) -> usize {
+        self.rows.bytes()
+    }
+
+    fn finish(&mut self) -> Result<Vec<u8>, PageEncodeError> {
+        for row in latest_rows(&self.rows, self.stream.schema.as_ref(), &self.conflation.key) {
+            self.writer.write(Some(row.offset), row.ts_us, row.json);
+        }
+        self.writer.finish()
+    }
+}
+
+/// Returns the latest row of each key, in offset order.
 #[expect(clippy::disallowed_methods, reason = "runs on a reader thread")]
-pub(super) fn conflate_page(frames: &[u8], schema: Option<&Schema>, conflation: &Arc<ConflationSpec>) -> Vec<u8> {
-    let (mut latest, mut index) = (ConflationBuffer::new(Arc::clone(conflation)), RowFieldIndex::new());
-    for (number, frame) in iter_frames(frames).enumerate() {
-        let row = row_of_frame(frame);
-        index.scan(schema, row);
-        latest.insert(frame, row, &index);
+fn latest_rows<'a>(rows: &'a RowPage, schema: Option<&Schema>, by: &ConflationKey) -> Vec<StoredRow<'a>> {
+    let (mut latest, mut seen, mut key, mut index) = (Vec::new(), HashSet::new(), Vec::new(), RowFieldIndex::new());
+    for (number, row) in rows.iter().enumerate().rev() {
+        index.scan(schema, row.json);
+        key.clear();
+        by.push(row.json, &index, &mut key);
+        if !seen.contains(&key) {
+            seen.insert(key.clone());
+            latest.push(row);
+        }
         if number.is_multiple_of(THROTTLE_INTERVAL_ROWS) {
             throttle();
         }
     }
-    latest.flush(Instant::now()).0
+    latest.reverse();
+    latest
 }
 
 #[cfg(test)]
 mod tests {
-    use streamcast_proto::{RowFrameEncoder, frame_payload};
+    use streamcast_proto::{RowFrameEncoder, frame_payload, iter_frames, row_of_frame};
 
     use super::*;
 
@@ -247,8 +288,10 @@ mod tests {
 
     #[test]
     fn a_page_keeps_the_latest_of_each_key() {
-        let page: Vec<u8> = (1..=1_000).flat_map(|offset| frame_of(offset, offset as usize % 3)).collect();
-        assert_eq!(offsets(&conflate_page(&page, None, &by_symbol(Duration::ZERO))), [998, 999, 1_000]);
-        assert!(conflate_page(&[], None, &by_symbol(Duration::ZERO)).is_empty());
+        let symbols: [&[u8]; 3] = [br#"{"s":"a"}"#, br#"{"s":"b"}"#, br#"{"s":"c"}"#];
+        let page =
+            (1..=1_000).map(|offset| StoredRow { offset, ts_us: 1, json: symbols[offset as usize % 3] }).collect();
+        let latest = latest_rows(&page, None, &by_symbol(Duration::ZERO).key);
+        assert_eq!(latest.iter().map(|row| row.offset).collect::<Vec<_>>(), [998, 999, 1_000]);
     }
 }

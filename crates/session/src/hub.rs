@@ -15,6 +15,7 @@ use streamcast_shards::{ConnId, FeedId, LaggingSubscriber, MemoryUsageGuard, Sub
 
 use crate::app::{ConnectionSession, PubSubShardEngine};
 use crate::conflation::{ConflationBuffer, ConflationSpec};
+use crate::output::RowOutput;
 use crate::stream_table::ServedStream;
 
 /// Seconds for which a shard keeps receiving a stream's new rows after its last subscriber has left.
@@ -86,6 +87,8 @@ pub(super) struct SubscriptionFilterSpec {
     pub(super) conflation: Option<Arc<ConflationSpec>>,
     /// The fields that the subscriber receives; `None` for whole rows. A projection always has a `predicate`.
     pub(super) projection: Option<Arc<RowProjection>>,
+    /// Encoding of the selected rows.
+    pub(super) output: Arc<RowOutput>,
     /// Memory reservation for the compiled filter and projection.
     pub(super) reservation: FilterMemoryReservation,
 }
@@ -213,7 +216,7 @@ impl StreamFanoutHub {
     /// Pending conflated rows must be [flushed](StreamFanoutHub::flush_conflated_feed) before a subscriber joins.
     pub(super) fn feed(&mut self, engine: &mut PubSubShardEngine, selector: &SubscriptionFilterSpec) -> FeedId {
         let limits = self.limits();
-        let SubscriptionFilterSpec { predicate, conflation, projection, reservation } = selector;
+        let SubscriptionFilterSpec { predicate, conflation, projection, reservation, .. } = selector;
         match predicate.as_ref().zip(selector.key()) {
             None => *self.feed.get_or_insert_with(|| engine.create_feed(limits)),
             Some((predicate, key)) => {

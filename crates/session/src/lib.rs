@@ -48,6 +48,7 @@ mod inspection;
 mod job_batch;
 mod message;
 mod metrics;
+mod output;
 mod periodic;
 mod publisher;
 mod stream_table;

@@ -147,7 +147,7 @@ pub enum SessionInboxMessage {
         /// The subscriber connection that requested this page of replayed rows.
         conn: ConnId,
         /// The replayed rows as WebSocket frames, or the error from reading them.
-        page: ReplayPage,
+        page: ReplayPage<Vec<u8>>,
     },
     /// A request to list, measure or close connections.
     Query(ConnectionQuery),

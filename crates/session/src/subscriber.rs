@@ -460,7 +460,13 @@ fn feed_selector(
     let projection = projection.map_err(|error| error.to_string())?;
     let predicate =
         predicate.or_else(|| (conflation.is_some() || projection.is_some()).then(CompiledFilter::match_all));
-    Ok(SubscriptionFilterSpec { predicate: predicate.map(Arc::new), conflation, projection, reservation: None })
+    Ok(SubscriptionFilterSpec {
+        predicate: predicate.map(Arc::new),
+        conflation,
+        projection,
+        output: Arc::default(),
+        reservation: None,
+    })
 }
 
 /// Converts the reason why a replay request was refused into the WebSocket close reason for the subscriber.

@@ -1,6 +1,6 @@
 //! Tests that a panic in an essential thread or task is detected.
 
-use streamcast_journal::ReplayPageRequest;
+use streamcast_journal::{ReplayPageRequest, RowPage};
 use streamcast_sys::PanicMonitor;
 
 use super::{Broker, BrokerError};
@@ -21,6 +21,7 @@ fn reader_panic_is_detected_and_fails_the_stop() {
         budget: None,
         filter: None,
         requester: None,
+        encoder: RowPage::default(),
         reply: Box::new(|_| panic!("injected panic")),
     });
     broker.telemetry.panic_monitor.wait_for_panic();

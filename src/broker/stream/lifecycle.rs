@@ -8,7 +8,7 @@ use streamcast_lake::{
     DataRoot, LifecycleError, LiveLogMetadata, MetadataStore, MetadataVersion, evict_finished_logs, is_journal_behind,
     reconcile_stream, reconcile_with_catalog, register_unserved_stream,
 };
-use streamcast_proto::{JournalStreamMetadata, row_of_frame};
+use streamcast_proto::JournalStreamMetadata;
 
 use super::lake_setup::maintenance_settings;
 use super::manager::StreamManager;
@@ -66,14 +66,14 @@ pub(crate) fn scan_history(
     let scan = || {
         let (mut from, mut total) = (record.first_offset, 0);
         while from < record.end_offset {
-            let (_, rows, next) = streams.read_page(record.id, from..record.end_offset)?;
-            (from, total) = (next, total + i64::from(rows));
+            let (rows, next) = streams.read_page(record.id, from..record.end_offset)?;
+            (from, total) = (next, total + rows.len() as i64);
         }
         if !(record.first_offset..record.end_offset).contains(&offset) {
             return Ok((total, None));
         }
-        let (frame, rows, _) = streams.read_page(record.id, offset..offset + 1)?;
-        Ok((total, (rows > 0).then(|| row_of_frame(&frame).to_vec())))
+        let (rows, _) = streams.read_page(record.id, offset..offset + 1)?;
+        Ok((total, rows.get(0).map(|row| row.json.to_vec())))
     };
     let scanned = scan();
     lake.unregister(record.id);

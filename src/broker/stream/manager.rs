@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use streamcast_api::{CommitWaiters, ExternalChangeGuard, NewStreamValidator, StreamRegistry};
 use streamcast_journal::{
     AdminJob, Command, DeletedStream, JOURNAL_FILE, JobSender, JournalAccess as _, JournalHandle, ReaderPoolHandle,
-    ReplayPage, ReplayPageRequest, WriterAdminHandle, WriterJob,
+    ReplayPage, ReplayPageRequest, RowPage, WriterAdminHandle, WriterJob,
 };
 use streamcast_lake::{TableMaintenanceService, check_new_stream_location};
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata};
@@ -192,11 +192,11 @@ impl StreamManager {
         JournalHandle::new(self.jobs.clone(), self.root.join(JOURNAL_FILE))
     }
 
-    /// Reads one replay page of `offsets`. Returns its frames, the number of rows, and the offset of the next page.
+    /// Reads one replay page of `offsets`. Returns its rows and the offset of the next page.
     ///
     /// # Errors
     /// Fails if the log cannot be read.
-    pub(crate) fn read_page(&self, stream: u32, offsets: Range<i64>) -> Result<(Vec<u8>, u32, i64), BrokerError> {
+    pub(crate) fn read_page(&self, stream: u32, offsets: Range<i64>) -> Result<(RowPage, i64), BrokerError> {
         let (reply_tx, reply_rx) = mpsc::sync_channel(1);
         self.readers.page(ReplayPageRequest {
             stream,
@@ -206,6 +206,7 @@ impl StreamManager {
             budget: None,
             filter: None,
             requester: None,
+            encoder: RowPage::default(),
             reply: Box::new(move |page| {
                 // Ignore a failed reply: it only means that the caller has timed out waiting for the page.
                 let _ = reply_tx.send(page);
@@ -213,7 +214,7 @@ impl StreamManager {
         });
         match reply_rx.recv_timeout(PAGE_TIMEOUT).map_err(|_| BrokerError::ReadersUnresponsive)? {
             ReplayPage::Failed(detail) => Err(BrokerError::LogUnreadable { detail }),
-            ReplayPage::Rows { frames, rows, next, done } => Ok((frames, rows, if done { offsets.end } else { next })),
+            ReplayPage::Rows { data, next, done, .. } => Ok((data, if done { offsets.end } else { next })),
         }
     }
 

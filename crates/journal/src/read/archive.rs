@@ -1,5 +1,7 @@
 //! The interface through which replays read rows that were evicted from the journal.
 
+use arrow::array::RecordBatch;
+
 /// A [`RowArchive`] could not be read. The message is passed on to the replay that needed the rows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 #[error("{message}")]
@@ -11,6 +13,30 @@ pub struct ArchiveReadError {
 impl From<String> for ArchiveReadError {
     fn from(message: String) -> Self {
         Self { message }
+    }
+}
+
+/// Receives the rows of a [`RowArchive`] in offset order. Implemented by closures that match [`RowVisitor::row`].
+pub trait RowVisitor {
+    /// Receives the offset, timestamp in microseconds and canonical JSON of a row. Returns false to end the read before
+    /// this row.
+    fn row(&mut self, offset: i64, ts_us: i64, json: &[u8]) -> bool;
+
+    /// Whether the archive may pass rows to [`RowVisitor::batch`] instead.
+    fn accepts_batches(&self) -> bool {
+        false
+    }
+
+    /// Receives rows with the columns of their log's table; the first column is the offset. Returns the number of
+    /// leading rows that it consumed. The read ends if that is not all of them.
+    fn batch(&mut self, _batch: &RecordBatch) -> usize {
+        0
+    }
+}
+
+impl<F: FnMut(i64, i64, &[u8]) -> bool> RowVisitor for F {
+    fn row(&mut self, offset: i64, ts_us: i64, json: &[u8]) -> bool {
+        self(offset, ts_us, json)
     }
 }
 
@@ -44,19 +70,13 @@ pub trait RowArchive: Send + Sync {
         stream.to_string()
     }
 
-    /// Calls `visit` with the offset, timestamp in microseconds and canonical encoding of each archived row in `[from,
-    /// until)`, in order. Stops when `visit` returns false, at the end of a contiguous range, or where local rows end
-    /// and remote rows begin.
+    /// Passes the archived rows in `[from, until)` to `visit`. Stops when `visit` declines a row, at the end of a
+    /// contiguous range, or where local rows end and remote rows begin.
     ///
     /// # Errors
     /// Fails if the rows cannot be read.
-    fn read_rows(
-        &self,
-        stream: u32,
-        from: i64,
-        until: i64,
-        visit: &mut dyn FnMut(i64, i64, &[u8]) -> bool,
-    ) -> Result<(), ArchiveReadError>;
+    fn read_rows(&self, stream: u32, from: i64, until: i64, visit: &mut dyn RowVisitor)
+    -> Result<(), ArchiveReadError>;
 }
 
 /// A [`RowArchive`] without rows, for a journal from which nothing is evicted.
@@ -73,7 +93,7 @@ impl RowArchive for EmptyArchive {
         _stream: u32,
         _from: i64,
         _until: i64,
-        _take: &mut dyn FnMut(i64, i64, &[u8]) -> bool,
+        _visit: &mut dyn RowVisitor,
     ) -> Result<(), ArchiveReadError> {
         Ok(())
     }

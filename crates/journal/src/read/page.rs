@@ -1,13 +1,14 @@
 //! Serves one replay request: resolves a start offset or reads one page, in one short read transaction.
 
+use arrow::array::{AsArray as _, RecordBatch};
+use arrow::datatypes::Int64Type;
 use rusqlite::{Connection, OptionalExtension as _};
-use streamcast_proto::{
-    DurableOffset, LogOffsetLookup, ReplayDecision, ReplayRefusal, ReplayStartRequest, RowFrameEncoder, resolve_replay,
-};
+use streamcast_proto::{LogOffsetLookup, ReplayDecision, ReplayRefusal, ReplayStartRequest, resolve_replay};
 use streamcast_sys::throttle;
 
-use super::archive::{ArchiveReadError, RowArchive};
-use super::request::{RemainingResponseLimits, ReplayFilter, ReplayPage};
+use super::archive::{ArchiveReadError, RowArchive, RowVisitor};
+use super::encoder::{PageEncoder, RowPage, StoredRow};
+use super::request::{RemainingResponseLimits, ReplayFilter};
 use super::scan::{BatchScanError, scan};
 use crate::storage::holes::OffsetHoleCursor;
 use crate::storage::{database, holes};
@@ -18,12 +19,12 @@ const MAX_SCANNED_ROWS: u64 = 50_000;
 /// Maximum bytes of rows scanned per page.
 pub(crate) const MAX_SCANNED_BYTES: usize = 4 << 20;
 
-/// Extra capacity in a replay page's buffer for the frame that crosses the size limit. Without it, every full buffer
+/// Extra capacity in a replay page's buffer for the row that crosses the size limit. Without it, every full buffer
 /// would be reallocated at twice the size.
 const SPARE_BYTES: usize = 4 << 10;
 
 /// Number of rows scanned between two calls to the background throttle.
-const THROTTLE_INTERVAL_ROWS: u64 = 64;
+pub(crate) const THROTTLE_INTERVAL_ROWS: u64 = 64;
 
 /// Maximum attempts to resolve a start offset while the earliest rows keep being removed.
 const MAX_RESOLVE_ATTEMPTS: usize = 8;
@@ -64,7 +65,7 @@ pub(crate) fn explain_deleted_stream(connection: &Connection, stream: u32, error
     }
 }
 
-/// The parameters of a [`ReplayPageRequest`](crate::ReplayPageRequest), without its reply callback.
+/// The parameters of a [`ReplayPageRequest`](crate::ReplayPageRequest), without its encoder and callback.
 pub(crate) struct ReplayPageQuery<'a> {
     pub stream: u32,
     /// The stream's [`RowArchive::generation`].
@@ -74,6 +75,38 @@ pub(crate) struct ReplayPageQuery<'a> {
     pub max_bytes: usize,
     pub budget: Option<RemainingResponseLimits>,
     pub filter: Option<&'a ReplayFilter>,
+}
+
+impl ReplayPageQuery<'_> {
+    /// Whether the query has neither a filter nor a response budget.
+    pub(crate) fn is_unfiltered(&self) -> bool {
+        self.filter.is_none() && self.budget.is_none()
+    }
+
+    /// Bytes to allocate for the page.
+    pub(crate) fn capacity_bytes(&self) -> usize {
+        self.max_bytes.min(MAX_SCANNED_BYTES) + SPARE_BYTES
+    }
+
+    /// Size that a page of `rows` rows may have with one more row.
+    #[inline]
+    pub(crate) fn size_limit(&self, rows: u32) -> usize {
+        let limit = if rows == 0 { usize::MAX } else { self.max_bytes };
+        match self.budget {
+            Some(budget) if rows > 0 || !budget.always_allow_first => {
+                limit.min(budget.bytes.saturating_sub((rows as usize + 1) * budget.row_overhead_bytes))
+            }
+            _ => limit,
+        }
+    }
+}
+
+/// The number of rows in a page and the position after it, as in [`ReplayPage::Rows`](crate::ReplayPage::Rows).
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PageExtent {
+    pub rows: u32,
+    pub next: i64,
+    pub done: bool,
 }
 
 /// Resolves the offset at which a replay starts.
@@ -163,16 +196,18 @@ impl ReplayStartOffsetLookup<'_> {
     }
 }
 
-/// Reads one page from the journal, or from the archive if the first row was evicted. Returns `None` if the rows are
-/// remote and `local_only` is set.
+/// Reads one page into `encoder` from the journal, or from the archive if the first row was evicted. Rows that are read
+/// as JSON are also appended to `copy`. Returns `None` if the rows are remote and `local_only` is set.
 pub(crate) fn read(
     connection: &Connection,
     archive: &dyn RowArchive,
     query: &ReplayPageQuery<'_>,
     local_only: bool,
-) -> Result<Option<ReplayPage>, PageReadError> {
-    let mut builder = ReplayPageBuilder::new(connection, query);
-    let take = |offset, ts_us, line: &[u8]| builder.push_row(offset, ts_us, line);
+    encoder: &mut impl PageEncoder,
+    copy: Option<&mut RowPage>,
+) -> Result<Option<PageExtent>, PageReadError> {
+    let mut builder = ReplayPageBuilder::new(connection, query, encoder, copy);
+    let take = |offset, ts_us, line: &[u8]| builder.row(offset, ts_us, line);
     match scan(connection, query.stream, query.from, query.until, take) {
         // The scan hit a corrupt batch after the start of this replay page. Return the rows before that batch; the
         // request for the next page reports the error.
@@ -185,8 +220,7 @@ pub(crate) fn read(
             return Ok(None);
         }
         builder.failure = None;
-        let mut take = |offset, ts_us, line: &[u8]| builder.push_row(offset, ts_us, line);
-        if let Err(error) = archive.read_rows(query.stream, query.from, query.until, &mut take) {
+        if let Err(error) = archive.read_rows(query.stream, query.from, query.until, &mut builder) {
             builder.failure = Some(PageReadError::from(error));
         }
         if builder.next == query.from && builder.has_capacity() {
@@ -198,13 +232,13 @@ pub(crate) fn read(
     builder.finish().map(Some)
 }
 
-/// Accumulates the frames of one replay page, applying holes, the filter and the size limits.
-struct ReplayPageBuilder<'a> {
+/// Passes the rows of one replay page to its encoder, applying holes, the filter and the size limits.
+struct ReplayPageBuilder<'a, E> {
     connection: &'a Connection,
     query: &'a ReplayPageQuery<'a>,
     holes: OffsetHoleCursor<'a>,
-    framer: RowFrameEncoder,
-    frames: Vec<u8>,
+    encoder: &'a mut E,
+    copy: Option<&'a mut RowPage>,
     rows: u32,
     next: i64,
     scanned_rows: u64,
@@ -213,14 +247,20 @@ struct ReplayPageBuilder<'a> {
     failure: Option<PageReadError>,
 }
 
-impl<'a> ReplayPageBuilder<'a> {
-    fn new(connection: &'a Connection, query: &'a ReplayPageQuery<'a>) -> Self {
+impl<'a, E: PageEncoder> ReplayPageBuilder<'a, E> {
+    fn new(
+        connection: &'a Connection,
+        query: &'a ReplayPageQuery<'a>,
+        encoder: &'a mut E,
+        copy: Option<&'a mut RowPage>,
+    ) -> Self {
+        encoder.reserve(query.capacity_bytes());
         Self {
             connection,
             query,
             holes: OffsetHoleCursor::new(connection, query.stream),
-            framer: RowFrameEncoder::default(),
-            frames: Vec::with_capacity(query.max_bytes.min(MAX_SCANNED_BYTES) + SPARE_BYTES),
+            encoder,
+            copy,
             rows: 0,
             next: query.from,
             scanned_rows: 0,
@@ -276,60 +316,98 @@ impl<'a> ReplayPageBuilder<'a> {
         }
     }
 
-    /// Adds one row to the replay page being built. Returns false when the page accepts no more rows.
+    /// Moves the read position to the stored row at `offset`. Returns whether the row belongs in the page, or `None` if
+    /// the page ends before it.
     #[inline]
-    #[expect(clippy::disallowed_methods, reason = "the rows were read from committed storage")]
-    fn push_row(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> bool {
+    fn seek(&mut self, offset: i64) -> Option<bool> {
         if !self.has_capacity() || (offset != self.next && !self.skip_to(offset)) {
-            return false;
+            return None;
         }
         match self.holes.contains(offset) {
-            Ok(false) => {}
-            // Leave the row out of the replay: it has been erased, although its bytes are still stored.
+            Ok(false) => Some(true),
+            // The row has been erased, although its bytes are still stored.
             Ok(true) => {
                 self.next = offset + 1;
                 self.scanned_rows += 1;
-                return true;
+                Some(false)
             }
             Err(error) => {
                 self.failure = Some(PageReadError::Sql(error));
-                return false;
+                None
             }
         }
-        if self.query.filter.is_none_or(|filter| filter.accepts(line)) {
-            let before = self.frames.len();
-            self.framer.push(&mut self.frames, Some(DurableOffset::stored(offset).get()), ts_us, line);
-            let is_over =
-                self.query.budget.is_some_and(|remaining| !remaining.covers(self.rows as usize + 1, self.frames.len()));
-            if is_over || (before > 0 && self.frames.len() > self.query.max_bytes) {
-                self.frames.truncate(before);
+    }
+
+    /// Number of rows that the response budget still allows.
+    fn remaining_rows(&self) -> usize {
+        self.query.budget.map_or(usize::MAX, |budget| budget.rows - self.rows as usize)
+    }
+
+    fn finish(self) -> Result<PageExtent, PageReadError> {
+        match self.failure {
+            // If an error occurred partway through the replay page, return the rows read before it. Return the error
+            // only if the read made no progress.
+            Some(failure) if self.next == self.query.from => Err(failure),
+            _ => Ok(PageExtent { rows: self.rows, next: self.next, done: self.next >= self.query.until }),
+        }
+    }
+}
+
+impl<E: PageEncoder> RowVisitor for ReplayPageBuilder<'_, E> {
+    #[inline]
+    fn row(&mut self, offset: i64, ts_us: i64, json: &[u8]) -> bool {
+        match self.seek(offset) {
+            Some(true) => {}
+            skipped => return skipped.is_some(),
+        }
+        if self.query.filter.is_none_or(|filter| filter.accepts(json)) {
+            let row = StoredRow { offset, ts_us, json };
+            if self.remaining_rows() == 0 || !self.encoder.push(row, self.query.size_limit(self.rows)) {
                 self.full = true;
                 return false;
             }
+            if let Some(copy) = &mut self.copy {
+                copy.append(row);
+            }
             self.rows += 1;
-            self.full = self.query.budget.is_some_and(|remaining| remaining.rows == self.rows as usize);
+            self.full = self.remaining_rows() == 0;
         }
         self.next = offset + 1;
         self.scanned_rows += 1;
-        self.scanned_bytes += line.len() + 1;
+        self.scanned_bytes += json.len() + 1;
         if self.scanned_rows.is_multiple_of(THROTTLE_INTERVAL_ROWS) {
             throttle();
         }
         true
     }
 
-    fn finish(self) -> Result<ReplayPage, PageReadError> {
-        match self.failure {
-            // If an error occurred partway through the replay page, return the rows read before it. Return the error
-            // only if the read made no progress.
-            Some(failure) if self.next == self.query.from => Err(failure),
-            _ => Ok(ReplayPage::Rows {
-                frames: self.frames,
-                rows: self.rows,
-                next: self.next,
-                done: self.next >= self.query.until,
-            }),
+    fn accepts_batches(&self) -> bool {
+        self.query.filter.is_none() && self.encoder.accepts_batches()
+    }
+
+    fn batch(&mut self, batch: &RecordBatch) -> usize {
+        let offsets = batch.column(0).as_primitive::<Int64Type>().values();
+        let mut consumed = 0;
+        while let Some(&first) = offsets.get(consumed) {
+            let Some(is_visible) = self.seek(first) else { break };
+            if !is_visible {
+                consumed += 1;
+                continue;
+            }
+            // Pass on the rows up to the next hole or missing offset. The first row of a page is passed alone, because
+            // it has its own size limit.
+            let consecutive = first..self.holes.next_start().unwrap_or(i64::MAX);
+            let run = offsets[consumed..].iter().zip(consecutive).take_while(|(found, expected)| *found == expected);
+            let run = run.take(self.remaining_rows().min(if self.rows == 0 { 1 } else { usize::MAX })).count();
+            let taken = self.encoder.push_batch(&batch.slice(consumed, run), self.query.size_limit(self.rows));
+            consumed += taken;
+            self.next = first + taken as i64;
+            self.rows += taken as u32;
+            self.scanned_rows += taken as u64;
+            self.full = taken < run || self.remaining_rows() == 0;
+            throttle();
         }
+        consumed
     }
 }
 

@@ -19,11 +19,13 @@ use streamcast_proto::{ReplayDecision, ReplayStartRequest};
 use streamcast_sys::BrokerTelemetry;
 
 use super::archive::RowArchive;
+use super::encoder::PageEncoder;
 use super::erasures::{self, ErasurePage, ErasureQuery};
 use super::fair_queue::{FairQueue, ReadRequestQueueKey, RemoteReadConcurrencyLimiter};
 use super::page::{self, PageReadError};
 use super::page_cache::{CACHE_TTL, ReplayPageCache};
-use super::request::{ReplayPage, ReplayPageRequest};
+use super::page_job::{PageSource, QueuedPageRequest};
+use super::request::ReplayPageRequest;
 use crate::error::JournalError;
 use crate::storage::database;
 
@@ -73,14 +75,14 @@ enum ReaderRequest {
         requester: Weak<()>,
         reply: Box<dyn FnOnce(ReplayDecision) + Send>,
     },
-    Page(ReplayPageRequest),
+    Page(QueuedPageRequest),
     Erasures(ErasureQuery, Box<dyn FnOnce(Option<ErasurePage>) + Send>),
 }
 
 impl ReaderRequest {
     fn is_abandoned(&self) -> bool {
         match self {
-            Self::Resolve { requester, .. } | Self::Page(ReplayPageRequest { requester: Some(requester), .. }) => {
+            Self::Resolve { requester, .. } | Self::Page(QueuedPageRequest { requester: Some(requester), .. }) => {
                 requester.strong_count() == 0
             }
             Self::Page(_) | Self::Erasures(..) | Self::Stop => false,
@@ -88,7 +90,7 @@ impl ReaderRequest {
     }
 
     fn has_peers(&self, fair_queue: &FairQueue<Self>) -> bool {
-        let Self::Page(ReplayPageRequest { from, filter: Some(_), budget: None, .. }) = self else { return false };
+        let Self::Page(QueuedPageRequest { from, filter: Some(_), budget: None, .. }) = self else { return false };
         let is_near = |other: &&Self| match other {
             Self::Page(other) => other.budget.is_none() && other.from.abs_diff(*from) <= SHARED_READ_MAX_DISTANCE,
             _ => false,
@@ -333,8 +335,8 @@ impl ReaderPoolHandle {
     }
 
     /// Queues a request for one page.
-    pub fn page(&self, request: ReplayPageRequest) {
-        self.send(ReaderRequest::Page(request));
+    pub fn page<E: PageEncoder>(&self, request: ReplayPageRequest<E>) {
+        self.send(ReaderRequest::Page(request.into()));
     }
 
     /// Queues a request for erasure markers. `reply` is called once, with `None` if they cannot be read.
@@ -359,7 +361,7 @@ fn reject(request: ReaderRequest, reason: &str) {
     match request {
         ReaderRequest::Stop => {}
         ReaderRequest::Resolve { reply, .. } => reply(ReplayDecision::Failed(reason.to_owned())),
-        ReaderRequest::Page(ReplayPageRequest { reply, .. }) => reply(ReplayPage::Failed(reason.to_owned())),
+        ReaderRequest::Page(request) => request.job.reply(Err(reason.to_owned())),
         ReaderRequest::Erasures(_, reply) => reply(None),
     }
 }
@@ -435,44 +437,32 @@ impl ReaderThread {
 
     /// Reads one replay page and passes it to the request's callback. If the rows are only in an object store, a local
     /// reader thread forwards the request to the object store reader threads instead.
-    fn read_page(&mut self, request: ReplayPageRequest, has_peers: bool) {
-        let ReplayPageRequest { stream, from, until, max_bytes, budget, .. } = request;
+    fn read_page(&mut self, mut request: QueuedPageRequest, has_peers: bool) {
+        let QueuedPageRequest { stream, from, until, max_bytes, budget, .. } = request;
         let (generation, filter) = (self.archive.generation(stream), request.filter.as_ref());
         let query = page::ReplayPageQuery { stream, generation, from, until, max_bytes, budget, filter };
-        let (archive, cache, waiting) = (Arc::clone(&self.archive), Arc::clone(&self.cache), Arc::clone(&self.waiting));
-        let local_only = self.remote_sender.is_some();
-        let page = self.with_connection(stream, |connection| {
-            if let Some(page) = cache.page(connection, &query)? {
-                return Ok(Some(page));
-            }
-            let read = |query: &page::ReplayPageQuery<'_>| page::read(connection, &*archive, query, local_only);
-            if let Some(page) = cache.filtered_page(connection, &query, has_peers.then_some(read))? {
-                return Ok(Some(page));
-            }
-            let page = read(&query)?;
-            // Caching a replay page copies it, so skip the cache when no other request is waiting.
-            if let Some(page) = page.as_ref().filter(|_| waiting.load(Relaxed) > 0) {
-                cache.insert(&query, page);
-            }
-            Ok(page)
+        let (archive, cache) = (Arc::clone(&self.archive), Arc::clone(&self.cache));
+        let (local_only, is_contended) = (self.remote_sender.is_some(), self.waiting.load(Relaxed) > 0);
+        let extent = self.with_connection(stream, |connection| {
+            let (archive, cache) = (&*archive, &*cache);
+            request.job.read(PageSource { connection, archive, cache, local_only, is_contended, has_peers }, &query)
         });
-        let page = match (page, &self.remote_sender) {
-            (Ok(None), Some(remote)) => {
+        let outcome = match (extent.transpose(), &self.remote_sender) {
+            (Some(outcome), _) => outcome,
+            (None, Some(remote)) => {
                 self.waiting.fetch_add(1, Relaxed);
                 if let Err(rejected) = remote.send(ReaderRequest::Page(request)) {
                     reject(rejected.0, CLOSED_MESSAGE);
                 }
                 return;
             }
-            (Ok(Some(page)), _) => page,
-            (Ok(None), None) => ReplayPage::Failed("no reader is available for remote rows".to_owned()),
-            (Err(reason), _) => ReplayPage::Failed(reason),
+            (None, None) => Err("no reader is available for remote rows".to_owned()),
         };
-        if let ReplayPage::Rows { rows, .. } = &page {
+        if let Ok(extent) = &outcome {
             self.telemetry.writer.replay_pages_total.fetch_add(1, Relaxed);
-            self.telemetry.writer.replay_rows_total.fetch_add(u64::from(*rows), Relaxed);
+            self.telemetry.writer.replay_rows_total.fetch_add(u64::from(extent.rows), Relaxed);
         }
-        (request.reply)(page);
+        request.job.reply(outcome);
     }
 
     /// Runs `operation` on this thread's connection, which is reopened after a SQLite error. A panic fails only the

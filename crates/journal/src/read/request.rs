@@ -4,6 +4,8 @@ use std::sync::{Arc, Weak};
 
 use streamcast_proto::{CompiledFilter, ConflationKey};
 
+use super::encoder::{PageEncoder, RowPage};
+
 /// Shared filter that selects the rows of a replay.
 pub type ReplayFilter = Arc<dyn RowMatcher>;
 
@@ -49,30 +51,31 @@ pub struct RemainingResponseLimits {
     pub rows: usize,
     /// Number of bytes that may still be added to the response, including the per-row overhead.
     pub bytes: usize,
-    /// Bytes that each row counts against the response's size limit in addition to its frame.
+    /// Bytes that each row counts against the response's size limit in addition to its size in the page. Not
+    /// applied to rows that are read as record batches.
     pub row_overhead_bytes: usize,
     /// Whether the first row is returned even if it exceeds the response's byte limit.
     pub always_allow_first: bool,
 }
 
 impl RemainingResponseLimits {
-    /// Whether `rows` rows whose frames total `frame_bytes` fit within the response's row and byte limits.
+    /// Whether `rows` rows that take `page_bytes` in a page fit within the response's row and byte limits.
     #[must_use]
-    pub fn covers(&self, rows: usize, frame_bytes: usize) -> bool {
+    pub fn covers(&self, rows: usize, page_bytes: usize) -> bool {
         rows <= self.rows
-            && (frame_bytes + rows * self.row_overhead_bytes <= self.bytes || (self.always_allow_first && rows == 1))
+            && (page_bytes + rows * self.row_overhead_bytes <= self.bytes || (self.always_allow_first && rows == 1))
     }
 }
 
 /// Request for one page of a replay.
-pub struct ReplayPageRequest {
+pub struct ReplayPageRequest<E: PageEncoder = RowPage> {
     /// Journal id of the stream.
     pub stream: u32,
     /// First offset to read.
     pub from: i64,
     /// Exclusive end offset of the replay.
     pub until: i64,
-    /// Size limit of the page's frames. A single larger frame is returned as a page of its own.
+    /// Size limit of the page, as the encoder measures it. A single larger row is returned as a page of its own.
     pub max_bytes: usize,
     /// Remaining row and byte limit of a response that spans several pages. Unlike `max_bytes`, it can result in an
     /// empty page.
@@ -82,11 +85,21 @@ pub struct ReplayPageRequest {
     /// Cancellation token: the read is skipped if no strong reference remains. Peers can reconnect faster than pages
     /// are read.
     pub requester: Option<Weak<()>>,
+    /// Builds the page from the rows.
+    pub encoder: E,
     /// Callback that receives the requested replay page. Called exactly once, normally on a reader thread.
-    pub reply: Box<dyn FnOnce(ReplayPage) + Send>,
+    pub reply: Box<dyn FnOnce(ReplayPage<E::Page>) + Send>,
 }
 
-impl std::fmt::Debug for ReplayPageRequest {
+impl<E: PageEncoder> ReplayPageRequest<E> {
+    /// Wraps the encoder in another one that produces the same type of page.
+    pub fn map_encoder<W: PageEncoder<Page = E::Page>>(self, wrap: impl FnOnce(E) -> W) -> ReplayPageRequest<W> {
+        let Self { stream, from, until, max_bytes, budget, filter, requester, encoder, reply } = self;
+        ReplayPageRequest { stream, from, until, max_bytes, budget, filter, requester, encoder: wrap(encoder), reply }
+    }
+}
+
+impl<E: PageEncoder> std::fmt::Debug for ReplayPageRequest<E> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { stream, from, until, .. } = self;
         f.debug_struct("ReplayPageRequest")
@@ -99,12 +112,12 @@ impl std::fmt::Debug for ReplayPageRequest {
 
 /// Result of a [`ReplayPageRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ReplayPage {
+pub enum ReplayPage<P = RowPage> {
     /// A page of rows, which is empty if the filter matched none of the scanned rows.
     Rows {
-        /// Concatenated WebSocket frames, byte-identical to the live frames.
-        frames: Vec<u8>,
-        /// Number of frames.
+        /// The output of the request's encoder.
+        data: P,
+        /// Number of rows that were passed to the encoder.
         rows: u32,
         /// Offset at which the next page starts.
         next: i64,

@@ -29,6 +29,11 @@ impl<'c> OffsetHoleCursor<'c> {
         }
         Ok(self.next.is_some_and(|(first, _)| first <= offset))
     }
+
+    /// Start of the first hole that ends above the offset last passed to [`Self::contains`].
+    pub(crate) fn next_start(&self) -> Option<i64> {
+        self.next.map(|(first, _)| first)
+    }
 }
 
 /// Returns the stream's hole (range of offsets without rows) that contains `offset`, or else the first hole above

@@ -9,7 +9,7 @@ use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartPosition, Repla
 use super::support::{SinkEvent, TEST_TIMEOUT, TestJournal, block_texts, rows, settings, spec, texts};
 use crate::{
     AppendRequest, ArchiveReadError, Command, JournalAccess as _, JournalError, JournalRowReader, ReplayPage,
-    RowArchive, WriterJob, open_journal,
+    RowArchive, RowVisitor, WriterJob, open_journal,
 };
 
 /// In-memory archive that maps an offset to its timestamp and row.
@@ -29,10 +29,10 @@ impl RowArchive for MemoryArchive {
         _stream: u32,
         from: i64,
         until: i64,
-        take: &mut dyn FnMut(i64, i64, &[u8]) -> bool,
+        take: &mut dyn RowVisitor,
     ) -> Result<(), ArchiveReadError> {
         let archived = self.0.lock().expect("lock is not poisoned");
-        let _ = archived.range(from..until).all(|(offset, (ts_us, line))| take(*offset, *ts_us, line));
+        let _ = archived.range(from..until).all(|(offset, (ts_us, line))| take.row(*offset, *ts_us, line));
         Ok(())
     }
 }
@@ -211,13 +211,7 @@ impl RowArchive for PanickingArchive {
         panic!("intentional panic")
     }
 
-    fn read_rows(
-        &self,
-        _: u32,
-        _: i64,
-        _: i64,
-        _: &mut dyn FnMut(i64, i64, &[u8]) -> bool,
-    ) -> Result<(), ArchiveReadError> {
+    fn read_rows(&self, _: u32, _: i64, _: i64, _: &mut dyn RowVisitor) -> Result<(), ArchiveReadError> {
         panic!("intentional panic")
     }
 }
@@ -234,13 +228,7 @@ impl RowArchive for HangingArchive {
         true
     }
 
-    fn read_rows(
-        &self,
-        stream: u32,
-        _: i64,
-        _: i64,
-        _: &mut dyn FnMut(i64, i64, &[u8]) -> bool,
-    ) -> Result<(), ArchiveReadError> {
+    fn read_rows(&self, stream: u32, _: i64, _: i64, _: &mut dyn RowVisitor) -> Result<(), ArchiveReadError> {
         if stream == 2 {
             drop(self.0.lock());
         }

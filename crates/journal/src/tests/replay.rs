@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use crossbeam_channel::{bounded, unbounded};
 use streamcast_proto::{ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest};
 
-use super::support::{SinkEvent, TEST_TIMEOUT, TestJournal, request, settings, spec, texts};
+use super::support::{SinkEvent, TEST_TIMEOUT, TestJournal, frames_of, request, settings, spec, texts};
 use crate::{JournalSettings, ReplayPage, open_journal};
 
 /// Publishes a few hundred rows in frames of varying size, and returns the live frames.
@@ -62,10 +62,8 @@ fn concurrent_replays_share_pages() {
     }
     drop(release);
     for from in 1..=20 {
-        let Ok(ReplayPage::Rows { frames, done: true, .. }) = pages.recv_timeout(TEST_TIMEOUT) else {
-            panic!("no page")
-        };
-        assert_eq!(texts(&frames), live[from - 1..199]);
+        let Ok(ReplayPage::Rows { data, done: true, .. }) = pages.recv_timeout(TEST_TIMEOUT) else { panic!("no page") };
+        assert_eq!(texts(&frames_of(&data)), live[from - 1..199]);
     }
     let counters = &rig.telemetry.writer;
     assert!(counters.replay_shared_rows_total.load(Relaxed) > counters.replay_rows_total.load(Relaxed) / 2);
@@ -79,11 +77,11 @@ fn filter_selects_rows_and_empty_pages_make_progress() {
     let live = publish(&rig);
     let end = texts(&live).len() as i64 + 1;
     let only = Arc::new(|row: &[u8]| row.starts_with(br#"{"i":33,"#));
-    let ReplayPage::Rows { frames, rows, next, done } = rig.page(1, 1, end, 1 << 20, Some(only)) else {
+    let ReplayPage::Rows { data, rows, next, done } = rig.page(1, 1, end, 1 << 20, Some(only)) else {
         panic!("no rows")
     };
     assert_eq!((rows, next, done), (6, end, true));
-    assert!(texts(&frames).iter().all(|text| text.contains(r#"{"i":33,"#)));
+    assert!(texts(&frames_of(&data)).iter().all(|text| text.contains(r#"{"i":33,"#)));
     rig.append(1, 1, 0, &vec!["{}"; 60_000]);
     rig.outcomes(1);
     let nothing = Arc::new(|_: &[u8]| false);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use streamcast_proto::{
     DurableStreamSpec, EncodedFrameBatch, PublisherProcessIdentity, ReplayDecision, ReplayStartRequest, RowBatch,
-    SequenceNumber, frame_payload, split_first_frame,
+    RowFrameEncoder, SequenceNumber, frame_payload, split_first_frame,
 };
 use streamcast_sys::{BrokerTelemetry, StreamCounters};
 
@@ -16,7 +16,7 @@ use crate::{
     AdminJob, AppendOutcome, AppendRequest, Command, CommandOutcome, CommitResultListener, EmptyArchive,
     GroupCommitResult, IdempotencyKey, JobSender, Journal, JournalAccess as _, JournalError, JournalSettings,
     JournalWriter, ReaderPool, ReaderPoolHandle, ReplayFilter, ReplayPage, ReplayPageRequest, RowArchive,
-    RowErasureOutcome, WriterAdminHandle, WriterJob, open_journal,
+    RowErasureOutcome, RowPage, WriterAdminHandle, WriterJob, open_journal,
 };
 
 /// Generous timeout that only a failing test reaches.
@@ -105,7 +105,17 @@ pub(super) fn request(
     reply: Box<dyn FnOnce(ReplayPage) + Send>,
 ) -> ReplayPageRequest {
     let (from, until) = (offsets.start, offsets.end);
-    ReplayPageRequest { stream, from, until, max_bytes: 1 << 20, budget: None, filter: None, requester: None, reply }
+    ReplayPageRequest {
+        stream,
+        from,
+        until,
+        max_bytes: 1 << 20,
+        budget: None,
+        filter: None,
+        requester: None,
+        encoder: RowPage::default(),
+        reply,
+    }
 }
 
 pub(super) fn rows<T: AsRef<str>>(rows: &[T]) -> RowBatch {
@@ -311,10 +321,10 @@ impl TestJournal {
         let (mut all, mut next, mut pages) = (Vec::new(), from, 0);
         loop {
             match self.page(stream, next, until, max_bytes, None) {
-                ReplayPage::Rows { frames, next: after, done, rows } => {
+                ReplayPage::Rows { data, next: after, done, rows } => {
                     assert!(done || after > next, "a page makes progress");
-                    assert!(rows <= 1 || frames.len() <= max_bytes, "a page of {rows} rows exceeds the size limit");
-                    all.extend_from_slice(&frames);
+                    assert!(rows <= 1 || data.bytes() <= max_bytes, "a page of {rows} rows exceeds the size limit");
+                    all.append(&mut frames_of(&data));
                     next = after;
                     pages += 1;
                     if done {
@@ -325,6 +335,13 @@ impl TestJournal {
             }
         }
     }
+}
+
+/// Encodes a page as WebSocket frames, for comparison with the live frames.
+pub(super) fn frames_of(page: &RowPage) -> Vec<u8> {
+    let (mut frames, mut framer) = (Vec::new(), RowFrameEncoder::default());
+    page.iter().for_each(|row| framer.push(&mut frames, Some(row.offset), row.ts_us, row.json));
+    frames
 }
 
 /// Splits `bytes` into WebSocket frames and returns their payloads.

@@ -8,7 +8,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamcast_journal::{ArchiveReadError, RowArchive};
+use arrow::array::AsArray as _;
+use arrow::datatypes::Int64Type;
+use streamcast_journal::{ArchiveReadError, RowArchive, RowVisitor};
 use streamcast_proto::{DiagnosticDisplayExt as _, split_s3_uri};
 use streamcast_table::{ParquetCodecError, ParquetRowReader, TableLayout};
 use tokio::runtime::Handle;
@@ -347,7 +349,7 @@ impl RowArchive for ParquetReplayReader {
         stream: u32,
         from: i64,
         until: i64,
-        take: &mut dyn FnMut(i64, i64, &[u8]) -> bool,
+        visit: &mut dyn RowVisitor,
     ) -> Result<(), ArchiveReadError> {
         let (first, was_remote) = (from, self.is_remote(stream, from));
         let (mut from, mut is_resumed) = (from, false);
@@ -356,7 +358,24 @@ impl RowArchive for ParquetReplayReader {
                 return Ok(());
             }
             let Some(mut cursor) = self.cursor(stream, from, &mut is_resumed)? else { return Ok(()) };
-            while let Some(row) = cursor.rows.peek().map_err(|error| error.coded().to_string())? {
+            let (accepts_batches, coded) =
+                (visit.accepts_batches(), |error: ParquetCodecError| error.coded().to_string());
+            loop {
+                if accepts_batches && let Some(batch) = cursor.rows.peek_batch().map_err(coded)? {
+                    let offsets = batch.column(0).as_primitive::<Int64Type>().values();
+                    let wanted = offsets.partition_point(|offset| *offset < until.min(cursor.end));
+                    let consumed = visit.batch(&batch.slice(0, wanted));
+                    cursor.rows.advance_batch(consumed);
+                    cursor.next = offsets[..consumed].last().map_or(cursor.next, |last| last + 1);
+                    if consumed < wanted {
+                        self.context.cursors.save(cursor);
+                        return Ok(());
+                    }
+                    if wanted > 0 {
+                        continue;
+                    }
+                }
+                let Some(row) = cursor.rows.peek().map_err(coded)? else { break };
                 let offset = row.offset;
                 if offset >= cursor.end {
                     let (name, end) = (cursor.rows.name(), cursor.end);
@@ -367,7 +386,7 @@ impl RowArchive for ParquetReplayReader {
                 if offset >= until {
                     return Ok(());
                 }
-                if !take(offset, row.ts_us, row.line) {
+                if !visit.row(offset, row.ts_us, row.line) {
                     self.context.cursors.save(cursor);
                     return Ok(());
                 }

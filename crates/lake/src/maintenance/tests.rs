@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use crossbeam_channel::{bounded, unbounded};
 use streamcast_journal::{
     AppendRequest, Command, CommitResultListener, GroupCommitResult, Journal, JournalAccess as _, JournalSettings,
-    ReaderPool, ReplayPage, ReplayPageRequest, WriterJob, open_journal,
+    ReaderPool, ReplayPage, ReplayPageRequest, RowPage, WriterJob, open_journal,
 };
 use streamcast_proto::{
     CompiledFilter, DurableStreamSpec, JournalStreamMetadata, ReplayDecision, ReplayRefusal, ReplayStartPosition,
@@ -194,6 +194,7 @@ impl LakeFixture {
             budget: None,
             filter: None,
             requester: None,
+            encoder: RowPage::default(),
             reply: Box::new(move |page| reply.send(page).unwrap_or_default()),
         });
         answer.recv_timeout(std::time::Duration::from_secs(60)).expect("answered")
@@ -205,18 +206,13 @@ impl LakeFixture {
         let (mut next, mut all) = (from, Vec::new());
         loop {
             let page = self.page(&readers, next, max_bytes);
-            let ReplayPage::Rows { frames, next: after, done, .. } = page else { panic!("{page:?}") };
-            let mut rest = &frames[..];
-            while !rest.is_empty() {
-                let header = if rest[1] < 126 { 2 } else { 4 };
-                let length =
-                    if rest[1] < 126 { usize::from(rest[1]) } else { usize::from(rest[2]) << 8 | usize::from(rest[3]) };
-                let text = std::str::from_utf8(&rest[header..header + length]).expect("text");
-                let (offset, _, row) = serde_json::from_str::<(i64, i64, serde_json::Value)>(text).expect("a row");
-                let id = -row["id"].as_i64().expect("an id");
-                assert!(text.ends_with(&format!(",{}]", line(id))), "{text} is not byte for byte the row");
-                all.push((offset, id));
-                rest = &rest[header + length..];
+            let ReplayPage::Rows { data, next: after, done, .. } = page else { panic!("{page:?}") };
+            for row in data.iter() {
+                let id = -serde_json::from_slice::<serde_json::Value>(row.json).expect("a row")["id"]
+                    .as_i64()
+                    .expect("an id");
+                assert_eq!(row.json, line(id).as_bytes());
+                all.push((row.offset, id));
             }
             next = after;
             if done {

@@ -46,12 +46,6 @@ impl AssignedOffset {
 }
 
 impl DurableOffset {
-    /// Wraps an offset read from the log, which holds only committed rows.
-    #[inline]
-    pub fn stored(offset: i64) -> Self {
-        Self(offset)
-    }
-
     /// Returns the raw offset, for row frames and publish replies.
     #[inline]
     #[must_use]

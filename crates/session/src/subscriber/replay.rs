@@ -9,7 +9,7 @@ use streamcast_shards::{ConnId, REPLAY_PAGE_BYTES, ShardCommand, deflate_page};
 
 use super::{LONG_REPLAY_BYTES, SubscriberPhase};
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine};
-use crate::conflation::conflate_page;
+use crate::conflation::ConflatingEncoder;
 use crate::message::SessionInboxMessage;
 
 impl PubSubSessionHandler {
@@ -36,7 +36,7 @@ impl PubSubSessionHandler {
         let deflates = accepts_deflate && !replay.uncompressed && (has_time || !replay.peer_is_waiting);
         let conflates = session.selector.conflation.clone().map(|conflation| (conflation, Arc::clone(&session.stream)));
         let inbox = self.context.inboxes[self.context.shard].clone();
-        self.context.readers.page(ReplayPageRequest {
+        let request = ReplayPageRequest {
             stream,
             from: replay.next,
             until: replay.until,
@@ -44,21 +44,25 @@ impl PubSubSessionHandler {
             budget: None,
             filter,
             requester: request,
-            reply: Box::new(move |page| {
-                let page = match conflates {
-                    Some((conflation, served)) => {
-                        map_frames(page, |frames| conflate_page(frames, served.schema.as_ref(), &conflation))
-                    }
-                    None => page,
-                };
-                let page = if deflates { map_frames(page, deflate_page) } else { page };
+            encoder: session.selector.output.writer(),
+            reply: Box::new(move |mut page| {
+                if deflates && let ReplayPage::Rows { data, .. } = &mut page {
+                    *data = deflate_page(data);
+                }
                 inbox.send(ShardCommand::App(SessionInboxMessage::Page { conn: id, page }), 0);
             }),
-        });
+        };
+        let readers = &self.context.readers;
+        match conflates {
+            Some((spec, served)) => {
+                readers.page(request.map_encoder(|writer| ConflatingEncoder::new(writer, spec, served)))
+            }
+            None => readers.page(request),
+        }
     }
 
     /// Handles a replay page from a reader.
-    pub(crate) fn on_page(&mut self, engine: &mut PubSubShardEngine, id: ConnId, page: ReplayPage) {
+    pub(crate) fn on_page(&mut self, engine: &mut PubSubShardEngine, id: ConnId, page: ReplayPage<Vec<u8>>) {
         let accepts_deflate = engine.accepts_deflate(id);
         let peer_is_waiting = accepts_deflate && engine.undelivered_bytes(id) < REPLAY_PAGE_BYTES / 4;
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
@@ -75,7 +79,7 @@ impl PubSubSessionHandler {
                 tracing::error!(detail, stream = session.stream.name, "replay read failed");
                 self.close(engine, id, &WebSocketCloseReason::InternalError);
             }
-            ReplayPage::Rows { mut frames, next, done, .. } => {
+            ReplayPage::Rows { data: mut frames, next, done, .. } => {
                 let read_to = if done { replay.until } else { next };
                 // If rows were erased while this replay page was being read, keep the rows before the first erased
                 // offset. Discarding the whole page would let frequent erasures starve a replay.
@@ -139,15 +143,5 @@ impl PubSubSessionHandler {
             engine.subscribe(id, feed, behind > 0);
         }
         self.next_page(engine, id);
-    }
-}
-
-/// Applies `transform` to the frames of a replay page.
-fn map_frames(page: ReplayPage, transform: impl FnOnce(&[u8]) -> Vec<u8>) -> ReplayPage {
-    match page {
-        ReplayPage::Rows { frames, rows, next, done } => {
-            ReplayPage::Rows { frames: transform(&frames), rows, next, done }
-        }
-        failed @ ReplayPage::Failed(_) => failed,
     }
 }

@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use streamcast_proto::{DiagnosticDisplayExt as _, RowFieldIndex, Schema, offset_of_frame};
+use streamcast_journal::{RowPage, StoredRow};
+use streamcast_proto::{DiagnosticDisplayExt as _, RowFieldIndex, Schema};
 use streamcast_session::ServedStream;
 use streamcast_table::{ArrowStreamEncoder, ParquetCodecError, TableLayout};
 
 use super::page::PageOfRows;
-use super::render;
 use crate::batches::error::BatchApiError;
 use crate::batches::limits::MAX_PAGE_BYTES;
 use crate::batches::service::BatchApiStreamHandle;
 
-/// Incremental encoder from row frames to an Arrow IPC stream.
+/// Incremental encoder from rows to an Arrow IPC stream.
 pub(crate) struct ArrowResponseEncoder {
     served: Arc<ServedStream>,
     ipc: ArrowStreamEncoder,
@@ -27,7 +27,7 @@ impl ArrowResponseEncoder {
     /// 400 if the response would have rows from before a migration that do not fit that schema. 503 if the schema has
     /// no Arrow equivalent, which cannot happen for a served durable stream.
     pub(crate) fn new(stream: &BatchApiStreamHandle, first: &PageOfRows) -> Result<Self, BatchApiError> {
-        let start = first.frames.first().and_then(|frames| offset_of_frame(frames)).or(first.next);
+        let start = first.iter().next().map(|row| row.offset).or(first.next);
         if let Some(fitting) = stream.served.first_offset_fitting
             && start.is_some_and(|start| start < fitting)
         {
@@ -44,32 +44,30 @@ impl ArrowResponseEncoder {
         ipc.map(|ipc| Self { served, ipc, next_offset: i64::MIN }).map_err(|error| encoding_failed(&error))
     }
 
-    /// Encodes the not yet encoded rows in `frames` as Arrow IPC data, stopping at [`MAX_PAGE_BYTES`] of output.
-    /// Returns the output, and true if rows remain and the same `frames` must be passed again.
+    /// Encodes the not yet encoded rows in `chunks` as Arrow IPC data, stopping at [`MAX_PAGE_BYTES`] of output.
+    /// Returns the output, and true if rows remain and the same `chunks` must be passed again.
     ///
     /// # Errors
     /// 503 if a row is corrupt.
-    pub(crate) fn encode(&mut self, frames: &[Vec<u8>]) -> Result<(Vec<u8>, bool), BatchApiError> {
+    pub(crate) fn encode(&mut self, chunks: &[RowPage]) -> Result<(Vec<u8>, bool), BatchApiError> {
         let (mut pushed, mut is_partial) = (Ok(()), false);
         let (mut index, mut projected) = (RowFieldIndex::new(), Vec::new());
-        for page in frames {
-            render::for_each_row(page, |offset, ts_us, row| {
-                if pushed.is_err() || self.ipc.pending_bytes() >= MAX_PAGE_BYTES as u64 {
-                    is_partial = true;
-                } else if offset >= self.next_offset {
-                    self.next_offset = offset + 1;
-                    pushed = match (&self.served.schema, self.served.floor) {
-                        // A row from before a migration has the columns of its own log.
-                        (Some(schema), Some(floor)) if offset < floor => {
-                            projected.clear();
-                            index.project(schema, row, &mut projected);
-                            self.ipc.push(offset, ts_us, &projected)
-                        }
-                        _ => self.ipc.push(offset, ts_us, row),
-                    };
-                }
-                !is_partial
-            });
+        for StoredRow { offset, ts_us, json: row } in chunks.iter().flat_map(RowPage::iter) {
+            if pushed.is_err() || self.ipc.pending_bytes() >= MAX_PAGE_BYTES as u64 {
+                is_partial = true;
+                break;
+            } else if offset >= self.next_offset {
+                self.next_offset = offset + 1;
+                pushed = match (&self.served.schema, self.served.floor) {
+                    // A row from before a migration has the columns of its own log.
+                    (Some(schema), Some(floor)) if offset < floor => {
+                        projected.clear();
+                        index.project(schema, row, &mut projected);
+                        self.ipc.push(offset, ts_us, &projected)
+                    }
+                    _ => self.ipc.push(offset, ts_us, row),
+                };
+            }
         }
         Ok((pushed.and_then(|()| self.ipc.flush_batch()).map_err(|error| encoding_failed(&error))?, is_partial))
     }

@@ -70,7 +70,7 @@ impl Iterator for NdjsonResponseChunkIterator {
 pub(crate) struct ArrowResponseChunkIterator {
     encoder: Option<ArrowResponseEncoder>,
     page: Arc<CachedReadPage>,
-    /// Index in `page.frames` of the next buffer of rows to encode as Arrow.
+    /// Index in `page.chunks` of the next chunk of rows to encode as Arrow.
     next: usize,
 }
 
@@ -88,11 +88,11 @@ impl Iterator for ArrowResponseChunkIterator {
     type Item = Result<Vec<u8>, BatchApiError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let frames = self.page.frames.get(self.next..=self.next).unwrap_or_default();
-        if frames.is_empty() {
+        let rows = self.page.chunks.get(self.next..=self.next).unwrap_or_default();
+        if rows.is_empty() {
             return self.encoder.take().map(ArrowResponseEncoder::finish);
         }
-        let chunk = self.encoder.as_mut()?.encode(frames);
+        let chunk = self.encoder.as_mut()?.encode(rows);
         match chunk {
             Ok((_, is_partial)) => self.next += usize::from(!is_partial),
             Err(_) => self.encoder = None,

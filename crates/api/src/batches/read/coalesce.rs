@@ -60,10 +60,10 @@ impl CachedReadPage {
         self.page.get_or_init(|| render(&self.read).into()).clone()
     }
 
-    /// Total size of the page's row frames and erasure markers in bytes.
+    /// Total size of the page's rows and erasure markers in bytes.
     #[must_use]
     pub(crate) fn bytes(&self) -> usize {
-        self.read.frames.iter().map(Vec::len).sum::<usize>() + self.read.erasure_bytes
+        self.read.chunks.iter().map(|chunk| chunk.bytes()).sum::<usize>() + self.read.erasure_bytes
     }
 }
 
@@ -271,9 +271,9 @@ mod tests {
             let reading = reads.get_or_insert(key(5), now);
             let shared = reading.get_or_init(|| async {
                 made += 1;
-                Ok(CachedReadPage::new(PageOfRows { frames: vec![vec![7; 100]], ..PageOfRows::default() }))
+                Ok(CachedReadPage::new(PageOfRows { rows: 7, ..PageOfRows::default() }))
             });
-            assert_eq!(shared.await.as_ref().expect("read").events(|rows| rows.frames[0].clone()), vec![7; 100]);
+            assert_eq!(shared.await.as_ref().expect("read").events(|rows| vec![rows.rows as u8; 100]), vec![7; 100]);
         }
         assert_eq!(made, 1);
         assert!(reads.get_or_insert(key(5), now + HEAD_TTL).initialized());
@@ -291,7 +291,7 @@ mod tests {
             );
         }
         assert_eq!(reads.0.lock().unwrap().len(), MAX_CACHED_READS);
-        let large = PageOfRows { frames: vec![vec![0; MAX_CACHED_READ_BYTES]], rows: 1, ..PageOfRows::default() };
+        let large = PageOfRows { erasure_bytes: MAX_CACHED_READ_BYTES, rows: 1, ..PageOfRows::default() };
         for outcome in [Ok(CachedReadPage::new(large)), Err(BatchApiError::invalid_cursor())] {
             reads.get_or_insert(key(5), now + 2 * HEAD_TTL);
             reads.remove_if_uncacheable(key(5), &outcome);

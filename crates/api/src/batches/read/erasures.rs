@@ -2,11 +2,10 @@
 
 use std::ops::Range;
 
-use streamcast_journal::{ErasurePage, ErasureQuery};
+use streamcast_journal::{ErasurePage, ErasureQuery, RowPage};
 use tokio::sync::oneshot;
 
 use super::page::PageOfRows;
-use super::render;
 use crate::batches::error::BatchApiError;
 use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend};
 
@@ -17,20 +16,16 @@ const MARKER_BYTES: usize = 256;
 const ENTRY_ID_BYTES: usize = 29;
 
 impl HttpBatchApiBackend {
-    /// Reads the markers among `offsets`, whose rows are in `frames`, up to `max_bytes` of response. A marker that does
+    /// Reads the markers among `offsets`, whose rows are in `chunk`, up to `max_bytes` of response. A marker that does
     /// not fit is still returned if it would be the first item of `page`, so that every read makes progress.
     pub(super) async fn read_erasures(
         &self,
         stream: &BatchApiStreamHandle,
         page: &PageOfRows,
-        (offsets, frames): (Range<i64>, &[u8]),
+        (offsets, chunk): (Range<i64>, &RowPage),
         max_bytes: usize,
     ) -> Result<ErasurePage, BatchApiError> {
-        let mut first_row = offsets.end;
-        render::for_each_row(frames, |offset, _, _| {
-            first_row = offset;
-            false
-        });
+        let first_row = chunk.get(0).map_or(offsets.end, |row| row.offset);
         let query = ErasureQuery {
             stream: stream.journal_id,
             always_allow_below: if page.is_empty() { first_row } else { offsets.start },
@@ -48,17 +43,4 @@ impl HttpBatchApiBackend {
             Ok(None) | Err(_) => Err(self.read_failed(stream, "cannot read the erasure markers")),
         }
     }
-}
-
-/// Removes the rows from `offset` on, and returns the number of rows that remain.
-pub(super) fn truncate_at(frames: &mut Vec<u8>, offset: i64) -> usize {
-    let (mut rows, mut bytes) = (0, 0);
-    render::for_each_frame(frames, |row, _, _, length| {
-        if row < offset {
-            (rows, bytes) = (rows + 1, bytes + length);
-        }
-        row < offset
-    });
-    frames.truncate(bytes);
-    rows
 }

@@ -10,7 +10,7 @@ use crate::batches::error::BatchApiError;
 use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend};
 use crate::batches::waiters::NewRowsSubscription;
 
-/// Maximum bytes of row frames in one chunk.
+/// Maximum bytes of rows in one chunk.
 const CHUNK_BYTES: usize = 512 << 10;
 
 /// Delay before a row that did not fit the memory budget is read again. The row is not held in memory meanwhile.

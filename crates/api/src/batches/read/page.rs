@@ -6,14 +6,15 @@ use std::sync::atomic::{AtomicUsize, fence};
 use std::time::Instant;
 
 use futures_util::FutureExt as _;
-use streamcast_journal::{ErasureMarker, RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest};
+use streamcast_journal::{
+    ErasureMarker, RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest, RowPage, StoredRow,
+};
 use streamcast_proto::{
     CompiledFilter, ParsedRowFilter, ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest,
 };
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::coalesce::{CachedReadPage, ReadCacheKey, ReadCacheValidityCondition};
-use super::{erasures, render};
 use crate::batches::error::BatchApiError;
 use crate::batches::limits::{MAX_FILTERED_SCAN, MAX_PAGE_BYTES, MAX_UNFILTERED_SCAN, MAX_WAITING_READS};
 use crate::batches::memory_budget::MemoryReservation;
@@ -23,9 +24,9 @@ use crate::batches::waiters::NewRowsSubscription;
 /// Maximum bytes requested from the journal's readers in one call.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Bytes that a JSON response adds to each row frame (ids, cursor and member names). `PAGE_OVERHEAD_BYTES` is added
+/// Bytes that a JSON response adds to each row of a [`RowPage`] (ids, cursor, offset and member names). `PAGE_OVERHEAD_BYTES` is added
 /// once per page.
-pub(crate) const ROW_OVERHEAD_BYTES: usize = 145;
+pub(crate) const ROW_OVERHEAD_BYTES: usize = 162;
 const PAGE_OVERHEAD_BYTES: usize = 144;
 
 /// A reader at most this many offsets behind the end of its stream counts as caught up, and may be woken by the shared
@@ -92,9 +93,9 @@ impl ReadRequest {
 /// The rows that one read returned, with the position to continue from.
 #[derive(Debug, Default)]
 pub(crate) struct PageOfRows {
-    /// The rows that were read, encoded as WebSocket frames, in offset order.
-    pub frames: Vec<Vec<u8>>,
-    /// Number of rows in `frames`.
+    /// The rows that were read, in offset order.
+    pub chunks: Vec<RowPage>,
+    /// Number of rows in `chunks`.
     pub rows: usize,
     /// The erasure markers among the offsets that were read, in order.
     pub erasures: Vec<ErasureMarker>,
@@ -112,6 +113,11 @@ impl PageOfRows {
     /// Returns true if the page has neither rows nor erasure markers.
     pub(crate) fn is_empty(&self) -> bool {
         self.rows == 0 && self.erasures.is_empty()
+    }
+
+    /// Iterates over the rows.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = StoredRow<'_>> {
+        self.chunks.iter().flat_map(RowPage::iter)
     }
 }
 
@@ -308,39 +314,40 @@ impl HttpBatchApiBackend {
                 }
                 continue;
             }
-            let ReplayPage::Rows { mut frames, rows, next: after, done } = page else {
+            let ReplayPage::Rows { data: mut chunk, rows, next: after, done } = page else {
                 return Err(self.read_failed(stream, "unexpected page type"));
             };
             let mut taken = rows as usize;
             let begin = next;
             next = if done { until } else { after };
-            let needed = bytes + frames.len() + taken * ROW_OVERHEAD_BYTES;
+            let needed = bytes + chunk.bytes() + taken * ROW_OVERHEAD_BYTES;
             left.bytes = reservation.grow_to(needed.min(max_bytes)).saturating_sub(bytes);
-            if !left.covers(taken, frames.len()) {
+            if !left.covers(taken, chunk.bytes()) {
                 // Concurrent reads have exhausted the memory budget for responses, so return fewer rows: only those
                 // that fit in the memory already reserved.
-                let kept = truncate_frames(&mut frames, left);
-                (taken, next) = (kept.rows, kept.next.unwrap_or(begin));
+                truncate_to_fit(&mut chunk, left);
+                (taken, next) = (chunk.len(), chunk.iter().next_back().map_or(begin, |last| last.offset + 1));
             }
             let mut is_full = taken < rows as usize;
             // A marker takes an offset, so there is none if every offset has a row.
             if wanted.with_erasures && next - begin > taken as i64 {
-                let used = bytes + frames.len() + taken * ROW_OVERHEAD_BYTES;
+                let used = bytes + chunk.bytes() + taken * ROW_OVERHEAD_BYTES;
                 let free = reservation.available_bytes().min(max_bytes).saturating_sub(used);
-                let found = self.read_erasures(stream, &result, (begin..next, &frames), free).await?;
+                let found = self.read_erasures(stream, &result, (begin..next, &chunk), free).await?;
                 if let Some(marker) = found.next {
-                    (taken, next, is_full) = (erasures::truncate_at(&mut frames, marker), marker, true);
+                    (taken, next, is_full) = (chunk.iter().take_while(|row| row.offset < marker).count(), marker, true);
+                    chunk.truncate(taken);
                 }
                 result.erasures.extend(found.markers);
                 result.erasure_bytes += found.bytes;
                 bytes += found.bytes;
             }
             // Free the buffer's spare capacity, because only its length is charged to the memory budget.
-            frames.shrink_to_fit();
+            chunk.shrink_to_fit();
             result.rows += taken;
-            bytes += frames.len() + taken * ROW_OVERHEAD_BYTES;
-            if !frames.is_empty() {
-                result.frames.push(frames);
+            bytes += chunk.bytes() + taken * ROW_OVERHEAD_BYTES;
+            if !chunk.is_empty() {
+                result.chunks.push(chunk);
             }
             if is_full || next == begin {
                 break;
@@ -372,6 +379,7 @@ impl HttpBatchApiBackend {
             budget: Some(left),
             filter,
             requester: Some(Arc::downgrade(&request_guard)),
+            encoder: RowPage::default(),
             reply,
         });
         match response.await {
@@ -517,24 +525,9 @@ impl Drop for WaitingReaderGuard<'_> {
     }
 }
 
-/// Count and end offset of the rows that remain after a buffer of rows was cut to fit the memory budget.
-struct TruncatedPageSummary {
-    rows: usize,
-    /// Offset after the last row that was kept when the page was truncated; `None` if no row was kept.
-    next: Option<i64>,
-}
-
-/// Truncates a buffer of encoded rows to the row and byte limits in `allowance`.
-fn truncate_frames(frames: &mut Vec<u8>, allowance: RemainingResponseLimits) -> TruncatedPageSummary {
-    let (mut left, mut bytes) = (TruncatedPageSummary { rows: 0, next: None }, 0);
-    render::for_each_frame(frames, |offset, _, _, length| {
-        if !allowance.covers(left.rows + 1, bytes + length) {
-            return false;
-        }
-        left = TruncatedPageSummary { rows: left.rows + 1, next: Some(offset + 1) };
-        bytes += length;
-        true
-    });
-    frames.truncate(bytes);
-    left
+/// Truncates `chunk` to the row and byte limits in `allowance`.
+fn truncate_to_fit(chunk: &mut RowPage, allowance: RemainingResponseLimits) {
+    while !chunk.is_empty() && !allowance.covers(chunk.len(), chunk.bytes()) {
+        chunk.truncate(chunk.len() - 1);
+    }
 }

@@ -2,8 +2,7 @@
 
 use std::ops::Range;
 
-use streamcast_journal::ErasureMarker;
-use streamcast_proto::{frame_payload, iter_frames};
+use streamcast_journal::{ErasureMarker, RowPage, StoredRow};
 
 use super::page::{PageOfRows, ROW_OVERHEAD_BYTES};
 use crate::batches::time::rfc3339_millis;
@@ -83,32 +82,8 @@ fn summary(codec: &CursorCodec, batch: &CommittedBatch) -> Vec<u8> {
     out
 }
 
-/// Calls `visit` with the offset, timestamp and JSON text of each row in a buffer of frames, until it returns false.
-pub(crate) fn for_each_row(frames: &[u8], mut visit: impl FnMut(i64, i64, &[u8]) -> bool) {
-    for_each_frame(frames, |offset, ts_us, row, _| visit(offset, ts_us, row));
-}
-
-/// Like [`for_each_row`], and also passes the length of the row's frame in bytes.
-pub(crate) fn for_each_frame(frames: &[u8], mut visit: impl FnMut(i64, i64, &[u8], usize) -> bool) {
-    for frame in iter_frames(frames) {
-        let payload = frame_payload(frame);
-        if payload.len() < 4 {
-            return;
-        }
-        let mut commas = memchr::memchr_iter(b',', payload);
-        let (Some(first), Some(second)) = (commas.next(), commas.next()) else { return };
-        let digits = |text: &[u8]| std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
-        let (Some(offset), Some(ts_us)) = (digits(&payload[1..first]), digits(&payload[first + 1..second])) else {
-            return;
-        };
-        if !visit(offset, ts_us, &payload[second + 1..payload.len() - 1], frame.len()) {
-            return;
-        }
-    }
-}
-
 /// Appends one entry as a JSON object with its id, cursor, offset, timestamp and batch id.
-fn entry(out: &mut Vec<u8>, codec: &CursorCodec, offset: i64, ts_us: i64, row: &[u8]) {
+fn entry(out: &mut Vec<u8>, codec: &CursorCodec, StoredRow { offset, ts_us, json }: StoredRow<'_>) {
     push(out, r#"{"id":""#);
     codec.push_entry_id(out, offset);
     push(out, r#"","cursor":""#);
@@ -120,7 +95,7 @@ fn entry(out: &mut Vec<u8>, codec: &CursorCodec, offset: i64, ts_us: i64, row: &
     push(out, r#","batchId":""#);
     codec.push_batch_id(out, ts_us);
     push(out, r#"","entry":"#);
-    out.extend_from_slice(row);
+    out.extend_from_slice(json);
     out.push(b'}');
 }
 
@@ -147,18 +122,14 @@ fn erasure(out: &mut Vec<u8>, codec: &CursorCodec, marker: &ErasureMarker) {
 /// cursor is null for an empty stream.
 #[must_use]
 pub(crate) fn page(codec: &CursorCodec, page: &PageOfRows) -> Vec<u8> {
-    let bytes: usize = page.frames.iter().map(Vec::len).sum();
+    let bytes: usize = page.chunks.iter().map(RowPage::bytes).sum();
     let mut out = Vec::with_capacity(bytes + page.rows * ROW_OVERHEAD_BYTES + page.erasure_bytes + 256);
     push(&mut out, r#"{"entries":["#);
-    let mut first = true;
-    for frames in &page.frames {
-        for_each_row(frames, |offset, ts_us, row| {
-            if !std::mem::take(&mut first) {
-                out.push(b',');
-            }
-            entry(&mut out, codec, offset, ts_us, row);
-            true
-        });
+    for (index, row) in page.iter().enumerate() {
+        if index > 0 {
+            out.push(b',');
+        }
+        entry(&mut out, codec, row);
     }
     for (index, marker) in page.erasures.iter().enumerate() {
         push(&mut out, if index == 0 { r#"],"erasures":["# } else { "," });
@@ -212,9 +183,9 @@ impl LineFormat {
 /// Position of the next item of a page to render.
 #[derive(Debug, Default)]
 pub(crate) struct PagePosition {
-    /// Index into the page's buffers of frames, and byte position within that buffer.
-    buffer: usize,
-    byte: usize,
+    /// Index into the page's chunks, and position within that chunk.
+    chunk: usize,
+    row: usize,
     /// Index into the page's erasure markers.
     marker: usize,
 }
@@ -239,17 +210,16 @@ pub(crate) fn lines_from(
             at.marker += 1;
         }
     };
-    while let Some(frames) = page.frames.get(at.buffer) {
-        for_each_frame(&frames[at.byte..], |offset, ts_us, row, length| {
-            push_markers_below(&mut out, offset);
-            format.push_item(&mut out, codec, (offset, ""), |out| entry(out, codec, offset, ts_us, row));
-            at.byte += length;
-            out.len() < bytes
-        });
-        if out.len() >= bytes {
-            return out;
+    while let Some(chunk) = page.chunks.get(at.chunk) {
+        while let Some(row) = chunk.get(at.row) {
+            push_markers_below(&mut out, row.offset);
+            format.push_item(&mut out, codec, (row.offset, ""), |out| entry(out, codec, row));
+            at.row += 1;
+            if out.len() >= bytes {
+                return out;
+            }
         }
-        (at.buffer, at.byte) = (at.buffer + 1, 0);
+        (at.chunk, at.row) = (at.chunk + 1, 0);
     }
     push_markers_below(&mut out, i64::MAX);
     out
@@ -276,8 +246,6 @@ fn push_number(out: &mut Vec<u8>, number: i64) {
 
 #[cfg(test)]
 mod tests {
-    use streamcast_proto::RowFrameEncoder;
-
     use super::*;
 
     fn codec() -> CursorCodec {
@@ -307,21 +275,13 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_any_length_are_found_in_a_page() {
-        let texts: Vec<String> =
-            [0, 90, 200, 70_000, 3].iter().map(|n| format!("{{\"a\":\"{}\"}}", ",".repeat(*n))).collect();
-        let mut frames = Vec::new();
-        for (text, offset) in texts.iter().zip(5..) {
-            RowFrameEncoder::default().push(&mut frames, Some(offset), 77, text.as_bytes());
-        }
-        let mut seen = Vec::new();
-        for_each_row(&frames, |offset, ts_us, row| {
-            seen.push((offset, ts_us, String::from_utf8_lossy(row).into_owned()));
-            true
-        });
-        let expected: Vec<_> = texts.into_iter().zip(5..).map(|(text, offset)| (offset, 77, text)).collect();
-        assert_eq!(seen, expected);
-        let rows = PageOfRows { frames: vec![frames], next: Some(10), ..PageOfRows::default() };
+    fn page_is_valid_json_within_its_estimated_size() {
+        let rows = [5, 6, 7, 8, i64::MAX - 1].map(|offset| StoredRow { offset, ts_us: 1 << 51, json: b"{}" });
+        let mut last = Vec::new();
+        entry(&mut last, &codec(), rows[4]);
+        assert!(last.len() < rows[4].json.len() + RowPage::INDEX_ENTRY_BYTES + ROW_OVERHEAD_BYTES, "{}", last.len());
+        let chunks = rows.chunks(3).map(|rows| rows.iter().copied().collect()).collect();
+        let rows = PageOfRows { chunks, next: Some(i64::MAX), ..PageOfRows::default() };
         let text = [page(&codec(), &rows), page_end(&codec(), None)].concat();
         let page: serde_json::Value = serde_json::from_slice(&text).expect("json");
         assert_eq!(page["entries"].as_array().map(Vec::len), Some(5));
@@ -331,12 +291,12 @@ mod tests {
 
     #[test]
     fn lines_are_in_offset_order_however_they_are_chunked() {
-        let (markers, mut frames) = ([1, 20, 21, 30, 50], vec![Vec::new(); 2]);
+        let (markers, mut chunks) = ([1, 20, 21, 30, 50], vec![RowPage::default(); 2]);
         for offset in (1..50).filter(|offset| !markers.contains(offset)) {
-            RowFrameEncoder::default().push(&mut frames[offset as usize / 30], Some(offset), 77, br#"{"a":1}"#);
+            chunks[offset as usize / 30].append(StoredRow { offset, ts_us: 77, json: br#"{"a":1}"# });
         }
         let erasures = markers.map(|offset| ErasureMarker { offset, ts_us: 78, erased: vec![2..3, 5..7] }).to_vec();
-        let page = PageOfRows { frames, erasures, ..PageOfRows::default() };
+        let page = PageOfRows { chunks, erasures, ..PageOfRows::default() };
         let whole = lines(&codec(), &page, LineFormat::Ndjson);
         let items: Vec<serde_json::Value> = whole
             .split_inclusive(|byte| *byte == b'\n')
@@ -349,14 +309,5 @@ mod tests {
         let pieces: Vec<_> = pieces.take_while(|piece| !piece.is_empty()).collect();
         assert!(pieces.len() > 5);
         assert_eq!(pieces.concat(), whole);
-    }
-
-    #[test]
-    fn truncated_frame_yields_no_row() {
-        let mut frames = Vec::new();
-        RowFrameEncoder::default().push(&mut frames, Some(1), 2, b"{}");
-        for end in 0..frames.len() {
-            for_each_row(&frames[..end], |_, _, _| panic!("a row in a torn frame"));
-        }
     }
 }

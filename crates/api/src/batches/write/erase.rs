@@ -20,7 +20,6 @@ use crate::batches::error::BatchApiError;
 use crate::batches::limits::{INLINE_BODY_BYTES, MAX_ERASED_ENTRIES, MAX_PAGE_ROWS};
 use crate::batches::read::follow::StreamingRead;
 use crate::batches::read::page::ReadRequest;
-use crate::batches::read::render;
 use crate::batches::scan::{JsonScanner, JsonSpan};
 use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend, unexpected_outcome};
 use crate::batches::time::rfc3339_millis;
@@ -294,12 +293,7 @@ impl HttpBatchApiBackend {
         };
         let mut follower = StreamingRead::to_head(Arc::clone(self), Arc::clone(stream), request).await?;
         while let Some(page) = follower.next(Instant::now()).await? {
-            for frames in &page.frames {
-                render::for_each_row(frames, |offset, _, _| {
-                    offsets.push(offset);
-                    true
-                });
-            }
+            offsets.extend(page.iter().map(|row| row.offset));
             if offsets.len() > MAX_ERASED_ENTRIES {
                 return Err(too_many_entries());
             }

@@ -185,7 +185,7 @@ pub(crate) async fn arrow(
             };
             let chunk = match page {
                 Ok(None) => return Some((encoder.finish().map(Bytes::from).map_err(std::io::Error::other), None)),
-                Ok(Some(page)) => encoder.encode(&page.frames).map(|(bytes, is_partial)| {
+                Ok(Some(page)) => encoder.encode(&page.chunks).map(|(bytes, is_partial)| {
                     (with_reservation(bytes, &page.reservation), is_partial.then_some(page))
                 }),
                 Err(error) => Err(error),

@@ -258,11 +258,14 @@ fn sealed_bytes_match_the_writers_count() {
     append(dir.path(), &[], 1..1_001);
     let env = fixture(dir.path(), &[], None, false);
     let stream = env.lake.stream_state("t");
-    let ReplayPage::Rows { frames, done: true, .. } = env.page(&env.readers(), 1, 1 << 20) else { panic!("no page") };
+    let ReplayPage::Rows { data, done: true, .. } = env.page(&env.readers(), 1, 1 << 20) else { panic!("no page") };
+    let frame_bytes =
+        data.iter().map(|row| streamcast_proto::row_frame_bytes(Some(row.offset), row.ts_us, row.json.len()));
+    let frame_bytes = frame_bytes.sum::<usize>() as i64;
     let at_start = stream.sealed_frame_bytes.load(Relaxed);
-    assert!(-at_start >= frames.len() as i64, "{at_start} for {} bytes", frames.len());
+    assert!(-at_start >= frame_bytes, "{at_start} for {frame_bytes} bytes");
     env.lake.block_on(sealing::seal_all(&env.lake.context(), &stream, 1_001, true)).expect("sealed");
-    assert_eq!(stream.sealed_frame_bytes.load(Relaxed) - at_start, frames.len() as i64);
+    assert_eq!(stream.sealed_frame_bytes.load(Relaxed) - at_start, frame_bytes);
 }
 
 #[test]

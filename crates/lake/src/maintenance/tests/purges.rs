@@ -207,7 +207,7 @@ fn file_with_missing_rows_fails_replay_and_purge() {
     erase(dir.path(), &[], vec![7]);
     let env = fixture(dir.path(), &[], None, true);
     std::fs::copy(shorter, file).expect("replaced");
-    let replayed = env.lake.archive().read_rows(env.record.id, 1, 91, &mut |_, _, _| true);
+    let replayed = env.lake.archive().read_rows(env.record.id, 1, 91, &mut |_: i64, _: i64, _: &[u8]| true);
     for error in
         [replayed.expect_err("a gap").to_string(), env.lake.purge("t").expect_err("rows are missing").to_string()]
     {

@@ -23,7 +23,7 @@ fn is_open(name: &str) -> bool {
 /// Reads one replay page that ends exactly at `range.end`.
 fn read_page(env: &LakeFixture, range: Range<i64>) {
     let mut offsets = Vec::new();
-    let mut take = |offset, _, _: &[u8]| {
+    let mut take = |offset: i64, _: i64, _: &[u8]| {
         offsets.extend(Some(offset).filter(|offset| *offset < range.end));
         offset < range.end
     };

@@ -1,6 +1,7 @@
 //! Reads a Parquet file as canonical JSON rows in offset order.
 
-use arrow::array::{AsArray as _, RecordBatch, StringArray};
+use arrow::array::{AsArray as _, RecordBatch, StringArray, UInt32Array};
+use arrow::compute::take_record_batch;
 use arrow::datatypes::Int64Type;
 use streamcast_sys::throttle;
 
@@ -68,6 +69,9 @@ struct JsonRowBuffer {
 /// few tens of microseconds.
 const PRINT_STEP_ROWS: usize = 64;
 const PRINT_STEP_BYTES: usize = 16 << 10;
+
+/// Maximum number of rows that [`ParquetRowReader::peek_batch`] returns.
+const PEEKED_BATCH_ROWS: usize = 4096;
 
 /// Builds a file's [`DataFile`] entry from its footer. Scans the offset and timestamp columns if they have no
 /// statistics.
@@ -160,7 +164,7 @@ impl ParquetRowReader {
     #[inline]
     pub fn peek(&mut self) -> Result<Option<ParquetRow<'_>>, ParquetCodecError> {
         if self.lines.is_empty() {
-            self.fill()?;
+            self.decode(Self::fill_lines)?;
         }
         Ok(self.lines.first())
     }
@@ -169,6 +173,38 @@ impl ParquetRowReader {
     #[inline]
     pub fn advance(&mut self) {
         self.lines.next += 1;
+    }
+
+    /// Returns the next rows as a non-empty record batch with the layout's columns, in offset order, without consuming
+    /// them. Returns `None` at the end, and if the next row is already printed as JSON; call
+    /// [`ParquetRowReader::peek`] in both cases.
+    ///
+    /// # Errors
+    /// [`ParquetCodecError::Unreadable`] if the file is corrupt. Every later call fails too.
+    pub fn peek_batch(&mut self) -> Result<Option<RecordBatch>, ParquetCodecError> {
+        if self.lines.is_empty() { self.decode(Self::next_rows) } else { Ok(None) }
+    }
+
+    /// Consumes the first `rows` rows of the batch returned by [`ParquetRowReader::peek_batch`].
+    pub fn advance_batch(&mut self, rows: usize) {
+        if let Some(batch) = self.batch.as_mut().filter(|_| rows > 0) {
+            batch.next += rows;
+            self.last_offset = Some(batch.offset_at(batch.next - 1));
+        }
+    }
+
+    fn next_rows(&mut self) -> Result<Option<RecordBatch>, String> {
+        let Some(batches) = &mut self.batches else { return Ok(None) };
+        loop {
+            if let Some(batch) = &mut self.batch
+                && let Some(rows) = batch.peek_rows(self.from..self.until, self.last_offset)?
+            {
+                return Ok(Some(rows));
+            }
+            self.batch = None;
+            let Some(next) = batches.next()? else { return Ok(None) };
+            self.batch = Some(DecodedBatch::new(next, batches.file().layout())?);
+        }
     }
 
     /// Returns the bytes of memory that the reader's Arrow batches and Parquet decoders use; `None` once the reader has
@@ -209,19 +245,20 @@ impl ParquetRowReader {
         Ok(rest)
     }
 
-    /// Refills the JSON row buffer, which stays empty at the end of the file.
-    fn fill(&mut self) -> Result<(), ParquetCodecError> {
+    /// Runs a step that decodes the file, and turns a panic into an error.
+    fn decode<T>(&mut self, step: fn(&mut Self) -> Result<T, String>) -> Result<T, ParquetCodecError> {
         if self.failed {
             return Err(ParquetCodecError::file(&self.name, "an earlier read failed"));
         }
         // Mark the Parquet reader as failed until decoding succeeds, so that it is not reused after an error or a
         // panic.
         self.failed = true;
-        catch_decode_panic(|| self.fill_lines()).map_err(|reason| ParquetCodecError::file(&self.name, reason))?;
+        let value = catch_decode_panic(|| step(self)).map_err(|reason| ParquetCodecError::file(&self.name, reason))?;
         self.failed = false;
-        Ok(())
+        Ok(value)
     }
 
+    /// Refills the JSON row buffer, which stays empty at the end of the file.
     fn fill_lines(&mut self) -> Result<(), String> {
         self.lines.clear();
         let Some(batches) = &mut self.batches else { return Ok(()) };
@@ -256,6 +293,30 @@ impl DecodedBatch {
             rows: batch.rows,
             next: 0,
         })
+    }
+
+    /// Offset of the row at `position` in offset order.
+    fn offset_at(&self, position: usize) -> i64 {
+        let row = self.order.as_ref().map_or(position, |order| order[position] as usize);
+        self.rows.column(0).as_primitive::<Int64Type>().value(row)
+    }
+
+    /// Skips the rows outside `range`, and returns the rows that follow; `None` once the batch is exhausted.
+    fn peek_rows(&mut self, range: std::ops::Range<i64>, last: Option<i64>) -> Result<Option<RecordBatch>, String> {
+        let count = self.rows.num_rows();
+        self.next = (self.next..count).find(|position| range.contains(&self.offset_at(*position))).unwrap_or(count);
+        let length = (count - self.next).min(PEEKED_BATCH_ROWS);
+        let rows = match &self.order {
+            _ if length == 0 => return Ok(None),
+            None => self.rows.slice(self.next, length),
+            Some(order) => take_record_batch(&self.rows, &UInt32Array::from(order[self.next..][..length].to_vec()))
+                .map_err(|error| error.to_string())?,
+        };
+        let offsets = rows.column(0).as_primitive::<Int64Type>().values();
+        if last >= Some(offsets[0]) || !offsets.is_sorted_by(|a, b| a < b) {
+            return Err(format!("the offsets from {} on are out of order", offsets[0]));
+        }
+        Ok(Some(rows.slice(0, offsets.partition_point(|offset| *offset < range.end))))
     }
 
     /// Serializes the record batch's next rows with offsets in `range` as JSON into `lines`. Returns false once the
