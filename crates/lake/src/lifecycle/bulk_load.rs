@@ -173,7 +173,7 @@ impl BulkLoader<'_> {
                 }
                 report.bytes = before + read.load(Relaxed).min(size);
                 progress(report);
-                if self.writer.as_ref().is_some_and(|writer| writer.written_bytes() >= self.target.file_bytes) {
+                if self.writer.as_ref().is_some_and(|writer| writer.is_full(self.target.file_bytes)) {
                     self.commit((index, rows), committed)?;
                     report.loaded = Some(self.loaded);
                 }

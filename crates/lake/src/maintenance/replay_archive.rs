@@ -24,7 +24,7 @@ use crate::catalog::{LogFileListView, ParquetFileEntry};
 /// Maximum number of cached replay positions.
 pub(crate) const MAX_CURSORS: usize = 256;
 
-/// Default limit on decoded rows held by all cached cursors, in bytes. A cursor can hold a whole row group if the file
+/// Default limit on decoded rows held by all cached cursors, in bytes. A cursor can hold about 16 MiB if the file
 /// is not sorted by offset.
 const MAX_DECODED_BYTES: usize = 512 << 20;
 

@@ -13,6 +13,7 @@ use streamcast_sys::{StreamCounters, is_missing_or_empty};
 use streamcast_table::{IcebergTable, OwnerFencingToken, ParquetWriteOptions, TableLayout, TableSpec};
 use tokio::task::JoinHandle;
 
+use super::compaction::file_sizes::ArrowSizeCache;
 use super::compaction::merge::UnreadableCompactionInputs;
 use super::consistency::fencing::StreamOwnership;
 use super::context::SharedMaintenanceResources;
@@ -109,6 +110,7 @@ pub(crate) struct StreamMaintenanceState {
     /// Names of finished logs whose garbage this process has fully collected.
     collected_logs: Mutex<HashSet<String>>,
     unreadable: Mutex<UnreadableCompactionInputs>,
+    pub arrow_sizes: ArrowSizeCache,
     /// Wakes the seal task.
     pub seal_wakeup: tokio::sync::Notify,
     /// Whether the next seal should include rows that do not fill a file.
@@ -213,6 +215,7 @@ impl StreamMaintenanceState {
             purged_through: AtomicI64::new(i64::MIN),
             collected_logs: Mutex::default(),
             unreadable: Mutex::default(),
+            arrow_sizes: ArrowSizeCache::default(),
             seal_wakeup: tokio::sync::Notify::new(),
             flush_due: AtomicBool::new(false),
             last_flush_scan: AtomicU64::new(0),

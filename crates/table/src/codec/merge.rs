@@ -20,7 +20,8 @@ use crate::panic_guard::catch_decode_panic;
 const SLICE_ROWS: u64 = 8192;
 
 /// Merges `inputs`, files of one log in any order, into staged files in `directory` of about `target_bytes` each. A
-/// file has at least one row group. Holds one input row group in memory at a time.
+/// file has at least one row group. Holds one input row group in memory at a time, or with `sort_by` all rows up to
+/// twice [`ParquetWriteOptions::sorted_file_bytes`].
 ///
 /// The outputs' footers are read back and checked against the inputs' row count and offset range. On error all outputs
 /// are deleted.

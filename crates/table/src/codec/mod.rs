@@ -7,6 +7,7 @@
 pub(crate) mod bands;
 pub(crate) mod conform;
 pub(crate) mod error;
+pub(crate) mod file_names;
 pub(crate) mod integrity;
 pub(crate) mod ipc_encoder;
 pub(crate) mod json;
@@ -25,6 +26,7 @@ pub use error::ParquetCodecError;
 pub use ipc_encoder::ArrowStreamEncoder;
 pub use layout::{MAX_TABLE_NESTING, TableLayout};
 pub use merge::merge_files;
+pub use reader::metadata::{read_arrow_bytes, read_parquet_metadata};
 pub use reader::row_reader::{ParquetRow, ParquetRowReader, first_offset_after, read_data_file, read_offset_ranges};
 pub use reader::source::{ParquetSource, RangeReader, SequentialReader};
 pub use rewrite::{ParquetRowRemovalResult, rewrite_without_rows};

@@ -25,7 +25,7 @@ pub struct ParquetRowRemovalResult {
 }
 
 /// Copies `input` to a staged file in `directory`, omitting the rows for which `is_omitted` returns true. `is_omitted`
-/// receives the offsets in ascending order. Holds one row group in memory at a time.
+/// receives the offsets in ascending order. Uses as much memory as [`merge_files`](super::merge_files).
 ///
 /// The output's footer is read back, and kept plus omitted rows must equal the input's row count. On error the output
 /// is deleted.

@@ -58,10 +58,11 @@ impl IngestWriter {
         self.rows
     }
 
-    /// Returns the size in bytes of the Parquet file so far, excluding the unfinished row group.
+    /// Whether the file should be finished: it has `target_bytes` on disk, or has reached
+    /// [`ParquetWriteOptions::sorted_file_bytes`].
     #[must_use]
-    pub fn written_bytes(&self) -> u64 {
-        self.writer.written_bytes()
+    pub fn is_full(&self, target_bytes: u64) -> bool {
+        self.writer.is_full(target_bytes)
     }
 
     /// Writes the footer and syncs the file, which keeps its temporary name.

@@ -14,6 +14,7 @@ use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{DataFile, FileNameFormat, ParquetCodecError, ParquetSource, StagedParquetFile, merge_files};
 
+use super::file_sizes::planning_sizes;
 use super::intent_recovery::{WriteIntentRecoveryScope, recover_intents};
 use super::plan::{CompactionCandidate, CompactionEligibility, next_merge};
 use crate::catalog::{LogFileListView, NewParquetFileEntry, ParquetFileEntry, ParquetFileOrigin};
@@ -69,16 +70,17 @@ pub(crate) async fn compact_once(
     let view = stream.view(&context.catalog)?;
     let commit_attempted_end = stream.commit_attempted_end.load(Relaxed);
     let unreadable = still_unreadable(stream);
+    let sizes = planning_sizes(stream, &view).await?;
     let plan = |since_us| {
-        let part = |file: &Arc<ParquetFileEntry>| {
+        let part = |(file, size_bytes): (&Arc<ParquetFileEntry>, &u64)| {
             let kind = if unreadable.contains(&file.uri) {
                 CompactionEligibility::Excluded
             } else {
                 kind(file, reachable, commit_attempted_end, since_us)
             };
-            CompactionCandidate { size_bytes: file.size_bytes, kind }
+            CompactionCandidate { size_bytes: *size_bytes, kind }
         };
-        let parts: Vec<CompactionCandidate> = view.files.iter().map(part).collect();
+        let parts: Vec<CompactionCandidate> = view.files.iter().zip(&sizes).map(part).collect();
         next_merge(&parts, stream.target_compact_bytes(), stream.settings.compact_min_files)
     };
     let Some(range) = plan(i64::MIN) else { return Ok(false) };

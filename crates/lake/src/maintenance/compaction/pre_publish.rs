@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use streamcast_sys::failpoint;
 use tokio::time::{Instant, timeout_at};
 
+use super::file_sizes::planning_sizes;
 use super::merge::write_merged;
 use super::plan::MAX_INPUTS;
 use crate::catalog::{ParquetFileEntry, ParquetFileOrigin};
@@ -34,7 +35,8 @@ pub(crate) async fn compact_unpublished(
     while !stream.stopped.load(Relaxed) && (merged == 0 || has_time()) {
         let view = stream.view(&context.catalog)?;
         let commit_attempted_end = stream.commit_attempted_end.load(Relaxed);
-        let Some(run) = next_run(&view.files, commit_attempted_end, stream.target_compact_bytes()) else {
+        let sizes = planning_sizes(stream, &view).await?;
+        let Some(run) = next_run(&view.files, &sizes, commit_attempted_end, stream.target_compact_bytes()) else {
             break;
         };
         let inputs = &view.files[run];
@@ -55,7 +57,7 @@ pub(crate) async fn compact_unpublished(
 
 /// Returns the index range of the first adjacent unpublished files to merge. Skips files that were already merged, and
 /// files below `commit_attempted_end`, which may be in the Iceberg table.
-fn next_run(files: &[Arc<ParquetFileEntry>], commit_attempted_end: i64, full_bytes: u64) -> Option<Range<usize>> {
+fn next_run(files: &[Arc<ParquetFileEntry>], sizes: &[u64], commit_attempted_end: i64, full_bytes: u64) -> Option<Range<usize>> {
     let is_candidate = |file: &ParquetFileEntry| {
         !file.published
             && file.start >= commit_attempted_end
@@ -66,11 +68,11 @@ fn next_run(files: &[Arc<ParquetFileEntry>], commit_attempted_end: i64, full_byt
     let mut start = 0;
     while start < files.len() {
         let mut bytes = 0;
-        let fits = |file: &&Arc<ParquetFileEntry>| {
-            bytes += file.size_bytes;
+        let fits = |(file, size_bytes): &(&Arc<ParquetFileEntry>, &u64)| {
+            bytes = size_bytes.saturating_add(bytes);
             is_candidate(file) && bytes <= full_bytes
         };
-        let length = files[start..].iter().take(MAX_INPUTS).take_while(fits).count();
+        let length = files[start..].iter().zip(&sizes[start..]).take(MAX_INPUTS).take_while(fits).count();
         if length > 1 {
             return Some(start..start + length);
         }
@@ -102,14 +104,14 @@ mod tests {
     #[test]
     fn adjacent_unpublished_files_are_merged_once() {
         let mut files: Vec<_> = (0..4).map(|at| file(at * 10, ParquetFileOrigin::Sealed, at == 0)).collect();
-        assert_eq!(next_run(&files, 0, 10_000), Some(1..4));
+        assert_eq!(next_run(&files, &[100; 200], 0, 10_000), Some(1..4));
         // The first unpublished file may already be in the table.
-        assert_eq!(next_run(&files, 20, 10_000), Some(2..4));
-        assert_eq!(next_run(&files, 30, 10_000), None);
-        assert_eq!(next_run(&files, 0, 200), Some(1..3));
+        assert_eq!(next_run(&files, &[100; 200], 20, 10_000), Some(2..4));
+        assert_eq!(next_run(&files, &[100; 200], 30, 10_000), None);
+        assert_eq!(next_run(&files, &[100; 200], 0, 200), Some(1..3));
         files[2] = file(20, ParquetFileOrigin::Compacted, false);
-        assert_eq!(next_run(&files, 0, 10_000), None);
+        assert_eq!(next_run(&files, &[100; 200], 0, 10_000), None);
         files.extend((4..200).map(|at| file(at * 10, ParquetFileOrigin::Sealed, false)));
-        assert_eq!(next_run(&files, 0, 1 << 20), Some(3..3 + MAX_INPUTS));
+        assert_eq!(next_run(&files, &[100; 200], 0, 1 << 20), Some(3..3 + MAX_INPUTS));
     }
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use parquet::arrow::arrow_reader::{ArrowReaderMetadata, ArrowReaderOptions};
 use parquet::errors::{ParquetError, Result};
 use parquet::file::FOOTER_SIZE;
-use parquet::file::metadata::{FooterTail, KeyValue, ParquetMetaDataReader};
+use parquet::file::metadata::{FooterTail, KeyValue, ParquetMetaData, ParquetMetaDataReader};
 use parquet::file::reader::ChunkReader as _;
 
 use super::checksum::CRC_HEX_DIGITS;
@@ -39,23 +39,30 @@ pub(crate) fn write_checksum(file: &File) -> io::Result<()> {
     file.write_all_at(checksum_hex(&footer, &digits).as_bytes(), start + digits.start as u64)
 }
 
-/// Reads and decodes a footer, verifying its checksum if it has one. May panic on a corrupt footer.
-///
-/// The embedded Arrow schema is ignored, since its dictionary and view types would only have to be cast back.
+/// Reads a footer with [`decode`] and derives its Arrow schema.
 pub(crate) fn read(source: &ParquetSource) -> Result<ArrowReaderMetadata, String> {
+    with_arrow_schema(decode(source)?)
+}
+
+/// Reads and decodes a footer, verifying its checksum if it has one. May panic on a corrupt footer.
+pub(crate) fn decode(source: &ParquetSource) -> Result<ParquetMetaData, String> {
     let (_, footer) = read_footer_bytes(source).map_err(|error| error.to_string())?;
     if find_checksum(&footer).is_some_and(|digits| checksum_hex(&footer, &digits).as_bytes() != &footer[digits]) {
         return Err("checksum mismatch in the footer".to_owned());
     }
     thrift::check(&footer)?;
+    ParquetMetaDataReader::decode_metadata(&footer).map_err(|error| error.to_string())
+}
+
+/// Derives the Arrow schema of a footer. The embedded Arrow schema is ignored, since its dictionary and view types would
+/// only have to be cast back.
+pub(crate) fn with_arrow_schema(metadata: ParquetMetaData) -> Result<ArrowReaderMetadata, String> {
     let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
-    ParquetMetaDataReader::decode_metadata(&footer)
-        .and_then(|metadata| ArrowReaderMetadata::try_new(Arc::new(metadata), options))
-        .map_err(|error| error.to_string())
+    ArrowReaderMetadata::try_new(Arc::new(metadata), options).map_err(|error| error.to_string())
 }
 
 /// Returns the footer's byte position and its Thrift bytes, without the trailing length and magic.
-fn read_footer_bytes(source: &ParquetSource) -> Result<(u64, Bytes)> {
+pub(crate) fn read_footer_bytes(source: &ParquetSource) -> Result<(u64, Bytes)> {
     let too_short = || ParquetError::EOF(format!("{} bytes are too few for the footer", source.length()));
     let end = source.length().checked_sub(FOOTER_SIZE as u64).ok_or_else(too_short)?;
     let tail = FooterTail::try_from(&source.get_bytes(end, FOOTER_SIZE)?[..])?;
@@ -71,14 +78,20 @@ fn read_footer_bytes(source: &ParquetSource) -> Result<(u64, Bytes)> {
 /// decoded. Returns `None` unless `created_by` names this program, since another writer may have copied the metadata
 /// entry.
 fn find_checksum(footer: &[u8]) -> Option<Range<usize>> {
-    let prefix = [FOOTER_CHECKSUM_KEY.as_bytes(), &[NEXT_IS_STRING, CRC_HEX_DIGITS as u8]].concat();
-    let start = memchr::memmem::rfind(footer, &prefix)? + prefix.len();
-    match footer.get(start + CRC_HEX_DIGITS..)? {
+    let digits = find_digits(footer, FOOTER_CHECKSUM_KEY)?;
+    match footer.get(digits.end..)? {
         [END_OF_STRUCT, NEXT_IS_STRING, _length, writer @ ..] if writer.starts_with(CREATED_BY.as_bytes()) => {
-            Some(start..start + CRC_HEX_DIGITS)
+            Some(digits)
         }
         _ => None,
     }
+}
+
+/// Locates the eight-digit value of the metadata entry `key` in the raw bytes of a Parquet footer.
+pub(crate) fn find_digits(footer: &[u8], key: &str) -> Option<Range<usize>> {
+    let prefix = [key.as_bytes(), &[NEXT_IS_STRING, CRC_HEX_DIGITS as u8]].concat();
+    let start = memchr::memmem::rfind(footer, &prefix)? + prefix.len();
+    Some(start..start + CRC_HEX_DIGITS)
 }
 
 fn checksum_hex(footer: &[u8], digits: &Range<usize>) -> String {

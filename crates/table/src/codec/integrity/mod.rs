@@ -2,4 +2,5 @@
 
 pub(crate) mod checksum;
 pub(crate) mod footer;
+pub(crate) mod page_index;
 pub(crate) mod thrift;

@@ -1,4 +1,4 @@
-//! Validates the Thrift structure of a Parquet footer before the parquet crate decodes it.
+//! Validates the Thrift structure of a Parquet footer or page index before the parquet crate decodes it.
 //!
 //! The decoder preallocates for any declared count and recurses to any depth; allocation failure and stack overflow are
 //! not catchable panics: they abort the process. It also decodes fields by id and ignores their wire type, so this
@@ -19,7 +19,7 @@ const BASE_PATH_BUDGET_BYTES: u64 = 64 << 20;
 const PATH_BUDGET_PER_BYTE: u64 = 32;
 
 #[derive(Clone, Copy)]
-enum ThriftType {
+pub(crate) enum ThriftType {
     Flag,
     Byte,
     Number,
@@ -63,12 +63,19 @@ const ENCRYPTION_ALGORITHM: ThriftType = Struct(&[Struct(&[Text, Text, Flag]); 2
 const FILE: &[ThriftType] =
     &[Number, List(&Struct(ELEMENT)), Number, List(&GROUP), KEYS, Text, COLUMN_ORDERS, ENCRYPTION_ALGORITHM, Text];
 
+pub(crate) const COLUMN_INDEX: &[ThriftType] = &[List(&Flag), List(&Text), List(&Text), Number, NUMBERS, NUMBERS, NUMBERS];
+pub(crate) const OFFSET_INDEX: &[ThriftType] = &[List(&Struct(&[Number; 3])), NUMBERS];
+
 /// Checks that decoding `footer` cannot exhaust memory or the stack. Other errors are left to the decoder.
 pub(crate) fn check(footer: &[u8]) -> Result<(), String> {
-    let path_budget = BASE_PATH_BUDGET_BYTES + PATH_BUDGET_PER_BYTE * footer.len() as u64;
-    let mut validator =
-        FooterValidator { rest: footer, children: None, name_bytes: 0, open_groups: Vec::new(), path_budget };
-    validator.fields(FILE, 0).ok_or_else(|| "the footer is malformed or nested too deeply".to_owned())
+    check_struct(footer, FILE).ok_or_else(|| "the footer is malformed or nested too deeply".to_owned())
+}
+
+/// Like [`check`], for any Thrift struct with these `fields`. Returns `None` if it is malformed.
+pub(crate) fn check_struct(bytes: &[u8], fields: &[ThriftType]) -> Option<()> {
+    let path_budget = BASE_PATH_BUDGET_BYTES + PATH_BUDGET_PER_BYTE * bytes.len() as u64;
+    FooterValidator { rest: bytes, children: None, name_bytes: 0, open_groups: Vec::new(), path_budget }
+        .fields(fields, 0)
 }
 
 struct FooterValidator<'a> {
@@ -158,10 +165,10 @@ impl FooterValidator<'_> {
     fn list(&mut self, item: ThriftType, depth: usize) -> Option<()> {
         let head = self.byte()?;
         let count = if head >> 4 == 0xf { self.varint()? } else { u64::from(head >> 4) };
-        // Reject Thrift lists of booleans, which no Parquet footer has and the parquet crate skips incorrectly. All
-        // other list items take at least a byte, which bounds the loop.
+        // Reject unexpected Thrift lists of booleans, which the parquet crate skips incorrectly. All other list items
+        // take at least a byte, which bounds the loop.
         if count > 0 && matches!(head & 0xf, 1 | 2) {
-            return None;
+            return if matches!(item, Flag) { self.skip(count) } else { None };
         }
         let is_schema = matches!(item, Struct([_, _, _, _, ThriftType::Children, ..]));
         for _ in 0..count {

@@ -1,8 +1,9 @@
 //! Opens a Parquet file against a table layout and reads its row groups.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use arrow::array::{AsArray as _, RecordBatch};
+use arrow::array::{AsArray as _, BooleanArray, BooleanBufferBuilder, RecordBatch};
 use arrow::datatypes::{DataType, Int64Type, Schema};
 use arrow::error::ArrowError;
 use parquet::arrow::ProjectionMask;
@@ -65,10 +66,24 @@ pub(crate) struct RowGroupOffsetScan {
 /// Rows per batch when scanning a single integer column.
 const PROBE_ROWS: usize = 4 << 10;
 
+/// Minimum size of a request for a row group of a remote file, so that small row groups share a request.
+const MIN_FETCH_BYTES: u64 = 1 << 20;
+
+/// Maximum size of a request for several row groups of a remote file.
+const MAX_FETCH_BYTES: u64 = 64 << 20;
+
+impl RowGroupOffsetScan {
+    /// Selects the rows from the requested offset on, in a row group whose offsets ascend.
+    pub(crate) fn selection(&self) -> RowSelection {
+        vec![RowSelector::skip(self.rows_below), RowSelector::select(self.rows - self.rows_below)].into()
+    }
+}
+
 impl ParquetFile {
     /// Reads the footer and checks the offset and timestamp columns. May panic if the file is corrupt.
     pub(crate) fn open(source: ParquetSource, layout: &TableLayout) -> Result<Self, String> {
-        let metadata = footer::read(&source)?;
+        let metadata = layout.with_table_names(footer::decode(&source)?).map_err(|error| error.to_string())?;
+        let metadata = footer::with_arrow_schema(metadata)?;
         let schema = metadata.schema();
         for name in [OFFSET_COLUMN, TIMESTAMP_COLUMN] {
             match schema.field_with_name(name).map(|field| field.data_type().clone()) {
@@ -107,7 +122,19 @@ impl ParquetFile {
 
     fn fetch_unchecked(&self, group: usize) -> Result<(), String> {
         let Some((start, length)) = plan::byte_range(self.metadata(), group) else { return Ok(()) };
-        self.source.prefetch(start, length).map_err(|error| error.to_string())
+        self.source.prefetch_at_least(start, length, MIN_FETCH_BYTES).map_err(|error| error.to_string())
+    }
+
+    /// Prefetches several remote row groups in one request, unless they exceed [`MAX_FETCH_BYTES`].
+    pub(crate) fn prefetch_groups(&self, groups: &[usize]) -> Result<(), String> {
+        let ranges = groups.iter().filter_map(|group| plan::byte_range(self.metadata(), *group));
+        let ranges = ranges.map(|(start, length)| (start, start + length));
+        match ranges.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))) {
+            Some((start, end)) if end - start <= MAX_FETCH_BYTES => {
+                self.source.prefetch(start, end - start).map_err(|error| error.to_string())
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Whether a row group fails its checksum. Callers then rely on the footer statistics, which have a separate
@@ -124,33 +151,28 @@ impl ParquetFile {
             .is_err())
     }
 
-    /// Reads a Parquet row group in stored order, skipping the leading rows that `probe` found to be below the
-    /// requested offset if the column encodings allow it. Callers cast the batches to the table's types with
-    /// [`ParquetFile::conform`].
-    pub(crate) fn read_row_group(
-        &self,
-        group: usize,
-        probe: Option<RowGroupOffsetScan>,
-    ) -> Result<RowGroupBatches, String> {
+    /// Reads a Parquet row group in stored order. Skips the rows outside `selection` only if the column encodings allow
+    /// it. Callers cast the batches to the table's types with [`ParquetFile::conform`].
+    pub(crate) fn read_row_group(&self, group: usize, selection: RowSelection) -> Result<RowGroupBatches, String> {
         let group_metadata = self.metadata().row_group(group);
-        let footer_rows = usize::try_from(group_metadata.num_rows()).map_err(|_| "negative row count".to_owned())?;
-        let (rows, skipped) = probe.map_or((footer_rows, 0), |probe| (probe.rows, probe.rows_below));
-        let skipped = if skipped > 0 && plan::can_skip(self.metadata(), group) { skipped } else { 0 };
+        let rows = selection.row_count() + selection.skipped_row_count();
+        let selection = Some(selection)
+            .filter(|selection| selection.row_count() < rows && plan::can_skip(self.metadata(), group));
+        let selected = selection.as_ref().map_or(rows, RowSelection::row_count);
         let reader = |indices: &[usize], batch_rows: usize| {
             let mut builder =
                 ParquetRecordBatchReaderBuilder::new_with_metadata(self.source.clone(), self.metadata.clone())
                     .with_row_groups(vec![group])
                     .with_projection(ProjectionMask::roots(self.metadata.parquet_schema(), indices.iter().copied()))
                     .with_batch_size(batch_rows);
-            if skipped > 0 {
-                let selectors = vec![RowSelector::skip(skipped), RowSelector::select(rows - skipped)];
-                builder = builder.with_row_selection(RowSelection::from(selectors));
+            if let Some(selection) = &selection {
+                builder = builder.with_row_selection(selection.clone());
             }
             builder.build().map_err(|error| error.to_string())
         };
-        if skipped < rows
+        if selected > 0
             && plan::should_materialize(group_metadata)
-            && let Some(whole) = self.read_in_bands(rows - skipped, |indices| reader(indices, rows))?
+            && let Some(whole) = self.read_in_bands(selected, |indices| reader(indices, rows))?
         {
             return Ok(RowGroupBatches::Materialized(Some(whole)));
         }
@@ -201,6 +223,13 @@ impl ParquetFile {
             probe.rows += 1;
         })?;
         Ok(probe)
+    }
+
+    /// Selects the rows of a row group whose offsets are in `offsets`.
+    pub(crate) fn select_offsets(&self, group: usize, offsets: &RangeInclusive<i64>) -> Result<RowSelection, String> {
+        let mut selected = BooleanBufferBuilder::new(0);
+        self.for_each_int(group, OFFSET_COLUMN, |offset| selected.append(offsets.contains(&offset)))?;
+        Ok(RowSelection::from_filters(&[BooleanArray::from(selected.finish())]))
     }
 
     /// Calls `visit` with each value of an integer column in one row group.
@@ -259,7 +288,8 @@ impl ParquetFile {
         Ok(lowest)
     }
 
-    /// Returns the file's offsets as sorted, contiguous `[start, end)` ranges. Holds one row group's offsets in memory.
+    /// Returns the file's offsets as sorted, contiguous `[start, end)` ranges. Holds the offsets of row groups that overlap
+    /// in memory.
     pub(crate) fn offset_runs(&self, verify_checksums: bool) -> Result<Vec<(i64, i64)>, String> {
         let mut runs: Vec<(i64, i64)> = Vec::new();
         for group in 0..self.metadata().num_row_groups() {
@@ -271,6 +301,9 @@ impl ParquetFile {
             self.for_each_int(group, OFFSET_COLUMN, |offset| offsets.push((offset, offset.saturating_add(1))))?;
             offsets.sort_unstable();
             runs.extend(coalesce_ranges(offsets));
+            // The row groups of a sorted file interleave, so their ranges only join across groups.
+            runs.sort();
+            runs = coalesce_ranges(runs);
         }
         runs.sort_unstable();
         Ok(coalesce_ranges(runs))

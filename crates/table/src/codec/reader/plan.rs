@@ -1,12 +1,13 @@
 //! Read planning: selects and orders the row groups for an offset range, and sizes decode batches.
 
-use parquet::basic::{Encoding, Type};
+use parquet::basic::{ConvertedType, Encoding, Type};
 use parquet::file::metadata::{ParquetMetaData, RowGroupMetaData};
 use parquet::file::statistics::Statistics;
 
 use crate::codec::writer::encodings::{deltas_fit_i32, is_written_by_us};
 
-/// Row groups that must be read together because their offset ranges overlap; usually a single group.
+/// Row groups that must be read together because their offset ranges overlap: a single group, or all groups of a
+/// sorted file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct OverlappingRowGroups {
     /// Indices of the row groups within the Parquet file.
@@ -95,6 +96,27 @@ pub(crate) fn decoded_bytes(group: &RowGroupMetaData) -> u64 {
         .iter()
         .map(|chunk| chunk.uncompressed_size().max(chunk.unencoded_byte_array_data_bytes().unwrap_or(0)).max(0) as u64);
     sizes.sum()
+}
+
+/// Estimates the size of a row group as Arrow arrays, in bytes. Unlike [`decoded_bytes`], it counts the full width of
+/// nulls and of delta or dictionary encoded values.
+pub(crate) fn arrow_bytes(group: &RowGroupMetaData) -> u64 {
+    let sizes = group.columns().iter().map(|chunk| {
+        let column = chunk.column_descr();
+        let (width, text_bytes) = match chunk.column_type() {
+            _ if column.converted_type() == ConvertedType::DECIMAL => (16, 0),
+            Type::BOOLEAN => (1, 0),
+            Type::INT32 | Type::FLOAT => (4, 0),
+            Type::INT64 | Type::INT96 | Type::DOUBLE => (8, 0),
+            Type::FIXED_LEN_BYTE_ARRAY => (u64::from(column.type_length().unsigned_abs()), 0),
+            Type::BYTE_ARRAY => (4, chunk.unencoded_byte_array_data_bytes().unwrap_or(chunk.uncompressed_size())),
+        };
+        // Each enclosing list adds an offset, and each nullable level a validity bit.
+        let levels = 4 * column.max_rep_level().unsigned_abs() + column.max_def_level().unsigned_abs().div_ceil(8);
+        let slots = chunk.num_values().unsigned_abs().saturating_mul(width + u64::from(levels));
+        slots.saturating_add(text_bytes.unsigned_abs())
+    });
+    sizes.fold(0, u64::saturating_add)
 }
 
 /// Returns the start and length in bytes of a row group's pages.

@@ -18,8 +18,8 @@ use crate::panic_guard::catch_decode_panic;
 /// Reads the rows of one Parquet file as canonical JSON, in offset order.
 ///
 /// Accepts files of other writers: without field ids, with other list and map field names, with narrower integers, or
-/// without nullable columns. Holds a few pages in memory, or a whole row group if the file is sorted by other columns
-/// or is very wide.
+/// without nullable columns. Holds a few pages in memory, about 16 MiB of rows if the file is sorted by other columns,
+/// or a whole row group if it is very wide.
 #[derive(Debug)]
 pub struct ParquetRowReader {
     name: String,

@@ -113,6 +113,11 @@ impl ParquetSource {
     /// Fetches a range of a remote object in one request and caches it until the next prefetch. Does nothing for local
     /// sources.
     pub(crate) fn prefetch(&self, start: u64, length: u64) -> Result<()> {
+        self.prefetch_at_least(start, length, 0)
+    }
+
+    /// Like [`Self::prefetch`], but a request that is needed reads ahead to a total of `min_bytes`.
+    pub(crate) fn prefetch_at_least(&self, start: u64, length: u64, min_bytes: u64) -> Result<()> {
         if !matches!(self.0.backend, ParquetSourceBackend::Remote(_)) || start.saturating_add(length) > self.0.length {
             return Ok(());
         }
@@ -121,6 +126,7 @@ impl ParquetSource {
         }
         // Free the previously prefetched bytes before fetching more, so that only one byte range is in memory.
         *self.lock() = None;
+        let length = length.max(min_bytes).min(self.0.length - start);
         let bytes = self.read(start, usize::try_from(length)?)?;
         *self.lock() = Some((start, bytes));
         Ok(())

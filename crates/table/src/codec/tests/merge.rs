@@ -40,6 +40,8 @@ fn small_files_are_merged() {
         assert!(file.split_offsets.len() > 1);
         assert_same(&read_file(&layout, file, i64::MIN, i64::MAX), &parts.concat());
 
+        // A sorted file can only end between two sorted runs.
+        let options = ParquetWriteOptions { sorted_file_bytes: 25_000, ..options };
         let target = file.size_bytes / 3;
         let merged =
             persist_all(merge_files(&sources(&files), &layout, directory.path(), target, &options).expect("merged"));

@@ -86,7 +86,7 @@ fn nested_rows_round_trip() {
 }
 
 /// In-memory object that counts its range requests.
-struct CountingRangeReader(Bytes, std::sync::Arc<std::sync::atomic::AtomicUsize>);
+pub(super) struct CountingRangeReader(pub Bytes, pub std::sync::Arc<std::sync::atomic::AtomicUsize>);
 
 impl RangeReader for CountingRangeReader {
     fn read_range(&self, start: u64, length: usize) -> std::io::Result<Bytes> {

@@ -12,8 +12,8 @@ use arrow::datatypes::{
     TimestampMicrosecondType,
 };
 use parquet::basic::{Compression, Encoding, ZstdLevel};
-use parquet::file::metadata::ParquetMetaData;
-use parquet::file::properties::{EnabledStatistics, WriterProperties, WriterVersion};
+use parquet::file::metadata::{ParquetMetaData, SortingColumn};
+use parquet::file::properties::{DEFAULT_DATA_PAGE_ROW_COUNT_LIMIT, EnabledStatistics, WriterProperties, WriterVersion};
 use parquet::schema::types::ColumnPath;
 
 use crate::codec::layout::{OFFSET_COLUMN, TIMESTAMP_COLUMN};
@@ -36,16 +36,26 @@ const SKETCH_BITS: usize = 4 * SAMPLE_ROWS;
 /// Length in bytes to which min/max statistics are truncated.
 const STATISTICS_BYTES: usize = 64;
 
-/// Returns the Parquet writer properties for a file that starts with the rows in `first`.
-pub(crate) fn properties(first: &RecordBatch) -> WriterProperties {
+/// Rows per data page of a sorted file. A reader that uses the page index decodes whole pages.
+const SORTED_PAGE_ROWS: usize = 4096;
+
+/// Returns the Parquet writer properties for a file that starts with the rows in `first`, whose columns have the file's
+/// names, and that is sorted by the leaf columns `sorted_by`.
+pub(crate) fn properties(first: &RecordBatch, sorted_by: &[usize]) -> WriterProperties {
+    // Never truncate Parquet min/max statistics below the width of a fixed-width column, because some readers crash on
+    // shorter values.
+    let statistics_bytes = Some(max_fixed_width(first.schema_ref().fields()).max(STATISTICS_BYTES));
+    let sorting_column = |leaf: &usize| SortingColumn { column_idx: *leaf as i32, descending: false, nulls_first: false };
+    let is_sorted = !sorted_by.is_empty();
     let mut builder = WriterProperties::builder()
         .set_writer_version(WriterVersion::PARQUET_1_0)
         .set_compression(Compression::ZSTD(ZstdLevel::default()))
         .set_dictionary_enabled(true)
-        .set_statistics_enabled(EnabledStatistics::Chunk)
-        // Never truncate Parquet min/max statistics below the width of a fixed-width column, because some readers crash
-        // on shorter values.
-        .set_statistics_truncate_length(Some(max_fixed_width(first.schema_ref().fields()).max(STATISTICS_BYTES)))
+        .set_statistics_enabled(EnabledStatistics::Page)
+        .set_statistics_truncate_length(statistics_bytes)
+        .set_column_index_truncate_length(statistics_bytes)
+        .set_data_page_row_count_limit(if is_sorted { SORTED_PAGE_ROWS } else { DEFAULT_DATA_PAGE_ROW_COUNT_LIMIT })
+        .set_sorting_columns(is_sorted.then(|| sorted_by.iter().map(sorting_column).collect()))
         // Use the field names that the Parquet specification requires inside lists and maps.
         .set_coerce_types(true)
         .set_created_by(format!("{CREATED_BY} {}", env!("CARGO_PKG_VERSION")));
@@ -245,7 +255,7 @@ mod tests {
     fn only_low_cardinality_columns_get_a_dictionary() {
         let dictionaries = |rows: usize| -> Vec<bool> {
             let batch = batch(rows);
-            let properties = properties(&batch);
+            let properties = properties(&batch, &[]);
             let names = batch.schema_ref().fields().iter().map(|field| ColumnPath::from(vec![field.name().clone()]));
             names.map(|path| properties.dictionary_enabled(&path)).collect()
         };
@@ -261,12 +271,12 @@ mod tests {
     fn fixed_width_statistics_are_not_truncated() {
         let wide = Field::new_list("l", Field::new("item", DataType::FixedSizeBinary(80), true), true);
         let wide = RecordBatch::new_empty(Arc::new(Schema::new(vec![wide])));
-        assert_eq!([batch(1), wide].map(|first| properties(&first).statistics_truncate_length()), [Some(64), Some(80)]);
+        assert_eq!([batch(1), wide].map(|first| properties(&first, &[]).statistics_truncate_length()), [Some(64), Some(80)]);
     }
 
     #[test]
     fn integers_fall_back_to_delta_encoding() {
-        let properties = properties(&batch(1));
+        let properties = properties(&batch(1), &[]);
         let encoding = |name: &str| properties.encoding(&ColumnPath::from(vec![name.to_owned()]));
         assert_eq!(encoding(OFFSET_COLUMN), Some(Encoding::DELTA_BINARY_PACKED));
         assert_eq!(encoding("number"), Some(Encoding::DELTA_BINARY_PACKED));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use arrow::array::{AsArray as _, RecordBatch};
 use arrow::compute::concat_batches;
-use arrow::datatypes::{Int64Type, Schema};
+use arrow::datatypes::{DataType, FieldRef, Int64Type, Schema};
 use parquet::arrow::ArrowWriter;
 use parquet::arrow::arrow_writer::{
     ArrowColumnWriter, ArrowLeafColumn, ArrowRowGroupWriterFactory, ArrowWriterOptions, compute_leaves,
@@ -20,7 +20,7 @@ use super::encodings;
 use super::staged_file::{StagedParquetFile, remove_temp_file};
 use crate::codec::error::ParquetCodecError;
 use crate::codec::integrity::checksum::ChecksumWriter;
-use crate::codec::integrity::footer;
+use crate::codec::integrity::{footer, page_index};
 use crate::codec::layout::TableLayout;
 use crate::codec::stats::file_stats;
 use crate::codec::{bands, sort};
@@ -28,10 +28,13 @@ use crate::codec::{bands, sort};
 /// Options for writing a log's Parquet files.
 #[derive(Debug, Clone)]
 pub struct ParquetWriteOptions {
-    /// Columns by which rows are sorted within each row group, ascending with nulls last. Empty keeps offset order.
+    /// Columns by which rows are sorted across the file, ascending with nulls last. Empty keeps offset order.
     pub sort_by: Vec<String>,
     /// Target size of a row group in uncompressed Arrow bytes.
     pub row_group_bytes: u64,
+    /// Target size of a file with `sort_by` in uncompressed Arrow bytes, which callers must observe. The rows are sorted
+    /// in memory; a file of more than twice this size consists of several sorted runs.
+    pub sorted_file_bytes: u64,
     /// Number of threads that encode the columns of a large batch, including the calling thread.
     pub threads: usize,
     /// An ancestor of the output directory that must already exist. It is never created, because its absence means an
@@ -42,22 +45,31 @@ pub struct ParquetWriteOptions {
 /// Default size of an unsorted row group, which is written and read incrementally.
 const ROW_GROUP_BYTES: u64 = 64 << 20;
 
-/// Default size of a Parquet row group whose rows are sorted by user-chosen columns. It is kept small, because reading
-/// such rows in offset order loads the whole group into memory.
+/// Default size limit of a row group in a sorted file.
 const SORTED_ROW_GROUP_BYTES: u64 = 8 << 20;
+
+/// Default target size of a sorted file. It bounds the memory for sorting, and the number of passes that read the file
+/// in offset order.
+const SORTED_FILE_BYTES: u64 = 64 << 20;
+
+/// A sorted file is split into this many row groups, so that readers without page index support can skip most of it.
+const SORTED_ROW_GROUPS: usize = 16;
+
+/// Rows per row group below which a small sorted file gets fewer than [`SORTED_ROW_GROUPS`].
+const MIN_SORTED_GROUP_ROWS: usize = 8192;
 
 impl ParquetWriteOptions {
     /// Returns the default options for rows sorted by `sort_by`.
     #[must_use]
     pub fn new(sort_by: &[String]) -> Self {
         let row_group_bytes = if sort_by.is_empty() { ROW_GROUP_BYTES } else { SORTED_ROW_GROUP_BYTES };
-        Self { sort_by: sort_by.to_vec(), row_group_bytes, threads: 1, required_directory: None }
+        Self { sort_by: sort_by.to_vec(), row_group_bytes, sorted_file_bytes: SORTED_FILE_BYTES, threads: 1, required_directory: None }
     }
 
-    /// Caps the row group size at `max_row_group_bytes`.
+    /// Caps the size of row groups and of sorted files at `max_row_group_bytes`.
     #[must_use]
     pub fn with_max_row_group_bytes(self, max_row_group_bytes: u64) -> Self {
-        Self { row_group_bytes: self.row_group_bytes.min(max_row_group_bytes), ..self }
+        Self { row_group_bytes: self.row_group_bytes.min(max_row_group_bytes), sorted_file_bytes: self.sorted_file_bytes.min(max_row_group_bytes), ..self }
     }
 }
 
@@ -122,6 +134,7 @@ pub(crate) struct ParquetFileWriter {
     layout: TableLayout,
     sort_indices: Vec<usize>,
     row_group_bytes: u64,
+    sorted_file_bytes: u64,
     threads: usize,
     directory: PathBuf,
     temp_path: PathBuf,
@@ -162,7 +175,7 @@ impl ColumnSubsetEncoder {
     }
 }
 
-/// The row group currently being written.
+/// The row group currently being written, or all row groups of a sorted run.
 #[derive(Default)]
 struct InProgressRowGroup {
     bytes: u64,
@@ -210,6 +223,7 @@ impl ParquetFileWriter {
             layout: layout.clone(),
             sort_indices,
             row_group_bytes: options.row_group_bytes.max(1),
+            sorted_file_bytes: options.sorted_file_bytes.max(1),
             threads: options.threads.max(1),
             directory: directory.to_owned(),
             temp_path,
@@ -226,10 +240,35 @@ impl ParquetFileWriter {
         self.encoder.as_ref().map_or(MAGIC_BYTES, |encoder| encoder.writer.bytes_written() as u64)
     }
 
+    /// Whether the file has reached `target_bytes` on disk, or a sorted file its size limit. Rows that wait to be sorted
+    /// count with their Arrow size.
+    pub(crate) fn is_full(&self, target_bytes: u64) -> bool {
+        let unsorted_bytes = self.group.as_ref().map_or(0, |group| group.bytes);
+        match self.sort_indices.is_empty() {
+            true => self.written_bytes() >= target_bytes,
+            false => self.written_bytes() > MAGIC_BYTES || unsorted_bytes >= self.sorted_file_bytes.min(target_bytes),
+        }
+    }
+
+    /// Returns the file's Parquet schema and writer properties.
+    fn writer_options(&self, first: &RecordBatch) -> Result<ArrowWriterOptions, ParquetError> {
+        let leaves = |index: &usize| self.layout.arrow().fields()[..*index].iter().map(leaf_count).sum();
+        let sorted_by: Vec<usize> = self.sort_indices.iter().map(leaves).collect();
+        let Some(escaped) = self.layout.escaped_parquet_schema()? else {
+            return Ok(ArrowWriterOptions::new().with_properties(encodings::properties(first, &sorted_by)));
+        };
+        let names = escaped.root_schema().get_fields().iter().map(|field| field.name());
+        let first = RecordBatch::try_from_iter(names.zip(first.columns().iter().cloned()))?;
+        Ok(ArrowWriterOptions::new()
+            .with_properties(encodings::properties(&first, &sorted_by))
+            .with_parquet_schema(escaped)
+            .with_skip_arrow_metadata(true))
+    }
+
     /// Creates the Parquet encoder, choosing column encodings from the first batch.
     fn start(&self, first: &RecordBatch) -> Result<ParquetFileEncoder, ParquetCodecError> {
         let file = self.file.try_clone().map_err(ParquetCodecError::io("open", &self.temp_path))?;
-        let options = ArrowWriterOptions::new().with_properties(encodings::properties(first));
+        let options = self.writer_options(first).map_err(ParquetCodecError::write(&self.temp_path))?;
         let encoder = ArrowWriter::try_new_with_options(
             ChecksumWriter::new(IncrementalWritebackWriter::new(file)),
             self.layout.arrow().clone(),
@@ -243,7 +282,7 @@ impl ParquetFileWriter {
         Ok(ParquetFileEncoder { writer, bands: bands.map_err(ParquetCodecError::write(&self.temp_path))? })
     }
 
-    /// Appends a batch in offset order whose Arrow size is `bytes`. Ends the row group once it reaches its target size.
+    /// Appends a batch in offset order whose Arrow size is `bytes`. Ends the row group or sorted run once it is full.
     pub(crate) fn write(&mut self, batch: RecordBatch, bytes: u64) -> Result<(), ParquetCodecError> {
         if batch.num_rows() == 0 {
             return Ok(());
@@ -265,7 +304,8 @@ impl ParquetFileWriter {
         };
         result.map_err(ParquetCodecError::write(&self.temp_path))?;
         group.bytes += bytes;
-        if group.bytes >= self.row_group_bytes { self.end_group() } else { Ok(()) }
+        let limit = if self.sort_indices.is_empty() { self.row_group_bytes } else { self.sorted_file_bytes.saturating_mul(2) };
+        if group.bytes >= limit { self.end_group() } else { Ok(()) }
     }
 
     fn track_ranges(&mut self, batch: &RecordBatch) -> Result<(), ParquetCodecError> {
@@ -285,17 +325,23 @@ impl ParquetFileWriter {
         Ok(())
     }
 
-    /// Writes out the open row group, if any.
+    /// Writes out the open row group or sorted run, if any.
     pub(crate) fn end_group(&mut self) -> Result<(), ParquetCodecError> {
         let Some(group) = self.group.take() else { return Ok(()) };
         let failed = ParquetCodecError::write(&self.temp_path);
-        self.write_group(group).map_err(failed)
+        if self.sort_indices.is_empty() { self.write_group(group) } else { self.write_sorted(&group) }.map_err(failed)
+    }
+
+    fn write_sorted(&mut self, run: &InProgressRowGroup) -> Result<(), ParquetError> {
+        let rows: usize = run.buffered.iter().map(RecordBatch::num_rows).sum();
+        let groups = (rows / MIN_SORTED_GROUP_ROWS).clamp(1, SORTED_ROW_GROUPS);
+        let groups = groups.max(run.bytes.div_ceil(self.row_group_bytes) as usize);
+        sort::by_columns(&run.buffered, &self.sort_indices.clone(), rows.div_ceil(groups), |buffered| {
+            self.write_group(InProgressRowGroup { buffered, ..InProgressRowGroup::default() })
+        })
     }
 
     fn write_group(&mut self, mut group: InProgressRowGroup) -> Result<(), ParquetError> {
-        if !self.sort_indices.is_empty() {
-            group.buffered = vec![sort::by_columns(self.layout.arrow(), group.buffered, &self.sort_indices)?];
-        }
         let Some(ParquetFileEncoder { writer, bands }) = &mut self.encoder else { return Ok(()) };
         writer.flush()?;
         writer.inner_mut().begin_group();
@@ -323,9 +369,11 @@ impl ParquetFileWriter {
         let (Some(offsets), Some(ts_us)) = (self.offsets, self.ts_us) else { return Err(ParquetCodecError::NoRows) };
         let Some(encoder) = &mut self.encoder else { return Err(ParquetCodecError::NoRows) };
         encoder.writer.append_key_value_metadata(encoder.writer.inner().footer_entry());
+        encoder.writer.append_key_value_metadata(page_index::checksum_placeholder());
         encoder.writer.append_key_value_metadata(footer::checksum_placeholder());
-        let metadata = encoder.writer.finish().map_err(ParquetCodecError::write(&self.temp_path))?;
-        footer::write_checksum(&self.file).map_err(ParquetCodecError::io("write", &self.temp_path))?;
+        let metadata = encoder.writer.finish().and_then(|metadata| self.layout.with_table_names(metadata));
+        let metadata = metadata.map_err(ParquetCodecError::write(&self.temp_path))?;
+        page_index::write_checksum(&self.file, &metadata).and_then(|()| footer::write_checksum(&self.file)).map_err(ParquetCodecError::io("write", &self.temp_path))?;
         self.file.sync_all().map_err(ParquetCodecError::io("sync", &self.temp_path))?;
         let size = self.file.metadata().map_err(ParquetCodecError::io("stat", &self.temp_path))?.len();
         let name = self.temp_path.display().to_string();
@@ -390,6 +438,15 @@ fn leaves(batch: &RecordBatch) -> Result<Vec<ArrowLeafColumn>, ParquetError> {
         leaves.extend(compute_leaves(field, column)?);
     }
     Ok(leaves)
+}
+
+/// Returns the number of Parquet leaf columns of a field.
+fn leaf_count(field: &FieldRef) -> usize {
+    match field.data_type() {
+        DataType::Struct(fields) => fields.iter().map(leaf_count).sum(),
+        DataType::List(inner) | DataType::Map(inner, _) => leaf_count(inner),
+        _ => 1,
+    }
 }
 
 fn panicked() -> ParquetError {
