@@ -67,7 +67,8 @@ pub use admin::{
 };
 pub use batches::{
     BatchApiError, BrokerStreamManager, CommitEvent, CommitWaiters, FollowerRegistry, HTTP_SHARD_ID,
-    HttpBatchApiBackend, NewStreamValidator, RetentionLimitsChange, RetentionStatus, check_ndjson_rows,
+    HttpBatchApiBackend, LogTableMetadata, NewStreamValidator, RetentionLimitsChange, RetentionStatus,
+    check_ndjson_rows,
 };
 pub use http::{
     CONSOLE_STREAM, HttpConnectionRejectedError, HttpLimits, HttpServerError, HttpServerHandle, HttpSettings,

@@ -60,8 +60,8 @@ pub use codec::{
     ArrowStreamEncoder, FileNameFormat, JsonToParquetWriter, LogColumnStats, LogStatistics, MAX_TABLE_NESTING,
     ParquetCodecError, ParquetRow, ParquetRowReader, ParquetRowRemovalResult, ParquetSource, ParquetWriteOptions,
     RangeReader, SequentialReader, StagedParquetFile, StatisticValue, TEMP_FILE_SUFFIX, TableLayout,
-    first_offset_after, log_statistics, merge_files, read_arrow_bytes, read_parquet_metadata, read_data_file, read_manifest_parquet, read_offset_ranges,
-    rewrite_without_rows, write_manifest_parquet,
+    first_offset_after, log_statistics, merge_files, read_arrow_bytes, read_data_file, read_manifest_parquet,
+    read_offset_ranges, read_parquet_metadata, rewrite_without_rows, write_manifest_parquet,
 };
 pub use data_file::{ColumnStats, DataFile, UNKNOWN_TIMESTAMPS};
 pub use iceberg_table::{

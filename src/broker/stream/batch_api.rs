@@ -7,7 +7,7 @@ use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use miette::Diagnostic;
 use serde_json::Value;
 use streamcast_api::{
-    BatchApiError, BrokerStreamManager, NewStreamValidator, RetentionLimitsChange, RetentionStatus,
+    BatchApiError, BrokerStreamManager, LogTableMetadata, NewStreamValidator, RetentionLimitsChange, RetentionStatus,
     StreamRegistryRecord,
 };
 use streamcast_journal::{DeletedStream, JournalError};
@@ -218,6 +218,15 @@ impl BrokerStreamManager for StreamManager {
             first_offset: first,
             pending: metadata.pending.map(|pending| (pending.floor, pending.at)),
         })
+    }
+
+    fn log_numbers(&self, stream: u32, name: &str) -> Result<Vec<u64>, BatchApiError> {
+        self.lake().log_numbers(stream, name).map_err(|error| storage_failed(&error))
+    }
+
+    fn log_table(&self, stream: u32, name: &str, number: u64) -> Result<Option<LogTableMetadata>, BatchApiError> {
+        let table = self.lake().log_table_metadata(stream, name, number).map_err(|error| storage_failed(&error))?;
+        Ok(table.map(|(location, json)| LogTableMetadata { location, json }))
     }
 
     fn check_unguarded(&self, name: &str) -> Result<(), BatchApiError> {

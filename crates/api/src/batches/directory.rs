@@ -10,6 +10,7 @@ use streamcast_proto::CompiledFilter;
 use streamcast_session::{ServedStream, ServedStreamsSnapshot};
 
 use super::error::BatchApiError;
+use super::log_tables::LogTableMetadata;
 use super::write::retention::{RetentionLimitsChange, RetentionStatus};
 
 /// Validator that is stored together with a new stream.
@@ -98,6 +99,18 @@ pub trait BrokerStreamManager: Send + Sync {
     /// # Errors
     /// 503 if the stream metadata cannot be read.
     fn retention(&self, stream: &ServedStream) -> Result<RetentionStatus, BatchApiError>;
+
+    /// Returns the numbers of a durable stream's logs, ascending; the first log ever has number 1. Blocks on the disk.
+    ///
+    /// # Errors
+    /// 503 if the stream metadata cannot be read.
+    fn log_numbers(&self, stream: u32, name: &str) -> Result<Vec<u64>, BatchApiError>;
+
+    /// Reads the Iceberg metadata of the log `number`, or returns `None` if there is no such log. Blocks on I/O.
+    ///
+    /// # Errors
+    /// 503 if the table cannot be read.
+    fn log_table(&self, stream: u32, name: &str, number: u64) -> Result<Option<LogTableMetadata>, BatchApiError>;
 
     /// Changes a stream's retention limits. Blocks on I/O.
     ///

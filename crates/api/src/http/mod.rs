@@ -11,6 +11,7 @@ pub(crate) mod console;
 pub(crate) mod content_encoding;
 pub(crate) mod control;
 pub(crate) mod cors;
+pub(crate) mod iceberg_catalog;
 pub(crate) mod monitoring;
 pub(crate) mod normalize;
 pub(crate) mod openapi;

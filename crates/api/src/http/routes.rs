@@ -32,7 +32,7 @@ use super::response::{
     not_found, text, with_content_type, with_header,
 };
 use super::settings::HttpSettings;
-use super::{batches, console, control, cors, normalize, openapi, page};
+use super::{batches, console, control, cors, iceberg_catalog, normalize, openapi, page};
 use crate::admin::{ADMIN_API_PREFIX, AdminEndpoint};
 use crate::batches::BatchApiError;
 
@@ -161,6 +161,9 @@ impl HttpRequestDispatcher {
             };
         let audit_guard = record.map(|record| record.begin(&caller));
         let response = match rejection {
+            Some(rejection) if self.route_label(&request) == "iceberg" => {
+                iceberg_catalog::authentication_rejection(rejection.status())
+            }
             Some(rejection) if !self.is_public(&request) => rejection,
             _ => self.serve(request, caller.clone()).await,
         };
@@ -200,6 +203,12 @@ impl HttpRequestDispatcher {
             let is_local_admin = self.settings.batches.as_ref().is_some_and(|batches| caller.is_local_admin(batches));
             let restricted = (!is_local_admin).then(|| caller.clone());
             return Box::pin(admin.respond(request.map(Body::new), restricted, caller.name())).await;
+        }
+        if let Some(service) = &self.settings.batches
+            && iceberg_catalog::is_catalog_path(request.uri().path())
+        {
+            let (head, _) = request.into_parts();
+            return Box::pin(iceberg_catalog::respond(service, &caller, &head.method, &head.uri)).await;
         }
         // The control and batch APIs enforce their own body limits, after their other checks.
         if request.uri().path().starts_with(control::CONTROL_API_PREFIX) || is_batch_api_path(request.uri().path()) {
@@ -393,6 +402,7 @@ fn route_of(path: &str) -> Option<&'static str> {
         path if path.starts_with(control::CONTROL_API_PREFIX) => Some("control"),
         path if path.starts_with(ADMIN_API_PREFIX) => Some("admin"),
         path if is_batch_api_path(path) => Some("batches"),
+        path if iceberg_catalog::is_catalog_path(path) => Some("iceberg"),
         _ => None,
     }
 }

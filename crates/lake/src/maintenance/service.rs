@@ -1,6 +1,7 @@
 //! [`TableMaintenanceService`]: the entry point to maintenance for one data root.
 
 mod background;
+mod log_tables;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

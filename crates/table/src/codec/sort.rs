@@ -27,7 +27,8 @@ pub(crate) fn by_columns<E: From<ArrowError>>(
     let runs = sorted_runs(batches, indices)?;
     let batches: Vec<&RecordBatch> = batches.iter().collect();
     // Equal keys leave the heap in the order of their runs, which keeps the sort stable.
-    let mut heads: BinaryHeap<_> = runs.iter().enumerate().map(|(index, run)| Reverse((run.key(0), index, 0))).collect();
+    let mut heads: BinaryHeap<_> =
+        runs.iter().enumerate().map(|(index, run)| Reverse((run.key(0), index, 0))).collect();
     let total_rows: usize = runs.iter().map(|run| run.order.len()).sum();
     let (mut step, mut group, mut rows) = (Vec::new(), Vec::new(), 0);
     while let Some(mut head) = heads.peek_mut() {

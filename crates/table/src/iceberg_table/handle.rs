@@ -208,6 +208,14 @@ impl IcebergTable {
         paths::metadata(&self.location, &self.version.stem)
     }
 
+    /// Serializes the current metadata as in its `metadata.json` file.
+    ///
+    /// # Errors
+    /// If the metadata cannot be serialized.
+    pub fn metadata_json(&self) -> Result<Bytes, TableError> {
+        version::encode(&self.metadata_uri(), self.metadata())
+    }
+
     /// Returns the current metadata version number, which grows with every commit.
     #[must_use]
     pub fn version_number(&self) -> u64 {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use bytes::Bytes;
 use iceberg::spec::{
     FormatVersion, NestedField, NullOrder, PartitionSpec, Schema, SortDirection, SortField, SortOrder, TableMetadata,
     TableMetadataBuilder, Transform, Type,
@@ -10,6 +11,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::error::TableError;
+use super::format::version;
 
 /// Name of the offset column, the first of every table.
 pub(crate) const OFFSET_COLUMN: &str = "litelink_offset";
@@ -36,7 +38,7 @@ pub struct TableSpec {
     /// Iceberg schema, with each struct's fields numbered before their children, from 1. The first column must be
     /// `litelink_offset` and the last `streamcast_ts`, both required longs.
     pub schema: Schema,
-    /// Columns by which rows are sorted within each row group.
+    /// Columns by which rows are sorted within each file.
     pub sort_by: Vec<String>,
     /// Hex-encoded Arrow IPC schema of all columns except the offset.
     pub arrow_schema: Option<String>,
@@ -45,6 +47,14 @@ pub struct TableSpec {
 }
 
 impl TableSpec {
+    /// Serializes the metadata that the table would have right after its creation, with a random table UUID.
+    ///
+    /// # Errors
+    /// [`TableError::InvalidSpec`].
+    pub fn metadata_json(&self) -> Result<Bytes, TableError> {
+        version::encode(&self.location, &self.metadata()?)
+    }
+
     /// Builds the table's initial metadata.
     pub(crate) fn metadata(&self) -> Result<TableMetadata, TableError> {
         let fail = |reason: String| TableError::InvalidSpec { location: self.location.clone(), reason };

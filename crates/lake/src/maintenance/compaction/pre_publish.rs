@@ -57,7 +57,12 @@ pub(crate) async fn compact_unpublished(
 
 /// Returns the index range of the first adjacent unpublished files to merge. Skips files that were already merged, and
 /// files below `commit_attempted_end`, which may be in the Iceberg table.
-fn next_run(files: &[Arc<ParquetFileEntry>], sizes: &[u64], commit_attempted_end: i64, full_bytes: u64) -> Option<Range<usize>> {
+fn next_run(
+    files: &[Arc<ParquetFileEntry>],
+    sizes: &[u64],
+    commit_attempted_end: i64,
+    full_bytes: u64,
+) -> Option<Range<usize>> {
     let is_candidate = |file: &ParquetFileEntry| {
         !file.published
             && file.start >= commit_attempted_end

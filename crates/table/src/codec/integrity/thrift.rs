@@ -63,7 +63,8 @@ const ENCRYPTION_ALGORITHM: ThriftType = Struct(&[Struct(&[Text, Text, Flag]); 2
 const FILE: &[ThriftType] =
     &[Number, List(&Struct(ELEMENT)), Number, List(&GROUP), KEYS, Text, COLUMN_ORDERS, ENCRYPTION_ALGORITHM, Text];
 
-pub(crate) const COLUMN_INDEX: &[ThriftType] = &[List(&Flag), List(&Text), List(&Text), Number, NUMBERS, NUMBERS, NUMBERS];
+pub(crate) const COLUMN_INDEX: &[ThriftType] =
+    &[List(&Flag), List(&Text), List(&Text), Number, NUMBERS, NUMBERS, NUMBERS];
 pub(crate) const OFFSET_INDEX: &[ThriftType] = &[List(&Struct(&[Number; 3])), NUMBERS];
 
 /// Checks that decoding `footer` cannot exhaust memory or the stack. Other errors are left to the decoder.

@@ -31,7 +31,8 @@ pub fn read_parquet_metadata(
 /// [`ParquetCodecError::Unreadable`] if the footer is corrupt or cannot be fetched.
 pub fn read_arrow_bytes(source: &ParquetSource) -> Result<u64, ParquetCodecError> {
     catch_decode_panic(|| {
-        footer::decode(source).map(|footer| footer.row_groups().iter().map(plan::arrow_bytes).fold(0, u64::saturating_add))
+        footer::decode(source)
+            .map(|footer| footer.row_groups().iter().map(plan::arrow_bytes).fold(0, u64::saturating_add))
     })
     .map_err(|reason| ParquetCodecError::file(source.name(), reason))
 }

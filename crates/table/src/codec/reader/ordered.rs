@@ -62,7 +62,16 @@ impl OrderedBatchReader {
         let file = ParquetFile::open(source, layout)?;
         let extents = file.extents(OFFSET_COLUMN)?;
         let clusters = plan::clusters(&extents, from, until).into();
-        Ok(Self { file, clusters, extents, from, until, windowed: None, window_bytes: FIRST_WINDOW_BYTES, reader: None })
+        Ok(Self {
+            file,
+            clusters,
+            extents,
+            from,
+            until,
+            windowed: None,
+            window_bytes: FIRST_WINDOW_BYTES,
+            reader: None,
+        })
     }
 
     pub(crate) fn file(&self) -> &ParquetFile {

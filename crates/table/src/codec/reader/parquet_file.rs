@@ -156,8 +156,8 @@ impl ParquetFile {
     pub(crate) fn read_row_group(&self, group: usize, selection: RowSelection) -> Result<RowGroupBatches, String> {
         let group_metadata = self.metadata().row_group(group);
         let rows = selection.row_count() + selection.skipped_row_count();
-        let selection = Some(selection)
-            .filter(|selection| selection.row_count() < rows && plan::can_skip(self.metadata(), group));
+        let selection =
+            Some(selection).filter(|selection| selection.row_count() < rows && plan::can_skip(self.metadata(), group));
         let selected = selection.as_ref().map_or(rows, RowSelection::row_count);
         let reader = |indices: &[usize], batch_rows: usize| {
             let mut builder =

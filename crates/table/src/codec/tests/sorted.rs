@@ -59,7 +59,8 @@ fn assert_sorted(file: &DataFile) -> u64 {
 fn merged_and_purged_files_are_sorted_across_row_groups() {
     let (directory, (layout, options)) = (tempfile::tempdir().expect("a directory"), by_symbol());
     let all = rows(1, 90_000, 1);
-    let inputs: Vec<_> = all.chunks(30_000).map(|part| source(&seal(&layout, directory.path(), &options, part))).collect();
+    let inputs: Vec<_> =
+        all.chunks(30_000).map(|part| source(&seal(&layout, directory.path(), &options, part))).collect();
     let merged = persist_all(merge_files(&inputs, &layout, directory.path(), u64::MAX, &options).expect("merged"));
     let [file] = &merged[..] else { panic!("{merged:?}") };
     let bytes = assert_sorted(file);
@@ -96,7 +97,10 @@ fn a_large_sorted_file_is_replayed_in_windows() {
     let mut reader = ParquetRowReader::open(source(&file), &layout, i64::MIN, i64::MAX).expect("opens");
     let mut held = Vec::new();
     for (offset, _, line) in &all {
-        assert_eq!(reader.peek().expect("readable").map(|row| (row.offset, row.line)), Some((*offset, line.as_bytes())));
+        assert_eq!(
+            reader.peek().expect("readable").map(|row| (row.offset, row.line)),
+            Some((*offset, line.as_bytes()))
+        );
         held.extend(reader.decoded_bytes());
         reader.advance();
     }
@@ -134,7 +138,8 @@ fn page_index_bit_flips_are_detected_and_never_affect_replays() {
     let chunks = footer.row_group(0).columns();
     let start = chunks[0].column_index_offset().expect("a column index");
     let last = chunks.last().expect("a column");
-    let end = last.offset_index_offset().expect("an offset index") + i64::from(last.offset_index_length().expect("set"));
+    let end =
+        last.offset_index_offset().expect("an offset index") + i64::from(last.offset_index_length().expect("set"));
     let original = std::fs::read(path(&file)).expect("read");
     let key = memchr::memmem::rfind(&original, b"streamcast.index.crc32").expect("in the footer");
     let footer_key = memchr::memmem::rfind(&original, b"streamcast.footer.crc32").expect("in the footer");

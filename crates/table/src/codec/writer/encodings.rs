@@ -13,7 +13,9 @@ use arrow::datatypes::{
 };
 use parquet::basic::{Compression, Encoding, ZstdLevel};
 use parquet::file::metadata::{ParquetMetaData, SortingColumn};
-use parquet::file::properties::{DEFAULT_DATA_PAGE_ROW_COUNT_LIMIT, EnabledStatistics, WriterProperties, WriterVersion};
+use parquet::file::properties::{
+    DEFAULT_DATA_PAGE_ROW_COUNT_LIMIT, EnabledStatistics, WriterProperties, WriterVersion,
+};
 use parquet::schema::types::ColumnPath;
 
 use crate::codec::layout::{OFFSET_COLUMN, TIMESTAMP_COLUMN};
@@ -45,7 +47,8 @@ pub(crate) fn properties(first: &RecordBatch, sorted_by: &[usize]) -> WriterProp
     // Never truncate Parquet min/max statistics below the width of a fixed-width column, because some readers crash on
     // shorter values.
     let statistics_bytes = Some(max_fixed_width(first.schema_ref().fields()).max(STATISTICS_BYTES));
-    let sorting_column = |leaf: &usize| SortingColumn { column_idx: *leaf as i32, descending: false, nulls_first: false };
+    let sorting_column =
+        |leaf: &usize| SortingColumn { column_idx: *leaf as i32, descending: false, nulls_first: false };
     let is_sorted = !sorted_by.is_empty();
     let mut builder = WriterProperties::builder()
         .set_writer_version(WriterVersion::PARQUET_1_0)
@@ -271,7 +274,10 @@ mod tests {
     fn fixed_width_statistics_are_not_truncated() {
         let wide = Field::new_list("l", Field::new("item", DataType::FixedSizeBinary(80), true), true);
         let wide = RecordBatch::new_empty(Arc::new(Schema::new(vec![wide])));
-        assert_eq!([batch(1), wide].map(|first| properties(&first, &[]).statistics_truncate_length()), [Some(64), Some(80)]);
+        assert_eq!(
+            [batch(1), wide].map(|first| properties(&first, &[]).statistics_truncate_length()),
+            [Some(64), Some(80)]
+        );
     }
 
     #[test]

@@ -63,13 +63,23 @@ impl ParquetWriteOptions {
     #[must_use]
     pub fn new(sort_by: &[String]) -> Self {
         let row_group_bytes = if sort_by.is_empty() { ROW_GROUP_BYTES } else { SORTED_ROW_GROUP_BYTES };
-        Self { sort_by: sort_by.to_vec(), row_group_bytes, sorted_file_bytes: SORTED_FILE_BYTES, threads: 1, required_directory: None }
+        Self {
+            sort_by: sort_by.to_vec(),
+            row_group_bytes,
+            sorted_file_bytes: SORTED_FILE_BYTES,
+            threads: 1,
+            required_directory: None,
+        }
     }
 
     /// Caps the size of row groups and of sorted files at `max_row_group_bytes`.
     #[must_use]
     pub fn with_max_row_group_bytes(self, max_row_group_bytes: u64) -> Self {
-        Self { row_group_bytes: self.row_group_bytes.min(max_row_group_bytes), sorted_file_bytes: self.sorted_file_bytes.min(max_row_group_bytes), ..self }
+        Self {
+            row_group_bytes: self.row_group_bytes.min(max_row_group_bytes),
+            sorted_file_bytes: self.sorted_file_bytes.min(max_row_group_bytes),
+            ..self
+        }
     }
 }
 
@@ -304,7 +314,8 @@ impl ParquetFileWriter {
         };
         result.map_err(ParquetCodecError::write(&self.temp_path))?;
         group.bytes += bytes;
-        let limit = if self.sort_indices.is_empty() { self.row_group_bytes } else { self.sorted_file_bytes.saturating_mul(2) };
+        let limit =
+            if self.sort_indices.is_empty() { self.row_group_bytes } else { self.sorted_file_bytes.saturating_mul(2) };
         if group.bytes >= limit { self.end_group() } else { Ok(()) }
     }
 
@@ -373,7 +384,9 @@ impl ParquetFileWriter {
         encoder.writer.append_key_value_metadata(footer::checksum_placeholder());
         let metadata = encoder.writer.finish().and_then(|metadata| self.layout.with_table_names(metadata));
         let metadata = metadata.map_err(ParquetCodecError::write(&self.temp_path))?;
-        page_index::write_checksum(&self.file, &metadata).and_then(|()| footer::write_checksum(&self.file)).map_err(ParquetCodecError::io("write", &self.temp_path))?;
+        page_index::write_checksum(&self.file, &metadata)
+            .and_then(|()| footer::write_checksum(&self.file))
+            .map_err(ParquetCodecError::io("write", &self.temp_path))?;
         self.file.sync_all().map_err(ParquetCodecError::io("sync", &self.temp_path))?;
         let size = self.file.metadata().map_err(ParquetCodecError::io("stat", &self.temp_path))?.len();
         let name = self.temp_path.display().to_string();
