@@ -73,6 +73,9 @@ class AllocationsPerRow(AsyncTestCase):
     async def test_compressed_subscribers_with_distinct_filters_add_no_allocations(self):
         await self.check(lambda number: where("x", str(number)), COMPRESSED)
 
+    async def test_distinct_ranges_with_a_projection_add_no_allocations(self):
+        await self.check(lambda number: "?columns=id,name&where=" + quote(json.dumps({"id": {"gte": -number}})))
+
     @unittest.skipUnless(shutil.which("openssl"), "needs openssl")
     async def test_tls_adds_one_allocation_per_record(self):
         cert, key = certificate(self.home, "server")

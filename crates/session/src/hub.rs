@@ -175,6 +175,7 @@ pub(super) struct StreamFanoutHub {
     dispatch: FilterIndex,
     /// Indexes of the filtered feeds that match at least one row of the batch being appended.
     touched: Vec<u32>,
+    projector: FrameProjector,
     /// If this shard sequences the rows of a live-only stream, the other shards to which it forwards them.
     pub(super) interested_shards: Vec<usize>,
     idle_s: u8,
@@ -200,6 +201,7 @@ impl StreamFanoutHub {
             timers: ConflationTimerHeap::new(),
             dispatch: FilterIndex::new(),
             touched: Vec::new(),
+            projector: FrameProjector::default(),
             interested_shards: Vec::new(),
             idle_s: 0,
         }
@@ -354,8 +356,7 @@ impl StreamFanoutHub {
         let share_bytes = budget_bytes / self.by_key.len() as isize;
         let schema = self.stream.schema.as_ref();
         let conflated_bytes = self.conflation_share_bytes();
-        let Self { filtered, dispatch, touched, timers, .. } = self;
-        let mut projector = FrameProjector::default();
+        let Self { filtered, dispatch, touched, timers, projector, .. } = self;
         for number in 0..block.count() {
             let frame = block.frame(number);
             let row = row_of_frame(frame);
@@ -390,6 +391,7 @@ impl StreamFanoutHub {
                 budget_bytes -= grown_bytes;
             });
         }
+        projector.shrink();
         let mut lag_frames = 0;
         for slot_index in touched.drain(..) {
             let Some(Some(filtered)) = filtered.get_mut(slot_index as usize) else { continue };
@@ -461,7 +463,7 @@ impl StreamFanoutHub {
             // Free the allocations, because a stream's per-shard state is never dropped, even after the stream is
             // deleted.
             (self.filtered, self.free_slots, self.unused_filters, self.touched) = Default::default();
-            (self.by_key, self.timers, self.dispatch) = Default::default();
+            (self.by_key, self.timers, self.dispatch, self.projector) = Default::default();
         }
         if self.feed.is_some_and(|feed| engine.remove_feed(feed)) {
             self.feed = None;

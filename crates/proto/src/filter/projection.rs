@@ -22,6 +22,9 @@ const FIELD_BYTES: usize = 16;
 /// Estimated memory of a projection, in bytes per byte of its [declarations](declaration_bytes).
 const MEMORY_BYTES_PER_DECLARED_BYTE: usize = 16;
 
+/// Capacity that a [`FrameProjector`] keeps in each buffer between batches.
+const MAX_IDLE_BUFFER_BYTES: usize = 16 << 10;
+
 /// Error returned when the `columns=` parameter is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 pub enum ProjectionError {
@@ -159,6 +162,15 @@ impl FrameProjector {
         self.frame.extend_from_slice(&self.row);
         self.frame.push(b']');
         &self.frame
+    }
+
+    /// Releases the memory that a large row has left in the buffers.
+    #[inline]
+    pub fn shrink(&mut self) {
+        for buffer in [&mut self.row, &mut self.frame] {
+            buffer.clear();
+            buffer.shrink_to(MAX_IDLE_BUFFER_BYTES);
+        }
     }
 }
 
