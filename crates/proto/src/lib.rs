@@ -69,7 +69,7 @@ pub use filter::conflation_key::{ConflationKey, UnknownKeyColumn};
 pub use filter::field_path::FieldPath;
 pub use filter::filter_index::FilterIndex;
 pub use filter::parse::{FilterError, ParsedRowFilter};
-pub use filter::projection::{FrameProjector, ProjectionError, RowProjection};
+pub use filter::projection::{FrameProjector, ProjectionError, RowProjection, RowProjector};
 pub use filter::value_index::{FilterCandidateRows, RowsByColumnValueIndex};
 pub use loopback::is_loopback_authority;
 pub use row::encode::{RowEncodeError, push_canonical_row};

@@ -149,13 +149,15 @@ impl ConflationBuffer {
 pub(super) struct ConflatingEncoder {
     rows: RowPage,
     writer: FrameWriter,
+    /// Bytes that each row counts against the size limit in addition to its own, because it is projected later.
+    null_fill_bytes: usize,
     conflation: Arc<ConflationSpec>,
     stream: Arc<ServedStream>,
 }
 
 impl ConflatingEncoder {
     pub(super) fn new(writer: FrameWriter, conflation: Arc<ConflationSpec>, stream: Arc<ServedStream>) -> Self {
-        Self { rows: RowPage::default(), writer, conflation, stream }
+        Self { rows: RowPage::default(), null_fill_bytes: writer.max_null_fill_bytes(), writer, conflation, stream }
     }
 }
 
@@ -163,7 +165,7 @@ impl PageEncoder for ConflatingEncoder {
     type Page = Vec<u8>;
 
     fn push(&mut self, row: StoredRow<'_>, max_bytes: usize) -> bool {
-        self.rows.push(row, max_bytes)
+        self.rows.push(row, max_bytes.saturating_sub(self.rows.len() * self.null_fill_bytes))
     }
 
     fn bytes(&self) -> usize {

@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use streamcast_proto::{CompiledFilter, ParsedRowFilter, WebSocketCloseReason};
+use streamcast_proto::{CompiledFilter, ParsedRowFilter, RowProjection, WebSocketCloseReason};
 use streamcast_shards::{MemoryUsageCounter, MemoryUsageGuard};
 
 use crate::hub::SubscriptionFilterSpec;
@@ -35,7 +35,7 @@ impl FilterMemoryBudget {
         // compiles to little.
         let bytes = filter.map_or(0, |filter| filter.text().len())
             + selector.predicate.as_ref().map_or(0, |predicate| predicate.memory_bytes())
-            + selector.projection.as_ref().map_or(0, |projection| projection.memory_bytes());
+            + selector.output.projection().map_or(0, RowProjection::memory_bytes);
         if let Some(reusable) = reusable.filter(|reusable| reusable.bytes() >= bytes) {
             return Ok(Rc::clone(reusable));
         }

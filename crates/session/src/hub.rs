@@ -8,9 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use streamcast_proto::{
-    CompiledFilter, EncodedFrameBatch, FilterIndex, FrameProjector, RowFieldIndex, RowProjection, row_of_frame,
-};
+use streamcast_proto::{CompiledFilter, EncodedFrameBatch, FilterIndex, FrameProjector, RowFieldIndex, row_of_frame};
 use streamcast_shards::{ConnId, FeedId, LaggingSubscriber, MemoryUsageGuard, SubscriberBacklogLimits};
 
 use crate::app::{ConnectionSession, PubSubShardEngine};
@@ -35,8 +33,8 @@ pub(super) enum ShardSubscriptionStatus {
     On,
 }
 
-/// Identity of a filtered feed: the predicate's canonical key, the conflation parameters and the projection.
-type FilteredFeedKey = (String, Option<Arc<ConflationSpec>>, Option<Arc<RowProjection>>);
+/// Identity of a filtered feed: the predicate's canonical key, the conflation parameters and the output's key.
+type FilteredFeedKey = (String, Option<Arc<ConflationSpec>>, String);
 
 /// A subscriber filter's share of the shard's filter memory limit. A filtered feed holds its first subscriber's
 /// reservation until the filter is removed.
@@ -45,7 +43,7 @@ type FilterMemoryReservation = Option<Rc<MemoryUsageGuard>>;
 struct FilteredFeed {
     feed: FeedId,
     predicate: Arc<CompiledFilter>,
-    projection: Option<Arc<RowProjection>>,
+    output: Arc<RowOutput>,
     reservation: FilterMemoryReservation,
     /// The latest unsent row of each key, if this feed's subscribers requested conflation.
     conflation_buffer: Option<ConflationBuffer>,
@@ -77,7 +75,7 @@ pub(super) struct LaggingSubscriberLists {
     pub(super) overrun: Vec<LaggingSubscriber>,
 }
 
-/// Selects the feed for a subscriber, by filter, conflation and projection.
+/// Selects the feed for a subscriber, by filter, conflation and output.
 #[derive(Clone)]
 pub(super) struct SubscriptionFilterSpec {
     /// Row filter; `None` selects all rows.
@@ -85,9 +83,7 @@ pub(super) struct SubscriptionFilterSpec {
     /// The subscriber's conflation key and interval, if it requested conflation. A conflated subscription always has a
     /// `predicate`.
     pub(super) conflation: Option<Arc<ConflationSpec>>,
-    /// The fields that the subscriber receives; `None` for whole rows. A projection always has a `predicate`.
-    pub(super) projection: Option<Arc<RowProjection>>,
-    /// Encoding of the selected rows.
+    /// Projection and encoding of the selected rows. A subscription with a projection always has a `predicate`.
     pub(super) output: Arc<RowOutput>,
     /// Memory reservation for the compiled filter and projection.
     pub(super) reservation: FilterMemoryReservation,
@@ -95,7 +91,7 @@ pub(super) struct SubscriptionFilterSpec {
 
 impl SubscriptionFilterSpec {
     fn key(&self) -> Option<FilteredFeedKey> {
-        Some((self.predicate.as_ref()?.key().to_owned(), self.conflation.clone(), self.projection.clone()))
+        Some((self.predicate.as_ref()?.key().to_owned(), self.conflation.clone(), self.output.key().to_owned()))
     }
 }
 
@@ -218,7 +214,7 @@ impl StreamFanoutHub {
     /// Pending conflated rows must be [flushed](StreamFanoutHub::flush_conflated_feed) before a subscriber joins.
     pub(super) fn feed(&mut self, engine: &mut PubSubShardEngine, selector: &SubscriptionFilterSpec) -> FeedId {
         let limits = self.limits();
-        let SubscriptionFilterSpec { predicate, conflation, projection, reservation, .. } = selector;
+        let SubscriptionFilterSpec { predicate, conflation, output, reservation } = selector;
         match predicate.as_ref().zip(selector.key()) {
             None => *self.feed.get_or_insert_with(|| engine.create_feed(limits)),
             Some((predicate, key)) => {
@@ -242,7 +238,7 @@ impl StreamFanoutHub {
                 self.filtered[at] = Some(FilteredFeed {
                     feed,
                     predicate,
-                    projection: projection.clone(),
+                    output: Arc::clone(output),
                     reservation,
                     conflation_buffer,
                     timer: None,
@@ -370,7 +366,7 @@ impl StreamFanoutHub {
                     touched.push(slot_index);
                     FilteredFeedMemoryUsage::default()
                 });
-                let frame = match &filtered.projection {
+                let frame = match filtered.output.projection() {
                     Some(projection) if !usage.is_overrun => projector.project(projection, frame, index),
                     _ => frame,
                 };

@@ -19,6 +19,7 @@ use crate::conflation::{ConflatingRowFilter, ConflationSpec};
 use crate::greeting::EncodedGreeting;
 use crate::hub::{ShardSubscriptionStatus, SubscriptionFilterSpec};
 use crate::message::SessionInboxMessage;
+use crate::output::RowOutput;
 use crate::stream_table::{ServedStream, load_end_offset};
 
 mod replay;
@@ -290,7 +291,7 @@ impl PubSubSessionHandler {
             Some(start) if gap_end != Some(end) => counters.rows_end(end).max(start),
             _ => end,
         };
-        let projection = session.selector.projection.as_deref();
+        let projection = session.selector.output.projection();
         let schema = projection.map_or(session.stream.schema.as_ref(), RowProjection::schema);
         let greeting = BorrowedGreetingFrame {
             schema: schema.map(Schema::shared_canonical),
@@ -456,15 +457,14 @@ fn feed_selector(
     };
     let predicate = predicate.map_err(|error| error.to_string())?;
     let conflation = conflate.map(conflation).transpose()?;
-    let projection = columns.map(|names| RowProjection::parse(names, schema).map(Arc::new)).transpose();
+    let projection = columns.map(|names| RowProjection::parse(names, schema)).transpose();
     let projection = projection.map_err(|error| error.to_string())?;
     let predicate =
         predicate.or_else(|| (conflation.is_some() || projection.is_some()).then(CompiledFilter::match_all));
     Ok(SubscriptionFilterSpec {
         predicate: predicate.map(Arc::new),
         conflation,
-        projection,
-        output: Arc::default(),
+        output: Arc::new(RowOutput::new(projection)),
         reservation: None,
     })
 }

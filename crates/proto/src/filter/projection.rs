@@ -2,7 +2,6 @@
 //! (docs/reference/protocol.md#projection).
 
 use std::collections::HashSet;
-use std::hash::{Hash, Hasher};
 
 use super::field_path::{FieldPath, quoted};
 use crate::row::index::RowFieldIndex;
@@ -48,17 +47,15 @@ pub enum ProjectionError {
 /// member of that name, and an absent field is null.
 ///
 /// ```
-/// use streamcast_proto::{RowFieldIndex, RowProjection};
+/// use streamcast_proto::{RowProjection, RowProjector};
 ///
 /// let projection = RowProjection::parse("price,data.symbol,size", None)?;
 /// let row = br#"{"id":7,"data":{"symbol":"AA"},"price":1.5}"#;
-/// let (mut index, mut out) = (RowFieldIndex::new(), Vec::new());
-/// index.scan(None, row);
-/// projection.push(row, &index, &mut out);
-/// assert_eq!(out, br#"{"price":1.5,"data.symbol":"AA","size":null}"#);
+/// let mut projector = RowProjector::default();
+/// assert_eq!(projector.project(Some(&projection), row), br#"{"price":1.5,"data.symbol":"AA","size":null}"#);
 /// # Ok::<(), streamcast_proto::ProjectionError>(())
 /// ```
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct RowProjection {
     /// Each field with the text before its value: `{"name":` for the first, `,"name":` for the others.
     fields: Vec<(FieldPath, Box<[u8]>)>,
@@ -115,6 +112,12 @@ impl RowProjection {
         self.memory_bytes
     }
 
+    /// Returns the size in bytes of a projected row in which every field is null.
+    #[must_use]
+    pub fn null_row_bytes(&self) -> usize {
+        self.fields.iter().map(|(_, key_prefix)| key_prefix.len() + b"null".len()).sum::<usize>() + 1
+    }
+
     /// Appends the projection of the canonical JSON `row`. `index` must have been scanned from `row`.
     #[inline]
     pub fn push(&self, row: &[u8], index: &RowFieldIndex, out: &mut Vec<u8>) {
@@ -126,18 +129,22 @@ impl RowProjection {
     }
 }
 
-/// Projections of one stream are equal if they have the same names in the same order.
-impl PartialEq for RowProjection {
-    fn eq(&self, other: &Self) -> bool {
-        self.fields == other.fields
-    }
+/// Reusable buffers for projecting rows without an allocation per row.
+#[derive(Debug, Default)]
+pub struct RowProjector {
+    index: RowFieldIndex,
+    row: Vec<u8>,
 }
 
-impl Eq for RowProjection {}
-
-impl Hash for RowProjection {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        self.fields.hash(state);
+impl RowProjector {
+    /// Returns the projection of the canonical JSON `row`, or `row` itself if there is no `projection`.
+    #[inline]
+    pub fn project<'r>(&'r mut self, projection: Option<&RowProjection>, row: &'r [u8]) -> &'r [u8] {
+        let Some(projection) = projection else { return row };
+        self.index.scan(None, row);
+        self.row.clear();
+        projection.push(row, &self.index, &mut self.row);
+        &self.row
     }
 }
 

@@ -8,6 +8,7 @@ use streamcast_session::ServedStream;
 use streamcast_table::{ArrowStreamEncoder, ParquetCodecError, TableLayout};
 
 use super::page::PageOfRows;
+use super::projection::ReadProjection;
 use crate::batches::error::BatchApiError;
 use crate::batches::limits::MAX_PAGE_BYTES;
 use crate::batches::service::BatchApiStreamHandle;
@@ -16,17 +17,24 @@ use crate::batches::service::BatchApiStreamHandle;
 pub(crate) struct ArrowResponseEncoder {
     served: Arc<ServedStream>,
     ipc: ArrowStreamEncoder,
+    /// Whether the rows have the columns of a projection instead of those of their log.
+    is_projected: bool,
     /// Offset of the next row to encode as Arrow. Earlier rows in the input are skipped.
     next_offset: i64,
 }
 
 impl ArrowResponseEncoder {
     /// Creates an encoder with the schema of `stream`'s current Iceberg table, for a response that starts with `first`.
+    /// With a `projection`, the rows must already be projected.
     ///
     /// # Errors
     /// 400 if the response would have rows from before a migration that do not fit that schema. 503 if the schema has
     /// no Arrow equivalent, which cannot happen for a served durable stream.
-    pub(crate) fn new(stream: &BatchApiStreamHandle, first: &PageOfRows) -> Result<Self, BatchApiError> {
+    pub(crate) fn new(
+        stream: &BatchApiStreamHandle,
+        first: &PageOfRows,
+        projection: Option<&ReadProjection>,
+    ) -> Result<Self, BatchApiError> {
         let start = first.iter().next().map(|row| row.offset).or(first.next);
         if let Some(fitting) = stream.served.first_offset_fitting
             && start.is_some_and(|start| start < fitting)
@@ -40,8 +48,11 @@ impl ArrowResponseEncoder {
         }
         let served = Arc::clone(&stream.served);
         let layout = || TableLayout::new(stream.served.schema.as_ref().unwrap_or(&Schema::any_object()));
-        let ipc = ArrowStreamEncoder::new(stream.layout.get_or_init(layout).as_ref().map_err(encoding_failed)?);
-        ipc.map(|ipc| Self { served, ipc, next_offset: i64::MIN }).map_err(|error| encoding_failed(&error))
+        let projected = projection.and_then(|projection| projection.fields.schema()).map(TableLayout::new);
+        let layout = projected.as_ref().unwrap_or_else(|| stream.layout.get_or_init(layout));
+        let ipc = ArrowStreamEncoder::new(layout.as_ref().map_err(encoding_failed)?);
+        ipc.map(|ipc| Self { served, ipc, is_projected: projection.is_some(), next_offset: i64::MIN })
+            .map_err(|error| encoding_failed(&error))
     }
 
     /// Encodes the not yet encoded rows in `chunks` as Arrow IPC data, stopping at [`MAX_PAGE_BYTES`] of output.
@@ -60,7 +71,7 @@ impl ArrowResponseEncoder {
                 self.next_offset = offset + 1;
                 pushed = match (&self.served.schema, self.served.floor) {
                     // A row from before a migration has the columns of its own log.
-                    (Some(schema), Some(floor)) if offset < floor => {
+                    (Some(schema), Some(floor)) if offset < floor && !self.is_projected => {
                         projected.clear();
                         index.project(schema, row, &mut projected);
                         self.ipc.push(offset, ts_us, &projected)

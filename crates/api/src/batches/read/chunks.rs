@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::arrow_stream::ArrowResponseEncoder;
 use super::coalesce::CachedReadPage;
+use super::projection::ReadProjection;
 use super::render::{self, CommittedBatch, LineFormat, PagePosition};
 use crate::batches::error::BatchApiError;
 use crate::batches::service::BatchApiStreamHandle;
@@ -75,12 +76,16 @@ pub(crate) struct ArrowResponseChunkIterator {
 }
 
 impl ArrowResponseChunkIterator {
-    /// Starts an Arrow IPC stream for `page` with the schema of `stream`'s Iceberg table.
+    /// Starts an Arrow IPC stream for `page` with the schema of `stream`'s Iceberg table, or of its `projection`.
     ///
     /// # Errors
     /// As [`ArrowResponseEncoder::new`].
-    pub(crate) fn new(stream: &BatchApiStreamHandle, page: Arc<CachedReadPage>) -> Result<Self, BatchApiError> {
-        Ok(Self { encoder: Some(ArrowResponseEncoder::new(stream, &page)?), page, next: 0 })
+    pub(crate) fn new(
+        stream: &BatchApiStreamHandle,
+        page: Arc<CachedReadPage>,
+        projection: Option<&ReadProjection>,
+    ) -> Result<Self, BatchApiError> {
+        Ok(Self { encoder: Some(ArrowResponseEncoder::new(stream, &page, projection)?), page, next: 0 })
     }
 }
 

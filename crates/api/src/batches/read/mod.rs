@@ -6,4 +6,5 @@ pub(crate) mod coalesce;
 pub(crate) mod erasures;
 pub(crate) mod follow;
 pub(crate) mod page;
+pub(crate) mod projection;
 pub(crate) mod render;

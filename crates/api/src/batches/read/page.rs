@@ -15,6 +15,7 @@ use streamcast_proto::{
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::coalesce::{CachedReadPage, ReadCacheKey, ReadCacheValidityCondition};
+use super::projection::{ProjectingEncoder, ReadProjection};
 use crate::batches::error::BatchApiError;
 use crate::batches::limits::{MAX_FILTERED_SCAN, MAX_PAGE_BYTES, MAX_UNFILTERED_SCAN, MAX_WAITING_READS};
 use crate::batches::memory_budget::MemoryReservation;
@@ -42,6 +43,8 @@ pub(crate) struct ReadRequest {
     pub limit: usize,
     /// Row filter; `None` returns all rows.
     pub filter: Option<ReplayFilter>,
+    /// Fields to return; `None` returns whole rows.
+    pub projection: Option<Arc<ReadProjection>>,
     /// True if the client tails the stream (long poll or server-sent events). Such clients tend to reconnect at the
     /// same time, so their reads of older rows also go through the read cache.
     pub is_following: bool,
@@ -51,9 +54,9 @@ pub(crate) struct ReadRequest {
 
 impl ReadRequest {
     /// Returns the read's start offset and its lag behind the end offset `until`. Returns `None` if the read is
-    /// filtered, has no start offset or starts beyond `until`.
+    /// filtered or projected, has no start offset or starts beyond `until`.
     pub(crate) fn lag(&self, until: i64) -> Option<(i64, i64)> {
-        let after = self.after.filter(|after| self.filter.is_none() && *after <= until)?;
+        let after = self.after.filter(|after| self.filter.is_none() && self.projection.is_none() && *after <= until)?;
         Some((after, until - after))
     }
 
@@ -145,19 +148,15 @@ impl HttpBatchApiBackend {
     /// 400 if the filter is invalid for this stream, 429 if the budget is exhausted.
     pub(crate) fn filter(&self, stream: &BatchApiStreamHandle, text: &str) -> Result<ReplayFilter, BatchApiError> {
         let predicate = stream.predicate(text)?;
-        let permit = self.reserve_filter_memory(&predicate)?;
+        let permit = self.reserve_filter_memory(predicate.memory_bytes())?;
         Ok(Arc::new(move |row: &[u8]| {
             let _permit = &permit;
             predicate.matches(row)
         }))
     }
 
-    /// Charges a large filter to the filter memory budget. Fails with 429 if the budget is exhausted.
-    pub(crate) fn reserve_filter_memory(
-        &self,
-        predicate: &CompiledFilter,
-    ) -> Result<Option<OwnedSemaphorePermit>, BatchApiError> {
-        let bytes = predicate.memory_bytes();
+    /// Charges a large filter or projection to the filter memory budget. Fails with 429 if the budget is exhausted.
+    pub(crate) fn reserve_filter_memory(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, BatchApiError> {
         (bytes > CompiledFilter::ALWAYS_ADMITTED_BYTES).then(|| self.filter_budget.try_reserve(bytes)).transpose()
     }
 
@@ -301,7 +300,7 @@ impl HttpBatchApiBackend {
                 row_overhead_bytes: ROW_OVERHEAD_BYTES,
                 always_allow_first: result.is_empty(),
             };
-            let page = self.read_chunk(stream, wanted.filter.clone(), (next, until), left).await?;
+            let page = self.read_chunk(stream, wanted, (next, until), left).await?;
             if let ReplayPage::Failed(detail) = &page {
                 // The read may have failed because its rows were evicted from local storage meanwhile. Return the rows
                 // read so far; if there are none, look up the start offset again to get the precise error.
@@ -361,7 +360,7 @@ impl HttpBatchApiBackend {
     async fn read_chunk(
         &self,
         stream: &BatchApiStreamHandle,
-        filter: Option<ReplayFilter>,
+        wanted: &ReadRequest,
         (from, until): (i64, i64),
         left: RemainingResponseLimits,
     ) -> Result<ReplayPage, BatchApiError> {
@@ -377,9 +376,9 @@ impl HttpBatchApiBackend {
             until,
             max_bytes,
             budget: Some(left),
-            filter,
+            filter: wanted.filter.clone(),
             requester: Some(Arc::downgrade(&request_guard)),
-            encoder: RowPage::default(),
+            encoder: ProjectingEncoder::new(wanted.projection.clone()),
             reply,
         });
         match response.await {

@@ -147,7 +147,7 @@ impl HttpBatchApiBackend {
         });
         let (mut search_lock, mut permit) = (None, None);
         if let RowsToErase::Matching(predicate) = &target {
-            permit = match self.reserve_filter_memory(predicate) {
+            permit = match self.reserve_filter_memory(predicate.memory_bytes()) {
                 Ok(permit) => permit,
                 Err(error) => return self.find_receipt(stream, keyed).await?.ok_or(error),
             };
@@ -288,6 +288,7 @@ impl HttpBatchApiBackend {
             after,
             limit: MAX_PAGE_ROWS,
             filter: Some(filter),
+            projection: None,
             is_following: false,
             with_erasures: false,
         };

@@ -139,7 +139,7 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
     let stream = find(&request, AuthAction::DataRead)?;
     let query = QueryParams::parse(
         request.query.as_deref(),
-        &["after", "afterCursor", "offset", "limit", "where", "wait", "erasures"],
+        &["after", "afterCursor", "offset", "limit", "where", "columns", "wait", "erasures"],
     )?;
     let format =
         ResponseFormat::negotiate(request.headers.get_all(ACCEPT).iter().filter_map(|accept| accept.to_str().ok()));
@@ -148,6 +148,7 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
         after: start_offset(&stream, &query)?,
         limit: query.count("limit", DEFAULT_PAGE_ROWS, MAX_PAGE_ROWS)?,
         filter: query.get("where").map(|text| request.service.filter(&stream, text)).transpose()?,
+        projection: query.get("columns").map(|names| request.service.projection(&stream, names)).transpose()?,
         is_following: !wait.is_zero(),
         with_erasures: wants_erasures(&query, format)?,
     };
@@ -181,7 +182,7 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
         ResponseFormat::Arrow => {
             let rows = long_poll(&request, &stream, &read, wait).await?;
             let cursor = rows.next.map(|next| stream.codec.cursor(next));
-            let bytes = chunked_body(ArrowResponseChunkIterator::new(&stream, rows)?)?;
+            let bytes = chunked_body(ArrowResponseChunkIterator::new(&stream, rows, read.projection.as_deref())?)?;
             Ok(streaming::with_cursor(
                 no_store(with_content_type(StatusCode::OK, streaming::ARROW_MEDIA_TYPE, bytes)),
                 cursor,

@@ -108,6 +108,7 @@ pub(crate) async fn insert(request: BatchApiRequestParts, body: Body) -> Handler
         ("offset" = Option<i64>, Query, description = "Offset to start at, instead of `after`", minimum = 0),
         ("limit" = Option<u32>, Query, description = "Maximum number of entries, 1 to 10,000", minimum = 1, maximum = 10_000),
         ("where" = Option<String>, Query, description = "Row filter as a JSON object"),
+        ("columns" = Option<String>, Query, description = "Comma-separated columns or paths to return; default all"),
         ("wait" = Option<f64>, Query, description = "Seconds to wait if there are no entries, 0 to 30", minimum = 0, maximum = 30)),
     responses((status = 200, description = "Entries in the format selected by the Accept header", content(
         (ReadRowsResponseDoc = "application/json"), (String = "text/event-stream"), (String = "application/x-ndjson"),

@@ -171,8 +171,9 @@ pub(crate) async fn arrow(
     read_request: ReadRequest,
 ) -> HandlerResult {
     let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
+    let projection = read_request.projection.clone();
     let read = StreamingRead::to_head(Arc::clone(&request.service), stream, read_request).await?;
-    let mut encoder = ArrowResponseEncoder::new(read.stream(), &read.first_page())?;
+    let mut encoder = ArrowResponseEncoder::new(read.stream(), &read.first_page(), projection.as_deref())?;
     // Encode the Arrow schema up front, so that a response without rows is still a valid IPC stream.
     let schema = Bytes::from(encoder.encode(&[])?.0);
     let head = read.until().map(|head| read.stream().codec.cursor(head));
