@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use streamcast_proto::{PublishFrameFormat, PublishFrameParser, Schema};
 use streamcast_table::{
-    BulkLoadFileReader, BulkLoadPrefetcher, DataFile, FileNameFormat, IngestError, IngestWriter, JsonToParquetWriter,
-    ParquetRowReader, ParquetSource, ParquetWriteOptions, TableLayout, merge_files,
+    BulkLoadFileReader, BulkLoadPrefetcher, DataFile, FileNameFormat, IngestError, IngestOptions, IngestWriter,
+    InputFile, JsonToParquetWriter, ParquetRowReader, ParquetSource, ParquetWriteOptions, TableLayout, merge_files,
 };
 
 const TRADES: &str = r#"{"type":"object","properties":{"event_ts":{"type":"integer"},"symbol":{"type":"string"},
@@ -146,7 +146,7 @@ fn write_input_files(layout: &TableLayout, lines: &[Vec<u8>], path: &Path, times
     let mut ipc = arrow::ipc::writer::FileWriter::try_new(ipc, &schema).unwrap_or_else(|e| panic!("{e}"));
     let mut rows = 0;
     for _ in 0..times {
-        let source = BulkLoadFileReader::open(&lines_path, None, layout).unwrap_or_else(|e| panic!("{e}"));
+        let source = open_input(&lines_path, layout).unwrap_or_else(|e| panic!("{e}"));
         for chunk in source {
             let chunk = chunk.unwrap_or_else(|error| panic!("{error}"));
             rows += chunk.rows as u64;
@@ -162,12 +162,16 @@ fn write_input_files(layout: &TableLayout, lines: &[Vec<u8>], path: &Path, times
     rows
 }
 
+fn open_input(path: &Path, layout: &TableLayout) -> Result<BulkLoadFileReader, IngestError> {
+    BulkLoadFileReader::open(&InputFile::open(path)?, &IngestOptions::default(), layout)
+}
+
 fn load(layout: &TableLayout, path: &Path, directory: &Path, threads: usize) -> u64 {
     let run = || {
         let options = ParquetWriteOptions { threads, ..ParquetWriteOptions::new(&[]) };
         let mut writer = IngestWriter::create(layout, directory, &options)?;
         let mut next = 1;
-        let source = BulkLoadFileReader::open(path, None, layout)?;
+        let source = open_input(path, layout)?;
         let ahead = BulkLoadPrefetcher::start(source).unwrap_or_else(|error| panic!("{error}"));
         for chunk in ahead {
             let chunk = chunk?;

@@ -330,9 +330,14 @@ impl ConfirmArgs {
 /// Reads a JSON Schema file for `create` or `migrate`, and checks it so that errors name the file.
 pub(crate) fn read_schema(path: &Path) -> CliResult<Value> {
     let document = load_schema(path).map_err(CliExitCode::config)?;
+    check_new_schema(&document, path)?;
+    Ok(document)
+}
+
+/// Checks that a new durable stream can have the schema `document`, which comes from the file `path`.
+pub(crate) fn check_new_schema(document: &Value, path: &Path) -> CliResult {
     let invalid = |error: &dyn miette::Diagnostic| {
         CliExitCode::Usage.report(&TypeErasedDiagnostic::new(error).context(path.display()))
     };
-    compile_new_schema(&document).map_err(|error| invalid(&error))?;
-    Ok(document)
+    compile_new_schema(document).map(drop).map_err(|error| invalid(&error))
 }

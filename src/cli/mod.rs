@@ -3,6 +3,7 @@
 mod admin;
 mod app;
 mod commands;
+mod data_file;
 mod data_root;
 mod error;
 mod exit;

@@ -34,6 +34,7 @@
 //! use streamcast_journal::{JournalSettings, open_journal};
 //! use streamcast_lake::{BulkLoadRequest, MaintenanceRuntimeSettings, OfflineDataRoot};
 //! use streamcast_proto::{Schema, DurableStreamSpec};
+//! use streamcast_table::{IngestOptions, InputFile};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let dir = tempfile::tempdir()?;
@@ -47,10 +48,11 @@
 //!     group_commit: true,
 //! })?;
 //!
-//! let sources = [dir.path().join("rows.ndjson")];
-//! std::fs::write(&sources[0], "{\"id\":1}\n{\"id\":2}\n")?;
+//! let file = dir.path().join("rows.ndjson");
+//! std::fs::write(&file, "{\"id\":1}\n{\"id\":2}\n")?;
+//! let (sources, options) = ([InputFile::open(&file)?], IngestOptions::default());
 //! let mut root = OfflineDataRoot::open(&path, &MaintenanceRuntimeSettings::default())?;
-//! let request = BulkLoadRequest { stream: "trades", sources: &sources, format: None, skip_rows: 0 };
+//! let request = BulkLoadRequest { stream: "trades", sources: &sources, options: &options, skip_rows: 0 };
 //! let loaded = root.ingest(&request, &mut |_progress| {})?;
 //! assert_eq!((loaded.start, loaded.end), (1, 3));
 //!

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | Map a stream schema to columns | [`TableLayout`] |
 //! | Write, read and compact Parquet files | [`JsonToParquetWriter`], [`ParquetRowReader`], [`merge_files`] |
-//! | Load CSV, NDJSON, Parquet and Arrow files | [`BulkLoadFileReader`], [`IngestWriter`] |
+//! | Load CSV, NDJSON, Parquet and Arrow files | [`BulkLoadFileReader`], [`IngestWriter`], [`infer_schema`] |
 //! | Commit files and expire snapshots | [`IcebergTable`] |
 //! | Access local files and S3 by URI | [`ObjectStoreClient`] |
 //!
@@ -70,7 +70,8 @@ pub use iceberg_table::{
     delete_table, finish_table_deletion,
 };
 pub use ingest::{
-    BulkLoadFileReader, BulkLoadPrefetcher, BulkLoadRowBatch, IngestError, IngestFormat, IngestWriter, InputFileError,
+    BulkLoadFileReader, BulkLoadPrefetcher, BulkLoadRowBatch, IngestError, IngestFormat, IngestOptions, IngestTimeZone,
+    IngestWarnings, IngestWriter, InputFile, InputFileError, infer_schema,
 };
 pub use owner::OwnerFencingToken;
 pub use panic_guard::is_catching_decode_panics;

@@ -6,6 +6,7 @@ use streamcast_api::{AdminRequest, CreateStreamArgs};
 
 use crate::broker::CreatedStream;
 use crate::cli::admin::{AdminArgs, read_schema};
+use crate::cli::data_file::{DataFileArgs, open_data_file};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
 
@@ -14,13 +15,18 @@ use crate::cli::help::examples;
 /// A running broker serves the stream at once. Without one, the data root is created if it is missing. To set limits or
 /// replay options, also name the stream in the configuration file; the schema need not be repeated.
 #[derive(Debug, clap::Args)]
-#[command(after_help = examples(&["create trades --schema trades.json --exactly-once"]))]
+#[command(after_help = examples(&["create trades --schema trades.json --exactly-once", "create trades --from trades.parquet"]))]
 pub(crate) struct CreateStreamCommandArgs {
     /// Stream name, 1 to 128 bytes
     name: String,
     /// JSON Schema of a row; property order is column order [default: any JSON object]
     #[arg(long, value_name = "FILE")]
     schema: Option<PathBuf>,
+    /// Infer the schema from a Parquet, Arrow, CSV or NDJSON file, without loading its rows [default: none]
+    #[arg(long, value_name = "FILE", conflicts_with = "schema")]
+    from: Option<PathBuf>,
+    #[command(flatten)]
+    syntax: DataFileArgs,
     /// Accept publisher ids and sequence numbers, so that a resent row is stored once
     #[arg(long)]
     exactly_once: bool,
@@ -36,8 +42,11 @@ pub(crate) struct CreateStreamCommandArgs {
 
 /// Runs `create`. Creating an identical stream again succeeds and changes nothing.
 pub(crate) fn run(args: CreateStreamCommandArgs) -> CliResult {
-    let CreateStreamCommandArgs { name: stream, schema, exactly_once, sort_by, published, admin } = args;
-    let schema = schema.as_deref().map(read_schema).transpose()?;
+    let CreateStreamCommandArgs { name: stream, schema, from, syntax, exactly_once, sort_by, published, admin } = args;
+    let schema = match from {
+        Some(path) => Some(syntax.infer_schema(&open_data_file(&path)?)?),
+        None => schema.as_deref().map(read_schema).transpose()?,
+    };
     let request = AdminRequest::Create(CreateStreamArgs { stream, schema, sort_by, exactly_once, published });
     let created: CreatedStream = admin.target_ignoring_default_config()?.call(request)?;
     admin.print(&created, |CreatedStream { name, stream_id, end_offset, created }| {

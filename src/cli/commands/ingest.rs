@@ -12,10 +12,12 @@ use std::time::Instant;
 
 use indicatif::ProgressBar;
 use streamcast_lake::BulkLoadRequest;
-use streamcast_table::IngestFormat;
+use streamcast_proto::EpochUnit;
+use streamcast_table::{IngestOptions, IngestTimeZone};
 
 use crate::broker::AppendedRows;
 use crate::cli::admin::{AdminArgs, AdminTarget};
+use crate::cli::data_file::{DataFileArgs, open_data_file, print_warnings};
 use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
@@ -26,60 +28,54 @@ use crate::cli::runtime::{ShutdownSignals, client_runtime};
 /// Bulk-load Parquet, Arrow, CSV or JSON files into a stream
 ///
 /// Rows get the next offsets. A running broker also sends them to its subscribers, and slows the load so that they keep
-/// up. Files need exactly the stream's columns, in any order; narrower types are widened. After a failure or a signal,
-/// the command prints which rows were loaded and how to resume. Loading a file twice duplicates its rows.
+/// up. Files may be compressed with gzip, zip or Zstandard. They need the stream's required columns, in any order. A value
+/// that does not fit its column is refused. After a failure or a signal, the command prints which rows were loaded and how
+/// to resume. Loading a file twice duplicates its rows.
 #[derive(Debug, clap::Args)]
-#[command(after_help = examples(&["ingest trades january.parquet february.csv"]))]
+#[command(after_help = examples(&["ingest trades january.parquet february.csv.gz", "ingest trades march.zip --no-header --epoch-unit ms"]))]
 pub(crate) struct IngestCommandArgs {
     /// Stream name
     name: String,
-    /// Files to load, in order
+    /// Files to load, in order; `-` is standard input
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
-    /// Format of all files [default: detected from content and name]
-    #[arg(long, value_name = "FORMAT")]
-    format: Option<IngestFormatArg>,
+    #[command(flatten)]
+    syntax: DataFileArgs,
+    /// Skip columns that the stream does not have
+    #[arg(long)]
+    ignore_extra_columns: bool,
+    /// Time zone of timestamps that have none, such as America/New_York [default: UTC, with a warning]
+    #[arg(long, value_name = "ZONE", allow_hyphen_values = true)]
+    timezone: Option<IngestTimeZone>,
+    /// Unit of plain numbers loaded into time columns: s, ms, us or ns [default: that of an epoch column]
+    #[arg(long, value_name = "UNIT", value_parser = parse_epoch_unit)]
+    epoch_unit: Option<EpochUnit>,
     /// Rows to skip, to resume a failed load; skipped rows are still validated
     #[arg(long, value_name = "ROWS", default_value_t = 0)]
     skip_rows: u64,
-    /// Print only errors
+    /// Print only errors and warnings
     #[arg(long)]
     quiet: bool,
     #[command(flatten)]
     admin: AdminArgs,
 }
 
-/// Value of `ingest --format`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum IngestFormatArg {
-    Parquet,
-    Arrow,
-    ArrowStream,
-    Csv,
-    Ndjson,
-}
-
-impl From<IngestFormatArg> for IngestFormat {
-    fn from(format: IngestFormatArg) -> Self {
-        match format {
-            IngestFormatArg::Parquet => Self::Parquet,
-            IngestFormatArg::Arrow => Self::ArrowFile,
-            IngestFormatArg::ArrowStream => Self::ArrowStream,
-            IngestFormatArg::Csv => Self::Csv,
-            IngestFormatArg::Ndjson => Self::Ndjson,
-        }
-    }
+fn parse_epoch_unit(unit: &str) -> Result<EpochUnit, &'static str> {
+    EpochUnit::from_format_name(&format!("epoch-{unit}")).ok_or("expected s, ms, us or ns")
 }
 
 /// Runs `ingest`. After a failure, prints which rows were loaded and how to resume.
 pub(crate) fn run(args: IngestCommandArgs) -> CliResult {
-    let request = BulkLoadRequest {
-        stream: &args.name,
-        sources: &args.files,
-        format: args.format.map(IngestFormat::from),
-        skip_rows: args.skip_rows,
-    };
     let target = args.admin.target()?;
+    let sources = args.files.iter().map(|path| open_data_file(path)).collect::<CliResult<Vec<_>>>()?;
+    let options = IngestOptions {
+        ignore_extra_columns: args.ignore_extra_columns,
+        time_zone: args.timezone,
+        epoch_unit: args.epoch_unit,
+        ..args.syntax.options()
+    };
+    let request =
+        BulkLoadRequest { stream: &args.name, sources: &sources, options: &options, skip_rows: args.skip_rows };
     let bar = progress_bar("[{bar:30}] {percent:>3} %  {msg}", args.quiet);
     let load = Load { request, bar, started: Instant::now(), interrupted: watch_for_interrupt()? };
     let loaded = match &target {
@@ -88,6 +84,7 @@ pub(crate) fn run(args: IngestCommandArgs) -> CliResult {
     };
     load.bar.finish_and_clear();
     let loaded = loaded?;
+    print_warnings(&options);
     if args.quiet && !args.admin.json {
         return Ok(());
     }
@@ -127,11 +124,12 @@ impl Load<'_> {
         let Some(AppendedRows { rows, first_offset, end_offset }) = loaded.filter(|loaded| loaded.rows > 0) else {
             return print_stderr("nothing was loaded");
         };
+        print_warnings(self.request.options);
         print_stderr(format_args!("{rows} rows are loaded, offsets {first_offset} to {}", end_offset - 1));
         if let Some(file) = self.request.sources.get(source) {
             print_stderr(format_args!(
                 "to resume, load {} with --skip-rows {source_rows}, followed by the remaining files",
-                file.display(),
+                file.name().display(),
             ));
         }
     }

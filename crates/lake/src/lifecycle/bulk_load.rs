@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_sys::{failpoint, now_us};
 use streamcast_table::{
-    BulkLoadFileReader, BulkLoadPrefetcher, BulkLoadRowBatch, FileNameFormat, IngestFormat, IngestWriter,
+    BulkLoadFileReader, BulkLoadPrefetcher, BulkLoadRowBatch, FileNameFormat, IngestOptions, IngestWriter, InputFile,
     ObjectStoreClient, ParquetCodecError, ParquetWriteOptions, TableLayout,
 };
 
@@ -22,9 +22,9 @@ pub struct BulkLoadRequest<'a> {
     /// Name of the target stream.
     pub stream: &'a str,
     /// Input files, loaded in this order.
-    pub sources: &'a [PathBuf],
-    /// Format of the input files, or `None` to detect it.
-    pub format: Option<IngestFormat>,
+    pub sources: &'a [InputFile],
+    /// How the files are parsed and converted.
+    pub options: &'a IngestOptions,
     /// Number of leading rows to skip, counted from the first file, to resume an earlier load.
     pub skip_rows: u64,
 }
@@ -92,7 +92,8 @@ pub(crate) struct BulkLoadTarget<'a> {
 /// Validates the columns of every input file before loading starts, and returns their total size in bytes. Each file is
 /// closed again, since there may be more files than descriptors.
 pub(crate) fn validate_sources(load: &BulkLoadRequest<'_>, layout: &TableLayout) -> Result<u64, LifecycleError> {
-    load.sources.iter().map(|path| Ok(BulkLoadFileReader::open(path, load.format, layout)?.bytes_total())).sum()
+    load.sources.iter().try_for_each(|input| BulkLoadFileReader::check_columns(input, load.options, layout))?;
+    Ok(load.sources.iter().map(InputFile::bytes).sum())
 }
 
 /// Loads the input files. Calls `committed` with the end offset and timestamp of each Parquet file recorded in the
@@ -150,9 +151,9 @@ impl BulkLoader<'_> {
     ) -> Result<(), LifecycleError> {
         let mut report = BulkLoadProgress { bytes_total, ..BulkLoadProgress::default() };
         let mut skip = load.skip_rows;
-        for (index, path) in load.sources.iter().enumerate() {
-            let source = BulkLoadFileReader::open(path, load.format, self.target.layout)?;
-            let (before, size, read) = (report.bytes, source.bytes_total(), source.bytes_read());
+        for (index, input) in load.sources.iter().enumerate() {
+            let source = BulkLoadFileReader::open(input, load.options, self.target.layout)?;
+            let (before, size, read) = (report.bytes, input.bytes(), source.bytes_read());
             let mut rows = 0;
             let reader = BulkLoadPrefetcher::start(source).map_err(|error| LifecycleError::TaskFailed {
                 stream: load.stream.to_owned(),

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use streamcast_journal::{Command, JournalAccess as _, JournalError, JournalSettings, open_journal};
 use streamcast_proto::{DurableStreamSpec, JournalStreamMetadata, Schema};
 use streamcast_sys::now_us;
-use streamcast_table::{IcebergTable, UNKNOWN_TIMESTAMPS};
+use streamcast_table::{IcebergTable, IngestOptions, InputFile, UNKNOWN_TIMESTAMPS};
 
 use super::bulk_load::BulkLoadError;
 use super::reconciliation::reconcile_journal;
@@ -78,8 +78,11 @@ fn load(
 ) -> Result<CommittedBulkLoadRange, BulkLoadError> {
     let lines: String = rows.map(|id| format!("{{\"id\":{id}}}\n")).collect();
     fs::write(path, lines).expect("written");
-    let sources = [path.to_owned()];
-    root.ingest(&BulkLoadRequest { stream: "r", sources: &sources, format: None, skip_rows: 0 }, &mut |_| {})
+    let sources = [InputFile::open(path).expect("opens")];
+    root.ingest(
+        &BulkLoadRequest { stream: "r", sources: &sources, options: &IngestOptions::default(), skip_rows: 0 },
+        &mut |_| {},
+    )
 }
 
 #[test]
@@ -175,14 +178,16 @@ fn failed_load_reports_committed_rows_and_can_resume() {
     fs::write(&good, "{\"id\":1}\n{\"id\":2}\n").expect("written");
     fs::write(&bad, "{\"id\":3}\n{\"id\":\"x\"}\n").expect("written");
     let mut root = open(&path);
-    let sources = [good.clone(), bad];
-    let load = BulkLoadRequest { stream: "r", sources: &sources, format: None, skip_rows: 0 };
+    let sources = [&good, &bad].map(|path| InputFile::open(path).expect("opens"));
+    let load = BulkLoadRequest { stream: "r", sources: &sources, options: &IngestOptions::default(), skip_rows: 0 };
     let error = root.ingest(&load, &mut |_| {}).expect_err("a bad row");
     assert_eq!(error.loaded.map(|loaded| loaded.end - loaded.start), Some(0), "no file of the log was complete");
     assert!(error.to_string().contains("row 2"), "{error}");
-    let sources = [good];
-    let loaded =
-        root.ingest(&BulkLoadRequest { stream: "r", sources: &sources, format: None, skip_rows: 1 }, &mut |_| {});
+    let sources = [InputFile::open(&good).expect("opens")];
+    let loaded = root.ingest(
+        &BulkLoadRequest { stream: "r", sources: &sources, options: &IngestOptions::default(), skip_rows: 1 },
+        &mut |_| {},
+    );
     assert_eq!(loaded.map(|loaded| (loaded.start, loaded.end)).expect("loaded"), (1, 2));
     // The journal's end offset has advanced past the loaded row.
     assert_eq!(root.report("r").expect("present").end_offset, 2);

@@ -35,26 +35,40 @@ fn missing_column(field: &Field, rows: usize) -> Result<ArrayRef, String> {
     }
 }
 
+/// A conversion that is applied to each scalar array, at any depth, before it is cast to its field's type.
+pub(crate) type ScalarConversion<'a> = Option<&'a dyn Fn(&ArrayRef, &Field) -> Result<ArrayRef, String>>;
+
 /// Casts an array to the type of `field`, recursing into nested types.
 pub(crate) fn array(array: &ArrayRef, field: &Field) -> Result<ArrayRef, String> {
-    if array.data_type() == field.data_type() {
-        return Ok(array.clone());
+    array_with(array, field, None)
+}
+
+/// Like [`array()`], with a conversion of the scalar arrays.
+pub(crate) fn array_with(array: &ArrayRef, field: &Field, convert: ScalarConversion<'_>) -> Result<ArrayRef, String> {
+    let from = array.data_type();
+    let is_scalar =
+        !from.is_nested() && !matches!(from, DataType::Null | DataType::Dictionary(..) | DataType::RunEndEncoded(..));
+    match convert {
+        Some(convert) if is_scalar => return self::array(&convert(array, field)?, field),
+        None if from == field.data_type() => return Ok(array.clone()),
+        _ => {}
     }
+    let recurse = |array: &ArrayRef, field: &Field| array_with(array, field, convert);
     let column_error = |error: ArrowError| format!("column {:?}: {error}", field.name());
     let is_bytes = |kind: &DataType| {
         matches!(kind, DataType::Binary | DataType::LargeBinary | DataType::BinaryView | DataType::FixedSizeBinary(_))
     };
     match (array.data_type(), field.data_type()) {
-        (DataType::Dictionary(_, values), _) => self::array(&cast(array, values).map_err(column_error)?, field),
+        (DataType::Dictionary(_, values), _) => recurse(&cast(array, values).map_err(column_error)?, field),
         (DataType::RunEndEncoded(_, values), _) => {
-            self::array(&cast(array, values.data_type()).map_err(column_error)?, field)
+            recurse(&cast(array, values.data_type()).map_err(column_error)?, field)
         }
         (DataType::Null, to) => Ok(new_null_array(to, array.len())),
-        (DataType::Struct(_), DataType::Struct(fields)) => conform_struct(array.as_struct(), fields, field),
+        (DataType::Struct(_), DataType::Struct(fields)) => conform_struct(array.as_struct(), fields, field, convert),
         (DataType::List(_), DataType::List(item)) => {
             let list = array.as_list::<i32>();
             let (offsets, items) = visible_items(list).map_err(column_error)?;
-            let items = self::array(&items, item)?;
+            let items = recurse(&items, item)?;
             let list = ListArray::try_new(item.clone(), offsets, items, list.nulls().cloned());
             Ok(Arc::new(list.map_err(column_error)?))
         }
@@ -63,8 +77,8 @@ pub(crate) fn array(array: &ArrayRef, field: &Field) -> Result<ArrayRef, String>
             let DataType::Struct(parts) = entries.data_type() else { return Err(cast_unsupported(array, field)) };
             let (offsets, keys) = trim_items(map.offsets(), map.keys());
             let (_, values) = trim_items(map.offsets(), map.values());
-            let keys = self::array(&keys, &parts[0])?;
-            let values = self::array(&values, &parts[1])?;
+            let keys = recurse(&keys, &parts[0])?;
+            let values = recurse(&values, &parts[1])?;
             let both = StructArray::try_new(parts.clone(), vec![keys, values], None).map_err(column_error)?;
             let map = MapArray::try_new(entries.clone(), offsets, both, map.nulls().cloned(), false);
             Ok(Arc::new(map.map_err(column_error)?))
@@ -79,7 +93,7 @@ pub(crate) fn array(array: &ArrayRef, field: &Field) -> Result<ArrayRef, String>
             // Cast to a generic Arrow list type first, to force the list to be rebuilt. An array that already had the
             // table column's exact type would be returned unchanged, including any hidden items under null lists.
             let any = Field::new("", inner.data_type().clone(), true);
-            self::array(&cast(array, &DataType::List(any.into())).map_err(column_error)?, field)
+            recurse(&cast(array, &DataType::List(any.into())).map_err(column_error)?, field)
         }
         (DataType::Binary | DataType::LargeBinary | DataType::BinaryView, DataType::FixedSizeBinary(width)) => {
             to_fixed_size(&cast(array, &DataType::Binary).map_err(column_error)?, *width, field)
@@ -122,7 +136,7 @@ fn visible_items(list: &ListArray) -> Result<(OffsetBuffer<i32>, ArrayRef), Arro
 }
 
 /// Lossless cast: fails instead of producing a null or a different number. Only `f64` to `f32` may round.
-fn cast(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
+pub(crate) fn cast(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
     let strict = |array: &ArrayRef, to: &DataType| {
         cast_with_options(array, to, &CastOptions { safe: false, ..CastOptions::default() })
     };
@@ -201,7 +215,12 @@ fn format_timestamps(array: &ArrayRef, unit: TimeUnit, zone: Option<&str>) -> Re
     cast_with_options(array, &DataType::Utf8, &options)
 }
 
-fn conform_struct(array: &StructArray, fields: &Fields, field: &Field) -> Result<ArrayRef, String> {
+fn conform_struct(
+    array: &StructArray,
+    fields: &Fields,
+    field: &Field,
+    convert: ScalarConversion<'_>,
+) -> Result<ArrayRef, String> {
     let mut names = array.column_names().into_iter().enumerate();
     if let Some((_, unknown)) = names.find(|(at, name)| find_field(fields, name, *at).is_none()) {
         return Err(format!("column {:?} has no field {unknown:?}", field.name()));
@@ -210,7 +229,7 @@ fn conform_struct(array: &StructArray, fields: &Fields, field: &Field) -> Result
         return Err(format!("column {:?} has duplicate field names", field.name()));
     }
     let columns = fields.iter().enumerate().map(|(at, field)| match find_field(array.fields(), field.name(), at) {
-        Some(index) => self::array(array.column(index), field),
+        Some(index) => array_with(array.column(index), field, convert),
         None => missing_column(field, array.len()),
     });
     let columns = columns.collect::<Result<_, _>>()?;

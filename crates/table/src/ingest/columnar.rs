@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arrow::array::{ArrayData, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
-use arrow::datatypes::{DataType, Schema};
+use arrow::datatypes::{DataType, SchemaRef};
 use arrow::error::ArrowError;
 use arrow::ipc::reader::StreamReader;
 use bytes::Bytes;
@@ -18,14 +18,11 @@ use streamcast_sys::cgroup_memory_limit;
 
 use super::error::InputFileError;
 use super::expanded_size::expanded_bytes;
+use super::input::ByteCountingFileReader;
 use super::ipc_check::{ArrowIpcSizeValidator, fits_in_memory};
-use super::source::{
-    ByteCountingFileReader, CHUNK_BYTES, CHUNK_ROWS, IngestChunkError, IngestFormatReader, ReadIngestChunkResult,
-};
-use super::validate::BatchValidator;
+use super::source::{CHUNK_BYTES, CHUNK_ROWS, IngestChunkError, SourceBatches};
 use super::{ipc_file, legacy_types};
 use crate::codec::integrity::footer;
-use crate::codec::layout::TableLayout;
 use crate::codec::reader::plan;
 use crate::codec::reader::source::{ParquetSource, SequentialReader};
 
@@ -41,19 +38,14 @@ const MAX_ROW_BYTES: u64 = i32::MAX as u64;
 /// Estimated number of copies of a row that are in memory while it is cast, encoded and compressed.
 const ROW_COPIES: u64 = 4;
 
-type OpenInputFileResult = Result<Box<dyn IngestFormatReader>, InputFileError>;
-
-/// Opens a Parquet input file; also returns the row count from its footer.
-pub(super) fn open_parquet(
-    file: ByteCountingFileReader,
-    layout: &TableLayout,
-) -> Result<(Box<dyn IngestFormatReader>, u64), InputFileError> {
+/// Opens a Parquet file.
+pub(super) fn open_parquet(file: ByteCountingFileReader) -> Result<SourceBatches, InputFileError> {
     let pages = CountingParquetSource {
         source: ParquetSource::from_file(file.file).map_err(InputFileError::unreadable)?,
         bytes_read: file.bytes_read,
     };
     let metadata = footer::read(&pages.source).map_err(InputFileError::Unreadable)?;
-    let validator = BatchValidator::new(layout, &column_names(metadata.schema()))?;
+    let schema = Arc::clone(metadata.schema());
     metadata.metadata().row_groups().iter().try_for_each(|group| legacy_types::check(&pages.source, group))?;
     let builder = ParquetRecordBatchReaderBuilder::new_with_metadata(pages, metadata);
     let groups = builder.metadata().row_groups();
@@ -71,15 +63,26 @@ pub(super) fn open_parquet(
     // Validate UTF-8 here if the file has JSON-typed columns, because version 58 of the parquet crate decodes them as
     // strings without checking.
     let has_json = builder.parquet_schema().columns().iter().any(|leaf| leaf.converted_type() == ConvertedType::JSON);
-    let reader = builder.with_batch_size(batch_rows as usize).build().map_err(InputFileError::unreadable)?;
-    let batches = reader.map(move |batch| -> Result<RecordBatch, ArrowError> {
-        let batch = batch?;
+    let mut reader = builder.with_batch_size(batch_rows as usize).build().map_err(InputFileError::unreadable)?;
+    let mut rows_read = 0;
+    let mut next_batch = move || -> Result<Option<RecordBatch>, String> {
+        let Some(batch) = reader.next().transpose().map_err(|error| error.to_string())? else {
+            // Page headers have no checksum, so compare the decoded row count with the footer's.
+            let is_complete = rows_read == rows;
+            return if is_complete {
+                Ok(None)
+            } else {
+                Err(format!("the footer declares {rows} rows, but {rows_read} were read"))
+            };
+        };
+        rows_read += batch.num_rows() as u64;
         if has_json {
-            batch.columns().iter().try_for_each(|column| validate_utf8(&column.to_data()))?;
+            let checked = batch.columns().iter().try_for_each(|column| validate_utf8(&column.to_data()));
+            checked.map_err(|error| error.to_string())?;
         }
-        Ok(batch)
-    });
-    Ok((Box::new(RecordBatchChunker::new(batches, validator)), rows))
+        Ok(Some(batch))
+    };
+    Ok(split_batches(schema, std::iter::from_fn(move || next_batch().transpose())))
 }
 
 /// Validates that all strings in the array, at any depth, are UTF-8.
@@ -91,19 +94,17 @@ fn validate_utf8(array: &ArrayData) -> Result<(), ArrowError> {
 }
 
 /// Opens an Arrow IPC file. One record batch at a time is held in memory.
-pub(super) fn open_arrow_file(file: ByteCountingFileReader, layout: &TableLayout) -> OpenInputFileResult {
+pub(super) fn open_arrow_file(file: ByteCountingFileReader) -> Result<SourceBatches, InputFileError> {
     let footer = ArrowIpcSizeValidator::new(&file.file, memory_limit())?.check_file()?;
     let (schema, batches) = ipc_file::read_batches(file, &footer).map_err(InputFileError::unreadable)?;
-    let validator = BatchValidator::new(layout, &column_names(&schema))?;
-    Ok(Box::new(RecordBatchChunker::new(batches, validator)))
+    Ok(split_batches(schema, batches))
 }
 
 /// Opens an Arrow IPC stream. One record batch at a time is held in memory.
-pub(super) fn open_arrow_stream(file: ByteCountingFileReader, layout: &TableLayout) -> OpenInputFileResult {
+pub(super) fn open_arrow_stream(file: ByteCountingFileReader) -> Result<SourceBatches, InputFileError> {
     ArrowIpcSizeValidator::new(&file.file, memory_limit())?.check_stream()?;
     let reader = StreamReader::try_new_buffered(file, None).map_err(InputFileError::unreadable)?;
-    let validator = BatchValidator::new(layout, &column_names(&reader.schema()))?;
-    Ok(Box::new(RecordBatchChunker::new(reader, validator)))
+    Ok(split_batches(reader.schema(), reader))
 }
 
 /// Returns the cgroup memory limit of this process in bytes, or `u64::MAX` if there is none.
@@ -111,36 +112,33 @@ fn memory_limit() -> u64 {
     cgroup_memory_limit(Path::new("/")).map_or(u64::MAX, |limit| limit.bytes)
 }
 
-fn column_names(schema: &Schema) -> Vec<String> {
-    schema.fields().iter().map(|field| field.name().clone()).collect()
+fn split_batches<E: std::fmt::Display>(
+    schema: SchemaRef,
+    batches: impl Iterator<Item = Result<RecordBatch, E>> + Send + 'static,
+) -> SourceBatches {
+    let batches = batches.map(|batch| batch.map_err(IngestChunkError::unreadable));
+    let mut chunker = RecordBatchChunker { batches, remainder: None };
+    SourceBatches {
+        schema,
+        batches: Box::new(std::iter::from_fn(move || chunker.next_chunk().transpose())),
+        is_csv: false,
+    }
 }
 
-/// Splits a reader's record batches into validated chunks of bounded size.
+/// Splits a reader's record batches into chunks of bounded size.
 struct RecordBatchChunker<R> {
     batches: R,
-    validator: BatchValidator,
     /// Rows of the input file's current record batch that did not fit in the previous chunk.
     remainder: Option<RecordBatch>,
 }
 
-impl<R> RecordBatchChunker<R> {
-    fn new(batches: R, validator: BatchValidator) -> Self {
-        Self { batches, validator, remainder: None }
-    }
-
-    fn validate(&self, batch: &RecordBatch) -> ReadIngestChunkResult {
-        Ok(Some((self.validator.columns(batch)?, batch.num_rows())))
-    }
-}
-
-impl<R: Iterator<Item = Result<RecordBatch, ArrowError>> + Send> IngestFormatReader for RecordBatchChunker<R> {
-    fn next_chunk(&mut self) -> ReadIngestChunkResult {
-        let unreadable = |error: ArrowError| IngestChunkError::Unreadable(error.to_string());
+impl<R: Iterator<Item = Result<RecordBatch, IngestChunkError>>> RecordBatchChunker<R> {
+    fn next_chunk(&mut self) -> Result<Option<RecordBatch>, IngestChunkError> {
         let is_remainder = self.remainder.is_some();
         let batch = match self.remainder.take() {
             Some(remainder) => remainder,
             None => loop {
-                let Some(batch) = self.batches.next().transpose().map_err(unreadable)? else { return Ok(None) };
+                let Some(batch) = self.batches.next().transpose()? else { return Ok(None) };
                 if batch.num_rows() > MAX_BATCH_ROWS {
                     return Err(IngestChunkError::Unreadable(format!("a batch has over {MAX_BATCH_ROWS} rows")));
                 }
@@ -151,15 +149,16 @@ impl<R: Iterator<Item = Result<RecordBatch, ArrowError>> + Send> IngestFormatRea
         };
         let rows = next_chunk_rows(&batch)?;
         if rows == batch.num_rows() && !is_remainder {
-            return self.validate(&batch);
+            return Ok(Some(batch));
         }
         // Copy instead of slicing. A slice would keep the whole batch in memory while the next one is decoded, and its
         // 64-bit string offsets could be too large to cast to 32 bits.
-        let chunk = take_record_batch(&batch, &UInt32Array::from_iter_values(0..rows as u32)).map_err(unreadable)?;
+        let chunk = take_record_batch(&batch, &UInt32Array::from_iter_values(0..rows as u32))
+            .map_err(IngestChunkError::unreadable)?;
         if rows < batch.num_rows() {
             self.remainder = Some(batch.slice(rows, batch.num_rows() - rows));
         }
-        self.validate(&chunk)
+        Ok(Some(chunk))
     }
 }
 

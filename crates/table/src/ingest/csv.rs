@@ -1,241 +1,253 @@
-//! Reads CSV files with a header row for bulk loading.
+//! Splits CSV files into batches of text cells.
+//!
+//! The csv crate is not used, because it accepts an unterminated quote, skips blank lines and does not distinguish `""`
+//! from an empty cell. Each of these would lose rows or values.
 
-use std::io::BufReader;
+use std::ops::Range;
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray as _, BinaryArray, RecordBatch, StringArray};
-use arrow::csv::ReaderBuilder;
-use arrow::csv::reader::Decoder;
-use arrow::datatypes::{DataType, Field, Schema as ArrowSchema};
-use streamcast_proto::BinaryTextEncoding;
+use arrow::array::{ArrayRef, RecordBatch, StringBuilder};
+use arrow::datatypes::{DataType, Field, Schema as ArrowSchema, SchemaRef};
+use streamcast_proto::{ColumnDataType, Schema};
 
-use super::error::InputFileError;
-use super::ndjson::append_until_newline;
-use super::source::{
-    ByteCountingFileReader, CHUNK_BYTES, IngestChunkError, IngestFormatReader, ReadIngestChunkResult, UTF8_BOM,
-};
-use super::validate::BatchValidator;
-use crate::codec::conform;
-use crate::codec::layout::{ENCODING_KEY, TableLayout};
+use super::error::{InputFileError, abbreviate};
+use super::infer::is_number_or_time;
+use super::input::TextInput;
+use super::ndjson::{MAX_LINE_BYTES, append_line};
+use super::options::IngestOptions;
+use super::source::{CHUNK_BYTES, IngestChunkError, SourceBatches};
 
-/// Maximum number of bytes, and below of records, that are parsed from a CSV file into one record batch.
+/// Number of bytes, and below of records, at which a batch ends.
 const BATCH_BYTES: usize = 4 << 20;
 const BATCH_RECORDS: usize = 16 << 10;
 
 const _: () = assert!((BATCH_BYTES as u64) < CHUNK_BYTES, "a CSV batch must fit in one chunk");
 
+/// Maximum number of cells in a record. Each column allocates its own buffers.
+const MAX_CELLS: usize = 1 << 16;
+
+/// The delimiters that are detected.
+const DELIMITERS: [u8; 4] = *b",\t;|";
+
+const BARE_CARRIAGE_RETURN: &str = "has a carriage return outside of quotes";
+
+/// Opens a CSV file as string columns, in which an unquoted empty cell is null. `schema` is that of the target stream,
+/// if there is one.
 pub(super) fn open(
-    file: ByteCountingFileReader,
-    layout: &TableLayout,
-) -> Result<Box<dyn IngestFormatReader>, InputFileError> {
-    let mut input = BufReader::with_capacity(1 << 20, file);
-    let mut header = Vec::new();
-    read_record(&mut input, &mut header).map_err(InputFileError::Unreadable)?;
-    let names = header_names(&header)?;
-    let validator = BatchValidator::new(layout, &names)?;
-    let nested = |name: &&String| {
-        layout.column_index(name).is_some_and(|index| layout.arrow().field(index).data_type().is_nested())
-    };
-    if let Some(name) = names.iter().find(nested) {
-        return Err(InputFileError::NestedCsvColumn { column: name.clone() });
+    mut input: TextInput,
+    is_tsv: bool,
+    options: &IngestOptions,
+    schema: Option<&Schema>,
+) -> Result<SourceBatches, InputFileError> {
+    let mut line = Vec::new();
+    append_line(&mut input, &mut line).map_err(InputFileError::Unreadable)?;
+    if line.trim_ascii().is_empty() && !options.no_header {
+        return Err(InputFileError::unreadable("missing CSV header"));
     }
-    let fields: Vec<Field> =
-        names.iter().filter_map(|name| Some(layout.arrow().field(layout.column_index(name)?).clone())).collect();
-    let text =
-        ArrowSchema::new(fields.iter().map(|field| Field::new(field.name(), DataType::Utf8, true)).collect::<Vec<_>>());
-    // Allow one more record than a batch ever has, so that Arrow's CSV decoder always consumes its whole input.
-    let decoder = ReaderBuilder::new(Arc::new(text)).with_batch_size(BATCH_RECORDS + 1).build_decoder();
-    let blank_line_is_row = matches!(&fields[..], [only] if only.is_nullable() || *only.data_type() == DataType::Utf8);
-    Ok(Box::new(CsvReader { input, decoder, fields, validator, records: Vec::new(), blank_line_is_row }))
+    let delimiter = match options.delimiter {
+        Some(delimiter) => delimiter,
+        None if is_tsv && line.contains(&b'\t') => b'\t',
+        None => detect_delimiter(&line, schema)?,
+    };
+    let mut records = CsvRecordParser { input, delimiter, line, text: Vec::new(), cells: Vec::new() };
+    records.split().map_err(|reason| match reason.as_str() {
+        BARE_CARRIAGE_RETURN => InputFileError::CsvLineEndings,
+        _ => InputFileError::Unreadable(format!("the first line {reason}")),
+    })?;
+    let first: Vec<String> = (0..records.cells.len()).map(|index| records.lossy_cell(index)).collect();
+    let is_empty = records.line.is_empty();
+    let names = match (options.no_header, schema) {
+        (true, Some(schema)) if is_empty => schema.columns().iter().map(|column| column.name.clone()).collect(),
+        (true, _) => positional_names(&first, schema)?,
+        (false, _) if std::str::from_utf8(&records.text).is_err() => {
+            return Err(InputFileError::unreadable("the header is not UTF-8"));
+        }
+        (false, _) if is_header(&first, schema) => first,
+        (false, _) => {
+            let line = abbreviate(&String::from_utf8_lossy(records.line.trim_ascii()));
+            return Err(InputFileError::MissingHeader { line });
+        }
+    };
+    let accepts_blank = |name: &str| {
+        let column = schema.and_then(|schema| schema.columns().get(schema.find(name)?));
+        column.is_none_or(|column| column.nullable || column.kind == ColumnDataType::String)
+    };
+    let blank_line_is_row = matches!(&names[..], [only] if accepts_blank(only));
+    let fields: Vec<_> = names.iter().map(|name| Field::new(name, DataType::Utf8, true)).collect();
+    let schema = Arc::new(ArrowSchema::new(fields));
+    let mut reader = CsvReader {
+        records,
+        schema: Arc::clone(&schema),
+        blank_line_is_row,
+        has_record: options.no_header && !is_empty,
+    };
+    let batches = Box::new(std::iter::from_fn(move || reader.next_batch().transpose()));
+    Ok(SourceBatches { schema, batches, is_csv: true })
+}
+
+/// Picks the delimiter that yields the most column names of `schema`, or else the only one outside of quotes.
+fn detect_delimiter(line: &[u8], schema: Option<&Schema>) -> Result<u8, InputFileError> {
+    let line = String::from_utf8_lossy(line);
+    let known_names = |delimiter: u8| {
+        let names = line.trim_end_matches(['\r', '\n']).split(char::from(delimiter));
+        names.filter(|name| schema.is_some_and(|schema| schema.find(name.trim_matches('"')).is_some())).count()
+    };
+    let most = DELIMITERS.into_iter().map(known_names).max().unwrap_or(0);
+    let is_unquoted = |delimiter: u8| line.split('"').step_by(2).any(|part| part.as_bytes().contains(&delimiter));
+    let best = DELIMITERS.into_iter().filter(|delimiter| known_names(*delimiter) == most);
+    match best.clone().filter(|delimiter| is_unquoted(*delimiter)).collect::<Vec<_>>()[..] {
+        [] => Ok(best.into_iter().next().unwrap_or(b',')),
+        [only] => Ok(only),
+        [first, second, ..] => Err(InputFileError::AmbiguousDelimiter(first.into(), second.into())),
+    }
+}
+
+/// Whether the cells of the first line are column names rather than data.
+fn is_header(cells: &[String], schema: Option<&Schema>) -> bool {
+    match schema {
+        Some(schema) => schema.is_any_object() || cells.iter().any(|cell| schema.find(cell).is_some()),
+        // pandas numbers unnamed columns, after an empty cell for its index.
+        None => cells.first().is_some_and(String::is_empty) || !cells.iter().any(|cell| is_number_or_time(cell)),
+    }
+}
+
+/// Names the columns of a file without a header: as in `schema`, and `column_N` beyond it.
+fn positional_names(first: &[String], schema: Option<&Schema>) -> Result<Vec<String>, InputFileError> {
+    if schema.is_some_and(|schema| first.iter().all(|cell| schema.find(cell).is_some())) {
+        return Err(InputFileError::ColumnMismatch("the first line is a header, but --no-header is set".to_owned()));
+    }
+    let declared = |index: usize| schema?.columns().get(index).map(|column| column.name.clone());
+    Ok((0..first.len()).map(|index| declared(index).unwrap_or_else(|| format!("column_{}", index + 1))).collect())
 }
 
 struct CsvReader {
-    input: BufReader<ByteCountingFileReader>,
-    decoder: Decoder,
-    /// The table's Arrow fields, in the order of the CSV file's columns.
-    fields: Vec<Field>,
-    validator: BatchValidator,
-    records: Vec<u8>,
-    /// Whether a blank CSV line is a row. True if the only column is nullable or a string, since most CSV writers emit
-    /// its empty cell as a blank line.
+    records: CsvRecordParser,
+    schema: SchemaRef,
+    /// True if the only column is nullable or a string, since most writers emit its empty cell as a blank line.
     blank_line_is_row: bool,
-}
-
-impl IngestFormatReader for CsvReader {
-    fn next_chunk(&mut self) -> ReadIngestChunkResult {
-        // Start each batch of CSV records with a blank line; otherwise Arrow's decoder would strip a byte order mark
-        // from the first cell.
-        self.records.clear();
-        self.records.push(b'\n');
-        let mut count = 0;
-        while self.records.len() < BATCH_BYTES && count < BATCH_RECORDS {
-            let before = self.records.len();
-            let more = read_record(&mut self.input, &mut self.records)
-                .map_err(|reason| IngestChunkError::InvalidRow(count as u64, reason))?;
-            if !more {
-                break;
-            }
-            let is_empty = matches!(&self.records[before..], b"\n" | b"\r\n");
-            if self.blank_line_is_row && is_empty {
-                self.records.truncate(before);
-                self.records.extend_from_slice(b"\"\"\n");
-            } else if !self.blank_line_is_row && self.records[before..].trim_ascii().is_empty() {
-                self.records.truncate(before);
-                continue;
-            }
-            count += 1;
-        }
-        if count == 0 {
-            return Ok(None);
-        }
-        if self.records.last() != Some(&b'\n') {
-            self.records.push(b'\n');
-        }
-        let batch = self.decode().map_err(IngestChunkError::Unreadable)?;
-        if batch.num_rows() < count {
-            return Err(IngestChunkError::Unreadable("cannot find the CSV record boundaries".to_owned()));
-        }
-        let converted = self.convert_cells(&batch)?;
-        Ok(Some((self.validator.columns(&converted)?, converted.num_rows())))
-    }
+    /// Whether `records` holds a record that is not in a batch yet.
+    has_record: bool,
 }
 
 impl CsvReader {
-    fn decode(&mut self) -> Result<RecordBatch, String> {
-        let mut rest = &self.records[..];
-        while !rest.is_empty() {
-            match self.decoder.decode(rest).map_err(|error| error.to_string())? {
-                0 => return Err("cannot find the CSV record boundaries".to_owned()),
-                length => rest = &rest[length..],
-            }
-        }
-        match self.decoder.flush() {
-            Ok(Some(batch)) => Ok(batch),
-            Ok(None) => Err("the file has records without cells".to_owned()),
-            Err(error) => Err(error.to_string()),
-        }
-    }
-
-    /// Applies the CSV-specific cell conversions; the batch validator casts the remaining text to the column types.
-    fn convert_cells(&self, batch: &RecordBatch) -> Result<RecordBatch, IngestChunkError> {
-        let mut fields = Vec::with_capacity(self.fields.len());
-        let mut columns: Vec<ArrayRef> = Vec::with_capacity(self.fields.len());
-        for (field, column) in self.fields.iter().zip(batch.columns()) {
-            let texts = column.as_string::<i32>();
-            let column = match field.data_type() {
-                DataType::Utf8 if !field.is_nullable() => nulls_to_empty(texts),
-                DataType::Int32 | DataType::Int64 if memchr::memchr(b'.', texts.value_data()).is_some() => {
-                    strip_zero_fractions(texts)
-                }
-                DataType::Binary | DataType::FixedSizeBinary(_) => decode_binary(texts, field)?,
-                _ => column.clone(),
+    fn next_batch(&mut self) -> Result<Option<RecordBatch>, IngestChunkError> {
+        let fields = self.schema.fields();
+        let mut columns: Vec<_> = fields.iter().map(|_| StringBuilder::with_capacity(0, 0)).collect();
+        let (mut rows, mut bytes) = (0, 0);
+        while bytes < BATCH_BYTES && rows < BATCH_RECORDS {
+            let records = &mut self.records;
+            let invalid = |reason| IngestChunkError::InvalidRow(rows as u64, reason);
+            let invalid_cell = |records: &CsvRecordParser, index: usize, reason: &str| {
+                let name = fields.get(index).map_or("", |field| field.name());
+                invalid(format!("column {name:?} {reason} (value: {})", abbreviate(&records.lossy_cell(index))))
             };
-            fields.push(Field::new(field.name(), column.data_type().clone(), true));
-            columns.push(column);
+            if !std::mem::take(&mut self.has_record) {
+                records.line.clear();
+                if !append_line(&mut records.input, &mut records.line).map_err(invalid)? {
+                    break;
+                }
+                if !self.blank_line_is_row && records.line.iter().all(|byte| b" \r\n".contains(byte)) {
+                    continue;
+                }
+                records.split().map_err(|reason| invalid_cell(records, records.cells.len(), &reason))?;
+            }
+            if records.cells.len() != fields.len() {
+                let line = abbreviate(&String::from_utf8_lossy(records.line.trim_ascii()));
+                let (found, expected) = (records.cells.len(), fields.len());
+                return Err(invalid(format!("the line has {found} cells instead of {expected} (value: {line})")));
+            }
+            let Ok(text) = simdutf8::basic::from_utf8(&records.text) else {
+                let is_invalid =
+                    |(cell, _): &(Range<usize>, bool)| str::from_utf8(&records.text[cell.clone()]).is_err();
+                return Err(invalid_cell(
+                    records,
+                    records.cells.iter().position(is_invalid).unwrap_or(0),
+                    "is not UTF-8",
+                ));
+            };
+            for (column, (cell, is_quoted)) in columns.iter_mut().zip(&records.cells) {
+                column.append_option(text.get(cell.clone()).filter(|cell| *is_quoted || !cell.is_empty()));
+            }
+            rows += 1;
+            bytes += text.len();
         }
-        RecordBatch::try_new(Arc::new(ArrowSchema::new(fields)), columns)
-            .map_err(|error| IngestChunkError::Unreadable(error.to_string()))
+        let columns = columns.iter_mut().map(|column| Arc::new(column.finish()) as ArrayRef).collect();
+        let batch = RecordBatch::try_new(Arc::clone(&self.schema), columns).map_err(IngestChunkError::unreadable)?;
+        Ok((rows > 0).then_some(batch))
     }
 }
 
-/// Turns the nulls of a required string column, which come from empty cells, into empty strings.
-fn nulls_to_empty(texts: &StringArray) -> ArrayRef {
-    Arc::new(StringArray::new(texts.offsets().clone(), texts.values().clone(), None))
+/// Splits records into cells (RFC 4180). Only a quote at the start of a cell opens quoting, so `5" nail` is plain text.
+struct CsvRecordParser {
+    input: TextInput,
+    delimiter: u8,
+    /// The raw lines of the current record.
+    line: Vec<u8>,
+    /// The unquoted cells of the current record, each followed by the delimiter.
+    text: Vec<u8>,
+    /// Position of each cell in `text`, and whether it was quoted.
+    cells: Vec<(Range<usize>, bool)>,
 }
 
-/// Strips zero fractions from integers: pandas writes `1.0` in an integer column that has missing values.
-fn strip_zero_fractions(texts: &StringArray) -> ArrayRef {
-    let cut = texts.iter().map(|text| match text?.split_once('.') {
-        Some((integer, fraction)) if !integer.is_empty() && fraction.bytes().all(|digit| digit == b'0') => {
-            Some(integer)
-        }
-        _ => text,
-    });
-    Arc::new(cut.collect::<StringArray>())
-}
-
-/// Decodes base16 or base64 cells according to the column's `contentEncoding`.
-fn decode_binary(texts: &StringArray, field: &Field) -> Result<ArrayRef, IngestChunkError> {
-    let encoding = match field.metadata().get(ENCODING_KEY).map(String::as_str) {
-        Some("base16") => BinaryTextEncoding::Base16,
-        _ => BinaryTextEncoding::Base64,
-    };
-    let row_error = |row: usize, reason: String| {
-        IngestChunkError::InvalidRow(row as u64, format!("column {:?} {reason}", field.name()))
-    };
-    let mut values = Vec::with_capacity(texts.len());
-    for (row, text) in texts.iter().enumerate() {
-        let Some(text) = text.or_else(|| (!field.is_nullable()).then_some("")) else {
-            values.push(None);
-            continue;
-        };
-        let mut bytes = Vec::new();
-        if encoding.decode(text, &mut bytes).is_none() {
-            return Err(row_error(row, format!("is not {}", encoding.name())));
-        }
-        if let DataType::FixedSizeBinary(width) = field.data_type()
-            && bytes.len() != *width as usize
-        {
-            return Err(row_error(row, format!("has {} instead of {width} bytes", bytes.len())));
-        }
-        values.push(Some(bytes));
-    }
-    let values: ArrayRef = Arc::new(BinaryArray::from_iter(values));
-    conform::array(&values, field).map_err(IngestChunkError::Unreadable)
-}
-
-/// Appends one CSV record, including its line feed and any quoted line feeds. Returns false at the end of the file. As
-/// in Arrow's decoder, only a quote at the start of a cell opens quoting, so `5" nail` is plain text.
-fn read_record(input: &mut BufReader<ByteCountingFileReader>, record: &mut Vec<u8>) -> Result<bool, String> {
-    let start = record.len();
-    let (mut in_quotes, mut closed_at) = (false, None);
-    loop {
-        let before = record.len();
-        let more = append_until_newline(input, record)?;
-        for at in memchr::memchr_iter(b'"', &record[before..]).map(|at| before + at) {
-            if in_quotes {
-                (in_quotes, closed_at) = (false, Some(at));
+impl CsvRecordParser {
+    /// Splits the record that starts in `line`, reading further lines while a quote is open. After an error, `cells`
+    /// ends before the invalid cell.
+    fn split(&mut self) -> Result<(), String> {
+        self.text.clear();
+        self.cells.clear();
+        let mut at = 0;
+        while self.cells.len() < MAX_CELLS {
+            let (start, is_quoted) = (self.text.len(), self.line.get(at) == Some(&b'"'));
+            if is_quoted {
+                at = self.unquote(at + 1)?;
             } else {
-                // A quote opens a quoted CSV cell only at the cell's start. Directly after a closing quote, it is an
-                // escaped quote (`""`) and quoting continues.
-                in_quotes =
-                    matches!(&record[start..at], [] | [.., b',' | b'\r'] | UTF8_BOM) || closed_at == Some(at - 1);
+                let rest = &self.line[at..];
+                let length = memchr::memchr3(self.delimiter, b'\r', b'\n', rest).unwrap_or(rest.len());
+                self.text.extend_from_slice(&rest[..length]);
+                at += length;
+            }
+            let is_last = match self.line[at..] {
+                [] | [b'\n'] | [b'\r'] | [b'\r', b'\n'] => true,
+                [next, ..] if next == self.delimiter => false,
+                [b'\r', ..] => return Err(BARE_CARRIAGE_RETURN.to_owned()),
+                _ => return Err("has text after a closing quote".to_owned()),
+            };
+            self.cells.push((start..self.text.len(), is_quoted));
+            self.text.push(self.delimiter);
+            if is_last {
+                return Ok(());
+            }
+            at += 1;
+        }
+        Err(format!("has over {MAX_CELLS} cells"))
+    }
+
+    /// Copies a quoted cell whose content starts at `at`. Returns the position after its closing quote.
+    fn unquote(&mut self, mut at: usize) -> Result<usize, String> {
+        loop {
+            let rest = &self.line[at..];
+            let length = memchr::memchr(b'"', rest).unwrap_or(rest.len());
+            self.text.extend_from_slice(&rest[..length]);
+            at += length;
+            match self.line[at..] {
+                [b'"', b'"', ..] => {
+                    self.text.push(b'"');
+                    at += 2;
+                }
+                [_, ..] => return Ok(at + 1),
+                [] => {
+                    if at > MAX_LINE_BYTES || !append_line(&mut self.input, &mut self.line)? {
+                        return Err("has an unterminated quote".to_owned());
+                    }
+                }
             }
         }
-        if !in_quotes {
-            return Ok(record.len() > start);
-        }
-        if !more {
-            return Err("unterminated quote".to_owned());
-        }
-        if record.len() - start > super::ndjson::MAX_LINE_BYTES {
-            return Err("unterminated quote or oversized record".to_owned());
-        }
     }
-}
 
-/// Parses the column names from the header record.
-fn header_names(header: &[u8]) -> Result<Vec<String>, InputFileError> {
-    let header = header.strip_prefix(UTF8_BOM).unwrap_or(header);
-    if header.trim_ascii().is_empty() {
-        return Err(InputFileError::Unreadable("missing CSV header".to_owned()));
+    /// Returns the text of a cell, or of the unfinished one after the last.
+    fn lossy_cell(&self, index: usize) -> String {
+        let unfinished = self.cells.last().map_or(0, |(cell, _)| cell.end + 1)..self.text.len();
+        let cell = self.cells.get(index).map_or(unfinished, |(cell, _)| cell.clone());
+        String::from_utf8_lossy(&self.text[cell]).into_owned()
     }
-    // With CR-only line endings the whole file would be consumed as the header and its rows lost.
-    if has_bare_carriage_return(header) {
-        return Err(InputFileError::CsvLineEndings);
-    }
-    let (schema, _) = arrow::csv::reader::Format::default()
-        .with_header(true)
-        .infer_schema(header, Some(0))
-        .map_err(InputFileError::unreadable)?;
-    Ok(schema.fields().iter().map(|field| field.name().clone()).collect())
-}
-
-/// Whether the header has an unquoted carriage return before its line ending.
-fn has_bare_carriage_return(header: &[u8]) -> bool {
-    let mut quoted = false;
-    header.trim_ascii_end().iter().any(|byte| {
-        quoted ^= *byte == b'"';
-        *byte == b'\r' && !quoted
-    })
 }

@@ -9,7 +9,12 @@ use crate::codec::ParquetCodecError;
 pub enum IngestError {
     /// Error: a file system operation on the input file of a bulk load failed.
     #[error("cannot {action} {}: {source}", .path.display())]
-    #[diagnostic(code(ingest_io), help("Check the path and permissions of the input file."))]
+    #[diagnostic(
+        code(ingest_io),
+        help(
+            "Check the path and permissions of the input file. Pipes and compressed Parquet or Arrow files need space in TMPDIR."
+        )
+    )]
     Io {
         /// Operation on the bulk load's input file that failed, as a verb for the error message.
         action: &'static str,
@@ -51,16 +56,13 @@ pub enum InputFileError {
     #[error("{0}")]
     #[diagnostic(code(ingest_file_corrupt), help("Check that the file is complete and that its format is correct."))]
     Unreadable(String),
-    /// Error: the bulk load's input is a named pipe. A regular file is required, because the input is read more than
-    /// once.
-    #[error("the input is a pipe")]
-    #[diagnostic(code(ingest_pipe), help("Write the rows to a file first, or use `publish`."))]
-    Pipe,
     /// Error: the format of the bulk load's input file cannot be detected from its first bytes or its extension.
     #[error("unrecognized file format")]
     #[diagnostic(
         code(ingest_format_unknown),
-        help("Decompress the file if it is compressed, or pass --format with parquet, arrow, csv or ndjson.")
+        help(
+            "Unpack archives other than gzip, zip and Zstandard, or pass --format with parquet, arrow, csv or ndjson."
+        )
     )]
     UnknownFormat,
     /// Error: the columns of the bulk load's input file differ from those of the stream's schema.
@@ -68,21 +70,25 @@ pub enum InputFileError {
     #[diagnostic(
         code(ingest_column_mismatch),
         help(
-            "The file must have exactly the stream's declared columns, in any order, without litelink_offset and \
-             streamcast_ts."
+            "The file must have the stream's required columns, in any order. Pass --ignore-extra-columns to skip columns \
+             that the stream lacks."
         )
     )]
     ColumnMismatch(String),
-    /// Error: the bulk load's input file has a column that the stream lacks and that looks like a pandas index.
-    #[error("the stream has no column {column:?}")]
+    /// Error: the first line of a CSV file names no column of the stream, or looks like data.
+    #[error("the first line is not a header with the column names: {line}")]
     #[diagnostic(
-        code(ingest_pandas_index),
-        help("If this column is the pandas index, write the file with index=False.")
+        code(ingest_csv_header),
+        help("Pass --no-header if the columns are in schema order. Otherwise check the names and --delimiter.")
     )]
-    PandasIndex {
-        /// Name of the input file's column that looks like a pandas index.
-        column: String,
+    MissingHeader {
+        /// Start of the line.
+        line: String,
     },
+    /// Error: the first line of a CSV file contains two possible delimiters.
+    #[error("the delimiter may be {0:?} or {1:?}")]
+    #[diagnostic(code(ingest_csv_delimiter), help("Name it with --delimiter."))]
+    AmbiguousDelimiter(char, char),
     /// Error: the bulk load's input file has ordinary columns, but the stream has no schema to load them into.
     #[error("the schemaless stream has no column {column:?}")]
     #[diagnostic(
@@ -139,6 +145,20 @@ pub enum InputFileError {
         /// Decoded size of the batch and its dictionaries, as declared in the file.
         bytes: u64,
     },
+}
+
+/// Shortens a value for an error message, and keeps it on one line.
+pub(super) fn abbreviate(value: &str) -> String {
+    const MAX_CHARS: usize = 100;
+    let mut short = String::new();
+    for (count, letter) in value.chars().enumerate() {
+        match letter {
+            _ if count == MAX_CHARS => return short + "...",
+            _ if letter.is_control() => short.extend(letter.escape_default()),
+            _ => short.push(letter),
+        }
+    }
+    short
 }
 
 impl InputFileError {

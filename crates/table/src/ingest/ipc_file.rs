@@ -14,7 +14,7 @@ use arrow::ipc::convert::fb_to_schema;
 use arrow::ipc::reader::FileDecoder;
 use arrow::ipc::{Block, MetadataVersion, root_as_footer_with_opts};
 
-use super::source::ByteCountingFileReader;
+use super::input::ByteCountingFileReader;
 use crate::codec::layout_metadata::verifier_options;
 
 /// Returns the schema and the record batches of an Arrow IPC file. `footer` must come from

@@ -1,105 +1,110 @@
 //! Reads NDJSON files for bulk loading, with the same parser, validation and error texts as published rows.
 
-use std::io::{BufRead as _, BufReader};
+use std::io::BufRead as _;
 
-use arrow::array::ArrayRef;
-use streamcast_proto::{PublishFrameFormat, PublishFrameParser};
+use streamcast_proto::{PublishFrameFormat, PublishFrameParser, RowBatch};
 
-use super::source::{
-    ByteCountingFileReader, CHUNK_BYTES, CHUNK_ROWS, IngestChunkError, IngestFormatReader, ReadIngestChunkResult,
-    UTF8_BOM,
-};
-use crate::codec::error::ParquetCodecError;
-use crate::codec::json::batch_builder;
+use super::error::abbreviate;
+use super::input::TextInput;
+use super::json_convert::{JsonMembers, convert_row};
+use super::options::IngestOptions;
+use super::source::{BulkLoadRowBatch, CHUNK_BYTES, CHUNK_ROWS, IngestChunkError};
+use crate::codec::json::batch_builder::RecordBatchBuilder;
 use crate::codec::layout::TableLayout;
 
 /// Maximum length of an input line in bytes.
 pub(super) const MAX_LINE_BYTES: usize = 64 << 20;
 
-pub(super) fn open(file: ByteCountingFileReader, layout: &TableLayout) -> Box<dyn IngestFormatReader> {
-    Box::new(NdjsonReader {
-        input: BufReader::with_capacity(1 << 20, file),
-        layout: layout.clone(),
-        parser: PublishFrameParser::new(),
-        rows: batch_builder::RecordBatchBuilder::new(layout.clone()),
-        line: Vec::new(),
-        is_first: true,
-    })
-}
-
-struct NdjsonReader {
-    input: BufReader<ByteCountingFileReader>,
+pub(super) struct NdjsonReader {
+    input: TextInput,
     layout: TableLayout,
+    options: IngestOptions,
     parser: PublishFrameParser,
-    rows: batch_builder::RecordBatchBuilder,
-    line: Vec<u8>,
-    is_first: bool,
-}
-
-impl IngestFormatReader for NdjsonReader {
-    fn next_chunk(&mut self) -> ReadIngestChunkResult {
-        loop {
-            let row = self.rows.len() as u64;
-            let more = read_until_newline(&mut self.input, &mut self.line)
-                .map_err(|reason| IngestChunkError::InvalidRow(row, reason))?;
-            if std::mem::take(&mut self.is_first) && self.line.starts_with(UTF8_BOM) {
-                self.line.drain(..UTF8_BOM.len());
-            }
-            if more && !self.line.trim_ascii().is_empty() {
-                self.push_line(row)?;
-            }
-            if !more || self.rows.len() >= CHUNK_ROWS || self.rows.bytes() >= CHUNK_BYTES {
-                break;
-            }
-        }
-        let count = self.rows.len();
-        if count == 0 {
-            return Ok(None);
-        }
-        Ok(Some((
-            take_declared_columns(&mut self.rows).map_err(|error| IngestChunkError::Unreadable(error.to_string()))?,
-            count,
-        )))
-    }
+    rows: RecordBatchBuilder,
+    /// Whether lines go through [`convert_row`]. That is slower, so it starts with the first line that needs it.
+    converts: bool,
 }
 
 impl NdjsonReader {
-    fn push_line(&mut self, row: u64) -> Result<(), IngestChunkError> {
-        let line = self.line.trim_ascii();
-        if !line.starts_with(b"{") {
-            return Err(IngestChunkError::InvalidRow(row, "each line must be one JSON object".to_owned()));
+    pub(super) fn new(input: TextInput, options: &IngestOptions, layout: &TableLayout) -> Self {
+        Self {
+            input,
+            layout: layout.clone(),
+            options: options.clone(),
+            parser: PublishFrameParser::new(),
+            rows: RecordBatchBuilder::new(layout.clone()),
+            converts: options.epoch_unit.is_some(),
         }
-        // Skip schema validation for a schemaless stream, which accepts any JSON object as a row.
+    }
+
+    pub(super) fn next_chunk(&mut self) -> Result<Option<BulkLoadRowBatch>, IngestChunkError> {
+        let mut line = Vec::new();
+        while self.rows.len() < CHUNK_ROWS && self.rows.bytes() < CHUNK_BYTES {
+            let row = self.rows.len() as u64;
+            let invalid = |reason| IngestChunkError::InvalidRow(row, reason);
+            let Some(object) = next_object(&mut self.input, &mut line).map_err(invalid)? else { break };
+            for canonical in self.parse(object).map_err(invalid)?.iter() {
+                self.rows.push(0, 0, canonical).map_err(|error| invalid(error.to_string()))?;
+            }
+        }
+        let rows = self.rows.len();
+        if rows == 0 {
+            return Ok(None);
+        }
+        let batch = self.rows.finish().map_err(IngestChunkError::unreadable)?;
+        Ok(Some(BulkLoadRowBatch { columns: batch.columns()[1..batch.num_columns() - 1].to_vec(), rows }))
+    }
+
+    fn parse(&mut self, line: &[u8]) -> Result<RowBatch, String> {
+        // A schemaless stream accepts any JSON object as a row.
         let schema = Some(self.layout.schema()).filter(|schema| !schema.is_any_object());
-        let parsed = self.parser.parse(schema, PublishFrameFormat::Plain, line);
-        let parsed = parsed.map_err(|rejection| IngestChunkError::InvalidRow(row, rejection.to_string()))?;
-        for canonical in parsed.rows.iter() {
-            self.rows.push(0, 0, canonical).map_err(|error| IngestChunkError::InvalidRow(row, error.to_string()))?;
+        let mut parse = |line: &[u8]| {
+            let frame = self.parser.parse(schema, PublishFrameFormat::Plain, line);
+            frame.map(|frame| frame.rows).map_err(|rejection| rejection.to_string())
+        };
+        let Some(schema) = schema else { return parse(line) };
+        if !self.converts
+            && let Ok(rows) = parse(line)
+        {
+            return Ok(rows);
         }
-        Ok(())
+        self.converts = true;
+        let Some(members) = JsonMembers::parse(line) else { return parse(line) };
+        parse(&convert_row(&members, schema, &self.options)?).map_err(|reason| with_value(reason, &members))
     }
 }
 
-/// Drains the buffered rows and returns their columns without the offset and timestamp.
-fn take_declared_columns(rows: &mut batch_builder::RecordBatchBuilder) -> Result<Vec<ArrayRef>, ParquetCodecError> {
-    let batch = rows.finish()?;
-    Ok(batch.columns()[1..batch.num_columns() - 1].to_vec())
+/// Appends the value of the column that a rejection names.
+fn with_value(reason: String, members: &JsonMembers<'_>) -> String {
+    let is_named = |key: &str| {
+        let rest = reason.split_once("column ").and_then(|(_, path)| path.strip_prefix(key));
+        rest.is_some_and(|rest| rest.starts_with([' ', '.', '[', ',']))
+    };
+    match members.0.iter().filter(|(key, _)| is_named(key)).max_by_key(|(key, _)| key.len()) {
+        Some((_, value)) => format!("{reason} (value: {})", abbreviate(value.get())),
+        None => reason,
+    }
 }
 
-/// Replaces `line` with the next line, including its line feed. Returns false at the end of the file.
-pub(super) fn read_until_newline(
-    input: &mut BufReader<ByteCountingFileReader>,
-    line: &mut Vec<u8>,
-) -> Result<bool, String> {
+/// Reads the next line that is not blank into `line`, and returns it trimmed. Returns `None` at the end of the file.
+pub(super) fn next_object<'a>(input: &mut TextInput, line: &'a mut Vec<u8>) -> Result<Option<&'a [u8]>, String> {
     line.clear();
-    append_until_newline(input, line)
+    while line.trim_ascii().is_empty() {
+        line.clear();
+        if !append_line(input, line)? {
+            return Ok(None);
+        }
+    }
+    match line.trim_ascii() {
+        object @ [b'{', ..] => Ok(Some(object)),
+        other => {
+            Err(format!("each line must be one JSON object (value: {})", abbreviate(&String::from_utf8_lossy(other))))
+        }
+    }
 }
 
 /// Appends the next line, including its line feed. Returns false at the end of the file.
-pub(super) fn append_until_newline(
-    input: &mut BufReader<ByteCountingFileReader>,
-    line: &mut Vec<u8>,
-) -> Result<bool, String> {
+pub(super) fn append_line(input: &mut TextInput, line: &mut Vec<u8>) -> Result<bool, String> {
     let before = line.len();
     loop {
         let available = match input.fill_buf() {

@@ -1,35 +1,23 @@
-//! Opens an input file for bulk loading and detects its format.
+//! Reads an input file as validated batches, whatever its format.
 
-use std::fs::File;
-use std::io::{Read as _, Seek as _};
-use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 
-use arrow::array::{ArrayRef, AsArray as _};
+use arrow::array::{ArrayRef, AsArray as _, RecordBatch};
+use arrow::datatypes::SchemaRef;
+use streamcast_proto::Schema;
 
 use super::error::{IngestError, InputFileError};
-use super::{columnar, csv, ndjson};
+use super::input::{InputFile, InputMember, InputMembers, TextInput};
+use super::ndjson::NdjsonReader;
+use super::options::{IngestFormat, IngestOptions};
+use super::validate::BatchValidator;
+use super::{columnar, csv};
 use crate::codec::error::ParquetCodecError;
 use crate::codec::json::printer::ColumnJsonPrinter;
-use crate::codec::layout::{OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout};
+use crate::codec::layout::TableLayout;
 use crate::panic_guard::catch_decode_panic;
-
-/// File format of a bulk load's input.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum IngestFormat {
-    /// The bulk load's input is an Apache Parquet file.
-    Parquet,
-    /// Arrow IPC file format, also known as Feather v2.
-    ArrowFile,
-    /// The bulk load's input is in the Arrow IPC streaming format.
-    ArrowStream,
-    /// CSV with a header row. An empty cell is null in a nullable column.
-    Csv,
-    /// Newline-delimited JSON: one object per line, in the form in which rows are published.
-    Ndjson,
-}
 
 /// A batch of validated rows from an input file, without offsets and timestamps.
 #[derive(Debug, Clone)]
@@ -76,10 +64,6 @@ pub(super) const CHUNK_BYTES: u64 = 16 << 20;
 /// Maximum number of rows that a bulk load reads from its input file at a time.
 pub(super) const CHUNK_ROWS: usize = 64 << 10;
 
-/// Result of reading the next chunk of a bulk load's input file: its column arrays and row count, or `None` at the end
-/// of the file.
-pub(super) type ReadIngestChunkResult = Result<Option<(Vec<ArrayRef>, usize)>, IngestChunkError>;
-
 /// An error of a format reader, before the file path and absolute row number are attached.
 pub(super) enum IngestChunkError {
     /// Error: the bulk load's input file is corrupt.
@@ -89,89 +73,166 @@ pub(super) enum IngestChunkError {
     InvalidRow(u64, String),
 }
 
-/// Decoder for one input format that yields validated chunks.
-pub(super) trait IngestFormatReader: Send {
-    fn next_chunk(&mut self) -> ReadIngestChunkResult;
+impl IngestChunkError {
+    pub(super) fn unreadable(error: impl std::fmt::Display) -> Self {
+        Self::Unreadable(error.to_string())
+    }
+
+    /// Adds `rows` to the index of an invalid row.
+    pub(super) fn after_rows(self, rows: u64) -> Self {
+        match self {
+            Self::InvalidRow(row, reason) => Self::InvalidRow(rows + row, reason),
+            other => other,
+        }
+    }
 }
 
-/// An open input file of a bulk load. Iterates over validated chunks and ends after the first error.
+/// Runs a decoder that has already read `rows_before` rows of the file `name`, and converts its error or panic.
+pub(super) fn read_guarded<T>(
+    name: &Path,
+    rows_before: u64,
+    read: impl FnOnce() -> Result<T, IngestChunkError>,
+) -> Result<T, IngestError> {
+    let outcome = catch_decode_panic(|| Ok::<_, String>(read())).map_err(IngestChunkError::Unreadable).flatten();
+    outcome.map_err(|error| match error.after_rows(rows_before) {
+        IngestChunkError::InvalidRow(row, reason) => {
+            IngestError::InvalidRow { path: name.to_owned(), row: row + 1, reason }
+        }
+        IngestChunkError::Unreadable(reason) => {
+            IngestError::InvalidFile { path: name.to_owned(), cause: InputFileError::Unreadable(reason) }
+        }
+    })
+}
+
+/// The record batches of a tabular file, in the file's own types. Each is bounded in size and not empty.
+pub(super) struct SourceBatches {
+    pub schema: SchemaRef,
+    pub batches: Box<dyn Iterator<Item = Result<RecordBatch, IngestChunkError>> + Send>,
+    /// Whether the columns are CSV cells rather than typed values.
+    pub is_csv: bool,
+}
+
+/// The rows of one decompressed file, before they are converted to a stream's columns.
+pub(super) enum SourceRows {
+    Batches(SourceBatches),
+    /// NDJSON.
+    Lines(TextInput),
+}
+
+impl SourceRows {
+    /// Opens `member` in its format. `schema` is that of the target stream, if there is one.
+    pub(super) fn open(
+        member: InputMember,
+        options: &IngestOptions,
+        schema: Option<&Schema>,
+    ) -> Result<Self, IngestError> {
+        let name = member.name.clone();
+        let invalid = |cause| IngestError::InvalidFile { path: name.clone(), cause };
+        let io = |action| {
+            let path = name.clone();
+            move |source| IngestError::Io { action, path, source }
+        };
+        let is_delimited = options.delimiter.is_some() || options.no_header;
+        let format = options.format.or_else(|| member.detect_format()).or(is_delimited.then_some(IngestFormat::Csv));
+        let open_columnar = match format.ok_or_else(|| invalid(InputFileError::UnknownFormat))? {
+            IngestFormat::Ndjson => return Ok(Self::Lines(member.into_text().map_err(io("read"))?)),
+            IngestFormat::Csv => {
+                let (is_tsv, text) = (member.extension() == "tsv", member.into_text().map_err(io("read"))?);
+                return csv::open(text, is_tsv, options, schema).map(Self::Batches).map_err(invalid);
+            }
+            IngestFormat::Parquet => columnar::open_parquet,
+            IngestFormat::ArrowFile => columnar::open_arrow_file,
+            IngestFormat::ArrowStream => columnar::open_arrow_stream,
+        };
+        let file = member.into_file().map_err(io("buffer"))?;
+        let opened = catch_decode_panic(|| Ok::<_, String>(open_columnar(file)));
+        opened.map_err(InputFileError::Unreadable).flatten().map(Self::Batches).map_err(invalid)
+    }
+}
+
+type ReadChunkFn = Box<dyn FnMut() -> Result<Option<BulkLoadRowBatch>, IngestChunkError> + Send>;
+
+/// Reader of one decompressed file.
+struct MemberReader {
+    name: PathBuf,
+    read_chunk: ReadChunkFn,
+    rows_read: u64,
+}
+
+impl MemberReader {
+    fn open(member: InputMember, options: &IngestOptions, layout: &TableLayout) -> Result<Self, IngestError> {
+        let name = member.name.clone();
+        let read_chunk: ReadChunkFn = match SourceRows::open(member, options, Some(layout.schema()))? {
+            SourceRows::Lines(lines) => {
+                let mut reader = NdjsonReader::new(lines, options, layout);
+                Box::new(move || reader.next_chunk())
+            }
+            SourceRows::Batches(mut source) => {
+                let validator = BatchValidator::new(layout, &source, options)
+                    .map_err(|cause| IngestError::InvalidFile { path: name.clone(), cause })?;
+                Box::new(move || source.batches.next().map(|batch| validator.validate(&batch?)).transpose())
+            }
+        };
+        Ok(Self { name, read_chunk, rows_read: 0 })
+    }
+}
+
+/// An open input of a bulk load. Iterates over validated chunks, through all files of a zip archive, and ends after the
+/// first error.
 pub struct BulkLoadFileReader {
-    path: PathBuf,
-    format: IngestFormat,
-    reader: Option<Box<dyn IngestFormatReader>>,
-    next_row: u64,
-    rows_total: Option<u64>,
-    bytes_total: u64,
+    /// `None` at the end and after an error.
+    current: Option<MemberReader>,
+    members: InputMembers,
+    options: IngestOptions,
+    layout: TableLayout,
     bytes_read: Arc<AtomicU64>,
 }
 
 impl BulkLoadFileReader {
-    /// Opens an input file. If `format` is `None`, detects it from the first bytes or the file extension.
-    ///
-    /// Each record batch of an Arrow file must fit in memory. The other formats are read incrementally.
+    /// Opens an input. Each record batch of an Arrow file must fit in memory. The other formats are read incrementally.
     ///
     /// # Errors
-    /// If the file cannot be read, its format is unknown, or its columns differ from the layout's declared columns.
-    /// Column order does not matter.
-    pub fn open(path: &Path, format: Option<IngestFormat>, layout: &TableLayout) -> Result<Self, IngestError> {
-        let io = |action| move |source| IngestError::Io { action, path: path.to_owned(), source };
-        let invalid = |cause| IngestError::InvalidFile { path: path.to_owned(), cause };
-        let metadata = std::fs::metadata(path).map_err(io("open"))?;
-        if metadata.file_type().is_fifo() {
-            return Err(invalid(InputFileError::Pipe));
-        }
-        let mut file = File::open(path).map_err(io("open"))?;
-        let bytes_total = metadata.len();
-        let mut start = [0; 8];
-        let length = read_prefix(&mut file, &mut start).map_err(io("read"))?;
-        file.rewind().map_err(io("read"))?;
-        let Some(format) = format.or_else(|| detect_format(path, &start[..length])) else {
-            return Err(invalid(InputFileError::UnknownFormat));
-        };
+    /// If the first file of the input cannot be read, its format is unknown, it lacks a required column or has an extra
+    /// one. Column order does not matter.
+    pub fn open(input: &InputFile, options: &IngestOptions, layout: &TableLayout) -> Result<Self, IngestError> {
         let bytes_read = Arc::new(AtomicU64::new(0));
-        let counted = ByteCountingFileReader { file, bytes_read: Arc::clone(&bytes_read) };
-        let mut rows_total = None;
-        let opened = catch_decode_panic(|| {
-            Ok::<_, String>(match format {
-                IngestFormat::Parquet => columnar::open_parquet(counted, layout).map(|(reader, rows)| {
-                    rows_total = Some(rows);
-                    reader
-                }),
-                IngestFormat::ArrowFile => columnar::open_arrow_file(counted, layout),
-                IngestFormat::ArrowStream => columnar::open_arrow_stream(counted, layout),
-                IngestFormat::Csv => csv::open(counted, layout),
-                IngestFormat::Ndjson => Ok(ndjson::open(counted, layout)),
-            })
-        });
-        let reader = opened.map_err(InputFileError::Unreadable).flatten().map_err(invalid)?;
-        Ok(Self {
-            path: path.to_owned(),
-            format,
-            reader: Some(reader),
-            next_row: 0,
-            rows_total,
-            bytes_total,
-            bytes_read,
-        })
+        let members = input.members(Arc::clone(&bytes_read))?;
+        let mut reader = Self { current: None, members, options: options.clone(), layout: layout.clone(), bytes_read };
+        reader.current = reader.open_next_member()?;
+        Ok(reader)
     }
 
-    /// Returns the input file's format, as specified by the caller or detected from the file.
-    #[cfg(test)]
-    pub(crate) fn format(&self) -> IngestFormat {
-        self.format
+    /// Checks the format and the column names of every file of an input, without reading rows.
+    ///
+    /// # Errors
+    /// As for [`BulkLoadFileReader::open`].
+    pub fn check_columns(input: &InputFile, options: &IngestOptions, layout: &TableLayout) -> Result<(), IngestError> {
+        input.members(Arc::default())?.try_for_each(|member| MemberReader::open(member?, options, layout).map(drop))
     }
 
-    /// Returns the size of the input file in bytes.
-    #[must_use]
-    pub fn bytes_total(&self) -> u64 {
-        self.bytes_total
-    }
-
-    /// Returns a shared counter of bytes read, for progress reports from other threads. Bytes that are read twice count
-    /// twice.
+    /// Returns a shared counter of the input's bytes read, for progress reports from other threads. Bytes that are read
+    /// twice count twice.
     #[must_use]
     pub fn bytes_read(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.bytes_read)
+    }
+
+    fn open_next_member(&mut self) -> Result<Option<MemberReader>, IngestError> {
+        self.members.next().map(|member| MemberReader::open(member?, &self.options, &self.layout)).transpose()
+    }
+
+    fn next_chunk(&mut self) -> Result<Option<BulkLoadRowBatch>, IngestError> {
+        while let Some(mut reader) = self.current.take() {
+            if let Some(chunk) = read_guarded(&reader.name, reader.rows_read, &mut reader.read_chunk)? {
+                reader.rows_read += chunk.rows as u64;
+                self.current = Some(reader);
+                return Ok(Some(chunk));
+            }
+            // Drop the reader first: the next member of a zip archive waits until this one is closed.
+            drop(reader);
+            self.current = self.open_next_member()?;
+        }
+        Ok(None)
     }
 }
 
@@ -179,133 +240,13 @@ impl Iterator for BulkLoadFileReader {
     type Item = Result<BulkLoadRowBatch, IngestError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            // Move the file reader out of `self` while it runs, so that iteration ends after an error or a panic.
-            let mut reader = self.reader.take()?;
-            let mut invalid_row = None;
-            let read = catch_decode_panic(|| {
-                reader.next_chunk().map_err(|error| match error {
-                    IngestChunkError::Unreadable(reason) => reason,
-                    IngestChunkError::InvalidRow(row, reason) => {
-                        invalid_row = Some((row, reason));
-                        String::new()
-                    }
-                })
-            });
-            let path = self.path.clone();
-            if let Some((row, reason)) = invalid_row {
-                return Some(Err(IngestError::InvalidRow { path, row: self.next_row + row + 1, reason }));
-            }
-            let (columns, rows) = match read {
-                Err(reason) => {
-                    return Some(Err(IngestError::InvalidFile { path, cause: InputFileError::Unreadable(reason) }));
-                }
-                Ok(Some(found)) => found,
-                Ok(None) => {
-                    // Page headers have no checksum, so compare the decoded row count with the footer's.
-                    let total = self.rows_total.filter(|total| *total != self.next_row)?;
-                    let reason = format!("the footer declares {total} rows, but {} were read", self.next_row);
-                    return Some(Err(IngestError::InvalidFile { path, cause: InputFileError::Unreadable(reason) }));
-                }
-            };
-            self.reader = Some(reader);
-            if rows > 0 {
-                self.next_row += rows as u64;
-                return Some(Ok(BulkLoadRowBatch { columns, rows }));
-            }
-        }
+        self.next_chunk().transpose()
     }
 }
 
 impl std::fmt::Debug for BulkLoadFileReader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("BulkLoadFileReader")
-            .field("path", &self.path)
-            .field("format", &self.format)
-            .finish_non_exhaustive()
-    }
-}
-
-/// Checks that an input file's column `names` are exactly the columns of the stream's schema, in any order.
-pub(super) fn check_column_names(layout: &TableLayout, names: &[String]) -> Result<(), InputFileError> {
-    let mismatch = |reason: String| Err(InputFileError::ColumnMismatch(reason));
-    let mut seen = std::collections::HashSet::new();
-    for name in names {
-        if [OFFSET_COLUMN, TIMESTAMP_COLUMN].contains(&name.as_str()) {
-            return mismatch(format!("column {name:?} is reserved"));
-        }
-        if layout.column_index(name).is_none() {
-            return if layout.schema().is_any_object() {
-                Err(InputFileError::SchemalessStream { column: name.clone() })
-            } else if name.is_empty() || name.starts_with("__index_level_") {
-                Err(InputFileError::PandasIndex { column: name.clone() })
-            } else {
-                mismatch(format!("the stream has no column {name:?}"))
-            };
-        }
-        if !seen.insert(name.as_str()) {
-            return mismatch(format!("duplicate column {name:?}"));
-        }
-    }
-    match layout.schema().columns().iter().find(|column| !seen.contains(column.name.as_str())) {
-        Some(missing) => mismatch(format!("column {:?} is missing", missing.name)),
-        None => Ok(()),
-    }
-}
-
-fn read_prefix(file: &mut File, start: &mut [u8]) -> std::io::Result<usize> {
-    let mut length = 0;
-    while length < start.len() {
-        match file.read(&mut start[length..])? {
-            0 => break,
-            count => length += count,
-        }
-    }
-    Ok(length)
-}
-
-/// The UTF-8 byte order mark, which some programs write at the start of text files.
-pub(super) const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
-
-fn detect_format(path: &Path, start: &[u8]) -> Option<IngestFormat> {
-    if start.starts_with(b"PAR1") {
-        return Some(IngestFormat::Parquet);
-    }
-    if start.starts_with(b"ARROW1") {
-        return Some(IngestFormat::ArrowFile);
-    }
-    if start.starts_with(&[0xff; 4]) {
-        return Some(IngestFormat::ArrowStream);
-    }
-    match path.extension().and_then(std::ffi::OsStr::to_str).map(str::to_ascii_lowercase).as_deref() {
-        Some("csv") => Some(IngestFormat::Csv),
-        Some("ndjson" | "jsonl" | "json") => Some(IngestFormat::Ndjson),
-        _ => start
-            .strip_prefix(UTF8_BOM)
-            .unwrap_or(start)
-            .trim_ascii_start()
-            .starts_with(b"{")
-            .then_some(IngestFormat::Ndjson),
-    }
-}
-
-/// File wrapper that counts the bytes read, for progress reporting.
-#[derive(Debug)]
-pub(super) struct ByteCountingFileReader {
-    pub file: File,
-    pub bytes_read: Arc<AtomicU64>,
-}
-
-impl std::io::Read for ByteCountingFileReader {
-    fn read(&mut self, out: &mut [u8]) -> std::io::Result<usize> {
-        let count = self.file.read(out)?;
-        self.bytes_read.fetch_add(count as u64, Ordering::Relaxed);
-        Ok(count)
-    }
-}
-
-impl std::io::Seek for ByteCountingFileReader {
-    fn seek(&mut self, to: std::io::SeekFrom) -> std::io::Result<u64> {
-        self.file.seek(to)
+        let name = self.current.as_ref().map(|reader| &reader.name);
+        f.debug_struct("BulkLoadFileReader").field("name", &name).finish_non_exhaustive()
     }
 }

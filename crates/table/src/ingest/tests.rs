@@ -21,7 +21,9 @@ use crate::codec::tests::compatibility::fixture;
 use crate::codec::tests::support::{assert_same, read_file, schema, test_rows};
 use crate::codec::{ParquetWriteOptions, TableLayout};
 use crate::ingest::source::CHUNK_BYTES;
-use crate::ingest::{BulkLoadFileReader, BulkLoadPrefetcher, IngestError, IngestFormat, IngestWriter};
+use crate::ingest::{
+    BulkLoadFileReader, BulkLoadPrefetcher, IngestError, IngestFormat, IngestOptions, IngestWriter, InputFile,
+};
 
 const SPECS: &str = r#"{"id":{"type":"integer"},"px":{"type":"number"},"n":{"type":["integer","null"],"format":"int32"},
     "s":{"type":"string"},"raw":{"type":["string","null"],"contentEncoding":"base16"}}"#;
@@ -56,8 +58,16 @@ fn write_parquet(path: &Path, batch: &RecordBatch) {
     writer.close().expect("closed");
 }
 
+fn open_as(path: &Path, format: Option<IngestFormat>, layout: &TableLayout) -> Result<BulkLoadFileReader, IngestError> {
+    BulkLoadFileReader::open(&InputFile::open(path)?, &IngestOptions { format, ..IngestOptions::default() }, layout)
+}
+
+pub(crate) fn open(path: &Path, layout: &TableLayout) -> Result<BulkLoadFileReader, IngestError> {
+    open_as(path, None, layout)
+}
+
 fn load(layout: &TableLayout, path: &Path, directory: &Path) -> Result<crate::DataFile, IngestError> {
-    let source = BulkLoadFileReader::open(path, None, layout)?;
+    let source = open(path, layout)?;
     let options = ParquetWriteOptions { threads: 2, ..ParquetWriteOptions::new(&[]) };
     let mut writer = IngestWriter::create(layout, directory, &options)?;
     let mut next = 101;
@@ -98,8 +108,6 @@ fn every_format_is_detected_and_cast() {
         ("e.bin", IngestFormat::Ndjson),
     ];
     for (name, format) in formats {
-        let source = BulkLoadFileReader::open(&at(name), None, &layout).expect("opens");
-        assert_eq!(source.format(), format, "{name}");
         let file = load(&layout, &at(name), &at("out")).unwrap_or_else(|error| panic!("{name}: {error}"));
         let rows = test_rows(101, EXPECTED).into_iter().map(|(offset, _, line)| (offset, 77, line));
         let mut rows: Vec<_> = rows.collect();
@@ -208,10 +216,7 @@ fn large_input_is_split_into_chunks() {
     let mut writer = FileWriter::try_new(fs::File::create(&path).expect("created"), &batch.schema()).expect("a writer");
     writer.write(&batch).expect("written");
     writer.finish().expect("finished");
-    let chunks: Vec<usize> = BulkLoadFileReader::open(&path, None, &layout)
-        .expect("opens")
-        .map(|chunk| chunk.expect("a chunk").rows)
-        .collect();
+    let chunks: Vec<usize> = open(&path, &layout).expect("opens").map(|chunk| chunk.expect("a chunk").rows).collect();
     assert!(chunks.len() > 2 && chunks.iter().sum::<usize>() == 200_000, "{chunks:?}");
     let file = load(&layout, &path, directory.path()).expect("loaded");
     let rows: Vec<_> = (0..count).map(|i| (101 + i, 77, format!("{{\"id\":{i},\"l\":[{i},{}]}}", i + 1))).collect();
@@ -295,7 +300,7 @@ fn invalid_text_input_is_reported_with_its_position() {
         ("f.csv", "id,px,n,s,raw\n,1,,,\n".to_owned(), "row 1 of ", "null"),
         ("g.csv", "id,px,n,s,raw\n1,nan,,,\n".to_owned(), "row 1 of ", "finite"),
         ("h.csv", "id,px,n,s,raw\n1,1,,,\n1,1,,,0\n".to_owned(), "row 2 of ", "base16"),
-        ("i.csv", "id,px,n,s,raw\n1,1,,\n".to_owned(), "cannot read", ""),
+        ("i.csv", "id,px,n,s,raw\n1,1,,\n".to_owned(), "row 1 of ", "4 cells"),
         ("j.csv", "id,px,n,s,raw\n1,1,,\"a,\n".to_owned(), "row 1 of ", "quote"),
         ("k.csv", "id,px,n,raw\n".to_owned(), "columns", "\"s\" is missing"),
         ("l.csv", "id,px,n,s,raw,litelink_offset\n".to_owned(), "columns", "litelink_offset"),
@@ -305,7 +310,7 @@ fn invalid_text_input_is_reported_with_its_position() {
         ("p.csv", String::new(), "cannot read", "header"),
         ("t.csv", "id,px,n,s,raw\r1,1,,,\r".to_owned(), "cannot read", "carriage return"),
         ("u.csv", "id,px,n,s,\"raw\"\r1,1,,,\n1,1,,,\n".to_owned(), "cannot read", "carriage return"),
-        ("q.bin", "what".to_owned(), "cannot read", "format"),
+        ("q.bin", "what\0".to_owned(), "cannot read", "format"),
         ("r.bin", "PAR1what".to_owned(), "cannot read", ""),
         ("s.bin", "ARROW1what".to_owned(), "cannot read", ""),
     ];
@@ -328,15 +333,15 @@ fn empty_sources_have_no_rows() {
     fs::write(path("b.csv"), "id,px,n,s,raw").expect("written");
     fs::write(path("c.ndjson"), "\n").expect("written");
     for name in ["a", "b.csv", "c.ndjson"] {
-        assert_eq!(BulkLoadFileReader::open(&path(name), None, &layout).expect("opens").count(), 0, "{name}");
+        assert_eq!(open(&path(name), &layout).expect("opens").count(), 0, "{name}");
     }
     let nested = self::layout(r#"{"l":{"type":"array","items":{"type":"integer"}}}"#);
     fs::write(path("d.csv"), "l\n").expect("written");
-    let text = BulkLoadFileReader::open(&path("d.csv"), None, &nested).expect_err("rejected").to_string();
+    let text = open(&path("d.csv"), &nested).expect_err("rejected").to_string();
     assert!(text.contains("nested"), "{text}");
     let empty = RecordBatch::new_empty(Arc::new(ArrowSchema::new(vec![Field::new("l", DataType::Int64, true)])));
     write_parquet(&path("e"), &empty);
-    assert_eq!(BulkLoadFileReader::open(&path("e"), None, &nested).expect("opens").count(), 0);
+    assert_eq!(open(&path("e"), &nested).expect("opens").count(), 0);
 }
 
 /// Returns a layout, a single-batch Arrow IPC file with scalar and nested columns, and its rows as JSON.
@@ -364,8 +369,7 @@ fn sample_arrow(rows: usize, stream: bool) -> (TableLayout, Vec<u8>, Vec<String>
     let lines: Vec<String> = lines.collect();
     let path = directory.path().join("a.ndjson");
     fs::write(&path, lines.join("\n")).expect("written");
-    let chunks: Vec<_> =
-        BulkLoadFileReader::open(&path, None, &layout).expect("opens").collect::<Result<_, _>>().expect("rows");
+    let chunks: Vec<_> = open(&path, &layout).expect("opens").collect::<Result<_, _>>().expect("rows");
     let fields = layout.arrow().fields();
     let schema = Arc::new(ArrowSchema::new(fields[1..fields.len() - 1].to_vec()));
     let batches = chunks.into_iter().map(|chunk| RecordBatch::try_new(schema.clone(), chunk.columns).expect("a batch"));
@@ -391,7 +395,7 @@ fn large_nested_batch_is_split_into_chunks() {
         let (layout, bytes, lines) = sample_arrow(150_000, stream);
         let path = directory.path().join("a");
         fs::write(&path, bytes).expect("written");
-        let chunks = BulkLoadFileReader::open(&path, None, &layout).expect("opens").count();
+        let chunks = open(&path, &layout).expect("opens").count();
         assert!(chunks > 2, "{chunks}");
         let file = load(&layout, &path, directory.path()).expect("loaded");
         let rows: Vec<_> = (101..).zip(lines).map(|(offset, line)| (offset, 77, line)).collect();
@@ -419,7 +423,7 @@ fn compressed_batches_are_loaded() {
     let directory = tempfile::tempdir().expect("a directory");
     for name in ["lz4.arrow", "zstd.arrow"] {
         let path = fixture(name);
-        assert!(BulkLoadFileReader::open(&path, None, &layout).expect("opens").count() > 1);
+        assert!(open(&path, &layout).expect("opens").count() > 1);
         let file = load(&layout, &path, directory.path()).unwrap_or_else(|error| panic!("{name}: {error}"));
         assert_same(&read_file(&layout, &file, i64::MIN, i64::MAX), &rows);
     }
@@ -453,7 +457,7 @@ fn open_arrow_column(spec: &str, column: ArrayRef) -> BulkLoadFileReader {
     let mut writer = FileWriter::try_new(file.as_file(), &batch.schema()).expect("a writer");
     writer.write(&batch).expect("written");
     writer.finish().expect("finished");
-    BulkLoadFileReader::open(file.path(), None, &layout(&format!("{{\"c\":{spec}}}"))).expect("opens")
+    open(file.path(), &layout(&format!("{{\"c\":{spec}}}"))).expect("opens")
 }
 
 /// Returns a dictionary array that repeats one string of `bytes` bytes `count` times.
@@ -537,7 +541,7 @@ proptest! {
             let path = directory.path().join("a");
             fs::write(&path, bytes).expect("written");
             let format = if stream { IngestFormat::ArrowStream } else { IngestFormat::ArrowFile };
-            if let Ok(source) = BulkLoadFileReader::open(&path, Some(format), layout) {
+            if let Ok(source) = open_as(&path, Some(format), layout) {
                 assert!(source.count() < 1000);
             }
         });
@@ -549,7 +553,7 @@ proptest! {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("a.csv");
         fs::write(&path, text).expect("written");
-        for error in BulkLoadFileReader::open(&path, None, &layout).expect("opens").filter_map(Result::err) {
+        for error in open(&path, &layout).expect("opens").filter_map(Result::err) {
             // This text marks a caught decoder panic.
             assert!(!error.to_string().contains("decoder panicked"), "{error}");
         }
@@ -576,7 +580,7 @@ proptest! {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("a");
         fs::write(&path, bytes).expect("written");
-        if let Ok(source) = BulkLoadFileReader::open(&path, Some(IngestFormat::ArrowFile), &layout) {
+        if let Ok(source) = open_as(&path, Some(IngestFormat::ArrowFile), &layout) {
             assert!(source.count() < 1000);
         }
     }

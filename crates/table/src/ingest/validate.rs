@@ -1,55 +1,122 @@
 //! Validates loaded rows by the rules for published rows: types, nullability, finite numbers and unique map keys.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray as _, RecordBatch, StringBuilder, UInt64Array};
+use arrow::array::{Array, ArrayRef, AsArray as _, RecordBatch, StringBuilder, UInt64Array, new_null_array};
 use arrow::compute::take_record_batch;
-use arrow::datatypes::{DataType, Field, FieldRef, Float32Type, Float64Type};
+use arrow::datatypes::{DataType, Field, FieldRef, Float32Type, Float64Type, Schema};
+use arrow::util::display::{ArrayFormatter, FormatOptions};
 use streamcast_proto::{PublishFrameFormat, PublishFrameParser};
 
-use super::error::InputFileError;
-use super::source::{IngestChunkError, check_column_names};
-use crate::codec::conform;
-use crate::codec::layout::TableLayout;
+use super::convert::{ColumnConverter, cast_exact};
+use super::error::{InputFileError, abbreviate};
+use super::options::IngestOptions;
+use super::source::{BulkLoadRowBatch, IngestChunkError, SourceBatches};
+use crate::codec::layout::{OFFSET_COLUMN, TIMESTAMP_COLUMN, TableLayout};
+
+/// Returns, for each column of a file that is an unnamed pandas index, the name of the stream column that stores it:
+/// `index`, then `index_1` and so on, skipping names that the file uses.
+pub(super) fn index_column_names(file: &Schema) -> Vec<Option<String>> {
+    let names = (0..).map(|level| if level == 0 { "index".to_owned() } else { format!("index_{level}") });
+    let mut unused = names.filter(|name| file.fields().find(name).is_none());
+    let is_index = |name: &str| name.is_empty() || name.starts_with("__index_level_");
+    file.fields().iter().map(|field| if is_index(field.name()) { unused.next() } else { None }).collect()
+}
 
 /// Casts the record batches of an input file to a layout's declared columns and validates their values.
-#[derive(Debug, Clone)]
 pub(super) struct BatchValidator {
-    /// For each column of the stream's schema, its Arrow field and its column index in the input file.
-    columns: Vec<(FieldRef, usize)>,
+    /// For each column of the stream's schema, its Arrow field and its index in the input file, if it is there.
+    columns: Vec<(FieldRef, Option<usize>)>,
+    /// The file's unnamed index columns that are not loaded. They may only hold integers, which are row numbers.
+    skipped_indexes: Vec<usize>,
+    converter: ColumnConverter,
     /// Whether the stream is schemaless, so that its single column holds each row's JSON text.
     is_any_object: bool,
 }
 
 impl BatchValidator {
-    /// Creates a validator for an input file with the given column names.
-    pub(crate) fn new(layout: &TableLayout, names: &[String]) -> Result<Self, InputFileError> {
-        check_column_names(layout, names)?;
-        let fields = layout.arrow().fields();
-        let declared = &fields[1..fields.len() - 1];
-        let columns = declared
-            .iter()
-            .filter_map(|field| Some((field.clone(), names.iter().position(|name| name == field.name())?)));
-        Ok(Self { columns: columns.collect(), is_any_object: layout.schema().is_any_object() })
+    /// Matches the columns of `source` with those of `layout` by name.
+    pub(super) fn new(
+        layout: &TableLayout,
+        source: &SourceBatches,
+        options: &IngestOptions,
+    ) -> Result<Self, InputFileError> {
+        let mismatch = |reason: String| Err(InputFileError::ColumnMismatch(reason));
+        let (schema, mut positions, mut skipped_indexes) = (layout.schema(), HashMap::new(), Vec::new());
+        for (position, (field, index_name)) in
+            source.schema.fields().iter().zip(index_column_names(&source.schema)).enumerate()
+        {
+            let name = field.name();
+            match schema.find(name).or_else(|| schema.find(index_name.as_ref()?)) {
+                Some(column) if source.is_csv && schema.columns()[column].kind.is_nested() => {
+                    return Err(InputFileError::NestedCsvColumn { column: name.clone() });
+                }
+                Some(column) => {
+                    if positions.insert(column, position).is_some() {
+                        return mismatch(format!("duplicate column {name:?}"));
+                    }
+                }
+                None if options.ignore_extra_columns => {}
+                None if index_name.is_some() => {
+                    options.warnings.add(name, "is an unnamed index of row numbers, and was not loaded");
+                    skipped_indexes.push(position);
+                }
+                None if [OFFSET_COLUMN, TIMESTAMP_COLUMN].contains(&name.as_str()) => {
+                    return mismatch(format!("column {name:?} is reserved"));
+                }
+                None if schema.is_any_object() => {
+                    return Err(InputFileError::SchemalessStream { column: name.clone() });
+                }
+                None => return mismatch(format!("the stream has no column {name:?}")),
+            }
+        }
+        let declared = layout.arrow().fields()[1..=schema.columns().len()].iter().enumerate();
+        let columns: Vec<_> = declared.map(|(index, field)| (field.clone(), positions.get(&index).copied())).collect();
+        for (field, _) in columns.iter().filter(|(_, position)| position.is_none()) {
+            if !field.is_nullable() || positions.is_empty() {
+                return mismatch(format!("column {:?} is missing", field.name()));
+            }
+            options.warnings.add(field.name(), "is absent from a file, and was loaded as null");
+        }
+        let converter = ColumnConverter::new(layout, options, source.is_csv);
+        Ok(Self { columns, skipped_indexes, converter, is_any_object: schema.is_any_object() })
     }
 
-    /// Casts and validates a record batch from an input file, and returns its columns in the order of the stream's
-    /// schema.
-    pub(crate) fn columns(&self, batch: &RecordBatch) -> Result<Vec<ArrayRef>, IngestChunkError> {
-        self.convert(batch).map_err(|reason| match self.find_invalid_row(batch) {
+    /// Casts and validates a record batch from an input file.
+    pub(super) fn validate(&self, batch: &RecordBatch) -> Result<BulkLoadRowBatch, IngestChunkError> {
+        let columns = self.convert(batch).map_err(|reason| match self.find_invalid_row(batch) {
             Some((row, reason)) => IngestChunkError::InvalidRow(row, reason),
             None => IngestChunkError::Unreadable(reason),
-        })
+        })?;
+        Ok(BulkLoadRowBatch { columns, rows: batch.num_rows() })
     }
 
+    /// Converts a batch. An error names the column and its value in the last row, which [`Self::find_invalid_row`]
+    /// makes the invalid one.
     fn convert(&self, batch: &RecordBatch) -> Result<Vec<ArrayRef>, String> {
-        let convert = |(field, index): &(FieldRef, usize)| {
-            let array = conform::array(batch.column(*index), field)?;
-            check_values(&array, field).map_err(|reason| format!("column {:?} {reason}", field.name()))?;
-            if self.is_any_object { canonicalize_objects(&array) } else { Ok(array) }
+        for &position in &self.skipped_indexes {
+            let (name, array) = (batch.schema_ref().field(position).name(), batch.column(position));
+            let is_integer_text = *array.data_type() == DataType::Utf8 && cast_exact(array, &DataType::Int64).is_ok();
+            if !array.data_type().is_integer() && !is_integer_text {
+                let reason = "is an unnamed index that holds data; name it, or pass --ignore-extra-columns";
+                return Err(describe_last_value(name, array, reason));
+            }
+        }
+        let convert = |(field, position): &(FieldRef, Option<usize>)| match position {
+            Some(position) => {
+                let array = batch.column(*position);
+                self.convert_column(array, field).map_err(|reason| describe_last_value(field.name(), array, &reason))
+            }
+            None => Ok(new_null_array(field.data_type(), batch.num_rows())),
         };
         self.columns.iter().map(convert).collect()
+    }
+
+    fn convert_column(&self, array: &ArrayRef, field: &Field) -> Result<ArrayRef, String> {
+        let array = self.converter.convert(array, field)?;
+        check_values(&array, field)?;
+        if self.is_any_object { canonicalize_objects(&array) } else { Ok(array) }
     }
 
     /// Finds the index and error of a batch's first invalid row, by binary search for the longest run of leading rows
@@ -72,16 +139,30 @@ impl BatchValidator {
     }
 }
 
+/// Formats an error about the last value of the column `name`. `reason` may already start with that name.
+fn describe_last_value(name: &str, array: &ArrayRef, reason: &str) -> String {
+    let column = format!("column {name:?}");
+    let formatter = ArrayFormatter::try_new(array, &FormatOptions::new().with_null("null"));
+    let value = formatter.and_then(|formatter| formatter.value(array.len() - 1).try_to_string());
+    let value = abbreviate(&value.unwrap_or_else(|error| error.to_string()));
+    match reason.strip_prefix(&column) {
+        Some(_) => format!("{reason} (value: {value})"),
+        None if reason.starts_with("column ") => format!("{column}: {reason} (value: {value})"),
+        None => format!("{column} {reason} (value: {value})"),
+    }
+}
+
 /// Canonicalizes the JSON rows of a schemaless stream, because replays send the stored text unchanged.
 fn canonicalize_objects(texts: &ArrayRef) -> Result<ArrayRef, String> {
     let mut parser = PublishFrameParser::new();
     let texts = texts.as_string::<i32>();
     let mut rows = StringBuilder::with_capacity(texts.len(), texts.values().len());
     for text in texts.iter().flatten() {
-        let parsed =
-            parser.parse(None, PublishFrameFormat::Plain, text.as_bytes()).map_err(|refusal| refusal.to_string())?;
+        let parsed = parser
+            .parse(None, PublishFrameFormat::Plain, text.as_bytes())
+            .map_err(|refusal| format!("is invalid: {refusal}"))?;
         let row = parsed.rows.iter().next().filter(|_| text.trim_start().starts_with('{'));
-        rows.append_value(row.and_then(|row| std::str::from_utf8(row).ok()).ok_or("not a JSON object")?);
+        rows.append_value(row.and_then(|row| std::str::from_utf8(row).ok()).ok_or("is not a JSON object")?);
     }
     Ok(Arc::new(rows.finish()))
 }

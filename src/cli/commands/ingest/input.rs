@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_api::check_ndjson_rows;
 use streamcast_lake::LifecycleError;
-use streamcast_table::{BulkLoadFileReader, BulkLoadRowBatch, ParquetCodecError, TableLayout};
+use streamcast_table::{BulkLoadFileReader, BulkLoadRowBatch, InputFile, ParquetCodecError, TableLayout};
 
 use super::Load;
 use crate::cli::admin::AdminCallError;
@@ -49,12 +49,12 @@ pub(super) fn read_input(
     mut visit: impl FnMut(usize, BulkLoadRowBatch) -> Result<u64, LoadError>,
 ) -> Result<(), LoadError> {
     let sources = load.request.sources;
-    let bytes_total = sources.iter().filter_map(|path| path.metadata().ok()).map(|file| file.len()).sum();
+    let bytes_total = sources.iter().map(InputFile::bytes).sum();
     let mut bytes = 0;
-    for (index, path) in sources.iter().enumerate() {
+    for (index, input) in sources.iter().enumerate() {
         let invalid = |error| LoadError::Input(LifecycleError::from(error));
-        let reader = BulkLoadFileReader::open(path, load.request.format, layout).map_err(invalid)?;
-        let (size, read) = (reader.bytes_total(), reader.bytes_read());
+        let reader = BulkLoadFileReader::open(input, load.request.options, layout).map_err(invalid)?;
+        let (size, read) = (input.bytes(), reader.bytes_read());
         for batch in reader {
             if load.is_interrupted() {
                 return Err(LoadError::Interrupted);
@@ -82,7 +82,7 @@ pub(super) fn check_input(load: &Load<'_>, layout: &TableLayout, validator: Opti
                 let failure = error.details.as_ref().map(|details| &details["failures"][0]);
                 let failure = failure.and_then(|it| Some((it["index"].as_u64()?, it["reason"].as_str()?)));
                 let (index, reason) = failure.unwrap_or((0, &error.message));
-                let path = load.request.sources[source].clone();
+                let path = load.request.sources[source].name().to_owned();
                 LoadError::Rejected(CliError::RowRejected {
                     path,
                     row: first_row + index + 1,

@@ -118,7 +118,7 @@ fn pyarrow_ipc_files_are_loaded() {
         let mut writer =
             IngestWriter::create(&layout, directory.path(), &ParquetWriteOptions::new(&[])).expect("created");
         let mut next = 1;
-        for chunk in ingest::BulkLoadFileReader::open(&fixture(name), None, &layout).expect("opens") {
+        for chunk in ingest::tests::open(&fixture(name), &layout).expect("opens") {
             let chunk = chunk.unwrap_or_else(|error| panic!("{name}: {error}"));
             writer.push(&chunk, next, 5).expect("accepted");
             next += chunk.rows as i64;

@@ -1,0 +1,279 @@
+//! Input files of a bulk load: pipes, gzip, Zstandard and zip, and format detection.
+//!
+//! Text is decompressed as a stream. Pipes and compressed Parquet or Arrow files are spooled to an unlinked temporary
+//! file, because they are read more than once or out of order.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, BufReader, Cursor, PipeReader, Read, Seek, SeekFrom};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::JoinHandle;
+
+use flate2::read::MultiGzDecoder;
+use zip::ZipArchive;
+
+use super::error::{IngestError, InputFileError};
+use super::options::IngestFormat;
+
+/// The UTF-8 byte order mark, which some programs write at the start of text files.
+pub(super) const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
+
+/// Number of leading bytes from which compression and format are detected.
+const PREFIX_BYTES: usize = 512;
+
+/// Maximum number of gzip and Zstandard layers around one file.
+const MAX_COMPRESSION_LAYERS: usize = 2;
+
+/// Buffered text of a CSV or NDJSON file.
+pub(super) type TextInput = BufReader<Box<dyn Read + Send>>;
+
+/// An input of a bulk load that can be read any number of times. A regular file is not kept open.
+#[derive(Debug)]
+pub struct InputFile {
+    name: PathBuf,
+    /// Copy of standard input or of a pipe.
+    spooled: Option<File>,
+    bytes: u64,
+}
+
+impl InputFile {
+    /// Prepares `path`, or standard input if it is `-`. A pipe is read to its end. A compressed file is decompressed
+    /// once, because its checksum comes last and must be verified before any row is loaded.
+    ///
+    /// # Errors
+    /// If the input cannot be read or spooled, or is a truncated or corrupt archive.
+    pub fn open(path: &Path) -> Result<Self, IngestError> {
+        let is_stdin = path == Path::new("-");
+        let name = if is_stdin { Path::new("standard input") } else { path };
+        let io = |action| move |source| IngestError::Io { action, path: name.to_owned(), source };
+        let (file, is_spooled) = if is_stdin {
+            (spool(io::stdin().lock()).map_err(io("buffer"))?, true)
+        } else {
+            let file = File::open(path).map_err(io("open"))?;
+            match file.metadata().map_err(io("open"))? {
+                metadata if metadata.is_file() || metadata.is_dir() => (file, false),
+                _ => (spool(file).map_err(io("buffer"))?, true),
+            }
+        };
+        let bytes = file.metadata().map_err(io("open"))?.len();
+        let input = Self { name: name.to_owned(), spooled: is_spooled.then_some(file), bytes };
+        for member in input.members(Arc::default())? {
+            let InputMember { name, content, .. } = member?;
+            if let MemberContent::Stream(mut stream) = content {
+                io::copy(&mut stream, &mut io::sink()).map_err(|error| corrupt_archive(&name, error))?;
+            }
+        }
+        Ok(input)
+    }
+
+    /// Returns the name of the input for messages.
+    #[must_use]
+    pub fn name(&self) -> &Path {
+        &self.name
+    }
+
+    /// Returns the size of the input in bytes, before decompression.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns a path at which this process can open the input's bytes.
+    #[must_use]
+    pub fn content_path(&self) -> PathBuf {
+        self.spooled
+            .as_ref()
+            .map_or_else(|| self.name.clone(), |file| format!("/proc/self/fd/{}", file.as_raw_fd()).into())
+    }
+
+    /// Iterates over the files of a zip archive in their stored order, or yields the input itself. Adds the bytes read
+    /// from the input to `bytes_read`.
+    pub(super) fn members(&self, bytes_read: Arc<AtomicU64>) -> Result<InputMembers, IngestError> {
+        let name = self.name.clone();
+        let io = |action| move |source| IngestError::Io { action, path: self.name.clone(), source };
+        let file = File::open(self.content_path()).map_err(io("open"))?;
+        let mut prefix = vec![0; PREFIX_BYTES];
+        let length = file.read_at(&mut prefix, 0).map_err(io("read"))?;
+        prefix.truncate(length);
+        let file = ByteCountingFileReader { file, bytes_read };
+        if !matches!(prefix[..], [b'P', b'K', 3, 4, ..] | [b'P', b'K', 5, 6, ..]) {
+            let member = InputMember { name, prefix, content: MemberContent::File(file) };
+            return Ok(Box::new(std::iter::once(member.decompress())));
+        }
+        let archive = ZipArchive::new(file).map_err(|error| corrupt_archive(&name, error))?;
+        let names = archive.file_names_raw().map(|member| String::from_utf8_lossy(member).into_owned());
+        let members: Vec<_> = names.enumerate().filter(|(_, member)| is_data_member(member)).collect();
+        if members.is_empty() || archive.has_duplicate_names() {
+            return Err(corrupt_archive(&name, "the archive has no files, or two with the same name"));
+        }
+        let archive = Arc::new(Mutex::new(archive));
+        Ok(Box::new(members.into_iter().map(move |(index, member)| {
+            let name = PathBuf::from(format!("{}:{}", name.display(), member.escape_debug()));
+            let reader = ZipMemberReader::start(Arc::clone(&archive), index);
+            InputMember::from_stream(&name, reader.map_err(|error| corrupt_archive(&name, error))?)?.decompress()
+        })))
+    }
+}
+
+/// Whether a zip entry is neither a directory nor a hidden file, such as the `._*` metadata that macOS adds.
+fn is_data_member(name: &str) -> bool {
+    name.rsplit('/').next().is_some_and(|file| !file.is_empty() && !file.starts_with('.'))
+}
+
+fn corrupt_archive(name: &Path, error: impl std::fmt::Display) -> IngestError {
+    let cause = InputFileError::Unreadable(format!("decompression failed: {error}"));
+    IngestError::InvalidFile { path: name.to_owned(), cause }
+}
+
+/// Copies `input` to an unlinked file in the temporary directory, positioned at its start.
+fn spool(mut input: impl Read) -> io::Result<File> {
+    let mut file = tempfile::tempfile()?;
+    io::copy(&mut input, &mut file)?;
+    file.rewind()?;
+    Ok(file)
+}
+
+pub(super) type InputMembers = Box<dyn Iterator<Item = Result<InputMember, IngestError>> + Send>;
+
+/// One decompressed file of an input.
+pub(super) struct InputMember {
+    /// Name for messages; `archive.zip:member.csv` within a zip archive.
+    pub name: PathBuf,
+    /// Copy of the first [`PREFIX_BYTES`] of the content.
+    prefix: Vec<u8>,
+    content: MemberContent,
+}
+
+enum MemberContent {
+    File(ByteCountingFileReader),
+    Stream(Box<dyn Read + Send>),
+}
+
+impl InputMember {
+    fn from_stream(name: &Path, mut stream: impl Read + Send + 'static) -> Result<Self, IngestError> {
+        let mut prefix = Vec::new();
+        let read = stream.by_ref().take(PREFIX_BYTES as u64).read_to_end(&mut prefix);
+        read.map_err(|error| corrupt_archive(name, error))?;
+        let content = MemberContent::Stream(Box::new(Cursor::new(prefix.clone()).chain(stream)));
+        Ok(Self { name: name.to_owned(), prefix, content })
+    }
+
+    fn decompress(mut self) -> Result<Self, IngestError> {
+        for _ in 0..MAX_COMPRESSION_LAYERS {
+            let name = self.name.clone();
+            self = match self.prefix[..] {
+                [0x1f, 0x8b, ..] => Self::from_stream(&name, MultiGzDecoder::new(self.into_stream()))?,
+                // A data frame, or a skippable frame (RFC 8878, section 3.1).
+                [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
+                    let decoder = zstd::Decoder::new(self.into_stream());
+                    Self::from_stream(&name, decoder.map_err(|error| corrupt_archive(&name, error))?)?
+                }
+                _ => break,
+            };
+        }
+        Ok(self)
+    }
+
+    /// Returns the lowercase file extension, ignoring one that names a compression.
+    pub(super) fn extension(&self) -> String {
+        let name = self.name.file_name().map(OsStr::to_string_lossy).unwrap_or_default().to_ascii_lowercase();
+        let extensions = name.split('.').skip(1).filter(|part| !["gz", "gzip", "zst", "zstd"].contains(part));
+        extensions.last().unwrap_or_default().to_owned()
+    }
+
+    /// Detects the format from the first bytes and the extension. Text that is not JSON is CSV.
+    pub(super) fn detect_format(&self) -> Option<IngestFormat> {
+        let text = self.prefix.strip_prefix(UTF8_BOM).unwrap_or(&self.prefix).trim_ascii_start();
+        let is_text = !text.is_empty() && text.iter().all(|byte| *byte >= b' ' || byte.is_ascii_whitespace());
+        match (&self.prefix[..], self.extension().as_str()) {
+            ([b'P', b'A', b'R', b'1', ..], _) => Some(IngestFormat::Parquet),
+            ([b'A', b'R', b'R', b'O', b'W', b'1', ..], _) => Some(IngestFormat::ArrowFile),
+            ([0xff, 0xff, 0xff, 0xff, ..], _) => Some(IngestFormat::ArrowStream),
+            (_, "csv" | "tsv") => Some(IngestFormat::Csv),
+            (_, "ndjson" | "jsonl" | "json") => Some(IngestFormat::Ndjson),
+            _ if text.starts_with(b"{") => Some(IngestFormat::Ndjson),
+            _ => is_text.then_some(IngestFormat::Csv),
+        }
+    }
+
+    fn into_stream(self) -> Box<dyn Read + Send> {
+        match self.content {
+            MemberContent::File(file) => Box::new(file),
+            MemberContent::Stream(stream) => stream,
+        }
+    }
+
+    /// Returns the content as text, without a byte order mark.
+    pub(super) fn into_text(self) -> io::Result<TextInput> {
+        let has_bom = self.prefix.starts_with(UTF8_BOM);
+        let mut text = BufReader::with_capacity(1 << 20, self.into_stream());
+        if has_bom {
+            text.read_exact(&mut [0; UTF8_BOM.len()])?;
+        }
+        Ok(text)
+    }
+
+    /// Returns the content as a seekable file.
+    pub(super) fn into_file(self) -> io::Result<ByteCountingFileReader> {
+        match self.content {
+            MemberContent::File(file) => Ok(file),
+            MemberContent::Stream(stream) => {
+                Ok(ByteCountingFileReader { file: spool(stream)?, bytes_read: Arc::default() })
+            }
+        }
+    }
+}
+
+/// An owned reader of one zip member. The zip crate's reader borrows its archive, so it runs on a thread and writes to
+/// a pipe. Dropping this reader closes the pipe, which ends the thread.
+struct ZipMemberReader {
+    pipe: PipeReader,
+    thread: Option<JoinHandle<io::Result<u64>>>,
+}
+
+impl ZipMemberReader {
+    fn start(archive: Arc<Mutex<ZipArchive<ByteCountingFileReader>>>, index: usize) -> io::Result<Self> {
+        let (pipe, writer) = io::pipe()?;
+        let extract = move || {
+            let mut archive = archive.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut member = BufReader::with_capacity(64 << 10, archive.by_index(index)?);
+            io::copy(&mut member, &mut &writer)
+        };
+        Ok(Self { pipe, thread: Some(std::thread::Builder::new().name("ingest-unzip".to_owned()).spawn(extract)?) })
+    }
+}
+
+impl Read for ZipMemberReader {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let count = self.pipe.read(out)?;
+        if let Some(thread) = self.thread.take_if(|_| count == 0 && !out.is_empty()) {
+            thread.join().map_err(|_| io::Error::other("the zip decoder panicked"))??;
+        }
+        Ok(count)
+    }
+}
+
+/// File wrapper that counts the bytes read, for progress reporting.
+#[derive(Debug)]
+pub(super) struct ByteCountingFileReader {
+    pub file: File,
+    pub bytes_read: Arc<AtomicU64>,
+}
+
+impl Read for ByteCountingFileReader {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let count = self.file.read(out)?;
+        self.bytes_read.fetch_add(count as u64, Ordering::Relaxed);
+        Ok(count)
+    }
+}
+
+impl Seek for ByteCountingFileReader {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        self.file.seek(to)
+    }
+}
