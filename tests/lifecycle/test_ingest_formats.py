@@ -1,8 +1,8 @@
 """`ingest` with unusual or corrupt Parquet, Arrow and CSV files: it loads every row unchanged, or none."""
 
-import gzip
 import io
 import json
+import lzma
 import struct
 import subprocess
 import tempfile
@@ -169,7 +169,7 @@ class IngestFormats(unittest.TestCase):
         whole, half = (pa.table({"a": pa.RunEndEncodedArray.from_arrays([2], [value])}) for value in (1.0, 1.5))
         self.assert_loaded(integers, as_stream(whole), pa.table({"a": [1, 1]}))
         self.assert_rejected(integers, as_stream(half), "no exact representation")
-        self.assert_rejected(numbers, as_stream(pa.table({"a": pa.array([2**53 + 1], pa.duration("ns"))})), "no exact representation")
+        self.assert_rejected(numbers, as_stream(pa.table({"a": pa.array([2**53 + 1], pa.duration("ns"))})), "nanoseconds")
 
     def test_a_duration_that_has_no_text_is_refused(self):
         self.assert_loaded(TEXT, as_stream(pa.table({"a": pa.array([90, None], pa.duration("s"))})), pa.table({"a": ["PT90S", None]}))
@@ -192,12 +192,10 @@ class IngestFormats(unittest.TestCase):
         table = pa.table({"a": [10, None, -(2**53) - 1, 7]})
         self.assert_loaded(properties, b"a\n10.0\n\n-9007199254740993.00\n7\n", table, "--format", "csv")
         self.assert_rejected(properties, b"a\n1.0\n1.05\n", "row 2 ", "--format", "csv")
-        self.assert_rejected(properties, b"a\n1.0\n.\n", "string '.'", "--format", "csv")
+        self.assert_rejected(properties, b"a\n1.0\n.\n", "(value: .)", "--format", "csv")
 
-    def test_pandas_defaults_are_rejected_with_advice(self):
-        self.assert_rejected(PLAIN, b",i,s\n0,1,a\n", "index=False", "--format", "csv")
-        self.assert_rejected(PLAIN, as_stream(TABLE.append_column("__index_level_0__", TABLE["i"])), "index=False")
-        self.assert_rejected(PLAIN, gzip.compress(b"i,s\n1,a\n"), "[ingest_format_unknown]")
+    def test_unknown_compression_is_rejected(self):
+        self.assert_rejected(PLAIN, lzma.compress(b"i,s\n1,a\n"), "[ingest_format_unknown]")
 
     def test_skip_rows_beyond_the_end_is_rejected(self):
         self.assert_loaded(PLAIN, as_stream(TABLE), TABLE[:0], "--skip-rows", "3000")

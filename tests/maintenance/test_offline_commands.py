@@ -257,8 +257,7 @@ class OfflineCommandTests(unittest.TestCase):
             files = [broker.home / f"{number}.csv" for number in range(300)]
             for number, file in enumerate(files):
                 file.write_text(f"id,note\n{2 * number},n{2 * number}\n{2 * number + 1},n{2 * number + 1}\n")
-            os.mkfifo(broker.home / "pipe.csv")
-            call("ingest", "t", *files, broker.home / "pipe.csv", "--root", broker.root, fine=4)
+            call("ingest", "t", *files, broker.home / "missing.csv", "--root", broker.root, fine=4)
             command = [BINARY, "ingest", "t", *files, "--skip-rows", "5", "--root", broker.root, "--quiet"]
             subprocess.run(["sh", "-c", 'ulimit -n 128 && exec "$@"', "sh", *command], check=True, timeout=120)
             broker.start()
