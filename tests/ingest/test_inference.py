@@ -3,7 +3,7 @@
 import gzip
 import json
 import random
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 
 import duckdb
@@ -138,6 +138,7 @@ def test_arrow_types_survive(offline):
         "huge": pa.array([1, 2**64 - 1], pa.uint64()),
         "small": pa.array([1, -1], pa.int8()),
         "day": [date(2021, 1, 8), None],
+        "delay": [timedelta(milliseconds=1500), None],
         "raw": pa.array([b"ab", None], pa.binary(2)),
         "tags": pa.array([[("a", AT)], None], pa.map_(pa.string(), pa.timestamp("ms", "UTC"))),
         "levels": [[{"px": Decimal("1.5")}], []],
@@ -145,7 +146,7 @@ def test_arrow_types_survive(offline):
     pyarrow.parquet.write_table(table, offline.home / "a.parquet")
     offline.run("create", "s", "--from", "a.parquet")
     offline.ingest("a.parquet")
-    assert offline.columns() == table.drop_columns("nanos").to_pydict() | {"nanos": [1, None], "day": ["2021-01-08", None]}
+    assert offline.columns() == table.drop_columns("nanos").to_pydict() | {"nanos": [1, None], "day": ["2021-01-08", None], "delay": ["PT1.5S", None]}
 
 
 def test_one_second_bars_equal_those_of_the_original_file(loader):

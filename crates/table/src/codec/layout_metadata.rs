@@ -102,7 +102,7 @@ impl TableLayout {
 
 /// Parses a length-prefixed Arrow IPC schema message. Arrow's own parser stops at 64 nesting levels, too few for nested
 /// maps.
-fn parse_schema_message(bytes: &[u8]) -> Result<ArrowSchema, String> {
+pub(crate) fn parse_schema_message(bytes: &[u8]) -> Result<ArrowSchema, String> {
     let (length, message) =
         bytes.strip_prefix(&[0xff; 4]).unwrap_or(bytes).split_first_chunk().ok_or("missing length prefix")?;
     if u32::from_le_bytes(*length) as usize > message.len() {

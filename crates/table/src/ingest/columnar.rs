@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arrow::array::{ArrayData, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
-use arrow::datatypes::{DataType, SchemaRef};
+use arrow::datatypes::{DataType, FieldRef, Schema, SchemaRef};
 use arrow::error::ArrowError;
 use arrow::ipc::reader::StreamReader;
 use bytes::Bytes;
-use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
+use parquet::arrow::ARROW_SCHEMA_META_KEY;
+use parquet::arrow::arrow_reader::{ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder};
 use parquet::basic::ConvertedType;
 use parquet::errors::Result as ParquetResult;
 use parquet::file::reader::{ChunkReader, Length};
@@ -23,8 +24,11 @@ use super::ipc_check::{ArrowIpcSizeValidator, fits_in_memory};
 use super::source::{CHUNK_BYTES, CHUNK_ROWS, IngestChunkError, SourceBatches};
 use super::{ipc_file, legacy_types};
 use crate::codec::integrity::footer;
+use crate::codec::layout::find_field;
+use crate::codec::layout_metadata::parse_schema_message;
 use crate::codec::reader::plan;
 use crate::codec::reader::source::{ParquetSource, SequentialReader};
+use crate::panic_guard::catch_decode_panic;
 
 /// Rows per batch when the footer does not give the decoded size of a dictionary-encoded string column.
 const UNKNOWN_SIZE_BATCH_ROWS: u64 = 1024;
@@ -45,6 +49,7 @@ pub(super) fn open_parquet(file: ByteCountingFileReader) -> Result<SourceBatches
         bytes_read: file.bytes_read,
     };
     let metadata = footer::read(&pages.source).map_err(InputFileError::Unreadable)?;
+    let metadata = restore_durations(metadata)?;
     let schema = Arc::clone(metadata.schema());
     metadata.metadata().row_groups().iter().try_for_each(|group| legacy_types::check(&pages.source, group))?;
     let builder = ParquetRecordBatchReaderBuilder::new_with_metadata(pages, metadata);
@@ -83,6 +88,31 @@ pub(super) fn open_parquet(file: ByteCountingFileReader) -> Result<SourceBatches
         Ok(Some(batch))
     };
     Ok(split_batches(schema, std::iter::from_fn(move || next_batch().transpose())))
+}
+
+/// Reads top-level duration columns as such. Parquet stores them as plain integers, and only the embedded Arrow schema
+/// has their unit.
+fn restore_durations(metadata: ArrowReaderMetadata) -> Result<ArrowReaderMetadata, InputFileError> {
+    let mut entries = metadata.metadata().file_metadata().key_value_metadata().into_iter().flatten();
+    let embedded = entries.find(|entry| entry.key == ARROW_SCHEMA_META_KEY).and_then(|entry| {
+        let message = data_encoding::BASE64.decode(entry.value.as_ref()?.as_bytes()).ok()?;
+        catch_decode_panic(|| parse_schema_message(&message)).ok()
+    });
+    let restore = |(at, field): (usize, &FieldRef)| {
+        let original = embedded.as_ref().and_then(|it| Some(it.field(find_field(it.fields(), field.name(), at)?)));
+        match (field.data_type(), original.map(|original| original.data_type())) {
+            (DataType::Int64, Some(duration @ DataType::Duration(_))) => {
+                Arc::new(field.as_ref().clone().with_data_type(duration.clone()))
+            }
+            _ => Arc::clone(field),
+        }
+    };
+    let schema = Schema::new(metadata.schema().fields().iter().enumerate().map(restore).collect::<Vec<_>>());
+    if schema.fields() == metadata.schema().fields() {
+        return Ok(metadata);
+    }
+    let options = ArrowReaderOptions::new().with_schema(Arc::new(schema));
+    ArrowReaderMetadata::try_new(Arc::clone(metadata.metadata()), options).map_err(InputFileError::unreadable)
 }
 
 /// Validates that all strings in the array, at any depth, are UTF-8.

@@ -34,7 +34,10 @@ pub enum IngestError {
     },
     /// Error: a row of the bulk load's input file violates the stream's schema.
     #[error("row {row} of {} is invalid: {reason}", .path.display())]
-    #[diagnostic(code(ingest_row_invalid), help("Correct the row in the input file."))]
+    #[diagnostic(
+        code(ingest_row_invalid),
+        help("Correct the row or the schema. `ingest --help` lists the options for times and extra columns.")
+    )]
     InvalidRow {
         /// Path of the input file that contains the invalid row.
         path: PathBuf,
