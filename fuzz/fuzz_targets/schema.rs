@@ -10,10 +10,14 @@ fuzz_target!(|text: &[u8]| {
     let live = Schema::compile(&document, false);
     let durable = Schema::compile(&document, true);
     // Each stricter mode accepts a subset of the previous mode.
-    assert!(live.is_err() || types.is_ok());
+    assert!(Schema::compile_new(&document, true).is_err() || durable.is_ok());
     assert!(durable.is_err() || live.is_ok());
     assert!(Schema::compile_strict(&document, true).is_err() || durable.is_ok());
-    let Ok(schema) = types else { return };
+    // Normalization keeps the columns of a schema that needs none.
+    if let (Ok(types), Ok(live)) = (&types, &live) {
+        assert_eq!(types.canonical(), live.without_constraints().canonical());
+    }
+    let Ok(schema) = live else { return };
     assert!(!schema.columns().is_empty() && schema.canonical().len() <= MAX_CANONICAL_SCHEMA_BYTES);
     match Schema::compile_text(schema.canonical(), true) {
         Ok(recompiled) => assert_eq!(recompiled, schema),

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use streamcast_lake::{check_directory_unused, check_new_stream_location, default_table_prefix, file_uri_to_path};
-use streamcast_proto::is_s3_uri;
+use streamcast_proto::{Schema, is_s3_uri, schema_warnings};
 use streamcast_shards::{ListenError, bind_listeners};
 use streamcast_sys::PanicMonitor;
 
@@ -12,7 +12,7 @@ use super::error::{BrokerError, UnusableSettingError};
 use super::host::directories;
 use super::security;
 use super::stream::{build, lake_setup};
-use crate::config::{BrokerConfig, ConfigKey, ConfigValueError, StreamConfig, check_keywords};
+use crate::config::{BrokerConfig, ConfigKey, ConfigValueError, StreamConfig};
 
 /// Validates the policy, keys, certificates, directories and stream schemas that `config` names, without changing
 /// anything.
@@ -52,7 +52,11 @@ pub(crate) fn check_config(config: &BrokerConfig) -> Result<(), BrokerError> {
 pub(crate) fn warn_of_ignored_keywords(config: &BrokerConfig) {
     for declared in &config.streams {
         let Some(document) = &declared.schema else { continue };
-        if let Err(error) = check_keywords(document, declared.durable) {
+        for warning in schema_warnings(document) {
+            tracing::warn!(stream = declared.name, "{warning}");
+        }
+        // Compile as live-only, because field names are checked when the stream starts.
+        if let Err(error) = Schema::compile_new(document, false) {
             tracing::warn!(
                 stream = declared.name,
                 %error,

@@ -12,6 +12,7 @@ use serde_json::Value;
 use streamcast_api::{ADMIN_SOCKET_FILE, AdminCall, AdminError, AdminErrorKind, AdminRequest, AdminSocketPath};
 use streamcast_client::{AdminOutcome, ClientError, ControlApiClient, HttpStatusError};
 use streamcast_journal::DataRootLock;
+use streamcast_proto::Schema;
 use tokio::runtime::{Builder, Runtime};
 
 use super::data_root::{DataRootArgs, ensure_data_root_exists};
@@ -20,7 +21,7 @@ use super::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
 use super::options::{ClientTlsArgs, LoggingArgs};
 use super::print::{print_stderr, print_stdout, write_stderr};
 use crate::broker::execute_offline;
-use crate::config::{BrokerConfig, compile_new_schema, load_schema};
+use crate::config::{BrokerConfig, load_schema};
 use crate::error_report::TypeErasedDiagnostic;
 
 /// Environment variable that supplies the default of `--url`.
@@ -339,5 +340,5 @@ pub(crate) fn check_new_schema(document: &Value, path: &Path) -> CliResult {
     let invalid = |error: &dyn miette::Diagnostic| {
         CliExitCode::Usage.report(&TypeErasedDiagnostic::new(error).context(path.display()))
     };
-    compile_new_schema(document).map(drop).map_err(|error| invalid(&error))
+    Schema::compile_new(document, true).map(drop).map_err(|error| invalid(&error))
 }

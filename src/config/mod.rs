@@ -33,7 +33,6 @@ pub use model::{
 };
 pub(crate) use problem::ConfigErrorKind;
 pub use registry::{StorageProfile, StreamCompletenessCheckConfig, StreamRegistryConfig};
-pub(crate) use schema::{check_keywords, compile_new_schema};
 pub use setting::{ConfigFile, ConfigKey, ConfigValueError};
 pub use streamcast_sys::CpuAffinityOptions;
 pub(crate) use units::{Limit, format_size, parse_max_age, parse_max_bytes, retention_update};

@@ -6,32 +6,12 @@ use std::path::Path;
 
 use serde::de::{DeserializeSeed, Error as _, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
-use streamcast_proto::{Schema, SchemaError};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::document::{ParsedTomlConfig, describe};
 use super::error::{ConfigError, SourceFile};
 use super::problem::ConfigErrorKind;
-
-/// Compiles the schema for a new stream or a migration, and refuses keywords that would not be enforced
-/// (docs/reference/column-types.md#schema-keywords).
-///
-/// # Errors
-/// As [`Schema::compile_strict`], except for annotations such as `$schema` and `$id` at the root.
-pub(crate) fn compile_new_schema(document: &Value) -> Result<Schema, SchemaError> {
-    let schema = Schema::compile(document, true)?;
-    if schema.is_any_object() { Ok(schema) } else { check_keywords(document, true).map(|()| schema) }
-}
-
-/// Fails if a schema has a keyword that is neither enforced nor an annotation.
-pub(crate) fn check_keywords(document: &Value, durable: bool) -> Result<(), SchemaError> {
-    let mut document = document.clone();
-    if let Some(root) = document.as_object_mut() {
-        root.retain(|keyword, _| !["$schema", "$id", "$comment"].contains(&keyword.as_str()));
-    }
-    Schema::compile_strict(&document, durable).map(drop)
-}
 
 /// Parses JSON and rejects duplicate keys, which would silently drop a column.
 #[expect(clippy::disallowed_methods, reason = "a custom visitor builds the value and gives no key special treatment")]

@@ -6,7 +6,7 @@ use streamcast_lake::{
     DeclaredTableLayout, MetadataInitOptions, MetadataStore, check_directory_unused, check_published_prefix,
     prepare_new_stream_location,
 };
-use streamcast_proto::{DurableStreamSpec, Schema, check_durable_name};
+use streamcast_proto::{DurableStreamSpec, Schema, check_durable_name, schema_warnings};
 
 use super::error::{RejectedOperation, lifecycle_error, not_found};
 use super::operations::StreamOperations;
@@ -52,6 +52,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
     /// Creates a stream, which a running broker then serves. An identical stream may already exist.
     pub(super) fn create(&mut self, args: CreateStreamArgs) -> Result<CreatedStream, AdminError> {
         let (mut declared, spec) = check_request(&args)?;
+        let warnings = args.schema.as_ref().map(schema_warnings).unwrap_or_default();
         let (name, created) = (args.stream, self.record(&spec.name)?.is_none());
         let is_managed = created && self.check_declarations(&spec, &mut declared)?;
         match self.manager().filter(|_| created && !is_managed) {
@@ -59,7 +60,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             None => self.record_stream(&spec, declared.published.as_deref(), created, args.published.is_some())?,
         }
         let record = self.record(&name)?.ok_or_else(|| not_found(&name))?;
-        Ok(CreatedStream { name, stream_id: record.stream_id, end_offset: record.end_offset, created })
+        Ok(CreatedStream { name, stream_id: record.stream_id, end_offset: record.end_offset, created, warnings })
     }
 
     /// Checks a new stream against the configuration and the control API, and adds its configured settings to

@@ -9,7 +9,7 @@ use streamcast_lake::{
     DataRoot, DeclaredTableLayout, LifecycleError, MetadataStore, RetentionOutcome, RetentionUpdate,
     SchemaMigrationStatus,
 };
-use streamcast_proto::JournalStreamMetadata;
+use streamcast_proto::{JournalStreamMetadata, Schema, schema_warnings};
 
 use super::connections::ConnectionList;
 use super::error::{RejectedOperation, lifecycle_error, not_found};
@@ -17,7 +17,7 @@ use super::online::BrokerAdmin;
 use super::report::{FlushedStream, LiveLogChange, RetainedStream, RetentionPreview, RetiredStream};
 use crate::broker::error::BrokerError;
 use crate::broker::stream::manager::StreamManager;
-use crate::config::{BrokerConfig, StreamConfig, compile_new_schema};
+use crate::config::{BrokerConfig, StreamConfig};
 
 /// The admin operations on one data root. The caller has locked the data root, or in a running broker the name of the
 /// stream that it changes.
@@ -139,7 +139,8 @@ impl<'a, J: JournalAccess> StreamOperations<'a, J> {
         schema: &serde_json::Value,
         sort_by: Option<&[String]>,
     ) -> Result<LiveLogChange, AdminError> {
-        let schema = compile_new_schema(schema);
+        let warnings = schema_warnings(schema);
+        let schema = Schema::compile_new(schema, true);
         let schema = schema.map_err(|source| BrokerError::Schema { name: name.to_owned(), source })?;
         self.ensure_not_guarded(name)?;
         let pending = self.root.pending_migration(name, &schema, sort_by).map_err(lifecycle_error)?;
@@ -148,7 +149,7 @@ impl<'a, J: JournalAccess> StreamOperations<'a, J> {
             true => false,
             false => self.change_log(name, |root| root.migrate(name, &schema, sort_by))?.changed,
         };
-        let mut migrated = self.live_log(name, changed)?;
+        let mut migrated = LiveLogChange { warnings, ..self.live_log(name, changed)? };
         let record = self.record(name)?.ok_or_else(|| not_found(name))?;
         migrated.warnings.extend(self.configured(name).and_then(|it| outdated_declaration_warning(it, &record)));
         Ok(migrated)

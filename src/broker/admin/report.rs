@@ -133,6 +133,9 @@ pub(crate) struct CreatedStream {
     pub end_offset: i64,
     /// False if an identical stream existed.
     pub created: bool,
+    /// Parts of the schema that are not enforced.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// Result of `migrate` and `revive`: the log that now accepts rows.

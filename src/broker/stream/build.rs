@@ -20,7 +20,7 @@ use super::lake_setup::{StreamMaintenanceRegistrar, StreamMetadataSummary, has_m
 use super::startup::{StartupFailures, map_in_parallel};
 use super::validate::{StartupMigrationPhase, ValidatedStreamConfig, validate_stream, validate_streams};
 use crate::broker::error::BrokerError;
-use crate::config::{BrokerConfig, SlowSubscriberPolicy, StreamConfig, compile_new_schema};
+use crate::config::{BrokerConfig, SlowSubscriberPolicy, StreamConfig};
 
 /// Per-subscriber backlog limit of the internal console stream, in bytes.
 const CONSOLE_BACKLOG_BYTES: u64 = 4 << 20;
@@ -229,7 +229,7 @@ pub(crate) fn check_name(declared: &StreamConfig) -> Result<(), BrokerError> {
 pub(crate) fn compile_schema(declared: &StreamConfig, is_new: bool) -> Result<Option<Schema>, BrokerError> {
     let fail = |source| BrokerError::Schema { name: declared.name.clone(), source };
     let schema = match &declared.schema {
-        Some(document) if is_new && declared.durable => Some(compile_new_schema(document).map_err(fail)?),
+        Some(document) if is_new && declared.durable => Some(Schema::compile_new(document, true).map_err(fail)?),
         Some(document) => Some(Schema::compile(document, declared.durable).map_err(fail)?),
         // A durable stream needs a schema for storage, so one configured without gets the schema that accepts any JSON
         // object.
@@ -280,6 +280,9 @@ pub(crate) fn served(
     parts: ServedStreamConstructorArgs,
 ) -> ServedStream {
     let record = parts.record.as_ref();
+    if let Some(Err(error)) = parts.schema.as_ref().filter(|_| record.is_some()).map(Schema::check_name_case) {
+        tracing::warn!(stream = declared.name, %error, "ambiguous field names; migrate the struct to a new column");
+    }
     parts.counters.max_replay.store(settings.max_replay.unwrap_or(u64::MAX), Relaxed);
     ServedStream {
         index,

@@ -18,7 +18,7 @@ use super::build::{check_name, compile_schema, config_from_record, spec, with_de
 use super::cleanup::{blocks_location, unfinished};
 use super::startup::StartupFailures;
 use crate::broker::error::BrokerError;
-use crate::config::{BrokerConfig, StreamConfig, compile_new_schema};
+use crate::config::{BrokerConfig, StreamConfig};
 
 /// A stream configuration that is compatible with the data root, with its compiled schema.
 pub(crate) struct ValidatedStreamConfig<'c> {
@@ -82,7 +82,7 @@ pub(crate) fn validate_stream<'c>(
                 if let Some(document) =
                     declared.schema.as_ref().filter(|_| schema.canonical() != record.schema_canonical)
                 {
-                    compile_new_schema(document)
+                    Schema::compile_new(document, true)
                         .map_err(|source| BrokerError::Schema { name: name.clone(), source })?;
                 }
                 check_migration(root, name, schema, declared.sort_order())?;
@@ -133,12 +133,18 @@ pub(crate) fn with_stored_schema<'c>(
         return Err(BrokerError::HasLog { name: declared.name.clone() });
     }
     let mut completed = Cow::Borrowed(declared);
-    if describes_earlier_log(root, declared, record) {
+    let layout = DeclaredTableLayout::new(declared.schema.as_ref(), declared.sort_by.clone(), None);
+    if describes_earlier_log(root, &layout, record) {
         tracing::warn!(
             stream = record.name,
             "the configuration declares the stream's schema from before its migration; update it"
         );
         completed.to_mut().sort_by.clone_from(&record.sort_by);
+    } else if !declared.may_migrate() && layout.only_adds_constraints(&record.schema_canonical) {
+        tracing::warn!(
+            stream = record.name,
+            "the configured schema's constraints are not enforced until the stream is migrated to it"
+        );
     } else if declared.schema.is_some() {
         return Ok(completed);
     }
@@ -150,10 +156,9 @@ pub(crate) fn with_stored_schema<'c>(
     Ok(completed)
 }
 
-/// Whether `declared` matches a finished log of the stream but not its live log. The `migrate` command leaves the
+/// Whether a declaration matches a finished log of the stream but not its live log. The `migrate` command leaves the
 /// configuration file like that, and the broker must still be able to restart.
-fn describes_earlier_log(root: &Path, declared: &StreamConfig, record: &JournalStreamMetadata) -> bool {
-    let layout = DeclaredTableLayout::new(declared.schema.as_ref(), declared.sort_by.clone(), None);
+fn describes_earlier_log(root: &Path, layout: &DeclaredTableLayout, record: &JournalStreamMetadata) -> bool {
     let matches = |log: &FinishedLogMetadata| {
         let sort_by = log.sort_by.as_deref().unwrap_or_default();
         Schema::compile(&log.schema, true).is_ok_and(|it| layout.describe_mismatch(it.canonical(), sort_by).is_none())

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use streamcast_api::{AdminRequest, CreateStreamArgs};
 
 use crate::broker::CreatedStream;
-use crate::cli::admin::{AdminArgs, read_schema};
+use crate::cli::admin::{AdminArgs, print_warnings, read_schema};
 use crate::cli::data_file::{DataFileArgs, open_data_file};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
@@ -49,7 +49,8 @@ pub(crate) fn run(args: CreateStreamCommandArgs) -> CliResult {
     };
     let request = AdminRequest::Create(CreateStreamArgs { stream, schema, sort_by, exactly_once, published });
     let created: CreatedStream = admin.target_ignoring_default_config()?.call(request)?;
-    admin.print(&created, |CreatedStream { name, stream_id, end_offset, created }| {
+    print_warnings(&created.warnings);
+    admin.print(&created, |CreatedStream { name, stream_id, end_offset, created, .. }| {
         let outcome = if *created { "created" } else { "already exists" };
         format!("{name} {outcome}: stream id {stream_id}, next offset {end_offset}")
     })

@@ -5,10 +5,11 @@ use std::io::Read as _;
 use std::path::PathBuf;
 
 use serde_json::Value;
-use streamcast_proto::Schema;
 use streamcast_proto::json::{self, JsonValue};
+use streamcast_proto::{Schema, schema_warnings};
 use streamcast_table::InputFile;
 
+use crate::cli::admin::print_warnings;
 use crate::cli::data_file::{DataFileArgs, open_data_file};
 use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
@@ -47,8 +48,13 @@ pub(crate) fn run(args: SchemaCommandArgs) -> CliResult {
         });
         return print_stdout(format_args!("[{}]", forms.collect::<Vec<_>>().join(",")));
     }
-    match Schema::compile(&document, true) {
-        Ok(schema) => print_stdout(schema.canonical()),
+    match Schema::compile(&document, true).and_then(|schema| schema.check_name_case().map(|()| schema)) {
+        Ok(schema) => {
+            let mut warnings = schema_warnings(&document);
+            warnings.extend(Schema::compile_new(&document, true).err().map(|unknown| unknown.to_string()));
+            print_warnings(&warnings);
+            print_stdout(schema.canonical())
+        }
         Err(error) => {
             Err(CliExitCode::Failed.report(&TypeErasedDiagnostic::new(&error).context(args.source.display())))
         }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use serde_json::Value;
-use streamcast_proto::{Schema, json};
+use streamcast_proto::{Schema, is_constraint_keyword, json};
 
 use super::error::LifecycleError;
 use crate::metadata::{LiveLogMetadata, StreamMetadata, system_schema};
@@ -80,10 +80,10 @@ fn check_types(metadata: &StreamMetadata, requested: &Value) -> Result<(), Lifec
     Ok(())
 }
 
-/// Returns a column's type without its nullability and binary encoding, both of which a migration may change.
+/// Returns a column's type without its nullability, binary encoding and constraints, all of which a migration may change.
 fn base_type(property: &Value) -> Value {
     let mut base = property.clone();
-    normalize_encodings(&mut base);
+    strip_changeable_keywords(&mut base);
     if let Some(Value::Array(names)) = base.get("type")
         && let Some(name) = names.iter().find(|name| *name != "null")
     {
@@ -92,20 +92,22 @@ fn base_type(property: &Value) -> Value {
     base
 }
 
-/// Replaces every `contentEncoding` value with a constant, so binary columns compare equal but still differ from
-/// strings.
-fn normalize_encodings(schema: &mut Value) {
+/// Removes constraints, and replaces every `contentEncoding` value with a constant, so binary columns compare equal but
+/// still differ from strings.
+fn strip_changeable_keywords(schema: &mut Value) {
     match schema {
         Value::Object(entries) => {
+            // A member whose value is an object is a field that is named like a keyword.
+            entries.retain(|key, value| value.is_object() || !is_constraint_keyword(key));
             for (key, value) in entries {
                 if key == "contentEncoding" && value.is_string() {
                     *value = "bytes".into();
                 } else {
-                    normalize_encodings(value);
+                    strip_changeable_keywords(value);
                 }
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(normalize_encodings),
+        Value::Array(items) => items.iter_mut().for_each(strip_changeable_keywords),
         _ => {}
     }
 }

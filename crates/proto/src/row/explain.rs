@@ -14,7 +14,7 @@ use crate::value::{ValueError, parse_decimal, parse_timestamp};
 type RowKeyValuePairs = [(String, JsonValue)];
 
 /// A value in a row that violates a schema rule.
-struct SchemaViolation {
+pub(crate) struct SchemaViolation {
     /// Path of the value within the row, such as `book[0].price`.
     path: String,
     /// Explanation of how the value violates the schema.
@@ -22,20 +22,26 @@ struct SchemaViolation {
 }
 
 impl SchemaViolation {
-    fn new(reason: impl Into<String>) -> SchemaViolation {
+    pub(crate) fn new(reason: impl Into<String>) -> SchemaViolation {
         SchemaViolation { path: String::new(), reason: reason.into() }
     }
 
     /// Prepends the object key `key` to the violation's path.
-    fn in_key(mut self, key: &str) -> SchemaViolation {
+    pub(crate) fn in_key(mut self, key: &str) -> SchemaViolation {
         let dot = if self.path.is_empty() || self.path.starts_with('[') { "" } else { "." };
         self.path = format!("{key}{dot}{}", self.path);
         self
     }
 
     /// Prepends the list index `index` to the violation's path.
-    fn at_index(self, index: usize) -> SchemaViolation {
+    pub(crate) fn at_index(self, index: usize) -> SchemaViolation {
         self.in_key(&format!("[{index}]"))
+    }
+
+    /// Returns the error text for a violation in row `index` of a frame with `rows` rows.
+    pub(crate) fn describe(self, index: usize, rows: usize) -> String {
+        let prefix = if rows == 1 { String::new() } else { format!("row {index}: ") };
+        format!("{prefix}column {} {}", self.path, self.reason)
     }
 }
 
@@ -55,11 +61,7 @@ fn first_violation(
     rows: &[impl AsRef<RowKeyValuePairs>],
     rule: &dyn Fn(&Schema, &RowKeyValuePairs) -> Option<SchemaViolation>,
 ) -> Option<String> {
-    rows.iter().enumerate().find_map(|(index, row)| {
-        let SchemaViolation { path, reason } = rule(schema, row.as_ref())?;
-        let prefix = if rows.len() == 1 { String::new() } else { format!("row {index}: ") };
-        Some(format!("{prefix}column {path} {reason}"))
-    })
+    rows.iter().enumerate().find_map(|(index, row)| Some(rule(schema, row.as_ref())?.describe(index, rows.len())))
 }
 
 fn get<'a>(row: &'a RowKeyValuePairs, name: &str) -> Option<&'a JsonValue> {

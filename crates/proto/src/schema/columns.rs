@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::binary::BinaryTextEncoding;
+use super::constraints::ValueConstraints;
 use crate::json::push_string;
 use crate::value::EpochUnit;
 
@@ -175,6 +176,8 @@ impl OrderedColumns {
 pub struct Schema {
     pub(crate) columns: OrderedColumns,
     pub(crate) canonical: Arc<str>,
+    /// Constraints on the columns' values; `None` if there are none.
+    pub(crate) constraints: Option<Arc<ValueConstraints>>,
 }
 
 /// Canonical schema of a stream that accepts any JSON object. The table stores each row as JSON text in a single
@@ -188,7 +191,7 @@ impl Schema {
     #[must_use]
     pub fn any_object() -> Self {
         let columns = OrderedColumns::new(vec![("entry".to_owned(), ColumnDataType::String, false)]);
-        Schema { columns, canonical: ANY_OBJECT_SCHEMA.into() }
+        Schema { columns, canonical: ANY_OBJECT_SCHEMA.into(), constraints: None }
     }
 
     /// Returns whether this is the special schema that accepts any JSON object as a row ([`Schema::any_object`]).
@@ -196,6 +199,13 @@ impl Schema {
     #[must_use]
     pub fn is_any_object(&self) -> bool {
         self.canonical() == ANY_OBJECT_SCHEMA
+    }
+
+    /// Returns whether the schema has [constraints](crate::is_constraint_keyword), which only
+    /// [`PublishFrameParser`](crate::PublishFrameParser) checks.
+    #[must_use]
+    pub fn has_constraints(&self) -> bool {
+        self.constraints.is_some()
     }
 
     /// Returns the top-level columns in declaration order.

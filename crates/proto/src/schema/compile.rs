@@ -1,13 +1,16 @@
 //! Compiles JSON Schema documents to columns, and renders the canonical schema text
 //! (docs/reference/column-types.md#schema-keywords).
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
 use super::binary::BinaryTextEncoding;
 use super::columns::{ANY_OBJECT_SCHEMA, Column, ColumnDataType, ListOrMapElementType, OrderedColumns, Schema};
 use super::keywords;
+use super::names::case_collision_reason;
+use super::normalize::{NormalizedSchema, normalize};
 use crate::json;
 use crate::json::{RESERVED_KEY, push_string};
 use crate::value::{EpochUnit, MAX_DECIMAL_PRECISION};
@@ -19,8 +22,7 @@ pub const MAX_CANONICAL_SCHEMA_BYTES: usize = 512 * 1024;
 /// Maximum nesting depth of structs, maps and lists within a column.
 pub const MAX_SCHEMA_NESTING: usize = 100;
 
-/// Error text for `$ref`, which schema generators emit for every class (msgspec even for the root).
-const REF_UNSUPPORTED: &str = "uses \"$ref\", which is not supported (inline the definition)";
+pub(super) const ONE_TYPE_REQUIRED: &str = "needs one \"type\", alone or together with \"null\" in an array";
 
 /// Name of the timestamp column that the broker adds to every stored row.
 pub(crate) const TIMESTAMP_COLUMN: &str = "streamcast_ts";
@@ -79,11 +81,34 @@ impl ColumnNameRules {
 impl Schema {
     /// Compiles a stream's JSON Schema. `durable` enables the stricter column name rules of durable streams.
     ///
+    /// Generated schemas are normalized first, and unknown keywords are ignored. [`schema_warnings`] lists the known
+    /// ones that are not enforced.
+    ///
     /// # Errors
     /// [`SchemaError`] if the document violates docs/reference/column-types.md#schema-keywords or exceeds the size or
     /// nesting limit.
     pub fn compile(document: &Value, durable: bool) -> Result<Schema, SchemaError> {
-        SchemaCompiler { names: ColumnNameRules::for_stream(durable), strict: false }.schema(document)
+        SchemaCompiler { names: ColumnNameRules::for_stream(durable), strict: false }.normalized_schema(document)
+    }
+
+    /// Compiles the schema of a new stream or a migration.
+    ///
+    /// # Errors
+    /// As [`Schema::compile`], for an unknown keyword, and if `durable` as [`Schema::check_name_case`].
+    pub fn compile_new(document: &Value, durable: bool) -> Result<Schema, SchemaError> {
+        let compiler = SchemaCompiler { names: ColumnNameRules::for_stream(durable), strict: true };
+        let schema = compiler.normalized_schema(document)?;
+        if durable {
+            schema.check_name_case()?;
+        }
+        Ok(schema)
+    }
+
+    /// Returns the schema with the same columns and no constraints.
+    #[must_use]
+    pub fn without_constraints(&self) -> Schema {
+        let parts = self.columns().iter().map(|column| (column.name.clone(), column.kind.clone(), column.nullable));
+        if self.has_constraints() { Schema::from_columns(parts.collect()) } else { self.clone() }
     }
 
     /// Parses and compiles the text of a JSON Schema.
@@ -95,17 +120,17 @@ impl Schema {
         Schema::compile(&document, durable)
     }
 
-    /// Compiles a schema submitted to the control API, which rejects keywords that have no effect
+    /// Compiles a schema submitted to the control API, which takes only the keywords that declare types
     /// (docs/reference/column-types.md#schema-keywords).
     ///
     /// # Errors
-    /// As [`Schema::compile`], and for any keyword that would be ignored.
+    /// As [`Schema::compile`], and for any other keyword.
     pub fn compile_strict(document: &Value, durable: bool) -> Result<Schema, SchemaError> {
         SchemaCompiler { names: ColumnNameRules::for_stream(durable), strict: true }.schema(document)
     }
 
-    /// Compiles a schema without checking its column names. Use this to compute the canonical form, not to declare a
-    /// stream.
+    /// Compiles a schema without normalizing it or checking its column names, and ignores constraints, as the Python
+    /// server does. Use this to compare canonical forms, not to declare a stream.
     ///
     /// # Errors
     /// As [`Schema::compile`], except for errors about column names.
@@ -120,7 +145,29 @@ impl Schema {
         push_object(&mut canonical, &columns, "\"object\"");
         canonical.push(b'}');
         // The conversion is lossless, because the text was built only from `str` contents and ASCII literals.
-        Schema { columns, canonical: String::from_utf8_lossy(&canonical).into() }
+        Schema { columns, canonical: String::from_utf8_lossy(&canonical).into(), constraints: None }
+    }
+}
+
+/// Describes, one line each, what a schema declares that the broker does not enforce or stores in another way. Returns
+/// nothing for a schema that cannot be normalized.
+///
+/// ```
+/// let document = serde_json::json!({"properties": {"id": {"type": "string", "pattern": "^a"}}});
+/// assert_eq!(streamcast_proto::schema_warnings(&document), [r#"column id: "pattern" is not enforced"#]);
+/// ```
+#[must_use]
+pub fn schema_warnings(document: &Value) -> Vec<String> {
+    normalize(document).ok().filter(|_| !is_any_object(document)).map(|it| it.warnings).unwrap_or_default()
+}
+
+/// Rejects a schema whose canonical text is too long.
+fn check_size(schema: Schema) -> Result<Schema, SchemaError> {
+    match schema.canonical.len() {
+        ..=MAX_CANONICAL_SCHEMA_BYTES => Ok(schema),
+        bytes => {
+            Err(root_error(format!("has {bytes} bytes in canonical form, the limit is {MAX_CANONICAL_SCHEMA_BYTES}")))
+        }
     }
 }
 
@@ -156,6 +203,20 @@ impl NestedSchemaError {
 }
 
 impl SchemaCompiler {
+    fn normalized_schema(self, document: &Value) -> Result<Schema, SchemaError> {
+        if is_any_object(document) {
+            return Ok(Schema::any_object());
+        }
+        let NormalizedSchema { document, constraints, .. } = normalize(document)?;
+        let schema = self.schema(&document)?;
+        if constraints.is_empty() {
+            return Ok(schema);
+        }
+        let mut canonical = json::parse(schema.canonical.as_bytes()).map_err(|error| root_error(error.to_string()))?;
+        constraints.add_keywords(&mut canonical);
+        check_size(Schema { canonical: canonical.to_text().into(), constraints: Some(Arc::new(constraints)), ..schema })
+    }
+
     fn schema(self, document: &Value) -> Result<Schema, SchemaError> {
         if !self.strict && is_any_object(document) {
             return Ok(Schema::any_object());
@@ -176,15 +237,7 @@ impl SchemaCompiler {
             }
         })?;
         self.check_names(&parts)?;
-        let schema = Schema::from_columns(parts);
-        let canonical = schema.canonical();
-        if canonical.len() > MAX_CANONICAL_SCHEMA_BYTES {
-            return Err(root_error(format!(
-                "has {} bytes in canonical form, the limit is {MAX_CANONICAL_SCHEMA_BYTES}",
-                canonical.len()
-            )));
-        }
-        Ok(schema)
+        check_size(Schema::from_columns(parts))
     }
 
     /// Rejects reserved column names and names that a table cannot store or distinguish, so that the declaration fails
@@ -194,7 +247,7 @@ impl SchemaCompiler {
             return Ok(());
         }
         let durable = self.names == ColumnNameRules::Durable;
-        let mut folded = HashSet::new();
+        let mut folded = HashMap::new();
         for (name, _, _) in parts {
             let reserved = |type_name: &str| name == type_name || (durable && name.eq_ignore_ascii_case(type_name));
             if reserved(TIMESTAMP_COLUMN) || reserved(OFFSET_COLUMN) {
@@ -203,8 +256,8 @@ impl SchemaCompiler {
             if durable && name.contains(['"', '\0']) {
                 return Err(column_error(name, "column names of a durable stream must not contain \" or NUL"));
             }
-            if durable && !folded.insert(name.to_ascii_lowercase()) {
-                return Err(column_error(name, "column names of a durable stream must differ by more than case"));
+            if durable && let Some(other) = folded.insert(name.to_ascii_lowercase(), name) {
+                return Err(column_error(name, case_collision_reason(other)));
             }
         }
         Ok(())
@@ -218,7 +271,6 @@ impl SchemaCompiler {
     ) -> Result<Vec<(String, ColumnDataType, bool)>, NestedSchemaError> {
         let properties = match object.get("properties") {
             Some(Value::Object(properties)) if !properties.is_empty() => properties,
-            _ if object.contains_key("$ref") => return Err(nested_error(REF_UNSUPPORTED)),
             _ => return Err(nested_error("must declare its columns in a non-empty object \"properties\"")),
         };
         let mut required = HashSet::new();
@@ -317,7 +369,6 @@ impl SchemaCompiler {
 
 /// Reads the `type` keyword. Returns the single non-null type name, and whether `"null"` is also listed.
 fn parse_type(spec: &Map<String, Value>) -> Result<(&str, bool), &'static str> {
-    const ONE_TYPE_REQUIRED: &str = "needs one \"type\", alone or together with \"null\" in an array";
     match spec.get("type") {
         Some(Value::String(type_name)) if type_name != "null" => Ok((type_name, false)),
         Some(Value::Array(words)) => {
@@ -331,10 +382,6 @@ fn parse_type(spec: &Map<String, Value>) -> Result<(&str, bool), &'static str> {
                 }
             }
             found.map(|type_name| (type_name, nullable)).ok_or(ONE_TYPE_REQUIRED)
-        }
-        None if spec.contains_key("$ref") => Err(REF_UNSUPPORTED),
-        None if spec.contains_key("anyOf") => {
-            Err("uses \"anyOf\", expected one \"type\" such as [\"integer\", \"null\"]")
         }
         _ => Err(ONE_TYPE_REQUIRED),
     }

@@ -1,4 +1,4 @@
-//! Strict keyword checks for the control API, which rejects schema keywords that would be ignored
+//! Strict keyword checks for new schemas, which must not have keywords that would be silently ignored
 //! (docs/reference/column-types.md#schema-keywords).
 
 use serde_json::{Map, Value};

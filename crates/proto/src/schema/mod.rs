@@ -1,14 +1,19 @@
 //! Stream schemas: compilation from JSON Schema, column types and the canonical schema text
 //! (docs/reference/column-types.md).
 
+mod alternatives;
 mod binary;
 mod columns;
 mod compile;
+mod constraints;
 mod keywords;
+mod names;
+mod normalize;
 #[cfg(test)]
 mod tests;
 
 pub use binary::BinaryTextEncoding;
 pub use columns::{Column, ColumnDataType, ListOrMapElementType, OrderedColumns, Schema};
-pub use compile::{MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING, SchemaError};
+pub use compile::{MAX_CANONICAL_SCHEMA_BYTES, MAX_SCHEMA_NESTING, SchemaError, schema_warnings};
 pub(crate) use compile::{OFFSET_COLUMN, TIMESTAMP_COLUMN};
+pub use constraints::is_constraint_keyword;

@@ -114,10 +114,18 @@ impl PublishFrameParser {
         mode: PublishFrameFormat,
         payload: &[u8],
     ) -> Result<PublishFrame, PublishFrameError> {
-        if let Some(frame) = schema.and_then(|schema| copy_canonical(schema, mode, payload)) {
-            return Ok(frame);
+        let frame = match schema.and_then(|schema| copy_canonical(schema, mode, payload)) {
+            Some(frame) => frame,
+            None => self.parse_simd(schema, mode, payload).unwrap_or_else(|| parse_strict(schema, mode, payload))?,
+        };
+        if let Some(Schema { columns, constraints: Some(constraints), .. }) = schema {
+            for (index, row) in frame.rows.iter().enumerate() {
+                let checked = constraints.check_fields(columns, row);
+                checked
+                    .map_err(|violation| PublishFrameError::Rejected(violation.describe(index, frame.rows.count())))?;
+            }
         }
-        self.parse_simd(schema, mode, payload).unwrap_or_else(|| parse_strict(schema, mode, payload))
+        Ok(frame)
     }
 
     /// Parses a frame with simd-json. Returns `None` if simd-json fails, in which case the strict parser decides.

@@ -89,8 +89,8 @@ impl TableLayout {
     /// Derives the layout for a new log, applying extra size limits from which existing logs are exempt.
     ///
     /// # Errors
-    /// As for [`TableLayout::new`], or if the total column width or path length is too large, or a field name contains
-    /// NUL.
+    /// As for [`TableLayout::new`], or if the total column width or path length is too large, a field name contains
+    /// NUL, or two field names differ only by case.
     pub fn for_new_log(schema: &Schema) -> Result<Self, ParquetCodecError> {
         if schema.slot_bits() / 8 > MAX_SLOT_BYTES {
             return Err(ParquetCodecError::InvalidLayout(format!("total column width exceeds {MAX_SLOT_BYTES} bytes")));
@@ -103,6 +103,7 @@ impl TableLayout {
         if let Some(name) = schema.columns().iter().find_map(|column| name_with_nul(&column.kind)) {
             return Err(ParquetCodecError::InvalidLayout(format!("field name {name:?} contains NUL")));
         }
+        schema.check_name_case().map_err(|error| ParquetCodecError::InvalidLayout(error.to_string()))?;
         Self::new(schema)
     }
 

@@ -1,4 +1,5 @@
-//! Validates loaded rows by the rules for published rows: types, nullability, finite numbers and unique map keys.
+//! Validates loaded rows by the rules for published rows: types, nullability, finite numbers, unique map keys and
+//! the schema's constraints.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -31,8 +32,7 @@ pub(super) struct BatchValidator {
     /// The file's unnamed index columns that are not loaded. They may only hold integers, which are row numbers.
     skipped_indexes: Vec<usize>,
     converter: ColumnConverter,
-    /// Whether the stream is schemaless, so that its single column holds each row's JSON text.
-    is_any_object: bool,
+    layout: TableLayout,
 }
 
 impl BatchValidator {
@@ -80,21 +80,20 @@ impl BatchValidator {
             options.warnings.add(field.name(), "is absent from a file, and was loaded as null");
         }
         let converter = ColumnConverter::new(layout, options, source.is_csv);
-        Ok(Self { columns, skipped_indexes, converter, is_any_object: schema.is_any_object() })
+        Ok(Self { columns, skipped_indexes, converter, layout: layout.clone() })
     }
 
     /// Casts and validates a record batch from an input file.
     pub(super) fn validate(&self, batch: &RecordBatch) -> Result<BulkLoadRowBatch, IngestChunkError> {
-        let columns = self.convert(batch).map_err(|reason| match self.find_invalid_row(batch) {
+        self.convert(batch).map_err(|reason| match self.find_invalid_row(batch) {
             Some((row, reason)) => IngestChunkError::InvalidRow(row, reason),
             None => IngestChunkError::Unreadable(reason),
-        })?;
-        Ok(BulkLoadRowBatch { columns, rows: batch.num_rows() })
+        })
     }
 
     /// Converts a batch. An error names the column and its value in the last row, which [`Self::find_invalid_row`]
     /// makes the invalid one.
-    fn convert(&self, batch: &RecordBatch) -> Result<Vec<ArrayRef>, String> {
+    fn convert(&self, batch: &RecordBatch) -> Result<BulkLoadRowBatch, String> {
         for &position in &self.skipped_indexes {
             let (name, array) = (batch.schema_ref().field(position).name(), batch.column(position));
             let is_integer_text = *array.data_type() == DataType::Utf8 && cast_exact(array, &DataType::Int64).is_ok();
@@ -110,13 +109,27 @@ impl BatchValidator {
             }
             None => Ok(new_null_array(field.data_type(), batch.num_rows())),
         };
-        self.columns.iter().map(convert).collect()
+        let columns = self.columns.iter().map(convert).collect::<Result<_, _>>()?;
+        let converted = BulkLoadRowBatch { columns, rows: batch.num_rows() };
+        if self.layout.schema().has_constraints() {
+            self.check_constraints(&converted).map_err(|error| error.to_string())?;
+        }
+        Ok(converted)
+    }
+
+    /// Checks constraints such as `enum` with the parser for published rows.
+    fn check_constraints(&self, batch: &BulkLoadRowBatch) -> Result<(), Box<dyn std::error::Error>> {
+        let mut parser = PublishFrameParser::new();
+        batch.for_each_json(&self.layout, |row| {
+            parser.parse(Some(self.layout.schema()), PublishFrameFormat::Plain, row)?;
+            Ok(())
+        })
     }
 
     fn convert_column(&self, array: &ArrayRef, field: &Field) -> Result<ArrayRef, String> {
         let array = self.converter.convert(array, field)?;
         check_values(&array, field)?;
-        if self.is_any_object { canonicalize_objects(&array) } else { Ok(array) }
+        if self.layout.schema().is_any_object() { canonicalize_objects(&array) } else { Ok(array) }
     }
 
     /// Finds the index and error of a batch's first invalid row, by binary search for the longest run of leading rows

@@ -42,6 +42,9 @@ pub(crate) struct StreamDetailsResponseDoc {
     validator: Option<String>,
     validator_version: u64,
     schema: Option<Map<String, Value>>,
+    /// Only in the response that creates the stream: the parts of its schema that are not enforced, if any.
+    #[schema(required = false)]
+    warnings: Vec<String>,
 }
 
 /// One page of streams, sorted by name.

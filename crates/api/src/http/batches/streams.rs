@@ -8,6 +8,7 @@ use axum::http::{HeaderValue, StatusCode};
 use serde_json::{Map, Value, json};
 use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_proto::json::parse_unique;
+use streamcast_proto::schema_warnings;
 
 use super::entries::read_small_body;
 use super::query::QueryParams;
@@ -86,9 +87,13 @@ pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> Handler
         }
     };
     reject_unknown_members(&members)?;
+    let warnings = schema.as_ref().map(schema_warnings).unwrap_or_default();
     let stream = request.service.create(&name, validator.clone(), schema).await?;
     let location = HeaderValue::from_str(&format!("{BATCH_API_PREFIX}/{}", stream.id));
-    let view = view_with(&stream, validator.as_deref(), u64::from(validator.is_some()));
+    let mut view = view_with(&stream, validator.as_deref(), u64::from(validator.is_some()));
+    if !warnings.is_empty() {
+        view["warnings"] = warnings.into();
+    }
     let mut response = response::json(StatusCode::CREATED, view.to_string());
     response.extensions_mut().insert(AuditedNewStreamName(name));
     Ok(match location {

@@ -77,13 +77,25 @@ impl DeclaredTableLayout {
     }
 
     /// Describes how the declaration differs from the given schema and sort order, or returns `None` if it matches.
+    /// A declaration also matches a schema that has its columns and no constraints.
     #[must_use]
     pub fn describe_mismatch(&self, schema_canonical: &str, sort_by: &[String]) -> Option<String> {
-        if self.schema_canonical.as_ref().is_some_and(|declared| declared != schema_canonical) {
+        if self.schema_canonical.as_ref().is_some_and(|declared| declared != schema_canonical)
+            && !self.only_adds_constraints(schema_canonical)
+        {
             return Some("with other columns".to_owned());
         }
         (!self.sort_by.is_empty() && self.sort_by != sort_by)
             .then(|| format!("with --sort-by {}", self.sort_by.join(",")))
+    }
+
+    /// Whether the declared schema is the given one plus constraints. Earlier releases stored no constraints, and
+    /// neither does an Iceberg table.
+    #[must_use]
+    pub fn only_adds_constraints(&self, schema_canonical: &str) -> bool {
+        let declared = self.schema_canonical.as_deref().filter(|declared| *declared != schema_canonical);
+        let declared = declared.and_then(|declared| Schema::compile_text(declared, true).ok());
+        declared.is_some_and(|declared| declared.without_constraints().canonical() == schema_canonical)
     }
 }
 

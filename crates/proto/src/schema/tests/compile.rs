@@ -11,7 +11,7 @@ fn root(spec: Value) -> Value {
 }
 
 fn canonical(document: &Value) -> Option<String> {
-    Schema::compile(document, true).ok().map(|schema| schema.canonical().to_owned())
+    Schema::compile_types(document).ok().map(|schema| schema.canonical().to_owned())
 }
 
 /// Asserts that a column defined by `spec` has the canonical definition `expected`, and that canonicalization is
@@ -37,6 +37,10 @@ fn compiles_scalar_types() {
     assert_canonical(json!({"type": "number", "format": "double"}), r#"{"type":"number","format":"double"}"#);
     assert_canonical(json!({"type": "number", "format": "float"}), r#"{"type":"number","format":"float"}"#);
     assert_canonical(json!({"type": "string"}), r#"{"type":"string"}"#);
+    for (word, format) in [("string", "date-time"), ("string", "decimal(38,9)"), ("integer", "epoch-ns")] {
+        let spec = json!({"type": word, "format": format});
+        assert_canonical(spec.clone(), &spec.to_string());
+    }
     assert_canonical(json!({"type": ["string"]}), r#"{"type":"string"}"#);
     assert_canonical(json!({"type": "integer", "format": 32}), r#"{"type":"integer","format":"int64"}"#);
     assert_canonical(json!({"type": "integer", "contentEncoding": "base16"}), r#"{"type":"integer","format":"int64"}"#);
@@ -105,20 +109,6 @@ fn compiles_nested_types() {
 }
 
 #[test]
-fn generator_output_is_rejected_with_advice() {
-    let with = |spec: Value| json!({"properties": {"a": spec}, "required": ["a"]});
-    for (document, expected) in [
-        (json!({"$ref": "#/$defs/Row"}), "schema uses \"$ref\""),
-        (with(json!({"$ref": "#/$defs/Side"})), "column a: uses \"$ref\""),
-        (with(json!({"anyOf": [{"type": "integer"}, {"type": "null"}]})), "[\"integer\", \"null\"]"),
-        (with(json!({"type": "string", "format": "date-time"})), "without \"contentEncoding\""),
-    ] {
-        let message = Schema::compile(&document, true).expect_err(expected).to_string();
-        assert!(message.contains(expected), "{message}");
-    }
-}
-
-#[test]
 fn rejects_unknown_types_and_formats() {
     for word in [
         json!("decimal"),
@@ -140,7 +130,9 @@ fn rejects_unknown_types_and_formats() {
         ("integer", "double"),
         ("number", "int64"),
         ("string", "uuid"),
-        ("string", "date-time"),
+        ("string", "decimal(0,0)"),
+        ("string", "decimal(2,3)"),
+        ("integer", "epoch"),
         ("string", "date"),
         ("string", "time"),
         ("string", "byte"),
@@ -281,6 +273,7 @@ fn errors_name_the_column() {
         "column c[]{}: unknown type \"x\", expected string, integer, number, boolean, object or array"
     );
     let document = root(json!({"type": "object", "properties": {"x": {"type": "integer"}}}));
-    assert!(error(&document).starts_with("column c.x: must be listed"), "{}", error(&document));
+    let message = Schema::compile_strict(&document, true).unwrap_err().to_string();
+    assert!(message.starts_with("column c.x: must be listed"), "{message}");
     assert!(Schema::compile_text("{", true).unwrap_err().to_string().starts_with("schema is not valid JSON"));
 }

@@ -1,3 +1,4 @@
 //! Tests of the schema module through its public interface.
 
 mod compile;
+mod generated;
