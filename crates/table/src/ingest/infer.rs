@@ -180,29 +180,33 @@ impl InferredType {
         }
     }
 
-    fn add_json(&mut self, text: &str, depth: usize) -> Result<(), String> {
-        let invalid = |error: serde_json::Error| format!("is invalid: {error}");
+    /// Adds the JSON value `text`. After an error, `path` ends with the keys that lead to the invalid value.
+    fn add_json(&mut self, text: &str, path: &mut Vec<String>) -> Result<(), String> {
+        let with_value = |reason: String| format!("{reason} (value: {})", abbreviate(text));
+        let invalid = |error: serde_json::Error| with_value(format!("is invalid: {error}"));
         let kind = match text.as_bytes().first() {
-            _ if depth > MAX_TABLE_NESTING => {
+            _ if path.len() > MAX_TABLE_NESTING + 1 => {
                 return Err(format!("is nested more than {MAX_TABLE_NESTING} levels deep"));
             }
             Some(b'{') => {
-                let (JsonMembers(members), fields) = (json::deserialize(text).map_err(invalid)?, self.fields()?);
-                return members
-                    .iter()
-                    .try_for_each(|(key, value)| fields.get(key, false)?.add_json(value.get(), depth + 1));
+                let members = json::deserialize(text).map_err(invalid)?;
+                return self.fields().map_err(with_value)?.add_members(members, path);
             }
             Some(b'[') => {
-                let (list, items) = (json::deserialize::<Vec<&RawValue>>(text).map_err(invalid)?, self.items()?);
-                return list.iter().try_for_each(|item| items.add_json(item.get(), depth + 1));
+                let list: Vec<&RawValue> = json::deserialize(text).map_err(invalid)?;
+                let items = self.items().map_err(with_value)?;
+                path.push("[]".to_owned());
+                list.iter().try_for_each(|item| items.add_json(item.get(), path))?;
+                path.pop();
+                return Ok(());
             }
             Some(b'"') if matches!(self.kind, InferredKind::Text) => return Ok(()),
             Some(b'"') => InferredKind::of_string(&json::deserialize::<String>(text).map_err(invalid)?),
             Some(b't' | b'f') => InferredKind::Bool,
             Some(b'n') => InferredKind::Null,
-            _ => InferredKind::Number(NumberText::parse(text).ok_or("is out of range")?),
+            _ => InferredKind::Number(NumberText::parse(text).ok_or_else(|| with_value("is out of range".to_owned()))?),
         };
-        self.kind.merge(kind)
+        self.kind.merge(kind).map_err(with_value)
     }
 
     fn add_cells(&mut self, cells: &ArrayRef) {
@@ -348,19 +352,24 @@ impl InferredFields {
         Ok(field)
     }
 
+    fn add_members(&mut self, members: JsonMembers<'_>, path: &mut Vec<String>) -> Result<(), String> {
+        for (key, value) in members.0 {
+            let field = self.get(&key, false);
+            path.push(key);
+            field?.add_json(value.get(), path)?;
+            path.pop();
+        }
+        Ok(())
+    }
+
     fn add_lines(&mut self, mut lines: TextInput) -> Result<(), IngestChunkError> {
-        let mut line = Vec::new();
+        let (mut line, mut path) = (Vec::new(), Vec::new());
         for row in 0.. {
             let invalid = |reason| IngestChunkError::InvalidRow(row, reason);
             let Some(object) = next_object(&mut lines, &mut line).map_err(invalid)? else { break };
-            let JsonMembers(members) =
-                json::deserialize(object).map_err(|error| invalid(format!("invalid JSON: {error}")))?;
-            for (key, value) in members {
-                let added = self.get(&key, false).and_then(|column| column.add_json(value.get(), 0));
-                added.map_err(|reason| {
-                    invalid(format!("column {key:?} {reason} (value: {})", abbreviate(value.get())))
-                })?;
-            }
+            let members = json::deserialize(object).map_err(|error| invalid(format!("invalid JSON: {error}")))?;
+            let added = self.add_members(members, &mut path);
+            added.map_err(|reason| invalid(format!("column {:?} {reason}", path.join(".").replace(".[]", "[]"))))?;
         }
         Ok(())
     }
@@ -410,5 +419,56 @@ impl InferredFields {
         };
         let required: Vec<_> = self.list.iter().filter(|(_, field)| field.required).map(|(name, _)| name).collect();
         json!({"type": "object", "properties": self.list.iter().map(spec).collect::<Map<_, _>>(), "required": required})
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use streamcast_proto::Schema;
+
+    use super::*;
+    use crate::{BulkLoadFileReader, TableLayout};
+
+    const NUMBER: &str = r"-?(0|[1-9][0-9]{0,21})(\.[0-9]{1,21})?([eE]-?[0-9])?";
+    const TIME: &str = r"20[0-9]{2}-0[1-9]-[0-3][0-9]([T ]0[0-9]:00(:[056]0(\.[0-9]{1,10})?)?(Z|\+01:?00|é)?)?";
+
+    /// Infers the schema of `text`, and returns the number of rows that load with it.
+    fn infer_and_load(text: &str) -> Result<usize, IngestError> {
+        let (file, options) = (tempfile::NamedTempFile::new().expect("a file"), IngestOptions::default());
+        std::fs::write(&file, text).expect("written");
+        let input = InputFile::open(file.path())?;
+        let schema = Schema::compile(&infer_schema(&input, &options)?, true).expect("a valid schema");
+        BulkLoadFileReader::open(&input, &options, &TableLayout::new(&schema)?)?.map(|chunk| Ok(chunk?.rows)).sum()
+    }
+
+    fn cells(pattern: &str) -> impl Strategy<Value = Vec<String>> + use<> {
+        prop::collection::vec(prop::string::string_regex(pattern).expect("a pattern"), 1..4)
+    }
+
+    #[test]
+    fn keys_and_nesting_are_limited() {
+        let wide: String = (0..=MAX_FIELDS).map(|key| format!("{{\"k{key}\":1}}\n")).collect();
+        let deep = format!("{{\"a\":{}{}}}", "[".repeat(10_000), "]".repeat(10_000));
+        for (text, reason) in [(wide, "distinct keys"), (deep, "levels deep")] {
+            let error = infer_and_load(&text).expect_err(reason).to_string();
+            assert!(error.contains(reason), "{error}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn csv_loads_with_its_inferred_schema(cells in cells(&format!("{NUMBER}|{TIME}|NaN|True|\"\"|[0-9eé.+: -]{{0,17}}"))) {
+            let text: String = cells.iter().map(|cell| format!("{cell},x\n")).collect();
+            prop_assert_eq!(infer_and_load(&format!("a,b\n{text}"))?, cells.len());
+        }
+
+        #[test]
+        fn ndjson_loads_with_its_inferred_schema(
+            values in prop_oneof![cells("-?[1-9][0-9]{0,18}(\\.[0-9]{1,9})?|null"), cells(&format!("\"({NUMBER}|{TIME})\"|null"))],
+        ) {
+            let text: String = values.iter().map(|value| format!("{{\"a\":{value},\"b\":[{{\"c\":{value}}}]}}\n")).collect();
+            prop_assert_eq!(infer_and_load(&text)?, values.len());
+        }
     }
 }

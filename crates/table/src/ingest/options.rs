@@ -23,7 +23,7 @@ pub enum IngestFormat {
     Ndjson,
 }
 
-/// How input files are read. The default detects everything that can be detected.
+/// Parsing and conversion options for input files. The default detects everything that can be detected.
 #[derive(Debug, Clone, Default)]
 pub struct IngestOptions {
     /// Format of the files, or `None` to detect it.

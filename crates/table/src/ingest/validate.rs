@@ -59,7 +59,7 @@ impl BatchValidator {
                 }
                 None if options.ignore_extra_columns => {}
                 None if index_name.is_some() => {
-                    options.warnings.add(name, "is an unnamed index of row numbers, and was not loaded");
+                    options.warnings.add(name, "is an unnamed integer index, and was not loaded");
                     skipped_indexes.push(position);
                 }
                 None if [OFFSET_COLUMN, TIMESTAMP_COLUMN].contains(&name.as_str()) => {
