@@ -1,6 +1,7 @@
 """Sorted files, page indexes and escaped column names, as other engines and replays see them."""
 
 import json
+import urllib.request
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -65,6 +66,9 @@ class FileLayout(AsyncCase):
         async with await streamcast.Stream.snapshot(f"file://{broker.root}/s/s.metadata.json") as snapshot:
             rows = await snapshot.scan().read_all()
         self.assertEqual(rows["id"].to_pylist(), list(range(90_000)))
+        broker.start()
+        with urllib.request.urlopen(f"http://127.0.0.1:{broker.port}/v1/streams/s/entries?offset=45001&limit=1000") as answer:
+            self.assertEqual([entry["data"]["id"] for entry in json.load(answer)["entries"]], list(range(45_000, 46_000)))
 
     def test_sorted_files_stop_growing_at_their_arrow_size_limit(self):
         # The repeated note takes 20 MB per load in memory, and almost nothing on disk.

@@ -124,8 +124,8 @@ impl OrderedBatchReader {
         }
     }
 
-    /// Returns the last offset of the window that starts at `first`, assuming that bytes are spread evenly over offsets.
-    /// Where they are not, the size limit of sorted files still bounds a window.
+    /// Returns the last offset of the window that starts at `first`. Assumes that bytes are spread evenly over offsets;
+    /// otherwise the size limit of sorted files still bounds a window.
     fn window_end(&mut self, cluster: &OverlappingRowGroups, first: i64) -> i64 {
         let sizes = cluster.groups.iter().map(|group| plan::arrow_bytes(self.file.metadata().row_group(*group)));
         let bytes = sizes.fold(0, u64::saturating_add);
