@@ -63,6 +63,7 @@ pub use codec::{
     first_offset_after, log_statistics, merge_files, read_arrow_bytes, read_data_file, read_manifest_parquet,
     read_offset_ranges, read_parquet_metadata, rewrite_without_rows, write_manifest_parquet,
 };
+pub use codec::{RecordBatchBuilder, RowGroupLayout};
 pub use data_file::{ColumnStats, DataFile, UNKNOWN_TIMESTAMPS};
 pub use iceberg_table::{
     CommitOptions, IcebergTable, LogRetirementMarker, OrphanScanOptions, OrphanScanResult, SnapshotExpiryOptions,

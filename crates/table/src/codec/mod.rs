@@ -24,9 +24,11 @@ pub(crate) mod writer;
 
 pub use error::ParquetCodecError;
 pub use ipc_encoder::ArrowStreamEncoder;
+pub use json::batch_builder::RecordBatchBuilder;
 pub use layout::{MAX_TABLE_NESTING, TableLayout};
 pub use merge::merge_files;
 pub use reader::metadata::{read_arrow_bytes, read_parquet_metadata};
+pub use reader::row_group::RowGroupLayout;
 pub use reader::row_reader::{ParquetRow, ParquetRowReader, first_offset_after, read_data_file, read_offset_ranges};
 pub use reader::source::{ParquetSource, RangeReader, SequentialReader};
 pub use rewrite::{ParquetRowRemovalResult, rewrite_without_rows};

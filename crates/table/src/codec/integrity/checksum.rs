@@ -86,10 +86,14 @@ pub(crate) fn stored_checksums(metadata: &ParquetMetaData) -> Option<&str> {
     key.value.as_deref().filter(|_| is_written_by_us(metadata))
 }
 
+/// Returns the hex digits of one row group's checksum.
+pub(crate) fn stored_checksum(metadata: &ParquetMetaData, group: usize) -> Option<&str> {
+    stored_checksums(metadata)?.get(group * CRC_HEX_DIGITS..(group + 1) * CRC_HEX_DIGITS)
+}
+
 /// Reads a row group and verifies its CRC-32. Files without checksums always pass.
 pub(crate) fn verify_row_group(source: &ParquetSource, metadata: &ParquetMetaData, group: usize) -> Result<(), String> {
-    let expected = stored_checksums(metadata)
-        .and_then(|stored_checksums| stored_checksums.get(group * CRC_HEX_DIGITS..(group + 1) * CRC_HEX_DIGITS));
+    let expected = stored_checksum(metadata, group);
     let Some((expected, (start, length))) = expected.zip(plan::byte_range(metadata, group)) else { return Ok(()) };
     if source.is_local() && verified_groups().iter().any(|(_, path, known)| *known == group && path == source.name()) {
         return Ok(());

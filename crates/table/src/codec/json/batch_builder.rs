@@ -11,7 +11,7 @@ use crate::codec::layout::TableLayout;
 
 /// Accumulates canonical JSON rows with their offsets and timestamps into a [`RecordBatch`].
 #[derive(Debug)]
-pub(crate) struct RecordBatchBuilder {
+pub struct RecordBatchBuilder {
     layout: TableLayout,
     key_prefixes: Vec<Box<[u8]>>,
     builders: Vec<ColumnBuilder>,
@@ -30,7 +30,9 @@ const OFFSET_BITS: u64 = 64;
 const TIMESTAMP_BITS: u64 = 65;
 
 impl RecordBatchBuilder {
-    pub(crate) fn new(layout: TableLayout) -> Self {
+    /// Creates an empty builder for rows of `layout`.
+    #[must_use]
+    pub fn new(layout: TableLayout) -> Self {
         let columns = layout.schema().columns();
         let slots = layout.schema().slot_bits();
         Self {
@@ -50,7 +52,7 @@ impl RecordBatchBuilder {
     /// # Errors
     /// [`ParquetCodecError::CorruptRow`] if `line` is not canonical JSON. The builder must then be discarded.
     #[inline]
-    pub(crate) fn push(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> Result<(), ParquetCodecError> {
+    pub fn push(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> Result<(), ParquetCodecError> {
         let mut bits = self.fixed_bits;
         let corrupt = |at: usize, reason: &str| ParquetCodecError::CorruptRow {
             offset,
@@ -94,7 +96,7 @@ impl RecordBatchBuilder {
     ///
     /// # Errors
     /// [`ParquetCodecError::CorruptRow`] if Arrow rejects the arrays.
-    pub(crate) fn finish(&mut self) -> Result<RecordBatch, ParquetCodecError> {
+    pub fn finish(&mut self) -> Result<RecordBatch, ParquetCodecError> {
         let first = self.offsets.first().copied().unwrap_or_default();
         let corrupt = |error: arrow::error::ArrowError| ParquetCodecError::CorruptRow {
             offset: first,

@@ -4,5 +4,6 @@ pub(crate) mod metadata;
 pub(crate) mod ordered;
 pub(crate) mod parquet_file;
 pub(crate) mod plan;
+pub(crate) mod row_group;
 pub(crate) mod row_reader;
 pub(crate) mod source;

@@ -1,0 +1,70 @@
+//! The JSON text of result values, which all text formats use.
+
+use std::io::Write as _;
+use std::sync::{Arc, LazyLock};
+
+use arrow::array::{Array, AsArray as _, RecordBatch};
+use arrow::datatypes::{DataType, FieldRef, Float32Type, Float64Type, TimeUnit};
+use arrow::error::ArrowError;
+use arrow::json::writer::{Encoder, EncoderFactory, EncoderOptions, NullableEncoder, make_encoder};
+use arrow::util::display::{ArrayFormatter, FormatOptions};
+use streamcast_proto::json::push_f64;
+
+static OPTIONS: LazyLock<EncoderOptions> = LazyLock::new(|| {
+    EncoderOptions::default().with_explicit_nulls(true).with_encoder_factory(Arc::new(ValueEncoders))
+});
+
+/// Returns an encoder for each column of `batch`.
+pub(super) fn column_encoders(batch: &RecordBatch) -> Result<Vec<NullableEncoder<'_>>, ArrowError> {
+    let columns = batch.schema_ref().fields().iter().zip(batch.columns());
+    columns.map(|(field, array)| make_encoder(field, array, &OPTIONS)).collect()
+}
+
+/// Prints timestamps, decimals and floats as rows do. Arrow would print a decimal as a number, and infinity as null.
+#[derive(Debug)]
+struct ValueEncoders;
+
+impl EncoderFactory for ValueEncoders {
+    fn make_default_encoder<'a>(
+        &self,
+        _: &'a FieldRef,
+        array: &'a dyn Array,
+        _: &'a EncoderOptions,
+    ) -> Result<Option<NullableEncoder<'a>>, ArrowError> {
+        let quoted = |format: Option<&'static str>| {
+            let options = FormatOptions::new().with_timestamp_format(format).with_timestamp_tz_format(format);
+            let formatter = ArrayFormatter::try_new(array, &options)?;
+            Ok::<_, ArrowError>(encoder(move |row, out| drop(write!(out, "\"{}\"", formatter.value(row)))))
+        };
+        let encoder = match array.data_type() {
+            DataType::Timestamp(TimeUnit::Nanosecond, _) => quoted(Some("%Y-%m-%dT%H:%M:%S%.9fZ"))?,
+            DataType::Timestamp(..) => quoted(Some("%Y-%m-%dT%H:%M:%S%.6fZ"))?,
+            data_type if data_type.is_decimal() => quoted(None)?,
+            DataType::Float64 => encoder(|row, out| push_float(out, array.as_primitive::<Float64Type>().value(row))),
+            DataType::Float32 => {
+                encoder(|row, out| push_float(out, array.as_primitive::<Float32Type>().value(row).into()))
+            }
+            _ => return Ok(None),
+        };
+        Ok(Some(NullableEncoder::new(encoder, array.nulls().cloned())))
+    }
+}
+
+fn push_float(out: &mut Vec<u8>, value: f64) {
+    match value {
+        f64::INFINITY => out.extend_from_slice(b"\"Infinity\""),
+        f64::NEG_INFINITY => out.extend_from_slice(b"\"-Infinity\""),
+        _ if value.is_nan() => out.extend_from_slice(b"\"NaN\""),
+        _ => push_f64(out, value),
+    }
+}
+
+fn encoder<'a>(encode: impl FnMut(usize, &mut Vec<u8>) + 'a) -> Box<dyn Encoder + 'a> {
+    struct ClosureEncoder<F>(F);
+    impl<F: FnMut(usize, &mut Vec<u8>)> Encoder for ClosureEncoder<F> {
+        fn encode(&mut self, row: usize, out: &mut Vec<u8>) {
+            (self.0)(row, out);
+        }
+    }
+    Box::new(ClosureEncoder(encode))
+}

@@ -1,0 +1,127 @@
+//! Inserts cancellation checks after every operator and into join conditions, and accounts for window buffers.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
+use datafusion::common::internal_err;
+use datafusion::common::tree_node::Transformed;
+use datafusion::error::Result;
+use datafusion::execution::memory_pool::MemoryConsumer;
+use datafusion::execution::{SendableRecordBatchStream, TaskContext};
+use datafusion::logical_expr::LogicalPlan;
+use datafusion::physical_plan::coop::make_cooperative;
+use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
+use datafusion::physical_plan::windows::{BoundedWindowAggExec, WindowAggExec};
+use datafusion::physical_plan::{DisplayAs, DisplayFormatType, ExecutionPlan, PlanProperties};
+use futures_util::StreamExt as _;
+
+use super::control::QueryControl;
+use super::functions::{expanded_bytes, inspect};
+
+/// Adds a checkpoint to each join condition. A join that rejects all pairs of rows produces no batches.
+pub(crate) fn add_join_checkpoints(plan: LogicalPlan, control: &Arc<QueryControl>) -> Result<LogicalPlan> {
+    let rewritten = plan.transform_up_with_subqueries(|node| match node {
+        LogicalPlan::Join(mut join) => {
+            let control = control.clone();
+            join.filter = join.filter.map(|filter| inspect("checkpoint", filter, move |_| control.checkpoint()));
+            Ok(Transformed::yes(LogicalPlan::Join(join)))
+        }
+        other => Ok(Transformed::no(other)),
+    })?;
+    Ok(rewritten.data)
+}
+
+/// Wraps every operator of an optimized plan in a [`CheckpointExec`].
+pub(crate) fn add_checkpoints(
+    plan: Arc<dyn ExecutionPlan>,
+    control: &Arc<QueryControl>,
+) -> Result<Arc<dyn ExecutionPlan>> {
+    wrap(plan, control, None)
+}
+
+fn wrap(
+    mut plan: Arc<dyn ExecutionPlan>,
+    control: &Arc<QueryControl>,
+    consumer_rows: Option<WindowOutputRows>,
+) -> Result<Arc<dyn ExecutionPlan>> {
+    let is_window = plan.is::<WindowAggExec>() || plan.is::<BoundedWindowAggExec>();
+    let partitions = plan.properties().output_partitioning().partition_count();
+    let output_rows: Option<WindowOutputRows> =
+        is_window.then(|| (0..partitions).map(|_| AtomicUsize::new(0)).collect());
+    let children = plan.children().into_iter().map(|child| wrap(child.clone(), control, output_rows.clone()));
+    let children = children.collect::<Result<Vec<_>>>()?;
+    if !children.is_empty() {
+        plan = plan.with_new_children(children)?;
+    }
+    Ok(Arc::new(CheckpointExec { input: plan, control: control.clone(), output_rows, consumer_rows }))
+}
+
+/// Number of rows that a window operator has produced, per partition.
+type WindowOutputRows = Arc<[AtomicUsize]>;
+
+/// Passes batches through, and stops when the query is cancelled.
+///
+/// Window operators buffer their input outside the memory pool. The checkpoint below one reserves memory for the rows
+/// that have not reached the checkpoint above it.
+#[derive(Debug, Clone)]
+struct CheckpointExec {
+    input: Arc<dyn ExecutionPlan>,
+    control: Arc<QueryControl>,
+    /// Set if `input` is a window operator.
+    output_rows: Option<WindowOutputRows>,
+    /// Set if the parent is a window operator.
+    consumer_rows: Option<WindowOutputRows>,
+}
+
+impl DisplayAs for CheckpointExec {
+    fn fmt_as(&self, _: DisplayFormatType, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self.name())
+    }
+}
+
+impl ExecutionPlan for CheckpointExec {
+    fn name(&self) -> &str {
+        "CheckpointExec"
+    }
+
+    fn properties(&self) -> &Arc<PlanProperties> {
+        self.input.properties()
+    }
+
+    fn children(&self) -> Vec<&Arc<dyn ExecutionPlan>> {
+        vec![&self.input]
+    }
+
+    fn with_new_children(self: Arc<Self>, mut children: Vec<Arc<dyn ExecutionPlan>>) -> Result<Arc<dyn ExecutionPlan>> {
+        let Some(input) = children.pop() else { return internal_err!("a checkpoint needs an input") };
+        Ok(Arc::new(Self { input, ..Self::clone(&self) }))
+    }
+
+    fn execute(&self, partition: usize, context: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
+        let Self { control, output_rows, consumer_rows, .. } = self.clone();
+        control.checkpoint()?;
+        let window_buffer = consumer_rows.map(|consumed| {
+            consumed[partition].store(0, Relaxed);
+            (consumed, MemoryConsumer::new("window").register(context.memory_pool()))
+        });
+        let (mut rows, mut bytes) = (0, 0);
+        let batches = self.input.execute(partition, context)?.map(move |batch| {
+            control.checkpoint()?;
+            let batch = batch?;
+            if let Some(produced) = &output_rows {
+                produced[partition].fetch_add(batch.num_rows(), Relaxed);
+            }
+            if let Some((consumed, reservation)) = &window_buffer {
+                rows += batch.num_rows();
+                bytes += batch.columns().iter().map(|column| expanded_bytes(column)).sum::<usize>();
+                let buffered_rows = rows.saturating_sub(consumed[partition].load(Relaxed));
+                // The operator concatenates its buffer, and adds at least one result column.
+                reservation.try_resize(buffered_rows * 2 * (bytes / rows.max(1) + size_of::<i64>()))?;
+            }
+            Ok(batch)
+        });
+        Ok(make_cooperative(Box::pin(RecordBatchStreamAdapter::new(self.schema(), batches))))
+    }
+}

@@ -1,0 +1,13 @@
+//! Limits that keep a query from exhausting the process's stack, memory or CPU time.
+//!
+//! DataFusion's memory pool covers only some operators, and its operators yield only when they poll a table.
+
+mod checkpoint;
+mod complexity;
+mod control;
+mod functions;
+
+pub(crate) use checkpoint::{add_checkpoints, add_join_checkpoints};
+pub(crate) use complexity::{check_length, check_plan, check_syntax_tree, check_tokens};
+pub(crate) use control::{CancellationToken, QueryControl};
+pub(crate) use functions::{expanded_bytes, restrict_functions};

@@ -1,0 +1,192 @@
+//! The scan operator.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use arrow::array::RecordBatch;
+use arrow::datatypes::DataType;
+use datafusion::common::Statistics;
+use datafusion::common::stats::Precision;
+use datafusion::config::ConfigOptions;
+use datafusion::error::Result;
+use datafusion::execution::{SendableRecordBatchStream, TaskContext};
+use datafusion::physical_expr::expressions::Column;
+use datafusion::physical_expr::{EquivalenceProperties, PhysicalSortExpr};
+use datafusion::physical_expr_common::physical_expr::is_dynamic_physical_expr;
+use datafusion::physical_plan::execution_plan::{Boundedness, EmissionType, SchedulingType};
+use datafusion::physical_plan::filter_pushdown::{ChildPushdownResult, FilterPushdownPhase, FilterPushdownPropagation};
+use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
+use datafusion::physical_plan::{
+    DisplayAs, DisplayFormatType, ExecutionPlan, Partitioning, PlanProperties, SortOrderPushdownResult,
+};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _, future};
+
+use super::columns::OFFSET_INDEX;
+use super::file_scan::scan_file;
+use super::pruning::ScanPruner;
+use super::table::{Projection, ScanUnit, TableState};
+use super::unsealed_scan::scan_unsealed;
+use crate::error::QueryError;
+
+/// Number of files whose footers a partition loads ahead, which hides the latency of a bucket.
+const OPEN_AHEAD_FILES: usize = 4;
+
+pub(super) type BatchStream = BoxStream<'static, Result<RecordBatch, QueryError>>;
+
+/// What the units of one partition share.
+pub(super) struct PartitionScan {
+    pub(super) table: Arc<TableState>,
+    pub(super) projection: Arc<Projection>,
+    pub(super) is_newest_first: bool,
+    pruner: Mutex<ScanPruner>,
+}
+
+impl PartitionScan {
+    /// Returns the pruner with the current values of its dynamic filters.
+    pub(super) fn pruner(&self) -> ScanPruner {
+        let mut pruner = self.pruner.lock().unwrap_or_else(PoisonError::into_inner);
+        pruner.refresh();
+        pruner.clone()
+    }
+
+    fn may_match(&self, unit: &ScanUnit) -> bool {
+        let pruner = self.pruner();
+        pruner.dynamic_filters.is_empty() || pruner.match_units(&self.table, std::slice::from_ref(unit))[0]
+    }
+}
+
+/// Reads the units that remain after pruning. Partition `p` of `n` reads every `n`th unit, starting with unit `p`.
+#[derive(Clone)]
+pub(super) struct StreamScanExec {
+    table: Arc<TableState>,
+    projection: Arc<Projection>,
+    pruner: ScanPruner,
+    units: Arc<[ScanUnit]>,
+    is_newest_first: bool,
+    properties: Arc<PlanProperties>,
+}
+
+impl StreamScanExec {
+    pub(super) fn new(
+        table: Arc<TableState>,
+        projection: Projection,
+        pruner: ScanPruner,
+        units: Vec<ScanUnit>,
+        max_partitions: usize,
+    ) -> Self {
+        let properties = PlanProperties::new(
+            EquivalenceProperties::new(projection.schema.clone()),
+            Partitioning::UnknownPartitioning(units.len().clamp(1, max_partitions)),
+            EmissionType::Incremental,
+            Boundedness::Bounded,
+        );
+        // The checkpoint above each operator yields.
+        let properties = Arc::new(properties.with_scheduling_type(SchedulingType::Cooperative));
+        Self { table, projection: Arc::new(projection), pruner, units: units.into(), is_newest_first: false, properties }
+    }
+
+    fn partitions(&self) -> usize {
+        self.properties.output_partitioning().partition_count()
+    }
+}
+
+impl fmt::Debug for StreamScanExec {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.fmt_as(DisplayFormatType::Default, formatter)
+    }
+}
+
+impl DisplayAs for StreamScanExec {
+    fn fmt_as(&self, _: DisplayFormatType, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let files = self.units.iter().filter(|unit| unit.file.is_some() && unit.part.0 == 0).count();
+        let all_files: usize = self.table.snapshot.logs.iter().map(|log| log.files.len()).sum();
+        let unsealed = self.units.iter().filter(|unit| unit.file.is_none());
+        let unsealed: u64 = unsealed.map(|unit| unit.offsets.end.abs_diff(unit.offsets.start)).sum();
+        let stream = &self.table.name;
+        write!(formatter, "StreamScanExec: stream={stream}, files={files}/{all_files}, unsealed_offsets={unsealed}")
+    }
+}
+
+impl ExecutionPlan for StreamScanExec {
+    fn name(&self) -> &str {
+        "StreamScanExec"
+    }
+
+    fn properties(&self) -> &Arc<PlanProperties> {
+        &self.properties
+    }
+
+    fn children(&self) -> Vec<&Arc<dyn ExecutionPlan>> {
+        Vec::new()
+    }
+
+    fn with_new_children(self: Arc<Self>, _: Vec<Arc<dyn ExecutionPlan>>) -> Result<Arc<dyn ExecutionPlan>> {
+        Ok(self)
+    }
+
+    /// The row count is only an estimate for ordering joins: files may contain erased and expired rows.
+    fn partition_statistics(&self, partition: Option<usize>) -> Result<Arc<Statistics>> {
+        let rows = self.units.iter().map(|unit| match self.table.data_file(unit) {
+            Some(file) => file.rows as usize / unit.part.1,
+            None => unit.offsets.end.abs_diff(unit.offsets.start).min(u32::MAX.into()) as usize,
+        });
+        let rows = rows.sum::<usize>() / partition.map_or(1, |_| self.partitions());
+        Ok(Arc::new(Statistics::new_unknown(&self.projection.schema).with_num_rows(Precision::Inexact(rows))))
+    }
+
+    fn handle_child_pushdown_result(
+        &self,
+        _: FilterPushdownPhase,
+        pushed: ChildPushdownResult,
+        _: &ConfigOptions,
+    ) -> Result<FilterPushdownPropagation<Arc<dyn ExecutionPlan>>> {
+        let mut scan = self.clone();
+        let filters = pushed.parent_filters.iter().map(|pushed| pushed.filter.clone());
+        scan.pruner.dynamic_filters.extend(filters.filter(is_dynamic_physical_expr));
+        Ok(FilterPushdownPropagation::all_unsupported(pushed).with_updated_node(Arc::new(scan)))
+    }
+
+    /// Reads the newest rows first for a descending order by offset or time, so that a `LIMIT` prunes the others.
+    fn try_pushdown_sort(&self, order: &[PhysicalSortExpr]) -> Result<SortOrderPushdownResult<Arc<dyn ExecutionPlan>>> {
+        let key = order.first().filter(|key| key.options.descending).and_then(|key| key.expr.downcast_ref::<Column>());
+        let rises_with_offset = key.and_then(|key| self.table.schema.column_with_name(key.name())).is_some_and(
+            |(index, field)| index == OFFSET_INDEX || matches!(field.data_type(), DataType::Timestamp(..)),
+        );
+        if !rises_with_offset {
+            return Ok(SortOrderPushdownResult::Unsupported);
+        }
+        Ok(SortOrderPushdownResult::Inexact { inner: Arc::new(Self { is_newest_first: true, ..self.clone() }) })
+    }
+
+    fn execute(&self, partition: usize, _: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
+        let mut units: Vec<ScanUnit> = self.units.iter().skip(partition).step_by(self.partitions()).cloned().collect();
+        if self.is_newest_first {
+            units.reverse();
+        }
+        let scan = Arc::new(PartitionScan {
+            table: self.table.clone(),
+            projection: self.projection.clone(),
+            is_newest_first: self.is_newest_first,
+            pruner: Mutex::new(self.pruner.clone()),
+        });
+        let opened = stream::iter(units).map(move |unit| open_unit(scan.clone(), unit)).buffered(OPEN_AHEAD_FILES);
+        let batches = opened.try_flatten().map_err(QueryError::into_datafusion);
+        Ok(Box::pin(RecordBatchStreamAdapter::new(self.schema(), batches)))
+    }
+}
+
+async fn open_unit(scan: Arc<PartitionScan>, unit: ScanUnit) -> Result<BatchStream, QueryError> {
+    if !scan.may_match(&unit) {
+        return Ok(stream::empty().boxed());
+    }
+    if let Some(file) = scan.table.data_file(&unit) {
+        return scan_file(scan.clone(), unit.log, file, unit.part).await;
+    }
+    // Test the unit again when its turn comes, since the filters may have tightened.
+    let batches = stream::once(future::lazy(move |_| match scan.may_match(&unit) {
+        true => scan_unsealed(scan, unit.log, unit.offsets),
+        false => stream::empty().boxed(),
+    }));
+    Ok(batches.flatten().boxed())
+}

@@ -1,0 +1,211 @@
+//! Reads the matching row groups of one Parquet file.
+
+use std::ops::Range;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use arrow::array::{ArrayRef, AsArray as _, BooleanArray, RecordBatch};
+use arrow::compute::{and, cast, filter_record_batch};
+use arrow::datatypes::{DataType, Field, Fields, Int64Type, Schema};
+use datafusion::datasource::physical_plan::parquet::RowGroupAccess;
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use parquet::arrow::async_reader::ParquetRecordBatchStream;
+use parquet::arrow::{ParquetRecordBatchStreamBuilder, ProjectionMask};
+use parquet::errors::{ParquetError, Result};
+use streamcast_table::{DataFile, RowGroupLayout};
+
+use super::columns::OFFSET_INDEX;
+use super::exec::{BatchStream, PartitionScan};
+use super::file_cache::{FileFooter, FileReader};
+use super::pruning::ScanPruner;
+use crate::error::QueryError;
+
+/// Limits of one decoded batch.
+pub(super) const MAX_BATCH_ROWS: u64 = 8192;
+pub(super) const MAX_BATCH_BYTES: u64 = 8 << 20;
+
+/// Opens `file` and returns the rows of part `part.0` of `part.1`.
+pub(super) async fn scan_file(
+    scan: Arc<PartitionScan>,
+    log: usize,
+    file: &DataFile,
+    part: (usize, usize),
+) -> Result<BatchStream, QueryError> {
+    let reader = FileReader::new(&scan.table.snapshot.store, &scan.table.files, &file.uri);
+    let (stream, offsets, uri) = (scan.table.name.clone(), file.start..file.end, reader.uri().to_owned());
+    let read_error = move |error: ParquetError| {
+        let reason = match error {
+            ParquetError::General(reason) => reason,
+            other => other.to_string(),
+        };
+        tracing::warn!(stream, file = uri, reason, "a query failed on a file");
+        QueryError::read(&stream, format!("offsets {} to {}: {reason}", offsets.start, offsets.end - 1))
+    };
+    let footer = reader.footer(file, &scan.table.logs[log].layout).await.map_err(&read_error)?;
+    let file_scan = FileScan::new(scan, log, file, part, reader, footer).map_err(&read_error)?;
+    let batches = stream::try_unfold(file_scan, |mut file_scan| async move {
+        let next = AssertUnwindSafe(file_scan.next_batch()).catch_unwind().await;
+        let batch = next.unwrap_or_else(|_| Err(ParquetError::General("the file is corrupt".to_owned())))?;
+        Ok(batch.map(|batch| (batch, file_scan)))
+    });
+    Ok(batches.map(move |batch| batch.map_err(&read_error)).boxed())
+}
+
+struct FileScan {
+    scan: Arc<PartitionScan>,
+    reader: FileReader,
+    footer: Arc<FileFooter>,
+    /// The file's columns with their names and types in the table, for pruning.
+    statistics_schema: Schema,
+    /// Indices of the file's columns to decode, ascending.
+    decoded: Vec<usize>,
+    /// For each column of the table, its index in a decoded batch.
+    positions: Vec<Option<usize>>,
+    /// Whether some rows may be hidden by their offset, and by their stamp.
+    filters_offsets: bool,
+    filters_stamps: bool,
+    /// Row groups that have not been started.
+    groups: Range<usize>,
+    pruner: ScanPruner,
+    /// The rows to read of each row group. Empty until the first group is read.
+    access: Vec<RowGroupAccess>,
+    current: Option<ParquetRecordBatchStream<FileReader>>,
+}
+
+impl FileScan {
+    fn new(
+        scan: Arc<PartitionScan>,
+        log: usize,
+        file: &DataFile,
+        (part, parts): (usize, usize),
+        reader: FileReader,
+        footer: Arc<FileFooter>,
+    ) -> Result<Self> {
+        let (table, metadata) = (&scan.table, footer.metadata.metadata());
+        let rows: i64 = metadata.row_groups().iter().map(|group| group.num_rows()).fold(0, i64::saturating_add);
+        if u64::try_from(rows) != Ok(file.rows) {
+            return Err(ParquetError::General(format!("the file has {rows} rows, expected {}", file.rows)));
+        }
+        let stored = footer.metadata.schema();
+        let mut roots = Vec::new();
+        let mut statistics_fields = vec![Field::new("", DataType::Null, true); stored.fields().len()];
+        for (column, field) in table.schema.fields().iter().enumerate() {
+            let physical = table.logs[log].field(column);
+            let root = physical.and_then(|physical| stored.index_of(physical.name()).ok());
+            match (root, physical) {
+                (Some(root), _) if has_same_values(stored.field(root).data_type(), field.data_type()) => {
+                    statistics_fields[root] = field.as_ref().clone();
+                }
+                (None, Some(physical)) if !physical.is_nullable() => {
+                    return Err(ParquetError::General(format!("the file has no column {:?}", physical.name())));
+                }
+                _ => {}
+            }
+            roots.push(root);
+        }
+        let filters_offsets = !table.visibility.includes_offsets(&(file.start..file.end));
+        let filters_stamps = !table.visibility.includes_stamp(file.ts_us.1);
+        let filtered = [filters_offsets.then_some(OFFSET_INDEX), filters_stamps.then_some(table.stamp_index())];
+        let needed = scan.projection.columns.iter().copied().chain(filtered.into_iter().flatten());
+        let mut decoded: Vec<usize> = needed.filter_map(|column| roots[column]).collect();
+        decoded.sort_unstable();
+        decoded.dedup();
+        let group_count = metadata.num_row_groups();
+        Ok(Self {
+            statistics_schema: Schema::new(Fields::from(statistics_fields)),
+            positions: roots.iter().map(|root| decoded.binary_search(root.as_ref()?).ok()).collect(),
+            decoded,
+            filters_offsets,
+            filters_stamps,
+            groups: group_count * part / parts..group_count * (part + 1) / parts,
+            pruner: scan.pruner(),
+            access: Vec::new(),
+            current: None,
+            scan,
+            reader,
+            footer,
+        })
+    }
+
+    async fn next_batch(&mut self) -> Result<Option<RecordBatch>> {
+        loop {
+            if let Some(batches) = &mut self.current {
+                match batches.next().await.transpose()? {
+                    Some(batch) => return self.convert(batch).map(Some),
+                    None => self.current = None,
+                }
+            }
+            if self.pruner.refresh() || self.access.is_empty() {
+                let metadata = self.footer.metadata.metadata();
+                self.access = self.pruner.match_row_groups(metadata, &self.statistics_schema, &self.groups);
+            }
+            let next = if self.scan.is_newest_first { self.groups.next_back() } else { self.groups.next() };
+            let Some(group) = next else { return Ok(None) };
+            if self.access[group].should_scan() {
+                self.current = Some(self.open_row_group(group).await?);
+            }
+        }
+    }
+
+    async fn open_row_group(&mut self, group: usize) -> Result<ParquetRecordBatchStream<FileReader>> {
+        let metadata = self.footer.metadata.clone();
+        let layout = RowGroupLayout::new(metadata.metadata(), group);
+        let mut reader = self.reader.clone();
+        // The checksum covers the whole row group, so only later scans read just the pages that they need.
+        if let Some(range) = layout.checksummed_bytes()
+            && !self.decoded.is_empty()
+            && !self.footer.verified[group].load(Relaxed)
+        {
+            let (buffered, bytes) = reader.with_buffer(range).await?;
+            if !layout.matches_checksum(&bytes) {
+                return Err(ParquetError::General(format!("checksum mismatch in row group {group}")));
+            }
+            self.footer.verified[group].store(true, Relaxed);
+            reader = buffered;
+        }
+        let projection = ProjectionMask::roots(metadata.parquet_schema(), self.decoded.iter().copied());
+        let batch_rows = (MAX_BATCH_BYTES / layout.row_bytes().max(1)).clamp(1, MAX_BATCH_ROWS);
+        let mut builder = ParquetRecordBatchStreamBuilder::new_with_metadata(reader, metadata.clone())
+            .with_row_groups(vec![group])
+            .with_projection(projection)
+            .with_batch_size(batch_rows as usize);
+        if let RowGroupAccess::Selection(rows) = &self.access[group]
+            && layout.can_skip_rows()
+        {
+            builder = builder.with_row_selection(rows.clone());
+        }
+        builder.build()
+    }
+
+    /// Removes the hidden rows of a decoded batch, and converts it to the projection's columns.
+    fn convert(&self, mut batch: RecordBatch) -> Result<RecordBatch> {
+        let table = &self.scan.table;
+        let column = |batch: &RecordBatch, column: usize| self.positions[column].map(|index| batch.column(index).clone());
+        let mut visible = None;
+        if let Some(offsets) = column(&batch, OFFSET_INDEX).filter(|_| self.filters_offsets) {
+            visible = Some(test_integers(&offsets, |offset| table.visibility.includes_offset(offset))?);
+        }
+        if let Some(stamps) = column(&batch, table.stamp_index()).filter(|_| self.filters_stamps) {
+            let old_enough = test_integers(&stamps, |ts_us| table.visibility.includes_stamp(ts_us))?;
+            visible = Some(visible.map_or_else(|| Ok(old_enough.clone()), |visible| and(&visible, &old_enough))?);
+        }
+        if let Some(visible) = visible {
+            batch = filter_record_batch(&batch, &visible)?;
+        }
+        Ok(self.scan.projection.batch(batch.num_rows(), |index| column(&batch, index))?)
+    }
+}
+
+fn test_integers(array: &ArrayRef, test: impl Fn(i64) -> bool) -> Result<BooleanArray> {
+    Ok(BooleanArray::from_unary(cast(array, &DataType::Int64)?.as_primitive::<Int64Type>(), test))
+}
+
+/// Whether the statistics of a column of type `stored` are valid for its values as type `sql`.
+fn has_same_values(stored: &DataType, sql: &DataType) -> bool {
+    match (stored, sql) {
+        (DataType::Int64, DataType::Timestamp(..)) => true,
+        (DataType::Timestamp(stored, _), DataType::Timestamp(sql, _)) => stored == sql,
+        _ => stored == sql && !sql.is_nested(),
+    }
+}

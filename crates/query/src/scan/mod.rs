@@ -1,0 +1,16 @@
+//! Reads a stream's snapshot as a DataFusion table.
+//!
+//! The scan uses DataFusion's pruning but not its Parquet reader, which cannot verify the checksums of row groups.
+
+mod columns;
+mod exec;
+mod file_cache;
+mod file_scan;
+mod pruning;
+mod table;
+mod unsealed_scan;
+mod visibility;
+
+pub(crate) use columns::UTC;
+pub(crate) use file_cache::FileCache;
+pub(crate) use table::StreamTable;

@@ -1,0 +1,133 @@
+//! Parses one read-only statement, and makes its identifiers case-insensitive.
+
+use std::collections::HashMap;
+
+use datafusion::sql::parser::Statement as DataFusionStatement;
+use datafusion::sql::sqlparser::ast::{Expr, Ident, SelectItem, SetExpr, Statement};
+use datafusion::sql::sqlparser::keywords::Keyword;
+use datafusion::sql::sqlparser::parser::{Parser, ParserError};
+use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer};
+
+use super::dialect::StreamDialect;
+use crate::error::QueryError;
+use crate::sandbox;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StatementKind {
+    /// A query, or the `EXPLAIN` of one.
+    Query,
+    Describe,
+    ShowTables,
+}
+
+/// A statement that is read-only and within the limits on size and nesting.
+pub(crate) struct ParsedStatement {
+    tokens: Vec<TokenWithSpan>,
+    statement: DataFusionStatement,
+    kind: StatementKind,
+}
+
+impl ParsedStatement {
+    pub(crate) fn parse(sql: &str) -> Result<Self, QueryError> {
+        sandbox::check_length(sql)?;
+        let tokens = Tokenizer::new(&StreamDialect, sql).tokenize_with_location();
+        let tokens = tokens.map_err(|error| syntax_error(error.into()))?;
+        sandbox::check_tokens(&tokens)?;
+        let statement = parse_tokens(tokens.clone())?;
+        let kind = match &statement {
+            Statement::Query(_) => StatementKind::Query,
+            Statement::Explain { statement, .. } if matches!(**statement, Statement::Query(_)) => StatementKind::Query,
+            Statement::ExplainTable { .. } => StatementKind::Describe,
+            Statement::ShowTables { .. } if statement.to_string() == "SHOW TABLES" => StatementKind::ShowTables,
+            _ => return Err(read_only_error()),
+        };
+        sandbox::check_syntax_tree(&statement)?;
+        Ok(Self { tokens, statement: DataFusionStatement::Statement(Box::new(statement)), kind })
+    }
+
+    pub(crate) fn kind(&self) -> StatementKind {
+        self.kind
+    }
+
+    pub(crate) fn statement(&self) -> &DataFusionStatement {
+        &self.statement
+    }
+
+    /// Returns the statement with one spelling per identifier, since DataFusion compares names exactly.
+    ///
+    /// `names` are the tables' and columns' own names. An identifier that matches only one of them, ignoring case,
+    /// gets that spelling. One that matches several stays as it is. Any other gets the spelling of its first use.
+    pub(crate) fn with_spellings(mut self, names: &[String]) -> Result<DataFusionStatement, QueryError> {
+        let mut spellings: HashMap<String, Option<String>> = HashMap::new();
+        for name in names {
+            let spelling = spellings.entry(name.to_ascii_lowercase()).or_insert_with(|| Some(name.clone()));
+            spelling.take_if(|known| known != name);
+        }
+        // A quoted identifier such as `"Close"` determines the spelling even if it is not the first use.
+        for token in &self.tokens {
+            if let Token::Word(word) = &token.token
+                && word.quote_style.is_some()
+            {
+                spellings.entry(word.value.to_ascii_lowercase()).or_insert_with(|| Some(word.value.clone()));
+            }
+        }
+        for token in &mut self.tokens {
+            let Token::Word(word) = &mut token.token else { continue };
+            let key = word.value.to_ascii_lowercase();
+            // Keywords are not recorded, so that the `COUNT` of `COUNT(*) AS count` does not respell the alias.
+            let is_keyword = word.keyword != Keyword::NoKeyword;
+            match spellings.get(&key) {
+                Some(Some(spelling)) => word.value.clone_from(spelling),
+                Some(None) => {}
+                None if is_keyword => word.value = key,
+                None => drop(spellings.insert(key, Some(word.value.clone()))),
+            }
+        }
+        let mut statement = parse_tokens(self.tokens)?;
+        if let Statement::Query(query) = &mut statement {
+            name_columns(&mut query.body);
+        }
+        Ok(DataFusionStatement::Statement(Box::new(statement)))
+    }
+}
+
+fn read_only_error() -> QueryError {
+    QueryError::Invalid("SQL is read-only: expected SELECT, EXPLAIN SELECT, DESCRIBE or SHOW TABLES".to_owned())
+}
+
+fn parse_tokens(tokens: Vec<TokenWithSpan>) -> Result<Statement, QueryError> {
+    let mut parser = Parser::new(&StreamDialect).with_tokens_with_locations(tokens);
+    let statement = parser.parse_statement().map_err(syntax_error)?;
+    let has_semicolon = parser.consume_token(&Token::SemiColon);
+    let next = parser.peek_token();
+    match next.token {
+        Token::EOF => Ok(statement),
+        _ if has_semicolon => Err(QueryError::Invalid("expected exactly one statement".to_owned())),
+        _ => parser.expected("end of statement", next).map_err(syntax_error),
+    }
+}
+
+fn syntax_error(error: ParserError) -> QueryError {
+    QueryError::Invalid(match error {
+        ParserError::TokenizerError(reason) | ParserError::ParserError(reason) => format!("syntax error: {reason}"),
+        ParserError::RecursionLimitExceeded => "the statement is nested too deeply".to_owned(),
+    })
+}
+
+/// Names the result columns that have no alias by their SQL text, in place of names like `t.price * Int64(2)`.
+fn name_columns(body: &mut SetExpr) {
+    match body {
+        SetExpr::SetOperation { left, .. } => name_columns(left),
+        SetExpr::Select(select) => {
+            for item in &mut select.projection {
+                if let SelectItem::UnnamedExpr(expr) = item
+                    && !matches!(expr, Expr::Identifier(_) | Expr::CompoundIdentifier(_))
+                {
+                    let name = expr.to_string();
+                    *item = SelectItem::ExprWithAlias { alias: Ident::with_quote('"', name), expr: expr.clone() };
+                }
+            }
+        }
+        _ => {}
+    }
+}

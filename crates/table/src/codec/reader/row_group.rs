@@ -1,0 +1,59 @@
+//! What a reader that decodes pages itself must know about a row group.
+
+use std::ops::Range;
+
+use parquet::file::metadata::ParquetMetaData;
+
+use super::plan;
+use crate::codec::integrity::checksum;
+
+/// The checksum, size and decoder restrictions of one row group.
+#[derive(Debug, Clone)]
+pub struct RowGroupLayout {
+    /// Byte range of the pages and their CRC-32; `None` in files of other writers.
+    checksum: Option<(Range<u64>, Option<u32>)>,
+    row_bytes: u64,
+    can_skip_rows: bool,
+}
+
+impl RowGroupLayout {
+    /// Describes row group `group` of a file.
+    ///
+    /// # Panics
+    /// If the file has no such row group.
+    #[must_use]
+    pub fn new(metadata: &ParquetMetaData, group: usize) -> Self {
+        let expected = checksum::stored_checksum(metadata, group).map(|digits| u32::from_str_radix(digits, 16).ok());
+        let range = plan::byte_range(metadata, group).map(|(start, length)| start..start.saturating_add(length));
+        let group_metadata = metadata.row_group(group);
+        Self {
+            checksum: range.zip(expected),
+            row_bytes: plan::arrow_bytes(group_metadata) / group_metadata.num_rows().unsigned_abs().max(1),
+            can_skip_rows: plan::can_skip(metadata, group),
+        }
+    }
+
+    /// Returns the bytes of the file that [`matches_checksum`](Self::matches_checksum) needs, if it has checksums.
+    #[must_use]
+    pub fn checksummed_bytes(&self) -> Option<Range<u64>> {
+        self.checksum.as_ref().map(|(range, _)| range.clone())
+    }
+
+    /// Whether `bytes` are the row group's pages as they were written.
+    #[must_use]
+    pub fn matches_checksum(&self, bytes: &[u8]) -> bool {
+        self.checksum.as_ref().is_none_or(|(_, expected)| *expected == Some(crc32fast::hash(bytes)))
+    }
+
+    /// Returns the average size of a row in Arrow arrays.
+    #[must_use]
+    pub fn row_bytes(&self) -> u64 {
+        self.row_bytes
+    }
+
+    /// Whether the parquet crate applies a row selection correctly to the row group's encodings.
+    #[must_use]
+    pub fn can_skip_rows(&self) -> bool {
+        self.can_skip_rows
+    }
+}
