@@ -20,8 +20,9 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("table", &["proto", "sys"]),
     ("lake", &["proto", "sys", "journal", "table"]),
     ("query", &["proto", "sys", "table"]),
-    ("session", &["proto", "sys", "auth", "shards", "journal"]),
-    ("api", &["proto", "sys", "auth", "shards", "journal", "table", "session"]),
+    ("seek", &["proto", "sys", "journal"]),
+    ("session", &["proto", "sys", "auth", "shards", "journal", "seek"]),
+    ("api", &["proto", "sys", "auth", "shards", "journal", "table", "seek", "session"]),
     ("perf", &[]),
 ];
 
@@ -35,7 +36,7 @@ const CONFINED: &[(&[&str], &[&str])] = &[
     (&["reqwest"], &["auth", "client", "table"]),
     (&["rustls", "tokio-rustls"], &["sys", "auth", "client", "table", "session", "api", "perf"]),
     (&["datafusion", "datafusion-functions-json"], &["query"]),
-    (&["tokio"], &["sys", "auth", "client", "table", "lake", "query", "api", "uring"]),
+    (&["tokio"], &["sys", "auth", "client", "table", "lake", "query", "seek", "api", "uring"]),
     (&["jsonwebtoken", "argon2"], &["auth"]),
     (&["simd-json"], &["proto"]),
     (&["core_affinity"], &["sys", "perf"]),

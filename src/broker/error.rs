@@ -130,6 +130,15 @@ pub enum BrokerError {
         /// The reason that the schema or sort order cannot be mapped to Parquet.
         source: ParquetCodecError,
     },
+    /// Error: a stream's key does not fit its schema.
+    #[error("stream {name:?}: {source}")]
+    #[diagnostic(forward(source))]
+    InvalidKey {
+        /// Name of the stream.
+        name: String,
+        /// Reason why the key is invalid.
+        source: streamcast_proto::InvalidStreamKey,
+    },
     /// Configuration error: a stream is configured with `durable = false`, but the data root already stores it as a
     /// durable stream.
     #[error("stream {name:?} has a log in the data root but is configured with `durable = false`")]

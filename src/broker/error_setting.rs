@@ -44,6 +44,7 @@ impl BrokerError {
             Self::Lake(MetadataError::PathOccupied { stream, .. }) => ConfigKey::stream(stream, "name"),
             Self::Journal(JournalError::DeclarationMismatch { name, field, .. }) => ConfigKey::stream(name, field),
             Self::Schema { name, .. } | Self::Table { name, .. } => ConfigKey::stream(name, "schema"),
+            Self::InvalidKey { name, .. } => ConfigKey::stream(name, "key"),
             Self::HasLog { name } => ConfigKey::stream(name, "durable"),
             Self::ReservedName { name } => ConfigKey::stream(name, "name"),
             _ => return None,

@@ -25,6 +25,7 @@ use streamcast_auth::Authenticator;
 use streamcast_journal::{JournalSettings, JournalWriter, ReaderPool, open_journal};
 use streamcast_lake::{CATALOG_FILE, TableMaintenanceService};
 use streamcast_proto::{DiagnosticDisplayExt as _, RowBatch};
+use streamcast_seek::SeekService;
 use streamcast_session::{
     LIVE_ORIGIN_NONE, NonDurableRowBatch, PubSubSessionHandler, ReloadableTlsConfig, SessionDependencies,
     SessionInboxMessage, SharedServedStreams,
@@ -78,6 +79,7 @@ pub struct Broker {
     threads: Vec<ShardThread>,
     writer: JournalWriter,
     readers: ReaderPool,
+    seek: SeekService,
     streams: Arc<StreamManager>,
     registry: StreamRegistry,
     control_address: Option<SocketAddr>,
@@ -179,6 +181,8 @@ impl Broker {
             waiters.clone(),
         );
         let writer = journal.start(Box::new(dispatcher), Arc::clone(&telemetry), Some(plan.writer))?;
+        let seek =
+            start_seek_service(&table, &readers, &writer, &plan, &telemetry).map_err(BrokerError::ThreadSpawn)?;
         let cores = plan.background.clone();
         let disk_guard = DiskGuard::start(root.clone(), config.disk, Arc::clone(&telemetry), move || {
             try_pin_current_thread(&cores);
@@ -201,7 +205,7 @@ impl Broker {
         let batches = Arc::new(HttpBatchApiBackend::new(
             Arc::clone(&streams) as Arc<dyn BrokerStreamManager>,
             writer.sender(),
-            readers.handle(),
+            (readers.handle(), seek.handle()),
             waiters,
             Arc::clone(&telemetry),
             recorded,
@@ -222,6 +226,7 @@ impl Broker {
             threads: Vec::new(),
             writer,
             readers,
+            seek,
             streams,
             registry,
             control_address: sockets.control_address(),
@@ -333,6 +338,7 @@ impl Broker {
             jobs: self.writer.sender(),
             shares_core,
             readers: self.readers.handle(),
+            seek: self.seek.handle(),
             inboxes: self.peers.iter().map(|peer| peer.inbox.clone()).collect(),
             authenticator: self.authenticator.clone(),
             compression: config.compression,
@@ -469,6 +475,23 @@ fn enter_background(plan: &ThreadCpuAssignment, class: BackgroundNiceLevel) {
         lower_thread_priority(class);
         enable_throttle();
     }
+}
+
+/// Starts the thread that searches logs by time and keeps the key indexes of the served streams up to date.
+fn start_seek_service(
+    table: &Arc<SharedServedStreams>,
+    readers: &ReaderPool,
+    writer: &JournalWriter,
+    plan: &ThreadCpuAssignment,
+    telemetry: &BrokerTelemetry,
+) -> std::io::Result<SeekService> {
+    let (table, plan, panic_guard) =
+        (Arc::clone(table), plan.clone(), telemetry.panic_monitor.guard("the seek thread"));
+    let indexes = move || table.current().served().filter_map(|stream| stream.key_index.clone()).collect();
+    SeekService::start(readers.handle(), writer.sender(), indexes, move || {
+        enter_background(&plan, BackgroundNiceLevel::Replay);
+        panic_guard
+    })
 }
 
 /// Stops and joins all shards. Returns the error of the first shard that failed.

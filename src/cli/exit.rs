@@ -117,6 +117,7 @@ impl CliExitCode {
             | BrokerError::Tls(_)
             | BrokerError::Schema { .. }
             | BrokerError::Table { .. }
+            | BrokerError::InvalidKey { .. }
             | BrokerError::DuplicateStream { .. }
             | BrokerError::ReservedName { .. }
             | BrokerError::Lake(MetadataError::InvalidDataRoot { .. } | MetadataError::InvalidPrefix { .. }) => {

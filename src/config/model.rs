@@ -217,6 +217,8 @@ pub struct StreamConfig {
     pub group_commit: bool,
     /// Sort columns of the stream's tables. They are distinct columns of the schema.
     pub sort_by: Vec<String>,
+    /// Key columns for `snapshot=latest`, stored whenever the stream is started; `None` keeps the stored ones.
+    pub key: Option<Vec<String>>,
     /// Whether the broker migrates the stream at startup if its stored schema or sort order differs.
     pub migrate: bool,
     /// Maximum number of rows behind the stream's end from which a subscriber may start a replay. `None` is unbounded;
@@ -261,6 +263,7 @@ impl StreamConfig {
             exactly_once: None,
             group_commit: true,
             sort_by: Vec::new(),
+            key: None,
             migrate: false,
             max_replay: Some(100_000),
             slow: SlowSubscriberPolicy::default(),
@@ -301,10 +304,21 @@ pub struct StreamLimitsConfig {
     pub max_in_flight_frames: u32,
     /// Maximum size of a publish frame, in bytes; `None` uses [`BrokerConfig::transport_max_bytes`].
     pub max_message_bytes: Option<u32>,
+    /// Maximum number of distinct keys for which snapshots are served.
+    pub max_keys: u32,
+    /// Maximum memory for the latest row of every key, in bytes.
+    pub max_snapshot_bytes: u32,
 }
 
 impl Default for StreamLimitsConfig {
     fn default() -> Self {
-        Self { max_backlog_frames: 8_192, max_inbound_rows: 65_536, max_in_flight_frames: 64, max_message_bytes: None }
+        Self {
+            max_backlog_frames: 8_192,
+            max_inbound_rows: 65_536,
+            max_in_flight_frames: 64,
+            max_message_bytes: None,
+            max_keys: 1_000_000,
+            max_snapshot_bytes: 256 << 20,
+        }
     }
 }

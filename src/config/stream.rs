@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
-use streamcast_proto::{Schema, check_durable_name};
+use streamcast_proto::{Schema, check_durable_name, resolve_stream_key};
 use toml::de::DeValue;
 use toml::{Spanned, Value};
 
@@ -38,6 +38,7 @@ pub(super) struct StreamTomlSection {
     exactly_once: Option<Spanned<bool>>,
     group_commit: Option<bool>,
     sort_by: Option<Spanned<Vec<Spanned<String>>>>,
+    key: Option<Spanned<Vec<String>>>,
     migrate: Option<Spanned<bool>>,
     max_replay: Option<MaxReplayRowsSetting>,
     slow: Option<Spanned<SlowSubscriberSetting>>,
@@ -57,10 +58,14 @@ impl StreamTomlSection {
         broker: &BrokerConfig,
     ) -> Result<StreamConfig, ConfigError> {
         let declared = self.read_schema(document)?;
-        let durable = self.durable.unwrap_or(declared.is_some());
+        let has_key = self.key.as_ref().is_some_and(|key| !key.get_ref().is_empty());
+        let durable = self.durable.unwrap_or(declared.is_some() || has_key);
         self.check_name(document, durable)?;
         let schema = declared.as_ref().map(|declared| declared.compile(document, durable)).transpose()?;
         let sort_by = self.sort_columns(document, schema.as_ref())?;
+        if let Some(key) = &self.key {
+            document.check(key.span(), resolve_stream_key(key.get_ref(), schema.as_ref()))?;
+        }
         if let Some((key, span)) = self.durable_only_key().filter(|_| !durable) {
             return Err(document.error(span, &ConfigErrorKind::NeedsDurable(key)));
         }
@@ -74,6 +79,7 @@ impl StreamTomlSection {
             exactly_once: self.exactly_once.map(Spanned::into_inner),
             group_commit: self.group_commit.unwrap_or(default.group_commit),
             sort_by,
+            key: self.key.map(Spanned::into_inner),
             migrate: self.migrate.map_or(default.migrate, Spanned::into_inner),
             max_replay: self.max_replay.map_or(default.max_replay, |rows| rows.0),
             slow: self.slow.map_or(default.slow, |slow| slow.into_inner().0),
@@ -140,6 +146,7 @@ impl StreamTomlSection {
         let keys = [
             ("`exactly_once`", span_if(&self.exactly_once, |enabled| *enabled)),
             ("`sort_by`", span_if(&self.sort_by, |columns| !columns.is_empty())),
+            ("`key`", span_if(&self.key, |columns| !columns.is_empty())),
             ("`migrate`", span_if(&self.migrate, |enabled| *enabled)),
             ("`slow = \"replay\"`", span_if(&self.slow, |slow| slow.0 == SlowSubscriberPolicy::Replay)),
             ("`published`", span_if(&self.published, |_| true)),
@@ -226,6 +233,8 @@ struct StreamLimitsTomlSection {
     max_inbound: Option<PositiveU32>,
     max_in_flight: Option<BoundedInt<1, { 1 << 20 }>>,
     max_message_bytes: Option<Spanned<BoundedBytes<1, { u32::MAX as u64 }>>>,
+    max_keys: Option<PositiveU32>,
+    max_snapshot_bytes: Option<BoundedBytes<1, { u32::MAX as u64 }>>,
 }
 
 impl StreamLimitsTomlSection {
@@ -246,6 +255,8 @@ impl StreamLimitsTomlSection {
             max_inbound_rows: self.max_inbound.map_or(default.max_inbound_rows, BoundedInt::as_u32),
             max_in_flight_frames: self.max_in_flight.map_or(default.max_in_flight_frames, BoundedInt::as_u32),
             max_message_bytes: self.max_message_bytes.map(|bytes| bytes.into_inner().as_u32()),
+            max_keys: self.max_keys.map_or(default.max_keys, BoundedInt::as_u32),
+            max_snapshot_bytes: self.max_snapshot_bytes.map_or(default.max_snapshot_bytes, |bytes| bytes.as_u32()),
         })
     }
 }

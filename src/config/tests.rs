@@ -102,6 +102,7 @@ fn every_key_is_parsed() {
         max_inbound_rows: 2,
         max_in_flight_frames: 3,
         max_message_bytes: Some(4),
+        ..StreamLimitsConfig::default()
     };
     let mut second = StreamConfig::new("", None);
     second.max_replay = None;

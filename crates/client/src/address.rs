@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use streamcast_proto::percent_decode;
+use streamcast_proto::{InvalidRange, RangeParams, percent_decode};
 use url::{Position, Url, form_urlencoded};
 
 use crate::error::ClientError;
@@ -41,6 +41,10 @@ pub enum UrlError {
     #[error("the request has {0} bytes, the limit is 64 KiB")]
     #[diagnostic(code(url_too_long), help("Split the filter among several subscriptions."))]
     TooLong(usize),
+    /// The URL's `since`, `until`, `last` or `snapshot` parameter is invalid.
+    #[error("{0}")]
+    #[diagnostic(code(url_invalid_range))]
+    Range(#[from] InvalidRange),
     /// The URL or token cannot be put in an HTTP request. Holds the HTTP library's error message.
     #[error("{0}")]
     #[diagnostic(code(url_not_sendable))]
@@ -68,6 +72,8 @@ pub struct StreamAddress {
     pub filter: Option<String>,
     /// Value of the URL's `columns=` parameter: the comma-separated fields that a subscriber receives.
     pub columns: Option<String>,
+    /// The `since`, `until`, `last` and `snapshot` parameters. A subscription with an offset ignores the start.
+    pub range: RangeParams,
     /// Value of the URL's `publisher=` parameter.
     pub publisher: Option<String>,
 }
@@ -121,8 +127,10 @@ impl StreamAddress {
             offset: None,
             filter: None,
             columns: None,
+            range: RangeParams::default(),
             publisher: None,
         };
+        let mut range = Vec::new();
         for segment in query.split('&') {
             let Some((key, value)) = form_urlencoded::parse(segment.as_bytes()).next() else { continue };
             match &*key {
@@ -131,9 +139,12 @@ impl StreamAddress {
                 "columns" => address.columns = Some(value.into_owned()),
                 "publisher" => address.publisher = Some(value.into_owned()),
                 "publish" => {}
+                name if RangeParams::NAMES.contains(&name) => range.push((key, value)),
                 _ => address.query.push(encode_query(segment)),
             }
         }
+        let get = |name: &str| range.iter().rfind(|(key, _)| key == name).map(|(_, value)| &**value);
+        address.range = RangeParams::parse(get, address.offset.is_some())?;
         Ok(address)
     }
 
@@ -201,9 +212,10 @@ impl StreamAddress {
     /// Builds the request target for a subscription. `offset` 0 means the earliest row; `filter` is JSON text.
     #[must_use]
     pub fn subscribe_target(&self, offset: Option<u64>, filter: Option<&str>) -> String {
+        let range = RangeParams { start: self.range.start.filter(|_| offset.is_none()), ..self.range };
         let offset = offset.map(|offset| format!("offset={offset}"));
         let filter = filter.map(|filter| format!("where={}", percent_encode(filter)));
-        self.target([offset, filter, self.columns_parameter()])
+        self.target([offset, filter, self.columns_parameter()].into_iter().chain(range.query().map(Some)))
     }
 
     /// Builds the request target for a publisher. A `publisher` id enables exactly-once publishing
@@ -227,7 +239,7 @@ impl StreamAddress {
         self.columns.as_ref().map(|columns| format!("columns={}", percent_encode(columns)))
     }
 
-    fn target<const N: usize>(&self, added: [Option<String>; N]) -> String {
+    fn target(&self, added: impl IntoIterator<Item = Option<String>>) -> String {
         let parts: Vec<String> = self.query.iter().cloned().chain(added.into_iter().flatten()).collect();
         if parts.is_empty() { self.path.clone() } else { format!("{}?{}", self.path, parts.join("&")) }
     }

@@ -476,10 +476,11 @@ impl WriterThread {
         let (block, frame_bytes) = encode(batch.first.into_durable(proof), &batch.rows, &batch.runs);
         let (count, last_ts_us) = (batch.count(), batch.last_ts_us());
         if let Some(counters) = &state.counters {
+            // Stored first, so that a reader of the end offset sees a timestamp that covers all rows below it.
+            counters.last_send_us.store(last_ts_us, Relaxed);
             counters.end_offset.store(state.end.durable(), Release);
             counters.rows_total.fetch_add(u64::from(count), Relaxed);
             counters.frame_bytes_total.fetch_add(frame_bytes, Relaxed);
-            counters.last_send_us.store(last_ts_us, Relaxed);
             counters.last_send_after_us.store(counters.started.1.elapsed().as_micros() as i64, Relaxed);
         }
         (state.id, Arc::new(block), count, last_ts_us)

@@ -81,6 +81,7 @@ pub use schema::{
     OrderedColumns, Schema, SchemaError, is_constraint_keyword, schema_warnings,
 };
 pub use stream::holes::{EmptyOffsetRange, RowErasureRecord};
+pub use stream::key::{InvalidStreamKey, resolve_stream_key};
 pub use stream::marks::{DedupDecision, PublisherMarkCache, PublisherSequenceMark};
 pub use stream::name::{DATA_ROOT_FILES, MAX_STREAM_NAME_BYTES, StreamNameError, TRASH_DIRECTORY, check_durable_name};
 pub use stream::offsets::{AssignedOffset, CommitProof, DurableOffset, FIRST_OFFSET, OffsetAllocator};
@@ -88,6 +89,7 @@ pub use stream::record::{DurableStreamSpec, JournalStreamMetadata};
 pub use stream::replay::{
     LogOffsetLookup, ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest, resolve_replay,
 };
+pub use stream::time_bound::{InvalidTimeBound, TimeBound};
 pub use value::{
     EpochUnit, MAX_DECIMAL_PRECISION, TIMESTAMP_RANGE_MICROS, ValueError, parse_decimal, parse_timestamp,
     parse_timestamp_nanos, write_decimal, write_timestamp,
@@ -101,8 +103,11 @@ pub use wire::batch::RowBatch;
 pub use wire::close::decode::{DecodedCloseReason, NotReplayableReason, ReceivedCloseFrame};
 pub use wire::close::{MAX_CLOSE_REASON_BYTES, WebSocketCloseReason};
 pub use wire::error::FrameDecodeError;
-pub use wire::greeting::{BorrowedGreetingFrame, GreetingFrame, PublisherResumePosition, PublisherResumePositionRef};
+pub use wire::greeting::{
+    BorrowedGreetingFrame, GreetingFrame, PublisherResumePosition, PublisherResumePositionRef, SnapshotSummary,
+};
 pub use wire::publish::{PublishFrame, PublishFrameError, PublishFrameFormat, PublishFrameParser, SequenceNumber};
+pub use wire::range::{InvalidRange, RangeParams, RangeStart};
 pub use wire::reply::{
     PublishReply, push_bad_frame_reply, push_commit_failed_reply, push_gap_reply, push_ok_reply, push_rejected_reply,
     truncate_detail,

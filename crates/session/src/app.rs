@@ -13,6 +13,7 @@ use streamcast_proto::{
     RUN_HEADER, RequestTarget, RowFieldIndex, WebSocketCloseReason, is_managed_name, parse_target, push_frame,
     target_access,
 };
+use streamcast_seek::SeekHandle;
 use streamcast_shards::{
     App, ConnId, DisconnectCause, LaggingSubscriber, ShardCommand, ShardEngine, ShardInboxSender, UpgradeDecision,
     UpgradeRequest, WebSocketViolation, negotiate_deflate,
@@ -49,6 +50,8 @@ pub struct SessionDependencies {
     pub shares_core: bool,
     /// Handle to the pool of threads that read stored rows for replays.
     pub readers: ReaderPoolHandle,
+    /// Handle to the thread that resolves times and snapshots.
+    pub seek: SeekHandle,
     /// Inboxes of all shards, including this one, by shard index.
     pub inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
     /// Authenticates and authorizes upgrade requests.
@@ -548,6 +551,7 @@ impl App for PubSubSessionHandler {
             SessionInboxMessage::CapacityAvailable { stream } => self.retry_waiting_publishers(engine, stream),
             SessionInboxMessage::Resolved { conn, resolution } => self.on_resolved(engine, conn, resolution),
             SessionInboxMessage::Page { conn, page } => self.on_page(engine, conn, page),
+            SessionInboxMessage::Range { conn, event } => self.on_range_event(engine, conn, event),
             SessionInboxMessage::Query(query) => self.answer(engine, query),
             SessionInboxMessage::StopPublishers { stream, done } => {
                 self.stop_publishers(engine, stream);

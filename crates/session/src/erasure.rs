@@ -20,6 +20,14 @@ pub struct HighestErasedOffset {
     end: AtomicI64,
 }
 
+impl HighestErasedOffset {
+    /// Whether an erasure was recorded at or above `offset`. A snapshot that ends there may hold erased rows.
+    #[must_use]
+    pub fn has_erasure_from(&self, offset: i64) -> bool {
+        self.end.load(Relaxed) > offset
+    }
+}
+
 impl SharedServedStreams {
     /// If the committed `block` erases rows, publishes the highest erased offset through atomics, so that lagging
     /// shards stop sending those rows before the commit's message reaches them.
@@ -56,6 +64,7 @@ impl PubSubSessionHandler {
         if self.skips_blocks {
             return;
         }
+        self.stop_feeds_at_until(engine, stream);
         self.append(engine, stream, block);
         let erased = self.hubs[stream as usize].stream.erased.highest.load(Relaxed);
         if !block.erased_offsets.is_empty() {
@@ -71,6 +80,7 @@ impl PubSubSessionHandler {
     /// ends at `end_offset`.
     pub(super) fn skip_block(&mut self, engine: &mut PubSubShardEngine, stream: u32, end_offset: Option<i64>) {
         self.counters().skipped_blocks_total.fetch_add(1, Relaxed);
+        self.stop_feeds_at_until(engine, stream);
         self.send_conflated(engine, stream);
         // Switch subscribers to replay before advancing the frontier, so that their replays include the rows that this
         // shard missed.

@@ -142,6 +142,8 @@ pub(super) struct StreamFanoutHub {
     pub(super) interest: ShardSubscriptionStatus,
     /// Offset after the last row that this shard has appended to the stream's feeds; `None` for a live-only stream.
     pub(super) frontier: Option<i64>,
+    /// Lower bound on the `until` times of the subscribers that have not reached theirs.
+    pub(super) next_until_us: Option<i64>,
     /// New subscribers that cannot start until this shard receives the stream's committed rows.
     pub(super) waiting: Vec<ConnId>,
     /// All of the stream's subscribers on this shard, including those in no feed. While any exist the shard keeps
@@ -183,6 +185,7 @@ impl StreamFanoutHub {
             stream,
             interest: ShardSubscriptionStatus::Off,
             frontier: None,
+            next_until_us: None,
             waiting: Vec::new(),
             subscribers: BTreeSet::new(),
             replaying: BTreeSet::new(),

@@ -66,6 +66,7 @@ pub use stream_table::{
     load_end_offset,
 };
 pub use subscriber::SubscriberSession;
+pub use subscriber::range::RangeEvent;
 pub use tls::{
     EstablishedTlsSession, KernelTls, KernelTlsError, ReloadableTlsConfig, RustlsRecordLayer, TlsFiles,
     TlsRecordTracker,

@@ -7,6 +7,7 @@ use streamcast_proto::{EncodedFrameBatch, ReplayDecision, RowBatch};
 use streamcast_shards::{ConnId, ShardCommand, ShardInboxSender};
 
 use crate::inspection::ConnectionQuery;
+use crate::subscriber::range::RangeEvent;
 
 /// Identifies a connection across all shards of the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -148,6 +149,13 @@ pub enum SessionInboxMessage {
         conn: ConnId,
         /// The replayed rows as WebSocket frames, or the error from reading them.
         page: ReplayPage<Vec<u8>>,
+    },
+    /// The seek thread has a result for a subscriber with range parameters.
+    Range {
+        /// The subscriber's connection.
+        conn: ConnId,
+        /// The result.
+        event: RangeEvent,
     },
     /// A request to list, measure or close connections.
     Query(ConnectionQuery),

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender};
 use streamcast_proto::Schema;
+use streamcast_seek::KeyIndex;
 use streamcast_sys::StreamCounters;
 
 use crate::erasure::HighestErasedOffset;
@@ -67,6 +68,8 @@ pub struct ServedStream {
     pub first_offset_fitting: Option<i64>,
     /// URIs of the stream's metadata file (the unversioned copy) and of its `version-hint.text`.
     pub metadata: Option<(String, String)>,
+    /// Index of the latest row per key, if the stream has a key.
+    pub key_index: Option<Arc<KeyIndex>>,
     /// Publishing, replay and backpressure settings.
     pub settings: StreamSettings,
     /// For a retired stream, which accepts no rows: the retirement time in microseconds and the end offset.
@@ -95,6 +98,12 @@ impl ServedStream {
     #[must_use]
     pub fn durable(&self) -> bool {
         self.journal_id.is_some()
+    }
+
+    /// Returns the stream's key columns, which are empty if it has no key.
+    #[must_use]
+    pub fn key(&self) -> &[String] {
+        self.key_index.as_ref().map_or(&[], |index| index.columns())
     }
 
     /// Records that a frame has been waiting for capacity since `since`.
@@ -278,6 +287,7 @@ impl ServedStreamsSnapshot {
             schema: None,
             stream_id: stopped.stream_id.clone(),
             metadata: None,
+            key_index: None,
             settings: stopped.settings.clone(),
             counters: Arc::clone(&stopped.counters),
             waiting_shards: Default::default(),

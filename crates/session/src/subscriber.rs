@@ -14,6 +14,7 @@ use streamcast_proto::{
 use streamcast_shards::{ConnId, LaggingSubscriber, MemoryUsageGuard, ShardCommand};
 use streamcast_sys::WebSocketCloseCause;
 
+use self::range::RangeState;
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine};
 use crate::conflation::{ConflatingRowFilter, ConflationSpec};
 use crate::greeting::EncodedGreeting;
@@ -22,6 +23,7 @@ use crate::message::SessionInboxMessage;
 use crate::output::RowOutput;
 use crate::stream_table::{ServedStream, load_end_offset};
 
+pub(crate) mod range;
 mod replay;
 
 /// A replay larger than this, a default socket buffer, runs with `TCP_NOTSENT_LOWAT`. A slow reader's pong would
@@ -49,6 +51,7 @@ pub struct SubscriberSession {
     conflate: Option<ConflationQueryParams>,
     selector: SubscriptionFilterSpec,
     offset: Option<OffsetQueryParam>,
+    range: Option<Box<RangeState>>,
     phase: SubscriberPhase,
     counted: bool,
     /// Whether the subscriber was dropped and already counted as closed. The connection may stay open for a minute to
@@ -179,11 +182,11 @@ impl PubSubSessionHandler {
         stream: Arc<ServedStream>,
         target: RequestTarget,
     ) -> Result<(), WebSocketCloseReason> {
-        let RequestTarget { offset, filter, conflate, columns, .. } = target;
+        let RequestTarget { offset, range, filter, conflate, columns, .. } = target;
         let mut selector =
             feed_selector(filter.as_ref(), conflate.as_ref(), columns.as_deref(), stream.schema.as_ref())
                 .map_err(|detail| WebSocketCloseReason::BadRequest { detail })?;
-        if offset.is_some() && !stream.durable() {
+        if (offset.is_some() || !range.is_empty()) && !stream.durable() {
             return Err(WebSocketCloseReason::NotDurable);
         }
         if filter.is_some() || columns.is_some() {
@@ -204,6 +207,7 @@ impl PubSubSessionHandler {
                 conflate,
                 selector,
                 offset,
+                range: RangeState::new(range),
                 phase,
                 counted: false,
                 is_dropped: false,
@@ -230,19 +234,15 @@ impl PubSubSessionHandler {
         if matches!(session.phase, SubscriberPhase::Waiting { end } if end > hub.frontier) {
             return hub.waiting.push(id);
         }
+        if session.range.is_some() {
+            return self.attach_range(engine, id);
+        }
         let Some(offset) = session.offset.take() else { return self.join(engine, id, None) };
         let (Some(journal_id), Some(frontier)) = (stream.journal_id, hub.frontier) else {
             return self.close(engine, id, &WebSocketCloseReason::NotDurable);
         };
-        let request = ReplayStartRequest {
-            offset: match offset {
-                OffsetQueryParam::At(0) => ReplayStartPosition::Earliest,
-                OffsetQueryParam::At(offset) => ReplayStartPosition::At(offset),
-                OffsetQueryParam::BeyondI64(digits) => ReplayStartPosition::BeyondI64(digits),
-            },
-            frontier,
-            max_replay: stream.settings.max_replay,
-        };
+        let request =
+            ReplayStartRequest { offset: start_position(offset), frontier, max_replay: stream.settings.max_replay };
         let inbox = self.context.inboxes[self.context.shard].clone();
         let reply =
             move |resolution| inbox.send(ShardCommand::App(SessionInboxMessage::Resolved { conn: id, resolution }), 0);
@@ -282,7 +282,8 @@ impl PubSubSessionHandler {
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
         let hub = &mut self.hubs[session.stream.index as usize];
         let frontier = hub.frontier;
-        let replay = start.zip(frontier);
+        let limit = session.replay_limit();
+        let replay = start.zip(limit.or(frontier));
         // Clients may wait for the row just before the end offset in the greeting. So exclude trailing holes, where no
         // row will arrive: erased rows, or an offset gap at the end of a retired stream.
         let counters = &session.stream.counters;
@@ -300,15 +301,19 @@ impl PubSubSessionHandler {
             replay: replay.map(|(start, end)| (start, reported_end(end))),
             filter: session.filter.as_deref(),
             conflate: session.conflate.as_ref().map(|conflate| (conflate.columns.as_slice(), conflate.every_ms)),
+            until_us: session.range.as_ref().and_then(|range| range.until_us),
+            snapshot: session.range.as_ref().and_then(|range| range.summary),
             ..session.stream.greeting()
         };
         let greeting = EncodedGreeting::new(&greeting);
         session.stream.counters.subscribers.fetch_add(1, Relaxed);
         session.counted = true;
-        let empty = replay.is_none_or(|(start, frontier)| start >= frontier);
+        let empty = replay.is_none_or(|(start, frontier)| start >= frontier)
+            && limit.is_none()
+            && session.snapshot_position().is_none();
         session.phase = match replay {
             Some((next, until)) if !empty => SubscriberPhase::Replay(ReplayCursor {
-                attached: true,
+                attached: limit.is_none(),
                 requested_at: Some(Instant::now()),
                 ..ReplayCursor::new(next, until)
             }),
@@ -316,8 +321,10 @@ impl PubSubSessionHandler {
         };
         let selector = session.selector.clone();
         greeting.queue(engine, id);
-        let feed = hub.feed(engine, &selector);
-        engine.subscribe(id, feed, !empty);
+        if limit.is_none() {
+            let feed = hub.feed(engine, &selector);
+            engine.subscribe(id, feed, !empty);
+        }
         if !empty {
             hub.replaying.insert(id);
             self.next_page(engine, id);
@@ -378,6 +385,12 @@ impl PubSubSessionHandler {
             }
             // Replay pages that are queued but unsent may also contain erased rows, so withdraw them too.
             let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { continue };
+            if matches!(session.phase, SubscriberPhase::Replay(_))
+                && session.snapshot_position().and_then(first_from).is_some()
+            {
+                self.interrupt_snapshot(engine, id);
+                continue;
+            }
             // The subscriber's queued replay pages contain only offsets below `read_to`, so erasures at higher offsets
             // do not affect them.
             let read_to = match &session.phase {
@@ -390,6 +403,9 @@ impl PubSubSessionHandler {
                 continue;
             };
             match engine.session(id) {
+                Some(ConnectionSession::Subscriber(session)) if session.is_in_snapshot(from) => {
+                    self.interrupt_snapshot(engine, id);
+                }
                 Some(ConnectionSession::Subscriber(session)) if matches!(session.phase, SubscriberPhase::Replay(_)) => {
                     if let SubscriberPhase::Replay(replay) = &mut session.phase {
                         if replay.reading.is_some() {
@@ -467,6 +483,14 @@ fn feed_selector(
         output: Arc::new(RowOutput::new(projection)),
         reservation: None,
     })
+}
+
+fn start_position(offset: OffsetQueryParam) -> ReplayStartPosition {
+    match offset {
+        OffsetQueryParam::At(0) => ReplayStartPosition::Earliest,
+        OffsetQueryParam::At(offset) => ReplayStartPosition::At(offset),
+        OffsetQueryParam::BeyondI64(digits) => ReplayStartPosition::BeyondI64(digits),
+    }
 }
 
 /// Converts the reason why a replay request was refused into the WebSocket close reason for the subscriber.

@@ -43,8 +43,9 @@ pub use pem::{
 pub use runtime::{TypeErasedBlockingTask, TypeErasedResult, block_on, spawn_blocking};
 pub use shared_core::ShardWriterYieldFlags;
 pub use telemetry::{
-    BrokerTelemetry, LOST_LOG_LINES_TOTAL, LogRateLimiter, PanicGuard, PanicMonitor, ShardCounters, StreamCounters,
-    StreamParquetFileStats, StreamTableMetrics, WebSocketCloseCause, WriterCounters, now_us, should_log_blocker,
+    BrokerTelemetry, KeyIndexMetrics, LOST_LOG_LINES_TOTAL, LogRateLimiter, PanicGuard, PanicMonitor, ShardCounters,
+    StreamCounters, StreamParquetFileStats, StreamTableMetrics, WebSocketCloseCause, WriterCounters, now_us,
+    should_log_blocker,
 };
 pub use throttling::{ThrottlePriority, enable_throttle, throttle, with_priority};
 pub use tls_roots::{install_crypto_provider, system_root_certificates, tls_client_config};

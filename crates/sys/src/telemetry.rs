@@ -203,6 +203,19 @@ pub struct StreamCounters {
     pub(crate) lag: SubscriberLagState,
     /// Metrics of the stream's Parquet files and Iceberg table.
     pub lake: StreamTableMetrics,
+    /// Metrics of the index of the latest row per key.
+    pub key_index: KeyIndexMetrics,
+}
+
+/// Metrics of one stream's key index. They are zero for a stream without a key.
+#[derive(Default)]
+pub struct KeyIndexMetrics {
+    /// Number of keys.
+    pub keys: AtomicU64,
+    /// Memory used by the keys and their latest rows.
+    pub bytes: AtomicU64,
+    /// 1 if the index was dropped because it exceeds a limit, otherwise 0.
+    pub over_limit: AtomicU64,
 }
 
 /// Metrics of one stream's Parquet files, Iceberg table and maintenance.
@@ -342,6 +355,7 @@ impl StreamCounters {
             peak_lag_frames: AtomicI64::new(0),
             lag: SubscriberLagState::default(),
             lake: StreamTableMetrics::default(),
+            key_index: KeyIndexMetrics::default(),
         }
     }
 

@@ -171,6 +171,15 @@ impl<S> ShardEngine<S> {
         Some(first)
     }
 
+    /// Returns whether a connection's output queue has rows that have not begun to be sent. If so,
+    /// [`crate::App::drained`] is called once the queue is short.
+    pub fn await_unsent_rows(&mut self, id: ConnId) -> bool {
+        self.conn_mut(id).is_some_and(|conn| {
+            conn.want_drained = conn.first_unstarted_rows().is_some();
+            conn.want_drained
+        })
+    }
+
     /// Discards the unsent rows queued for a subscriber that was dropped as too slow. Its close frame is still sent.
     pub fn retract_final_frames(&mut self, id: ConnId) {
         if let Some(conn) = self.conn_mut(id) {

@@ -23,6 +23,7 @@ pub(super) fn check_request(args: &CreateStreamArgs) -> Result<(StreamConfig, Du
         durable_unspecified: false,
         exactly_once: Some(args.exactly_once),
         published: args.published.clone(),
+        key: args.key.clone(),
         ..StreamConfig::undeclared(&args.stream, args.schema.clone())
     };
     build::check_name(&declared)?;
@@ -54,13 +55,32 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         let (mut declared, spec) = check_request(&args)?;
         let warnings = args.schema.as_ref().map(schema_warnings).unwrap_or_default();
         let (name, created) = (args.stream, self.record(&spec.name)?.is_none());
+        if let Some(key) = &args.key {
+            self.check_declared_key(&name, key)?;
+        }
         let is_managed = created && self.check_declarations(&spec, &mut declared)?;
         match self.manager().filter(|_| created && !is_managed) {
             Some(manager) => drop(manager.while_stopped(&name, || manager.start_locked(&declared, None))?),
             None => self.record_stream(&spec, declared.published.as_deref(), created, args.published.is_some())?,
         }
+        if let Some(key) = args.key
+            && self.root.report(&name).map_err(lifecycle_error)?.key != key
+        {
+            self.while_stopped(&name, |this| this.root.set_key(&name, &key).map_err(lifecycle_error))?;
+        }
         let record = self.record(&name)?.ok_or_else(|| not_found(&name))?;
         Ok(CreatedStream { name, stream_id: record.stream_id, end_offset: record.end_offset, created, warnings })
+    }
+
+    /// Fails if the configuration or the control API declares another key, which the next start would store.
+    fn check_declared_key(&self, name: &str, key: &[String]) -> Result<(), AdminError> {
+        let managed = self.declared(name)?.and_then(|it| it.definition.key).map(|key| ("through the control API", key));
+        let configured = || Some(("in the configuration", self.configured(name)?.key.clone()?));
+        let Some((source_name, other)) = managed.or_else(configured).filter(|(_, other)| other != key) else {
+            return Ok(());
+        };
+        let difference = format!("with the key {other:?}");
+        Err(RejectedOperation::DeclaredDifferently { stream: name.to_owned(), source_name, difference }.into())
     }
 
     /// Checks a new stream against the configuration and the control API, and adds its configured settings to
@@ -86,6 +106,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
                 durable: true,
                 schema: declared.schema.take(),
                 sort_by: spec.sort_by.clone(),
+                key: declared.key.take().or(configured.key.clone()),
                 exactly_once: configured.exactly_once.or(declared.exactly_once),
                 published: declared.published.take().or(configured.published.clone()),
                 ..configured.clone()

@@ -62,6 +62,7 @@ impl From<BrokerError> for AdminError {
             BrokerError::Journal(error) => return lifecycle_error(error),
             BrokerError::Schema { .. }
             | BrokerError::Table { .. }
+            | BrokerError::InvalidKey { .. }
             | BrokerError::ReservedName { .. }
             | BrokerError::HasLog { .. } => AdminErrorKind::Invalid,
             BrokerError::Registry(StreamRegistryError::OperationPending { .. })
@@ -87,6 +88,7 @@ pub(crate) fn lifecycle_error(error: impl Into<LifecycleError>) -> AdminError {
         | LifecycleError::SourceRetired { .. }
         | LifecycleError::InvalidSchema { .. }
         | LifecycleError::InvalidSortColumn { .. }
+        | LifecycleError::InvalidKey { .. }
         | LifecycleError::TypeChange { .. }
         | LifecycleError::StreamExists { .. }
         | LifecycleError::DeletionPending { .. }

@@ -111,6 +111,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         let mut details = StreamDetails {
             summary,
             validator: validator.transpose().map_err(lifecycle_error)?.flatten(),
+            key: Vec::new(),
             retention_us: None,
             retention_bytes: None,
             pending_floor: None,
@@ -125,7 +126,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         let report = self.root.report(name).map_err(lifecycle_error)?;
         (details.retention_us, details.retention_bytes) = (report.retention.max_age_us, report.retention.max_bytes);
         (details.unsealed_rows, details.unpublished_rows) = (report.unsealed_rows, report.unpublished_rows);
-        details.pending_floor = report.pending_floor;
+        (details.key, details.pending_floor) = (report.key, report.pending_floor);
         details.logs = report.logs.into_iter().map(log_details).collect();
         Ok(details)
     }

@@ -86,6 +86,9 @@ pub(crate) struct StreamDetails {
     pub summary: StreamSummary,
     /// The CEL expression that every row must satisfy.
     pub validator: Option<String>,
+    /// Key columns; empty if the stream has no key.
+    #[serde(default)]
+    pub key: Vec<String>,
     pub retention_us: Option<i64>,
     pub retention_bytes: Option<u64>,
     /// Rows below this offset have expired and await deletion.

@@ -72,7 +72,7 @@ impl Broker {
         self.flush_tables(deadline);
         // Close the replay readers first: an open SQLite read connection would block the journal's final WAL
         // checkpoint.
-        drop(self.readers);
+        drop((self.seek, self.readers));
         // The file catalog has too many shared handles to be closed here, so its WAL is checkpointed explicitly.
         let committed = if self.watchdog.check_other_files().is_ok() {
             let limit = deadline.saturating_duration_since(Instant::now()) / 2;

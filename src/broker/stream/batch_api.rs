@@ -1,6 +1,6 @@
 //! Implements the batch API's [`BrokerStreamManager`]: creating, deleting and retaining streams over HTTP.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
@@ -18,7 +18,7 @@ use streamcast_table::TableError;
 
 use super::manager::StreamManager;
 use super::name_locks::StreamNameLockGuard;
-use super::{cleanup, lake_setup};
+use super::{build, cleanup, lake_setup};
 use crate::broker::error::BrokerError;
 use crate::config::StreamConfig;
 
@@ -46,6 +46,7 @@ impl BrokerStreamManager for StreamManager {
         &self,
         name: &str,
         schema: Option<&Value>,
+        key: Option<Vec<String>>,
         validator: Option<NewStreamValidator>,
     ) -> Result<Arc<ServedStream>, BatchApiError> {
         let taken = || BatchApiError::new(409, "stream_exists", format!("stream {name:?} already exists"));
@@ -60,7 +61,7 @@ impl BrokerStreamManager for StreamManager {
         if is_declared || self.table().find(name).is_some() || is_held {
             return Err(taken());
         }
-        let declared = StreamConfig::undeclared(name, schema.cloned());
+        let declared = StreamConfig { key, ..StreamConfig::undeclared(name, schema.cloned()) };
         let request = CreateStreamRequest { declared, validator: validator.as_ref().map(|first| first.source.clone()) };
         if self.record(name).map_err(|error| change_failed(&error))?.is_some() {
             // The journal has this stream, but it is not served. If an earlier request to create it failed midway,
@@ -98,8 +99,29 @@ impl BrokerStreamManager for StreamManager {
             BrokerError::Schema { .. } | BrokerError::Table { .. } => {
                 BatchApiError::new(422, "invalid_schema", error.to_string())
             }
+            BrokerError::InvalidKey { .. } => invalid_key(&error),
             other => change_failed(&other),
         })
+    }
+
+    fn set_key(&self, stream: &ServedStream, columns: &[String]) -> Result<(), BatchApiError> {
+        let name = &stream.name;
+        build::check_key(name, columns, stream.schema.as_ref()).map_err(|error| invalid_key(&error))?;
+        let _name_lock = self.lock_served_stream(stream)?;
+        if stream.key() == columns {
+            return Ok(());
+        }
+        let has_key = |declared: &StreamConfig| declared.name == *name && declared.key.is_some();
+        if self.config().streams.iter().any(has_key) {
+            let message = format!("the configuration declares the key of stream {name:?}; change it there");
+            return Err(BatchApiError::new(409, "stream_is_configured", message));
+        }
+        if self.managed_settings.lock().unwrap_or_else(PoisonError::into_inner).get(name).is_some_and(has_key) {
+            let message = format!("the key of stream {name:?} is declared through the control API; change it there");
+            return Err(BatchApiError::new(409, "stream_is_declared", message));
+        }
+        self.while_stopped(name, || Ok(self.data_root(name).set_key(name, columns)?))
+            .map_err(|error: BrokerError| storage_failed(&error))
     }
 
     fn delete(
@@ -280,6 +302,10 @@ impl StreamManager {
         let is_recorded = record.is_some_and(|record| stream.stream_id.as_ref() == Some(&record.stream_id));
         Err(if is_recorded { BatchApiError::not_served() } else { BatchApiError::stream_not_found(&stream.name) })
     }
+}
+
+fn invalid_key(error: &BrokerError) -> BatchApiError {
+    BatchApiError::new(400, "invalid_key", error.to_string())
 }
 
 fn change_failed(error: &BrokerError) -> BatchApiError {

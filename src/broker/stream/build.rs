@@ -11,7 +11,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use streamcast_api::{CONSOLE_STREAM, is_internal_stream};
 use streamcast_journal::{Command, Journal, JournalAccess as _};
 use streamcast_lake::TableMaintenanceService;
-use streamcast_proto::{DurableStreamSpec, FIRST_OFFSET, JournalStreamMetadata, Schema, check_durable_name, json};
+use streamcast_proto::{
+    DurableStreamSpec, FIRST_OFFSET, JournalStreamMetadata, Schema, check_durable_name, json, resolve_stream_key,
+};
 use streamcast_session::{BrokerPublishLimits, ServedStream, ServedStreamsSnapshot, StreamSettings};
 use streamcast_sys::{BrokerTelemetry, StreamCounters};
 use streamcast_table::TableLayout;
@@ -242,7 +244,14 @@ pub(crate) fn compile_schema(declared: &StreamConfig, is_new: bool) -> Result<Op
             .and_then(|layout| layout.sort_indices(&declared.sort_by))
             .map_err(|source| BrokerError::Table { name: declared.name.clone(), source })?;
     }
+    check_key(&declared.name, declared.key.as_deref().unwrap_or_default(), schema.as_ref())?;
     Ok(schema)
+}
+
+/// Checks that `columns` can be the key of the stream `name`.
+pub(crate) fn check_key(name: &str, columns: &[String], schema: Option<&Schema>) -> Result<(), BrokerError> {
+    let invalid = |source| BrokerError::InvalidKey { name: name.to_owned(), source };
+    resolve_stream_key(columns, schema).map(drop).map_err(invalid)
 }
 
 /// The journal specification of a durable stream, or `None` for a live-only stream.
@@ -295,6 +304,7 @@ pub(crate) fn served(
         floor: record.and_then(|record| record.floor),
         first_offset_fitting: parts.metadata.as_ref().and_then(|metadata| metadata.first_offset_fitting),
         retired: parts.metadata.as_ref().and_then(|metadata| metadata.retired),
+        key_index: parts.metadata.as_ref().and_then(|metadata| metadata.key_index.clone()),
         metadata: parts.metadata.map(|metadata| metadata.uris),
         settings,
         home_shard: index as usize % shards,

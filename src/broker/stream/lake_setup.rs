@@ -11,7 +11,8 @@ use streamcast_lake::{
     MetadataInitOptions, MetadataStore, MigrationOutcome, OfflineDataRoot, OfflineStreamSettings,
     SchemaMigrationStatus, StreamMaintenanceParams, TableMaintenanceService, ensure_metadata, metadata_uris,
 };
-use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema};
+use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, resolve_stream_key};
+use streamcast_seek::{KeyIndex, KeyIndexSpec};
 use streamcast_sys::{StreamCounters, ThreadCpuAssignment};
 use streamcast_table::{S3Config, StoreConfig};
 
@@ -29,6 +30,8 @@ pub(crate) struct StreamMetadataSummary {
     pub(crate) retired: Option<(i64, i64)>,
     /// Offset from which all rows fit the current schema, if earlier rows may not.
     pub(crate) first_offset_fitting: Option<i64>,
+    /// Index of the latest row per key, if the stream has a key.
+    pub(crate) key_index: Option<Arc<KeyIndex>>,
 }
 
 /// The configuration needed to write one stream's metadata and register the stream for Parquet and Iceberg maintenance.
@@ -52,6 +55,7 @@ impl StreamMaintenanceRegistrar<'_> {
         let options = MetadataInitOptions {
             published,
             retention: self.declared.retention,
+            key: self.declared.key.as_deref(),
             table: lake.table_location(record),
             first_ts_us: lake.first_ts_us(record),
             has_missing_files: lake.has_missing_files(record),
@@ -66,7 +70,8 @@ impl StreamMaintenanceRegistrar<'_> {
             schema,
             published: live.published.as_deref().unwrap_or_default(),
             start_offset: live.start_offset,
-            replay_published: self.declared.replay_published || retired,
+            // A snapshot must find the latest row of a key even if only the table still has it.
+            replay_published: self.declared.replay_published || retired || !metadata.key.is_empty(),
             // Turn off table maintenance for a retired (read-only) stream, which gets no new rows. Erased rows are
             // still purged from its files.
             settings: MaintenanceSettings { maintain: settings.maintain && !retired, ..settings },
@@ -75,8 +80,35 @@ impl StreamMaintenanceRegistrar<'_> {
         Ok(StreamMetadataSummary {
             uris: metadata_uris(self.root, &metadata),
             first_offset_fitting: metadata.first_offset_fitting(schema),
+            key_index: self.key_index(record, schema, metadata.key, counters),
             retired: metadata.retirement.map(|retirement| (retirement.at, retirement.end_offset)),
         })
+    }
+
+    fn key_index(
+        &self,
+        record: &JournalStreamMetadata,
+        schema: &Schema,
+        columns: Vec<String>,
+        counters: &Arc<StreamCounters>,
+    ) -> Option<Arc<KeyIndex>> {
+        let key = resolve_stream_key(&columns, Some(schema))
+            .inspect_err(
+                |error| tracing::warn!(stream = record.name, error = %error.coded(), "ignoring the stored key"),
+            )
+            .ok()
+            .filter(|_| !columns.is_empty())?;
+        Some(Arc::new(KeyIndex::new(KeyIndexSpec {
+            stream: record.id,
+            stream_id: record.stream_id.clone(),
+            counters: Arc::clone(counters),
+            schema: (!schema.is_any_object()).then(|| schema.clone()),
+            columns,
+            key,
+            directory: self.root.join(&record.name),
+            max_keys: self.declared.limits.max_keys.into(),
+            max_bytes: self.declared.limits.max_snapshot_bytes.into(),
+        })))
     }
 }
 

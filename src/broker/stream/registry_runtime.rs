@@ -455,6 +455,7 @@ fn stream_config(stream: &OpenStreamParams) -> StreamConfig {
         exactly_once: Some(definition.exactly_once),
         group_commit: definition.group_commit,
         sort_by: definition.sort_by.clone(),
+        key: definition.key.clone(),
         max_replay: definition.max_replay,
         published: stream.profile.published.clone(),
         replay_published: definition.replay_published,
@@ -463,6 +464,7 @@ fn stream_config(stream: &OpenStreamParams) -> StreamConfig {
             max_inbound_rows: count(definition.limits.max_inbound),
             max_in_flight_frames: count(definition.limits.max_in_flight),
             max_message_bytes: Some(definition.limits.max_message_bytes),
+            ..StreamLimitsConfig::default()
         },
         ..StreamConfig::new(stream.name.clone(), Some(definition.schema_value()))
     }

@@ -33,6 +33,9 @@ pub(crate) struct CreateStreamCommandArgs {
     /// Comma-separated sort columns of the table [default: none]
     #[arg(long, value_name = "COLUMNS", value_delimiter = ',')]
     sort_by: Vec<String>,
+    /// Comma-separated key columns for `subscribe --snapshot latest`; also sets the key of an existing stream [default: none]
+    #[arg(long, value_name = "COLUMNS", value_delimiter = ',')]
+    key: Option<Vec<String>>,
     /// Location of the stream's tables, an s3:// or file:// prefix [default: as configured, else the data root]
     #[arg(long, value_name = "URI")]
     published: Option<String>,
@@ -42,12 +45,13 @@ pub(crate) struct CreateStreamCommandArgs {
 
 /// Runs `create`. Creating an identical stream again succeeds and changes nothing.
 pub(crate) fn run(args: CreateStreamCommandArgs) -> CliResult {
-    let CreateStreamCommandArgs { name: stream, schema, from, syntax, exactly_once, sort_by, published, admin } = args;
+    let CreateStreamCommandArgs { name: stream, schema, from, syntax, exactly_once, sort_by, key, published, admin } =
+        args;
     let schema = match from {
         Some(path) => Some(syntax.infer_schema(&open_data_file(&path)?)?),
         None => schema.as_deref().map(read_schema).transpose()?,
     };
-    let request = AdminRequest::Create(CreateStreamArgs { stream, schema, sort_by, exactly_once, published });
+    let request = AdminRequest::Create(CreateStreamArgs { stream, schema, sort_by, key, exactly_once, published });
     let created: CreatedStream = admin.target_ignoring_default_config()?.call(request)?;
     print_warnings(&created.warnings);
     admin.print(&created, |CreatedStream { name, stream_id, end_offset, created, .. }| {

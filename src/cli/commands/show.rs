@@ -39,6 +39,9 @@ fn as_text(report: &StreamDetails) -> String {
     };
     let retention = RetentionPolicy { max_age_us: report.retention_us, max_bytes: report.retention_bytes };
     text += &format!("  {state}; next offset {end_offset}; rows are kept {}\n", format_retention(retention));
+    if !report.key.is_empty() {
+        text += &format!("  key {}\n", printable(&report.key.join(", ")));
+    }
     if let Some(validator) = &report.validator {
         text += &format!("  validator {}\n", printable(validator));
     }

@@ -1,5 +1,6 @@
 //! The `subscribe` command: prints the rows of a stream to stdout.
 
+mod range;
 mod row_output;
 
 use std::io::IsTerminal as _;
@@ -14,6 +15,7 @@ use streamcast_client::{
 use streamcast_proto::{DiagnosticDisplayExt as _, json};
 use tokio::sync::watch;
 
+use self::range::RangeArgs;
 use self::row_output::{StdoutRowBatch, StdoutWriterError, StdoutWriterThreadHandle};
 use crate::cli::admin::BrokerLocationArgs;
 use crate::cli::error::CliError;
@@ -38,6 +40,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples_and_exit_codes(&[
     "subscribe trades --offset earliest --limit 10",
+    "subscribe trades --since 5m --until now",
     r#"subscribe ws://127.0.0.1:8765/trades --where '{"symbol":"ES"}' --cursor trades.cursor"#,
     r#"subscribe trades --where '{"price":{"gte":10,"lt":20}}' --columns symbol,price"#,
 ]))]
@@ -47,13 +50,15 @@ pub(crate) struct SubscribeCommandArgs {
     /// First offset to print, or earliest [default: only new rows]
     #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_hyphen_values = true)]
     offset: Option<u64>,
+    #[command(flatten)]
+    range: RangeArgs,
     /// Filter: a JSON object that maps columns to a value, an array of values, a range or a prefix [default: all rows]
     #[arg(long = "where", value_name = "JSON", value_parser = parse_filter)]
     filter: Option<String>,
     /// Comma-separated columns or paths to print [default: all columns]
     #[arg(long, value_name = "NAMES")]
     columns: Option<String>,
-    /// File that records the last printed offset; the next run resumes there and ignores --offset [default: none]
+    /// File that records the last printed offset; the next run resumes there and ignores the start options [default: none]
     #[arg(long, value_name = "FILE")]
     cursor: Option<PathBuf>,
     /// Exit after this many rows [default: unlimited]
@@ -75,13 +80,14 @@ pub(crate) struct SubscribeCommandArgs {
     location: BrokerLocationArgs,
 }
 
-/// Runs `subscribe` until the row limit, a signal, a closed stdout or a fatal error.
+/// Runs `subscribe` until the row limit, the end time, a signal, a closed stdout or a fatal error.
 pub(crate) fn run(args: SubscribeCommandArgs) -> CliResult {
     let mut address = stream_address(&args.stream, &args.location)?;
     let connection = args.location.tls.options(address.is_secure())?;
     let offset = merge_url_parameter("offset", args.offset, address.offset.take(), parse_offset)?;
     let filter = merge_url_parameter("where", args.filter, address.filter.take(), parse_filter)?;
     address.columns = merge_url_parameter("columns", args.columns, address.columns.take(), |names| Ok(names.into()))?;
+    address.range = args.range.merge(address.range, offset.is_some())?;
     let cursor = args.cursor.as_deref().map(SavedOffsetFile::new);
     let _lock = cursor.as_ref().map(SavedOffsetFile::lock).transpose().or_exit(CliExitCode::File)?;
     let saved = cursor.as_ref().map(SavedOffsetFile::load).transpose().or_exit(CliExitCode::File)?.flatten();
@@ -126,7 +132,9 @@ pub(crate) fn run(args: SubscribeCommandArgs) -> CliResult {
         (Some(Ok(())), Ok(SubscribeStopReason::Signal)) => args.limit.map_or(Ok(()), |limit| {
             Err(CliExitCode::Interrupted.report(&CliError::InterruptedBeforeLimit { printed: printer.printed, limit }))
         }),
-        (Some(Ok(())), Ok(SubscribeStopReason::Limit | SubscribeStopReason::Output)) => Ok(()),
+        (Some(Ok(())), Ok(SubscribeStopReason::Limit | SubscribeStopReason::Until | SubscribeStopReason::Output)) => {
+            Ok(())
+        }
     }
 }
 
@@ -164,6 +172,7 @@ async fn drain_abandoned(signals: &mut ShutdownSignals, mut progress: watch::Rec
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SubscribeStopReason {
     Limit,
+    Until,
     Signal,
     Output,
 }
@@ -212,6 +221,7 @@ impl RowPrinter {
                             break Some(Ok(SubscribeStopReason::Limit));
                         }
                     }
+                    Some(SubscriberEvent::Finished) => break Some(Ok(SubscribeStopReason::Until)),
                     Some(SubscriberEvent::Connected(greeting)) => self.connected(&greeting),
                     Some(SubscriberEvent::CatchingUp { from, end }) => {
                         self.note(&format!(
@@ -258,6 +268,8 @@ impl RowPrinter {
 
     fn connected(&mut self, greeting: &GreetingFrame) {
         let from = match (greeting.replay, greeting.end_offset) {
+            (Some((start, _)), _) if greeting.snapshot.is_some() => format!("the latest rows below offset {start}"),
+            (Some((start, _)), _) if greeting.until.is_some() => format!("offset {start}"),
             (Some((start, end)), _) => format!("offset {start}, live from {end}"),
             (None, Some(end)) => format!("offset {end}"),
             (None, None) => "now (live-only stream)".to_owned(),

@@ -117,6 +117,9 @@ pub struct CreateStreamArgs {
     /// Sort columns of the table.
     #[serde(default)]
     pub sort_by: Vec<String>,
+    /// Key columns for `snapshot=latest`. If given, they also replace the key of an existing stream.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<Vec<String>>,
     /// Whether publishers may use ids and sequence numbers.
     #[serde(default)]
     pub exactly_once: bool,

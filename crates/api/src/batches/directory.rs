@@ -41,8 +41,15 @@ pub trait BrokerStreamManager: Send + Sync {
         &self,
         name: &str,
         schema: Option<&Value>,
+        key: Option<Vec<String>>,
         validator: Option<NewStreamValidator>,
     ) -> Result<Arc<ServedStream>, BatchApiError>;
+
+    /// Replaces a stream's key columns. If they differ, the stream is restarted, and its clients must reconnect.
+    ///
+    /// # Errors
+    /// 400 for an invalid key, 409 if the configuration or the control API declares the key, 503 on an I/O error.
+    fn set_key(&self, stream: &ServedStream, columns: &[String]) -> Result<(), BatchApiError>;
 
     /// Deletes a stream and calls `on_recorded` as soon as the deletion is durable. Then waits for running work on the
     /// stream's files and frees its name.

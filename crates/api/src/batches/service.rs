@@ -12,6 +12,7 @@ use streamcast_journal::{
     StoredValidator, StreamAdminMetadataSnapshot, WriterJob,
 };
 use streamcast_proto::{DiagnosticDisplayExt as _, json};
+use streamcast_seek::SeekHandle;
 use streamcast_session::ServedStream;
 use streamcast_sys::BrokerTelemetry;
 use streamcast_table::{ParquetCodecError, TableLayout};
@@ -153,6 +154,7 @@ pub struct HttpBatchApiBackend {
     pub(super) directory: Arc<dyn BrokerStreamManager>,
     pub(super) jobs: JobSender,
     pub(super) readers: ReaderPoolHandle,
+    pub(super) seek: SeekHandle,
     pub(super) waiters: CommitWaiters,
     /// The clients that follow a stream as server-sent events.
     pub followers: Arc<FollowerRegistry>,
@@ -209,7 +211,7 @@ impl HttpBatchApiBackend {
     pub fn new(
         directory: Arc<dyn BrokerStreamManager>,
         jobs: JobSender,
-        readers: ReaderPoolHandle,
+        (readers, seek): (ReaderPoolHandle, SeekHandle),
         waiters: CommitWaiters,
         telemetry: Arc<BrokerTelemetry>,
         recorded: StreamAdminMetadataSnapshot,
@@ -219,6 +221,7 @@ impl HttpBatchApiBackend {
             directory,
             jobs,
             readers,
+            seek,
             waiters,
             followers: Arc::default(),
             telemetry,

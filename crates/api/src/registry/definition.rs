@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use streamcast_proto::Schema;
 use streamcast_proto::json::JsonValue;
+use streamcast_proto::{Schema, resolve_stream_key};
 
 use super::api_error::ControlApiError;
 use super::profile::StorageProfile;
@@ -49,6 +49,8 @@ pub struct StreamDefinition {
     pub schema: JsonValue,
     /// Columns by which the Iceberg tables are sorted.
     pub sort_by: Vec<String>,
+    /// Key columns for `snapshot=latest`; `None` keeps the stream's stored key.
+    pub key: Option<Vec<String>>,
     /// Name of a storage profile in the broker's configuration.
     pub storage_profile: String,
     /// Whether the stream must already exist or is created when it is first started.
@@ -106,7 +108,7 @@ impl StreamDefinition {
             ("max_message_bytes", i64::from(self.limits.max_message_bytes)),
         ];
         let limits = limits.map(|(key, value)| (key.to_owned(), JsonValue::Int(value)));
-        object([
+        let mut declaration = object([
             ("schema", self.schema.clone()),
             ("sort_by", names(&self.sort_by)),
             ("storage_profile", text(&self.storage_profile)),
@@ -119,7 +121,11 @@ impl StreamDefinition {
                 self.max_replay.map_or(JsonValue::Null, |rows| JsonValue::Int(rows.try_into().unwrap_or(i64::MAX))),
             ),
             ("limits", JsonValue::Object(limits.into())),
-        ])
+        ]);
+        if let (JsonValue::Object(members), Some(key)) = (&mut declaration, &self.key) {
+            members.push(("key".to_owned(), names(key)));
+        }
+        declaration
     }
 
     /// Returns this declaration with a new schema and sort order, validated again.
@@ -150,8 +156,9 @@ impl StreamDefinition {
 }
 
 /// The JSON keys of a stream declaration. Adding one requires a new format version of the journal, because
-/// older brokers would report stored declarations as corrupt.
-const KEYS: [&str; 9] = [
+/// older brokers would report stored declarations as corrupt. `key` is only stored if it was given.
+const KEYS: [&str; 10] = [
+    "key",
     "schema",
     "sort_by",
     "storage_profile",
@@ -187,6 +194,7 @@ impl StreamDefinitionParser<'_> {
         };
         Some(StreamDefinition {
             sort_by: self.sort_by(compiled.as_ref())?,
+            key: self.key(compiled.as_ref())?,
             storage_profile: storage_profile.clone(),
             initialization: self.initialization()?,
             exactly_once: self.flag("exactly_once", false)?,
@@ -204,13 +212,12 @@ impl StreamDefinitionParser<'_> {
 
     fn sort_by(&self, schema: Option<&Schema>) -> Option<Vec<String>> {
         let Some(found) = self.get("sort_by") else { return Some(Vec::new()) };
-        let JsonValue::Array(items) = found else { return None };
-        let mut columns = Vec::new();
-        for item in items {
-            let JsonValue::String(column) = item else { return None };
-            columns.push(column.clone());
-        }
-        Some(columns).filter(|columns| schema.is_none_or(|schema| schema.invalid_sort_column(columns).is_none()))
+        parse_names(found).filter(|columns| schema.is_none_or(|schema| schema.invalid_sort_column(columns).is_none()))
+    }
+
+    fn key(&self, schema: Option<&Schema>) -> Option<Option<Vec<String>>> {
+        let Some(found) = self.get("key") else { return Some(None) };
+        parse_names(found).filter(|columns| resolve_stream_key(columns, schema).is_ok()).map(Some)
     }
 
     fn initialization(&self) -> Option<StreamCreationPolicy> {
@@ -282,6 +289,11 @@ pub(super) fn object<const N: usize>(members: [(&str, JsonValue); N]) -> JsonVal
 /// Builds a JSON string.
 pub(super) fn text(text: &str) -> JsonValue {
     JsonValue::String(text.to_owned())
+}
+
+fn parse_names(json: &JsonValue) -> Option<Vec<String>> {
+    let JsonValue::Array(items) = json else { return None };
+    items.iter().map(|item| if let JsonValue::String(name) = item { Some(name.clone()) } else { None }).collect()
 }
 
 fn names(names: &[String]) -> JsonValue {

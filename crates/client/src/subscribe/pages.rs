@@ -69,9 +69,10 @@ impl HttpRowPageReader {
         filter: Option<&str>,
     ) -> Result<Self, ClientError> {
         let columns = address.columns_parameter().map(|columns| format!("&{columns}")).unwrap_or_default();
+        let until = address.range.until.map(|time| format!("&until={time}")).unwrap_or_default();
         Ok(Self {
             control: ControlApiClient::for_address(address.clone(), trust)?,
-            target: StreamAddress::page_target(id, filter) + &columns,
+            target: StreamAddress::page_target(id, filter) + &columns + &until,
             fetch: None,
             rows: VecDeque::new(),
             next: Some(format!("offset={offset}")),

@@ -1,8 +1,11 @@
 //! A subscriber that reconnects and resumes at its last offset, without gaps or duplicates.
 
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use streamcast_proto::{DecodedCloseReason, GreetingFrame, NotReplayableReason, ReceivedCloseFrame};
+use streamcast_proto::{
+    DecodedCloseReason, GreetingFrame, NotReplayableReason, RangeStart, ReceivedCloseFrame, TimeBound,
+};
 
 use super::connection::{RowFrame, SubscriberConnection};
 use super::pages::HttpRowPageReader;
@@ -11,12 +14,16 @@ use crate::backoff::RetryBackoff;
 use crate::connection::ConnectionOptions;
 use crate::error::ClientError;
 
+/// WebSocket close code with which the broker ends a subscription that has reached its `until` time.
+const NORMAL_CLOSURE: u16 = 1000;
+
 /// Stream, start position and retry settings of a [`ResumingSubscriber`].
 #[derive(Debug, Clone)]
 pub struct ResumingSubscriberOptions {
-    /// URL of the stream to subscribe to.
+    /// URL of the stream to subscribe to, with any `since`, `until`, `last` and `snapshot` parameters. Durations are
+    /// evaluated once, by the broker.
     pub address: StreamAddress,
-    /// First offset to receive; 0 means the earliest row, and `None` only new rows.
+    /// First offset to receive; 0 means the earliest row, and `None` the start in `address` or else only new rows.
     pub offset: Option<u64>,
     /// The `where=` filter, as JSON text.
     pub filter: Option<String>,
@@ -33,8 +40,10 @@ pub struct ResumingSubscriberOptions {
 impl ResumingSubscriberOptions {
     /// Opens a short-lived subscription to read the stream's current greeting, and checks the stream id.
     async fn fetch_greeting(&self) -> Result<GreetingFrame, ClientError> {
-        let subscription =
-            SubscriberConnection::open(&self.address, &self.connection, None, self.filter.as_deref()).await?;
+        // With an end time, ask for no rows: the replay range in the greeting then shows where that time is.
+        let mut address = self.address.clone();
+        address.range.start = address.range.until.map(|_| RangeStart::Last(0));
+        let subscription = SubscriberConnection::open(&address, &self.connection, None, self.filter.as_deref()).await?;
         let greeting = subscription.greeting().clone();
         subscription.close().await;
         check_stream_id(self.stream_id.as_deref(), &greeting).map(|()| greeting)
@@ -55,6 +64,8 @@ pub enum SubscriberEvent {
         /// Offset at which the HTTP catch-up ends: the stream's frontier when the catch-up started.
         end: u64,
     },
+    /// All rows before the `until` time have been yielded. Further calls yield this event again.
+    Finished,
     /// Connecting failed or the connection was lost, and the subscriber will retry.
     Retrying {
         /// Error that made the connection fail.
@@ -62,6 +73,17 @@ pub enum SubscriberEvent {
         /// Time that the subscriber waits before reconnecting.
         delay: Duration,
     },
+}
+
+/// State of a snapshot that is being received. After a lost connection, the whole snapshot is requested again.
+#[derive(Default)]
+struct SnapshotProgress {
+    /// Number of rows that the current connection's snapshot has yet to deliver.
+    remaining_rows: u64,
+    /// Offset at which the rows after that snapshot start.
+    end_offset: u64,
+    /// Offsets of the snapshot rows yielded so far, on any connection.
+    yielded: HashSet<u64>,
 }
 
 /// A subscriber that reconnects after failures and resumes at the next offset.
@@ -76,6 +98,9 @@ pub struct ResumingSubscriber {
     connected_at: Option<Instant>,
     /// Offset of the next row to yield.
     next: Option<u64>,
+    /// Set while a snapshot is incomplete, during which `next` is `None`.
+    snapshot: Option<SnapshotProgress>,
+    is_finished: bool,
     backoff: RetryBackoff,
     retry_at: Option<tokio::time::Instant>,
 }
@@ -93,6 +118,8 @@ impl ResumingSubscriber {
             has_connected: false,
             connected_at: None,
             next,
+            snapshot: None,
+            is_finished: false,
             backoff,
             retry_at: None,
         }
@@ -104,6 +131,9 @@ impl ResumingSubscriber {
     /// A permanent [`ClientError`], or the last transient one when the retry timeout elapses.
     pub async fn next(&mut self) -> Result<SubscriberEvent, ClientError> {
         loop {
+            if self.is_finished {
+                return Ok(SubscriberEvent::Finished);
+            }
             if let Some(pages) = &mut self.pages {
                 match pages.next().await {
                     Ok(Some(row)) => {
@@ -133,13 +163,25 @@ impl ResumingSubscriber {
             match subscription.next().await {
                 Ok(row) => {
                     self.on_row();
-                    if let Some(offset) = row.offset {
+                    if let Some(snapshot) = &mut self.snapshot {
+                        snapshot.remaining_rows -= 1;
+                        let is_new = row.offset.is_none_or(|offset| snapshot.yielded.insert(offset));
+                        self.end_snapshot_if_complete();
+                        if !is_new {
+                            continue;
+                        }
+                    } else if let Some(offset) = row.offset {
                         if self.next.is_some_and(|next| offset < next) {
                             continue;
                         }
                         self.next = Some(offset + 1);
                     }
                     return Ok(SubscriberEvent::Row(row));
+                }
+                Err(ClientError::Closed(ReceivedCloseFrame { code: NORMAL_CLOSURE, .. }))
+                    if self.options.address.range.until.is_some() =>
+                {
+                    self.is_finished = true;
                 }
                 Err(error) => {
                     self.subscription = None;
@@ -149,7 +191,8 @@ impl ResumingSubscriber {
         }
     }
 
-    /// Returns the offset of the next row to yield, once the broker has accepted a connection.
+    /// Returns the offset of the next row to yield, once the broker has accepted a connection and any snapshot is
+    /// complete.
     #[must_use]
     pub fn position(&self) -> Option<u64> {
         self.next.filter(|_| self.has_connected)
@@ -191,14 +234,18 @@ impl ResumingSubscriber {
             Ok(greeting) => greeting,
             Err(error) => return self.on_error(error),
         };
+        self.pin_until(&greeting);
         let ResumingSubscriberOptions { address, connection, filter, .. } = &self.options;
         let is_too_old = matches!(refusal.kind, DecodedCloseReason::NotReplayable(NotReplayableReason::TooOld { .. }));
         // Catch up over HTTP only if the subscriber's next offset is below the stream's end offset. Otherwise there is
         // nothing to read, and the client would spin between empty reads and refused subscriptions.
-        let behind = self.next.filter(|next| Some(*next) < greeting.end_offset);
-        let (true, Some(from), Some((end, id))) =
-            (is_too_old, behind, greeting.end_offset.zip(greeting.stream_id.as_ref()))
-        else {
+        let end = greeting.replay.map(|(_, end)| end).or(greeting.end_offset);
+        let resolved = match refusal.kind {
+            DecodedCloseReason::NotReplayable(NotReplayableReason::TooOld { offset, .. }) => offset,
+            _ => None,
+        };
+        let behind = self.next.or(resolved).filter(|next| Some(*next) < end);
+        let (true, Some(from), Some((end, id))) = (is_too_old, behind, end.zip(greeting.stream_id.as_ref())) else {
             return Err(refusal.into());
         };
         let mut pages = HttpRowPageReader::new(address, &connection.trust, id, (from, end), filter.as_deref())?
@@ -226,7 +273,7 @@ impl ResumingSubscriber {
                 };
             }
         }
-        self.pages = Some(pages);
+        (self.pages, self.next) = (Some(pages), Some(from));
         self.options.stream_id = greeting.stream_id;
         self.on_connected();
         Ok(SubscriberEvent::CatchingUp { from, end })
@@ -246,14 +293,31 @@ impl ResumingSubscriber {
         {
             return Err(ClientError::Protocol(format!("the replay starts at offset {start}, requested {requested}")));
         }
-        if self.next.is_none() {
-            self.next = greeting.end_offset;
+        self.pin_until(&greeting);
+        if let Some(summary) = greeting.snapshot {
+            let snapshot = self.snapshot.get_or_insert_default();
+            (snapshot.remaining_rows, snapshot.end_offset) = (summary.rows, summary.end_offset);
+            self.end_snapshot_if_complete();
+        } else if self.next.is_none() {
+            self.next = greeting.replay.map(|(start, _)| start).or(greeting.end_offset);
         } else if self.next == Some(0) {
             self.next = greeting.replay.map(|(start, _)| start);
         }
         self.on_connected();
         self.subscription = Some(subscription);
         Ok(greeting)
+    }
+
+    /// Replaces a relative `until` by the time that the broker made of it, so that a reconnect keeps the same end.
+    fn pin_until(&mut self, greeting: &GreetingFrame) {
+        let until = &mut self.options.address.range.until;
+        *until = greeting.until.map(TimeBound::At).or(*until);
+    }
+
+    fn end_snapshot_if_complete(&mut self) {
+        if let Some(snapshot) = self.snapshot.take_if(|snapshot| snapshot.remaining_rows == 0) {
+            self.next = Some(snapshot.end_offset);
+        }
     }
 
     fn on_connected(&mut self) {

@@ -138,6 +138,14 @@ impl WriterAdminHandle<'_> {
         Ok(record)
     }
 
+    /// Gives the stream's further rows a timestamp of at least `ts_us`, even those that are already queued, and returns
+    /// its end offset. Returns `None` if the stream is not attached.
+    pub fn raise_timestamp_floor(&mut self, stream: u32, ts_us: i64) -> Option<i64> {
+        let state = self.writer.stream(stream)?;
+        state.exclusive_ts_us = state.exclusive_ts_us.max(ts_us.saturating_sub(1));
+        Some(state.end.durable())
+    }
+
     /// Stops accepting rows for a stream. Later frames are rejected.
     pub fn detach(&mut self, stream: u32) {
         self.writer.detach(stream);

@@ -47,7 +47,8 @@ pub(crate) struct WriterStreamState {
     pub end: OffsetAllocator,
     /// Timestamp of the last durable row, and the lower bound for later timestamps.
     pub last_ts_us: i64,
-    /// Timestamp of the last insert or erasure, which no other row may share: batch ids derive from timestamps.
+    /// Exclusive lower bound for later timestamps. It is at least that of the last insert or erasure, which no other
+    /// row may share because batch ids derive from timestamps.
     pub exclusive_ts_us: i64,
     /// Whether the warning about timestamps ahead of the clock was already logged.
     pub warned_clock_skew: bool,

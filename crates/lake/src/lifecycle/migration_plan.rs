@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use serde_json::Value;
-use streamcast_proto::{Schema, is_constraint_keyword, json};
+use streamcast_proto::{Schema, is_constraint_keyword, json, resolve_stream_key};
 
 use super::error::LifecycleError;
 use crate::metadata::{LiveLogMetadata, StreamMetadata, system_schema};
@@ -19,7 +19,8 @@ pub(crate) struct MigrationPlan {
 /// `None` if nothing changes.
 ///
 /// # Errors
-/// Fails if the stream is retired, a column would change its type, or a sort column is invalid.
+/// Fails if the stream is retired, a column would change its type, a key column would be dropped, or a
+/// sort column is invalid.
 pub(crate) fn plan_migration(
     metadata: &StreamMetadata,
     schema: &Schema,
@@ -41,6 +42,9 @@ pub(crate) fn plan_migration(
         return Err(LifecycleError::Retired { stream });
     }
     check_types(metadata, &requested)?;
+    if let Err(source) = resolve_stream_key(&metadata.key, Some(schema)) {
+        return Err(LifecycleError::InvalidKey { stream, source });
+    }
     if let Some((column, reason)) = schema.invalid_sort_column(&sort_by) {
         return Err(LifecycleError::InvalidSortColumn { stream, column: column.to_owned(), reason });
     }

@@ -60,7 +60,7 @@ pub async fn set_retention(
 }
 
 /// Applies `change` to the stream metadata and commits the result, retrying on conflict.
-async fn update_metadata(
+pub(crate) async fn update_metadata(
     metadata_store: &MetadataStore,
     stream: &str,
     change: impl Fn(&mut StreamMetadata),

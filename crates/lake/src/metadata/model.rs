@@ -33,6 +33,9 @@ pub struct StreamMetadata {
     /// File name of the Parquet manifest with the statistics of finished logs, relative to this version.
     #[serde(default)]
     pub manifest: Option<String>,
+    /// Key columns, by which snapshots group rows; empty if the stream has no key.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub key: Vec<String>,
     /// Age and size limits of the stream.
     #[serde(flatten)]
     pub retention: RetentionPolicy,
@@ -203,6 +206,7 @@ impl StreamMetadata {
             sealed_logs: Vec::new(),
             live_log,
             manifest: None,
+            key: Vec::new(),
             retention: RetentionPolicy::default(),
             pending: None,
             retirement: None,

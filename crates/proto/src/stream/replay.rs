@@ -11,6 +11,9 @@ pub enum ReplayStartPosition {
     /// Continue a paginated HTTP read at the first row at or above the given offset
     /// (docs/reference/http-api.md#cursors-and-ids). Holes are skipped.
     After(i64),
+    /// Start the replay this many rows before the frontier, or at the first readable row if there are fewer. Holes
+    /// do not count.
+    Last(u64),
     /// A requested offset above `i64::MAX`, as decimal digits. It is beyond the end of any stream, so the replay is
     /// refused.
     BeyondI64(String),
@@ -106,6 +109,7 @@ pub fn resolve_replay<F: LogOffsetLookup>(
     let offset = match &request.offset {
         ReplayStartPosition::Earliest => log_offsets.first_row_at_or_above(i64::MIN, frontier)?.unwrap_or(frontier),
         ReplayStartPosition::At(offset) | ReplayStartPosition::After(offset) => *offset,
+        ReplayStartPosition::Last(rows) => start_of_last(*rows, frontier, log_offsets)?,
         ReplayStartPosition::BeyondI64(digits) => return Ok(refuse_ahead(digits.clone(), frontier)),
     };
     if offset > frontier {
@@ -133,6 +137,24 @@ pub fn resolve_replay<F: LogOffsetLookup>(
     } else {
         ReplayDecision::Refuse(ReplayRefusal::Evicted { offset, earliest: first })
     })
+}
+
+/// Returns the offset of the first of the last `rows` rows below `frontier`, or `frontier` if there are none.
+fn start_of_last<F: LogOffsetLookup>(rows: u64, frontier: i64, log_offsets: &mut F) -> Result<i64, F::Error> {
+    // Search for the highest offset with at least `rows` rows from it on. Without holes, the first probe finds it.
+    let mut low = log_offsets.first_row_at_or_above(i64::MIN, frontier)?.unwrap_or(frontier);
+    let mut high = frontier.saturating_sub_unsigned(rows).max(low);
+    let mut step = 1_i64;
+    while low < high {
+        let probe = high - (step - 1).min((high - low) / 2);
+        step = step.saturating_mul(2);
+        if frontier.abs_diff(probe).saturating_sub(log_offsets.skipped_between(probe, frontier)?) >= rows {
+            low = probe;
+        } else {
+            high = probe - 1;
+        }
+    }
+    Ok(low)
 }
 
 fn refuse_ahead(offset: String, end_offset: i64) -> ReplayDecision {
@@ -264,6 +286,17 @@ mod tests {
         assert_eq!((decide(1), decide(2)), (evicted(1, 3), evicted(2, 3)));
         assert_eq!(decide(1000), evicted(1000, END));
         assert_eq!(decide(END + 3), ahead("1048585", END + 2));
+    }
+
+    #[test]
+    fn last_counts_rows_and_not_offsets() {
+        const END: i64 = 1 << 40;
+        let mut log = FakeLog { rows: vec![3, 4, 7, END], skipped: vec![(5, 7), (8, END), (END + 1, END + 3)] };
+        for (rows, start) in [(0, END + 3), (1, END), (2, 7), (3, 4), (4, 3), (5, 3), (u64::MAX, 3)] {
+            let request =
+                ReplayStartRequest { offset: ReplayStartPosition::Last(rows), frontier: END + 3, max_replay: Some(4) };
+            assert_eq!(resolve_replay(&request, &mut log), Ok(serve(start)), "last={rows}");
+        }
     }
 
     #[test]

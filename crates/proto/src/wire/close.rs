@@ -92,6 +92,10 @@ pub enum WebSocketCloseReason {
         /// The stream's `max_backlog`, in frames.
         backlog: u64,
     },
+    /// 1000: all rows before the subscription's `until` time have been sent.
+    UntilReached,
+    /// 1013: a snapshot cannot be completed now, because rows were erased or too many snapshots are being sent.
+    SnapshotInterrupted,
     /// 1001: the stream is being stopped.
     StreamStopping,
     /// 1001: an operator closed this connection.
@@ -127,6 +131,8 @@ impl WebSocketCloseReason {
     pub fn code(&self) -> u16 {
         match self {
             WebSocketCloseReason::StreamStopping | WebSocketCloseReason::ClosedByOperator => code::GOING_AWAY,
+            WebSocketCloseReason::UntilReached => code::NORMAL,
+            WebSocketCloseReason::SnapshotInterrupted => code::TRY_AGAIN_LATER,
             WebSocketCloseReason::ProtocolError => code::PROTOCOL_ERROR,
             WebSocketCloseReason::InvalidUtf8 => code::INVALID_UTF8,
             WebSocketCloseReason::TooBig { .. } | WebSocketCloseReason::FrameTooLarge => code::TOO_BIG,
@@ -224,6 +230,8 @@ impl WebSocketCloseReason {
             WebSocketCloseReason::TryAgainLater => {
                 "connection limit reached or authentication unavailable; retry later".to_owned()
             }
+            WebSocketCloseReason::UntilReached => "until reached".to_owned(),
+            WebSocketCloseReason::SnapshotInterrupted => "snapshot interrupted; request it again".to_owned(),
             WebSocketCloseReason::StreamStopping => "stream stopping".to_owned(),
             WebSocketCloseReason::ClosedByOperator => "closed by an operator".to_owned(),
             WebSocketCloseReason::ProtocolError => "protocol error".to_owned(),

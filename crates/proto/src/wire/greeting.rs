@@ -42,8 +42,21 @@ pub struct BorrowedGreetingFrame<'a> {
     pub conflate: Option<(&'a [String], u32)>,
     /// The subscriber's `columns=` list. Omitted from the JSON if `None`.
     pub columns: Option<&'a RowProjection>,
+    /// The `until=` time in microseconds since the Unix epoch. Omitted from the JSON if `None`.
+    pub until_us: Option<i64>,
+    /// The snapshot that precedes the replay. Omitted from the JSON if `None`.
+    pub snapshot: Option<SnapshotSummary>,
     /// Id and last stored sequence number of an exactly-once publisher. Omitted from the greeting's JSON if `None`.
     pub publisher: Option<PublisherResumePositionRef<'a>>,
+}
+
+/// The extent of the snapshot that `snapshot=latest` sends first (docs/reference/protocol.md#latest-values).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+pub struct SnapshotSummary {
+    /// Number of rows in the snapshot.
+    pub rows: u64,
+    /// The snapshot's rows are below this offset, and all later rows are at or above it.
+    pub end_offset: u64,
 }
 
 /// An exactly-once publisher's id and mark, borrowed for encoding in the greeting.
@@ -109,6 +122,14 @@ impl BorrowedGreetingFrame<'_> {
         }
         if let Some(projection) = self.columns {
             push_names(&mut out, "columns", projection.names());
+        }
+        if let Some(until_us) = self.until_us {
+            push_key(&mut out, "until");
+            push_i64(&mut out, until_us);
+        }
+        if let Some(SnapshotSummary { rows, end_offset }) = self.snapshot {
+            push_key(&mut out, "snapshot");
+            out.extend_from_slice(format!("{{\"rows\":{rows},\"end_offset\":{end_offset}}}").as_bytes());
         }
         if let Some(mark) = self.publisher {
             push_key(&mut out, "publisher");
@@ -180,6 +201,12 @@ pub struct GreetingFrame {
     /// Names of the fields in each row, if the subscriber requested a projection.
     #[serde(default)]
     pub columns: Option<Vec<String>>,
+    /// The `until=` time in microseconds since the Unix epoch, if the subscription has one.
+    #[serde(default)]
+    pub until: Option<i64>,
+    /// The snapshot that precedes the replay, if one was requested.
+    #[serde(default)]
+    pub snapshot: Option<SnapshotSummary>,
     /// Id and last stored sequence number of an exactly-once publisher; `None` on other connections.
     #[serde(default)]
     pub publisher: Option<PublisherResumePosition>,
@@ -259,6 +286,8 @@ mod tests {
             filter: Some("{\"a\":1.0}"),
             conflate: Some((&["a".to_owned(), "b\"".to_owned()], 250)),
             columns: None,
+            until_us: None,
+            snapshot: None,
             publisher: Some(PublisherResumePositionRef { id: "en r/1", last_seq: u64::MAX, last_offset: Some(5) }),
         };
         assert_eq!(
@@ -298,6 +327,8 @@ mod tests {
             schema: Some(&"{}".into()),
             stream_id: Some("id"),
             conflate: Some((&columns, 100)),
+            until_us: Some(9),
+            snapshot: Some(SnapshotSummary { rows: 1, end_offset: 2 }),
             publisher: Some(PublisherResumePositionRef { id: "p", last_seq: 3, last_offset: Some(5) }),
             ..BorrowedGreetingFrame::default()
         });
@@ -311,6 +342,8 @@ mod tests {
             schema: Some(serde_json::json!({})),
             stream_id: Some("id".to_owned()),
             conflate: Some(columns.to_vec()),
+            until: Some(9),
+            snapshot: Some(SnapshotSummary { rows: 1, end_offset: 2 }),
             publisher: Some(PublisherResumePosition { id: "p".to_owned(), last_seq: 3, last_offset: Some(5) }),
         };
         assert_eq!(GreetingFrame::parse(&encoded), Ok(expected));

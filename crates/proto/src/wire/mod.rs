@@ -6,6 +6,7 @@ pub(crate) mod close;
 pub(crate) mod error;
 pub(crate) mod greeting;
 pub(crate) mod publish;
+pub(crate) mod range;
 pub(crate) mod reply;
 pub(crate) mod row;
 pub(crate) mod run;

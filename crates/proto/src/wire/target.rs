@@ -1,6 +1,7 @@
 //! Parsing of WebSocket request targets: `/<name>?offset=…&where=…&conflate=…&publish&publisher=…`
 //! (docs/reference/protocol.md#urls-and-parameters).
 
+use super::range::RangeParams;
 use crate::filter::parse::ParsedRowFilter;
 
 /// Maximum name length of a stream managed through the control API, in bytes.
@@ -48,6 +49,8 @@ pub struct RequestTarget {
     pub name: String,
     /// Offset at which to start a replay; `None` for live rows only.
     pub offset: Option<OffsetQueryParam>,
+    /// The `since=`, `until=`, `last=` and `snapshot=` parameters.
+    pub range: RangeParams,
     /// The `where=` filter, not yet checked against the stream's schema.
     pub filter: Option<ParsedRowFilter>,
     /// Conflation settings, not yet checked against the stream's schema.
@@ -87,10 +90,10 @@ pub fn parse_target(raw_target: &[u8]) -> Result<RequestTarget, InvalidRequestTa
     let name = path.trim_start_matches('/').to_owned();
     let parameters = QueryParameters::split(query);
     let publish = parameters.publish.is_some();
-    match parameters.check() {
-        Ok((offset, filter, conflate)) => {
+    match parameters.check().and_then(|checked| Ok((checked, parameters.range()?))) {
+        Ok(((offset, filter, conflate), range)) => {
             let QueryParameters { columns, publisher, .. } = parameters;
-            Ok(RequestTarget { name, offset, filter, conflate, columns, publish, publisher })
+            Ok(RequestTarget { name, offset, range, filter, conflate, columns, publish, publisher })
         }
         Err(detail) => Err(InvalidRequestTarget { detail, name, publish }),
     }
@@ -130,6 +133,7 @@ struct QueryParameters {
     columns: Option<String>,
     publish: Option<String>,
     publisher: Option<String>,
+    range: Vec<(String, String)>,
     unknown: Vec<String>,
 }
 
@@ -154,6 +158,7 @@ impl QueryParameters {
                 "columns" => parameters.columns = value,
                 "publish" => parameters.publish = value,
                 "publisher" => parameters.publisher = value,
+                name if RangeParams::NAMES.contains(&name) => parameters.range.extend(value.map(|value| (key, value))),
                 _ => parameters.unknown.push(key),
             }
         }
@@ -201,6 +206,14 @@ impl QueryParameters {
             None => None,
         };
         Ok((offset, filter, self.conflation()?))
+    }
+
+    fn range(&self) -> Result<RangeParams, String> {
+        if let Some((name, _)) = self.range.first().filter(|_| self.publish.is_some()) {
+            return Err(format!("publish cannot be combined with {name}"));
+        }
+        let get = |name: &str| self.range.iter().rfind(|(key, _)| key == name).map(|(_, value)| value.as_str());
+        RangeParams::parse(get, self.offset.is_some()).map_err(|error| error.to_string())
     }
 
     fn conflation(&self) -> Result<Option<ConflationQueryParams>, String> {

@@ -19,6 +19,7 @@ impl PubSubSessionHandler {
             |phase: &SubscriberPhase| matches!(phase, SubscriberPhase::Replay(replay) if replay.reading.is_none());
         if engine.is_closing(id)
             || !matches!(engine.session(id), Some(ConnectionSession::Subscriber(it)) if is_due(&it.phase))
+            || self.is_at_replay_limit(engine, id)
         {
             return;
         }
@@ -34,12 +35,16 @@ impl PubSubSessionHandler {
         // reader threads are busy, compress only when the subscriber's network link is the bottleneck.
         let has_time = replay.attached && !self.context.readers.is_busy();
         let deflates = accepts_deflate && !replay.uncompressed && (has_time || !replay.peer_is_waiting);
+        let (from, until) = (replay.next, replay.until);
+        if session.snapshot_position().is_some() {
+            return self.request_snapshot_page(session, id, max_bytes, deflates);
+        }
         let conflates = session.selector.conflation.clone().map(|conflation| (conflation, Arc::clone(&session.stream)));
         let inbox = self.context.inboxes[self.context.shard].clone();
         let request = ReplayPageRequest {
             stream,
-            from: replay.next,
-            until: replay.until,
+            from,
+            until,
             max_bytes,
             budget: None,
             filter,
@@ -117,6 +122,9 @@ impl PubSubSessionHandler {
         self.flush_conflated_for(engine, id);
         let is_late = engine.lags_too_far_for_deflate(id);
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
+        if session.replay_limit().is_some() {
+            return self.next_page(engine, id);
+        }
         let SubscriberPhase::Replay(replay) = &mut session.phase else { return };
         let hub = &mut self.hubs[session.stream.index as usize];
         let frontier = hub.frontier.unwrap_or(replay.until);

@@ -41,7 +41,8 @@ impl StreamingRead {
         stream: Arc<BatchApiStreamHandle>,
         request: ReadRequest,
     ) -> Result<Self, BatchApiError> {
-        let until = Some(stream.end());
+        let head = stream.end();
+        let until = Some(service.bound_end(&stream, &request).await?.map_or(head, |end| end.min(head)));
         let mut follower = Self { service, stream, request, first: None, until, watch: None, is_out_of_memory: false };
         follower.first = Some(follower.read().await?);
         Ok(follower)
@@ -105,6 +106,9 @@ impl StreamingRead {
                 None => {
                     self.service.check_served(&self.stream)?;
                     self.read().await
+                }
+                Some(_) if self.service.is_finished(&self.stream, &self.request, self.request.after).await? => {
+                    return Ok(None);
                 }
                 Some(watch) => {
                     let (request, max_bytes) = self.next_request();

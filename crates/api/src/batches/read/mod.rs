@@ -7,4 +7,5 @@ pub(crate) mod erasures;
 pub(crate) mod follow;
 pub(crate) mod page;
 pub(crate) mod projection;
+mod range;
 pub(crate) mod render;

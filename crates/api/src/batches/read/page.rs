@@ -16,6 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::coalesce::{CachedReadPage, ReadCacheKey, ReadCacheValidityCondition};
 use super::projection::{ProjectingEncoder, ReadProjection};
+use super::range::ReadBound;
 use crate::batches::error::BatchApiError;
 use crate::batches::limits::{MAX_FILTERED_SCAN, MAX_PAGE_BYTES, MAX_UNFILTERED_SCAN, MAX_WAITING_READS};
 use crate::batches::memory_budget::MemoryReservation;
@@ -50,13 +51,16 @@ pub(crate) struct ReadRequest {
     pub is_following: bool,
     /// Whether the read also returns erasure markers. They are not filtered, and do not count towards `limit`.
     pub with_erasures: bool,
+    /// Set if the read ends at a time, or returns a snapshot.
+    pub bound: Option<Arc<ReadBound>>,
 }
 
 impl ReadRequest {
     /// Returns the read's start offset and its lag behind the end offset `until`. Returns `None` if the read is
-    /// filtered or projected, has no start offset or starts beyond `until`.
+    /// filtered, projected or bounded, has no start offset or starts beyond `until`.
     pub(crate) fn lag(&self, until: i64) -> Option<(i64, i64)> {
-        let after = self.after.filter(|after| self.filter.is_none() && self.projection.is_none() && *after <= until)?;
+        let is_plain = self.filter.is_none() && self.projection.is_none() && self.bound.is_none();
+        let after = self.after.filter(|after| is_plain && *after <= until)?;
         Some((after, until - after))
     }
 
@@ -173,6 +177,7 @@ impl HttpBatchApiBackend {
         max_bytes: usize,
     ) -> Result<PageOfRows, BatchApiError> {
         let until = until.unwrap_or_else(|| stream.end());
+        let until = self.bound_end(stream, request).await?.map_or(until, |end| end.min(until));
         let head = Some(until).filter(|end| *end > stream.served.first_offset);
         // Return no rows if the read starts at the end of the stream, or has no start offset and the stream is empty.
         // Any earlier start offset is still checked, even on an empty stream: its rows may have been dropped before a
@@ -180,7 +185,10 @@ impl HttpBatchApiBackend {
         if request.after.map_or(head.is_none(), |after| after == until) {
             return Ok(PageOfRows { next: head, head, ..PageOfRows::default() });
         }
-        let start = self.resolve_start(stream, request.after, until).await?;
+        let start = match request.snapshot().and(request.after) {
+            Some(after) => after,
+            None => self.resolve_start(stream, request.after, until).await?,
+        };
         self.read_range(stream, request, (start, until), max_bytes).await
     }
 
@@ -300,7 +308,10 @@ impl HttpBatchApiBackend {
                 row_overhead_bytes: ROW_OVERHEAD_BYTES,
                 always_allow_first: result.is_empty(),
             };
-            let page = self.read_chunk(stream, wanted, (next, until), left).await?;
+            let page = match wanted.snapshot() {
+                Some(snapshot) => self.snapshot_chunk(stream, wanted, snapshot, next, left)?,
+                None => self.read_chunk(stream, wanted, (next, until), left).await?,
+            };
             if let ReplayPage::Failed(detail) = &page {
                 // The read may have failed because its rows were evicted from local storage meanwhile. Return the rows
                 // read so far; if there are none, look up the start offset again to get the precise error.
@@ -329,7 +340,7 @@ impl HttpBatchApiBackend {
             }
             let mut is_full = taken < rows as usize;
             // A marker takes an offset, so there is none if every offset has a row.
-            if wanted.with_erasures && next - begin > taken as i64 {
+            if wanted.with_erasures && wanted.snapshot().is_none() && next - begin > taken as i64 {
                 let used = bytes + chunk.bytes() + taken * ROW_OVERHEAD_BYTES;
                 let free = reservation.available_bytes().min(max_bytes).saturating_sub(used);
                 let found = self.read_erasures(stream, &result, (begin..next, &chunk), free).await?;
@@ -403,7 +414,7 @@ impl HttpBatchApiBackend {
     ) -> Result<Arc<CachedReadPage>, BatchApiError> {
         let tick = self.wait_for_tick(stream, request, deadline).await;
         let page = self.read_shared(stream, request, MAX_PAGE_BYTES, tick).await?;
-        if !page.is_empty() || Instant::now() >= deadline {
+        if !page.is_empty() || Instant::now() >= deadline || self.is_finished(stream, request, page.next).await? {
             return Ok(page);
         }
         on_wait();
@@ -412,7 +423,7 @@ impl HttpBatchApiBackend {
         request.after = page.next;
         loop {
             let page = self.read_next(stream, &request, &watch, MAX_PAGE_BYTES, deadline).await?;
-            if !page.is_empty() || Instant::now() >= deadline {
+            if !page.is_empty() || Instant::now() >= deadline || self.is_finished(stream, &request, page.next).await? {
                 return Ok(page);
             }
             request.after = page.next;
@@ -437,7 +448,7 @@ impl HttpBatchApiBackend {
         let mut tick = self.wait_for_tick(stream, request, deadline).await;
         let head = stream.head();
         if request.after == head || request.after == Some(stream.end()) {
-            if !watch.wait_for_rows(stream, head, deadline).await {
+            if !watch.wait_for_rows(stream, head, request.wait_deadline(deadline)).await {
                 return Ok(CachedReadPage::new(PageOfRows { next: head, head, ..PageOfRows::default() }));
             }
             if stream.served.is_stopped.load(SeqCst) || self.waiters.is_stopping() {

@@ -158,6 +158,8 @@ pub(crate) enum LineFormat {
     Ndjson,
     /// Server-sent events, with cursors as event ids.
     Events,
+    /// Server-sent events without ids, so that a client that reconnects during a snapshot gets all of it again.
+    SnapshotEvents,
 }
 
 impl LineFormat {
@@ -173,10 +175,13 @@ impl LineFormat {
             push(out, event);
             push(out, "id: ");
             codec.push_cursor(out, offset + 1);
-            push(out, "\ndata: ");
+            push(out, "\n");
+        }
+        if self != Self::Ndjson {
+            push(out, "data: ");
         }
         push_json(out);
-        push(out, if self == Self::Events { "\n\n" } else { "\n" });
+        push(out, if self == Self::Ndjson { "\n" } else { "\n\n" });
     }
 }
 

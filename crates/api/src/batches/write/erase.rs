@@ -291,6 +291,7 @@ impl HttpBatchApiBackend {
             projection: None,
             is_following: false,
             with_erasures: false,
+            bound: None,
         };
         let mut follower = StreamingRead::to_head(Arc::clone(self), Arc::clone(stream), request).await?;
         while let Some(page) = follower.next(Instant::now()).await? {

@@ -29,6 +29,7 @@ impl HttpBatchApiBackend {
         name: &str,
         validator: Option<String>,
         schema: Option<Value>,
+        key: Option<Vec<String>>,
     ) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
         if !name::is_valid_stream_name(name) {
             return Err(BatchApiError::new(
@@ -53,7 +54,7 @@ impl HttpBatchApiBackend {
                 };
                 NewStreamValidator { source, on_recorded: Box::new(recorded) }
             });
-            let create = move || directory.create(&owned, schema.as_ref(), validator);
+            let create = move || directory.create(&owned, schema.as_ref(), key, validator);
             let served = service.create_pool.run(create).await?;
             // Use the stream handle that the creation returned rather than a lookup by name, because a concurrent
             // request may already have deleted the stream.
@@ -64,6 +65,20 @@ impl HttpBatchApiBackend {
             Ok(stream)
         })
         .await
+    }
+
+    /// Replaces a stream's key columns, and returns the stream as it is served afterwards.
+    ///
+    /// # Errors
+    /// As [`BrokerStreamManager::set_key`](crate::BrokerStreamManager::set_key).
+    pub(crate) async fn set_key(
+        &self,
+        stream: &Arc<BatchApiStreamHandle>,
+        columns: Vec<String>,
+    ) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
+        let (directory, served) = (self.directory(), Arc::clone(&stream.served));
+        self.run_store_io(stream, move || directory.set_key(&served, &columns)).await?;
+        self.find(&stream.id)
     }
 
     /// Replaces or removes a stream's validator. Returns the version that this call stored, which a concurrent call may

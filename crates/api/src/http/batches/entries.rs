@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 use axum::body::Body;
 use axum::http::StatusCode;
 use axum::http::header::{ACCEPT, CONTENT_LENGTH};
+use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use streamcast_auth::AuthAction;
+use streamcast_proto::{RangeParams, RangeStart};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::chunked::chunked_body;
@@ -139,19 +141,43 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
     let stream = find(&request, AuthAction::DataRead)?;
     let query = QueryParams::parse(
         request.query.as_deref(),
-        &["after", "afterCursor", "offset", "limit", "where", "columns", "wait", "erasures"],
+        &[
+            "after",
+            "afterCursor",
+            "offset",
+            "since",
+            "until",
+            "last",
+            "snapshot",
+            "limit",
+            "where",
+            "columns",
+            "wait",
+            "erasures",
+        ],
     )?;
     let format =
         ResponseFormat::negotiate(request.headers.get_all(ACCEPT).iter().filter_map(|accept| accept.to_str().ok()));
     let wait = Duration::from_secs_f64(query.seconds("wait", MAX_POLL_WAIT.as_secs_f64())?);
+    let mut range = range_params(&query)?;
+    let default_limit = if range.start == Some(RangeStart::Snapshot) { MAX_PAGE_ROWS } else { DEFAULT_PAGE_ROWS };
     let mut read = ReadRequest {
         after: start_offset(&stream, &query)?,
-        limit: query.count("limit", DEFAULT_PAGE_ROWS, MAX_PAGE_ROWS)?,
+        limit: query.count("limit", default_limit, MAX_PAGE_ROWS)?,
         filter: query.get("where").map(|text| request.service.filter(&stream, text)).transpose()?,
         projection: query.get("columns").map(|names| request.service.projection(&stream, names)).transpose()?,
         is_following: !wait.is_zero(),
         with_erasures: wants_erasures(&query, format)?,
+        bound: None,
     };
+    // An empty `Last-Event-ID` comes from a client that has not received an event yet.
+    let last_event = request.headers.get("last-event-id");
+    let last_event = last_event.filter(|last| !last.is_empty() && format == ResponseFormat::EventStream);
+    if let Some(last) = last_event {
+        let last = last.to_str().map_err(|_| BatchApiError::invalid_cursor())?;
+        (read.after, range.start) = (Some(stream.decode_cursor(last)?), None);
+    }
+    request.service.resolve_range(&stream, range, &mut read).await?;
     if matches!(format, ResponseFormat::Ndjson | ResponseFormat::Arrow)
         && query.get("limit").is_none()
         && !wait.is_zero()
@@ -163,18 +189,16 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
     match format {
         ResponseFormat::JsonPage => json_page(&request, &stream, &read, wait).await,
         ResponseFormat::EventStream => {
-            // An empty `Last-Event-ID` comes from a client that has not received an event yet.
-            let last = request.headers.get("last-event-id").filter(|last| !last.is_empty());
-            if let Some(last) = last {
-                let last = last.to_str().map_err(|_| BatchApiError::invalid_cursor())?;
-                read.after = Some(stream.decode_cursor(last)?);
+            if last_event.is_some() && request.service.is_finished(&stream, &read, read.after).await? {
+                // This status stops an `EventSource` from reconnecting.
+                return Ok(no_store(StatusCode::NO_CONTENT.into_response()));
             }
             streaming::events(
                 &request,
                 stream,
                 read,
                 query.get("where"),
-                last.is_none() && after(&query) == Some("head"),
+                last_event.is_none() && (range.start.is_some() || after(&query) == Some("head")),
             )
             .await
         }
@@ -204,6 +228,16 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
 /// Returns the `after` parameter, which `afterCursor` is another name for.
 fn after(query: &QueryParams) -> Option<&str> {
     query.get("after").or_else(|| query.get("afterCursor"))
+}
+
+/// Parses `since`, `until`, `last` and `snapshot`. Of the start positions, only a snapshot can be continued by cursor.
+fn range_params(query: &QueryParams) -> Result<RangeParams, BatchApiError> {
+    let range = RangeParams::parse(|name| query.get(name), query.get("offset").is_some());
+    let range = range.map_err(|error| BatchApiError::invalid(error.to_string()))?;
+    if after(query).is_some() && matches!(range.start, Some(RangeStart::Since(_) | RangeStart::Last(_))) {
+        return Err(BatchApiError::invalid("give only one of after, since and last"));
+    }
+    Ok(range)
 }
 
 /// Decides whether a read returns erasure markers. In NDJSON and event streams they are opt-in, because a client that
@@ -269,7 +303,8 @@ async fn json_page(
     let reservation = rows.reservation.clone();
     // The response's `head` field reports the end of the stream, and a cached read result may hold an outdated value.
     // Use the current value, unless the result's rows extend up to its own `head`.
-    let end = render::page_end(&stream.codec, if rows.next == rows.head { rows.head } else { stream.head() });
+    let head = if rows.next == rows.head || read.bound.is_some() { rows.head } else { stream.head() };
+    let end = render::page_end(&stream.codec, head);
     let render_page =
         |stream: &BatchApiStreamHandle, rows: &CachedReadPage| rows.page(|rows| render::page(&stream.codec, rows));
     let text = if rows.bytes() > INLINE_RENDER_BYTES {

@@ -42,6 +42,8 @@ pub(crate) struct StreamDetailsResponseDoc {
     validator: Option<String>,
     validator_version: u64,
     schema: Option<Map<String, Value>>,
+    /// Key columns for `snapshot=latest`; empty if the stream has no key.
+    key: Vec<String>,
     /// Only in the response that creates the stream: the parts of its schema that are not enforced, if any.
     #[schema(required = false)]
     warnings: Vec<String>,
@@ -64,15 +66,18 @@ pub(crate) struct CreateStreamRequestDoc {
     name: String,
     validator: Option<String>,
     schema: Option<Map<String, Value>>,
+    #[schema(max_items = 16)]
+    key: Option<Vec<String>>,
 }
 
-/// Request to replace or remove a stream's validator.
+/// Request to replace or remove either a stream's validator or its key.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = StreamChange)]
 pub(crate) struct UpdateStreamRequestDoc {
-    #[schema(required = true)]
     validator: Option<String>,
+    #[schema(max_items = 16)]
+    key: Option<Vec<String>>,
 }
 
 /// Response to an accepted request to delete a stream.

@@ -91,21 +91,31 @@ impl AuthCheckedStreamReader {
     }
 }
 
-/// Tails a stream as server-sent events, with each row's cursor as its event id. If the client starts at the end of the
-/// stream (`is_at_head`), that cursor is sent first, so that reconnecting before the first event does not skip rows.
+/// Tails a stream as server-sent events, with each row's cursor as its event id. If the start depends on when it is
+/// requested (`is_relative`), its cursor is sent first, so that reconnecting before the first event does not skip rows.
+/// A snapshot comes before all that, and ends with an event that has the cursor.
 pub(crate) async fn events(
     request: &BatchApiRequestParts,
     stream: Arc<BatchApiStreamHandle>,
     read_request: ReadRequest,
     filter: Option<&str>,
-    is_at_head: bool,
+    is_relative: bool,
 ) -> HandlerResult {
     // The server-sent events response starts with a preamble, so that the client sees at once that the connection is
     // open. Its `id` line has no `data` and so dispatches no event.
-    let start_cursor =
-        is_at_head.then(|| stream.codec.cursor(read_request.after.unwrap_or(stream.served.first_offset)));
+    let start_cursor = (is_relative && read_request.snapshot().is_none())
+        .then(|| stream.codec.cursor(read_request.after.unwrap_or(stream.served.first_offset)));
     let preamble = format!(": follows\n{}\n", start_cursor.map(|cursor| format!("id: {cursor}\n")).unwrap_or_default());
-    let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
+    let mut read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
+    let mut snapshot = None;
+    if let Some(end) = read_request.snapshot().map(|snapshot| snapshot.end()) {
+        let read = StreamingRead::to_head(Arc::clone(&request.service), Arc::clone(&stream), read_request.clone());
+        let cursor = stream.codec.cursor(end);
+        let last_event = format!("event: snapshot_end\nid: {cursor}\ndata: {{\"cursor\":\"{cursor}\"}}\n\n");
+        let reader = AuthCheckedStreamReader { activity: None, ..AuthCheckedStreamReader::new(request, read.await?) };
+        snapshot = Some((reader, Bytes::from(last_event)));
+        (read_request.after, read_request.bound) = (Some(end), None);
+    }
     let read = StreamingRead::follow(Arc::clone(&request.service), stream, read_request).await?;
     let preamble = stream::once(async { Ok(Bytes::from(preamble)) });
     let registration = request.activity.clone().map(|connection| {
@@ -117,18 +127,25 @@ pub(crate) async fn events(
     // have to.
     let reader =
         AuthCheckedStreamReader { activity: None, registration, ..AuthCheckedStreamReader::new(request, read) };
-    let rows = stream::unfold(Some(reader), |reader| async move {
-        let mut reader = reader?;
-        match reader.next(Instant::now() + KEEP_ALIVE_INTERVAL).await {
-            Ok(None) => None,
-            Ok(Some(page)) if page.is_empty() => Some((Ok(Bytes::from_static(b": still here\n\n")), Some(reader))),
+    let rows = stream::unfold(Some((reader, snapshot)), |state| async move {
+        let (mut reader, mut snapshot) = state?;
+        let (current, format) = match &mut snapshot {
+            Some((reader, _)) => (reader, LineFormat::SnapshotEvents),
+            None => (&mut reader, LineFormat::Events),
+        };
+        let chunk = match current.next(Instant::now() + KEEP_ALIVE_INTERVAL).await {
+            Ok(None) => match snapshot.take() {
+                Some((_, last_event)) => last_event,
+                None => return Some((Ok(Bytes::from_static(b"event: end\ndata: {}\n\n")), None)),
+            },
+            Ok(Some(page)) if page.is_empty() => Bytes::from_static(b": still here\n\n"),
             Ok(Some(page)) => {
-                let codec = &reader.read.stream().codec;
-                let events = page.events(|page| render::lines(codec, page, LineFormat::Events));
-                Some((Ok(with_reservation(events, &page.reservation)), Some(reader)))
+                let events = page.events(|page| render::lines(&current.read.stream().codec, page, format));
+                with_reservation(events, &page.reservation)
             }
-            Err(error) => Some((Ok(Bytes::from(format!("event: error\ndata: {}\n\n", error.body()))), None)),
-        }
+            Err(error) => return Some((Ok(Bytes::from(format!("event: error\ndata: {}\n\n", error.body()))), None)),
+        };
+        Some((Ok(chunk), Some((reader, snapshot))))
     });
     let body = Body::from_stream(preamble.chain(rows).map(|chunk: Result<Bytes, Infallible>| chunk));
     // `X-Accel-Buffering: no` stops an nginx reverse proxy from buffering, and so delaying, the server-sent events.

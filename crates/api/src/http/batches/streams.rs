@@ -68,7 +68,7 @@ pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> Handler
     let name = match members.shift_remove("name") {
         Some(Value::String(name)) => name,
         None => {
-            reject_members_except(&members, &["validator", "schema"])?;
+            reject_members_except(&members, &["validator", "schema", "key"])?;
             return Err(BatchApiError::invalid("name is missing"));
         }
         Some(_) => return Err(BatchApiError::invalid("name must be a string")),
@@ -86,9 +86,10 @@ pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> Handler
             return Err(BatchApiError::new(422, "invalid_schema", "schema must be a JSON Schema object or null"));
         }
     };
+    let key = members.shift_remove("key").map(key_columns).transpose()?;
     reject_unknown_members(&members)?;
     let warnings = schema.as_ref().map(schema_warnings).unwrap_or_default();
-    let stream = request.service.create(&name, validator.clone(), schema).await?;
+    let stream = request.service.create(&name, validator.clone(), schema, key).await?;
     let location = HeaderValue::from_str(&format!("{BATCH_API_PREFIX}/{}", stream.id));
     let mut view = view_with(&stream, validator.as_deref(), u64::from(validator.is_some()));
     if !warnings.is_empty() {
@@ -102,13 +103,21 @@ pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> Handler
     })
 }
 
-/// Handles `PATCH /v1/streams/{stream}`, which replaces or removes the validator.
+/// Handles `PATCH /v1/streams/{stream}`, which replaces or removes either the validator or the key.
 pub(crate) async fn change(request: BatchApiRequestParts, body: Body) -> HandlerResult {
     let stream = find_managed(&request)?;
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::ControlMutate);
     let body = read_small_body(&request, body, MAX_STREAM_BODY_BYTES).await?;
     recheck.check(&stream.served.name)?;
     let mut members = parse_json_object(&body)?;
+    if let Some(key) = members.shift_remove("key") {
+        if members.contains_key("validator") {
+            return Err(BatchApiError::invalid("change key and validator in separate requests"));
+        }
+        reject_unknown_members(&members)?;
+        let stream = request.service.set_key(&stream, key_columns(key)?).await?;
+        return Ok(response::json(StatusCode::OK, view(&stream).to_string()));
+    }
     let Some(value) = members.shift_remove("validator") else {
         return Err(BatchApiError::invalid("validator is missing; give an expression, or null to remove it"));
     };
@@ -132,6 +141,12 @@ pub(crate) async fn delete(request: BatchApiRequestParts, body: Body) -> Handler
     request.service.delete(&stream).await?;
     let response = json!({"id": stream.id, "name": stream.served.name, "state": "deleting"});
     Ok(response::json(StatusCode::ACCEPTED, response.to_string()))
+}
+
+fn key_columns(value: Value) -> Result<Vec<String>, BatchApiError> {
+    let columns: Result<Option<Vec<String>>, _> = serde_json::from_value(value);
+    let invalid = |_| BatchApiError::new(400, "invalid_key", "key must be an array of column names, or null");
+    columns.map(Option::unwrap_or_default).map_err(invalid)
 }
 
 fn validator(value: Value) -> Result<Option<String>, BatchApiError> {
@@ -214,5 +229,6 @@ fn view_with(stream: &BatchApiStreamHandle, validator: Option<&str>, version: u6
         "validator": validator,
         "validatorVersion": version,
         "schema": stream.schema_document(),
+        "key": served.key(),
     })
 }

@@ -44,6 +44,9 @@ pub(crate) struct DeclareStreamRequestDoc {
     /// Columns by which the Iceberg tables are sorted. They must be distinct and declared in the schema.
     #[schema(required = false)]
     sort_by: Vec<String>,
+    /// Key columns for `snapshot=latest`. If absent, the stream keeps its stored key.
+    #[schema(required = false, max_items = 16)]
+    key: Vec<String>,
     /// Whether the stream must already exist (`open_existing`) or is created when it is first started.
     #[schema(required = false, default = "open_existing", schema_with = initialization)]
     initialization: String,

@@ -221,6 +221,10 @@ impl MetricFamilies {
             let metrics = each(&|labels, stream| Some(gauge(labels, level(read(stream)))));
             self.add(MetricType::GAUGE, name, help, metrics);
         }
+        for (name, help, read) in KEY_INDEX_GAUGES {
+            let metrics = each(&|labels, stream| stream.durable.then(|| gauge(labels, total(read(stream)))));
+            self.add(MetricType::GAUGE, name, help, metrics);
+        }
         let ends = each(&|labels, stream| stream.durable.then(|| gauge(labels, level(&stream.end_offset))));
         self.add(
             MetricType::GAUGE,
@@ -484,6 +488,14 @@ const STREAM_GAUGES: [PrometheusMetricDescriptor<StreamCounters, AtomicI64>; 3] 
     ("streamcast_stream_subscribers", "Subscribers connected to the stream.", |stream| &stream.subscribers),
     ("streamcast_stream_publishers", "Publishers connected to the stream.", |stream| &stream.publishers),
     ("streamcast_stream_queued_rows", "Rows of the stream queued for the writer.", |stream| &stream.queued_rows),
+];
+
+const KEY_INDEX_GAUGES: [PrometheusMetricDescriptor<StreamCounters, AtomicU64>; 3] = [
+    ("streamcast_stream_keys", "Distinct keys that a snapshot of the stream has.", |stream| &stream.key_index.keys),
+    ("streamcast_stream_snapshot_bytes", "Memory for the latest row of every key.", |stream| &stream.key_index.bytes),
+    ("streamcast_stream_snapshot_refused", "1 if the stream exceeds `max_keys` or `max_snapshot_bytes`.", |stream| {
+        &stream.key_index.over_limit
+    }),
 ];
 
 fn each_shard(telemetry: &BrokerTelemetry, make: impl Fn(MetricLabels, &ShardCounters) -> Metric) -> Vec<Metric> {

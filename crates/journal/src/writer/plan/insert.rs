@@ -61,7 +61,7 @@ impl TransactionPlan {
             return PendingAppendOutcome::StaleValidator;
         }
         let count = append.rows.ends.len() as u32;
-        state.exclusive_ts_us = self.last_ts_us(stream, state);
+        state.exclusive_ts_us = self.last_ts_us(stream, state).max(state.exclusive_ts_us);
         let (first, ts_us) = match self.append_rows(stream, state, append.rows, 0, context.now_us) {
             Ok(Some(taken)) => taken,
             Ok(None) => return PendingAppendOutcome::Failed("a batch must have at least one row".to_owned()),

@@ -25,7 +25,7 @@ use crate::lifecycle::flusher::{JournalToTableFlusher, register_unserved_stream}
 use crate::lifecycle::migration::{MigrationOutcome, migrate_stream};
 use crate::lifecycle::recovery::data_loss::{DataLossReport, plan_repair};
 use crate::lifecycle::recovery::restore::{RestoreOptions, RestoreOutcome, restore_stream};
-use crate::lifecycle::retention::{RetentionOutcome, preview_retention, run_retention, set_retention};
+use crate::lifecycle::retention::{RetentionOutcome, preview_retention, run_retention, set_retention, update_metadata};
 use crate::lifecycle::retirement::{retire_stream, revive_stream};
 use crate::lifecycle::{bulk_load, finish_log, migration_plan, reconciliation};
 use crate::maintenance::{MaintenanceRuntimeSettings, MaintenanceSettings, TableMaintenanceService};
@@ -369,6 +369,17 @@ impl<J: JournalAccess> DataRoot<J> {
         outcome
     }
 
+    /// Stores a stream's key columns, which the caller has checked against its schema. An empty list removes the key.
+    ///
+    /// # Errors
+    /// Fails if the metadata is missing or cannot be written.
+    pub fn set_key(&mut self, stream: &str, columns: &[String]) -> Result<(), LifecycleError> {
+        let change = |metadata: &mut StreamMetadata| metadata.key = columns.to_vec();
+        self.change_metadata(stream, |root| {
+            root.run(async |context| update_metadata(&context.storage.metadata_store(stream), stream, change).await)
+        })
+    }
+
     /// Returns what a retention pass would do now if `update` were applied to the stored policy.
     ///
     /// # Errors
@@ -511,6 +522,7 @@ impl<J: JournalAccess> DataRoot<J> {
         MetadataInitOptions {
             published: self.streams.get(&record.name).and_then(|chosen| chosen.published.as_deref()),
             retention: RetentionUpdate::default(),
+            key: None,
             table: self.lake.table_location(record),
             first_ts_us: self.lake.first_ts_us(record),
             has_missing_files: self.lake.has_missing_files(record),

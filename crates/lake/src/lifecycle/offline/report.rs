@@ -21,6 +21,8 @@ pub struct StreamStatusReport {
     pub end_offset: i64,
     /// Time of the retirement in Unix microseconds, if the stream is retired.
     pub retired_us: Option<i64>,
+    /// Key columns of the stream; empty if it has no key.
+    pub key: Vec<String>,
     /// Age and size limits of the stream.
     pub retention: RetentionPolicy,
     /// Retention floor below which files await deletion, if any do.
@@ -123,6 +125,7 @@ impl<J: JournalAccess> DataRoot<J> {
             stream_id: record.stream_id.clone(),
             end_offset: record.end_offset,
             retired_us: metadata.retirement.as_ref().map(|retirement| retirement.at),
+            key: metadata.key.clone(),
             retention: metadata.retention,
             pending_floor: metadata.pending.as_ref().map(|pending| pending.floor),
             unsealed_rows: backlog(known.map(|files| files.sealed_end)),

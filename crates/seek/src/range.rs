@@ -1,0 +1,185 @@
+//! Resolves times and row counts to offsets (docs/reference/protocol.md#time-ranges).
+
+use std::collections::VecDeque;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use streamcast_journal::ReplayFilter;
+use streamcast_proto::{InvalidRange, RangeParams, RangeStart, ReplayStartPosition};
+use streamcast_sys::now_us;
+
+use crate::error::SeekError;
+use crate::latest::index::KeyIndex;
+use crate::latest::snapshot::LatestSnapshot;
+use crate::log::{BackwardWindows, StreamLog};
+
+/// The search by time reads a range of at most this many offsets instead of dividing it further.
+const SCAN_OFFSETS: i64 = 4_096;
+
+/// The search for `last` with a filter gives up once it has read at least this many rows.
+const MAX_SEARCHED_ROWS: u64 = 1_000_000;
+
+/// Longest sleep before the wall clock is read again, because it can be set.
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The rows that a subscription or an HTTP read asks for.
+#[derive(Clone)]
+pub struct RangeRequest {
+    /// The `since`, `last`, `snapshot` and `until` parameters.
+    pub params: RangeParams,
+    /// Start position if `params` has none; `None` for new rows only.
+    pub offset: Option<ReplayStartPosition>,
+    /// The `where` filter, which affects `last` and snapshots.
+    pub filter: Option<ReplayFilter>,
+    /// The stream's key index, if it has a key.
+    pub index: Option<Arc<KeyIndex>>,
+    /// The stream's end offset as the requester knows it.
+    pub frontier: i64,
+    /// Maximum number of stored rows in the range; `None` for no limit.
+    pub max_replay: Option<u64>,
+}
+
+/// The offsets that a [`RangeRequest`] selects.
+#[derive(Debug, Clone)]
+pub struct ResolvedRange {
+    /// The rows that precede `start`, if a snapshot was requested.
+    pub snapshot: Option<Arc<LatestSnapshot>>,
+    /// First offset from which every row is selected. It can be above the request's frontier.
+    pub start: i64,
+    /// The `until` time in microseconds since the Unix epoch.
+    pub until_us: Option<i64>,
+    /// Exclusive end offset, at least `start`, if the `until` time has been reached. Otherwise all rows below the
+    /// request's frontier are before that time.
+    pub end: Option<i64>,
+}
+
+impl StreamLog {
+    /// Resolves a request to offsets. Durations count back from now.
+    ///
+    /// # Errors
+    /// [`SeekError`] if the request is refused or the log cannot be read.
+    pub async fn resolve(&self, request: RangeRequest) -> Result<ResolvedRange, SeekError> {
+        let RangeRequest { params, offset, filter, index, frontier, max_replay } = request;
+        let now_us = now_us();
+        let until_us = params.until.map(|until| until.resolve(now_us));
+        let end = match until_us {
+            Some(until_us) => self.end_if_reached(until_us, frontier).await?,
+            None => None,
+        };
+        let stored_end = end.unwrap_or(frontier);
+        let position = match (params.start, offset) {
+            (Some(RangeStart::Snapshot), _) => {
+                let snapshot = index.ok_or(SeekError::NoKey)?.snapshot(self, filter).await?;
+                return Ok(ResolvedRange { start: snapshot.end(), snapshot: Some(snapshot), until_us, end });
+            }
+            (Some(RangeStart::Since(since)), _) => {
+                let since_us = since.resolve(now_us);
+                if until_us.is_some_and(|until_us| since_us > until_us) {
+                    return Err(InvalidRange::Reversed.into());
+                }
+                ReplayStartPosition::At(self.first_at_or_after(since_us, stored_end).await?)
+            }
+            (Some(RangeStart::Last(rows)), _) => match filter.filter(|_| rows > 0) {
+                Some(filter) => ReplayStartPosition::At(self.last_matching(rows, &filter, stored_end).await?),
+                None => ReplayStartPosition::Last(rows),
+            },
+            (None, Some(offset)) => offset,
+            (None, None) if end.is_some() => return Err(InvalidRange::NoStart.into()),
+            (None, None) => ReplayStartPosition::At(frontier),
+        };
+        // An offset between the end of the range and the frontier selects no rows, and is not an error.
+        let limit = match position {
+            ReplayStartPosition::At(offset) | ReplayStartPosition::After(offset) => {
+                stored_end.max(offset.min(frontier))
+            }
+            _ => stored_end,
+        };
+        let start = self.start(position, limit, max_replay).await?;
+        Ok(ResolvedRange { snapshot: None, start, until_us, end: end.map(|end| end.max(start)) })
+    }
+
+    /// Whether a row that is committed or about to be may have a timestamp at or after `until_us`. If not, every row
+    /// below an end offset that the caller has read before is earlier, provided that [`StreamLog::resolve`] found no
+    /// end.
+    #[must_use]
+    pub fn may_have_reached(&self, until_us: i64) -> bool {
+        self.counters.last_send_us.load(Relaxed) >= until_us || now_us() >= until_us
+    }
+
+    /// Waits until the time `until_us`, and returns the offset that separates the rows before it from all later rows.
+    ///
+    /// # Errors
+    /// [`SeekError`] if the stream stops or the log cannot be read.
+    pub async fn wait_for_end(&self, until_us: i64) -> Result<i64, SeekError> {
+        loop {
+            if self.may_have_reached(until_us)
+                && let Some(end) = self.end_if_reached(until_us, self.end()).await?
+            {
+                return Ok(end);
+            }
+            let remaining = Duration::from_micros(until_us.saturating_sub(now_us()).max(0).unsigned_abs());
+            tokio::time::sleep(remaining.min(CLOCK_POLL_INTERVAL)).await;
+        }
+    }
+
+    /// Returns the offset that separates the rows before `until_us` from all later rows, or `None` if that time is in
+    /// the future and no row below `frontier` has reached it.
+    async fn end_if_reached(&self, until_us: i64, frontier: i64) -> Result<Option<i64>, SeekError> {
+        let found = self.first_at_or_after(until_us, frontier).await?;
+        if found < frontier || now_us() < until_us {
+            return Ok(Some(found).filter(|found| *found < frontier));
+        }
+        // Rows get their timestamp before they are queued, so some from before that time may not be committed yet.
+        match self.raise_timestamp_floor(until_us).await? {
+            end if end == frontier => Ok(Some(end)),
+            end => self.first_at_or_after(until_us, end).await.map(Some),
+        }
+    }
+
+    /// Returns the offset of the first available row below `end` whose timestamp is at least `ts_us`, or else `end`.
+    ///
+    /// This is an exponential search from the end followed by a binary search, so a recent time needs no old files.
+    async fn first_at_or_after(&self, ts_us: i64, end: i64) -> Result<i64, SeekError> {
+        // Rows below `low` are earlier than `ts_us`. `found` is the first row from `high` on, and is not earlier.
+        let (mut low, mut high, mut found) = (self.earliest(end).await?, end, end);
+        let mut step = 1_i64;
+        while high - low > SCAN_OFFSETS {
+            let probe = high - step.min((high - low) / 2);
+            step = step.saturating_mul(8);
+            match self.first_row(probe..high).await? {
+                Some((offset, row_us)) if row_us < ts_us => low = offset + 1,
+                Some((offset, _)) => (high, found) = (probe, offset),
+                None => high = probe,
+            }
+        }
+        let scanned = self.scan(low..high, None, |page| {
+            let first = page.iter().find(|row| row.ts_us >= ts_us);
+            first.map_or(ControlFlow::Continue(()), |row| ControlFlow::Break(row.offset))
+        });
+        Ok(scanned.await?.unwrap_or(found))
+    }
+
+    /// Returns the offset of the first of the last `rows` rows below `end` that match `filter`.
+    async fn last_matching(&self, rows: u64, filter: &ReplayFilter, end: i64) -> Result<i64, SeekError> {
+        let (mut windows, mut start, mut found) = (BackwardWindows::below(end), end, 0);
+        while found < rows {
+            let searched = windows.rows;
+            let Some(window) = windows.next(self).await? else { break };
+            if searched >= MAX_SEARCHED_ROWS {
+                return Err(SeekError::SearchLimit { found, searched });
+            }
+            let mut last = VecDeque::new();
+            let scanned = self.scan(window, Some(filter), |page| {
+                last.extend(page.iter().map(|row| row.offset));
+                last.drain(..(last.len() as u64).saturating_sub(rows - found) as usize);
+                ControlFlow::<()>::Continue(())
+            });
+            scanned.await?;
+            found += last.len() as u64;
+            start = last.front().copied().unwrap_or(start);
+        }
+        Ok(start)
+    }
+}
