@@ -41,7 +41,7 @@ pub use broker::{Broker, BrokerError};
 pub use cli::{COMMAND_GROUPS, CliExitCode, EXIT_CODES, command as cli_command, main as run_cli};
 pub use config::{
     AuthConfig, BrokerConfig, ConfigError, ConfigFile, ConfigKey, ConfigValueError, CpuAffinityOptions, DiskConfig,
-    EXAMPLE_CONFIG, KeepaliveConfig, KernelTlsMode, LogLevel, LoggingConfig, MemoryConfig, S3AccessConfig,
+    EXAMPLE_CONFIG, KeepaliveConfig, KernelTlsMode, LogLevel, LoggingConfig, MemoryConfig, QueryConfig, S3AccessConfig,
     SlowSubscriberPolicy, StatsEndpoint, StorageProfile, StreamCompletenessCheckConfig, StreamConfig,
     StreamLimitsConfig, StreamRegistryConfig, TableMaintenanceConfig, TlsFilesConfig,
 };

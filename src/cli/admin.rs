@@ -48,6 +48,38 @@ pub(crate) struct BrokerLocationArgs {
 }
 
 impl BrokerLocationArgs {
+    /// Finds the broker that the options select, or else calls `load` and starts `log` for working without one.
+    pub(crate) fn target(
+        &self,
+        log: &LoggingArgs,
+        load: impl Fn(&DataRootArgs) -> CliResult<BrokerConfig>,
+    ) -> CliResult<AdminTarget> {
+        if let Some(url) = self.url() {
+            let trust = self.tls.trust(url.starts_with("https://"))?;
+            let client = ControlApiClient::new(&url, ClientTlsArgs::token()?, trust).map_err(CliExitCode::client)?;
+            let broker = BrokerConnection::new(client, None).or_exit(CliExitCode::Failed)?;
+            return Ok(AdminTarget::Broker(Box::new(broker)));
+        }
+        // Read the configuration at most once, because it may be a pipe. With `--root`, a running broker is found
+        // even if the file is invalid.
+        let data_root = &self.data_root;
+        let config = data_root.given_root().is_none().then(|| load(data_root)).transpose()?;
+        let root = data_root.given_root().or(config.as_ref().map(|config| config.root.as_path()));
+        let deadline = Instant::now() + LOCKED_ROOT_TIMEOUT;
+        while let Some(root) = root {
+            if let Some(broker) = BrokerConnection::to_data_root(root).or_exit(CliExitCode::File)? {
+                return Ok(AdminTarget::Broker(Box::new(broker)));
+            }
+            if !DataRootLock::is_held(root) || Instant::now() >= deadline {
+                break;
+            }
+            std::thread::sleep(LOCKED_ROOT_POLL);
+        }
+        let config = config.map_or_else(|| load(data_root), Ok)?;
+        log.start_for_command()?;
+        Ok(AdminTarget::Offline(Box::new(config)))
+    }
+
     /// The URL of the remote broker, if one was chosen. A WebSocket scheme is replaced by its HTTP equivalent.
     pub(crate) fn url(&self) -> Option<String> {
         let inherited = || std::env::var(URL_VARIABLE).ok().filter(|url| !url.is_empty() && !self.data_root.is_given());
@@ -79,39 +111,12 @@ pub(crate) enum AdminTarget {
 impl AdminArgs {
     /// Finds the broker that the options select, or else loads the configuration for working without one.
     pub(crate) fn target(&self) -> CliResult<AdminTarget> {
-        self.target_with(DataRootArgs::config)
+        self.location.target(&self.log, DataRootArgs::config)
     }
 
     /// Like [`Self::target`], but `--root` without `--config` does not read the default configuration file.
     pub(crate) fn target_ignoring_default_config(&self) -> CliResult<AdminTarget> {
-        self.target_with(DataRootArgs::config_unless_root_only)
-    }
-
-    fn target_with(&self, load: impl Fn(&DataRootArgs) -> CliResult<BrokerConfig>) -> CliResult<AdminTarget> {
-        if let Some(url) = self.location.url() {
-            let trust = self.location.tls.trust(url.starts_with("https://"))?;
-            let client = ControlApiClient::new(&url, ClientTlsArgs::token()?, trust).map_err(CliExitCode::client)?;
-            let broker = BrokerConnection::new(client, None).or_exit(CliExitCode::Failed)?;
-            return Ok(AdminTarget::Broker(Box::new(broker)));
-        }
-        // Read the configuration at most once, because it may be a pipe. With `--root`, a running broker is found
-        // even if the file is invalid.
-        let data_root = &self.location.data_root;
-        let config = data_root.given_root().is_none().then(|| load(data_root)).transpose()?;
-        let root = data_root.given_root().or(config.as_ref().map(|config| config.root.as_path()));
-        let deadline = Instant::now() + LOCKED_ROOT_TIMEOUT;
-        while let Some(root) = root {
-            if let Some(broker) = BrokerConnection::to_data_root(root).or_exit(CliExitCode::File)? {
-                return Ok(AdminTarget::Broker(Box::new(broker)));
-            }
-            if !DataRootLock::is_held(root) || Instant::now() >= deadline {
-                break;
-            }
-            std::thread::sleep(LOCKED_ROOT_POLL);
-        }
-        let config = config.map_or_else(|| load(data_root), Ok)?;
-        self.log.start_for_command()?;
-        Ok(AdminTarget::Offline(Box::new(config)))
+        self.location.target(&self.log, DataRootArgs::config_unless_root_only)
     }
 
     /// Whether the command runs on a broker that may be on another host.
@@ -192,6 +197,11 @@ impl BrokerConnection {
     fn new(client: ControlApiClient, socket: Option<AdminSocketPath>) -> Result<Self, CliError> {
         let runtime = Builder::new_current_thread().enable_all().build().map_err(CliError::Runtime)?;
         Ok(Self { client, runtime: Some(runtime), _socket: socket })
+    }
+
+    /// The HTTP client of this connection.
+    pub(crate) fn client(&self) -> &ControlApiClient {
+        &self.client
     }
 
     /// Runs one operation on the broker.

@@ -6,7 +6,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::commands::{
     accept_loss, backup, connections, create, delete, demo, doctor, flush, ingest, keys, maintain, migrate, publish,
-    restore, retain, retire, schema, serve, show, streams, subscribe,
+    query, restore, retain, retire, schema, serve, show, streams, subscribe,
 };
 use super::help::{examples_and_exit_codes, with_grouped_commands};
 use super::runtime::{exit_on_signals_as_pid_1, exit_on_thread_spawn_panic, silence_caught_decode_panics};
@@ -41,6 +41,7 @@ enum CliCommand {
     Demo(demo::DemoCommandArgs),
     Publish(publish::PublishCommandArgs),
     Subscribe(subscribe::SubscribeCommandArgs),
+    Query(query::QueryCommandArgs),
     Create(create::CreateStreamCommandArgs),
     Streams(streams::ListStreamsCommandArgs),
     Show(show::ShowStreamCommandArgs),
@@ -111,6 +112,7 @@ pub fn main() -> ExitCode {
         Some(CliCommand::Connections(args)) => connections::run(args),
         Some(CliCommand::Delete(args)) => delete::run(args),
         Some(CliCommand::Subscribe(args)) => subscribe::run(args),
+        Some(CliCommand::Query(args)) => query::run(args),
         Some(CliCommand::Doctor(args)) => doctor::run(args),
         Some(CliCommand::Schema(args)) => schema::run(args),
     };
@@ -147,8 +149,12 @@ mod tests {
             assert!(!examples.is_empty(), "`{}` has no example", command.get_name());
             for example in examples {
                 assert!(example.contains(command.get_name()), "{example} is not about `{}`", command.get_name());
-                let words = example.split_whitespace().take_while(|word| !["<", ">", ">>"].contains(word));
-                let parsed = CommandLine::try_parse_from(words.map(|word| word.trim_matches('\'')));
+                // Every second part is in single quotes, and is one word.
+                let words = example.split('\'').enumerate().flat_map(|(index, part)| match index % 2 {
+                    0 => part.split_whitespace().collect(),
+                    _ => vec![part],
+                });
+                let parsed = CommandLine::try_parse_from(words.take_while(|word| !["<", ">", ">>"].contains(word)));
                 assert!(parsed.as_ref().map_or_else(|error| error.exit_code() == 0, |_| true), "{example}: {parsed:?}");
             }
         }

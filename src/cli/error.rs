@@ -22,6 +22,14 @@ pub(crate) enum CliError {
     #[diagnostic(code(input_unreadable))]
     Input { path: PathBuf, source: io::Error },
 
+    #[error("cannot write {}: {source}", path.display())]
+    #[diagnostic(code(output_unwritable))]
+    Output { path: PathBuf, source: io::Error },
+
+    #[error("a binary format needs --output or a redirected stdout")]
+    #[diagnostic(code(invalid_option))]
+    BinaryToTerminal,
+
     #[error("interrupted")]
     #[diagnostic(code(interrupted))]
     Interrupted,

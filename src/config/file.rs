@@ -20,6 +20,7 @@ use super::lake::{S3TomlSection, TableMaintenanceTomlSection, resolve_location};
 use super::memory::MemoryConfig;
 use super::model::{BrokerConfig, KeepaliveConfig, LogLevel, LoggingConfig, StatsEndpoint};
 use super::problem::{ConfigErrorKind, abbreviate, did_you_mean};
+use super::query::QueryTomlSection;
 use super::registry::StreamRegistryTomlSection;
 use super::stream::StreamTomlSection;
 use super::values::{BoundedBytes, BoundedInt, SpannedTomlTable, TomlTable, WholeSeconds, convert_value, read_section};
@@ -69,6 +70,7 @@ struct TopLevelTomlKeys {
     registry: Option<SpannedTomlTable<StreamRegistryTomlSection>>,
     s3: Option<TomlTable<S3TomlSection>>,
     lake: Option<SpannedTomlTable<TableMaintenanceTomlSection>>,
+    query: Option<TomlTable<QueryTomlSection>>,
     #[serde(default)]
     stream: Vec<TomlTable<StreamTomlSection>>,
 }
@@ -138,6 +140,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
         registry: read_section(top.registry, |registry, span| registry.resolve(document, span, &s3))?,
         s3,
         lake: read_section(top.lake, |lake, span| lake.resolve(document, span, &default.lake))?.unwrap_or(default.lake),
+        query: top.query.map_or(default.query, |query| query.0.resolve(default.query)),
         streams: Vec::new(),
     };
 

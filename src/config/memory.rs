@@ -117,7 +117,7 @@ impl MemoryConfig {
 
     /// Computes a default memory budget: the broker's memory limit divided by `parts`, clamped to `min_mib..=max_mib`.
     /// Without a limit, returns `max_mib`.
-    fn share(&self, parts: usize, min_mib: u64, max_mib: u64) -> u64 {
+    pub(super) fn share(&self, parts: usize, min_mib: u64, max_mib: u64) -> u64 {
         let part = self.max_memory_bytes().and_then(|bytes| bytes.checked_div(parts as u64));
         part.unwrap_or(u64::MAX).clamp(min_mib << 20, max_mib << 20)
     }

@@ -13,6 +13,7 @@ mod lake;
 mod memory;
 mod model;
 mod problem;
+mod query;
 mod registry;
 mod schema;
 mod setting;
@@ -32,6 +33,7 @@ pub use model::{
     StreamLimitsConfig,
 };
 pub(crate) use problem::ConfigErrorKind;
+pub use query::QueryConfig;
 pub use registry::{StorageProfile, StreamCompletenessCheckConfig, StreamRegistryConfig};
 pub use setting::{ConfigFile, ConfigKey, ConfigValueError};
 pub use streamcast_sys::CpuAffinityOptions;

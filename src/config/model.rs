@@ -11,6 +11,7 @@ use super::access::{AuthConfig, TlsFilesConfig};
 use super::disk::DiskConfig;
 use super::lake::{S3AccessConfig, TableMaintenanceConfig};
 use super::memory::MemoryConfig;
+use super::query::QueryConfig;
 use super::registry::StreamRegistryConfig;
 
 /// Complete configuration of a broker. The default listens on loopback and declares no streams.
@@ -62,6 +63,8 @@ pub struct BrokerConfig {
     pub s3: S3AccessConfig,
     /// Maintenance settings of the streams that do not override them.
     pub lake: TableMaintenanceConfig,
+    /// Resource limits of SQL queries.
+    pub query: QueryConfig,
     /// Statically declared streams, in file order. Names are unique.
     pub streams: Vec<StreamConfig>,
 }
@@ -79,7 +82,7 @@ impl BrokerConfig {
         differing! {
             listen, root, published, disk, cores, transport_max_bytes, keepalive, stats, group_rows, compression,
             max_connections, memory, reader_threads, stop_timeout, insecure, auth, tls, log, registry, control_listen,
-            s3, lake
+            s3, lake, query
         }
     }
 }
@@ -109,6 +112,7 @@ impl Default for BrokerConfig {
             control_listen: None,
             s3: S3AccessConfig::default(),
             lake: TableMaintenanceConfig::default(),
+            query: QueryConfig::default(),
             streams: Vec::new(),
         }
     }

@@ -29,7 +29,7 @@ class ConnectionLimitReached(OSError):
 
 
 class RecordingBroker(Broker):
-    """A broker whose responses are recorded. Principal `admin` has every grant and principal `nobody` has none."""
+    """A broker whose responses are recorded. Principal `admin` has every grant, `reader` has one and `nobody` has none."""
 
     ledger: ResponseCoverage | None = None
 
@@ -41,6 +41,7 @@ class RecordingBroker(Broker):
         rules.write_text(
             f'[limits]\nfailures = {failures}\nfailure_s = 600\n[[principal]]\nname = "admin"\npassword = "{hashed()}"\ngrants = "*"\n'
             f'[[principal]]\nname = "nobody"\npassword = "{hashed()}"\ngrants = {{}}\n'
+            f'[[principal]]\nname = "reader"\npassword = "{hashed()}"\ngrants = {{ "data.read" = "live" }}\n'
         )
         self.adapter.args += ["--policy", str(rules)]
 

@@ -5,6 +5,7 @@ import time
 from openapi import auth_scenarios as gate
 from openapi import batch_scenarios as batches
 from openapi import control_scenarios as control
+from openapi import query_scenarios as queries
 from openapi.recording_broker import RecordingBroker
 from support.broker import AsyncTestCase
 
@@ -13,6 +14,7 @@ SCENARIOS = [
     control.invalid_requests, control.state_conflicts, control.overload, control.locked_registry, control.shutdown_in_progress,
     batches.invalid_requests, batches.taken_over, batches.evicted_rows,
     batches.retention_errors, batches.locked_journal, batches.overload,
+    queries.query_errors,
 ]
 
 

@@ -59,6 +59,7 @@
 mod admin;
 mod batches;
 mod http;
+mod query;
 mod registry;
 
 pub use admin::{
@@ -74,6 +75,7 @@ pub use http::{
     CONSOLE_STREAM, HttpConnectionRejectedError, HttpLimits, HttpServerError, HttpServerHandle, HttpSettings,
     HttpUpgradeRequest, UpgradeCallback, is_internal_stream, is_reserved_path, start_http_server,
 };
+pub use query::{SqlError, SqlOutput, SqlRequest, SqlService, SqlServiceStats, StreamReadCheck};
 pub use registry::{
     ControlApiError, DesiredStreamState, ExternalChangeGuard, FullHistoryRequirement, OpenStreamParams,
     StartedStreamIdentity, StorageProfile, StreamCreationPolicy, StreamDeclarationConstraints, StreamDefinition,

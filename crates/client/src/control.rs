@@ -1,9 +1,11 @@
 //! HTTP client for the broker's control API (docs/reference/http-api.md#control-api), also used to read pages of rows.
 
 pub(crate) mod admin;
+pub(crate) mod query;
 
 use std::error::Error;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -89,6 +91,9 @@ impl ControlApiResponse {
 #[derive(Debug, Clone)]
 pub struct ControlApiClient {
     address: StreamAddress,
+    trust: TlsTrustStore,
+    /// Unix socket that takes the place of the address's host and port.
+    socket: Option<PathBuf>,
     http: reqwest::Client,
     /// Whether the last request succeeded, so that the next one will probably reuse its connection.
     has_idle_connection: Arc<AtomicBool>,
@@ -107,10 +112,20 @@ impl ControlApiClient {
 
     /// Creates a client for the broker that serves the stream at `address`.
     pub(crate) fn for_address(address: StreamAddress, trust: &TlsTrustStore) -> Result<Self, ClientError> {
-        Self::build(reqwest::Client::builder(), address, trust)
+        Self::build(with_read_timeout(), address, trust, None)
     }
 
-    fn build(builder: ClientBuilder, address: StreamAddress, trust: &TlsTrustStore) -> Result<Self, ClientError> {
+    fn build(
+        builder: ClientBuilder,
+        address: StreamAddress,
+        trust: &TlsTrustStore,
+        socket: Option<PathBuf>,
+    ) -> Result<Self, ClientError> {
+        #[cfg(unix)]
+        let builder = match &socket {
+            Some(path) => builder.unix_socket(path.as_path()),
+            None => builder,
+        };
         let tls_error = |reason| ClientError::Tls { authority: address.authority(), reason };
         // reqwest needs a TLS configuration even for plain HTTP. Give it an empty one there, to avoid loading the
         // system's root certificates.
@@ -127,15 +142,9 @@ impl ControlApiClient {
             .retry(reqwest::retry::never())
             .pool_max_idle_per_host(1)
             .pool_idle_timeout(None)
-            .read_timeout(READ_TIMEOUT)
-            // Disable TCP keepalive, because the HTTP read timeout already detects a dead peer.
-            .tcp_keepalive(None)
-            .tcp_keepalive_interval(None)
-            .tcp_keepalive_retries(None)
-            .tcp_user_timeout(None)
             .build()
             .map_err(|error| tls_error(TlsError::Other(root_cause(&error).to_string())))?;
-        Ok(Self { address, http, has_idle_connection: Arc::default() })
+        Ok(Self { address, trust: trust.clone(), socket, http, has_idle_connection: Arc::default() })
     }
 
     /// Returns whether requests use TLS.
@@ -241,6 +250,16 @@ impl ControlApiClient {
             _ => ClientError::ConnectionLost(cause.to_string()),
         }
     }
+}
+
+/// Returns a builder for connections with a read timeout. It detects a dead peer, so TCP keepalive is disabled.
+fn with_read_timeout() -> ClientBuilder {
+    reqwest::Client::builder()
+        .read_timeout(READ_TIMEOUT)
+        .tcp_keepalive(None)
+        .tcp_keepalive_interval(None)
+        .tcp_keepalive_retries(None)
+        .tcp_user_timeout(None)
 }
 
 /// Iterates over `error` and its causes, including errors wrapped in an [`io::Error`], which `source` skips.

@@ -72,6 +72,7 @@ mod transport;
 pub use address::{StreamAddress, UrlError, percent_encode};
 pub use connection::ConnectionOptions;
 pub use control::admin::AdminOutcome;
+pub use control::query::{QueryEvent, QueryResponse};
 pub use control::{ControlApiClient, ControlApiResponse, RevisionPrecondition};
 pub use error::{ClientError, HttpStatusError, PublisherMarkMismatch};
 pub use publish::batch::{DeadLetterLines, PublishBatchLimits, PublishInputBatcher, PublishInputEvent};

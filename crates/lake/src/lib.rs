@@ -11,6 +11,7 @@
 //! - [`ParquetFileCatalog`] (`lake.db`) records each log's Parquet files and its sealed and published offsets.
 //! - [`StreamMetadata`] lists a stream's logs for readers. [`ensure_metadata`] creates it; [`MetadataStore`] reads it.
 //! - [`write_backup`], [`verify_backup`] and [`BackupRestore`] handle self-contained backups.
+//! - [`StreamReadSnapshot`] is a consistent view of all rows of a stream, for SQL queries.
 //! - [`DataRoot`] offers the lifecycle operations, such as migrate, retire and restore. [`OfflineDataRoot`] opens a data
 //!   root that no broker is serving.
 //!
@@ -74,6 +75,7 @@ mod maintenance;
 mod metadata;
 mod object_reader;
 mod ownership;
+mod snapshot;
 
 pub use backup::{
     BackupError, BackupProgress, BackupRestore, BackupStreamSummary, BackupSummary, IncompleteRestoreMarker,
@@ -102,3 +104,4 @@ pub use metadata::{
     check_published_prefix, default_table_prefix, ensure_metadata, file_uri_to_path, join_uri, metadata_uris,
     prepare_new_stream_location, vacate_stream_directory,
 };
+pub use snapshot::{LogReadSnapshot, ReadLease, StreamReadSnapshot, UnsealedRowReader};

@@ -15,6 +15,7 @@ use super::enter_background;
 use crate::broker::admin::BrokerAdmin;
 use crate::broker::error::BrokerError;
 use crate::broker::host::limits;
+use crate::broker::query::broker_sql_service;
 use crate::broker::security;
 use crate::config::BrokerConfig;
 
@@ -65,6 +66,7 @@ pub(super) fn start_http(
         registry: registry.clone(),
         has_control_listener: config.control_listen.is_some(),
         batches: Some(Arc::clone(&admin.batches)),
+        sql: broker_sql_service(&admin.manager, plan),
         admin: Some(Arc::new(admin)),
         authenticator: authenticator.clone(),
         certificates: certificates.clone(),

@@ -14,6 +14,7 @@ pub(super) mod keys;
 pub(super) mod maintain;
 pub(super) mod migrate;
 pub(super) mod publish;
+pub(super) mod query;
 pub(super) mod restore;
 pub(super) mod retain;
 pub(super) mod retire;

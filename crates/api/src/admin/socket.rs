@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::transport::AdminEndpoint;
+use crate::query::{QUERY_PATH, QueryEndpoint};
 
 /// Name of the admin socket in the data root. No stream can have this name, because it starts with a dot.
 pub const ADMIN_SOCKET_FILE: &str = ".admin.sock";
@@ -91,10 +92,11 @@ impl AdminSocketPath {
     }
 }
 
-/// Serves the admin API on `listener` until `stopping` carries a value.
+/// Serves the admin API and SQL on `listener` until `stopping` carries a value.
 pub(crate) async fn serve_socket(
     listener: tokio::net::UnixListener,
     endpoint: Arc<AdminEndpoint>,
+    query: Arc<QueryEndpoint>,
     mut stopping: watch::Receiver<Option<Duration>>,
 ) {
     let mut connections = JoinSet::new();
@@ -109,11 +111,15 @@ pub(crate) async fn serve_socket(
             continue;
         };
         let Ok(uid) = socket.peer_cred().map(|peer| peer.uid()) else { continue };
-        let endpoint = Arc::clone(&endpoint);
+        let (endpoint, query) = (Arc::clone(&endpoint), Arc::clone(&query));
         connections.spawn(async move {
-            let (endpoint, principal) = (&endpoint, &format!("uid:{uid}"));
+            let (endpoint, query, principal) = (&endpoint, &query, &format!("uid:{uid}"));
             let service = service_fn(|request: hyper::Request<_>| async move {
-                Ok::<_, Infallible>(endpoint.respond(request.map(Body::new), None, principal).await)
+                let request = request.map(Body::new);
+                Ok::<_, Infallible>(match request.uri().path() == QUERY_PATH {
+                    true => query.respond(request, None).await,
+                    false => endpoint.respond(request, None, principal).await,
+                })
             });
             let mut http = http1::Builder::new();
             http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);

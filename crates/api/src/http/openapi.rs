@@ -17,6 +17,7 @@ use super::auth::access::AccessRoutesOpenApiDoc;
 use super::batches::BatchRoutesOpenApiDoc;
 use super::control::ControlRoutesOpenApiDoc;
 use super::response::{internal_error, json};
+use crate::query::QueryRoutesOpenApiDoc;
 
 /// Path of the OpenAPI document.
 pub(crate) const OPENAPI_PATH: &str = "/openapi.json";
@@ -33,11 +34,12 @@ async fn document() -> Response<Body> {
     }
 }
 
-/// Merges the descriptions of the control, batch and access APIs into one OpenAPI document.
+/// Merges the descriptions of the control, batch, access and SQL APIs into one OpenAPI document.
 fn build_document() -> Document {
     let mut document = ControlRoutesOpenApiDoc::openapi();
     document.merge(BatchRoutesOpenApiDoc::openapi());
     document.merge(AccessRoutesOpenApiDoc::openapi());
+    document.merge(QueryRoutesOpenApiDoc::openapi());
     document.info = InfoBuilder::new()
         .title("streamcast-uring")
         .version(env!("CARGO_PKG_VERSION"))

@@ -35,6 +35,7 @@ use super::settings::HttpSettings;
 use super::{batches, console, control, cors, iceberg_catalog, normalize, openapi, page};
 use crate::admin::{ADMIN_API_PREFIX, AdminEndpoint};
 use crate::batches::BatchApiError;
+use crate::query::{QUERY_PATH, QueryEndpoint};
 
 /// Default path of the statistics. If statistics are disabled, this path returns a JSON `not_found` error.
 const DEFAULT_STATS_PATH: &str = "/stats";
@@ -54,6 +55,7 @@ pub(crate) struct HttpRequestDispatcher {
     pub handshake_limiter: ConnectionLimiter,
     /// Recent telemetry samples for the console.
     pub history: Arc<console::TelemetrySampleHistory>,
+    pub query: Arc<QueryEndpoint>,
     admin: Option<AdminEndpoint>,
     responses_total: IntCounterVec,
     refused_total: prometheus::IntCounter,
@@ -82,12 +84,14 @@ impl HttpRequestDispatcher {
         let refused_total = prometheus::IntCounter::new("streamcast_http_refused_total", help).map_err(start_error)?;
         let connection_limiter = ConnectionLimiter::new(settings.limits.max_http_connections);
         let handshake_limiter = ConnectionLimiter::new(settings.limits.max_handshakes);
+        let query = QueryEndpoint::new(settings.sql.clone()).map_err(start_error)?;
         let health = BrokerReadinessChannel::default();
         Ok(Arc::new_cyclic(|app| {
             let router = router(&settings).with_state(WeakHttpDispatcherRef(app.clone()));
             let history = Arc::default();
             Self {
                 admin: settings.admin.clone().map(AdminEndpoint::new),
+                query,
                 settings,
                 telemetry,
                 health,
@@ -210,6 +214,9 @@ impl HttpRequestDispatcher {
             let (head, _) = request.into_parts();
             return Box::pin(iceberg_catalog::respond(service, &caller, &head.method, &head.uri)).await;
         }
+        if request.uri().path() == QUERY_PATH {
+            return Box::pin(self.query.respond(request.map(Body::new), Some(caller))).await;
+        }
         // The control and batch APIs enforce their own body limits, after their other checks.
         if request.uri().path().starts_with(control::CONTROL_API_PREFIX) || is_batch_api_path(request.uri().path()) {
             request.extensions_mut().insert(caller);
@@ -299,6 +306,7 @@ impl HttpRequestDispatcher {
     fn metrics(&self) -> Response<Body> {
         let mut families = self.responses_total.collect();
         families.extend(self.refused_total.collect());
+        families.extend(self.query.metrics());
         let mut failed = self.settings.registry.failed_names();
         failed.extend(self.settings.batches.iter().flat_map(|batches| batches.failed_names()));
         for (name, help, value) in [
@@ -396,6 +404,7 @@ fn route_of(path: &str) -> Option<&'static str> {
         "/" | console::HISTORY_PATH => Some("console"),
         "/metrics" => Some("metrics"),
         TICKETS_PATH | ACCESS_PATH => Some("access"),
+        QUERY_PATH => Some("query"),
         "/healthz" => Some("healthz"),
         "/readyz" => Some("readyz"),
         openapi::OPENAPI_PATH => Some("openapi"),
@@ -470,6 +479,6 @@ fn router(settings: &HttpSettings) -> Router<WeakHttpDispatcherRef> {
     router.fallback(|| async { not_found() }).method_not_allowed_fallback(|| async { method_not_allowed("GET, HEAD") })
 }
 
-pub(super) fn no_store(response: Response<Body>) -> Response<Body> {
+pub(crate) fn no_store(response: Response<Body>) -> Response<Body> {
     with_header(response, CACHE_CONTROL, HeaderValue::from_static("no-store"))
 }

@@ -161,7 +161,7 @@ impl HttpServerHandle {
         Ok(())
     }
 
-    /// Serves the admin API on the data root's Unix socket until the server stops.
+    /// Serves the admin API and SQL on the data root's Unix socket until the server stops.
     ///
     /// # Errors
     /// Fails if the listener cannot be registered with the runtime.
@@ -170,7 +170,8 @@ impl HttpServerHandle {
         listener.set_nonblocking(true)?;
         let _runtime_guard = self.0.runtime.enter();
         let (listener, endpoint) = (tokio::net::UnixListener::from_std(listener)?, AdminEndpoint::new(service));
-        self.0.runtime.spawn(serve_socket(listener, Arc::new(endpoint), self.0.stopping.subscribe()));
+        let query = Arc::clone(&self.0.app.query);
+        self.0.runtime.spawn(serve_socket(listener, Arc::new(endpoint), query, self.0.stopping.subscribe()));
         Ok(())
     }
 
@@ -179,9 +180,10 @@ impl HttpServerHandle {
         self.0.app.health.set(BrokerReadiness::Ready);
     }
 
-    /// Makes `/readyz` report `draining`. Connections are still served.
+    /// Makes `/readyz` report `draining`, and ends SQL queries. Connections are still served.
     pub fn set_draining(&self) {
         self.0.app.health.set(BrokerReadiness::Draining);
+        self.0.app.query.close();
     }
 
     /// Number of open connections, including those in a TLS handshake.

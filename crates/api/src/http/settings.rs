@@ -9,6 +9,7 @@ use streamcast_session::{EstablishedTlsSession, ReloadableTlsConfig};
 
 use crate::admin::AdminService;
 use crate::batches::HttpBatchApiBackend;
+use crate::query::SqlService;
 use crate::registry::{StreamRegistry, StreamRegistrySettings};
 
 /// Callback that returns a connection to a shard after it has upgraded from HTTP to WebSocket.
@@ -50,6 +51,8 @@ pub struct HttpSettings {
     pub batches: Option<Arc<HttpBatchApiBackend>>,
     /// The admin API; `None` disables it.
     pub admin: Option<Arc<dyn AdminService>>,
+    /// Executes SQL queries; with `None`, `/v1/query` answers 501.
+    pub sql: Option<Arc<dyn SqlService>>,
     /// TLS certificates. If set, every connection must use TLS.
     pub certificates: Option<ReloadableTlsConfig>,
     /// Whether `permessage-deflate` is negotiated with subscribers that offer it.
@@ -77,6 +80,7 @@ impl HttpSettings {
             has_control_listener: false,
             batches: None,
             admin: None,
+            sql: None,
             certificates: None,
             compression: false,
             has_capacity: Box::new(|| true),

@@ -7,7 +7,7 @@ use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use serde_json::Value;
 use streamcast_proto::json;
 
-use super::{ControlApiClient, MAX_RESPONSE_BYTES};
+use super::{ControlApiClient, MAX_RESPONSE_BYTES, with_read_timeout};
 use crate::address::StreamAddress;
 use crate::error::{ClientError, HttpStatusError};
 use crate::tls::TlsTrustStore;
@@ -22,14 +22,15 @@ pub enum AdminOutcome {
 }
 
 impl ControlApiClient {
-    /// Creates a client for the admin socket at `path`, which serves only [`ControlApiClient::admin`].
+    /// Creates a client for the admin socket at `path`, which serves only [`ControlApiClient::admin`] and
+    /// [`ControlApiClient::query`].
     ///
     /// # Errors
     /// [`ClientError::Tls`] if the HTTP client cannot be built.
     #[cfg(unix)]
     pub fn on_unix_socket(path: &Path) -> Result<Self, ClientError> {
-        let builder = reqwest::Client::builder().unix_socket(path);
-        Self::build(builder, StreamAddress::parse_broker("http://localhost")?, &TlsTrustStore::default())
+        let address = StreamAddress::parse_broker("http://localhost")?;
+        Self::build(with_read_timeout(), address, &TlsTrustStore::default(), Some(path.to_owned()))
     }
 
     /// Runs the admin operation called `operation` and waits for its end, however long it takes. `progress` receives

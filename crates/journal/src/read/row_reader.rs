@@ -61,6 +61,17 @@ impl JournalRowReader {
         Ok(stream_records::all(&self.connection, &self.path)?.into_iter().map(|(record, _)| record).collect())
     }
 
+    /// Returns the names of all streams. Unlike [`Self::streams`], it reads no batches.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn stream_names(&self) -> Result<Vec<String>, JournalError> {
+        let read = || -> rusqlite::Result<_> {
+            self.connection.prepare_cached("SELECT name FROM streams")?.query_map([], |row| row.get(0))?.collect()
+        };
+        read().map_err(|source| self.sql_error(source))
+    }
+
     /// Calls `visit` with the offset, timestamp in microseconds and canonical encoding of each row in `[from, until)`,
     /// in order, until `visit` returns false. Erased rows are skipped. The read transaction stays open for the whole
     /// call and blocks WAL resets, so `visit` should stop early.

@@ -1,5 +1,8 @@
 //! The trash: unreferenced files whose deletion is delayed because readers of an older view may still open them.
 
+use std::collections::HashSet;
+use std::time::Duration;
+
 use rusqlite::params;
 use streamcast_sys::now_us;
 
@@ -32,6 +35,21 @@ impl ParquetFileCatalog {
             let rows = statement.query_map(params![now_us(), count as i64, MAX_TRASH_DELAY_US], |row| {
                 Ok(TrashEntry { uri: row.get(0)?, log: LogId(row.get(1)?) })
             })?;
+            rows.collect()
+        })
+    }
+
+    /// Returns the URIs of the trashed files of `stream` that were not yet due `age` ago. They include every file that
+    /// was trashed since.
+    ///
+    /// # Errors
+    /// Fails if the SQLite query fails.
+    pub(crate) fn trash_due_within(&self, stream: &str, age: Duration) -> Result<HashSet<String>, CatalogError> {
+        let since_us = now_us().saturating_sub(i64::try_from(age.as_micros()).unwrap_or(i64::MAX));
+        self.lock().read("read the trash", |connection| {
+            let sql = "SELECT uri FROM trash JOIN logs ON logs.id = trash.log WHERE logs.stream = ?1 AND due_us >= ?2";
+            let mut statement = connection.prepare_cached(sql)?;
+            let rows = statement.query_map(params![stream, since_us], |row| row.get(0))?;
             rows.collect()
         })
     }

@@ -20,6 +20,7 @@ use super::stream_state::StreamMaintenanceState;
 use crate::catalog::{LogId, ParquetFileCatalog};
 use crate::lifecycle::DataRootStorageHandles;
 use crate::ownership::this_root;
+use crate::snapshot::ReadLeases;
 
 /// Maximum number of idle journal read connections kept in the pool.
 const MAX_IDLE_READERS: usize = 4;
@@ -63,6 +64,7 @@ pub(crate) struct SharedMaintenanceResources {
     /// Identity, host and path of the data root, for ownership records.
     pub this_root: OwnerFencingToken,
     pub cursors: ReplayCursorCache,
+    pub leases: ReadLeases,
     pub max_row_group_bytes: u64,
     guarded_streams: Vec<String>,
     readers: Mutex<Vec<JournalRowReader>>,
@@ -92,6 +94,7 @@ impl SharedMaintenanceResources {
             throttle_guards: Mutex::default(),
             this_root: this_root(root).map_err(MaintenanceError::metadata)?,
             cursors: ReplayCursorCache::new(settings.max_replay_file_bytes),
+            leases: ReadLeases::default(),
             max_row_group_bytes: settings.max_row_group_bytes.unwrap_or(u64::MAX),
             guarded_streams: settings.guarded_streams.clone(),
             readers: Mutex::default(),

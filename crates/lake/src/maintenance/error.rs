@@ -33,6 +33,15 @@ pub enum MaintenanceError {
     #[error(transparent)]
     #[diagnostic(transparent)]
     Store(#[from] StoreError),
+    /// Error: a concurrent change prevents a consistent read of a stream.
+    #[error("no consistent snapshot of stream {stream:?}: {reason}")]
+    #[diagnostic(code(snapshot_conflict), help("Run the query again."))]
+    SnapshotConflict {
+        /// Name of the stream.
+        stream: String,
+        /// The change that conflicts with the read.
+        reason: &'static str,
+    },
     /// Error: acknowledged rows are in neither the journal nor any cataloged file.
     #[error("stream {stream:?} has no rows from offset {from} to {to} in the journal or in lake.db")]
     #[diagnostic(

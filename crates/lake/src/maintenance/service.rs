@@ -522,7 +522,7 @@ impl TableMaintenanceService {
         result.expect("the future has completed")
     }
 
-    fn runtime(&self) -> &Runtime {
+    pub(crate) fn runtime(&self) -> &Runtime {
         match &self.runtime {
             Some(runtime) => runtime,
             // panics: never, the runtime is taken only in `drop`

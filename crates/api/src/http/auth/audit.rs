@@ -9,6 +9,7 @@ use streamcast_auth::Authenticator;
 
 use super::caller::{AuthenticatedHttpCaller, request_head};
 use crate::admin::AdminEndpoint;
+use crate::query::QUERY_PATH;
 
 /// The request fields of one audit line. Inserts are not audited.
 pub(crate) struct AuditRecord {
@@ -89,8 +90,8 @@ impl AuditRecord {
         let is_mutation = match *request.method() {
             Method::PUT | Method::PATCH | Method::DELETE => true,
             // Inserts (`POST .../entries`) are left out of the audit log, because the inserted rows already record
-            // them.
-            Method::POST => !path.ends_with("/entries") && !AdminEndpoint::is_unaudited(path),
+            // them. Queries change nothing.
+            Method::POST => !path.ends_with("/entries") && path != QUERY_PATH && !AdminEndpoint::is_unaudited(path),
             _ => false,
         };
         (is_api && is_mutation).then(|| Self {

@@ -97,6 +97,11 @@ impl ConnectionTimeoutTracker {
         self.update(|phase| (phase == HttpConnectionPhase::Idle).then_some((HttpConnectionPhase::Idle, now)));
     }
 
+    /// Restarts the current timeout, for a handler that enforces its own.
+    pub(crate) fn restart_timeout(&self, now: Instant) {
+        self.update(|phase| Some((phase, now)));
+    }
+
     /// Marks that the connection will close after this response while the peer may still be sending.
     pub(crate) fn set_unread_input(&self) {
         self.has_unread_input.store(true, Ordering::Relaxed);

@@ -257,7 +257,7 @@ impl<J: JournalAccess> DataRoot<J> {
 
     /// Returns the service that manages the data root's Parquet files and tables.
     #[must_use]
-    pub fn lake(&self) -> &TableMaintenanceService {
+    pub fn lake(&self) -> &Arc<TableMaintenanceService> {
         &self.lake
     }
 

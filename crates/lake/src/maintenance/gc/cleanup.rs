@@ -62,6 +62,11 @@ pub(crate) async fn empty_trash(
     let Ok(mut stuck) = domain.trash_lock.try_lock() else { return Ok(summary) };
     let mut due = context.catalog.due_trash(isize::MAX as usize)?;
     due.retain(|trash| context.domains.has_file(domain, &context.catalog, trash));
+    // Check the read leases after reading the trash: a lease taken later cannot refer to these files.
+    for (stream, horizon) in if due.is_empty() { Vec::new() } else { context.leases.horizons() } {
+        let leased = context.catalog.trash_due_within(&stream, horizon)?;
+        due.retain(|trash| !leased.contains(&trash.uri));
+    }
     due.truncate(MAX_DELETES_PER_PASS);
     let is_full = due.len() == MAX_DELETES_PER_PASS;
     for trash in due {
@@ -170,7 +175,7 @@ pub(crate) async fn expire_snapshots(
         keep.extend(files_kept_for_recovery(context, stream).await?);
     }
     let options = SnapshotExpiryOptions {
-        retention: context.snapshot_retention(stream),
+        retention: context.snapshot_retention(stream).max(context.leases.horizon(&stream.name)),
         keep,
         owner: stream.owner.clone(),
         now_ms: None,
@@ -273,11 +278,9 @@ pub(crate) async fn apply_retention(context: &Arc<SharedMaintenanceResources>, s
 pub(crate) async fn delete_expired(context: &Arc<SharedMaintenanceResources>, stream: &Arc<StreamMaintenanceState>) {
     let _rewrite_guard = stream.rewrite_lock.lock().await;
     let _table = stream.table.lock().await;
-    report_retention(
-        stream,
-        RETENTION_DELETE_TASK,
-        delete_expired_files(context.storage(), &stream.name, now_us(), context.retention_grace(stream)).await,
-    );
+    let grace = context.retention_grace(stream).max(context.leases.horizon(&stream.name));
+    let deleted = delete_expired_files(context.storage(), &stream.name, now_us(), grace).await;
+    report_retention(stream, RETENTION_DELETE_TASK, deleted);
 }
 
 fn report_retention(

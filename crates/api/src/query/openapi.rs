@@ -1,0 +1,76 @@
+//! OpenAPI description of the SQL endpoint.
+#![expect(dead_code, reason = "used only for the OpenAPI document")]
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+use utoipa::openapi::{RefOr, Response};
+use utoipa::{IntoResponses, OpenApi, ToSchema};
+
+use super::service::{SqlError, SqlRequest};
+use crate::http::openapi::{AUTHENTICATION_ERRORS, error_responses};
+
+/// OpenAPI description of the SQL route.
+#[derive(OpenApi)]
+#[openapi(paths(query), components(schemas(QueryErrorResponseDoc)))]
+pub(crate) struct QueryRoutesOpenApiDoc;
+
+/// The result of a query in the `json` format. Timestamps are RFC 3339 strings, and decimals are strings.
+#[derive(ToSchema)]
+#[schema(as = QueryResult)]
+struct QueryResultDoc {
+    columns: Vec<QueryColumnDoc>,
+    rows: Vec<Vec<Value>>,
+}
+
+/// The name and SQL type of a result column.
+#[derive(ToSchema)]
+#[schema(as = QueryColumn)]
+struct QueryColumnDoc {
+    name: String,
+    r#type: String,
+}
+
+/// The result of a query in a binary format.
+#[derive(ToSchema)]
+#[schema(as = QueryResultFile, value_type = String, format = Binary)]
+struct QueryResultFileDoc(Vec<u8>);
+
+/// A failed query.
+#[derive(ToSchema)]
+#[schema(as = QueryError)]
+struct QueryErrorResponseDoc {
+    error: SqlError,
+}
+
+struct QueryErrors;
+
+impl IntoResponses for QueryErrors {
+    fn responses() -> BTreeMap<String, RefOr<Response>> {
+        let own: &[(u16, &str)] = &[
+            (400, "invalid_query_request"),
+            (400, "query_invalid"),
+            (403, "query_forbidden"),
+            (404, "query_unknown_table"),
+            (422, "query_too_large"),
+            (429, "query_busy"),
+            (500, "query_read_failed"),
+            (504, "query_timeout"),
+        ];
+        error_responses("QueryError", &[AUTHENTICATION_ERRORS, own].concat())
+    }
+}
+
+#[utoipa::path(post, path = "/v1/query", operation_id = "query", tag = "query",
+    summary = "Run a read-only SQL query",
+    request_body = SqlRequest,
+    responses(
+        (status = 200, description = "The result, streamed. After an error the connection is aborted", content(
+            (QueryResultDoc = "application/json"),
+            (String = "application/x-ndjson"),
+            (String = "text/csv"),
+            (String = "text/plain"),
+            (QueryResultFileDoc = "application/vnd.apache.arrow.stream"),
+            (QueryResultFileDoc = "application/vnd.apache.parquet"))),
+        QueryErrors))]
+fn query() {}

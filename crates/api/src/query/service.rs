@@ -1,0 +1,134 @@
+//! The interface through which the SQL endpoint reaches the query engine.
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use miette::Diagnostic;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// A read-only SQL query.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+#[schema(as = Query)]
+pub struct SqlRequest {
+    /// One SQL statement. Each durable stream is a table.
+    pub sql: String,
+    /// `json`, `ndjson`, `csv`, `arrow`, `parquet` or `table`. The default is chosen by `Accept`, and otherwise `json`.
+    pub format: Option<String>,
+    /// Ignore the rows after this offset.
+    pub as_of_offset: Option<i64>,
+    /// Ignore the rows stamped after this time: RFC 3339, or an age such as `5m`.
+    pub as_of_time: Option<String>,
+}
+
+/// Decides whether the caller of a query may read the stream with the given name.
+pub type StreamReadCheck = Arc<dyn Fn(&str) -> bool + Send + Sync>;
+
+/// The result of a running query. Dropping it cancels the query.
+pub struct SqlOutput {
+    /// Media type of the chunks.
+    pub media_type: &'static str,
+    /// The encoded result. It is complete only if the stream ends without an error.
+    pub chunks: BoxStream<'static, Result<Bytes, SqlError>>,
+}
+
+/// Resource use of a [`SqlService`], for metrics.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SqlServiceStats {
+    /// Number of running queries.
+    pub running: u64,
+    /// Memory reserved by running queries, in bytes.
+    pub memory_bytes: u64,
+    /// Size of the cached Parquet footers, in bytes.
+    pub footer_cache_bytes: u64,
+    /// Bytes read from Parquet files since the start.
+    pub read_bytes: u64,
+}
+
+/// Executes SQL queries on threads of its own. Implemented by the broker.
+pub trait SqlService: Send + Sync {
+    /// Starts a query and resolves when its first output is ready. `accept` is the request's `Accept` header, or
+    /// empty. Dropping the future cancels the query.
+    fn execute(
+        &self,
+        request: SqlRequest,
+        accept: &str,
+        may_read: StreamReadCheck,
+    ) -> BoxFuture<'_, Result<SqlOutput, SqlError>>;
+
+    /// Returns the current resource use.
+    fn stats(&self) -> SqlServiceStats;
+}
+
+/// A failed query, with the code and help text of the error that caused it.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize, ToSchema)]
+#[error("{message}")]
+#[schema(as = QueryErrorDetail)]
+pub struct SqlError {
+    /// HTTP status that classifies the error.
+    #[serde(default)]
+    #[schema(required = false)]
+    pub status: u16,
+    /// Stable error code.
+    pub code: String,
+    /// One line that says what failed.
+    pub message: String,
+    /// Advice for the user.
+    pub help: Option<String>,
+}
+
+impl SqlError {
+    /// Copies the message, code and help text of `error`.
+    #[must_use]
+    pub fn new(status: u16, error: &dyn Diagnostic) -> Self {
+        Self {
+            status,
+            code: error.code().map(|code| code.to_string()).unwrap_or_default(),
+            message: error.to_string(),
+            help: error.help().map(|help| help.to_string()),
+        }
+    }
+
+    /// The error for a request that is malformed apart from its SQL.
+    #[must_use]
+    pub fn invalid_request(reason: impl Display) -> Self {
+        Self::new(400, &QueryTransportError::InvalidRequest(reason.to_string()))
+    }
+
+    /// The error of a build without the `sql` feature.
+    #[must_use]
+    pub fn not_built() -> Self {
+        Self::new(501, &QueryTransportError::NotBuilt)
+    }
+}
+
+impl Diagnostic for SqlError {
+    fn code<'a>(&'a self) -> Option<Box<dyn Display + 'a>> {
+        Some(Box::new(&self.code))
+    }
+
+    fn help<'a>(&'a self) -> Option<Box<dyn Display + 'a>> {
+        Some(Box::new(self.help.as_ref()?))
+    }
+}
+
+/// A query that failed outside the engine.
+#[derive(Debug, thiserror::Error, Diagnostic)]
+pub(super) enum QueryTransportError {
+    #[error("invalid query request: {0}")]
+    #[diagnostic(code(invalid_query_request))]
+    InvalidRequest(String),
+    #[error("this build has no SQL support")]
+    #[diagnostic(code(sql_not_built), help("Build with the `sql` feature, which is the default."))]
+    NotBuilt,
+    #[error("the request's credentials have expired or no longer grant access")]
+    #[diagnostic(code(authentication_required))]
+    AccessLost,
+    #[error("the broker is shutting down")]
+    #[diagnostic(code(broker_unavailable))]
+    ShuttingDown,
+}

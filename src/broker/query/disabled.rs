@@ -1,0 +1,17 @@
+//! Takes the place of `service.rs` in a build without the `sql` feature.
+
+use std::sync::Arc;
+
+use streamcast_api::{SqlError, SqlService};
+use streamcast_sys::ThreadCpuAssignment;
+
+use crate::broker::stream::manager::StreamManager;
+use crate::config::BrokerConfig;
+
+pub(crate) fn broker_sql_service(_: &Arc<StreamManager>, _: &ThreadCpuAssignment) -> Option<Arc<dyn SqlService>> {
+    None
+}
+
+pub(crate) fn local_sql_service(_: &BrokerConfig, _: Option<&str>) -> Result<Box<dyn SqlService>, SqlError> {
+    Err(SqlError::not_built())
+}

@@ -1,0 +1,13 @@
+//! SQL queries: connects the query engine to a running broker, a stopped data root or a published location.
+
+#[cfg(not(feature = "sql"))]
+mod disabled;
+#[cfg(feature = "sql")]
+mod service;
+#[cfg(feature = "sql")]
+mod source;
+
+#[cfg(not(feature = "sql"))]
+pub(crate) use disabled::{broker_sql_service, local_sql_service};
+#[cfg(feature = "sql")]
+pub(crate) use service::{broker_sql_service, local_sql_service};

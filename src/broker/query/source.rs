@@ -1,0 +1,100 @@
+//! The streams of a data root as tables of the query engine.
+
+use std::ops::Range;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+
+use async_trait::async_trait;
+use streamcast_lake::{LogReadSnapshot, StreamReadSnapshot, TableMaintenanceService, UnsealedRowReader};
+use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_query::{LogSnapshot, QueryError, RowPage, RowPageReader, StreamSnapshot, StreamSource, UnsealedRows};
+use streamcast_table::ObjectStoreClient;
+
+use crate::broker::stream::manager::StreamManager;
+
+/// A data root as one query sees it. The references are weak, because the engine's threads may outlive the owners.
+pub(super) struct DataRootSource {
+    pub lake: Weak<TableMaintenanceService>,
+    /// Dangling if no broker serves the data root.
+    pub manager: Weak<StreamManager>,
+    /// Separate from the lake's client, so that uploads never use a connection that the engine's threads drive.
+    pub store: ObjectStoreClient,
+    /// Bytes of unsealed rows that the query may still copy into snapshots.
+    pub copy_budget_bytes: AtomicUsize,
+}
+
+#[async_trait]
+impl StreamSource for DataRootSource {
+    async fn stream_names(&self) -> Result<Vec<String>, QueryError> {
+        let lake = self.lake.clone();
+        let failed = |reason| QueryError::Read { what: "the list of streams".to_owned(), reason };
+        run_blocking(move || upgrade(&lake)?.stream_names().map_err(|error| failed(error.coded().to_string()))).await
+    }
+
+    async fn snapshot(&self, stream: &str) -> Result<StreamSnapshot, QueryError> {
+        let (lake, manager, name) = (self.lake.clone(), self.manager.clone(), stream.to_owned());
+        let max_copy_bytes = self.copy_budget_bytes.load(Relaxed);
+        let snapshot = run_blocking(move || {
+            check_queryable(&manager, &name)?;
+            let snapshot = upgrade(&lake)?.read_snapshot(&name, max_copy_bytes);
+            snapshot.map_err(|error| QueryError::read(&name, error.coded()))?.ok_or(QueryError::UnknownTable(name))
+        });
+        let StreamReadSnapshot { offsets, holes, finished_logs, live_log, unsealed, lease } = snapshot.await?;
+        self.copy_budget_bytes.store(max_copy_bytes.saturating_sub(unsealed.copied_bytes()), Relaxed);
+        let unsealed = (!unsealed.offsets().is_empty()).then(|| UnsealedRows {
+            offsets: unsealed.offsets(),
+            reader: Arc::new(UnsealedPages { stream: stream.to_owned(), rows: Arc::new(unsealed) }),
+        });
+        let schema = Arc::clone(&live_log.schema);
+        let convert = |LogReadSnapshot { schema, files }, unsealed| LogSnapshot { schema, files, unsealed };
+        let logs = finished_logs.into_iter().map(|log| convert(log, None)).chain([convert(live_log, unsealed)]);
+        let (erased, store) = (holes.to_vec(), self.store.clone());
+        Ok(StreamSnapshot { schema, offsets, erased, logs: logs.collect(), store, guard: Some(Box::new(lease)) })
+    }
+}
+
+/// Refuses a stream that stores no rows, or whose files may hang.
+pub(super) fn check_queryable(manager: &Weak<StreamManager>, name: &str) -> Result<(), QueryError> {
+    let Some(manager) = manager.upgrade() else { return Ok(()) };
+    if let Some(failure) = manager.failure(name) {
+        return Err(QueryError::read(name, format_args!("it is out of service: {failure}")));
+    }
+    match manager.find(name).is_some_and(|stream| stream.stream_id.is_none()) {
+        true => Err(QueryError::Invalid(format!("stream {name:?} is live-only and stores no rows"))),
+        false => Ok(()),
+    }
+}
+
+struct UnsealedPages {
+    stream: String,
+    rows: Arc<UnsealedRowReader>,
+}
+
+#[async_trait]
+impl RowPageReader for UnsealedPages {
+    async fn read_page(&self, offsets: Range<i64>) -> Result<RowPage, QueryError> {
+        let (stream, rows) = (self.stream.clone(), Arc::clone(&self.rows));
+        run_blocking(move || {
+            let mut page = RowPage::default();
+            let next = rows.read_page(offsets, &mut |offset, ts_us, json| page.push(offset, ts_us, json));
+            page.next_offset = next.map_err(|error| QueryError::read(&stream, error.coded()))?;
+            Ok(page)
+        })
+        .await
+    }
+
+    async fn skip_before(&self, offsets: Range<i64>, ts_us: i64) -> Result<i64, QueryError> {
+        Ok(self.rows.first_offset_since(ts_us).min(offsets.end).max(offsets.start))
+    }
+}
+
+fn upgrade(lake: &Weak<TableMaintenanceService>) -> Result<Arc<TableMaintenanceService>, QueryError> {
+    lake.upgrade().ok_or_else(|| QueryError::Internal("the data root is closed".to_owned()))
+}
+
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, QueryError> + Send + 'static,
+) -> Result<T, QueryError> {
+    streamcast_sys::spawn_blocking(work).await.map_err(|error| QueryError::Internal(error.to_string()))?
+}

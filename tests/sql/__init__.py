@@ -1,0 +1,1 @@
+"""SQL queries: results compared with DuckDB, snapshots, grants, limits, sources and formats."""
