@@ -182,8 +182,6 @@ class Control(BrokerPage):
                 ('{"type": "object"}', "at least one column"),
                 ('{"properties": {"a": {"type": "integer"}}}', "must be in “required”"),
                 ('{"properties": {"a": {"type": "uuid"}}, "required": ["a"]}', "unknown type “uuid”"),
-                ('{"properties": {"a": {"type": "string", "format": "uuid"}}, "required": ["a"]}', "does not support “format”"),
-                ('{"properties": {"a": {"type": "integer", "minimum": 0}}, "required": ["a"]}', "unsupported keyword"),
                 ('{"properties": {"litelink_offset": {"type": "integer"}}, "required": ["litelink_offset"]}', "reserved column name"),
                 ('{"properties": {"a": {"type": "array"}}, "required": ["a"]}', "missing “items”"),
             ]:
@@ -204,6 +202,16 @@ class Control(BrokerPage):
             page.locator("#create-name").fill("bad name")
             expect(status).to_contain_text("A name must start with a letter")
             expect(button).to_be_disabled()
+
+    def test_schema_with_other_keywords_is_checked_by_the_broker(self):
+        side = {"$defs": {"Side": {"enum": ["buy", "sell"], "type": "string"}}, "required": ["side", "at"],
+                "properties": {"side": {"$ref": "#/$defs/Side"}, "at": {"type": "string", "format": "date-time"}}}
+        with self.page("/create", allowed=[400]) as page:
+            self.create(page, "generated", {**side, "$defs": {}}, False)
+            expect(page.locator("#create-status")).to_contain_text("#/$defs/Side")
+            self.create(page, "generated", side, False)
+            expect(page.locator('#columns-table [data-label="Name"]')).to_have_text(["side", "at"])
+            expect(page.locator('#columns-table [data-label="Type"]').last).to_have_text("date-time")
 
     def test_creation_preserves_column_order(self):
         names = ["id", "2025", "2024"]

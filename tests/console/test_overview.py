@@ -249,7 +249,7 @@ class Console(Page):
                 order.append(page.evaluate(FOCUSED))
                 if len(order) > 3 and order[-1] in ("end", order[0]):
                     break
-            wanted = ["skip", "Overview", "Streams", "Connections", "Access", "Details", "Live tail", "History", "Connections", "Snippets",
+            wanted = ["skip", "Overview", "Streams", "SQL", "Connections", "Access", "Details", "Live tail", "History", "Connections", "Snippets",
                       "Settings", "tail-from", "tail-where", "Apply", "tail-pause", "tail-rows", "publish-row", "publish-button"]
             at = 0
             for step in wanted:

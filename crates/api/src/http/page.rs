@@ -34,6 +34,8 @@ const SCRIPT: &str = concat!(
     include_str!("page/create.js"),
     include_str!("page/overview.js"),
     include_str!("page/access.js"),
+    include_str!("page/result_chart.js"),
+    include_str!("page/sql.js"),
     include_str!("page/main.js"),
 );
 

@@ -1,6 +1,6 @@
 // History panel: pages through a stream's stored rows with the batch API, in both directions and with an optional filter.
 
-const STREAMS_PATH = "/v1/streams", SCAN_CHUNK_ROWS = 10000, MAX_SCAN_STEPS = 20, SCAN_TIMEOUT_MS = 15000;
+const STREAMS_PATH = "/v1/streams", SCAN_CHUNK_ROWS = 10000, MAX_SCAN_STEPS = 20;
 
 const streamApiPath = (name) => `${STREAMS_PATH}/${encodeURIComponent(name)}`;
 
@@ -10,23 +10,24 @@ function holeText(from, until) {
   return `${range}: hole (erased rows, an erasure mark, or offsets skipped after data loss)`;
 }
 
-function fetchEntries(name, start, limit, { where = null, timeoutMs } = {}) {
+function fetchEntries(name, start, limit, { where = null } = {}) {
   const query = new URLSearchParams({ limit });
   if (start.after) query.set("after", start.after);
+  else if (start.since) query.set("since", start.since);
   else if (start.offset > 0) query.set("offset", start.offset);
   if (where !== null) query.set("where", where);
-  return session.request("GET", `${streamApiPath(name)}/entries?${query}`, { exact: true, timeoutMs });
+  return session.request("GET", `${streamApiPath(name)}/entries?${query}`, { exact: true });
 }
 
 /**
  * Finds the last row before `end`. Returns {found}, its offset plus one or 0 if there is none, or {failure}, the error response.
  * The API only reads forward and a restore skips 2^40 offsets, so this uses exponential then binary search, while `isCurrent()`.
  */
-async function findRowsEnd(name, end, isCurrent, timeoutMs) {
+async function findRowsEnd(name, end, isCurrent) {
   let found = 0;
   for (let low = 0, high = end, step = 1; low < high && isCurrent(); step *= 16) {
     const offset = Math.max(Math.floor((low + high) / 2), high - step);
-    const response = await fetchEntries(name, { offset }, 1, { timeoutMs });
+    const response = await fetchEntries(name, { offset }, 1);
     const earliest = response.body?.error?.details?.earliestOffset;
     if (earliest > offset) low = earliest;
     else if (response.status !== 200) return { failure: response };
@@ -34,20 +35,6 @@ async function findRowsEnd(name, end, isCurrent, timeoutMs) {
     else high = offset;
   }
   return { found };
-}
-
-/** Returns the start offset of the last `rows` rows before `end`, skipping holes. Returns a later offset if the search fails. */
-async function findStartOfLastRows(name, rows, end, isCurrent) {
-  for (let attempt = 1; ; attempt += 1) {
-    const offset = Math.max(1, end - rows);
-    if (offset === 1 || attempt === MAX_SCAN_STEPS || name === "" || session.denialReason("data.read", name)) return offset;
-    const { status, body } = await fetchEntries(name, { offset }, rows, { timeoutMs: SCAN_TIMEOUT_MS });
-    // Give up on an error, or if the response size limit truncated the page.
-    if (status !== 200 || (body.entries.at(-1)?.offset + 1 < end && body.cursor !== body.head)) return offset;
-    rows -= body.entries.filter((entry) => entry.offset < end).length;
-    end = rows > 0 && (await findRowsEnd(name, offset, isCurrent, SCAN_TIMEOUT_MS)).found;
-    if (!end) return offset;
-  }
 }
 
 class HistoryPanel {
@@ -106,8 +93,9 @@ class HistoryPanel {
       this.setStatus(`Filter: ${error.message}`, "bad");
       return;
     }
-    const offset = byId("browse-offset").value.replace(/[\s,_']/g, "");
-    if (offset && !/^\d{1,15}$/.test(offset)) { this.setStatus("The offset must be a non-negative integer.", "bad"); byId("browse-offset").focus(); return; }
+    const since = byId("browse-offset").value.trim(), offset = since.replace(/[\s,_']/g, "");
+    if (/^(\d{4}-\d\d-|[\d.]+[a-z]+$)/.test(since)) { this.load({ since }); return; }
+    if (offset && !/^\d{1,15}$/.test(offset)) { this.setStatus("The offset must be a non-negative integer. A time is RFC 3339, or a duration such as 5m.", "bad"); byId("browse-offset").focus(); return; }
     if (offset) this.load({ offset: Number(offset) });
     else this.loadNewest();
   }

@@ -18,6 +18,9 @@ function exampleRow(columns) {
       const zeros = new Uint8Array(/^bytes(\d{1,3})$/.exec(column.format)?.[1] ?? 1);
       return column.contentEncoding === "base16" ? "00".repeat(zeros.length) : btoa(String.fromCharCode(...zeros));
     }
+    if (column?.enum) return column.enum[0];
+    if (column?.format === "date-time") return "2025-01-01T00:00:00Z";
+    if (column?.format?.startsWith("decimal")) return "0";
     return { integer: 1, number: 1.5, boolean: true, array: [] }[type] ?? "text";
   };
   return Object.fromEntries(Object.entries(columns ?? { column: {} }).map(([name, column]) => [name, value(column)]));

@@ -27,8 +27,9 @@ class CreatePage {
     let summary = "Rows may be any JSON object.", schemaProblem = "";
     try {
       if (editor.value.trim() || this.declares) {
-        const columns = columnsOf(parseEditor(editor.value));
-        summary = `${pluralize(columns.length, "column")}: ${columns.map((column) => column.join(" ")).join(", ")}`;
+        const columns = editorColumns(editor.value);
+        summary = columns === null ? "The broker checks this schema when it creates the stream."
+          : `${pluralize(columns.length, "column")}: ${columns.map((column) => column.join(" ")).join(", ")}`;
       }
     } catch (error) { schemaProblem = error.message; }
     const nameProblem = name && !MANAGED_NAME.test(name) ? "A name must start with a letter or digit and contain only letters, digits, “_”, “.” and “-”" : "";
@@ -51,7 +52,7 @@ class CreatePage {
     this.running = false;
     this.validate();
     if (error) { setStatus(byId("create-status"), error, "bad"); return; }
-    showToast(result?.created === false ? `${name} already exists.` : `Created ${name}.`);
+    showToast(result?.created === false ? `${name} already exists.` : withWarnings(`Created ${name}.`, result ?? {}));
     byId("create-form").reset();
     if (!this.node.hidden) location.replace(streamHref(name));
   }

@@ -3,7 +3,7 @@
 
 const pages = {
   overview: new OverviewPage(), streams: new StreamsPage(), create: new CreatePage(), stream: new StreamPage(),
-  connections: new ConnectionsPage(), access: new AccessPage(), missing: { node: byId("view-missing"), enter() {} },
+  sql: new SqlPage(), connections: new ConnectionsPage(), access: new AccessPage(), missing: { node: byId("view-missing"), enter() {} },
 };
 let currentPage = null;
 
@@ -16,7 +16,7 @@ function parseRoute(fragment) {
   // `#NAME` is short for the stream's page.
   if (root !== "") return segments.length === 1 ? { page: pages.stream, name: root, tab: "details" } : { page: pages.missing };
   if (section === "streams" && name !== undefined && STREAM_TABS.includes(tab) && !rest.length) return { page: pages.stream, name, tab };
-  const exists = name === undefined && ["overview", "streams", "create", "connections", "access"].includes(section);
+  const exists = name === undefined && ["overview", "streams", "create", "sql", "connections", "access"].includes(section);
   return { page: exists ? pages[section] : pages.missing, query: new URLSearchParams(query) };
 }
 

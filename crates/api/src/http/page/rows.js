@@ -1,13 +1,15 @@
 // Client-side validation for the schema editor, following docs/reference/column-types.md. Errors include the column path.
 
 const SCALAR_FORMATS = {
-  boolean: [], integer: ["int32", "int64"], number: ["float", "double"],
-  string: [],
+  boolean: /^$/, integer: /^(int32|int64|epoch-(s|ms|us|ns))$/, number: /^(float|double)$/, string: /^(date-time|decimal\(\d+,\d+\))$/,
 };
 const COMMON_KEYWORDS = ["type", "title", "description"];
 const RESERVED_COLUMNS = ["streamcast_ts", "litelink_offset"];
 
 class SchemaError extends Error {}
+
+/** The schema uses a keyword or format that only the broker can interpret, such as `$ref`. */
+class UnknownKeyword extends Error {}
 
 function throwSchemaError(path, message) {
   throw new SchemaError(path ? `${path}: ${message}` : message);
@@ -15,15 +17,14 @@ function throwSchemaError(path, message) {
 
 const isObject = (value) => typeof value === "object" && value !== null && !Array.isArray(value);
 
-function checkKeywords(spec, allowed, path) {
-  for (const key of Object.keys(spec)) {
-    if (!COMMON_KEYWORDS.includes(key) && !allowed.includes(key)) throwSchemaError(path, `unsupported keyword “${key}”`);
-  }
+function checkKeywords(spec, allowed) {
+  if (Object.keys(spec).some((key) => !COMMON_KEYWORDS.includes(key) && !allowed.includes(key))) throw new UnknownKeyword();
 }
 
 /** Returns a schema's single non-null type and whether it is nullable. */
 function typeOf(spec, path) {
   if (!isObject(spec)) throwSchemaError(path, "must be an object such as {\"type\":\"string\"}");
+  if (spec.type === undefined) checkKeywords(spec, []);
   const types = [spec.type ?? []].flat();
   const nonNull = types.filter((type) => type !== "null");
   if (nonNull.length !== 1 || typeof nonNull[0] !== "string") throwSchemaError(path, "must have exactly one type, plus “null” if nullable");
@@ -35,12 +36,12 @@ function checkValue(spec, path) {
   const { type, nullable } = typeOf(spec, path);
   const suffix = nullable ? "?" : "";
   if (type === "array") {
-    checkKeywords(spec, ["items"], path);
+    checkKeywords(spec, ["items"]);
     if (!isObject(spec.items)) throwSchemaError(path, "missing “items”");
     return `list of ${checkValue(spec.items, `${path}[]`)}${suffix}`;
   }
   if (type === "object") {
-    checkKeywords(spec, ["properties", "required", "additionalProperties"], path);
+    checkKeywords(spec, ["properties", "required", "additionalProperties"]);
     const fields = isObject(spec.properties) && Object.keys(spec.properties).length > 0;
     const values = isObject(spec.additionalProperties);
     if (fields === values) throwSchemaError(path, "must have either “properties” or a schema in “additionalProperties”");
@@ -49,15 +50,13 @@ function checkValue(spec, path) {
   }
   if (!(type in SCALAR_FORMATS)) throwSchemaError(path, `unknown type “${type}”`);
   const allowed = { boolean: [], integer: ["format"], number: ["format"], string: ["format", "contentEncoding"] }[type];
-  checkKeywords(spec, allowed, path);
+  checkKeywords(spec, allowed);
   if (type === "string" && "contentEncoding" in spec) {
     if (!["base16", "base64"].includes(spec.contentEncoding)) throwSchemaError(path, "“contentEncoding” must be base16 or base64");
     if (typeof spec.format === "string" && !/^bytes\d+$/.test(spec.format)) throwSchemaError(path, "the format of a binary column must be “bytesN”, such as bytes16");
     return `${spec.format ?? "bytes"}${suffix}`;
   }
-  if (typeof spec.format === "string" && !SCALAR_FORMATS[type].includes(spec.format)) {
-    throwSchemaError(path, SCALAR_FORMATS[type].length ? `the format must be ${SCALAR_FORMATS[type].join(" or ")}` : "this type does not support “format”");
-  }
+  if (typeof spec.format === "string" && !SCALAR_FORMATS[type].test(spec.format)) throw new UnknownKeyword();
   return `${spec.format ?? { integer: "int64", number: "double" }[type] ?? type}${suffix}`;
 }
 
@@ -79,7 +78,7 @@ function checkProperties(spec, path) {
 function columnsOf(schema) {
   if (!isObject(schema)) throwSchemaError("", "the schema must be an object");
   if (schema.type !== undefined && schema.type !== "object") throwSchemaError("", "the top-level type must be “object”");
-  checkKeywords(schema, ["properties", "required", "additionalProperties"], "");
+  checkKeywords(schema, ["properties", "required", "additionalProperties"]);
   if (schema.additionalProperties !== undefined && schema.additionalProperties !== false) throwSchemaError("", "“additionalProperties” can only be false here");
   if (!isObject(schema.properties) || !Object.keys(schema.properties).length) throwSchemaError("", "“properties” must name at least one column");
   const columns = checkProperties(schema, "");
@@ -91,6 +90,14 @@ function columnsOf(schema) {
     seen.set(name.toLowerCase(), name);
   }
   return columns;
+}
+
+/** Like `columnsOf`, for the text of a schema editor. Returns null if only the broker can interpret the schema. */
+function editorColumns(text) {
+  try { return columnsOf(parseEditor(text)); } catch (error) {
+    if (error instanceof UnknownKeyword) return null;
+    throw error;
+  }
 }
 
 /** Returns [name, type] for each column of a schema that the broker has accepted, given as from `parseOrdered`. */

@@ -143,10 +143,10 @@ class Session {
 
   /**
    * Sends a request without adding credentials. Resolves to {status, body, text}; status is 0 after a network error or `timeoutMs`
-   * without data. `exact` preserves integers beyond 2^53.
+   * without data. `exact` preserves integers beyond 2^53. A response longer than `maxChars` has status 0 and `tooLarge`.
+   * `controller` lets the caller abort the request.
    */
-  async send(method, path, { headers = {}, body, exact = false, timeoutMs = REQUEST_TIMEOUT_MS } = {}) {
-    const controller = new AbortController();
+  async send(method, path, { headers = {}, body, exact = false, timeoutMs = REQUEST_TIMEOUT_MS, maxChars = Infinity, controller = new AbortController() } = {}) {
     let timer = 0;
     const resetTimeout = () => { clearTimeout(timer); timer = setTimeout(() => controller.abort(), timeoutMs); };
     try {
@@ -159,6 +159,7 @@ class Session {
         const { done, value } = await reader.read();
         if (done) break;
         text += value;
+        if (text.length > maxChars) { controller.abort(); return { status: 0, body: null, text: "", tooLarge: true }; }
       }
       let parsed = null;
       try { parsed = exact ? parseRow(text) : JSON.parse(text); } catch { /* empty or non-JSON body */ }

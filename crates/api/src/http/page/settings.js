@@ -201,7 +201,9 @@ class MigrationForm {
     if (!isObject(schema?.properties)) { this.editor.focus(); return; }
     const key = orderedKey(name), problem = !name ? "Enter a column name." : Object.hasOwn(schema.properties, key) ? `${name} is a column already.` : "";
     if (problem) { setStatus(byId("migrate-status"), problem, "bad"); field.focus(); return; }
-    schema.properties = { ...schema.properties, [key]: { type: [byId("column-type").value, "null"] } };
+    const choice = byId("column-type").value;
+    const column = choice in SCALAR_FORMATS ? { type: [choice, "null"] } : { type: ["string", "null"], format: choice };
+    schema.properties = { ...schema.properties, [key]: column };
     this.editor.value = formatSchema(schema);
     field.value = "";
     this.onEdit();
@@ -211,7 +213,7 @@ class MigrationForm {
   validate() {
     let changes = [], problem = "";
     try {
-      if (this.edited) changes = this.changes(columnsOf(parseEditor(this.editor.value)));
+      if (this.edited) changes = this.changes(editorColumns(this.editor.value));
     } catch (error) { problem = error.message; }
     setInvalid(this.editor, problem !== "");
     setStatus(byId("migrate-status"), problem || changes.join("\n") || this.outcome || "No changes.", problem ? "bad" : this.outcome && "good");
@@ -220,7 +222,9 @@ class MigrationForm {
     return changes;
   }
 
+  /** Describes the migration to `columns`, which is null if only the broker can resolve them. */
   changes(columns) {
+    if (columns === null) return ["Replaces the columns with those of this schema, which the broker checks."];
     const before = new Map(describeColumns(this.info.orderedSchema)), after = new Map(columns);
     const inWords = (type) => type.replace(/^(.*)\?$/, "nullable $1");
     const changes = [

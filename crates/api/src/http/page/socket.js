@@ -31,7 +31,8 @@ function closeSocket(socket) {
 
 /**
  * A reconnecting subscription. `query` is called before each attempt, so that it can supply the offset to resume from.
- * Callbacks: greeting(object), frame(text), retrying(reason, code), rejected(reason, code, event).
+ * Callbacks: greeting(object), frame(text), retrying(reason, code), rejected(reason, code, event). With the optional
+ * ended(), a normal close ends the subscription.
  */
 class Subscription {
   constructor(name, query, callbacks) {
@@ -63,6 +64,7 @@ class Subscription {
     };
     socket.onclose = (event) => {
       if (this.closed) return;
+      if (event.code === 1000 && this.callbacks.ended) { this.closed = true; this.callbacks.ended(); return; }
       const reason = closeReason(event);
       if (FATAL_CLOSE_CODES.has(event.code)) { this.closed = true; this.callbacks.rejected(reason, event.code, event); return; }
       this.callbacks.retrying(reason, event.code);

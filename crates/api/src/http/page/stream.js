@@ -130,7 +130,7 @@ class StreamPage {
   enter({ name, tab }) {
     if (name !== this.name) {
       this.leave();
-      byId("tail-where").value = "";
+      byId("tail-where").value = byId("tail-columns").value = "";
       byId("publish-replies").replaceChildren();
       this.settings.forEach((form) => form.reset());
       setNotice(byId("stream-notice"), "");

@@ -24,9 +24,14 @@ function filterValue(text, column) {
   } catch { return JSON.stringify(text); }
 }
 
+const RANGE_OPERATORS = { ">": "gt", ">=": "gte", "<": "lt", "<=": "lte", "^=": "prefix" };
+
+/** Finds the JSON Schema of a column, or of a struct field given as `column.field`. */
+const columnAt = (columns, path) => columns?.[path] ?? path.split(".").reduce((parent, name) => parent?.properties?.[name], { properties: columns });
+
 /**
  * Converts filter input to the JSON text of a `where` parameter, or null if it is empty. Accepts a JSON object, passed through
- * unchanged, or the shorthand `column=value other=a|b`. Throws on a syntax error.
+ * unchanged, or the shorthand `column=value other=a|b price>=10 price<20 name^=prefix`. Throws on a syntax error.
  */
 function filterText(input, columns) {
   const text = input.trim();
@@ -37,17 +42,18 @@ function filterText(input, columns) {
   }
   const where = new Map();
   const valuePattern = /"(?:[^"\\]|\\.)*"|[^\s,|]+/g;
-  const term = new RegExp(String.raw`\s*,?\s*([^\s=,{}"]+)\s*=\s*((?:${valuePattern.source})(?:\|(?:${valuePattern.source}))*)`, "y");
+  const term = new RegExp(String.raw`\s*,?\s*([^\s=<>^,{}"]+)\s*([<>^]?=|[<>])\s*((?:${valuePattern.source})(?:\|(?:${valuePattern.source}))*)`, "y");
   while (term.lastIndex < text.length) {
     const from = term.lastIndex;
     const found = term.exec(text);
     if (!found) throw new Error(`expected column=value at “${text.slice(from).trim()}”`);
-    const [, column, raw] = found;
-    if (where.has(column)) throw new Error(`${column} appears twice; use ${column}=a|b to match either value`);
-    const parsed = raw.match(valuePattern).map((value) => filterValue(value, columns?.[column]));
-    where.set(column, parsed.length === 1 ? parsed[0] : `[${parsed}]`);
+    const [, column, operator, raw] = found, earlier = where.get(column);
+    if (earlier && (operator === "=" || !Array.isArray(earlier))) throw new Error(`${column} appears twice; use ${column}=a|b to match either value`);
+    const parsed = raw.match(valuePattern).map((value) => filterValue(value, columnAt(columns, column)));
+    const value = parsed.length === 1 ? parsed[0] : `[${parsed}]`;
+    where.set(column, operator === "=" ? value : [...earlier ?? [], `"${RANGE_OPERATORS[operator]}":${value}`]);
   }
-  return `{${[...where].map(([column, value]) => `${JSON.stringify(column)}:${value}`)}}`;
+  return `{${[...where].map(([column, value]) => `${JSON.stringify(column)}:${Array.isArray(value) ? `{${value}}` : value}`)}}`;
 }
 
 /** Parses JSON, wrapping integers beyond 2^53 in `JSON.rawJSON` so that `JSON.stringify` reproduces them exactly. */
@@ -101,7 +107,7 @@ function earliestReplayableOffset(event, end) {
 
 class TailPanel {
   constructor(endOffsetOf, onRow) {
-    Object.assign(this, { endOffsetOf, onRow, name: null, rows: [], received: 0, paused: false, timer: 0, subscription: null, rateSamples: [], generation: 0 });
+    Object.assign(this, { endOffsetOf, onRow, name: null, rows: [], received: 0, paused: false, timer: 0, subscription: null, rateSamples: [] });
     this.table = byId("tail-table");
     byId("tail-form").addEventListener("submit", (event) => { event.preventDefault(); this.restart(); });
     byId("tail-from").addEventListener("change", () => this.restart());
@@ -119,18 +125,18 @@ class TailPanel {
   }
 
   close() {
-    this.generation += 1;
     this.subscription?.close();
     Object.assign(this, { name: null, subscription: null });
   }
 
-  async restart() {
+  restart() {
     if (this.name === null) return;
-    const generation = ++this.generation;
     this.subscription?.close();
     this.subscription = null;
     Object.assign(this, { rows: [], received: 0, next: null, greeting: null, note: "", rateSamples: [], replayRetries: 0 });
     this.pause(false);
+    this.from = byId("tail-from").value;
+    byId("tail-since-field").hidden = byId("tail-until-field").hidden = this.from !== "since";
     const input = byId("tail-where");
     let where = null;
     try { where = filterText(input.value, this.columns); } catch (error) {
@@ -142,16 +148,8 @@ class TailPanel {
     }
     input.removeAttribute("aria-invalid");
     this.where = where;
-    this.from = byId("tail-from").value;
-    const end = this.endOffsetOf(this.name);
-    if (end !== null && this.from === "recent") {
-      this.emptyText = "Waiting for rows…";
-      this.setStatus("Connecting…");
-      this.draw();
-      const start = await findStartOfLastRows(this.name, RECENT_ROWS, end, () => generation === this.generation);
-      if (generation !== this.generation) return;
-      this.next = start;
-    }
+    const field = (id) => (this.from === "since" ? byId(id).value.trim() : "");
+    Object.assign(this, { since: field("tail-since"), until: field("tail-until"), projection: splitColumns(byId("tail-columns").value).join() });
     this.subscribe();
     this.draw();
   }
@@ -164,17 +162,24 @@ class TailPanel {
       frame: (text) => this.onFrame(text),
       retrying: (reason, code) => this.setStatus(`${code} ${reason} · reconnecting…`, "warn"),
       rejected: (reason, code, event) => this.rejected(reason, code, event),
+      ended: this.until ? () => { this.setStatus(`Complete: ${pluralize(this.received, "row")} before ${this.until}`, "good"); this.emptyText = "No rows."; this.flushDraw(); } : null,
     });
   }
 
   query() {
-    const end = this.endOffsetOf(this.name);
-    const parts = [];
-    if (this.next !== null) parts.push(`offset=${this.next}`);
-    else if (end !== null && this.from === "earliest") parts.push("offset=0");
-    this.replayRequested = parts.length > 0;
-    if (this.where !== null) parts.push(`where=${encodeURIComponent(this.where)}`);
-    return parts.length ? `?${parts.join("&")}` : "";
+    const start = this.start();
+    this.replayRequested = start !== null;
+    const parameters = Object.entries({ ...start, until: this.until, where: this.where, columns: this.projection }).filter(([, value]) => value);
+    return parameters.length ? `?${new URLSearchParams(parameters)}` : "";
+  }
+
+  /** The parameter that selects the first row, or null for new rows only. */
+  start() {
+    if (this.next !== null) return { offset: String(this.next) };
+    if (this.from === "latest") return { snapshot: "latest" };
+    if (this.from === "since") return { since: this.since || "now" };
+    if (this.endOffsetOf(this.name) === null) return null;
+    return { earliest: { offset: "0" }, recent: { last: String(RECENT_ROWS) } }[this.from] ?? null;
   }
 
   onGreetingFrame(greeting) {
@@ -193,9 +198,11 @@ class TailPanel {
     this.greeting = greeting;
     this.replayRetries = 0;
     // Record the resume offset now, so that a disconnect before the first row loses nothing.
-    this.next ??= greeting.replay?.[0] ?? greeting.end_offset ?? null;
-    this.columns = greeting.schema?.properties ?? null;
-    const names = this.columns ? Object.keys(this.columns) : [];
+    // A snapshot has no resume offset until it is complete, so it is requested again.
+    if (this.from === "latest" && this.next === null) this.rows = [];
+    else this.next ??= greeting.replay?.[0] ?? greeting.end_offset ?? null;
+    if (!this.projection) this.columns = greeting.schema?.properties ?? null;
+    const names = Object.keys(greeting.schema?.properties ?? {});
     this.fields = names.length && names.length <= MAX_COLUMNS ? names : null;
     const filter = this.where === null ? "" : ` · where ${this.where}`;
     this.setStatus(`Subscribed${this.note}${filter}`, "good");
@@ -234,7 +241,7 @@ class TailPanel {
     this.rows.push(text);
     if (this.rows.length > 2 * TAIL_ROWS) this.rows.splice(0, this.rows.length - TAIL_ROWS);
     const offset = /^\[(\d+),/.exec(text);
-    if (offset) this.next = Number(offset[1]) + 1;
+    if (offset && (this.next !== null || Number(offset[1]) >= this.greeting.end_offset - 1)) this.next = Number(offset[1]) + 1;
     if (this.paused || this.timer) return;
     // Render less often while off screen, where the browser still pays for layout and paint.
     this.timer = setTimeout(() => this.flushDraw(), this.offscreen && this.drawn ? OFFSCREEN_DRAW_MS : TAIL_DRAW_MS);
@@ -286,7 +293,7 @@ class TailPanel {
     }
     this.drawn = newest.length ? { rows: this.rows, greeting: this.greeting } : null;
     this.receivedAtLastDraw = this.received;
-    if (newest.length) this.onRow(newest[0]);
+    if (newest.length && !this.projection) this.onRow(newest[0]);
   }
 
   drawRow(text, fields, fresh) {
