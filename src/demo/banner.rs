@@ -7,6 +7,13 @@ use super::options::DemoOptions;
 use super::root::DemoDataRoot;
 use super::streams::{HOST, TRADES, table as table_of};
 
+/// The example query. It has no characters that are special inside a shell's double quotes.
+const MINUTE_BARS: &str = "
+  SELECT date_trunc('minute', streamcast_ts) AS minute,
+         first_value(price ORDER BY litelink_offset) AS open, max(price) AS high,
+         min(price) AS low, last_value(price ORDER BY litelink_offset) AS close, count(*) AS trades
+  FROM trades WHERE symbol = 'BTC-USD' GROUP BY minute ORDER BY minute";
+
 /// Renders the banner for a broker that listens on `address`.
 pub(crate) fn banner(options: &DemoOptions, address: SocketAddr, root: &DemoDataRoot) -> String {
     let at = reachable(address);
@@ -24,14 +31,18 @@ pub(crate) fn banner(options: &DemoOptions, address: SocketAddr, root: &DemoData
     );
     let duckdb = format!("python3 - <<'END'    # pip install duckdb\nimport duckdb\nprint(duckdb.sql(\"{sql}\"))\nEND");
     let program = program();
+    let root_word = shell_word(&root.path().display().to_string());
     let mut text = String::new();
     let _ = write!(
         text,
         "\n  streamcast-uring demo\n\n  \
          Console   http://{at}/\n  \
+         Prices    http://{at}/#/sql?stream={TRADES}&refresh\n  \
          Streams   {TRADES}: a simulated market, about {rate} rows/s\n            \
          {HOST}: this machine, 4 rows/s\n  \
          Data      {} ({kept})\n\n  \
+         Minute bars up to the last acknowledged trade:\n\n\
+         {program} query --root {root_word} \"{MINUTE_BARS}\"\n\n  \
          Subscribe to the trades from the beginning:\n\n\
          wscat -c 'ws://{at}/{TRADES}?offset=0'\n\n\
          {program} subscribe 'ws://{at}/{TRADES}' --offset earliest --where '{filter}'\n\n\
@@ -55,11 +66,15 @@ fn program() -> String {
     }
     let from = std::env::current_dir().ok();
     let relative = from.and_then(|from| here.strip_prefix(from).ok().map(|path| format!("./{}", path.display())));
-    let text = relative.unwrap_or_else(|| here.display().to_string());
+    shell_word(&relative.unwrap_or_else(|| here.display().to_string()))
+}
+
+/// Quotes `text` for a POSIX shell, if it needs quoting.
+fn shell_word(text: &str) -> String {
     if text.contains(|character: char| character.is_whitespace() || "'\"$`\\".contains(character)) {
         return format!("'{}'", text.replace('\'', r"'\''"));
     }
-    text
+    text.to_owned()
 }
 
 /// Replaces a wildcard listen address with loopback, so that a local client can connect.

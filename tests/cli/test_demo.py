@@ -97,6 +97,14 @@ class DemoCommand(unittest.TestCase):
         (rows, last), = shown[0]
         self.assertEqual(rows, last)
 
+    def test_2_banner_query_counts_trades_up_to_now(self):
+        command = re.search(r'^\S+ query .*?minute"$', self.banner, re.M | re.S)[0]
+        output = subprocess.run(f"{command} --format ndjson", shell=True, stdout=subprocess.PIPE, check=True, timeout=60).stdout
+        bars = [json.loads(line) for line in output.splitlines()]
+        self.assertTrue(bars)
+        for bar in bars:
+            self.assertTrue(bar["low"] <= min(bar["open"], bar["close"]) <= max(bar["open"], bar["close"]) <= bar["high"], bar)
+
     def test_2_banner_subscribe_snippets_work(self):
         line = re.search(r"^.* subscribe .*$", self.banner, re.M)[0]
         offset, _, row = json.loads(subprocess.run(f"{line} --limit 1", shell=True, stdout=subprocess.PIPE, check=True, timeout=60).stdout)
