@@ -22,11 +22,12 @@ class Control(BrokerPage):
         with self.page("/streams") as page:
             page.get_by_role("link", name="Create stream").click()
             page.locator("#create-sort").fill("id")
+            page.locator("#create-key").fill("id")
             page.locator("#create-once").check()
             self.create(page, "created")
             expect(page.locator("#stream-tags .tag")).to_have_text(["active", "exactly once"])
             expect(page.locator('#columns-table [data-label="Nullable"]')).to_have_text(["no", "yes"])
-            self.assertEqual(self.broker.admin("show", stream="created")["sort_by"], ["id"])
+            expect(page.locator("#columns-aside")).to_have_text("key: id · sorted by id")
             page.go_back()
             expect(page.locator("#streams-table").get_by_role("link", name="created")).to_be_visible()
             self.go(page, "/create")

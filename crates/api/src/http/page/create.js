@@ -46,6 +46,8 @@ class CreatePage {
     if (!this.validate()) return;
     const name = byId("create-name").value, schema = byId("create-schema").value.trim() || "null";
     const options = { sort_by: splitColumns(byId("create-sort").value), exactly_once: byId("create-once").checked };
+    const key = splitColumns(byId("create-key").value);
+    if (key.length) options.key = key;
     this.running = byId("create-button").disabled = true;
     setStatus(byId("create-status"), "Creating…");
     const { result, error } = await (this.declares ? this.declare(name, schema, options) : runAdmin("create", withSchema({ stream: name, ...options }, schema)));

@@ -199,7 +199,9 @@ class TailPanel {
     this.replayRetries = 0;
     // Record the resume offset now, so that a disconnect before the first row loses nothing.
     // A snapshot has no resume offset until it is complete, so it is requested again.
-    if (this.from === "latest" && this.next === null) this.rows = [];
+    this.snapshotRowsLeft = greeting.snapshot?.rows ?? 0;
+    if (this.snapshotRowsLeft) this.rows = [];
+    else if (greeting.snapshot) this.next = greeting.snapshot.end_offset;
     else this.next ??= greeting.replay?.[0] ?? greeting.end_offset ?? null;
     if (!this.projection) this.columns = greeting.schema?.properties ?? null;
     const names = Object.keys(greeting.schema?.properties ?? {});
@@ -241,7 +243,9 @@ class TailPanel {
     this.rows.push(text);
     if (this.rows.length > 2 * TAIL_ROWS) this.rows.splice(0, this.rows.length - TAIL_ROWS);
     const offset = /^\[(\d+),/.exec(text);
-    if (offset && (this.next !== null || Number(offset[1]) >= this.greeting.end_offset - 1)) this.next = Number(offset[1]) + 1;
+    if (this.snapshotRowsLeft) {
+      if (--this.snapshotRowsLeft === 0) this.next = this.greeting.snapshot.end_offset;
+    } else if (offset) this.next = Number(offset[1]) + 1;
     if (this.paused || this.timer) return;
     // Render less often while off screen, where the browser still pays for layout and paint.
     this.timer = setTimeout(() => this.flushDraw(), this.offscreen && this.drawn ? OFFSCREEN_DRAW_MS : TAIL_DRAW_MS);
