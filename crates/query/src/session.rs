@@ -175,7 +175,11 @@ fn print_json_values(plan: LogicalPlan) -> DataFusionResult<LogicalPlan> {
     }
     let columns = schema.iter().map(|(qualifier, field)| {
         let column = Expr::Column(Column::from((qualifier, field)));
-        if *field.data_type() == *JSON_UNION_DATA_TYPE { json_union_to_text(column).alias(field.name()) } else { column }
+        if *field.data_type() == *JSON_UNION_DATA_TYPE {
+            json_union_to_text(column).alias(field.name())
+        } else {
+            column
+        }
     });
     LogicalPlanBuilder::from(plan).project(columns)?.build()
 }

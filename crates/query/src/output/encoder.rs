@@ -72,9 +72,9 @@ impl ResultEncoder {
             }
             OutputFormat::Ndjson => FormatWriter::Ndjson,
             OutputFormat::Table => FormatWriter::Table(TablePrinter::new(&schema)),
-            OutputFormat::Arrow => {
-                FormatWriter::Arrow(Box::new(StreamWriter::try_new(Vec::new(), &schema).map_err(QueryError::from_arrow)?))
-            }
+            OutputFormat::Arrow => FormatWriter::Arrow(Box::new(
+                StreamWriter::try_new(Vec::new(), &schema).map_err(QueryError::from_arrow)?,
+            )),
             OutputFormat::Parquet => {
                 let properties = WriterProperties::builder().set_compression(Compression::ZSTD(ZstdLevel::default()));
                 let writer = ArrowWriter::try_new(Vec::new(), schema.clone(), Some(properties.build()));
@@ -99,7 +99,8 @@ impl ResultEncoder {
         let columns = batch.columns().iter().zip(self.schema.fields());
         let columns = columns.map(|(array, field)| cast_with_options(array, field.data_type(), &strict));
         let options = RecordBatchOptions::new().with_row_count(Some(batch.num_rows()));
-        let batch = RecordBatch::try_new_with_options(self.schema.clone(), columns.collect::<Result<_, _>>()?, &options)?;
+        let batch =
+            RecordBatch::try_new_with_options(self.schema.clone(), columns.collect::<Result<_, _>>()?, &options)?;
         match &mut self.writer {
             FormatWriter::Json => text::write_json_rows(&batch, self.rows == 0, out)?,
             FormatWriter::Ndjson => text::write_ndjson_rows(&batch, out)?,

@@ -124,7 +124,8 @@ fn argument_bytes(call: &ScalarFunctionArgs) -> Result<usize> {
 /// Returns one number per row for an argument: the value of an integer, or the length of a string or list.
 fn magnitudes(call: &ScalarFunctionArgs, index: usize) -> Result<Vec<usize>> {
     let Some(argument) = call.args.get(index) else { return Ok(vec![0; call.number_rows]) };
-    let mut array = argument.to_array(if matches!(argument, ColumnarValue::Scalar(_)) { 1 } else { call.number_rows })?;
+    let mut array =
+        argument.to_array(if matches!(argument, ColumnarValue::Scalar(_)) { 1 } else { call.number_rows })?;
     if !array.data_type().is_integer() && !array.data_type().is_null() {
         array = length(&array)?;
     }

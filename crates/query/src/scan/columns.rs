@@ -26,11 +26,13 @@ impl LogColumns {
         let declared = current.columns().iter().map(|column| {
             let renamed = || {
                 let mut candidates = own.columns().iter();
-                candidates.position(|old| old.name.eq_ignore_ascii_case(&column.name) && current.find(&old.name).is_none())
+                candidates
+                    .position(|old| old.name.eq_ignore_ascii_case(&column.name) && current.find(&old.name).is_none())
             };
             own.find(&column.name).or_else(renamed).map(|index| index + 1)
         });
-        let positions = [Some(OFFSET_INDEX)].into_iter().chain(declared).chain([Some(own.columns().len() + 1)]).collect();
+        let positions =
+            [Some(OFFSET_INDEX)].into_iter().chain(declared).chain([Some(own.columns().len() + 1)]).collect();
         Self { layout, positions }
     }
 

@@ -83,7 +83,14 @@ impl StreamScanExec {
         );
         // The checkpoint above each operator yields.
         let properties = Arc::new(properties.with_scheduling_type(SchedulingType::Cooperative));
-        Self { table, projection: Arc::new(projection), pruner, units: units.into(), is_newest_first: false, properties }
+        Self {
+            table,
+            projection: Arc::new(projection),
+            pruner,
+            units: units.into(),
+            is_newest_first: false,
+            properties,
+        }
     }
 
     fn partitions(&self) -> usize {
@@ -150,9 +157,10 @@ impl ExecutionPlan for StreamScanExec {
     /// Reads the newest rows first for a descending order by offset or time, so that a `LIMIT` prunes the others.
     fn try_pushdown_sort(&self, order: &[PhysicalSortExpr]) -> Result<SortOrderPushdownResult<Arc<dyn ExecutionPlan>>> {
         let key = order.first().filter(|key| key.options.descending).and_then(|key| key.expr.downcast_ref::<Column>());
-        let rises_with_offset = key.and_then(|key| self.table.schema.column_with_name(key.name())).is_some_and(
-            |(index, field)| index == OFFSET_INDEX || matches!(field.data_type(), DataType::Timestamp(..)),
-        );
+        let rises_with_offset =
+            key.and_then(|key| self.table.schema.column_with_name(key.name())).is_some_and(|(index, field)| {
+                index == OFFSET_INDEX || matches!(field.data_type(), DataType::Timestamp(..))
+            });
         if !rises_with_offset {
             return Ok(SortOrderPushdownResult::Unsupported);
         }

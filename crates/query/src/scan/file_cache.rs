@@ -87,7 +87,8 @@ impl FileCache {
     fn insert(&self, version: FileVersion, footer: Arc<FileFooter>) {
         let (size_bytes, now) = (footer.metadata.metadata().memory_size(), Instant::now());
         let mut footers = self.lock();
-        let replaced = footers.entries.insert(version, CachedFooter { footer, size_bytes, loaded_at: now, used_at: now });
+        let replaced =
+            footers.entries.insert(version, CachedFooter { footer, size_bytes, loaded_at: now, used_at: now });
         footers.size_bytes = footers.size_bytes + size_bytes - replaced.map_or(0, |cached| cached.size_bytes);
         if footers.size_bytes > self.capacity_bytes {
             // Evict a quarter at once, so that the sort is rare.
@@ -167,7 +168,8 @@ impl FileReader {
         let (reader, _) = self.with_buffer(size_bytes.saturating_sub(TAIL_BYTES)..size_bytes).await?;
         let ranges = Box::new(BlockingReader { reader, handle: Handle::current() });
         let (source, layout) = (ParquetSource::from_range_reader("its footer", size_bytes, ranges), layout.clone());
-        let decoded = spawn_blocking(move || read_parquet_metadata(&source, &layout).map_err(|error| error.to_string()));
+        let decoded =
+            spawn_blocking(move || read_parquet_metadata(&source, &layout).map_err(|error| error.to_string()));
         let metadata = decoded.await.unwrap_or_else(|error| Err(error.to_string())).map_err(ParquetError::General)?;
         let footer = Arc::new(FileFooter {
             verified: metadata.row_groups().iter().map(|_| AtomicBool::new(false)).collect(),
@@ -212,7 +214,10 @@ impl AsyncFileReader for FileReader {
         })
     }
 
-    fn get_metadata<'a>(&'a mut self, _: Option<&'a ArrowReaderOptions>) -> BoxFuture<'a, Result<Arc<ParquetMetaData>>> {
+    fn get_metadata<'a>(
+        &'a mut self,
+        _: Option<&'a ArrowReaderOptions>,
+    ) -> BoxFuture<'a, Result<Arc<ParquetMetaData>>> {
         Box::pin(async { Err(ParquetError::General("the footer must come from the cache".to_owned())) })
     }
 }

@@ -181,7 +181,8 @@ impl FileScan {
     /// Removes the hidden rows of a decoded batch, and converts it to the projection's columns.
     fn convert(&self, mut batch: RecordBatch) -> Result<RecordBatch> {
         let table = &self.scan.table;
-        let column = |batch: &RecordBatch, column: usize| self.positions[column].map(|index| batch.column(index).clone());
+        let column =
+            |batch: &RecordBatch, column: usize| self.positions[column].map(|index| batch.column(index).clone());
         let mut visible = None;
         if let Some(offsets) = column(&batch, OFFSET_INDEX).filter(|_| self.filters_offsets) {
             visible = Some(test_integers(&offsets, |offset| table.visibility.includes_offset(offset))?);

@@ -43,7 +43,8 @@ pub(super) struct ScanPruner {
 
 impl ScanPruner {
     pub(super) fn new(filter: Option<Arc<dyn PhysicalExpr>>, schema: &SchemaRef) -> Self {
-        let mut pruner = Self { schema: schema.clone(), filter, dynamic_filters: vec![], generation: 0, compiled: None };
+        let mut pruner =
+            Self { schema: schema.clone(), filter, dynamic_filters: vec![], generation: 0, compiled: None };
         pruner.compile();
         pruner
     }
@@ -168,7 +169,9 @@ impl PruningStatistics for UnitStatistics<'_> {
         let counts = self.units.iter().map(|unit| match self.table.logs[unit.log].positions[index] {
             None => Some(self.rows(unit)),
             // A count of zero without bounds may mean that the file has no statistics.
-            Some(_) => self.column_stats(unit, index).filter(|it| it.lower.is_some() || it.nulls > 0).map(|it| it.nulls),
+            Some(_) => {
+                self.column_stats(unit, index).filter(|it| it.lower.is_some() || it.nulls > 0).map(|it| it.nulls)
+            }
         });
         Some(Arc::new(counts.collect::<UInt64Array>()))
     }

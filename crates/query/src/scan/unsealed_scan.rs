@@ -71,7 +71,9 @@ fn convert_rows(scan: &PartitionScan, log: usize, rows: &[Row<'_>]) -> Result<Re
     let find = |column: usize| -> Option<ArrayRef> {
         match &parsed {
             Some(batch) => columns.positions[column].map(|index| batch.column(index).clone()),
-            None if column == OFFSET_INDEX => Some(Arc::new(Int64Array::from_iter_values(rows.iter().map(|row| row.0)))),
+            None if column == OFFSET_INDEX => {
+                Some(Arc::new(Int64Array::from_iter_values(rows.iter().map(|row| row.0))))
+            }
             None => Some(Arc::new(Int64Array::from_iter_values(rows.iter().map(|row| row.1)))),
         }
     };

@@ -17,7 +17,8 @@ fn identifiers_ignore_case_unless_that_is_ambiguous() {
         ("SELECT COUNT(*) AS Total FROM trades GROUP BY symbol HAVING total > 1", "2 2"),
         ("SHOW TABLES", "Trades X btc-usd x"),
     ]);
-    let header = database.text("SELECT TRADETIME, max(price), COUNT(*) AS vwap FROM trades GROUP BY ALL", OutputFormat::Csv);
+    let header =
+        database.text("SELECT TRADETIME, max(price), COUNT(*) AS vwap FROM trades GROUP BY ALL", OutputFormat::Csv);
     assert_eq!(header.lines().next(), Some("tradeTime,max(price),vwap"));
     assert_eq!(database.error("SELECT * FROM a.b"), QueryError::UnknownTable("a.b".to_owned()));
 }
@@ -50,7 +51,10 @@ fn literals_take_the_type_of_the_other_operand() {
     let row = |_| r#"{"d":"64000.12000000","f":0.10000000149011612,"big":1e300}"#.to_owned();
     Database::new(&[("t", &TestStream::new(schema(columns)).file(1, row))]).assert_rows(&[
         ("SELECT d = 64000.12, d IN (1.5, 64000.12), d BETWEEN 64000.12 AND 64000.12 FROM t", "true,true,true"),
-        ("SELECT d * 0.1, d + -0.12, d / 4, d < big, big > 1.5, f = 0.1 FROM t", "6400.012000000,64000.00000000,16000.03,true,true,true"),
+        (
+            "SELECT d * 0.1, d + -0.12, d / 4, d < big, big > 1.5, f = 0.1 FROM t",
+            "6400.012000000,64000.00000000,16000.03,true,true,true",
+        ),
         ("SELECT round(sum(d * d * 1000) / sum(d), 2) FROM t", "64000120.0"),
     ]);
 }

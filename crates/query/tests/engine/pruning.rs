@@ -52,7 +52,8 @@ fn recent_rows_are_counted_without_reading_the_others() {
     let stream = stream.file(100, trade).unsealed(20_000, trade);
     fs::remove_file(stream.path(0)).unwrap();
     let database = Database::new(&[("t", &stream)]);
-    let count: usize = database.rows("SELECT count(*) FROM t WHERE streamcast_ts > now() - interval '5 minutes'").parse().unwrap();
+    let count: usize =
+        database.rows("SELECT count(*) FROM t WHERE streamcast_ts > now() - interval '5 minutes'").parse().unwrap();
     assert!((3600..=3911).contains(&count), "{count}");
     assert!(stream.unsealed.rows_read.swap(0, Relaxed) <= count + 1);
     assert_eq!(database.rows("SELECT price FROM t WHERE litelink_offset = 101"), "101.12");

@@ -97,7 +97,8 @@ fn dropping_a_query_stops_the_work() {
     let database = Database::with_limits(&[], limits);
     for sql in ENDLESS {
         let query = database.engine.execute(database.source.clone(), QueryRequest::new(sql, OutputFormat::Csv));
-        let cancelled = streamcast_sys::block_on(async { tokio::time::timeout(Duration::from_millis(700), query).await });
+        let cancelled =
+            streamcast_sys::block_on(async { tokio::time::timeout(Duration::from_millis(700), query).await });
         assert!(cancelled.unwrap().is_err(), "{sql}");
         wait_until_idle(&database, sql);
     }
@@ -128,7 +129,8 @@ fn large_sorts_spill_or_fail() {
 
 /// Returns `levels` nested common table expressions, each of which applies `step` to the one called `?`.
 fn chain(first: &str, step: &str, levels: usize, last: &str) -> String {
-    let steps: String = (1..=levels).map(|n| format!(", c{n} AS ({})", step.replace('?', &format!("c{}", n - 1)))).collect();
+    let steps: String =
+        (1..=levels).map(|n| format!(", c{n} AS ({})", step.replace('?', &format!("c{}", n - 1)))).collect();
     format!("WITH c0 AS ({first}){steps} {}", last.replace('?', &format!("c{levels}")))
 }
 
@@ -183,7 +185,10 @@ fn queries_within_the_limits_run() {
         (&format!("SELECT value{} FROM range(1)", "+1".repeat(190)), "190"),
         (&format!("SELECT 1{}", " UNION SELECT 1".repeat(90)), "1"),
         (&format!("SELECT count(*) FROM range(9) WHERE value IN ({})", symbols.join(",")), "9"),
-        ("SELECT repeat('ab', 2) || lpad('7', 3, '0'), concat('a', 1, NULL), concat_ws('-', 'a', 'b')", "abab007,a1,a-b"),
+        (
+            "SELECT repeat('ab', 2) || lpad('7', 3, '0'), concat('a', 1, NULL), concat_ws('-', 'a', 'b')",
+            "abab007,a1,a-b",
+        ),
         ("SELECT replace(value::text, '1', 'x'), regexp_replace('ab', 'b', 'c'), [1, 2][2] FROM range(1, 2)", "x,ac,2"),
         ("SELECT array_to_string([1] || [2], '+'), to_char(date '2025-01-02', '%d'), repeat(NULL, 2)", "1+2,02,"),
         ("SELECT max(length(repeat(value::text, 5) || 'x')) FROM range(500000)", "31"),
@@ -196,8 +201,36 @@ fn queries_within_the_limits_run() {
 #[test]
 fn arbitrary_statements_are_answered_or_invalid() {
     const WORDS: &[&str] = &[
-        "t", "price", "symbol", "tradeTime", "*", ",", "(", ")", "1", "0.5", "'x'", "+", "/", "=", "||", "->>", "NULL",
-        "FROM t", "WHERE", "max(", "AS", "ORDER BY", "GROUP BY", "LIMIT", "[", "]", "::", "\"", "é", "SELECT",
+        "t",
+        "price",
+        "symbol",
+        "tradeTime",
+        "*",
+        ",",
+        "(",
+        ")",
+        "1",
+        "0.5",
+        "'x'",
+        "+",
+        "/",
+        "=",
+        "||",
+        "->>",
+        "NULL",
+        "FROM t",
+        "WHERE",
+        "max(",
+        "AS",
+        "ORDER BY",
+        "GROUP BY",
+        "LIMIT",
+        "[",
+        "]",
+        "::",
+        "\"",
+        "é",
+        "SELECT",
     ];
     let database = Database::new(&[("t", &TestStream::trades(1, 2))]);
     proptest!(|(words in prop::collection::vec(prop::sample::select(WORDS), 1..7))| {

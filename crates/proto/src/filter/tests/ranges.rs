@@ -11,7 +11,9 @@ use crate::json::{self, JsonValue};
 use crate::schema::Schema;
 use crate::{RowsByColumnValueIndex, strategies};
 
-const OPERATORS: [(&str, fn(Ordering) -> bool); 4] =
+type OrderingTest = fn(Ordering) -> bool;
+
+const OPERATORS: [(&str, OrderingTest); 4] =
     [("gt", Ordering::is_gt), ("gte", Ordering::is_ge), ("lt", Ordering::is_lt), ("lte", Ordering::is_le)];
 
 fn schema() -> Schema {

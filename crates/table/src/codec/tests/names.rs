@@ -46,7 +46,8 @@ fn files_have_escaped_names_and_readers_see_the_real_ones() {
 fn escaped_columns_keep_their_logical_types() {
     let specs = r#"{"at time":{"type":"string","format":"date-time"},"p.9":{"type":"string","format":"decimal(9,2)"},
         "p.38":{"type":"string","format":"decimal(38,2)"},"i d":{"type":"string","contentEncoding":"base16","format":"bytes2"}}"#;
-    let row = |price| format!(r#"{{"at time":"2025-03-04T05:06:07.123456Z","p.9":"{price}","p.38":"{price}","i d":"00ff"}}"#);
+    let row =
+        |price| format!(r#"{{"at time":"2025-03-04T05:06:07.123456Z","p.9":"{price}","p.38":"{price}","i d":"00ff"}}"#);
     let directory = tempfile::tempdir().expect("a directory");
     let layout = TableLayout::new(&schema(specs)).expect("a layout");
     let rows = test_rows(1, ["10.50", "-1.25", "2.00"].map(row));
