@@ -68,6 +68,7 @@ fn every_key_is_parsed() {
         stop_timeout_s = 1
         insecure = true
         log = { level = "debug", json = true }
+        query = { max_memory_bytes = "2MiB", max_spill_bytes = 0, timeout_s = 9, max_concurrent = 2 }
         auth = { policy = "policy.toml", keys = "/k/keys.json" }
         tls = { cert = "c.pem", key = "k.pem", client_ca = "ca.pem", kernel = "auto" }
         [[stream]]
@@ -76,6 +77,7 @@ fn every_key_is_parsed() {
         exactly_once = true
         group_commit = false
         sort_by = ["a", "z"]
+        key = ["z"]
         max_replay = 0
         slow = "replay"
         [stream.limits]
@@ -83,6 +85,8 @@ fn every_key_is_parsed() {
         max_inbound = 2
         max_in_flight = 3
         max_message_bytes = 4
+        max_keys = 5
+        max_snapshot_bytes = 6
         [[stream]]
         name = ""
         max_replay = false
@@ -95,6 +99,7 @@ fn every_key_is_parsed() {
     first.exactly_once = Some(true);
     first.group_commit = false;
     first.sort_by = vec!["a".into(), "z".into()];
+    first.key = Some(vec!["z".into()]);
     first.max_replay = Some(0);
     first.slow = SlowSubscriberPolicy::Replay;
     first.limits = StreamLimitsConfig {
@@ -102,7 +107,8 @@ fn every_key_is_parsed() {
         max_inbound_rows: 2,
         max_in_flight_frames: 3,
         max_message_bytes: Some(4),
-        ..StreamLimitsConfig::default()
+        max_keys: 5,
+        max_snapshot_bytes: 6,
     };
     let mut second = StreamConfig::new("", None);
     second.max_replay = None;
@@ -134,6 +140,12 @@ fn every_key_is_parsed() {
         reader_threads: Some(4),
         stop_timeout: Duration::from_secs(1),
         insecure: true,
+        query: QueryConfig {
+            max_memory_bytes: Some(2 << 20),
+            max_spill_bytes: Some(0),
+            timeout: Duration::from_secs(9),
+            max_concurrent: 2,
+        },
         auth: AuthConfig { policy: Some("/etc/s/policy.toml".into()), keys: Some("/k/keys.json".into()) },
         tls: TlsFilesConfig {
             cert: Some("/etc/s/c.pem".into()),

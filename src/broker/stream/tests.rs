@@ -134,7 +134,7 @@ fn writer_panic_is_detected_and_fails_the_stop() {
 fn deletion_waits_for_a_stalled_writer() {
     let running = TestBroker::start();
     let streams = running.streams();
-    let Ok(served) = BrokerStreamManager::create(streams, "h", None, None) else { panic!("not created") };
+    let Ok(served) = BrokerStreamManager::create(streams, "h", None, None, None) else { panic!("not created") };
     let stall = AdminJob::task(|_| std::thread::sleep(Duration::from_secs(31)));
     assert!(streams.jobs().send(WriterJob::Admin(stall)).is_ok());
     delete(streams, &served).expect("the deletion runs, so it must not time out");
@@ -240,7 +240,7 @@ fn failed_creation_leaves_the_name_free() {
 fn retry_completes_an_interrupted_creation() {
     let running = TestBroker::start();
     let schema = declared("a").schema;
-    let create = |name, schema| running.streams().create(name, schema, None).map(drop).map_err(|error| error.status);
+    let create = |name, schema| running.streams().create(name, schema, None, None).map(drop).map_err(|error| error.status);
     for (name, asked_again, answer) in [("a", schema.as_ref(), Ok(())), ("b", None, Err(409))] {
         let fault = streamcast_faults::inject_fault(
             FaultyCall::Sync,
