@@ -96,6 +96,8 @@ class DifferentialTests(SharedBucketMixin, unittest.TestCase):
 
         everything = f"SELECT {', '.join(generated.COLUMNS)} FROM trades"
         self.assert_same(everything, broker.query(everything, format="arrow").body)
+        with self.assertRaises(AssertionError, msg="the comparison does not notice one missing row"):
+            self.assert_same(everything, broker.query(everything, format="arrow", asOfOffset=self.model[-2]["litelink_offset"]).body)
         broker.stop()
         with self.subTest("a stopped data root"):
             self.assert_same(everything, broker.output("query", everything, "--format", "arrow"))

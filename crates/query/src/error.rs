@@ -6,7 +6,7 @@ use std::time::Duration;
 use arrow::error::ArrowError;
 use datafusion::error::DataFusionError;
 
-/// A query failed. No message names a path, or a stream that the query did not name.
+/// A query failed. No message of the engine names a path, or a stream that the query did not name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 pub enum QueryError {
     /// The SQL is malformed or not read-only, or evaluating it failed, for example on a division by zero.

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | Run a query | [`QueryEngine`], [`QueryRequest`], [`QueryOutput`] |
 //! | Provide streams | [`StreamSource`], [`StreamSnapshot`], [`RowPageReader`] |
+//! | Read published tables without a broker | [`PublishedSource`] |
 //!
 //! # Invariants
 //!
@@ -46,6 +47,7 @@
 mod engine;
 mod error;
 mod output;
+mod published;
 mod sandbox;
 mod scan;
 mod session;
@@ -55,4 +57,5 @@ mod sql;
 pub use engine::{QueryEngine, QueryEngineStats, QueryLimits, QueryOutput, QueryRequest};
 pub use error::QueryError;
 pub use output::OutputFormat;
+pub use published::PublishedSource;
 pub use source::{LogSnapshot, RowPage, RowPageReader, StreamSnapshot, StreamSource, UnsealedRows};

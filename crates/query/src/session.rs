@@ -94,9 +94,14 @@ impl SessionTemplate {
         let parsed = ParsedStatement::parse(&request.sql)?;
         let mut streams = source.stream_names().await?;
         if parsed.kind() == StatementKind::ShowTables {
-            streams.retain(|stream| (request.may_read)(stream));
             streams.sort_unstable();
-            return single_batch(vec![("name", Arc::new(StringArray::from(streams)))]);
+            let mut names = Vec::new();
+            for stream in streams {
+                if (request.may_read)(&stream) && source.has_table(&stream).await? {
+                    names.push(stream);
+                }
+            }
+            return single_batch(vec![("name", Arc::new(StringArray::from(names)))]);
         }
         let mut state = self.0.clone();
         let mut tables: Vec<Arc<StreamTable>> = Vec::new();

@@ -16,11 +16,20 @@ use crate::error::QueryError;
 /// is cancelled.
 #[async_trait]
 pub trait StreamSource: Send + Sync {
-    /// Returns the names of the streams that have a table, whether or not the caller may read them.
+    /// Returns the names of the streams that may have a table, whether or not the caller may read them.
     ///
     /// # Errors
     /// [`QueryError::Read`] if the streams cannot be listed.
     async fn stream_names(&self) -> Result<Vec<String>, QueryError>;
+
+    /// Confirms a name from [`stream_names`](Self::stream_names), for `SHOW TABLES`. A source implements this if it is
+    /// too expensive to do for all names in every query.
+    ///
+    /// # Errors
+    /// [`QueryError::Read`] if the stream's metadata cannot be read.
+    async fn has_table(&self, _stream: &str) -> Result<bool, QueryError> {
+        Ok(true)
+    }
 
     /// Returns a consistent view of `stream`. Called once per query and stream, after authorization.
     ///

@@ -1,9 +1,14 @@
 //! Metadata of a sealed Parquet file, shared by the catalog, the Iceberg table and replays.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 /// Timestamp range that matches any time, for files whose manifest entry has no timestamp bounds.
 pub const UNKNOWN_TIMESTAMPS: (i64, i64) = (i64::MIN, i64::MAX);
+
+/// Number of offsets that the Python server skips in a restore. It does not record them as a hole.
+const PYTHON_GAP_OFFSETS: i64 = 1 << 20;
 
 /// An immutable Parquet file with all rows of one log in the offset range `[start, end)`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,4 +48,38 @@ pub struct ColumnStats {
     /// Inclusive upper bound in Iceberg's single-value serialization; top-level primitive columns only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upper: Option<Vec<u8>>,
+}
+
+/// Returns the first of `offsets` that are in none of the ascending `files` and `holes`, up to the next file.
+///
+/// With `allows_python_gaps`, the gap that a restore by the Python server leaves before a file does not count.
+#[must_use]
+pub fn first_missing_offsets(
+    files: &[DataFile],
+    offsets: Range<i64>,
+    holes: &[Range<i64>],
+    allows_python_gaps: bool,
+) -> Option<Range<i64>> {
+    let mut next = offsets.start;
+    for (start, end) in files.iter().map(|file| (file.start, file.end)).chain([(offsets.end, offsets.end)]) {
+        let from = first_offset_outside(holes, next);
+        let is_python_gap = allows_python_gaps && start < end && start.saturating_sub(from) >= PYTHON_GAP_OFFSETS;
+        if from < start && !is_python_gap {
+            return Some(from..start);
+        }
+        next = end;
+    }
+    None
+}
+
+/// Returns the first offset at or above `offset` that is in none of the ascending `holes`.
+#[must_use]
+pub fn first_offset_outside(holes: &[Range<i64>], mut offset: i64) -> i64 {
+    for hole in &holes[holes.partition_point(|hole| hole.end <= offset)..] {
+        if hole.start > offset {
+            break;
+        }
+        offset = hole.end;
+    }
+    offset
 }

@@ -64,7 +64,7 @@ pub use codec::{
     read_offset_ranges, read_parquet_metadata, rewrite_without_rows, write_manifest_parquet,
 };
 pub use codec::{RecordBatchBuilder, RowGroupLayout};
-pub use data_file::{ColumnStats, DataFile, UNKNOWN_TIMESTAMPS};
+pub use data_file::{ColumnStats, DataFile, UNKNOWN_TIMESTAMPS, first_missing_offsets, first_offset_outside};
 pub use iceberg_table::{
     CommitOptions, IcebergTable, LogRetirementMarker, OrphanScanOptions, OrphanScanResult, SnapshotExpiryOptions,
     SnapshotExpiryResult, TableCommitResult, TableDeletionStats, TableError, TableSpec, delete_stray_data_files,

@@ -9,8 +9,10 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use streamcast_api::{SqlError, SqlOutput, SqlRequest, SqlService, SqlServiceStats, StreamReadCheck};
 use streamcast_lake::{IncompleteRestoreMarker, TableMaintenanceService};
-use streamcast_proto::TimeBound;
-use streamcast_query::{OutputFormat, QueryEngine, QueryError, QueryLimits, QueryRequest, StreamSource};
+use streamcast_proto::{TimeBound, is_s3_uri};
+use streamcast_query::{
+    OutputFormat, PublishedSource, QueryEngine, QueryError, QueryLimits, QueryRequest, StreamSource,
+};
 use streamcast_sys::{
     BackgroundNiceLevel, DiskSpace, ThreadCpuAssignment, allowed_cores, enable_throttle, ignore_not_found,
     lower_thread_priority, now_us, try_pin_current_thread,
@@ -79,7 +81,17 @@ pub(crate) fn local_sql_service(
     let config = &BrokerConfig { memory, query, ..config.clone() };
     let threads = allowed_cores().len();
     let (limits, new_source, resources): (_, SourceFactory, Box<dyn Any + Send>) = match published {
-        Some(location) => return Err(SqlError::invalid_request(location)),
+        Some(location) => {
+            if !is_s3_uri(location) && !location.starts_with("file:///") {
+                let reason = format_args!("{location:?} is neither s3://bucket/prefix nor file:///path");
+                return Err(SqlError::invalid_request(reason));
+            }
+            let failed = |error| classify(QueryError::Internal(format!("cannot create the spill directory: {error}")));
+            let temporary = tempfile::tempdir().map_err(failed)?;
+            let source = Arc::new(PublishedSource::new(ObjectStoreClient::new(store_config(config)), location));
+            let limits = limits(config, temporary.path().join(SPILL_DIRECTORY), threads);
+            (limits, Box::new(move || source.clone()), Box::new(temporary))
+        }
         None => {
             IncompleteRestoreMarker::check_absent(&config.root).map_err(|error| SqlError::new(500, &error))?;
             let root = open_data_root(&config.root, config).map_err(|error| SqlError::new(500, &error))?;

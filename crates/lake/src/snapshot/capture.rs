@@ -8,10 +8,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use streamcast_proto::{JournalStreamMetadata, Schema};
-use streamcast_table::{DataFile, IcebergTable, local_uri};
+use streamcast_table::{DataFile, IcebergTable, first_missing_offsets, local_uri};
 
 use super::lease::ReadLease;
-use super::tail::{UnsealedRowReader, first_outside};
+use super::tail::UnsealedRowReader;
 use crate::catalog::{LogFileListView, ParquetFileEntry};
 use crate::lifecycle::LifecycleError;
 use crate::maintenance::{MaintenanceError, TableMaintenanceService};
@@ -19,9 +19,6 @@ use crate::metadata::{FinishedLogMetadata, MetadataInitOptions, MetadataStore, S
 
 /// Maximum number of attempts per snapshot.
 const MAX_ATTEMPTS: usize = 16;
-
-/// Number of offsets that the Python server skips in a restore. It does not record them as a hole.
-const PYTHON_GAP_OFFSETS: i64 = 1 << 20;
 
 /// All rows of a stream at one journal commit.
 #[derive(Debug)]
@@ -181,14 +178,8 @@ fn check_coverage(
     holes: &[Range<i64>],
     is_finished: bool,
 ) -> Result<(), MaintenanceError> {
-    let mut next = offsets.start;
-    for (start, end) in files.iter().map(|file| (file.start, file.end)).chain([(offsets.end, offsets.end)]) {
-        let from = first_outside(holes, next);
-        let is_python_gap = is_finished && start < end && start - from >= PYTHON_GAP_OFFSETS;
-        if from < start && !is_python_gap {
-            return Err(MaintenanceError::RowsMissing { stream: stream.to_owned(), from, to: start });
-        }
-        next = end;
-    }
-    Ok(())
+    let missing = first_missing_offsets(files, offsets, holes, is_finished);
+    missing.map_or(Ok(()), |gap| {
+        Err(MaintenanceError::RowsMissing { stream: stream.to_owned(), from: gap.start, to: gap.end })
+    })
 }

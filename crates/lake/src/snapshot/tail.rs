@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use streamcast_journal::JournalRowReader;
 use streamcast_proto::JournalStreamMetadata;
-use streamcast_table::ParquetRowReader;
+use streamcast_table::{ParquetRowReader, first_offset_outside};
 use tokio::runtime::Handle;
 
 use crate::lifecycle::finish_log::layout;
@@ -170,7 +170,7 @@ struct ContiguousPage<'a> {
 
 impl<'a> ContiguousPage<'a> {
     fn new(holes: &'a [Range<i64>], offsets: Range<i64>, max_bytes: usize, visit: RowVisitor<'a>) -> Self {
-        let next = first_outside(holes, offsets.start).min(offsets.end);
+        let next = first_offset_outside(holes, offsets.start).min(offsets.end);
         Self { holes, next, end: offsets.end, remaining_bytes: max_bytes, visit }
     }
 
@@ -184,18 +184,7 @@ impl<'a> ContiguousPage<'a> {
         }
         (self.visit)(offset, ts_us, json);
         self.remaining_bytes = self.remaining_bytes.saturating_sub(json.len());
-        self.next = first_outside(self.holes, offset + 1).min(self.end);
+        self.next = first_offset_outside(self.holes, offset + 1).min(self.end);
         true
     }
-}
-
-/// Returns the first offset at or above `offset` that is in none of the ascending `holes`.
-pub(super) fn first_outside(holes: &[Range<i64>], mut offset: i64) -> i64 {
-    for hole in &holes[holes.partition_point(|hole| hole.end <= offset)..] {
-        if hole.start > offset {
-            break;
-        }
-        offset = hole.end;
-    }
-    offset
 }

@@ -291,6 +291,17 @@ impl ObjectStoreClient {
         }
     }
 
+    /// Returns the names of the directories directly under `prefix`, in any order. A missing prefix has none.
+    ///
+    /// # Errors
+    /// As for [`ObjectStoreClient::list`], or if a request fails.
+    pub async fn list_directories(&self, prefix: &str) -> Result<Vec<String>, StoreError> {
+        match self.resolve(prefix)? {
+            ObjectLocation::Local(path) => run_blocking(move || local::list_directories(&path)).await,
+            ObjectLocation::S3 { bucket, key } => self.bucket(&bucket, &key)?.list_directories(&key).await,
+        }
+    }
+
     pub(crate) fn required(&self) -> &MountCheckedDirectories {
         &self.inner.required
     }

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use object_store::ObjectMeta;
 use object_store::aws::AmazonS3;
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::path::Path as Key;
+use object_store::{ListResult, ObjectMeta};
 
 use super::client::{ObjectMetadata, run_blocking};
 use super::error::StoreError;
@@ -78,14 +78,36 @@ impl ObjectListing {
     }
 }
 
-/// Lists a bucket under `directory`. Unlike `object_store`'s own listing, fails on a repeated continuation token, as
-/// returned by a cache that ignores query strings.
+/// Lists the objects of a bucket under `directory`, recursively.
 pub(super) fn list_prefix(
     client: AmazonS3,
     directory: Option<Key>,
 ) -> BoxStream<'static, object_store::Result<ObjectMeta>> {
+    list_pages(client, directory, None).map_ok(|page| stream::iter(page.objects).map(Ok)).try_flatten().boxed()
+}
+
+/// Returns the last segments of the common prefixes directly under `directory`.
+pub(super) async fn list_directories(client: AmazonS3, directory: Option<Key>) -> object_store::Result<Vec<String>> {
+    let names = |page: ListResult| -> Vec<String> {
+        page.common_prefixes.iter().filter_map(Key::filename).map(str::to_owned).collect()
+    };
+    list_pages(client, directory, Some("/")).map_ok(names).try_concat().await
+}
+
+/// Unlike `object_store`'s own listing, fails on a repeated continuation token, as returned by a cache that ignores
+/// query strings.
+fn list_pages(
+    client: AmazonS3,
+    directory: Option<Key>,
+    delimiter: Option<&'static str>,
+) -> BoxStream<'static, object_store::Result<ListResult>> {
+    let options_at = move |page_token| PaginatedListOptions {
+        page_token,
+        delimiter: delimiter.map(Into::into),
+        ..Default::default()
+    };
     let prefix = directory.filter(|key| *key != Key::default()).map(|key| format!("{key}/"));
-    let first = (Some(PaginatedListOptions::default()), HashSet::<String>::new());
+    let first = (Some(options_at(None)), HashSet::<String>::new());
     let pages = stream::try_unfold(first, move |(next, mut tokens)| {
         let (client, prefix) = (client.clone(), prefix.clone());
         async move {
@@ -96,10 +118,9 @@ pub(super) fn list_prefix(
                 let source = "the listing repeats a continuation token".into();
                 return Err(object_store::Error::Generic { store: "S3", source });
             }
-            let next = page_token.is_some().then(|| PaginatedListOptions { page_token, ..Default::default() });
-            let objects = page.result.objects.into_iter().map(Ok::<_, object_store::Error>);
-            Ok(Some((stream::iter(objects), (next, tokens))))
+            let next = page_token.is_some().then(|| options_at(page_token));
+            Ok(Some((page.result, (next, tokens))))
         }
     });
-    pages.try_flatten().boxed()
+    pages.boxed()
 }

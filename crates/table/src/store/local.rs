@@ -43,6 +43,16 @@ pub(super) fn get(path: &Path) -> Result<Option<Bytes>, StoreError> {
     Ok(Some(bytes.into()))
 }
 
+/// Returns the UTF-8 names of the directories in `path`, including symbolic links to directories.
+pub(super) fn list_directories(path: &Path) -> Result<Vec<String>, StoreError> {
+    let entries = match fs::read_dir(path).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+        Err(error) if is_missing_path(&error) => return Ok(Vec::new()),
+        entries => entries.map_err(io_error("list", path))?,
+    };
+    let directories = entries.iter().filter(|entry| entry.path().is_dir());
+    Ok(directories.filter_map(|entry| entry.file_name().into_string().ok()).collect())
+}
+
 pub(super) fn get_range(path: &Path, range: &Range<u64>) -> Result<Bytes, StoreError> {
     let mut file = match File::open(path) {
         Ok(file) => file,

@@ -429,6 +429,12 @@ impl S3Bucket {
         Ok(ObjectListing::s3(listed.fuse().boxed()))
     }
 
+    pub(super) async fn list_directories(&self, prefix: &str) -> Result<Vec<String>, StoreError> {
+        let location = if prefix.is_empty() { None } else { Some(self.key(prefix)?) };
+        let listed = listing::list_directories(self.state.client.clone(), location).await;
+        listed.map_err(self.map_error(S3RequestKind::List, prefix))
+    }
+
     pub(super) async fn upload(&self, from: &Path, key: &str, is_urgent: bool) -> Result<u64, StoreError> {
         let read = |source| StoreError::Io { action: "read", uri: uri::local_uri(from), source };
         let mut file = tokio::fs::File::open(from).await.map_err(read)?;
