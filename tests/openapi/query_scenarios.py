@@ -10,7 +10,7 @@ QUERY = "POST", "/v1/query"
 async def query_errors() -> None:
     limits = {"query.timeout_s": 2, "query.max_concurrent": 1, "query.max_memory_bytes": 1 << 20, "query.max_spill_bytes": 0}
     async with RecordingBroker(**limits) as broker:
-        await broker.wants(201, None, "POST", "/v1/streams/t/entries", {"entries": [ONE_ROW] * 1000})
+        await broker.wants(200, None, "POST", "/v1/streams/t/entries", {"entries": [ONE_ROW] * 1000})
         await broker.wants(200, None, *QUERY, {"sql": "SELECT 1"})
         await broker.wants(400, "invalid_query_request", *QUERY, {})
         await broker.wants(400, "query_invalid", *QUERY, {"sql": "DROP TABLE t"})

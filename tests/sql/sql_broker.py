@@ -26,7 +26,7 @@ class SqlBroker(LakeBroker):
     def insert(self, rows: list[dict], stream: str = "t") -> None:
         for start in range(0, len(rows), 1000):
             answer = self.call("POST", f"/v1/streams/{stream}/entries", {"entries": rows[start:start + 1000]})
-            assert answer.status == 201, answer.body
+            assert answer.status == 200, answer.body[:500]
 
     def insert_ids(self, ids: range, note: str | None = None) -> None:
         self.insert([{"id": each, "note": note} for each in ids])

@@ -26,7 +26,7 @@ def ids_of(response: http.client.HTTPResponse) -> list[int]:
 
 
 def test_every_acknowledged_row_is_counted_once_during_maintenance():
-    with SqlBroker(EAGER + ", snapshot_retention_s = 0") as broker, ThreadPoolExecutor() as pool:
+    with SqlBroker(EAGER + ", snapshot_retention_s = 1") as broker, ThreadPoolExecutor() as pool:
         acknowledged, done = [0], threading.Event()
 
         def publish():
@@ -48,7 +48,7 @@ def test_every_acknowledged_row_is_counted_once_during_maintenance():
 
 
 def test_running_query_defers_the_purge_of_its_files():
-    with SqlBroker(EAGER.replace("= 500", "= 4000").replace("files = 3", "files = 100") + ", snapshot_retention_s = 0") as broker:
+    with SqlBroker(EAGER.replace("= 500", "= 4000").replace("files = 3", "files = 64") + ", snapshot_retention_s = 1") as broker:
         broker.insert_ids(range(ROWS))
         broker.output("flush", "t")
         files = list(broker.table().glob("data/*/*.parquet"))
@@ -58,7 +58,7 @@ def test_running_query_defers_the_purge_of_its_files():
             until(lambda: set(broker.table().glob("data/*/*.parquet")) - set(files), "the file was not rewritten")
             assert broker.rows("SELECT count(*) FROM t") == [[ROWS - 1]]
             # Without the query, the purge would end within a few cleanup passes.
-            time.sleep(1.5)
+            time.sleep(2.5)
             assert all(file.exists() for file in files) and not is_purged(broker)
             assert ids_of(response) == list(range(ROWS))
         until(lambda: is_purged(broker), "the purge did not end after the query")

@@ -12,7 +12,6 @@ use datafusion::common::tree_node::TreeNode as _;
 use datafusion::common::{Column, TableReference};
 use datafusion::error::Result as DataFusionResult;
 use datafusion::execution::disk_manager::{DiskManagerBuilder, DiskManagerMode};
-use datafusion::execution::memory_pool::FairSpillPool;
 use datafusion::execution::runtime_env::RuntimeEnvBuilder;
 use datafusion::execution::{FunctionRegistry as _, SendableRecordBatchStream, SessionState, SessionStateBuilder};
 use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder};
@@ -26,7 +25,7 @@ use datafusion_functions_json::functions::json_union_to_text;
 use crate::engine::{QueryLimits, QueryRequest};
 use crate::error::QueryError;
 use crate::output::sql_type_name;
-use crate::sandbox::{self, QueryControl};
+use crate::sandbox::{self, QueryControl, QueryMemoryPool};
 use crate::scan::{FileCache, StreamTable, UTC};
 use crate::source::StreamSource;
 use crate::sql::{DateBin, NumericCoercion, ParsedStatement, StatementKind};
@@ -51,7 +50,7 @@ impl SessionTemplate {
     fn build(limits: &QueryLimits, spill_mode: DiskManagerMode) -> DataFusionResult<Self> {
         let disk = DiskManagerBuilder::default().with_mode(spill_mode);
         let environment = RuntimeEnvBuilder::new()
-            .with_memory_pool(Arc::new(FairSpillPool::new(limits.memory_bytes)))
+            .with_memory_pool(Arc::new(QueryMemoryPool::new(limits)))
             .with_disk_manager_builder(disk.with_max_temp_directory_size(limits.max_spill_bytes))
             .build_arc()?;
         let mut config = SessionConfig::new()

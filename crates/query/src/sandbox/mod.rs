@@ -6,8 +6,10 @@ mod checkpoint;
 mod complexity;
 mod control;
 mod functions;
+mod memory_pool;
 
 pub(crate) use checkpoint::{add_checkpoints, add_join_checkpoints};
 pub(crate) use complexity::{check_length, check_plan, check_syntax_tree, check_tokens};
 pub(crate) use control::{CancellationToken, QueryControl};
 pub(crate) use functions::{expanded_bytes, restrict_functions};
+pub(crate) use memory_pool::QueryMemoryPool;

@@ -45,6 +45,17 @@ fn minute_bars_are_exact() {
 }
 
 #[test]
+fn reference_examples_hold() {
+    let columns = r#"{"sizes": {"type": "object", "additionalProperties": {"type": "integer"}}}"#;
+    let stream = TestStream::new(schema(columns)).file(1, |_| r#"{"sizes":{"key":7}}"#.to_owned());
+    Database::new(&[("t", &stream)]).assert_rows(&[
+        ("SELECT sizes['key'], sizes['key'] / 2 FROM t", "7,3"),
+        (r#"SELECT json_get_float('{"x":1.5}', 'x'), json_get_bool('{"x":true}', 'x')"#, "1.5,true"),
+        ("SELECT coalesce(n, 0) FROM (VALUES (NULL), (1), (2)) v(n) ORDER BY n DESC", "2 1 0"),
+    ]);
+}
+
+#[test]
 fn literals_take_the_type_of_the_other_operand() {
     let columns = r#"{"d": {"type": "string", "format": "decimal(30,8)"}, "f": {"type": "number", "format": "float"},
         "big": {"type": "number"}}"#;

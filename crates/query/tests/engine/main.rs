@@ -1,5 +1,7 @@
 //! Tests of the engine through its public API, on real Parquet files.
 
+#![expect(clippy::unwrap_used, reason = "test helpers")]
+
 mod dialect;
 mod formats;
 mod pruning;

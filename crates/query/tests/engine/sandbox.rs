@@ -123,6 +123,7 @@ fn large_sorts_spill_or_fail() {
     assert!(matches!(Database::with_limits(&[], limits.clone()).error(sql), QueryError::ResourceLimit(_)));
     let limits = QueryLimits { spill_directory: Some(directory.path().join("spill")), ..limits };
     assert_eq!(Database::with_limits(&[], limits.clone()).rows(sql), "2999999");
+    assert_eq!(Database::with_limits(&[], QueryLimits { threads: 2, ..limits.clone() }).rows(sql), "2999999");
     let error = Database::with_limits(&[], QueryLimits { max_spill_bytes: 1 << 20, ..limits }).error(sql);
     assert!(matches!(error, QueryError::ResourceLimit(_)), "{error:?}");
 }
