@@ -48,9 +48,10 @@ def test_every_acknowledged_row_is_counted_once_during_maintenance():
 
 
 def test_running_query_defers_the_purge_of_its_files():
-    with SqlBroker(EAGER.replace("= 500", "= 4000").replace("files = 3", "files = 64") + ", snapshot_retention_s = 1") as broker:
-        broker.insert_ids(range(ROWS))
-        broker.output("flush", "t")
+    with SqlBroker(NO_SEALING + ", compact_min_files = 64, snapshot_retention_s = 1") as broker:
+        for first in range(0, ROWS, 4000):
+            broker.insert_ids(range(first, first + 4000))
+            broker.output("flush", "t")
         files = list(broker.table().glob("data/*/*.parquet"))
         with broker.open_query(WIDE, format="arrow") as connection:
             response = connection.getresponse()
@@ -58,7 +59,7 @@ def test_running_query_defers_the_purge_of_its_files():
             until(lambda: set(broker.table().glob("data/*/*.parquet")) - set(files), "the file was not rewritten")
             assert broker.rows("SELECT count(*) FROM t") == [[ROWS - 1]]
             # Without the query, the purge would end within a few cleanup passes.
-            time.sleep(2.5)
+            time.sleep(4)
             assert all(file.exists() for file in files) and not is_purged(broker)
             assert ids_of(response) == list(range(ROWS))
         until(lambda: is_purged(broker), "the purge did not end after the query")
