@@ -222,6 +222,7 @@ fn example_comments_show_the_defaults() {
     streams[1].limits.max_message_bytes = None;
     assert_eq!(streams[1].lake.take(), Some(TableMaintenanceConfig::default()));
     assert_eq!(streams[1].exactly_once.take(), Some(false));
+    assert_eq!(streams[1].key.take(), Some(vec!["id".to_owned()]));
     assert_eq!(streams[1].published.take().as_deref(), Some("s3://bucket/prefix"));
     let retention = std::mem::take(&mut streams[1].retention);
     assert_eq!((retention.max_age_us, retention.max_bytes), (Some(Some(2_592_000_000_000)), Some(Some(20 << 30))));
@@ -254,9 +255,16 @@ fn example_comments_show_the_defaults() {
     assert_eq!(shown.disk.low_bytes, Some(disk.low_bytes(terabyte)));
     assert_eq!(shown.disk.reserve_bytes, Some(disk.reserve_bytes(terabyte, 0)));
     assert_eq!(disk.reserve_bytes(terabyte, terabyte), 544 << 20);
+    let query = QueryConfig::default();
+    let (max_memory_bytes, max_spill_bytes) = (query.max_memory_bytes(&memory), query.max_spill_bytes(terabyte));
+    assert_eq!(
+        shown.query,
+        QueryConfig { max_memory_bytes: Some(max_memory_bytes), max_spill_bytes: Some(max_spill_bytes), ..query }
+    );
     let (auth, tls) = (AuthConfig::default(), TlsFilesConfig::default());
     assert_eq!(
         BrokerConfig {
+            query,
             published: None,
             disk: DiskConfig::default(),
             streams,

@@ -129,6 +129,6 @@ pub(super) enum QueryTransportError {
     #[diagnostic(code(authentication_required))]
     AccessLost,
     #[error("the broker is shutting down")]
-    #[diagnostic(code(broker_unavailable))]
+    #[diagnostic(code(broker_unavailable), help("Retry the command."))]
     ShuttingDown,
 }

@@ -10,6 +10,7 @@ use crate::{JOURNAL_FILE, JournalSettings};
 const MAY_SCAN: &[&str] = &[
     // These tables have at most one row per stream.
     "SELECT stream_id, name FROM streams",
+    "SELECT name FROM streams",
     "FROM declarations ORDER BY name",
     "FROM sqlite_schema",
     "FROM streams ORDER BY id",
