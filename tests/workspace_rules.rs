@@ -21,7 +21,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("lake", &["proto", "sys", "journal", "table"]),
     ("query", &["proto", "sys", "table"]),
     ("seek", &["proto", "sys", "journal"]),
-    ("session", &["proto", "sys", "auth", "shards", "journal", "seek"]),
+    ("session", &["proto", "sys", "auth", "shards", "journal", "table", "seek"]),
     ("api", &["proto", "sys", "auth", "shards", "journal", "table", "seek", "session"]),
     ("perf", &[]),
 ];

@@ -96,8 +96,8 @@ pub use value::{
 };
 pub use websocket::block::EncodedFrameBatch;
 pub use websocket::frame::{
-    OPCODE_BINARY, OPCODE_CLOSE, OPCODE_PING, OPCODE_PONG, OPCODE_TEXT, frame_header_bytes, frame_payload, iter_frames,
-    push_close_frame, push_frame, push_frame_header, split_first_frame,
+    OPCODE_BINARY, OPCODE_CLOSE, OPCODE_PING, OPCODE_PONG, OPCODE_TEXT, frame_header_bytes, frame_opcode,
+    frame_payload, iter_frames, push_close_frame, push_frame, push_frame_header, split_first_frame,
 };
 pub use wire::batch::RowBatch;
 pub use wire::close::decode::{DecodedCloseReason, NotReplayableReason, ReceivedCloseFrame};
@@ -106,7 +106,9 @@ pub use wire::error::FrameDecodeError;
 pub use wire::greeting::{
     BorrowedGreetingFrame, GreetingFrame, PublisherResumePosition, PublisherResumePositionRef, SnapshotSummary,
 };
-pub use wire::publish::{PublishFrame, PublishFrameError, PublishFrameFormat, PublishFrameParser, SequenceNumber};
+pub use wire::publish::{
+    PublishFrame, PublishFrameError, PublishFrameFormat, PublishFrameParser, SequenceNumber, canonical_size_limit,
+};
 pub use wire::range::{InvalidRange, RangeParams, RangeStart};
 pub use wire::reply::{
     PublishReply, push_bad_frame_reply, push_commit_failed_reply, push_gap_reply, push_ok_reply, push_rejected_reply,
@@ -114,9 +116,10 @@ pub use wire::reply::{
 };
 pub use wire::row::{
     DecodedRow, RowFrameEncoder, build_block, frame_bytes_below, offset_of_frame, row_frame_bytes, row_of_frame,
+    timestamp_of_frame,
 };
 pub use wire::run::{PublisherProcessIdentity, RUN_HEADER};
 pub use wire::target::{
-    ConflationQueryParams, InvalidRequestTarget, MAX_PUBLISHER_ID_BYTES, OffsetQueryParam, RequestTarget,
+    ConflationQueryParams, InvalidRequestTarget, MAX_PUBLISHER_ID_BYTES, OffsetQueryParam, RequestTarget, WireFormat,
     is_managed_name, parse_target, percent_decode, target_access,
 };

@@ -11,7 +11,6 @@ use streamcast_journal::{AppendRequest, JobSender, ReaderPoolHandle, WriterJob};
 use streamcast_proto::{
     InvalidRequestTarget, MAX_CLOSE_REASON_BYTES, OPCODE_TEXT, PublishFrameParser, PublisherProcessIdentity,
     RUN_HEADER, RequestTarget, RowFieldIndex, WebSocketCloseReason, is_managed_name, parse_target, push_frame,
-    target_access,
 };
 use streamcast_seek::SeekHandle;
 use streamcast_shards::{
@@ -27,6 +26,7 @@ use crate::inspection::DropLogLimiter;
 use crate::job_batch::WriterJobBatch;
 use crate::message::{GlobalConnectionId, LIVE_ORIGIN_NONE, SessionInboxMessage};
 use crate::metrics::close_cause;
+use crate::output::is_compressible;
 use crate::publisher::PublisherSession;
 use crate::stream_table::{ServedStream, ServedStreamsSnapshot, SharedServedStreams};
 use crate::subscriber::{STALL_TIMEOUT, SubscriberSession};
@@ -268,7 +268,7 @@ impl PubSubSessionHandler {
             if stream.counters.is_fenced.load(Relaxed) {
                 return Err(WebSocketCloseReason::StreamStopping);
             }
-            self.begin_publisher(engine, id, stream, target.publisher, run)
+            self.begin_publisher(engine, id, stream, target, run)
         } else {
             self.begin_subscriber(engine, id, stream, target)
         }
@@ -395,7 +395,7 @@ impl App for PubSubSessionHandler {
 
     fn admit(&mut self, engine: &mut PubSubShardEngine, id: ConnId, head: &mut UpgradeRequest) -> UpgradeDecision {
         let admission = self.authorize_upgrade(engine, id, head);
-        if self.context.compression && matches!(admission, UpgradeDecision::Accept) && !target_access(&head.target).1 {
+        if self.context.compression && matches!(admission, UpgradeDecision::Accept) && is_compressible(&head.target) {
             head.extension = negotiate_deflate(head.values("sec-websocket-extensions"));
         }
         admission

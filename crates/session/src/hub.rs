@@ -8,8 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use streamcast_proto::{CompiledFilter, EncodedFrameBatch, FilterIndex, FrameProjector, RowFieldIndex, row_of_frame};
+use streamcast_proto::{
+    CompiledFilter, EncodedFrameBatch, FilterIndex, FrameProjector, RowFieldIndex, RowProjection, WebSocketCloseReason,
+    WireFormat, row_of_frame,
+};
 use streamcast_shards::{ConnId, FeedId, LaggingSubscriber, MemoryUsageGuard, SubscriberBacklogLimits};
+use streamcast_table::ArrowRowFormat;
 
 use crate::app::{ConnectionSession, PubSubShardEngine};
 use crate::conflation::{ConflationBuffer, ConflationSpec};
@@ -83,7 +87,7 @@ pub(super) struct SubscriptionFilterSpec {
     /// The subscriber's conflation key and interval, if it requested conflation. A conflated subscription always has a
     /// `predicate`.
     pub(super) conflation: Option<Arc<ConflationSpec>>,
-    /// Projection and encoding of the selected rows. A subscription with a projection always has a `predicate`.
+    /// Projection and encoding of the selected rows. Unless it is whole rows as JSON, there is a `predicate`.
     pub(super) output: Arc<RowOutput>,
     /// Memory reservation for the compiled filter and projection.
     pub(super) reservation: FilterMemoryReservation,
@@ -99,6 +103,14 @@ impl SubscriptionFilterSpec {
 type ConflationTimerHeap = BinaryHeap<Reverse<(Instant, u32)>>;
 
 impl FilteredFeed {
+    /// Appends projected JSON frames to the feed, in the format of its output.
+    fn append(&self, engine: &mut PubSubShardEngine, frames: &[u8], ends: &[u32]) -> Vec<LaggingSubscriber> {
+        match self.output.transcode(frames) {
+            Some((frames, ends)) => engine.append(self.feed, &frames, &ends),
+            None => engine.append(self.feed, frames, ends),
+        }
+    }
+
     /// Appends any pending conflated rows to the feed.
     fn send_conflated(&mut self, engine: &mut PubSubShardEngine, now: Instant) -> Vec<LaggingSubscriber> {
         let Some(conflation_buffer) =
@@ -107,7 +119,7 @@ impl FilteredFeed {
             return Vec::new();
         };
         let (frames, ends) = conflation_buffer.flush(now);
-        engine.append(self.feed, &frames, &ends)
+        self.append(engine, &frames, &ends)
     }
 
     /// Appends this feed's buffered conflated rows to the feed if they are due or exceed `max_bytes`; otherwise sets a
@@ -174,6 +186,8 @@ pub(super) struct StreamFanoutHub {
     /// Indexes of the filtered feeds that match at least one row of the batch being appended.
     touched: Vec<u32>,
     projector: FrameProjector,
+    /// The Arrow format of whole rows, once a connection has requested it.
+    arrow: Option<ArrowRowFormat>,
     /// If this shard sequences the rows of a live-only stream, the other shards to which it forwards them.
     pub(super) interested_shards: Vec<usize>,
     idle_s: u8,
@@ -201,9 +215,29 @@ impl StreamFanoutHub {
             dispatch: FilterIndex::new(),
             touched: Vec::new(),
             projector: FrameProjector::default(),
+            arrow: None,
             interested_shards: Vec::new(),
             idle_s: 0,
         }
+    }
+
+    /// Returns the Arrow columns of a connection, or `None` if its `format` is JSON.
+    pub(super) fn arrow_format(
+        &mut self,
+        format: WireFormat,
+        projection: Option<&RowProjection>,
+    ) -> Result<Option<ArrowRowFormat>, WebSocketCloseReason> {
+        let refuse = |error| WebSocketCloseReason::BadRequest { detail: format!("format=arrow: {error}") };
+        Ok(match (format, projection) {
+            (WireFormat::Json, _) => None,
+            (WireFormat::Arrow, Some(_)) => Some(self.stream.arrow_format(projection).map_err(refuse)?),
+            (WireFormat::Arrow, None) => {
+                if self.arrow.is_none() {
+                    self.arrow = Some(self.stream.arrow_format(None).map_err(refuse)?);
+                }
+                self.arrow.clone()
+            }
+        })
     }
 
     fn limits(&self) -> SubscriberBacklogLimits {
@@ -404,7 +438,7 @@ impl StreamFanoutHub {
             } else if filtered.conflation_buffer.is_some() {
                 outcome.lagging.append(&mut filtered.send_or_schedule(engine, (timers, slot_index), conflated_bytes));
             } else {
-                outcome.lagging.append(&mut engine.append(filtered.feed, &filtered.bytes, &filtered.ends));
+                outcome.lagging.append(&mut filtered.append(engine, &filtered.bytes, &filtered.ends));
             }
             filtered.bytes.clear();
             filtered.ends.clear();

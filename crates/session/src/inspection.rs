@@ -6,12 +6,13 @@ use std::net::SocketAddr;
 use std::sync::mpsc;
 use std::time::Instant;
 
-use streamcast_proto::{WebSocketCloseReason, offset_of_frame};
+use streamcast_proto::WebSocketCloseReason;
 use streamcast_shards::ConnId;
 use streamcast_sys::LogRateLimiter;
 
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine};
 use crate::message::GlobalConnectionId;
+use crate::output::first_offset;
 
 /// Maximum number of dropped subscribers that a shard logs per minute.
 const MAX_DROP_LINES_PER_MINUTE: u32 = 20;
@@ -215,7 +216,7 @@ impl PubSubSessionHandler {
             return (Some(next), Some(hub.stream.counters.rows_between(next, frontier) as u64));
         }
         let Some(frames) = engine.unsent_frames(id) else { return (None, None) };
-        (engine.with_unsent_frame(id, offset_of_frame).flatten().or(hub.frontier), Some(frames as u64))
+        (engine.with_unsent_frame(id, first_offset).flatten().or(hub.frontier), Some(frames as u64))
     }
 }
 

@@ -8,18 +8,20 @@ use std::time::{Duration, Instant};
 
 use streamcast_journal::{AppendOutcome, AppendRequest, FrameRefusal, PublishFrames, WriterJob};
 use streamcast_proto::{
-    BorrowedGreetingFrame, OPCODE_TEXT, PublishFrame, PublishFrameError, PublishFrameFormat, PublisherProcessIdentity,
-    PublisherResumePositionRef, WebSocketCloseReason, push_bad_frame_reply, push_commit_failed_reply, push_frame,
-    push_gap_reply, push_ok_reply, push_rejected_reply,
+    BorrowedGreetingFrame, OPCODE_TEXT, PublishFrame, PublishFrameError, PublisherProcessIdentity,
+    PublisherResumePositionRef, RequestTarget, WebSocketCloseReason, WireFormat, push_bad_frame_reply,
+    push_commit_failed_reply, push_frame, push_gap_reply, push_ok_reply, push_rejected_reply,
 };
 use streamcast_shards::ConnId;
 use streamcast_sys::now_us;
+use streamcast_table::ArrowRowFormat;
 
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine, text_frame};
 use crate::greeting::EncodedGreeting;
 use crate::message::{NonDurableRowBatch, SessionInboxMessage};
 use crate::stream_table::{ServedStream, load_end_offset};
 
+mod frame;
 mod live_only;
 
 /// Small publish frames can expand greatly when their rows are re-encoded in canonical form. After this many bytes of
@@ -76,6 +78,8 @@ pub struct PublisherSession {
     pub(super) stream: Arc<ServedStream>,
     /// Publisher id, if the connection uses exactly-once publishing.
     publisher: Option<Arc<str>>,
+    /// The columns to which Arrow messages are converted; `None` if the publisher sends JSON.
+    arrow: Option<ArrowRowFormat>,
     /// Whether the greeting has been queued. It precedes all replies.
     greeted: bool,
     /// Replies owed to the publisher, in the order of its publish frames. The first is always waiting for a commit.
@@ -142,10 +146,6 @@ impl PublisherSession {
         }
     }
 
-    fn numbering(&self) -> PublishFrameFormat {
-        if self.publisher.is_some() { PublishFrameFormat::ExactlyOnce } else { PublishFrameFormat::Plain }
-    }
-
     /// Whether the shard should keep reading from this publisher. One that is exactly at its limit of unacknowledged
     /// frames is still read, so that its pings are answered during slow commits.
     fn may_read(&self) -> bool {
@@ -162,17 +162,19 @@ impl PubSubSessionHandler {
         engine: &mut PubSubShardEngine,
         id: ConnId,
         stream: Arc<ServedStream>,
-        publisher: Option<String>,
+        RequestTarget { publisher, format, .. }: RequestTarget,
         run: PublisherProcessIdentity,
     ) -> Result<(), WebSocketCloseReason> {
         if publisher.is_some() && !(stream.settings.exactly_once && stream.durable()) {
             return Err(WebSocketCloseReason::ExactlyOnceUnavailable);
         }
+        let arrow = self.hubs[stream.index as usize].arrow_format(format, None)?;
         stream.counters.publishers.fetch_add(1, Relaxed);
         let publisher: Option<Arc<str>> = publisher.map(Into::into);
         let session = PublisherSession {
             stream: Arc::clone(&stream),
             publisher: publisher.clone(),
+            arrow,
             greeted: publisher.is_none(),
             pending_replies: VecDeque::new(),
             replies: Vec::new(),
@@ -219,7 +221,9 @@ impl PubSubSessionHandler {
         stream: &ServedStream,
         mark: Option<PublisherResumePositionRef<'_>>,
     ) {
+        let is_arrow = matches!(engine.session(id), Some(ConnectionSession::Publisher(it)) if it.arrow.is_some());
         let greeting = BorrowedGreetingFrame {
+            format: if is_arrow { WireFormat::Arrow } else { WireFormat::Json },
             end_offset: load_end_offset(&stream.counters.end_offset),
             publisher: mark,
             ..stream.greeting()
@@ -259,7 +263,7 @@ impl PubSubSessionHandler {
         if session.stream.counters.is_stopping.load(Relaxed) {
             return self.end_publisher(engine, id, WebSocketCloseReason::StreamStopping);
         }
-        match self.parser.parse(session.stream.schema.as_ref(), session.numbering(), payload) {
+        match session.parse(&mut self.parser, payload) {
             Ok(frame) => {
                 let size = PublishFrameSize { rows: frame.rows.count(), bytes: frame.rows.body.len() };
                 let is_expanded = size.bytes > 4 * payload.len();
@@ -437,9 +441,7 @@ impl PubSubSessionHandler {
         }
         let frame = match waiting_frame.buffered {
             BufferedPublishFrame::Parsed(frame) => Ok(frame),
-            BufferedPublishFrame::Text(text) => {
-                self.parser.parse(session.stream.schema.as_ref(), session.numbering(), &text)
-            }
+            BufferedPublishFrame::Text(text) => session.parse(&mut self.parser, &text),
         };
         match frame {
             Ok(frame) => self.submit(engine, id, frame),

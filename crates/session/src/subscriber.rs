@@ -9,7 +9,7 @@ use streamcast_journal::ReplayFilter;
 use streamcast_proto::{
     BorrowedGreetingFrame, CompiledFilter, ConflationKey, ConflationQueryParams, OffsetQueryParam, ParsedRowFilter,
     ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest, RequestTarget, RowProjection, Schema,
-    WebSocketCloseReason, offset_of_frame,
+    WebSocketCloseReason, WireFormat,
 };
 use streamcast_shards::{ConnId, LaggingSubscriber, MemoryUsageGuard, ShardCommand};
 use streamcast_sys::WebSocketCloseCause;
@@ -18,9 +18,9 @@ use self::range::RangeState;
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine};
 use crate::conflation::{ConflatingRowFilter, ConflationSpec};
 use crate::greeting::EncodedGreeting;
-use crate::hub::{ShardSubscriptionStatus, SubscriptionFilterSpec};
+use crate::hub::{ShardSubscriptionStatus, StreamFanoutHub, SubscriptionFilterSpec};
 use crate::message::SessionInboxMessage;
-use crate::output::RowOutput;
+use crate::output::{RowOutput, first_offset};
 use crate::stream_table::{ServedStream, load_end_offset};
 
 pub(crate) mod range;
@@ -91,6 +91,9 @@ struct ReplayCursor {
     /// Lowest row offset that was erased while a replay page was being read. The page may still contain that row, so it
     /// is truncated there.
     erased: i64,
+    /// Offset at which the next page must end. An Arrow page cannot be truncated at an erased row, so it is read again
+    /// up to that row.
+    page_until: Option<i64>,
     /// Whether replay pages are read uncompressed, so that a page can be truncated at a row that was erased while it
     /// was being read.
     uncompressed: bool,
@@ -113,6 +116,7 @@ impl ReplayCursor {
             reading: None,
             restart_from: None,
             erased: i64::MAX,
+            page_until: None,
             uncompressed: false,
             peer_is_waiting: false,
             previous_lag: i64::MAX,
@@ -166,7 +170,8 @@ impl SubscriberSession {
     }
 
     fn row_filter(&self) -> Option<ReplayFilter> {
-        let predicate = self.selector.predicate.clone()?;
+        // A feed that differs only in its output has a predicate that matches every row.
+        let predicate = self.selector.predicate.clone().filter(|_| self.filter.is_some() || self.conflates())?;
         Some(match self.selector.conflation.clone() {
             Some(conflation) => Arc::new(ConflatingRowFilter(predicate, conflation)),
             None => predicate,
@@ -182,10 +187,14 @@ impl PubSubSessionHandler {
         stream: Arc<ServedStream>,
         target: RequestTarget,
     ) -> Result<(), WebSocketCloseReason> {
-        let RequestTarget { offset, range, filter, conflate, columns, .. } = target;
-        let mut selector =
-            feed_selector(filter.as_ref(), conflate.as_ref(), columns.as_deref(), stream.schema.as_ref())
-                .map_err(|detail| WebSocketCloseReason::BadRequest { detail })?;
+        let RequestTarget { offset, range, filter, conflate, columns, format, .. } = target;
+        let mut selector = feed_selector(
+            &mut self.hubs[stream.index as usize],
+            filter.as_ref(),
+            conflate.as_ref(),
+            columns.as_deref(),
+            format,
+        )?;
         if (offset.is_some() || !range.is_empty()) && !stream.durable() {
             return Err(WebSocketCloseReason::NotDurable);
         }
@@ -280,6 +289,12 @@ impl PubSubSessionHandler {
     fn join(&mut self, engine: &mut PubSubShardEngine, id: ConnId, start: Option<i64>) {
         self.flush_conflated_for(engine, id);
         let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
+        if let Some(fitting) = session.stream.first_offset_fitting.filter(|_| session.selector.output.is_arrow())
+            && session.first_snapshot_offset().or(start).is_some_and(|first| first < fitting)
+        {
+            let detail = format!("rows below offset {fitting} may not fit the current Arrow schema; use JSON");
+            return self.refuse(engine, id, &WebSocketCloseReason::BadRequest { detail });
+        }
         let hub = &mut self.hubs[session.stream.index as usize];
         let frontier = hub.frontier;
         let limit = session.replay_limit();
@@ -303,6 +318,7 @@ impl PubSubSessionHandler {
             conflate: session.conflate.as_ref().map(|conflate| (conflate.columns.as_slice(), conflate.every_ms)),
             until_us: session.range.as_ref().and_then(|range| range.until_us),
             snapshot: session.range.as_ref().and_then(|range| range.summary),
+            format: if session.selector.output.is_arrow() { WireFormat::Arrow } else { WireFormat::Json },
             ..session.stream.greeting()
         };
         let greeting = EncodedGreeting::new(&greeting);
@@ -357,7 +373,7 @@ impl PubSubSessionHandler {
     pub(super) fn retract_erased(&mut self, engine: &mut PubSubShardEngine, stream: u32, erased: &[i64]) {
         self.send_conflated(engine, stream);
         let first_from = |offset: i64| erased.get(erased.partition_point(|erased| *erased < offset)).copied();
-        let is_before = |frame: &[u8]| offset_of_frame(frame).is_some_and(|offset| first_from(offset).is_some());
+        let is_before = |frame: &[u8]| first_offset(frame).is_some_and(|offset| first_from(offset).is_some());
         // A replay page that is still being read may contain erased rows, so record the first erased offset that it
         // could include.
         let subscribers: Vec<ConnId> = self.hubs[stream as usize].subscribers.iter().copied().collect();
@@ -397,9 +413,8 @@ impl PubSubSessionHandler {
                 SubscriberPhase::Replay(replay) => replay.next,
                 _ => i64::MAX,
             };
-            let is_queued =
-                |page: &[u8]| offset_of_frame(page).and_then(first_from).is_some_and(|first| first < read_to);
-            let Some(from) = engine.retract_pages(id, is_queued).and_then(|page| offset_of_frame(&page)) else {
+            let is_queued = |page: &[u8]| first_offset(page).and_then(first_from).is_some_and(|first| first < read_to);
+            let Some(from) = engine.retract_pages(id, is_queued).and_then(|page| first_offset(&page)) else {
                 continue;
             };
             match engine.session(id) {
@@ -450,7 +465,7 @@ impl PubSubSessionHandler {
             }
             return;
         }
-        let next = from.or_else(|| frame.as_deref().and_then(offset_of_frame)).unwrap_or(frontier);
+        let next = from.or_else(|| frame.as_deref().and_then(first_offset)).unwrap_or(frontier);
         // End the replay no earlier than its start offset `next`. That offset can exceed the stream's frontier (its end
         // offset on this shard) if a conflated feed ran out of memory midway through an append.
         session.phase = SubscriberPhase::Replay(ReplayCursor::new(next, frontier.max(next)));
@@ -459,30 +474,30 @@ impl PubSubSessionHandler {
     }
 }
 
-/// Compiles a subscriber's filter, conflation parameters and projection. The error is the detail for a 4400 close.
+/// Compiles a subscriber's filter, conflation parameters and output for the stream of `hub`.
 fn feed_selector(
+    hub: &mut StreamFanoutHub,
     filter: Option<&ParsedRowFilter>,
     conflate: Option<&ConflationQueryParams>,
     columns: Option<&str>,
-    schema: Option<&Schema>,
-) -> Result<SubscriptionFilterSpec, String> {
-    let predicate = filter.map(|filter| CompiledFilter::compile(filter, schema)).transpose();
+    format: WireFormat,
+) -> Result<SubscriptionFilterSpec, WebSocketCloseReason> {
+    fn refuse(error: impl std::fmt::Display) -> WebSocketCloseReason {
+        WebSocketCloseReason::BadRequest { detail: error.to_string() }
+    }
+    let schema = hub.stream.schema.as_ref();
+    let predicate = filter.map(|filter| CompiledFilter::compile(filter, schema)).transpose().map_err(refuse)?;
     let conflation = |conflate: &ConflationQueryParams| {
-        let key = ConflationKey::new(&conflate.columns, schema).map_err(|error| error.to_string())?;
-        Ok::<_, String>(Arc::new(ConflationSpec { key, interval: Duration::from_millis(conflate.every_ms.into()) }))
+        let interval = Duration::from_millis(conflate.every_ms.into());
+        ConflationKey::new(&conflate.columns, schema).map(|key| Arc::new(ConflationSpec { key, interval }))
     };
-    let predicate = predicate.map_err(|error| error.to_string())?;
-    let conflation = conflate.map(conflation).transpose()?;
-    let projection = columns.map(|names| RowProjection::parse(names, schema)).transpose();
-    let projection = projection.map_err(|error| error.to_string())?;
-    let predicate =
-        predicate.or_else(|| (conflation.is_some() || projection.is_some()).then(CompiledFilter::match_all));
-    Ok(SubscriptionFilterSpec {
-        predicate: predicate.map(Arc::new),
-        conflation,
-        output: Arc::new(RowOutput::new(projection)),
-        reservation: None,
-    })
+    let conflation = conflate.map(conflation).transpose().map_err(refuse)?;
+    let projection = columns.map(|names| RowProjection::parse(names, schema)).transpose().map_err(refuse)?;
+    let arrow = hub.arrow_format(format, projection.as_ref())?;
+    let output = Arc::new(RowOutput::new(&hub.stream, projection, arrow));
+    let has_own_feed = conflation.is_some() || !output.key().is_empty();
+    let predicate = predicate.or_else(|| has_own_feed.then(CompiledFilter::match_all));
+    Ok(SubscriptionFilterSpec { predicate: predicate.map(Arc::new), conflation, output, reservation: None })
 }
 
 fn start_position(offset: OffsetQueryParam) -> ReplayStartPosition {

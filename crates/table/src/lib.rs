@@ -8,6 +8,7 @@
 //! | Map a stream schema to columns | [`TableLayout`] |
 //! | Write, read and compact Parquet files | [`JsonToParquetWriter`], [`ParquetRowReader`], [`merge_files`] |
 //! | Load CSV, NDJSON, Parquet and Arrow files | [`BulkLoadFileReader`], [`IngestWriter`], [`infer_schema`] |
+//! | Exchange Arrow IPC with clients | [`ArrowRowFormat`], [`ArrowRowEncoder`], [`PublishedArrowRows`] |
 //! | Commit files and expire snapshots | [`IcebergTable`] |
 //! | Access local files and S3 by URI | [`ObjectStoreClient`] |
 //!
@@ -57,11 +58,12 @@ mod panic_guard;
 mod store;
 
 pub use codec::{
-    ArrowStreamEncoder, FileNameFormat, JsonToParquetWriter, LogColumnStats, LogStatistics, MAX_TABLE_NESTING,
-    ParquetCodecError, ParquetRow, ParquetRowReader, ParquetRowRemovalResult, ParquetSource, ParquetWriteOptions,
-    RangeReader, SequentialReader, StagedParquetFile, StatisticValue, TEMP_FILE_SUFFIX, TableLayout,
-    first_offset_after, log_statistics, merge_files, read_arrow_bytes, read_data_file, read_manifest_parquet,
-    read_offset_ranges, read_parquet_metadata, rewrite_without_rows, write_manifest_parquet,
+    ArrowRowEncoder, ArrowRowFormat, ArrowStreamEncoder, FileNameFormat, JsonToParquetWriter, LogColumnStats,
+    LogStatistics, MAX_ARROW_MESSAGE_BYTES, MAX_TABLE_NESTING, ParquetCodecError, ParquetRow, ParquetRowReader,
+    ParquetRowRemovalResult, ParquetSource, ParquetWriteOptions, RangeReader, SequentialReader, StagedParquetFile,
+    StatisticValue, TEMP_FILE_SUFFIX, TableLayout, first_offset_after, first_offset_in_message, log_statistics,
+    merge_files, read_arrow_bytes, read_data_file, read_manifest_parquet, read_offset_ranges, read_parquet_metadata,
+    rewrite_without_rows, write_manifest_parquet,
 };
 pub use codec::{RecordBatchBuilder, RowGroupLayout};
 pub use data_file::{ColumnStats, DataFile, UNKNOWN_TIMESTAMPS, first_missing_offsets, first_offset_outside};
@@ -72,7 +74,7 @@ pub use iceberg_table::{
 };
 pub use ingest::{
     BulkLoadFileReader, BulkLoadPrefetcher, BulkLoadRowBatch, IngestError, IngestFormat, IngestOptions, IngestTimeZone,
-    IngestWarnings, IngestWriter, InputFile, InputFileError, infer_schema,
+    IngestWarnings, IngestWriter, InputFile, InputFileError, PublishedArrowRows, infer_schema,
 };
 pub use owner::OwnerFencingToken;
 pub use panic_guard::is_catching_decode_panics;

@@ -15,7 +15,7 @@ use streamcast_proto::{DiagnosticDisplayExt as _, json};
 use streamcast_seek::SeekHandle;
 use streamcast_session::ServedStream;
 use streamcast_sys::BrokerTelemetry;
-use streamcast_table::{ParquetCodecError, TableLayout};
+use streamcast_table::{ArrowRowFormat, ParquetCodecError};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::blocking::{BlockingTaskLimiter, panic_error};
@@ -48,7 +48,7 @@ pub(crate) struct BatchApiStreamHandle {
     retained: Arc<PerStreamSharedMetadata>,
     pub(super) commit_rate: CommitRateTracker,
     /// Arrow layout of the stream's columns. Computed on first use, because that is slow for deeply nested schemas.
-    pub(super) layout: OnceLock<Result<TableLayout, ParquetCodecError>>,
+    pub(super) arrow: OnceLock<Result<ArrowRowFormat, ParquetCodecError>>,
     /// Counts the inserts that wait for this stream's Iceberg commit.
     pub(super) waiting_inserts: Arc<Semaphore>,
     /// Limits how many threads may run this stream's CEL row validator at once, so that one stream cannot occupy them
@@ -373,7 +373,7 @@ impl HttpBatchApiBackend {
                 .with_offset_ids_below(self.offset_ids_end.get(&journal_id).map_or(0, |end| *end)),
             retained,
             commit_rate: CommitRateTracker::default(),
-            layout: OnceLock::new(),
+            arrow: OnceLock::new(),
             validation_slots: Arc::new(Semaphore::new(MAX_VALIDATING)),
             search_lock: Arc::default(),
             waiting_inserts: Arc::new(Semaphore::new(MAX_WAITING_INSERTS)),

@@ -78,6 +78,13 @@ pub fn iter_frames(frames: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
+/// Returns the opcode of the first frame in `frames`, which must not be empty.
+#[inline]
+#[must_use]
+pub fn frame_opcode(frames: &[u8]) -> u8 {
+    frames[0] & 0x0F
+}
+
 /// Returns the payload of one complete, unmasked WebSocket frame.
 #[inline]
 #[must_use]

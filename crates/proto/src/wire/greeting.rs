@@ -8,8 +8,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::error::FrameDecodeError;
-use crate::RowProjection;
 use crate::json::{self, push_i64, push_string};
+use crate::{RowProjection, WireFormat};
 
 /// Wire protocol version that the broker announces in the greeting.
 const PROTOCOL_VERSION: &str = "4";
@@ -46,6 +46,8 @@ pub struct BorrowedGreetingFrame<'a> {
     pub until_us: Option<i64>,
     /// The snapshot that precedes the replay. Omitted from the JSON if `None`.
     pub snapshot: Option<SnapshotSummary>,
+    /// Encoding of the connection's rows. Omitted from the JSON if it is the default.
+    pub format: WireFormat,
     /// Id and last stored sequence number of an exactly-once publisher. Omitted from the greeting's JSON if `None`.
     pub publisher: Option<PublisherResumePositionRef<'a>>,
 }
@@ -130,6 +132,10 @@ impl BorrowedGreetingFrame<'_> {
         if let Some(SnapshotSummary { rows, end_offset }) = self.snapshot {
             push_key(&mut out, "snapshot");
             out.extend_from_slice(format!("{{\"rows\":{rows},\"end_offset\":{end_offset}}}").as_bytes());
+        }
+        if self.format == WireFormat::Arrow {
+            push_key(&mut out, "format");
+            push_string(&mut out, "arrow");
         }
         if let Some(mark) = self.publisher {
             push_key(&mut out, "publisher");
@@ -288,6 +294,7 @@ mod tests {
             columns: None,
             until_us: None,
             snapshot: None,
+            format: WireFormat::Json,
             publisher: Some(PublisherResumePositionRef { id: "en r/1", last_seq: u64::MAX, last_offset: Some(5) }),
         };
         assert_eq!(

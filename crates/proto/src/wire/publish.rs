@@ -171,7 +171,7 @@ fn copy_canonical(schema: &Schema, mode: PublishFrameFormat, payload: &[u8]) -> 
     let is_array = text.skip(b'[');
     let mut rows = RowBatch::for_frame(payload.len());
     // Subtract one byte from the size limit, to leave space for the newline that terminates each encoded row.
-    let max_bytes = body_limit(payload.len()) - 1;
+    let max_bytes = canonical_size_limit(payload.len()) - 1;
     text.copy_row(schema, &mut rows.body, max_bytes)?;
     rows.ends.reserve(payload.len() / rows.body.len() + 1);
     rows.finish_row();
@@ -209,7 +209,7 @@ fn encode_or_explain<'a, N: JsonNode<'a>>(
         FrameEncodeError::Shape(detail) => PublishFrameError::BadFrame(detail.to_owned()),
         FrameEncodeError::TooLarge => PublishFrameError::Rejected(format!(
             "the frame's rows exceed {} bytes in canonical form; publish fewer rows per frame, or shorter lists",
-            body_limit(payload_bytes)
+            canonical_size_limit(payload_bytes)
         )),
         FrameEncodeError::Row => PublishFrameError::Rejected(
             schema
@@ -219,8 +219,10 @@ fn encode_or_explain<'a, N: JsonNode<'a>>(
     })
 }
 
-/// Returns the size limit for a frame's canonical rows. Capped at 4 GiB because row positions are `u32`.
-fn body_limit(payload_bytes: usize) -> usize {
+/// Returns the size limit in bytes for the canonical rows of a frame of `payload_bytes`. Capped at 4 GiB because
+/// row positions are `u32`.
+#[must_use]
+pub fn canonical_size_limit(payload_bytes: usize) -> usize {
     payload_bytes.saturating_mul(4).saturating_add(ROW_EXPANSION_ALLOWANCE_BYTES).min(u32::MAX as usize)
 }
 
@@ -276,7 +278,7 @@ fn encode_frame<'a, N: JsonNode<'a>>(
         batch: RowBatch::for_frame(payload_bytes),
         schema,
         escape_free,
-        limit_bytes: body_limit(payload_bytes),
+        limit_bytes: canonical_size_limit(payload_bytes),
     };
     match rows.view() {
         JsonValueView::Object(entries) => encoder.push(rows, entries)?,

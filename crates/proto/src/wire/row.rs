@@ -140,6 +140,14 @@ pub fn offset_of_frame(frame: &[u8]) -> Option<i64> {
     std::str::from_utf8(&digits[..end]).ok()?.parse().ok()
 }
 
+/// Extracts the timestamp, in microseconds, from a frame encoded by [`RowFrameEncoder::push`].
+#[inline]
+#[must_use]
+pub fn timestamp_of_frame(frame: &[u8]) -> i64 {
+    let digits = frame::frame_payload(frame).split(|byte| *byte == b',').nth(1);
+    digits.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok()).unwrap_or_default()
+}
+
 /// Returns the total size of the leading frames in `frames` whose offsets are below `offset`.
 pub fn frame_bytes_below(frames: &[u8], offset: i64) -> usize {
     let is_below = |frame: &&[u8]| offset_of_frame(frame).is_none_or(|found| found < offset);
@@ -206,7 +214,7 @@ mod tests {
         RowFrameEncoder::default().push(&mut out, offset, ts_us, row.as_bytes());
         assert_eq!(out[0], 0x81, "one unfragmented text frame");
         assert_eq!(out[1] & 0x80, 0, "unmasked");
-        assert_eq!(row_of_frame(&out), row.as_bytes());
+        assert_eq!((row_of_frame(&out), timestamp_of_frame(&out)), (row.as_bytes(), ts_us));
         let decoded = DecodedRow::parse(str::from_utf8(frame::frame_payload(&out)).unwrap()).unwrap();
         assert_eq!((decoded.offset, decoded.ts, decoded.json()), (offset.map(i64::unsigned_abs), Some(ts_us), row));
         String::from_utf8(frame::frame_payload(&out).to_vec()).unwrap()

@@ -42,6 +42,16 @@ pub struct ConflationQueryParams {
     pub every_ms: u32,
 }
 
+/// Encoding of the rows on a connection: the `format=` query parameter (docs/reference/protocol.md#arrow).
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub enum WireFormat {
+    /// JSON text frames.
+    #[default]
+    Json,
+    /// Binary messages that each hold an Arrow IPC stream.
+    Arrow,
+}
+
 /// Parsed path and query of a WebSocket upgrade request.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RequestTarget {
@@ -57,6 +67,8 @@ pub struct RequestTarget {
     pub conflate: Option<ConflationQueryParams>,
     /// The `columns=` list, not yet [parsed](crate::RowProjection::parse).
     pub columns: Option<String>,
+    /// Encoding of the rows that are sent or published.
+    pub format: WireFormat,
     /// Whether the connection is a publisher rather than a subscriber.
     pub publish: bool,
     /// Exactly-once publisher id.
@@ -90,10 +102,11 @@ pub fn parse_target(raw_target: &[u8]) -> Result<RequestTarget, InvalidRequestTa
     let name = path.trim_start_matches('/').to_owned();
     let parameters = QueryParameters::split(query);
     let publish = parameters.publish.is_some();
+    let format = if parameters.format.as_deref() == Some("arrow") { WireFormat::Arrow } else { WireFormat::Json };
     match parameters.check().and_then(|checked| Ok((checked, parameters.range()?))) {
         Ok(((offset, filter, conflate), range)) => {
             let QueryParameters { columns, publisher, .. } = parameters;
-            Ok(RequestTarget { name, offset, range, filter, conflate, columns, publish, publisher })
+            Ok(RequestTarget { name, offset, range, filter, conflate, columns, format, publish, publisher })
         }
         Err(detail) => Err(InvalidRequestTarget { detail, name, publish }),
     }
@@ -131,6 +144,7 @@ struct QueryParameters {
     conflate: Option<String>,
     every_ms: Option<String>,
     columns: Option<String>,
+    format: Option<String>,
     publish: Option<String>,
     publisher: Option<String>,
     range: Vec<(String, String)>,
@@ -156,6 +170,7 @@ impl QueryParameters {
                 "conflate" => parameters.conflate = value,
                 "every_ms" => parameters.every_ms = value,
                 "columns" => parameters.columns = value,
+                "format" => parameters.format = value,
                 "publish" => parameters.publish = value,
                 "publisher" => parameters.publisher = value,
                 name if RangeParams::NAMES.contains(&name) => parameters.range.extend(value.map(|value| (key, value))),
@@ -182,6 +197,9 @@ impl QueryParameters {
             Some(text) => Some(ParsedRowFilter::parse(text).map_err(|error| error.to_string())?),
             None => None,
         };
+        if !matches!(self.format.as_deref(), None | Some("json" | "arrow")) {
+            return Err("format must be json or arrow".to_owned());
+        }
         if self.publish.is_some() {
             if self.offset.is_some() {
                 return Err("publish cannot be combined with offset".to_owned());

@@ -76,6 +76,11 @@ impl SubscriberSession {
         Some(self.range.as_ref()?.snapshot.as_ref()?.1)
     }
 
+    /// The offset of the first row of the subscriber's snapshot, while pages of it remain.
+    pub(super) fn first_snapshot_offset(&self) -> Option<i64> {
+        Some(self.range.as_ref()?.snapshot.as_ref()?.0.rows_from(0).next()?.offset)
+    }
+
     /// Whether the row at `offset` can only be sent as part of the subscriber's snapshot.
     pub(super) fn is_in_snapshot(&self, offset: i64) -> bool {
         self.range.as_ref().and_then(|range| range.summary).is_some_and(|it| offset.unsigned_abs() < it.end_offset)

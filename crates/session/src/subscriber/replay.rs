@@ -35,7 +35,7 @@ impl PubSubSessionHandler {
         // reader threads are busy, compress only when the subscriber's network link is the bottleneck.
         let has_time = replay.attached && !self.context.readers.is_busy();
         let deflates = accepts_deflate && !replay.uncompressed && (has_time || !replay.peer_is_waiting);
-        let (from, until) = (replay.next, replay.until);
+        let (from, until) = (replay.next, replay.page_until.take().map_or(replay.until, |end| end.min(replay.until)));
         if session.snapshot_position().is_some() {
             return self.request_snapshot_page(session, id, max_bytes, deflates);
         }
@@ -84,12 +84,16 @@ impl PubSubSessionHandler {
                 tracing::error!(detail, stream = session.stream.name, "replay read failed");
                 self.close(engine, id, &WebSocketCloseReason::InternalError);
             }
-            ReplayPage::Rows { data: mut frames, next, done, .. } => {
-                let read_to = if done { replay.until } else { next };
+            ReplayPage::Rows { data: mut frames, next, .. } => {
+                let read_to = next.min(replay.until);
                 // If rows were erased while this replay page was being read, keep the rows before the first erased
                 // offset. Discarding the whole page would let frequent erasures starve a replay.
                 let valid_to = read_to.min(erased.max(replay.next));
                 if valid_to < read_to {
+                    if session.selector.output.is_arrow() {
+                        replay.page_until = Some(valid_to).filter(|end| *end > replay.next);
+                        return self.next_page(engine, id);
+                    }
                     if accepts_deflate && !std::mem::replace(&mut replay.uncompressed, true) {
                         // Some rows of this replay page were erased, and a compressed page cannot be truncated to
                         // exclude them. Read it again uncompressed.

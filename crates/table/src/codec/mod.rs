@@ -23,7 +23,9 @@ pub(crate) mod tests;
 pub(crate) mod writer;
 
 pub use error::ParquetCodecError;
-pub use ipc_encoder::ArrowStreamEncoder;
+pub use ipc_encoder::{
+    ArrowRowEncoder, ArrowRowFormat, ArrowStreamEncoder, MAX_ARROW_MESSAGE_BYTES, first_offset_in_message,
+};
 pub use json::batch_builder::RecordBatchBuilder;
 pub use layout::{MAX_TABLE_NESTING, TableLayout};
 pub use merge::merge_files;

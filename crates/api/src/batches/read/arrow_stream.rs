@@ -1,24 +1,39 @@
-//! Encodes entries as an Arrow IPC stream.
+//! Encodes entries as an Arrow IPC stream, and reads record batches for Arrow downloads.
 
 use std::sync::Arc;
 
-use streamcast_journal::{RowPage, StoredRow};
-use streamcast_proto::{DiagnosticDisplayExt as _, RowFieldIndex, Schema};
-use streamcast_session::ServedStream;
-use streamcast_table::{ArrowStreamEncoder, ParquetCodecError, TableLayout};
+use arrow::array::RecordBatch;
+use streamcast_journal::{PageEncodeError, PageEncoder, ReplayPage, ReplayPageRequest, RowPage, StoredRow};
+use streamcast_proto::{DiagnosticDisplayExt as _, RowProjector};
+use streamcast_table::{ArrowRowEncoder, ArrowRowFormat, ArrowStreamEncoder, ParquetCodecError};
+use tokio::sync::oneshot;
 
-use super::page::PageOfRows;
+use super::page::{PageOfRows, ReadRequest};
 use super::projection::ReadProjection;
 use crate::batches::error::BatchApiError;
 use crate::batches::limits::MAX_PAGE_BYTES;
-use crate::batches::service::BatchApiStreamHandle;
+use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend};
 
-/// Incremental encoder from rows to an Arrow IPC stream.
+/// Maximum size of a record batch that is read for a download.
+const BATCH_BYTES: usize = 1 << 20;
+
+impl BatchApiStreamHandle {
+    /// Returns the Arrow format of the stream's rows, or of a projection of them.
+    ///
+    /// # Errors
+    /// 400 if a table could not have these columns.
+    pub(crate) fn arrow_format(&self, projection: Option<&ReadProjection>) -> Result<ArrowRowFormat, BatchApiError> {
+        let refuse = |error: &ParquetCodecError| BatchApiError::invalid(error.to_string());
+        match projection {
+            Some(projection) => self.served.arrow_format(Some(&projection.fields)).map_err(|error| refuse(&error)),
+            None => self.arrow.get_or_init(|| self.served.arrow_format(None)).as_ref().cloned().map_err(refuse),
+        }
+    }
+}
+
+/// Incremental encoder from pages to an Arrow IPC stream.
 pub(crate) struct ArrowResponseEncoder {
-    served: Arc<ServedStream>,
     ipc: ArrowStreamEncoder,
-    /// Whether the rows have the columns of a projection instead of those of their log.
-    is_projected: bool,
     /// Offset of the next row to encode as Arrow. Earlier rows in the input are skipped.
     next_offset: i64,
 }
@@ -28,8 +43,7 @@ impl ArrowResponseEncoder {
     /// With a `projection`, the rows must already be projected.
     ///
     /// # Errors
-    /// 400 if the response would have rows from before a migration that do not fit that schema. 503 if the schema has
-    /// no Arrow equivalent, which cannot happen for a served durable stream.
+    /// 400 if the response would have rows from before a migration that do not fit that schema.
     pub(crate) fn new(
         stream: &BatchApiStreamHandle,
         first: &PageOfRows,
@@ -46,41 +60,37 @@ impl ArrowResponseEncoder {
             let details = serde_json::json!({"earliest": stream.codec.cursor(fitting), "earliestOffset": fitting});
             return Err(BatchApiError::invalid(message).with_details(details));
         }
-        let served = Arc::clone(&stream.served);
-        let layout = || TableLayout::new(stream.served.schema.as_ref().unwrap_or(&Schema::any_object()));
-        let projected = projection.and_then(|projection| projection.fields.schema()).map(TableLayout::new);
-        let layout = projected.as_ref().unwrap_or_else(|| stream.layout.get_or_init(layout));
-        let ipc = ArrowStreamEncoder::new(layout.as_ref().map_err(encoding_failed)?);
-        ipc.map(|ipc| Self { served, ipc, is_projected: projection.is_some(), next_offset: i64::MIN })
-            .map_err(|error| encoding_failed(&error))
+        let ipc = ArrowStreamEncoder::new(&stream.arrow_format(projection)?).map_err(encoding_failed)?;
+        Ok(Self { ipc, next_offset: i64::MIN })
     }
 
-    /// Encodes the not yet encoded rows in `chunks` as Arrow IPC data, stopping at [`MAX_PAGE_BYTES`] of output.
-    /// Returns the output, and true if rows remain and the same `chunks` must be passed again.
+    /// Returns the columns of the response.
+    pub(crate) fn format(&mut self) -> ArrowRowFormat {
+        self.ipc.rows().format().clone()
+    }
+
+    /// Encodes `batch` and the not yet encoded rows in `chunks` as Arrow IPC data, stopping at [`MAX_PAGE_BYTES`] of
+    /// output. Returns the output, and true if rows remain and the same `chunks` must be passed again.
     ///
     /// # Errors
     /// 503 if a row is corrupt.
-    pub(crate) fn encode(&mut self, chunks: &[RowPage]) -> Result<(Vec<u8>, bool), BatchApiError> {
-        let (mut pushed, mut is_partial) = (Ok(()), false);
-        let (mut index, mut projected) = (RowFieldIndex::new(), Vec::new());
-        for StoredRow { offset, ts_us, json: row } in chunks.iter().flat_map(RowPage::iter) {
-            if pushed.is_err() || self.ipc.pending_bytes() >= MAX_PAGE_BYTES as u64 {
+    pub(crate) fn encode(
+        &mut self,
+        chunks: &[RowPage],
+        batch: Option<&RecordBatch>,
+    ) -> Result<(Vec<u8>, bool), BatchApiError> {
+        batch.map_or(Ok(()), |batch| self.ipc.write(batch)).map_err(encoding_failed)?;
+        let (rows, mut is_partial) = (self.ipc.rows(), false);
+        for StoredRow { offset, ts_us, json } in chunks.iter().flat_map(RowPage::iter) {
+            if rows.bytes() >= MAX_PAGE_BYTES {
                 is_partial = true;
                 break;
             } else if offset >= self.next_offset {
                 self.next_offset = offset + 1;
-                pushed = match (&self.served.schema, self.served.floor) {
-                    // A row from before a migration has the columns of its own log.
-                    (Some(schema), Some(floor)) if offset < floor && !self.is_projected => {
-                        projected.clear();
-                        index.project(schema, row, &mut projected);
-                        self.ipc.push(offset, ts_us, &projected)
-                    }
-                    _ => self.ipc.push(offset, ts_us, row),
-                };
+                rows.push(offset, ts_us, json);
             }
         }
-        Ok((pushed.and_then(|()| self.ipc.flush_batch()).map_err(|error| encoding_failed(&error))?, is_partial))
+        Ok((self.ipc.flush_batch().map_err(encoding_failed)?, is_partial))
     }
 
     /// Ends the IPC stream and returns its remaining bytes.
@@ -88,11 +98,85 @@ impl ArrowResponseEncoder {
     /// # Errors
     /// 503 if the last record batch cannot be encoded.
     pub(crate) fn finish(self) -> Result<Vec<u8>, BatchApiError> {
-        self.ipc.finish().map_err(|error| encoding_failed(&error))
+        self.ipc.finish().map_err(encoding_failed)
     }
 }
 
-fn encoding_failed(error: &ParquetCodecError) -> BatchApiError {
+fn encoding_failed(error: ParquetCodecError) -> BatchApiError {
     tracing::error!(error = %error.coded(), "cannot encode rows as Arrow record batches");
     BatchApiError::unavailable(error.coded().to_string())
+}
+
+/// Builds one record batch on a reader thread. Its page is the batch, if there are rows, and its size in bytes.
+struct RecordBatchEncoder {
+    rows: ArrowRowEncoder,
+    projection: Option<Arc<ReadProjection>>,
+    projector: RowProjector,
+}
+
+impl PageEncoder for RecordBatchEncoder {
+    type Page = (Option<RecordBatch>, usize);
+
+    fn push(&mut self, row: StoredRow<'_>, max_bytes: usize) -> bool {
+        let json = self.projector.project(self.projection.as_ref().map(|projection| &projection.fields), row.json);
+        let fits = self.rows.bytes() + json.len() <= max_bytes;
+        if fits {
+            self.rows.push(row.offset, row.ts_us, json);
+        }
+        fits
+    }
+
+    fn accepts_batches(&self) -> bool {
+        self.rows.format().accepts_batches()
+    }
+
+    fn push_batch(&mut self, batch: &RecordBatch, max_bytes: usize) -> usize {
+        self.rows.push_batch(batch, max_bytes)
+    }
+
+    fn bytes(&self) -> usize {
+        self.rows.bytes()
+    }
+
+    fn finish(&mut self) -> Result<Self::Page, PageEncodeError> {
+        let bytes = self.rows.bytes();
+        Ok((self.rows.take_batch()?, bytes))
+    }
+}
+
+impl HttpBatchApiBackend {
+    /// Continues an unfiltered download at the offset `from` with one record batch. Rows in Parquet files do not pass
+    /// through JSON. Returns `None` if the rows cannot be read; [`HttpBatchApiBackend::read_until`] then finds the
+    /// reason.
+    ///
+    /// # Errors
+    /// 429 if the memory budget is exhausted, 410 or 503 if the stream is no longer served.
+    pub(super) async fn read_batch(
+        &self,
+        stream: &BatchApiStreamHandle,
+        request: &ReadRequest,
+        (from, until): (i64, i64),
+        format: &ArrowRowFormat,
+    ) -> Result<Option<PageOfRows>, BatchApiError> {
+        let (reservation, request_guard) = (self.response_budget.begin(), Arc::new(()));
+        let (reply, response) = oneshot::channel();
+        let (rows, projection) = (ArrowRowEncoder::new(format), request.projection.clone());
+        self.readers.page(ReplayPageRequest {
+            stream: stream.journal_id,
+            from,
+            until,
+            max_bytes: reservation.available_bytes().min(BATCH_BYTES),
+            budget: None,
+            filter: None,
+            requester: Some(Arc::downgrade(&request_guard)),
+            encoder: RecordBatchEncoder { rows, projection, projector: RowProjector::default() },
+            // The HTTP request may have been cancelled, so ignore a closed reply channel.
+            reply: Box::new(move |page| drop(reply.send(page))),
+        });
+        let Ok(ReplayPage::Rows { data: (batch, bytes), rows, next, .. }) = response.await else { return Ok(None) };
+        // The erasures of a stream that was deleted meanwhile are no longer applied.
+        self.check_served(stream)?;
+        let (rows, reservation) = (rows as usize, reservation.finish(bytes).await?);
+        Ok(Some(PageOfRows { batch, rows, next: Some(next), head: Some(until), reservation, ..PageOfRows::default() }))
+    }
 }

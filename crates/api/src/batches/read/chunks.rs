@@ -97,7 +97,7 @@ impl Iterator for ArrowResponseChunkIterator {
         if rows.is_empty() {
             return self.encoder.take().map(ArrowResponseEncoder::finish);
         }
-        let chunk = self.encoder.as_mut()?.encode(rows);
+        let chunk = self.encoder.as_mut()?.encode(rows, None);
         match chunk {
             Ok((_, is_partial)) => self.next += usize::from(!is_partial),
             Err(_) => self.encoder = None,

@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use streamcast_table::ArrowRowFormat;
+
 use super::coalesce::{CachedReadPage, MAX_CACHED_READ_BYTES};
 use super::page::{NEAR_HEAD_OFFSETS, ReadRequest};
 use crate::batches::error::BatchApiError;
@@ -28,6 +30,8 @@ pub(crate) struct StreamingRead {
     until: Option<i64>,
     watch: Option<NewRowsSubscription>,
     is_out_of_memory: bool,
+    /// Set if further chunks are read as record batches in this format.
+    batch_format: Option<ArrowRowFormat>,
 }
 
 impl StreamingRead {
@@ -43,7 +47,16 @@ impl StreamingRead {
     ) -> Result<Self, BatchApiError> {
         let head = stream.end();
         let until = Some(service.bound_end(&stream, &request).await?.map_or(head, |end| end.min(head)));
-        let mut follower = Self { service, stream, request, first: None, until, watch: None, is_out_of_memory: false };
+        let mut follower = Self {
+            service,
+            stream,
+            request,
+            first: None,
+            until,
+            watch: None,
+            is_out_of_memory: false,
+            batch_format: None,
+        };
         follower.first = Some(follower.read().await?);
         Ok(follower)
     }
@@ -58,9 +71,23 @@ impl StreamingRead {
         request: ReadRequest,
     ) -> Result<Self, BatchApiError> {
         let (watch, request) = (Some(service.watch(&stream)?), ReadRequest { is_following: true, ..request });
-        let mut follower = Self { service, stream, request, first: None, until: None, watch, is_out_of_memory: false };
+        let mut follower = Self {
+            service,
+            stream,
+            request,
+            first: None,
+            until: None,
+            watch,
+            is_out_of_memory: false,
+            batch_format: None,
+        };
         follower.first = Some(follower.read().await?);
         Ok(follower)
+    }
+
+    /// Lets the chunks after the first be record batches in `format`, if the read returns every row of its range.
+    pub(crate) fn prefer_batches(&mut self, format: ArrowRowFormat) {
+        self.batch_format = (self.request.filter.is_none() && self.request.snapshot().is_none()).then_some(format);
     }
 
     /// The stream being read.
@@ -146,6 +173,12 @@ impl StreamingRead {
     }
 
     async fn read(&mut self) -> Result<Arc<CachedReadPage>, BatchApiError> {
+        if let Some((format, range)) = self.batch_format.as_ref().zip(self.request.after.zip(self.until))
+            && let Some(page) = self.service.read_batch(&self.stream, &self.request, range, format).await?
+        {
+            self.request.after = page.next;
+            return Ok(CachedReadPage::new(page));
+        }
         let page = match self.until {
             None => {
                 let (request, max_bytes) = self.next_request();

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicUsize, fence};
 use std::time::Instant;
 
+use arrow::array::RecordBatch;
 use futures_util::FutureExt as _;
 use streamcast_journal::{
     ErasureMarker, RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest, RowPage, StoredRow,
@@ -102,7 +103,9 @@ impl ReadRequest {
 pub(crate) struct PageOfRows {
     /// The rows that were read, in offset order.
     pub chunks: Vec<RowPage>,
-    /// Number of rows in `chunks`.
+    /// The rows of an Arrow download, instead of `chunks`.
+    pub batch: Option<RecordBatch>,
+    /// Number of rows.
     pub rows: usize,
     /// The erasure markers among the offsets that were read, in order.
     pub erasures: Vec<ErasureMarker>,

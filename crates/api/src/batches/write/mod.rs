@@ -1,5 +1,6 @@
 //! The write path of the batch API: inserts, erasures, retention and stream management.
 
+mod arrow;
 pub(crate) mod erase;
 pub(crate) mod fingerprint;
 pub(crate) mod frames;

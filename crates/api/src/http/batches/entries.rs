@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::http::StatusCode;
-use axum::http::header::{ACCEPT, CONTENT_LENGTH};
+use axum::http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE};
 use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
@@ -47,10 +47,17 @@ pub(crate) async fn insert(request: BatchApiRequestParts, body: Body) -> Handler
     let stream = find(&request, AuthAction::DataPublish)?;
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::DataPublish);
     let started = Instant::now();
-    let (permit, body) = read_large_body(&request, body).await?;
+    let body = read_large_body(&request, body).await?;
+    let content_type = request.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let ((permit, body), format) = match content_type.and_then(ResponseFormat::from_media_range) {
+        Some((ResponseFormat::Arrow, _)) => {
+            (request.service.arrow_to_ndjson(&stream, body).await?, InsertBodyFormat::Ndjson)
+        }
+        _ => (body, InsertBodyFormat::Json),
+    };
     recheck.check(&stream.served.name)?;
     let publish_slots = request.service.reserve_publish_wait(&stream)?;
-    let body = (body, InsertBodyFormat::Json);
+    let body = (body, format);
     let (inserted, list) = request.service.insert(&stream, body, || recheck.check(&stream.served.name)).await?;
     drop(permit);
     if publish_slots.is_some() {
@@ -136,7 +143,7 @@ fn body_error(error: &(dyn std::error::Error + Send + Sync + 'static), max_bytes
 }
 
 /// Handles `GET /v1/streams/{stream}/entries`, responding with a JSON page, NDJSON, Arrow IPC or server-sent events
-/// according to `Accept`.
+/// according to `format` or `Accept`.
 pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
     let stream = find(&request, AuthAction::DataRead)?;
     let query = QueryParams::parse(
@@ -154,10 +161,16 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
             "columns",
             "wait",
             "erasures",
+            "format",
         ],
     )?;
-    let format =
-        ResponseFormat::negotiate(request.headers.get_all(ACCEPT).iter().filter_map(|accept| accept.to_str().ok()));
+    let accepts = request.headers.get_all(ACCEPT).iter().filter_map(|accept| accept.to_str().ok());
+    let format = match query.get("format") {
+        None => ResponseFormat::negotiate(accepts),
+        Some("json") => ResponseFormat::JsonPage,
+        Some("arrow") => ResponseFormat::Arrow,
+        Some(_) => return Err(BatchApiError::invalid("format must be json or arrow")),
+    };
     let wait = Duration::from_secs_f64(query.seconds("wait", MAX_POLL_WAIT.as_secs_f64())?);
     let mut range = range_params(&query)?;
     let default_limit = if range.start == Some(RangeStart::Snapshot) { MAX_PAGE_ROWS } else { DEFAULT_PAGE_ROWS };

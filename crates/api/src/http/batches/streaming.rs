@@ -189,10 +189,11 @@ pub(crate) async fn arrow(
 ) -> HandlerResult {
     let read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
     let projection = read_request.projection.clone();
-    let read = StreamingRead::to_head(Arc::clone(&request.service), stream, read_request).await?;
+    let mut read = StreamingRead::to_head(Arc::clone(&request.service), stream, read_request).await?;
     let mut encoder = ArrowResponseEncoder::new(read.stream(), &read.first_page(), projection.as_deref())?;
+    read.prefer_batches(encoder.format());
     // Encode the Arrow schema up front, so that a response without rows is still a valid IPC stream.
-    let schema = Bytes::from(encoder.encode(&[])?.0);
+    let schema = Bytes::from(encoder.encode(&[], None)?.0);
     let head = read.until().map(|head| read.stream().codec.cursor(head));
     let batches =
         stream::unfold(Some((AuthCheckedStreamReader::new(request, read), encoder, None)), |state| async move {
@@ -203,7 +204,7 @@ pub(crate) async fn arrow(
             };
             let chunk = match page {
                 Ok(None) => return Some((encoder.finish().map(Bytes::from).map_err(std::io::Error::other), None)),
-                Ok(Some(page)) => encoder.encode(&page.chunks).map(|(bytes, is_partial)| {
+                Ok(Some(page)) => encoder.encode(&page.chunks, page.batch.as_ref()).map(|(bytes, is_partial)| {
                     (with_reservation(bytes, &page.reservation), is_partial.then_some(page))
                 }),
                 Err(error) => Err(error),

@@ -1,0 +1,27 @@
+//! Parses a publisher's messages, which are JSON or Arrow IPC (docs/reference/protocol.md#arrow).
+
+use streamcast_proto::{PublishFrame, PublishFrameError, PublishFrameFormat, PublishFrameParser};
+use streamcast_table::PublishedArrowRows;
+
+use super::PublisherSession;
+
+impl PublisherSession {
+    /// Validates one message and returns its canonical rows. Arrow rows are converted to JSON first, so that both
+    /// formats pass the same checks.
+    pub(super) fn parse(
+        &self,
+        parser: &mut PublishFrameParser,
+        payload: &[u8],
+    ) -> Result<PublishFrame, PublishFrameError> {
+        let numbering =
+            if self.publisher.is_some() { PublishFrameFormat::ExactlyOnce } else { PublishFrameFormat::Plain };
+        let schema = self.stream.schema.as_ref();
+        let Some(format) = &self.arrow else { return parser.parse(schema, numbering, payload) };
+        let rows = PublishedArrowRows::decode(payload, format)?;
+        if rows.first_seq.is_some() != self.publisher.is_some() {
+            let detail = "streamcast.seq belongs in the schema's metadata if and only if publishing is exactly-once";
+            return Err(PublishFrameError::BadFrame(detail.to_owned()));
+        }
+        parser.parse(schema, numbering, &rows.to_publish_frame())
+    }
+}
