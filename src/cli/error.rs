@@ -26,7 +26,7 @@ pub(crate) enum CliError {
     #[diagnostic(code(output_unwritable))]
     Output { path: PathBuf, source: io::Error },
 
-    #[error("a binary format needs --output or a redirected stdout")]
+    #[error("a binary format cannot be written to a terminal; redirect stdout")]
     #[diagnostic(code(invalid_option))]
     BinaryToTerminal,
 

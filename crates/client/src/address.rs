@@ -72,6 +72,8 @@ pub struct StreamAddress {
     pub filter: Option<String>,
     /// Value of the URL's `columns=` parameter: the comma-separated fields that a subscriber receives.
     pub columns: Option<String>,
+    /// Value of the URL's `format=` parameter. It is not sent, because this client exchanges JSON.
+    pub format: Option<String>,
     /// The `since`, `until`, `last` and `snapshot` parameters. A subscription with an offset ignores the start.
     pub range: RangeParams,
     /// Value of the URL's `publisher=` parameter.
@@ -127,6 +129,7 @@ impl StreamAddress {
             offset: None,
             filter: None,
             columns: None,
+            format: None,
             range: RangeParams::default(),
             publisher: None,
         };
@@ -137,6 +140,7 @@ impl StreamAddress {
                 "offset" => address.offset = Some(value.into_owned()),
                 "where" => address.filter = Some(value.into_owned()),
                 "columns" => address.columns = Some(value.into_owned()),
+                "format" => address.format = Some(value.into_owned()),
                 "publisher" => address.publisher = Some(value.into_owned()),
                 "publish" => {}
                 name if RangeParams::NAMES.contains(&name) => range.push((key, value)),

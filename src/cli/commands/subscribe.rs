@@ -1,5 +1,6 @@
 //! The `subscribe` command: prints the rows of a stream to stdout.
 
+mod arrow_output;
 mod range;
 mod row_output;
 
@@ -12,9 +13,10 @@ use streamcast_client::{
     ClientError, GreetingFrame, ResumingSubscriber, ResumingSubscriberOptions, RowFrame, SavedConsumerOffset,
     SavedOffsetFile, SubscriberEvent,
 };
-use streamcast_proto::{DiagnosticDisplayExt as _, json};
+use streamcast_proto::{DiagnosticDisplayExt as _, WireFormat, json};
 use tokio::sync::watch;
 
+use self::arrow_output::{ArrowOutput, ArrowOutputError};
 use self::range::RangeArgs;
 use self::row_output::{StdoutRowBatch, StdoutWriterError, StdoutWriterThreadHandle};
 use crate::cli::admin::BrokerLocationArgs;
@@ -43,6 +45,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
     "subscribe trades --since 5m --until now",
     r#"subscribe ws://127.0.0.1:8765/trades --where '{"symbol":"ES"}' --cursor trades.cursor"#,
     r#"subscribe trades --where '{"price":{"gte":10,"lt":20}}' --columns symbol,price"#,
+    "subscribe trades --last 1000 --until now --format arrow > trades.arrows",
 ]))]
 pub(crate) struct SubscribeCommandArgs {
     /// Stream name, or URL `ws[s]://[USER:PASSWORD@]HOST:PORT/STREAM`; STREAMCAST_TOKEN supplies a bearer token
@@ -67,6 +70,9 @@ pub(crate) struct SubscribeCommandArgs {
     /// Print rows without offset and timestamp
     #[arg(long)]
     rows: bool,
+    /// Output format: json, or arrow for one Arrow IPC stream [default: json]
+    #[arg(long, value_name = "FORMAT", value_parser = parse_format, conflicts_with = "rows")]
+    format: Option<WireFormat>,
     /// Seconds to retry the first connection; 0 tries once
     #[arg(long, value_name = "SECONDS", default_value = "0", value_parser = parse_seconds)]
     wait: Duration,
@@ -88,6 +94,11 @@ pub(crate) fn run(args: SubscribeCommandArgs) -> CliResult {
     let filter = merge_url_parameter("where", args.filter, address.filter.take(), parse_filter)?;
     address.columns = merge_url_parameter("columns", args.columns, address.columns.take(), |names| Ok(names.into()))?;
     address.range = args.range.merge(address.range, offset.is_some())?;
+    let format = merge_url_parameter("format", args.format, address.format.take(), parse_format)?;
+    let (is_arrow, at_terminal) = (format == Some(WireFormat::Arrow), std::io::stdout().is_terminal());
+    if is_arrow && at_terminal {
+        return Err(CliExitCode::Usage.report(&CliError::BinaryToTerminal));
+    }
     let cursor = args.cursor.as_deref().map(SavedOffsetFile::new);
     let _lock = cursor.as_ref().map(SavedOffsetFile::lock).transpose().or_exit(CliExitCode::File)?;
     let saved = cursor.as_ref().map(SavedOffsetFile::load).transpose().or_exit(CliExitCode::File)?.flatten();
@@ -104,20 +115,28 @@ pub(crate) fn run(args: SubscribeCommandArgs) -> CliResult {
     let mut printer = RowPrinter {
         limit: args.limit,
         rows_only: args.rows,
-        at_terminal: std::io::stdout().is_terminal(),
+        arrow: is_arrow.then(ArrowOutput::default),
+        at_terminal,
         quiet: args.quiet,
         with_cursor: cursor.is_some(),
         warned_not_durable: false,
         printed: 0,
     };
     let runtime = client_runtime()?;
-    let output = StdoutWriterThreadHandle::start(cursor).map_err(CliExitCode::startup_failed)?;
+    let output = StdoutWriterThreadHandle::start(cursor, !is_arrow).map_err(CliExitCode::startup_failed)?;
     let (result, written) = block_on_and_shut_down(runtime, async {
         let mut signals = ShutdownSignals::listen();
         let mut subscriber = ResumingSubscriber::new(options);
         let result = printer.run(&mut subscriber, &output, &mut signals).await;
         let (mut written, progress) = (None, output.progress());
-        let rest = async { tokio::join!(subscriber.close(), async { written = Some(output.finish().await) }) };
+        let end_marker = printer.arrow.take().filter(|_| result.is_ok()).and_then(ArrowOutput::finish);
+        let finish = async {
+            if let Some(bytes) = end_marker {
+                output.send(StdoutRowBatch { bytes, position: None }).await;
+            }
+            written = Some(output.finish().await);
+        };
+        let rest = async { tokio::join!(subscriber.close(), finish) };
         tokio::select! {
             _ = rest => {}
             () = drain_abandoned(&mut signals, progress, matches!(result, Ok(SubscribeStopReason::Signal))) => {}
@@ -128,7 +147,8 @@ pub(crate) fn run(args: SubscribeCommandArgs) -> CliResult {
         (None, _) => Err(CliExitCode::Interrupted.report(&CliError::InterruptedOutput)),
         (Some(Err(StdoutWriterError::Closed)), _) => Ok(()),
         (Some(Err(error)), _) => Err(CliExitCode::File.report(&error)),
-        (Some(Ok(())), Err(error)) => Err(CliExitCode::client(error)),
+        (Some(Ok(())), Err(SubscribeFailure::Client(error))) => Err(CliExitCode::client(error)),
+        (Some(Ok(())), Err(SubscribeFailure::Arrow(error))) => Err(CliExitCode::Failed.report(&error)),
         (Some(Ok(())), Ok(SubscribeStopReason::Signal)) => args.limit.map_or(Ok(()), |limit| {
             Err(CliExitCode::Interrupted.report(&CliError::InterruptedBeforeLimit { printed: printer.printed, limit }))
         }),
@@ -177,9 +197,17 @@ enum SubscribeStopReason {
     Output,
 }
 
+/// Error that stopped `subscribe` from printing rows.
+enum SubscribeFailure {
+    Client(ClientError),
+    Arrow(ArrowOutputError),
+}
+
 struct RowPrinter {
     limit: Option<u64>,
     rows_only: bool,
+    /// Set if rows are written as Arrow instead of JSON lines.
+    arrow: Option<ArrowOutput>,
     /// Whether stdout is a terminal. If so, control characters that JSON leaves unescaped are escaped.
     at_terminal: bool,
     quiet: bool,
@@ -197,7 +225,7 @@ impl RowPrinter {
         subscriber: &mut ResumingSubscriber,
         output: &StdoutWriterThreadHandle,
         signals: &mut ShutdownSignals,
-    ) -> Result<SubscribeStopReason, ClientError> {
+    ) -> Result<SubscribeStopReason, SubscribeFailure> {
         let mut output_ended = std::pin::pin!(output.finished());
         loop {
             // Backpressure: while stdout is slow, rows wait in the socket instead of in memory.
@@ -206,24 +234,30 @@ impl RowPrinter {
                 () = signals.next() => return Ok(SubscribeStopReason::Signal),
             }
             let event = tokio::select! {
-                event = subscriber.next() => event?,
+                event = subscriber.next() => event.map_err(SubscribeFailure::Client)?,
                 () = &mut output_ended => return Ok(SubscribeStopReason::Output),
                 () = signals.next() => return Ok(SubscribeStopReason::Signal),
             };
             let mut lines = StdoutRowBatch::default();
-            let mut event = Some(event);
+            let (mut event, mut batch_bytes) = (Some(event), 0);
             // Batch all rows that have already arrived into one write.
             let ended = loop {
+                if let Some(SubscriberEvent::Connected(greeting) | SubscriberEvent::CatchingUp { greeting, .. }) =
+                    &event
+                    && let Some(Err(error)) = self.arrow.as_mut().map(|arrow| arrow.set_columns(greeting))
+                {
+                    break Some(Err(SubscribeFailure::Arrow(error)));
+                }
                 match event.take() {
                     Some(SubscriberEvent::Row(row)) => {
-                        self.print(&row, &mut lines.bytes);
+                        batch_bytes = self.print(&row, &mut lines.bytes);
                         if self.limit.is_some_and(|limit| self.printed >= limit) {
                             break Some(Ok(SubscribeStopReason::Limit));
                         }
                     }
                     Some(SubscriberEvent::Finished) => break Some(Ok(SubscribeStopReason::Until)),
                     Some(SubscriberEvent::Connected(greeting)) => self.connected(&greeting),
-                    Some(SubscriberEvent::CatchingUp { from, end }) => {
+                    Some(SubscriberEvent::CatchingUp { from, end, .. }) => {
                         self.note(&format!(
                             "offset {from} is beyond the replay limit; fetching rows before offset {end} over HTTP"
                         ));
@@ -233,13 +267,16 @@ impl RowPrinter {
                     }
                     None => break None,
                 }
-                if lines.bytes.len() < MAX_BATCH_BYTES {
+                if batch_bytes < MAX_BATCH_BYTES {
                     match subscriber.next().now_or_never().transpose() {
                         Ok(next) => event = next,
-                        Err(error) => break Some(Err(error)),
+                        Err(error) => break Some(Err(SubscribeFailure::Client(error))),
                     }
                 }
             };
+            if let Some(arrow) = &mut self.arrow {
+                lines.bytes = arrow.flush().map_err(SubscribeFailure::Arrow)?;
+            }
             if self.with_cursor
                 && let Some(offset) = subscriber.position().and_then(|next| next.checked_sub(1))
             {
@@ -255,7 +292,12 @@ impl RowPrinter {
         }
     }
 
-    fn print(&mut self, row: &RowFrame, bytes: &mut Vec<u8>) {
+    /// Adds a row to the current batch, and returns the batch's size in bytes.
+    fn print(&mut self, row: &RowFrame, bytes: &mut Vec<u8>) -> usize {
+        self.printed += 1;
+        if let Some(arrow) = &mut self.arrow {
+            return arrow.push(row);
+        }
         let text = if self.rows_only { row.json() } else { row.frame() };
         if self.at_terminal {
             bytes.extend_from_slice(printable(text).as_bytes());
@@ -263,7 +305,7 @@ impl RowPrinter {
             bytes.extend_from_slice(text.as_bytes());
         }
         bytes.push(b'\n');
-        self.printed += 1;
+        bytes.len()
     }
 
     fn connected(&mut self, greeting: &GreetingFrame) {
@@ -292,6 +334,14 @@ fn parse_offset(text: &str) -> Result<u64, String> {
     match text.trim() {
         "earliest" => Ok(0),
         text => text.parse().map_err(|_| "expected a non-negative offset or `earliest`".to_owned()),
+    }
+}
+
+fn parse_format(text: &str) -> Result<WireFormat, String> {
+    match text {
+        "json" => Ok(WireFormat::Json),
+        "arrow" => Ok(WireFormat::Arrow),
+        _ => Err("expected json or arrow".to_owned()),
     }
 }
 

@@ -63,6 +63,8 @@ pub enum SubscriberEvent {
         from: u64,
         /// Offset at which the HTTP catch-up ends: the stream's frontier when the catch-up started.
         end: u64,
+        /// The broker's greeting when the catch-up started, which describes the rows.
+        greeting: Box<GreetingFrame>,
     },
     /// All rows before the `until` time have been yielded. Further calls yield this event again.
     Finished,
@@ -274,9 +276,9 @@ impl ResumingSubscriber {
             }
         }
         (self.pages, self.next) = (Some(pages), Some(from));
-        self.options.stream_id = greeting.stream_id;
+        self.options.stream_id.clone_from(&greeting.stream_id);
         self.on_connected();
-        Ok(SubscriberEvent::CatchingUp { from, end })
+        Ok(SubscriberEvent::CatchingUp { from, end, greeting: Box::new(greeting) })
     }
 
     /// Makes a newly opened subscription the current one, after checking the stream id and replay start offset in its

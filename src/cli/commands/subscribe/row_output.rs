@@ -19,7 +19,7 @@ const MAX_QUEUED_BATCHES: usize = 4;
 /// Formatted rows for stdout, with the cursor position to save after writing them.
 #[derive(Debug, Default)]
 pub(super) struct StdoutRowBatch {
-    /// Rows formatted for stdout, as complete, newline-terminated lines.
+    /// Rows formatted for stdout, as complete lines or Arrow IPC messages.
     pub bytes: Vec<u8>,
     /// Stream position of the batch's last row, to save in the cursor file; `None` if there is no cursor file or the
     /// stream has no offsets.
@@ -51,18 +51,20 @@ pub(super) struct StdoutWriterThreadHandle {
 }
 
 impl StdoutWriterThreadHandle {
-    /// Spawns the output thread.
+    /// Spawns the output thread. If the output `is_text`, a partial line at the end of its file is terminated first.
     ///
     /// # Errors
     /// Fails if stdout is closed or the thread cannot be spawned.
-    pub(super) fn start(cursor: Option<SavedOffsetFile>) -> io::Result<Self> {
+    pub(super) fn start(cursor: Option<SavedOffsetFile>, is_text: bool) -> io::Result<Self> {
         let (sender, mut receiver) = mpsc::channel::<StdoutRowBatch>(MAX_QUEUED_BATCHES);
         let (outcome, ended) = oneshot::channel();
         let mut target = UnbufferedStdout::new(File::from(io::stdout().as_fd().try_clone_to_owned()?))?;
         let progress = target.progress.subscribe();
         std::thread::Builder::new().name("output".to_owned()).spawn(move || {
             let mut write_all = || {
-                target.terminate_partial_line().map_err(StdoutWriterError::Write)?;
+                if is_text {
+                    target.terminate_partial_line().map_err(StdoutWriterError::Write)?;
+                }
                 while let Some(mut lines) = receiver.blocking_recv() {
                     if target.is_regular && cursor.is_some() {
                         // Merge queued row batches into one write, so that they share the three fsyncs needed to save
