@@ -7,13 +7,14 @@ import io
 import json
 import signal
 import subprocess
+import time
 
 import polars
 import pyarrow as pa
 import websockets
 
 from subscriptions.filter_case import TRADES, FilterCase, record, trade
-from support.broker import ADAPTER, TIMEOUT_S, stream, wait_for_metric, with_timeout
+from support.broker import ADAPTER, TIMEOUT_S, Closed, stream, wait_for_metric, with_timeout
 
 OFFSET, STAMP = "litelink_offset", "streamcast_ts"
 MEDIA_TYPE = "application/vnd.apache.arrow.stream"
@@ -36,6 +37,10 @@ def write(table: pa.Table, seq=None, **options) -> bytes:
 def typed(n: int) -> dict:
     """`trade(n)` as pyarrow returns it."""
     return trade(n) | {"size": decimal.Decimal(trade(n)["size"]), "at": datetime.datetime.fromisoformat(trade(n)["at"])}
+
+
+def rfc3339(us: int) -> str:
+    return (datetime.datetime(1970, 1, 1) + datetime.timedelta(microseconds=us)).isoformat() + "Z"
 
 
 def values(table: pa.Table) -> list[dict]:
@@ -150,6 +155,63 @@ class Subscribing(ArrowCase):
         self.insert("any", [{"k": 1}, {"k": 2}, {"k": 1}])
         self.assertEqual((await self.table(await self.arrow("any", snapshot="latest"), 2))[OFFSET].to_pylist(), [2, 3])
 
+    async def until_closed(self, peer) -> pa.Table:
+        tables = []
+        with self.assertRaises(Closed) as closed:
+            while True:
+                tables.append(await self.table(peer, 1))
+        self.assertEqual(closed.exception.code, 1000)
+        return pa.concat_tables(tables)
+
+    async def test_ranges_combine_with_filters_and_projections(self):
+        for first in 1, 11, 21:
+            self.insert("t", map(trade, range(first, first + 10)))
+        whole = self.download("t")
+        second, third = (rfc3339(whole[STAMP][at].as_py()) for at in (10, 20))
+        eth = '{"data.symbol":"ETH-USD"}'
+        cases = [
+            ({"offset": 0, "until": "now"}, range(1, 31)),
+            ({"since": second, "until": third}, range(11, 21)),
+            ({"since": second, "until": third, "where": eth}, [13, 16, 19]),
+            ({"last": 4, "until": "now"}, range(27, 31)),
+            ({"last": 2, "until": "now", "where": eth}, [25, 28]),
+        ]
+        for is_flushed in False, True:
+            if is_flushed:
+                await self.offline("flush", "t")
+            for query, offsets in cases:
+                expected = whole.take([offset - 1 for offset in offsets])
+                for columns, table in ({}, expected), ({"columns": "size"}, expected.select([OFFSET, "size", STAMP])):
+                    self.assertEqual(await self.until_closed(await self.arrow("t", **query, **columns)), table, query)
+                    self.assertEqual(self.download("t", **query, **columns), table, query)
+            conflated = await self.arrow("t", since=second, until=third, conflate="data.symbol")
+            self.assertEqual(await self.until_closed(conflated), whole[17:20])
+
+    async def test_live_rows_end_at_a_future_time(self):
+        self.insert("t", [trade(1)])
+        until_us = time.time_ns() // 1_000 + 1_000_000
+        peer = await self.arrow("t", offset=0, until=rfc3339(until_us))
+        while time.time_ns() // 1_000 < until_us + 100_000:
+            self.insert("t", [trade(2)])
+            await asyncio.sleep(0.02)
+        whole = self.download("t")
+        self.assertEqual(await self.until_closed(peer), whole[: sum(stamp < until_us for stamp in whole[STAMP].to_pylist())])
+
+    async def test_snapshot_of_several_pages_has_only_the_latest_rows_and_goes_on_live(self):
+        self.assertEqual(self.api.call("PATCH", "/v1/streams/any", {"key": ["k"]}).status, 200)
+        for first in range(0, 12_000, 1_000):
+            self.insert("any", ({"k": k, "v": v} for k in range(first, first + 500) for v in (0, 1)))
+            self.insert("any", ({"k": k, "v": v} for k in range(first + 500, first + 1_000) for v in (0, 1)))
+        latest = list(range(2, 24_001, 2))
+        self.assertEqual(self.download("any", snapshot="latest")[OFFSET].to_pylist(), latest)
+        peer = await self.arrow("any", snapshot="latest")
+        query = {"snapshot": "latest", "where": '{"k":[3,5]}', "columns": "k"}
+        selected = await self.arrow("any", **query)
+        self.assertEqual(self.download("any", **query)[1].to_pylist(), ['{"k":3}', '{"k":5}'])
+        self.insert("any", [{"k": 3, "v": 2}])
+        self.assertEqual((await self.table_through(peer, 24_001))[OFFSET].to_pylist(), [*latest, 24_001])
+        self.assertEqual((await self.table(selected, 3))[1].to_pylist(), ['{"k":3}', '{"k":5}', '{"k":3}'])
+
     async def test_schemaless_and_live_only_streams(self):
         self.insert("any", [{"a": [1], "b": 2}])
         for query, text in ({}, '{"a":[1],"b":2}'), ({"columns": "b"}, '{"b":2}'):
@@ -259,6 +321,19 @@ class Commands(ArrowCase):
         self.assertEqual(self.subscribe("--offset", 1, "--limit", 30, "--columns", "id,data.symbol"), self.download("t", columns="id,data.symbol"))
         self.assertEqual(self.subscribe("--last", 4, "--until", "now"), self.download("t")[26:])
         self.assertEqual(self.subscribe("--last", 0, "--until", "now"), self.download("t")[:0])
+
+    async def test_earlier_rows_get_the_current_columns_and_a_later_migration_ends_the_output(self):
+        self.insert("t", [trade(1)])
+        await self.migrate("t", record(note={"type": ["string", "null"]}, id="integer"))
+        process = subprocess.Popen(self.command("--offset", "earliest", "--quiet"), stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        self.enterContext(process)
+        self.addCleanup(process.kill)
+        reader = await with_timeout(asyncio.to_thread(pa.ipc.open_stream, process.stdout))
+        batch = await with_timeout(asyncio.to_thread(reader.read_next_batch))
+        self.assertEqual(values(pa.Table.from_batches([batch])), [{"note": None, "id": 1}])
+        await self.migrate("t", record(id="integer"))
+        self.assertEqual(process.wait(TIMEOUT_S), 1)
+        self.assertIn(b"columns changed", process.stderr.read())
 
     async def test_output_is_one_stream_across_a_restart(self):
         self.insert("t", map(trade, range(1, 4)))

@@ -245,7 +245,8 @@ mod tests {
     use std::sync::Arc;
 
     use arrow::array::{
-        ArrayRef, DictionaryArray, Int32Array, ListArray, NullArray, StringArray, StringViewArray, StringViewBuilder,
+        ArrayRef, DictionaryArray, Int32Array, ListArray, NullArray, RunArray, StringArray, StringViewArray,
+        StringViewBuilder,
     };
     use arrow::buffer::OffsetBuffer;
     use arrow::ipc::CompressionType;
@@ -276,12 +277,13 @@ mod tests {
         Arc::new(ListArray::new(item.into(), offsets, Arc::new(NullArray::new(items)), None))
     }
 
-    fn samples() -> [Vec<u8>; 3] {
+    fn samples() -> [Vec<u8>; 4] {
         let text = "longer than an inline view";
         let strings: ArrayRef = Arc::new(StringArray::from(vec![text]));
         let dictionary: ArrayRef = Arc::new(DictionaryArray::new(Int32Array::from(vec![0]), strings.clone()));
         let number: ArrayRef = Arc::new(Int32Array::from(vec![7]));
-        [strings, dictionary, Arc::new(StringViewArray::from(vec![text]))]
+        let runs = Arc::new(RunArray::try_new(&Int32Array::from(vec![1]), &strings).unwrap());
+        [strings, dictionary, runs, Arc::new(StringViewArray::from(vec![text]))]
             .map(|text| stream(&[("wide", null_lists(1)), ("n", number.clone()), ("s", text)], None))
     }
 
@@ -319,16 +321,24 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(4_096))]
+
         #[test]
         fn corrupt_messages_give_an_error_or_json_rows(
-            sample in 0_usize..3,
-            edits in prop::collection::vec((any::<prop::sample::Index>(), prop_oneof![Just(0xff), Just(0x7f), any::<u8>()]), 1..4),
+            sample in 0_usize..4,
+            edits in prop::collection::vec((any::<prop::sample::Index>(), prop_oneof![Just(0xff), Just(0x7f), any::<u8>()]), 0..4),
+            // Lengths and offsets are aligned 64-bit integers. Trusting a large one would exhaust memory.
+            lengths in prop::collection::vec((any::<prop::sample::Index>(), 0_u32..64, -1_i64..2), 0..3),
             cut in prop::option::weighted(0.1, any::<prop::sample::Index>()),
         ) {
             let mut message = samples()[sample].clone();
             edits.into_iter().for_each(|(at, byte)| *at.get_mut(&mut message) = byte);
+            for (at, bits, delta) in lengths {
+                *at.get_mut(message.as_chunks_mut().0) = (1_i64 << bits).wrapping_add(delta).to_le_bytes();
+            }
             message.truncate(cut.map_or(message.len(), |cut| cut.index(message.len())));
             if let Ok(rows) = decode(&message) {
+                prop_assert!(rows.ndjson.len() <= canonical_size_limit(message.len()));
                 let schema = Schema::compile_text(SCHEMA, true).expect("valid");
                 let frame = PublishFrameParser::new().parse(Some(&schema), PublishFrameFormat::Plain, &rows.to_publish_frame());
                 prop_assert_eq!(frame.expect("valid rows").rows.body, rows.ndjson);

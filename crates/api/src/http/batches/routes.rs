@@ -95,7 +95,8 @@ pub(crate) async fn erase(request: BatchApiRequestParts, body: Body) -> HandlerR
 
 #[utoipa::path(post, path = "/v1/streams/{stream}/entries", operation_id = "insert_entries", tag = "batches",
     params(("stream" = String, Path, description = "Stream name or id")),
-    request_body(content((InsertRequestDoc = "application/json"), (ArrowStream = "application/vnd.apache.arrow.stream"))),
+    request_body(description = "Entries as JSON, or as one uncompressed Arrow IPC stream with the declared columns",
+        content((InsertRequestDoc = "application/json"), (ArrowStream = "application/vnd.apache.arrow.stream"))),
     responses((status = 200, description = "The committed batch", body = InsertResponseDoc), error_responses::InsertErrors))]
 pub(crate) async fn insert(request: BatchApiRequestParts, body: Body) -> HandlerResult {
     entries::insert(request, body).await
@@ -114,9 +115,9 @@ pub(crate) async fn insert(request: BatchApiRequestParts, body: Body) -> Handler
         ("limit" = Option<u32>, Query, description = "Maximum number of entries, 1 to 10,000", minimum = 1, maximum = 10_000),
         ("where" = Option<String>, Query, description = "Row filter as a JSON object"),
         ("columns" = Option<String>, Query, description = "Comma-separated columns or paths to return; default all"),
-        ("format" = Option<String>, Query, description = "`json` or `arrow`; overrides the Accept header"),
+        ("format" = Option<String>, Query, description = "`json` or `arrow`; overrides the Accept header", pattern = "^(json|arrow)$"),
         ("wait" = Option<f64>, Query, description = "Seconds to wait if there are no entries, 0 to 30", minimum = 0, maximum = 30)),
-    responses((status = 200, description = "Entries in the format selected by the Accept header", content(
+    responses((status = 200, description = "Entries in the format selected by `format` or the Accept header", content(
         (ReadRowsResponseDoc = "application/json"), (String = "text/event-stream"), (String = "application/x-ndjson"),
         (ArrowStream = "application/vnd.apache.arrow.stream")),
         headers(("Streamcast-Cursor" = String, description = "Cursor to continue from after an NDJSON or Arrow response"))),
