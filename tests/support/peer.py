@@ -7,7 +7,7 @@ import asyncio
 import json
 import struct
 
-from harness.ws import CLOSE, PING, PONG, TEXT, frame, upgrade
+from harness.ws import BINARY, CLOSE, PING, PONG, TEXT, frame, upgrade
 
 
 class Closed(Exception):
@@ -29,6 +29,7 @@ class Peer(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
         self.buffer = bytearray()
         self.frames: list[bytes] = []
+        self.data_opcodes = (TEXT,)
         self.upgraded = False
         self.ended: Exception | None = None
         self.wake = asyncio.Event()
@@ -51,6 +52,8 @@ class Peer(asyncio.Protocol):
         except OSError:
             sock.close()
             raise
+        if "format=arrow" in target:
+            peer.data_opcodes = (TEXT, BINARY)
         peer.transport.write(upgrade(target, port, headers))
         while not peer.upgraded:
             await peer._wait()
@@ -147,7 +150,7 @@ class Peer(asyncio.Protocol):
                 break
             payload = buffer[start : start + length].tobytes()
             at = start + length
-            if opcode == TEXT:
+            if opcode in self.data_opcodes:
                 self.frames.append(payload)
             elif opcode == PING:
                 self.transport.write(frame(PONG, payload))
