@@ -240,7 +240,8 @@ fn failed_creation_leaves_the_name_free() {
 fn retry_completes_an_interrupted_creation() {
     let running = TestBroker::start();
     let schema = declared("a").schema;
-    let create = |name, schema| running.streams().create(name, schema, None, None).map(drop).map_err(|error| error.status);
+    let create =
+        |name, schema| running.streams().create(name, schema, None, None).map(drop).map_err(|error| error.status);
     for (name, asked_again, answer) in [("a", schema.as_ref(), Ok(())), ("b", None, Err(409))] {
         let fault = streamcast_faults::inject_fault(
             FaultyCall::Sync,
