@@ -20,7 +20,9 @@ async def query_errors() -> None:
         runaway = {"sql": "SELECT count(*) FROM t a, t b, t c, t d WHERE a.id + b.id + c.id + d.id = -1"}
         answers = await asyncio.gather(broker.ask(*QUERY, runaway), broker.ask(*QUERY, runaway))
         assert sorted(answer.code for answer in answers) == ["query_busy", "query_timeout"]
-        await broker.restart()
-        for file in broker.root.glob("t/**/data/*/*.parquet"):
-            file.write_bytes(bytes(file.stat().st_size))
+        await broker.stop()
+        broker.tool("flush", "t")
+        await broker.start()
+        [file] = broker.root.glob("t/**/data/*/*.parquet")
+        file.write_bytes(bytes(file.stat().st_size))
         await broker.wants(500, "query_read_failed", *QUERY, {"sql": "SELECT sum(id) FROM t"})

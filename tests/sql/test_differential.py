@@ -77,7 +77,8 @@ class DifferentialTests(SharedBucketMixin, unittest.TestCase):
         self.is_migrated = True
         self.publish(1300)
         everywhere = {("trades", "bucket"), ("trades-v2", "bucket"), ("trades-v2", "local"), "journal"}
-        until(lambda: self.tiers()[0] >= everywhere, "the rows were not spread")
+        # A seal may take all unsealed rows, and compaction may shrink the files below the local limit.
+        until(lambda: self.publish(30) or self.tiers()[0] >= everywhere, "the rows were not spread")
 
         spread, published_ends = 0, set()
         for number in range(QUERIES):
