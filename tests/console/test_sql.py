@@ -19,7 +19,10 @@ CONFIG = f"[[stream]]\nname = 'ticks'\nkey = ['symbol']\nschema = '{json.dumps(S
 BIG = 2**53 + 1
 # Counts the canvas's pixels that have the colour of a CSS custom property.
 PIXELS = """(name) => {
-  const canvas = document.querySelector("#sql-plot canvas"), { data } = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height);
+  const canvas = document.querySelector("#sql-plot canvas");
+  const copy = new OffscreenCanvas(canvas.width, canvas.height).getContext("2d");
+  copy.drawImage(canvas, 0, 0);
+  const { data } = copy.getImageData(0, 0, canvas.width, canvas.height);
   const color = getComputedStyle(document.documentElement).getPropertyValue(name).match(/\\w\\w/g).map((pair) => parseInt(pair, 16));
   let count = 0;
   for (let at = 0; at < data.length; at += 4) count += color.every((value, channel) => Math.abs(data[at + channel] - value) < 4);

@@ -1,6 +1,6 @@
 // The chart of a query result: candles for open, high, low and close columns, and lines for anything else.
 
-const RESULT_CHART_HEIGHT_PX = 280, RESULT_COLORS = ["s1", "s2", "s3", "s4", "s5", "s6"], MAX_CATEGORIES = 50;
+const RESULT_CHART_HEIGHT_PX = 280, MAX_CATEGORIES = 50;
 const CANDLE_COLUMNS = ["open", "high", "low", "close"];
 
 const isTimeType = (type) => /^(timestamp|date)/i.test(type);
@@ -34,7 +34,7 @@ function chartData({ columns, rows }, { indices }) {
   }
   const split = columns.findIndex(({ type }) => /^(varchar|text|string|utf8)/i.test(type));
   const groups = [...Map.groupBy(rows.filter((row) => cell(row, 0) !== null), (row) => (split < 0 ? null : String(row[split])))];
-  const shown = groups.slice(0, indices.length > 1 ? 1 : RESULT_COLORS.length);
+  const shown = groups.slice(0, indices.length > 1 ? 1 : SERIES_COLORS.length);
   const xs = [...new Set(shown.flatMap(([, members]) => members.map((row) => cell(row, 0))))].sort((one, other) => one - other);
   const series = shown.flatMap(([group, members]) => indices.map((index) => {
     const byX = new Map(members.map((row) => [cell(row, 0), cell(row, index)]));
@@ -91,7 +91,7 @@ class ResultChart {
         { ...axis, size: 72, grid: { width: 1, stroke: () => themeValue("line") }, values: (plot, ticks) => ticks.map((tick) => String(Number(tick.toPrecision(10)))) },
       ],
       series: [{}, ...series.map((entry, index) => {
-        const color = () => themeValue(RESULT_COLORS[index]);
+        const color = () => themeValue(SERIES_COLORS[index]);
         return { width: 1.5, spanGaps: true, paths, stroke: color, fill: isBars ? color : undefined, points: { show: !paths && xs.length < 60 } };
       })],
       hooks: { draw: isCandles ? [drawCandles] : [], setCursor: [(plot) => this.renderLegend(data, isTime, isCandles, plot.cursor.idx)] },
@@ -107,7 +107,7 @@ class ResultChart {
     const x = index < 0 ? "" : labels?.[index] ?? (isTime ? new Date(xs[index] * 1000).toISOString() : String(xs[index]));
     const entries = series.map(({ name, values }, position) => {
       const swatch = isCandles ? null : el("i");
-      if (swatch) swatch.style.background = `var(--${RESULT_COLORS[position]})`;
+      if (swatch) swatch.style.background = `var(--${SERIES_COLORS[position]})`;
       return el("span", {}, swatch, `${name} `, el("b", { text: String(values[index] ?? "–") }));
     });
     this.legend.replaceChildren(el("span", { class: "time", text: x }), ...entries, el("span", { class: "time", text: note }));
