@@ -77,7 +77,7 @@ async def invalid_requests() -> None:
             await broker.wants(400, "invalid_pagination", "GET", f"/control/v1/{listed}?limit=0")
             page = (await broker.wants(200, None, "GET", f"/control/v1/{listed}")).json
             names = [one["name"] for one in page[listed]]
-            assert names == (["admin", "nobody"] if listed == "principals" else []), page
+            assert names == (["admin", "nobody", "reader"] if listed == "principals" else []), page
     async with RecordingBroker(managed=False) as broker:
         for method, target, body in changes("a"):
             await broker.wants(403, "management_disabled", method, target, body)
