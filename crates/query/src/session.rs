@@ -168,7 +168,7 @@ async fn start(
     let plan = state.optimize(&print_json_values(plan)?)?;
     let plan = sandbox::add_join_checkpoints(plan, control)?;
     let physical = state.query_planner().create_physical_plan(&plan, state).await?;
-    execute_stream(sandbox::add_checkpoints(physical, control)?, state.task_ctx())
+    execute_stream(sandbox::add_checkpoints(physical, &plan, control)?, state.task_ctx())
 }
 
 /// Converts the results of `->`, which have a union type, to JSON text.

@@ -1,4 +1,5 @@
-//! Inserts cancellation checks after every operator and into join conditions, and accounts for window buffers.
+//! Inserts cancellation checks after every operator and into join conditions, accounts for window buffers, and
+//! bounds repeated values.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,10 +16,11 @@ use datafusion::physical_plan::coop::make_cooperative;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion::physical_plan::windows::{BoundedWindowAggExec, WindowAggExec};
 use datafusion::physical_plan::{DisplayAs, DisplayFormatType, ExecutionPlan, PlanProperties};
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::control::QueryControl;
-use super::functions::{expanded_bytes, inspect};
+use super::functions::{expanded_bytes, inspect, reset_allocation_budget};
+use super::repetition::{Constants, RepeatedValues, RepetitionCheck};
 
 /// Adds a checkpoint to each join condition. A join that rejects all pairs of rows produces no batches.
 pub(crate) fn add_join_checkpoints(plan: LogicalPlan, control: &Arc<QueryControl>) -> Result<LogicalPlan> {
@@ -33,29 +35,32 @@ pub(crate) fn add_join_checkpoints(plan: LogicalPlan, control: &Arc<QueryControl
     Ok(rewritten.data)
 }
 
-/// Wraps every operator of an optimized plan in a [`CheckpointExec`].
+/// Wraps every operator of `plan`, which was made from `logical`, in a [`CheckpointExec`].
 pub(crate) fn add_checkpoints(
     plan: Arc<dyn ExecutionPlan>,
+    logical: &LogicalPlan,
     control: &Arc<QueryControl>,
 ) -> Result<Arc<dyn ExecutionPlan>> {
-    wrap(plan, control, None)
+    wrap(plan, control, None, RepeatedValues::root(Constants::new(logical)?))
 }
 
 fn wrap(
     mut plan: Arc<dyn ExecutionPlan>,
     control: &Arc<QueryControl>,
     consumer_rows: Option<WindowOutputRows>,
+    repeated: RepeatedValues,
 ) -> Result<Arc<dyn ExecutionPlan>> {
     let is_window = plan.is::<WindowAggExec>() || plan.is::<BoundedWindowAggExec>();
     let partitions = plan.properties().output_partitioning().partition_count();
     let output_rows: Option<WindowOutputRows> =
         is_window.then(|| (0..partitions).map(|_| AtomicUsize::new(0)).collect());
-    let children = plan.children().into_iter().map(|child| wrap(child.clone(), control, output_rows.clone()));
+    let children = plan.children().into_iter().zip(repeated.inputs_of(&*plan));
+    let children = children.map(|(child, repeated)| wrap(child.clone(), control, output_rows.clone(), repeated));
     let children = children.collect::<Result<Vec<_>>>()?;
     if !children.is_empty() {
         plan = plan.with_new_children(children)?;
     }
-    Ok(Arc::new(CheckpointExec { input: plan, control: control.clone(), output_rows, consumer_rows }))
+    Ok(Arc::new(CheckpointExec { input: plan, control: control.clone(), output_rows, consumer_rows, repeated }))
 }
 
 /// Number of rows that a window operator has produced, per partition.
@@ -73,6 +78,8 @@ struct CheckpointExec {
     output_rows: Option<WindowOutputRows>,
     /// Set if the parent is a window operator.
     consumer_rows: Option<WindowOutputRows>,
+    /// What the parent repeats.
+    repeated: RepeatedValues,
 }
 
 impl DisplayAs for CheckpointExec {
@@ -100,28 +107,33 @@ impl ExecutionPlan for CheckpointExec {
     }
 
     fn execute(&self, partition: usize, context: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
-        let Self { control, output_rows, consumer_rows, .. } = self.clone();
+        let Self { control, output_rows, consumer_rows, repeated, .. } = self.clone();
         control.checkpoint()?;
         let window_buffer = consumer_rows.map(|consumed| {
             consumed[partition].store(0, Relaxed);
             (consumed, MemoryConsumer::new("window").register(context.memory_pool()))
         });
+        let mut repetition = RepetitionCheck::new(repeated, &context);
         let (mut rows, mut bytes) = (0, 0);
-        let batches = self.input.execute(partition, context)?.map(move |batch| {
+        let batches = self.input.execute(partition, context)?.map(move |batch| -> Result<_> {
             control.checkpoint()?;
             let batch = batch?;
             if let Some(produced) = &output_rows {
                 produced[partition].fetch_add(batch.num_rows(), Relaxed);
             }
+            let mut buffered_rows = batch.num_rows();
             if let Some((consumed, reservation)) = &window_buffer {
                 rows += batch.num_rows();
                 bytes += batch.columns().iter().map(|column| expanded_bytes(column)).sum::<usize>();
-                let buffered_rows = rows.saturating_sub(consumed[partition].load(Relaxed));
+                buffered_rows = rows.saturating_sub(consumed[partition].load(Relaxed));
                 // The operator concatenates its buffer, and adds at least one result column.
                 reservation.try_resize(buffered_rows * 2 * (bytes / rows.max(1) + size_of::<i64>()))?;
             }
-            Ok(batch)
+            let parts = repetition.admit(batch, buffered_rows)?;
+            Ok(stream::iter(parts).map(Ok))
         });
+        // Each part has its own budget, and the check may have evaluated the arguments of window functions.
+        let batches = batches.try_flatten().inspect(|_| reset_allocation_budget());
         Ok(make_cooperative(Box::pin(RecordBatchStreamAdapter::new(self.schema(), batches))))
     }
 }

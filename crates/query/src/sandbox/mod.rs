@@ -7,6 +7,8 @@ mod complexity;
 mod control;
 mod functions;
 mod memory_pool;
+mod repetition;
+mod row_size;
 
 pub(crate) use checkpoint::{add_checkpoints, add_join_checkpoints};
 pub(crate) use complexity::{check_length, check_plan, check_syntax_tree, check_tokens};

@@ -5,6 +5,7 @@
 mod dialect;
 mod formats;
 mod pruning;
+mod repetition;
 mod sandbox;
 mod support;
 mod tables;
