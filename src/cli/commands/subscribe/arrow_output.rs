@@ -12,7 +12,10 @@ use streamcast_table::{ArrowRowFormat, ArrowStreamEncoder, ParquetCodecError};
 pub(super) enum ArrowOutputError {
     /// Error: the stream was migrated while `subscribe --format arrow` ran.
     #[error("the stream's columns changed, but an Arrow stream has one schema")]
-    #[diagnostic(code(arrow_columns_changed), help("Subscribe again. With --cursor, the new run continues at the next row."))]
+    #[diagnostic(
+        code(arrow_columns_changed),
+        help("Subscribe again. With --cursor, the new run continues at the next row.")
+    )]
     ColumnsChanged,
     /// Error: the schema in the broker's greeting is invalid.
     #[error("cannot write Arrow: {0}")]
