@@ -28,7 +28,9 @@ use crate::output::sql_type_name;
 use crate::sandbox::{self, QueryControl, QueryMemoryPool};
 use crate::scan::{FileCache, StreamTable, UTC};
 use crate::source::StreamSource;
-use crate::sql::{DateBin, NumericCoercion, ParsedStatement, StatementKind};
+use crate::sql::{
+    DateBin, NumericCoercion, ParsedStatement, StatementKind, TemporalCoercion, equate_zeros, widen_functions,
+};
 
 const CATALOG: &str = "streamcast";
 const SCHEMA: &str = "public";
@@ -74,6 +76,9 @@ impl SessionTemplate {
         state.register_udf(Arc::new(DateBin::new().into()))?;
         state.register_expr_planner(Arc::new(NumericCoercion))?;
         state.register_function_rewrite(Arc::new(NumericCoercion))?;
+        state.register_expr_planner(Arc::new(TemporalCoercion))?;
+        state.register_function_rewrite(Arc::new(TemporalCoercion))?;
+        widen_functions(&mut state)?;
         sandbox::restrict_functions(&mut state, limits.memory_bytes)?;
         Ok(Self(state))
     }
@@ -165,7 +170,7 @@ async fn start(
         options.optimizer.enable_topk_dynamic_filter_pushdown = false;
     }
     control.checkpoint()?;
-    let plan = state.optimize(&print_json_values(plan)?)?;
+    let plan = equate_zeros(state.optimize(&print_json_values(plan)?)?)?;
     let plan = sandbox::add_join_checkpoints(plan, control)?;
     let physical = state.query_planner().create_physical_plan(&plan, state).await?;
     execute_stream(sandbox::add_checkpoints(physical, &plan, control)?, state.task_ctx())

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use arrow::array::{RecordBatch, RecordBatchOptions};
+use arrow::array::{Array, AsArray as _, RecordBatch, RecordBatchOptions, make_array};
 use arrow::compute::{CastOptions, cast_with_options};
-use arrow::datatypes::{Schema, SchemaRef};
+use arrow::datatypes::{DataType, Decimal128Type, Decimal256Type, Schema, SchemaRef};
 use arrow::error::ArrowError;
 use arrow::ipc::writer::StreamWriter;
 use parquet::arrow::ArrowWriter;
@@ -101,6 +101,7 @@ impl ResultEncoder {
         let options = RecordBatchOptions::new().with_row_count(Some(batch.num_rows()));
         let batch =
             RecordBatch::try_new_with_options(self.schema.clone(), columns.collect::<Result<_, _>>()?, &options)?;
+        batch.columns().iter().try_for_each(|array| check_decimals(array))?;
         match &mut self.writer {
             FormatWriter::Json => text::write_json_rows(&batch, self.rows == 0, out)?,
             FormatWriter::Ndjson => text::write_ndjson_rows(&batch, out)?,
@@ -135,5 +136,17 @@ impl ResultEncoder {
             }
         }
         Ok(())
+    }
+}
+
+/// Rejects a decimal with more digits than its type. Arrow's arithmetic checks only that a result fits in its bits.
+fn check_decimals(array: &dyn Array) -> Result<(), ArrowError> {
+    match array.data_type() {
+        DataType::Decimal128(digits, _) => array.as_primitive::<Decimal128Type>().validate_decimal_precision(*digits),
+        DataType::Decimal256(digits, _) => array.as_primitive::<Decimal256Type>().validate_decimal_precision(*digits),
+        data_type if data_type.is_nested() => {
+            array.to_data().child_data().iter().try_for_each(|child| check_decimals(&make_array(child.clone())))
+        }
+        _ => Ok(()),
     }
 }

@@ -3,9 +3,10 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use arrow::datatypes::{DataType, Field, Fields, Schema, TimeUnit};
+use arrow::datatypes::{DECIMAL128_MAX_PRECISION, DataType, Field, Fields, Schema, TimeUnit};
 
 use crate::scan::UTC;
+use crate::sql::MAX_NARROW_SCALE;
 
 /// Returns the SQL name of a type.
 pub(crate) fn sql_type_name(data_type: &DataType) -> String {
@@ -71,6 +72,8 @@ fn portable_type(data_type: &DataType, is_parquet: bool) -> DataType {
         DataType::Utf8View => DataType::Utf8,
         DataType::BinaryView => DataType::Binary,
         DataType::Dictionary(_, values) => portable_type(values, is_parquet),
+        // Few readers support 256 bits.
+        DataType::Decimal256(_, scale @ ..=MAX_NARROW_SCALE) => DataType::Decimal128(DECIMAL128_MAX_PRECISION, *scale),
         // Parquet has neither timestamps in seconds nor intervals with nanoseconds.
         DataType::Timestamp(TimeUnit::Second, _) if is_parquet => {
             DataType::Timestamp(TimeUnit::Millisecond, Some(UTC.into()))

@@ -1,4 +1,4 @@
-//! `date_bin` with the precision of its argument. DataFusion's converts every timestamp to nanoseconds first.
+//! `date_bin` in microseconds, unless its argument is finer. DataFusion's converts every timestamp to nanoseconds first.
 
 use std::sync::Arc;
 
@@ -34,7 +34,9 @@ impl ScalarUDFImpl for DateBin {
     fn coerce_types(&self, types: &[DataType]) -> Result<Vec<DataType>> {
         let in_utc = |unit| DataType::Timestamp(unit, Some(UTC.into()));
         let time = match types {
-            [_, time @ DataType::Timestamp(..)] | [_, time @ DataType::Timestamp(..), _] => time.clone(),
+            [_, DataType::Timestamp(unit, zone)] | [_, DataType::Timestamp(unit, zone), _] => {
+                DataType::Timestamp(TimeUnit::Microsecond.max(*unit), zone.clone())
+            }
             [_, time] | [_, time, _] if !time.is_numeric() => in_utc(TimeUnit::Microsecond),
             _ => return plan_err!("expected an interval, a timestamp and optionally an origin"),
         };

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 
+mod arithmetic;
 mod dialect;
 mod formats;
 mod pruning;
