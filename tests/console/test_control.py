@@ -252,7 +252,7 @@ class Control(BrokerPage):
             expect(page.locator("#create-declare")).to_be_visible()
             page.locator("#create-name").focus()
             page.keyboard.type("by-keyboard")
-            for wanted in ["schema", "sort", "once", "declare", "profile", "serve", "button"]:
+            for wanted in ["schema", "sort", "key", "once", "declare", "profile", "serve", "button"]:
                 page.keyboard.press("Tab")
                 expect(page.locator(f"#create-{wanted}")).to_be_focused()
                 if wanted == "declare":

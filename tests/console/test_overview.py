@@ -134,10 +134,7 @@ class Console(Page):
             self.assertEqual(offsets, list(range(offsets[0], offsets[0] - 200, -1)))
             expect(page.locator("#tail-status")).to_have_text("Subscribed")
 
-    def test_tail_starts_when_the_offset_search_times_out(self):
-        held = []
-
-        def prepare(page):
+    def prepare(page):
             page.add_init_script("{ const set = setTimeout; window.setTimeout = (work, ms) => set(work, ms >= 15000 ? 500 : ms); }")
             page.route("**/entries?*", lambda route: held.append(route))
 
@@ -156,7 +153,7 @@ class Console(Page):
         with self.page("/streams/trades", permissions=["clipboard-read", "clipboard-write"]) as page:
             expect(page.locator('#columns-table [data-label="Name"]')).to_have_text(["event_ts", "symbol", "venue", "price", "amount", "side"])
             expect(page.locator('#columns-table [data-label="Type"]')).to_have_text(["int64", "string", "string", "double", "double", "int32"])
-            expect(page.locator("#columns-aside")).to_have_text("sorted by event_ts")
+            expect(page.locator("#columns-aside")).to_have_text("key: symbol · sorted by event_ts")
             expect(page.locator("#stream-tags .tag")).to_have_text(["active", "exactly once", "configuration file"])
             page.get_by_role("button", name="Copy: Location of trades").click()
             expect(page.locator("#announcer")).to_contain_text("copied")

@@ -68,7 +68,7 @@ class FileLayout(AsyncCase):
         self.assertEqual(rows["id"].to_pylist(), list(range(90_000)))
         broker.start()
         with urllib.request.urlopen(f"http://127.0.0.1:{broker.port}/v1/streams/s/entries?offset=45001&limit=1000") as answer:
-            self.assertEqual([entry["data"]["id"] for entry in json.load(answer)["entries"]], list(range(45_000, 46_000)))
+            self.assertEqual([entry["entry"]["id"] for entry in json.load(answer)["entries"]], list(range(45_000, 46_000)))
 
     def test_sorted_files_stop_growing_at_their_arrow_size_limit(self):
         # The repeated note takes 20 MB per load in memory, and almost nothing on disk.

@@ -57,7 +57,7 @@ class ApiCall(NamedTuple):
 
     @property
     def changes(self) -> bool:
-        return self.method not in ("GET", "SUBSCRIBE") and self != TICKET
+        return self.method not in ("GET", "SUBSCRIBE") and self not in (TICKET, QUERY)
 
     def is_for(self, who: Principal) -> bool:
         if self == TICKET:
@@ -66,6 +66,7 @@ class ApiCall(NamedTuple):
 
 
 TICKET = ApiCall("POST", "/v1/tickets", (), 201)
+QUERY = ApiCall("POST", "/v1/query", ("data.read", OURS), 200, {"sql": 'SELECT id FROM "{name}"'})
 CALLS = [
     ApiCall("SUBSCRIBE", "/{name}", ("data.read", OURS), 101),
     ApiCall("SUBSCRIBE", "/{name}?offset=0", ("data.read", OURS), 101),
@@ -80,6 +81,7 @@ CALLS = [
     ApiCall("POST", "/v1/streams/{stream}/erasures", ("control.mutate", OURS), 200, {"where": {"id": 1}}),
     ApiCall("GET", "/v1/streams/{stream}/retention", ("data.read", OURS), 200),
     ApiCall("PUT", "/v1/streams/{stream}/retention", ("control.mutate", OURS), 200, {"maxAgeS": 86_400}),
+    QUERY,
     # Must be the last call on a created stream.
     ApiCall("DELETE", "/v1/streams/{stream}", ("control.mutate", OURS), 202),
     ApiCall("GET", "/control/v1", ("control.read", "/"), 200, head=False),

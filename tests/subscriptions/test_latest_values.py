@@ -79,7 +79,7 @@ class LatestValues(RangeTestCase):
         socket, _ = self.subscribe(snapshot="latest", conflate="note")
         self.insert("c", "c")
         self.assertEqual(offsets(take(socket, 4)), [2, 3, 4, 6])
-        table = pyarrow.ipc.open_stream(self.api.read("t", {"Accept": "application/vnd.apache.arrow.stream"}, snapshot="latest").body).read_all()
+        table = pyarrow.ipc.open_stream(self.api.read("t", format="arrow", snapshot="latest").body).read_all()
         self.assertEqual(table["note"].to_pylist(), ["b", "a", None, "c"])
         first = self.api.read("t", snapshot="latest", limit=3).json
         rest = self.api.read("t", snapshot="latest", after=first["cursor"]).json

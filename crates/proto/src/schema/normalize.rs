@@ -15,6 +15,9 @@ use super::constraints::{LIMIT_KEYWORDS, ValueConstraints, is_constraint_keyword
 /// Format of a decimal that is declared without precision and scale.
 const DEFAULT_DECIMAL_FORMAT: &str = "decimal(38,18)";
 
+/// Root keywords that zod, msgspec and pydantic always write, in that order.
+const GENERATOR_KEYWORDS: [&str; 3] = ["$schema", "$defs", "title"];
+
 /// Maximum number of warnings for one schema. A last one counts the rest.
 const MAX_WARNINGS: usize = 50;
 
@@ -62,6 +65,7 @@ pub(super) fn normalize(document: &Value) -> Result<NormalizedSchema, SchemaErro
     }
     let mut normalizer = SchemaNormalizer {
         expander: DefinitionExpander::new(document),
+        is_generated: GENERATOR_KEYWORDS.iter().any(|keyword| document.get(keyword).is_some()),
         path: Vec::new(),
         warnings: Vec::new(),
         warning_count: 0,
@@ -95,6 +99,7 @@ struct PathStep<'d> {
 /// The state of one normalization. After an error, `path` leads to the invalid definition.
 struct SchemaNormalizer<'d> {
     expander: DefinitionExpander<'d>,
+    is_generated: bool,
     path: Vec<PathStep<'d>>,
     warnings: Vec<String>,
     warning_count: usize,
@@ -299,11 +304,14 @@ impl<'d> SchemaNormalizer<'d> {
             self.warn(format_args!("\"additionalProperties\" is ignored, rows with undeclared fields are rejected"));
         }
         let required = keywords.get("required").copied().and_then(Value::as_array);
+        // A handwritten object without `required` has probably lost it by mistake. The compiler refuses its non-nullable
+        // fields, as the Python server does.
+        let may_omit = required.is_some() || self.is_generated;
         let required: HashSet<&str> = required.into_iter().flatten().filter_map(Value::as_str).collect();
         let (mut fields, mut children) = (Map::new(), Vec::new());
         for (name, definition) in properties {
-            let field =
-                self.nested(PathStep { separator: ".", name, definition }, !required.contains(name.as_str()))?;
+            let is_optional = may_omit && !required.contains(name.as_str());
+            let field = self.nested(PathStep { separator: ".", name, definition }, is_optional)?;
             fields.insert(name.clone(), field.keywords.into());
             children.push(field.constraints);
         }

@@ -102,7 +102,7 @@ fn exponential_expansion_is_refused() {
 
 #[test]
 fn names_that_differ_only_by_case_are_refused_at_any_depth() {
-    let quote = json!({"properties": {"b": {"type": "number"}, "B": {"type": "number"}}});
+    let quote = json!({"properties": {"b": {"type": "number"}, "B": {"type": "number"}}, "required": []});
     let document = root(json!({"type": "array", "items": {"type": "object", "additionalProperties": quote}}));
     assert!(refusal(&document).starts_with("column c[]{}.B: differs from \"b\" only by case"));
     assert!(Schema::compile(&document, true).is_ok() && Schema::compile_new(&document, false).is_ok());
@@ -111,7 +111,7 @@ fn names_that_differ_only_by_case_are_refused_at_any_depth() {
 #[test]
 fn constraints_are_enforced_at_any_depth() {
     let level = json!({"properties": {"price": {"type": "number", "exclusiveMinimum": 0}}});
-    let document = json!({"properties": {
+    let document = json!({"title": "Row", "properties": {
         "side": {"enum": ["buy", "a\"b"]},
         "id": {"type": "integer", "maximum": 9_007_199_254_740_992_i64},
         "name": {"type": "string", "minLength": 3, "maxLength": 3},
@@ -146,4 +146,13 @@ proptest! {
         prop_assert_eq!(Schema::compile_new(&document, false), Ok(schema));
         prop_assert_eq!(schema_warnings(&document), Vec::<String>::new());
     }
+}
+
+#[test]
+fn only_generated_schemas_may_omit_required() {
+    let mut document = json!({"properties": {"a": {"type": "integer"}}});
+    let error = Schema::compile(&document, true).expect_err("no required").to_string();
+    assert!(error.starts_with("column a: must be listed"), "{error}");
+    document["title"] = "Row".into();
+    assert!(Schema::compile(&document, true).expect("generated").columns()[0].nullable);
 }
