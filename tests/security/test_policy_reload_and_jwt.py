@@ -139,7 +139,8 @@ class PolicyReload(AuthTestCase):
         for (reader, writer, last), call in zip(begun, calls):
             writer.write(last)
             answer = await asyncio.wait_for(reader.readuntil(b"\r\n"), TIMEOUT_S)
-            self.assertEqual(answer.split()[1], b"401", (call, answer))
+            # A query is authorized per table.
+            self.assertEqual(answer.split()[1], b"403" if call[1] == "/v1/query" else b"401", (call, answer))
         declared = await http(self.port, "GET", "/control/v1/streams", headers=basic("other"))
         self.assertEqual(json.loads(declared.text)["streams"], [])
 
