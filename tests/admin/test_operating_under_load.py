@@ -46,6 +46,7 @@ class OperatingUnderLoad(AdminTestCase):
                         await outbox.send(json.loads(row(number)), tx=tx)
                         sent.append(number)
                 await asyncio.sleep(0.02)
+                await eventually(lambda: len(sent) - len(received) < 500, "the inbox stopped receiving")
             await outbox.flush(TIMEOUT_S)
 
         async def receive(inbox) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import signal
+import socket
 import time
 from pathlib import Path
 
@@ -55,12 +56,12 @@ class UnauthenticatedFloods(AuthTestCase):
     async def test_websocket_gets_1013_when_http_slots_are_exhausted(self):
         allow_many_sockets()
         ticket = json.loads((await http(self.port, "POST", "/v1/tickets", headers=basic())).text)["ticket"]
-        status = [200]
-        while status == [200]:
-            reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
-            self.addCleanup(writer.transport.abort)
-            writer.write(request("GET", "/healthz"))
-            status = codes(await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), TIMEOUT_S))
+        # Blocking sockets: with asyncio in debug mode, the first connections time out before the last are open.
+        for _ in range(5_000):
+            peer = self.enterContext(socket.create_connection(("127.0.0.1", self.port), TIMEOUT_S))
+            peer.sendall(request("GET", "/healthz"))
+            if (status := codes(peer.recv(4096))) != [200]:
+                break
         self.assertEqual((status, await self.codes(upgrade(f"/r?ticket={ticket}"))), ([503], [1013]))
 
     async def test_oversized_authorization_headers_are_rejected(self):
