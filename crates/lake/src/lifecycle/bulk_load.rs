@@ -23,7 +23,7 @@ pub struct BulkLoadRequest<'a> {
     pub stream: &'a str,
     /// Input files, loaded in this order.
     pub sources: &'a [InputFile],
-    /// How the files are parsed and converted.
+    /// Parsing and conversion options.
     pub options: &'a IngestOptions,
     /// Number of leading rows to skip, counted from the first file, to resume an earlier load.
     pub skip_rows: u64,

@@ -78,7 +78,7 @@ struct CheckpointExec {
     output_rows: Option<WindowOutputRows>,
     /// Set if the parent is a window operator.
     consumer_rows: Option<WindowOutputRows>,
-    /// What the parent repeats.
+    /// The values that the parent operator repeats.
     repeated: RepeatedValues,
 }
 

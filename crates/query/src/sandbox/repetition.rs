@@ -74,7 +74,7 @@ fn add_literal_bytes(expr: &Expr, total: &mut usize) -> Result<TreeNodeRecursion
     }
 }
 
-/// What one input of a join has produced so far, in all partitions.
+/// Running totals of one join input, over all partitions.
 #[derive(Debug, Default)]
 struct JoinInput {
     rows: AtomicUsize,
@@ -83,7 +83,7 @@ struct JoinInput {
     max_batch_rows: AtomicUsize,
 }
 
-/// How an operator repeats the values of one input.
+/// The way in which an operator repeats the values of one input.
 #[derive(Debug, Clone)]
 enum Repetition {
     None,

@@ -34,7 +34,7 @@ const OPEN_AHEAD_FILES: usize = 4;
 
 pub(super) type BatchStream = BoxStream<'static, Result<RecordBatch, QueryError>>;
 
-/// What the units of one partition share.
+/// State shared by the scan units of one partition.
 pub(super) struct PartitionScan {
     pub(super) table: Arc<TableState>,
     pub(super) projection: Arc<Projection>,

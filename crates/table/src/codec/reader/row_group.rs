@@ -1,4 +1,4 @@
-//! What a reader that decodes pages itself must know about a row group.
+//! Row group metadata for readers that decode pages themselves.
 
 use std::ops::Range;
 
