@@ -13,6 +13,7 @@ use streamcast_proto::{push_close_frame, push_frame};
 
 use crate::connection::buffers::ConnectionBufferBudget;
 use crate::connection::chunk::OutputQueueEntry;
+use crate::connection::heartbeat::HeartbeatTimer;
 use crate::connection::linger::LingeringCloseQueue;
 use crate::connection::state::{ConnId, Connection, ConnectionPhase, DisconnectCause, MAX_GENERATION};
 use crate::connection::timer_wheel::TimerWheel;
@@ -183,6 +184,7 @@ pub struct ShardEngine<S> {
     pub(crate) feed_sends: Vec<FanoutSendResult>,
     pub(crate) settings: ShardSettings,
     pub(crate) wheel: TimerWheel<ConnId>,
+    pub(crate) heartbeats: TimerWheel<HeartbeatTimer>,
     pub(crate) lingering: LingeringCloseQueue,
     /// Connections that have output in their own queues to send, such as replies and control frames.
     pub(crate) send_queue: Vec<ConnId>,
@@ -226,6 +228,7 @@ impl<S> ShardEngine<S> {
             feed_sends: Vec::new(),
             settings,
             wheel: TimerWheel::default(),
+            heartbeats: TimerWheel::default(),
             lingering: LingeringCloseQueue::default(),
             send_queue: Vec::new(),
             page_queue: VecDeque::new(),
@@ -333,6 +336,7 @@ impl<S> ShardEngine<S> {
         if let Some(conn) = self.conn_mut(id)
             && conn.phase != ConnectionPhase::Closing
         {
+            conn.queued_message = true;
             conn.push(chunk);
             self.schedule_send(id);
         }

@@ -104,7 +104,8 @@ pub use wire::close::decode::{DecodedCloseReason, NotReplayableReason, ReceivedC
 pub use wire::close::{MAX_CLOSE_REASON_BYTES, WebSocketCloseReason};
 pub use wire::error::FrameDecodeError;
 pub use wire::greeting::{
-    BorrowedGreetingFrame, GreetingFrame, PublisherResumePosition, PublisherResumePositionRef, SnapshotSummary,
+    BorrowedGreetingFrame, GreetingFrame, HEARTBEAT_MESSAGE, PublisherResumePosition, PublisherResumePositionRef,
+    SnapshotSummary,
 };
 pub use wire::publish::{
     PublishFrame, PublishFrameError, PublishFrameFormat, PublishFrameParser, SequenceNumber, canonical_size_limit,

@@ -32,19 +32,24 @@ pub(super) struct EncodedGreeting {
     json: Vec<u8>,
     schema_at: usize,
     schema: Option<Arc<str>>,
+    heartbeat_s: Option<u8>,
 }
 
 impl EncodedGreeting {
     pub(super) fn new(greeting: &BorrowedGreetingFrame<'_>) -> Self {
         let (json, schema_at) = greeting.encode_without_schema();
-        Self { json, schema_at, schema: greeting.schema.cloned() }
+        Self { json, schema_at, schema: greeting.schema.cloned(), heartbeat_s: greeting.heartbeat_s }
     }
 
+    /// Queues the greeting and starts the heartbeats that it announces.
     pub(super) fn queue(self, engine: &mut PubSubShardEngine, id: ConnId) {
         let (before, after) = self.json.split_at(self.schema_at);
         match &self.schema {
             Some(schema) => engine.queue_text(id, before, schema, after),
             None => engine.queue(id, text_frame(&self.json)),
+        }
+        if let Some(interval_s) = self.heartbeat_s {
+            engine.start_heartbeats(id, interval_s);
         }
     }
 }

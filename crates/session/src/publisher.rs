@@ -82,6 +82,7 @@ pub struct PublisherSession {
     arrow: Option<ArrowRowFormat>,
     /// Whether the greeting has been queued. It precedes all replies.
     greeted: bool,
+    heartbeat_s: Option<u8>,
     /// Replies owed to the publisher, in the order of its publish frames. The first is always waiting for a commit.
     pending_replies: VecDeque<PendingPublishReply>,
     /// Encoded reply frames that are ready to be queued on the connection.
@@ -162,7 +163,7 @@ impl PubSubSessionHandler {
         engine: &mut PubSubShardEngine,
         id: ConnId,
         stream: Arc<ServedStream>,
-        RequestTarget { publisher, format, .. }: RequestTarget,
+        RequestTarget { publisher, format, heartbeat_s, .. }: RequestTarget,
         run: PublisherProcessIdentity,
     ) -> Result<(), WebSocketCloseReason> {
         if publisher.is_some() && !(stream.settings.exactly_once && stream.durable()) {
@@ -175,6 +176,7 @@ impl PubSubSessionHandler {
             stream: Arc::clone(&stream),
             publisher: publisher.clone(),
             arrow,
+            heartbeat_s,
             greeted: publisher.is_none(),
             pending_replies: VecDeque::new(),
             replies: Vec::new(),
@@ -221,9 +223,10 @@ impl PubSubSessionHandler {
         stream: &ServedStream,
         mark: Option<PublisherResumePositionRef<'_>>,
     ) {
-        let is_arrow = matches!(engine.session(id), Some(ConnectionSession::Publisher(it)) if it.arrow.is_some());
+        let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
         let greeting = BorrowedGreetingFrame {
-            format: if is_arrow { WireFormat::Arrow } else { WireFormat::Json },
+            format: if session.arrow.is_some() { WireFormat::Arrow } else { WireFormat::Json },
+            heartbeat_s: session.heartbeat_s,
             end_offset: load_end_offset(&stream.counters.end_offset),
             publisher: mark,
             ..stream.greeting()

@@ -52,6 +52,7 @@ pub struct SubscriberSession {
     selector: SubscriptionFilterSpec,
     offset: Option<OffsetQueryParam>,
     range: Option<Box<RangeState>>,
+    heartbeat_s: Option<u8>,
     phase: SubscriberPhase,
     counted: bool,
     /// Whether the subscriber was dropped and already counted as closed. The connection may stay open for a minute to
@@ -187,7 +188,7 @@ impl PubSubSessionHandler {
         stream: Arc<ServedStream>,
         target: RequestTarget,
     ) -> Result<(), WebSocketCloseReason> {
-        let RequestTarget { offset, range, filter, conflate, columns, format, .. } = target;
+        let RequestTarget { offset, range, filter, conflate, columns, format, heartbeat_s, .. } = target;
         let mut selector = feed_selector(
             &mut self.hubs[stream.index as usize],
             filter.as_ref(),
@@ -217,6 +218,7 @@ impl PubSubSessionHandler {
                 selector,
                 offset,
                 range: RangeState::new(range),
+                heartbeat_s,
                 phase,
                 counted: false,
                 is_dropped: false,
@@ -319,6 +321,7 @@ impl PubSubSessionHandler {
             until_us: session.range.as_ref().and_then(|range| range.until_us),
             snapshot: session.range.as_ref().and_then(|range| range.summary),
             format: if session.selector.output.is_arrow() { WireFormat::Arrow } else { WireFormat::Json },
+            heartbeat_s: session.heartbeat_s,
             ..session.stream.greeting()
         };
         let greeting = EncodedGreeting::new(&greeting);

@@ -111,6 +111,8 @@ pub(crate) struct Connection<S> {
     pub(crate) in_page_queue: bool,
     /// Whether the application must be notified through `App::drained` when this connection's output queue drains.
     pub(crate) want_drained: bool,
+    /// A data message was added to the output queue since the last heartbeat check.
+    pub(crate) queued_message: bool,
     /// A keepalive ping is unanswered.
     pub(crate) awaiting_pong: bool,
     /// The connection is closing because of a pong timeout. Close code 1011 alone cannot show that, since the
@@ -191,6 +193,7 @@ impl<S> Connection<S> {
             in_send_queue: false,
             in_page_queue: false,
             want_drained: false,
+            queued_message: false,
             awaiting_pong: false,
             missed_pong: false,
             recent_read_bytes: 0,

@@ -31,6 +31,9 @@ impl<S> ShardEngine<S> {
         for id in self.wheel.advance(now_s) {
             self.on_deadline(id, now_s);
         }
+        for timer in self.heartbeats.advance(now_s) {
+            self.on_heartbeat_timer(timer);
+        }
     }
 
     fn on_deadline(&mut self, id: ConnId, now_s: u32) {

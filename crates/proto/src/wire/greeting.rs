@@ -14,6 +14,9 @@ use crate::{RowProjection, WireFormat};
 /// Wire protocol version that the broker announces in the greeting.
 const PROTOCOL_VERSION: &str = "4";
 
+/// The message sent on a silent connection that requested heartbeats (docs/reference/protocol.md#heartbeats).
+pub const HEARTBEAT_MESSAGE: &[u8] = br#"{"heartbeat":true}"#;
+
 /// Borrowed contents of a greeting frame, for encoding by the broker.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct BorrowedGreetingFrame<'a> {
@@ -48,6 +51,8 @@ pub struct BorrowedGreetingFrame<'a> {
     pub snapshot: Option<SnapshotSummary>,
     /// Encoding of the connection's rows. Omitted from the JSON if it is the default.
     pub format: WireFormat,
+    /// Heartbeat interval in seconds. Omitted from the JSON if `None`.
+    pub heartbeat_s: Option<u8>,
     /// Id and last stored sequence number of an exactly-once publisher. Omitted from the greeting's JSON if `None`.
     pub publisher: Option<PublisherResumePositionRef<'a>>,
 }
@@ -136,6 +141,10 @@ impl BorrowedGreetingFrame<'_> {
         if self.format == WireFormat::Arrow {
             push_key(&mut out, "format");
             push_string(&mut out, "arrow");
+        }
+        if let Some(seconds) = self.heartbeat_s {
+            push_key(&mut out, "heartbeat_s");
+            push_i64(&mut out, i64::from(seconds));
         }
         if let Some(mark) = self.publisher {
             push_key(&mut out, "publisher");
@@ -295,6 +304,7 @@ mod tests {
             until_us: None,
             snapshot: None,
             format: WireFormat::Json,
+            heartbeat_s: None,
             publisher: Some(PublisherResumePositionRef { id: "en r/1", last_seq: u64::MAX, last_offset: Some(5) }),
         };
         assert_eq!(

@@ -26,6 +26,9 @@ pub enum OffsetQueryParam {
 const DEFAULT_EVERY_MS: u32 = 100;
 const MAX_EVERY_MS: u32 = 60_000;
 
+/// Maximum heartbeat interval, in seconds.
+const MAX_HEARTBEAT_S: u8 = 60;
+
 /// Maximum number of `conflate=` key columns. Each one is looked up in every row.
 const MAX_KEY_COLUMNS: usize = 16;
 
@@ -69,6 +72,8 @@ pub struct RequestTarget {
     pub columns: Option<String>,
     /// Encoding of the rows that are sent or published.
     pub format: WireFormat,
+    /// Heartbeat interval in seconds, from 1 to 60; `None` for no heartbeats.
+    pub heartbeat_s: Option<u8>,
     /// Whether the connection is a publisher rather than a subscriber.
     pub publish: bool,
     /// Exactly-once publisher id.
@@ -103,10 +108,21 @@ pub fn parse_target(raw_target: &[u8]) -> Result<RequestTarget, InvalidRequestTa
     let parameters = QueryParameters::split(query);
     let publish = parameters.publish.is_some();
     let format = if parameters.format.as_deref() == Some("arrow") { WireFormat::Arrow } else { WireFormat::Json };
-    match parameters.check().and_then(|checked| Ok((checked, parameters.range()?))) {
-        Ok(((offset, filter, conflate), range)) => {
+    match parameters.check().and_then(|checked| Ok((checked, parameters.range()?, parameters.heartbeat_s()?))) {
+        Ok(((offset, filter, conflate), range, heartbeat_s)) => {
             let QueryParameters { columns, publisher, .. } = parameters;
-            Ok(RequestTarget { name, offset, range, filter, conflate, columns, format, publish, publisher })
+            Ok(RequestTarget {
+                name,
+                offset,
+                range,
+                filter,
+                conflate,
+                columns,
+                format,
+                heartbeat_s,
+                publish,
+                publisher,
+            })
         }
         Err(detail) => Err(InvalidRequestTarget { detail, name, publish }),
     }
@@ -145,6 +161,7 @@ struct QueryParameters {
     every_ms: Option<String>,
     columns: Option<String>,
     format: Option<String>,
+    heartbeat_s: Option<String>,
     publish: Option<String>,
     publisher: Option<String>,
     range: Vec<(String, String)>,
@@ -171,6 +188,7 @@ impl QueryParameters {
                 "every_ms" => parameters.every_ms = value,
                 "columns" => parameters.columns = value,
                 "format" => parameters.format = value,
+                "heartbeat_s" => parameters.heartbeat_s = value,
                 "publish" => parameters.publish = value,
                 "publisher" => parameters.publisher = value,
                 name if RangeParams::NAMES.contains(&name) => parameters.range.extend(value.map(|value| (key, value))),
@@ -232,6 +250,14 @@ impl QueryParameters {
         }
         let get = |name: &str| self.range.iter().rfind(|(key, _)| key == name).map(|(_, value)| value.as_str());
         RangeParams::parse(get, self.offset.is_some()).map_err(|error| error.to_string())
+    }
+
+    fn heartbeat_s(&self) -> Result<Option<u8>, String> {
+        let Some(text) = &self.heartbeat_s else { return Ok(None) };
+        match text.parse() {
+            Ok(seconds @ 1..=MAX_HEARTBEAT_S) => Ok(Some(seconds)),
+            _ => Err(format!("heartbeat_s must be a number from 1 to {MAX_HEARTBEAT_S}")),
+        }
     }
 
     fn conflation(&self) -> Result<Option<ConflationQueryParams>, String> {
