@@ -34,7 +34,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from harness.server import free_port
-from support import conda
+from support import conda, node
 from support.settings import REPOSITORY
 
 DEFAULT_PORT = "8765"
@@ -129,15 +129,6 @@ def _jq() -> str:
     return shutil.which("jq") or str(conda.programs("jq", "1.7.1") / "jq")
 
 
-@functools.cache
-def _node() -> str:
-    """The host's Node.js if it has a WebSocket client, otherwise conda-forge's."""
-    node = shutil.which("node")
-    if node and subprocess.run([node, "--experimental-websocket", "-e", "WebSocket"], capture_output=True).returncode == 0:
-        return node
-    return str(conda.programs("nodejs", "22.13.0") / "node")
-
-
 class Process:
     """A child in its own process group, with its output in files."""
 
@@ -195,7 +186,7 @@ class Terminal:
         programs = {
             "python": f'exec {shlex.quote(sys.executable)} "$@"',
             "jq": f'exec {shlex.quote(_jq())} "$@"',
-            "node": f'exec {shlex.quote(_node())} "$@"',
+            "node": f'exec {shlex.quote(str(node.program()))} "$@"',
             # The broker uses the default port without naming it.
             "streamcast-uring": f"""case "${{1:-serve}}" in
                 serve | -*) exec {binary} "$@" --listen 127.0.0.1:{self.port} ;;

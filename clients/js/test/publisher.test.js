@@ -1,0 +1,90 @@
+import assert from "node:assert/strict";
+import { cpSync } from "node:fs";
+import { test } from "node:test";
+
+import * as client from "../dist/streamcast.js";
+import { Broker, eventually, range, rows } from "./support.js";
+
+const outcomes = async (sends) => (await Promise.allSettled(sends)).map(({ value, reason }) => reason?.name ?? value);
+
+test("pipelined sends keep their order, and close waits for them", async (t) => {
+  const broker = await Broker.start(t), publisher = broker.publish("t");
+  const sends = [...rows(1, 300).map((row) => publisher.send(row)), publisher.sendMany(rows(301, 302)), publisher.sendJson('{"id":303}')];
+  await publisher.close();
+  assert.deepEqual(await outcomes(sends), [...range(1, 300), [301, 302], [303]]);
+  await assert.rejects(publisher.send({ id: 0 }), /closed/);
+  assert.equal(await broker.publish("live").send({ id: 1 }), null);
+});
+
+test("a rejected batch does not affect those behind it", async (t) => {
+  const broker = await Broker.start(t);
+  for (const [publisherId, first] of [[undefined, 1], ["p", 4]]) {
+    const publisher = broker.publish("t", { publisherId });
+    const sends = [1, "x", 2, "y", "z", 3].map((id) => publisher.send({ id }));
+    assert.deepEqual(await outcomes(sends), [first, "RejectedError", first + 1, "RejectedError", "RejectedError", first + 2]);
+  }
+  assert.deepEqual(await broker.ids(), [1, 2, 3, 1, 2, 3]);
+});
+
+test("lost replies are an error without an id, and are resolved with one", async (t) => {
+  const broker = await Broker.start(t);
+  for (const [publisherId, stored, expected] of [
+    [undefined, 2, ["UnacknowledgedError", "UnacknowledgedError", 3]],
+    ["p", 5, [5, "RejectedError", 6]],
+  ]) {
+    const publisher = broker.publish("t", { publisherId, maxInFlight: 2 });
+    await publisher.send({ id: 1 });
+    broker.isMuted = true;
+    const results = outcomes([2, "x", 3].map((id) => publisher.send({ id })));
+    await eventually(async () => (await (await fetch(`http://127.0.0.1:${broker.port}/v1/streams/t/entries`)).json()).entries.length === stored);
+    broker.cut();
+    broker.isMuted = false;
+    assert.deepEqual(await results, expected);
+  }
+  assert.deepEqual(await broker.ids(), [1, 2, 3, 1, 2, 3]);
+});
+
+test("rows are stored exactly once across kills and cut connections", async (t) => {
+  const broker = await Broker.start(t), publisher = broker.publish("t", { publisherId: "p" });
+  const sends = range(0, 999).map((n) => publisher.sendMany(n % 100 === 50 ? [{ id: "x" }] : rows(2 * n, 2 * n + 1)));
+  const results = outcomes(sends);
+  for (const n of [100, 300, 500, 700]) {
+    await sends[n];
+    broker.cutAfterBytes = 900;
+    await broker.stop();
+    await broker.start();
+  }
+  assert.equal((await results).filter((result) => !Array.isArray(result)).length, 10);
+  broker.cutAfterBytes = null;
+  assert.deepEqual(await broker.ids(), range(0, 1999).filter((id) => (id >> 1) % 100 !== 50));
+});
+
+test("a new publisher continues the id and supersedes the old one", async (t) => {
+  const broker = await Broker.start(t), old = broker.publish("t", { publisherId: "p" });
+  await old.send({ id: 1 });
+  assert.equal(await broker.publish("t", { publisherId: "p" }).send({ id: 2 }), 2);
+  await assert.rejects(old.send({ id: 3 }), client.SupersededError);
+});
+
+test("acknowledged rows that the broker lost are reported", async (t) => {
+  const broker = await Broker.start(t);
+  await broker.stop("SIGTERM");
+  cpSync(`${broker.home}/data`, `${broker.home}/older`, { recursive: true });
+  await broker.start();
+  const publisher = broker.publish("t", { publisherId: "p" });
+  await publisher.send({ id: 1 });
+  await broker.stop();
+  await broker.start("older");
+  await assert.rejects(publisher.send({ id: 2 }), client.SequenceGapError);
+});
+
+test("limits and aborts fail the pending sends", async (t) => {
+  const broker = await Broker.start(t), controller = new AbortController();
+  await assert.rejects(broker.publish("any", { publisherId: "p" }).send({}), { code: 4412 });
+  await assert.rejects(broker.publish("t", { publisherId: "p" }).send({ id: 1, symbol: "x".repeat(100_000) }), { code: 1009 });
+  await broker.stop();
+  const publisher = broker.publish("t", { maxPending: 2, signal: controller.signal });
+  const results = outcomes(rows(1, 3).map((row) => publisher.send(row)));
+  controller.abort();
+  assert.deepEqual(await results, ["AbortError", "AbortError", "BufferFullError"]);
+});
