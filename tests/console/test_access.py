@@ -119,7 +119,7 @@ class Access(Page):
         page = self.open_sign_in()
         page.wait_for_timeout(1_500)
         expect(page.locator("#content")).to_be_hidden()
-        self.assertEqual({re.sub(r"^\w+://[^/]+", "", url) for url in page.requests} - {""}, {"/", "/v1/access"} | {url for url in page.requests if url.startswith("data:")})
+        self.assertEqual({re.sub(r"^\w+://[^/]+", "", url) for url in page.requests} - {""}, {"/", "/streamcast.js", "/v1/access"} | {url for url in page.requests if url.startswith("data:")})
         self.assert_no_console_messages(page)
         self.screenshot(page, "signin-light")
 

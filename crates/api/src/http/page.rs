@@ -1,12 +1,17 @@
-//! The console page: one self-contained document, embedded in the binary.
+//! The console page and the JavaScript client that it imports, both embedded in the binary.
 
 use axum::body::Body;
 use axum::http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
+    ACCESS_CONTROL_ALLOW_ORIGIN, CACHE_CONTROL, CONTENT_SECURITY_POLICY, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+    X_FRAME_OPTIONS,
 };
 use axum::http::{HeaderValue, Response, StatusCode};
 
 use super::response::{json, with_content_type};
+
+/// Path of the JavaScript client.
+pub(crate) const CLIENT_MODULE_PATH: &str = "/streamcast.js";
+const CLIENT_MODULE: &str = include_str!("../../../../clients/js/dist/streamcast.js");
 
 /// HTML template with `{{name}}` placeholders for the stylesheet, the script and their CSP nonce.
 const TEMPLATE: &str = include_str!("page/console.html");
@@ -39,8 +44,9 @@ const SCRIPT: &str = concat!(
     include_str!("page/main.js"),
 );
 
-/// Renders the console. Its Content-Security-Policy allows only the inline stylesheet and script (by nonce), `data:`
-/// images and same-origin connections. `managed` is true if streams can be declared at run time.
+/// Renders the console. Its Content-Security-Policy allows only the inline stylesheet and script (by nonce), the
+/// script's imports, `data:` images and same-origin connections.
+/// `managed` is true if streams can be declared at run time.
 pub(crate) fn console(managed: bool) -> Response<Body> {
     let nonce = uuid::Uuid::new_v4().simple().to_string();
     let policy = format!(
@@ -57,6 +63,16 @@ pub(crate) fn console(managed: bool) -> Response<Body> {
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(X_FRAME_OPTIONS, HeaderValue::from_static("DENY"));
+    response
+}
+
+/// Serves the JavaScript client. Pages of any origin may import it.
+pub(crate) fn client_module() -> Response<Body> {
+    let mut response = with_content_type(StatusCode::OK, "text/javascript; charset=utf-8", CLIENT_MODULE);
+    let headers = response.headers_mut();
+    headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
 

@@ -178,7 +178,7 @@ impl HttpRequestDispatcher {
     }
 
     /// Returns true for requests that are served even if authentication fails: health checks, the console page (which
-    /// only offers a sign-in), and `/v1/access` without credentials.
+    /// only offers a sign-in), the JavaScript client, and `/v1/access` without credentials.
     fn is_public<B>(&self, request: &Request<B>) -> bool {
         let has_no_credentials = || !request.headers().contains_key(AUTHORIZATION) && request.uri().query().is_none();
         match request.uri().path() {
@@ -187,6 +187,7 @@ impl HttpRequestDispatcher {
             _ if upgrade::is_websocket_upgrade(request) => false,
             "/healthz" | "/readyz" => true,
             _ if !matches!(*request.method(), Method::GET | Method::HEAD) => false,
+            page::CLIENT_MODULE_PATH => request.uri().query().is_none(),
             "/" => self.settings.console && request.uri().query().is_none(),
             ACCESS_PATH => has_no_credentials(),
             _ => false,
@@ -401,7 +402,7 @@ pub fn is_reserved_path(path: &str) -> bool {
 /// Returns the name of the built-in route that serves `path`, not counting the statistics.
 fn route_of(path: &str) -> Option<&'static str> {
     match path {
-        "/" | console::HISTORY_PATH => Some("console"),
+        "/" | console::HISTORY_PATH | page::CLIENT_MODULE_PATH => Some("console"),
         "/metrics" => Some("metrics"),
         TICKETS_PATH | ACCESS_PATH => Some("access"),
         QUERY_PATH => Some("query"),
@@ -452,6 +453,7 @@ fn router(settings: &HttpSettings) -> Router<WeakHttpDispatcherRef> {
             })
             .fallback(|| async { method_not_allowed("POST") }),
         )
+        .route(page::CLIENT_MODULE_PATH, get(|| async { page::client_module() }))
         .route("/healthz", get(|| async { json(StatusCode::OK, r#"{"status":"ok"}"#) }))
         .route(
             "/readyz",

@@ -4,7 +4,7 @@ const MAX_REPLIES = 20;
 
 class PublishForm {
   constructor() {
-    Object.assign(this, { name: null, socket: null, opening: false, pending: [], edited: false });
+    Object.assign(this, { name: null, publisher: null, controller: new AbortController(), edited: false });
     byId("publish-form").addEventListener("submit", (event) => { event.preventDefault(); this.send(); });
     byId("publish-row").addEventListener("input", () => { this.edited = true; this.validate(); });
   }
@@ -39,59 +39,26 @@ class PublishForm {
     return problem || denial ? null : text;
   }
 
-  send() {
+  async send() {
     const text = this.validate();
     if (text === null) return;
-    this.pending.push(text);
-    if (this.socket?.greeted) this.socket.send(text);
-    else if (this.socket === null && !this.opening) this.open();
-  }
-
-  async open() {
-    const name = this.name;
-    this.opening = true;
-    const query = await session.withTicket("?publish");
-    this.opening = false;
-    if (name !== this.name) { if (this.pending.length) this.open(); return; }
-    if (query === null) { this.pending.splice(0).forEach((text) => this.logReply(text, "could not obtain a WebSocket ticket; try again", "bad")); return; }
-    const socket = new WebSocket(streamAddress(name) + query);
-    socket.greeted = false;
-    this.socket = socket;
-    socket.onmessage = ({ data }) => {
-      if (socket !== this.socket) return;
-      if (!socket.greeted) {
-        socket.greeted = true;
-        this.pending.forEach((text) => socket.send(text));
-        return;
-      }
-      this.onReply(data);
-    };
-    socket.onclose = (event) => {
-      if (socket !== this.socket) return;
-      this.socket = null;
-      const unacknowledged = this.pending.splice(0);
-      unacknowledged.forEach((text) => this.logReply(text, `${event.code} ${closeReason(event)}`, "bad"));
-    };
+    const { signal } = this.controller;
+    // Report a failure at once, instead of publishing the row at some later time.
+    if (!this.publisher || this.publisher.isClosed) {
+      this.publisher = streamcast.publish(streamAddress(this.name), { signal, ticket: () => session.ticket(), shouldRetry: () => false });
+    }
+    try {
+      const offsets = await this.publisher.sendJson(text);
+      const range = offsets.length > 1 ? `offsets ${offsets[0]} to ${offsets.at(-1)}` : `offset ${offsets[0]}`;
+      this.logReply(text, offsets[0] === null ? "sent to connected subscribers" : `stored at ${range}`, "good");
+    } catch (error) {
+      if (!signal.aborted) this.logReply(text, streamErrorText(error), "bad");
+    }
   }
 
   close() {
-    this.name = null;
-    if (this.socket) closeSocket(this.socket);
-    this.socket = null;
-    this.pending = [];
-  }
-
-  onReply(data) {
-    const text = this.pending.shift() ?? "";
-    let reply = {};
-    try { reply = JSON.parse(data); } catch { /* display the raw reply */ }
-    if (Array.isArray(reply.ok)) {
-      const offsets = reply.ok.length > 1 ? `offsets ${reply.ok[0]} to ${reply.ok.at(-1)}` : `offset ${reply.ok[0]}`;
-      const outcome = reply.ok[0] === null ? "sent to connected subscribers" : `stored at ${offsets}`;
-      this.logReply(text, reply.ok.length ? outcome : "no rows", "good");
-    } else {
-      this.logReply(text, [String(reply.error ?? data).replaceAll("_", " "), reply.detail].filter(Boolean).join(": "), "bad");
-    }
+    this.controller.abort();
+    Object.assign(this, { name: null, publisher: null, controller: new AbortController() });
   }
 
   logReply(text, outcome, tone) {

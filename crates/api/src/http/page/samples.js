@@ -31,16 +31,16 @@ class SampleFeed {
   restart() {
     this.subscription?.close();
     this.all = [];
-    this.subscription = new Subscription(SAMPLES_STREAM, () => "", {
-      greeting: () => this.loadHistory(),
-      frame: (text) => {
+    this.subscription = follow(SAMPLES_STREAM, {
+      onGreeting: () => this.loadHistory(),
+      onMessage: ({ row }) => {
         this.receivedAt = performance.now();
         showConnectionState("live", "live");
-        try { this.add(JSON.parse(text)[2]); } catch { return; }
+        this.add(row);
         if (this.latest) this.onSample(this.latest);
       },
-      retrying: (reason) => showConnectionState("lost", `${reason}, retrying`),
-      rejected: (reason, code) => showConnectionState(code === 403 ? "waiting" : "lost", code === 403 ? "no live metrics" : `${code} ${reason}`),
+      onRetry: (error) => showConnectionState("lost", `${error.message}, retrying`),
+      onError: (error) => (error.code === FORBIDDEN ? showConnectionState("waiting", "no live metrics") : showConnectionState("lost", streamErrorText(error))),
     });
   }
 

@@ -27,7 +27,7 @@ function patternMatches(pattern, name) {
 
 class Session {
   constructor() {
-    Object.assign(this, { authorization: null, access: null, listeners: [], expiry: 0, originRejected: false, adminDenial: "" });
+    Object.assign(this, { authorization: null, access: null, listeners: [], expiry: 0, adminDenial: "" });
     this.blockRequests();
     byId("signin-form").addEventListener("submit", (event) => { event.preventDefault(); this.signIn(); });
     byId("signin-anonymous").addEventListener("click", () => this.open());
@@ -181,15 +181,14 @@ class Session {
     return response;
   }
 
-  /** Returns a WebSocket query string, with a ticket appended when signed in. Returns null if no ticket could be obtained. */
-  async withTicket(query) {
+  /** Returns a ticket for one WebSocket, or undefined when not signed in. Throws a retryable error if the request fails. */
+  async ticket() {
     await this.ready;
-    if (!this.authorization) return query;
+    if (!this.authorization) return undefined;
     const { status, body } = await this.request("POST", TICKETS_PATH);
+    if (status === 201) return body.ticket;
     // Tickets require no grant, so a 403 means the Origin check failed. Same-origin GET requests send no Origin header.
-    this.originRejected = status === 403;
-    if (status !== 201) return null;
-    return `${query}${query ? "&" : "?"}ticket=${encodeURIComponent(body.ticket)}`;
+    throw new streamcast.ConnectionError(status === 403 ? "the proxy must forward the Host header, including the port" : "could not obtain a WebSocket ticket");
   }
 }
 

@@ -97,11 +97,9 @@ function rowCells([offset, ts, row], fields, columns, dated = false) {
  * Derives the earliest replayable offset from a 4416 close reason, or returns null. A `too_old` reason does not account for holes
  * or newly published rows, so if `end` is given the result is at most half of `max_replay` before it.
  */
-function earliestReplayableOffset(event, end) {
-  let reason = null;
-  try { reason = JSON.parse(event?.reason); } catch { /* not a JSON reason */ }
-  if (reason?.why === "evicted") return reason.earliest;
-  if (reason?.why !== "too_old") return null;
+function earliestReplayableOffset(reason, end) {
+  if (reason.why === "evicted") return reason.earliest;
+  if (reason.why !== "too_old") return null;
   return Math.max(reason.offset + reason.behind - reason.max_replay, end === null ? 0 : end - Math.floor(reason.max_replay / 2));
 }
 
@@ -133,7 +131,7 @@ class TailPanel {
     if (this.name === null) return;
     this.subscription?.close();
     this.subscription = null;
-    Object.assign(this, { rows: [], received: 0, next: null, greeting: null, note: "", rateSamples: [], replayRetries: 0 });
+    Object.assign(this, { rows: [], received: 0, greeting: null, note: "", rateSamples: [], replayRetries: 0 });
     this.pause(false);
     this.from = byId("tail-from").value;
     byId("tail-since-field").hidden = byId("tail-until-field").hidden = this.from !== "since";
@@ -149,61 +147,45 @@ class TailPanel {
     input.removeAttribute("aria-invalid");
     this.where = where;
     const field = (id) => (this.from === "since" ? byId(id).value.trim() : "");
-    Object.assign(this, { since: field("tail-since"), until: field("tail-until"), projection: splitColumns(byId("tail-columns").value).join() });
-    this.subscribe();
+    Object.assign(this, { since: field("tail-since"), until: field("tail-until"), projection: splitColumns(byId("tail-columns").value) });
+    this.subscribe(this.start());
     this.draw();
   }
 
-  subscribe() {
+  /** `start` holds the option that selects the first row, if any. */
+  subscribe(start) {
     this.emptyText = "Waiting for rows…";
     this.setStatus("Connecting…");
-    this.subscription = new Subscription(this.name, () => this.query(), {
-      greeting: (greeting) => this.onGreetingFrame(greeting),
-      frame: (text) => this.onFrame(text),
-      retrying: (reason, code) => this.setStatus(`${code} ${reason} · reconnecting…`, "warn"),
-      rejected: (reason, code, event) => this.rejected(reason, code, event),
-      ended: this.until ? () => { this.setStatus(`Complete: ${pluralize(this.received, "row")} before ${this.until}`, "good"); this.emptyText = "No rows."; this.flushDraw(); } : null,
+    this.subscription = follow(this.name, {
+      ...start,
+      until: this.until || undefined,
+      where: this.where ?? undefined,
+      columns: this.projection.length ? this.projection : undefined,
+      streamId: this.greeting?.stream_id,
+      onGreeting: (greeting) => this.onGreetingFrame(greeting),
+      onMessage: ({ text }) => this.onFrame(text),
+      onRetry: (error) => this.setStatus(`${streamErrorText(error)} · reconnecting…`, "warn"),
+      onError: (error) => this.onError(error),
+      onEnd: () => { this.setStatus(`Complete: ${pluralize(this.received, "row")} before ${this.until}`, "good"); this.emptyText = "No rows."; this.flushDraw(); },
     });
   }
 
-  query() {
-    const start = this.start();
-    this.replayRequested = start !== null;
-    const parameters = Object.entries({ ...start, until: this.until, where: this.where, columns: this.projection }).filter(([, value]) => value);
-    return parameters.length ? `?${new URLSearchParams(parameters)}` : "";
-  }
-
-  /** The parameter that selects the first row, or null for new rows only. */
   start() {
-    if (this.next !== null) return { offset: String(this.next) };
     if (this.from === "latest") return { snapshot: "latest" };
     if (this.from === "since") return { since: this.since || "now" };
-    if (this.endOffsetOf(this.name) === null) return null;
-    return { earliest: { offset: "0" }, recent: { last: String(RECENT_ROWS) } }[this.from] ?? null;
+    if (this.endOffsetOf(this.name) === null) return {};
+    return { earliest: { offset: 0 }, recent: { last: RECENT_ROWS } }[this.from] ?? {};
   }
 
   onGreetingFrame(greeting) {
-    const differs = (key) => this.greeting !== null && JSON.stringify(this.greeting[key]) !== JSON.stringify(greeting[key]);
-    if (differs("stream_id")) {
-      // The stream was deleted and recreated under the same name, so the saved offset is invalid.
-      this.onStreamChanged?.(greeting);
-      this.restart();
-      return;
-    }
-    if (differs("schema")) {
+    if (this.greeting && streamcast.stringifyJson(this.greeting.schema) !== streamcast.stringifyJson(greeting.schema)) {
       // The schema was migrated: offsets continue, but the buffered rows have the old columns.
       this.rows = [];
       this.onStreamChanged?.(greeting);
     }
     this.greeting = greeting;
     this.replayRetries = 0;
-    // Record the resume offset now, so that a disconnect before the first row loses nothing.
-    // A snapshot has no resume offset until it is complete, so it is requested again.
-    this.snapshotRowsLeft = greeting.snapshot?.rows ?? 0;
-    if (this.snapshotRowsLeft) this.rows = [];
-    else if (greeting.snapshot) this.next = greeting.snapshot.end_offset;
-    else this.next ??= greeting.replay?.[0] ?? greeting.end_offset ?? null;
-    if (!this.projection) this.columns = greeting.schema?.properties ?? null;
+    if (!this.projection.length) this.columns = greeting.schema?.properties ?? null;
     const names = Object.keys(greeting.schema?.properties ?? {});
     this.fields = names.length && names.length <= MAX_COLUMNS ? names : null;
     const filter = this.where === null ? "" : ` · where ${this.where}`;
@@ -213,27 +195,26 @@ class TailPanel {
   }
 
   /**
-   * Handles a fatal close code. An out-of-range replay (4416) is retried from the earliest replayable offset, then falls back to a
-   * live subscription. Other errors end the subscription.
+   * Handles an error that the client does not retry. A recreated stream is read from the selected start again. An out-of-range
+   * replay is retried from the earliest replayable offset, then falls back to new rows. Other errors end the subscription.
    */
-  rejected(reason, code, event) {
-    const earliest = code === 4416 && this.replayRequested ? earliestReplayableOffset(event, this.replayRetries ? this.endOffsetOf(this.name) : null) : null;
-    if (earliest !== null && this.replayRetries < 2) {
-      this.next = earliest;
-      this.note = `, from offset ${formatCount(earliest)} (${this.replayRetries ? "limited by max_replay" : "earliest replayable offset"})`;
+  onError(error) {
+    if (error instanceof streamcast.StreamChangedError) {
+      this.onStreamChanged?.(error.greeting);
+      this.restart();
+      return;
+    }
+    if (error instanceof streamcast.NotReplayableError && this.replayRetries < 3) {
+      const earliest = this.replayRetries < 2 ? earliestReplayableOffset(error.reason, this.replayRetries ? this.endOffsetOf(this.name) : null) : null;
+      this.note = earliest === null
+        ? ` to new rows only (${error.message})`
+        : `, from offset ${formatCount(earliest)} (${this.replayRetries ? "limited by max_replay" : "earliest replayable offset"})`;
       this.replayRetries += 1;
-      this.subscribe();
+      this.subscribe({ offset: earliest ?? undefined });
       return;
     }
-    if (code === 4416 && this.replayRequested) {
-      this.note = ` to new rows only (${reason})`;
-      this.next = null;
-      this.from = "live";
-      this.subscribe();
-      return;
-    }
-    if (code === 4400 && this.where !== null) byId("tail-where").setAttribute("aria-invalid", "true");
-    this.setStatus(`${code} ${reason}`, "bad");
+    if (error.code === 4400 && this.where !== null) byId("tail-where").setAttribute("aria-invalid", "true");
+    this.setStatus(streamErrorText(error), "bad");
     this.emptyText = "Not subscribed.";
     this.draw();
   }
@@ -242,10 +223,6 @@ class TailPanel {
     this.received += 1;
     this.rows.push(text);
     if (this.rows.length > 2 * TAIL_ROWS) this.rows.splice(0, this.rows.length - TAIL_ROWS);
-    const offset = /^\[(\d+),/.exec(text);
-    if (this.snapshotRowsLeft) {
-      if (--this.snapshotRowsLeft === 0) this.next = this.greeting.snapshot.end_offset;
-    } else if (offset) this.next = Number(offset[1]) + 1;
     if (this.paused || this.timer) return;
     // Render less often while off screen, where the browser still pays for layout and paint.
     this.timer = setTimeout(() => this.flushDraw(), this.offscreen && this.drawn ? OFFSCREEN_DRAW_MS : TAIL_DRAW_MS);
@@ -297,7 +274,7 @@ class TailPanel {
     }
     this.drawn = newest.length ? { rows: this.rows, greeting: this.greeting } : null;
     this.receivedAtLastDraw = this.received;
-    if (newest.length && !this.projection) this.onRow(newest[0]);
+    if (newest.length && !this.projection.length) this.onRow(newest[0]);
   }
 
   drawRow(text, fields, fresh) {
