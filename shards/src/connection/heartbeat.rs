@@ -25,8 +25,8 @@ impl<S> ShardEngine<S> {
     pub(super) fn on_heartbeat_timer(&mut self, timer: HeartbeatTimer) {
         let feed_position = self.feed_position(timer.id);
         let Some(conn) = self.conn(timer.id).filter(|conn| conn.phase == ConnectionPhase::Open) else { return };
-        // Pending output means that the peer is not reading. Heartbeats must not accumulate behind it.
-        if !conn.queued_message && feed_position == timer.feed_position && conn.is_idle() && !conn.blocked {
+        // Heartbeats must not accumulate behind a full socket.
+        if !conn.queued_message && feed_position == timer.feed_position && !conn.blocked {
             let mut frame = Vec::new();
             push_frame(&mut frame, OPCODE_TEXT, HEARTBEAT_MESSAGE);
             self.queue(timer.id, frame);
@@ -55,7 +55,7 @@ mod tests {
     use crate::engine::ShardSettings;
 
     #[test]
-    fn heartbeat_follows_a_silent_interval_and_is_not_queued_twice() {
+    fn heartbeat_follows_a_silent_interval_unless_the_socket_is_full() {
         let mut engine = ShardEngine::<()>::new(ShardSettings::default()).unwrap();
         let (ours, _theirs) = UnixStream::pair().unwrap();
         let id = engine.insert(ours.into());
@@ -65,6 +65,7 @@ mod tests {
         engine.queue(id, b"reply".to_vec());
         engine.conn_mut(id).unwrap().advance_out(5);
         let queued = [2, 3, 4, 6, 8].map(|now_s| {
+            engine.conn_mut(id).unwrap().blocked = now_s > 4;
             engine.tick(now_s);
             engine.conn(id).unwrap().out_bytes
         });
