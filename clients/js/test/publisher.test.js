@@ -1,5 +1,5 @@
 import assert from "node:assert/strict";
-import { cpSync } from "node:fs";
+import { cpSync, rmSync } from "node:fs";
 import { test } from "node:test";
 
 import * as client from "../dist/streamcast.js";
@@ -74,13 +74,32 @@ test("acknowledged rows that the broker lost are reported", async (t) => {
   const publisher = broker.publish("t", { publisherId: "p" });
   await publisher.send({ id: 1 });
   await broker.stop();
-  await broker.start("older");
+  rmSync(`${broker.home}/data`, { recursive: true });
+  cpSync(`${broker.home}/older`, `${broker.home}/data`, { recursive: true });
+  await broker.start();
   await assert.rejects(publisher.send({ id: 2 }), client.SequenceGapError);
+});
+
+test("a failed commit is an error without an id, and is retried with one", async (t) => {
+  const broker = await Broker.start(t), retried = [];
+  const setValidator = (validator) => fetch(`http://127.0.0.1:${broker.port}/v1/streams/any`, {
+    method: "PATCH", headers: { "Content-Type": "application/json" }, body: JSON.stringify({ validator }),
+  });
+  // Validation of this batch times out, which the broker reports as a failed commit.
+  const batch = Array(1000).fill({ l: Array(300).fill(1) });
+  assert.ok((await setValidator("entry.l.all(a, entry.l.all(b, a <= b))")).ok);
+  await assert.rejects(broker.publish("any").sendMany(batch), client.CommitFailedError);
+  const publisher = broker.publish("any", { publisherId: "p", onRetry: (error) => retried.push(error.name) });
+  const results = outcomes([publisher.sendMany(batch), publisher.send({ l: [] })]);
+  await eventually(() => retried.length);
+  await setValidator(null);
+  assert.deepEqual(await results, [range(1, 1000), 1001]);
+  assert.equal(retried[0], "CommitFailedError");
 });
 
 test("limits and aborts fail the pending sends", async (t) => {
   const broker = await Broker.start(t), controller = new AbortController();
-  await assert.rejects(broker.publish("any", { publisherId: "p" }).send({}), { code: 4412 });
+  await assert.rejects(broker.publish("live", { publisherId: "p" }).send({}), { code: 4412 });
   await assert.rejects(broker.publish("t", { publisherId: "p" }).send({ id: 1, symbol: "x".repeat(100_000) }), { code: 1009 });
   await broker.stop();
   const publisher = broker.publish("t", { maxPending: 2, signal: controller.signal });

@@ -18,12 +18,13 @@ const STREAMS = `
 name = "t"
 exactly_once = true
 key = ["symbol"]
-max_message_bytes = 100000
+limits = { max_message_bytes = 100000 }
 schema = '{"type":"object","properties":{"id":{"type":"integer"},"symbol":{"type":["string","null"]}},"required":["id"]}'
 
 [[stream]]
 name = "any"
 durable = true
+exactly_once = true
 
 [[stream]]
 name = "live"
