@@ -89,7 +89,7 @@ test("a failed commit is an error without an id, and is retried with one", async
   const batch = Array(1000).fill({ l: Array(300).fill(1) });
   assert.ok((await setValidator("entry.l.all(a, entry.l.all(b, a <= b))")).ok);
   await assert.rejects(broker.publish("any").sendMany(batch), client.CommitFailedError);
-  const publisher = broker.publish("any", { publisherId: "p", onRetry: (error) => retried.push(error.name) });
+  const publisher = broker.publish("any", { publisherId: "p", minBackoffMs: 2000, maxBackoffMs: 2000, onRetry: (error) => retried.push(error.name) });
   const results = outcomes([publisher.sendMany(batch), publisher.send({ l: [] })]);
   await eventually(() => retried.length);
   await setValidator(null);
