@@ -134,14 +134,6 @@ class Console(Page):
             self.assertEqual(offsets, list(range(offsets[0], offsets[0] - 200, -1)))
             expect(page.locator("#tail-status")).to_have_text("Subscribed")
 
-    def prepare(page):
-            page.add_init_script("{ const set = setTimeout; window.setTimeout = (work, ms) => set(work, ms >= 15000 ? 500 : ms); }")
-            page.route("**/entries?*", lambda route: held.append(route))
-
-        with self.page(TAIL, prepare=prepare) as page:
-            self.rows(page, 60)
-            self.assertTrue(held, "the page sent no entries request")
-
     def test_tail_follows_the_stream_in_the_address(self):
         with self.page("/streams/host/tail") as page:
             self.assertIsInstance(json.loads(self.rows(page)[0]["busy_per_core"]), list)
