@@ -1,1 +1,1 @@
-"""The official Python client and wscat against the broker, including across kills."""
+"""The official Python client, the Rust client and wscat against the broker, including across kills."""

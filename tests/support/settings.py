@@ -11,6 +11,8 @@ CACHE = TESTS / ".cache"
 TARGET = REPOSITORY / os.environ.get("CARGO_TARGET_DIR", "target")
 #: The broker under test.
 BINARY = os.environ.get("STREAMCAST_BIN", str(TARGET / "release/streamcast-uring"))
+#: Directory of the example programs of the Rust client.
+RUST_EXAMPLES = Path(os.environ.get("RUST_EXAMPLES", TARGET / "checked/release/examples"))
 #: Conformance adapters, which start this broker and the Python reference server.
 BROKER_ADAPTER = str(TESTS / "conformance/adapter")
 REFERENCE_ADAPTER = str(TESTS / "conformance/adapter_reference.py")

@@ -123,6 +123,7 @@ fn build(job: &SubprocessJob) -> Result {
 fn prepare(job: &SubprocessJob, suite: &str) -> Result {
     match suite {
         "blackout" => setup::ensure_program(job, "mkfs.xfs", "xfsprogs"),
+        "client" => job.run(&mut cargo::checked("build --example consumer --example client_scenarios")?),
         "console" if env::var_os("CHROMIUM").is_none() => {
             // The headless shell uses less CPU than the full browser, but not every distribution has it.
             setup::ensure_program(job, "chromium-headless-shell", "chromium-headless-shell")
@@ -152,6 +153,7 @@ fn pytest(suites: &[&str], full: bool) -> Command {
         .args(suites.iter().map(|name| Path::new("tests").join(name)))
         .env("PATH", path)
         .env("STREAMCAST_BIN", broker_binary())
+        .env("RUST_EXAMPLES", cargo::checked_dir().join("examples"))
         .env("LAKE_TABLE", cargo::checked_dir().join("examples/lake_table"));
     command
 }

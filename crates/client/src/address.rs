@@ -164,6 +164,16 @@ impl StreamAddress {
         Self { token, ..self }
     }
 
+    /// Sets the user and password for HTTP Basic authentication.
+    pub(crate) fn with_password(self, user: &str, password: &str) -> Self {
+        Self { credentials: Some(format!("{user}:{password}")), ..self }
+    }
+
+    /// Returns the address of the stream `name` on the same broker.
+    pub(crate) fn for_stream(&self, name: &str) -> Self {
+        Self { path: format!("/{}", percent_encode(name)), ..self.clone() }
+    }
+
     /// Returns the host and port to connect to. An IPv6 address has no brackets.
     #[must_use]
     pub fn host_and_port(&self) -> (&str, u16) {

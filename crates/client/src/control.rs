@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod query;
+pub(crate) mod typed;
 
 use std::error::Error;
 use std::io;
@@ -254,12 +255,10 @@ impl ControlApiClient {
 
 /// Returns a builder for connections with a read timeout. It detects a dead peer, so TCP keepalive is disabled.
 fn with_read_timeout() -> ClientBuilder {
-    reqwest::Client::builder()
-        .read_timeout(READ_TIMEOUT)
-        .tcp_keepalive(None)
-        .tcp_keepalive_interval(None)
-        .tcp_keepalive_retries(None)
-        .tcp_user_timeout(None)
+    let builder = reqwest::Client::builder();
+    #[cfg(target_os = "linux")]
+    let builder = builder.tcp_user_timeout(None);
+    builder.read_timeout(READ_TIMEOUT).tcp_keepalive(None).tcp_keepalive_interval(None).tcp_keepalive_retries(None)
 }
 
 /// Iterates over `error` and its causes, including errors wrapped in an [`io::Error`], which `source` skips.

@@ -1,58 +1,38 @@
-//! Async Rust client for streamcast brokers, built on Tokio.
+//! Async Rust client for streamcast brokers, built on Tokio. Start with [`Client`].
 //!
-//! | Task | With reconnects | Single connection |
+//! | Task | Typed API | Lower levels |
 //! |---|---|---|
-//! | Subscribe | [`ResumingSubscriber`] | [`SubscriberConnection`] |
-//! | Publish | [`publish_input`], over an [`PublishInputBatcher`] | [`PublisherConnection`] |
-//! | Manage streams | [`ControlApiClient`] | |
+//! | Publish | [`Client::publisher`] | [`publish_input`] for JSON Lines, [`PublisherConnection`] |
+//! | Subscribe | [`Client::subscription`] | [`ResumingSubscriber`], [`SubscriberConnection`] |
+//! | Insert and read over HTTP | [`Client::insert`], [`Client::read`] | [`ControlApiClient`] |
+//! | Query | [`Client::query`] | [`ControlApiClient::query`] |
+//! | Manage streams | [`Client::create_stream`] | [`ControlApiClient::admin`] |
 //!
-//! A [`ResumingSubscriber`] yields each offset of a durable stream at most once, in order and without gaps, and a
-//! [`SavedOffsetFile`] carries its position across restarts. With a publisher id, [`publish_input`] stores each row exactly
-//! once. [`ClientError::is_retryable`] separates transient from permanent errors.
+//! A [`Subscription`] yields the rows of a durable stream in order and without gaps, and a cursor file carries its
+//! position across restarts. With a publisher id, a [`Publisher`] stores each row exactly once. Both reconnect.
 //!
 //! Among the streamcast crates, this one depends only on `streamcast-proto`.
 //!
 //! # Examples
 //!
-//! Print a stream from its earliest row, resuming after broker restarts:
-//!
 //! ```no_run
-//! use std::time::Duration;
+//! use streamcast_client::{Client, Start};
 //!
-//! use streamcast_client::{ConnectionOptions, ResumingSubscriber, StreamAddress, ResumingSubscriberOptions, SubscriberEvent};
-//!
-//! # async fn example() -> Result<(), streamcast_client::ClientError> {
-//! let mut subscriber = ResumingSubscriber::new(ResumingSubscriberOptions {
-//!     address: StreamAddress::parse("ws://127.0.0.1:8765/trades")?,
-//!     offset: Some(0),
-//!     filter: Some(r#"{"symbol":"ABC"}"#.to_owned()),
-//!     stream_id: None,
-//!     connect_retry_timeout: Duration::from_secs(10),
-//!     reconnect_timeout: None,
-//!     connection: ConnectionOptions::default(),
-//! });
-//! loop {
-//!     if let SubscriberEvent::Row(row) = subscriber.next().await? {
-//!         println!("{:?} {}", row.offset, row.json());
-//!     }
+//! #[derive(serde::Serialize, serde::Deserialize)]
+//! struct Trade {
+//!     symbol: String,
+//!     price: f64,
 //! }
-//! # }
-//! ```
 //!
-//! Publish one row and wait for its acknowledgement:
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let client = Client::new("ws://127.0.0.1:8765")?;
+//! let publisher = client.publisher("trades").connect().await?;
+//! publisher.send(&Trade { symbol: "ABC".to_owned(), price: 2.5 }).await?;
 //!
-//! ```no_run
-//! use streamcast_client::{ConnectionOptions, PublishReply, PublisherConnection, StreamAddress};
-//!
-//! # async fn example() -> Result<(), streamcast_client::ClientError> {
-//! let address = StreamAddress::parse("ws://127.0.0.1:8765/trades")?;
-//! let mut publisher = PublisherConnection::open(&address, &ConnectionOptions::default(), None).await?;
-//! publisher.send(r#"{"symbol":"ABC","price":2.5}"#.to_owned());
-//! match publisher.reply().await? {
-//!     PublishReply::Ok { offsets, .. } => println!("stored at {offsets:?}"),
-//!     other => eprintln!("not stored: {other:?}"),
+//! let mut trades = client.subscription("trades").start(Start::Earliest).connect::<Trade>().await?;
+//! while let Some(trade) = trades.recv().await? {
+//!     println!("{:?} {}", trade.offset, trade.data.price);
 //! }
-//! publisher.close().await;
 //! # Ok(())
 //! # }
 //! ```
@@ -61,6 +41,7 @@
 
 mod address;
 mod backoff;
+mod client;
 mod connection;
 mod control;
 mod error;
@@ -70,24 +51,31 @@ mod tls;
 mod transport;
 
 pub use address::{StreamAddress, UrlError, percent_encode};
+pub use client::{Client, ClientBuilder};
 pub use connection::ConnectionOptions;
 pub use control::admin::AdminOutcome;
 pub use control::query::{QueryEvent, QueryResponse};
+pub use control::typed::{
+    ApiError, Entry, EntryPage, Erasure, ErasureMarker, Inserted, NewStream, ReadRequest, Retention, StreamInfo,
+};
 pub use control::{ControlApiClient, ControlApiResponse, RevisionPrecondition};
 pub use error::{ClientError, HttpStatusError, PublisherMarkMismatch};
 pub use publish::batch::{DeadLetterLines, PublishBatchLimits, PublishInputBatcher, PublishInputEvent};
 pub use publish::connection::PublisherConnection;
 pub use publish::input::{JsonLinesItem, MAX_LINE_BYTES, read_lines};
-pub use publish::reconnecting::{PublishError, PublishEvent, PublishOptions, publish_input};
-pub use publish::window::{InputLine, PublishReplyOutcome, PublishSlidingWindow, RejectedLine};
+pub use publish::publisher::{Ack, BatchAck, PublishError, Publisher, PublisherBuilder};
+pub use publish::reconnecting::{PublishEvent, PublishInputError, PublishOptions, publish_input};
+pub use publish::window::{InputLine, RejectedLine};
 pub use reqwest::Method;
 pub use streamcast_proto::{
     DecodedCloseReason, FrameDecodeError, GreetingFrame, NotReplayableReason, PublishReply, PublisherProcessIdentity,
-    PublisherResumePosition, ReceivedCloseFrame,
+    PublisherResumePosition, ReceivedCloseFrame, TimeBound,
 };
+pub use subscribe::builder::{Start, SubscriptionBuilder};
 pub use subscribe::connection::{RowFrame, SubscriberConnection};
 pub use subscribe::cursor::{
     SavedConsumerOffset, SavedOffsetFile, SavedOffsetFileError, SavedOffsetFileLock, sync_parent_directory,
 };
 pub use subscribe::resuming::{ResumingSubscriber, ResumingSubscriberOptions, SubscriberEvent};
+pub use subscribe::subscription::{Row, SubscribeError, Subscription};
 pub use tls::{TlsClientConfigError, TlsError, TlsTrustStore};

@@ -1,7 +1,6 @@
 //! The TCP or TLS socket underneath a WebSocket connection.
 
 use std::io;
-use std::os::fd::AsRawFd as _;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -68,8 +67,17 @@ impl BrokerSocket {
         }
     }
 
-    /// Returns the socket's send progress; all zero if `TCP_INFO` is unavailable.
+    /// Returns all zero, because `TCP_INFO` is unavailable.
+    #[cfg(not(target_os = "linux"))]
     pub(crate) fn send_progress(&self) -> TcpSendProgress {
+        TcpSendProgress::default()
+    }
+
+    /// Returns the socket's send progress; all zero if `TCP_INFO` is unavailable.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn send_progress(&self) -> TcpSendProgress {
+        use std::os::fd::AsRawFd as _;
+
         let socket = match &self.socket {
             MaybeTlsStream::Plain(socket) => socket,
             MaybeTlsStream::Tls(socket) => socket.get_ref().0,

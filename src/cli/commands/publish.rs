@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use streamcast_client::{
-    PublishBatchLimits, PublishError, PublishEvent, PublishInputBatcher, PublishOptions, StreamAddress, publish_input,
-    read_lines,
+    PublishBatchLimits, PublishEvent, PublishInputBatcher, PublishInputError, PublishOptions, StreamAddress,
+    publish_input, read_lines,
 };
 
 use self::dead_letter::{DeadLetterFile, is_device};
@@ -210,7 +210,7 @@ fn handle_event(
 /// Prints how `publish` ended and returns its exit status. `result` is `None` after a signal. `remaining_skip` is how
 /// many more rows the broker had already stored for this publisher id than the input contains.
 fn exit_status(
-    result: Option<Result<(), PublishError>>,
+    result: Option<Result<(), PublishInputError>>,
     options: &PublishOptions,
     progress: &PublishProgress,
     remaining_skip: u64,
@@ -221,7 +221,7 @@ fn exit_status(
     };
     Err(match result {
         None => with_unacknowledged_note(CliExitCode::Interrupted.report(&CliError::Interrupted)),
-        Some(Err(error @ PublishError::Stopped { .. })) => {
+        Some(Err(error @ PublishInputError::Stopped { .. })) => {
             let rerun = if options.continued {
                 "resume from that line, because --continue would store earlier lines twice"
             } else {
@@ -230,14 +230,14 @@ fn exit_status(
             let help = format!("Fix the row and {rerun}. To skip rejected rows instead, pass --refused FILE.");
             CliExitCode::Failed.report(&TypeErasedDiagnostic::new(&error).suggest(help))
         }
-        Some(Err(error @ PublishError::Unlisted { .. })) => CliExitCode::Failed.report(&error),
-        Some(Err(PublishError::Client(error)))
+        Some(Err(error @ PublishInputError::Unlisted { .. })) => CliExitCode::Failed.report(&error),
+        Some(Err(PublishInputError::Client(error)))
             if progress.connected && (options.continued || error.is_retryable_after_connect()) =>
         {
             with_unacknowledged_note(CliExitCode::client(error))
         }
-        Some(Err(PublishError::Client(error))) => CliExitCode::client(error),
-        Some(Err(error @ PublishError::Input(_))) => CliExitCode::File.report(&error),
+        Some(Err(PublishInputError::Client(error))) => CliExitCode::client(error),
+        Some(Err(error @ PublishInputError::Input(_))) => CliExitCode::File.report(&error),
         Some(Ok(())) if remaining_skip > 0 => CliExitCode::Failed.report(&CliError::InputTooShort(remaining_skip)),
         Some(Ok(())) if progress.rejected > 0 => CliExitCode::Failed,
         Some(Ok(())) => return Ok(()),

@@ -1,7 +1,9 @@
-//! Publishing: single connections, and a pipeline that batches JSON Lines input and survives reconnects.
+//! Publishing: single connections, and a pipeline for typed rows or JSON Lines input that survives reconnects.
 
 pub(crate) mod batch;
 pub(crate) mod connection;
 pub(crate) mod input;
+pub(crate) mod publisher;
 pub(crate) mod reconnecting;
+mod submissions;
 pub(crate) mod window;

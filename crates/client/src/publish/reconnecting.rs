@@ -1,4 +1,4 @@
-//! Publishes an entire input, with pipelining and reconnects.
+//! The publish loop, with pipelining and reconnects. It serves both JSON Lines input and [`crate::Publisher`].
 
 use std::ops::ControlFlow;
 use std::pin::pin;
@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::batch::{PublishInputBatcher, PublishInputEvent};
 use super::connection::PublisherConnection;
-use super::window::{PublishReplyOutcome, PublishSlidingWindow, RejectedLine};
+use super::window::{InputLine, PublishReplyOutcome, PublishSlidingWindow, RejectedLine};
 use crate::address::StreamAddress;
 use crate::backoff::RetryBackoff;
 use crate::connection::ConnectionOptions;
@@ -76,7 +76,7 @@ pub enum PublishEvent<'e> {
 
 /// Error that ends publishing before the end of the input.
 #[derive(Debug, thiserror::Error, miette::Diagnostic)]
-pub enum PublishError {
+pub enum PublishInputError {
     /// Error: connecting to or communicating with the broker failed.
     #[error(transparent)]
     #[diagnostic(transparent)]
@@ -115,10 +115,72 @@ fn random_run_id() -> u64 {
     (high ^ low).clamp(1, FROM_START_RUN_ID - 1)
 }
 
+/// The next item of a [`PublishSource`].
+pub(super) enum SourceItem {
+    /// Lines that may be split among frames, or the end of the input.
+    Input(PublishInputEvent),
+    /// Rows to store in one transaction, as one line of JSON.
+    Atomic { line: InputLine, rows: usize },
+}
+
+/// Supplies the rows of a [`ReconnectingPublisher`] and receives their outcomes.
+pub(super) trait PublishSource {
+    /// Whether rows whose acknowledgement was lost are resent although they are stored, to obtain their offsets.
+    const NEEDS_OFFSETS: bool;
+
+    /// Returns the next item. Cancel-safe.
+    async fn next(&mut self) -> SourceItem;
+
+    /// Completes when the source has ended with nothing left to publish. Cancel-safe.
+    async fn exhausted(&mut self);
+
+    /// Sets the first sequence number of `window`, given the last one that the broker had on the first connection.
+    fn begin(&mut self, window: &mut PublishSlidingWindow, last_seq: u64);
+
+    /// Receives the offsets of the batch that starts at `line`.
+    fn acknowledged(&mut self, _line: u64, _offsets: Vec<Option<u64>>) {}
+
+    /// Receives a progress event. `Break` after a rejection stops publishing.
+    fn report(&mut self, event: PublishEvent<'_>) -> ControlFlow<()>;
+}
+
+/// JSON Lines input with its progress callback.
+struct LineSource<'b, F> {
+    batches: &'b mut PublishInputBatcher,
+    continued: bool,
+    report: F,
+}
+
+impl<F: FnMut(PublishEvent<'_>) -> ControlFlow<()>> PublishSource for LineSource<'_, F> {
+    const NEEDS_OFFSETS: bool = false;
+
+    async fn next(&mut self) -> SourceItem {
+        SourceItem::Input(self.batches.next().await)
+    }
+
+    async fn exhausted(&mut self) {
+        self.batches.exhausted().await;
+    }
+
+    fn begin(&mut self, window: &mut PublishSlidingWindow, last_seq: u64) {
+        window.begin(last_seq);
+        if last_seq > 0 && !self.continued {
+            self.batches.skip(last_seq);
+            let _ = self.report(PublishEvent::AlreadyStored(last_seq));
+        }
+    }
+
+    fn report(&mut self, event: PublishEvent<'_>) -> ControlFlow<()> {
+        (self.report)(event)
+    }
+}
+
 /// State of one publishing run across reconnects.
-struct ReconnectingPublisher<'f, F> {
+pub(super) struct ReconnectingPublisher<'f, S> {
     options: &'f PublishOptions,
-    batches: &'f mut PublishInputBatcher,
+    source: &'f mut S,
+    /// Last stored sequence number in the most recent accepted greeting.
+    known_mark: u64,
     window: PublishSlidingWindow,
     backoff: RetryBackoff,
     has_connected: bool,
@@ -133,8 +195,7 @@ struct ReconnectingPublisher<'f, F> {
     /// Whether the publisher has stopped reading its input.
     ended: bool,
     /// Error that made the publisher stop reading its input. It is returned once the rows in flight are acknowledged.
-    stopped: Option<PublishError>,
-    report: F,
+    stopped: Option<PublishInputError>,
 }
 
 /// Publishes all of `batches`, reconnecting as needed, and passes progress events to `report`.
@@ -143,32 +204,19 @@ struct ReconnectingPublisher<'f, F> {
 /// handshake short.
 ///
 /// # Errors
-/// [`PublishError`] on a permanent failure, or when the retry timeout elapses. Rows already reported as stored remain
+/// [`PublishInputError`] on a permanent failure, or when the retry timeout elapses. Rows already reported as stored remain
 /// stored.
 pub async fn publish_input<F>(
     options: &PublishOptions,
     batches: &mut PublishInputBatcher,
     interrupted: impl Future<Output = ()>,
     report: F,
-) -> Option<Result<(), PublishError>>
+) -> Option<Result<(), PublishInputError>>
 where
     F: FnMut(PublishEvent<'_>) -> ControlFlow<()>,
 {
-    let window = PublishSlidingWindow::new(options.publisher.is_some(), options.window_frames);
-    let backoff = RetryBackoff::new(Some(options.connect_retry_timeout));
-    let mut run = ReconnectingPublisher {
-        options,
-        batches,
-        window,
-        backoff,
-        has_connected: false,
-        run_id: if options.continued { random_run_id() } else { FROM_START_RUN_ID },
-        stream_id: options.stream_id.clone(),
-        idle_since: None,
-        ended: false,
-        stopped: None,
-        report,
-    };
+    let mut source = LineSource { batches, continued: options.continued, report };
+    let mut run = ReconnectingPublisher::new(options, &mut source);
     let mut interrupted = pin!(interrupted);
     let ended = tokio::select! {
         ended = run.run_to_completion() => ended,
@@ -180,18 +228,31 @@ where
             () = interrupted => {}
         },
         Ok(None) => {}
-        Err(error) => return Some(Err(error)),
+        Err(error) => return Some(Err(error.into())),
     }
     Some(run.stopped.map_or(Ok(()), Err))
 }
 
-impl<F> ReconnectingPublisher<'_, F>
-where
-    F: FnMut(PublishEvent<'_>) -> ControlFlow<()>,
-{
+impl<'f, S: PublishSource> ReconnectingPublisher<'f, S> {
+    pub(super) fn new(options: &'f PublishOptions, source: &'f mut S) -> Self {
+        Self {
+            options,
+            source,
+            known_mark: 0,
+            window: PublishSlidingWindow::new(options.publisher.is_some(), options.window_frames),
+            backoff: RetryBackoff::new(Some(options.connect_retry_timeout)),
+            has_connected: false,
+            run_id: if options.continued { random_run_id() } else { FROM_START_RUN_ID },
+            stream_id: options.stream_id.clone(),
+            idle_since: None,
+            ended: false,
+            stopped: None,
+        }
+    }
+
     /// Publishes the input, reconnecting as needed, until all rows are acknowledged. Returns the last connection if it
     /// is still open.
-    async fn run_to_completion(&mut self) -> Result<Option<PublisherConnection>, PublishError> {
+    pub(super) async fn run_to_completion(&mut self) -> Result<Option<PublisherConnection>, ClientError> {
         loop {
             let error = match self.connect().await {
                 Ok(mut publisher) => match self.run(&mut publisher).await {
@@ -208,7 +269,7 @@ where
 
     async fn connect(&mut self) -> Result<PublisherConnection, ClientError> {
         let PublishOptions { address, connection, publisher, .. } = self.options;
-        let after = self.has_connected.then_some(self.window.last_acked_seq());
+        let after = self.has_connected.then_some(self.window.last_acked_seq().max(self.known_mark));
         let run = publisher.is_some().then_some(PublisherProcessIdentity { id: self.run_id, after });
         let options = ConnectionOptions { run, ..connection.clone() };
         let publisher = PublisherConnection::open(address, &options, publisher.as_deref()).await?;
@@ -220,19 +281,20 @@ where
                 PublisherMarkMismatch::DifferentStream { expected: expected.clone(), found: found.clone() }.into()
             );
         }
-        let _ = (self.report)(PublishEvent::Connected(publisher.greeting()));
+        let _ = self.source.report(PublishEvent::Connected(publisher.greeting()));
         match (publisher.mark(), self.has_connected) {
-            (Some(mark), false) => {
-                self.window.begin(mark.last_seq);
-                if mark.last_seq > 0 && !self.options.continued {
-                    self.batches.skip(mark.last_seq);
-                    let _ = (self.report)(PublishEvent::AlreadyStored(mark.last_seq));
-                }
-            }
+            (Some(mark), false) => self.source.begin(&mut self.window, mark.last_seq),
             // A stored sequence number in the middle of one of our batches means that another process uses this
             // publisher id. Check on the client, because not every broker detects such a conflict.
-            (Some(mark), true) if self.options.continued && self.window.is_inside_batch(mark.last_seq) => {
+            (Some(mark), true)
+                if self.options.continued
+                    && mark.last_seq != self.known_mark
+                    && self.window.is_inside_batch(mark.last_seq) =>
+            {
                 return Err(PublisherMarkMismatch::InsideBatch { last_seq: mark.last_seq }.into());
+            }
+            (Some(mark), true) if S::NEEDS_OFFSETS => {
+                self.window.check_mark(mark.last_seq)?;
             }
             (Some(mark), true) => match self.window.resume(mark.last_seq)? {
                 0 => {}
@@ -240,11 +302,12 @@ where
                 // them as stored now.
                 rows => {
                     self.backoff.reset();
-                    let _ = (self.report)(PublishEvent::Stored { rows, dup: 0 });
+                    let _ = self.source.report(PublishEvent::Stored { rows, dup: 0 });
                 }
             },
             (None, _) => {}
         }
+        self.known_mark = publisher.mark().map_or(0, |mark| mark.last_seq);
         if !self.has_connected {
             self.has_connected = true;
             self.backoff = RetryBackoff::new(self.options.reconnect_timeout);
@@ -271,27 +334,34 @@ where
                     let outcome = self.window.handle_reply(reply?)?;
                     paused_until = self.handle_outcome(outcome)?.or(paused_until);
                 }
-                next = self.batches.next(), if wants_input => self.accept(next),
+                next = self.source.next(), if wants_input => self.accept(next),
                 () = sleep_until(paused_until.unwrap_or_else(Instant::now)), if paused_until.is_some() => paused_until = None,
             }
         }
     }
 
     /// Queues the next input batch for sending, or handles a rejected line, a read error or the end of the input.
-    fn accept(&mut self, next: PublishInputEvent) {
+    fn accept(&mut self, next: SourceItem) {
+        let next = match next {
+            SourceItem::Input(next) => next,
+            SourceItem::Atomic { line, rows } => {
+                let rejected = self.window.push_atomic(line, rows);
+                return self.report_rejected(&rejected);
+            }
+        };
         match next {
             PublishInputEvent::Batch(lines) => {
                 let rejected = self.window.push(lines);
                 self.report_rejected(&rejected);
             }
             PublishInputEvent::Rejected(rejected) => self.report_rejected(&[rejected]),
-            PublishInputEvent::Unlisted(line) => self.stop(PublishError::Unlisted { line }),
+            PublishInputEvent::Unlisted(line) => self.stop(PublishInputError::Unlisted { line }),
             PublishInputEvent::End => self.ended = true,
-            PublishInputEvent::Failed(error) => self.stop(PublishError::Input(error)),
+            PublishInputEvent::Failed(error) => self.stop(PublishInputError::Input(error)),
         }
     }
 
-    fn stop(&mut self, cause: PublishError) {
+    fn stop(&mut self, cause: PublishInputError) {
         (self.ended, self.stopped) = (true, Some(cause));
     }
 
@@ -304,9 +374,11 @@ where
             self.backoff.reset();
         }
         match outcome {
-            PublishReplyOutcome::Stored { rows, dup } => {
+            PublishReplyOutcome::Stored { line, offsets, dup } => {
+                let rows = offsets.len() as u64;
+                self.source.acknowledged(line, offsets);
                 self.backoff.reset();
-                let _ = (self.report)(PublishEvent::Stored { rows, dup });
+                let _ = self.source.report(PublishEvent::Stored { rows, dup });
                 Ok(None)
             }
             PublishReplyOutcome::Rejected(rejected) => {
@@ -322,7 +394,7 @@ where
                     return Err(error);
                 };
                 let error = error.coded().to_string();
-                let _ = (self.report)(PublishEvent::Retrying { error: &error, delay, possible_duplicates: 0 });
+                let _ = self.source.report(PublishEvent::Retrying { error: &error, delay, possible_duplicates: 0 });
                 Ok(Some(now + delay))
             }
             PublishReplyOutcome::Reconnect(cause) => Err(ClientError::ConnectionLost(cause)),
@@ -333,28 +405,28 @@ where
     /// returns `Break`.
     fn report_rejected(&mut self, rejected: &[RejectedLine]) {
         if let Some(rejected) =
-            rejected.iter().find(|rejected| (self.report)(PublishEvent::Rejected(rejected)).is_break())
+            rejected.iter().find(|rejected| self.source.report(PublishEvent::Rejected(rejected)).is_break())
         {
             let line = rejected.line.number;
             self.window.discard_unsent_after(line);
-            self.stop(PublishError::Stopped { line });
+            self.stop(PublishInputError::Stopped { line });
         }
     }
 
     /// Handles a lost connection by waiting for the next attempt or returning the error. Returns `Break` if nothing is
     /// left to publish.
-    async fn recover(&mut self, error: ClientError) -> Result<ControlFlow<()>, PublishError> {
+    async fn recover(&mut self, error: ClientError) -> Result<ControlFlow<()>, ClientError> {
         if let Some(since) = self.idle_since.take() {
             self.backoff.record_uptime(since.elapsed());
         }
         let in_doubt = self.window.disconnected();
         let is_drained = self.has_connected && self.window.is_drained();
-        if is_drained && (self.ended || self.batches.exhausted().now_or_never().is_some()) {
+        if is_drained && (self.ended || self.source.exhausted().now_or_never().is_some()) {
             return Ok(ControlFlow::Break(()));
         }
         if let ClientError::Closed(ReceivedCloseFrame { kind: DecodedCloseReason::TooBig { limit, .. }, .. }) = &error {
             if self.window.is_drained() {
-                return Err(error.into());
+                return Err(error);
             }
             let rejected = self.window.shrink(*limit);
             self.report_rejected(&rejected);
@@ -362,15 +434,19 @@ where
         }
         self.window.reset_frame_limit();
         if !(error.is_retryable() || self.has_connected && error.is_retryable_after_connect()) {
-            return Err(error.into());
+            return Err(error);
         }
         let now = Instant::now();
-        let Some(delay) = self.backoff.next_delay(now.into_std()) else { return Err(error.into()) };
+        let Some(delay) = self.backoff.next_delay(now.into_std()) else { return Err(error) };
         let possible_duplicates = if self.options.publisher.is_none() { in_doubt } else { 0 };
-        let _ = (self.report)(PublishEvent::Retrying { error: &error.coded().to_string(), delay, possible_duplicates });
+        let _ = self.source.report(PublishEvent::Retrying {
+            error: &error.coded().to_string(),
+            delay,
+            possible_duplicates,
+        });
         tokio::select! {
             () = sleep_until(now + delay) => Ok(ControlFlow::Continue(())),
-            () = self.batches.exhausted(), if is_drained => Ok(ControlFlow::Break(())),
+            () = self.source.exhausted(), if is_drained => Ok(ControlFlow::Break(())),
         }
     }
 }

@@ -29,13 +29,35 @@ pub struct RejectedLine {
     pub detail: String,
 }
 
+/// The rows of one publish frame. The window splits a batch only between lines, so a single line that holds a JSON
+/// array of rows is stored or rejected as a whole.
+#[derive(Debug, Default)]
+struct QueuedBatch {
+    lines: Vec<InputLine>,
+    rows: usize,
+}
+
+impl From<Vec<InputLine>> for QueuedBatch {
+    fn from(lines: Vec<InputLine>) -> Self {
+        Self { rows: lines.len(), lines }
+    }
+}
+
+impl QueuedBatch {
+    fn first_line(&self) -> u64 {
+        self.lines.first().map_or(0, |line| line.number)
+    }
+}
+
 /// Effect of one broker reply on the publish window.
 #[derive(Debug, PartialEq, Eq)]
-pub enum PublishReplyOutcome {
+pub(crate) enum PublishReplyOutcome {
     /// The broker acknowledged the oldest batch in flight.
     Stored {
-        /// Number of rows acknowledged.
-        rows: u64,
+        /// Number of the batch's first line.
+        line: u64,
+        /// Offset of each acknowledged row, if the broker reported one.
+        offsets: Vec<Option<u64>>,
         /// Number of acknowledged rows that were duplicates.
         dup: u64,
     },
@@ -53,14 +75,14 @@ pub enum PublishReplyOutcome {
 
 /// Sliding window over a publisher's batches, which tracks unacknowledged frames and resends them after failures.
 #[derive(Debug)]
-pub struct PublishSlidingWindow {
+pub(crate) struct PublishSlidingWindow {
     /// Whether publishing is exactly-once, in which case publish frames carry sequence numbers.
     exactly_once: bool,
     /// Maximum number of unacknowledged frames.
     max_frames: usize,
     /// Batches of rows that the broker has not acknowledged, oldest first. The first `sent` are in flight, and the rest
     /// wait to be sent.
-    queue: VecDeque<Vec<InputLine>>,
+    queue: VecDeque<QueuedBatch>,
     sent: usize,
     /// Total number of rows that have been sent to the broker and await acknowledgement.
     sent_rows: u64,
@@ -85,7 +107,7 @@ pub struct PublishSlidingWindow {
 impl PublishSlidingWindow {
     /// Creates a window of at most `max_frames` unacknowledged frames.
     #[must_use]
-    pub fn new(exactly_once: bool, max_frames: usize) -> Self {
+    pub(crate) fn new(exactly_once: bool, max_frames: usize) -> Self {
         Self {
             exactly_once,
             max_frames: max_frames.max(1),
@@ -105,55 +127,72 @@ impl PublishSlidingWindow {
     ///
     /// # Panics
     /// If a batch is already queued.
-    pub fn begin(&mut self, last_seq: u64) {
+    pub(crate) fn begin(&mut self, last_seq: u64) {
         assert!(self.queue.is_empty(), "batches were queued before the first mark");
         self.acked_seq = last_seq;
     }
 
+    /// Starts numbering rows at `first_seq`, which is from 1 to `last_seq + 1`. The broker treats the rows up to
+    /// `last_seq` as duplicates.
+    pub(crate) fn begin_at(&mut self, first_seq: u64, last_seq: u64) {
+        self.begin(first_seq - 1);
+        self.in_doubt_rows = last_seq - self.acked_seq;
+    }
+
     /// Returns the sequence number of the last row known to be stored.
     #[must_use]
-    pub fn last_acked_seq(&self) -> u64 {
+    pub(crate) fn last_acked_seq(&self) -> u64 {
         self.acked_seq
     }
 
     /// Returns whether the window can take another batch.
     #[must_use]
-    pub fn has_capacity(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.queue.len() < self.max_frames
     }
 
     /// Returns whether no batch is queued and no reply is outstanding.
     #[must_use]
-    pub fn is_drained(&self) -> bool {
+    pub(crate) fn is_drained(&self) -> bool {
         self.queue.is_empty() && self.awaited_replies == 0
     }
 
     /// Queues a batch of rows for sending, split if needed to fit the broker's frame size limit. Returns as rejected
     /// any row that alone exceeds the limit.
-    pub fn push(&mut self, batch: Vec<InputLine>) -> Vec<RejectedLine> {
+    pub(crate) fn push(&mut self, batch: Vec<InputLine>) -> Vec<RejectedLine> {
+        self.enqueue(batch.into())
+    }
+
+    /// Queues `rows` rows that must be stored together, given as one line of JSON. Returns the line as rejected if it
+    /// exceeds the broker's frame size limit.
+    pub(crate) fn push_atomic(&mut self, line: InputLine, rows: usize) -> Vec<RejectedLine> {
+        self.enqueue(QueuedBatch { lines: vec![line], rows })
+    }
+
+    fn enqueue(&mut self, batch: QueuedBatch) -> Vec<RejectedLine> {
         let mut rejected = Vec::new();
         let mut pieces = Vec::new();
-        let mut number = self.sequence_after(self.queue.iter().map(|batch| batch.len() as u64).sum());
+        let mut number = self.sequence_after(self.queue.iter().map(|batch| batch.rows as u64).sum());
         split_to_fit(batch, &mut number, self.max_frame_bytes, &mut pieces, &mut rejected);
         self.queue.extend(pieces);
         rejected
     }
 
     /// Discards the unsent batches that contain input line `line` or later lines.
-    pub fn discard_unsent_after(&mut self, line: u64) {
+    pub(crate) fn discard_unsent_after(&mut self, line: u64) {
         let unsent = self.queue.split_off(self.sent);
-        self.queue.extend(unsent.into_iter().filter(|batch| batch.iter().all(|row| row.number < line)));
+        self.queue.extend(unsent.into_iter().filter(|batch| batch.lines.iter().all(|row| row.number < line)));
     }
 
     /// Returns the next frame to send, or `None` if the window is full or has nothing to send.
-    pub fn next_frame(&mut self) -> Option<String> {
+    pub(crate) fn next_frame(&mut self) -> Option<String> {
         if self.draining || self.awaited_replies >= self.max_frames {
             return None;
         }
         let batch = self.queue.get(self.sent)?;
-        let frame = encode_frame(batch, self.sequence_after(self.sent_rows));
+        let frame = encode_frame(&batch.lines, self.sequence_after(self.sent_rows));
         self.sent += 1;
-        self.sent_rows += batch.len() as u64;
+        self.sent_rows += batch.rows as u64;
         self.awaited_replies += 1;
         Some(frame)
     }
@@ -162,7 +201,7 @@ impl PublishSlidingWindow {
     ///
     /// # Errors
     /// [`ClientError::Protocol`] if no reply is outstanding, or the reply has the wrong number of offsets.
-    pub fn handle_reply(&mut self, reply: PublishReply) -> Result<PublishReplyOutcome, ClientError> {
+    pub(crate) fn handle_reply(&mut self, reply: PublishReply) -> Result<PublishReplyOutcome, ClientError> {
         if self.awaited_replies == 0 {
             return Err(ClientError::Protocol("unexpected reply with no frame outstanding".to_owned()));
         }
@@ -172,23 +211,24 @@ impl PublishSlidingWindow {
         }
         let is_repeat_failure = self.replies_before_failure > 0;
         self.replies_before_failure = self.replies_before_failure.saturating_sub(1);
-        let rows = self.queue.front().map_or(0, Vec::len);
+        let rows = self.queue.front().map_or(0, |batch| batch.rows);
         match reply {
             PublishReply::Ok { offsets, dup } => {
                 if offsets.len() != rows {
                     let found = offsets.len();
                     return Err(ClientError::Protocol(format!("{found} offsets in the reply to {rows} rows")));
                 }
-                self.drop_front();
+                let line = self.drop_front().first_line();
                 self.acked_seq += rows as u64;
-                Ok(PublishReplyOutcome::Stored { rows: rows as u64, dup })
+                self.in_doubt_rows = self.in_doubt_rows.saturating_sub(rows as u64);
+                Ok(PublishReplyOutcome::Stored { line, offsets, dup })
             }
             PublishReply::Rejected(detail) => {
                 let batch = self.drop_front();
-                let outcome = match <[InputLine; 1]>::try_from(batch) {
+                let outcome = match <[InputLine; 1]>::try_from(batch.lines) {
                     Ok([line]) => PublishReplyOutcome::Rejected(RejectedLine { line, detail }),
                     Err(batch) => {
-                        self.requeue(batch.into_iter().map(|line| vec![line]).collect());
+                        self.requeue(batch.into_iter().map(|line| vec![line].into()).collect());
                         PublishReplyOutcome::Requeued
                     }
                 };
@@ -213,7 +253,7 @@ impl PublishSlidingWindow {
 
     /// Queues all unacknowledged batches for resending after a disconnect. Returns the number of rows that the broker
     /// may already have stored.
-    pub fn disconnected(&mut self) -> u64 {
+    pub(crate) fn disconnected(&mut self) -> u64 {
         // Count the rows in flight as possibly stored, unless they follow a failed exactly-once batch, in which case
         // the broker refused them. Keep the highest count, so that a failed reconnect does not reset it to zero.
         let in_doubt = if self.draining { 0 } else { self.sent_rows };
@@ -229,35 +269,44 @@ impl PublishSlidingWindow {
     /// Returns whether the broker's last stored sequence number, `last_seq`, is in the middle of a queued batch.
     /// Batches are stored atomically, so this means that another client uses the same publisher id.
     #[must_use]
-    pub fn is_inside_batch(&self, last_seq: u64) -> bool {
+    pub(crate) fn is_inside_batch(&self, last_seq: u64) -> bool {
         let mut end = self.acked_seq;
         self.queue.iter().any(|batch| {
             let start = end;
-            end += batch.len() as u64;
+            end += batch.rows as u64;
             start < last_seq && last_seq < end
         })
     }
 
-    /// After a reconnect, removes from the send queue the rows up to `last_seq`, the last sequence number that the
-    /// broker has stored. Returns the number of rows removed.
+    /// After a reconnect, checks `last_seq`, the last sequence number that the broker has stored. Returns the number of
+    /// unacknowledged rows up to it. They stay queued, and the broker acknowledges them as duplicates.
     ///
     /// # Errors
     /// [`PublisherMarkMismatch`] if `last_seq` is below the last acknowledged row or above the last row sent.
-    pub fn resume(&mut self, last_seq: u64) -> Result<u64, PublisherMarkMismatch> {
+    pub(crate) fn check_mark(&mut self, last_seq: u64) -> Result<u64, PublisherMarkMismatch> {
         let Some(stored) = last_seq.checked_sub(self.acked_seq) else {
             return Err(PublisherMarkMismatch::RowsLost { last_seq, acknowledged: self.acked_seq });
         };
         if stored > self.in_doubt_rows {
             return Err(PublisherMarkMismatch::AheadOfSent { last_seq, sent: self.acked_seq + self.in_doubt_rows });
         }
+        self.in_doubt_rows = stored;
+        Ok(stored)
+    }
+
+    /// Like [`PublishSlidingWindow::check_mark`], but removes the stored rows from the send queue. Not for atomic
+    /// batches.
+    pub(crate) fn resume(&mut self, last_seq: u64) -> Result<u64, PublisherMarkMismatch> {
+        let stored = self.check_mark(last_seq)?;
         let mut remaining = stored;
         while remaining > 0
             && let Some(front) = self.queue.front_mut()
         {
-            let taken = front.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
-            front.drain(..taken);
+            let taken = front.lines.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
+            front.lines.drain(..taken);
+            front.rows -= taken;
             remaining -= taken as u64;
-            if front.is_empty() {
+            if front.lines.is_empty() {
                 self.queue.pop_front();
             }
         }
@@ -268,11 +317,11 @@ impl PublishSlidingWindow {
 
     /// Handles close code 1009 by splitting the queued batches to fit `limit`, the broker's frame size limit if known.
     /// Returns the rows that exceed the limit on their own. Call after [`PublishSlidingWindow::disconnected`].
-    pub fn shrink(&mut self, limit: Option<u64>) -> Vec<RejectedLine> {
+    pub(crate) fn shrink(&mut self, limit: Option<u64>) -> Vec<RejectedLine> {
         let (mut rows, mut largest) = (0, 0);
         for batch in &self.queue {
-            largest = frame_size(batch, self.sequence_after(rows)).max(largest);
-            rows += batch.len() as u64;
+            largest = frame_size(&batch.lines, self.sequence_after(rows)).max(largest);
+            rows += batch.rows as u64;
         }
         let unknown = largest.saturating_sub(1);
         // The broker closed the connection because a frame was too big. If the limit that it reported would admit every
@@ -290,7 +339,7 @@ impl PublishSlidingWindow {
     }
 
     /// Clears the learned frame size limit, since a restarted broker may have a different one.
-    pub fn reset_frame_limit(&mut self) {
+    pub(crate) fn reset_frame_limit(&mut self) {
         self.max_frame_bytes = usize::MAX;
     }
 
@@ -300,18 +349,18 @@ impl PublishSlidingWindow {
         self.exactly_once.then(|| self.acked_seq + 1 + rows)
     }
 
-    fn drop_front(&mut self) -> Vec<InputLine> {
+    fn drop_front(&mut self) -> QueuedBatch {
         let batch = self.queue.pop_front().unwrap_or_default();
         self.sent -= 1;
-        self.sent_rows -= batch.len() as u64;
+        self.sent_rows -= batch.rows as u64;
         batch
     }
 
     /// Puts failed batches back in the send queue. Exactly-once batches go to the front, to keep sequence numbers
     /// contiguous. Other batches go behind those in flight, in input order.
-    fn requeue(&mut self, batches: Vec<Vec<InputLine>>) {
-        let first_line = |batch: &Vec<InputLine>| batch.first().map(|line| line.number);
-        let is_earlier = |batch: &&Vec<InputLine>| first_line(batch) < batches.first().and_then(first_line);
+    fn requeue(&mut self, batches: Vec<QueuedBatch>) {
+        let first_line = batches.first().map_or(0, QueuedBatch::first_line);
+        let is_earlier = |batch: &&QueuedBatch| batch.first_line() < first_line;
         let at = if self.exactly_once {
             0
         } else {
@@ -356,22 +405,25 @@ fn frame_size(batch: &[InputLine], number: Option<u64>) -> usize {
 /// Recursively halves a batch until each piece fits `max_frame_bytes`. `number` is the first row's sequence number, and
 /// is advanced past the accepted rows.
 fn split_to_fit(
-    mut batch: Vec<InputLine>,
+    mut batch: QueuedBatch,
     number: &mut Option<u64>,
     max_frame_bytes: usize,
-    pieces: &mut Vec<Vec<InputLine>>,
+    pieces: &mut Vec<QueuedBatch>,
     rejected: &mut Vec<RejectedLine>,
 ) {
-    if frame_size(&batch, *number) <= max_frame_bytes {
-        *number = number.map(|first| first + batch.len() as u64);
+    if frame_size(&batch.lines, *number) <= max_frame_bytes {
+        *number = number.map(|first| first + batch.rows as u64);
         pieces.push(batch);
-    } else if batch.len() > 1 {
-        let rest = batch.split_off(batch.len() / 2);
-        split_to_fit(batch, number, max_frame_bytes, pieces, rejected);
-        split_to_fit(rest, number, max_frame_bytes, pieces, rejected);
-    } else if let Some(line) = batch.pop() {
-        let detail =
-            format!("a row of {} bytes exceeds the broker's max_message_bytes or transport_max_bytes", line.text.len());
+    } else if batch.lines.len() > 1 {
+        let rest = batch.lines.split_off(batch.lines.len() / 2);
+        split_to_fit(batch.lines.into(), number, max_frame_bytes, pieces, rejected);
+        split_to_fit(rest.into(), number, max_frame_bytes, pieces, rejected);
+    } else if let Some(line) = batch.lines.pop() {
+        let what = if batch.rows == 1 { "row" } else { "batch" };
+        let detail = format!(
+            "a {what} of {} bytes exceeds the broker's max_message_bytes or transport_max_bytes",
+            line.text.len()
+        );
         rejected.push(RejectedLine { line, detail });
     }
 }

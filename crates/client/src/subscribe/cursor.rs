@@ -5,6 +5,7 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
+#[cfg(unix)]
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -137,7 +138,7 @@ impl SavedOffsetFile {
             // The previous lock holder may have deleted the lock file after we opened it. Retry unless the path still
             // names the inode that we locked.
             let locked = file.metadata().map_err(failed)?;
-            if fs::metadata(&self.lock).is_ok_and(|found| (found.dev(), found.ino()) == (locked.dev(), locked.ino())) {
+            if fs::metadata(&self.lock).is_ok_and(|found| is_same_file(&found, &locked)) {
                 return Ok(SavedOffsetFileLock { path: self.lock.clone(), file });
             }
         }
@@ -187,10 +188,22 @@ impl SavedOffsetFile {
     }
 }
 
+#[cfg(unix)]
+fn is_same_file(a: &fs::Metadata, b: &fs::Metadata) -> bool {
+    (a.dev(), a.ino()) == (b.dev(), b.ino())
+}
+
+#[cfg(not(unix))]
+fn is_same_file(a: &fs::Metadata, b: &fs::Metadata) -> bool {
+    a.created().ok() == b.created().ok()
+}
+
 /// Returns open options with `O_NOFOLLOW`, so that a symlink planted in a shared directory cannot redirect the write.
 fn write_options() -> OpenOptions {
     let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(false).custom_flags(libc::O_NOFOLLOW);
+    options.write(true).create(true).truncate(false);
+    #[cfg(unix)]
+    options.custom_flags(libc::O_NOFOLLOW);
     options
 }
 

@@ -1,6 +1,9 @@
 //! Subscribing: single connections, resumption after reconnects, HTTP catch-up and cursor files.
 
+pub(crate) mod builder;
+mod checkpoint;
 pub(crate) mod connection;
 pub(crate) mod cursor;
 pub(crate) mod pages;
 pub(crate) mod resuming;
+pub(crate) mod subscription;

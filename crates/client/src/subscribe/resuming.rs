@@ -200,6 +200,12 @@ impl ResumingSubscriber {
         self.next.filter(|_| self.has_connected)
     }
 
+    /// Returns whether rows come from an open WebSocket. The future of [`ResumingSubscriber::next`] then has no state
+    /// of its own, so it can be created anew for every poll.
+    pub(super) fn is_streaming(&self) -> bool {
+        self.subscription.is_some() && self.pages.is_none()
+    }
+
     /// Returns the stream's UUID, once it is known.
     #[must_use]
     pub fn stream_id(&self) -> Option<&str> {

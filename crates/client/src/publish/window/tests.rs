@@ -46,7 +46,7 @@ fn rejected_batch_is_split_to_isolate_the_row() {
     assert_eq!(window.next_frame().as_deref(), Some("[6,{\"n\":1}]"));
     assert_eq!(window.next_frame().as_deref(), Some("[7,{\"n\":2}]"));
     assert_eq!(window.next_frame().as_deref(), Some("[8,{\"n\":3}]"));
-    assert_eq!(window.handle_reply(ok(1)).ok(), Some(PublishReplyOutcome::Stored { rows: 1, dup: 0 }));
+    assert!(matches!(window.handle_reply(ok(1)), Ok(PublishReplyOutcome::Stored { dup: 0, .. })));
     let rejected = RejectedLine { line: lines(2..=2).remove(0), detail: "worse".into() };
     assert_eq!(
         window.handle_reply(PublishReply::Rejected("worse".into())).ok(),
@@ -54,8 +54,25 @@ fn rejected_batch_is_split_to_isolate_the_row() {
     );
     assert_eq!(window.handle_reply(gap()).ok(), Some(PublishReplyOutcome::Requeued));
     assert_eq!(window.next_frame().as_deref(), Some("[7,{\"n\":3}]"));
-    assert_eq!(window.handle_reply(ok(1)).ok(), Some(PublishReplyOutcome::Stored { rows: 1, dup: 0 }));
+    assert!(matches!(window.handle_reply(ok(1)), Ok(PublishReplyOutcome::Stored { dup: 0, .. })));
     assert!(window.is_drained());
+}
+
+#[test]
+fn atomic_batch_is_resent_and_rejected_whole() {
+    let mut window = PublishSlidingWindow::new(true, 4);
+    let line = |number| InputLine { number, text: "[{},{}]".to_owned() };
+    (1..=3).for_each(|number| assert!(window.push_atomic(line(number), 2).is_empty()));
+    window.next_frame();
+    window.disconnected();
+    assert_eq!(window.check_mark(2), Ok(2));
+    assert_eq!(window.next_frame().as_deref(), Some("[1,[{},{}]]"));
+    assert!(matches!(window.handle_reply(ok(2)), Ok(PublishReplyOutcome::Stored { line: 1, .. })));
+    assert!(window.check_mark(4).is_err(), "only two rows were sent");
+    window.next_frame();
+    let rejected = PublishReplyOutcome::Rejected(RejectedLine { line: line(2), detail: "bad".into() });
+    assert_eq!(window.handle_reply(PublishReply::Rejected("bad".into())).ok(), Some(rejected));
+    assert_eq!(window.next_frame().as_deref(), Some("[3,[{},{}]]"));
 }
 
 #[test]
@@ -66,7 +83,7 @@ fn window_limits_unacknowledged_frames() {
         window.push(lines([number]));
     }
     assert_eq!(std::iter::from_fn(|| window.next_frame()).count(), 2);
-    assert_eq!(window.handle_reply(ok(1)).ok(), Some(PublishReplyOutcome::Stored { rows: 1, dup: 0 }));
+    assert!(matches!(window.handle_reply(ok(1)), Ok(PublishReplyOutcome::Stored { dup: 0, .. })));
     assert_eq!(window.next_frame().as_deref(), Some("{\"n\":3}"));
 }
 
@@ -80,7 +97,7 @@ fn plain_frames_continue_after_a_rejection() {
     assert_eq!(window.next_frame(), None);
     assert_eq!(window.handle_reply(PublishReply::Rejected("bad".into())).ok(), Some(PublishReplyOutcome::Requeued));
     assert_eq!(window.next_frame().as_deref(), Some("{\"n\":1}"));
-    assert_eq!(window.handle_reply(ok(2)).ok(), Some(PublishReplyOutcome::Stored { rows: 2, dup: 0 }));
+    assert!(matches!(window.handle_reply(ok(2)), Ok(PublishReplyOutcome::Stored { dup: 0, .. })));
     assert_eq!(window.next_frame().as_deref(), Some("{\"n\":2}"));
 }
 
