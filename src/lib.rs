@@ -1,31 +1,34 @@
 //! streamcast-uring: a durable fan-out server. Rows are synced to disk before any client sees them, then sent to every
 //! WebSocket subscriber as the same bytes, and later archived in an Iceberg table.
 //!
-//! This crate assembles the workspace's other crates into a [`Broker`], parses its [`BrokerConfig`], and implements the
-//! `streamcast-uring` command ([`run_cli`]). `docs/internals/architecture.md` maps the code. To connect to a broker,
-//! use the `streamcast-client` crate.
+//! This crate embeds the server in a Rust program, and implements the `streamcast-uring` command ([`run_cli`]). Start a
+//! [`Broker`], open a [`StreamHandle`], and send or subscribe without a socket while remote clients use the same
+//! streams. `docs/guides/embed.md` is the guide, and `docs/internals/architecture.md` maps the code. To connect to a
+//! broker in another process, use the `streamcast-client` crate.
 //!
-//! The API is not stable yet. [`Broker::start`] also changes process-wide settings: it raises the soft limits on open
-//! files and locked memory, and tunes glibc's allocator.
+//! The broker runs on threads of its own, so its futures work on any executor. Synchronous programs use the `_blocking`
+//! methods and [`block_on`]. The API is not stable yet.
 //!
 //! # Examples
 //!
-//! Start a broker with one durable stream on a free port, then stop it:
-//!
 //! ```
-//! use streamcast_uring::{Broker, BrokerConfig, StreamConfig};
+//! use futures_util::TryStreamExt as _;
+//! use serde_json::{Value, json};
+//! use streamcast_uring::{Broker, StartAt, StreamConfig};
 //!
-//! let directory = tempfile::tempdir()?;
-//! let schema = serde_json::json!({"properties": {"price": {"type": "number"}}, "required": ["price"]});
-//! let broker = Broker::start(&BrokerConfig {
-//!     root: directory.path().join("data"),
-//!     listen: "127.0.0.1:0".parse()?,
-//!     streams: vec![StreamConfig::new("trades", Some(schema))],
-//!     ..BrokerConfig::default()
-//! })?;
-//! assert_ne!(broker.address().port(), 0);
-//! broker.stop()?;
-//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let directory = tempfile::tempdir()?;
+//! let broker = Broker::builder(directory.path()).listen("127.0.0.1:0".parse()?).start().await?;
+//! let schema = json!({"properties": {"price": {"type": "number"}}, "required": ["price"]});
+//! let trades = broker.open_stream(StreamConfig::durable("trades").with_schema(schema)).await?;
+//!
+//! let offset = trades.send(&json!({"price": 2.5})).await?;
+//! let mut rows = trades.subscribe::<Value>(StartAt::Earliest)?;
+//! assert_eq!(rows.try_next().await?.map(|received| received.offset), Some(offset));
+//! broker.shutdown().await?;
+//! # Ok(())
+//! # }
 //! ```
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "the rules in clippy.toml are for production code"))]
@@ -37,7 +40,10 @@ mod demo;
 mod error_report;
 mod logging;
 
-pub use broker::{Broker, BrokerError};
+pub use broker::{
+    Broker, BrokerBuilder, BrokerError, BrokerHandle, Received, RetentionLimits, StartAt, StreamError, StreamHandle,
+    StreamStats, Subscription, block_on,
+};
 pub use cli::{COMMAND_GROUPS, CliExitCode, EXIT_CODES, command as cli_command, main as run_cli};
 pub use config::{
     AuthConfig, BrokerConfig, ConfigError, ConfigFile, ConfigKey, ConfigValueError, CpuAffinityOptions, DiskConfig,
@@ -45,3 +51,6 @@ pub use config::{
     SlowSubscriberPolicy, StatsEndpoint, StorageProfile, StreamCompletenessCheckConfig, StreamConfig,
     StreamLimitsConfig, StreamRegistryConfig, TableMaintenanceConfig, TlsFilesConfig,
 };
+pub use streamcast_api::{AdminError, AdminErrorKind, Authorization, SqlError, axum};
+pub use streamcast_auth::AuthAction;
+pub use streamcast_table::IngestOptions;

@@ -272,6 +272,17 @@ pub enum BrokerError {
         help("No acknowledged row is lost: check the disk, then restart the broker to repeat the WAL checkpoint.")
     )]
     SyncFailed,
+    /// Fatal error in an embedded broker: a database file was truncated, or a checkpoint could not be written.
+    #[error("{0}")]
+    #[diagnostic(
+        code(storage_fault),
+        help("The broker writes nothing more; check the disk, then restart the process.")
+    )]
+    StorageFault(String),
+    /// Startup error: an option of the [`BrokerBuilder`](crate::BrokerBuilder) is invalid.
+    #[error("{0}")]
+    #[diagnostic(code(invalid_option))]
+    InvalidOption(String),
     /// Error: the operating system refused to spawn a thread.
     #[error("cannot spawn a thread: {0}")]
     #[diagnostic(code(thread_limit), help("Raise the process limit (`ulimit -u`, TasksMax=, docker --pids-limit)."))]

@@ -4,6 +4,7 @@ mod admin;
 mod commit_dispatch;
 mod connections;
 mod disk_guard;
+mod embed;
 mod error;
 mod error_setting;
 mod host;
@@ -15,12 +16,16 @@ mod server;
 mod stream;
 
 pub(crate) use admin::*;
+pub(crate) use embed::check_settings;
+pub use embed::{
+    Broker, BrokerBuilder, BrokerHandle, Received, RetentionLimits, StartAt, StreamError, StreamHandle, StreamStats,
+    Subscription, block_on,
+};
 pub use error::BrokerError;
 pub(crate) use host::directories::nearest_directory;
 pub(crate) use host::limits::{check_thread_limit, locked_bytes_needed};
 pub(crate) use host::signals::{ignore_sigxfsz, is_sighup_ignored, with_signals_blocked};
 pub(crate) use preflight::{check_config, config_warnings};
 pub(crate) use query::local_sql_service;
-pub use server::Broker;
 pub(crate) use server::{ConfigLoader, announce, serve};
 pub(crate) use stream::lake_setup::{accept_loss, open_data_root, store_config};

@@ -1,8 +1,9 @@
-//! The [`Broker`] and its startup sequence.
+//! The [`RunningBroker`] and its startup sequence.
 //!
 //! Startup order: plan cores, probe the kernel, bind addresses, lock and recover the data root, declare streams, then
 //! start readers, writer, HTTP server and shards. The data root is not touched until the addresses are bound.
 
+mod health;
 mod http_setup;
 mod main_loop;
 mod reload;
@@ -22,9 +23,9 @@ use streamcast_api::{
     HttpServerHandle, StreamRegistry, is_internal_stream,
 };
 use streamcast_auth::Authenticator;
-use streamcast_journal::{JournalSettings, JournalWriter, ReaderPool, open_journal};
+use streamcast_journal::{JournalSettings, JournalWriter, ReaderPool, StorageFaultWatch, open_journal};
 use streamcast_lake::{CATALOG_FILE, TableMaintenanceService};
-use streamcast_proto::{DiagnosticDisplayExt as _, RowBatch};
+use streamcast_proto::RowBatch;
 use streamcast_seek::SeekService;
 use streamcast_session::{
     LIVE_ORIGIN_NONE, NonDurableRowBatch, PubSubSessionHandler, ReloadableTlsConfig, SessionDependencies,
@@ -45,9 +46,11 @@ pub(crate) use self::reload::ConfigLoader;
 use super::admin::{BrokerAdmin, client_url};
 use super::commit_dispatch::CommitToShardsDispatcher;
 use super::disk_guard::DiskGuard;
+use super::embed::{BrokerHandle, BrokerLink, BrokerServices, HostSettings};
 use super::error::BrokerError;
 use super::host::sockets::BoundSockets;
 use super::host::{clock, directories, limits, memory};
+use super::query::broker_sql_service;
 use super::root_watchdog::DataRootWatchdog;
 use super::stream::build::StartupStreams;
 use super::stream::manager::StreamManager;
@@ -69,8 +72,9 @@ struct ShardListeners {
     started: mpsc::Sender<()>,
 }
 
-/// A running broker. Call [`Broker::stop`] to shut it down gracefully.
-pub struct Broker {
+/// The threads and services of a broker. Call [`RunningBroker::stop`] to shut it down gracefully. Its methods block, and
+/// it must not be dropped in async code.
+pub(crate) struct RunningBroker {
     addresses: Vec<SocketAddr>,
     plan: ThreadCpuAssignment,
     telemetry: Arc<BrokerTelemetry>,
@@ -89,17 +93,25 @@ pub struct Broker {
     stop_timeout: Duration,
     watchdog: DataRootWatchdog,
     admin_socket: Option<AdminSocketPath>,
-    _disk_guard: DiskGuard,
+    disk_guard: DiskGuard,
+    host: HostSettings,
+    /// `None` if a fatal storage fault ends the process.
+    storage_faults: Option<StorageFaultWatch>,
+    services: Arc<BrokerServices>,
+    handle: BrokerHandle,
 }
 
-impl Broker {
+impl RunningBroker {
     /// Starts a broker and returns once it accepts connections.
     ///
     /// # Errors
     /// Fails if the configuration is invalid or cannot be applied. Threads that were already started exit when their
     /// channels close. If an address is in use or the configuration is invalid, the data root is unchanged.
-    pub fn start(config: &BrokerConfig) -> Result<Self, BrokerError> {
-        memory::configure_malloc_arenas();
+    pub(crate) fn start(config: &BrokerConfig, host: HostSettings) -> Result<Self, BrokerError> {
+        if host.is_dedicated_process {
+            memory::configure_malloc_arenas();
+            limits::raise_rlimits();
+        }
         clock::check_clock(SystemTime::now())?;
         let allowed = allowed_cores();
         let plan = plan_cores(&config.cores, &allowed)?;
@@ -112,16 +124,19 @@ impl Broker {
         let shards = plan.shards.len();
         let telemetry = Arc::new(BrokerTelemetry::new(shards));
         let auth_plan = plan.clone();
-        let authenticator = security::open_authenticator(
-            config,
-            move || enter_background(&auth_plan, BackgroundNiceLevel::Maintenance),
-            &telemetry.panic_monitor,
-        )?;
+        let authenticator = match host.http.authorization {
+            Some(_) => Authenticator::delegating(),
+            None => security::open_authenticator(
+                config,
+                move || enter_background(&auth_plan, BackgroundNiceLevel::Maintenance),
+                &telemetry.panic_monitor,
+            )?,
+        };
         let ktls = security::probe_kernel_tls(config);
         let certificates = security::load_certificates(config, ktls.is_some())?;
         let config = &BrokerConfig { memory: memory::effective_limits(config, shards), ..config.clone() };
         memory::log_limits(&config.memory);
-        limits::raise_rlimits(shards)?;
+        limits::check_locked_memory(shards)?;
         let reader_threads = limits::reader_threads(config, &plan);
         limits::check_thread_limit(config, &plan)?;
         let max_connections = limits::max_connections(config, shards);
@@ -129,7 +144,7 @@ impl Broker {
             tracing::info!(max_connections, "max_connections was lowered to fit the open file limit");
         }
         probe_io_uring()?;
-        let sockets = BoundSockets::open(config, shards)?;
+        let sockets = BoundSockets::open(config, shards, host.is_dedicated_process)?;
         telemetry.max_connections.store(max_connections as u64, Relaxed);
         for (counters, core) in telemetry.shards.iter().zip(&plan.shards) {
             counters.core_plus_one.store(*core as u64 + 1, Relaxed);
@@ -145,6 +160,7 @@ impl Broker {
         lake_setup::migrate_declared(config)?;
         let mut journal = open_journal(&config.root, settings)?;
         let root = journal.root().to_owned();
+        let storage_faults = (!host.is_dedicated_process).then(|| StorageFaultWatch::new(&root));
         let mut failures = StartupFailures::recover(config, &mut journal)?;
         let names = registry_runtime::declared_names(config, &journal)?;
         registry_runtime::reconcile_declarations(config, &failures, &mut journal)?;
@@ -206,15 +222,29 @@ impl Broker {
             Arc::clone(&streams) as Arc<dyn BrokerStreamManager>,
             writer.sender(),
             (readers.handle(), seek.handle()),
-            waiters,
+            waiters.clone(),
             Arc::clone(&telemetry),
             recorded,
             config.memory.max_http_bytes() as usize,
         ));
-        let url = client_url(sockets.addresses[0], certificates.is_some());
-        let admin = BrokerAdmin { manager: Arc::clone(&streams), batches, url };
-        let http =
-            start_http(config, &registry, &telemetry, &plan, &peers, (&authenticator, &certificates, ktls), admin)?;
+        let url = client_url(sockets.addresses[0], certificates.is_some())
+            + host.http.path_prefix.as_deref().unwrap_or_default();
+        let admin = Arc::new(BrokerAdmin { manager: Arc::clone(&streams), batches, url });
+        let services = Arc::new(BrokerServices::new(admin, broker_sql_service(&streams, &plan)));
+        let security = (&authenticator, &certificates, ktls);
+        let http = start_http(config, &registry, &telemetry, &plan, &peers, security, (&services, &host.http))?;
+        let handle = BrokerHandle::new(BrokerLink {
+            address: sockets.addresses[0],
+            control_address: sockets.control_address(),
+            runtime: http.runtime().clone(),
+            services: Arc::downgrade(&services),
+            table: Arc::clone(&table),
+            jobs: writer.sender(),
+            waiters,
+            inboxes: senders.clone(),
+            max_inbox_bytes: config.memory.max_inbox_bytes(),
+            telemetry: Arc::clone(&telemetry),
+        });
         // Bind the socket before clients can connect, so that a command that follows them waits instead of failing.
         let admin_socket = AdminSocketPath::open(&root).and_then(|socket| Ok((socket.bind()?, socket)));
         let mut broker = Self {
@@ -235,7 +265,11 @@ impl Broker {
             certificates,
             stop_timeout: config.stop_timeout,
             admin_socket: None,
-            _disk_guard: disk_guard,
+            disk_guard,
+            host,
+            storage_faults,
+            services,
+            handle,
             watchdog: DataRootWatchdog::new(&path, &[CATALOG_FILE]),
         };
         if let Err(error) = broker.start_accepting(config, sockets, inboxes, &table) {
@@ -254,7 +288,7 @@ impl Broker {
         broker.http.set_ready();
         let address = broker.address();
         let streams = broker.telemetry.streams().iter().filter(|stream| !is_internal_stream(&stream.name)).count();
-        if streams == 0 && broker.streams.failed_streams().is_empty() {
+        if streams == 0 && broker.host.is_dedicated_process && broker.streams.failed_streams().is_empty() {
             tracing::warn!(
                 "no streams yet; add one with `create`, in the configuration file (see --print-config) or over HTTP"
             );
@@ -341,6 +375,7 @@ impl Broker {
             seek: self.seek.handle(),
             inboxes: self.peers.iter().map(|peer| peer.inbox.clone()).collect(),
             authenticator: self.authenticator.clone(),
+            hands_off_upgrades: self.host.http.path_prefix.is_some(),
             compression: config.compression,
             max_shard_filter_bytes: config.memory.max_shard_filter_bytes(),
             telemetry: Arc::clone(&self.telemetry),
@@ -381,13 +416,13 @@ impl Broker {
 
     /// The address on which the broker listens; the first one if a service manager passed several sockets.
     #[must_use]
-    pub fn address(&self) -> SocketAddr {
+    pub(crate) fn address(&self) -> SocketAddr {
         self.addresses[0]
     }
 
     /// The control API's address, if `control_listen` gives it a separate one.
     #[must_use]
-    pub fn control_address(&self) -> Option<SocketAddr> {
+    pub(crate) fn control_address(&self) -> Option<SocketAddr> {
         self.control_address
     }
 
@@ -396,43 +431,14 @@ impl Broker {
         &self.streams
     }
 
-    /// Handle of the Tokio runtime that runs HTTP and other background work.
-    #[must_use]
-    pub fn runtime(&self) -> &tokio::runtime::Handle {
-        self.http.runtime()
+    #[cfg(test)]
+    pub(crate) fn start_for_test(config: &BrokerConfig) -> Result<Self, BrokerError> {
+        Self::start(config, HostSettings { is_dedicated_process: true, ..HostSettings::default() })
     }
 
-    /// Name of an essential thread or task that has exited unexpectedly, if any. The broker should then be stopped.
-    #[must_use]
-    pub fn failed_component(&self) -> Option<&'static str> {
-        match () {
-            () if self.has_dead_shard() => Some("a shard"),
-            () if !self.writer.is_running() => Some("the writer"),
-            () if self.http.has_ended() => Some("the HTTP server"),
-            () => self.telemetry.panic_monitor.panicked_component(),
-        }
-    }
-
-    /// Returns the broker if it is still safe to write to its data root.
-    ///
-    /// # Errors
-    /// If the data root is gone or an `fsync` failed, the broker's threads are leaked and the process must exit at
-    /// once. If only a WAL, the catalog or the registry is gone, the broker has been stopped gracefully.
-    pub fn check_data_root(self) -> Result<Self, BrokerError> {
-        let sync_failed = || self.writer.has_sync_failed().then_some(BrokerError::SyncFailed);
-        // Check the WALs and the catalog before the journal, so that a data root removed between the two checks
-        // is not mistaken for a single missing file.
-        let others = self.watchdog.check_other_files();
-        if let Some(error) = self.watchdog.check_journal().err().or_else(sync_failed) {
-            // Leak the broker: stopping or dropping it would write to whatever is now at the data root's path.
-            std::mem::forget(self);
-            return Err(error);
-        }
-        let Err(error) = others else { return Ok(self) };
-        // A WAL or a secondary database file is gone. Stop gracefully to save the data: that checkpoints every WAL,
-        // even an unlinked one, and publishes all rows to the Iceberg tables.
-        tracing::error!(error = %error.coded(), "stopping");
-        self.stop().and(Err(error))
+    /// The handle for in-process calls.
+    pub(crate) fn handle(&self) -> BrokerHandle {
+        self.handle.clone()
     }
 
     fn has_dead_shard(&self) -> bool {

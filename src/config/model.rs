@@ -279,6 +279,30 @@ impl StreamConfig {
         }
     }
 
+    /// A stream whose rows are stored, and can be replayed from its published table too. Without
+    /// [a schema](Self::with_schema) it keeps the stored one, or accepts any JSON object if it is new.
+    #[must_use]
+    pub fn durable(name: impl Into<String>) -> Self {
+        Self { durable_unspecified: false, ..Self::undeclared(name, None) }
+    }
+
+    /// A stream whose rows only reach the current subscribers, and get no offsets.
+    #[must_use]
+    pub fn live_only(name: impl Into<String>) -> Self {
+        Self { durable_unspecified: false, ..Self::new(name, None) }
+    }
+
+    /// Sets the JSON Schema of a row (docs/reference/column-types.md).
+    #[must_use]
+    pub fn with_schema(self, schema: serde_json::Value) -> Self {
+        Self {
+            schema: Some(schema),
+            durable: self.durable || self.durable_unspecified,
+            durable_unspecified: false,
+            ..self
+        }
+    }
+
     /// Returns the settings of a durable stream that has no `[[stream]]` section or control API declaration. Its replays
     /// read the published table, because no setting could enable that.
     pub(crate) fn undeclared(name: impl Into<String>, schema: Option<serde_json::Value>) -> Self {

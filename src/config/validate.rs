@@ -31,6 +31,14 @@ impl BrokerConfig {
         file::parse(path, &file::read_text(path)?)
     }
 
+    /// A copy in which `stream` replaces any declaration of the same name.
+    pub(crate) fn with_stream(&self, stream: super::StreamConfig) -> Self {
+        let mut config = self.clone();
+        config.streams.retain(|other| other.name != stream.name);
+        config.streams.push(stream);
+        config
+    }
+
     /// Whether the stream is listed in `[registry.history_guards]`, and so must keep all its rows.
     #[must_use]
     pub fn has_history_guard(&self, stream: &str) -> bool {

@@ -66,14 +66,16 @@ pub use admin::{
     ADMIN_SOCKET_FILE, AdminCall, AdminError, AdminErrorKind, AdminRequest, AdminService, AdminSocketPath,
     CreateStreamArgs, RestoreBackupArgs, RestoreStreamArgs, RetentionArgs,
 };
+pub use axum;
 pub use batches::{
     BatchApiError, BrokerStreamManager, CommitEvent, CommitWaiters, FollowerRegistry, HTTP_SHARD_ID,
     HttpBatchApiBackend, LogTableMetadata, NewStreamValidator, RetentionLimitsChange, RetentionStatus,
     check_ndjson_rows,
 };
 pub use http::{
-    CONSOLE_STREAM, HttpConnectionRejectedError, HttpLimits, HttpServerError, HttpServerHandle, HttpSettings,
-    HttpUpgradeRequest, UpgradeCallback, is_internal_stream, is_reserved_path, start_http_server,
+    Authorization, CONSOLE_STREAM, HostAuthorization, HostHttpSettings, HttpConnectionRejectedError, HttpLimits,
+    HttpServerError, HttpServerHandle, HttpSettings, HttpUpgradeRequest, UpgradeCallback, is_internal_stream,
+    is_reserved_path, start_http_server,
 };
 pub use query::{SqlError, SqlOutput, SqlRequest, SqlService, SqlServiceStats, StreamReadCheck};
 pub use registry::{

@@ -95,6 +95,8 @@ struct AuthenticatorInner {
     public: Principal,
     /// Principal for loopback clients when no policy is configured.
     local: Principal,
+    /// See [`Authenticator::delegating`].
+    is_delegating: bool,
 }
 
 impl std::fmt::Debug for Authenticator {
@@ -124,6 +126,14 @@ impl Authenticator {
     pub fn public_with_local_control() -> Self {
         let local = Principal::new("public", GrantSet::all(), None);
         Self(Arc::new(AuthenticatorInner::new(AuthPolicyPaths::default(), None, local)))
+    }
+
+    /// Creates an authenticator that only checks origins and redeems tickets. Every other request is
+    /// [`AuthOutcome::Anonymous`], and the caller authenticates it.
+    #[must_use]
+    pub fn delegating() -> Self {
+        let inner = AuthenticatorInner::new(AuthPolicyPaths::default(), None, Principal::public());
+        Self(Arc::new(AuthenticatorInner { is_delegating: true, ..inner }))
     }
 
     /// Loads the policy and starts the verification threads, each of which calls `init_thread` first. Without any
@@ -161,10 +171,10 @@ impl Authenticator {
         failed.map_or(Ok(Self(state)), Err)
     }
 
-    /// Returns whether a policy file or key file is configured.
+    /// Returns whether access is restricted: by a policy file, a key file or [delegation](Self::delegating).
     #[must_use]
     pub fn has_policy(&self) -> bool {
-        self.0.sources.is_configured()
+        self.0.sources.is_configured() || self.0.is_delegating
     }
 
     /// Returns a summary of the current policy without secrets; `None` if there is no policy.
@@ -322,6 +332,7 @@ impl AuthenticatorInner {
             generation: AtomicU64::new(0),
             public: Principal::public(),
             local,
+            is_delegating: false,
         }
     }
 
@@ -330,6 +341,17 @@ impl AuthenticatorInner {
     }
 
     fn lookup(&self, head: &AuthRequestHead<'_>) -> CredentialCacheLookupResult {
+        if self.is_delegating {
+            return match presented_credential(head) {
+                _ if !origin::is_allowed(head, &[]) => {
+                    CredentialCacheLookupResult::Done(AuthOutcome::Refused(AuthRejection::Origin))
+                }
+                PresentedCredential::Credential(Credential::Ticket(ticket)) => {
+                    CredentialCacheLookupResult::Ticket(ticket)
+                }
+                _ => CredentialCacheLookupResult::Done(AuthOutcome::Anonymous),
+            };
+        }
         let Some(policy) = self.policy() else {
             let local = self.local != self.public && origin::is_local_request(head);
             return CredentialCacheLookupResult::Done(AuthOutcome::Principal(if local {
@@ -408,6 +430,9 @@ impl AuthenticatorInner {
 
     fn redeem(&self, ticket: &str) -> Option<Principal> {
         let principal = self.tickets.redeem(ticket, Instant::now())?;
+        if self.is_delegating {
+            return Some(principal);
+        }
         self.policy()?.revalidate(&principal, SystemTime::now())
     }
 

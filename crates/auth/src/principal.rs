@@ -19,7 +19,28 @@ struct PrincipalInner {
     grants: GrantSet,
     expires: Option<SystemTime>,
     method: AuthMethod,
+    rule: Option<AccessRule>,
 }
+
+type AccessCheck = dyn Fn(AuthAction, AuthResource<'_>) -> bool + Send + Sync;
+
+/// A function that takes the place of a principal's grants. Rules are compared by identity.
+#[derive(Clone)]
+struct AccessRule(Arc<AccessCheck>);
+
+impl std::fmt::Debug for AccessRule {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("AccessRule")
+    }
+}
+
+impl PartialEq for AccessRule {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for AccessRule {}
 
 /// The credential with which a principal authenticated, kept for revalidation after a policy reload.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +66,32 @@ impl Principal {
     /// Creates a principal with `grants`, valid until `expires` if given.
     #[must_use]
     pub fn new(name: impl Into<String>, grants: GrantSet, expires: Option<SystemTime>) -> Self {
-        Self(Arc::new(PrincipalInner { name: name.into(), grants, expires, method: AuthMethod::Unauthenticated }))
+        Self(Arc::new(PrincipalInner {
+            name: name.into(),
+            grants,
+            expires,
+            method: AuthMethod::Unauthenticated,
+            rule: None,
+        }))
+    }
+
+    /// Creates a principal whose access `rule` decides. Its [grants](Self::grants) list the actions that the rule allows
+    /// on [`AuthResource::Collection`], which count as granted for operations that cover all streams.
+    #[must_use]
+    pub fn with_rule(
+        name: impl Into<String>,
+        rule: impl Fn(AuthAction, AuthResource<'_>) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        let actions = AuthAction::ALL.into_iter().filter(|action| rule(*action, AuthResource::Collection));
+        let mut principal = Self::new(name, GrantSet::for_actions(&actions.collect::<Vec<_>>()), None);
+        Arc::make_mut(&mut principal.0).rule = Some(AccessRule(Arc::new(rule)));
+        principal
+    }
+
+    /// Returns false if the principal is known to be allowed `action` on no resource.
+    #[must_use]
+    pub fn may_allow(&self, action: AuthAction) -> bool {
+        self.0.rule.is_some() || !self.0.grants.patterns(action).is_empty()
     }
 
     /// Sets the method with which the principal authenticated.
@@ -100,7 +146,10 @@ impl Principal {
     /// Returns whether the principal may perform `action` on `resource`.
     #[must_use]
     pub fn allows(&self, action: AuthAction, resource: AuthResource<'_>) -> bool {
-        self.0.grants.allows(action, resource)
+        match &self.0.rule {
+            Some(AccessRule(rule)) => rule(action, resource),
+            None => self.0.grants.allows(action, resource),
+        }
     }
 }
 

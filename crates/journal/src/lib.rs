@@ -136,6 +136,7 @@ pub use storage::high_watermark::{HIGH_WATERMARK_FILE, LostAcknowledgedOffsetRan
 pub use storage::publisher_state::{IdempotencyReceiptRecord, PublisherMarkRecord, PublisherState, ValidatorRecord};
 pub use storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotentRequestKind};
 pub use storage::root_lock::{DataRootLock, ROOT_LOCK_FILE, is_file_locked};
+pub use vfs::fatal::StorageFaultWatch;
 pub use vfs::wal_index::open_sqlite_database;
 pub use wal::file::{
     WalSyncError, checkpoint_with_timeout, chown_database_to_parent, keep_wal_on_close, rewrite_wal, sync_wal, wal_path,

@@ -6,19 +6,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use streamcast_auth::Authenticator;
-use streamcast_journal::{AppendRequest, JobSender, ReaderPoolHandle, WriterJob};
+use streamcast_journal::{AppendRequest, WriterJob};
 use streamcast_proto::{
     InvalidRequestTarget, MAX_CLOSE_REASON_BYTES, OPCODE_TEXT, PublishFrameParser, PublisherProcessIdentity,
     RUN_HEADER, RequestTarget, RowFieldIndex, WebSocketCloseReason, is_managed_name, parse_target, push_frame,
 };
-use streamcast_seek::SeekHandle;
 use streamcast_shards::{
-    App, ConnId, DisconnectCause, LaggingSubscriber, ShardCommand, ShardEngine, ShardInboxSender, UpgradeDecision,
-    UpgradeRequest, WebSocketViolation, negotiate_deflate,
+    App, ConnId, DisconnectCause, LaggingSubscriber, ShardCommand, ShardEngine, UpgradeDecision, UpgradeRequest,
+    WebSocketViolation, negotiate_deflate,
 };
-use streamcast_sys::{BrokerTelemetry, LogRateLimiter, ShardCounters, WebSocketCloseCause};
+use streamcast_sys::{LogRateLimiter, ShardCounters, WebSocketCloseCause};
 
+use crate::dependencies::SessionDependencies;
 use crate::filter_budget::FilterMemoryBudget;
 use crate::grants::ConnectionGrantTable;
 use crate::hub::{ShardSubscriptionStatus, StreamFanoutHub};
@@ -28,7 +27,7 @@ use crate::message::{GlobalConnectionId, LIVE_ORIGIN_NONE, SessionInboxMessage};
 use crate::metrics::close_cause;
 use crate::output::is_compressible;
 use crate::publisher::PublisherSession;
-use crate::stream_table::{ServedStream, ServedStreamsSnapshot, SharedServedStreams};
+use crate::stream_table::{ServedStream, ServedStreamsSnapshot};
 use crate::subscriber::{STALL_TIMEOUT, SubscriberSession};
 
 /// Largest backlog, in bytes, that is still sent to a subscriber when its stream stops: the size of one full
@@ -37,32 +36,6 @@ const MAX_FINAL_BACKLOG_BYTES: u64 = 8 << 20;
 
 /// The shard engine, instantiated for broker sessions.
 pub(crate) type PubSubShardEngine = ShardEngine<ConnectionSession>;
-
-/// Handles and settings that a shard's sessions need from the rest of the broker.
-pub struct SessionDependencies {
-    /// Index of this shard.
-    pub shard: usize,
-    /// The streams that the broker serves, shared by all threads.
-    pub streams: Arc<SharedServedStreams>,
-    /// Job queue of the journal writer.
-    pub jobs: JobSender,
-    /// Whether the writer runs on this shard's core.
-    pub shares_core: bool,
-    /// Handle to the pool of threads that read stored rows for replays.
-    pub readers: ReaderPoolHandle,
-    /// Handle to the thread that resolves times and snapshots.
-    pub seek: SeekHandle,
-    /// Inboxes of all shards, including this one, by shard index.
-    pub inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
-    /// Authenticates and authorizes upgrade requests.
-    pub authenticator: Authenticator,
-    /// Whether to accept permessage-deflate offers from subscribers.
-    pub compression: bool,
-    /// Memory limit for the filters of all subscribers on the shard, in bytes.
-    pub max_shard_filter_bytes: u64,
-    /// Broker-wide metrics.
-    pub telemetry: Arc<BrokerTelemetry>,
-}
 
 /// Application state of one WebSocket connection.
 pub enum ConnectionSession {
@@ -343,6 +316,7 @@ impl PubSubSessionHandler {
         for stream in 0..self.hubs.len() {
             if is_stopping(&self.hubs[stream].stream) {
                 self.send_conflated(engine, stream as u32);
+                self.hubs[stream].taps.clear();
                 subscribers.extend(self.hubs[stream].subscribers.iter().copied());
             }
         }
@@ -558,6 +532,7 @@ impl App for PubSubSessionHandler {
                 drop(done);
             }
             SessionInboxMessage::StopSubscribers { stream } => self.stop_subscribers(engine, stream),
+            SessionInboxMessage::Tap { stream, tap } => self.add_tap(stream, tap),
             SessionInboxMessage::DiscardBlocks => self.skips_blocks = true,
         }
     }

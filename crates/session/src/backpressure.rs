@@ -22,7 +22,8 @@ const CHECKS_PER_THRESHOLD: usize = 4;
 
 impl ServedStream {
     /// Whether publishers of this live-only stream must wait.
-    pub(super) fn is_backpressured(&self) -> bool {
+    #[must_use]
+    pub fn is_backpressured(&self) -> bool {
         self.fanout_bytes.load(SeqCst) >= BACKPRESSURE_BYTES
     }
 

@@ -122,6 +122,9 @@ impl PubSubSessionHandler {
         id: ConnId,
         head: &mut UpgradeRequest,
     ) -> UpgradeDecision {
+        if self.context.hands_off_upgrades {
+            return UpgradeDecision::HandOff;
+        }
         let authenticator = &self.context.authenticator;
         if !authenticator.has_policy() {
             return UpgradeDecision::Accept;

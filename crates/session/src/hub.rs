@@ -17,6 +17,7 @@ use streamcast_table::ArrowRowFormat;
 
 use crate::app::{ConnectionSession, PubSubShardEngine};
 use crate::conflation::{ConflationBuffer, ConflationSpec};
+use crate::message::LiveRowTap;
 use crate::output::RowOutput;
 use crate::stream_table::ServedStream;
 
@@ -190,6 +191,8 @@ pub(super) struct StreamFanoutHub {
     arrow: Option<ArrowRowFormat>,
     /// If this shard sequences the rows of a live-only stream, the other shards to which it forwards them.
     pub(super) interested_shards: Vec<usize>,
+    /// If this shard sequences the rows of a live-only stream, its in-process subscribers.
+    pub(super) taps: Vec<Box<dyn LiveRowTap>>,
     idle_s: u8,
 }
 
@@ -217,6 +220,7 @@ impl StreamFanoutHub {
             projector: FrameProjector::default(),
             arrow: None,
             interested_shards: Vec::new(),
+            taps: Vec::new(),
             idle_s: 0,
         }
     }

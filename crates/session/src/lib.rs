@@ -39,6 +39,7 @@ mod app;
 mod append;
 mod backpressure;
 mod conflation;
+mod dependencies;
 mod erasure;
 mod filter_budget;
 mod grants;
@@ -55,11 +56,14 @@ mod stream_table;
 mod subscriber;
 mod tls;
 
-pub use app::{ConnectionSession, PubSubSessionHandler, SessionDependencies};
+pub use app::{ConnectionSession, PubSubSessionHandler};
+pub use dependencies::SessionDependencies;
 pub use erasure::HighestErasedOffset;
 pub use grants::attach_grant;
 pub use inspection::{ConnectionQuery, ConnectionRole, ConnectionSummary};
-pub use message::{GlobalConnectionId, LIVE_ORIGIN_NONE, NonDurableRowBatch, SessionInboxMessage, send_commit};
+pub use message::{
+    GlobalConnectionId, LIVE_ORIGIN_NONE, LiveRowTap, NonDurableRowBatch, SessionInboxMessage, send_commit,
+};
 pub use publisher::PublisherSession;
 pub use stream_table::{
     BrokerPublishLimits, ServedStream, ServedStreamsSnapshot, SharedServedStreams, StreamSettings, WriterQueueWaitList,

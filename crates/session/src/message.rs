@@ -66,6 +66,16 @@ pub struct NonDurableRowBatch {
 /// acknowledgement.
 pub const LIVE_ORIGIN_NONE: u64 = u64::MAX;
 
+/// An in-process subscriber of a live-only stream. It is dropped when the stream stops.
+pub trait LiveRowTap: Send + std::fmt::Debug {
+    /// Receives rows with their timestamp in microseconds. Returns `false` to unsubscribe. Runs on a shard, so it must
+    /// not block.
+    fn deliver(&mut self, rows: &Arc<RowBatch>, ts_us: i64) -> bool;
+
+    /// Whether the subscriber has gone.
+    fn is_closed(&self) -> bool;
+}
+
 /// A message to the sessions of a shard.
 #[derive(Debug)]
 pub enum SessionInboxMessage {
@@ -104,6 +114,13 @@ pub enum SessionInboxMessage {
     },
     /// Rows published to a live-only (non-durable) stream, which the receiving shard must order and distribute.
     Live(NonDurableRowBatch),
+    /// Adds an in-process subscriber to a live-only stream. Sent to the shard that orders the stream's rows.
+    Tap {
+        /// Index of the stream in the broker's list of served streams.
+        stream: u32,
+        /// The subscriber.
+        tap: Box<dyn LiveRowTap>,
+    },
     /// The connection's claim on a publisher id succeeded. Carries the publisher's mark.
     Claimed {
         /// The connection that now has exclusive use of the publisher id for exactly-once publishing.

@@ -17,7 +17,7 @@ use crate::config::StreamConfig;
 
 /// Checks the name, schema and sort order of a new stream, and returns its declaration. Needs no data root, so that an
 /// invalid request leaves none behind.
-pub(super) fn check_request(args: &CreateStreamArgs) -> Result<(StreamConfig, DurableStreamSpec), AdminError> {
+pub(crate) fn check_request(args: &CreateStreamArgs) -> Result<(StreamConfig, DurableStreamSpec), AdminError> {
     check_durable_name(&args.stream).map_err(|error| AdminError::new(AdminErrorKind::Invalid, &error))?;
     let mut declared = StreamConfig {
         durable_unspecified: false,

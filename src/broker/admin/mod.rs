@@ -14,6 +14,7 @@ mod restore;
 
 pub(crate) use backup::backup_error;
 pub(crate) use connections::{ConnectionList, ListedConnection};
+pub(super) use create::check_request;
 pub(crate) use error::lifecycle_error;
 pub(crate) use offline::execute_offline;
 pub(super) use online::BrokerAdmin;

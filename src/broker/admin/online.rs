@@ -14,6 +14,7 @@ use super::operations::{StreamOperations, to_json};
 use super::report::{AppendedRows, BrokerStatus, StreamList};
 use crate::broker::error::BrokerError;
 use crate::broker::stream::manager::StreamManager;
+use crate::config::StreamConfig;
 
 /// Maximum wait for another operation on the same stream.
 pub(super) const NAME_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -45,6 +46,18 @@ pub(crate) fn client_url(mut address: SocketAddr, is_tls: bool) -> String {
 
 impl AdminService for BrokerAdmin {
     fn execute(&self, request: AdminRequest, call: AdminCall<'_>) -> Result<Value, AdminError> {
+        self.execute_declared(request, call, None)
+    }
+}
+
+impl BrokerAdmin {
+    /// Runs an operation, and checks it against `declared` as if the configuration had that stream.
+    pub(crate) fn execute_declared(
+        &self,
+        request: AdminRequest,
+        call: AdminCall<'_>,
+        declared: Option<&StreamConfig>,
+    ) -> Result<Value, AdminError> {
         let manager = &*self.manager;
         let _running = manager.begin_operation().ok_or(RejectedOperation::BrokerUnavailable)?;
         let locked_name = match request {
@@ -83,14 +96,13 @@ impl AdminService for BrokerAdmin {
             _ => None,
         };
         let _name_lock = locked_name.as_deref().map(lock).transpose()?;
-        let (config, mut root) = (manager.config(), manager.data_root(request.stream().unwrap_or_default()));
+        let config = declared.map_or_else(|| manager.config(), |it| Arc::new(manager.config().with_stream(it.clone())));
+        let mut root = manager.data_root(request.stream().unwrap_or_default());
         let result = StreamOperations { config: &config, root: &mut root, broker: Some(self), call }.execute(request);
         locked_name.iter().for_each(|name| manager.unregister_unserved(name));
         result
     }
-}
 
-impl BrokerAdmin {
     /// Commits `rows` to a served stream once its subscribers have room for them.
     fn append(&self, name: &str, stream_id: &str, rows: String) -> Result<AppendedRows, AdminError> {
         let Some(served) = self.manager.find(name) else {

@@ -40,12 +40,22 @@ pub(crate) fn locked_bytes_needed(shards: usize) -> u64 {
 }
 
 /// Raises the soft limits on file descriptors and locked memory to the hard limits.
+pub(crate) fn raise_rlimits() {
+    for resource in [Resource::Nofile, Resource::Memlock] {
+        let Rlimit { current, maximum } = getrlimit(resource);
+        if current != maximum {
+            // The broker adapts to the limit that remains.
+            let _ = setrlimit(resource, Rlimit { current: maximum, maximum });
+        }
+    }
+}
+
+/// Checks the soft limit on locked memory.
 ///
 /// # Errors
 /// Fails if the locked-memory limit is too low for any shard to start. Above that minimum, the kernel decides.
-pub(crate) fn raise_rlimits(shards: usize) -> Result<(), BrokerError> {
-    raise_rlimit(Resource::Nofile);
-    match raise_rlimit(Resource::Memlock) {
+pub(crate) fn check_locked_memory(shards: usize) -> Result<(), BrokerError> {
+    match getrlimit(Resource::Memlock).current {
         Some(limit_bytes) if limit_bytes < MIN_LOCKED_BYTES => {
             Err(BrokerError::LockedMemory { limit_bytes, needed_bytes: locked_bytes_needed(shards) })
         }
@@ -90,7 +100,7 @@ pub(crate) fn max_connections(config: &BrokerConfig, shards: usize) -> usize {
 
 /// The most connections that the file descriptor limit allows.
 pub(crate) fn possible_connections(shards: usize) -> usize {
-    raise_rlimit(Resource::Nofile).map_or(usize::MAX, |descriptors| connections_within(descriptors, shards))
+    getrlimit(Resource::Nofile).current.map_or(usize::MAX, |descriptors| connections_within(descriptors, shards))
 }
 
 fn connections_within(descriptors: u64, shards: usize) -> usize {
@@ -103,13 +113,6 @@ fn connections_within(descriptors: u64, shards: usize) -> usize {
 /// `RLIMIT_AS` in bytes, or `None` if unlimited.
 pub(crate) fn address_space_limit() -> Option<u64> {
     getrlimit(Resource::As).current
-}
-
-/// Raises a soft limit to the hard limit and returns the result; `None` means unlimited.
-fn raise_rlimit(resource: Resource) -> Option<u64> {
-    let Rlimit { current, maximum } = getrlimit(resource);
-    let has_more = current != maximum && setrlimit(resource, Rlimit { current: maximum, maximum }).is_ok();
-    if has_more { maximum } else { current }
 }
 
 #[cfg(test)]

@@ -36,13 +36,13 @@ pub(crate) struct ListeningSockets {
 }
 
 impl BoundSockets {
-    /// Adopts the sockets passed by a service manager, or binds the configured address.
+    /// Adopts the sockets passed by a service manager if `may_inherit`, or binds the configured address.
     ///
     /// # Errors
     /// Fails if an address is in use, or is not loopback and there is no policy.
-    pub(crate) fn open(config: &BrokerConfig, shards: usize) -> Result<Self, BrokerError> {
+    pub(crate) fn open(config: &BrokerConfig, shards: usize, may_inherit: bool) -> Result<Self, BrokerError> {
         let mut addresses = Vec::new();
-        let origin = match inherited_listeners(shards) {
+        let origin = match may_inherit.then(|| inherited_listeners(shards)).flatten() {
             Some(inherited) => {
                 let listeners = inherited?;
                 for listener in &listeners {

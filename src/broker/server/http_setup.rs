@@ -5,17 +5,18 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use streamcast_api::{HttpServerHandle, HttpSettings, HttpUpgradeRequest, StreamRegistry, start_http_server};
+use streamcast_api::{
+    HostHttpSettings, HttpServerHandle, HttpSettings, HttpUpgradeRequest, StreamRegistry, start_http_server,
+};
 use streamcast_auth::{AuthAction, Authenticator};
 use streamcast_session::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, SessionInboxMessage, attach_grant};
 use streamcast_shards::{HttpHandoffCallback, ShardCommand, ShardHandle, UpgradeRequest, choose_shard};
 use streamcast_sys::{BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment};
 
 use super::enter_background;
-use crate::broker::admin::BrokerAdmin;
+use crate::broker::embed::BrokerServices;
 use crate::broker::error::BrokerError;
 use crate::broker::host::limits;
-use crate::broker::query::broker_sql_service;
 use crate::broker::security;
 use crate::config::BrokerConfig;
 
@@ -31,7 +32,7 @@ pub(super) fn start_http(
     plan: &ThreadCpuAssignment,
     peers: &[ShardHandle<SessionInboxMessage>],
     (authenticator, certificates, ktls): (&Authenticator, &Option<ReloadableTlsConfig>, Option<KernelTls>),
-    admin: BrokerAdmin,
+    (services, host): (&BrokerServices, &HostHttpSettings),
 ) -> Result<HttpServerHandle, BrokerError> {
     let counts: Vec<_> = peers.iter().map(|peer| Arc::clone(&peer.connections)).collect();
     let max_connections = limits::max_connections(config, peers.len()) + CONTROL_WEBSOCKETS;
@@ -65,9 +66,12 @@ pub(super) fn start_http(
         stats_path: config.stats.path().map(str::to_owned),
         registry: registry.clone(),
         has_control_listener: config.control_listen.is_some(),
-        batches: Some(Arc::clone(&admin.batches)),
-        sql: broker_sql_service(&admin.manager, plan),
-        admin: Some(Arc::new(admin)),
+        batches: Some(Arc::clone(&services.admin.batches)),
+        sql: services.sql.clone(),
+        admin: Some(services.admin.clone()),
+        // The console requests absolute paths, and leaves `/` to a program that has its own routes.
+        console: host.path_prefix.is_none() && host.routes.is_none(),
+        host: host.clone(),
         authenticator: authenticator.clone(),
         certificates: certificates.clone(),
         compression: config.compression,

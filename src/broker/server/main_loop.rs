@@ -1,22 +1,19 @@
 //! The main loop of the `serve` command: waits for signals, starts reloads and monitors the broker's health.
 
 use std::io::Write as _;
+use std::ops::ControlFlow;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use sd_notify::NotifyState;
 
-use super::Broker;
 use super::reload::{ConfigLoader, Reloader};
+use crate::broker::embed::BrokerBuilder;
 use crate::broker::error::BrokerError;
 use crate::broker::host::{notify, signals};
 use crate::config::BrokerConfig;
-
-/// Interval at which a serving broker checks its threads and its data root.
-const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Prints `text` to standard output unless that would block. The broker keeps serving if its output is not read.
 pub(crate) fn announce(text: &str) {
@@ -34,7 +31,7 @@ pub(crate) fn announce(text: &str) {
 pub(crate) fn serve(config: &BrokerConfig, load_config: ConfigLoader) -> Result<(), BrokerError> {
     let is_serving = Arc::new(AtomicBool::new(false));
     let signals = signals::listen(&is_serving).map_err(BrokerError::ThreadSpawn)?;
-    let mut broker = Broker::start(config)?;
+    let broker = BrokerBuilder::from_config(config.clone()).dedicated_process(true).launch()?;
     is_serving.store(true, SeqCst);
     let scheme = if broker.certificates.is_some() { "https" } else { "http" };
     let lines = broker.addresses.iter().map(|address| format!("streamcast-uring listens on {scheme}://{address}\n"));
@@ -43,26 +40,22 @@ pub(crate) fn serve(config: &BrokerConfig, load_config: ConfigLoader) -> Result<
     notify::notify(NotifyState::Ready);
     let reloader = Reloader::new(&broker, config, load_config);
     let (mut is_reload_due, mut reloading) = (false, None::<JoinHandle<()>>);
-    while broker.failed_component().is_none() {
-        broker = broker.check_data_root().inspect_err(|_| notify::notify(NotifyState::Stopping))?;
+    let wait = move |timeout| {
         // A reload may be slow. Requests that arrive meanwhile are coalesced into one more reload, and shutdown waits
         // for none.
         if is_reload_due && reloading.as_ref().is_none_or(JoinHandle::is_finished) {
             (is_reload_due, reloading) = (false, reloader.spawn());
         }
-        match signals.recv_timeout(HEALTH_CHECK_INTERVAL) {
+        match signals.recv_timeout(timeout) {
             Ok(signals::RELOAD) => is_reload_due = true,
             Ok(signal) => {
                 tracing::info!(signal, "stopping");
-                break;
+                return ControlFlow::Break(());
             }
             Err(mpsc::RecvTimeoutError::Timeout) => {}
-            Err(mpsc::RecvTimeoutError::Disconnected) => break,
+            Err(mpsc::RecvTimeoutError::Disconnected) => return ControlFlow::Break(()),
         }
-    }
-    if let Some(component) = broker.failed_component() {
-        tracing::error!(component, "an essential thread has exited; stopping");
-    }
-    notify::notify(NotifyState::Stopping);
-    broker.stop()
+        ControlFlow::Continue(())
+    };
+    broker.supervise(wait, || notify::notify(NotifyState::Stopping))
 }

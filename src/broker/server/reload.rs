@@ -10,7 +10,7 @@ use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_session::ReloadableTlsConfig;
 use streamcast_sys::{BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment};
 
-use super::{Broker, enter_background};
+use super::{RunningBroker, enter_background};
 use crate::broker::security;
 use crate::broker::stream::manager::StreamManager;
 use crate::config::{BrokerConfig, ConfigError};
@@ -38,7 +38,7 @@ pub(super) struct Reloader {
 }
 
 impl Reloader {
-    pub(super) fn new(broker: &Broker, startup: &BrokerConfig, load_config: ConfigLoader) -> Arc<Self> {
+    pub(super) fn new(broker: &RunningBroker, startup: &BrokerConfig, load_config: ConfigLoader) -> Arc<Self> {
         Arc::new(Self {
             authenticator: broker.authenticator.clone(),
             certificates: broker.certificates.clone(),

@@ -11,7 +11,7 @@ use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_session::SessionInboxMessage;
 use streamcast_shards::{ShardCommand, ShardHandle};
 
-use super::{Broker, BrokerError, join_shards};
+use super::{BrokerError, RunningBroker, join_shards};
 
 /// Interval at which shutdown polls for remaining connections.
 const STOP_POLL: Duration = Duration::from_millis(2);
@@ -22,13 +22,13 @@ const HTTP_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time that connections in a TLS handshake get to send their request.
 const HANDSHAKE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Broker {
+impl RunningBroker {
     /// Stops the broker gracefully within `stop_timeout`, plus the last commit. A WAL that was deleted is checkpointed
     /// first, without a time limit.
     ///
     /// # Errors
     /// Fails if the writer could not commit everything in time, or if an essential thread had already failed.
-    pub fn stop(self) -> Result<(), BrokerError> {
+    pub(crate) fn stop(self) -> Result<(), BrokerError> {
         let deadline = Instant::now() + self.stop_timeout;
         let panicked = self.telemetry.panic_monitor.panicked_component();
         self.http.set_draining();
@@ -85,6 +85,7 @@ impl Broker {
         self.streams.fail_pending_requests();
         let failed = join_shards(&self.peers, self.threads);
         let http_stopped = self.http.stop(HTTP_DRAIN_TIMEOUT);
+        self.streams.abandon_pending_requests();
         committed?;
         failed.map_or(Ok(()), Err)?;
         http_stopped?;

@@ -3,15 +3,19 @@
 use streamcast_journal::{ReplayPageRequest, RowPage};
 use streamcast_sys::PanicMonitor;
 
-use super::{Broker, BrokerError};
+use super::{BrokerError, RunningBroker};
 use crate::config::BrokerConfig;
 
 #[test]
 fn reader_panic_is_detected_and_fails_the_stop() {
     let root = tempfile::tempdir().expect("a directory");
     let listen = "127.0.0.1:0".parse().expect("an address");
-    let broker = Broker::start(&BrokerConfig { root: root.path().to_owned(), listen, ..BrokerConfig::default() })
-        .expect("a broker");
+    let broker = RunningBroker::start_for_test(&BrokerConfig {
+        root: root.path().to_owned(),
+        listen,
+        ..BrokerConfig::default()
+    })
+    .expect("a broker");
     assert_eq!(broker.failed_component(), None);
     broker.readers.handle().page(ReplayPageRequest {
         stream: 1,

@@ -145,6 +145,11 @@ impl StreamManager {
         self.waiters.get().into_iter().for_each(CommitWaiters::close);
     }
 
+    /// Fails the in-process sends that still wait once the HTTP thread has ended.
+    pub(crate) fn abandon_pending_requests(&self) {
+        self.waiters.get().into_iter().for_each(CommitWaiters::abandon);
+    }
+
     /// Excludes control API operations on `name` until the result is dropped. Call it before locking the name.
     ///
     /// # Errors

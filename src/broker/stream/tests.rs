@@ -14,8 +14,8 @@ use streamcast_journal::{AdminJob, Command, DeletedStream, JournalAccess as _, J
 use streamcast_lake::MetadataError;
 use streamcast_session::ServedStream;
 
-use crate::broker::Broker;
 use crate::broker::error::BrokerError;
+use crate::broker::server::RunningBroker;
 use crate::config::{self, BrokerConfig, StreamConfig};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,7 +30,7 @@ fn declared(name: &str) -> StreamConfig {
 }
 
 struct TestBroker {
-    broker: Option<Broker>,
+    broker: Option<RunningBroker>,
     clients: tokio::runtime::Runtime,
     root: tempfile::TempDir,
 }
@@ -51,7 +51,7 @@ impl TestBroker {
         }
         let listen = "127.0.0.1:0".parse().expect("an address");
         let config = BrokerConfig { root: self.root.path().to_owned(), listen, streams, ..BrokerConfig::default() };
-        self.broker = Some(Broker::start(&config)?);
+        self.broker = Some(RunningBroker::start_for_test(&config)?);
         Ok(())
     }
 
@@ -108,8 +108,12 @@ fn bind_failure_leaves_the_data_root_untouched() {
     for (listen, control_listen) in [(taken, None), (free, Some(taken)), (own, Some(own))] {
         let directory = tempfile::tempdir().expect("a directory");
         let root = directory.path().join("data");
-        let refused =
-            Broker::start(&BrokerConfig { root: root.clone(), listen, control_listen, ..BrokerConfig::default() });
+        let refused = RunningBroker::start_for_test(&BrokerConfig {
+            root: root.clone(),
+            listen,
+            control_listen,
+            ..BrokerConfig::default()
+        });
         let error = refused.err().expect("the address is taken");
         let expected = [taken, own].iter().any(|address| error.to_string().contains(&address.to_string()));
         assert!(expected, "{error}");
@@ -331,7 +335,7 @@ fn leftover_directory_does_not_block_name_reuse() {
     running.broker.take().expect("broker is running").stop().expect("graceful stop");
     let listen = "127.0.0.1:0".parse().expect("an address");
     let config = BrokerConfig { root: root.clone(), listen, streams: vec![declared("x")], ..BrokerConfig::default() };
-    running.broker = Some(Broker::start(&config).expect("it starts with another stream of the name"));
+    running.broker = Some(RunningBroker::start_for_test(&config).expect("it starts with another stream of the name"));
     assert_eq!(running.publish("x", 1), 1);
 }
 

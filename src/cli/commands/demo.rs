@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::broker::Broker;
+use crate::broker::BrokerBuilder;
 use crate::cli::error::CliError;
 use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
@@ -69,15 +69,14 @@ pub(crate) fn run(args: DemoCommandArgs) -> CliResult {
     // broker's runtime delivers signals that arrive in between.
     let signals = client_runtime()?.block_on(async { ShutdownSignals::listen().with_hangup() });
     let serve = |config: BrokerConfig, root: Arc<DemoDataRoot>, ready: Box<dyn FnOnce(DemoBrokerHandle) + Send>| {
-        let mut broker = Broker::start(&config)?;
+        let broker = BrokerBuilder::from_config(config).dedicated_process(true).start_blocking()?;
         let runtime = broker.runtime().clone();
         ready(DemoBrokerHandle { address: broker.address(), runtime: runtime.clone() });
         let shutdown = runtime.spawn(wait_for_shutdown(signals, root));
-        while !shutdown.is_finished() && broker.failed_component().is_none() {
+        while !shutdown.is_finished() && !broker.has_stopped() {
             std::thread::sleep(SHUTDOWN_POLL_INTERVAL);
-            broker = broker.check_data_root()?;
         }
-        broker.stop()
+        broker.shutdown_blocking()
     };
     demo::run(&options, serve).map_err(|error| match &error {
         DemoError::InvalidRate(_) | DemoError::RootInUse(_) => CliExitCode::Usage.report(&error),

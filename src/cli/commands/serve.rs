@@ -2,19 +2,17 @@
 
 use std::path::{Path, PathBuf};
 
-use streamcast_api::{is_internal_stream, is_reserved_path};
 use streamcast_proto::{DiagnosticDisplayExt as _, Schema};
 use streamcast_sys::{CpuAssignmentError, allowed_cores, format_core_list, plan_cores};
 
-use crate::broker::{self, BrokerError, ConfigLoader};
+use crate::broker::{self, ConfigLoader, check_settings};
 use crate::cli::data_root::config_path;
 use crate::cli::exit::{CliExitCode, CliResult};
 use crate::cli::help::examples;
 use crate::cli::options::{ConfigOverrideCliArgs, start_logging};
 use crate::cli::print::{pluralize, print_stderr, print_stdout};
 use crate::config::{
-    BrokerConfig, ConfigError, ConfigErrorKind, ConfigFile, ConfigKey, ConfigValueError, EXAMPLE_CONFIG,
-    SlowSubscriberPolicy, StreamConfig,
+    BrokerConfig, ConfigError, ConfigFile, ConfigValueError, EXAMPLE_CONFIG, SlowSubscriberPolicy, StreamConfig,
 };
 
 /// Run the broker (the default command)
@@ -83,22 +81,6 @@ fn config_loader(explicit: Option<PathBuf>, overrides: ConfigOverrideCliArgs) ->
             .map_err(|error| file.locate(&error, &config).unwrap_or_else(|| ConfigError::new(&error)))?;
         Ok(Some(config))
     })
-}
-
-/// Validates the merged configuration and the files that it names, without touching the data root.
-fn check_settings(config: &BrokerConfig) -> Result<(), ConfigValueError> {
-    config.check_files()?;
-    config.check()?;
-    if let Some(StreamConfig { name, .. }) = config.streams.iter().find(|stream| is_internal_stream(&stream.name)) {
-        return Err(ConfigValueError::new(
-            ConfigKey::stream(name, "name"),
-            &BrokerError::ReservedName { name: name.clone() },
-        ));
-    }
-    if let Some(path) = config.stats.path().filter(|path| is_reserved_path(path)) {
-        return Err(ConfigValueError::new(ConfigKey::Stats, &ConfigErrorKind::StatsPathTaken(path.to_owned())));
-    }
-    Ok(())
 }
 
 /// Describes which cores the shards, the writer and background work would use on this host.

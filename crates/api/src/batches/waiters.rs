@@ -45,6 +45,8 @@ struct CommitWaiterRegistry {
     watched: Mutex<HashMap<u32, NewRowsNotifier>>,
     /// Set at shutdown, after which no request may wait for new rows.
     is_stopping: AtomicBool,
+    /// Set once no task dispatches outcomes any more.
+    is_abandoned: AtomicBool,
 }
 
 struct NewRowsNotifier {
@@ -72,6 +74,7 @@ impl Default for CommitWaiters {
             watchers: AtomicUsize::new(0),
             watched: Mutex::default(),
             is_stopping: AtomicBool::new(false),
+            is_abandoned: AtomicBool::new(false),
         }))
     }
 }
@@ -118,6 +121,13 @@ impl CommitWaiters {
         let _ = self.0.sender.send(CommitEvent { is_last: true, ..CommitEvent::default() });
     }
 
+    /// Fails all present and future waiters. Call it once the HTTP thread has ended, because waiters on other threads
+    /// outlive it.
+    pub fn abandon(&self) {
+        self.0.is_abandoned.store(true, SeqCst);
+        self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+
     /// Dispatches commit events to the waiting requests, forever. Spawn this once on the HTTP runtime.
     pub(crate) async fn run(self) {
         let receiver = self.0.receiver.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -155,21 +165,27 @@ impl CommitWaiters {
     }
 
     /// Returns true once [`CommitWaiters::stop_watches`] has been called.
-    pub(crate) fn is_stopping(&self) -> bool {
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
         self.0.is_stopping.load(SeqCst)
     }
 
-    /// Allocates a token for one append and returns it with the channel that receives the append's outcome.
-    pub(crate) fn register(&self) -> (u64, oneshot::Receiver<AppendOutcome>) {
+    /// Allocates a token for one append and returns it with the channel that receives the append's outcome. The
+    /// channel is closed if the outcome will never be known.
+    #[must_use]
+    pub fn register(&self) -> (u64, oneshot::Receiver<AppendOutcome>) {
         let number = self.0.next_token.fetch_add(1, Relaxed) & ((1 << SHARD_SHIFT) - 1);
         let token = HTTP_SHARD_ID << SHARD_SHIFT | number;
         let (waiter, outcome) = oneshot::channel();
-        self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner).insert(token, waiter);
+        let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        if !self.0.is_abandoned.load(SeqCst) {
+            waiting.insert(token, waiter);
+        }
         (token, outcome)
     }
 
     /// Stops waiting for the outcome of the append identified by `token`, because it never reached the writer's queue.
-    pub(crate) fn unregister(&self, token: u64) {
+    pub fn unregister(&self, token: u64) {
         self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&token);
     }
 

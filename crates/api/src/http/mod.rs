@@ -11,7 +11,8 @@ pub(crate) mod console;
 pub(crate) mod content_encoding;
 pub(crate) mod control;
 pub(crate) mod cors;
-pub(crate) mod iceberg_catalog;
+pub(crate) mod host;
+mod iceberg_catalog;
 pub(crate) mod monitoring;
 pub(crate) mod normalize;
 pub(crate) mod openapi;
@@ -25,6 +26,7 @@ pub(crate) mod settings;
 mod tests;
 
 pub use console::{CONSOLE_STREAM, is_internal_stream};
+pub use host::{Authorization, HostAuthorization, HostHttpSettings};
 pub use response::HttpServerError;
 pub use routes::is_reserved_path;
 pub use server::{HttpConnectionRejectedError, HttpServerHandle, start_http_server};

@@ -32,7 +32,7 @@ use super::response::{
     not_found, text, with_content_type, with_header,
 };
 use super::settings::HttpSettings;
-use super::{batches, console, control, cors, iceberg_catalog, normalize, openapi, page};
+use super::{batches, console, control, cors, host, iceberg_catalog, normalize, openapi, page};
 use crate::admin::{ADMIN_API_PREFIX, AdminEndpoint};
 use crate::batches::BatchApiError;
 use crate::query::{QUERY_PATH, QueryEndpoint};
@@ -118,6 +118,13 @@ impl HttpRequestDispatcher {
     /// Produces the response to one request.
     pub(crate) async fn respond(&self, mut request: Request<DrainableBody>) -> Response<Body> {
         normalize::normalize_path(request.uri_mut());
+        let is_for_broker = match &self.settings.host.path_prefix {
+            Some(prefix) => host::strip_path_prefix(request.uri_mut(), prefix),
+            None => self.settings.host.routes.is_none() || !matches!(self.route_label(&request), "other" | "console"),
+        };
+        if !is_for_broker {
+            return Box::pin(self.respond_for_host(request)).await;
+        }
         let route = self.route_label(&request);
         let deferred = upgrade::WebSocketUpgradeRejection::of(&request);
         let response = if cors::is_allowed_origin(&request, &self.settings.authenticator) {
@@ -140,6 +147,17 @@ impl HttpRequestDispatcher {
         }
     }
 
+    /// Passes a request to the embedding program's routes, which are not served on the control API's listener.
+    async fn respond_for_host(&self, request: Request<DrainableBody>) -> Response<Body> {
+        let is_control = request.extensions().get::<ControlListenerRequestMarker>().is_some();
+        let response = match self.settings.host.routes.clone().filter(|_| !is_control) {
+            Some(routes) => routes.oneshot(request.map(Body::new)).await.unwrap_or_else(|never| match never {}),
+            None => not_found(),
+        };
+        self.responses_total.with_label_values(&["other", response.status().as_str()]).inc();
+        response
+    }
+
     /// Returns the low-cardinality `route` label of a request for the response counter.
     fn route_label<B>(&self, request: &Request<B>) -> &'static str {
         match request.uri().path() {
@@ -158,11 +176,10 @@ impl HttpRequestDispatcher {
         }
         // Authenticate before any lookup, so that responses reveal nothing to unauthenticated clients.
         let record = audit::AuditRecord::of(&request, &self.settings.authenticator);
-        let (caller, rejection) =
-            match AuthenticatedHttpCaller::authenticate(&self.settings.authenticator, &request).await {
-                Ok(caller) => (caller, None),
-                Err(rejection) => (AuthenticatedHttpCaller::unauthenticated(), Some(rejection)),
-            };
+        let (caller, rejection) = match AuthenticatedHttpCaller::authenticate(&self.settings, &request).await {
+            Ok(caller) => (caller, None),
+            Err(rejection) => (AuthenticatedHttpCaller::unauthenticated(), Some(rejection)),
+        };
         let audit_guard = record.map(|record| record.begin(&caller));
         let response = match rejection {
             Some(rejection) if self.route_label(&request) == "iceberg" => {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use streamcast_auth::{Authenticator, WebSocketAuthorization};
 use streamcast_session::{EstablishedTlsSession, ReloadableTlsConfig};
 
+use super::host::HostHttpSettings;
 use crate::admin::AdminService;
 use crate::batches::HttpBatchApiBackend;
 use crate::query::SqlService;
@@ -62,6 +63,8 @@ pub struct HttpSettings {
     /// Returns the bytes of rows queued in each shard's inbox. Read at scrape time, because a lagging shard would
     /// report them late.
     pub inbox_bytes: Box<dyn Fn() -> Vec<u64> + Send + Sync>,
+    /// Additions of a program that embeds the broker.
+    pub host: HostHttpSettings,
     /// Receives connections that have upgraded to WebSocket.
     pub on_upgrade: UpgradeCallback,
 }
@@ -85,6 +88,7 @@ impl HttpSettings {
             compression: false,
             has_capacity: Box::new(|| true),
             inbox_bytes: Box::new(Vec::new),
+            host: HostHttpSettings::default(),
             on_upgrade,
         }
     }

@@ -25,8 +25,8 @@ use rusqlite::ffi;
 use streamcast_sys::{IncrementalWriteback, enable_throttle, throttle};
 
 use super::checkpoint_buffer::{CheckpointBuffer, CheckpointDestinationFile};
+use super::fatal;
 use super::shim::{self, DefaultVfsIoMethods, VfsFileShim};
-use super::truncation_guard::exit_immediately;
 
 /// Name under which the checkpoint VFS is registered with SQLite.
 const VFS_NAME: &CStr = c"streamcast-checkpoint";
@@ -50,7 +50,7 @@ struct CheckpointIo {
     is_awaited: Arc<AtomicBool>,
     /// Ends the process when SQLite is about to treat pages as checkpointed that could not be written. Tests replace
     /// this function.
-    abort: fn(),
+    abort: fn(&str),
 }
 
 impl Default for CheckpointIo {
@@ -59,7 +59,7 @@ impl Default for CheckpointIo {
             buffer: CheckpointBuffer::default(),
             writeback: IncrementalWriteback::default(),
             is_awaited: Arc::default(),
-            abort: abort_process,
+            abort: abort_checkpoint,
         }
     }
 }
@@ -81,13 +81,11 @@ pub(crate) fn throttle_unless(is_awaited: Arc<AtomicBool>) {
     enable_throttle();
 }
 
-/// Exits at once, because SQLite now considers unwritten pages checkpointed: readers would see stale data, and the WAL
+/// Raises a fatal fault, because SQLite now considers unwritten pages checkpointed: readers would see stale data, and the WAL
 /// could be reset. The next start checkpoints the whole WAL again.
-fn abort_process() {
-    exit_immediately(
-        "cannot write the last pages of a checkpoint; exiting so that the next \
-         start recovers them from the WAL",
-    );
+fn abort_checkpoint(path: &str) {
+    let advice = "exiting so that the next start recovers them from the WAL";
+    fatal::abort(path, "cannot write the last pages of a checkpoint", advice);
 }
 
 /// Installs the write shim on a main database file, and the read shim on a WAL.
@@ -96,17 +94,27 @@ fn abort_process() {
 /// Same contract as [`VfsFileShim::install`]; `file` was opened under `name`.
 unsafe fn on_open(file: *mut ffi::sqlite3_file, name: ffi::sqlite3_filename, flags: c_int) {
     // SAFETY: the file is open, and its name is a NUL-terminated string.
-    let has_descriptor =
-        || unsafe { descriptor(file).is_some_and(|descriptor| refers_to_path(descriptor, CStr::from_ptr(name))) };
+    let has_descriptor = || unsafe { verified_descriptor(file, name) }.is_some();
     let shim = if flags & ffi::SQLITE_OPEN_WAL != 0 {
         &WAL_SHIM
-    } else if flags & ffi::SQLITE_OPEN_MAIN_DB != 0 && !name.is_null() && has_descriptor() {
+    } else if flags & ffi::SQLITE_OPEN_MAIN_DB != 0 && has_descriptor() {
         &MAIN_FILE_SHIM
     } else {
         return;
     };
     // SAFETY: the caller upholds the contract of `install`.
     unsafe { shim.install(file) };
+}
+
+/// The descriptor of a `unixFile`, if it refers to the file at the path `name`.
+///
+/// # Safety
+/// `file` is open, and `name` is null or a NUL-terminated string.
+pub(super) unsafe fn verified_descriptor(file: *mut ffi::sqlite3_file, name: ffi::sqlite3_filename) -> Option<c_int> {
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        descriptor(file).filter(|descriptor| !name.is_null() && refers_to_path(*descriptor, CStr::from_ptr(name)))
+    }
 }
 
 /// Reads the descriptor field of a `unixFile`; `None` if the value is negative.
@@ -245,7 +253,8 @@ unsafe fn finish_checkpoint(file: *mut ffi::sqlite3_file) {
         io.buffer = CheckpointBuffer::default();
         io.abort
     });
-    abort();
+    // SAFETY: the file is open through the checkpoint VFS.
+    abort(&unsafe { shim::name_of(file) });
 }
 
 unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, data: *mut c_void, count: c_int, offset: i64) -> c_int {
@@ -314,7 +323,7 @@ mod tests {
         checkpointer::checkpoint_passive(&checkpointer).unwrap();
         writer.execute("INSERT INTO t (body) VALUES (?1)", ["x".repeat(30_000)]).unwrap();
         ABORTED.set(false);
-        CHECKPOINT_IO.with_borrow_mut(|io| io.abort = || ABORTED.set(true));
+        CHECKPOINT_IO.with_borrow_mut(|io| io.abort = |_| ABORTED.set(true));
         let fault = inject_fault_after(skipped, FaultyCall::Write, &path, libc::EIO, times);
         let noticed = checkpointer::checkpoint_passive(&checkpointer).is_err();
         let left = fault.remaining();

@@ -5,11 +5,11 @@
 //! a WAL sync and every checkpoint starts with one, so the header is checked there.
 
 use std::ffi::c_int;
-use std::fmt::Display;
 use std::sync::OnceLock;
 
 use rusqlite::ffi::{self, sqlite3_io_methods as Methods};
 
+use super::fatal;
 use super::shim::{SqliteFilePtr, name_of};
 
 /// The default VFS's method table for WAL files, and a copy that overrides `xSync`.
@@ -30,12 +30,23 @@ pub(crate) unsafe fn install(file: SqliteFilePtr) {
 }
 
 unsafe extern "C" fn sync(file: SqliteFilePtr, flags: c_int) -> c_int {
-    let Some((base, _)) = WAL_METHODS.get() else { return ffi::SQLITE_IOERR_FSYNC };
     // SAFETY: SQLite calls this method only for open WALs passed to `install`, and its arguments are forwarded
     // unchanged.
     unsafe {
-        exit_if_truncated(file, base, || name_of(file));
+        fatal::block_if_frozen(|| name_of(file));
+        check(file);
         sync_unchecked(file, flags)
+    }
+}
+
+/// Raises a fatal fault if a WAL was truncated.
+///
+/// # Safety
+/// `file` is a WAL that is open through a shim VFS.
+pub(crate) unsafe fn check(file: SqliteFilePtr) {
+    if let Some((base, _)) = WAL_METHODS.get() {
+        // SAFETY: the caller guarantees that `file` is an open WAL, and `base` is the method table of all WALs.
+        unsafe { abort_if_truncated(file, base, || name_of(file)) };
     }
 }
 
@@ -51,26 +62,18 @@ pub(crate) unsafe fn sync_unchecked(file: SqliteFilePtr, flags: c_int) -> c_int 
         .map_or(ffi::SQLITE_IOERR_FSYNC, |sync| unsafe { sync(file, flags) })
 }
 
-/// Exits the process if the file's magic number is zero. A main file always has a header, and a WAL has one whenever it
+/// Raises a fatal fault if the file's magic number is zero. A main file always has a header, and a WAL has one whenever it
 /// is synced.
 ///
 /// # Safety
 /// `file` is open, and `methods` is its method table.
-pub(crate) unsafe fn exit_if_truncated(file: SqliteFilePtr, methods: &Methods, name: impl FnOnce() -> String) {
+pub(crate) unsafe fn abort_if_truncated(file: SqliteFilePtr, methods: &Methods, path: impl FnOnce() -> String) {
     let mut magic = [0_u8; 4];
     // SAFETY: the caller guarantees that the file is open, and the length passed is that of `magic`.
     let code = methods.xRead.map(|read| unsafe { read(file, magic.as_mut_ptr().cast(), magic.len() as c_int, 0) });
     if matches!(code, Some(ffi::SQLITE_OK | ffi::SQLITE_IOERR_SHORT_READ)) && magic == [0; 4] {
-        exit_immediately(format_args!(
-            "{} was truncated while in use and its contents are lost; exiting, restart the broker",
-            name()
-        ));
+        let path = path();
+        let fault = format!("{path} was truncated while in use and its contents are lost");
+        fatal::abort(&path, &fault, "exiting, restart the broker");
     }
-}
-
-/// Logs `reason` and exits with status 1, skipping the clean shutdown because its checkpoints would corrupt data.
-pub(crate) fn exit_immediately(reason: impl Display) -> ! {
-    tracing::error!("{reason}");
-    // SAFETY: `_exit` has no preconditions and does not return.
-    unsafe { libc::_exit(1) }
 }

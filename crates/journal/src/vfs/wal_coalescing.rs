@@ -17,7 +17,7 @@ use rusqlite::ffi;
 
 use super::checkpoint_buffer::FRAME_HEADER_BYTES;
 use super::shim::{DefaultVfsIoMethods, VfsFileShim};
-use super::{shim, truncation_guard, wal_index};
+use super::{checkpoint_io, fatal, shim, truncation_guard, wal_index};
 
 /// Name under which the WAL coalescing VFS is registered with SQLite.
 const VFS_NAME: &CStr = c"streamcast-journal";
@@ -54,11 +54,22 @@ struct WalWriteBuffer {
     header_gap: Option<usize>,
     /// Time of the next check for whether another process has truncated the WAL file.
     next_check: Instant,
+    /// Descriptor of the WAL file, if it could be determined.
+    descriptor: Option<c_int>,
+    /// Whether SQLite has synced the file since it was opened.
+    was_synced: bool,
 }
 
 impl Default for WalWriteBuffer {
     fn default() -> Self {
-        Self { offset: 0, bytes: Vec::with_capacity(MAX_WRITE_BYTES), header_gap: None, next_check: Instant::now() }
+        Self {
+            offset: 0,
+            bytes: Vec::with_capacity(MAX_WRITE_BYTES),
+            header_gap: None,
+            next_check: Instant::now(),
+            descriptor: None,
+            was_synced: false,
+        }
     }
 }
 
@@ -75,7 +86,16 @@ pub(crate) fn vfs() -> Option<&'static CStr> {
 unsafe fn on_open(file: *mut ffi::sqlite3_file, name: ffi::sqlite3_filename, flags: c_int) {
     // SAFETY: the caller upholds the contract of `install`.
     unsafe {
-        if flags & ffi::SQLITE_OPEN_WAL != 0 { WAL_SHIM.install(file) } else { wal_index::on_open(file, name, flags) }
+        if flags & ffi::SQLITE_OPEN_WAL == 0 {
+            return wal_index::on_open(file, name, flags);
+        }
+        let base = (*file).pMethods;
+        WAL_SHIM.install(file);
+        if (*file).pMethods != base
+            && let Some((_, buffer)) = WAL_SHIM.state(file)
+        {
+            buffer.descriptor = checkpoint_io::verified_descriptor(file, name);
+        }
     }
 }
 
@@ -179,16 +199,31 @@ unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, length: i64) -> c_in
 unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
     // SAFETY: SQLite calls this method only for WALs on which `on_open` installed the shim.
     let Some(mut wal) = (unsafe { BufferedWalFile::of(file) }) else { return ffi::SQLITE_IOERR_FSYNC };
+    // SAFETY: the file is open through a shim VFS.
+    fatal::block_if_frozen(|| unsafe { shim::name_of(file) });
     let now = Instant::now();
     // To keep commits cheap, check only periodically whether the WAL file was truncated externally. A sync with an
     // empty write buffer, which normally precedes a checkpoint, always checks.
-    if !wal.buffer.bytes.is_empty() && now < wal.buffer.next_check {
-        // SAFETY: the file is an open WAL, and SQLite's arguments are forwarded unchanged.
-        return wal.flush_then(|_, file| unsafe { truncation_guard::sync_unchecked(file, flags) });
+    let is_check_due = wal.buffer.bytes.is_empty() || now >= wal.buffer.next_check;
+    let code = wal.flush();
+    if code != ffi::SQLITE_OK {
+        return code;
     }
-    wal.buffer.next_check = now + TRUNCATION_CHECK_INTERVAL;
-    // SAFETY: SQLite's arguments are forwarded unchanged.
-    wal.flush_then(|calls, file| unsafe { (calls.sync)(file, flags) })
+    if is_check_due {
+        wal.buffer.next_check = now + TRUNCATION_CHECK_INTERVAL;
+        // SAFETY: the file is an open WAL.
+        unsafe { truncation_guard::check(file) };
+    }
+    // SQLite uses the slower `fsync` unless it was compiled with `HAVE_FDATASYNC`, which a dependent crate's build does
+    // not set. The first sync is left to SQLite, because it also syncs the directory.
+    if let Some(descriptor) = wal.buffer.descriptor.filter(|_| wal.buffer.was_synced) {
+        // SAFETY: `fdatasync` takes no pointers, and the descriptor stays open until SQLite closes the file.
+        return if unsafe { libc::fdatasync(descriptor) } == 0 { ffi::SQLITE_OK } else { ffi::SQLITE_IOERR_FSYNC };
+    }
+    // SAFETY: the file is an open WAL, and SQLite's arguments are forwarded unchanged.
+    let code = unsafe { truncation_guard::sync_unchecked(file, flags) };
+    wal.buffer.was_synced = code == ffi::SQLITE_OK;
+    code
 }
 
 unsafe extern "C" fn file_size(file: *mut ffi::sqlite3_file, length: *mut i64) -> c_int {

@@ -22,7 +22,7 @@ use crate::error::JournalError;
 use crate::settings::JournalSettings;
 use crate::storage::database;
 use crate::thread::CHECKPOINT_SLICE_NS;
-use crate::vfs::truncation_guard::exit_if_truncated;
+use crate::vfs::truncation_guard::abort_if_truncated;
 use crate::vfs::{checkpoint_io, shim, wal_index};
 
 /// The writer finishes a checkpoint on its own thread only if at most this many bytes of the WAL remain to be copied,
@@ -42,7 +42,7 @@ pub(crate) fn checkpoint_passive(connection: &Connection) -> rusqlite::Result<(u
     // the file header and hide the damage.
     shim::call_on_main_file(connection, |file, methods| {
         // SAFETY: `methods` belongs to this open file, which no other thread uses.
-        unsafe { exit_if_truncated(file, methods, || "journal.db".to_owned()) };
+        unsafe { abort_if_truncated(file, methods, || connection.path().unwrap_or_default().to_owned()) };
         Some(ffi::SQLITE_OK)
     })?;
     connection.prepare_cached("PRAGMA wal_checkpoint(PASSIVE)")?.query_row([], |row| {

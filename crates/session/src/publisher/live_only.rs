@@ -1,16 +1,25 @@
 //! Orders and forwards the rows of live-only streams, which bypass the journal.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
 use streamcast_journal::AppendOutcome;
 use streamcast_proto::build_block;
 
 use crate::app::{PubSubSessionHandler, PubSubShardEngine};
 use crate::hub::ShardSubscriptionStatus;
-use crate::message::{GlobalConnectionId, LIVE_ORIGIN_NONE, NonDurableRowBatch, SessionInboxMessage};
+use crate::message::{GlobalConnectionId, LIVE_ORIGIN_NONE, LiveRowTap, NonDurableRowBatch, SessionInboxMessage};
 
 impl PubSubSessionHandler {
+    /// Adds an in-process subscriber to a live-only stream, unless the stream is stopping.
+    pub(crate) fn add_tap(&mut self, stream: u32, tap: Box<dyn LiveRowTap>) {
+        let hub = &mut self.hubs[stream as usize];
+        hub.taps.retain(|tap| !tap.is_closed());
+        if !hub.stream.counters.is_stopping.load(SeqCst) {
+            hub.taps.push(tap);
+        }
+    }
+
     /// Orders and encodes rows published to a live-only stream, and forwards them to every shard that has subscribers.
     /// Runs on the one shard assigned to the stream.
     pub(crate) fn sequence_live_rows(&mut self, engine: &mut PubSubShardEngine, live: NonDurableRowBatch) {
@@ -48,6 +57,11 @@ impl PubSubSessionHandler {
             let bytes = if wants { block.frames.len() } else { 0 };
             self.hubs[live.stream as usize].stream.add_fanout_bytes(bytes);
             self.send_to_shard(shard, SessionInboxMessage::Commit { blocks, outcomes }, bytes);
+        }
+        let taps = &mut self.hubs[live.stream as usize].taps;
+        if !taps.is_empty() {
+            let rows = Arc::new(live.rows);
+            taps.retain_mut(|tap| tap.deliver(&rows, ts_us));
         }
         self.check_backpressure(engine, live.stream, block.frames.len());
         if let Some(origin) = origin

@@ -4,11 +4,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use streamcast_journal::StoredRow;
 use streamcast_table::ArrowRowFormat;
 
 use super::coalesce::{CachedReadPage, MAX_CACHED_READ_BYTES};
 use super::page::{NEAR_HEAD_OFFSETS, ReadRequest};
 use crate::batches::error::BatchApiError;
+use crate::batches::limits::MAX_PAGE_ROWS;
 use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend};
 use crate::batches::waiters::NewRowsSubscription;
 
@@ -17,6 +19,38 @@ const CHUNK_BYTES: usize = 512 << 10;
 
 /// Delay before a row that did not fit the memory budget is read again. The row is not held in memory meanwhile.
 const BUDGET_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+impl HttpBatchApiBackend {
+    /// Reads one page of the stream `name` from the offset `from`, or from its earliest row, for an in-process
+    /// subscriber. Waits until `deadline` for rows. Passes them to `visit`, and returns the `from` of the next call.
+    ///
+    /// # Errors
+    /// Those of a long poll, and 410 if the stream's UUID is not `stream_id`.
+    pub async fn read_rows(
+        &self,
+        (name, stream_id): (&str, &str),
+        from: Option<i64>,
+        deadline: Instant,
+        visit: impl FnMut(StoredRow<'_>),
+    ) -> Result<Option<i64>, BatchApiError> {
+        let stream = self.find(name)?;
+        if stream.served.stream_id.as_deref() != Some(stream_id) {
+            return Err(BatchApiError::deleted(stream_id));
+        }
+        let request = ReadRequest {
+            after: from,
+            limit: MAX_PAGE_ROWS,
+            filter: None,
+            projection: None,
+            is_following: true,
+            with_erasures: false,
+            bound: None,
+        };
+        let page = self.read_or_wait(&stream, &request, deadline, || {}).await?;
+        page.iter().for_each(visit);
+        Ok(page.next.or(from))
+    }
+}
 
 /// A read that yields a stream's rows chunk by chunk, for downloads and server-sent events.
 pub(crate) struct StreamingRead {

@@ -15,6 +15,7 @@ use streamcast_auth::{
 use crate::batches::HttpBatchApiBackend;
 use crate::http::connection::upgrade::is_websocket_upgrade;
 use crate::http::response::{authentication_required, error_envelope, error_envelope_with_message, forbidden};
+use crate::http::settings::HttpSettings;
 
 /// The authenticated principal behind an HTTP request, available to handlers as an extractor. Authentication runs
 /// before routing, so invalid credentials have already been answered with 401.
@@ -42,16 +43,18 @@ pub(crate) fn request_head<B>(request: &Request<B>) -> AuthRequestHead<'_> {
 
 impl AuthenticatedHttpCaller {
     /// Authenticates a request, or returns the response that rejects it.
-    pub(crate) async fn authenticate<B>(
-        authenticator: &Authenticator,
-        request: &Request<B>,
-    ) -> Result<Self, Response<Body>> {
-        let head = request_head(request);
+    pub(crate) async fn authenticate<B>(settings: &HttpSettings, request: &Request<B>) -> Result<Self, Response<Body>> {
+        let (authenticator, head) = (&settings.authenticator, request_head(request));
         match authenticator.authenticate(&head).await {
             AuthOutcome::Principal(principal) => {
-                Ok(Self { principal, local: is_local_request(&head), authenticator: Some(authenticator.clone()) })
+                let local = settings.host.authorization.is_none() && is_local_request(&head);
+                Ok(Self { principal, local, authenticator: Some(authenticator.clone()) })
             }
-            AuthOutcome::Anonymous => Err(authentication_required()),
+            AuthOutcome::Anonymous => {
+                let Some(authorization) = &settings.host.authorization else { return Err(authentication_required()) };
+                let principal = authorization.authenticate(request).await.ok_or_else(authentication_required)?;
+                Ok(Self { principal, local: false, authenticator: Some(authenticator.clone()) })
+            }
             AuthOutcome::Refused(rejection) => Err(rejection_response(rejection)),
         }
     }
@@ -131,7 +134,7 @@ impl AuthenticatedHttpCaller {
     /// # Errors
     /// The 403 response, or 401 for an anonymous caller.
     pub(crate) fn require_any(&self, action: AuthAction) -> Result<(), Response<Body>> {
-        if self.principal.grants().patterns(action).is_empty() { self.require_all(action) } else { Ok(()) }
+        if self.principal.may_allow(action) { Ok(()) } else { self.require_all(action) }
     }
 
     /// Requires a grant of `action` on `resource`.

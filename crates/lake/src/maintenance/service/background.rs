@@ -119,15 +119,20 @@ impl TableMaintenanceService {
         overdue.into_iter().filter_map(|id| Some(self.context.stream(id)?.name.clone())).collect()
     }
 
+    /// Makes all tasks end after their current step. Flushes and releases nothing, and does not wait.
+    pub fn halt(&self) {
+        for stream in self.context.all_streams() {
+            stream.stopped.store(true, Relaxed);
+        }
+        self.stop.send_replace(true);
+    }
+
     /// Stops all tasks, then seals, publishes and purges until `deadline`, and releases the published streams. The
     /// writer must accept no more rows and still be running. Returns the streams that could not be fully published.
     ///
     /// The streams named in `failed` are not released, because their directories may hang.
     pub fn stop(&self, deadline: Instant, failed: &[String]) -> Vec<UnflushedStream> {
-        for stream in self.context.all_streams() {
-            stream.stopped.store(true, Relaxed);
-        }
-        self.stop.send_replace(true);
+        self.halt();
         let tasks = std::mem::take(&mut *self.tasks());
         let unfinished = shutdown::finish_with_watchdog(&self.context, tasks, deadline);
         let failed: HashSet<_> = unfinished.iter().map(|left| &left.stream).chain(failed).collect();

@@ -1,0 +1,40 @@
+//! The handles and settings that a shard's sessions get from the broker.
+
+use std::sync::Arc;
+
+use streamcast_auth::Authenticator;
+use streamcast_journal::{JobSender, ReaderPoolHandle};
+use streamcast_seek::SeekHandle;
+use streamcast_shards::{ShardCommand, ShardInboxSender};
+use streamcast_sys::BrokerTelemetry;
+
+use crate::message::SessionInboxMessage;
+use crate::stream_table::SharedServedStreams;
+
+/// Handles and settings that a shard's sessions need from the rest of the broker.
+pub struct SessionDependencies {
+    /// Index of this shard.
+    pub shard: usize,
+    /// The streams that the broker serves, shared by all threads.
+    pub streams: Arc<SharedServedStreams>,
+    /// Job queue of the journal writer.
+    pub jobs: JobSender,
+    /// Whether the writer runs on this shard's core.
+    pub shares_core: bool,
+    /// Handle to the pool of threads that read stored rows for replays.
+    pub readers: ReaderPoolHandle,
+    /// Handle to the thread that resolves times and snapshots.
+    pub seek: SeekHandle,
+    /// Inboxes of all shards, including this one, by shard index.
+    pub inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
+    /// Authenticates and authorizes upgrade requests.
+    pub authenticator: Authenticator,
+    /// Whether the HTTP server routes all upgrade requests, because the broker is served below a path prefix.
+    pub hands_off_upgrades: bool,
+    /// Whether to accept permessage-deflate offers from subscribers.
+    pub compression: bool,
+    /// Memory limit for the filters of all subscribers on the shard, in bytes.
+    pub max_shard_filter_bytes: u64,
+    /// Broker-wide metrics.
+    pub telemetry: Arc<BrokerTelemetry>,
+}

@@ -1,0 +1,89 @@
+//! Detects the faults that end a running broker.
+
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use streamcast_proto::DiagnosticDisplayExt as _;
+
+use super::{BrokerError, RunningBroker, join_shards};
+
+/// Interval at which a serving broker checks its threads and its data root.
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+impl RunningBroker {
+    /// Serves until `wait` breaks or a fault occurs, then stops the broker. `wait` may block for the time that it is
+    /// given. `on_stopping` is called once.
+    ///
+    /// # Errors
+    /// The fault, or the error of the shutdown.
+    pub(crate) fn supervise(
+        mut self,
+        mut wait: impl FnMut(Duration) -> ControlFlow<()>,
+        on_stopping: impl Fn(),
+    ) -> Result<(), BrokerError> {
+        while self.failed_component().is_none() {
+            self = self.check_data_root().inspect_err(|_| on_stopping())?;
+            if wait(HEALTH_CHECK_INTERVAL).is_break() {
+                break;
+            }
+        }
+        if let Some(component) = self.failed_component() {
+            tracing::error!(component, "an essential thread has exited; stopping");
+        }
+        on_stopping();
+        // A dedicated process has exited by now if there was a storage fault.
+        let Some(watch) = self.storage_faults.clone() else { return self.stop() };
+        let stopped = self.check_data_root().and_then(Self::stop);
+        watch.fault().map_or(stopped, |fault| Err(BrokerError::StorageFault(fault.to_owned())))
+    }
+
+    /// Name of an essential thread or task that has exited unexpectedly, if any. The broker should then be stopped.
+    pub(crate) fn failed_component(&self) -> Option<&'static str> {
+        match () {
+            () if self.has_dead_shard() => Some("a shard"),
+            () if !self.writer.is_running() => Some("the writer"),
+            () if self.http.has_ended() => Some("the HTTP server"),
+            () => self.telemetry.panic_monitor.panicked_component(),
+        }
+    }
+
+    /// Returns the broker if it is still safe to write to its data root.
+    ///
+    /// # Errors
+    /// If the data root is gone or damaged, or an `fsync` failed, the broker has been halted. If only a WAL, the
+    /// catalog or the registry is gone, it has been stopped gracefully.
+    fn check_data_root(self) -> Result<Self, BrokerError> {
+        let sync_failed = || self.writer.has_sync_failed().then_some(BrokerError::SyncFailed);
+        let frozen = || Some(BrokerError::StorageFault(self.storage_faults.as_ref()?.fault()?.to_owned()));
+        // Check the WALs and the catalog before the journal, so that a data root removed between the two checks
+        // is not mistaken for a single missing file.
+        let others = self.watchdog.check_other_files();
+        if let Some(error) = self.watchdog.check_journal().err().or_else(sync_failed).or_else(frozen) {
+            self.halt();
+            return Err(error);
+        }
+        let Err(error) = others else { return Ok(self) };
+        // A WAL or a secondary database file is gone. Stop gracefully to save the data: that checkpoints every WAL,
+        // even an unlinked one, and publishes all rows to the Iceberg tables.
+        tracing::error!(error = %error.coded(), "stopping");
+        self.stop().and(Err(error))
+    }
+
+    /// Ends the service without a final commit or flush. The databases are leaked with their threads and the data root's
+    /// lock: closing them would write to whatever is now at the data root's path.
+    fn halt(self) {
+        if self.host.is_dedicated_process {
+            // The process exits next.
+            return std::mem::forget(self);
+        }
+        self.lake.halt();
+        self.streams.end_watches();
+        self.streams.end_operations(Duration::ZERO);
+        self.registry.begin_close();
+        drop(self.disk_guard);
+        let _secondary_errors = (join_shards(&self.peers, self.threads), self.http.stop(Duration::ZERO));
+        self.streams.abandon_pending_requests();
+        let storage = (self.writer, self.readers, self.seek, self.lake, self.storage_faults, self.admin_socket);
+        std::mem::forget((storage, self.streams, self.registry, self.services));
+    }
+}
