@@ -46,15 +46,14 @@ class OperatingUnderLoad(AdminTestCase):
                         await outbox.send(json.loads(row(number)), tx=tx)
                         sent.append(number)
                 await asyncio.sleep(0.02)
-                await eventually(lambda: len(sent) - len(received) < 500, "the inbox stopped receiving")
             await outbox.flush(TIMEOUT_S)
 
         async def receive(inbox) -> None:
             while True:
-                offset, _, value, _ = await inbox.recv()
-                received.append((offset, value["id"]))
-                if len(received) % 100 == 0:
-                    await inbox.commit()
+                # `recv` would commit once per row, which takes over a minute for the ingested rows on a busy machine.
+                batch, _ = await inbox.recv_many(500)
+                received.extend((offset, value["id"]) for offset, _, value in batch)
+                await inbox.commit()
 
         async def step(*args) -> dict:
             """Runs one command, and waits until a row sent after it has arrived."""

@@ -56,7 +56,7 @@ class UnauthenticatedFloods(AuthTestCase):
     async def test_websocket_gets_1013_when_http_slots_are_exhausted(self):
         allow_many_sockets()
         ticket = json.loads((await http(self.port, "POST", "/v1/tickets", headers=basic())).text)["ticket"]
-        # Blocking sockets: with asyncio in debug mode, the first connections time out before the last are open.
+        # Blocking sockets are fast enough to fill every slot before the first connections time out.
         for _ in range(5_000):
             peer = self.enterContext(socket.create_connection(("127.0.0.1", self.port), TIMEOUT_S))
             peer.sendall(request("GET", "/healthz"))
