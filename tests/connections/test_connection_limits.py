@@ -121,7 +121,7 @@ class ConnectionLimits(AsyncTestCase):
     async def test_file_descriptors_are_released(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", row(1))
-            before = broker.open_files()
+            before = broker.open_sockets()
             for _ in range(5):
                 peers = await asyncio.gather(*(Peer.open(broker.port, "/r?offset=0") for _ in range(50)))
                 for peer in peers[:25]:
@@ -132,7 +132,7 @@ class ConnectionLimits(AsyncTestCase):
                     with contextlib.suppress(Closed, Refused):
                         await Peer.open(broker.port, target)
                 await http(broker.port, "GET", "/stats")
-            await eventually(lambda: broker.open_files() <= before + 2, "descriptors are still open")
+            await eventually(lambda: broker.open_sockets() <= before + 2, "sockets are still open")
 
     async def test_incomplete_request_times_out(self):
         """Covers a silent client, a partial request head, and a head that is sent slowly."""

@@ -85,7 +85,7 @@ class ConnectionLoad:
         async with Broker(stream("idle", A), stream("busy", A), args=cores) as broker:
             await broker.ready()
             await broker.publish("busy")
-            files, memory = broker.open_files(), broker.resident_bytes()
+            sockets, memory = broker.open_sockets(), broker.resident_bytes()
             print(f"     {memory / 1e6:.1f} MB resident without connections")
             busy = await self.attach(broker, "busy", active)
             await self.check_balance(broker, active)
@@ -104,10 +104,10 @@ class ConnectionLoad:
             for number, peer in enumerate(busy + quiet):
                 peer.close() if number % 2 else peer.abort()
             for _ in range(300):
-                if broker.open_files() <= files + 2:
+                if broker.open_sockets() <= sockets + 2:
                     break
                 await asyncio.sleep(0.1)
-            self.check(broker.open_files() <= files + 2, f"{broker.open_files()} descriptors open, {files} at first")
+            self.check(broker.open_sockets() <= sockets + 2, f"{broker.open_sockets()} sockets open, {sockets} at first")
             print(f"     {broker.resident_bytes() / 1e6:.1f} MB resident after all have gone")
             self.check(await broker.stop() == 0, "stops cleanly")
 

@@ -175,6 +175,9 @@ class Broker(Server):
     def open_files(self) -> int:
         return len(os.listdir(f"/proc/{self.process.pid}/fd"))
 
+    def open_sockets(self) -> int:
+        return sum(os.path.realpath(fd).rpartition("/")[2].startswith("socket:") for fd in Path(f"/proc/{self.process.pid}/fd").iterdir())
+
     def signal(self, number: signal.Signals) -> None:
         self.process.send_signal(number)
 
