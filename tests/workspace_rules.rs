@@ -13,7 +13,7 @@ use rust_sources::{REPOSITORY, read_sources};
 const LAYERS: &[(&str, &[&str])] = &[
     ("proto", &[]),
     ("sys", &[]),
-    ("client", &["proto"]),
+    ("client", &["proto", "table", "query"]),
     ("auth", &["proto", "sys"]),
     ("shards", &["proto", "sys"]),
     ("journal", &["proto", "sys"]),
@@ -29,7 +29,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 /// Third-party crates that only the listed crates may depend on. `uring` is the root package.
 const CONFINED: &[(&[&str], &[&str])] = &[
     (&["glommio", "io-uring", "tungstenite"], &["shards"]),
-    (&["rusqlite"], &["journal", "lake", "api"]),
+    (&["rusqlite"], &["journal", "lake", "api", "client"]),
     (&["iceberg", "object_store"], &["table", "lake"]),
     (&["axum", "tower", "prometheus", "utoipa"], &["api"]),
     (&["hyper", "hyper-util", "http-body-util", "tokio-tungstenite"], &["api", "client", "table"]),

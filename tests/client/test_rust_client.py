@@ -8,7 +8,7 @@ import pytest
 
 from harness import A, schema, stream
 from harness.server import Adapter, Server
-from support.settings import BINARY, BROKER_ADAPTER, REFERENCE_ADAPTER, REPOSITORY, RUST_EXAMPLES
+from support.settings import BINARY, BROKER_ADAPTER, REFERENCE_ADAPTER, REPOSITORY, RUST_EXAMPLES, RUST_SCENARIOS
 
 TIMEOUT_S = 120
 TYPES = schema(
@@ -18,7 +18,7 @@ TYPES = schema(
     l={"type": "array", "items": {"type": ["integer", "null"]}},
 )
 PLAIN, ONCE, LIVE = stream("r", A), stream("x", A, exactly_once=True), stream("lv")
-#: The scenarios of crates/client/examples/client_scenarios.rs, with the streams that they use.
+#: The scenarios of scenarios/src/main.rs, with the streams that they use.
 SCENARIOS = {
     "publish_and_connect": [PLAIN, LIVE],
     "send_many_and_recv_many": [PLAIN],
@@ -49,8 +49,8 @@ async def serving(adapter, directory, streams):
 
 
 @contextlib.asynccontextmanager
-async def example(name, server, directory, *arguments):
-    command = [RUST_EXAMPLES / name, f"ws://127.0.0.1:{server.port}", *arguments]
+async def running(program, server, directory, *arguments):
+    command = [program, f"ws://127.0.0.1:{server.port}", *arguments]
     process = await asyncio.create_subprocess_exec(*command, cwd=directory, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     try:
         yield process
@@ -66,7 +66,7 @@ def test_scenario(scenario, adapter, tmp_path):
     async def run():
         async with (
             serving(adapter, tmp_path, SCENARIOS[scenario]) as server,
-            example("client_scenarios", server, tmp_path, scenario) as process,
+            running(RUST_SCENARIOS, server, tmp_path, scenario) as process,
         ):
             async for action in process.stdout:
                 if action == b"kill\n":
@@ -85,7 +85,7 @@ def test_consumer_continues_after_it_is_killed(tmp_path):
             for n in (1, 2):
                 publish = [BINARY, "publish", f"ws://127.0.0.1:{server.port}/trades"]
                 subprocess.run(publish, input=f'{{"id":{n},"price":2.5}}\n', text=True, check=True)
-                async with example("consumer", server, tmp_path) as consumer:
+                async with running(RUST_EXAMPLES / "consumer", server, tmp_path) as consumer:
                     assert await consumer.stdout.readline() == f"trade {n} at 2.5\n".encode()
                     while (tmp_path / "trades.offset").read_text() != f"{n}\n":
                         await asyncio.sleep(0.05)

@@ -13,6 +13,8 @@ TARGET = REPOSITORY / os.environ.get("CARGO_TARGET_DIR", "target")
 BINARY = os.environ.get("STREAMCAST_BIN", str(TARGET / "release/streamcast-uring"))
 #: Directory of the example programs of the Rust client.
 RUST_EXAMPLES = Path(os.environ.get("RUST_EXAMPLES", TARGET / "checked/release/examples"))
+#: The program that runs conformance scenarios with the Rust client.
+RUST_SCENARIOS = RUST_EXAMPLES.parent / "client-scenarios"
 #: Conformance adapters, which start this broker and the Python reference server.
 BROKER_ADAPTER = str(TESTS / "conformance/adapter")
 REFERENCE_ADAPTER = str(TESTS / "conformance/adapter_reference.py")

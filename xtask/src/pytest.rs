@@ -123,7 +123,7 @@ fn build(job: &SubprocessJob) -> Result {
 fn prepare(job: &SubprocessJob, suite: &str) -> Result {
     match suite {
         "blackout" => setup::ensure_program(job, "mkfs.xfs", "xfsprogs"),
-        "client" => job.run(&mut cargo::checked("build --example consumer --example client_scenarios")?),
+        "client" => job.run(&mut cargo::checked("build --examples --bin client-scenarios")?),
         "console" if env::var_os("CHROMIUM").is_none() => {
             // The headless shell uses less CPU than the full browser, but not every distribution has it.
             setup::ensure_program(job, "chromium-headless-shell", "chromium-headless-shell")

@@ -1,6 +1,6 @@
 //! The publish and connect scenarios of the conformance suite's client tier, for any server.
 //!
-//! Usage: `client_scenarios URL SCENARIO`. tests/client/test_rust_client.py provides the streams. When a scenario prints
+//! Usage: `client-scenarios URL SCENARIO`. tests/client/test_rust_client.py provides the streams. When a scenario prints
 //! `kill`, `stop` or `start`, the test does that to the server and answers with a line.
 
 #![expect(clippy::print_stdout, reason = "the test reads the output")]
@@ -20,7 +20,7 @@ type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 #[tokio::main]
 async fn main() -> Outcome {
     let arguments: Vec<String> = std::env::args().collect();
-    let [_, url, scenario] = &arguments[..] else { return Err("usage: client_scenarios URL SCENARIO".into()) };
+    let [_, url, scenario] = &arguments[..] else { return Err("usage: client-scenarios URL SCENARIO".into()) };
     let client = &Client::new(url)?;
     match scenario.as_str() {
         "publish_and_connect" => publish_and_connect(client).await,
