@@ -164,8 +164,9 @@ fn retention_expires_nothing_early_without_hint() {
 #[test]
 fn stale_journal_is_detected_without_hint() {
     let [dir, later] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
-    publish_commits(dir.path(), 1);
+    // Create the other table first: a newer fencing token would make the data root count as fenced, not stale.
     publish_commits(later.path(), 2);
+    publish_commits(dir.path(), 1);
     lose_metadata(dir.path());
     std::fs::create_dir(metadata_dir(dir.path())).expect("created");
     copy_metadata(later.path(), dir.path());
