@@ -9,10 +9,14 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use streamcast_client::Client;
 
+#[path = "rust_client/arrow.rs"]
+mod arrow;
 #[path = "rust_client/http.rs"]
 mod http;
 #[path = "rust_client/publish.rs"]
 mod publish;
+#[path = "rust_client/security.rs"]
+mod security;
 #[path = "rust_client/subscribe.rs"]
 mod subscribe;
 
@@ -23,6 +27,11 @@ exactly_once = true
 key = ["kind"]
 schema.properties = { id = { type = "integer" }, kind = { type = "string" } }
 schema.required = ["id", "kind"]
+
+[[stream]]
+name = "short"
+durable = true
+max_replay = 1
 
 [[stream]]
 name = "small"

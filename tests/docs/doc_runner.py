@@ -4,7 +4,7 @@ The info string of a block decides what happens to it:
 
     sh                  runs in one bash session per page, with `set -euo pipefail`; if the block ends
                         with `&` it has started the broker, and the runner waits for `/readyz`
-    python, js          runs as a script
+    python              runs as a script
     text                is the expected standard output of the block before it; `…` matches any text,
                         and any microsecond timestamp matches any other
     LANGUAGE file=NAME  is saved as NAME, which the page's prose must mention
@@ -34,7 +34,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from harness.server import free_port
-from support import conda, node
+from support import conda
 from support.settings import REPOSITORY
 
 DEFAULT_PORT = "8765"
@@ -44,7 +44,6 @@ SKIPPABLE = {"sudo", "systemctl", "journalctl", "podman", "docker", "cargo", "pi
 INTERPRETERS = {
     "sh": ["bash", "-euo", "pipefail", "-c"],
     "python": ["python", "-c"],
-    "js": ["node", "--experimental-websocket", "-e"],
 }
 FENCE = re.compile(r"^( *)```(.*)\n((?:.*\n)*?)\1```$", re.MULTILINE)
 TIMESTAMP_US = re.compile(r"\b\d{16}\b")
@@ -186,7 +185,6 @@ class Terminal:
         programs = {
             "python": f'exec {shlex.quote(sys.executable)} "$@"',
             "jq": f'exec {shlex.quote(_jq())} "$@"',
-            "node": f'exec {shlex.quote(str(node.program()))} "$@"',
             # The broker uses the default port without naming it.
             "streamcast-uring": f"""case "${{1:-serve}}" in
                 serve | -*) exec {binary} "$@" --listen 127.0.0.1:{self.port} ;;

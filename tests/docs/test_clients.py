@@ -10,6 +10,7 @@ import pytest
 from websockets.sync.client import connect
 
 from docs.doc_runner import Terminal, load, wait_until
+from support.settings import REPOSITORY
 
 CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium-headless-shell") or shutil.which("chromium")
 
@@ -32,11 +33,10 @@ def publish_during_outage(terminal: Terminal, signal: str, first: int, last: int
 
 
 @pytest.mark.parametrize("signal", ["TERM", "KILL"])
-@pytest.mark.parametrize("language", ["python", "js"])
-def test_readme_subscriber_misses_no_row_across_a_restart(language, signal, tmp_path):
+def test_readme_subscriber_misses_no_row_across_a_restart(signal, tmp_path):
     with Terminal(tmp_path) as terminal:
         blocks = terminal.run_until_broker_starts(load("README.md"))
-        subscriber = terminal.start(next(block for block in blocks if block.language == language and "endless" in block.attributes))
+        subscriber = terminal.start(next(block for block in blocks if block.language == "python" and "endless" in block.attributes))
         publish(terminal, 1, 100)
         subscriber.wait_for_output("…100}")
         publish_during_outage(terminal, signal, 101, 200)
@@ -45,6 +45,13 @@ def test_readme_subscriber_misses_no_row_across_a_restart(language, signal, tmp_
         lines = [line.split(" ", 1) for line in subscriber.output().splitlines()]
         received = [(int(offset), ast.literal_eval(row)["size"]) for offset, row in lines]
         assert received == [(n, n) for n in range(1, 301)]
+
+
+def test_readme_shows_the_rust_examples():
+    """The workspace build compiles these, and the `dependent` suite runs them."""
+    shown = [block.code for block in load("README.md") if block.language == "rust"]
+    sources = [(REPOSITORY / path).read_text() for path in ("examples/embedded.rs", "crates/client/examples/subscribe.rs")]
+    assert shown == [source[source.index("\nuse ") + 1 :] for source in sources]
 
 
 def test_readme_works_after_150_000_rows(tmp_path):

@@ -47,3 +47,25 @@ fn query_returns_typed_rows_or_the_error() {
         Ok(())
     });
 }
+
+#[test]
+fn stream_is_flushed_migrated_retired_and_revived() {
+    with_broker(async |_, client| {
+        let mut schema = json!({"properties": {"id": {"type": "integer"}}, "required": ["id"]});
+        client.create_stream("events", &NewStream { schema: Some(schema.clone()), ..NewStream::default() }).await?;
+        client.insert("events", &[json!({"id": 1})], None).await?;
+        assert_eq!(client.flush_stream("events").await?, 2);
+
+        assert!(!client.migrate_stream("events", &schema).await?);
+        schema["properties"]["kind"] = json!({"type": ["string", "null"]});
+        assert!(client.migrate_stream("events", &schema).await?);
+        client.insert("events", &[item(2)], None).await?;
+
+        assert_eq!(client.retire_stream("events").await?, 3);
+        assert!(matches!(client.insert("events", &[item(3)], None).await, Err(ApiError::Broker { .. })));
+        client.revive_stream("events").await?;
+        assert_eq!(client.insert("events", &[item(3)], None).await?.offset, 3);
+        assert!(matches!(client.retire_stream("absent").await, Err(ApiError::Broker { status: 404, .. })));
+        Ok(())
+    });
+}

@@ -12,7 +12,7 @@ use crate::report::{TestRunReport, read_log};
 use crate::{cargo, setup};
 
 /// Suites that run only when named. `norecursedirs` in tests/pytest.ini lists the same names.
-const OPT_IN: [&str; 5] = ["blackout", "day", "ktls", "soak", "systemd"];
+const OPT_IN: [&str; 6] = ["blackout", "day", "dependent", "ktls", "soak", "systemd"];
 /// Number of pytest-xdist workers. The tests mostly wait, so this does not depend on the number of cores.
 const WORKERS: &str = "8";
 const BUILD_TIMEOUT_MINUTES: u64 = 80;

@@ -11,6 +11,8 @@ use crate::error::ClientError;
 /// Maximum number of rows requested per page of an HTTP read.
 const PAGE_ROWS: u32 = 10_000;
 
+const ARROW_PARAMETER: &str = "format=arrow";
+
 /// Reason why a stream URL or broker URL is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 pub enum UrlError {
@@ -72,7 +74,7 @@ pub struct StreamAddress {
     pub filter: Option<String>,
     /// Value of the URL's `columns=` parameter: the comma-separated fields that a subscriber receives.
     pub columns: Option<String>,
-    /// Value of the URL's `format=` parameter. It is not sent, because this client exchanges JSON.
+    /// Value of the URL's `format=` parameter. It is not sent to the broker.
     pub format: Option<String>,
     /// The `since`, `until`, `last` and `snapshot` parameters. A subscription with an offset ignores the start.
     pub range: RangeParams,
@@ -172,6 +174,17 @@ impl StreamAddress {
     /// Returns the address of the stream `name` on the same broker.
     pub(crate) fn for_stream(&self, name: &str) -> Self {
         Self { path: format!("/{}", percent_encode(name)), ..self.clone() }
+    }
+
+    /// Asks the broker for Arrow batches instead of JSON rows.
+    #[cfg(feature = "arrow")]
+    pub(crate) fn request_arrow(&mut self) {
+        self.query.push(ARROW_PARAMETER.to_owned());
+    }
+
+    /// Returns whether the broker is asked for Arrow batches.
+    pub(crate) fn is_arrow_requested(&self) -> bool {
+        self.query.iter().any(|parameter| parameter == ARROW_PARAMETER)
     }
 
     /// Returns the host and port to connect to. An IPv6 address has no brackets.

@@ -58,6 +58,12 @@ impl Default for ConnectionOptions {
     }
 }
 
+/// The payload of a WebSocket data message.
+pub(crate) enum DataFrame {
+    Text(Utf8Bytes),
+    Binary(Bytes),
+}
+
 /// An open WebSocket connection to the broker.
 pub(super) struct BrokerConnection {
     socket: WebSocketStream<BrokerSocket>,
@@ -103,8 +109,16 @@ impl BrokerConnection {
         self.outbox.push_back(Message::text(text));
     }
 
-    /// Receives the next data frame, meanwhile answering pings and writing queued frames. Cancel-safe.
+    /// Receives the next data frame as text. See [`BrokerConnection::next_frame`].
     pub(crate) async fn next(&mut self) -> Result<Utf8Bytes, ClientError> {
+        match self.next_frame().await? {
+            DataFrame::Text(text) => Ok(text),
+            DataFrame::Binary(bytes) => decode_utf8(bytes),
+        }
+    }
+
+    /// Receives the next data frame, meanwhile answering pings and writing queued frames. Cancel-safe.
+    pub(crate) async fn next_frame(&mut self) -> Result<DataFrame, ClientError> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
@@ -114,10 +128,10 @@ impl BrokerConnection {
         self.outbox.push_back(Message::Close(Some(reason)));
         let limit = self.options.close_timeout;
         // Ignore errors and timeouts of the close handshake, because the connection is dropped either way.
-        let _ = timeout(limit, async { while self.next().await.is_ok() {} }).await;
+        let _ = timeout(limit, async { while self.next_frame().await.is_ok() {} }).await;
     }
 
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Utf8Bytes, ClientError>> {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<DataFrame, ClientError>> {
         loop {
             self.write(cx)?;
             match Pin::new(&mut self.socket).poll_next(cx) {
@@ -126,8 +140,8 @@ impl BrokerConnection {
                 }
                 Poll::Ready(Some(message)) => {
                     match message.map_err(map_websocket_error)? {
-                        Message::Text(text) => return Poll::Ready(Ok(text)),
-                        Message::Binary(bytes) => return Poll::Ready(decode_utf8(bytes)),
+                        Message::Text(text) => return Poll::Ready(Ok(DataFrame::Text(text))),
+                        Message::Binary(bytes) => return Poll::Ready(Ok(DataFrame::Binary(bytes))),
                         Message::Close(frame) => {
                             // Flush the close reply on a best-effort basis; the broker may already be gone.
                             let _ = Pin::new(&mut self.socket).poll_flush(cx);

@@ -51,6 +51,8 @@ mod tls;
 mod transport;
 
 pub use address::{StreamAddress, UrlError, percent_encode};
+#[cfg(feature = "arrow")]
+pub use arrow;
 pub use client::{Client, ClientBuilder};
 pub use connection::ConnectionOptions;
 pub use control::admin::AdminOutcome;
@@ -71,6 +73,8 @@ pub use streamcast_proto::{
     DecodedCloseReason, FrameDecodeError, GreetingFrame, NotReplayableReason, PublishReply, PublisherProcessIdentity,
     PublisherResumePosition, ReceivedCloseFrame, TimeBound,
 };
+#[cfg(feature = "arrow")]
+pub use subscribe::arrow::ArrowSubscription;
 pub use subscribe::builder::{Start, SubscriptionBuilder};
 pub use subscribe::connection::{RowFrame, SubscriberConnection};
 pub use subscribe::cursor::{

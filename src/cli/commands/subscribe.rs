@@ -265,6 +265,7 @@ impl RowPrinter {
                     Some(SubscriberEvent::Retrying { error, delay }) => {
                         self.note(&format!("{}; retrying in {:.1} s", error.coded(), delay.as_secs_f64()));
                     }
+                    Some(_) => {}
                     None => break None,
                 }
                 if batch_bytes < MAX_BATCH_BYTES {

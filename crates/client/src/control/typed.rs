@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use streamcast_proto::json::deserialize;
 
 use super::MAX_RETRIES;
+use super::admin::AdminOutcome;
 use super::query::QueryEvent;
 use crate::address::percent_encode;
 use crate::client::Client;
@@ -224,6 +225,27 @@ impl Client {
         self.call::<Value>(Method::DELETE, &stream_path(stream, ""), None, 0).await.map(drop)
     }
 
+    /// Starts a new log with the columns `schema`, as JSON Schema (docs/guides/change-a-schema.md). Returns false if the
+    /// stream already has these columns. Subscribers and publishers reconnect.
+    pub async fn migrate_stream(&self, stream: &str, schema: &Value) -> Result<bool, ApiError> {
+        Ok(self.admin("migrate", json!({"stream": stream, "schema": schema})).await?["changed"] == true)
+    }
+
+    /// Publishes all rows to the stream's Iceberg table. Returns the offset after the last published row.
+    pub async fn flush_stream(&self, stream: &str) -> Result<u64, ApiError> {
+        Ok(u64::deserialize(&self.admin("flush", json!({"stream": stream})).await?["end_offset"])?)
+    }
+
+    /// Makes a stream read-only. Returns the offset after its last row.
+    pub async fn retire_stream(&self, stream: &str) -> Result<u64, ApiError> {
+        Ok(u64::deserialize(&self.admin("retire", json!({"stream": stream})).await?["end_offset"])?)
+    }
+
+    /// Makes a retired stream accept rows again.
+    pub async fn revive_stream(&self, stream: &str) -> Result<(), ApiError> {
+        self.admin("revive", json!({"stream": stream})).await.map(drop)
+    }
+
     /// Inserts rows in one transaction, and returns once they are durable.
     ///
     /// Calls with the same `idempotency_key` and rows store them once. Without a key, the call uses a random one for
@@ -295,6 +317,23 @@ impl Client {
         }
         let lines = output.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
         lines.map(|line| Ok(deserialize(line)?)).collect()
+    }
+
+    /// Runs an admin operation to its end, and returns its result.
+    async fn admin(&self, operation: &str, body: Value) -> Result<Value, ApiError> {
+        match self.http().admin(operation, &body, drop).await? {
+            AdminOutcome::Succeeded(result) => Ok(result),
+            // The response's status is sent before the operation ends, so derive it from the kind of error.
+            AdminOutcome::Failed(error) => {
+                let status = match error["kind"].as_str() {
+                    Some("invalid") => 400,
+                    Some("not_found") => 404,
+                    Some("unavailable") => 503,
+                    _ => 500,
+                };
+                Err(ApiError::from_response(status, &error))
+            }
+        }
     }
 
     /// Sends a request, repeating it up to `retries` times after connection failures.

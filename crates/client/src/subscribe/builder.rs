@@ -101,6 +101,17 @@ impl SubscriptionBuilder {
         self
     }
 
+    /// Connects like [`SubscriptionBuilder::connect`], and receives Arrow record batches. The Python server does not
+    /// support this. There is no catch-up, so the start must be within the stream's `max_replay`.
+    ///
+    /// # Errors
+    /// As [`SubscriptionBuilder::connect`].
+    #[cfg(feature = "arrow")]
+    pub async fn connect_arrow(mut self) -> Result<super::arrow::ArrowSubscription, SubscribeError> {
+        self.options.address.request_arrow();
+        self.connect().await.map(super::arrow::ArrowSubscription)
+    }
+
     /// Connects, and returns once the broker has accepted the subscription. Rows are deserialized as `T`; use
     /// `serde_json::Value` for any shape, or `Box<serde_json::value::RawValue>` for the JSON text. Cancel-safe.
     ///

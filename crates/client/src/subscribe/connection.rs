@@ -49,13 +49,26 @@ impl SubscriberConnection {
     /// [`ClientError`] if the connection ends, a frame is malformed or offsets do not increase.
     pub async fn next(&mut self) -> Result<RowFrame, ClientError> {
         let row = RowFrame::parse(self.connection.next().await?)?;
-        if let (Some(last), Some(offset)) = (self.last_offset, row.offset)
+        self.check_order(row.offset)?;
+        Ok(row)
+    }
+
+    /// Receives the next batch of a subscription with `format=arrow`. Cancel-safe.
+    #[cfg(feature = "arrow")]
+    pub(super) async fn next_batch(&mut self) -> Result<super::arrow::ArrowFrame, ClientError> {
+        let frame = super::arrow::ArrowFrame::parse(self.connection.next_frame().await?)?;
+        frame.offsets().try_for_each(|offset| self.check_order(offset))?;
+        Ok(frame)
+    }
+
+    fn check_order(&mut self, offset: Option<u64>) -> Result<(), ClientError> {
+        if let (Some(last), Some(offset)) = (self.last_offset, offset)
             && offset <= last
         {
             return Err(ClientError::Protocol(format!("offset {offset} follows {last}")));
         }
-        self.last_offset = row.offset.or(self.last_offset);
-        Ok(row)
+        self.last_offset = offset.or(self.last_offset);
+        Ok(())
     }
 
     /// Closes the connection with a close handshake.

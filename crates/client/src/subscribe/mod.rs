@@ -1,5 +1,7 @@
 //! Subscribing: single connections, resumption after reconnects, HTTP catch-up and cursor files.
 
+#[cfg(feature = "arrow")]
+pub(crate) mod arrow;
 pub(crate) mod builder;
 mod checkpoint;
 pub(crate) mod connection;

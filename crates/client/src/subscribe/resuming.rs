@@ -52,11 +52,15 @@ impl ResumingSubscriberOptions {
 
 /// Event yielded by a [`ResumingSubscriber`].
 #[derive(Debug)]
+#[non_exhaustive]
 pub enum SubscriberEvent {
     /// The subscriber has connected. Holds the broker's greeting, its first frame.
     Connected(Box<GreetingFrame>),
     /// The subscriber received the stream's next row.
     Row(RowFrame),
+    /// The subscriber of an [`ArrowSubscription`](crate::ArrowSubscription) received the stream's next rows.
+    #[cfg(feature = "arrow")]
+    Batch(arrow::array::RecordBatch),
     /// The subscriber is too far behind for a WebSocket replay, so it first reads the older rows over HTTP.
     CatchingUp {
         /// Offset of the first row that the subscriber reads over HTTP to catch up.
@@ -161,25 +165,10 @@ impl ResumingSubscriber {
                     }
                 }
             }
-            let Some(subscription) = &mut self.subscription else { return self.connect().await };
-            match subscription.next().await {
-                Ok(row) => {
-                    self.on_row();
-                    if let Some(snapshot) = &mut self.snapshot {
-                        snapshot.remaining_rows -= 1;
-                        let is_new = row.offset.is_none_or(|offset| snapshot.yielded.insert(offset));
-                        self.end_snapshot_if_complete();
-                        if !is_new {
-                            continue;
-                        }
-                    } else if let Some(offset) = row.offset {
-                        if self.next.is_some_and(|next| offset < next) {
-                            continue;
-                        }
-                        self.next = Some(offset + 1);
-                    }
-                    return Ok(SubscriberEvent::Row(row));
-                }
+            match self.receive().await {
+                Ok(Some(event)) => return Ok(event),
+                Ok(None) if self.subscription.is_none() => return self.connect().await,
+                Ok(None) => {}
                 Err(ClientError::Closed(ReceivedCloseFrame { code: NORMAL_CLOSURE, .. }))
                     if self.options.address.range.until.is_some() =>
                 {
@@ -191,6 +180,34 @@ impl ResumingSubscriber {
                 }
             }
         }
+    }
+
+    /// Receives a message on the open connection. Returns `None` if there is no connection, or if the message has only
+    /// rows that were yielded before.
+    async fn receive(&mut self) -> Result<Option<SubscriberEvent>, ClientError> {
+        let Some(subscription) = &mut self.subscription else { return Ok(None) };
+        #[cfg(feature = "arrow")]
+        if self.options.address.is_arrow_requested() {
+            let frame = subscription.next_batch().await?;
+            return Ok(frame.retain(|offset| self.advance(offset))?.map(SubscriberEvent::Batch));
+        }
+        let row = subscription.next().await?;
+        Ok(self.advance(row.offset).then_some(SubscriberEvent::Row(row)))
+    }
+
+    /// Moves the position past a received row. Returns false if the row was yielded before.
+    fn advance(&mut self, offset: Option<u64>) -> bool {
+        self.on_row();
+        if let Some(snapshot) = &mut self.snapshot {
+            snapshot.remaining_rows -= 1;
+            let is_new = offset.is_none_or(|offset| snapshot.yielded.insert(offset));
+            self.end_snapshot_if_complete();
+            return is_new;
+        }
+        let Some(offset) = offset else { return true };
+        let is_new = self.next.is_none_or(|next| offset >= next);
+        self.next = self.next.max(Some(offset + 1));
+        is_new
     }
 
     /// Returns the offset of the next row to yield, once the broker has accepted a connection and any snapshot is
@@ -244,7 +261,9 @@ impl ResumingSubscriber {
         };
         self.pin_until(&greeting);
         let ResumingSubscriberOptions { address, connection, filter, .. } = &self.options;
-        let is_too_old = matches!(refusal.kind, DecodedCloseReason::NotReplayable(NotReplayableReason::TooOld { .. }));
+        // HTTP reads return JSON, so they cannot continue an Arrow subscription.
+        let is_too_old = matches!(refusal.kind, DecodedCloseReason::NotReplayable(NotReplayableReason::TooOld { .. }))
+            && !address.is_arrow_requested();
         // Catch up over HTTP only if the subscriber's next offset is below the stream's end offset. Otherwise there is
         // nothing to read, and the client would spin between empty reads and refused subscriptions.
         let end = greeting.replay.map(|(_, end)| end).or(greeting.end_offset);

@@ -210,25 +210,44 @@ impl<T: DeserializeOwned> Subscription<T> {
         }
     }
 
+    /// Starts a receive call: marks the earlier rows as handled, and reports an error that is pending.
+    pub(super) fn begin_receive(&mut self, cx: &mut Context<'_>) -> Result<(), SubscribeError> {
+        if self.auto_commit {
+            self.mark_handled();
+        }
+        self.deferred.take().or_else(|| self.checkpoint.as_mut()?.take_error(cx).map(Into::into)).map_or(Ok(()), Err)
+    }
+
     /// Polls for the next row, without marking earlier ones as handled.
     fn poll_row(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Row<T>, SubscribeError>>> {
+        self.poll_data(cx, |event| {
+            let SubscriberEvent::Row(frame) = event else { return None };
+            let (offset, ts) = (frame.offset, frame.ts);
+            let failed = |source| SubscribeError::Decode { offset, json: frame.json().to_owned(), source };
+            Some(json::deserialize(frame.json()).map(|data| Row { offset, ts, data }).map_err(failed))
+        })
+    }
+
+    /// Polls until `decode` accepts an event, and handles connection events meanwhile.
+    pub(super) fn poll_data<D>(
+        &mut self,
+        cx: &mut Context<'_>,
+        decode: impl Fn(SubscriberEvent) -> Option<Result<D, SubscribeError>>,
+    ) -> Poll<Option<Result<D, SubscribeError>>> {
         while let Some((event, position)) = ready!(self.poll_event(cx)) {
             match event {
-                Ok(SubscriberEvent::Row(frame)) => {
-                    let (offset, ts) = (frame.offset, frame.ts);
-                    let failed = |source| SubscribeError::Decode { offset, json: frame.json().to_owned(), source };
-                    let row = json::deserialize(frame.json()).map(|data| Row { offset, ts, data }).map_err(failed);
-                    // There is no position until a snapshot of latest values is complete.
-                    if row.is_ok() {
-                        self.delivered = position.map(|next| next.saturating_sub(1));
-                    }
-                    return Poll::Ready(Some(row));
-                }
                 Ok(SubscriberEvent::Connected(greeting) | SubscriberEvent::CatchingUp { greeting, .. }) => {
                     self.greeting = greeting;
                 }
-                Ok(SubscriberEvent::Retrying { .. }) => {}
                 Ok(SubscriberEvent::Finished) => break,
+                Ok(event) => {
+                    let Some(data) = decode(event) else { continue };
+                    // There is no position until a snapshot of latest values is complete.
+                    if data.is_ok() {
+                        self.delivered = position.map(|next| next.saturating_sub(1));
+                    }
+                    return Poll::Ready(Some(data));
+                }
                 Err(error) => {
                     self.state = State::Failed;
                     return Poll::Ready(Some(Err(error.into())));
@@ -244,13 +263,8 @@ impl<T: DeserializeOwned> Stream for Subscription<T> {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        if this.auto_commit {
-            this.mark_handled();
-        }
-        match this.deferred.take().or_else(|| this.checkpoint.as_mut()?.take_error(cx).map(Into::into)) {
-            Some(error) => Poll::Ready(Some(Err(error))),
-            None => this.poll_row(cx),
-        }
+        this.begin_receive(cx)?;
+        this.poll_row(cx)
     }
 }
 
