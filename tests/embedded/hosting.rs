@@ -48,6 +48,9 @@ async fn broker_is_served_only_below_its_prefix() {
     broker.stream("numbers").await.unwrap().send(&Row { n: 5 }).await.unwrap();
     assert!(next_text(&mut connect(&broker, "/a/b/numbers?offset=1").await.unwrap()).await.contains(r#""n":5"#));
     assert!(http(&broker, "GET /a/b/v1/streams/numbers", "", "").await.1.contains("endOffset"));
+    let client = streamcast_client::Client::new(&format!("ws://{}/a/b/", broker.address())).unwrap();
+    assert_eq!(client.publisher("numbers").connect().await.unwrap().send(&Row { n: 6 }).await.unwrap(), Some(2));
+    assert_eq!(client.describe_stream("numbers").await.unwrap().end_offset, 3);
     assert_eq!(connect(&broker, "/numbers").await.err(), Some(200));
     for path in ["/stats", "/a/bstats", "/v1/streams"] {
         assert_eq!(http(&broker, &format!("GET {path}"), "", "").await.1, "host");

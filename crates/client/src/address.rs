@@ -24,10 +24,6 @@ pub enum UrlError {
     #[error("expected http:// or https://")]
     #[diagnostic(code(broker_url_scheme), help("A broker URL looks like http://127.0.0.1:8765."))]
     BrokerScheme,
-    /// Error: a broker URL has a path, but may only have credentials, a host and a port.
-    #[error("a broker URL must not have a path")]
-    #[diagnostic(code(broker_url_path), help("Behind a proxy, give the broker its own host name or port."))]
-    BrokerPath,
     /// Error: the URL contains `#`, or its password contains an unescaped delimiter.
     #[error("unescaped reserved character")]
     #[diagnostic(
@@ -63,6 +59,8 @@ pub struct StreamAddress {
     credentials: Option<String>,
     /// Bearer token, which takes precedence over user and password.
     token: Option<String>,
+    /// Percent-encoded path below which the broker is served, without a trailing slash. Empty for a stream URL.
+    prefix: String,
     /// Percent-encoded path, including the leading slash. Kept outside of [`Url`], which would resolve `.` and `..`
     /// segments and turn backslashes into slashes; all of these are valid in the name of a live-only stream.
     path: String,
@@ -96,16 +94,14 @@ impl StreamAddress {
         parsed.map_err(|reason| invalid_url(uri, reason))
     }
 
-    /// Parses a broker URL, `http[s]://[user:password@]host[:port]`.
+    /// Parses a broker URL, `http[s]://[user:password@]host[:port][/prefix]`.
     pub(crate) fn parse_broker(url: &str) -> Result<Self, ClientError> {
         let parsed = match url.split_once("://") {
             Some((scheme @ ("http" | "https"), rest)) => Self::parse_after_scheme(scheme, rest),
             _ => Err(UrlError::BrokerScheme),
         };
-        // Requests use absolute paths, so behind a proxy a path prefix would be dropped and another broker reached.
-        parsed
-            .and_then(|address| if address.stream().is_empty() { Ok(address) } else { Err(UrlError::BrokerPath) })
-            .map_err(|reason| invalid_url(url, reason))
+        let address = parsed.map_err(|reason| invalid_url(url, reason))?;
+        Ok(Self { prefix: address.path.trim_end_matches('/').to_owned(), path: "/".to_owned(), ..address })
     }
 
     /// Parses the part of a URL after `://`. `scheme` is `http` or `https`.
@@ -126,6 +122,7 @@ impl StreamAddress {
             origin,
             credentials: userinfo.map(decode_credentials),
             token: None,
+            prefix: String::new(),
             path: if path.is_empty() { "/".to_owned() } else { encode_path(path) },
             query: Vec::new(),
             offset: None,
@@ -203,6 +200,7 @@ impl StreamAddress {
     /// Returns the broker's HTTP URL for `target`, an absolute path with an optional query.
     pub(crate) fn http_url(&self, target: &str) -> Result<Url, ClientError> {
         let (path, query) = target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)));
+        let path = &format!("{}{path}", self.prefix);
         // Reject `.` and `..` path segments, even escaped ones. The `url` crate would resolve them, so a request for
         // `/streams/./desired` would wrongly address a stream named `desired`.
         if path.split('/').any(|segment| matches!(&*percent_decode(segment.as_bytes(), false), "." | "..")) {
@@ -268,14 +266,16 @@ impl StreamAddress {
 
     fn target(&self, added: impl IntoIterator<Item = Option<String>>) -> String {
         let parts: Vec<String> = self.query.iter().cloned().chain(added.into_iter().flatten()).collect();
-        if parts.is_empty() { self.path.clone() } else { format!("{}?{}", self.path, parts.join("&")) }
+        let separator = if parts.is_empty() { "" } else { "?" };
+        format!("{}{}{separator}{}", self.prefix, self.path, parts.join("&"))
     }
 }
 
 impl fmt::Display for StreamAddress {
     /// Formats the URL without credentials and query, for use in messages.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}{}", if self.is_secure() { "wss" } else { "ws" }, self.host_header(), self.path)
+        let scheme = if self.is_secure() { "wss" } else { "ws" };
+        write!(f, "{scheme}://{}{}{}", self.host_header(), self.prefix, self.path)
     }
 }
 

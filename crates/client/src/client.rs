@@ -50,8 +50,8 @@ impl Client {
         Self::builder(url).build()
     }
 
-    /// Configures a client for `SCHEME://[user:password@]host[:port]`. The scheme is `ws` or `http`, or with TLS `wss`
-    /// or `https`.
+    /// Configures a client for `SCHEME://[user:password@]host[:port][/prefix]`. The scheme is `ws` or `http`, or with
+    /// TLS `wss` or `https`. The prefix is for a broker that is served below a path.
     pub fn builder(url: &str) -> ClientBuilder {
         let url = url.strip_prefix("ws").map_or_else(|| url.to_owned(), |rest| format!("http{rest}"));
         ClientBuilder {

@@ -101,14 +101,25 @@ pub struct ControlApiClient {
 }
 
 impl ControlApiClient {
-    /// Creates a client for the broker at `url`, `http[s]://[user:password@]host[:port]`. `token` is sent as a bearer
-    /// token, and `trust` supplies the root certificates for HTTPS.
+    /// Creates a client for the broker at `url`, `http[s]://[user:password@]host[:port][/prefix]`. `token` is sent as a
+    /// bearer token, and `trust` supplies the root certificates for HTTPS.
     ///
     /// # Errors
     /// [`ClientError::InvalidUrl`] if `url` does not have that form, or [`ClientError::Tls`] if the root certificates
     /// cannot be loaded.
     pub fn new(url: &str, token: Option<String>, trust: TlsTrustStore) -> Result<Self, ClientError> {
         Self::for_address(StreamAddress::parse_broker(url)?.with_token(token), &trust)
+    }
+
+    /// Creates a client for the admin socket at `path`, which serves only [`ControlApiClient::admin`] and
+    /// [`ControlApiClient::query`].
+    ///
+    /// # Errors
+    /// [`ClientError::Tls`] if the HTTP client cannot be built.
+    #[cfg(unix)]
+    pub fn on_unix_socket(path: &std::path::Path) -> Result<Self, ClientError> {
+        let address = StreamAddress::parse_broker("http://localhost")?;
+        Self::build(with_read_timeout(), address, &TlsTrustStore::default(), Some(path.to_owned()))
     }
 
     /// Creates a client for the broker that serves the stream at `address`.
@@ -296,7 +307,6 @@ mod tests {
             ("ws://h", "expected http://"),
             ("h:1", "expected http://"),
             ("http://h:x", "invalid port"),
-            ("http://h:1/staging", "must not have a path"),
         ] {
             let error = ControlApiClient::new(bad, None, TlsTrustStore::default()).expect_err(bad).to_string();
             assert!(error.contains(reason), "{error}");

@@ -1,16 +1,12 @@
 //! Calls to the admin API (docs/reference/http-api.md#admin-api).
 
-use std::path::Path;
-
 use reqwest::Method;
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use serde_json::Value;
 use streamcast_proto::json;
 
-use super::{ControlApiClient, MAX_RESPONSE_BYTES, with_read_timeout};
-use crate::address::StreamAddress;
+use super::{ControlApiClient, MAX_RESPONSE_BYTES};
 use crate::error::{ClientError, HttpStatusError};
-use crate::tls::TlsTrustStore;
 
 /// The outcome of an admin operation that reached the broker.
 #[derive(Debug, Clone, PartialEq)]
@@ -22,17 +18,6 @@ pub enum AdminOutcome {
 }
 
 impl ControlApiClient {
-    /// Creates a client for the admin socket at `path`, which serves only [`ControlApiClient::admin`] and
-    /// [`ControlApiClient::query`].
-    ///
-    /// # Errors
-    /// [`ClientError::Tls`] if the HTTP client cannot be built.
-    #[cfg(unix)]
-    pub fn on_unix_socket(path: &Path) -> Result<Self, ClientError> {
-        let address = StreamAddress::parse_broker("http://localhost")?;
-        Self::build(with_read_timeout(), address, &TlsTrustStore::default(), Some(path.to_owned()))
-    }
-
     /// Runs the admin operation called `operation` and waits for its end, however long it takes. `progress` receives
     /// the broker's progress reports, which are null if the operation has none.
     ///
