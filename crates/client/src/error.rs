@@ -86,6 +86,10 @@ pub enum ClientError {
     #[error("HTTP catch-up makes no progress: {0}")]
     #[diagnostic(code(catch_up_stalled), help("Check for an HTTP cache that ignores the query string."))]
     CatchUpStalled(String),
+    /// Error: a subscriber cannot catch up from the published tables.
+    #[cfg(feature = "history")]
+    #[error("cannot catch up: {0}")]
+    CatchUp(#[source] crate::HistoryError),
     /// Error: the subscriber's offset belongs to another stream (by UUID) than the one that the broker serves under
     /// this name.
     #[error("the offset belongs to stream {expected}, but the broker serves stream {found}")]
@@ -127,6 +131,8 @@ impl ClientError {
             // Retry on HTTP 429, 502, 503 and 504. They are transient, coming from a proxy or from a broker that is
             // overloaded, starting or stopping.
             Self::Http(error) => matches!(error.status(), 429 | 502 | 503 | 504),
+            #[cfg(feature = "history")]
+            Self::CatchUp(_) => false,
             Self::InvalidUrl { .. }
             | Self::DotSegment(_)
             | Self::Tls { .. }

@@ -11,7 +11,8 @@
 //! A [`Subscription`] yields the rows of a durable stream in order and without gaps, and a cursor file carries its
 //! position across restarts. With a publisher id, a [`Publisher`] stores each row exactly once. Both reconnect.
 //!
-//! Among the streamcast crates, this one depends only on `streamcast-proto`.
+//! The `history` feature reads the published tables: `Client::snapshot`, `Client::live_view` and
+//! `SubscriptionBuilder::catch_up`. Without it, this crate depends on no streamcast crate but `streamcast-proto`.
 //!
 //! # Examples
 //!
@@ -45,6 +46,8 @@ mod client;
 mod connection;
 mod control;
 mod error;
+#[cfg(feature = "history")]
+mod history;
 mod publish;
 mod subscribe;
 mod tls;
@@ -62,6 +65,10 @@ pub use control::typed::{
 };
 pub use control::{ControlApiClient, ControlApiResponse, RevisionPrecondition};
 pub use error::{ClientError, HttpStatusError, PublisherMarkMismatch};
+#[cfg(feature = "history")]
+pub use history::{
+    AsOf, CatchUpOptions, HistoryError, LiveView, LiveViewBuilder, RecordBatches, Scan, Snapshot, SnapshotBuilder,
+};
 pub use publish::batch::{DeadLetterLines, PublishBatchLimits, PublishInputBatcher, PublishInputEvent};
 pub use publish::connection::PublisherConnection;
 pub use publish::input::{JsonLinesItem, MAX_LINE_BYTES, read_lines};
@@ -73,6 +80,10 @@ pub use streamcast_proto::{
     DecodedCloseReason, FrameDecodeError, GreetingFrame, NotReplayableReason, PublishReply, PublisherProcessIdentity,
     PublisherResumePosition, ReceivedCloseFrame, TimeBound,
 };
+#[cfg(feature = "history")]
+pub use streamcast_query::{QueryError, QueryLimits};
+#[cfg(feature = "history")]
+pub use streamcast_table::{S3Config, S3Secret};
 #[cfg(feature = "arrow")]
 pub use subscribe::arrow::ArrowSubscription;
 pub use subscribe::builder::{Start, SubscriptionBuilder};

@@ -81,6 +81,8 @@ pub struct QueryRequest {
     pub as_of_offset: Option<i64>,
     /// Highest stamp that the query sees, in Unix microseconds.
     pub as_of_ts_us: Option<i64>,
+    /// SQL condition that narrows every table to the rows that satisfy it. Unlike `sql`, it must be trusted text.
+    pub row_condition: Option<String>,
     /// Returns whether the caller may read the stream of the given name, which need not exist.
     pub may_read: Arc<dyn Fn(&str) -> bool + Send + Sync>,
 }
@@ -88,7 +90,14 @@ pub struct QueryRequest {
 impl QueryRequest {
     /// Creates a request that may read all rows of all streams.
     pub fn new(sql: impl Into<String>, format: OutputFormat) -> Self {
-        Self { sql: sql.into(), format, as_of_offset: None, as_of_ts_us: None, may_read: Arc::new(|_| true) }
+        Self {
+            sql: sql.into(),
+            format,
+            as_of_offset: None,
+            as_of_ts_us: None,
+            row_condition: None,
+            may_read: Arc::new(|_| true),
+        }
     }
 }
 

@@ -7,7 +7,8 @@
 //! |---|---|
 //! | Run a query | [`QueryEngine`], [`QueryRequest`], [`QueryOutput`] |
 //! | Provide streams | [`StreamSource`], [`StreamSnapshot`], [`RowPageReader`] |
-//! | Read published tables without a broker | [`PublishedSource`] |
+//! | Read published tables without a broker | [`PublishedSource`], [`PublishedStream`] |
+//! | Read rows in offset order | [`StreamSnapshot::into_pages`] |
 //!
 //! # Invariants
 //!
@@ -57,5 +58,5 @@ mod sql;
 pub use engine::{QueryEngine, QueryEngineStats, QueryLimits, QueryOutput, QueryRequest};
 pub use error::QueryError;
 pub use output::OutputFormat;
-pub use published::PublishedSource;
+pub use published::{PublishedSource, PublishedStream};
 pub use source::{LogSnapshot, RowPage, RowPageReader, StreamSnapshot, StreamSource, UnsealedRows};

@@ -6,10 +6,11 @@ use arrow::array::{ArrayRef, BooleanArray, RecordBatch, StringArray};
 use arrow::datatypes::{DataType, Fields};
 use datafusion::catalog::{
     CatalogProvider as _, CatalogProviderList as _, MemoryCatalogProvider, MemoryCatalogProviderList,
-    MemorySchemaProvider, SchemaProvider as _, TableProvider as _,
+    MemorySchemaProvider, SchemaProvider as _, TableProvider,
 };
 use datafusion::common::tree_node::TreeNode as _;
 use datafusion::common::{Column, TableReference};
+use datafusion::datasource::{ViewTable, provider_as_source};
 use datafusion::error::Result as DataFusionResult;
 use datafusion::execution::disk_manager::{DiskManagerBuilder, DiskManagerMode};
 use datafusion::execution::runtime_env::RuntimeEnvBuilder;
@@ -134,11 +135,25 @@ impl SessionTemplate {
                 resolved => resolved?,
             };
             if let Some(table) = tables.iter().find(|table| table.name() == stream) {
-                schema.register_table(name.to_owned(), table.clone()).map_err(QueryError::from_datafusion)?;
+                narrow(&state, table.clone(), request.row_condition.as_deref())
+                    .and_then(|table| schema.register_table(name.to_owned(), table))
+                    .map_err(QueryError::from_datafusion)?;
             }
         }
         start(&mut state, schema, statement, control).await.map_err(QueryError::from_datafusion)
     }
+}
+
+/// Returns a view of the rows of `table` that satisfy `condition`, or the table itself if there is none.
+fn narrow(
+    state: &SessionState,
+    table: Arc<StreamTable>,
+    condition: Option<&str>,
+) -> DataFusionResult<Arc<dyn TableProvider>> {
+    let Some(condition) = condition else { return Ok(table) };
+    let scan = LogicalPlanBuilder::scan(TableReference::bare(table.name()), provider_as_source(table), None)?;
+    let condition = state.create_logical_expr(condition, scan.schema())?;
+    Ok(Arc::new(ViewTable::new(scan.filter(condition)?.build()?, None)))
 }
 
 async fn start(

@@ -55,6 +55,7 @@ pub struct StreamSnapshot {
 }
 
 /// The rows of one log, which all have the same schema.
+#[derive(Clone)]
 pub struct LogSnapshot {
     /// Schema with which the rows were written.
     pub schema: Arc<Schema>,
@@ -65,6 +66,7 @@ pub struct LogSnapshot {
 }
 
 /// The rows of a log that are not in a Parquet file yet.
+#[derive(Clone)]
 pub struct UnsealedRows {
     /// Offsets of the rows. The range may contain holes.
     pub offsets: Range<i64>,
@@ -93,7 +95,7 @@ pub trait RowPageReader: Send + Sync {
 }
 
 /// Rows in ascending offset order.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct RowPage {
     /// Offset at which the next page starts: above the requested start, and the requested end if no rows are left.
     pub next_offset: i64,
@@ -117,7 +119,14 @@ impl RowPage {
         self.text.len()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (i64, i64, &[u8])> {
+    /// Returns the number of rows.
+    #[must_use]
+    pub fn row_count(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// Iterates over the offset, stamp and JSON text of each row.
+    pub fn iter(&self) -> impl Iterator<Item = (i64, i64, &[u8])> {
         let starts = std::iter::once(0).chain(self.rows.iter().map(|row| row.2));
         self.rows.iter().zip(starts).map(|(&(offset, ts_us, end), start)| (offset, ts_us, &self.text[start..end]))
     }

@@ -193,7 +193,7 @@ fn engine_request(request: SqlRequest, accept: &str, may_read: StreamReadCheck) 
     };
     let as_of = as_of_time.map(|time| time.parse::<TimeBound>()).transpose().map_err(SqlError::invalid_request)?;
     let as_of_ts_us = as_of.map(|time| time.resolve(now_us()));
-    Ok(QueryRequest { sql, format, as_of_offset, as_of_ts_us, may_read })
+    Ok(QueryRequest { sql, format, as_of_offset, as_of_ts_us, row_condition: None, may_read })
 }
 
 fn classify(error: QueryError) -> SqlError {

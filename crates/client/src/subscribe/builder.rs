@@ -38,6 +38,8 @@ pub struct SubscriptionBuilder {
     default_start: Start,
     cursor: Option<PathBuf>,
     auto_commit: bool,
+    #[cfg(feature = "history")]
+    pub(crate) history: crate::history::SubscriptionHistoryOptions,
 }
 
 impl SubscriptionBuilder {
@@ -51,7 +53,15 @@ impl SubscriptionBuilder {
             reconnect_timeout: None,
             connection: client.connection.clone(),
         };
-        Self { options, start: None, default_start: Start::Now, cursor: None, auto_commit: true }
+        Self {
+            options,
+            start: None,
+            default_start: Start::Now,
+            cursor: None,
+            auto_commit: true,
+            #[cfg(feature = "history")]
+            history: Default::default(),
+        }
     }
 
     /// Starts at `start`, even if the cursor file has a position. The file is still updated, but only forwards.
@@ -118,10 +128,19 @@ impl SubscriptionBuilder {
     /// # Errors
     /// [`SubscribeError`] if the broker is unreachable or refuses the request, or the cursor file is unusable.
     pub async fn connect<T: DeserializeOwned>(self) -> Result<Subscription<T>, SubscribeError> {
-        let Self { mut options, start, default_start, cursor, auto_commit } = self;
+        let Self { mut options, start, default_start, cursor, auto_commit, .. } = self;
+        #[cfg(feature = "history")]
+        let remote_cursor = self.history.remote_cursor(cursor.as_deref())?;
         let cursor = match cursor {
             Some(path) => Some(LockedCursor::open(path).await?),
             None => None,
+        };
+        #[cfg(feature = "history")]
+        let cursor = match (cursor, &remote_cursor) {
+            (Some(cursor), Some(remote)) if cursor.saved.is_none() => {
+                Some(cursor.adopt(remote.download().await).await?)
+            }
+            (cursor, _) => cursor,
         };
         let saved = cursor.as_ref().and_then(|cursor| cursor.saved.clone());
         let resumed = saved.as_ref().map(|saved| Start::Offset(saved.offset.saturating_add(1)));
@@ -135,6 +154,8 @@ impl SubscriptionBuilder {
             Start::LatestValues => (None, Some(RangeStart::Snapshot)),
         };
         let mut subscriber = Box::new(ResumingSubscriber::new(options));
+        #[cfg(feature = "history")]
+        subscriber.set_catch_up(self.history.catch_up());
         let greeting = loop {
             if let SubscriberEvent::Connected(greeting) | SubscriberEvent::CatchingUp { greeting, .. } =
                 subscriber.next().await?
@@ -148,6 +169,8 @@ impl SubscriptionBuilder {
         if let (Some(checkpoint), None, Some(position)) = (&checkpoint, resumed, subscriber.position()) {
             checkpoint.set(position.saturating_sub(1)).await?;
         }
+        #[cfg(feature = "history")]
+        let checkpoint = checkpoint.map(|checkpoint| checkpoint.with_remote(remote_cursor));
         Ok(Subscription::new(subscriber, greeting, checkpoint, auto_commit))
     }
 }

@@ -34,6 +34,18 @@ impl LockedCursor {
         })
         .await
     }
+
+    /// Saves `position`, if there is one, as the file's content.
+    #[cfg(feature = "history")]
+    pub(super) async fn adopt(mut self, position: Option<SavedConsumerOffset>) -> Saved<Self> {
+        let Some(position) = position else { return Ok(self) };
+        blocking(self.path.clone(), move || {
+            self.file.save(&position)?;
+            self.saved = Some(position);
+            Ok(self)
+        })
+        .await
+    }
 }
 
 struct Shared {
@@ -83,13 +95,35 @@ impl Shared {
 pub(super) struct Checkpoint {
     shared: Arc<Shared>,
     saver: Option<JoinHandle<SavedOffsetFileError>>,
+    #[cfg(feature = "history")]
+    uploader: Option<crate::history::CursorUploader>,
 }
 
 impl Checkpoint {
     pub(super) fn start(cursor: LockedCursor, stream_id: Option<String>) -> Self {
         let (path, cursor) = (cursor.path.clone(), Mutex::new(Some(cursor)));
         let shared = Arc::new(Shared { path, stream_id, handled: AtomicU64::new(0), cursor });
-        Self { saver: Some(Arc::clone(&shared).spawn_saver()), shared }
+        Self {
+            saver: Some(Arc::clone(&shared).spawn_saver()),
+            shared,
+            #[cfg(feature = "history")]
+            uploader: None,
+        }
+    }
+
+    /// Starts copying the file to `remote`.
+    #[cfg(feature = "history")]
+    pub(super) fn with_remote(mut self, remote: Option<crate::history::RemoteCursor>) -> Self {
+        self.uploader = remote.map(crate::history::CursorUploader::start);
+        self
+    }
+
+    /// Copies the file to its remote location for the last time, if it has one.
+    #[cfg(feature = "history")]
+    pub(super) async fn finish_upload(&mut self) {
+        if let Some(uploader) = self.uploader.take() {
+            uploader.finish().await;
+        }
     }
 
     pub(super) fn mark_handled(&self, offset: u64) {

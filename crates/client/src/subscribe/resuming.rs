@@ -61,11 +61,12 @@ pub enum SubscriberEvent {
     /// The subscriber of an [`ArrowSubscription`](crate::ArrowSubscription) received the stream's next rows.
     #[cfg(feature = "arrow")]
     Batch(arrow::array::RecordBatch),
-    /// The subscriber is too far behind for a WebSocket replay, so it first reads the older rows over HTTP.
+    /// The subscriber is too far behind for a WebSocket replay, so it first reads the older rows over HTTP or from
+    /// the published tables.
     CatchingUp {
-        /// Offset of the first row that the subscriber reads over HTTP to catch up.
+        /// Offset of the first row that the subscriber reads to catch up.
         from: u64,
-        /// Offset at which the HTTP catch-up ends: the stream's frontier when the catch-up started.
+        /// Offset at which the catch-up ends: the stream's frontier when it started, or the end of the tables.
         end: u64,
         /// The broker's greeting when the catch-up started, which describes the rows.
         greeting: Box<GreetingFrame>,
@@ -98,6 +99,9 @@ pub struct ResumingSubscriber {
     subscription: Option<SubscriberConnection>,
     /// HTTP reader for rows that are too old for a replay, while catching up.
     pages: Option<HttpRowPageReader>,
+    /// Set if rows that the broker no longer serves are read from the published tables.
+    #[cfg(feature = "history")]
+    catch_up: Option<Box<catch_up::CatchUp>>,
     /// Whether the subscriber has connected to the broker at least once.
     has_connected: bool,
     /// Time at which the current connection was established; cleared when it delivers its first row.
@@ -121,6 +125,8 @@ impl ResumingSubscriber {
             options,
             subscription: None,
             pages: None,
+            #[cfg(feature = "history")]
+            catch_up: None,
             has_connected: false,
             connected_at: None,
             next,
@@ -167,6 +173,10 @@ impl ResumingSubscriber {
             }
             match self.receive().await {
                 Ok(Some(event)) => return Ok(event),
+                #[cfg(feature = "history")]
+                Ok(None) if self.subscription.is_none() && self.catch_up.is_some() => {
+                    return Box::pin(self.catch_up_or_connect()).await;
+                }
                 Ok(None) if self.subscription.is_none() => return self.connect().await,
                 Ok(None) => {}
                 Err(ClientError::Closed(ReceivedCloseFrame { code: NORMAL_CLOSURE, .. }))
@@ -236,11 +246,15 @@ impl ResumingSubscriber {
         }
     }
 
-    async fn connect(&mut self) -> Result<SubscriberEvent, ClientError> {
+    async fn wait_for_retry(&mut self) {
         if let Some(until) = self.retry_at {
             tokio::time::sleep_until(until).await;
             self.retry_at = None;
         }
+    }
+
+    async fn connect(&mut self) -> Result<SubscriberEvent, ClientError> {
+        self.wait_for_retry().await;
         let ResumingSubscriberOptions { address, connection, filter, .. } = &self.options;
         let opened = SubscriberConnection::open(address, connection, self.next, filter.as_deref()).await;
         match opened.and_then(|subscription| self.accept_subscription(subscription)) {
@@ -386,5 +400,7 @@ fn check_stream_id(expected: Option<&str>, greeting: &GreetingFrame) -> Result<(
     }
 }
 
+#[cfg(feature = "history")]
+mod catch_up;
 #[cfg(test)]
 mod tests;

@@ -38,6 +38,10 @@ pub enum SubscribeError {
     /// The cursor file is unusable. Receiving can continue.
     #[error(transparent)]
     Cursor(#[from] SavedOffsetFileError),
+    /// The `cursor_uri` setting is invalid. Holds the reason.
+    #[cfg(feature = "history")]
+    #[error("invalid cursor_uri: {0}")]
+    InvalidCursorUri(&'static str),
     /// A row does not match the subscription's row type. Receiving again skips the row.
     #[error("cannot decode the row {json}: {source}")]
     Decode {
@@ -173,6 +177,10 @@ impl<T: DeserializeOwned> Subscription<T> {
         let saved = if self.auto_commit { self.commit().await } else { Ok(()) };
         if let State::Ready(subscriber) = self.state {
             subscriber.close().await;
+        }
+        #[cfg(feature = "history")]
+        if let Some(checkpoint) = &mut self.checkpoint {
+            checkpoint.finish_upload().await;
         }
         saved
     }

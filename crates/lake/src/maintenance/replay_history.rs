@@ -6,7 +6,7 @@
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use serde_json::Value;
-use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_proto::{DiagnosticDisplayExt as _, copy_binary_encodings};
 use streamcast_table::{DataFile, IcebergTable, ObjectStoreClient, ParquetCodecError, TableError, TableLayout};
 use tokio::runtime::Handle;
 
@@ -89,7 +89,7 @@ impl ReplayHistory {
 impl ReplayableLog {
     fn new(metadata: FinishedLogMetadata, live_schema: &Value) -> Self {
         let mut schema = metadata.schema.clone();
-        copy_encodings(live_schema, &mut schema);
+        copy_binary_encodings(live_schema, &mut schema);
         Self { metadata, schema, layout: OnceLock::new(), listed: OnceLock::new() }
     }
 
@@ -120,14 +120,4 @@ fn remote_entry(DataFile { uri, start, end, rows, size_bytes, ts_us, .. }: DataF
     let (path, tier) = (None, ParquetFileOrigin::Ingested);
     let (local, published, created_us) = (false, true, 0);
     Arc::new(ParquetFileEntry { start, end, rows, size_bytes, ts_us, uri, path, local, published, tier, created_us })
-}
-
-/// Sets each `contentEncoding` in the JSON schema `to` to the one at the same path in `from`, if there is one.
-fn copy_encodings(from: &Value, to: &mut Value) {
-    for (key, value) in to.as_object_mut().into_iter().flatten() {
-        match &from[key] {
-            encoding @ Value::String(_) if key == "contentEncoding" => value.clone_from(encoding),
-            nested => copy_encodings(nested, value),
-        }
-    }
 }

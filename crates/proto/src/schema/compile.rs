@@ -104,6 +104,24 @@ impl Schema {
         Ok(schema)
     }
 
+    /// Returns the columns of all `schemas` in the order of their first appearance, without constraints. Names are
+    /// matched ignoring case, and the last declaration of a column wins.
+    #[must_use]
+    pub fn union<'s>(schemas: impl IntoIterator<Item = &'s Schema>) -> Schema {
+        let mut parts: Vec<(String, ColumnDataType, bool)> = Vec::new();
+        for schema in schemas {
+            for column in schema.columns() {
+                let is_renamed = |name: &str| name.eq_ignore_ascii_case(&column.name) && schema.find(name).is_none();
+                let part = (column.name.clone(), column.kind.clone(), column.nullable);
+                match parts.iter_mut().find(|(name, ..)| *name == column.name || is_renamed(name)) {
+                    Some(earlier) => *earlier = part,
+                    None => parts.push(part),
+                }
+            }
+        }
+        Schema::from_columns(parts)
+    }
+
     /// Returns the schema with the same columns and no constraints.
     #[must_use]
     pub fn without_constraints(&self) -> Schema {
@@ -159,6 +177,16 @@ impl Schema {
 #[must_use]
 pub fn schema_warnings(document: &Value) -> Vec<String> {
     normalize(document).ok().filter(|_| !is_any_object(document)).map(|it| it.warnings).unwrap_or_default()
+}
+
+/// Sets each `contentEncoding` in the JSON schema `to` to the one at the same path in `from`, if there is one.
+pub fn copy_binary_encodings(from: &Value, to: &mut Value) {
+    for (key, value) in to.as_object_mut().into_iter().flatten() {
+        match &from[key] {
+            encoding @ Value::String(_) if key == "contentEncoding" => value.clone_from(encoding),
+            nested => copy_binary_encodings(nested, value),
+        }
+    }
 }
 
 /// Rejects a schema whose canonical text is too long.

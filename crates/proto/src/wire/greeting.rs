@@ -210,6 +210,12 @@ pub struct GreetingFrame {
     /// UUID of the stream.
     #[serde(default)]
     pub stream_id: Option<String>,
+    /// URI of the plain copy of the stream's metadata; `None` if the stream is live-only or has no schema.
+    #[serde(default)]
+    pub metadata: Option<String>,
+    /// URI of the file that names the current version of the stream's metadata; `None` likewise.
+    #[serde(default)]
+    pub metadata_hint: Option<String>,
     /// Key columns of a conflated subscription (docs/reference/protocol.md#conflation).
     #[serde(default)]
     pub conflate: Option<Vec<String>>,
@@ -358,6 +364,8 @@ mod tests {
             durable: true,
             schema: Some(serde_json::json!({})),
             stream_id: Some("id".to_owned()),
+            metadata: None,
+            metadata_hint: None,
             conflate: Some(columns.to_vec()),
             until: Some(9),
             snapshot: Some(SnapshotSummary { rows: 1, end_offset: 2 }),

@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use serde::Deserialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
-use streamcast_proto::{is_s3_uri, json};
+use streamcast_proto::{EmptyOffsetRange, is_s3_uri, json, percent_decode};
 use streamcast_table::{ObjectStoreClient, StoreError, TableError};
 
 /// Highest supported format versions of the stream metadata and of `holes.json`.
@@ -21,6 +21,8 @@ pub(super) enum PublishedReadError {
     Table(#[from] TableError),
     #[error("{uri} is invalid: {reason}")]
     Invalid { uri: String, reason: String },
+    #[error("no stream metadata is there; a file:// URI is readable only on the broker's machine")]
+    NoMetadata,
     #[error("{0} is missing")]
     Missing(String),
     #[error("log {log:?} has no rows from offset {} to {}", offsets.start, offsets.end)]
@@ -35,7 +37,8 @@ pub(super) enum PublishedReadError {
 #[derive(Debug, PartialEq, Deserialize)]
 pub(super) struct PublishedMetadata {
     streamcast_metadata: u32,
-    stream_id: String,
+    pub(super) stream: String,
+    pub(super) stream_id: String,
     pub(super) sealed_logs: Vec<PublishedLog>,
     pub(super) live_log: PublishedLog,
     pub(super) retirement: Option<PublishedRetirement>,
@@ -51,6 +54,8 @@ pub(super) struct PublishedLog {
     /// `None` for the live log.
     pub(super) end_offset: Option<i64>,
     pub(super) schema: Value,
+    /// Columns by which the rows of each file are sorted; `None` if unknown.
+    pub(super) sort_by: Option<Vec<String>>,
 }
 
 #[derive(Debug, PartialEq, Deserialize)]
@@ -62,7 +67,7 @@ pub(super) struct PublishedRetirement {
 struct PublishedHoles {
     streamcast_holes: u32,
     stream_id: String,
-    holes: Vec<(i64, i64, IgnoredAny)>,
+    holes: Vec<(i64, i64, Option<i64>)>,
 }
 
 #[derive(Deserialize)]
@@ -78,6 +83,22 @@ pub(super) struct MetadataDirectory<'a> {
 }
 
 impl<'a> MetadataDirectory<'a> {
+    /// Resolves the URI of a version hint or of a plain copy, as in a greeting, where a local path is percent-encoded.
+    pub(super) fn at(store: &'a ObjectStoreClient, uri: &str) -> Result<Self, PublishedReadError> {
+        let directory = uri.strip_suffix("/version-hint.text").or_else(|| uri.strip_suffix(".json"));
+        let directory = directory
+            .filter(|directory| directory.ends_with(".metadata"))
+            .ok_or_else(|| invalid(uri, "expected NAME.metadata/version-hint.text or NAME.metadata.json"))?;
+        let is_encoded = directory.starts_with("file://");
+        let uri = if is_encoded { percent_decode(directory.as_bytes(), false) } else { directory.to_owned() };
+        Ok(Self { store, uri })
+    }
+
+    /// Returns the directory of the stream, which contains this one.
+    pub(super) fn base(&self) -> &str {
+        self.uri.rsplit_once('/').map_or("", |(base, _)| base)
+    }
+
     /// Finds and reads the metadata in `base`, the directory of `stream`. Returns `None` if there is no such stream.
     pub(super) async fn find(
         store: &'a ObjectStoreClient,
@@ -116,7 +137,10 @@ impl<'a> MetadataDirectory<'a> {
     }
 
     /// Reads the erased and skipped offsets of the stream, in ascending order.
-    pub(super) async fn holes(&self, metadata: &PublishedMetadata) -> Result<Vec<Range<i64>>, PublishedReadError> {
+    pub(super) async fn holes(
+        &self,
+        metadata: &PublishedMetadata,
+    ) -> Result<Vec<EmptyOffsetRange>, PublishedReadError> {
         let uri = format!("{}/holes.json", self.uri);
         match read_json::<PublishedHoles>(self.store, &uri).await? {
             None => Ok(Vec::new()),
@@ -126,7 +150,9 @@ impl<'a> MetadataDirectory<'a> {
             Some(file) if file.stream_id != metadata.stream_id => {
                 Err(invalid(&uri, format_args!("it belongs to stream {}", file.stream_id)))
             }
-            Some(file) => Ok(file.holes.into_iter().map(|(first, end, _)| first..end).collect()),
+            Some(file) => {
+                Ok(file.holes.into_iter().map(|(first, end, marker)| EmptyOffsetRange { first, end, marker }).collect())
+            }
         }
     }
 }

@@ -3,4 +3,4 @@
 mod metadata;
 mod source;
 
-pub use source::PublishedSource;
+pub use source::{PublishedSource, PublishedStream};

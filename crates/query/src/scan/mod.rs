@@ -7,6 +7,7 @@ mod exec;
 mod file_cache;
 mod file_scan;
 mod pruning;
+mod row_pages;
 mod table;
 mod unsealed_scan;
 mod visibility;

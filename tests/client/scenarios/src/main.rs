@@ -5,6 +5,9 @@
 
 #![expect(clippy::print_stdout, reason = "the test reads the output")]
 
+mod catch_up;
+mod reads;
+
 use std::error::Error;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -23,6 +26,10 @@ async fn main() -> Outcome {
     let [_, url, scenario] = &arguments[..] else { return Err("usage: client-scenarios URL SCENARIO".into()) };
     let client = &Client::new(url)?;
     match scenario.as_str() {
+        "reads" => reads::run(client).await,
+        "catch_up" => catch_up::run(client).await,
+        "retention" => catch_up::retention(client).await,
+        "remote_cursor" => catch_up::remote_cursor(client).await,
         "publish_and_connect" => publish_and_connect(client).await,
         "send_many_and_recv_many" => send_many_and_recv_many(client).await,
         "submit_pipelines" => submit_pipelines(client).await,
