@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | Publish | [`Client::publisher`] | [`publish_input`] for JSON Lines, [`PublisherConnection`] |
 //! | Subscribe | [`Client::subscription`] | [`ResumingSubscriber`], [`SubscriberConnection`] |
+//! | Publish and process in a database transaction (features `sqlite`, `postgres`) | `Client::outbox`, `Client::inbox` | |
 //! | Insert and read over HTTP | [`Client::insert`], [`Client::read`] | [`ControlApiClient`] |
 //! | Query | [`Client::query`] | [`ControlApiClient::query`] |
 //! | Manage streams | [`Client::create_stream`] | [`ControlApiClient::admin`] |
@@ -49,6 +50,8 @@ mod error;
 #[cfg(feature = "history")]
 mod history;
 mod publish;
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+mod store;
 mod subscribe;
 mod tls;
 mod transport;
@@ -76,6 +79,21 @@ pub use publish::publisher::{Ack, BatchAck, PublishError, Publisher, PublisherBu
 pub use publish::reconnecting::{PublishEvent, PublishInputError, PublishOptions, publish_input};
 pub use publish::window::{InputLine, RejectedLine};
 pub use reqwest::Method;
+#[cfg(feature = "sqlite")]
+pub use rusqlite;
+#[cfg(feature = "postgres")]
+pub use store::postgres::{Postgres, PostgresStore};
+#[cfg(feature = "sqlite")]
+pub use store::sqlite::{Sqlite, SqliteStore};
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+pub use store::{
+    database::Database,
+    error::{InboxError, OutboxError, StoreError, StreamMismatch},
+    inbox::{Inbox, InboxBuilder},
+    outbox::{EnqueuedRow, Outbox, OutboxBuilder},
+    schema::{Dialect, store_ddl},
+    transaction::{Store, StoreOptions, Transaction},
+};
 pub use streamcast_proto::{
     DecodedCloseReason, FrameDecodeError, GreetingFrame, NotReplayableReason, PublishReply, PublisherProcessIdentity,
     PublisherResumePosition, ReceivedCloseFrame, TimeBound,
@@ -94,3 +112,5 @@ pub use subscribe::cursor::{
 pub use subscribe::resuming::{ResumingSubscriber, ResumingSubscriberOptions, SubscriberEvent};
 pub use subscribe::subscription::{Row, SubscribeError, Subscription};
 pub use tls::{TlsClientConfigError, TlsError, TlsTrustStore};
+#[cfg(feature = "postgres")]
+pub use tokio_postgres;

@@ -7,6 +7,7 @@
 
 mod catch_up;
 mod reads;
+mod store;
 
 use std::error::Error;
 use std::ops::RangeInclusive;
@@ -30,6 +31,7 @@ async fn main() -> Outcome {
         "catch_up" => catch_up::run(client).await,
         "retention" => catch_up::retention(client).await,
         "remote_cursor" => catch_up::remote_cursor(client).await,
+        name if name.starts_with("store/") => store::run(client, name).await,
         "publish_and_connect" => publish_and_connect(client).await,
         "send_many_and_recv_many" => send_many_and_recv_many(client).await,
         "submit_pipelines" => submit_pipelines(client).await,

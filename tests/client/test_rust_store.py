@@ -1,0 +1,79 @@
+"""The Rust client's inbox and outbox: the scenarios in scenarios/src/store."""
+
+import asyncio
+import json
+import shutil
+import subprocess
+
+import pytest
+import streamcast
+
+from client.test_rust_client import LIVE, ONCE, PLAIN, running, serving
+from support.settings import BROKER_ADAPTER, REFERENCE_ADAPTER, RUST_SCENARIOS
+
+# One worker runs these tests, so that they share a PostgreSQL server.
+pytestmark = pytest.mark.xdist_group("store")
+
+#: The cases of the conformance suite's client tier.
+CONFORMANCE = [
+    "outbox_basic",
+    "outbox_drops_only_the_refused_row",
+    "outbox_survives_server_restarts",
+    "inbox_basic",
+    "inbox_from_now",
+    "inbox_over_server_kill",
+    "inbox_outbox_with_two_crashes",
+]
+WINDOW = ["row_window", "byte_window", "shared_subscriber", "large_rows"]
+ERRORS = ["transactions", "reconciliation", "outbox_errors", "inbox_errors", "recreated_stream"]
+
+
+def run_scenario(scenario, adapter, directory):
+    async def run():
+        async with (
+            serving(adapter, directory, [PLAIN, ONCE, LIVE]) as server,
+            running(RUST_SCENARIOS, server, directory, f"store/{scenario}") as process,
+        ):
+            async for action in process.stdout:
+                if action == b"kill\n":
+                    server.kill()
+                elif action == b"erase\n":
+                    shutil.rmtree(server.root)
+                else:
+                    await {b"stop\n": server.stop, b"start\n": server.start}[action]()
+                process.stdin.write(b"\n")
+            assert await process.wait() == 0
+
+    asyncio.run(run())
+
+
+def without_server(scenario):
+    return subprocess.run([RUST_SCENARIOS, "ws://127.0.0.1:1", f"store/{scenario}"], capture_output=True, text=True)
+
+
+@pytest.mark.parametrize("scenario", CONFORMANCE + WINDOW + ERRORS)
+def test_scenario(scenario, store, tmp_path):
+    run_scenario(scenario, BROKER_ADAPTER, tmp_path)
+
+
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+def test_lost_postgres_connection(store, tmp_path):
+    run_scenario("lost_postgres_connection", BROKER_ADAPTER, tmp_path)
+
+
+def test_postgres_over_tls(postgres, monkeypatch):
+    monkeypatch.setenv("STORE", postgres.create_database().replace("sslmode=disable", "sslmode=require"))
+    assert "InvalidCertificate" in without_server("ddl").stderr
+    monkeypatch.setenv("STORE_CA", str(postgres.certificate))
+    assert without_server("ddl").returncode == 0
+
+
+@pytest.mark.parametrize("store", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("scenario", CONFORMANCE)
+def test_reference_server(scenario, store, tmp_path):
+    run_scenario(scenario, REFERENCE_ADAPTER, tmp_path)
+
+
+@pytest.mark.parametrize("store", ["sqlite"], indirect=True)
+def test_ddl_is_that_of_the_python_client(store):
+    assert json.loads(without_server("ddl").stdout) == {name: streamcast.store_ddl(name) for name in ("sqlite", "postgres")}
