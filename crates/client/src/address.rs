@@ -173,6 +173,12 @@ impl StreamAddress {
         Self { path: format!("/{}", percent_encode(name)), ..self.clone() }
     }
 
+    /// Returns the name of a stream in the inbox and outbox tables. As in the Python client, it includes the prefix.
+    #[cfg(any(feature = "postgres", feature = "sqlite"))]
+    pub(crate) fn name_in_store(&self, stream: &str) -> String {
+        format!("{}/{stream}", self.prefix).trim_start_matches('/').to_owned()
+    }
+
     /// Asks the broker for Arrow batches instead of JSON rows.
     #[cfg(feature = "arrow")]
     pub(crate) fn request_arrow(&mut self) {

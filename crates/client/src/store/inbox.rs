@@ -24,13 +24,15 @@ impl Client {
     pub fn inbox(&self, stream: &str, subscriber: &str) -> InboxBuilder {
         let settings = ReceiverSettings {
             client: self.clone(),
+            stream: stream.to_owned(),
             start: None,
             default_start: Start::Now,
             window: ReceiveWindow { max_bytes: 64 << 20, max_rows: u64::MAX, resume_at: 0.5 },
             poll_interval: POLL_INTERVAL,
             on_pause_change: Box::new(|_| ()),
         };
-        InboxBuilder { key: TableKey { stream: stream.to_owned(), id: subscriber.to_owned() }, settings }
+        let key = TableKey { stream: self.address.name_in_store(stream), id: subscriber.to_owned() };
+        InboxBuilder { key, settings }
     }
 }
 

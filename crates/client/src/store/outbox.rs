@@ -26,7 +26,8 @@ impl Client {
             batch_rows: 100,
             poll_interval: POLL_INTERVAL,
         };
-        OutboxBuilder { key: TableKey { stream: stream.to_owned(), id: publisher.to_owned() }, settings }
+        let key = TableKey { stream: self.address.name_in_store(stream), id: publisher.to_owned() };
+        OutboxBuilder { key, settings }
     }
 }
 

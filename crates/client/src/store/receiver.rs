@@ -27,6 +27,7 @@ type RawSubscription = Subscription<Box<RawValue>>;
 
 pub(super) struct ReceiverSettings {
     pub(super) client: Client,
+    pub(super) stream: String,
     pub(super) start: Option<Start>,
     pub(super) default_start: Start,
     pub(super) window: ReceiveWindow,
@@ -36,13 +37,8 @@ pub(super) struct ReceiverSettings {
 
 impl ReceiverSettings {
     /// Subscribes without automatic reconnects, because the window and the position are read again before each one.
-    async fn subscribe(
-        &self,
-        stream: &str,
-        start: Start,
-        stream_id: Option<&str>,
-    ) -> Result<RawSubscription, InboxError> {
-        let builder = |start| self.client.subscription(stream).start(start).retry_timeout(Some(Duration::ZERO));
+    async fn subscribe(&self, start: Start, stream_id: Option<&str>) -> Result<RawSubscription, InboxError> {
+        let builder = |start| self.client.subscription(&self.stream).start(start).retry_timeout(Some(Duration::ZERO));
         let subscribed = builder(start).connect().await;
         let Some(expected) = stream_id else { return Ok(subscribed?) };
         match &subscribed {
@@ -211,7 +207,7 @@ impl<D: Database> InboxReceiver<D> {
         };
         let expected = saved.as_ref().map(|saved| saved.stream_id.as_str());
         let start = requested.map_or(Start::Now, Start::Offset);
-        let subscription = settings.subscribe(&tables.key.stream, start, expected).await?;
+        let subscription = settings.subscribe(start, expected).await?;
         let greeting = subscription.greeting();
         let (stream_id, end) = greeting.stream_id.clone().zip(greeting.end_offset).ok_or(InboxError::NotDurable)?;
         let first = requested.unwrap_or(end);
@@ -294,7 +290,7 @@ impl<D: Database> InboxReceiver<D> {
             if !is_paused {
                 self.next_offset = saved.next_offset();
                 let start = Start::Offset(self.next_offset);
-                return self.settings.subscribe(&self.tables.key.stream, start, Some(&saved.stream_id)).await;
+                return self.settings.subscribe(start, Some(&saved.stream_id)).await;
             }
             // Counting scans the subscriber's rows, so do not count again after every processed row.
             let has_room = state.wait_for(|state| window.is_below_low_water(state.backlog)).map(drop);
