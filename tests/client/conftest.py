@@ -15,6 +15,6 @@ def postgres():
 def store(request, tmp_path, monkeypatch):
     """The path or URL of an empty database. It is also in $STORE, for the scenario program."""
     is_sqlite = request.param == "sqlite"
-    location = str(tmp_path / "store.db") if is_sqlite else request.getfixturevalue("postgres").create_database()
+    location = str(tmp_path / "store.db") if is_sqlite else request.getfixturevalue("postgres").create_schema()
     monkeypatch.setenv("STORE", location)
     return location

@@ -62,7 +62,7 @@ def test_lost_postgres_connection(store, tmp_path):
 
 
 def test_postgres_over_tls(postgres, monkeypatch):
-    monkeypatch.setenv("STORE", postgres.create_database().replace("sslmode=disable", "sslmode=require"))
+    monkeypatch.setenv("STORE", postgres.create_schema().replace("sslmode=disable", "sslmode=require"))
     assert "InvalidCertificate" in without_server("ddl").stderr
     monkeypatch.setenv("STORE_CA", str(postgres.certificate))
     assert without_server("ddl").returncode == 0

@@ -29,15 +29,15 @@ class Postgres:
         self.port, self.certificate, self.password = free_port(), certificate, secrets.token_hex()
         self._numbers = itertools.count()
 
-    def url(self, database: str = "postgres") -> str:
-        return f"postgres://test:{self.password}@127.0.0.1:{self.port}/{database}?sslmode=disable"
+    def url(self) -> str:
+        return f"postgres://test:{self.password}@127.0.0.1:{self.port}/postgres?sslmode=disable"
 
-    def create_database(self) -> str:
-        """Returns the URL of a new database."""
+    def create_schema(self) -> str:
+        """Returns a URL whose tables are in a new schema, which is much cheaper than a new database."""
         name = f"test{next(self._numbers)}"
         with psycopg.connect(self.url(), autocommit=True) as connection:
-            connection.execute(f"CREATE DATABASE {name}")
-        return self.url(name)
+            connection.execute(f"CREATE SCHEMA {name}")
+        return f"{self.url()}&options=-csearch_path%3D{name}"
 
 
 @contextlib.contextmanager

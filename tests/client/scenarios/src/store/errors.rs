@@ -61,6 +61,8 @@ pub(super) async fn transactions<D: TestDatabase>(t: &Context<D>) -> Outcome {
     inbox.close().await;
     outbox.close().await?;
 
+    // Wait for the last transaction of the background tasks, so that opening another store is not delayed.
+    t.store.transaction().await?.rollback().await?;
     let store = t.open(StoreOptions::default().create_tables(false).busy_timeout(Duration::from_millis(500))).await?;
     let held = store.transaction().await?;
     assert_fails!(store.transaction().await, StoreError::Busy(_));
