@@ -24,7 +24,7 @@ CONFORMANCE = [
     "inbox_over_server_kill",
     "inbox_outbox_with_two_crashes",
 ]
-WINDOW = ["row_window", "byte_window", "shared_subscriber", "large_rows"]
+WINDOW = ["row_window", "byte_window", "catch_up_after_a_pause", "shared_subscriber", "large_rows"]
 ERRORS = ["transactions", "reconciliation", "outbox_errors", "inbox_errors", "recreated_stream"]
 
 
@@ -37,6 +37,8 @@ def run_scenario(scenario, adapter, directory):
             async for action in process.stdout:
                 if action == b"kill\n":
                     server.kill()
+                elif action == b"evict\n":
+                    server.adapter.call("publish", "--root", str(server.root), "--stream", "r", "--evict")
                 elif action == b"erase\n":
                     shutil.rmtree(server.root)
                 else:

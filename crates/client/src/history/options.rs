@@ -75,6 +75,13 @@ impl SubscriptionBuilder {
         self
     }
 
+    /// Sets all catch-up settings at once; `None` turns catch-up off.
+    #[cfg(any(feature = "postgres", feature = "sqlite"))]
+    pub(crate) fn with_catch_up(mut self, options: Option<CatchUpOptions>) -> Self {
+        (self.history.catches_up, self.history.tables) = (options.is_some(), options.unwrap_or_default());
+        self
+    }
+
     /// Limits the rounds of reading the tables and then connecting, for a stream that grows faster than it is read.
     /// The default is 3.
     pub fn catch_up_retries(mut self, rounds: u32) -> Self {

@@ -30,6 +30,8 @@ impl Client {
             window: ReceiveWindow { max_bytes: 64 << 20, max_rows: u64::MAX, resume_at: 0.5 },
             poll_interval: POLL_INTERVAL,
             on_pause_change: Box::new(|_| ()),
+            #[cfg(feature = "history")]
+            catch_up: None,
         };
         let key = TableKey { stream: self.address.name_in_store(stream), id: subscriber.to_owned() };
         InboxBuilder { key, settings }
@@ -54,6 +56,21 @@ impl InboxBuilder {
     /// Like [`InboxBuilder::default_start`], but a saved position is an error: [`InboxError::AlreadyStarted`].
     pub fn start(mut self, start: Start) -> Self {
         self.settings.start = Some(start);
+        self
+    }
+
+    /// Reads rows that the broker no longer serves from the published tables, as
+    /// [`SubscriptionBuilder::catch_up`](crate::SubscriptionBuilder::catch_up) does. Off by default.
+    #[cfg(feature = "history")]
+    pub fn catch_up(mut self, catch_up: bool) -> Self {
+        self.settings.catch_up = catch_up.then(crate::CatchUpOptions::default);
+        self
+    }
+
+    /// Turns on [`InboxBuilder::catch_up`], with settings such as S3 credentials.
+    #[cfg(feature = "history")]
+    pub fn catch_up_with(mut self, options: crate::CatchUpOptions) -> Self {
+        self.settings.catch_up = Some(options);
         self
     }
 

@@ -14,7 +14,6 @@ use super::schema::Dialect;
 use super::transaction::{Store, Transaction};
 use crate::backoff::RetryBackoff;
 use crate::client::Client;
-use crate::error::ClientError;
 use crate::subscribe::builder::Start;
 use crate::subscribe::subscription::{Row, SubscribeError, Subscription};
 
@@ -33,18 +32,23 @@ pub(super) struct ReceiverSettings {
     pub(super) window: ReceiveWindow,
     pub(super) poll_interval: Duration,
     pub(super) on_pause_change: Box<dyn FnMut(bool) + Send + Sync>,
+    #[cfg(feature = "history")]
+    pub(super) catch_up: Option<crate::CatchUpOptions>,
 }
 
 impl ReceiverSettings {
     /// Subscribes without automatic reconnects, because the window and the position are read again before each one.
     async fn subscribe(&self, start: Start, stream_id: Option<&str>) -> Result<RawSubscription, InboxError> {
         let builder = |start| self.client.subscription(&self.stream).start(start).retry_timeout(Some(Duration::ZERO));
-        let subscribed = builder(start).connect().await;
+        let subscription = builder(start);
+        #[cfg(feature = "history")]
+        let subscription = subscription.with_catch_up(self.catch_up.clone());
+        let subscribed = subscription.connect().await;
         let Some(expected) = stream_id else { return Ok(subscribed?) };
         match &subscribed {
             Ok(subscription) => StreamMismatch::check(expected, subscription.greeting().stream_id.as_deref())?,
             // A recreated stream may refuse the offset. Report the cause instead.
-            Err(SubscribeError::Client(ClientError::Closed(refusal))) if !refusal.is_retryable() => {
+            Err(SubscribeError::Client(error)) if !error.is_retryable_after_connect() => {
                 let probe: RawSubscription = builder(Start::Now).connect().await?;
                 StreamMismatch::check(expected, probe.greeting().stream_id.as_deref())?;
             }

@@ -73,6 +73,7 @@ async fn run_on<D: TestDatabase>(client: Client, location: String, scenario: &st
         "store/worker" => conformance::worker(t).await,
         "store/row_window" => window::row_window(t).await,
         "store/byte_window" => window::byte_window(t).await,
+        "store/catch_up_after_a_pause" => window::catch_up_after_a_pause(t).await,
         "store/shared_subscriber" => window::shared_subscriber(t).await,
         "store/large_rows" => window::large_rows(t).await,
         "store/transactions" => errors::transactions(t).await,

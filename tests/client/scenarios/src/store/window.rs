@@ -4,11 +4,11 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use serde_json::Value;
-use streamcast_client::{Inbox, StoreOptions};
+use streamcast_client::{Inbox, InboxError, StoreOptions};
 use tokio::sync::mpsc;
 
 use super::context::{Context, TestDatabase, process, until};
-use crate::{Outcome, row};
+use crate::{Outcome, row, server};
 
 pub(super) async fn row_window(t: &Context<impl TestDatabase>) -> Outcome {
     let (report, mut changes) = mpsc::unbounded_channel();
@@ -57,6 +57,21 @@ pub(super) async fn byte_window(t: &Context<impl TestDatabase>) -> Outcome {
     // Rows that another process has removed count too.
     t.execute("DELETE FROM streamcast_inbox").await?;
     process(&inbox, 4..=9).await
+}
+
+/// The broker evicts the rows that a paused inbox has not received.
+pub(super) async fn catch_up_after_a_pause(t: &Context<impl TestDatabase>) -> Outcome {
+    t.publish(1..=50).await?;
+    let inbox = t.inbox().max_rows(20).open(&t.store).await?;
+    until(|| inbox.is_paused()).await;
+    for action in ["stop", "evict", "start"] {
+        server(action)?;
+    }
+    t.publish(51..=53).await?;
+    process(&inbox, 1..=20).await?;
+    let refused = inbox.recv::<Value>().await;
+    assert!(matches!(refused, Err(InboxError::Subscribe(_))), "{refused:?}");
+    process(&t.inbox().max_rows(20).catch_up(true).open(&t.store).await?, 21..=53).await
 }
 
 /// Two connections with one subscriber id process each row once.
