@@ -108,6 +108,11 @@ def test_rebase_and_retention(adapter, tmp_path):
     run_scenario("retention", adapter, tmp_path, {"streams": [stream("r", A)], "maintenance": maintenance})
 
 
+@pytest.mark.parametrize("adapter", EXTRA_ADAPTERS)
+def test_catch_up_rounds(adapter, tmp_path):
+    run_scenario("catch_up_rounds", adapter, tmp_path, {"streams": [stream("r", A)]})
+
+
 def test_remote_cursor(prefix, tmp_path, monkeypatch):
     bucket, cursor = s3.shared().client(), {"Bucket": BUCKET, "Key": f"{prefix}/consumer.offset"}
     bucket.put_object(**cursor, Body=b"2")

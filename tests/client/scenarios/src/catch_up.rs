@@ -1,9 +1,9 @@
 //! The scenarios of the conformance suite's client tier in which rows leave the broker: catch-up, migrations and
 //! retention. Also remote cursors.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, TryStreamExt as _};
 use serde_json::{Value, json};
 use streamcast_client::{
     AsOf, Client, ClientError, DecodedCloseReason as Reason, HistoryError, NotReplayableReason as Why, QueryError,
@@ -161,6 +161,24 @@ async fn unpublished_gap(client: &Client) -> Outcome {
     Ok(())
 }
 
+/// The broker evicts more rows while the first round is being read.
+pub(crate) async fn rounds(client: &Client) -> Outcome {
+    let publish_and_evict = async |ids| -> Outcome {
+        publish(client, "r", rows(ids)).await?;
+        ["stop", "publish r --evict", "start"].into_iter().try_for_each(server)
+    };
+    publish_and_evict(1..=10).await?;
+    let mut patient = from(client, "r", 1).catch_up_retries(2).connect().await?;
+    let mut impatient = from(client, "r", 1).catch_up_retries(1).connect().await?;
+    publish_and_evict(11..=20).await?;
+    publish(client, "r", rows(21..=21)).await?;
+    expect_ids(&mut patient, 1..=21).await?;
+    expect_ids(&mut impatient, 1..=10).await?;
+    let error = catch_up_error(impatient.recv().await)?;
+    assert!(matches!(error, HistoryError::RetriesExhausted { rounds: 1, offset: 11, earliest: 21 }), "{error}");
+    Ok(())
+}
+
 /// The server publishes and applies retention by itself.
 pub(crate) async fn retention(client: &Client) -> Outcome {
     let view = client.live_view("r").rebase_interval(POLL_INTERVAL).open().await?;
@@ -170,6 +188,11 @@ pub(crate) async fn retention(client: &Client) -> Outcome {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     expect_contents(&view.snapshot()?, 1..=10).await?;
+    // The first retention pass must find the rows expired.
+    let ts_us = view.snapshot()?.rows::<Value>().try_next().await?.and_then(|row| row.ts).ok_or("no row")?;
+    while UNIX_EPOCH.elapsed()?.as_micros() as i64 <= ts_us + 1_100_000 {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
     for action in ["stop", "publish r --evict", "retain r --max-age 1", "start"] {
         server(action)?;
     }

@@ -29,6 +29,7 @@ async fn main() -> Outcome {
     match scenario.as_str() {
         "reads" => reads::run(client).await,
         "catch_up" => catch_up::run(client).await,
+        "catch_up_rounds" => catch_up::rounds(client).await,
         "retention" => catch_up::retention(client).await,
         "remote_cursor" => catch_up::remote_cursor(client).await,
         name if name.starts_with("store/") => store::run(client, name).await,
