@@ -100,3 +100,30 @@ async fn authorization_guards_every_remote_interface() {
     let target = format!("/numbers?ticket={}", issued["ticket"].as_str().unwrap());
     assert_eq!((connect(&broker, &target).await.err(), connect(&broker, &target).await.err()), (None, Some(401)));
 }
+
+/// Allows everything on every stream but `secret`. Only `admin` has access to the broker as a whole.
+struct DenyList;
+
+impl Authorization for DenyList {
+    type Principal = String;
+
+    async fn authenticate(&self, request: &Request<()>) -> Option<String> {
+        OwnStreamOnly.authenticate(request).await
+    }
+
+    fn allows(&self, user: &String, _: AuthAction, stream: Option<&str>) -> bool {
+        stream.map_or(user == "admin", |stream| stream != "secret")
+    }
+}
+
+#[tokio::test]
+async fn deny_list_covers_every_path_to_a_stream() {
+    let root = tempdir().unwrap();
+    let streams = builder(&root).stream(numbers()).stream(StreamConfig::durable("secret"));
+    let broker = streams.authorization(DenyList).start().await.unwrap();
+    for target in ["/secret", "//secret", "/%2Fsecret", "///secret?publish", "/%73ecret", "/_console", "//_console"] {
+        assert_eq!(connect_as(&broker, target, Some("user")).await.err(), Some(403), "{target}");
+    }
+    connect_as(&broker, "//numbers", Some("user")).await.unwrap();
+    connect_as(&broker, "/_console", Some("admin")).await.unwrap();
+}

@@ -9,11 +9,13 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use streamcast_auth::{AuthAction, AuthResource, Principal};
 
+use super::console::is_internal_stream;
+
 /// Access rules of the program that embeds the broker, in place of a policy file.
 ///
 /// They apply to WebSocket and HTTP clients, not to in-process calls or the program's own routes. A WebSocket is checked
-/// once, when it opens. Cross-origin browser requests are refused before the rules are asked. Both methods run on the
-/// broker's HTTP thread and must not block.
+/// once, when it opens. Cross-origin browser requests are refused before the rules are asked. Both methods run on
+/// threads of the broker, and must neither block nor panic.
 pub trait Authorization: Send + Sync + 'static {
     /// The identity of an authenticated client. Its `Display` form names it in the audit log and scopes its idempotency
     /// keys, so it must not contain a secret.
@@ -23,7 +25,8 @@ pub trait Authorization: Send + Sync + 'static {
     fn authenticate(&self, request: &Request<()>) -> impl Future<Output = Option<Self::Principal>> + Send;
 
     /// Whether `principal` may perform `action` on the stream named `stream`, which need not exist. `None` stands for
-    /// the broker as a whole: listings, metrics, and operations on all streams such as a backup.
+    /// the broker as a whole: listings, metrics, and operations on all streams such as a backup. The web console's
+    /// stream, `_console`, also needs [`AuthAction::StatsRead`] on `None`, because it holds the metrics of all streams.
     fn allows(&self, principal: &Self::Principal, action: AuthAction, stream: Option<&str>) -> bool;
 }
 
@@ -43,7 +46,12 @@ impl HostAuthorization {
                 let principal = rules.authenticate(&request).await?;
                 Some(Principal::with_rule(principal.to_string(), move |action, resource| match resource {
                     AuthResource::Collection => rules.allows(&principal, action, None),
-                    AuthResource::Stream(name) => rules.allows(&principal, action, Some(name)),
+                    AuthResource::Stream(name) => {
+                        // The WebSocket path `//name` reaches the stream `name`, so it must not evade a deny list.
+                        let name = name.trim_start_matches('/');
+                        rules.allows(&principal, action, Some(name))
+                            && (!is_internal_stream(name) || rules.allows(&principal, AuthAction::StatsRead, None))
+                    }
                 }))
             }
             .boxed()
