@@ -6,7 +6,8 @@ use futures_util::TryStreamExt as _;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use streamcast_client::{
-    Client, ClientError, NewStream, SavedOffsetFileError, Start, SubscribeError, Subscription, TimeBound,
+    Client, ClientError, InboxError, NewStream, SavedOffsetFileError, SqliteStore, Start, SubscribeError, Subscription,
+    TimeBound,
 };
 
 use super::{Item, Outcome, item, with_broker};
@@ -124,6 +125,22 @@ fn undecodable_row_is_reported_in_order_and_not_committed() {
         rows.commit().await?;
         assert_eq!(broker.saved_offset(), 1);
         assert_eq!(next_id(&mut rows).await, 3);
+        Ok(())
+    });
+}
+
+#[test]
+fn row_with_the_key_that_serde_json_reserves_does_not_block_an_inbox() {
+    with_broker(async |broker, client| {
+        let store = SqliteStore::open(broker.directory.path().join("store.db")).await?;
+        let inbox = client.inbox("short", "consumer").open(&store).await?;
+        let rows = [json!({"a": {streamcast_proto::json::RESERVED_KEY: "1"}}), json!({"a": 2})];
+        client.publisher("short").connect().await?.send_many(&rows).await?;
+        assert!(matches!(inbox.recv::<Value>().await, Err(InboxError::Decode { offset: 1, .. })));
+        let (raw, tx) = inbox.recv::<Box<RawValue>>().await?;
+        assert_eq!(raw.data.get(), rows[0].to_string());
+        tx.commit().await?;
+        assert_eq!(inbox.recv::<Value>().await?.0.data, rows[1]);
         Ok(())
     });
 }

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use serde::de::DeserializeOwned;
-use streamcast_proto::{PublishFrameFormat, PublishFrameParser, json};
+use streamcast_proto::{PublishFrameFormat, PublishFrameParser};
 use streamcast_query::{
     OutputFormat, QueryEngine, QueryError, QueryRequest, RowPage, StreamSnapshot, StreamSource, UnsealedRows,
 };
@@ -20,6 +20,7 @@ use super::tail::Tail;
 use super::view_filter::ViewFilter;
 use crate::error::ClientError;
 use crate::subscribe::connection::RowFrame;
+use crate::subscribe::decode::decode_row;
 use crate::subscribe::subscription::Row;
 
 /// Name of the table in SQL.
@@ -126,7 +127,7 @@ impl Snapshot {
         let decode = move |page: RowPage| {
             let rows = page.iter().filter(|row| filter.as_ref().is_none_or(|filter| filter.predicate.matches(row.2)));
             let rows = rows.map(|(offset, ts_us, row)| {
-                let data = json::deserialize(row).map_err(|error| HistoryError::decode(offset, error))?;
+                let data = decode_row(row).map_err(|error| HistoryError::decode(offset, error))?;
                 Ok(Row { offset: Some(offset.unsigned_abs()), ts: Some(ts_us), data })
             });
             stream::iter(rows.collect::<Vec<_>>())

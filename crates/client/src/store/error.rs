@@ -154,7 +154,7 @@ pub enum InboxError {
     #[error(transparent)]
     StreamMismatch(#[from] StreamMismatch),
     /// The oldest row does not match the requested type, and stays in the inbox. To get past it, receive it as a
-    /// `serde_json::Value`.
+    /// `Box<serde_json::value::RawValue>`.
     #[error("cannot decode the row {json} at offset {offset}: {source}")]
     Decode {
         /// The row's offset.

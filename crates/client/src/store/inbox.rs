@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use streamcast_proto::json;
 use tokio::sync::watch;
 
 use super::database::{Database, TableKey};
@@ -17,6 +16,7 @@ use super::task::{BackgroundTask, POLL_INTERVAL};
 use super::transaction::{Store, Transaction};
 use crate::client::Client;
 use crate::subscribe::builder::Start;
+use crate::subscribe::decode::decode_row;
 use crate::subscribe::subscription::Row;
 
 impl Client {
@@ -229,7 +229,7 @@ impl<D: Database> Inbox<D> {
         let (mut rows, mut keys, mut bytes) = (Vec::new(), Vec::new(), 0);
         for record in records {
             let (offset, text) = (record.unsigned(0), record.text(2));
-            match json::deserialize(text) {
+            match decode_row(text.as_bytes()) {
                 Ok(data) => rows.push(Row { offset: Some(offset), ts: record.integer(1), data }),
                 Err(_) if !rows.is_empty() => break,
                 Err(error) => return Err(InboxError::Decode { offset, json: text.to_owned(), source: error.into() }),

@@ -6,6 +6,7 @@ pub(crate) mod builder;
 mod checkpoint;
 pub(crate) mod connection;
 pub(crate) mod cursor;
+pub(crate) mod decode;
 pub(crate) mod pages;
 pub(crate) mod resuming;
 pub(crate) mod subscription;

@@ -9,10 +9,11 @@ use std::task::{Context, Poll, ready};
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt as _};
 use serde::de::DeserializeOwned;
-use streamcast_proto::{GreetingFrame, json};
+use streamcast_proto::GreetingFrame;
 
 use super::checkpoint::Checkpoint;
 use super::cursor::SavedOffsetFileError;
+use super::decode::decode_row;
 use super::resuming::{ResumingSubscriber, SubscriberEvent};
 use crate::error::ClientError;
 
@@ -232,7 +233,7 @@ impl<T: DeserializeOwned> Subscription<T> {
             let SubscriberEvent::Row(frame) = event else { return None };
             let (offset, ts) = (frame.offset, frame.ts);
             let failed = |source| SubscribeError::Decode { offset, json: frame.json().to_owned(), source };
-            Some(json::deserialize(frame.json()).map(|data| Row { offset, ts, data }).map_err(failed))
+            Some(decode_row(frame.json().as_bytes()).map(|data| Row { offset, ts, data }).map_err(failed))
         })
     }
 
