@@ -6,6 +6,7 @@ use rusqlite::ffi;
 use streamcast_proto::StreamNameError;
 use streamcast_sys::enospc_hint;
 
+use crate::replication::commit_log::JournalHalt;
 use crate::storage::high_watermark::LostAcknowledgedOffsetRange;
 
 /// Formats the acknowledged offsets that are missing from the journal for an error message: the first stream's missing
@@ -29,6 +30,37 @@ pub enum JournalError {
         help("The broker is shutting down or has failed. Retry after its restart.")
     )]
     Unavailable,
+    /// Error: a journal in a replication group cannot be changed without the group's log.
+    #[error("journal belongs to a replication group, and this process is not its leader")]
+    #[diagnostic(code(journal_not_leader), help("Send the request to the group's running leader."))]
+    NotLeader,
+    /// Error: a replicated journal has stopped accepting changes. The log may still contain the failed change.
+    #[error("journal accepts no changes: {0}")]
+    #[diagnostic(code(journal_halted), help("The request may have taken effect. Retry it after the broker's restart."))]
+    Halted(JournalHalt),
+    /// Error: an operation needs a journal that belongs to a replication group.
+    #[error("journal does not belong to a replication group")]
+    #[diagnostic(code(journal_not_in_group))]
+    NotInGroup,
+    /// Error: the journal cannot join a replication group because it belongs to another one.
+    #[error("journal belongs to replication group {found}, expected {expected}")]
+    #[diagnostic(code(journal_group_mismatch), help("Configure the journal's own group, or use an empty data root."))]
+    GroupMismatch {
+        /// Id of the journal's group.
+        found: String,
+        /// Id of the requested group.
+        expected: String,
+    },
+    /// Error: a transaction in the replication log is malformed, or does not continue this journal.
+    #[error("cannot apply a transaction from the replication log: {detail}")]
+    #[diagnostic(
+        code(journal_invalid_log_body),
+        help("Run the leader's version of streamcast-uring. If the error persists, start from an empty data root.")
+    )]
+    InvalidLogBody {
+        /// Description of the defect.
+        detail: String,
+    },
     /// Error: a command would change the log or the end offset of a stream that still accepts rows.
     #[error("stream {name:?} is still being served")]
     #[diagnostic(code(journal_stream_served), help("Retry the operation. If it fails again, report it as a bug."))]

@@ -1,9 +1,10 @@
 //! Opening the journal, and changing it before the writer thread starts.
 
+mod membership;
 mod registry_import;
 mod repair;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -15,8 +16,10 @@ use super::error::JournalError;
 use super::settings::JournalSettings;
 use super::writer::JournalWriter;
 use crate::admin::access::JournalAccess;
-use crate::admin::command::{Command, CommandContext, CommandOutcome};
+use crate::admin::command::{Command, CommandContext, CommandOutcome, StreamReference};
+use crate::admin::transaction::TransactionRole;
 use crate::admin::view::{JournalView, StreamAdminMetadataSnapshot};
+use crate::replication::commit_log::ReplicationLink;
 use crate::storage::database::JOURNAL_FILE;
 use crate::storage::receipts::IdempotencyReceiptCounter;
 use crate::storage::root_lock::DataRootLock;
@@ -46,6 +49,7 @@ pub struct Journal {
     core: Arc<ShardWriterYieldFlags>,
     /// Counted on first use, because the table may not exist until the format is migrated.
     receipts: Option<IdempotencyReceiptCounter>,
+    link: ReplicationLink,
 }
 
 impl std::fmt::Debug for Journal {
@@ -92,6 +96,7 @@ pub fn open_journal_for_repair(root: &Path, settings: JournalSettings) -> Result
         counters: HashMap::new(),
         core: Arc::default(),
         receipts: None,
+        link: ReplicationLink::default(),
     };
     journal.load()?;
     Ok(journal)
@@ -146,21 +151,13 @@ impl Journal {
         }
     }
 
-    /// Name of the stream whose record `command` may change.
-    fn changed_stream(&self, command: &Command) -> Option<String> {
-        let name_of = |stream: &u32| Some(self.streams[self.position_of(*stream).ok()?].name.clone());
-        match command {
-            Command::CreateStream { spec, .. } => Some(spec.name.clone()),
-            Command::Adopt { restored, .. } => Some(restored.name.clone()),
-            Command::DeleteStream(deleted) => name_of(&deleted.stream),
-            Command::UndoCreate { stream }
-            | Command::SetExactlyOnce { stream, .. }
-            | Command::BeginLog { stream, .. }
-            | Command::AdvanceEnd { stream, .. }
-            | Command::RepairLoss { stream, .. }
-            | Command::Erase { stream, .. } => name_of(stream),
-            _ => None,
-        }
+    /// Names of the streams whose record `command` may change.
+    fn changed_streams(&self, command: &Command) -> Vec<String> {
+        let name_of = |stream| match stream {
+            StreamReference::Name(name) => Some(name.to_owned()),
+            StreamReference::Id(stream) => Some(self.streams[self.position_of(stream).ok()?].name.clone()),
+        };
+        HashSet::<_>::from_iter(command.changed_streams()).into_iter().filter_map(name_of).collect()
     }
 
     /// Refreshes or drops the cached record of a stream.
@@ -231,7 +228,7 @@ impl Journal {
                 init_row_counters(&self.connection, record, counters).map_err(fail)?;
             }
         }
-        let store = JournalWriteConnection::new(self.connection, self.path, self.settings, receipts)?;
+        let store = JournalWriteConnection::new(self.connection, self.path, self.settings, receipts, self.link)?;
         let streams = self.streams.iter().map(|record| {
             let last_ts_us = self.last_ts_us.get(&record.id).copied();
             let group_commit = !self.ungrouped_streams.contains(&record.id);
@@ -265,6 +262,7 @@ impl Journal {
 
     fn load(&mut self) -> Result<(), JournalError> {
         stream_records::all(&self.connection, &self.path)?.into_iter().for_each(|found| self.cache_record(found));
+        self.link.is_member = self.view().replication()?.is_some();
         Ok(())
     }
 }
@@ -275,15 +273,21 @@ impl JournalAccess for Journal {
     }
 
     fn step(&mut self, command: Command) -> Result<CommandOutcome, JournalError> {
-        let (changed, is_eviction) = (self.changed_stream(&command), matches!(command, Command::Evict { .. }));
+        let (changed, is_eviction) = (self.changed_streams(&command), matches!(command, Command::Evict { .. }));
         let (receipts, changes) = (self.take_receipt_counter()?, self.connection.total_changes());
-        let (connection, path) = (&mut self.connection, &self.path);
-        let outcome = CommandContext { connection, path, receipts: &receipts, writer: None }.apply(command);
+        let mut context = CommandContext {
+            connection: &mut self.connection,
+            path: &self.path,
+            receipts: &receipts,
+            link: &mut self.link,
+            role: TransactionRole::Local,
+            max_batch_bytes: self.settings.max_batch_bytes,
+            writer: None,
+        };
+        let outcome = context.apply(command);
         self.receipts = Some(receipts);
         let outcome = outcome?;
-        if let Some(name) = changed {
-            self.reload(&name)?;
-        }
+        changed.iter().try_for_each(|name| self.reload(name))?;
         // The background checkpointer runs only with the writer. Skip the checkpoint if nothing was written: retired
         // streams are evicted at every startup, which must succeed even on a full disk.
         let is_wal_large =

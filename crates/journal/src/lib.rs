@@ -13,6 +13,8 @@
 //! - A [`ReaderPool`] serves replays page by page, and reads evicted rows from a [`RowArchive`]. Each request has a
 //!   [`PageEncoder`], which decides the format of its page.
 //! - A [`JournalRowReader`] reads rows in bulk for sealing.
+//! - In a replication group, the leader passes each transaction to a [`CommitLog`]. Other journals repeat it with
+//!   [`JournalAccess::apply_log`], starting empty or from the file of [`export_checkpoint`].
 //!
 //! The crate also exports its SQLite helpers, such as [`open_sqlite_database`], for the catalog of a data root.
 //!
@@ -24,6 +26,7 @@
 //! - After a failed commit, nothing else is committed until crash recovery can no longer apply the failed one.
 //! - After a failed sync of the main database file, nothing is committed until a restart.
 //! - [`open_journal`] fails if the high-watermark file shows that acknowledged rows are missing.
+//! - With a synchronous [`CommitLog`], the journal is always a prefix of the log.
 //!
 //! # Example
 //!
@@ -101,6 +104,7 @@ mod admin;
 mod error;
 mod journal;
 mod read;
+mod replication;
 mod round_robin;
 mod settings;
 mod storage;
@@ -129,6 +133,11 @@ pub use read::erasures::{ErasureMarker, ErasurePage, ErasureQuery};
 pub use read::pool::{ReaderPool, ReaderPoolHandle};
 pub use read::request::{RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest, RowMatcher};
 pub use read::row_reader::{JournalRowReader, end_offset_if_closed};
+pub use replication::apply::{AppliedChanges, LogApplyStep, LogRecord};
+pub use replication::body::body_sequence;
+pub use replication::checkpoint::{CheckpointStream, CheckpointSummary, export_checkpoint};
+pub use replication::commit_log::{CommitLog, CommitLogError, JournalHalt, ReplicationMonitor};
+pub use replication::state::{LogPosition, PublishedEnd, ReplicationState};
 pub use settings::JournalSettings;
 pub use storage::database::JOURNAL_FILE;
 pub use storage::eviction::WRITE_BURST_GRACE;

@@ -4,29 +4,28 @@
 use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::{Relaxed, Release};
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
-use streamcast_proto::{
-    CommitProof, EncodedFrameBatch, JournalStreamMetadata, PublisherProcessIdentity, PublisherSequenceMark,
-};
+use streamcast_proto::{CommitProof, JournalStreamMetadata, PublisherProcessIdentity, PublisherSequenceMark};
 use streamcast_sys::{BrokerTelemetry, ShardWriterYieldFlags, now_us, request_time_slice, try_pin_current_thread};
 
 use self::collect::WriterJobOrStop;
 use self::commit_delay::GroupCommitDelay;
 use self::group::{DeferredBulkPublishQueue, GroupCommitJobBatch, NonGroupCommitJobQueue, QueuedAppendSize};
-use self::job::{AppendRequest, CommitResultListener, GroupCommitResult, SharedPublisherId, WriterJob};
+use self::job::{AppendOutcome, AppendRequest, CommitResultListener, GroupCommitResult, SharedPublisherId, WriterJob};
 use self::plan::insert::IdempotencyCheckInputs;
 use self::plan::{PublisherIdHolder, STREAM_STOPPED_MESSAGE, TransactionPlan, UncommittedRowBatch, WriterStreamState};
 use self::queue_waiter::YieldingQueueReceiver;
 use self::sender::{JobSender, WriterMessage};
-use self::store::JournalWriteConnection;
+use self::store::{CommitFailure, JournalWriteConnection};
 use self::validation::ValidationQueue;
 use super::error::JournalError;
 use super::thread::WRITER_SLICE_NS;
 use crate::admin::access::JournalHandle;
+use crate::replication::commit_log::ReplicationMonitor;
 use crate::storage::eviction::{EvictionScheduler, throttle_pause};
 use crate::storage::high_watermark::HighWatermarkFile;
 use crate::storage::root_lock::DataRootLock;
@@ -48,12 +47,16 @@ pub(crate) mod validation;
 /// Idle time after which the WAL is checkpointed regardless of its size.
 const IDLE_CHECKPOINT_DELAY: Duration = Duration::from_millis(200);
 
+/// Longest wait for one answer from the replication log once the writer is stopping.
+const STOPPING_LOG_WAIT: Duration = Duration::from_secs(3);
+
 /// Handle to the running writer thread. If dropped, the thread exits once all senders are gone; use
 /// [`JournalWriter::stop`] to wait for it.
 pub struct JournalWriter {
     commands: Sender<WriterMessage>,
     core: Arc<ShardWriterYieldFlags>,
     health: CheckpointerHealth,
+    replication: ReplicationMonitor,
     path: PathBuf,
     done: Receiver<()>,
     thread: JoinHandle<()>,
@@ -81,7 +84,7 @@ impl JournalWriter {
         preallocator.begin()?;
         let high_watermarks = HighWatermarkFile::open(lock.root(), &records);
         let checkpointer = WalCheckpointer::start(&store.path, &store.settings.checkpoint_cores)?;
-        let (health, path) = (checkpointer.health(), store.path.clone());
+        let (health, path, replication) = (checkpointer.health(), store.path.clone(), store.link.monitor.clone());
         let index = streams.iter().enumerate().map(|(index, state)| (state.id, index)).collect();
         let backlog = VecDeque::new();
         let (evictions, commit_delay) = (EvictionScheduler::default(), GroupCommitDelay::default());
@@ -120,7 +123,7 @@ impl JournalWriter {
                 let _ = finished.send(());
             })
             .map_err(|source| JournalError::ThreadSpawn { name, source })?;
-        Ok(Self { commands, core: shared_core, health, path, done, thread })
+        Ok(Self { commands, core: shared_core, health, replication, path, done, thread })
     }
 
     /// Returns a handle for submitting jobs.
@@ -141,6 +144,12 @@ impl JournalWriter {
         Arc::clone(&self.core)
     }
 
+    /// Returns the monitor of the writer's replication log.
+    #[must_use]
+    pub fn replication_monitor(&self) -> ReplicationMonitor {
+        self.replication.clone()
+    }
+
     /// Whether the writer thread is still running. It exits on its own only by panicking.
     #[must_use]
     pub fn is_running(&self) -> bool {
@@ -155,11 +164,13 @@ impl JournalWriter {
     }
 
     /// Commits and delivers all queued jobs, checkpoints the WAL, closes the database and unlocks the data root. Jobs
-    /// sent afterwards are returned or dropped.
+    /// sent afterwards are returned or dropped. If the replication log does not answer in time, the journal halts and
+    /// the queued jobs fail.
     ///
     /// # Errors
     /// [`JournalError::StopTimeout`] after `timeout`, or [`JournalError::WriterPanicked`].
     pub fn stop(self, timeout: Duration) -> Result<(), JournalError> {
+        self.replication.limit_waits(STOPPING_LOG_WAIT.min(timeout / 2));
         // Sending fails only if the writer thread has already exited; joining the thread reports why.
         let _ = self.commands.send(WriterMessage::Stop);
         match self.done.recv_timeout(timeout) {
@@ -285,6 +296,7 @@ impl WriterThread {
     }
 
     fn process(&mut self, group: GroupCommitJobBatch) {
+        self.store.link.is_confirmed = false;
         let mut shared_plan = TransactionPlan::default();
         let mut credits = Vec::with_capacity(group.jobs.len());
         let mut ungrouped = Vec::new();
@@ -328,7 +340,7 @@ impl WriterThread {
                     if run.after.is_some()
                         && self.mark(index, &publisher).is_ok_and(|mark| is_superseded_run(run, mark))
                     {
-                        self.sink.superseded(stream, token);
+                        self.refuse_claim(stream, token);
                         continue;
                     }
                     let holders = &mut self.streams[index].claims;
@@ -339,7 +351,7 @@ impl WriterThread {
                         .get(&publisher)
                         .is_some_and(|it| is_other_run(it) || is_disconnected || it.claimed_at > Some(read_at))
                     {
-                        self.sink.superseded(stream, token);
+                        self.refuse_claim(stream, token);
                         continue;
                     }
                     // A claim from a closed connection never blocks a later claim on this publisher id.
@@ -399,15 +411,16 @@ impl WriterThread {
     fn commit(&mut self, plan: TransactionPlan, credits: &[QueuedAppendSize]) {
         if plan.is_empty() {
             // Skip the SQLite transaction, because every append was a duplicate, had a sequence gap or was rejected.
-            // These outcomes depend only on committed data, so they can be reported at once.
+            // These outcomes depend only on committed data, so they need no local commit.
             self.commit_delay.on_abort();
+            let is_stale = plan.has_outcomes() && self.store.link.confirm().is_err();
             self.release_queue_credit(credits);
-            self.deliver_uncommitted(plan, None);
+            self.deliver_uncommitted(plan, is_stale.then_some(&CommitFailure::Unavailable));
             return;
         }
         let started = Instant::now();
         let committed = if self.checkpointer.has_sync_failed() {
-            Err(SYNC_FAILED_MESSAGE.to_owned())
+            Err(CommitFailure::NotStored(SYNC_FAILED_MESSAGE.to_owned()))
         } else {
             self.store.commit(&plan, &self.streams, now_us())
         };
@@ -422,10 +435,10 @@ impl WriterThread {
                 self.deliver(plan, &proof);
                 self.commit_delay.on_acknowledged(elapsed, started + elapsed);
             }
-            Err(detail) => {
+            Err(failure) => {
                 self.commit_delay.on_abort();
                 counters.failed_commits_total.fetch_add(1, Relaxed);
-                self.deliver_uncommitted(plan, Some(&detail));
+                self.deliver_uncommitted(plan, Some(&failure));
             }
         }
         self.maybe_checkpoint();
@@ -443,9 +456,9 @@ impl WriterThread {
 
     /// Reports the outcome of each append in a transaction that was not committed, because it failed with `failure` or
     /// had nothing to write.
-    fn deliver_uncommitted(&mut self, plan: TransactionPlan, failure: Option<&str>) {
+    fn deliver_uncommitted(&mut self, plan: TransactionPlan, failure: Option<&CommitFailure>) {
         let outcomes = match failure {
-            Some(detail) => plan.abandon(&mut self.streams, detail),
+            Some(failure) => plan.abandon(&mut self.streams, failure),
             None => plan.into_outcomes(),
         };
         if !outcomes.is_empty() {
@@ -465,25 +478,29 @@ impl WriterThread {
         self.telemetry.writer.group_rows.record(rows);
         let bytes = batches.iter().map(|batch| batch.rows.body.len() as u64).sum();
         self.evictions.record_commit(batches.len(), bytes);
-        let blocks = batches.into_iter().map(|batch| self.encode(&batch, proof)).collect();
+        let announce = |batch: UncommittedRowBatch| {
+            let state = &self.streams[batch.stream];
+            state.announce(&batch, self.sink.wants_frames(state.id), proof)
+        };
+        let blocks = batches.into_iter().map(announce).collect();
         self.sink.deliver(GroupCommitResult { blocks, outcomes });
         self.shared_core.signal_commit();
     }
 
-    fn encode(&self, batch: &UncommittedRowBatch, proof: &CommitProof) -> (u32, Arc<EncodedFrameBatch>, u32, i64) {
-        let state = &self.streams[batch.stream];
-        let encode = if self.sink.wants_frames(state.id) { encode::encode_block } else { encode::measure_block };
-        let (block, frame_bytes) = encode(batch.first.into_durable(proof), &batch.rows, &batch.runs);
-        let (count, last_ts_us) = (batch.count(), batch.last_ts_us());
-        if let Some(counters) = &state.counters {
-            // Stored first, so that a reader of the end offset sees a timestamp that covers all rows below it.
-            counters.last_send_us.store(last_ts_us, Relaxed);
-            counters.end_offset.store(state.end.durable(), Release);
-            counters.rows_total.fetch_add(u64::from(count), Relaxed);
-            counters.frame_bytes_total.fetch_add(frame_bytes, Relaxed);
-            counters.last_send_after_us.store(counters.started.1.elapsed().as_micros() as i64, Relaxed);
+    /// Confirms leadership before a claim is answered. If that fails, reports it to connection `token` instead.
+    fn may_answer_claim(&mut self, stream: u32, token: u64) -> bool {
+        let is_leader = self.store.link.confirm().is_ok();
+        if !is_leader {
+            let outcomes = vec![(token, stream, AppendOutcome::Unavailable)];
+            self.sink.deliver(GroupCommitResult { blocks: Vec::new(), outcomes });
         }
-        (state.id, Arc::new(block), count, last_ts_us)
+        is_leader
+    }
+
+    fn refuse_claim(&mut self, stream: u32, token: u64) {
+        if self.may_answer_claim(stream, token) {
+            self.sink.superseded(stream, token);
+        }
     }
 
     /// Returns a publisher's committed mark, loading and caching it if needed.
@@ -505,6 +522,9 @@ impl WriterThread {
         run: PublisherProcessIdentity,
         previous: Option<u64>,
     ) {
+        if !self.may_answer_claim(self.streams[index].id, token) {
+            return self.streams[index].release(&publisher, token);
+        }
         let mark = self.mark(index, &publisher);
         let state = &mut self.streams[index];
         if let Some(previous) = previous {

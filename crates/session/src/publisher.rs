@@ -513,6 +513,12 @@ impl PubSubSessionHandler {
                     session.pending_replies.clear();
                     session.ending = Some(PublisherCloseAction::Close(WebSocketCloseReason::Superseded));
                 }
+                // The replication log may or may not have the pending frames, so no reply would be true.
+                AppendOutcome::Unavailable => {
+                    session.pending_replies.clear();
+                    session.drop_backpressured();
+                    session.ending = Some(PublisherCloseAction::Close(WebSocketCloseReason::TryAgainLater));
+                }
                 // The journal writer returns these outcomes only for HTTP inserts, so no WebSocket reply exists for
                 // them.
                 AppendOutcome::Inserted { .. }

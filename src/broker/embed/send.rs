@@ -170,7 +170,7 @@ impl StreamHandle {
                     None => StreamError::OutcomeUnknown,
                 })
             }
-            // The other outcomes answer only HTTP inserts and exactly-once publishers.
+            // Apart from `Unavailable`, the other outcomes answer only HTTP inserts and exactly-once publishers.
             _ => Err(StreamError::OutcomeUnknown),
         }
     }

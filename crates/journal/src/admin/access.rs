@@ -14,6 +14,8 @@ use super::erase;
 use super::registry::{self, DeclarationRow, OperationRow, RegistryContents};
 use super::view::{JournalView, StreamAdminMetadataSnapshot};
 use crate::error::JournalError;
+use crate::replication::apply::{self, AppliedChanges, LogRecord};
+use crate::replication::state::{self, PublishedEnd, ReplicationState};
 use crate::storage::{database, holes, stream_records};
 use crate::writer::job::WriterJob;
 use crate::writer::sender::JobSender;
@@ -53,6 +55,25 @@ pub trait JournalAccess: Send {
                 outcome => return Ok(outcome),
             }
         }
+    }
+
+    /// Applies consecutive records of the group's log. A running writer delivers their rows and erasures.
+    ///
+    /// Bodies that the journal already has are skipped. A malformed body, or one that does not continue the journal,
+    /// fails with [`JournalError::InvalidLogBody`]; some earlier bodies may then be committed. Consecutive bodies with
+    /// rows or erasures share one transaction, so the caller bounds its size.
+    fn apply_log(&mut self, records: &[LogRecord]) -> Result<AppliedChanges, JournalError> {
+        apply::apply_log(self, records)
+    }
+
+    /// Reads the replication state without waiting for the writer; `None` if the journal is not in a group.
+    fn replication(&self) -> Result<Option<ReplicationState>, JournalError> {
+        scan(self.path(), |view| view.replication())
+    }
+
+    /// Reads the ends stored by [`Command::RecordPublished`] in stream id order, without waiting for the writer.
+    fn published_ends(&self) -> Result<Vec<PublishedEnd>, JournalError> {
+        scan(self.path(), |view| state::published_ends(view.connection).map_err(view.sql_error("read published ends")))
     }
 
     /// Reads the record of the stream `name`.
@@ -134,7 +155,7 @@ pub trait JournalAccess: Send {
 }
 
 /// Runs `work` through [`JournalAccess::with_view`] and returns its result.
-fn query<T: Send + 'static>(
+pub(crate) fn query<T: Send + 'static>(
     journal: &(impl JournalAccess + ?Sized),
     work: impl FnOnce(JournalView<'_>) -> Result<T, JournalError> + Send + 'static,
 ) -> Result<T, JournalError> {

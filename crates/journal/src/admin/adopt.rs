@@ -110,7 +110,8 @@ impl CommandContext<'_> {
     }
 
     pub(super) fn advance_end(&mut self, stream: u32, end: i64, last_ts_us: i64) -> Result<(), JournalError> {
-        self.view().require(stream)?;
+        // Start from the end of the last batch, so that the result does not depend on what this node has evicted.
+        let end = end.max(self.view().require(stream)?.0.end_offset);
         self.require_unserved(stream)?;
         self.transact("advance a stream's end offset", |connection| {
             advance_stream_end(connection, stream, end, Some(last_ts_us))
@@ -118,11 +119,11 @@ impl CommandContext<'_> {
     }
 
     pub(super) fn repair_loss(&mut self, stream: u32, plan: &DataLossRepairPlan) -> Result<(), JournalError> {
-        self.view().require(stream)?;
+        let end = plan.end_offset.max(self.view().require(stream)?.0.end_offset);
         self.require_unserved(stream)?;
         self.transact("record lost rows", |connection| {
             write_holes(connection, stream, &plan.holes, &plan.erasures)?;
-            advance_stream_end(connection, stream, plan.end_offset, plan.last_ts_us)
+            advance_stream_end(connection, stream, end, plan.last_ts_us)
         })
     }
 }

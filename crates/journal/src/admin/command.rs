@@ -14,8 +14,13 @@ use super::deletion::DeletedStream;
 use super::erase::RowErasureOutcome;
 use super::purge::{ErasedRowPurgeCursor, WalResetOutcome};
 use super::registry::{DeclarationRow, OperationRow, RegistryContents};
+use super::transaction::TransactionRole;
 use super::view::JournalView;
 use crate::error::JournalError;
+use crate::replication::apply::LogApplyStep;
+use crate::replication::body::BodyEncoder;
+use crate::replication::commit_log::ReplicationLink;
+use crate::replication::state::{self, PublishedEnd};
 use crate::storage::eviction::{OFFLINE_STEP, ONLINE_STEP};
 use crate::storage::receipts::{IdempotencyKey, IdempotencyReceiptCounter};
 
@@ -24,6 +29,8 @@ use crate::storage::receipts::{IdempotencyKey, IdempotencyReceiptCounter};
 /// A command is one transaction, and is durable once it has been applied. It carries every time and UUID that it
 /// stores, so equal journals stay equal under the same commands. Work of unbounded size is split into steps: the
 /// command then yields [`CommandOutcome::Continue`], and other streams commit between the steps.
+///
+/// The replication log contains most commands as JSON, so the names of variants and fields must not change.
 ///
 /// `stream` is always a stream's journal id, and times are in microseconds since the Unix epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -184,9 +191,80 @@ pub enum Command {
         /// Name of the declared stream.
         name: String,
     },
+    /// Records how far streams are published, for the other nodes of a replication group. An end never decreases, and
+    /// unknown streams are ignored.
+    RecordPublished(Vec<PublishedEnd>),
+    /// One step of [`JournalAccess::apply_log`](crate::JournalAccess::apply_log).
+    #[serde(skip)]
+    ApplyLog(LogApplyStep),
+}
+
+/// The form in which a command appears in the replication log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CommandReplication {
+    /// Not logged, because its effect depends on this node's batches, pages or WAL.
+    Local,
+    /// Logged as the entries that its transaction adds to the body.
+    Effects,
+    /// Logged as itself, because its effect depends only on replicated tables.
+    Verbatim,
+}
+
+/// A stream as a command names it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum StreamReference<'a> {
+    Name(&'a str),
+    Id(u32),
 }
 
 impl Command {
+    pub(crate) fn replication(&self) -> CommandReplication {
+        match self {
+            Self::Evict { .. }
+            | Self::PurgeErased { .. }
+            | Self::Scrub { .. }
+            | Self::ResetWal
+            | Self::PurgeDeleted { .. }
+            | Self::ApplyLog(_) => CommandReplication::Local,
+            Self::Erase { .. } | Self::RecordPublished(_) => CommandReplication::Effects,
+            Self::CreateStream { .. }
+            | Self::UndoCreate { .. }
+            | Self::SetExactlyOnce { .. }
+            | Self::SetValidator { .. }
+            | Self::BeginLog { .. }
+            | Self::Adopt { .. }
+            | Self::AdvanceEnd { .. }
+            | Self::RepairLoss { .. }
+            | Self::ClearMarks { .. }
+            | Self::MarkErasuresPurged { .. }
+            | Self::DeleteStream(_)
+            | Self::MarkDeletionPurged { .. }
+            | Self::CreateRegistry(_)
+            | Self::RestoreDeclarations(_)
+            | Self::AcceptOperation { .. }
+            | Self::UpdateDeclaration { .. }
+            | Self::RemoveDeclaration { .. } => CommandReplication::Verbatim,
+        }
+    }
+
+    /// The streams whose record or validator the command may change, with repetitions.
+    pub(crate) fn changed_streams(&self) -> Vec<StreamReference<'_>> {
+        match self {
+            Self::CreateStream { spec, .. } => vec![StreamReference::Name(&spec.name)],
+            Self::Adopt { restored, .. } => vec![StreamReference::Name(&restored.name)],
+            Self::DeleteStream(DeletedStream { stream, .. })
+            | Self::UndoCreate { stream }
+            | Self::SetExactlyOnce { stream, .. }
+            | Self::SetValidator { stream, .. }
+            | Self::BeginLog { stream, .. }
+            | Self::AdvanceEnd { stream, .. }
+            | Self::RepairLoss { stream, .. }
+            | Self::Erase { stream, .. } => vec![StreamReference::Id(*stream)],
+            Self::ApplyLog(step) => step.changed_streams(),
+            _ => Vec::new(),
+        }
+    }
+
     /// Builds a [`Command::CreateStream`] with a random UUID and the current time.
     #[must_use]
     pub fn create_stream(spec: &DurableStreamSpec, validator: Option<String>) -> Self {
@@ -221,13 +299,39 @@ pub(crate) struct CommandContext<'a> {
     pub connection: &'a mut Connection,
     pub path: &'a Path,
     pub receipts: &'a IdempotencyReceiptCounter,
+    pub link: &'a mut ReplicationLink,
+    /// Role of the next transaction, which resets it.
+    pub role: TransactionRole,
+    /// See [`JournalSettings::max_batch_bytes`](crate::JournalSettings::max_batch_bytes).
+    pub max_batch_bytes: usize,
     /// State of the writer thread; `None` before it starts.
     pub writer: Option<WriterState<'a>>,
 }
 
 impl CommandContext<'_> {
-    /// Executes one command. If it fails, the journal's contents are unchanged.
+    /// Executes one command, and logs it if the journal is replicated. If it fails, the journal's contents are
+    /// unchanged.
     pub(crate) fn apply(&mut self, command: Command) -> Result<CommandOutcome, JournalError> {
+        let replication = command.replication();
+        if replication == CommandReplication::Local || !self.link.is_active() {
+            return self.execute(command);
+        }
+        let mut body = BodyEncoder::new(if let Command::Erase { now_us, .. } = command { now_us } else { 0 });
+        if replication == CommandReplication::Verbatim {
+            let unencodable = |error: serde_json::Error| rusqlite::Error::ToSqlConversionFailure(error.into());
+            body.command(&command).map_err(unencodable).map_err(self.view().sql_error("encode a command"))?;
+        }
+        self.role = TransactionRole::Logged(body);
+        if self.writer.is_none() {
+            return self.execute(command);
+        }
+        // Check first, because some commands change the writer's state before their transaction.
+        self.link.require_leader()?;
+        let outcome = self.execute(command);
+        self.link.confirm().and(outcome)
+    }
+
+    pub(crate) fn execute(&mut self, command: Command) -> Result<CommandOutcome, JournalError> {
         let done = |()| CommandOutcome::Done;
         let then = |next: Option<Command>| next.map_or(CommandOutcome::Done, |it| CommandOutcome::Continue(it.into()));
         if matches!(command, Command::Erase { .. } | Command::DeleteStream(_) | Command::PurgeDeleted { .. }) {
@@ -280,7 +384,16 @@ impl CommandContext<'_> {
                 self.update_declaration(&declaration, operation_status).map(done)
             }
             Command::RemoveDeclaration { name } => self.remove_declaration(&name).map(done),
+            Command::RecordPublished(ends) => self.record_published(&ends).map(done),
+            Command::ApplyLog(step) => self.apply_log_step(step).map(done),
         }
+    }
+
+    fn record_published(&mut self, ends: &[PublishedEnd]) -> Result<(), JournalError> {
+        self.transact_with_body("record published ends", |connection, body| {
+            body.into_iter().for_each(|body| ends.iter().for_each(|end| body.published(end)));
+            ends.iter().try_for_each(|end| state::write_published(connection, end))
+        })
     }
 
     pub(crate) fn view(&self) -> JournalView<'_> {
@@ -295,10 +408,12 @@ impl CommandContext<'_> {
     }
 
     /// Guards a command that changes a stream's log or end offset: fails if the stream is served. The writer also starts
-    /// with state for the streams that are not served, which is dropped here because it would become stale.
+    /// with state for the streams that are not served, which is dropped here because it would become stale. A
+    /// command from the log cannot be refused, so it also detaches a served stream.
     pub(crate) fn require_unserved(&mut self, stream: u32) -> Result<(), JournalError> {
         if let Some(state) = self.writer.as_mut().and_then(|writer| writer.stream(stream))
             && state.counters.is_some()
+            && !matches!(self.role, TransactionRole::Applied { .. })
         {
             return Err(JournalError::StreamServed { name: state.name.clone() });
         }

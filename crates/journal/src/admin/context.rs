@@ -8,17 +8,19 @@ use std::collections::HashMap;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use streamcast_proto::{EncodedFrameBatch, JournalStreamMetadata};
+use streamcast_proto::JournalStreamMetadata;
 use streamcast_sys::StreamCounters;
 
 use super::command::{Command, CommandOutcome};
 use super::view::JournalView;
 use crate::error::JournalError;
 use crate::journal;
+use crate::replication::commit_log::{CommitLog, ReplicationLink};
 use crate::storage::high_watermark::HighWatermarkFile;
 use crate::storage::receipts;
 use crate::wal::checkpointer::WalCheckpointer;
 use crate::wal::preallocation::WalPreallocator;
+use crate::writer::job::{CommitResultListener, StreamAdvance};
 use crate::writer::plan::WriterStreamState;
 
 /// Work for the writer thread between two transactions: a [`Command`], or a task that cannot write to the database.
@@ -63,9 +65,9 @@ pub(crate) struct WriterState<'a> {
     pub is_closed: &'a mut bool,
     /// Set when a `COMMIT` failed and its WAL frames could not be overwritten, so crash recovery might still apply it.
     pub commit_failed: &'a mut bool,
-    /// Notifications to send to the shards for streams whose end offset a command advanced without adding rows, as a
-    /// row erasure does. Each holds the stream id, a message with the new end offset, and the timestamp.
-    pub advanced_streams: &'a mut Vec<(u32, EncodedFrameBatch, i64)>,
+    pub sink: &'a dyn CommitResultListener,
+    /// Notifications to send to the shards for streams that an erasure or an applied log record has advanced.
+    pub advanced_streams: &'a mut Vec<StreamAdvance>,
 }
 
 impl WriterState<'_> {
@@ -90,6 +92,7 @@ impl WriterState<'_> {
 pub struct WriterAdminHandle<'a> {
     pub(crate) view: JournalView<'a>,
     pub(crate) writer: WriterState<'a>,
+    pub(crate) link: &'a mut ReplicationLink,
 }
 
 impl std::fmt::Debug for WriterAdminHandle<'_> {
@@ -144,6 +147,12 @@ impl WriterAdminHandle<'_> {
         let state = self.writer.stream(stream)?;
         state.exclusive_ts_us = state.exclusive_ts_us.max(ts_us.saturating_sub(1));
         Some(state.end.durable())
+    }
+
+    /// Makes this node the leader of its replication group, or with `None` a follower. See
+    /// [`Journal::set_commit_log`](crate::Journal::set_commit_log).
+    pub fn set_commit_log(&mut self, log: Option<Box<dyn CommitLog>>) {
+        self.link.log = log;
     }
 
     /// Stops accepting rows for a stream. Later frames are rejected.

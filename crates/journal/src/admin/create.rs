@@ -44,6 +44,7 @@ impl CommandContext<'_> {
         self.detach(stream);
         self.transact("undo a stream's creation", |connection| {
             connection.execute("DELETE FROM validators WHERE stream = ?1", [stream])?;
+            connection.execute("DELETE FROM published WHERE stream = ?1", [stream])?;
             connection.execute("DELETE FROM streams WHERE id = ?1", [stream])?;
             connection.execute_batch(&format!("DROP TABLE batches_{stream}"))
         })

@@ -1,6 +1,6 @@
 //! Commands that delete a stream and purge its data in steps.
 
-use rusqlite::{Connection, params};
+use rusqlite::{Connection, OptionalExtension as _, params};
 use serde::{Deserialize, Serialize};
 
 use super::command::CommandContext;
@@ -68,6 +68,13 @@ impl JournalView<'_> {
         let fail = |source| JournalError::sql("read deletions", self.path, source);
         deleted(self.connection, Some(name)).map_err(fail)
     }
+
+    /// Looks up the journal id of the deleted stream with this UUID.
+    pub(crate) fn deleted_stream(&self, stream_id: &str) -> Result<Option<u32>, JournalError> {
+        let sql = "SELECT stream FROM deleted WHERE stream_id = ?1";
+        let found = self.connection.query_row(sql, [stream_id], |row| row.get(0));
+        found.optional().map_err(self.sql_error("read deletions"))
+    }
 }
 
 impl CommandContext<'_> {
@@ -83,6 +90,7 @@ impl CommandContext<'_> {
             )?;
             registry::remove(connection, name)?;
             connection.execute("DELETE FROM validators WHERE stream = ?1", [stream])?;
+            connection.execute("DELETE FROM published WHERE stream = ?1", [stream])?;
             connection.execute("DELETE FROM streams WHERE id = ?1", [stream]).map(drop)
         })
     }

@@ -4,16 +4,17 @@
 //! receipt. After that commit no reader returns the rows, wherever they are stored. Their bytes are removed later by
 //! the [purge](super::purge).
 
+use std::ops::Range;
+use std::sync::Arc;
+
 use rusqlite::{Connection, OptionalExtension as _, params};
-use streamcast_proto::{CommitProof, EncodedFrameBatch, RowErasureRecord};
+use streamcast_proto::{EncodedFrameBatch, OffsetAllocator, RowErasureRecord};
 
 use super::command::CommandContext;
-use super::transaction::{TransactionFailure, in_transaction};
 use super::view::JournalView;
 use crate::error::JournalError;
-use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotencyReceiptCounter};
+use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt};
 use crate::storage::{holes, receipts};
-use crate::writer::plan::WriterStreamState;
 
 pub(crate) const TABLES: &str = "
     ALTER TABLE skipped ADD COLUMN marker INTEGER;
@@ -133,7 +134,6 @@ impl JournalView<'_> {
 }
 
 impl CommandContext<'_> {
-    #[expect(clippy::disallowed_methods, reason = "the proof is created after COMMIT has returned")]
     pub(super) fn erase(
         &mut self,
         stream: u32,
@@ -155,100 +155,113 @@ impl CommandContext<'_> {
             return Ok(RowErasureOutcome::ReceiptsFull);
         }
         self.ensure_can_commit("erase rows")?;
-        let mut loaded;
-        let state = match self.writer.as_mut().and_then(|writer| writer.stream(stream)) {
-            Some(state) => state,
+        let (marker, last_ts_us) = match self.writer.as_mut().and_then(|writer| writer.stream(stream)) {
+            Some(state) => (state.end.durable(), state.last_ts_us),
             None => {
                 let (record, last_ts_us) = self.view().require(stream)?;
-                loaded = WriterStreamState::new(&record, last_ts_us, true, None);
-                &mut loaded
+                (record.end_offset, last_ts_us.unwrap_or(i64::MIN))
             }
         };
-        let Some(marker) = state.end.assign(1) else { return Ok(RowErasureOutcome::OffsetsExhausted) };
-        let ts_us = now_us.max(state.last_ts_us.saturating_add(1));
-        let receipts = self.receipts.get();
-        let written =
-            write(self.connection, state, (marker.get(), ts_us), offsets, idempotency_key, (self.receipts, now_us));
-        let records = match written {
-            Ok(records) => records,
-            Err(error) => {
-                state.end.rollback();
-                self.receipts.restore(receipts);
-                return Err(self.record_failure("erase rows", error));
+        if marker == i64::MAX {
+            return Ok(RowErasureOutcome::OffsetsExhausted);
+        }
+        let ts_us = now_us.max(last_ts_us.saturating_add(1));
+        let (receipt_count, count_before) = (self.receipts, self.receipts.get());
+        let written = self.transact_with_body("erase rows", |connection, mut body| {
+            let erasure = ErasureEffect::plan(connection, stream, (marker, ts_us), offsets)?;
+            erasure.write(connection)?;
+            body.iter_mut().for_each(|body| body.erased(&erasure));
+            if let Some(IdempotencyKey { operation, key, body_hash }) = idempotency_key {
+                let (id, count) = ((stream, *operation, key.as_str()), erasure.records);
+                let receipt = IdempotencyReceipt { body_hash: *body_hash, first_offset: marker, count, ts_us };
+                receipts::write(connection, id, &receipt, now_us)?;
+                receipt_count.add(connection, 1, now_us)?;
+                body.iter_mut().for_each(|body| body.receipt(id, &receipt));
             }
-        };
-        let proof = CommitProof::after_commit();
-        state.end.commit(&proof);
+            Ok(erasure)
+        });
+        let erasure = written.inspect_err(|_| receipt_count.restore(count_before))?;
+        let records = erasure.records;
+        self.announce_erasure(&erasure, if records > 0 { offsets.to_vec() } else { Vec::new() });
+        let recorded = CommittedRowErasure { offset: marker, records, ts_us, purged_us: None, duplicate: false };
+        Ok(RowErasureOutcome::Recorded(recorded))
+    }
+
+    /// Updates the running writer's state after an erasure was committed, and queues a message without rows from which
+    /// the shards learn the new end offset and the erased offsets.
+    pub(crate) fn announce_erasure(&mut self, erasure: &ErasureEffect, erased_offsets: Vec<i64>) {
+        let &ErasureEffect { stream, marker, ts_us, .. } = erasure;
+        let Some(writer) = &mut self.writer else { return };
+        let Some(state) = writer.stream(stream) else { return };
+        let end = marker + 1;
+        state.end = OffsetAllocator::new(end);
         (state.last_ts_us, state.exclusive_ts_us) = (ts_us, ts_us);
-        let (tag, end) = (state.tag, state.end.durable());
-        let counters = state.counters.clone();
         // If the query for the stream's last remaining row fails, use the erasure's own offset instead of returning an
         // error, because the erasure is already committed.
-        let rows_end = state.trailing_holes.rows_end(self.connection, stream, end).unwrap_or(marker.get());
-        if let Some(writer) = &mut self.writer {
-            writer.high_watermarks.record(stream, tag, end);
-            if let Some(counters) = counters {
-                counters.note_erased_tail(rows_end, end);
-                counters.end_offset.store(end, std::sync::atomic::Ordering::Release);
-            }
-            // Queue a message without rows for the shards, so that they learn the stream's new end offset and which
-            // offsets were erased.
-            let erased_offsets = if records > 0 { offsets.to_vec() } else { Vec::new() };
-            let block = EncodedFrameBatch { end_offset: Some(end), erased_offsets, ..EncodedFrameBatch::default() };
-            writer.advanced_streams.push((stream, block, ts_us));
+        let rows_end = state.trailing_holes.rows_end(self.connection, stream, end).unwrap_or(marker);
+        let (tag, counters) = (state.tag, state.counters.clone());
+        writer.high_watermarks.record(stream, tag, end);
+        if let Some(counters) = counters {
+            counters.note_erased_tail(rows_end, end);
+            counters.end_offset.store(end, std::sync::atomic::Ordering::Release);
         }
-        Ok(RowErasureOutcome::Recorded(CommittedRowErasure {
-            offset: marker.get(),
-            records,
-            ts_us,
-            purged_us: None,
-            duplicate: false,
-        }))
+        let block = EncodedFrameBatch { end_offset: Some(end), erased_offsets, ..EncodedFrameBatch::default() };
+        writer.advanced_streams.push((stream, Arc::new(block), 0, ts_us));
     }
 }
 
-/// Commits an erasure with its holes and receipt. Returns the number of rows erased.
-fn write(
-    connection: &mut Connection,
-    state: &WriterStreamState,
-    (marker, ts_us): (i64, i64),
-    offsets: &[i64],
-    idempotency_key: Option<&IdempotencyKey>,
-    (receipt_count, now_us): (&IdempotencyReceiptCounter, i64),
-) -> Result<u32, TransactionFailure> {
-    let stream = state.id;
-    in_transaction(connection, |connection| {
-        let mut holes = holes::OffsetHoleCursor::new(connection, stream);
-        let mut new_holes: Vec<(i64, i64)> = Vec::new();
-        let mut records = 0;
+/// The changes that one erasure makes to the journal, apart from its receipt.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ErasureEffect {
+    pub stream: u32,
+    pub marker: i64,
+    pub ts_us: i64,
+    /// Number of offsets in `holes`.
+    pub records: u32,
+    /// The newly erased offsets, ascending.
+    pub holes: Vec<Range<i64>>,
+}
+
+impl ErasureEffect {
+    /// Finds the ascending `offsets` that still hold a row.
+    fn plan(
+        connection: &Connection,
+        stream: u32,
+        (marker, ts_us): (i64, i64),
+        offsets: &[i64],
+    ) -> rusqlite::Result<Self> {
+        let mut existing = holes::OffsetHoleCursor::new(connection, stream);
+        let mut erasure = Self { stream, marker, ts_us, records: 0, holes: Vec::new() };
         for &offset in offsets.iter().filter(|offset| **offset < marker) {
-            if holes.contains(offset)? {
+            if existing.contains(offset)? {
                 continue;
             }
-            records += 1;
-            match new_holes.last_mut() {
-                Some((_, end)) if *end == offset => *end += 1,
-                Some((_, end)) if *end > offset => records -= 1,
-                _ => new_holes.push((offset, offset + 1)),
+            match erasure.holes.last_mut() {
+                Some(hole) if hole.end == offset => hole.end += 1,
+                Some(hole) if hole.end > offset => continue,
+                _ => erasure.holes.push(offset..offset + 1),
             }
+            erasure.records += 1;
         }
+        Ok(erasure)
+    }
+
+    /// Stores the erasure and its holes inside the caller's transaction.
+    pub(crate) fn write(&self, connection: &Connection) -> rusqlite::Result<()> {
+        let &Self { stream, marker, ts_us, records, .. } = self;
         let mut insert = connection
             .prepare_cached("INSERT INTO skipped (stream, first_offset, end_offset, marker) VALUES (?1, ?2, ?3, ?4)")?;
-        for (first, end) in new_holes.into_iter().chain([(marker, marker + 1)]) {
-            insert.execute(params![stream, first, end, marker])?;
+        for hole in self.holes.iter().chain([&(marker..marker + 1)]) {
+            insert.execute(params![stream, hole.start, hole.end, marker])?;
         }
         connection
             .prepare_cached("INSERT INTO erasures (stream, marker, records, ts_us) VALUES (?1, ?2, ?3, ?4)")?
             .execute(params![stream, marker, records, ts_us])?;
         connection
             .prepare_cached("UPDATE streams SET end_offset = ?2, last_ts_us = ?3 WHERE id = ?1")?
-            .execute(params![stream, marker + 1, ts_us])?;
-        let Some(IdempotencyKey { operation, key, body_hash }) = idempotency_key else { return Ok(records) };
-        let receipt = IdempotencyReceipt { body_hash: *body_hash, first_offset: marker, count: records, ts_us };
-        receipts::write(connection, (stream, *operation, key), &receipt, now_us)?;
-        receipt_count.add(connection, 1, now_us)?;
-        Ok(records)
-    })
+            .execute(params![stream, marker + 1, ts_us])
+            .map(drop)
+    }
 }
 
 /// Reads all erasures of a stream in marker order.

@@ -13,5 +13,5 @@ pub(crate) mod erase;
 mod log_rollover;
 pub(crate) mod purge;
 pub(crate) mod registry;
-mod transaction;
+pub(crate) mod transaction;
 pub(crate) mod view;

@@ -262,6 +262,18 @@ fn blank_erased_rows(connection: &Connection, stream: u32, first_offset: i64, en
     Ok(body.len())
 }
 
+/// Overwrites every erased row of a stream, inside the caller's transaction.
+pub(crate) fn blank_all_erased_rows(connection: &Connection, stream: u32) -> rusqlite::Result<()> {
+    let mut from = 0;
+    while let Some((first, end)) = batch_range(connection, stream, from)? {
+        if holes::count_between(connection, stream, first, end)? > 0 {
+            blank_erased_rows(connection, stream, first, end)?;
+        }
+        from = end;
+    }
+    Ok(())
+}
+
 /// Deletes one batch and returns its size in bytes.
 fn delete(connection: &Connection, stream: u32, first_offset: i64) -> rusqlite::Result<usize> {
     let sql = format!("DELETE FROM batches_{stream} WHERE first_offset = ?1 RETURNING octet_length(body)");

@@ -9,6 +9,7 @@ use streamcast_proto::JournalStreamMetadata;
 use super::deletion::DeletedStream;
 use super::purge;
 use crate::error::JournalError;
+use crate::replication::state::{self, ReplicationState};
 use crate::storage::stream_records::StreamRecordWithLastTimestamp;
 use crate::storage::{holes, receipts, stream_records};
 use crate::writer::validation::StoredValidator;
@@ -53,6 +54,14 @@ impl JournalView<'_> {
     /// Fails if SQLite fails.
     pub fn validator(&self, stream: u32) -> Result<StoredValidator, JournalError> {
         receipts::validator(self.connection, stream).map_err(self.sql_error("read a validator"))
+    }
+
+    /// Reads the journal's replication state; `None` if it is not in a group.
+    ///
+    /// # Errors
+    /// Fails if SQLite fails.
+    pub fn replication(&self) -> Result<Option<ReplicationState>, JournalError> {
+        state::read(self.connection).map_err(self.sql_error("read the replication state"))
     }
 
     /// Looks up a stream's name by its id.

@@ -10,6 +10,7 @@ use super::{checksum, publisher_state, receipts};
 use crate::admin::{deletion, erase, registry};
 use crate::error::JournalError;
 use crate::read::erasures;
+use crate::replication::state;
 use crate::settings::JournalSettings;
 use crate::vfs::shim::connect;
 use crate::vfs::{checkpoint_io, read_ahead, wal_coalescing};
@@ -26,7 +27,7 @@ pub const JOURNAL_FILE: &str = "journal.db";
 const APPLICATION_ID: i32 = 0x7363_756a;
 
 /// Schema migrations. Format `n` is the result of applying the first `n` to an empty database.
-const MIGRATIONS: [&str; 10] = [
+const MIGRATIONS: [&str; 11] = [
     "
     CREATE TABLE streams (
         id INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -73,6 +74,7 @@ const MIGRATIONS: [&str; 10] = [
     publisher_state::TABLES,
     erasures::TABLES,
     registry::TABLES,
+    state::TABLES,
 ];
 
 /// Oldest format whose stream records can be read and validated without migrating first.
@@ -180,7 +182,7 @@ pub(crate) fn has_batches(connection: &Connection, stream: u32) -> rusqlite::Res
     has_table(connection, &format!("batches_{stream}"))
 }
 
-fn has_table(connection: &Connection, name: &str) -> rusqlite::Result<bool> {
+pub(crate) fn has_table(connection: &Connection, name: &str) -> rusqlite::Result<bool> {
     let found = connection.query_row("SELECT 1 FROM sqlite_schema WHERE name = ?1", [name], |_| Ok(()));
     Ok(found.optional()?.is_some())
 }
@@ -208,7 +210,7 @@ pub(crate) fn open_checkpointer(path: &Path) -> rusqlite::Result<Connection> {
 }
 
 /// Checks that the database is empty or a journal in a supported format, and returns the format version.
-fn check_format(connection: &Connection, path: &Path) -> Result<i32, JournalError> {
+pub(crate) fn check_format(connection: &Connection, path: &Path) -> Result<i32, JournalError> {
     let fail = |source| JournalError::sql("read the format version", path, source);
     let number = |pragma| connection.pragma_query_value(None, pragma, |row| row.get::<_, i32>(0)).map_err(fail);
     let (found, version) = (number("application_id")?, number("user_version")?);
@@ -256,7 +258,8 @@ fn configure_writer(connection: &Connection, settings: &JournalSettings) -> rusq
     Ok(())
 }
 
-fn upgrade(connection: &Connection, path: &Path) -> Result<(), JournalError> {
+/// Migrates an empty database or a journal to the current format.
+pub(crate) fn upgrade(connection: &Connection, path: &Path) -> Result<(), JournalError> {
     let fail = |source| JournalError::sql("migrate the format", path, source);
     let version = connection.pragma_query_value(None, "user_version", |row| row.get::<_, i32>(0)).map_err(fail)?;
     if (1..MIGRATIONS.len() as i32).contains(&version) {

@@ -50,8 +50,8 @@ impl UncommittedMarkHistory {
         }
     }
 
-    /// Stores the appends as one entry, and deletes some entries whose rows lie below `published_end`.
-    pub(crate) fn write(&self, connection: &Connection, stream: u32, published_end: i64) -> rusqlite::Result<()> {
+    /// Converts the appends to their stored form.
+    pub(crate) fn to_entry(&self, stream: u32, published_end: i64) -> rusqlite::Result<MarkHistoryEntry> {
         let end = self.0.values().filter_map(|it| it.ranges.last()).map(|(first, rows)| first + rows).max();
         let stored: Vec<StoredAppends<&str, _>> = self
             .0
@@ -60,17 +60,33 @@ impl UncommittedMarkHistory {
                 (&**id, before.last_seq, before.last_offset, before.run, *run, ranges)
             })
             .collect();
-        let text =
+        let appends =
             serde_json::to_string(&stored).map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))?;
+        Ok(MarkHistoryEntry { stream, end_offset: end.unwrap_or(0), published_end, appends })
+    }
+}
+
+/// One row of `mark_history`, and the offset up to which older rows may be deleted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct MarkHistoryEntry {
+    pub stream: u32,
+    pub end_offset: i64,
+    pub published_end: i64,
+    pub appends: String,
+}
+
+impl MarkHistoryEntry {
+    /// Stores the entry, and deletes some entries whose rows lie below `published_end`.
+    pub(crate) fn write(&self, connection: &Connection) -> rusqlite::Result<()> {
         connection
             .prepare_cached(
                 "DELETE FROM mark_history WHERE stream = ?1 AND end_offset IN
                  (SELECT end_offset FROM mark_history WHERE stream = ?1 AND end_offset <= ?2 LIMIT ?3)",
             )?
-            .execute(params![stream, published_end, TRIMMED_PER_COMMIT])?;
+            .execute(params![self.stream, self.published_end, TRIMMED_PER_COMMIT])?;
         connection
             .prepare_cached("INSERT INTO mark_history (stream, end_offset, appends) VALUES (?1, ?2, ?3)")?
-            .execute(params![stream, end, text])
+            .execute(params![self.stream, self.end_offset, self.appends])
             .map(drop)
     }
 }
@@ -145,7 +161,7 @@ mod tests {
                     (mark.last_seq, mark.last_offset) = (mark.last_seq + u64::from(count), Some(rows.len() as i64));
                 }
                 if marks != before {
-                    history.write(&connection, 1, ends[0]).expect("written");
+                    history.to_entry(1, ends[0]).and_then(|entry| entry.write(&connection)).expect("written");
                 }
             }
             let superseded = superseded_marks(&connection, 1, &ends).expect("read");

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use rusqlite::{Connection, OptionalExtension as _, params};
 use serde::{Deserialize, Serialize};
+use streamcast_proto::PublisherSequenceMark;
 
 use super::receipts::IdempotentRequestKind;
 
@@ -100,6 +101,20 @@ pub(crate) fn marks(connection: &Connection, stream: u32) -> rusqlite::Result<Ve
         Ok(PublisherMarkRecord { publisher: row.get(0)?, last_seq, last_offset: row.get(2)?, run })
     })?;
     marks.collect()
+}
+
+/// Stores a publisher's latest mark.
+pub(crate) fn write_mark(
+    connection: &Connection,
+    stream: u32,
+    publisher: &str,
+    mark: PublisherSequenceMark,
+) -> rusqlite::Result<()> {
+    let mut statement = connection.prepare_cached(
+        "INSERT INTO marks (stream, publisher, last_seq, last_offset, run) VALUES (?1, ?2, ?3, ?4, ?5)
+         ON CONFLICT DO UPDATE SET last_seq = ?3, last_offset = ?4, run = ?5",
+    )?;
+    statement.execute(params![stream, publisher, mark.last_seq as i64, mark.last_offset, mark.run as i64]).map(drop)
 }
 
 /// Reads the first `limit` receipts that start in `offsets` and have not expired at `now_us`.

@@ -16,6 +16,7 @@ const MAY_SCAN: &[&str] = &[
     "FROM streams ORDER BY id",
     "stream, version, source FROM validators",
     "FROM offset_batch_ids",
+    "FROM published",
     "UPDATE voided",
     "FROM deleted WHERE ?1 IS NULL",
     // These scans stop at their `LIMIT`.
@@ -26,11 +27,20 @@ const MAY_SCAN: &[&str] = &[
     "FROM skipped AS hole",
     "DISTINCT stream FROM erasures",
     "count(*) FROM receipts",
+    // A replication checkpoint copies whole tables, for which `voided` stands in.
+    "FROM voided",
 ];
 
 /// Format placeholders in the statements, and their replacements.
-const PLACEHOLDERS: [(&str, &str); 5] =
-    [("_{stream}", "_1"), ("_{0}", "_1"), ("_{}", "_1"), ("{COLUMNS}", "*"), ("{}", "*")];
+const PLACEHOLDERS: [(&str, &str); 7] = [
+    ("_{stream}", "_1"),
+    ("_{0}", "_1"),
+    ("_{}", "_1"),
+    ("{COLUMNS}", "*"),
+    ("{}", "*"),
+    ("{table}", "voided"),
+    ("{filter}", ""),
+];
 
 /// Lists the source files below `directory`, except those in `tests` directories.
 fn production_files(directory: &Path) -> Vec<PathBuf> {

@@ -1,7 +1,6 @@
 //! The writer's work between two group commits: admin jobs and scheduled eviction.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use rusqlite::Connection;
@@ -11,7 +10,9 @@ use super::WriterThread;
 use super::job::GroupCommitResult;
 use crate::admin::command::CommandContext;
 use crate::admin::context::{AdminJob, AdminJobKind, WriterAdminHandle, WriterState};
+use crate::admin::transaction::TransactionRole;
 use crate::admin::view::JournalView;
+use crate::replication::commit_log::ReplicationLink;
 use crate::storage::eviction::EvictionProgress;
 use crate::storage::receipts::IdempotencyReceiptCounter;
 
@@ -23,8 +24,8 @@ impl WriterThread {
                 self.telemetry.writer.receipts.store(self.store.receipt_count(), Relaxed);
                 reply(outcome);
             }
-            AdminJobKind::Task(work) => self.with_state(|connection, path, _, writer| {
-                work(&mut WriterAdminHandle { view: JournalView { connection, path }, writer });
+            AdminJobKind::Task(work) => self.with_state(|connection, path, _, link, writer| {
+                work(&mut WriterAdminHandle { view: JournalView { connection, path }, writer, link });
             }),
         }
         self.maybe_checkpoint();
@@ -61,18 +62,25 @@ impl WriterThread {
     }
 
     fn with_command_context<T>(&mut self, work: impl FnOnce(&mut CommandContext<'_>) -> T) -> T {
-        self.with_state(|connection, path, receipts, writer| {
-            work(&mut CommandContext { connection, path, receipts, writer: Some(writer) })
+        let (role, max_batch_bytes) = (TransactionRole::Local, self.store.settings.max_batch_bytes);
+        self.with_state(|connection, path, receipts, link, writer| {
+            work(&mut CommandContext { connection, path, receipts, link, role, max_batch_bytes, writer: Some(writer) })
         })
     }
 
     /// Lends the connection and the in-memory state to `work`, then notifies the shards of the streams it advanced.
     fn with_state<T>(
         &mut self,
-        work: impl for<'a> FnOnce(&'a mut Connection, &'a Path, &'a IdempotencyReceiptCounter, WriterState<'a>) -> T,
+        work: impl for<'a> FnOnce(
+            &'a mut Connection,
+            &'a Path,
+            &'a IdempotencyReceiptCounter,
+            &'a mut ReplicationLink,
+            WriterState<'a>,
+        ) -> T,
     ) -> T {
         let mut advanced_streams = Vec::new();
-        let result = self.store.with_connection(|connection, path, commit_failed, receipts| {
+        let result = self.store.with_connection(|connection, path, commit_failed, receipts, link| {
             let writer = WriterState {
                 streams: &mut self.streams,
                 index: &mut self.index,
@@ -81,13 +89,13 @@ impl WriterThread {
                 high_watermarks: &mut self.high_watermarks,
                 is_closed: &mut self.is_closed,
                 commit_failed,
+                sink: self.sink.as_ref(),
                 advanced_streams: &mut advanced_streams,
             };
-            work(connection, path, receipts, writer)
+            work(connection, path, receipts, link, writer)
         });
         if !advanced_streams.is_empty() {
-            let blocks = advanced_streams.into_iter().map(|(stream, block, ts_us)| (stream, Arc::new(block), 0, ts_us));
-            self.sink.deliver(GroupCommitResult { blocks: blocks.collect(), outcomes: Vec::new() });
+            self.sink.deliver(GroupCommitResult { blocks: advanced_streams, outcomes: Vec::new() });
         }
         result
     }

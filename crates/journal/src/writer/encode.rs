@@ -1,8 +1,36 @@
 //! Encodes committed rows as the block of WebSocket frames that all subscribers share.
 
-use streamcast_proto::{DurableOffset, EncodedFrameBatch, RowBatch, build_block, row_frame_bytes};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Relaxed, Release};
 
+use streamcast_proto::{CommitProof, DurableOffset, EncodedFrameBatch, RowBatch, build_block, row_frame_bytes};
+
+use super::job::StreamAdvance;
+use super::plan::{UncommittedRowBatch, WriterStreamState};
 use crate::storage::timestamps::TimestampRun;
+
+impl WriterStreamState {
+    /// Updates the stream's counters after `batch` was committed, and returns the message for its subscribers.
+    pub(crate) fn announce(
+        &self,
+        batch: &UncommittedRowBatch,
+        wants_frames: bool,
+        proof: &CommitProof,
+    ) -> StreamAdvance {
+        let encode = if wants_frames { encode_block } else { measure_block };
+        let (block, frame_bytes) = encode(batch.first.into_durable(proof), &batch.rows, &batch.runs);
+        let (count, last_ts_us) = (batch.count(), batch.last_ts_us());
+        if let Some(counters) = &self.counters {
+            // Stored first, so that a reader of the end offset sees a timestamp that covers all rows below it.
+            counters.last_send_us.store(last_ts_us, Relaxed);
+            counters.end_offset.store(self.end.durable(), Release);
+            counters.rows_total.fetch_add(u64::from(count), Relaxed);
+            counters.frame_bytes_total.fetch_add(frame_bytes, Relaxed);
+            counters.last_send_after_us.store(counters.started.1.elapsed().as_micros() as i64, Relaxed);
+        }
+        (self.id, Arc::new(block), count, last_ts_us)
+    }
+}
 
 /// Encodes `rows` as frames, starting at offset `first` with the timestamps `runs`. Returns the block and its size in
 /// bytes. Requiring a [`DurableOffset`] ensures that only committed rows are encoded.

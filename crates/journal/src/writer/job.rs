@@ -191,12 +191,18 @@ pub enum AppendOutcome {
     /// The publish frame was rejected because another connection has taken over its publisher id (fencing). No reply is
     /// sent, because the fenced connection is being closed with code 4409.
     Fenced,
+    /// The journal is replicated, and has halted or is not the leader's. The rows may or may not be in the log, so the
+    /// connection gets no reply and is closed with code 1013. Also answers a [`WriterJob::Claim`].
+    Unavailable,
 }
+
+/// An element of [`GroupCommitResult::blocks`].
+pub(crate) type StreamAdvance = (u32, Arc<EncodedFrameBatch>, u32, i64);
 
 /// The encoded rows and the per-request outcomes of one committed or failed transaction.
 #[derive(Debug, Default)]
 pub struct GroupCommitResult {
-    /// One entry per stream that advanced: stream id, encoded frames, row count, and timestamp of the last row.
+    /// One entry per advance of a stream, in order: stream id, encoded frames, row count, and timestamp of the last row.
     pub blocks: Vec<(u32, Arc<EncodedFrameBatch>, u32, i64)>,
     /// The outcome of each append request in the transaction, in queue order, with the identifier of its connection and
     /// its stream id.

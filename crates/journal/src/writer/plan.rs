@@ -16,8 +16,8 @@ use streamcast_proto::{
 use streamcast_sys::StreamCounters;
 
 use super::job::{AppendOutcome, AppendRequest, SharedPublisherId};
+use super::store::{CommitFailure, insert_batch_sql};
 use super::validation::{FrameRefusal, StoredValidator};
-use crate::storage::checksum;
 use crate::storage::high_watermark::StreamUuidHash;
 use crate::storage::holes::TrailingOffsetHoleCache;
 use crate::storage::mark_history::UncommittedMarkHistory;
@@ -89,11 +89,7 @@ impl WriterStreamState {
             trailing_holes: TrailingOffsetHoleCache::default(),
             claims: HashMap::new(),
             counters,
-            insert_sql: format!(
-                "INSERT INTO batches_{} ({}) VALUES (?1, ?2, ?3, ?4, ?5, ?6)",
-                record.id,
-                checksum::COLUMNS
-            ),
+            insert_sql: insert_batch_sql(record.id),
             validator: StoredValidator::default(),
             admitted_version: 0,
             is_closed: false,
@@ -138,6 +134,7 @@ impl WriterStreamState {
 pub(crate) const STREAM_STOPPED_MESSAGE: &str = "the stream went out of service before the commit";
 
 /// The rows that one transaction appends to one stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct UncommittedRowBatch {
     /// Index into the writer's list of streams.
     pub stream: usize,
@@ -203,13 +200,14 @@ enum TransactionResult<'a> {
     Committed(&'a CommitProof),
     /// No SQLite transaction was run, because all append requests were duplicates or were rejected.
     Empty,
-    Failed(&'a str),
+    Failed(&'a CommitFailure),
 }
 
 impl PendingAppendOutcome {
     fn resolve(self, end: &TransactionResult<'_>) -> AppendOutcome {
         let failed = |detail: &str| AppendOutcome::CommitFailed(detail.to_owned());
         match (self, end) {
+            (_, TransactionResult::Failed(CommitFailure::Unavailable)) => AppendOutcome::Unavailable,
             (Self::Fenced, _) => AppendOutcome::Fenced,
             (Self::Failed(detail), _) => AppendOutcome::CommitFailed(detail),
             (Self::ReceiptsFull, _) => AppendOutcome::ReceiptsFull,
@@ -220,7 +218,7 @@ impl PendingAppendOutcome {
             (Self::KeyReused { by: HttpInsertFirstOffset::Committed(_) }, _) => AppendOutcome::KeyReused,
             // If the transaction failed, report that failure for every remaining append. Even a rejection may have
             // depended on uncommitted data, such as an idempotency key used by an insert that was rolled back.
-            (_, TransactionResult::Failed(detail)) => failed(detail),
+            (_, TransactionResult::Failed(CommitFailure::NotStored(detail))) => failed(detail),
             (Self::KeyReused { .. }, _) => AppendOutcome::KeyReused,
             (Self::Gap { expected, got }, _) => AppendOutcome::Gap { expected, got },
             (Self::Refused { refusals, first: Some(first) }, TransactionResult::Committed(proof)) => {
@@ -263,6 +261,11 @@ impl TransactionPlan {
     /// Whether the transaction would write nothing.
     pub(crate) fn is_empty(&self) -> bool {
         self.batches.is_empty()
+    }
+
+    /// Whether any append awaits an outcome.
+    pub(crate) fn has_outcomes(&self) -> bool {
+        !self.pending_outcomes.is_empty()
     }
 
     /// Number of frames and inserts that contribute rows to the transaction.
@@ -478,14 +481,18 @@ impl TransactionPlan {
 
     /// Rolls back the streams' uncommitted end offsets and publisher marks after a failed commit, and returns the
     /// outcome of each append.
-    pub(crate) fn abandon(self, streams: &mut [WriterStreamState], detail: &str) -> Vec<(u64, u32, AppendOutcome)> {
+    pub(crate) fn abandon(
+        self,
+        streams: &mut [WriterStreamState],
+        failure: &CommitFailure,
+    ) -> Vec<(u64, u32, AppendOutcome)> {
         for batch in &self.batches {
             streams[batch.stream].end.rollback();
         }
         for stream in self.streams_with_marks.keys() {
             streams[*stream].marks.rollback();
         }
-        outcomes(self.pending_outcomes, &TransactionResult::Failed(detail))
+        outcomes(self.pending_outcomes, &TransactionResult::Failed(failure))
     }
 }
 

@@ -17,10 +17,13 @@ use rusqlite::{Connection, ErrorCode, OptionalExtension as _, ToSql, params};
 use streamcast_proto::{CommitProof, PublisherSequenceMark};
 
 use super::plan::{TransactionPlan, UncommittedRowBatch, WriterStreamState};
+use crate::admin::transaction::TransactionFailure;
 use crate::error::JournalError;
+use crate::replication::body::BodyEncoder;
+use crate::replication::commit_log::{AppendedBody, ReplicationLink};
 use crate::settings::JournalSettings;
 use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotencyReceiptCounter};
-use crate::storage::{checksum, database, receipts, timestamps};
+use crate::storage::{checksum, database, publisher_state, receipts, timestamps};
 use crate::wal::checkpointer;
 use crate::wal::file::keep_wal_on_close;
 
@@ -29,6 +32,23 @@ pub(crate) const VOID_COMMIT_SQL: &str = "UPDATE voided SET commits = commits + 
 
 /// Interval at which an idle writer retries overwriting the WAL frames of a failed commit.
 const VOID_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Reason why a planned transaction was not committed.
+pub(crate) enum CommitFailure {
+    /// Nothing was stored. Holds the error text for the publishers.
+    NotStored(String),
+    /// See [`AppendOutcome::Unavailable`](crate::AppendOutcome::Unavailable).
+    Unavailable,
+}
+
+impl From<TransactionFailure> for CommitFailure {
+    fn from(failure: TransactionFailure) -> Self {
+        match failure {
+            TransactionFailure::Sql { source, .. } => Self::NotStored(source.to_string()),
+            TransactionFailure::Replication(_) => Self::Unavailable,
+        }
+    }
+}
 
 /// The writer's SQLite connection, with its failed-commit recovery state.
 pub(crate) struct JournalWriteConnection {
@@ -45,6 +65,7 @@ pub(crate) struct JournalWriteConnection {
     /// to reopen its connection.
     pub recovered: bool,
     receipt_count: IdempotencyReceiptCounter,
+    pub link: ReplicationLink,
 }
 
 /// Capacity of the prepared statement cache, at a few KiB each. An active stream uses three statements; if they do not
@@ -66,6 +87,7 @@ impl JournalWriteConnection {
         path: PathBuf,
         settings: JournalSettings,
         receipts: IdempotencyReceiptCounter,
+        link: ReplicationLink,
     ) -> Result<Self, JournalError> {
         let fail = |source| JournalError::sql("read the page size", &path, source);
         let page_bytes = connection.pragma_query_value(None, "page_size", |row| row.get::<_, u32>(0)).map_err(fail)?;
@@ -78,6 +100,7 @@ impl JournalWriteConnection {
             in_doubt: false,
             recovered: false,
             receipt_count: receipts,
+            link,
         };
         store.configure_connection().map_err(fail)?;
         Ok(store)
@@ -123,14 +146,13 @@ impl JournalWriteConnection {
         self.receipt_count.has_capacity(&self.connection, pending, now_us)
     }
 
-    /// Writes and commits the planned rows, publisher marks and receipts in one transaction. On failure, returns the
-    /// error text for the publishers.
+    /// Writes and commits the planned rows, publisher marks and receipts in one transaction.
     pub(crate) fn commit(
         &mut self,
         plan: &TransactionPlan,
         streams: &[WriterStreamState],
         now_us: i64,
-    ) -> Result<CommitProof, String> {
+    ) -> Result<CommitProof, CommitFailure> {
         let receipts = self.receipt_count.get();
         self.try_commit(plan, streams, now_us).inspect_err(|_| self.receipt_count.restore(receipts))
     }
@@ -141,11 +163,14 @@ impl JournalWriteConnection {
         plan: &TransactionPlan,
         streams: &[WriterStreamState],
         now_us: i64,
-    ) -> Result<CommitProof, String> {
+    ) -> Result<CommitProof, CommitFailure> {
+        self.link.require_leader().map_err(|_| CommitFailure::Unavailable)?;
         if self.in_doubt {
-            self.void_failed_commit()
-                .map_err(|error| format!("an earlier failed commit is not rolled back yet: {error}"))?;
+            self.void_failed_commit().map_err(|error| {
+                CommitFailure::NotStored(format!("an earlier failed commit is not rolled back yet: {error}"))
+            })?;
         }
+        let mut appended = None;
         let committed = match self.single_statement_batch(plan) {
             // A single `INSERT` autocommits, and can fail like a `COMMIT`, leaving its frames in the WAL. A busy or
             // constraint error occurs before anything is written, so it needs no recovery.
@@ -156,35 +181,32 @@ impl JournalWriteConnection {
                         Some(ErrorCode::DatabaseBusy | ErrorCode::ConstraintViolation)
                     ) =>
                 {
-                    return Err(error.to_string());
+                    return Err(CommitFailure::NotStored(error.to_string()));
                 }
                 committed => committed,
             },
             None => {
-                if let Err(error) = self.write(plan, streams, now_us) {
-                    self.roll_back();
-                    return Err(error.to_string());
-                }
+                appended = self.write_and_log(plan, streams, now_us).inspect_err(|_| self.roll_back())?;
                 self.run("COMMIT")
             }
         };
-        let Err(error) = committed else {
-            return Ok(CommitProof::after_commit());
-        };
-        self.roll_back();
-        self.in_doubt = true;
-        tracing::error!(%error, journal = %self.path.display(), "a commit failed");
-        match self.after_failed_commit(plan, streams) {
-            Ok(Some(proof)) => Ok(proof),
-            Ok(None) => Err(error.to_string()),
-            Err(void_error) => {
+        let proof = committed.map(|()| CommitProof::after_commit()).or_else(|error| {
+            self.roll_back();
+            self.in_doubt = true;
+            tracing::error!(%error, journal = %self.path.display(), "a commit failed");
+            let proof = self.after_failed_commit(plan, streams).unwrap_or_else(|void_error| {
                 tracing::error!(
                     error = %void_error,
                     "cannot void the failed commit; commits are blocked until a retry succeeds"
                 );
-                Err(error.to_string())
-            }
+                None
+            });
+            proof.ok_or(error)
+        });
+        if let Some(appended) = appended {
+            self.link.settle(appended, proof.as_ref().map(drop)).map_err(|_| CommitFailure::Unavailable)?;
         }
+        proof.map_err(|error| CommitFailure::NotStored(error.to_string()))
     }
 
     /// Returns the planned transaction's only row batch if a single autocommitted `INSERT` can write the whole
@@ -192,46 +214,61 @@ impl JournalWriteConnection {
     fn single_statement_batch<'a>(&self, plan: &'a TransactionPlan) -> Option<&'a UncommittedRowBatch> {
         let [batch] = plan.batches.as_slice() else { return None };
         let whole = batch.rows.body.len() <= self.settings.max_batch_bytes;
-        (whole && plan.streams_with_marks().is_empty() && plan.receipts.is_empty()).then_some(batch)
+        (whole && plan.streams_with_marks().is_empty() && plan.receipts.is_empty() && !self.link.is_active())
+            .then_some(batch)
     }
 
     /// Runs `operation` on the writer's connection between two transactions. If it reports a failed commit that may
     /// remain in the WAL, those frames are overwritten before the next commit.
     pub(crate) fn with_connection<T>(
         &mut self,
-        operation: impl FnOnce(&mut Connection, &Path, &mut bool, &IdempotencyReceiptCounter) -> T,
+        operation: impl FnOnce(&mut Connection, &Path, &mut bool, &IdempotencyReceiptCounter, &mut ReplicationLink) -> T,
     ) -> T {
         if self.in_doubt
             && let Err(error) = self.void_failed_commit()
         {
             tracing::error!(%error, "cannot void the failed commit");
         }
-        let result = operation(&mut self.connection, &self.path, &mut self.in_doubt, &self.receipt_count);
+        let result =
+            operation(&mut self.connection, &self.path, &mut self.in_doubt, &self.receipt_count, &mut self.link);
         self.roll_back();
         result
     }
 
-    fn write(&mut self, plan: &TransactionPlan, streams: &[WriterStreamState], now_us: i64) -> rusqlite::Result<()> {
+    /// Begins the transaction and runs its statements. If the journal is replicated, then passes its body to the log.
+    fn write_and_log(
+        &mut self,
+        plan: &TransactionPlan,
+        streams: &[WriterStreamState],
+        now_us: i64,
+    ) -> Result<Option<AppendedBody>, TransactionFailure> {
+        let mut body = self.link.is_active().then(|| BodyEncoder::new(now_us));
+        self.write(plan, streams, now_us, &mut body)?;
+        body.map(|body| self.link.append(&self.connection, body)).transpose()
+    }
+
+    fn write(
+        &self,
+        plan: &TransactionPlan,
+        streams: &[WriterStreamState],
+        now_us: i64,
+        body: &mut Option<BodyEncoder>,
+    ) -> rusqlite::Result<()> {
         self.run("BEGIN IMMEDIATE")?;
         for batch in &plan.batches {
-            self.insert(&streams[batch.stream], batch)?;
+            let state = &streams[batch.stream];
+            self.insert(state, batch)?;
+            body.iter_mut().for_each(|body| body.rows(state.id, batch));
         }
         for (stream, history) in plan.streams_with_marks() {
             let state = &streams[*stream];
             let published_end = state.counters.as_ref().and_then(|counters| counters.lake.published_end());
-            history.write(&self.connection, state.id, published_end.unwrap_or(0))?;
-            let mut statement = self.connection.prepare_cached(
-                "INSERT INTO marks (stream, publisher, last_seq, last_offset, run) VALUES (?1, ?2, ?3, ?4, ?5)
-                 ON CONFLICT DO UPDATE SET last_seq = ?3, last_offset = ?4, run = ?5",
-            )?;
+            let entry = history.to_entry(state.id, published_end.unwrap_or(0))?;
+            entry.write(&self.connection)?;
+            body.iter_mut().for_each(|body| body.mark_history(&entry));
             for (publisher, mark) in state.marks.dirty() {
-                statement.execute(params![
-                    state.id,
-                    publisher,
-                    mark.last_seq as i64,
-                    mark.last_offset,
-                    mark.run as i64
-                ])?;
+                publisher_state::write_mark(&self.connection, state.id, publisher, mark)?;
+                body.iter_mut().for_each(|body| body.mark(state.id, publisher, mark));
             }
         }
         if !plan.receipts.is_empty() {
@@ -244,30 +281,15 @@ impl JournalWriteConnection {
                     ts_us: pending.ts_us,
                 };
                 receipts::write(&self.connection, (*stream, *operation, key), &receipt, now_us)?;
+                body.iter_mut().for_each(|body| body.receipt((*stream, *operation, key), &receipt));
             }
             self.receipt_count.add(&self.connection, plan.receipts.len() as u64, now_us)?;
         }
         Ok(())
     }
 
-    /// Inserts one stream's batch, split into several SQL rows if it exceeds `max_batch_bytes`.
     fn insert(&self, state: &WriterStreamState, batch: &UncommittedRowBatch) -> rusqlite::Result<()> {
-        let mut statement = self.connection.prepare_cached(&state.insert_sql)?;
-        for chunk in BatchChunks::new(batch, self.settings.max_batch_bytes) {
-            let stamps = (chunk.runs.len() > 1).then(|| timestamps::format(&chunk.runs));
-            let last_ts_us = chunk.runs.last().map_or(0, |run| run.ts_us);
-            let sum =
-                checksum::compute([chunk.first_offset, chunk.rows as i64, last_ts_us], stamps.as_deref(), chunk.body);
-            statement.execute(params![
-                chunk.first_offset,
-                chunk.rows,
-                last_ts_us,
-                stamps,
-                UncheckedUtf8SqlText(chunk.body),
-                sum
-            ])?;
-        }
-        Ok(())
+        insert_batch(&self.connection, &state.insert_sql, batch, self.settings.max_batch_bytes)
     }
 
     fn run(&self, sql: &str) -> rusqlite::Result<()> {
@@ -366,6 +388,29 @@ impl JournalWriteConnection {
             Ok(())
         }))
     }
+}
+
+/// Returns the statement for [`insert_batch`].
+pub(crate) fn insert_batch_sql(stream: u32) -> String {
+    format!("INSERT INTO batches_{stream} ({}) VALUES (?1, ?2, ?3, ?4, ?5, ?6)", checksum::COLUMNS)
+}
+
+/// Inserts one stream's batch, split into several SQL rows if it exceeds `max_bytes`.
+pub(crate) fn insert_batch(
+    connection: &Connection,
+    sql: &str,
+    batch: &UncommittedRowBatch,
+    max_bytes: usize,
+) -> rusqlite::Result<()> {
+    let mut statement = connection.prepare_cached(sql)?;
+    for chunk in BatchChunks::new(batch, max_bytes) {
+        let stamps = (chunk.runs.len() > 1).then(|| timestamps::format(&chunk.runs));
+        let last_ts_us = chunk.runs.last().map_or(0, |run| run.ts_us);
+        let sum = checksum::compute([chunk.first_offset, chunk.rows as i64, last_ts_us], stamps.as_deref(), chunk.body);
+        let body = UncheckedUtf8SqlText(chunk.body);
+        statement.execute(params![chunk.first_offset, chunk.rows, last_ts_us, stamps, body, sum])?;
+    }
+    Ok(())
 }
 
 /// The part of a batch that is stored in one SQL row.

@@ -101,6 +101,10 @@ impl HttpBatchApiBackend {
                     self.check_served(stream)?;
                     return Err(BatchApiError::unavailable(format!("nothing was inserted: {detail}")));
                 }
+                AppendOutcome::Unavailable => {
+                    let detail = "the replication log did not confirm the insert; its rows may or may not be stored";
+                    return Err(BatchApiError::unavailable(detail));
+                }
                 // The batch was checked with an outdated validator, so get the current one from the writer.
                 AppendOutcome::StaleValidator => {
                     let id = stream.journal_id;
