@@ -81,11 +81,12 @@ function stringifyJson(value) {
   let marker = "";
   const text = JSON.stringify(value, (key, member) => {
     if (typeof member === "number" && !Number.isFinite(member)) throw new TypeError(`${key} is ${member}, which JSON cannot represent`);
-    if (typeof member !== "bigint") return member;
+    const isInexact = Number.isInteger(member) && !Number.isSafeInteger(member);
+    if (typeof member !== "bigint" && !isInexact) return member;
     marker ||= `bigint${Math.random().toString(36).slice(2)}${Math.random().toString(36).slice(2)}:`;
-    return marker + member;
+    return marker + (isInexact ? member.toExponential() : member);
   });
-  return marker ? text.replace(new RegExp(`"${marker}(-?\\d+)"`, "g"), "$1") : text;
+  return marker ? text.replace(new RegExp(`"${marker}([-+.e\\d]+)"`, "g"), "$1") : text;
 }
 
 // src/socket.ts

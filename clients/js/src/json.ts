@@ -17,15 +17,19 @@ export function parseJson(text: string): any {
   return merge(rounded, JSON.parse(text.replace(STRING_OR_NUMBER, quote)));
 }
 
-/** Like `JSON.stringify`, but writes `bigint`s as integers, and throws a `TypeError` for NaN and infinities instead of writing null. */
+/**
+ * Like `JSON.stringify`, but writes `bigint`s as integers, and throws a `TypeError` for NaN and infinities instead of writing null.
+ * A `number` beyond `Number.MAX_SAFE_INTEGER` gets an exponent, so that it is read as a double and not as a rounded integer.
+ */
 export function stringifyJson(value: unknown): string {
   let marker = "";
   const text = JSON.stringify(value, (key, member) => {
     if (typeof member === "number" && !Number.isFinite(member)) throw new TypeError(`${key} is ${member}, which JSON cannot represent`);
-    if (typeof member !== "bigint") return member;
+    const isInexact = Number.isInteger(member) && !Number.isSafeInteger(member);
+    if (typeof member !== "bigint" && !isInexact) return member;
     // The marker is random, so that no string in `value` can imitate it.
     marker ||= `bigint${Math.random().toString(36).slice(2)}${Math.random().toString(36).slice(2)}:`;
-    return marker + member;
+    return marker + (isInexact ? member.toExponential() : member);
   });
-  return marker ? text.replace(new RegExp(`"${marker}(-?\\d+)"`, "g"), "$1") : text;
+  return marker ? text.replace(new RegExp(`"${marker}([-+.e\\d]+)"`, "g"), "$1") : text;
 }

@@ -3,7 +3,7 @@ import { cpSync, rmSync } from "node:fs";
 import { test } from "node:test";
 
 import * as client from "../dist/streamcast.js";
-import { Broker, eventually, range, rows } from "./support.js";
+import { Broker, eventually, range, rows, take } from "./support.js";
 
 const outcomes = async (sends) => (await Promise.allSettled(sends)).map(({ value, reason }) => reason?.name ?? value);
 
@@ -24,6 +24,13 @@ test("a rejected batch does not affect those behind it", async (t) => {
     assert.deepEqual(await outcomes(sends), [first, "RejectedError", first + 1, "RejectedError", "RejectedError", first + 2]);
   }
   assert.deepEqual(await broker.ids(), [1, 2, 3, 1, 2, 3]);
+});
+
+test("a number beyond 2^53 is a double, never a rounded integer", async (t) => {
+  const broker = await Broker.start(t), sent = [2 ** 60, -1e20, 1e300];
+  await assert.rejects(broker.publish("t").send({ id: 2 ** 60 }), client.RejectedError);
+  await broker.insert("doubles", sent.map((x) => ({ x })));
+  assert.deepEqual((await take(broker.subscribe("doubles", { offset: 0 }), 3)).map(({ row }) => row.x), sent);
 });
 
 test("lost replies are an error without an id, and are resolved with one", async (t) => {

@@ -22,6 +22,10 @@ limits = { max_message_bytes = 100000 }
 schema = '{"type":"object","properties":{"id":{"type":"integer"},"symbol":{"type":["string","null"]}},"required":["id"]}'
 
 [[stream]]
+name = "doubles"
+schema = '{"properties":{"x":{"type":"number"}},"required":["x"]}'
+
+[[stream]]
 name = "any"
 durable = true
 exactly_once = true

@@ -69,6 +69,8 @@ pub(super) struct BrokerConnection {
     socket: WebSocketStream<BrokerSocket>,
     /// Frames waiting to be written to the socket. The publish window bounds their number.
     outbox: VecDeque<Message>,
+    /// Whether the WebSocket may hold output that it has not written to the socket.
+    needs_flush: bool,
     options: ConnectionOptions,
     /// Time at which the last ping was queued.
     last_ping: Option<Instant>,
@@ -94,6 +96,7 @@ impl BrokerConnection {
         let mut connection = Self {
             socket,
             outbox: VecDeque::new(),
+            needs_flush: false,
             options,
             last_ping: None,
             send_progress: TcpSendProgress::default(),
@@ -150,7 +153,8 @@ impl BrokerConnection {
                             });
                             return Poll::Ready(Err(ReceivedCloseFrame::new(code, &reason).into()));
                         }
-                        Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => {}
+                        Message::Ping(_) => self.needs_flush = true,
+                        Message::Pong(_) | Message::Frame(_) => {}
                     }
                 }
                 Poll::Pending => {
@@ -172,12 +176,13 @@ impl BrokerConnection {
             }
             if let Some(message) = self.outbox.pop_front() {
                 Pin::new(&mut self.socket).start_send(message).map_err(map_websocket_error)?;
+                self.needs_flush = true;
             }
         }
-        match Pin::new(&mut self.socket).poll_flush(cx) {
-            Poll::Ready(Err(error)) => Err(map_websocket_error(error)),
-            Poll::Ready(Ok(())) | Poll::Pending => Ok(()),
+        if self.needs_flush {
+            self.needs_flush = Pin::new(&mut self.socket).poll_flush(cx).map_err(map_websocket_error)?.is_pending();
         }
+        Ok(())
     }
 
     /// Handles the keep-alive timer: sends a ping after silence, and fails if an earlier ping went unanswered.
