@@ -135,6 +135,7 @@ fn prepare(job: &SubprocessJob, suite: &str) -> Result {
             let flags = format!("{FUZZ_RUSTFLAGS} {}", env::var("RUSTFLAGS").unwrap_or_default());
             job.run(cargo::nightly(args)?.arg(cargo::host()?).env("RUSTFLAGS", flags))
         }
+        "log_backends" => job.run(&mut cargo::checked("build --example log_node")?),
         "perf" => job.run(&mut cargo::checked("build --bin streamcast-perf")?),
         "iceberg" => job.run(&mut cargo::checked("build --example lake_table")?),
         _ => Ok(()),

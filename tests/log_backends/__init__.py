@@ -1,0 +1,1 @@
+"""The replicated log on a real bucket and a real etcd cluster."""

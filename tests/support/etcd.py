@@ -1,0 +1,111 @@
+"""An etcd cluster from conda-forge, on loopback.
+
+    with etcd.Cluster() as cluster:
+        cluster.leader().freeze()
+"""
+
+import base64
+import http.client
+import json
+import shutil
+import signal
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+from harness.server import dying_with_parent, free_port
+from support import conda
+
+VERSION = "3.4.16"
+TIMEOUT_S = 60
+
+
+class Member:
+    def __init__(self, name: str, directory: Path):
+        self.name, self.directory, self.process = name, directory, None
+        self.port = free_port()
+        self.endpoint, self.peer_url = f"http://127.0.0.1:{self.port}", f"http://127.0.0.1:{free_port()}"
+
+    def start(self, members: list["Member"]) -> None:
+        command = [
+            conda.programs("etcd", VERSION) / "etcd", f"--name={self.name}", f"--data-dir={self.directory / self.name}",
+            f"--listen-client-urls={self.endpoint}", f"--advertise-client-urls={self.endpoint}",
+            f"--listen-peer-urls={self.peer_url}", f"--initial-advertise-peer-urls={self.peer_url}",
+            "--initial-cluster=" + ",".join(f"{member.name}={member.peer_url}" for member in members),
+            # Limits the Raft log in memory.
+            "--snapshot-count=1000"]
+        with open(self.directory / f"{self.name}.log", "ab") as log:
+            self.process = subprocess.Popen([*dying_with_parent(), *command], stdout=log, stderr=log)
+
+    def kill(self) -> None:
+        if self.process:
+            self.process.kill()
+            self.process.wait()
+        self.process = None
+
+    def freeze(self) -> None:
+        self.process.send_signal(signal.SIGSTOP)
+
+    def call(self, method: str, request: dict) -> dict:
+        """Calls the JSON gateway. Returns `{}` if the member does not answer."""
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=2)
+        try:
+            connection.request("POST", f"/v3/{method}", json.dumps(request))
+            return json.load(connection.getresponse())
+        except (OSError, ValueError, http.client.HTTPException):
+            return {}
+        finally:
+            connection.close()
+
+
+class Cluster:
+    def __init__(self, size: int = 3):
+        self.directory = Path(tempfile.mkdtemp(prefix="etcd-"))
+        self.members = [Member(f"m{index}", self.directory) for index in range(size)]
+        self.endpoints = [member.endpoint for member in self.members]
+
+    def heal(self) -> None:
+        """Starts or thaws every member, and waits until each serves linearizable reads."""
+        for member in self.members:
+            if member.process:
+                member.process.send_signal(signal.SIGCONT)
+            else:
+                member.start(self.members)
+        for member in self.members:
+            self._wait(lambda: "header" in member.call("kv/range", {"key": "AA=="}))
+
+    def leader(self) -> Member:
+        def leads(member: Member) -> bool:
+            status = member.call("maintenance/status", {})
+            return "leader" in status and status["leader"] == status["header"]["member_id"]
+
+        return self._wait(lambda: next(filter(leads, self.members), None))
+
+    def range(self, prefix: str, **options) -> dict:
+        """The first member's answer to a request for the keys that start with `prefix`."""
+        key, end = (base64.b64encode(prefix.encode() + suffix).decode() for suffix in (b"", b"\xff"))
+        request = {"key": key, "range_end": end, "keys_only": True, **options}
+        return self._wait(lambda: self.members[0].call("kv/range", request))
+
+    def _wait(self, condition):
+        deadline = time.monotonic() + TIMEOUT_S
+        while not (result := condition()):
+            if time.monotonic() > deadline:
+                logs = "\n".join(log.read_text(errors="replace")[-1000:] for log in self.directory.glob("*.log"))
+                raise TimeoutError(f"etcd is not ready:\n{logs}")
+            time.sleep(0.1)
+        return result
+
+    def __enter__(self) -> "Cluster":
+        try:
+            self.heal()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_) -> None:
+        for member in self.members:
+            member.kill()
+        shutil.rmtree(self.directory, ignore_errors=True)
