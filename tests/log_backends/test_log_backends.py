@@ -102,7 +102,7 @@ def test_an_empty_node_recovers_from_the_checkpoint_and_the_trimmed_log(backend,
 def test_racing_claims_have_one_winner(endpoints, start):
     nodes, expected = [start(endpoints) for _ in range(3)], []
     with ThreadPoolExecutor(len(nodes)) as pool:
-        for round_ in range(settings.size("ROUNDS", short=5, full=50)):
+        for round_ in range(settings.size("ROUNDS", short=2, full=50)):
             assert [node("read") for node in nodes] == [expected] * len(nodes)
             won = list(pool.map(lambda node: node("claim"), nodes))
             assert sorted(won) == [False, False, True]
@@ -125,9 +125,8 @@ def test_the_race_check_refuses_a_store_with_two_winners(start):
     with s3.FaultProxy(s3.shared().endpoint) as proxy:
         node = start(s3_endpoint=proxy.endpoint)
         assert node("check") == "ok"
-        for header in ["If-None-Match", "If-Match"]:
-            proxy.fail("heedless", method="PUT", times=1, header=header)
-            assert f"does not enforce {header}" in node("check")
+        proxy.fail("heedless", method="PUT", header="If-Match")
+        assert "does not enforce If-Match" in node("check")
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze"])

@@ -18,7 +18,7 @@ use crate::checkpoint::Checkpoint;
 use crate::envelope::{CHECKSUM_KEY, EnvelopeKind, FieldReader, Header, LogTail, SealingKey};
 use crate::environment::{Environment, SystemEnvironment, random_bytes};
 use crate::error::{ReplicationError, Result};
-use crate::race_check::race_once;
+use crate::race_check::race_quickly;
 use crate::record::ClaimPayload;
 use crate::settings::{LogBackend, LogSettings};
 use crate::store::{BucketSlotStore, EtcdSlotStore, ObjectStore, PrefixedObjectStore, SlotStore, slot_name};
@@ -114,7 +114,7 @@ impl Group {
             if let Some(expected) = expected {
                 return Err(ReplicationError::GroupMismatch { expected, found: None });
             }
-            race_once(&*objects, &*environment).await?;
+            race_quickly(&*objects, &*environment).await?;
             let id = uuid::Builder::from_random_bytes(random_bytes(&*environment)).into_uuid().to_string();
             let created_ms = environment.unix_ms();
             let text = serde_json::json!({"version": 1, "id": id, "backend": backend, "created_ms": created_ms});
