@@ -457,6 +457,17 @@ impl HttpBatchApiBackend {
         self.run_admin_job(AdminJob::task(move |writer| drop(sender.send(work(writer)))), receiver).await
     }
 
+    /// Returns `error` for a request whose idempotency key has no receipt here. If the error is final, first confirms
+    /// that this node still leads its replication group, because a later leader may have the receipt.
+    pub(super) async fn refuse_without_receipt(&self, error: BatchApiError) -> BatchApiError {
+        if error.status == 503 {
+            return error;
+        }
+        let (sender, receiver) = oneshot::channel();
+        let job = AdminJob::task(move |writer| drop(sender.send(writer.confirm_leadership())));
+        self.run_admin_job(job, receiver).await.err().unwrap_or(error)
+    }
+
     /// Runs one transaction of `command` on the writer thread, which releases `permit` afterwards.
     pub(super) async fn run_command(
         &self,

@@ -155,6 +155,14 @@ impl WriterAdminHandle<'_> {
         self.link.log = log;
     }
 
+    /// Waits for a [`CommitLog::barrier`], which must precede a final refusal. Returns at once without replication.
+    ///
+    /// # Errors
+    /// Fails if this node is not the leader, or the log does not answer.
+    pub fn confirm_leadership(&mut self) -> Result<(), JournalError> {
+        self.link.confirm()
+    }
+
     /// Stops accepting rows for a stream. Later frames are rejected.
     pub fn detach(&mut self, stream: u32) {
         self.writer.detach(stream);

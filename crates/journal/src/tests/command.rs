@@ -69,6 +69,7 @@ fn every_command() -> Vec<Command> {
             sort_by: vec!["x".to_owned()],
             floor: Some(200),
         },
+        Command::RecordPublished(vec![crate::PublishedEnd { stream: 4, log: "c-v3".to_owned(), end_offset: 200 }]),
         Command::CreateRegistry(RegistryContents::default()),
         Command::RestoreDeclarations(RegistryContents {
             declarations: vec![declaration("restored", None)],

@@ -58,7 +58,7 @@ fn fenced_command_is_rolled_back() {
 #[test]
 fn answers_that_write_nothing_wait_for_a_barrier() {
     type Request = fn(&mut Node) -> bool;
-    let is_withheld: [Request; 5] = [
+    let is_withheld: [Request; 6] = [
         |node| node.claim(1, 2) == UNAVAILABLE,
         |node| {
             let duplicate = node.numbered(1, 1, 1, 1);
@@ -73,6 +73,7 @@ fn answers_that_write_nothing_wait_for_a_barrier() {
             node.ask(retry) == UNAVAILABLE
         },
         |node| node.handle.apply(erase(1, vec![1], Some(1))).is_err(),
+        |node| node.on_writer(|writer| writer.confirm_leadership()).is_err(),
     ];
     for is_withheld in is_withheld {
         let (_root, log, mut leader) = leader();

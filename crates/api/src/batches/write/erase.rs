@@ -196,7 +196,10 @@ impl HttpBatchApiBackend {
         let Some(RequestFingerprint { keyed, .. }) = self.fingerprint(IdempotentRequestKind::Erase, body).await? else {
             return Err(error);
         };
-        self.find_receipt(stream, Some(keyed)).await?.ok_or(error)
+        match self.find_receipt(stream, Some(keyed)).await? {
+            Some(erasure) => Ok(erasure),
+            None => Err(self.refuse_without_receipt(error).await),
+        }
     }
 
     /// Returns the stored result of an earlier erasure with the same idempotency key and body, if any.

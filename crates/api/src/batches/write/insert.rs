@@ -188,7 +188,7 @@ impl HttpBatchApiBackend {
                 Ok((CommittedBatch { first, count, ts_us, duplicate: true }, return_entry_ids))
             }
             Some(_) => Err(BatchApiError::key_reused()),
-            None => Err(error),
+            None => Err(self.refuse_without_receipt(error).await),
         }
     }
 
