@@ -19,6 +19,8 @@ from support import conda
 
 VERSION = "3.4.16"
 TIMEOUT_S = 60
+#: The gRPC status of a read at a compacted revision.
+OUT_OF_RANGE = 11
 
 
 class Member:
@@ -86,7 +88,12 @@ class Cluster:
         """The first member's answer to a request for the keys that start with `prefix`."""
         key, end = (base64.b64encode(prefix.encode() + suffix).decode() for suffix in (b"", b"\xff"))
         request = {"key": key, "range_end": end, "keys_only": True, **options}
-        return self._wait(lambda: self.members[0].call("kv/range", request))
+
+        def attempt() -> dict | None:
+            answer = self.members[0].call("kv/range", request)
+            return answer if "header" in answer or answer.get("code") == OUT_OF_RANGE else None
+
+        return self._wait(attempt)
 
     def _wait(self, condition):
         deadline = time.monotonic() + TIMEOUT_S

@@ -65,7 +65,12 @@ impl Node {
                     }
                 };
                 let uploaded = self.group.upload_checkpoint(&ticket, self.journal.join(" ").as_bytes()).await?;
-                self.group.trim(&self.group.commit_checkpoint(&uploaded).await?).await?;
+                let finish = async || self.group.trim(&self.group.commit_checkpoint(&uploaded).await?).await;
+                while let Err(error) = finish().await {
+                    if !error.is_transient() {
+                        return Err(error.into());
+                    }
+                }
             }
             ["check"] => check_conditional_writes(&ObjectStoreClient::default(), &self.url, 1).await?,
             _ => return Err("unknown command".into()),

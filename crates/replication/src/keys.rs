@@ -22,10 +22,7 @@ impl Group {
         if let Some(key) = self.cached_key(id) {
             return Ok(key);
         }
-        let name = numbered_name(DIRECTORY, id);
-        let corrupt = ReplicationError::corrupt(&name);
-        let bytes = self.get_object(&name).await?.ok_or_else(|| corrupt("missing"))?;
-        Ok(self.cache_key(id, bytes[..].try_into().map_err(|_| corrupt("wrong length"))?))
+        self.read_key(id).await?.ok_or_else(|| ReplicationError::corrupt(&numbered_name(DIRECTORY, id))("missing"))
     }
 
     /// Returns a key, which is first stored in the bucket if it is new. Of concurrent creators, all get the same key.
@@ -36,13 +33,24 @@ impl Group {
         let bytes = random_bytes(self.environment());
         match self.put_object(&numbered_name(DIRECTORY, id), None, Bytes::copy_from_slice(&bytes)).await? {
             PutOutcome::Written => Ok(self.cache_key(id, &bytes)),
-            PutOutcome::Conflict => self.key(id).await,
+            // A deposed leader can race with its successor's trimming. Its next append reports that it is fenced.
+            PutOutcome::Conflict => self
+                .read_key(id)
+                .await?
+                .ok_or_else(|| ReplicationError::Unavailable { reason: format!("key {id} was deleted concurrently") }),
         }
     }
 
     pub(crate) async fn delete_keys_below(&self, id: u64) -> Result<()> {
         self.inner.keys.lock().unwrap_or_else(PoisonError::into_inner).retain(|cached, _| *cached >= id);
         delete_numbered(&*self.inner.objects, DIRECTORY, |stored| stored < id).await
+    }
+
+    async fn read_key(&self, id: u64) -> Result<Option<Arc<SealingKey>>> {
+        let name = numbered_name(DIRECTORY, id);
+        let Some(bytes) = self.get_object(&name).await? else { return Ok(None) };
+        let bytes = bytes[..].try_into().map_err(|_| ReplicationError::corrupt(&name)("wrong length"))?;
+        Ok(Some(self.cache_key(id, bytes)))
     }
 
     fn cached_key(&self, id: u64) -> Option<Arc<SealingKey>> {

@@ -214,6 +214,25 @@ fn trimming_keeps_claims_and_the_marker_and_deletes_old_keys() {
 }
 
 #[test]
+fn a_deposed_leader_that_races_with_key_deletion_is_fenced() {
+    let world = World::new(1);
+    let mut old = world.run(async { take_over(&open(&world, Backend::Bucket, None).await?, "a").await }).unwrap();
+    let group = world.run(open(&world, Backend::Bucket, None)).unwrap();
+    let mut leader = world.run(take_over(&group, "b")).unwrap();
+    world.run(checkpoint(&group, &mut leader, b"")).unwrap();
+    let outcome = {
+        // The write of key 2 conflicts. That key is deleted before the old leader reads it.
+        let mut paused = std::pin::pin!(old.begin_checkpoint());
+        assert!(world.poll(paused.as_mut()).is_err());
+        world.run(world.sleep_ms(10));
+        world.state().servers.objects.retain(|name, _| !name.starts_with("keys/"));
+        world.run(paused)
+    };
+    assert!(outcome.is_err_and(|error| error.is_transient()));
+    assert!(matches!(world.run(old.begin_checkpoint()), Err(Fenced { .. })));
+}
+
+#[test]
 fn the_floor_only_moves_forward() {
     scenario(Backend::Bucket, async |_, group, mut leader| {
         let earlier = group.upload_checkpoint(&leader.begin_checkpoint().await?, &b"earlier"[..]).await?;
