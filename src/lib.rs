@@ -41,15 +41,16 @@ mod error_report;
 mod logging;
 
 pub use broker::{
-    Broker, BrokerBuilder, BrokerError, BrokerHandle, Received, RetentionLimits, StartAt, StreamError, StreamHandle,
-    StreamStats, Subscription, block_on,
+    Broker, BrokerBuilder, BrokerError, BrokerHandle, NodeError, Received, RetentionLimits, StartAt, StreamError,
+    StreamHandle, StreamStats, Subscription, block_on,
 };
 pub use cli::{COMMAND_GROUPS, CliExitCode, EXIT_CODES, command as cli_command, main as run_cli};
 pub use config::{
     AuthConfig, BrokerConfig, ConfigError, ConfigFile, ConfigKey, ConfigValueError, CpuAffinityOptions, DiskConfig,
-    EXAMPLE_CONFIG, KeepaliveConfig, KernelTlsMode, LogLevel, LoggingConfig, MemoryConfig, QueryConfig, S3AccessConfig,
-    SlowSubscriberPolicy, StatsEndpoint, StorageProfile, StreamCompletenessCheckConfig, StreamConfig,
-    StreamLimitsConfig, StreamRegistryConfig, TableMaintenanceConfig, TlsFilesConfig,
+    EXAMPLE_CONFIG, KeepaliveConfig, KernelTlsMode, LogLevel, LoggingConfig, MemoryConfig, QueryConfig,
+    ReplicationConfig, ReplicationMode, S3AccessConfig, SlowSubscriberPolicy, StatsEndpoint, StorageProfile,
+    StreamCompletenessCheckConfig, StreamConfig, StreamLimitsConfig, StreamRegistryConfig, TableMaintenanceConfig,
+    TlsFilesConfig,
 };
 pub use streamcast_api::{AdminError, AdminErrorKind, Authorization, SqlError, axum};
 pub use streamcast_auth::AuthAction;

@@ -81,6 +81,10 @@ pub enum BrokerError {
     #[error(transparent)]
     #[diagnostic(transparent)]
     Maintenance(#[from] MaintenanceError),
+    /// Error: the data root cannot join or lead its replication group.
+    #[error(transparent)]
+    #[diagnostic(transparent)]
+    Replication(#[from] super::NodeError),
     /// Error: a stream cannot be created yet, because a deleted stream of the same name still has Iceberg tables at the
     /// same location.
     #[error("a deleted stream named {name:?} still has tables at the same location")]

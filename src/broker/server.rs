@@ -51,6 +51,7 @@ use super::error::BrokerError;
 use super::host::sockets::BoundSockets;
 use super::host::{clock, directories, limits, memory};
 use super::query::broker_sql_service;
+use super::replication::{ReplicationNode, check_not_replicated, open_replicated_journal};
 use super::root_watchdog::DataRootWatchdog;
 use super::stream::build::StartupStreams;
 use super::stream::manager::StreamManager;
@@ -82,6 +83,7 @@ pub(crate) struct RunningBroker {
     peers: Vec<ShardHandle<SessionInboxMessage>>,
     threads: Vec<ShardThread>,
     writer: JournalWriter,
+    replication: Option<ReplicationNode>,
     readers: ReaderPool,
     seek: SeekService,
     streams: Arc<StreamManager>,
@@ -134,7 +136,9 @@ impl RunningBroker {
         };
         let ktls = security::probe_kernel_tls(config);
         let certificates = security::load_certificates(config, ktls.is_some())?;
-        let config = &BrokerConfig { memory: memory::effective_limits(config, shards), ..config.clone() };
+        let mut config = BrokerConfig { memory: memory::effective_limits(config, shards), ..config.clone() };
+        config.place_tables_in_group();
+        let config = &config;
         memory::log_limits(&config.memory);
         limits::check_locked_memory(shards)?;
         let reader_threads = limits::reader_threads(config, &plan);
@@ -157,17 +161,38 @@ impl RunningBroker {
             ..JournalSettings::default()
         };
         streamcast_lake::IncompleteRestoreMarker::check_absent(&config.root)?;
-        lake_setup::migrate_declared(config)?;
-        let mut journal = open_journal(&config.root, settings)?;
-        let root = journal.root().to_owned();
+        let (mut journal, mut replication) = match &config.replication {
+            Some(replication) => {
+                let (journal, node) = open_replicated_journal((config, replication), settings, &plan, &telemetry)?;
+                (journal, Some(node))
+            }
+            None => {
+                check_not_replicated(&config.root)?;
+                lake_setup::migrate_declared(config)?;
+                (open_journal(&config.root, settings)?, None)
+            }
+        };
+        let (root, path) = (journal.root().to_owned(), journal.path().to_owned());
+        let log_state = replication.as_ref().map(ReplicationNode::state);
+        let open_lake = || {
+            let mut settings = lake_setup::lake_settings(config, Some(&plan));
+            settings.replication = log_state.clone().map(|state| state as _);
+            TableMaintenanceService::open(&root, &path, &settings).map(Arc::new)
+        };
+        // The recovery of a replicated stream starts from the metadata in its bucket.
+        let group_lake = replication.as_ref().map(|_| open_lake()).transpose()?;
+        if let Some((node, lake)) = replication.as_ref().zip(group_lake.as_ref()) {
+            node.take_over_streams(lake, &journal)?;
+        }
         let storage_faults = (!host.is_dedicated_process).then(|| StorageFaultWatch::new(&root));
         let mut failures = StartupFailures::recover(config, &mut journal)?;
         let names = registry_runtime::declared_names(config, &journal)?;
         registry_runtime::reconcile_declarations(config, &failures, &mut journal)?;
         registry_runtime::warn_of_unused_guards(config, names.as_deref().unwrap_or_default());
-        let path = journal.path().to_owned();
-        let lake =
-            Arc::new(TableMaintenanceService::open(&root, &path, &lake_setup::lake_settings(config, Some(&plan)))?);
+        let lake = group_lake.map_or_else(open_lake, Ok)?;
+        if let Some(node) = &mut replication {
+            node.finish_recovery(&lake, &mut journal)?;
+        }
         let recorded = journal.recorded()?;
         cleanup::vacate_all_names(config, &lake, &journal, &recorded.deleted)?;
         cleanup::warn_of_orphaned_streams(&journal, &recorded.deleted);
@@ -217,6 +242,10 @@ impl RunningBroker {
             Arc::clone(&lake),
         ));
         streams.set_waiters(&waiters);
+        if let Some(node) = &replication {
+            streams.replication.get_or_init(|| node.state());
+            node.enable_checkpoints(&streams);
+        }
         failures.report(&streams, managed.unwrap_or_default());
         let batches = Arc::new(HttpBatchApiBackend::new(
             Arc::clone(&streams) as Arc<dyn BrokerStreamManager>,
@@ -255,6 +284,7 @@ impl RunningBroker {
             peers,
             threads: Vec::new(),
             writer,
+            replication,
             readers,
             seek,
             streams,
@@ -475,7 +505,7 @@ fn create_inboxes(shards: usize) -> std::io::Result<(Vec<ShardHandle<SessionInbo
 
 /// Pins the calling thread, and threads it spawns, to the background cores. Lowers its priority and
 /// throttles it if a shard or the writer shares one of them.
-fn enter_background(plan: &ThreadCpuAssignment, class: BackgroundNiceLevel) {
+pub(super) fn enter_background(plan: &ThreadCpuAssignment, class: BackgroundNiceLevel) {
     try_pin_current_thread(&plan.background);
     if plan.shares_background() {
         lower_thread_priority(class);

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::commands::{
-    accept_loss, backup, connections, create, delete, demo, doctor, flush, ingest, keys, maintain, migrate, publish,
-    query, restore, retain, retire, schema, serve, show, streams, subscribe,
+    accept_loss, backup, cluster, connections, create, delete, demo, doctor, flush, ingest, keys, maintain, migrate,
+    publish, query, restore, retain, retire, schema, serve, show, streams, subscribe,
 };
 use super::help::{examples_and_exit_codes, with_grouped_commands};
 use super::runtime::{exit_on_signals_as_pid_1, exit_on_thread_spawn_panic, silence_caught_decode_panics};
@@ -53,6 +53,7 @@ enum CliCommand {
     Revive(retire::ReviveStreamCommandArgs),
     Delete(delete::DeleteStreamCommandArgs),
     Connections(connections::ConnectionsCommandArgs),
+    Cluster(cluster::ClusterCommandArgs),
     Keys(keys::ApiKeysCommandArgs),
     Backup(backup::BackupCommandArgs),
     Doctor(doctor::DoctorCommandArgs),
@@ -110,6 +111,7 @@ pub fn main() -> ExitCode {
         Some(CliCommand::Show(args)) => show::run(args),
         Some(CliCommand::Publish(args)) => publish::run(args),
         Some(CliCommand::Connections(args)) => connections::run(args),
+        Some(CliCommand::Cluster(args)) => cluster::run(args),
         Some(CliCommand::Delete(args)) => delete::run(args),
         Some(CliCommand::Subscribe(args)) => subscribe::run(args),
         Some(CliCommand::Query(args)) => query::run(args),

@@ -6,7 +6,7 @@ use super::admin::report_admin_error;
 use super::data_root::{DataRootArgs, ensure_data_root_exists};
 use super::exit::{CliExitCode, CliResult};
 use super::options::LoggingArgs;
-use crate::broker::{lifecycle_error, open_data_root};
+use crate::broker::{check_not_replicated, lifecycle_error, open_data_root};
 use crate::config::BrokerConfig;
 
 /// Options of the offline commands: data root, configuration file, output format and logging.
@@ -38,6 +38,7 @@ impl OfflineCommandCommonArgs {
 
 /// Opens and locks the data root that `config` names.
 pub(crate) fn open_offline_root(config: &BrokerConfig) -> CliResult<OfflineDataRoot> {
+    check_not_replicated(&config.root).map_err(|error| report_admin_error(&error.into()))?;
     open_data_root(&config.root, config).map_err(lifecycle_failure)
 }
 

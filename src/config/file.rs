@@ -22,6 +22,7 @@ use super::model::{BrokerConfig, KeepaliveConfig, LogLevel, LoggingConfig, Stats
 use super::problem::{ConfigErrorKind, abbreviate, did_you_mean};
 use super::query::QueryTomlSection;
 use super::registry::StreamRegistryTomlSection;
+use super::replication::ReplicationTomlSection;
 use super::stream::StreamTomlSection;
 use super::values::{BoundedBytes, BoundedInt, SpannedTomlTable, TomlTable, WholeSeconds, convert_value, read_section};
 
@@ -70,6 +71,7 @@ struct TopLevelTomlKeys {
     registry: Option<SpannedTomlTable<StreamRegistryTomlSection>>,
     s3: Option<TomlTable<S3TomlSection>>,
     lake: Option<SpannedTomlTable<TableMaintenanceTomlSection>>,
+    replication: Option<SpannedTomlTable<ReplicationTomlSection>>,
     query: Option<TomlTable<QueryTomlSection>>,
     #[serde(default)]
     stream: Vec<TomlTable<StreamTomlSection>>,
@@ -140,10 +142,12 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
         registry: read_section(top.registry, |registry, span| registry.resolve(document, span, &s3))?,
         s3,
         lake: read_section(top.lake, |lake, span| lake.resolve(document, span, &default.lake))?.unwrap_or(default.lake),
+        replication: read_section(top.replication, |section, span| section.resolve(document, span))?.flatten(),
         query: top.query.map_or(default.query, |query| query.0.resolve(default.query)),
         streams: Vec::new(),
     };
 
+    config.place_tables_in_group();
     let mut name_offsets = HashMap::new();
     for TomlTable(section) in top.stream {
         let name_span = section.name.span();

@@ -15,6 +15,7 @@ mod model;
 mod problem;
 mod query;
 mod registry;
+mod replication;
 mod schema;
 mod setting;
 mod stream;
@@ -35,6 +36,7 @@ pub use model::{
 pub(crate) use problem::ConfigErrorKind;
 pub use query::QueryConfig;
 pub use registry::{StorageProfile, StreamCompletenessCheckConfig, StreamRegistryConfig};
+pub use replication::{ReplicationConfig, ReplicationMode};
 pub use setting::{ConfigFile, ConfigKey, ConfigValueError};
 pub use streamcast_sys::CpuAffinityOptions;
 pub(crate) use units::{Limit, format_size, parse_max_age, parse_max_bytes, retention_update};

@@ -13,6 +13,7 @@ use super::lake::{S3AccessConfig, TableMaintenanceConfig};
 use super::memory::MemoryConfig;
 use super::query::QueryConfig;
 use super::registry::StreamRegistryConfig;
+use super::replication::ReplicationConfig;
 
 /// Complete configuration of a broker. The default listens on loopback and declares no streams.
 #[derive(Debug, Clone, PartialEq)]
@@ -63,6 +64,8 @@ pub struct BrokerConfig {
     pub s3: S3AccessConfig,
     /// Maintenance settings of the streams that do not override them.
     pub lake: TableMaintenanceConfig,
+    /// Replication of the journal; `None` keeps it on this machine only.
+    pub replication: Option<ReplicationConfig>,
     /// Resource limits of SQL queries.
     pub query: QueryConfig,
     /// Statically declared streams, in file order. Names are unique.
@@ -82,7 +85,7 @@ impl BrokerConfig {
         differing! {
             listen, root, published, disk, cores, transport_max_bytes, keepalive, stats, group_rows, compression,
             max_connections, memory, reader_threads, stop_timeout, insecure, auth, tls, log, registry, control_listen,
-            s3, lake, query
+            s3, lake, replication, query
         }
     }
 }
@@ -112,6 +115,7 @@ impl Default for BrokerConfig {
             control_listen: None,
             s3: S3AccessConfig::default(),
             lake: TableMaintenanceConfig::default(),
+            replication: None,
             query: QueryConfig::default(),
             streams: Vec::new(),
         }

@@ -147,6 +147,14 @@ pub(crate) enum ConfigErrorKind {
     #[diagnostic(code(config_file_missing), help("Check the path; a relative one starts at the configuration file."))]
     MissingFile { path: PathBuf, key: &'static str, source: io::Error },
 
+    #[error("[replication] needs `{0}`")]
+    #[diagnostic(code(config_incomplete_replication))]
+    IncompleteReplication(&'static str),
+
+    #[error("{setting} cannot be used with [replication]: {reason}")]
+    #[diagnostic(code(config_unsafe_for_replication), help("Remove that setting."))]
+    UnsafeForReplication { setting: &'static str, reason: &'static str },
+
     #[error("`stats` path {0} is used by another endpoint")]
     #[diagnostic(code(config_stats_path_taken), help("Choose another path, such as /stats."))]
     StatsPathTaken(String),

@@ -23,6 +23,8 @@ pub enum ConfigKey {
     Root,
     /// The top-level configuration key `published`: the default table location.
     Published,
+    /// The configuration key `replication.mode`.
+    Replication,
     /// The configuration key `cores`: the CPU cores of the shards and the journal writer.
     Cores,
     /// The configuration key `writer_core`: the CPU core of the journal writer.
@@ -68,6 +70,7 @@ impl ConfigKey {
             Self::Listen => "listen",
             Self::ControlListen => "control_listen",
             Self::Root => "root",
+            Self::Replication => "replication.mode",
             Self::Cores => "cores",
             Self::WriterCore => "writer_core",
             Self::BackgroundCores => "background_cores",
@@ -95,7 +98,12 @@ impl ConfigKey {
             Self::Keys => from_file.auth.keys == merged.auth.keys,
             Self::Cert => from_file.tls.cert == merged.tls.cert,
             Self::Key => from_file.tls.key == merged.tls.key,
-            Self::Published | Self::Stats | Self::ClientCa | Self::Stream { .. } | Self::Profile(_) => true,
+            Self::Published
+            | Self::Replication
+            | Self::Stats
+            | Self::ClientCa
+            | Self::Stream { .. }
+            | Self::Profile(_) => true,
         }
     }
 

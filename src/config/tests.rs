@@ -158,6 +158,7 @@ fn every_key_is_parsed() {
         control_listen: None,
         s3: S3AccessConfig::default(),
         lake: TableMaintenanceConfig::default(),
+        replication: None,
         streams: vec![first, second],
     };
     assert_eq!(config, expected);

@@ -60,8 +60,8 @@ impl BrokerConfig {
     /// Validates the configuration after command-line options were applied.
     ///
     /// # Errors
-    /// Fails on a non-loopback address without authentication or `insecure`, and on TLS without both certificate and
-    /// key.
+    /// Fails on a non-loopback address without authentication or `insecure`, on TLS without both certificate and key,
+    /// and on settings that are unsafe with replication.
     pub fn check(&self) -> Result<(), ConfigValueError> {
         let addresses = [(ConfigKey::Listen, Some(self.listen)), (ConfigKey::ControlListen, self.control_listen)];
         let mut addresses = addresses.into_iter().filter_map(|(key, address)| Some((key, address?)));
@@ -72,7 +72,7 @@ impl BrokerConfig {
         if self.tls != TlsFilesConfig::default() && (self.tls.cert.is_none() || self.tls.key.is_none()) {
             return Err(ConfigValueError::new(ConfigKey::Cert, &ConfigErrorKind::IncompleteTls));
         }
-        Ok(())
+        self.check_replication()
     }
 
     /// Checks that the policy and TLS files exist. The API key file is checked when it is loaded.

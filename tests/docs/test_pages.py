@@ -14,7 +14,7 @@ GUIDES = sorted(str(path.relative_to(REPOSITORY)) for path in REPOSITORY.glob("d
 @contextlib.contextmanager
 def environment_for(page: str):
     """The environment variables that a page expects its reader to have set."""
-    if page == "docs/guides/s3.md":
+    if page in ("docs/guides/s3.md", "docs/guides/replication.md"):
         from support import s3
 
         with s3.Server("my-bucket") as server:

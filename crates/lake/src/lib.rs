@@ -94,8 +94,8 @@ pub use lifecycle::{
     reconcile_with_catalog, register_unserved_stream, retire_stream, set_retention,
 };
 pub use maintenance::{
-    FlushOutcome, MaintenanceError, MaintenanceRuntimeSettings, MaintenanceSettings, StreamMaintenanceParams,
-    TableMaintenanceService, UnflushedStream, external_table_prefix,
+    FlushOutcome, MaintenanceError, MaintenanceRuntimeSettings, MaintenanceSettings, ReplicationBarrier,
+    StreamMaintenanceParams, TableMaintenanceService, UnflushedStream, external_table_prefix,
 };
 pub use metadata::{
     ExpiredLogAwaitingDeletion, FinishedLogMetadata, LiveLogMetadata, MetadataBackend, MetadataError,
@@ -104,4 +104,5 @@ pub use metadata::{
     check_published_prefix, default_table_prefix, ensure_metadata, file_uri_to_path, join_uri, metadata_uris,
     prepare_new_stream_location, vacate_stream_directory,
 };
+pub use ownership::{GroupMembership, root_identity};
 pub use snapshot::{LogReadSnapshot, ReadLease, StreamReadSnapshot, UnsealedRowReader};

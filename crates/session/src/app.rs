@@ -228,8 +228,8 @@ impl PubSubSessionHandler {
         id: ConnId,
         (parsed, run): (Result<RequestTarget, InvalidRequestTarget>, PublisherProcessIdentity),
     ) -> Result<(), WebSocketCloseReason> {
-        if self.stopping {
-            return Err(WebSocketCloseReason::StreamStopping);
+        if self.stopping || self.context.telemetry.replication.is_unavailable.load(Relaxed) {
+            return Err(self.stop_reason());
         }
         let target = parsed.map_err(|bad| WebSocketCloseReason::BadRequest { detail: bad.detail })?;
         let stream = self.route(id, &target)?;
@@ -294,6 +294,14 @@ impl PubSubSessionHandler {
         }
     }
 
+    /// A node without its replication log closes with 1013, because 1001 ends a plain client's loop without an error.
+    fn stop_reason(&self) -> WebSocketCloseReason {
+        match self.context.telemetry.replication.is_unavailable.load(Relaxed) {
+            true => WebSocketCloseReason::TryAgainLater,
+            false => WebSocketCloseReason::StreamStopping,
+        }
+    }
+
     fn stop_publishers(&mut self, engine: &mut PubSubShardEngine, stream: Option<u32>) {
         if stream.is_none() {
             self.stopping = true;
@@ -303,7 +311,7 @@ impl PubSubSessionHandler {
             if let Some(ConnectionSession::Publisher(publisher)) = engine.session(id)
                 && stream.is_none_or(|stream| publisher.stream.index == stream)
             {
-                self.end_publisher(engine, id, WebSocketCloseReason::StreamStopping);
+                self.end_publisher(engine, id, self.stop_reason());
             }
         }
         self.flush_jobs();
@@ -337,8 +345,7 @@ impl PubSubSessionHandler {
             let keeps_up = behind.is_some_and(|bytes| bytes <= MAX_FINAL_BACKLOG_BYTES);
             if let Some(mut subscriber) = self.end_session(engine, id) {
                 // A subscriber that was dropped during its replay has not been sent its "too slow" close reason yet.
-                let reason =
-                    if subscriber.is_dropped { subscriber.too_slow() } else { WebSocketCloseReason::StreamStopping };
+                let reason = if subscriber.is_dropped { subscriber.too_slow() } else { self.stop_reason() };
                 // Send the backlog before closing if the subscriber keeps up, if it is conflated (its pending rows were
                 // only just queued), or if it is still reading a live-only stream, which cannot be replayed.
                 if keeps_up || subscriber.conflates() || (reads && !subscriber.stream().durable()) {

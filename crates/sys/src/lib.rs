@@ -16,6 +16,7 @@ mod disk;
 mod failpoints;
 mod histogram;
 mod pem;
+mod replication_counters;
 mod runtime;
 mod shared_core;
 mod subscriber_lag;
@@ -40,6 +41,7 @@ pub use histogram::{Log2Histogram, LogLinearHistogramBuckets};
 pub use pem::{
     KeyPairError, PemFileError, TlsConfigError, add_trust_anchors, load_certificates, parse_certificates, read_pem_file,
 };
+pub use replication_counters::ReplicationCounters;
 pub use runtime::{TypeErasedBlockingTask, TypeErasedResult, block_on, spawn_blocking};
 pub use shared_core::ShardWriterYieldFlags;
 pub use telemetry::{

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crate::disk::DiskCounters;
 use crate::histogram::Log2Histogram;
+use crate::replication_counters::ReplicationCounters;
 use crate::subscriber_lag::SubscriberLagState;
 
 /// Log lines dropped because standard error did not accept them. A static, because logging starts before the broker.
@@ -111,6 +112,8 @@ pub struct BrokerTelemetry {
     pub writer: WriterCounters,
     /// Free space of the data root's file system.
     pub disk: DiskCounters,
+    /// Progress of the replication log.
+    pub replication: ReplicationCounters,
     /// Effective connection limit, after applying the file descriptor limit.
     pub max_connections: AtomicU64,
     /// Whether the last reload of policy and certificates failed or is still running.
@@ -129,6 +132,7 @@ impl BrokerTelemetry {
             shards: (0..shards).map(|_| ShardCounters::default()).collect(),
             writer: WriterCounters::default(),
             disk: DiskCounters::default(),
+            replication: ReplicationCounters::default(),
             max_connections: AtomicU64::new(0),
             is_reload_unfinished: AtomicBool::new(false),
             panic_monitor: PanicMonitor::default(),

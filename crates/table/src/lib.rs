@@ -76,7 +76,7 @@ pub use ingest::{
     BulkLoadFileReader, BulkLoadPrefetcher, BulkLoadRowBatch, IngestError, IngestFormat, IngestOptions, IngestTimeZone,
     IngestWarnings, IngestWriter, InputFile, InputFileError, PublishedArrowRows, infer_schema,
 };
-pub use owner::OwnerFencingToken;
+pub use owner::{GroupLeadership, OwnerFencingToken};
 pub use panic_guard::is_catching_decode_panics;
 pub use store::{
     AdvisoryFileLockGuard, ObjectListing, ObjectMetadata, ObjectStoreClient, PutOutcome, S3ConditionalWriteSupport,

@@ -20,6 +20,26 @@ pub struct OwnerFencingToken {
     pub host: String,
     /// Path of the data root on that machine.
     pub data_root: String,
+    /// The leadership under which a replicated data root holds the token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub leader: Option<GroupLeadership>,
+}
+
+/// One term of a replication group's leader. A leader takes a stream over only from an earlier term of its own group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupLeadership {
+    /// UUID of the replication group.
+    pub group: String,
+    /// Slot of the leader's claim in the replication log.
+    pub epoch: u64,
+}
+
+impl GroupLeadership {
+    /// Whether this leader may take a stream over from the holder of `owner`.
+    #[must_use]
+    pub fn succeeds(&self, owner: &OwnerFencingToken) -> bool {
+        owner.leader.as_ref().is_some_and(|earlier| earlier.group == self.group && earlier.epoch <= self.epoch)
+    }
 }
 
 impl OwnerFencingToken {

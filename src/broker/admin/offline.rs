@@ -10,6 +10,7 @@ use super::error::lifecycle_error;
 use super::operations::{StreamOperations, to_json};
 use super::report::StreamList;
 use super::{create, listing};
+use crate::broker::check_not_replicated;
 use crate::broker::stream::lake_setup::open_data_root;
 use crate::config::BrokerConfig;
 
@@ -32,6 +33,9 @@ pub(crate) fn execute_offline(
         }
         AdminRequest::Create(args) => drop(create::check_request(args)?),
         _ => {}
+    }
+    if !matches!(request, AdminRequest::Show { .. }) {
+        check_not_replicated(&config.root)?;
     }
     match &request {
         AdminRequest::RestoreBackup(args) => BackupRestore::check_outside(&args.directory, &config.root),

@@ -65,6 +65,7 @@ impl BrokerAdmin {
                 return to_json(Ok(BrokerStatus {
                     version: env!("CARGO_PKG_VERSION").to_owned(),
                     url: self.url.clone(),
+                    replication: manager.replication.get().map(|log| log.status()),
                 }));
             }
             AdminRequest::Streams { stream } => {

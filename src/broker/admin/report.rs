@@ -13,6 +13,23 @@ pub(crate) struct BrokerStatus {
     pub version: String,
     /// URL at which clients on the broker's host reach it.
     pub url: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<ReplicationStatus>,
+}
+
+/// A replicated broker's part in its group.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ReplicationStatus {
+    /// `leader`, or `fenced` once another node has claimed the log.
+    pub role: String,
+    pub mode: String,
+    /// URL of the group.
+    pub url: String,
+    pub epoch: u64,
+    /// Last slot written.
+    pub position: u64,
+    /// Age of the oldest transaction that is not yet in the log, in seconds.
+    pub lag_s: f64,
 }
 
 /// Result of `streams`, sorted by name.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use streamcast_proto::DiagnosticDisplayExt as _;
 
-use super::{BrokerError, RunningBroker, join_shards};
+use super::{BrokerError, ReplicationNode, RunningBroker, join_shards};
 
 /// Interval at which a serving broker checks its threads and its data root.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -22,6 +22,12 @@ impl RunningBroker {
         on_stopping: impl Fn(),
     ) -> Result<(), BrokerError> {
         while self.failed_component().is_none() {
+            if let Some(error) = self.replication.as_ref().and_then(ReplicationNode::take_failure) {
+                tracing::error!(error = %error.coded(), "this node no longer leads its group; stopping");
+                on_stopping();
+                let _secondary_error = self.stop();
+                return Err(error.into());
+            }
             self = self.check_data_root().inspect_err(|_| on_stopping())?;
             if wait(HEALTH_CHECK_INTERVAL).is_break() {
                 break;

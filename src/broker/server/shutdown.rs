@@ -11,7 +11,7 @@ use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_session::SessionInboxMessage;
 use streamcast_shards::{ShardCommand, ShardHandle};
 
-use super::{BrokerError, RunningBroker, join_shards};
+use super::{BrokerError, ReplicationNode, RunningBroker, join_shards};
 
 /// Interval at which shutdown polls for remaining connections.
 const STOP_POLL: Duration = Duration::from_millis(2);
@@ -31,6 +31,7 @@ impl RunningBroker {
     pub(crate) fn stop(self) -> Result<(), BrokerError> {
         let deadline = Instant::now() + self.stop_timeout;
         let panicked = self.telemetry.panic_monitor.panicked_component();
+        self.replication.iter().for_each(ReplicationNode::begin_shutdown);
         self.http.set_draining();
         self.registry.begin_close();
         // A socket that cannot be removed refuses connections, and the next start replaces it.
@@ -69,7 +70,12 @@ impl RunningBroker {
         if !self.registry.close(deadline.saturating_duration_since(Instant::now()) / 2) {
             tracing::warn!("a registry operation is unfinished and will resume at the next start");
         }
-        self.flush_tables(deadline);
+        // The tables of a node that has lost its replication log belong to the next leader.
+        self.flush_tables(if self.telemetry.replication.is_unavailable.load(Relaxed) {
+            Instant::now()
+        } else {
+            deadline
+        });
         // Close the replay readers first: an open SQLite read connection would block the journal's final WAL
         // checkpoint.
         drop((self.seek, self.readers));
@@ -82,6 +88,7 @@ impl RunningBroker {
             checkpoint_catalog_until_done(&self.lake);
             self.writer.stop_and_checkpoint()
         };
+        self.replication.filter(|_| committed.is_ok()).into_iter().for_each(ReplicationNode::release);
         self.streams.fail_pending_requests();
         let failed = join_shards(&self.peers, self.threads);
         let http_stopped = self.http.stop(HTTP_DRAIN_TIMEOUT);

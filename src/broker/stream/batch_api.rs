@@ -225,7 +225,12 @@ impl BrokerStreamManager for StreamManager {
     }
 
     fn purged_through(&self, stream: u32) -> Option<i64> {
-        self.lake().purged_through(stream)
+        let in_files = self.lake().purged_through(stream);
+        self.replication.get().map_or(in_files, |log| in_files.min(log.trimmed_through(stream)))
+    }
+
+    fn is_trimmed_from_log(&self, stream_id: &str) -> bool {
+        self.replication.get().is_none_or(|log| log.has_trimmed_stream(stream_id))
     }
 
     fn retention(&self, stream: &ServedStream) -> Result<RetentionStatus, BatchApiError> {

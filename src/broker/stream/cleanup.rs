@@ -75,6 +75,7 @@ pub(crate) fn remove_storage<Guard>(
     lock_name: impl Fn() -> Result<Guard, BrokerError>,
 ) -> Result<(), BrokerError> {
     let (root, name) = (lake.root(), deleted.name.as_str());
+    lake.wait_until_replicated()?;
     let name_lock = lock_name()?;
     move_to_trash(root, &journal.deletions_of(name)?, journal.record(name)?.is_some())?;
     drop(name_lock);

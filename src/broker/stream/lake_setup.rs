@@ -61,6 +61,10 @@ impl StreamMaintenanceRegistrar<'_> {
             has_missing_files: lake.has_missing_files(record),
             bucket,
         };
+        if self.config.replication.is_some() && !has_metadata(self.root, record) {
+            // Otherwise the table location could belong to a stream that no other node knows.
+            lake.wait_until_replicated()?;
+        }
         let metadata = ensure_metadata(self.root, record, &options)?;
         let live = &metadata.live_log;
         let retired = metadata.retirement.is_some();
@@ -346,5 +350,6 @@ pub(crate) fn lake_settings(config: &BrokerConfig, plan: Option<&ThreadCpuAssign
             .flat_map(|it| &it.history_guards)
             .map(|guard| guard.name.clone())
             .collect(),
+        replication: None,
     }
 }

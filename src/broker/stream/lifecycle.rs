@@ -46,6 +46,9 @@ fn catch_up(
     record: &JournalStreamMetadata,
     current: MetadataVersion,
 ) -> Result<(JournalStreamMetadata, MetadataVersion), BrokerError> {
+    if is_journal_behind(record, &current.metadata) || current.metadata.retirement.is_some() {
+        streams.lake().replicate_metadata(&record.name)?;
+    }
     let current = reconcile_stream(streams.root(), &mut streams.journal(), record, current)?;
     let record =
         streams.record(&record.name)?.ok_or_else(|| LifecycleError::StreamNotFound { stream: record.name.clone() })?;

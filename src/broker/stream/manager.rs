@@ -33,6 +33,7 @@ use super::operations::OperationTracker;
 use super::throttle::{AdminOperationPermit, AdminOperationThrottle};
 use super::{cleanup, lake_setup};
 use crate::broker::error::BrokerError;
+use crate::broker::replication::ReplicationState;
 use crate::config::{BrokerConfig, StreamConfig};
 
 /// Size limit and timeout of a page that is read through the reader pool.
@@ -69,6 +70,8 @@ pub(crate) struct StreamManager {
     throttle: AdminOperationThrottle,
     pub(super) operations: OperationTracker,
     pub(super) failed: FailedStreams,
+    /// Set at startup if the broker is replicated.
+    pub(crate) replication: OnceLock<Arc<ReplicationState>>,
     /// The settings with which each stream of the control API was last started, without its schema.
     pub(super) managed_settings: Mutex<HashMap<String, StreamConfig>>,
     unfinished: Mutex<HashMap<String, CreateStreamRequest>>,
@@ -98,6 +101,7 @@ impl StreamManager {
             config: RwLock::new(Arc::new(config)),
             operations: OperationTracker::default(),
             failed: FailedStreams::default(),
+            replication: OnceLock::new(),
             managed_settings: Mutex::default(),
             root,
             table,

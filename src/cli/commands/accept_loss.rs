@@ -2,7 +2,8 @@
 
 use streamcast_lake::DataLossReport;
 
-use crate::broker::accept_loss;
+use crate::broker::{accept_loss, check_not_replicated};
+use crate::cli::admin::report_admin_error;
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
 use crate::cli::offline::{OfflineCommandCommonArgs, lifecycle_failure};
@@ -22,6 +23,7 @@ pub(crate) struct AcceptDataLossCommandArgs {
 /// Runs `accept-loss` and prints the lost offset range of each stream.
 pub(crate) fn run(args: AcceptDataLossCommandArgs) -> CliResult {
     let config = args.root.load_config()?;
+    check_not_replicated(&config.root).map_err(|error| report_admin_error(&error.into()))?;
     let mut printed = None;
     let accepted = accept_loss(&config, &mut |loss| printed = Some(print_stdout(describe_loss(loss, args.root.json))));
     if printed.is_some() {

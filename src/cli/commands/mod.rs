@@ -3,6 +3,7 @@
 
 pub(super) mod accept_loss;
 pub(super) mod backup;
+pub(super) mod cluster;
 pub(super) mod connections;
 pub(super) mod create;
 pub(super) mod delete;

@@ -101,6 +101,11 @@ pub trait BrokerStreamManager: Send + Sync {
     /// that is complete along with all earlier ones.
     fn purged_through(&self, stream: u32) -> Option<i64>;
 
+    /// Whether the replication log, if there is one, no longer holds rows of the deleted stream with this UUID.
+    fn is_trimmed_from_log(&self, _stream_id: &str) -> bool {
+        true
+    }
+
     /// Reads the retention settings of a durable stream. Blocks on I/O.
     ///
     /// # Errors

@@ -380,6 +380,9 @@ impl HttpRequestDispatcher {
         let streams = self.telemetry.streams();
         let fenced = streams.iter().filter(|stream| stream.is_fenced.load(Relaxed)).count();
         let status = match readiness {
+            BrokerReadiness::Ready if self.telemetry.replication.is_unavailable.load(Relaxed) => {
+                return json(StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"log_unavailable"}"#.to_owned());
+            }
             // A broker that still owns a stream must stay in its load balancer. One that has been replaced must not.
             BrokerReadiness::Ready if fenced > 0 => {
                 let (status, text) = match streams.iter().filter(|stream| stream.durable).count() > fenced {

@@ -14,10 +14,11 @@ use tokio::sync::Semaphore;
 use super::error::MaintenanceError;
 use super::failure_domain::FailureDomains;
 use super::replay_archive::ReplayCursorCache;
+use super::replication::ReplicationBarrier;
 use super::scheduler::PendingPasses;
 use super::settings::MaintenanceRuntimeSettings;
 use super::stream_state::StreamMaintenanceState;
-use crate::catalog::{LogId, ParquetFileCatalog};
+use crate::catalog::{LogFileListView, LogId, ParquetFileCatalog};
 use crate::lifecycle::DataRootStorageHandles;
 use crate::ownership::this_root;
 use crate::snapshot::ReadLeases;
@@ -66,6 +67,7 @@ pub(crate) struct SharedMaintenanceResources {
     pub cursors: ReplayCursorCache,
     pub leases: ReadLeases,
     pub max_row_group_bytes: u64,
+    pub replication: Option<Arc<dyn ReplicationBarrier>>,
     guarded_streams: Vec<String>,
     readers: Mutex<Vec<JournalRowReader>>,
     seal_locks: Mutex<HashMap<LogId, Arc<Mutex<()>>>>,
@@ -96,6 +98,7 @@ impl SharedMaintenanceResources {
             cursors: ReplayCursorCache::new(settings.max_replay_file_bytes),
             leases: ReadLeases::default(),
             max_row_group_bytes: settings.max_row_group_bytes.unwrap_or(u64::MAX),
+            replication: settings.replication.clone(),
             guarded_streams: settings.guarded_streams.clone(),
             readers: Mutex::default(),
             seal_locks: Mutex::default(),
@@ -190,9 +193,10 @@ impl SharedMaintenanceResources {
         }
     }
 
-    /// Asks the writer to evict journal rows below `below`, if it has not already. Without a writer the caller evicts
-    /// them.
-    pub(crate) fn evict_journal(&self, stream: &StreamMaintenanceState, below: i64) {
+    /// Asks the writer to evict the journal rows that `view` makes redundant, if it has not already. Without a writer
+    /// the caller evicts them.
+    pub(crate) fn evict_journal(&self, stream: &StreamMaintenanceState, view: &LogFileListView) {
+        let below = self.evictable_end(view);
         if let Some(jobs) = self.jobs.get()
             && stream.counters.lake.evicted_end().is_none_or(|end| end < below)
         {

@@ -60,6 +60,8 @@ pub struct FlushOutcome {
     pub sealed_end: i64,
     /// All rows below this offset are published.
     pub published_end: i64,
+    /// Rows below this offset may leave the journal.
+    pub evictable_end: i64,
     /// Number of rows sealed by this flush.
     pub rows: u64,
 }
@@ -291,7 +293,7 @@ impl TableMaintenanceService {
     }
 
     /// Seals all journal rows, then publishes all sealed files and `holes.json`. Without a running writer, the caller
-    /// evicts the journal rows below [`FlushOutcome::sealed_end`].
+    /// evicts the journal rows below [`FlushOutcome::evictable_end`].
     ///
     /// # Errors
     /// Fails if the stream is not registered or a step fails. Completed steps remain valid.
@@ -304,8 +306,10 @@ impl TableMaintenanceService {
         publishing::publish(&self.context, stream).await?;
         metadata_sync::publish_holes(&self.context, stream).await?;
         publisher_sync::sync(&self.context, stream).await?;
+        self.context.wait_until_replicated().await?;
         let view = stream.view(&self.context.catalog)?;
-        Ok(FlushOutcome { sealed_end: view.sealed_end, published_end: view.published_end, rows })
+        let evictable_end = self.context.evictable_end(&view);
+        Ok(FlushOutcome { sealed_end: view.sealed_end, published_end: view.published_end, evictable_end, rows })
     }
 
     /// Checks that the data root is not stale. Call this before changing a stream's metadata.

@@ -1,8 +1,11 @@
 //! Maintenance settings: intervals, file sizes and local retention (docs/internals/storage-format.md#maintenance).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use streamcast_table::StoreConfig;
+
+use super::replication::ReplicationBarrier;
 
 /// Maintenance settings of one stream.
 #[derive(Debug, Clone, PartialEq)]
@@ -77,4 +80,6 @@ pub struct MaintenanceRuntimeSettings {
     pub max_row_group_bytes: Option<u64>,
     /// Names of streams that are exempt from retention.
     pub guarded_streams: Vec<String>,
+    /// The replication log that table commits wait for, in a replicated data root.
+    pub replication: Option<Arc<dyn ReplicationBarrier>>,
 }

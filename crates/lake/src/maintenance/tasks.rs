@@ -117,7 +117,7 @@ pub(crate) fn start(
             let retain = is_due(&mut retained, retention_interval(&stream)) || requested || was_skipped;
             let stop_signal = stop_signal.clone();
             async move {
-                context.evict_journal(&stream, stream.view(&context.catalog)?.sealed_end);
+                context.evict_journal(&stream, &*stream.view(&context.catalog)?);
                 cleanup::empty_trash(&context, &stream.domain).await?;
                 context.housekeeping();
                 if retain {

@@ -250,7 +250,10 @@ fn replay_is_contiguous_across_seal_and_compaction() {
         let dir = tempfile::tempdir().expect("a directory");
         append(dir.path(), sort_by, 1..1_001);
         let mut env = fixture(dir.path(), sort_by, None, false);
-        assert_eq!(env.flush(), FlushOutcome { sealed_end: 1_001, published_end: 1_001, rows: 1_000 });
+        assert_eq!(
+            env.flush(),
+            FlushOutcome { sealed_end: 1_001, published_end: 1_001, evictable_end: 1_001, rows: 1_000 }
+        );
         assert_eq!(env.lake.view("t").expect("present").files.len(), 10);
         assert_eq!(env.replay(1, 777), offsets(1..1_001));
         assert_eq!(env.table_rows(), 1_000);

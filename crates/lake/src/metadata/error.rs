@@ -278,6 +278,21 @@ pub enum MetadataError {
         /// The finding that the data root does not account for.
         evidence: String,
     },
+    /// Error: a stream of a replicated data root has a table outside a bucket.
+    #[error("stream {stream:?} cannot be replicated: its table location {location} is not in a bucket")]
+    #[diagnostic(
+        code(replication_local_table),
+        help(
+            "Use an s3:// location. To move existing rows, start without [replication], export them with \
+              `subscribe`, delete the stream, and `ingest` them into a replicated one."
+        )
+    )]
+    LocalTableInGroup {
+        /// Name of the stream.
+        stream: String,
+        /// URI of the table prefix.
+        location: String,
+    },
     /// Error: the stream's next offset would overflow `i64`.
     #[error("stream {stream:?} has no offsets left")]
     #[diagnostic(code(stream_offsets_exhausted))]

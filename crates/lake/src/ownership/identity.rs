@@ -9,17 +9,18 @@ use streamcast_journal::JOURNAL_FILE;
 use streamcast_sys::now_us;
 use streamcast_table::OwnerFencingToken;
 
+use super::membership::GroupMembership;
 use crate::lifecycle::timestamp::format_iso8601;
 use crate::metadata::MetadataError;
 
 static HOST_NAME: LazyLock<String> =
     LazyLock::new(|| std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned());
 
-/// Returns the [`file_identity`] of the data root's journal.
+/// Returns the identity of the data root's journal file, which a copy does not share.
 ///
 /// # Errors
 /// Fails if the journal cannot be examined.
-pub(crate) fn root_identity(root: &Path) -> Result<String, MetadataError> {
+pub fn root_identity(root: &Path) -> Result<String, MetadataError> {
     file_identity(&root.join(JOURNAL_FILE))
 }
 
@@ -50,5 +51,6 @@ pub(crate) fn this_root(root: &Path) -> Result<OwnerFencingToken, MetadataError>
         at: format_iso8601(now_us()),
         host: HOST_NAME.clone(),
         data_root: root.display().to_string(),
+        leader: GroupMembership::read(root)?.map(|membership| membership.leadership()),
     })
 }

@@ -134,6 +134,7 @@ impl MetadataStore {
     ) -> Result<(), MetadataError> {
         let (this, store) = (this_root(&self.root)?, self.ownership(metadata)?);
         let known_epoch = metadata.owner.as_ref().map_or(0, |owner| owner.epoch);
+        self.record_location(metadata).await?;
         metadata.external_directory().map_or(Ok(()), |directory| files::make_directory(&directory))?;
         if !metadata.has_external_record(&self.root) {
             metadata.owner = Some(OwnerFencingToken { epoch: known_epoch + 1, ..this });
@@ -141,7 +142,11 @@ impl MetadataStore {
         }
         let record = store.read().await?;
         let live = record.as_ref().filter(|record| record.state != OwnershipState::Deleted);
-        if live.is_some_and(|record| record.owner.holder != this.holder) {
+        // An earlier leader of the replication group may have been lost while it created this stream.
+        let is_inherited = live
+            .zip(this.leader.as_ref())
+            .is_some_and(|(record, leader)| record.stream_id == metadata.stream_id && leader.succeeds(&record.owner));
+        if !is_inherited && live.is_some_and(|record| record.owner.holder != this.holder) {
             let published = metadata.ownership_prefix();
             return Err(MetadataError::TableExists { stream: self.stream.clone(), published });
         }
@@ -152,7 +157,7 @@ impl MetadataStore {
             known_end: issued_through + 1,
             gap: 0,
             trusts_release: true,
-            force: false,
+            force: is_inherited,
             state: OwnershipState::Active,
         };
         let mut new = takeover.plan(&this, record.as_ref())?;

@@ -16,6 +16,8 @@ use crate::config::BrokerConfig;
 const NAME: &str = "bucket";
 /// Timeout of one S3 request. Shorter than the broker's, because signals are blocked during the check.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of races between conditional writes on a replication group's bucket.
+const RACE_ROUNDS: usize = 1;
 const FIX_ACCESS: &str = "check [s3], and run doctor with the broker's credentials and environment; they need \
                           s3:GetObject, s3:ListBucket, s3:PutObject and s3:DeleteObject below the prefix";
 const FIX_CONDITIONAL_WRITES: &str = "use an object store with conditional writes; with `conditional_put = false` in \
@@ -43,8 +45,23 @@ pub(super) fn check(config: &BrokerConfig) -> Vec<DoctorCheckResult> {
             .into_iter()
             .map(|location| check_location(&store, location, settings.s3_for(location).conditional_put)),
     );
+    let all = async {
+        let mut results = all.await;
+        if let Some(replication) = &config.replication {
+            results.push(check_race(&store, &replication.url).await);
+        }
+        results
+    };
     with_signals_blocked(|| block_on(all))
         .unwrap_or_else(|error| vec![DoctorCheckResult::warn(NAME, format!("unknown: {error}"), "run doctor again")])
+}
+
+/// Races conditional writes, because some stores honor a condition only if the requests arrive one after another.
+async fn check_race(store: &ObjectStoreClient, url: &str) -> DoctorCheckResult {
+    match streamcast_replication::check_conditional_writes(store, url, RACE_ROUNDS).await {
+        Ok(()) => DoctorCheckResult::ok(NAME, format!("{url}: concurrent conditional writes have one winner")),
+        Err(error) => DoctorCheckResult::fail(NAME, error.coded().to_string(), "do not replicate to this store"),
+    }
 }
 
 async fn check_location(store: &ObjectStoreClient, location: &str, is_conditional: bool) -> DoctorCheckResult {

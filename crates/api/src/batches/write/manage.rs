@@ -241,6 +241,9 @@ impl HttpBatchApiBackend {
         self.removal_pool.run(move || directory.remove_storage(&owned)).await?;
         purged?;
         self.scrub_until_done().await?;
+        while !self.directory().is_trimmed_from_log(&deleted.stream_id) {
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        }
         let stream_id = deleted.stream_id.clone();
         self.run_write_command(Command::MarkDeletionPurged { stream_id, now_us: now_us() }).await.map(drop)
     }

@@ -1,5 +1,7 @@
 //! Renders the telemetry and process statistics for `/metrics` in the Prometheus text format.
 
+mod replication;
+
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::SystemTime;
@@ -30,6 +32,7 @@ pub(crate) fn render(
     families.shards(telemetry);
     families.writer(&telemetry.writer);
     families.disk(&telemetry.disk);
+    families.replication(&telemetry.replication);
     families.streams(telemetry);
     families.process();
     families.0.extend(http_families);

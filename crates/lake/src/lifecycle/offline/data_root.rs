@@ -433,7 +433,7 @@ impl<J: JournalAccess> DataRoot<J> {
         let flushed = self.lake.flush(&record.name)?;
         // The background tasks of a served stream evict its rows themselves.
         if !self.lake.is_served(record.id) {
-            self.journal.apply(Command::Evict { stream: record.id, below: flushed.sealed_end })?;
+            self.journal.apply(Command::Evict { stream: record.id, below: flushed.evictable_end })?;
         }
         Ok(self.lake.sync_metadata(&record.name)?)
     }
@@ -489,6 +489,7 @@ impl<J: JournalAccess> DataRoot<J> {
         let record = self.journal.record(stream)?.ok_or_else(missing)?;
         let mut current = self.read_metadata(stream)?;
         if current.is_none() {
+            self.lake.wait_until_replicated()?;
             ensure_metadata(&self.root, &record, &self.init_options(&record))?;
             current = self.read_metadata(stream)?;
         }

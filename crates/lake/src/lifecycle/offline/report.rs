@@ -173,7 +173,7 @@ impl OfflineDataRoot {
         if !retired {
             self.lake.detect_lost_files(stream)?;
             let flushed = self.lake.flush(stream)?;
-            self.journal.apply(Command::Evict { stream: record.id, below: flushed.sealed_end })?;
+            self.journal.apply(Command::Evict { stream: record.id, below: flushed.evictable_end })?;
             messages.push(format!(
                 "{} rows sealed; everything before offset {} published",
                 flushed.rows, flushed.published_end

@@ -1,6 +1,8 @@
-//! Disaster recovery: restoring a stream from its tables, and accepting the loss of journal commits.
+//! Disaster recovery: restoring a stream from its tables, taking over a replication group's streams, and accepting the
+//! loss of journal commits.
 
 pub(crate) mod data_loss;
+pub(crate) mod group_takeover;
 pub(crate) mod hole_scan;
 pub(crate) mod python_buffer;
 pub(crate) mod restore;

@@ -67,6 +67,7 @@ pub(crate) async fn take_epoch(
         },
     };
     let metadata_store = storage.metadata_store(&metadata.stream);
+    metadata_store.record_location(metadata).await?;
     Ok(takeover.commit(&metadata_store.ownership(metadata)?, &this, record).await?)
 }
 

@@ -99,6 +99,10 @@ impl TableMaintenanceService {
         force: bool,
     ) -> Result<bool, MaintenanceError> {
         let context = self.context();
+        // A copy of a replicated data root gets its streams only by claiming the replication log.
+        if context.is_replicated() {
+            return Ok(false);
+        }
         let mut copied = Vec::new();
         // Check all streams first: an outdated backup must not fence the current data root from the unchanged ones.
         for record in records.iter().cloned() {
@@ -246,6 +250,10 @@ pub(crate) fn release_streams(
     is_included: impl Fn(&JournalStreamMetadata) -> bool,
     deadline: Option<Instant>,
 ) {
+    // The streams of a replication group pass to its next leader, which a restore must not compete with unnoticed.
+    if context.is_replicated() {
+        return;
+    }
     let prepare = || {
         let mut streams = Vec::new();
         for record in context.read_journal(|reader| Ok(reader.streams()?))? {

@@ -259,6 +259,7 @@ pub(crate) async fn rewrite_file(
         context.upload_merged(bucket, path, &data.uri).await?;
         failpoint("purge: file uploaded");
     }
+    context.wait_until_replicated().await?;
     let range = (file.start, file.end);
     let mut slot = stream.table.lock().await;
     let table = open_or_create_table(context, stream, &mut slot).await?;

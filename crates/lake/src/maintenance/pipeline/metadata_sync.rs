@@ -97,6 +97,7 @@ pub(crate) async fn publish_holes(
     let Some(current) = metadata_store.current().await.map_err(MaintenanceError::metadata)? else { return Ok(()) };
     let worker = Arc::clone(context);
     let (holes, erasures) = run_blocking(move || worker.read_journal(|reader| Ok(reader.holes(id)?))).await?;
+    context.wait_until_replicated().await?;
     let holes = OffsetHolesFile { stream_id: current.metadata.stream_id.clone(), holes, erasures };
     metadata_store.write_holes(&current.metadata, &holes).await.map_err(MaintenanceError::metadata)?;
     *published = last;

@@ -114,6 +114,7 @@ async fn publish_next(
             stream.log_name
         )));
     }
+    context.wait_until_replicated().await?;
     let table = open_or_create_table(context, stream, slot).await?;
     boxed(publisher_sync::sync_before_commit(context, stream)).await?;
     stream.commit_attempted_end.fetch_max(published_end, Relaxed);
@@ -122,6 +123,9 @@ async fn publish_next(
     let view = context.catalog.mark_published(stream.log, &starts, published_end)?;
     failpoint("publish: catalog updated");
     stream.counters.lake.update(&view_metrics(&view));
+    if context.is_replicated() {
+        context.evict_journal(stream, &view);
+    }
     if stream.exceeds_size_limit(&context.catalog) {
         stream.retention_due.store(true, Relaxed);
     }

@@ -288,7 +288,7 @@ fn seal(
     }
     stream.counters.lake.sealed_rows_total.fetch_add(rows, Relaxed);
     stream.counters.lake.update(&view_metrics(&view));
-    context.evict_journal(stream, view.sealed_end);
+    context.evict_journal(stream, &view);
     stream.record_activity();
     Ok(Some(SealedFileSummary { rows, full: read.full }))
 }

@@ -1,0 +1,32 @@
+//! Metrics of the replication log.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use streamcast_sys::ReplicationCounters;
+
+use super::{MetricFamilies, total};
+
+impl MetricFamilies {
+    pub(super) fn replication(&mut self, counters: &ReplicationCounters) {
+        let is_leader = f64::from(u8::from(counters.is_leader.load(Relaxed)));
+        self.gauge("streamcast_replication_leader", "1 if this node leads a replication group.", is_leader);
+        for (name, help, value) in [
+            ("streamcast_replication_epoch", "Log slot of this leader's claim.", &counters.epoch),
+            ("streamcast_replication_position", "Last log slot written.", &counters.position),
+            (
+                "streamcast_replication_trimmed_position",
+                "Slot to which this process has trimmed the log.",
+                &counters.trimmed_position,
+            ),
+            (
+                "streamcast_replication_queued_bytes",
+                "Transactions waiting to be sent in async mode.",
+                &counters.queued_bytes,
+            ),
+        ] {
+            self.gauge(name, help, total(value));
+        }
+        let help = "Age of the oldest transaction that is not yet in the replication log.";
+        self.gauge("streamcast_replication_lag_seconds", help, total(&counters.lag_us) / 1e6);
+    }
+}

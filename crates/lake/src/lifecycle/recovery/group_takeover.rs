@@ -1,0 +1,250 @@
+//! Takes over the streams of a replication group after this data root has claimed its log.
+//!
+//! The journal already has every transaction of the log, so no offset is skipped. A data root that was a stream's last
+//! owner keeps its files. Any other takes the next ownership epoch, and rebuilds the stream's directory and catalog
+//! entries from the bucket. The commit point is the local stream metadata.
+
+use std::path::Path;
+
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use streamcast_journal::{Command, DataLossRepairPlan, DeletedStream, JournalAccess};
+use streamcast_proto::{EmptyOffsetRange, JournalStreamMetadata, TRASH_DIRECTORY, check_durable_name};
+use streamcast_sys::{failpoint, remove_durable};
+use streamcast_table::{CommitOptions, IcebergTable, OwnerFencingToken};
+
+use super::takeover::take_over_finished_table;
+use super::warm_up::warm_local_tier;
+use crate::catalog::{ClaimNote, NewCatalogLogEntry};
+use crate::lifecycle::conflict_retry::retry_on_conflict;
+use crate::lifecycle::context::DataRootStorageHandles;
+use crate::lifecycle::error::LifecycleError;
+use crate::lifecycle::finish_log::{layout, table_spec};
+use crate::lifecycle::reconciliation::is_journal_behind;
+use crate::maintenance::TableMaintenanceService;
+use crate::metadata::{
+    MetadataCopyWriteOrder, MetadataError, MetadataInitOptions, MetadataStore, MetadataVersion,
+    StatisticsManifestUpdate, StreamMetadata, check_matches_journal, initial_metadata, join_uri,
+};
+use crate::ownership::{
+    GroupMembership, OwnershipRecord, OwnershipState, OwnershipStore as _, RESTORE_OFFSET_GAP, this_root,
+};
+
+/// Maximum number of streams that are taken over concurrently.
+const MAX_CONCURRENT_TAKEOVERS: usize = 16;
+
+impl TableMaintenanceService {
+    /// Makes this data root the owner of all streams in `journal`, which must have applied the whole replication log.
+    /// No stream may be registered. Idempotent.
+    ///
+    /// # Errors
+    /// Fails if a bucket is unreachable, or a stream belongs to a later leader or to a data root outside the group.
+    pub fn take_over_group(
+        &self,
+        membership: &GroupMembership,
+        journal: &dyn JournalAccess,
+    ) -> Result<(), LifecycleError> {
+        let takeover = GroupTakeover { storage: self.storage(), membership, this: this_root(self.root())? };
+        let (mut records, deleted) = (journal.streams()?, journal.recorded()?.deleted);
+        records.retain(|record| check_durable_name(&record.name).is_ok());
+        self.block_on(async {
+            for deleted in &deleted {
+                takeover.resume_deletion(deleted).await?;
+            }
+            let all = futures_util::stream::iter(&records).map(|record| retry_on_conflict(|| takeover.stream(record)));
+            all.buffer_unordered(MAX_CONCURRENT_TAKEOVERS).try_collect().await
+        })
+    }
+
+    /// Skips 2^40 offsets in every stream that accepts rows, because an earlier leader may have acknowledged rows that
+    /// the replication log lacks. No stream may be served.
+    ///
+    /// # Errors
+    /// Fails if stream metadata is unreadable or the journal cannot be written.
+    pub fn skip_unreplicated_offsets(&self, journal: &mut dyn JournalAccess) -> Result<(), LifecycleError> {
+        for record in journal.streams()? {
+            let metadata = MetadataStore::read_local_if_valid(self.root(), &record.name)?;
+            if metadata.is_some_and(|metadata| metadata.retirement.is_some()) {
+                continue;
+            }
+            let exhausted = || MetadataError::OffsetsExhausted { stream: record.name.clone() };
+            let end_offset = record.end_offset.checked_add(RESTORE_OFFSET_GAP).ok_or_else(exhausted)?;
+            let holes = vec![EmptyOffsetRange { first: record.end_offset, end: end_offset, marker: None }];
+            let plan = DataLossRepairPlan { holes, end_offset, ..DataLossRepairPlan::default() };
+            journal.apply(Command::RepairLoss { stream: record.id, plan })?;
+        }
+        Ok(())
+    }
+
+    /// In a replicated data root, copies a stream's metadata to its bucket. The journal may record a migration or
+    /// retirement only afterwards, because another node reads the bucket's version.
+    ///
+    /// # Errors
+    /// Fails if the bucket is unreachable or the stream is fenced.
+    pub fn replicate_metadata(&self, stream: &str) -> Result<(), LifecycleError> {
+        if self.context().is_replicated() {
+            self.block_on(self.storage().metadata_store(stream).sync_copies())?;
+        }
+        Ok(())
+    }
+}
+
+struct GroupTakeover<'a> {
+    storage: DataRootStorageHandles<'a>,
+    membership: &'a GroupMembership,
+    this: OwnerFencingToken,
+}
+
+impl GroupTakeover<'_> {
+    /// Reads the prefix `<published>/<stream>` of a stream's tables, or returns `None` if it never had one.
+    async fn location(&self, stream_id: &str) -> Result<Option<String>, LifecycleError> {
+        let found = self.storage.store.get(&self.membership.location_uri(stream_id)).await?;
+        Ok(found.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
+    }
+
+    async fn stream(&self, record: &JournalStreamMetadata) -> Result<(), LifecycleError> {
+        let store = self.storage.metadata_store(&record.name);
+        let local = MetadataStore::read_local_if_valid(self.storage.root, &record.name)?;
+        let local = local.filter(|local| local.stream_id == record.stream_id);
+        let prefix = match &local {
+            Some(local) => Some(local.ownership_prefix()),
+            None => self.location(&record.stream_id).await?,
+        };
+        // A stream without a location has no rows, and gets one when it is opened.
+        let Some(prefix) = prefix else { return Ok(()) };
+        let file = store.ownership_at(&prefix)?;
+        let found = file.read().await?;
+        let live = found.as_ref().filter(|found| found.state != OwnershipState::Deleted);
+        let leader = self.membership.leadership();
+        let is_lost = |found: &&OwnershipRecord| {
+            found.stream_id != record.stream_id
+                || found.owner.holder != self.this.holder && !leader.succeeds(&found.owner)
+        };
+        if let Some(found) = live.filter(is_lost) {
+            // A stream that was restored outside the group is served like any fenced stream, if its files are here.
+            if local.is_some() && found.owner.leader.is_none() {
+                return Ok(());
+            }
+            return Err(MetadataError::Fenced {
+                stream: record.name.clone(),
+                owner: found.describe(&record.stream_id),
+            }
+            .into());
+        }
+        let is_own = |local: &&StreamMetadata| {
+            local.owner.as_ref().is_some_and(|owner| owner.holder == self.this.holder)
+                && live.is_none_or(|found| !found.fences(&record.stream_id, local.owner.as_ref()))
+        };
+        let own = local.as_ref().filter(is_own);
+        let owner = match own.and_then(|own| own.owner.clone()) {
+            Some(owner) => OwnerFencingToken { leader: Some(leader.clone()), ..owner },
+            None => {
+                let epoch = found.as_ref().map_or(0, |found| found.owner.epoch).saturating_add(1);
+                OwnerFencingToken { epoch, ..self.this.clone() }
+            }
+        };
+        if let Some(own) = own.filter(|_| live.is_none_or(|found| found.owner.leader.is_none())) {
+            store.record_location(own).await?;
+        }
+        let issued_through = live.map_or(record.end_offset - 1, |found| found.issued_through);
+        let new =
+            OwnershipRecord::after(found.as_ref(), (&record.stream_id, &owner), issued_through, OwnershipState::Active);
+        if !file.swap(found.as_ref(), &new).await? {
+            return Err(MetadataError::Conflict { stream: record.name.clone() }.into());
+        }
+        if self.storage.catalog.claim_note(&record.stream_id)? != ClaimNote::default() {
+            self.storage.catalog.set_claim_notes(&[(&record.stream_id, ClaimNote::default())])?;
+        }
+        match own {
+            Some(own) if is_journal_behind(record, own) || own.retirement.is_some() => Ok(store.sync_copies().await?),
+            Some(_) => Ok(()),
+            None => self.rebuild(record, &prefix, owner).await,
+        }
+    }
+
+    /// Fences the stream's tables with `owner`, and replaces the data root's files of the stream.
+    async fn rebuild(
+        &self,
+        record: &JournalStreamMetadata,
+        prefix: &str,
+        owner: OwnerFencingToken,
+    ) -> Result<(), LifecycleError> {
+        let DataRootStorageHandles { root, store: objects, catalog, .. } = self.storage;
+        let (stream, store) = (record.name.as_str(), self.storage.metadata_store(&record.name));
+        let Some(found) = store.current_at_prefix(prefix).await? else {
+            // The metadata reaches the bucket before a table is created, so all rows are in the journal.
+            self.discard_local(stream)?;
+            let published = prefix.strip_suffix(stream);
+            let metadata = initial_metadata(root, record, &MetadataInitOptions { published, ..Default::default() })?;
+            let (metadata, order) =
+                (StreamMetadata { owner: Some(owner), ..metadata }, MetadataCopyWriteOrder::DataRootFirst);
+            return Ok(store.commit(metadata, StatisticsManifestUpdate::Clear, None, order).await.map(drop)?);
+        };
+        check_matches_journal(&found, record)?;
+        let metadata = StreamMetadata { owner: Some(owner), ..found.metadata.clone() };
+        let (live, commit) =
+            (&metadata.live_log, CommitOptions { owner: metadata.owner.clone(), ..Default::default() });
+        // Only a table that exists can be fenced.
+        IcebergTable::create_or_open(objects, &table_spec(&layout(stream, live)?, live)?).await?;
+        for (prefix, log) in metadata.tables() {
+            take_over_finished_table(objects, &metadata, &join_uri(prefix, log), &commit).await?;
+        }
+        failpoint("group: tables taken over");
+        // Read the table and the metadata again only now, because the earlier owner could change both until here.
+        let files = match IcebergTable::open_strict(objects, &live.table()).await? {
+            Some(mut table) => table.files().await?,
+            None => Vec::new(),
+        };
+        if store.current_at_prefix(prefix).await?.is_none_or(|now: MetadataVersion| now != found) {
+            return Err(MetadataError::Conflict { stream: stream.to_owned() }.into());
+        }
+        self.discard_local(stream)?;
+        // The first file can start below the retention floor, because retention deletes only whole files.
+        let start_offset = files.first().map_or(live.start_offset, |file| file.start.min(live.start_offset));
+        let (stream_id, name, location) = (&metadata.stream_id, &live.name, &live.table());
+        let log = catalog.ensure_log(&NewCatalogLogEntry { stream, stream_id, name, location, start_offset })?;
+        catalog.append(log.id, &warm_local_tier(self.storage, stream, live, location, files).await)?;
+        failpoint("group: catalog rebuilt");
+        let written =
+            store.commit_local(metadata.clone(), store.carry_over_manifest(&found).await?, Some(&found)).await?;
+        retry_on_conflict(|| async { Ok(store.take_over_copy(&written).await?) }).await?;
+        tracing::info!(stream, epoch = metadata.owner.map(|owner| owner.epoch), "took over the stream's tables");
+        Ok(())
+    }
+
+    /// Deletes a stream's directory and catalog entries. Its unpublished rows are still in the journal.
+    fn discard_local(&self, stream: &str) -> Result<(), LifecycleError> {
+        remove_directory(&self.storage.root.join(stream))?;
+        for log in self.storage.catalog.logs(stream) {
+            self.storage.catalog.remove_log(log.id)?;
+        }
+        Ok(())
+    }
+
+    /// Prepares the data root for a deletion that another node may have begun or completed. An unfinished one needs the
+    /// stream's current metadata in the trash directory, to find and delete the tables.
+    async fn resume_deletion(&self, deleted: &DeletedStream) -> Result<(), LifecycleError> {
+        let (root, name) = (self.storage.root, deleted.name.as_str());
+        if MetadataStore::read_local_if_valid(root, name)?.is_some_and(|local| local.stream_id == deleted.stream_id) {
+            self.discard_local(name)?;
+        }
+        let trash = root.join(TRASH_DIRECTORY).join(&deleted.stream_id);
+        if deleted.purged_us.is_some() {
+            return remove_directory(&trash);
+        }
+        let Some(prefix) = self.location(&deleted.stream_id).await? else { return Ok(()) };
+        let found = self.storage.metadata_store(name).current_at_prefix(&prefix).await?;
+        if let Some(found) = found.filter(|found| found.metadata.stream_id == deleted.stream_id) {
+            let store = MetadataStore::new(&trash, name, None);
+            store.commit_local(found.metadata, StatisticsManifestUpdate::Clear, None).await?;
+        }
+        Ok(())
+    }
+}
+
+fn remove_directory(path: &Path) -> Result<(), LifecycleError> {
+    if !streamcast_sys::may_exist(path) {
+        return Ok(());
+    }
+    let failed = |source| MetadataError::Io { action: "delete", path: path.to_owned(), source };
+    Ok(remove_durable(path, std::fs::remove_dir_all).map_err(failed)?)
+}

@@ -1,0 +1,334 @@
+//! Opens a replicated data root: follows the log until this node may lead, and claims it.
+//!
+//! A journal is normally a prefix of the log, and is brought to its end. One that is ahead of the log, after async mode
+//! or when an existing data root starts a group, may continue only if no other node has led since.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use streamcast_journal::{Journal, JournalAccess as _, JournalSettings, LogRecord, open_journal};
+use streamcast_lake::{GroupMembership, MetadataStore, root_identity};
+use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_replication::{
+    ClaimOutcome, Follower, Group, Leader, LogBackend, LogPosition, LogSettings, NodeIdentity, RecordContent,
+    ReplicationError,
+};
+use streamcast_sys::{BrokerTelemetry, ThreadCpuAssignment, failpoint, try_pin_current_thread};
+use streamcast_table::ObjectStoreClient;
+use tokio::runtime::Runtime;
+
+use super::checkpointer::CHECKPOINT_FILE;
+use super::error::NodeError;
+use super::node::ReplicationNode;
+use super::state::ReplicationState;
+use crate::broker::error::BrokerError;
+use crate::broker::stream::lake_setup;
+use crate::config::{BrokerConfig, ReplicationConfig, ReplicationMode};
+
+/// Size of the transactions that are applied to the journal together.
+const APPLY_BYTES: usize = 4 << 20;
+
+/// Pause before the log is read again after an error.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Number of heartbeats that a leader must miss before another node takes over.
+const MIN_HEARTBEATS_PER_TAKEOVER: u32 = 2;
+
+/// Ends the id of a node in async mode, whose successor must skip offsets unless it released the log.
+const ASYNC_SUFFIX: &str = "/async";
+
+/// Fails if the data root `root` belongs to a replication group, whose log would miss a change made without it.
+///
+/// # Errors
+/// [`NodeError::Replicated`].
+pub(crate) fn check_not_replicated(root: &Path) -> Result<(), BrokerError> {
+    match GroupMembership::read(root)? {
+        Some(membership) => Err(NodeError::Replicated { root: root.to_owned(), url: membership.url }.into()),
+        None => Ok(()),
+    }
+}
+
+/// Opens the journal with every transaction of the group, and makes this node its leader. Blocks while another node
+/// leads.
+///
+/// # Errors
+/// Fails if the group cannot be reached at first, the log is corrupt, or the data root does not fit the log.
+pub(crate) fn open_replicated_journal(
+    (config, replication): (&BrokerConfig, &ReplicationConfig),
+    settings: JournalSettings,
+    plan: &ThreadCpuAssignment,
+    telemetry: &Arc<BrokerTelemetry>,
+) -> Result<(Journal, ReplicationNode), BrokerError> {
+    let mut journal = open_journal(&config.root, settings.clone())?;
+    let root = journal.root().to_owned();
+    let stored = GroupMembership::read(&root)?;
+    let is_joining = stored.is_none() && journal.replication()?.is_none() && has_contents(&journal)?;
+    if is_joining {
+        drop(journal);
+        publish_existing_streams(config)?;
+        journal = open_journal(&root, settings)?;
+    }
+    let cores = plan.background.clone();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .thread_name("replication")
+        .on_thread_start(move || try_pin_current_thread(&cores))
+        .enable_all()
+        .build()
+        .map_err(BrokerError::ThreadSpawn)?;
+    let known = stored.as_ref().map(|it| it.group.clone()).or(journal.replication()?.map(|it| it.group));
+    let (backend, log_settings) = log_settings(replication);
+    let client = ObjectStoreClient::new(lake_setup::store_config(config));
+    let expected = known.map(|id| id.parse().unwrap_or_default());
+    let group = runtime.block_on(Group::open(client, &replication.url, &backend, log_settings, expected))?;
+    let mut membership =
+        GroupMembership { url: replication.url.clone(), group: group.id().to_string(), ..stored.unwrap_or_default() };
+    if is_joining {
+        // Stored only after the claim, so that a data root which the group refuses stays unreplicated.
+        membership.is_ahead_of_log = true;
+    } else {
+        membership.write(&root)?;
+    }
+    let mut candidate = Candidate { config, replication, runtime: &runtime, group: &group, membership };
+    let Claim { leader, has_gap, follows_async_loss } = candidate.follow_and_claim(&mut journal)?;
+    failpoint("replication: log claimed");
+
+    let mut membership = candidate.membership;
+    let has_gap = has_gap || membership.is_ahead_of_log;
+    membership.epoch = leader.epoch();
+    membership.is_ahead_of_log |= replication.mode == ReplicationMode::Async;
+    membership.must_skip_offsets |= follows_async_loss;
+    membership.write(&root)?;
+    journal.join_group(&membership.group)?;
+    tracing::info!(url = replication.url, epoch = membership.epoch, "leading the replication group");
+    let state = Arc::new(ReplicationState::new(replication.clone(), Arc::clone(telemetry)));
+    if has_gap {
+        state.lock().open_gap();
+    }
+    let node = ReplicationNode::start(runtime, (group, leader), membership, state, &mut journal, plan)?;
+    Ok((journal, node))
+}
+
+fn log_settings(config: &ReplicationConfig) -> (LogBackend, LogSettings) {
+    let (backend, defaults) = match &config.mode {
+        ReplicationMode::Etcd(endpoints) => (LogBackend::Etcd { endpoints: endpoints.clone() }, LogSettings::ETCD),
+        ReplicationMode::Async | ReplicationMode::Bucket => (LogBackend::Bucket, LogSettings::BUCKET),
+    };
+    let claim_after = config.takeover_after.unwrap_or(defaults.claim_after);
+    let settings = LogSettings {
+        claim_after,
+        heartbeat_interval: defaults.heartbeat_interval.min(claim_after / MIN_HEARTBEATS_PER_TAKEOVER),
+        checkpoint_interval: config.checkpoint_every,
+        trim_delay: config.trim_delay,
+        ..defaults
+    };
+    (backend, settings)
+}
+
+fn has_contents(journal: &Journal) -> Result<bool, BrokerError> {
+    Ok(!journal.streams().is_empty() || !journal.recorded()?.deleted.is_empty() || journal.registry()?.is_some())
+}
+
+/// Publishes the sealed rows of a data root that is about to be replicated, because its journal no longer has them.
+fn publish_existing_streams(config: &BrokerConfig) -> Result<(), BrokerError> {
+    let mut root = lake_setup::open_data_root(&config.root, config)?;
+    let mut live = Vec::new();
+    for record in root.journal().streams() {
+        if let Some(current) = MetadataStore::read_local(root.path(), &record.name)? {
+            current.metadata.check_replicable()?;
+            live.extend(current.metadata.retirement.is_none().then_some(record.name));
+        }
+    }
+    live.iter().try_for_each(|stream| Ok(root.flush(stream, false).map(drop)?))
+}
+
+/// A node that has not claimed the log yet.
+struct Candidate<'a> {
+    config: &'a BrokerConfig,
+    replication: &'a ReplicationConfig,
+    runtime: &'a Runtime,
+    group: &'a Group,
+    membership: GroupMembership,
+}
+
+/// A successful claim, and what the log showed before it.
+struct Claim {
+    leader: Leader,
+    /// Whether the log has a gap that no checkpoint repairs. The journal ends before it.
+    has_gap: bool,
+    /// Whether an earlier leader may have acknowledged rows that the journal lacks.
+    follows_async_loss: bool,
+}
+
+/// The records read from the log so far.
+#[derive(Default)]
+struct ReadProgress {
+    unapplied: Vec<LogRecord>,
+    unapplied_bytes: usize,
+    /// Slot of the first gap.
+    gap: Option<u64>,
+    is_released: bool,
+    reported_epoch: u64,
+}
+
+impl ReadProgress {
+    fn apply(&mut self, journal: &mut Journal) -> Result<(), BrokerError> {
+        if !self.unapplied.is_empty() {
+            journal.apply_log(&std::mem::take(&mut self.unapplied))?;
+        }
+        self.unapplied_bytes = 0;
+        Ok(())
+    }
+}
+
+impl Candidate<'_> {
+    fn follow_and_claim(&mut self, journal: &mut Journal) -> Result<Claim, BrokerError> {
+        loop {
+            match self.try_claim(journal) {
+                Err(BrokerError::Replication(NodeError::Log(ReplicationError::Outrun { .. }))) => {
+                    if !self.membership.is_ahead_of_log {
+                        self.load_checkpoint(journal)?;
+                    }
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Repeats `request` for as long as the log is unreachable.
+    fn retry<T>(&self, mut request: impl FnMut() -> Result<T, ReplicationError>) -> Result<T, ReplicationError> {
+        let mut is_reported = false;
+        loop {
+            match request() {
+                Err(error) if error.is_transient() => {
+                    if !std::mem::replace(&mut is_reported, true) {
+                        tracing::warn!(error = %error.coded(), "cannot read the replication log; retrying");
+                    }
+                    std::thread::sleep(RETRY_INTERVAL);
+                }
+                result => return result,
+            }
+        }
+    }
+
+    fn checkpoint_position(&self) -> Result<Option<LogPosition>, ReplicationError> {
+        Ok(self.retry(|| self.runtime.block_on(self.group.checkpoint()))?.map(|checkpoint| checkpoint.position()))
+    }
+
+    /// The id tells data roots apart, because a journal that was replaced cannot continue its predecessor's term.
+    fn identity(&self, root_id: &str) -> NodeIdentity {
+        let host = || std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned();
+        let suffix = if self.replication.mode == ReplicationMode::Async { ASYNC_SUFFIX } else { "" };
+        let name = self.replication.node.clone().unwrap_or_else(host);
+        NodeIdentity { id: format!("{name}/{root_id}{suffix}"), address: self.config.listen.to_string() }
+    }
+
+    /// Follows the log until a claim succeeds.
+    fn try_claim(&self, journal: &mut Journal) -> Result<Claim, BrokerError> {
+        let (root_id, is_ahead) = (root_identity(journal.root())?, self.membership.is_ahead_of_log);
+        let after = if is_ahead {
+            self.checkpoint_position()?
+        } else {
+            journal.join_group(&self.membership.group)?;
+            let stored = journal.replication()?.and_then(|state| state.position).map(|it| (it.slot, it.digest));
+            stored.max(self.membership.position).map(|(slot, digest)| LogPosition { slot, digest })
+        };
+        let (after, node) = (after.unwrap_or(LogPosition::START), self.identity(&root_id));
+        let mut follower = self.retry(|| self.runtime.block_on(self.group.follow(after, node.clone())))?;
+        let (mut read, url) = (ReadProgress::default(), || self.replication.url.clone());
+        loop {
+            self.read_to_end(&mut follower, &mut read, journal)?;
+            let last = follower.leader().map(|leader| leader.id.clone());
+            let is_other = last.as_ref().is_some_and(|id| !id.split('/').any(|part| part == root_id));
+            if let Some(leader) = last.clone().filter(|_| is_ahead && is_other) {
+                return Err(NodeError::Diverged { url: url(), leader }.into());
+            }
+            if !follower.may_claim() {
+                if std::mem::replace(&mut read.reported_epoch, follower.epoch()) != follower.epoch() {
+                    tracing::info!(leader = last, "another node leads the group; waiting until its heartbeats stop");
+                }
+                self.runtime.block_on(follower.wait());
+                continue;
+            }
+            if let Some(slot) = read.gap {
+                match self.checkpoint_position()? {
+                    Some(floor) if floor.slot > slot => {
+                        return Err(ReplicationError::Outrun { slot, floor: floor.slot }.into());
+                    }
+                    None if journal.replication()?.is_none_or(|state| state.sequence == 0) => {
+                        return Err(NodeError::NoFirstCheckpoint { url: url() }.into());
+                    }
+                    _ => {}
+                }
+            }
+            let is_async_unfinished = !read.is_released && last.is_some_and(|id| id.ends_with(ASYNC_SUFFIX));
+            if is_async_unfinished && self.replication.mode != ReplicationMode::Async {
+                return Err(NodeError::UnfinishedAsyncTerm { url: url() }.into());
+            }
+            match self.runtime.block_on(follower.claim())? {
+                ClaimOutcome::Won(leader) => {
+                    let follows_async_loss = is_async_unfinished && !is_ahead;
+                    return Ok(Claim { leader, has_gap: read.gap.is_some(), follows_async_loss });
+                }
+                ClaimOutcome::Lost(lost) => follower = lost,
+            }
+        }
+    }
+
+    /// Applies the log's transactions up to its end or its first gap. A journal that is ahead already has them.
+    fn read_to_end(
+        &self,
+        follower: &mut Follower,
+        read: &mut ReadProgress,
+        journal: &mut Journal,
+    ) -> Result<(), BrokerError> {
+        while let Some(record) = self.retry(|| self.runtime.block_on(follower.next()))? {
+            read.is_released = matches!(record.content, RecordContent::Release { .. });
+            match record.content {
+                _ if self.membership.is_ahead_of_log || read.gap.is_some() => {}
+                RecordContent::Gap => read.gap = Some(record.position.slot),
+                RecordContent::Transactions(bodies) => {
+                    let LogPosition { slot, digest } = record.position;
+                    read.unapplied_bytes += bodies.iter().map(|body| body.len()).sum::<usize>();
+                    let (position, bodies) =
+                        (streamcast_journal::LogPosition { slot, digest }, bodies.into_iter().map(Vec::from));
+                    read.unapplied.push(LogRecord { position, bodies: bodies.collect() });
+                }
+                _ => {}
+            }
+            if read.unapplied_bytes >= APPLY_BYTES {
+                read.apply(journal)?;
+            }
+        }
+        read.apply(journal)
+    }
+
+    /// Replaces the journal with the group's checkpoint.
+    fn load_checkpoint(&mut self, journal: &mut Journal) -> Result<(), BrokerError> {
+        let root = journal.root().to_owned();
+        let path = root.join(CHECKPOINT_FILE);
+        let io_error = |source| NodeError::Io { path: path.clone(), source };
+        let Some(checkpoint) = self.retry(|| self.runtime.block_on(self.group.checkpoint()))? else {
+            return Err(NodeError::NoFirstCheckpoint { url: self.replication.url.clone() }.into());
+        };
+        let file = tokio::fs::File::from_std(std::fs::File::create(&path).map_err(io_error)?);
+        match self.runtime.block_on(self.group.download_checkpoint(&checkpoint, file)) {
+            // The caller is outrun again, and retries with the current checkpoint.
+            Err(error) if error.is_transient() || matches!(error, ReplicationError::Outrun { .. }) => {
+                tracing::warn!(error = %error.coded(), "cannot download the checkpoint; retrying");
+                std::thread::sleep(RETRY_INTERVAL);
+                return Ok(());
+            }
+            downloaded => downloaded?,
+        }
+        journal.import_checkpoint(&path)?;
+        std::fs::remove_file(&path).map_err(io_error)?;
+        failpoint("replication: checkpoint imported");
+        let LogPosition { slot, digest } = checkpoint.position();
+        self.membership.position = Some((slot, digest));
+        self.membership.write(&root)?;
+        tracing::info!(slot, "loaded the group's checkpoint");
+        Ok(())
+    }
+}

@@ -1,0 +1,1 @@
+"""Replication: a node survives the loss of its machine."""
