@@ -144,3 +144,14 @@ fn row_with_the_key_that_serde_json_reserves_does_not_block_an_inbox() {
         Ok(())
     });
 }
+
+#[test]
+fn doubles_arrive_unchanged() {
+    with_broker(async |_, client| {
+        let mut rows = client.subscription("short").connect::<Value>().await?;
+        let sent = json!({"roots": (1..=100).map(|n| f64::from(n).sqrt() * 100.0).collect::<Vec<_>>()});
+        client.publisher("short").connect().await?.send(&sent).await?;
+        assert_eq!(rows.recv().await?.map(|row| row.data), Some(sent));
+        Ok(())
+    });
+}
