@@ -7,9 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 pub struct ReplicationCounters {
     /// Whether this node leads its group.
     pub is_leader: AtomicBool,
-    /// Slot of this node's claim.
+    /// Whether this node serves only copies of streams: it follows, or is still taking over as the leader.
+    pub is_follower: AtomicBool,
+    /// Slot of the leader's claim.
     pub epoch: AtomicU64,
-    /// Slot of the last record that this node appended.
+    /// Slot of the last record that this node appended or applied.
     pub position: AtomicU64,
     /// Slot of the last checkpoint that this node has trimmed the log to.
     pub trimmed_position: AtomicU64,

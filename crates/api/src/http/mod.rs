@@ -19,6 +19,7 @@ pub(crate) mod openapi;
 pub(crate) mod page;
 pub(crate) mod response;
 pub(crate) mod routes;
+mod routing;
 pub(crate) mod server;
 pub(crate) mod settings;
 
@@ -29,5 +30,6 @@ pub use console::{CONSOLE_STREAM, is_internal_stream};
 pub use host::{Authorization, HostAuthorization, HostHttpSettings};
 pub use response::HttpServerError;
 pub use routes::is_reserved_path;
+pub use routing::{RequestRouter, Route, RoutedRequest, Upstream};
 pub use server::{HttpConnectionRejectedError, HttpServerHandle, start_http_server};
 pub use settings::{HttpLimits, HttpSettings, HttpUpgradeRequest, UpgradeCallback};

@@ -8,6 +8,7 @@ use streamcast_auth::{Authenticator, WebSocketAuthorization};
 use streamcast_session::{EstablishedTlsSession, ReloadableTlsConfig};
 
 use super::host::HostHttpSettings;
+use super::routing::RequestRouter;
 use crate::admin::AdminService;
 use crate::batches::HttpBatchApiBackend;
 use crate::query::SqlService;
@@ -65,6 +66,8 @@ pub struct HttpSettings {
     pub inbox_bytes: Box<dyn Fn() -> Vec<u64> + Send + Sync>,
     /// Additions of a program that embeds the broker.
     pub host: HostHttpSettings,
+    /// Decides which requests are forwarded to another node; with `None`, none are.
+    pub router: Option<Arc<dyn RequestRouter>>,
     /// Receives connections that have upgraded to WebSocket.
     pub on_upgrade: UpgradeCallback,
 }
@@ -89,6 +92,7 @@ impl HttpSettings {
             has_capacity: Box::new(|| true),
             inbox_bytes: Box::new(Vec::new),
             host: HostHttpSettings::default(),
+            router: None,
             on_upgrade,
         }
     }

@@ -1,0 +1,42 @@
+//! The decision whether this node or another one serves a request.
+
+use futures_util::future::BoxFuture;
+use streamcast_proto::RequestTarget;
+use tokio::sync::watch;
+
+/// Routes the requests of a replicated broker. Health checks, metrics and the console are never routed.
+pub trait RequestRouter: Send + Sync {
+    /// Decides which node serves `request`. May wait a few seconds for a leader to be elected.
+    fn route<'a>(&'a self, request: RoutedRequest<'a>) -> BoxFuture<'a, Route>;
+}
+
+/// The part of a request that determines its [`Route`].
+#[derive(Debug, Clone, Copy)]
+pub enum RoutedRequest<'a> {
+    /// A WebSocket upgrade with a valid target.
+    WebSocket(&'a RequestTarget),
+    /// Any other request, with the stream that it names, if any.
+    Http(Option<&'a str>),
+}
+
+/// The node that serves a request.
+#[derive(Debug, Clone)]
+pub enum Route {
+    /// This node.
+    Local,
+    /// Another node, to which this one forwards the request.
+    Forward(Upstream),
+    /// No node at present. The client gets 503, or for a WebSocket 101 and then close code 1013.
+    Unavailable,
+}
+
+/// The destination of a forwarded request.
+#[derive(Debug, Clone)]
+pub struct Upstream {
+    /// Base URLs, such as `http://10.0.0.1:8765`, in the order in which they are tried.
+    pub urls: Vec<String>,
+    /// Base URL for requests that arrived on the control API's separate listener.
+    pub control_url: Option<String>,
+    /// Forwarded connections are closed when the sender is dropped, because the destination no longer leads.
+    pub term: watch::Receiver<()>,
+}
