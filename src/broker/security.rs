@@ -4,11 +4,14 @@ use std::net::{SocketAddr, TcpStream};
 
 use streamcast_auth::{AuthPolicyPaths, Authenticator};
 use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_replication::read_or_create_secret;
 use streamcast_session::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, RustlsRecordLayer, TlsFiles};
 use streamcast_shards::TlsMode;
 use streamcast_sys::PanicMonitor;
+use streamcast_table::ObjectStoreClient;
 
 use super::error::BrokerError;
+use super::stream::lake_setup::store_config;
 use crate::config::{BrokerConfig, KernelTlsMode};
 
 /// Builds the authenticator for `config`. With a registry but no policy, only loopback clients may use the control API.
@@ -23,6 +26,16 @@ pub(crate) fn open_authenticator(
         return Ok(Authenticator::public_with_local_control());
     }
     Ok(Authenticator::open(&sources, init_thread, panic_monitor)?)
+}
+
+/// Gives the authenticator of a replicated broker the secret that its nodes share.
+pub(crate) fn load_group_secret(config: &BrokerConfig, authenticator: &Authenticator) -> Result<(), BrokerError> {
+    let Some(replication) = &config.replication else { return Ok(()) };
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(BrokerError::ThreadSpawn)?;
+    let client = ObjectStoreClient::new(store_config(config));
+    authenticator.set_group_secret(&runtime.block_on(read_or_create_secret(client, &replication.url))?);
+    Ok(())
 }
 
 /// Rejects non-loopback listen addresses unless a policy is configured or `--insecure` is set.

@@ -260,6 +260,7 @@ impl RunningBroker {
             + host.http.path_prefix.as_deref().unwrap_or_default();
         let admin = Arc::new(BrokerAdmin { manager: Arc::clone(&streams), batches, url });
         let services = Arc::new(BrokerServices::new(admin, broker_sql_service(&streams, &plan)));
+        security::load_group_secret(config, &authenticator)?;
         let security = (&authenticator, &certificates, ktls);
         let http = start_http(config, &registry, &telemetry, &plan, &peers, security, (&services, &host.http))?;
         let handle = BrokerHandle::new(BrokerLink {

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use argon2::password_hash::rand_core::{OsRng, RngCore};
@@ -12,6 +12,8 @@ use super::action::{AuthAction, AuthResource};
 use super::error::AuthError;
 use super::principal::Principal;
 use super::tickets::TicketStore;
+use crate::group_secret::GroupSecret;
+use crate::group_tickets::{self, RedeemedTickets};
 use crate::policy::grants::GrantSet;
 use crate::policy::loaded::{AuthPolicyPaths, CompiledAuthPolicy};
 use crate::policy::overview::AuthPolicySummary;
@@ -89,6 +91,8 @@ struct AuthenticatorInner {
     pool: Option<CredentialVerifierPool>,
     limiter: Arc<FailedLoginRateLimiter>,
     tickets: TicketStore,
+    group_secret: OnceLock<GroupSecret>,
+    redeemed: RedeemedTickets,
     salt: [u8; 32],
     /// Incremented whenever a reload installs a new policy.
     generation: AtomicU64,
@@ -314,7 +318,22 @@ impl Authenticator {
     /// `None` if the ticket limit is reached.
     #[must_use]
     pub fn issue_ticket(&self, principal: &Principal) -> Option<String> {
-        self.0.tickets.issue(principal, Instant::now())
+        // The local store enforces the limits on both kinds of ticket.
+        let local = self.0.tickets.issue(principal, Instant::now())?;
+        let shared = self.group_secret().and_then(|secret| group_tickets::issue(secret, principal, SystemTime::now()));
+        Some(shared.unwrap_or(local))
+    }
+
+    /// Sets the secret of a replicated broker, with which its nodes accept each other's tickets and forwarded requests.
+    /// Later calls do nothing.
+    pub fn set_group_secret(&self, secret: &[u8; 32]) {
+        self.0.group_secret.get_or_init(|| GroupSecret::new(secret));
+    }
+
+    /// Returns the secret of a replicated broker.
+    #[must_use]
+    pub fn group_secret(&self) -> Option<&GroupSecret> {
+        self.0.group_secret.get()
     }
 }
 
@@ -328,6 +347,8 @@ impl AuthenticatorInner {
             pool: None,
             limiter: Arc::new(FailedLoginRateLimiter::new()),
             tickets: TicketStore::default(),
+            group_secret: OnceLock::new(),
+            redeemed: RedeemedTickets::default(),
             salt,
             generation: AtomicU64::new(0),
             public: Principal::public(),
@@ -429,7 +450,8 @@ impl AuthenticatorInner {
     }
 
     fn redeem(&self, ticket: &str) -> Option<Principal> {
-        let principal = self.tickets.redeem(ticket, Instant::now())?;
+        let shared = || self.redeemed.redeem(self.group_secret.get()?, ticket, SystemTime::now());
+        let principal = self.tickets.redeem(ticket, Instant::now()).or_else(shared)?;
         if self.is_delegating {
             return Some(principal);
         }

@@ -33,6 +33,8 @@ mod action;
 mod api_key;
 mod authenticator;
 mod error;
+mod group_secret;
+mod group_tickets;
 mod jwt;
 mod policy;
 mod principal;
@@ -46,6 +48,7 @@ pub use authenticator::{
     AuthOutcome, AuthRejection, Authenticator, NonBlockingAuthResult, VerificationRequest, WebSocketAuthorization,
 };
 pub use error::{AuthConfigFileError, AuthError};
+pub use group_secret::{FORWARDED_HEADER, GroupSecret};
 pub use policy::file::{
     AnonymousAccessConfig, AuthLimitsConfig, GrantError, GrantsConfig, IpRange, IssuerConfig, PolicyFile,
     PrincipalConfig, RoleConfig, StringOrList,

@@ -25,7 +25,7 @@ use crate::store::{BucketSlotStore, EtcdSlotStore, ObjectStore, PrefixedObjectSt
 
 const DESCRIPTOR: &str = "group";
 /// Timeout of reading or writing one object other than a slot.
-const OBJECT_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const OBJECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout of an append grows by up to this factor, so that a slow store still makes progress.
 const MAX_TIMEOUT_FACTOR: u32 = 4;
 

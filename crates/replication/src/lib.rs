@@ -56,6 +56,7 @@ mod keys;
 mod leader;
 mod race_check;
 mod record;
+mod secret;
 mod settings;
 mod store;
 
@@ -67,5 +68,6 @@ pub use group::Group;
 pub use leader::Leader;
 pub use race_check::check_conditional_writes;
 pub use record::{LogPosition, NodeIdentity, Record, RecordContent};
+pub use secret::read_or_create_secret;
 pub use settings::{LogBackend, LogSettings};
 pub use store::{BucketSlotStore, ObjectStore, SlotStore};

@@ -3,11 +3,12 @@
 use std::any::Any;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Acquire;
 use std::time::SystemTime;
 
 use streamcast_auth::{
-    AuthAction, AuthRequestHead, AuthResource, Authenticator, NonBlockingAuthResult, WebSocketAuthorization,
-    without_ticket,
+    AuthAction, AuthRequestHead, AuthResource, Authenticator, FORWARDED_HEADER, NonBlockingAuthResult,
+    WebSocketAuthorization, without_ticket,
 };
 use streamcast_proto::{WebSocketCloseReason, target_access};
 use streamcast_shards::{
@@ -122,12 +123,16 @@ impl PubSubSessionHandler {
         id: ConnId,
         head: &mut UpgradeRequest,
     ) -> UpgradeDecision {
-        if self.context.hands_off_upgrades {
+        if self.context.hands_off_upgrades || self.context.telemetry.replication.is_follower.load(Acquire) {
             return UpgradeDecision::HandOff;
         }
         let authenticator = &self.context.authenticator;
         if !authenticator.has_policy() {
             return UpgradeDecision::Accept;
+        }
+        // The HTTP server finds the client of a forwarded request, whose failed logins must not count against the node.
+        if authenticator.group_secret().is_some() && head.values(FORWARDED_HEADER).next().is_some() {
+            return UpgradeDecision::HandOff;
         }
         let fields = head.headers.iter().map(|(name, value)| (name.as_str(), value.as_slice()));
         // Failed logins are rate-limited by peer address, and a reset connection has none. Hand it to the HTTP server

@@ -22,8 +22,7 @@ use streamcast_sys::{chown_to_parent_owner, ignore_not_found};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::transport::AdminEndpoint;
-use crate::query::{QUERY_PATH, QueryEndpoint};
+use crate::http::routes::HttpRequestDispatcher;
 
 /// Name of the admin socket in the data root. No stream can have this name, because it starts with a dot.
 pub const ADMIN_SOCKET_FILE: &str = ".admin.sock";
@@ -95,8 +94,7 @@ impl AdminSocketPath {
 /// Serves the admin API and SQL on `listener` until `stopping` carries a value.
 pub(crate) async fn serve_socket(
     listener: tokio::net::UnixListener,
-    endpoint: Arc<AdminEndpoint>,
-    query: Arc<QueryEndpoint>,
+    app: Arc<HttpRequestDispatcher>,
     mut stopping: watch::Receiver<Option<Duration>>,
 ) {
     let mut connections = JoinSet::new();
@@ -111,15 +109,11 @@ pub(crate) async fn serve_socket(
             continue;
         };
         let Ok(uid) = socket.peer_cred().map(|peer| peer.uid()) else { continue };
-        let (endpoint, query) = (Arc::clone(&endpoint), Arc::clone(&query));
+        let app = Arc::clone(&app);
         connections.spawn(async move {
-            let (endpoint, query, principal) = (&endpoint, &query, &format!("uid:{uid}"));
+            let (app, principal) = (&app, &format!("uid:{uid}"));
             let service = service_fn(|request: hyper::Request<_>| async move {
-                let request = request.map(Body::new);
-                Ok::<_, Infallible>(match request.uri().path() == QUERY_PATH {
-                    true => query.respond(request, None).await,
-                    false => endpoint.respond(request, None, principal).await,
-                })
+                Ok::<_, Infallible>(app.respond_on_admin_socket(request.map(Body::new), principal).await)
             });
             let mut http = http1::Builder::new();
             http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);

@@ -40,6 +40,8 @@ pub(crate) struct IncomingHttpConnection {
     pub socket: TcpStream,
     pub already_read: Vec<u8>,
     pub permit: ConnectionPermit,
+    /// True if `permit` counts against the limit on handshakes.
+    pub is_handshake: bool,
     /// True if the connection arrived on the control API's separate listener.
     pub is_control_listener: bool,
 }
@@ -106,16 +108,12 @@ pub(crate) async fn serve(
             return;
         }
     };
+    let permit = match adopted.is_handshake {
+        true => TlsHandshakeOrHttpPermit::Handshake(Arc::new(adopted.permit)),
+        false => TlsHandshakeOrHttpPermit::Http { _permit: adopted.permit },
+    };
     let Some(certificates) = &app.settings.certificates else {
-        return serve_requests(
-            app,
-            socket,
-            origin,
-            TlsHandshakeOrHttpPermit::Http { _permit: adopted.permit },
-            activity,
-            stopping,
-        )
-        .await;
+        return serve_requests(app, socket, origin, permit, activity, stopping).await;
     };
     // The timeout for receiving HTTP request headers also limits the duration of the TLS handshake.
     let handshake = async {
@@ -133,15 +131,7 @@ pub(crate) async fn serve(
     match handshake_result {
         Ok(tls_stream) => {
             activity.on_handshake_done(Instant::now());
-            serve_requests(
-                app,
-                tls_stream,
-                origin,
-                TlsHandshakeOrHttpPermit::Handshake(Arc::new(adopted.permit)),
-                activity,
-                stopping,
-            )
-            .await;
+            serve_requests(app, tls_stream, origin, permit, activity, stopping).await;
         }
         Err(error) => tracing::debug!(%error, ?peer, "TLS handshake failed"),
     }

@@ -38,6 +38,13 @@ pub(crate) fn is_catalog_path(path: &str) -> bool {
     path.strip_prefix("/iceberg").is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
+/// Returns the name of the stream whose table `path` addresses.
+pub(crate) fn named_stream(path: &str) -> Option<String> {
+    let (namespace, table) = path.strip_prefix("/iceberg/v1/namespaces/")?.split_once("/tables/")?;
+    let name = if namespace == LOGS_NAMESPACE { table.rsplit_once("-v")?.0 } else { table };
+    Some(percent_decode(name.as_bytes(), false))
+}
+
 /// Serves one request of an authenticated caller.
 pub(crate) async fn respond(
     service: &HttpBatchApiBackend,
@@ -170,7 +177,7 @@ fn load_table_result(table: LogTableMetadata) -> Response<Body> {
 }
 
 /// Builds Iceberg's `IcebergErrorResponse`.
-fn error_response(error: BatchApiError) -> Response<Body> {
+pub(crate) fn error_response(error: BatchApiError) -> Response<Body> {
     let kind = match (error.status, error.code) {
         (_, "no_such_table") => "NoSuchTableException",
         (_, "no_such_namespace") => "NoSuchNamespaceException",

@@ -11,6 +11,7 @@ pub(crate) mod console;
 pub(crate) mod content_encoding;
 pub(crate) mod control;
 pub(crate) mod cors;
+mod forward;
 pub(crate) mod host;
 mod iceberg_catalog;
 pub(crate) mod monitoring;

@@ -1,5 +1,6 @@
 //! Request pipeline of the HTTP server: normalization, CORS, authentication, auditing and routing.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Instant, SystemTime};
@@ -15,6 +16,7 @@ use http_body_util::Limited;
 use prometheus::core::Collector;
 use prometheus::{IntCounterVec, IntGaugeVec, Opts};
 use streamcast_auth::{AuthAction, AuthResource, TICKET_LIFETIME};
+use streamcast_proto::WebSocketCloseReason;
 use streamcast_sys::BrokerTelemetry;
 use tower::ServiceExt;
 
@@ -25,6 +27,7 @@ use super::connection::activity::ConnectionTimeoutTracker;
 use super::connection::drain::DrainableBody;
 use super::connection::limiter::ConnectionLimiter;
 use super::connection::{ControlListenerRequestMarker, upgrade};
+use super::forward::{ForwardError, Forwarder, accept_forwarded};
 use super::monitoring::health::{BrokerReadiness, BrokerReadinessChannel};
 use super::monitoring::{metrics, stats};
 use super::response::{
@@ -56,6 +59,9 @@ pub(crate) struct HttpRequestDispatcher {
     /// Recent telemetry samples for the console.
     pub history: Arc<console::TelemetrySampleHistory>,
     pub query: Arc<QueryEndpoint>,
+    pub forwarder: Arc<Forwarder>,
+    /// The admin API for callers on an admin socket.
+    pub socket_admin: Option<AdminEndpoint>,
     admin: Option<AdminEndpoint>,
     responses_total: IntCounterVec,
     refused_total: prometheus::IntCounter,
@@ -85,13 +91,16 @@ impl HttpRequestDispatcher {
         let connection_limiter = ConnectionLimiter::new(settings.limits.max_http_connections);
         let handshake_limiter = ConnectionLimiter::new(settings.limits.max_handshakes);
         let query = QueryEndpoint::new(settings.sql.clone()).map_err(start_error)?;
+        let forwarder = Forwarder::new(settings.limits.max_forwarded).map_err(start_error)?;
         let health = BrokerReadinessChannel::default();
         Ok(Arc::new_cyclic(|app| {
             let router = router(&settings).with_state(WeakHttpDispatcherRef(app.clone()));
             let history = Arc::default();
             Self {
                 admin: settings.admin.clone().map(AdminEndpoint::new),
+                socket_admin: settings.admin.clone().map(AdminEndpoint::new),
                 query,
+                forwarder,
                 settings,
                 telemetry,
                 health,
@@ -142,7 +151,12 @@ impl HttpRequestDispatcher {
         };
         self.responses_total.with_label_values(&[route, response.status().as_str()]).inc();
         match deferred {
-            Some(deferred) if response.status() == StatusCode::SERVICE_UNAVAILABLE => deferred.respond(),
+            Some(deferred) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
+                deferred.respond(match response.extensions().get() {
+                    None | Some(ForwardError::Limit) => WebSocketCloseReason::TryAgainLater,
+                    Some(_) => WebSocketCloseReason::LeaderUnavailable,
+                })
+            }
             _ => response,
         }
     }
@@ -159,7 +173,7 @@ impl HttpRequestDispatcher {
     }
 
     /// Returns the low-cardinality `route` label of a request for the response counter.
-    fn route_label<B>(&self, request: &Request<B>) -> &'static str {
+    pub(crate) fn route_label<B>(&self, request: &Request<B>) -> &'static str {
         match request.uri().path() {
             _ if upgrade::is_websocket_upgrade(request) => "websocket",
             path if self.settings.stats_path.as_deref() == Some(path) => "stats",
@@ -167,12 +181,19 @@ impl HttpRequestDispatcher {
         }
     }
 
-    async fn authenticate_and_serve(&self, request: Request<DrainableBody>) -> Response<Body> {
+    async fn authenticate_and_serve(&self, mut request: Request<DrainableBody>) -> Response<Body> {
         if !has_valid_host(&request) {
             return text(StatusCode::BAD_REQUEST, "exactly one Host header is required\n");
         }
         if !has_supported_transfer_encoding(&request) {
             return text(StatusCode::NOT_IMPLEMENTED, "unsupported Transfer-Encoding; only chunked is supported\n");
+        }
+        accept_forwarded(&mut request, &self.settings.authenticator);
+        if self.settings.router.is_some() || self.settings.authenticator.group_secret().is_some() {
+            match Box::pin(self.route(request)).await {
+                ControlFlow::Break(response) => return response,
+                ControlFlow::Continue(local) => request = local,
+            }
         }
         // Authenticate before any lookup, so that responses reveal nothing to unauthenticated clients.
         let record = audit::AuditRecord::of(&request, &self.settings.authenticator);
@@ -211,15 +232,19 @@ impl HttpRequestDispatcher {
         }
     }
 
+    /// Returns true for a request that belongs on the control API's separate listener but arrived on the main one.
+    pub(crate) fn is_on_wrong_listener<B>(&self, request: &Request<B>) -> bool {
+        self.settings.has_control_listener
+            && request.extensions().get::<ControlListenerRequestMarker>().is_none()
+            && matches!(self.route_label(request), "control" | "admin" | "openapi")
+    }
+
     async fn serve(&self, mut request: Request<DrainableBody>, caller: AuthenticatedHttpCaller) -> Response<Body> {
         if upgrade::is_websocket_upgrade(&request) {
             return upgrade::respond(request, &caller, &self.settings);
         }
-        if self.settings.has_control_listener && request.extensions().get::<ControlListenerRequestMarker>().is_none() {
-            let path = request.uri().path();
-            if matches!(route_of(path), Some("control" | "admin" | "openapi")) {
-                return not_found();
-            }
+        if self.is_on_wrong_listener(&request) {
+            return not_found();
         }
         if let Some(admin) = self.admin.as_ref().filter(|_| request.uri().path().starts_with(ADMIN_API_PREFIX)) {
             let is_local_admin = self.settings.batches.as_ref().is_some_and(|batches| caller.is_local_admin(batches));
@@ -325,6 +350,7 @@ impl HttpRequestDispatcher {
         let mut families = self.responses_total.collect();
         families.extend(self.refused_total.collect());
         families.extend(self.query.metrics());
+        families.extend(self.forwarder.metrics());
         let mut failed = self.settings.registry.failed_names();
         failed.extend(self.settings.batches.iter().flat_map(|batches| batches.failed_names()));
         for (name, help, value) in [

@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_shards::{ParsedRequestHead, parse_request_head};
 use streamcast_sys::{BrokerTelemetry, LogRateLimiter};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{mpsc, watch};
@@ -19,7 +20,7 @@ use super::monitoring::health::BrokerReadiness;
 use super::response::HttpServerError;
 use super::routes::HttpRequestDispatcher;
 use super::settings::HttpSettings;
-use crate::admin::{AdminEndpoint, serve_socket};
+use crate::admin::serve_socket;
 use crate::batches::limits::VALIDATOR_STACK_BYTES;
 
 /// Response to a connection over the limit. It fits in the empty socket buffer, so writing it never blocks.
@@ -110,7 +111,11 @@ impl HttpServerHandle {
         let inner = &*self.0;
         let peer = socket.peer_addr().ok().map(|address| address.ip());
         let is_encrypted = inner.app.settings.certificates.is_some();
-        let limiter = if is_encrypted { &inner.app.handshake_limiter } else { &inner.app.connection_limiter };
+        // A follower's shards pass on every upgrade, which would exceed the HTTP limit when all subscribers reconnect.
+        let is_handshake = is_encrypted
+            || inner.app.settings.router.is_some()
+                && matches!(parse_request_head(&already_read), ParsedRequestHead::Upgrade { .. });
+        let limiter = if is_handshake { &inner.app.handshake_limiter } else { &inner.app.connection_limiter };
         let Some(permit) = limiter.try_acquire(peer) else {
             inner.app.count_refused();
             // Try to send the over-limit response without blocking. A TLS client cannot read a plaintext response, so
@@ -120,7 +125,7 @@ impl HttpServerHandle {
             }
             return Err(HttpConnectionRejectedError::Full { max_http_connections: limiter.max });
         };
-        let adopted = IncomingHttpConnection { socket, already_read, permit, is_control_listener };
+        let adopted = IncomingHttpConnection { socket, already_read, permit, is_handshake, is_control_listener };
         inner.adopted.send(adopted).map_err(|_| HttpConnectionRejectedError::Stopped)
     }
 
@@ -166,12 +171,13 @@ impl HttpServerHandle {
     /// # Errors
     /// Fails if the listener cannot be registered with the runtime.
     pub fn listen_for_admin(&self, listener: UnixListener) -> std::io::Result<()> {
-        let Some(service) = self.0.app.settings.admin.clone() else { return Ok(()) };
+        if self.0.app.socket_admin.is_none() {
+            return Ok(());
+        }
         listener.set_nonblocking(true)?;
         let _runtime_guard = self.0.runtime.enter();
-        let (listener, endpoint) = (tokio::net::UnixListener::from_std(listener)?, AdminEndpoint::new(service));
-        let query = Arc::clone(&self.0.app.query);
-        self.0.runtime.spawn(serve_socket(listener, Arc::new(endpoint), query, self.0.stopping.subscribe()));
+        let listener = tokio::net::UnixListener::from_std(listener)?;
+        self.0.runtime.spawn(serve_socket(listener, Arc::clone(&self.0.app), self.0.stopping.subscribe()));
         Ok(())
     }
 
@@ -180,16 +186,16 @@ impl HttpServerHandle {
         self.0.app.health.set(BrokerReadiness::Ready);
     }
 
-    /// Makes `/readyz` report `draining`, and ends SQL queries. Connections are still served.
+    /// Makes `/readyz` report `draining`, and ends SQL queries and forwarded requests. Connections are still served.
     pub fn set_draining(&self) {
         self.0.app.health.set(BrokerReadiness::Draining);
         self.0.app.query.close();
     }
 
-    /// Number of open connections, including those in a TLS handshake.
+    /// Number of open connections, including those in a TLS handshake and those to other nodes.
     #[must_use]
     pub fn connections(&self) -> usize {
-        self.0.app.connections()
+        self.0.app.connections() + self.0.app.forwarder.sockets()
     }
 
     /// Number of TLS connections that have not yet moved to a shard or sent a plain HTTP request.
@@ -271,7 +277,10 @@ async fn run(
         connections.spawn(serve(app.clone(), adopted, stop_signal.clone()));
     }
     let timeout = stopping.borrow().unwrap_or_default();
-    let all_ended = async { while connections.join_next().await.is_some() {} };
+    let all_ended = async {
+        while connections.join_next().await.is_some() {}
+        app.forwarder.tunnels_closed().await;
+    };
     if tokio::time::timeout(timeout, all_ended).await.is_err() {
         connections.shutdown().await;
     }

@@ -103,10 +103,15 @@ impl HttpSettings {
 pub struct HttpLimits {
     /// Maximum open HTTP connections, of which one address may hold seven eighths. Further connections get 503.
     pub max_http_connections: usize,
-    /// Maximum TLS connections in their handshake or WebSocket upgrade, in addition to `max_http_connections`. One
-    /// address may hold seven eighths. Sized for all clients reconnecting after a restart; further connections are
-    /// closed.
+    /// Maximum connections in their TLS handshake, or in a WebSocket upgrade that is encrypted or routed, in addition
+    /// to `max_http_connections`. One address may hold seven eighths. Sized for all clients reconnecting after a
+    /// restart; further connections are closed.
     pub max_handshakes: usize,
+    /// Maximum requests and WebSockets that are being forwarded to other nodes, of which one address may hold seven
+    /// eighths. Further ones get 503 or close code 1013.
+    pub max_forwarded: usize,
+    /// Time allowed for another node to answer a forwarded WebSocket upgrade.
+    pub forward_upgrade_timeout: Duration,
     /// Maximum size of the request line and headers in bytes. Larger requests get 431.
     pub max_head_bytes: usize,
     /// Maximum number of request headers. Requests with more get 431.
@@ -130,6 +135,8 @@ impl Default for HttpLimits {
         Self {
             max_http_connections: 1_024,
             max_handshakes: 8_192,
+            max_forwarded: 4_096,
+            forward_upgrade_timeout: Duration::from_secs(5),
             max_head_bytes: 65_536,
             max_header_count: 128,
             max_body_bytes: 262_144,

@@ -12,17 +12,17 @@ use streamcast_sys::{BrokerTelemetry, StreamCounters};
 use super::server::HttpConnectionRejectedError;
 use super::{HttpServerError, HttpServerHandle, HttpSettings, HttpUpgradeRequest, start_http_server};
 
-type UpgradedConnection = (TcpStream, HttpUpgradeRequest, Vec<u8>);
+pub(super) type UpgradedConnection = (TcpStream, HttpUpgradeRequest, Vec<u8>);
 
-struct TestServer {
-    address: SocketAddr,
-    handle: HttpServerHandle,
-    upgraded: mpsc::Receiver<UpgradedConnection>,
+pub(super) struct TestServer {
+    pub address: SocketAddr,
+    pub handle: HttpServerHandle,
+    pub upgraded: mpsc::Receiver<UpgradedConnection>,
     rejections: mpsc::Receiver<HttpConnectionRejectedError>,
 }
 
 /// Starts a server whose connections are handed off after up to `read_first` bytes have been read.
-fn test_server(read_first: usize, change: impl FnOnce(&mut HttpSettings)) -> TestServer {
+pub(super) fn test_server(read_first: usize, change: impl FnOnce(&mut HttpSettings)) -> TestServer {
     let telemetry = Arc::new(BrokerTelemetry::new(2));
     telemetry.add_stream(Arc::new(StreamCounters::new("r", true, Some(1))));
     let (upgrades, upgraded) = mpsc::channel();
@@ -50,14 +50,14 @@ fn test_server(read_first: usize, change: impl FnOnce(&mut HttpSettings)) -> Tes
     TestServer { address, handle, upgraded, rejections }
 }
 
-fn connect(test_server: &TestServer) -> TcpStream {
+pub(super) fn connect(test_server: &TestServer) -> TcpStream {
     let socket = TcpStream::connect(test_server.address).expect("connected");
     socket.set_read_timeout(Some(Duration::from_secs(60))).expect("a timeout");
     socket
 }
 
 /// Reads one response and returns its lower-cased head and its body.
-fn read_response(socket: &mut TcpStream) -> (String, String) {
+pub(super) fn read_response(socket: &mut TcpStream) -> (String, String) {
     let mut head = Vec::new();
     let mut byte = [0];
     while !head.ends_with(b"\r\n\r\n") {
@@ -76,25 +76,25 @@ fn read_response(socket: &mut TcpStream) -> (String, String) {
     (head, String::from_utf8(body).expect("text"))
 }
 
-fn send(test_server: &TestServer, request: &str) -> (String, String) {
+pub(super) fn send(test_server: &TestServer, request: &str) -> (String, String) {
     let mut socket = connect(test_server);
     socket.write_all(request.as_bytes()).expect("sent");
     read_response(&mut socket)
 }
 
-fn get(test_server: &TestServer, target: &str) -> (String, String) {
+pub(super) fn get(test_server: &TestServer, target: &str) -> (String, String) {
     send(test_server, &format!("GET {target} HTTP/1.1\r\nHost: x\r\n\r\n"))
 }
 
-fn status(response: &(String, String)) -> u16 {
+pub(super) fn status(response: &(String, String)) -> u16 {
     response.0.get(9..12).and_then(|digits| digits.parse().ok()).unwrap_or(0)
 }
 
-fn header<'a>(response: &'a (String, String), name: &str) -> Option<&'a str> {
+pub(super) fn header<'a>(response: &'a (String, String), name: &str) -> Option<&'a str> {
     response.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
 }
 
-const UPGRADE: &str = "GET /a%20b?offset=0 HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+pub(super) const UPGRADE: &str = "GET /a%20b?offset=0 HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
     Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\nAuthorization: Basic eA==\r\n\r\n";
 
 #[test]

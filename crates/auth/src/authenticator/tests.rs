@@ -324,6 +324,22 @@ fn ticket_authenticates_as_its_principal_once() {
 }
 
 #[test]
+fn group_ticket_gets_the_grants_of_the_redeeming_node() {
+    let [issuer, member, outsider] = [1, 1, 2].map(|secret| {
+        let fixture = fixture("");
+        fixture.authenticator.set_group_secret(&[secret; 32]);
+        fixture
+    });
+    let AuthOutcome::Principal(ann) = issuer.authenticate(&basic("ann", "pw"), "") else { panic!("refused") };
+    let [ticket, late] = [(); 2].map(|()| issuer.authenticator.issue_ticket(&ann).unwrap());
+    assert_eq!(outsider.redeem(&ticket, true), BAD_CREDENTIALS);
+    assert_eq!(member.redeem(&ticket, true), AuthOutcome::Principal(ann));
+    assert_eq!(member.redeem(&ticket, true), BAD_CREDENTIALS);
+    member.reload_with(&policy("").replace(&hash("pw"), &hash("changed")));
+    assert_eq!(member.redeem(&late, true), BAD_CREDENTIALS);
+}
+
+#[test]
 fn invalid_tickets_do_not_block_the_address() {
     let fixture = fixture("");
     for number in 0..10 {

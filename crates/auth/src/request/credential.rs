@@ -138,8 +138,8 @@ fn ticket(target: &[u8]) -> Option<String> {
     let query = target.splitn(2, |byte| *byte == b'?').nth(1)?;
     let mut found = query.split(|byte| *byte == b'&').filter_map(|segment| ticket_value(segment));
     let ticket = found.next()?;
-    let is_well_formed =
-        ticket.len() <= 128 && ticket.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte));
+    let is_well_formed = ticket.len() <= MAX_TOKEN_BYTES
+        && ticket.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte));
     (is_well_formed && found.next().is_none()).then(|| String::from_utf8_lossy(ticket).into_owned())
 }
 

@@ -123,6 +123,8 @@ pub enum WebSocketCloseReason {
     FilterMemoryExhausted,
     /// 1013: the broker is at its connection limit, or cannot verify credentials at the moment.
     TryAgainLater,
+    /// The connection needs the leader of a replicated broker, which is unreachable or has changed.
+    LeaderUnavailable,
 }
 
 impl WebSocketCloseReason {
@@ -139,6 +141,7 @@ impl WebSocketCloseReason {
             WebSocketCloseReason::InternalError => code::INTERNAL_ERROR,
             WebSocketCloseReason::IncompleteMessage
             | WebSocketCloseReason::FilterMemoryExhausted
+            | WebSocketCloseReason::LeaderUnavailable
             | WebSocketCloseReason::TryAgainLater => code::TRY_AGAIN_LATER,
             WebSocketCloseReason::BadRequest { .. } => code::BAD_REQUEST,
             WebSocketCloseReason::CredentialsExpired => code::CREDENTIALS_EXPIRED,
@@ -230,6 +233,7 @@ impl WebSocketCloseReason {
             WebSocketCloseReason::TryAgainLater => {
                 "connection limit reached or authentication unavailable; retry later".to_owned()
             }
+            WebSocketCloseReason::LeaderUnavailable => "leader unavailable; retry later".to_owned(),
             WebSocketCloseReason::UntilReached => "until reached".to_owned(),
             WebSocketCloseReason::SnapshotInterrupted => "snapshot interrupted; request it again".to_owned(),
             WebSocketCloseReason::StreamStopping => "stream stopping".to_owned(),

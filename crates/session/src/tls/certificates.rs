@@ -11,9 +11,11 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
-use rustls::{CertificateError, CipherSuite, RootCertStore, ServerConfig};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{CertificateError, CipherSuite, ClientConfig, RootCertStore, ServerConfig};
 use streamcast_sys::{
     PemFileError, TlsConfigError, add_trust_anchors, load_certificates, parse_certificates, read_pem_file,
+    tls_client_config,
 };
 use webpki::{BorrowedCertRevocationList, CertRevocationList};
 
@@ -66,6 +68,20 @@ impl ReloadableTlsConfig {
     #[must_use]
     pub fn current(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.0.config.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Loads the configuration with which this broker connects to its other nodes. It trusts the system roots and its own
+    /// certificate chain, and presents that chain if a node requires a client certificate.
+    ///
+    /// # Errors
+    /// As for [`Self::load`].
+    pub fn load_client_config(&self) -> Result<ClientConfig, TlsConfigError> {
+        let TlsFiles { cert, key, .. } = &self.0.files;
+        let mut config = tls_client_config(Some(cert))?;
+        let identity = CertifiedKey::from_der(load_certificates(cert)?, private_key(key)?, config.crypto_provider())
+            .map_err(|error| TlsConfigError::Pair { cert: cert.clone(), key: key.clone(), problem: error.into() })?;
+        config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity));
+        Ok(config)
     }
 }
 

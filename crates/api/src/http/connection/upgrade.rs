@@ -115,11 +115,11 @@ impl WebSocketUpgradeRejection {
     }
 
     /// Returns the 101 response, and spawns a task that sends the close frame after it.
-    pub(crate) fn respond(self) -> Response<Body> {
+    pub(crate) fn respond(self, reason: WebSocketCloseReason) -> Response<Body> {
         let Self { accept, upgrade, permit } = self;
         tokio::spawn(async move {
             if let Ok(upgraded) = upgrade.await {
-                let (mut socket, close) = (TokioIo::new(upgraded), WebSocketCloseReason::TryAgainLater.frame());
+                let (mut socket, close) = (TokioIo::new(upgraded), reason.frame());
                 let write_close = async {
                     socket.write_all(&close).await?;
                     socket.shutdown().await

@@ -45,9 +45,11 @@ impl BrokerReadinessChannel {
     }
 
     /// Resolves once the broker is draining.
-    pub(crate) async fn draining(&self) {
+    pub(crate) fn draining(&self) -> impl Future<Output = ()> + use<> {
         let mut receiver = self.0.subscribe();
-        // Waiting on the watch channel cannot fail, because `self` owns its sender.
-        let _ = receiver.wait_for(|readiness| *readiness == BrokerReadiness::Draining).await;
+        async move {
+            // Waiting fails only after the server has stopped.
+            let _ = receiver.wait_for(|readiness| *readiness == BrokerReadiness::Draining).await;
+        }
     }
 }

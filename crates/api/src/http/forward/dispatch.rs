@@ -1,0 +1,134 @@
+//! Selects the requests that are routed, and acts on the router's decision.
+
+use std::ops::ControlFlow;
+
+use axum::body::Body;
+use axum::http::{Request, Response, StatusCode};
+use streamcast_auth::without_ticket;
+use streamcast_proto::{parse_target, percent_decode};
+
+use super::client::OriginalClient;
+use super::error::ForwardError;
+use crate::admin::ADMIN_API_PREFIX;
+use crate::batches::name::uuid_from_id;
+use crate::http::batches::BATCH_API_PREFIX;
+use crate::http::connection::drain::DrainableBody;
+use crate::http::connection::upgrade::WebSocketUpgradeRejection;
+use crate::http::iceberg_catalog;
+use crate::http::response::{not_found, text};
+use crate::http::routes::HttpRequestDispatcher;
+use crate::http::routing::{Route, RoutedRequest};
+use crate::query::QUERY_PATH;
+
+impl HttpRequestDispatcher {
+    /// Answers a network request that this node does not serve in the usual way, or else hands it back.
+    pub(crate) async fn route(
+        &self,
+        request: Request<DrainableBody>,
+    ) -> ControlFlow<Response<Body>, Request<DrainableBody>> {
+        let client = OriginalClient::of(&request, &self.settings.authenticator);
+        if client.socket_principal.is_some() {
+            return ControlFlow::Break(self.respond_to_operator(request.map(Body::new), client).await);
+        }
+        if self.is_on_wrong_listener(&request) {
+            return ControlFlow::Continue(request);
+        }
+        let route = self.choose_route(&request).await;
+        if matches!(route, Route::Local) {
+            return ControlFlow::Continue(request);
+        }
+        ControlFlow::Break(self.forward(request.map(Body::new), &client, route).await)
+    }
+
+    /// Answers a request on this node's admin socket. `principal` names the caller in the audit log.
+    pub(crate) async fn respond_on_admin_socket(&self, request: Request<Body>, principal: &str) -> Response<Body> {
+        let client = OriginalClient { socket_principal: Some(principal.to_owned()), ..OriginalClient::default() };
+        self.respond_to_operator(request, client).await
+    }
+
+    /// Answers a request that arrived on the admin socket of any node, and so needs no credentials.
+    async fn respond_to_operator(&self, request: Request<Body>, client: OriginalClient) -> Response<Body> {
+        let Some((admin, principal)) = self.socket_admin.as_ref().zip(client.socket_principal.as_ref()) else {
+            return not_found();
+        };
+        let route = match self.route_label(&request) {
+            "admin" | "query" => self.choose_route(&request).await,
+            _ => Route::Local,
+        };
+        match route {
+            Route::Local if request.uri().path() == QUERY_PATH => self.query.respond(request, None).await,
+            Route::Local => admin.respond(request, None, principal).await,
+            _ => self.forward(request, &client, route).await,
+        }
+    }
+
+    fn choose_route<B>(&self, request: &Request<B>) -> impl Future<Output = Route> + use<'_, B> {
+        let (label, uri) = (self.route_label(request), request.uri().clone());
+        let is_valid_upgrade = WebSocketUpgradeRejection::of(request).is_some();
+        async move {
+            let Some(router) = &self.settings.router else { return Route::Local };
+            match label {
+                "healthz" | "readyz" | "metrics" | "console" | "other" => Route::Local,
+                "admin" if uri.path().strip_prefix(ADMIN_API_PREFIX) == Some("status") => Route::Local,
+                // Every node refuses a malformed upgrade in the same way.
+                "websocket" => {
+                    let target = uri.path_and_query().map_or("/", |target| target.as_str());
+                    match parse_target(&without_ticket(target.as_bytes())) {
+                        Ok(target) if is_valid_upgrade => router.route(RoutedRequest::WebSocket(&target)).await,
+                        _ => Route::Local,
+                    }
+                }
+                _ => router.route(RoutedRequest::Http(named_stream(uri.path()).as_deref())).await,
+            }
+        }
+    }
+
+    async fn forward(&self, request: Request<Body>, client: &OriginalClient, route: Route) -> Response<Body> {
+        let label = self.route_label(&request);
+        let result = match route {
+            Route::Forward(upstream) => self.forwarder.forward(self, request, client, upstream).await,
+            Route::Local | Route::Unavailable => Err(ForwardError::NoLeader),
+        };
+        match result {
+            // Official clients give up on any HTTP error. The caller turns 503 into close code 1013.
+            Ok(response) if label == "websocket" && response.status().is_server_error() => {
+                text(StatusCode::SERVICE_UNAVAILABLE, "")
+            }
+            Ok(response) => response,
+            Err(error) => {
+                self.forwarder.count_refused(error);
+                error.response(label)
+            }
+        }
+    }
+}
+
+/// Returns the name of the stream that a request to the batch API or the Iceberg catalog addresses. The control and
+/// admin APIs manage only the streams of the node's own group.
+fn named_stream(path: &str) -> Option<String> {
+    let Some(rest) = path.strip_prefix(BATCH_API_PREFIX) else { return iceberg_catalog::named_stream(path) };
+    let name = percent_decode(rest.split('/').nth(1)?.as_bytes(), false);
+    (!name.is_empty() && uuid_from_id(&name).is_none()).then_some(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stream_name_is_taken_from_the_path() {
+        for (path, name) in [
+            ("/v1/streams", None),
+            ("/v1/streams/", None),
+            ("/v1/streams/a%2Fb", Some("a/b")),
+            ("/v1/streams/a/entries", Some("a")),
+            ("/v1/streams/str_79c6ab497ea5482d8bb09eef7a4b4b14/entries", None),
+            ("/iceberg/v1/namespaces/streams/tables", None),
+            ("/iceberg/v1/namespaces/streams/tables/a-v1", Some("a-v1")),
+            ("/iceberg/v1/namespaces/logs/tables/a-v1", Some("a")),
+            ("/control/v1/streams/a", None),
+        ] {
+            assert_eq!(named_stream(path).as_deref(), name, "{path}");
+        }
+    }
+}

@@ -1,0 +1,20 @@
+//! Forwards the requests that a [`RequestRouter`](super::RequestRouter) assigns to another node: a reverse proxy for
+//! HTTP, and a tunnel for WebSockets.
+//!
+//! Credentials pass through unchanged, and the node that serves the request checks them. That node learns the client's
+//! address and listener from a header that is signed with the group's secret.
+
+mod body;
+mod client;
+mod connect;
+mod dispatch;
+mod error;
+mod proxy;
+mod tunnel;
+
+#[cfg(test)]
+mod tests;
+
+pub(crate) use client::accept_forwarded;
+pub(crate) use error::ForwardError;
+pub(crate) use proxy::Forwarder;
