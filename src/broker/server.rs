@@ -6,6 +6,8 @@
 mod health;
 mod http_setup;
 mod main_loop;
+mod promotion;
+mod recovery;
 mod reload;
 mod shutdown;
 #[cfg(test)]
@@ -23,7 +25,7 @@ use streamcast_api::{
     HttpServerHandle, StreamRegistry, is_internal_stream,
 };
 use streamcast_auth::Authenticator;
-use streamcast_journal::{JournalSettings, JournalWriter, ReaderPool, StorageFaultWatch, open_journal};
+use streamcast_journal::{JournalWriter, ReaderPool, StorageFaultWatch};
 use streamcast_lake::{CATALOG_FILE, TableMaintenanceService};
 use streamcast_proto::RowBatch;
 use streamcast_seek::SeekService;
@@ -42,21 +44,21 @@ use streamcast_sys::{
 
 use self::http_setup::{handoff, start_http};
 pub(crate) use self::main_loop::{announce, serve};
+use self::recovery::RecoveredRoot;
 pub(crate) use self::reload::ConfigLoader;
 use super::admin::{BrokerAdmin, client_url};
 use super::commit_dispatch::CommitToShardsDispatcher;
 use super::disk_guard::DiskGuard;
 use super::embed::{BrokerHandle, BrokerLink, BrokerServices, HostSettings};
 use super::error::BrokerError;
-use super::host::sockets::BoundSockets;
+use super::host::sockets::{BoundSockets, RetainedListeners};
 use super::host::{clock, directories, limits, memory};
 use super::query::broker_sql_service;
-use super::replication::{ReplicationNode, check_not_replicated, open_replicated_journal};
+use super::replication::{NodeRouter, ReplicationNode};
 use super::root_watchdog::DataRootWatchdog;
 use super::stream::build::StartupStreams;
 use super::stream::manager::StreamManager;
-use super::stream::startup::StartupFailures;
-use super::stream::{build, cleanup, lake_setup, registry_runtime};
+use super::stream::registry_runtime;
 use super::{preflight, security};
 use crate::config::BrokerConfig;
 
@@ -84,6 +86,8 @@ pub(crate) struct RunningBroker {
     threads: Vec<ShardThread>,
     writer: JournalWriter,
     replication: Option<ReplicationNode>,
+    /// Set if the broker may have to restart as a follower.
+    retained_listeners: Option<RetainedListeners>,
     readers: ReaderPool,
     seek: SeekService,
     streams: Arc<StreamManager>,
@@ -148,58 +152,17 @@ impl RunningBroker {
             tracing::info!(max_connections, "max_connections was lowered to fit the open file limit");
         }
         probe_io_uring()?;
-        let sockets = BoundSockets::open(config, shards, host.is_dedicated_process)?;
+        let sockets = match &host.listeners {
+            Some(retained) => retained.reopen()?,
+            None => BoundSockets::open(config, shards, host.is_dedicated_process)?,
+        };
         telemetry.max_connections.store(max_connections as u64, Relaxed);
         for (counters, core) in telemetry.shards.iter().zip(&plan.shards) {
             counters.core_plus_one.store(*core as u64 + 1, Relaxed);
         }
-        let (has_own_core, checkpoint_cores) = (!plan.shards.contains(&plan.writer), plan.background.clone());
-        let settings = JournalSettings {
-            max_group_rows: config.group_rows,
-            has_own_core,
-            checkpoint_cores,
-            ..JournalSettings::default()
-        };
-        streamcast_lake::IncompleteRestoreMarker::check_absent(&config.root)?;
-        let (mut journal, mut replication) = match &config.replication {
-            Some(replication) => {
-                let (journal, node) = open_replicated_journal((config, replication), settings, &plan, &telemetry)?;
-                (journal, Some(node))
-            }
-            None => {
-                check_not_replicated(&config.root)?;
-                lake_setup::migrate_declared(config)?;
-                (open_journal(&config.root, settings)?, None)
-            }
-        };
+        let RecoveredRoot { journal, replication, lake, storage_faults, failures, managed, recorded, streams: built } =
+            RecoveredRoot::open(config, &host, (&sockets, certificates.is_some()), &plan, &telemetry)?;
         let (root, path) = (journal.root().to_owned(), journal.path().to_owned());
-        let log_state = replication.as_ref().map(ReplicationNode::state);
-        let open_lake = || {
-            let mut settings = lake_setup::lake_settings(config, Some(&plan));
-            settings.replication = log_state.clone().map(|state| state as _);
-            TableMaintenanceService::open(&root, &path, &settings).map(Arc::new)
-        };
-        // The recovery of a replicated stream starts from the metadata in its bucket.
-        let group_lake = replication.as_ref().map(|_| open_lake()).transpose()?;
-        if let Some((node, lake)) = replication.as_ref().zip(group_lake.as_ref()) {
-            node.take_over_streams(lake, &journal)?;
-        }
-        let storage_faults = (!host.is_dedicated_process).then(|| StorageFaultWatch::new(&root));
-        let mut failures = StartupFailures::recover(config, &mut journal)?;
-        let names = registry_runtime::declared_names(config, &journal)?;
-        registry_runtime::reconcile_declarations(config, &failures, &mut journal)?;
-        registry_runtime::warn_of_unused_guards(config, names.as_deref().unwrap_or_default());
-        let lake = group_lake.map_or_else(open_lake, Ok)?;
-        if let Some(node) = &mut replication {
-            node.finish_recovery(&lake, &mut journal)?;
-        }
-        let recorded = journal.recorded()?;
-        cleanup::vacate_all_names(config, &lake, &journal, &recorded.deleted)?;
-        cleanup::warn_of_orphaned_streams(&journal, &recorded.deleted);
-        failures.claim(&lake, &mut journal)?;
-        let managed = names.as_deref();
-        let built =
-            build::build_initial_streams(config, managed, &mut failures, &mut journal, &lake, &telemetry, shards)?;
         let readers = ReaderPool::start(
             &path,
             &lake.archive(),
@@ -229,8 +192,11 @@ impl RunningBroker {
             try_pin_current_thread(&cores);
         })
         .map_err(BrokerError::ThreadSpawn)?;
-        let registry = registry_runtime::open_registry(config, writer.handle())?;
-        lake.start(writer.sender(), Arc::clone(&telemetry));
+        let registry = registry_runtime::new_registry(config);
+        if !replication.as_ref().is_some_and(ReplicationNode::is_follower) {
+            registry.load(Box::new(writer.handle()))?;
+            lake.start(writer.sender(), Arc::clone(&telemetry));
+        }
 
         let streams = Arc::new(StreamManager::new(
             config.clone(),
@@ -242,11 +208,11 @@ impl RunningBroker {
             Arc::clone(&lake),
         ));
         streams.set_waiters(&waiters);
-        if let Some(node) = &replication {
-            streams.replication.get_or_init(|| node.state());
-            node.enable_checkpoints(&streams);
-        }
-        failures.report(&streams, managed.unwrap_or_default());
+        let router = replication.as_ref().map(|node| {
+            let state = Arc::clone(streams.replication.get_or_init(|| node.state()));
+            Arc::new(NodeRouter { state, table: Arc::clone(&table), readers: readers.handle() }) as _
+        });
+        failures.report(&streams, &managed);
         let batches = Arc::new(HttpBatchApiBackend::new(
             Arc::clone(&streams) as Arc<dyn BrokerStreamManager>,
             writer.sender(),
@@ -262,7 +228,7 @@ impl RunningBroker {
         let services = Arc::new(BrokerServices::new(admin, broker_sql_service(&streams, &plan)));
         security::load_group_secret(config, &authenticator)?;
         let security = (&authenticator, &certificates, ktls);
-        let http = start_http(config, &registry, &telemetry, &plan, &peers, security, (&services, &host.http))?;
+        let http = start_http(config, &registry, &telemetry, &plan, &peers, security, (&services, &host.http, router))?;
         let handle = BrokerHandle::new(BrokerLink {
             address: sockets.addresses[0],
             control_address: sockets.control_address(),
@@ -286,6 +252,7 @@ impl RunningBroker {
             threads: Vec::new(),
             writer,
             replication,
+            retained_listeners: None,
             readers,
             seek,
             streams,
@@ -319,7 +286,8 @@ impl RunningBroker {
         broker.http.set_ready();
         let address = broker.address();
         let streams = broker.telemetry.streams().iter().filter(|stream| !is_internal_stream(&stream.name)).count();
-        if streams == 0 && broker.host.is_dedicated_process && broker.streams.failed_streams().is_empty() {
+        let is_empty = streams == 0 && broker.streams.failed_streams().is_empty() && !broker.streams.is_follower();
+        if is_empty && broker.host.is_dedicated_process {
             tracing::warn!(
                 "no streams yet; add one with `create`, in the configuration file (see --print-config) or over HTTP"
             );
@@ -338,17 +306,16 @@ impl RunningBroker {
     ) -> Result<(), BrokerError> {
         // Start the streams declared through the control API before accepting connections: clients treat "unknown
         // stream" as permanent and would not reconnect.
-        let (plan, panic_guard) = (self.plan.clone(), self.telemetry.panic_monitor.guard("the registry"));
-        registry_runtime::recover_registry(&self.registry, &self.streams, move || {
-            enter_background(&plan, BackgroundNiceLevel::Lowest);
-            panic_guard
-        })?;
-        let (plan, panic_guard) = (self.plan.clone(), self.telemetry.panic_monitor.guard("the stream supervisor"));
-        self.streams.start_supervisor(move || {
-            enter_background(&plan, BackgroundNiceLevel::Maintenance);
-            panic_guard
-        })?;
+        if !self.streams.is_follower() {
+            self.start_stream_control()?;
+        }
+        if let Some(node) = &mut self.replication {
+            node.attach(&self.streams)?;
+        }
         let listening = sockets.listen(self.plan.shards.len())?;
+        if self.replication.as_ref().is_some_and(|node| node.state().may_follow) {
+            self.retained_listeners = Some(listening.retain(&self.addresses, self.control_address)?);
+        }
         if let Some((listener, address)) = listening.control.zip(self.control_address) {
             let listen_error = |source| BrokerError::ControlAddress(ListenError::Io { address, source });
             self.http.listen_for_control(listener).map_err(listen_error)?;
@@ -378,6 +345,20 @@ impl RunningBroker {
             return Err(BrokerError::ShardFailed { shard: running, detail: "did not start".to_owned() });
         }
         Ok(())
+    }
+
+    /// Starts the streams declared through the control API, and the threads that start and stop streams from now on.
+    fn start_stream_control(&self) -> Result<(), BrokerError> {
+        let (plan, panic_guard) = (self.plan.clone(), self.telemetry.panic_monitor.guard("the registry"));
+        registry_runtime::recover_registry(&self.registry, &self.streams, move || {
+            enter_background(&plan, BackgroundNiceLevel::Lowest);
+            panic_guard
+        })?;
+        let (plan, panic_guard) = (self.plan.clone(), self.telemetry.panic_monitor.guard("the stream supervisor"));
+        self.streams.start_supervisor(move || {
+            enter_background(&plan, BackgroundNiceLevel::Maintenance);
+            panic_guard
+        })
     }
 
     /// Tears down a partly started broker. The HTTP thread is joined so that it does not drop the last reference to the

@@ -144,6 +144,12 @@ impl AdminTarget {
         self.call_with_progress(request, &|_| {})
     }
 
+    /// Runs one operation on a running broker, and returns `None` instead of printing an error.
+    pub(crate) fn try_call<T: DeserializeOwned>(&self, request: AdminRequest) -> Option<T> {
+        let Self::Broker(broker) = self else { return None };
+        broker.call(request, &|_| {}).ok()
+    }
+
     /// Like [`Self::call`], and passes the operation's progress reports to `progress`.
     pub(crate) fn call_with_progress<T: DeserializeOwned>(
         &self,

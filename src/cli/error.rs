@@ -10,6 +10,9 @@ pub(crate) enum CliError {
     #[error("--published restores one stream at a time")]
     #[diagnostic(code(invalid_option))]
     SeveralStreamsToRestore,
+    #[error("the intended node did not take over; the leader is {leader}")]
+    #[diagnostic(code(handover_failed), help("Run `cluster status` on that node."))]
+    HandoverFailed { leader: String },
     #[error("cannot start the async runtime: {0}")]
     #[diagnostic(code(cli_runtime), help("Check the limits on open files and memory."))]
     Runtime(io::Error),

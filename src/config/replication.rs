@@ -33,8 +33,12 @@ pub struct ReplicationConfig {
     pub mode: ReplicationMode,
     /// The group's `s3://bucket/prefix`, without a trailing slash.
     pub url: String,
-    /// Name of this node in logs and errors; `None` uses the host name.
+    /// Name of this node; `None` uses the host name.
     pub node: Option<String>,
+    /// Base URL at which the other nodes reach this one; `None` derives it from the listening address.
+    pub advertise: Option<String>,
+    /// The same for the control API's separate address.
+    pub advertise_control: Option<String>,
     /// Time without heartbeats after which this node claims the log; `None` is 5 s, or 1.5 s with etcd.
     pub takeover_after: Option<Duration>,
     /// Maximum age of the log since the last checkpoint.
@@ -55,6 +59,8 @@ impl ReplicationConfig {
             mode,
             url: url.trim_end_matches('/').to_owned(),
             node: None,
+            advertise: None,
+            advertise_control: None,
             takeover_after: None,
             checkpoint_every: Duration::from_secs(600),
             trim_delay: Duration::from_secs(30),
@@ -77,6 +83,8 @@ pub(super) struct ReplicationTomlSection {
     mode: Option<ModeSetting>,
     url: Option<Spanned<String>>,
     node: Option<String>,
+    advertise: Option<Spanned<String>>,
+    advertise_control: Option<Spanned<String>>,
     endpoints: Option<Spanned<Vec<String>>>,
     takeover_after_s: Option<BoundedSeconds<500, 1>>,
     checkpoint_every_s: Option<BoundedSeconds<100, 1>>,
@@ -129,6 +137,11 @@ impl ReplicationTomlSection {
         let default = ReplicationConfig::new(mode, &url);
         Ok(Some(ReplicationConfig {
             node: self.node,
+            advertise: self.advertise.map(|url| node_url(document, "advertise", &url)).transpose()?,
+            advertise_control: self
+                .advertise_control
+                .map(|url| node_url(document, "advertise_control", &url))
+                .transpose()?,
             takeover_after: self.takeover_after_s.map(BoundedSeconds::get),
             checkpoint_every: self.checkpoint_every_s.map_or(default.checkpoint_every, BoundedSeconds::get),
             trim_delay: self.trim_delay_s.map_or(default.trim_delay, BoundedSeconds::get),
@@ -137,6 +150,19 @@ impl ReplicationTomlSection {
             ..default
         }))
     }
+}
+
+/// Validates the base URL of a node.
+fn node_url(document: &ParsedTomlConfig<'_>, key: &'static str, url: &Spanned<String>) -> Result<String, ConfigError> {
+    let text = url.get_ref().trim_end_matches('/');
+    let is_authority = |rest: &str| {
+        !rest.is_empty() && rest.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte))
+    };
+    if !text.strip_prefix("http://").or(text.strip_prefix("https://")).is_some_and(is_authority) {
+        let problem = ConfigErrorKind::InvalidUrl { key, expected: "http://HOST:PORT or https://HOST:PORT" };
+        return Err(document.error(url.span(), &problem).without_excerpt());
+    }
+    Ok(text.to_owned())
 }
 
 impl BrokerConfig {

@@ -351,6 +351,9 @@ impl Follower {
     }
 
     fn is_release_to_self(&self, content: &RecordContent) -> bool {
-        matches!(content, RecordContent::Release { successor } if successor.as_ref().is_none_or(|id| *id == self.node.id))
+        let is_self = |successor: &String| {
+            self.node.id.strip_prefix(successor).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        };
+        matches!(content, RecordContent::Release { successor } if successor.as_ref().is_none_or(is_self))
     }
 }

@@ -128,7 +128,8 @@ impl Leader {
         age >= settings.checkpoint_interval || self.log_bytes() > settings.checkpoint_min_bytes.max(size_bytes)
     }
 
-    /// Steps down. The node with the id `successor`, or without one any node, may then claim without waiting.
+    /// Steps down. The node whose id is `successor` or begins with `successor/` may then claim without waiting. Without a
+    /// successor, any node may.
     ///
     /// # Errors
     /// [`ReplicationError::Fenced`].

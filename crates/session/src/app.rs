@@ -23,6 +23,7 @@ use crate::grants::ConnectionGrantTable;
 use crate::hub::{ShardSubscriptionStatus, StreamFanoutHub};
 use crate::inspection::DropLogLimiter;
 use crate::job_batch::WriterJobBatch;
+use crate::leadership::PendingRefusals;
 use crate::message::{GlobalConnectionId, LIVE_ORIGIN_NONE, SessionInboxMessage};
 use crate::metrics::close_cause;
 use crate::output::is_compressible;
@@ -86,6 +87,7 @@ pub struct PubSubSessionHandler {
     /// Rate limiter for the warning that a subscriber closed with WebSocket code 1009 (message too big).
     too_large_log: LogRateLimiter,
     pub(super) drop_log: DropLogLimiter,
+    pub(super) refusals: PendingRefusals,
     job_batch: WriterJobBatch,
 }
 
@@ -113,6 +115,7 @@ impl PubSubSessionHandler {
             drop_log: DropLogLimiter::default(),
             backpressured_streams: Vec::new(),
             conflated_bytes: 0,
+            refusals: PendingRefusals::default(),
         };
         app.refresh_streams();
         app
@@ -222,7 +225,7 @@ impl PubSubSessionHandler {
         Err(WebSocketCloseReason::NoSuchStream { serves })
     }
 
-    fn begin(
+    pub(super) fn begin(
         &mut self,
         engine: &mut PubSubShardEngine,
         id: ConnId,
@@ -294,18 +297,11 @@ impl PubSubSessionHandler {
         }
     }
 
-    /// A node without its replication log closes with 1013, because 1001 ends a plain client's loop without an error.
-    fn stop_reason(&self) -> WebSocketCloseReason {
-        match self.context.telemetry.replication.is_unavailable.load(Relaxed) {
-            true => WebSocketCloseReason::TryAgainLater,
-            false => WebSocketCloseReason::StreamStopping,
-        }
-    }
-
     fn stop_publishers(&mut self, engine: &mut PubSubShardEngine, stream: Option<u32>) {
         if stream.is_none() {
             self.stopping = true;
             engine.shorten_head_timeouts();
+            self.abandon_refusals(engine);
         }
         for id in engine.open_connections() {
             if let Some(ConnectionSession::Publisher(publisher)) = engine.session(id)
@@ -318,7 +314,7 @@ impl PubSubSessionHandler {
     }
 
     /// Closes the subscribers of one or all streams. Subscribers that keep up receive their remaining rows first.
-    fn stop_subscribers(&mut self, engine: &mut PubSubShardEngine, stream: Option<u32>) {
+    pub(super) fn stop_subscribers(&mut self, engine: &mut PubSubShardEngine, stream: Option<u32>) {
         let is_stopping = |served: &ServedStream| stream.is_none_or(|stream| served.index == stream);
         let mut subscribers = Vec::new();
         for stream in 0..self.hubs.len() {
@@ -393,7 +389,12 @@ impl App for PubSubSessionHandler {
         engine.set_message_limit(id, self.streams.limits.transport_max_bytes as usize);
         let Some(session) = engine.session(id) else { return };
         let ConnectionSession::Opening(parsed) = std::mem::replace(session, ConnectionSession::Refused) else { return };
-        if let Err(reason) = self.begin(engine, id, *parsed) {
+        let (target, run) = *parsed;
+        let target = match target {
+            Ok(target) if self.needs_leadership_check(&target) => return self.defer_refusal(engine, id, target),
+            target => target,
+        };
+        if let Err(reason) = self.begin(engine, id, (target, run)) {
             self.refuse(engine, id, &reason);
         }
     }
@@ -539,6 +540,8 @@ impl App for PubSubSessionHandler {
                 drop(done);
             }
             SessionInboxMessage::StopSubscribers { stream } => self.stop_subscribers(engine, stream),
+            SessionInboxMessage::LeadershipChecked { is_leader } => self.on_leadership_checked(engine, is_leader),
+            SessionInboxMessage::LogUnavailable => self.on_log_unavailable(engine),
             SessionInboxMessage::Tap { stream, tap } => self.add_tap(stream, tap),
             SessionInboxMessage::DiscardBlocks => self.skips_blocks = true,
         }

@@ -47,6 +47,7 @@ mod greeting;
 mod hub;
 mod inspection;
 mod job_batch;
+mod leadership;
 mod message;
 mod metrics;
 mod output;

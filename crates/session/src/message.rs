@@ -189,6 +189,13 @@ pub enum SessionInboxMessage {
         /// Index of the stream, or `None` for all streams.
         stream: Option<u32>,
     },
+    /// The writer has checked, for this shard's pending refusals, whether the node still leads its replication group.
+    LeadershipChecked {
+        /// Whether it does.
+        is_leader: bool,
+    },
+    /// The replication log is unreachable or has another leader: close all connections without their pending replies.
+    LogUnavailable,
     /// The broker is shutting down: stop fanning out the committed rows of durable streams, but still acknowledge
     /// publishers.
     DiscardBlocks,

@@ -7,7 +7,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender};
-use streamcast_proto::Schema;
+use streamcast_proto::{OffsetQueryParam, ReplayStartPosition, Schema};
 use streamcast_seek::KeyIndex;
 use streamcast_sys::StreamCounters;
 
@@ -91,6 +91,8 @@ pub struct ServedStream {
     /// Whether the stream has stopped, which wakes long polls. For a deleted stream it is set only after the deletion
     /// is recorded, so that woken requests see it.
     pub is_stopped: AtomicBool,
+    /// Whether this is a follower's copy of the stream, which serves only subscribers and only from the journal.
+    pub is_replica: bool,
 }
 
 impl ServedStream {
@@ -104,6 +106,18 @@ impl ServedStream {
     #[must_use]
     pub fn key(&self) -> &[String] {
         self.key_index.as_ref().map_or(&[], |index| index.columns())
+    }
+
+    /// Returns the position at which a subscription with `offset` starts.
+    #[must_use]
+    pub fn start_position(&self, offset: OffsetQueryParam) -> ReplayStartPosition {
+        match offset {
+            // A replica's earliest row may not be the stream's.
+            OffsetQueryParam::At(0) if self.is_replica => ReplayStartPosition::At(self.first_offset),
+            OffsetQueryParam::At(0) => ReplayStartPosition::Earliest,
+            OffsetQueryParam::At(offset) => ReplayStartPosition::At(offset),
+            OffsetQueryParam::BeyondI64(digits) => ReplayStartPosition::BeyondI64(digits),
+        }
     }
 
     /// Records that a frame has been waiting for capacity since `since`.
@@ -246,12 +260,12 @@ impl ServedStreamsSnapshot {
     }
 
     /// Returns a copy of this snapshot of the served streams with `streams` added, each replacing any stream of the
-    /// same name. Their indexes must be consecutive from [`ServedStreamsSnapshot::next_index`].
+    /// same name. Their indexes must be consecutive from [`ServedStreamsSnapshot::next_index`], except that a stream
+    /// may take the index of its replica, whose subscribers then stay connected.
     #[must_use]
     pub fn with(&self, streams: impl IntoIterator<Item = Arc<ServedStream>>) -> Self {
         let mut next = self.clone();
         for stream in streams {
-            debug_assert_eq!(stream.index, next.next_index(), "stream indexes must be consecutive");
             next.reserved_names.remove(&stream.name);
             let name = Arc::<str>::from(stream.name.as_str());
             if let Err(position) = next.listed_names.binary_search(&name)
@@ -263,7 +277,13 @@ impl ServedStreamsSnapshot {
             if let Some(journal_id) = stream.journal_id {
                 next.by_journal_id.insert(journal_id, stream.index);
             }
-            next.streams.push(stream);
+            if let Some(replica) = next.streams.get_mut(stream.index as usize) {
+                debug_assert!(replica.is_replica, "only a replica can be replaced");
+                *replica = stream;
+            } else {
+                debug_assert_eq!(stream.index, next.next_index(), "stream indexes must be consecutive");
+                next.streams.push(stream);
+            }
         }
         next
     }

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use streamcast_journal::ReplayFilter;
 use streamcast_proto::{
     BorrowedGreetingFrame, CompiledFilter, ConflationKey, ConflationQueryParams, OffsetQueryParam, ParsedRowFilter,
-    ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest, RequestTarget, RowProjection, Schema,
-    WebSocketCloseReason, WireFormat,
+    ReplayDecision, ReplayRefusal, ReplayStartRequest, RequestTarget, RowProjection, Schema, WebSocketCloseReason,
+    WireFormat,
 };
 use streamcast_shards::{ConnId, LaggingSubscriber, MemoryUsageGuard, ShardCommand};
 use streamcast_sys::WebSocketCloseCause;
@@ -252,8 +252,11 @@ impl PubSubSessionHandler {
         let (Some(journal_id), Some(frontier)) = (stream.journal_id, hub.frontier) else {
             return self.close(engine, id, &WebSocketCloseReason::NotDurable);
         };
-        let request =
-            ReplayStartRequest { offset: start_position(offset), frontier, max_replay: stream.settings.max_replay };
+        let request = ReplayStartRequest {
+            offset: stream.start_position(offset),
+            frontier,
+            max_replay: stream.settings.max_replay,
+        };
         let inbox = self.context.inboxes[self.context.shard].clone();
         let reply =
             move |resolution| inbox.send(ShardCommand::App(SessionInboxMessage::Resolved { conn: id, resolution }), 0);
@@ -273,11 +276,11 @@ impl PubSubSessionHandler {
 
     /// Handles the resolved start offset of a replay, or its refusal.
     pub(super) fn on_resolved(&mut self, engine: &mut PubSubShardEngine, id: ConnId, resolution: ReplayDecision) {
-        if !matches!(engine.session(id), Some(ConnectionSession::Subscriber(_))) {
-            return;
-        }
+        let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return };
         match resolution {
             ReplayDecision::Serve { start } => self.join(engine, id, Some(start)),
+            // The leader may have the rows, and gets the client's next attempt.
+            _ if session.stream.is_replica => self.refuse(engine, id, &WebSocketCloseReason::TryAgainLater),
             ReplayDecision::Refuse(refusal) => self.refuse(engine, id, &refusal_close_reason(refusal)),
             ReplayDecision::Failed(detail) => {
                 tracing::error!(detail, "replay read failed");
@@ -501,14 +504,6 @@ fn feed_selector(
     let has_own_feed = conflation.is_some() || !output.key().is_empty();
     let predicate = predicate.or_else(|| has_own_feed.then(CompiledFilter::match_all));
     Ok(SubscriptionFilterSpec { predicate: predicate.map(Arc::new), conflation, output, reservation: None })
-}
-
-fn start_position(offset: OffsetQueryParam) -> ReplayStartPosition {
-    match offset {
-        OffsetQueryParam::At(0) => ReplayStartPosition::Earliest,
-        OffsetQueryParam::At(offset) => ReplayStartPosition::At(offset),
-        OffsetQueryParam::BeyondI64(digits) => ReplayStartPosition::BeyondI64(digits),
-    }
 }
 
 /// Converts the reason why a replay request was refused into the WebSocket close reason for the subscriber.

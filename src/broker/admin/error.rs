@@ -42,6 +42,9 @@ pub(super) enum RejectedOperation {
     #[error("the broker is starting or shutting down")]
     #[diagnostic(code(broker_unavailable), help("Retry the command."))]
     BrokerUnavailable,
+    #[error("a hand-over needs a server with replication in bucket or etcd mode")]
+    #[diagnostic(code(invalid_option))]
+    NoFollowers,
     #[error("this operation needs a running broker")]
     #[diagnostic(code(broker_not_running), help("Start the broker, or name one with --url."))]
     NeedsBroker,

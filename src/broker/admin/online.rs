@@ -11,7 +11,7 @@ use streamcast_session::ServedStream;
 use super::error::{RejectedOperation, insert_error, not_found};
 use super::listing;
 use super::operations::{StreamOperations, to_json};
-use super::report::{AppendedRows, BrokerStatus, StreamList};
+use super::report::{AppendedRows, BrokerStatus, ReplicationStatus, StreamList};
 use crate::broker::error::BrokerError;
 use crate::broker::stream::manager::StreamManager;
 use crate::config::StreamConfig;
@@ -76,6 +76,7 @@ impl BrokerAdmin {
             }
             AdminRequest::Connections { stream } => return to_json(self.connections(stream.as_deref())),
             AdminRequest::Disconnect { id } => return to_json(self.disconnect(id)),
+            AdminRequest::Handover { to } => return to_json(self.hand_over(to)),
             AdminRequest::Append { stream, stream_id, rows } => return to_json(self.append(&stream, &stream_id, rows)),
             AdminRequest::Show { .. } => None,
             _ => request.stream().map(str::to_owned),
@@ -102,6 +103,12 @@ impl BrokerAdmin {
         let result = StreamOperations { config: &config, root: &mut root, broker: Some(self), call }.execute(request);
         locked_name.iter().for_each(|name| manager.unregister_unserved(name));
         result
+    }
+
+    /// Begins a hand-over, and returns the state before it.
+    fn hand_over(&self, successor: Option<String>) -> Result<ReplicationStatus, AdminError> {
+        let state = self.manager.replication.get().filter(|it| it.may_follow).ok_or(RejectedOperation::NoFollowers)?;
+        Ok(state.request_handover(successor).ok_or(RejectedOperation::BrokerUnavailable)?)
     }
 
     /// Commits `rows` to a served stream once its subscribers have room for them.

@@ -20,15 +20,19 @@ pub(crate) struct BrokerStatus {
 /// A replicated broker's part in its group.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ReplicationStatus {
-    /// `leader`, or `fenced` once another node has claimed the log.
+    /// `leader` or `follower`.
     pub role: String,
+    /// Name of the node that answers.
+    pub node: String,
+    /// Name of the node that leads, as far as this one knows.
+    pub leader: Option<String>,
     pub mode: String,
     /// URL of the group.
     pub url: String,
     pub epoch: u64,
-    /// Last slot written.
+    /// Last slot written or applied.
     pub position: u64,
-    /// Age of the oldest transaction that is not yet in the log, in seconds.
+    /// Age of the oldest transaction that is not yet in the log, or how far a follower is behind it, in seconds.
     pub lag_s: f64,
 }
 

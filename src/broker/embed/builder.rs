@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::ops::{ControlFlow, Deref};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 
@@ -14,6 +15,7 @@ use tokio::sync::{oneshot, watch};
 use super::blocking::block_on;
 use super::handle::BrokerHandle;
 use crate::broker::error::BrokerError;
+use crate::broker::host::sockets::RetainedListeners;
 use crate::broker::server::RunningBroker;
 use crate::config::{BrokerConfig, ConfigError, ConfigErrorKind, ConfigKey, ConfigValueError, StreamConfig};
 
@@ -27,6 +29,10 @@ const THREAD_PANICKED: BrokerError = BrokerError::ComponentPanicked { component:
 pub(crate) struct HostSettings {
     /// See [`BrokerBuilder::dedicated_process`].
     pub is_dedicated_process: bool,
+    /// Whether the caller restarts a replicated broker that must become a follower.
+    pub may_restart: bool,
+    /// The sockets of the broker that this one replaces.
+    pub listeners: Option<Arc<RetainedListeners>>,
     pub http: HostHttpSettings,
 }
 
@@ -141,7 +147,7 @@ impl BrokerBuilder {
                 Err(RecvTimeoutError::Timeout) => ControlFlow::Continue(()),
                 _ => ControlFlow::Break(()),
             };
-            broker.supervise(wait, || {})
+            broker.supervise(wait, || {}).map(drop)
         };
         let thread = std::thread::Builder::new().name("broker".to_owned()).stack_size(STACK_BYTES).spawn(run);
         let thread = thread.map_err(BrokerError::ThreadSpawn)?;
@@ -179,7 +185,7 @@ impl BrokerBuilder {
     }
 
     /// Starts the broker on the calling thread, which must then supervise it.
-    pub(crate) fn launch(self) -> Result<RunningBroker, BrokerError> {
+    fn launch(self) -> Result<RunningBroker, BrokerError> {
         RunningBroker::start(&self.config, self.host)
     }
 }

@@ -15,13 +15,55 @@ pub(crate) struct BoundSockets {
     /// The distinct addresses on which streams are served; never empty.
     pub(crate) addresses: Vec<SocketAddr>,
     origin: InheritedOrBoundListeners,
-    control: Option<BoundListeners>,
+    control: Option<(SocketAddr, InheritedOrBoundListeners)>,
 }
 
 enum InheritedOrBoundListeners {
     /// Listening sockets inherited through systemd socket activation; they stay open after the broker exits.
     Inherited(Vec<TcpListener>),
+    /// Listening sockets from before a restart in this process.
+    Retained(Vec<TcpListener>),
     Bound(BoundListeners),
+}
+
+impl InheritedOrBoundListeners {
+    fn listen(self) -> Result<Vec<TcpListener>, ListenError> {
+        match self {
+            Self::Inherited(listeners) | Self::Retained(listeners) => Ok(listeners),
+            Self::Bound(bound) => bound.listen(),
+        }
+    }
+}
+
+/// Duplicates of a broker's listening sockets. They keep accept queues open while the broker restarts.
+pub(crate) struct RetainedListeners {
+    addresses: Vec<SocketAddr>,
+    main: Vec<TcpListener>,
+    control: Option<(SocketAddr, TcpListener)>,
+    are_inherited: bool,
+}
+
+impl RetainedListeners {
+    /// Returns the sockets for one start of the broker.
+    ///
+    /// # Errors
+    /// Fails if no file descriptor is free.
+    pub(crate) fn reopen(&self) -> Result<BoundSockets, BrokerError> {
+        let main = self.main.iter().map(duplicate).collect::<Result<_, _>>()?;
+        let control = self.control.as_ref().map(|(address, listener)| {
+            Ok::<_, BrokerError>((*address, InheritedOrBoundListeners::Retained(vec![duplicate(listener)?])))
+        });
+        let origin = match self.are_inherited {
+            true => InheritedOrBoundListeners::Inherited(main),
+            false => InheritedOrBoundListeners::Retained(main),
+        };
+        Ok(BoundSockets { addresses: self.addresses.clone(), origin, control: control.transpose()? })
+    }
+}
+
+fn duplicate(listener: &TcpListener) -> Result<TcpListener, BrokerError> {
+    let address = listener.local_addr().unwrap_or(([0; 4], 0).into());
+    Ok(listener.try_clone().map_err(|source| ListenError::Io { address, source })?)
 }
 
 /// Listening sockets, ready to be handed to the shards and the HTTP server.
@@ -33,6 +75,25 @@ pub(crate) struct ListeningSockets {
     pub(crate) control: Option<TcpListener>,
     /// Whether the listeners come from socket activation, where pending connections wait for the next broker process.
     pub(crate) are_inherited: bool,
+}
+
+impl ListeningSockets {
+    /// Duplicates the sockets, which have the given addresses.
+    ///
+    /// # Errors
+    /// Fails if no file descriptor is free.
+    pub(crate) fn retain(
+        &self,
+        addresses: &[SocketAddr],
+        control: Option<SocketAddr>,
+    ) -> Result<RetainedListeners, BrokerError> {
+        Ok(RetainedListeners {
+            addresses: addresses.to_vec(),
+            main: self.shards.iter().flatten().map(duplicate).collect::<Result<_, _>>()?,
+            control: control.zip(self.control.as_ref().map(duplicate).transpose()?),
+            are_inherited: self.are_inherited,
+        })
+    }
 }
 
 impl BoundSockets {
@@ -67,12 +128,13 @@ impl BoundSockets {
             return Err(BrokerError::AddressConflict { address, listen });
         }
         let control = config.control_listen.map(|address| bind_listeners(address, 1)).transpose();
-        Ok(Self { addresses, origin, control: control.map_err(BrokerError::ControlAddress)? })
+        let control = control.map_err(BrokerError::ControlAddress)?;
+        Ok(Self { addresses, origin, control: control.map(|it| (it.address(), InheritedOrBoundListeners::Bound(it))) })
     }
 
     /// The control API's address, if it has a separate one.
     pub(crate) fn control_address(&self) -> Option<SocketAddr> {
-        self.control.as_ref().map(BoundListeners::address)
+        self.control.as_ref().map(|(address, _)| *address)
     }
 
     /// Starts listening. New connections wait in the accept queue from here on.
@@ -81,11 +143,8 @@ impl BoundSockets {
     /// Fails if another process began to listen on the address first.
     pub(crate) fn listen(self, shards: usize) -> Result<ListeningSockets, BrokerError> {
         let are_inherited = matches!(self.origin, InheritedOrBoundListeners::Inherited(_));
-        let listeners = match self.origin {
-            InheritedOrBoundListeners::Inherited(listeners) => listeners,
-            InheritedOrBoundListeners::Bound(bound) => bound.listen()?,
-        };
-        let control = self.control.map(BoundListeners::listen).transpose().map_err(BrokerError::ControlAddress)?;
+        let listeners = self.origin.listen()?;
+        let control = self.control.map(|(_, it)| it.listen()).transpose().map_err(BrokerError::ControlAddress)?;
         Ok(ListeningSockets {
             shards: distribute(listeners, shards),
             control: control.and_then(|mut one| one.pop()),

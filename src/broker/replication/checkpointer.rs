@@ -67,17 +67,7 @@ impl Checkpointer {
 
     /// Runs `work` until it completes or the leadership ends. The runtime outlives this thread.
     fn block_on<T, E: Into<BrokerError>>(&self, work: impl Future<Output = Result<T, E>>) -> Result<T, BrokerError> {
-        let ended = async {
-            while !self.state.lock().has_ended {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
-        self.runtime.block_on(async {
-            tokio::select! {
-                result = work => result.map_err(Into::into),
-                () = ended => Err(ended_error().into()),
-            }
-        })
+        self.state.block_on_until_ended(&self.runtime, work).ok_or_else(ended_error)?.map_err(Into::into)
     }
 
     fn streams(&self) -> Option<Arc<StreamManager>> {

@@ -64,6 +64,14 @@ pub enum NodeError {
     Failed(String),
 }
 
+impl NodeError {
+    /// Whether the node can follow its group after restarting the broker.
+    pub(crate) fn allows_rejoin(&self) -> bool {
+        let Self::Log(error) = self else { return false };
+        error.is_transient() || matches!(error, ReplicationError::Fenced { .. } | ReplicationError::Outrun { .. })
+    }
+}
+
 impl From<ReplicationError> for crate::broker::BrokerError {
     fn from(error: ReplicationError) -> Self {
         NodeError::Log(error).into()

@@ -161,7 +161,8 @@ impl LeaderTask {
         self.send_queue().await?;
         if !self.state.lock().has_gap() {
             let position = self.leader.position();
-            self.leader.release(None).await?;
+            let successor = self.state.lock().successor.take();
+            self.leader.release(successor).await?;
             // The shutdown may have stopped waiting.
             let _ = reply.send(position);
         }
@@ -184,9 +185,12 @@ pub(super) async fn monitor(group: Group, state: Arc<ReplicationState>) {
         if progress.has_ended {
             return;
         }
-        let oldest = [progress.queued_since, progress.sending_since, progress.gap_since].into_iter().flatten().min();
+        let oldest = [progress.queued_since, progress.sending_since, progress.gap_since, progress.current_at]
+            .into_iter()
+            .flatten()
+            .min();
         counters.lag_us.store(oldest.map_or(0, |since| since.elapsed().as_micros() as u64), Relaxed);
         counters.queued_bytes.store(progress.queued_bytes, Relaxed);
-        counters.is_unavailable.store(is_silent && !state.is_async(), Relaxed);
+        state.set_unavailable(is_silent && !state.is_async());
     }
 }

@@ -1,17 +1,23 @@
 //! Replication of the journal (docs/internals/storage-format.md#replicated-data-roots): connects it to the replication log.
 //!
-//! [`startup`] brings the journal to the end of the log and claims it. From then on [`leader`] appends the journal's
-//! transactions, and [`checkpointer`] keeps the log short.
+//! [`startup`] brings the journal to the end of the log, and claims it unless another node leads. A [`follower`] applies
+//! the log until it wins a claim, and [`router`] sends to the leader what it cannot serve. A [`leader`] appends the
+//! journal's transactions, and [`checkpointer`] keeps the log short. A leader becomes a follower by restarting the broker.
 
 mod checkpointer;
 mod commit_log;
 mod error;
+mod follower;
+mod identity;
 mod leader;
 mod node;
+mod router;
 mod startup;
 mod state;
 
 pub use error::NodeError;
-pub(crate) use node::ReplicationNode;
-pub(crate) use startup::{check_not_replicated, open_replicated_journal};
+pub(crate) use identity::AdvertisedUrls;
+pub(crate) use node::{NodeEvent, ReplicationNode};
+pub(crate) use router::NodeRouter;
+pub(crate) use startup::{NodeOptions, check_not_replicated, open_replicated_journal};
 pub(crate) use state::ReplicationState;

@@ -1,21 +1,25 @@
-//! [`ReplicationNode`]: the threads and state of a group's leader, from its claim to its release.
+//! [`ReplicationNode`]: the threads and state of a group's member. It follows until it wins a claim, then leads.
 
+use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, Release};
 use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use streamcast_journal::{Journal, JournalAccess as _, JournalHalt, ReplicationMonitor};
+use streamcast_journal::{
+    AdminJob, Command, CommitLog, Journal, JournalAccess, JournalHalt, PublishedEnd, ReplicationMonitor, WriterJob,
+};
 use streamcast_lake::{GroupMembership, TableMaintenanceService};
 use streamcast_proto::DiagnosticDisplayExt as _;
-use streamcast_replication::{Group, Leader, LogPosition};
-use streamcast_sys::{BackgroundNiceLevel, ThreadCpuAssignment};
+use streamcast_replication::{Follower, Group, Leader, LogPosition};
+use streamcast_sys::{BackgroundNiceLevel, ThreadCpuAssignment, failpoint, try_pin_current_thread};
 use tokio::runtime::Runtime;
 
 use super::checkpointer::Checkpointer;
 use super::commit_log::{AsyncCommitLog, SyncCommitLog};
 use super::error::NodeError;
+use super::follower::{LogApplier, ReplicaMaintainer};
 use super::leader::{LeaderRequest, LeaderTask, MAX_REQUESTS, RequestSender, monitor};
 use super::state::{POLL_INTERVAL, ReplicationState};
 use crate::broker::error::BrokerError;
@@ -28,65 +32,138 @@ const SHUTDOWN_WAIT: Duration = Duration::from_secs(3);
 /// Time without an answer from the log after which a start fails.
 const STARTUP_SILENCE_LIMIT: Duration = Duration::from_secs(30);
 
-/// The leader of a replication group. Dropping it ends the heartbeats without releasing the log.
+/// A change of role that the broker must carry out.
+#[derive(Debug)]
+pub(crate) enum NodeEvent {
+    /// This follower has won a claim, and must take over.
+    Elected(Box<Leader>),
+    /// The broker must stop, and start again to follow the group.
+    Restart,
+    /// The broker must stop.
+    Failed(NodeError),
+}
+
+/// A member of a replication group. Dropping it ends the heartbeats without releasing the log.
 pub(crate) struct ReplicationNode {
     root: PathBuf,
     group: Group,
     membership: GroupMembership,
     state: Arc<ReplicationState>,
-    requests: RequestSender,
+    plan: ThreadCpuAssignment,
+    /// Set from the start as a follower until the broker runs.
+    follower: Option<Follower>,
+    /// Set once this node has claimed the log.
+    requests: Option<RequestSender>,
     journal: ReplicationMonitor,
     streams: Arc<OnceLock<Weak<StreamManager>>>,
-    checkpointer: Option<JoinHandle<()>>,
-    /// Dropped after the checkpointer has been joined.
+    /// The last published end that was sent to the log, by journal id.
+    published_ends: HashMap<u32, i64>,
+    threads: Vec<JoinHandle<()>>,
+    /// Dropped after the threads have been joined.
     runtime: Runtime,
 }
 
 impl ReplicationNode {
-    /// Starts the heartbeats, and makes `journal` pass its transactions to the log.
-    pub(super) fn start(
-        runtime: Runtime,
-        (group, leader): (Group, Leader),
+    /// Creates a node that must next [lead](Self::lead) or [follow](Self::follow).
+    pub(super) fn new(
+        (runtime, group): (Runtime, Group),
         membership: GroupMembership,
         state: Arc<ReplicationState>,
-        journal: &mut Journal,
+        journal: &Journal,
         plan: &ThreadCpuAssignment,
-    ) -> Result<Self, BrokerError> {
-        let (root, counters) = (journal.root().to_owned(), &state.telemetry.replication);
-        counters.is_leader.store(true, Relaxed);
-        counters.epoch.store(leader.epoch(), Relaxed);
-        state.lock().logged_sequence = journal.replication()?.map_or(0, |it| it.sequence);
-        let (requests, receiver) = tokio::sync::mpsc::channel(MAX_REQUESTS);
-        match state.is_async() {
-            true => journal.set_commit_log(Box::new(AsyncCommitLog { state: Arc::clone(&state), held: None })),
-            false => journal.set_commit_log(Box::new(SyncCommitLog(requests.clone()))),
+    ) -> Self {
+        runtime.spawn(monitor(group.clone(), Arc::clone(&state)));
+        Self {
+            root: journal.root().to_owned(),
+            group,
+            membership,
+            state,
+            plan: plan.clone(),
+            follower: None,
+            requests: None,
+            journal: journal.replication_monitor(),
+            streams: Arc::default(),
+            published_ends: HashMap::new(),
+            threads: Vec::new(),
+            runtime,
         }
+    }
+
+    /// Makes this node a follower, which applies the log from [`Self::attach`] on.
+    pub(super) fn follow(&mut self, follower: Follower) {
+        let counters = &self.state.telemetry.replication;
+        counters.is_follower.store(true, Relaxed);
+        counters.epoch.store(follower.epoch(), Relaxed);
+        counters.position.store(follower.position().slot, Relaxed);
+        self.state.set_leader(follower.leader());
+        self.follower = Some(follower);
+    }
+
+    /// Records the claim and starts the heartbeats. Returns the log to which `journal` must pass its transactions.
+    ///
+    /// # Errors
+    /// Fails if the data root cannot be written or a thread cannot be started.
+    pub(crate) fn lead(
+        &mut self,
+        leader: Leader,
+        journal: &dyn JournalAccess,
+    ) -> Result<Box<dyn CommitLog>, BrokerError> {
+        failpoint("replication: log claimed");
+        self.membership.epoch = leader.epoch();
+        self.membership.write(&self.root)?;
+        tracing::info!(url = self.membership.url, epoch = leader.epoch(), "leading the replication group");
+        let (state, sequence) = (Arc::clone(&self.state), journal.replication()?.map_or(0, |it| it.sequence));
+        let counters = &state.telemetry.replication;
+        counters.epoch.store(leader.epoch(), Relaxed);
+        counters.is_leader.store(!self.is_follower(), Relaxed);
+        let mut progress = state.lock();
+        (progress.logged_sequence, progress.has_claimed, progress.current_at) = (sequence, true, None);
+        drop(progress);
+        let (requests, receiver) = tokio::sync::mpsc::channel(MAX_REQUESTS);
+        self.requests = Some(requests.clone());
         let task = LeaderTask { leader, state: Arc::clone(&state) };
         let panic_guard = state.telemetry.panic_monitor.guard("the replication leader");
-        runtime.spawn(async move {
+        self.runtime.spawn(async move {
             let _vital = panic_guard;
             task.run(receiver).await;
         });
-        runtime.spawn(monitor(group.clone(), Arc::clone(&state)));
-
-        let streams = Arc::new(OnceLock::new());
         let checkpointer = Checkpointer {
-            root: root.clone(),
-            group: group.clone(),
+            root: self.root.clone(),
+            group: self.group.clone(),
             state: Arc::clone(&state),
             requests: requests.clone(),
-            runtime: runtime.handle().clone(),
-            streams: Arc::clone(&streams),
+            runtime: self.runtime.handle().clone(),
+            streams: Arc::clone(&self.streams),
         };
-        let (plan, panic_guard) = (plan.clone(), state.telemetry.panic_monitor.guard("the log checkpointer"));
-        let run = move || {
-            let _vital = panic_guard;
+        let plan = self.plan.clone();
+        self.spawn("log-checkpoint", "the log checkpointer", move || {
             enter_background(&plan, BackgroundNiceLevel::Maintenance);
             checkpointer.run();
-        };
-        let thread = std::thread::Builder::new().name("log-checkpoint".to_owned()).spawn(run);
-        let (checkpointer, journal) = (Some(thread.map_err(BrokerError::ThreadSpawn)?), journal.replication_monitor());
-        Ok(Self { root, group, membership, state, requests, journal, streams, checkpointer, runtime })
+        })?;
+        Ok(match state.is_async() {
+            true => Box::new(AsyncCommitLog { state, held: None }),
+            false => Box::new(SyncCommitLog(requests)),
+        })
+    }
+
+    fn spawn(
+        &mut self,
+        thread_name: &str,
+        component: &'static str,
+        run: impl FnOnce() + Send + 'static,
+    ) -> Result<(), BrokerError> {
+        let panic_guard = self.state.telemetry.panic_monitor.guard(component);
+        let thread = std::thread::Builder::new().name(thread_name.to_owned()).spawn(move || {
+            let _vital = panic_guard;
+            run();
+        });
+        self.threads.push(thread.map_err(BrokerError::ThreadSpawn)?);
+        Ok(())
+    }
+
+    /// Whether this node follows, or has not finished taking over.
+    pub(crate) fn is_follower(&self) -> bool {
+        self.state.telemetry.replication.is_follower.load(Relaxed)
     }
 
     pub(crate) fn state(&self) -> Arc<ReplicationState> {
@@ -97,7 +174,7 @@ impl ReplicationNode {
     pub(crate) fn take_over_streams(
         &self,
         lake: &TableMaintenanceService,
-        journal: &Journal,
+        journal: &dyn JournalAccess,
     ) -> Result<(), BrokerError> {
         Ok(lake.take_over_group(&self.membership, journal)?)
     }
@@ -147,32 +224,87 @@ impl ReplicationNode {
         }
     }
 
-    /// Enables regular checkpoints, which wait for the streams' tables.
-    pub(crate) fn enable_checkpoints(&self, streams: &Arc<StreamManager>) {
-        // Ignore the "already set" error: a broker has one stream manager.
-        let _already_set = self.streams.set(Arc::downgrade(streams));
+    /// Connects the node to the running broker. A follower starts applying the log; a leader takes requests and makes
+    /// regular checkpoints, which wait for the streams' tables.
+    ///
+    /// # Errors
+    /// Fails if a thread cannot be started.
+    pub(crate) fn attach(&mut self, streams: &Arc<StreamManager>) -> Result<(), BrokerError> {
+        let state = Arc::clone(&self.state);
+        state.inboxes.get_or_init(|| streams.inboxes().to_vec());
+        let Some(follower) = self.follower.take() else {
+            self.streams.get_or_init(|| Arc::downgrade(streams));
+            let progress = state.lock();
+            state.telemetry.replication.is_follower.store(false, Release);
+            state.telemetry.replication.is_leader.store(!progress.has_ended, Relaxed);
+            return Ok(());
+        };
+        let (runtime, cores) = (self.runtime.handle().clone(), self.plan.background.clone());
+        let applier = LogApplier { state: Arc::clone(&state), streams: Arc::clone(streams), runtime };
+        self.spawn("log-apply", "the log applier", move || {
+            try_pin_current_thread(&cores);
+            applier.run(follower);
+        })?;
+        let maintainer = ReplicaMaintainer { state, streams: Arc::clone(streams), membership: self.membership.clone() };
+        let plan = self.plan.clone();
+        self.spawn("replicas", "the replica maintainer", move || {
+            enter_background(&plan, BackgroundNiceLevel::Maintenance);
+            maintainer.run();
+        })
     }
 
-    /// Takes the reason why this node can no longer commit, if there is one. The broker must then stop.
-    pub(crate) fn take_failure(&self) -> Option<NodeError> {
+    /// Logs how far the tables reach, so that followers can evict those rows. Does not wait.
+    pub(crate) fn log_published_ends(&mut self, streams: &StreamManager) {
+        if self.is_follower() || self.state.is_async() {
+            return;
+        }
+        let mut ends = Vec::new();
+        for served in streams.table().served() {
+            let (Some(stream), Some(end_offset)) = (served.journal_id, served.counters.lake.published_end()) else {
+                continue;
+            };
+            if self.published_ends.insert(stream, end_offset).unwrap_or(served.first_offset) != end_offset {
+                let logs =
+                    streams.lake().catalog().logs_of(&served.name, served.stream_id.as_deref().unwrap_or_default());
+                ends.extend(logs.last().map(|log| PublishedEnd { stream, log: log.name.clone(), end_offset }));
+            }
+        }
+        if !ends.is_empty() {
+            // A failure only delays the eviction until the next rows are published.
+            let _ = streams.jobs().send(WriterJob::Admin(AdminJob::command(Command::RecordPublished(ends), drop)));
+        }
+    }
+
+    /// Takes the change of role that is due, if any.
+    pub(crate) fn take_event(&self) -> Option<NodeEvent> {
         match self.journal.halted() {
             Some(JournalHalt::CommitFailed(reason)) => self.state.fail(NodeError::Failed(reason)),
             Some(_) => self.state.fail(NodeError::Failed("the journal lost its log".to_owned())),
             None => {}
         }
-        self.state.lock().failure.take()
+        let mut progress = self.state.lock();
+        match progress.failure.take() {
+            Some(error) if self.state.may_follow && error.allows_rejoin() => {
+                tracing::warn!(error = %error.coded(), "restarting as a follower");
+                Some(NodeEvent::Restart)
+            }
+            Some(error) => Some(NodeEvent::Failed(error)),
+            None => progress.event.take(),
+        }
     }
 
-    /// Keeps an unreachable log from blocking the shutdown.
+    /// Keeps an unreachable log from blocking the shutdown, and a follower from claiming it.
     pub(crate) fn begin_shutdown(&self) {
         self.journal.limit_waits(SHUTDOWN_WAIT);
+        self.state.lock().has_ended |= self.requests.is_none();
     }
 
     /// Sends the last transactions and releases the log, so that the next leader neither waits nor skips offsets. The
     /// journal writer must have stopped.
     pub(crate) fn release(mut self) {
+        let Some(requests) = self.requests.as_ref().filter(|_| !self.state.lock().has_ended) else { return };
         let (reply, released) = mpsc::sync_channel(1);
-        let is_requested = self.requests.try_send(LeaderRequest::Release(reply)).is_ok();
+        let is_requested = requests.try_send(LeaderRequest::Release(reply)).is_ok();
         let Some(LogPosition { slot, digest }) =
             is_requested.then(|| released.recv_timeout(SHUTDOWN_WAIT).ok()).flatten()
         else {
@@ -190,7 +322,7 @@ impl ReplicationNode {
 impl Drop for ReplicationNode {
     fn drop(&mut self) {
         self.state.lock().has_ended = true;
-        if let Some(thread) = self.checkpointer.take() {
+        for thread in self.threads.drain(..) {
             thread.thread().unpark();
             // A panic of the thread was reported by its guard.
             let _ = thread.join();

@@ -1,18 +1,17 @@
-//! Opens a replicated data root: follows the log until this node may lead, and claims it.
+//! Opens a replicated data root: follows the log until this node has claimed it, or has seen that another leads.
 //!
 //! A journal is normally a prefix of the log, and is brought to its end. One that is ahead of the log, after async mode
 //! or when an existing data root starts a group, may continue only if no other node has led since.
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use streamcast_journal::{Journal, JournalAccess as _, JournalSettings, LogRecord, open_journal};
+use streamcast_journal::{Journal, JournalAccess as _, JournalSettings, open_journal};
 use streamcast_lake::{GroupMembership, MetadataStore, root_identity};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_replication::{
-    ClaimOutcome, Follower, Group, Leader, LogBackend, LogPosition, LogSettings, NodeIdentity, RecordContent,
-    ReplicationError,
+    ClaimOutcome, Follower, Group, Leader, LogBackend, LogPosition, LogSettings, RecordContent, ReplicationError,
 };
 use streamcast_sys::{BrokerTelemetry, ThreadCpuAssignment, failpoint, try_pin_current_thread};
 use streamcast_table::ObjectStoreClient;
@@ -20,14 +19,13 @@ use tokio::runtime::Runtime;
 
 use super::checkpointer::CHECKPOINT_FILE;
 use super::error::NodeError;
+use super::follower::UnappliedRecords;
+use super::identity::{self, AdvertisedUrls};
 use super::node::ReplicationNode;
 use super::state::ReplicationState;
 use crate::broker::error::BrokerError;
 use crate::broker::stream::lake_setup;
 use crate::config::{BrokerConfig, ReplicationConfig, ReplicationMode};
-
-/// Size of the transactions that are applied to the journal together.
-const APPLY_BYTES: usize = 4 << 20;
 
 /// Pause before the log is read again after an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,8 +33,17 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of heartbeats that a leader must miss before another node takes over.
 const MIN_HEARTBEATS_PER_TAKEOVER: u32 = 2;
 
-/// Ends the id of a node in async mode, whose successor must skip offsets unless it released the log.
-const ASYNC_SUFFIX: &str = "/async";
+/// A node that has just left the leadership waits this many takeover times before it claims again.
+const REJOIN_TAKEOVER_TIMES: u32 = 2;
+
+/// The settings of a node that do not come from the configuration alone.
+pub(crate) struct NodeOptions {
+    pub urls: AdvertisedUrls,
+    /// Whether the broker can be restarted, which following requires.
+    pub may_restart: bool,
+    /// Whether it was restarted, so that the other nodes get the first chance to lead.
+    pub is_restart: bool,
+}
 
 /// Fails if the data root `root` belongs to a replication group, whose log would miss a change made without it.
 ///
@@ -49,14 +56,15 @@ pub(crate) fn check_not_replicated(root: &Path) -> Result<(), BrokerError> {
     }
 }
 
-/// Opens the journal with every transaction of the group, and makes this node its leader. Blocks while another node
-/// leads.
+/// Opens the journal with every transaction of the group, as its leader or as a follower. A node that may not follow
+/// blocks while another one leads.
 ///
 /// # Errors
 /// Fails if the group cannot be reached at first, the log is corrupt, or the data root does not fit the log.
 pub(crate) fn open_replicated_journal(
     (config, replication): (&BrokerConfig, &ReplicationConfig),
     settings: JournalSettings,
+    options: NodeOptions,
     plan: &ThreadCpuAssignment,
     telemetry: &Arc<BrokerTelemetry>,
 ) -> Result<(Journal, ReplicationNode), BrokerError> {
@@ -90,23 +98,38 @@ pub(crate) fn open_replicated_journal(
     } else {
         membership.write(&root)?;
     }
-    let mut candidate = Candidate { config, replication, runtime: &runtime, group: &group, membership };
-    let Claim { leader, has_gap, follows_async_loss } = candidate.follow_and_claim(&mut journal)?;
-    failpoint("replication: log claimed");
-
+    let may_follow = options.may_restart && replication.mode != ReplicationMode::Async;
+    let delay = if options.is_restart { log_settings.claim_after * REJOIN_TAKEOVER_TIMES } else { Duration::ZERO };
+    let mut candidate = Candidate {
+        replication,
+        runtime: &runtime,
+        group: &group,
+        membership,
+        urls: options.urls,
+        may_follow,
+        claims_from: Instant::now() + delay,
+    };
+    let role = candidate.find_role(&mut journal)?;
     let mut membership = candidate.membership;
-    let has_gap = has_gap || membership.is_ahead_of_log;
-    membership.epoch = leader.epoch();
-    membership.is_ahead_of_log |= replication.mode == ReplicationMode::Async;
-    membership.must_skip_offsets |= follows_async_loss;
-    membership.write(&root)?;
-    journal.join_group(&membership.group)?;
-    tracing::info!(url = replication.url, epoch = membership.epoch, "leading the replication group");
-    let state = Arc::new(ReplicationState::new(replication.clone(), Arc::clone(telemetry)));
-    if has_gap {
-        state.lock().open_gap();
+    let state =
+        ReplicationState::new(replication.clone(), Arc::clone(telemetry), may_follow, log_settings.heartbeat_interval);
+    if let StartupRole::Leader { has_gap, follows_async_loss, .. } = role {
+        if has_gap || membership.is_ahead_of_log {
+            state.lock().open_gap();
+        }
+        membership.is_ahead_of_log |= replication.mode == ReplicationMode::Async;
+        membership.must_skip_offsets |= follows_async_loss;
+        membership.write(&root)?;
+        journal.join_group(&membership.group)?;
     }
-    let node = ReplicationNode::start(runtime, (group, leader), membership, state, &mut journal, plan)?;
+    let mut node = ReplicationNode::new((runtime, group), membership, Arc::new(state), &journal, plan);
+    match role {
+        StartupRole::Leader { leader, .. } => {
+            let log = node.lead(leader, &journal)?;
+            journal.set_commit_log(log);
+        }
+        StartupRole::Follower(follower) => node.follow(follower),
+    }
     Ok((journal, node))
 }
 
@@ -145,27 +168,32 @@ fn publish_existing_streams(config: &BrokerConfig) -> Result<(), BrokerError> {
 
 /// A node that has not claimed the log yet.
 struct Candidate<'a> {
-    config: &'a BrokerConfig,
     replication: &'a ReplicationConfig,
     runtime: &'a Runtime,
     group: &'a Group,
     membership: GroupMembership,
+    urls: AdvertisedUrls,
+    may_follow: bool,
+    claims_from: Instant,
 }
 
-/// A successful claim, and what the log showed before it.
-struct Claim {
-    leader: Leader,
-    /// Whether the log has a gap that no checkpoint repairs. The journal ends before it.
-    has_gap: bool,
-    /// Whether an earlier leader may have acknowledged rows that the journal lacks.
-    follows_async_loss: bool,
+/// The role in which a node starts.
+#[expect(clippy::large_enum_variant, reason = "created once per start")]
+enum StartupRole {
+    Leader {
+        leader: Leader,
+        /// Whether the log has a gap that no checkpoint repairs. The journal ends before it.
+        has_gap: bool,
+        /// Whether an earlier leader may have acknowledged rows that the journal lacks.
+        follows_async_loss: bool,
+    },
+    Follower(Follower),
 }
 
 /// The records read from the log so far.
 #[derive(Default)]
 struct ReadProgress {
-    unapplied: Vec<LogRecord>,
-    unapplied_bytes: usize,
+    unapplied: UnappliedRecords,
     /// Slot of the first gap.
     gap: Option<u64>,
     is_released: bool,
@@ -174,16 +202,15 @@ struct ReadProgress {
 
 impl ReadProgress {
     fn apply(&mut self, journal: &mut Journal) -> Result<(), BrokerError> {
-        if !self.unapplied.is_empty() {
-            journal.apply_log(&std::mem::take(&mut self.unapplied))?;
+        if let Some(records) = self.unapplied.take() {
+            journal.apply_log(&records)?;
         }
-        self.unapplied_bytes = 0;
         Ok(())
     }
 }
 
 impl Candidate<'_> {
-    fn follow_and_claim(&mut self, journal: &mut Journal) -> Result<Claim, BrokerError> {
+    fn find_role(&mut self, journal: &mut Journal) -> Result<StartupRole, BrokerError> {
         loop {
             match self.try_claim(journal) {
                 Err(BrokerError::Replication(NodeError::Log(ReplicationError::Outrun { .. }))) => {
@@ -216,16 +243,8 @@ impl Candidate<'_> {
         Ok(self.retry(|| self.runtime.block_on(self.group.checkpoint()))?.map(|checkpoint| checkpoint.position()))
     }
 
-    /// The id tells data roots apart, because a journal that was replaced cannot continue its predecessor's term.
-    fn identity(&self, root_id: &str) -> NodeIdentity {
-        let host = || std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned();
-        let suffix = if self.replication.mode == ReplicationMode::Async { ASYNC_SUFFIX } else { "" };
-        let name = self.replication.node.clone().unwrap_or_else(host);
-        NodeIdentity { id: format!("{name}/{root_id}{suffix}"), address: self.config.listen.to_string() }
-    }
-
-    /// Follows the log until a claim succeeds.
-    fn try_claim(&self, journal: &mut Journal) -> Result<Claim, BrokerError> {
+    /// Follows the log until a claim succeeds, or another node appends to it.
+    fn try_claim(&self, journal: &mut Journal) -> Result<StartupRole, BrokerError> {
         let (root_id, is_ahead) = (root_identity(journal.root())?, self.membership.is_ahead_of_log);
         let after = if is_ahead {
             self.checkpoint_position()?
@@ -234,42 +253,54 @@ impl Candidate<'_> {
             let stored = journal.replication()?.and_then(|state| state.position).map(|it| (it.slot, it.digest));
             stored.max(self.membership.position).map(|(slot, digest)| LogPosition { slot, digest })
         };
-        let (after, node) = (after.unwrap_or(LogPosition::START), self.identity(&root_id));
+        let (after, node) =
+            (after.unwrap_or(LogPosition::START), identity::own_identity(self.replication, &root_id, &self.urls));
         let mut follower = self.retry(|| self.runtime.block_on(self.group.follow(after, node.clone())))?;
         let (mut read, url) = (ReadProgress::default(), || self.replication.url.clone());
+        let mut first_end = None;
         loop {
             self.read_to_end(&mut follower, &mut read, journal)?;
-            let last = follower.leader().map(|leader| leader.id.clone());
-            let is_other = last.as_ref().is_some_and(|id| !id.split('/').any(|part| part == root_id));
-            if let Some(leader) = last.clone().filter(|_| is_ahead && is_other) {
-                return Err(NodeError::Diverged { url: url(), leader }.into());
+            let last = follower.leader().cloned();
+            let other = last.as_ref().filter(|leader| !identity::has_root(leader, &root_id));
+            if let Some(leader) = other.filter(|_| is_ahead) {
+                return Err(NodeError::Diverged { url: url(), leader: leader.id.clone() }.into());
             }
-            if !follower.may_claim() {
-                if std::mem::replace(&mut read.reported_epoch, follower.epoch()) != follower.epoch() {
-                    tracing::info!(leader = last, "another node leads the group; waiting until its heartbeats stop");
+            if let Some(slot) = read.gap
+                && let Some(floor) = self.checkpoint_position()?.filter(|floor| floor.slot > slot)
+            {
+                return Err(ReplicationError::Outrun { slot, floor: floor.slot }.into());
+            }
+            let is_active = *first_end.get_or_insert(follower.position()) != follower.position() && !read.is_released;
+            if let Some(leader) = other.filter(|leader| is_active && !identity::is_async(leader))
+                && self.may_follow
+                && read.gap.is_none()
+            {
+                tracing::info!(leader = identity::name_of(leader), epoch = follower.epoch(), "following the leader");
+                return Ok(StartupRole::Follower(follower));
+            }
+            if !follower.may_claim() || Instant::now() < self.claims_from {
+                if let Some(leader) = other.map(identity::name_of)
+                    && std::mem::replace(&mut read.reported_epoch, follower.epoch()) != follower.epoch()
+                {
+                    tracing::info!(leader, "another node has claimed the group; watching its heartbeats");
                 }
                 self.runtime.block_on(follower.wait());
                 continue;
             }
-            if let Some(slot) = read.gap {
-                match self.checkpoint_position()? {
-                    Some(floor) if floor.slot > slot => {
-                        return Err(ReplicationError::Outrun { slot, floor: floor.slot }.into());
-                    }
-                    None if journal.replication()?.is_none_or(|state| state.sequence == 0) => {
-                        return Err(NodeError::NoFirstCheckpoint { url: url() }.into());
-                    }
-                    _ => {}
-                }
+            if read.gap.is_some()
+                && journal.replication()?.is_none_or(|state| state.sequence == 0)
+                && self.checkpoint_position()?.is_none()
+            {
+                return Err(NodeError::NoFirstCheckpoint { url: url() }.into());
             }
-            let is_async_unfinished = !read.is_released && last.is_some_and(|id| id.ends_with(ASYNC_SUFFIX));
+            let is_async_unfinished = !read.is_released && last.as_ref().is_some_and(identity::is_async);
             if is_async_unfinished && self.replication.mode != ReplicationMode::Async {
                 return Err(NodeError::UnfinishedAsyncTerm { url: url() }.into());
             }
             match self.runtime.block_on(follower.claim())? {
                 ClaimOutcome::Won(leader) => {
                     let follows_async_loss = is_async_unfinished && !is_ahead;
-                    return Ok(Claim { leader, has_gap: read.gap.is_some(), follows_async_loss });
+                    return Ok(StartupRole::Leader { leader, has_gap: read.gap.is_some(), follows_async_loss });
                 }
                 ClaimOutcome::Lost(lost) => follower = lost,
             }
@@ -288,16 +319,9 @@ impl Candidate<'_> {
             match record.content {
                 _ if self.membership.is_ahead_of_log || read.gap.is_some() => {}
                 RecordContent::Gap => read.gap = Some(record.position.slot),
-                RecordContent::Transactions(bodies) => {
-                    let LogPosition { slot, digest } = record.position;
-                    read.unapplied_bytes += bodies.iter().map(|body| body.len()).sum::<usize>();
-                    let (position, bodies) =
-                        (streamcast_journal::LogPosition { slot, digest }, bodies.into_iter().map(Vec::from));
-                    read.unapplied.push(LogRecord { position, bodies: bodies.collect() });
-                }
-                _ => {}
+                _ => read.unapplied.push(record),
             }
-            if read.unapplied_bytes >= APPLY_BYTES {
+            if read.unapplied.is_full() {
                 read.apply(journal)?;
             }
         }

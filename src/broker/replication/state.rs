@@ -1,27 +1,42 @@
-//! State shared by the journal writer, the leader task and the checkpointer.
+//! State shared by the threads and tasks of a replicated broker.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use streamcast_api::Upstream;
 use streamcast_lake::ReplicationBarrier;
+use streamcast_replication::NodeIdentity;
+use streamcast_session::SessionInboxMessage;
+use streamcast_shards::{ShardCommand, ShardInboxSender};
 use streamcast_sys::BrokerTelemetry;
-use tokio::sync::Notify;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, watch};
 
 use super::error::NodeError;
+use super::identity::{self, AdvertisedUrls};
+use super::node::NodeEvent;
 use crate::broker::admin::ReplicationStatus;
 use crate::config::{ReplicationConfig, ReplicationMode};
 
 /// Interval at which waiting threads and tasks check the state.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Progress of a leader's replication.
+/// Number of heartbeat intervals without a record after which a follower expects an election.
+const SILENT_HEARTBEATS: u32 = 2;
+
+/// Progress of a node's replication.
 pub(crate) struct ReplicationState {
     pub(super) config: ReplicationConfig,
     pub(super) telemetry: Arc<BrokerTelemetry>,
+    /// Whether this node can serve as a follower. Otherwise it waits at startup, and stops when it is deposed.
+    pub(crate) may_follow: bool,
+    heartbeat_interval: Duration,
+    /// The inboxes of the shards, once they exist.
+    pub(super) inboxes: OnceLock<Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>>,
     /// Makes the leader task send the queue at once.
     pub(super) send_now: Notify,
     progress: Mutex<Progress>,
@@ -54,9 +69,29 @@ pub(super) struct Progress {
     pub trimmed: TrimmedRows,
     /// Error of the last attempt to repair a gap.
     pub repair_error: Option<String>,
-    /// Reason why this node no longer leads, until the broker takes it.
+    /// Reason why this node no longer leads or follows, until the broker takes it.
     pub failure: Option<NodeError>,
     pub has_ended: bool,
+    /// What the broker must do next, until it takes it.
+    pub event: Option<NodeEvent>,
+    pub has_claimed: bool,
+    /// The node to which a hand-over releases the log.
+    pub successor: Option<String>,
+    /// The node that a follower takes for the leader.
+    leader: Option<RemoteLeader>,
+    /// Time at which a follower last read a record.
+    pub last_record_at: Option<Instant>,
+    /// Latest time for which a follower has read all of the log.
+    pub current_at: Option<Instant>,
+    /// Whether applied records may call for other replicas.
+    pub has_stream_changes: bool,
+}
+
+#[derive(Debug)]
+struct RemoteLeader {
+    node: NodeIdentity,
+    /// Dropped to close the connections that are forwarded to this leader.
+    term: watch::Sender<()>,
 }
 
 /// The rows that can no longer be read from the log or from a checkpoint.
@@ -94,8 +129,66 @@ impl std::fmt::Debug for ReplicationState {
 }
 
 impl ReplicationState {
-    pub(super) fn new(config: ReplicationConfig, telemetry: Arc<BrokerTelemetry>) -> Self {
-        Self { config, telemetry, send_now: Notify::new(), progress: Mutex::default() }
+    pub(super) fn new(
+        config: ReplicationConfig,
+        telemetry: Arc<BrokerTelemetry>,
+        may_follow: bool,
+        heartbeat_interval: Duration,
+    ) -> Self {
+        let (inboxes, send_now, progress) = (OnceLock::new(), Notify::new(), Mutex::default());
+        Self { config, telemetry, may_follow, heartbeat_interval, inboxes, send_now, progress }
+    }
+
+    /// Runs `work` on the calling thread. Returns `None` if the node stops first.
+    pub(super) fn block_on_until_ended<T>(&self, runtime: &Handle, work: impl Future<Output = T>) -> Option<T> {
+        let ended = async {
+            while !self.lock().has_ended {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        runtime.block_on(async {
+            tokio::select! {
+                biased;
+                () = ended => None,
+                result = work => Some(result),
+            }
+        })
+    }
+
+    /// Records the node that leads, and closes the connections that were forwarded before.
+    pub(super) fn set_leader(&self, node: Option<&NodeIdentity>) {
+        self.lock().leader = node.map(|node| RemoteLeader { node: node.clone(), term: watch::Sender::new(()) });
+    }
+
+    /// The leader to which a follower forwards requests, and whether its heartbeats are overdue.
+    pub(super) fn upstream(&self) -> Option<(Upstream, bool)> {
+        let progress = self.lock();
+        let leader = progress.leader.as_ref()?;
+        let AdvertisedUrls { url, control_url } = AdvertisedUrls::of_node(&leader.node);
+        let is_silent =
+            progress.last_record_at.is_some_and(|at| at.elapsed() > self.heartbeat_interval * SILENT_HEARTBEATS);
+        Some((Upstream { urls: vec![url], control_url, term: leader.term.subscribe() }, is_silent))
+    }
+
+    /// Asks the broker to release the log to `successor`, unless that is this node. Returns the status before, or `None`
+    /// if this node does not lead.
+    pub(crate) fn request_handover(&self, successor: Option<String>) -> Option<ReplicationStatus> {
+        let status = Some(self.status()).filter(|_| self.telemetry.replication.is_leader.load(Relaxed))?;
+        if successor.as_ref() != Some(&status.node) {
+            tracing::info!(to = successor, "handing over the leadership");
+            let mut progress = self.lock();
+            (progress.event, progress.successor) = (Some(NodeEvent::Restart), successor);
+        }
+        Some(status)
+    }
+
+    /// Sets whether the node can serve. When it no longer can, its clients are sent to other nodes.
+    pub(super) fn set_unavailable(&self, is_unavailable: bool) {
+        if !self.telemetry.replication.is_unavailable.swap(is_unavailable, Relaxed) && is_unavailable {
+            for inbox in self.inboxes.get().into_iter().flatten() {
+                inbox.send(ShardCommand::App(SessionInboxMessage::LogUnavailable), 0);
+            }
+        }
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Progress> {
@@ -120,14 +213,14 @@ impl ReplicationState {
         }
     }
 
-    /// Ends this node's leadership because of `error`. The broker then stops.
+    /// Ends this node's part in the group because of `error`. The broker then stops or restarts.
     pub(super) fn fail(&self, error: NodeError) {
         let mut progress = self.lock();
         if !std::mem::replace(&mut progress.has_ended, true) {
             progress.failure = Some(error);
         }
         self.telemetry.replication.is_leader.store(false, Relaxed);
-        self.telemetry.replication.is_unavailable.store(true, Relaxed);
+        self.set_unavailable(true);
     }
 
     pub(crate) fn status(&self) -> ReplicationStatus {
@@ -137,8 +230,12 @@ impl ReplicationState {
             ReplicationMode::Bucket => "bucket",
             ReplicationMode::Etcd(_) => "etcd",
         };
+        let (node, is_leader) = (identity::own_name(&self.config), counters.is_leader.load(Relaxed));
+        let remote = self.lock().leader.as_ref().map(|leader| identity::name_of(&leader.node).to_owned());
         ReplicationStatus {
-            role: if counters.is_leader.load(Relaxed) { "leader" } else { "fenced" }.to_owned(),
+            role: if is_leader { "leader" } else { "follower" }.to_owned(),
+            leader: is_leader.then(|| node.clone()).or(remote),
+            node,
             mode: mode.to_owned(),
             url: self.config.url.clone(),
             epoch: counters.epoch.load(Relaxed),

@@ -1,18 +1,30 @@
-//! Detects the faults that end a running broker.
+//! Detects the faults that end a running broker, and the changes of its role in a replication group.
 
 use std::ops::ControlFlow;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use streamcast_proto::DiagnosticDisplayExt as _;
 
-use super::{BrokerError, ReplicationNode, RunningBroker, join_shards};
+use super::{BrokerError, ReplicationNode, RetainedListeners, RunningBroker, join_shards};
+use crate::broker::replication::NodeEvent;
+use crate::config::StreamConfig;
 
 /// Interval at which a serving broker checks its threads and its data root.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Interval at which a replicated broker checks for a change of its role.
+const ROLE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// What a broker passes to the one that replaces it in the same process.
+pub(crate) struct BrokerRestart {
+    pub listeners: RetainedListeners,
+    /// The `[[stream]]` sections, as last reloaded.
+    pub streams: Vec<StreamConfig>,
+}
+
 impl RunningBroker {
     /// Serves until `wait` breaks or a fault occurs, then stops the broker. `wait` may block for the time that it is
-    /// given. `on_stopping` is called once.
+    /// given. `on_stopping` is called once, unless the result asks for a restart.
     ///
     /// # Errors
     /// The fault, or the error of the shutdown.
@@ -20,16 +32,32 @@ impl RunningBroker {
         mut self,
         mut wait: impl FnMut(Duration) -> ControlFlow<()>,
         on_stopping: impl Fn(),
-    ) -> Result<(), BrokerError> {
+    ) -> Result<Option<BrokerRestart>, BrokerError> {
+        let interval = if self.replication.is_some() { ROLE_CHECK_INTERVAL } else { HEALTH_CHECK_INTERVAL };
+        let mut checked_at = None::<Instant>;
         while self.failed_component().is_none() {
-            if let Some(error) = self.replication.as_ref().and_then(ReplicationNode::take_failure) {
-                tracing::error!(error = %error.coded(), "this node no longer leads its group; stopping");
-                on_stopping();
-                let _secondary_error = self.stop();
-                return Err(error.into());
+            match self.replication.as_ref().and_then(ReplicationNode::take_event) {
+                Some(NodeEvent::Elected(leader)) => {
+                    if let Err(error) = self.promote(*leader) {
+                        tracing::error!(error = %error.coded(), "cannot take over as the leader; restarting");
+                        return Ok(self.stop_for_restart());
+                    }
+                }
+                Some(NodeEvent::Restart) => return Ok(self.stop_for_restart()),
+                Some(NodeEvent::Failed(error)) => {
+                    tracing::error!(error = %error.coded(), "replication has ended on this node; stopping");
+                    on_stopping();
+                    let _secondary_error = self.stop();
+                    return Err(error.into());
+                }
+                None => {}
             }
-            self = self.check_data_root().inspect_err(|_| on_stopping())?;
-            if wait(HEALTH_CHECK_INTERVAL).is_break() {
+            if self.replication.is_none() || checked_at.is_none_or(|at| at.elapsed() >= HEALTH_CHECK_INTERVAL) {
+                checked_at = Some(Instant::now());
+                self = self.check_data_root().inspect_err(|_| on_stopping())?;
+                self.replication.iter_mut().for_each(|node| node.log_published_ends(&self.streams));
+            }
+            if wait(interval).is_break() {
                 break;
             }
         }
@@ -38,9 +66,18 @@ impl RunningBroker {
         }
         on_stopping();
         // A dedicated process has exited by now if there was a storage fault.
-        let Some(watch) = self.storage_faults.clone() else { return self.stop() };
+        let Some(watch) = self.storage_faults.clone() else { return self.stop().map(|()| None) };
         let stopped = self.check_data_root().and_then(Self::stop);
-        watch.fault().map_or(stopped, |fault| Err(BrokerError::StorageFault(fault.to_owned())))
+        watch.fault().map_or(stopped.map(|()| None), |fault| Err(BrokerError::StorageFault(fault.to_owned())))
+    }
+
+    /// Stops the broker and keeps its listeners. The next start reports any fault that lasts.
+    fn stop_for_restart(mut self) -> Option<BrokerRestart> {
+        let (listeners, streams) = (self.retained_listeners.take(), self.streams.config().streams.clone());
+        if let Err(error) = self.shut_down(true) {
+            tracing::warn!(error = %error.coded(), "the broker did not stop gracefully");
+        }
+        listeners.map(|listeners| BrokerRestart { listeners, streams })
     }
 
     /// Name of an essential thread or task that has exited unexpectedly, if any. The broker should then be stopped.

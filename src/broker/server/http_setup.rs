@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_api::{
-    HostHttpSettings, HttpServerHandle, HttpSettings, HttpUpgradeRequest, StreamRegistry, start_http_server,
+    HostHttpSettings, HttpServerHandle, HttpSettings, HttpUpgradeRequest, RequestRouter, StreamRegistry,
+    start_http_server,
 };
 use streamcast_auth::{AuthAction, Authenticator};
 use streamcast_session::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, SessionInboxMessage, attach_grant};
@@ -32,7 +33,7 @@ pub(super) fn start_http(
     plan: &ThreadCpuAssignment,
     peers: &[ShardHandle<SessionInboxMessage>],
     (authenticator, certificates, ktls): (&Authenticator, &Option<ReloadableTlsConfig>, Option<KernelTls>),
-    (services, host): (&BrokerServices, &HostHttpSettings),
+    (services, host, router): (&BrokerServices, &HostHttpSettings, Option<Arc<dyn RequestRouter>>),
 ) -> Result<HttpServerHandle, BrokerError> {
     let counts: Vec<_> = peers.iter().map(|peer| Arc::clone(&peer.connections)).collect();
     let max_connections = limits::max_connections(config, peers.len()) + CONTROL_WEBSOCKETS;
@@ -72,6 +73,7 @@ pub(super) fn start_http(
         // The console requests absolute paths, and leaves `/` to a program that has its own routes.
         console: host.path_prefix.is_none() && host.routes.is_none(),
         host: host.clone(),
+        router,
         authenticator: authenticator.clone(),
         certificates: certificates.clone(),
         compression: config.compression,

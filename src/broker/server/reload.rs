@@ -34,11 +34,11 @@ pub(super) struct Reloader {
     plan: ThreadCpuAssignment,
     /// The configuration at startup, without its streams.
     startup: BrokerConfig,
-    load_config: ConfigLoader,
+    load_config: Arc<ConfigLoader>,
 }
 
 impl Reloader {
-    pub(super) fn new(broker: &RunningBroker, startup: &BrokerConfig, load_config: ConfigLoader) -> Arc<Self> {
+    pub(super) fn new(broker: &RunningBroker, startup: &BrokerConfig, load_config: Arc<ConfigLoader>) -> Arc<Self> {
         Arc::new(Self {
             authenticator: broker.authenticator.clone(),
             certificates: broker.certificates.clone(),

@@ -22,6 +22,9 @@ const HTTP_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time that connections in a TLS handshake get to send their request.
 const HANDSHAKE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Time that clients get to disconnect from a broker that restarts as a follower.
+const RESTART_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+
 impl RunningBroker {
     /// Stops the broker gracefully within `stop_timeout`, plus the last commit. A WAL that was deleted is checkpointed
     /// first, without a time limit.
@@ -29,6 +32,12 @@ impl RunningBroker {
     /// # Errors
     /// Fails if the writer could not commit everything in time, or if an essential thread had already failed.
     pub(crate) fn stop(self) -> Result<(), BrokerError> {
+        self.shut_down(false)
+    }
+
+    /// With `is_restart`, the next leader waits for this shutdown, so it leaves the tables and slow clients behind.
+    pub(super) fn shut_down(mut self, is_restart: bool) -> Result<(), BrokerError> {
+        self.retained_listeners = None;
         let deadline = Instant::now() + self.stop_timeout;
         let panicked = self.telemetry.panic_monitor.panicked_component();
         self.replication.iter().for_each(ReplicationNode::begin_shutdown);
@@ -56,6 +65,7 @@ impl RunningBroker {
         // Clients get half of the remaining shutdown time to disconnect; the rest is kept for the writer's final
         // commit.
         let limit = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
+        let limit = if is_restart { limit.min(Instant::now() + RESTART_DRAIN_TIMEOUT) } else { limit };
         // Wait for open connections, then for TLS handshakes, then for connections again: a TLS connection moves from a
         // shard to the HTTP server and back before it can be sent a close frame.
         self.wait_while(limit, || self.connections() > 0);
@@ -71,11 +81,11 @@ impl RunningBroker {
             tracing::warn!("a registry operation is unfinished and will resume at the next start");
         }
         // The tables of a node that has lost its replication log belong to the next leader.
-        self.flush_tables(if self.telemetry.replication.is_unavailable.load(Relaxed) {
-            Instant::now()
+        if is_restart || self.streams.is_follower() || self.telemetry.replication.is_unavailable.load(Relaxed) {
+            self.lake.stop(Instant::now(), &self.streams.failed_streams());
         } else {
-            deadline
-        });
+            self.flush_tables(deadline);
+        }
         // Close the replay readers first: an open SQLite read connection would block the journal's final WAL
         // checkpoint.
         drop((self.seek, self.readers));

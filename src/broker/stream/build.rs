@@ -40,23 +40,15 @@ pub(crate) struct StartupStreams {
 /// `failures` are skipped, and those that cannot be opened are added to it.
 pub(crate) fn build_initial_streams(
     config: &BrokerConfig,
-    managed: Option<&[String]>,
+    managed: &[String],
     failures: &mut StartupFailures,
     journal: &mut Journal,
     lake: &TableMaintenanceService,
     telemetry: &Arc<BrokerTelemetry>,
     shards: usize,
 ) -> Result<StartupStreams, BrokerError> {
-    let counters = Arc::clone(telemetry);
-    let queued_bytes = move || counters.writer.queued_bytes.load(Relaxed);
-    let mut limits = BrokerPublishLimits::new(
-        config.transport_max_bytes,
-        config.memory.max_inbound_bytes(),
-        Box::new(queued_bytes),
-        is_internal_stream,
-    );
-    limits.lists_names = managed.is_none();
-    let (mut streams, managed) = (Vec::new(), managed.unwrap_or_default());
+    let limits = publish_limits(config, telemetry);
+    let mut streams = Vec::new();
     let mut validated = validate_streams(config, failures, journal, lake.store(), StartupMigrationPhase::Done)?;
     for recorded in undeclared(config, managed, journal)? {
         if !failures.contains(&recorded.name) {
@@ -99,6 +91,25 @@ pub(crate) fn build_initial_streams(
     let console = streams.len() as u32;
     streams.push(Arc::new(console_stream(console, config)));
     Ok(StartupStreams { table: ServedStreamsSnapshot::new(limits).with(streams), console_index: console })
+}
+
+/// Builds the table with which a follower starts: only the web console's stream.
+pub(crate) fn follower_streams(config: &BrokerConfig, telemetry: &Arc<BrokerTelemetry>) -> StartupStreams {
+    let table = ServedStreamsSnapshot::new(publish_limits(config, telemetry));
+    StartupStreams { table: table.with([Arc::new(console_stream(0, config))]), console_index: 0 }
+}
+
+fn publish_limits(config: &BrokerConfig, telemetry: &Arc<BrokerTelemetry>) -> BrokerPublishLimits {
+    let counters = Arc::clone(telemetry);
+    let queued_bytes = move || counters.writer.queued_bytes.load(Relaxed);
+    let mut limits = BrokerPublishLimits::new(
+        config.transport_max_bytes,
+        config.memory.max_inbound_bytes(),
+        Box::new(queued_bytes),
+        is_internal_stream,
+    );
+    limits.lists_names = config.registry.is_none();
+    limits
 }
 
 /// Creates or verifies the metadata of a stream that the journal has as `record`, and registers it for maintenance.
@@ -314,6 +325,7 @@ pub(crate) fn served(
         erased: Default::default(),
         fanout_bytes: AtomicUsize::new(0),
         is_stopped: AtomicBool::new(false),
+        is_replica: false,
     }
 }
 

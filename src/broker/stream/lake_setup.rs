@@ -9,7 +9,8 @@ use streamcast_journal::{JOURNAL_FILE, Journal, JournalAccess};
 use streamcast_lake::{
     DataLossReport, DataRoot, LifecycleError, MaintenanceRuntimeSettings, MaintenanceSettings, MetadataBackend,
     MetadataInitOptions, MetadataStore, MigrationOutcome, OfflineDataRoot, OfflineStreamSettings,
-    SchemaMigrationStatus, StreamMaintenanceParams, TableMaintenanceService, ensure_metadata, metadata_uris,
+    SchemaMigrationStatus, StreamMaintenanceParams, StreamMetadata, TableMaintenanceService, ensure_metadata,
+    metadata_uris,
 };
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, resolve_stream_key};
 use streamcast_seek::{KeyIndex, KeyIndexSpec};
@@ -32,6 +33,18 @@ pub(crate) struct StreamMetadataSummary {
     pub(crate) first_offset_fitting: Option<i64>,
     /// Index of the latest row per key, if the stream has a key.
     pub(crate) key_index: Option<Arc<KeyIndex>>,
+}
+
+impl StreamMetadataSummary {
+    /// Summarizes `metadata`, without a key index.
+    pub(crate) fn new(root: &Path, metadata: &StreamMetadata, schema: &Schema) -> Self {
+        Self {
+            uris: metadata_uris(root, metadata),
+            first_offset_fitting: metadata.first_offset_fitting(schema),
+            key_index: None,
+            retired: metadata.retirement.as_ref().map(|retirement| (retirement.at, retirement.end_offset)),
+        }
+    }
 }
 
 /// The configuration needed to write one stream's metadata and register the stream for Parquet and Iceberg maintenance.
@@ -81,12 +94,8 @@ impl StreamMaintenanceRegistrar<'_> {
             settings: MaintenanceSettings { maintain: settings.maintain && !retired, ..settings },
             counters: Arc::clone(counters),
         })?;
-        Ok(StreamMetadataSummary {
-            uris: metadata_uris(self.root, &metadata),
-            first_offset_fitting: metadata.first_offset_fitting(schema),
-            key_index: self.key_index(record, schema, metadata.key, counters),
-            retired: metadata.retirement.map(|retirement| (retirement.at, retirement.end_offset)),
-        })
+        let summary = StreamMetadataSummary::new(self.root, &metadata, schema);
+        Ok(StreamMetadataSummary { key_index: self.key_index(record, schema, metadata.key, counters), ..summary })
     }
 
     fn key_index(

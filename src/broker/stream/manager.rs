@@ -30,6 +30,7 @@ use super::failed::FailedStreams;
 use super::lake_setup::StreamMaintenanceRegistrar;
 use super::name_locks::{StreamNameLockGuard, StreamNameLocks};
 use super::operations::OperationTracker;
+use super::replica::ReplicaGate;
 use super::throttle::{AdminOperationPermit, AdminOperationThrottle};
 use super::{cleanup, lake_setup};
 use crate::broker::error::BrokerError;
@@ -53,10 +54,10 @@ pub(crate) struct StreamManager {
     /// Replaced when the configuration is reloaded.
     config: RwLock<Arc<BrokerConfig>>,
     root: PathBuf,
-    table: Arc<SharedServedStreams>,
+    pub(super) table: Arc<SharedServedStreams>,
     jobs: JobSender,
     inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
-    telemetry: Arc<BrokerTelemetry>,
+    pub(super) telemetry: Arc<BrokerTelemetry>,
     readers: ReaderPoolHandle,
     lake: Arc<TableMaintenanceService>,
     /// Number of streams started in this process.
@@ -72,6 +73,7 @@ pub(crate) struct StreamManager {
     pub(super) failed: FailedStreams,
     /// Set at startup if the broker is replicated.
     pub(crate) replication: OnceLock<Arc<ReplicationState>>,
+    pub(super) replica_gate: ReplicaGate,
     /// The settings with which each stream of the control API was last started, without its schema.
     pub(super) managed_settings: Mutex<HashMap<String, StreamConfig>>,
     unfinished: Mutex<HashMap<String, CreateStreamRequest>>,
@@ -102,6 +104,7 @@ impl StreamManager {
             operations: OperationTracker::default(),
             failed: FailedStreams::default(),
             replication: OnceLock::new(),
+            replica_gate: ReplicaGate::default(),
             managed_settings: Mutex::default(),
             root,
             table,
@@ -233,10 +236,10 @@ impl StreamManager {
         self.table.current()
     }
 
-    /// Looks up a served stream by name.
+    /// Looks up a served stream by name. A replica does not count.
     #[must_use]
     pub(crate) fn find(&self, name: &str) -> Option<Arc<ServedStream>> {
-        self.table.current().find(name).cloned()
+        self.table.current().find(name).filter(|stream| !stream.is_replica).cloned()
     }
 
     /// The service that maintains the streams' Parquet files and Iceberg tables.
@@ -245,7 +248,6 @@ impl StreamManager {
         &self.lake
     }
 
-    #[cfg(test)]
     pub(crate) fn jobs(&self) -> &JobSender {
         &self.jobs
     }
@@ -323,6 +325,7 @@ impl StreamManager {
             check_new_stream_location(&self.root, &declared.name, declared.published.as_deref())?;
         }
         let schema = build::compile_schema(declared, is_new)?;
+        let replica = self.replica_to_replace(&declared.name)?;
         let (record, counters) = match build::spec(declared, schema.as_ref()) {
             None => (None, build::new_counters(declared, None)),
             Some(spec) => {
@@ -334,11 +337,10 @@ impl StreamManager {
                 if let Some(recorded) = recorded {
                     recorded(id);
                 }
+                let mut counters = replica.as_ref().map(|replica| Arc::clone(&replica.counters));
                 let (record, counters) = self.on_writer(move |writer| {
-                    let mut counters = None;
                     let record = writer.attach(id, spec.group_commit, |record| {
-                        let created = build::new_counters(&declaration, Some(record));
-                        Arc::clone(counters.insert(created))
+                        Arc::clone(counters.get_or_insert_with(|| build::new_counters(&declaration, Some(record))))
                     });
                     record.map(|record| (record, counters))
                 })??;
@@ -366,24 +368,15 @@ impl StreamManager {
                 return Err(error);
             }
         };
-        let parts = ServedStreamConstructorArgs { schema, record, metadata, counters: Arc::clone(&counters) };
+        let parts = ServedStreamConstructorArgs { schema, record, metadata, counters };
         let settings = build::settings(&self.config(), declared);
-        let table = self.table.change(|table| {
-            let index = table.next_index();
-            let mut served = build::served(declared, settings, index, self.inboxes.len(), parts);
-            let before = served.journal_id.and_then(|id| table.find_by_journal_id(id));
-            if let Some(before) = before.filter(|before| before.stream_id == served.stream_id) {
-                // A restarted stream inherits the record of which rows were erased, because a slow shard's inbox may
-                // still hold such rows from before the restart.
-                served.erased = Arc::clone(&before.erased);
-            }
-            table.with([Arc::new(served)])
+        let served = self.add_to_table(replica.as_deref(), |index| {
+            build::served(declared, settings, index, self.inboxes.len(), parts)
         });
-        self.telemetry.add_stream(counters);
         self.failed.clear(&declared.name);
         self.started.fetch_add(1, Relaxed);
         tracing::info!(stream = declared.name, "stream started");
-        table.find(&declared.name).cloned().ok_or_else(|| BrokerError::NotServed { name: declared.name.clone() })
+        served.ok_or_else(|| BrokerError::NotServed { name: declared.name.clone() })
     }
 
     /// Stores the `exactly_once` setting of a stream that is about to be served.

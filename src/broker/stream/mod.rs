@@ -12,6 +12,7 @@ pub(super) mod operations;
 pub(super) mod probe;
 pub(super) mod registry_runtime;
 pub(super) mod reload;
+pub(super) mod replica;
 pub(super) mod startup;
 #[cfg(test)]
 mod tests;

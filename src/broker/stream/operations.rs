@@ -51,6 +51,30 @@ impl Drop for RunningOperation<'_> {
 }
 
 impl StreamManager {
+    /// Adds the stream that `build` makes for an index to the served streams and the metrics. It takes the place of
+    /// `replica`, whose counters it must have.
+    pub(super) fn add_to_table(
+        &self,
+        replica: Option<&ServedStream>,
+        build: impl FnOnce(u32) -> ServedStream,
+    ) -> Option<Arc<ServedStream>> {
+        let mut added = None;
+        self.table.change(|table| {
+            let mut served = build(replica.map_or(table.next_index(), |replica| replica.index));
+            let before = served.journal_id.and_then(|id| table.find_by_journal_id(id));
+            if let Some(before) = before.filter(|before| before.stream_id == served.stream_id) {
+                // A restarted stream inherits the record of which rows were erased, because a slow shard's inbox may
+                // still hold such rows from before the restart.
+                served.erased = Arc::clone(&before.erased);
+            }
+            table.with([Arc::clone(added.insert(Arc::new(served)))])
+        });
+        if let Some(added) = added.as_ref().filter(|_| replica.is_none()) {
+            self.telemetry.add_stream(Arc::clone(&added.counters));
+        }
+        added
+    }
+
     /// Registers an admin operation, or returns `None` if the broker is shutting down.
     pub(crate) fn begin_operation(&self) -> Option<RunningOperation<'_>> {
         let mut state = self.operations.state();

@@ -10,7 +10,7 @@ use streamcast_api::{
     StreamLifecycleController, StreamReadWriteAccess, StreamRegistry, StreamRegistryError, StreamRegistrySettings,
     StreamStateChangeError, check_registry, read_declarations, sync_declaration,
 };
-use streamcast_journal::{JOURNAL_FILE, Journal, JournalHandle, JournalRowReader};
+use streamcast_journal::{JOURNAL_FILE, Journal, JournalAccess, JournalRowReader};
 use streamcast_lake::{MetadataStore, StreamMetadata, check_migration, check_published_prefix, is_journal_behind};
 use streamcast_proto::json::JsonValue;
 use streamcast_proto::{DiagnosticDisplayExt as _, JournalStreamMetadata, Schema, is_s3_uri, json};
@@ -28,16 +28,16 @@ use crate::config::{self, BrokerConfig, StreamConfig, StreamLimitsConfig};
 /// Time that clients get to disconnect from a stream that is being stopped.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Opens the journal's stream registry, or a disabled one if the configuration has no `[registry]`.
-pub(crate) fn open_registry(config: &BrokerConfig, journal: JournalHandle) -> Result<StreamRegistry, BrokerError> {
+/// Creates the stream registry, which is disabled if the configuration has no `[registry]`. The caller loads it.
+pub(crate) fn new_registry(config: &BrokerConfig) -> StreamRegistry {
     let settings = registry_settings(config);
-    Ok(match config.registry {
-        Some(_) => StreamRegistry::open(Box::new(journal), settings)?,
+    match config.registry {
+        Some(_) => StreamRegistry::unloaded(settings),
         None => StreamRegistry::disabled(settings),
-    })
+    }
 }
 
-/// Checks, before any stream is changed or served, that [`open_registry`] will succeed. Returns the names of the declared
+/// Checks, before any stream is changed or served, that the registry can be loaded. Returns the names of the declared
 /// streams, or `None` if the configuration has no `[registry]`.
 pub(crate) fn declared_names(config: &BrokerConfig, journal: &Journal) -> Result<Option<Vec<String>>, BrokerError> {
     if config.registry.is_none() {
@@ -61,7 +61,7 @@ pub(crate) fn declared_names(config: &BrokerConfig, journal: &Journal) -> Result
 pub(crate) fn reconcile_declarations(
     config: &BrokerConfig,
     failures: &StartupFailures,
-    journal: &mut Journal,
+    journal: &mut dyn JournalAccess,
 ) -> Result<(), BrokerError> {
     let declarations = read_declarations(journal)?;
     if config.registry.is_none() && !declarations.is_empty() {
@@ -447,7 +447,11 @@ fn changed_order<'t>(present: &StreamDefinition, target: &'t StreamDefinition) -
 /// Converts a stream declared through the control API to the same configuration type that a `[[stream]]` section
 /// produces.
 fn stream_config(stream: &OpenStreamParams) -> StreamConfig {
-    let definition = &stream.definition;
+    StreamConfig { published: stream.profile.published.clone(), ..definition_config(&stream.name, &stream.definition) }
+}
+
+/// The part of [`stream_config`] that does not depend on the storage profile.
+pub(super) fn definition_config(name: &str, definition: &StreamDefinition) -> StreamConfig {
     // Clamp the declared row and frame count limits to `u32::MAX`. This is harmless, because the byte limits are
     // reached long before.
     let count = |limit: i64| u32::try_from(limit).unwrap_or(u32::MAX);
@@ -457,7 +461,6 @@ fn stream_config(stream: &OpenStreamParams) -> StreamConfig {
         sort_by: definition.sort_by.clone(),
         key: definition.key.clone(),
         max_replay: definition.max_replay,
-        published: stream.profile.published.clone(),
         replay_published: definition.replay_published,
         limits: StreamLimitsConfig {
             max_backlog_frames: count(definition.limits.max_backlog),
@@ -466,7 +469,7 @@ fn stream_config(stream: &OpenStreamParams) -> StreamConfig {
             max_message_bytes: Some(definition.limits.max_message_bytes),
             ..StreamLimitsConfig::default()
         },
-        ..StreamConfig::new(stream.name.clone(), Some(definition.schema_value()))
+        ..StreamConfig::new(name, Some(definition.schema_value()))
     }
 }
 

@@ -22,12 +22,17 @@ impl StreamManager {
     pub(crate) fn reload(&self, new: &BrokerConfig) -> Result<(), BrokerError> {
         let Some(_running) = self.begin_operation() else { return Ok(()) };
         let old = self.config();
+        let merged = BrokerConfig { streams: new.streams.clone(), ..BrokerConfig::clone(&old) };
+        if self.is_follower() {
+            // Only the leader changes streams. This node uses the declarations for its replicas, and when it leads.
+            self.replace_config(merged);
+            return Ok(());
+        }
         let (before, after) = (by_name(&old), by_name(new));
         let names = before.keys().chain(after.keys()).copied();
         let changed: BTreeSet<&str> = names.filter(|name| before.get(name) != after.get(name)).collect();
         // Other operations lock one name at a time, so holding several cannot deadlock.
         let name_locks: Vec<_> = changed.iter().map(|name| self.lock_name(name)).collect();
-        let merged = BrokerConfig { streams: new.streams.clone(), ..BrokerConfig::clone(&old) };
         for declared in changed.iter().filter_map(|name| after.get(name)) {
             self.check_declaration(&merged, declared)?;
         }

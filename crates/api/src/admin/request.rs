@@ -89,6 +89,11 @@ pub enum AdminRequest {
         /// The connection's id, as listed by `connections`.
         id: String,
     },
+    /// Makes the leader of a replication group step down. Returns before another node leads.
+    Handover {
+        /// Name of the node that should lead next; by default any.
+        to: Option<String>,
+    },
     /// Writes a backup to a directory on the broker's host.
     Backup {
         /// Absolute path of a new or empty directory.
@@ -236,7 +241,11 @@ impl AdminRequest {
     #[must_use]
     pub fn stream(&self) -> Option<&str> {
         match self {
-            Self::Status {} | Self::Disconnect { .. } | Self::Backup { .. } | Self::RestoreBackup(_) => None,
+            Self::Status {}
+            | Self::Disconnect { .. }
+            | Self::Handover { .. }
+            | Self::Backup { .. }
+            | Self::RestoreBackup(_) => None,
             Self::Streams { stream } | Self::Connections { stream } => stream.as_deref(),
             Self::Show { stream }
             | Self::Create(CreateStreamArgs { stream, .. })

@@ -161,8 +161,6 @@ pub struct HttpBatchApiBackend {
     pub(super) telemetry: Arc<BrokerTelemetry>,
     streams: RwLock<HashMap<u32, Arc<BatchApiStreamHandle>>>,
     pub(super) recorded: Mutex<StreamAdminMetadataSnapshot>,
-    /// See [`StreamAdminMetadataSnapshot::offset_batch_id_ends`].
-    offset_ids_end: HashMap<u32, i64>,
     pub(super) purges: ErasedRowPurgeTasks,
     /// Memory budget for request bodies.
     body_budget: MemoryBudget,
@@ -226,7 +224,6 @@ impl HttpBatchApiBackend {
             followers: Arc::default(),
             telemetry,
             streams: RwLock::default(),
-            offset_ids_end: recorded.offset_batch_id_ends.clone(),
             recorded: Mutex::new(recorded),
             purges: ErasedRowPurgeTasks::default(),
             body_budget: MemoryBudget::new(budget_bytes),
@@ -361,6 +358,9 @@ impl HttpBatchApiBackend {
             Some(before) => Arc::clone(&before.retained),
             None => self.load_retained_state(journal_id),
         };
+        let recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
+        let offset_ids_end = recorded.offset_batch_id_ends.get(&journal_id).map_or(0, |end| *end);
+        drop(recorded);
         let mut known = self.streams.write().unwrap_or_else(PoisonError::into_inner);
         // Another thread may have cached a handle for this stream while the lock was released. If so, reuse its row
         // validator and hole count, so that all handles see the same updates.
@@ -369,8 +369,7 @@ impl HttpBatchApiBackend {
             served: Arc::clone(served),
             journal_id,
             id: name::id_from_uuid(stream_id),
-            codec: CursorCodec::new(stream_id)
-                .with_offset_ids_below(self.offset_ids_end.get(&journal_id).map_or(0, |end| *end)),
+            codec: CursorCodec::new(stream_id).with_offset_ids_below(offset_ids_end),
             retained,
             commit_rate: CommitRateTracker::default(),
             arrow: OnceLock::new(),

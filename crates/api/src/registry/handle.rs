@@ -58,9 +58,10 @@ pub(super) struct StreamRegistryInner {
     /// Names of the streams in the configuration, which a reload can change.
     static_names: Mutex<BTreeSet<String>>,
     pub(super) boot_id: String,
-    /// Access to the journal; `None` if the registry is disabled. Its lock is held while a change to a stream
+    is_managed: bool,
+    /// Access to the journal; unset if the registry is disabled or not loaded. Its lock is held while a change to a stream
     /// is validated and stored, which serializes changes.
-    pub(super) store: Option<Mutex<StreamRegistryStore>>,
+    pub(super) store: OnceLock<Mutex<StreamRegistryStore>>,
     /// In-memory copy of the stream registry. Hold its lock only briefly, and take the `store` lock first if both are
     /// needed.
     pub(super) state: Mutex<InMemoryStreamRegistry>,
@@ -91,7 +92,13 @@ impl StreamRegistry {
     /// Returns a registry without storage, which answers queries and rejects all mutations.
     #[must_use]
     pub fn disabled(settings: StreamRegistrySettings) -> Self {
-        Self::new(settings, None, InMemoryStreamRegistry::default())
+        Self::new(settings, false)
+    }
+
+    /// Returns an enabled registry that is empty until [`StreamRegistry::load`] has run.
+    #[must_use]
+    pub fn unloaded(settings: StreamRegistrySettings) -> Self {
+        Self::new(settings, true)
     }
 
     /// Opens or creates the registry in `journal`. Requests are rejected until [`StreamRegistry::recover`] has run.
@@ -102,26 +109,36 @@ impl StreamRegistry {
         journal: Box<dyn JournalAccess>,
         settings: StreamRegistrySettings,
     ) -> Result<Self, StreamRegistryError> {
-        let (store, loaded) = StreamRegistryStore::open(journal, &settings)?;
-        let now = Instant::now();
-        let waiting = loaded.pending.iter().map(|operation| (operation.id.clone(), now)).collect();
-        let registry = Self::new(settings, Some(store), InMemoryStreamRegistry::new(loaded));
-        registry.0.queue().waiting = waiting;
+        let registry = Self::unloaded(settings);
+        registry.load(journal)?;
         Ok(registry)
     }
 
-    fn new(
-        settings: StreamRegistrySettings,
-        store: Option<StreamRegistryStore>,
-        state: InMemoryStreamRegistry,
-    ) -> Self {
-        let queue = StreamChangeQueue { open: store.is_none(), idle: true, ..StreamChangeQueue::default() };
+    /// Opens or creates the storage of an [unloaded](Self::unloaded) registry. Does nothing to any other.
+    ///
+    /// # Errors
+    /// As [`StreamRegistry::open`].
+    pub fn load(&self, journal: Box<dyn JournalAccess>) -> Result<(), StreamRegistryError> {
+        if !self.is_managed() || self.0.store.get().is_some() {
+            return Ok(());
+        }
+        let (store, loaded) = StreamRegistryStore::open(journal, &self.0.settings)?;
+        let now = Instant::now();
+        self.0.queue().waiting = loaded.pending.iter().map(|operation| (operation.id.clone(), now)).collect();
+        *self.0.state() = InMemoryStreamRegistry::new(loaded);
+        self.0.store.get_or_init(|| Mutex::new(store));
+        Ok(())
+    }
+
+    fn new(settings: StreamRegistrySettings, is_managed: bool) -> Self {
+        let queue = StreamChangeQueue { open: !is_managed, idle: true, ..StreamChangeQueue::default() };
         Self(Arc::new(StreamRegistryInner {
             static_names: Mutex::new(settings.static_names.clone()),
             settings,
             boot_id: uuid::Uuid::new_v4().simple().to_string(),
-            store: store.map(Mutex::new),
-            state: Mutex::new(state),
+            is_managed,
+            store: OnceLock::new(),
+            state: Mutex::default(),
             queue: Mutex::new(queue),
             queued: Condvar::new(),
             in_flight: AtomicUsize::new(0),
@@ -138,7 +155,7 @@ impl StreamRegistry {
     /// Returns true if the registry is enabled, so that streams can be declared.
     #[must_use]
     pub fn is_managed(&self) -> bool {
-        self.0.store.is_some()
+        self.0.is_managed
     }
 
     /// Replaces the names that the configuration declares, and that the control API therefore refuses.
@@ -454,7 +471,7 @@ impl StreamRegistryInner {
     }
 
     pub(super) fn store(&self) -> Option<MutexGuard<'_, StreamRegistryStore>> {
-        Some(self.store.as_ref()?.lock().unwrap_or_else(|poisoned| poisoned.into_inner()))
+        Some(self.store.get()?.lock().unwrap_or_else(|poisoned| poisoned.into_inner()))
     }
 
     /// Returns the storage profile under which the stream was declared.

@@ -63,7 +63,7 @@ pub(crate) struct SharedMaintenanceResources {
     /// Number of running seals that may throttle the journal writer by reporting how many bytes are still unsealed.
     pub throttle_guards: Mutex<usize>,
     /// Identity, host and path of the data root, for ownership records.
-    pub this_root: OwnerFencingToken,
+    this_root: RwLock<OwnerFencingToken>,
     pub cursors: ReplayCursorCache,
     pub leases: ReadLeases,
     pub max_row_group_bytes: u64,
@@ -94,7 +94,7 @@ impl SharedMaintenanceResources {
             bucket_retention_permits: Semaphore::new(MAX_BUCKET_RETENTION_PASSES),
             buckets: Mutex::default(),
             throttle_guards: Mutex::default(),
-            this_root: this_root(root).map_err(MaintenanceError::metadata)?,
+            this_root: RwLock::new(this_root(root).map_err(MaintenanceError::metadata)?),
             cursors: ReplayCursorCache::new(settings.max_replay_file_bytes),
             leases: ReadLeases::default(),
             max_row_group_bytes: settings.max_row_group_bytes.unwrap_or(u64::MAX),
@@ -103,6 +103,15 @@ impl SharedMaintenanceResources {
             readers: Mutex::default(),
             seal_locks: Mutex::default(),
         })
+    }
+
+    pub(crate) fn this_root(&self) -> OwnerFencingToken {
+        self.this_root.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Replaces the data root's token after it has become the leader of its replication group.
+    pub(crate) fn set_this_root(&self, token: OwnerFencingToken) {
+        *self.this_root.write().unwrap_or_else(PoisonError::into_inner) = token;
     }
 
     /// Returns the lock held while a log is sealed. It is keyed by log, because a seal blocked on I/O can outlive the

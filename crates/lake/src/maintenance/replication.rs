@@ -31,7 +31,7 @@ impl LogFileListView {
 
 impl SharedMaintenanceResources {
     pub(crate) fn is_replicated(&self) -> bool {
-        self.this_root.leader.is_some()
+        self.this_root().leader.is_some()
     }
 
     /// Offset below which rows may leave the journal. A replicated data root keeps unpublished rows, because it discards

@@ -12,7 +12,7 @@ use streamcast_proto::{RangeParams, SnapshotSummary, WebSocketCloseReason};
 use streamcast_seek::{LatestSnapshot, RangeRequest, ResolvedRange, SeekError, SeekTask};
 use streamcast_shards::{ConnId, ShardCommand, deflate_page};
 
-use super::{SubscriberPhase, SubscriberSession, refusal_close_reason, start_position};
+use super::{SubscriberPhase, SubscriberSession, refusal_close_reason};
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine};
 use crate::message::SessionInboxMessage;
 
@@ -107,7 +107,7 @@ impl PubSubSessionHandler {
         };
         let request = RangeRequest {
             params: range.params,
-            offset: session.offset.take().map(start_position),
+            offset: session.offset.take().map(|offset| session.stream.start_position(offset)),
             filter: session.selector.predicate.clone().filter(|_| session.filter.is_some()).map(|filter| filter as _),
             index: stream.key_index.clone(),
             frontier,

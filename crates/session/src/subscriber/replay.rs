@@ -80,6 +80,10 @@ impl PubSubSessionHandler {
             return self.next_page(engine, id);
         }
         match page {
+            ReplayPage::Failed(detail) if session.stream.is_replica => {
+                tracing::info!(detail, stream = session.stream.name, "a replay must continue on the leader");
+                self.close(engine, id, &WebSocketCloseReason::TryAgainLater);
+            }
             ReplayPage::Failed(detail) => {
                 tracing::error!(detail, stream = session.stream.name, "replay read failed");
                 self.close(engine, id, &WebSocketCloseReason::InternalError);

@@ -204,6 +204,13 @@ impl HttpBatchApiBackend {
         self.directory().failed_names()
     }
 
+    /// Loads the journal's state into the service of a follower that becomes the leader, and resumes its unfinished
+    /// purges and deletions. Call once on the HTTP runtime, before any request is served.
+    pub fn resume_from(self: &Arc<Self>, recorded: streamcast_journal::StreamAdminMetadataSnapshot) {
+        *self.recorded.lock().unwrap_or_else(PoisonError::into_inner) = recorded;
+        self.resume();
+    }
+
     /// Resumes the purges and deletions that were unfinished at startup. Call once on the HTTP runtime.
     pub(crate) fn resume(self: &Arc<Self>) {
         let (unpurged, deleted) = {

@@ -5,6 +5,7 @@
 //! entries from the bucket. The commit point is the local stream metadata.
 
 use std::path::Path;
+use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use streamcast_journal::{Command, DataLossRepairPlan, DeletedStream, JournalAccess};
@@ -20,7 +21,7 @@ use crate::lifecycle::context::DataRootStorageHandles;
 use crate::lifecycle::error::LifecycleError;
 use crate::lifecycle::finish_log::{layout, table_spec};
 use crate::lifecycle::reconciliation::is_journal_behind;
-use crate::maintenance::TableMaintenanceService;
+use crate::maintenance::{MaintenanceError, TableMaintenanceService};
 use crate::metadata::{
     MetadataCopyWriteOrder, MetadataError, MetadataInitOptions, MetadataStore, MetadataVersion,
     StatisticsManifestUpdate, StreamMetadata, check_matches_journal, initial_metadata, join_uri,
@@ -31,6 +32,9 @@ use crate::ownership::{
 
 /// Maximum number of streams that are taken over concurrently.
 const MAX_CONCURRENT_TAKEOVERS: usize = 16;
+
+/// Timeout of a follower's read of stream metadata.
+const FOLLOWER_READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl TableMaintenanceService {
     /// Makes this data root the owner of all streams in `journal`, which must have applied the whole replication log.
@@ -44,6 +48,7 @@ impl TableMaintenanceService {
         journal: &dyn JournalAccess,
     ) -> Result<(), LifecycleError> {
         let takeover = GroupTakeover { storage: self.storage(), membership, this: this_root(self.root())? };
+        self.context().set_this_root(takeover.this.clone());
         let (mut records, deleted) = (journal.streams()?, journal.recorded()?.deleted);
         records.retain(|record| check_durable_name(&record.name).is_ok());
         self.block_on(async {
@@ -53,6 +58,44 @@ impl TableMaintenanceService {
             let all = futures_util::stream::iter(&records).map(|record| retry_on_conflict(|| takeover.stream(record)));
             all.buffer_unordered(MAX_CONCURRENT_TAKEOVERS).try_collect().await
         })
+    }
+
+    /// Deletes the files that this data root has from a term as the leader, because a follower would not purge erased
+    /// rows from them. The journal and the tables have all their rows. No stream may be registered.
+    ///
+    /// # Errors
+    /// Fails if the journal cannot be read or a file cannot be deleted.
+    pub fn discard_leader_files(&self, journal: &dyn JournalAccess) -> Result<(), LifecycleError> {
+        let deleted = journal.recorded()?.deleted.into_iter().map(|deleted| deleted.name);
+        let names = journal.streams()?.into_iter().map(|record| record.name).chain(deleted);
+        for name in names.filter(|name| check_durable_name(name).is_ok()) {
+            discard_local(self.storage(), &name)?;
+        }
+        remove_directory(&self.root().join(TRASH_DIRECTORY))
+    }
+
+    /// Reads a stream's metadata from its bucket, for a follower. Returns `None` if it is not there yet, or does not
+    /// describe the log in `record`.
+    ///
+    /// # Errors
+    /// Fails if the bucket does not answer within a few seconds, or the metadata is corrupt.
+    pub fn read_group_metadata(
+        &self,
+        membership: &GroupMembership,
+        record: &JournalStreamMetadata,
+    ) -> Result<Option<StreamMetadata>, LifecycleError> {
+        let storage = self.storage();
+        let read = async {
+            let Some(prefix) = location(storage, membership, &record.stream_id).await? else { return Ok(None) };
+            Ok::<_, LifecycleError>(storage.metadata_store(&record.name).current_at_prefix(&prefix).await?)
+        };
+        let unresponsive = |_| MaintenanceError::BucketUnresponsive {
+            location: membership.url.clone(),
+            seconds: FOLLOWER_READ_TIMEOUT.as_secs(),
+        };
+        let found = self.block_on(async { tokio::time::timeout(FOLLOWER_READ_TIMEOUT, read).await });
+        let found = found.map_err(unresponsive)??.map(|found| found.metadata);
+        Ok(found.filter(|found| found.stream_id == record.stream_id && found.live_log.name == record.log))
     }
 
     /// Skips 2^40 offsets in every stream that accepts rows, because an earlier leader may have acknowledged rows that
@@ -95,19 +138,13 @@ struct GroupTakeover<'a> {
 }
 
 impl GroupTakeover<'_> {
-    /// Reads the prefix `<published>/<stream>` of a stream's tables, or returns `None` if it never had one.
-    async fn location(&self, stream_id: &str) -> Result<Option<String>, LifecycleError> {
-        let found = self.storage.store.get(&self.membership.location_uri(stream_id)).await?;
-        Ok(found.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
-    }
-
     async fn stream(&self, record: &JournalStreamMetadata) -> Result<(), LifecycleError> {
         let store = self.storage.metadata_store(&record.name);
         let local = MetadataStore::read_local_if_valid(self.storage.root, &record.name)?;
         let local = local.filter(|local| local.stream_id == record.stream_id);
         let prefix = match &local {
             Some(local) => Some(local.ownership_prefix()),
-            None => self.location(&record.stream_id).await?,
+            None => location(self.storage, self.membership, &record.stream_id).await?,
         };
         // A stream without a location has no rows, and gets one when it is opened.
         let Some(prefix) = prefix else { return Ok(()) };
@@ -172,7 +209,7 @@ impl GroupTakeover<'_> {
         let (stream, store) = (record.name.as_str(), self.storage.metadata_store(&record.name));
         let Some(found) = store.current_at_prefix(prefix).await? else {
             // The metadata reaches the bucket before a table is created, so all rows are in the journal.
-            self.discard_local(stream)?;
+            discard_local(self.storage, stream)?;
             let published = prefix.strip_suffix(stream);
             let metadata = initial_metadata(root, record, &MetadataInitOptions { published, ..Default::default() })?;
             let (metadata, order) =
@@ -197,7 +234,7 @@ impl GroupTakeover<'_> {
         if store.current_at_prefix(prefix).await?.is_none_or(|now: MetadataVersion| now != found) {
             return Err(MetadataError::Conflict { stream: stream.to_owned() }.into());
         }
-        self.discard_local(stream)?;
+        discard_local(self.storage, stream)?;
         // The first file can start below the retention floor, because retention deletes only whole files.
         let start_offset = files.first().map_or(live.start_offset, |file| file.start.min(live.start_offset));
         let (stream_id, name, location) = (&metadata.stream_id, &live.name, &live.table());
@@ -211,27 +248,18 @@ impl GroupTakeover<'_> {
         Ok(())
     }
 
-    /// Deletes a stream's directory and catalog entries. Its unpublished rows are still in the journal.
-    fn discard_local(&self, stream: &str) -> Result<(), LifecycleError> {
-        remove_directory(&self.storage.root.join(stream))?;
-        for log in self.storage.catalog.logs(stream) {
-            self.storage.catalog.remove_log(log.id)?;
-        }
-        Ok(())
-    }
-
     /// Prepares the data root for a deletion that another node may have begun or completed. An unfinished one needs the
     /// stream's current metadata in the trash directory, to find and delete the tables.
     async fn resume_deletion(&self, deleted: &DeletedStream) -> Result<(), LifecycleError> {
         let (root, name) = (self.storage.root, deleted.name.as_str());
         if MetadataStore::read_local_if_valid(root, name)?.is_some_and(|local| local.stream_id == deleted.stream_id) {
-            self.discard_local(name)?;
+            discard_local(self.storage, name)?;
         }
         let trash = root.join(TRASH_DIRECTORY).join(&deleted.stream_id);
         if deleted.purged_us.is_some() {
             return remove_directory(&trash);
         }
-        let Some(prefix) = self.location(&deleted.stream_id).await? else { return Ok(()) };
+        let Some(prefix) = location(self.storage, self.membership, &deleted.stream_id).await? else { return Ok(()) };
         let found = self.storage.metadata_store(name).current_at_prefix(&prefix).await?;
         if let Some(found) = found.filter(|found| found.metadata.stream_id == deleted.stream_id) {
             let store = MetadataStore::new(&trash, name, None);
@@ -239,6 +267,25 @@ impl GroupTakeover<'_> {
         }
         Ok(())
     }
+}
+
+/// Reads the prefix `<published>/<stream>` of a stream's tables, or returns `None` if it never had one.
+async fn location(
+    storage: DataRootStorageHandles<'_>,
+    membership: &GroupMembership,
+    stream_id: &str,
+) -> Result<Option<String>, LifecycleError> {
+    let found = storage.store.get(&membership.location_uri(stream_id)).await?;
+    Ok(found.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
+}
+
+/// Deletes a stream's directory and catalog entries. Its unpublished rows are still in the journal.
+fn discard_local(storage: DataRootStorageHandles<'_>, stream: &str) -> Result<(), LifecycleError> {
+    remove_directory(&storage.root.join(stream))?;
+    for log in storage.catalog.logs(stream) {
+        storage.catalog.remove_log(log.id)?;
+    }
+    Ok(())
 }
 
 fn remove_directory(path: &Path) -> Result<(), LifecycleError> {

@@ -175,7 +175,7 @@ async fn adopt_copy(
     let claim = local_claim(context, record, &current.metadata, ClaimNote::default());
     let (file, gap) =
         (store.ownership(&current.metadata).map_err(failed)?, unrecorded_gap(record.created_us, now_us()));
-    let (owner, next_offset) = claim.adopt_copy(&file, &context.this_root, gap, force).await.map_err(failed)?;
+    let (owner, next_offset) = claim.adopt_copy(&file, &context.this_root(), gap, force).await.map_err(failed)?;
     skip_to(journal, record, next_offset)?;
     failpoint("copy: offsets skipped");
     let note = ClaimNote { released_end: claim.is_external.then_some(next_offset), ..ClaimNote::default() };
@@ -351,8 +351,8 @@ async fn write_record(
         (local_claim(context, record, metadata, *note), context.storage().metadata_store(&record.name));
     let written = match (store.ownership(metadata), state) {
         (Ok(_), _) if !claim.is_external => Ok(()),
-        (Ok(file), OwnershipState::Released) => claim.release(&file, &context.this_root).await,
-        (Ok(file), _) => claim.confirm(&file, &context.this_root).await,
+        (Ok(file), OwnershipState::Released) => claim.release(&file, &context.this_root()).await,
+        (Ok(file), _) => claim.confirm(&file, &context.this_root()).await,
         (Err(error), _) => Err(error),
     };
     written.map_err(MaintenanceError::metadata)

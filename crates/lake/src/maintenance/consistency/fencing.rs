@@ -54,7 +54,7 @@ pub(crate) fn is_copy(
     metadata: &StreamMetadata,
 ) -> bool {
     match metadata.owner.as_ref().filter(|owner| !owner.holder.is_empty()) {
-        Some(owner) => owner.holder != context.this_root.holder,
+        Some(owner) => owner.holder != context.this_root().holder,
         None => was_copied_before_upgrade(&context.root, record),
     }
 }
@@ -167,7 +167,7 @@ pub(crate) async fn confirm_ownership(
     let claim = LocalClaim { end: stream.trusted_end(), may_be_released, ..ownership.claim.clone() };
     let metadata_store = context.storage().metadata_store(&stream.name);
     let record = metadata_store.ownership_at(&ownership.prefix).map_err(MaintenanceError::metadata)?;
-    let confirmed = boxed(claim.confirm(&record, &context.this_root)).await.map_err(MaintenanceError::metadata);
+    let confirmed = boxed(claim.confirm(&record, &context.this_root())).await.map_err(MaintenanceError::metadata);
     confirmed.inspect_err(|error| fence_if_lost(context, stream, error))?;
     if may_be_released {
         update_note(context, stream, |note| note.released_end = None);

@@ -11,8 +11,8 @@ impl MetricFamilies {
         let is_leader = f64::from(u8::from(counters.is_leader.load(Relaxed)));
         self.gauge("streamcast_replication_leader", "1 if this node leads a replication group.", is_leader);
         for (name, help, value) in [
-            ("streamcast_replication_epoch", "Log slot of this leader's claim.", &counters.epoch),
-            ("streamcast_replication_position", "Last log slot written.", &counters.position),
+            ("streamcast_replication_epoch", "Log slot of the leader's claim.", &counters.epoch),
+            ("streamcast_replication_position", "Last log slot written or applied.", &counters.position),
             (
                 "streamcast_replication_trimmed_position",
                 "Slot to which this process has trimmed the log.",
@@ -26,7 +26,7 @@ impl MetricFamilies {
         ] {
             self.gauge(name, help, total(value));
         }
-        let help = "Age of the oldest transaction that is not yet in the replication log.";
+        let help = "Age of the oldest transaction not yet in the log, or a follower's delay.";
         self.gauge("streamcast_replication_lag_seconds", help, total(&counters.lag_us) / 1e6);
     }
 }

@@ -1,0 +1,110 @@
+//! Opens and recovers the data root, before any thread serves it.
+
+use std::sync::Arc;
+
+use streamcast_journal::{Journal, JournalSettings, StorageFaultWatch, StreamAdminMetadataSnapshot, open_journal};
+use streamcast_lake::{IncompleteRestoreMarker, TableMaintenanceService};
+use streamcast_sys::{BrokerTelemetry, ThreadCpuAssignment};
+
+use crate::broker::embed::HostSettings;
+use crate::broker::error::BrokerError;
+use crate::broker::host::sockets::BoundSockets;
+use crate::broker::replication::{
+    AdvertisedUrls, NodeOptions, ReplicationNode, check_not_replicated, open_replicated_journal,
+};
+use crate::broker::stream::build::{self, StartupStreams};
+use crate::broker::stream::startup::StartupFailures;
+use crate::broker::stream::{cleanup, lake_setup, registry_runtime};
+use crate::config::BrokerConfig;
+
+/// A locked data root and the streams to serve from it. A follower has none yet.
+pub(super) struct RecoveredRoot {
+    pub journal: Journal,
+    pub replication: Option<ReplicationNode>,
+    pub lake: Arc<TableMaintenanceService>,
+    /// `None` if a fatal storage fault ends the process.
+    pub storage_faults: Option<StorageFaultWatch>,
+    pub failures: StartupFailures,
+    /// Names of the streams that the registry starts.
+    pub managed: Vec<String>,
+    pub recorded: StreamAdminMetadataSnapshot,
+    pub streams: StartupStreams,
+}
+
+impl RecoveredRoot {
+    /// # Errors
+    /// Fails if the data root is in use, corrupt or in conflict with the configuration or its replication group.
+    pub(super) fn open(
+        config: &BrokerConfig,
+        host: &HostSettings,
+        (sockets, is_tls): (&BoundSockets, bool),
+        plan: &ThreadCpuAssignment,
+        telemetry: &Arc<BrokerTelemetry>,
+    ) -> Result<Self, BrokerError> {
+        let settings = JournalSettings {
+            max_group_rows: config.group_rows,
+            has_own_core: !plan.shards.contains(&plan.writer),
+            checkpoint_cores: plan.background.clone(),
+            ..JournalSettings::default()
+        };
+        IncompleteRestoreMarker::check_absent(&config.root)?;
+        let (mut journal, mut replication) = match &config.replication {
+            Some(replication) => {
+                let options = NodeOptions {
+                    urls: AdvertisedUrls::new(replication, sockets.addresses[0], sockets.control_address(), is_tls),
+                    may_restart: host.may_restart,
+                    is_restart: host.listeners.is_some(),
+                };
+                let (journal, node) =
+                    open_replicated_journal((config, replication), settings, options, plan, telemetry)?;
+                (journal, Some(node))
+            }
+            None => {
+                check_not_replicated(&config.root)?;
+                lake_setup::migrate_declared(config)?;
+                (open_journal(&config.root, settings)?, None)
+            }
+        };
+        let (root, path) = (journal.root().to_owned(), journal.path().to_owned());
+        let log_state = replication.as_ref().map(ReplicationNode::state);
+        let open_lake = || {
+            let mut settings = lake_setup::lake_settings(config, Some(plan));
+            settings.replication = log_state.clone().map(|state| state as _);
+            TableMaintenanceService::open(&root, &path, &settings).map(Arc::new)
+        };
+        let storage_faults = (!host.is_dedicated_process).then(|| StorageFaultWatch::new(&root));
+        // The recovery of a replicated stream starts from the metadata in its bucket.
+        let group_lake = replication.as_ref().map(|_| open_lake()).transpose()?;
+        if let Some((node, lake)) = replication.as_ref().zip(group_lake.clone()) {
+            if node.is_follower() {
+                lake.discard_leader_files(&journal)?;
+                let streams = build::follower_streams(config, telemetry);
+                let (failures, managed, recorded) = Default::default();
+                return Ok(Self { journal, replication, lake, storage_faults, failures, managed, recorded, streams });
+            }
+            node.take_over_streams(&lake, &journal)?;
+        }
+        let mut failures = StartupFailures::recover(config, &mut journal)?;
+        let managed = registry_runtime::declared_names(config, &journal)?.unwrap_or_default();
+        registry_runtime::reconcile_declarations(config, &failures, &mut journal)?;
+        registry_runtime::warn_of_unused_guards(config, &managed);
+        let lake = group_lake.map_or_else(open_lake, Ok)?;
+        if let Some(node) = &mut replication {
+            node.finish_recovery(&lake, &mut journal)?;
+        }
+        let recorded = journal.recorded()?;
+        cleanup::vacate_all_names(config, &lake, &journal, &recorded.deleted)?;
+        cleanup::warn_of_orphaned_streams(&journal, &recorded.deleted);
+        failures.claim(&lake, &mut journal)?;
+        let streams = build::build_initial_streams(
+            config,
+            &managed,
+            &mut failures,
+            &mut journal,
+            &lake,
+            telemetry,
+            plan.shards.len(),
+        )?;
+        Ok(Self { journal, replication, lake, storage_faults, failures, managed, recorded, streams })
+    }
+}

@@ -1,0 +1,254 @@
+"""Followers: their subscribers, their promotion, and hand-overs."""
+
+import asyncio
+import json
+import signal
+import sqlite3
+
+from replication.nodes import GroupCase, Load, Node
+from support.batch_api_client import in_thread, until
+from support.broker import TIMEOUT_S, A, Closed, Peer, eventually, parsed, row, with_timeout
+from support.control_api import control
+from support.table_fixtures import WIDER
+
+#: A takeover time that no stall of the machine reaches. A node still takes over at once after a release.
+NEVER_S = 600
+
+
+def status(node: Node) -> dict:
+    return json.loads(node.tool("cluster", "status", "--json"))
+
+
+def files_with(node: Node, text: str) -> list[str]:
+    found = []
+    for path in node.root.rglob("*"):
+        try:
+            found += [path.name] if path.is_file() and text.encode() in path.read_bytes() else []
+        except FileNotFoundError:
+            pass
+    return found
+
+
+async def receive(peer: Peer, last: int) -> list[int]:
+    """The offsets that a subscriber receives up to `last`."""
+    offsets = []
+    while not offsets or offsets[-1] < last:
+        offsets += [frame[0] for frame in parsed(await with_timeout(peer.take()))]
+    return offsets
+
+
+async def closed(peer: Peer) -> str:
+    try:
+        while True:
+            await with_timeout(peer.take())
+    except Closed as reason:
+        return str(reason)
+
+
+class FollowerCase(GroupCase):
+    async def member(self, name: str, proxy=None, takeover_s: float = NEVER_S, head: str = "", **settings) -> Node:
+        node = self.node("bucket", proxy, **settings)
+        node.replication += f"\nnode = '{name}'"
+        node.takeover_s, node.head = takeover_s, head
+        await node.start()
+        return node
+
+    async def wait_for_replica(self, node: Node, end: int, name: str = "r") -> None:
+        """Waits until `node` itself serves the stream up to `end`."""
+        async with asyncio.timeout(TIMEOUT_S):
+            while (await node.metrics()).get(f'streamcast_stream_end_offset{{stream="{name}"}}') != end:
+                await asyncio.sleep(0.05)
+
+    async def wait_for_leadership(self, node: Node) -> None:
+        await node.wait_for("leader", bool)
+
+
+class PromotionTests(FollowerCase):
+    async def test_subscribers_of_a_follower_stay_connected_when_the_leader_is_killed(self):
+        leader, load = await self.member("a"), Load()
+        await load.connect(leader)
+        await load.publish()
+        follower = await self.member("b", takeover_s=8, replication="")
+        found = status(follower)
+        self.assertEqual((found["role"], found["node"], found["leader"]), ("follower", "b", "a"))
+        self.assertEqual(follower.call("get", "/readyz").status, 200)
+        await self.wait_for_replica(follower, 6)
+        (replaying, greeting), (live, _) = await follower.attach("r", "?offset=2"), await follower.attach("r")
+        self.assertEqual(greeting, (await leader.attach("r", "?offset=2"))[1])
+        await load.publish()
+        leader.lose_machine()
+        await self.wait_for_leadership(follower)
+        await load.connect(follower)
+        self.assertEqual(load.mark, 10)
+        await load.publish()
+        self.assertEqual(await receive(replaying, 15), list(range(2, 16)))
+        self.assertEqual(await receive(live, 15), list(range(6, 16)))
+        self.assertEqual(await follower.stop(), 0)
+        self.assertIn("1013", await closed(live))
+        self.assertEqual(self.table_ids(), load.acknowledged)
+
+    async def test_a_promoted_follower_has_the_state_that_arrived_after_its_start(self):
+        leader = await self.member("a", head="[registry]")
+        follower = await self.member("b", head="[registry]")
+        schema, wider = leader.home / "a.json", leader.home / "wider.json"
+        schema.write_text(json.dumps(A))
+        wider.write_text(json.dumps(WIDER))
+        entries = [json.loads(row(number)) for number in range(1, 4)]
+        leader.call("create", "api", validator="entry.id > 0")
+        leader.call("insert", "api", entries, idempotencyKey="insert")
+        for name in "declared", "stopped":
+            control(leader.port, "create", name, "--schema", schema)
+            leader.call("insert", name, entries)
+        leader.call("create", "gone")
+        leader.call("insert", "r", entries)
+        for name, end in ("declared", 4), ("stopped", 4), ("gone", 1), ("r", 4):
+            await self.wait_for_replica(follower, end, name)
+        peers = {name: (await follower.attach(name))[0] for name in ("declared", "stopped", "gone", "r")}
+
+        control(leader.port, "stop", "stopped")
+        leader.call("call", "DELETE", "/v1/streams/gone")
+        leader.tool("migrate", "r", "--schema", wider)
+        for name in "stopped", "gone", "r":
+            self.assertIn("1013", await closed(peers[name]), name)
+        await self.wait_for_replica(follower, 4)
+        migrated, greeting = await follower.attach("r")
+        self.assertEqual(greeting, (await leader.attach("r"))[1])
+
+        leader.call("erase", "api", where={"id": 2})
+        self.assertEqual(await leader.stop(), 0)
+        await self.wait_for_leadership(follower)
+        self.assertTrue(follower.call("insert", "api", entries, idempotencyKey="insert").json["duplicate"])
+        self.assertEqual(follower.call("insert", "api", [{"id": 0}]).code, (422, "validation_failed"))
+        self.assertEqual(follower.ids("api"), {1: 1, 3: 3})
+        for name, peer in ("declared", peers["declared"]), ("r", migrated):
+            follower.call("insert", name, entries)
+            self.assertEqual(await receive(peer, 6), [4, 5, 6])
+        with self.assertRaises(Closed):
+            await follower.attach("stopped")
+        control(follower.port, "serve", "stopped")
+        self.assertEqual(len(follower.ids("stopped")), 3)
+        await in_thread(until, lambda: follower.call("get", "/v1/streams/api/erasures").json["erasures"][0]["purgedAt"], 150)
+
+
+class HandoverTests(FollowerCase):
+    async def test_the_leadership_moves_to_the_named_node_and_back(self):
+        nodes, load = {name: await self.member(name) for name in "abc"}, Load()
+        await self.wait_for_replica(nodes["b"], 1)
+        subscriber, _ = await nodes["b"].attach("r")
+        for old, new in "ac", "ca":
+            publisher = await load.connect(nodes[old])
+            await load.publish()
+            found = json.loads(await in_thread(nodes[old].tool, "cluster", "handover", "--to", new, "--json"))
+            self.assertEqual((found["role"], found["leader"]), ("follower", new))
+            self.assertIn("1013", await closed(publisher))
+            await self.wait_for_leadership(nodes[new])
+        self.assertEqual(json.loads(nodes["a"].tool("cluster", "handover", "--to", "a", "--json"))["role"], "leader")
+        await load.connect(nodes["a"])
+        await load.publish()
+        self.assertEqual(await receive(subscriber, 15), list(range(1, 16)))
+        self.assertEqual(await nodes["a"].stop(), 0)
+        self.assertEqual(self.table_ids(), load.acknowledged)
+
+    async def test_a_handover_to_a_missing_node_fails_and_the_group_recovers(self):
+        node = await self.member("a", takeover_s=0.5)
+        done = await in_thread(node.run, "cluster", "handover", "--to", "missing")
+        self.assertEqual(done.returncode, 1)
+        self.assertIn("the leader is a", done.stderr)
+        self.assertEqual(await node.publish("r", row(1)), [{"ok": [1]}])
+
+    async def test_async_mode_has_no_handover(self):
+        node = await self.started("async")
+        self.assertIn("bucket or etcd mode", node.run("cluster", "handover").stderr)
+
+
+class DeposedLeaderTests(FollowerCase):
+    async def test_a_frozen_leader_acknowledges_nothing_more_and_returns_as_a_follower(self):
+        first, load = await self.member("a"), Load()
+        await load.connect(first)
+        await load.publish()
+        subscriber, _ = await first.attach("r")
+        first.freeze()
+        load.send()
+        second = await self.member("b", takeover_s=1)
+        await second.wait_for_trim()
+        first.signal(signal.SIGCONT)
+        self.assertIn("1013", await closed(load.peer))
+        self.assertIn("1013", await closed(subscriber))
+        await load.connect(second)
+        self.assertEqual(load.mark, 5)
+        await load.publish()
+        await self.wait_for_replica(first, 11)
+        self.assertEqual(await second.stop(), 0)
+        await self.wait_for_leadership(first)
+        await load.connect(first)
+        await load.publish()
+        expected = {offset: offset for offset in range(1, 16)}
+        self.assertEqual((first.ids(), load.acknowledged), (expected, expected))
+        self.assertEqual(await first.stop(), 0)
+        self.assertEqual(self.table_ids(), expected)
+
+    async def test_a_leader_that_is_cut_off_gives_no_final_refusal(self):
+        proxy = self.proxy()
+        first = await self.member("a", proxy)
+        for name, query, code in ("new", "", "4404"), ("r", "?offset=3", "4416"):
+            with self.assertRaisesRegex(Closed, code):
+                await first.attach(name, query)
+        proxy.fail("refuse")
+        attempts = [asyncio.create_task(first.attach(name, query)) for name, query in (("new", ""), ("r", "?offset=3"))]
+        second = await self.member("b", takeover_s=1)
+        second.call("create", "new")
+        await second.publish("r", row(1), row(2))
+        proxy.heal()
+        for attempt in attempts:
+            with self.assertRaisesRegex(Closed, "1013"):
+                await with_timeout(attempt)
+
+    async def test_erased_rows_leave_the_files_of_a_former_leader(self):
+        first, second = await self.member("a"), await self.member("b")
+        first.call("insert", "r", [json.loads(row(1, "kept-text")), json.loads(row(2, "erased-text"))])
+        first.tool("flush", "r")
+        self.assertTrue(list((first.root / "r").rglob("*.parquet")))
+        await in_thread(first.tool, "cluster", "handover")
+        await self.wait_for_leadership(second)
+        self.assertFalse((first.root / "r").exists())
+        second.call("insert", "r", [json.loads(row(3, "erased-text"))])
+        await eventually(lambda: files_with(first, "erased-text"), "the follower did not get the row")
+        second.call("erase", "r", where={"name": "erased-text"})
+        await in_thread(until, lambda: not files_with(first, "erased-text"), 150)
+
+
+class FollowerJournalTests(FollowerCase):
+    async def test_a_follower_evicts_published_rows_and_forwards_older_replays(self):
+        leader, load = await self.member("a"), Load()
+        follower = self.node("bucket")
+        follower.takeover_s, follower.streams = NEVER_S, follower.streams.replace("'unbounded'", "10")
+        await follower.start()
+        await load.connect(leader)
+        for _ in range(10):
+            await load.publish()
+
+        def first_stored():
+            with sqlite3.connect(f"file:{follower.root}/journal.db?mode=ro", uri=True) as journal:
+                return journal.execute("SELECT min(first_offset) FROM batches_1").fetchone()[0]
+
+        await eventually(lambda: first_stored() == 41, "the follower keeps published rows")
+        (recent, _), (older, _) = await follower.attach("r", "?offset=45"), await follower.attach("r", "?offset=0")
+        self.assertEqual(await receive(older, 50), list(range(1, 51)))
+        self.assertEqual(await leader.stop(), 0)
+        self.assertIn("1013", await closed(older))
+        await self.wait_for_leadership(follower)
+        await load.connect(follower)
+        await load.publish()
+        self.assertEqual(await receive(recent, 55), list(range(45, 56)))
+
+    async def test_a_follower_that_was_outrun_loads_the_checkpoint(self):
+        leader, load = await self.member("a"), Load()
+        follower = await self.member("b")
+        await load.connect(leader)
+        follower.freeze()
+        await load.publish()
+        await leader.wait_for_trim()
+        follower.signal(signal.SIGCONT)
+        await load.publish()
+        await self.wait_for_replica(follower, 11)
+        self.assertIn("restarting as a follower", follower.output())
