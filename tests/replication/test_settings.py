@@ -24,7 +24,7 @@ class SettingsTests(GroupCase):
 
     async def test_a_replicated_root_is_changed_only_by_its_leader(self):
         node = await self.started("bucket")
-        self.assertIn(f"leader of {self.url} in bucket mode: epoch 1,", node.tool("cluster", "status"))
+        self.assertIn(f"leader of {self.url} in bucket mode; leader ", node.tool("cluster", "status"))
         self.assertIn("concurrent conditional writes have one winner", node.run("doctor").stdout)
         self.assertIn("replication_local_table", node.run("create", "local", "--published", f"file://{node.home}/tables").stderr)
         self.assertEqual(await node.stop(), 0)

@@ -70,7 +70,36 @@ impl CommitLog for AsyncCommitLog {
         }
     }
 
+    fn rolled_back(&mut self) {
+        if self.held.take().is_some() {
+            self.state.lock().accepted_sequence -= 1;
+        }
+    }
+
     fn barrier(&mut self, _: &dyn Fn() -> bool) -> Result<(), CommitLogError> {
         if self.state.lock().has_ended { Err(CommitLogError::Fenced) } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::FutureExt as _;
+    use streamcast_lake::ReplicationBarrier as _;
+    use streamcast_sys::BrokerTelemetry;
+
+    use super::*;
+    use crate::config::{ReplicationConfig, ReplicationMode};
+
+    #[tokio::test]
+    async fn a_barrier_does_not_wait_for_a_transaction_that_failed_to_commit() {
+        let config = ReplicationConfig::new(ReplicationMode::Async, "s3://bucket/group");
+        let state = Arc::new(ReplicationState::new(config, Arc::new(BrokerTelemetry::new(1)), false, Duration::ZERO));
+        let mut log = AsyncCommitLog { state: Arc::clone(&state), held: None };
+        assert_eq!(log.append(1, vec![1], &|| false), Ok(None));
+        assert_eq!(state.wait().now_or_never(), None);
+        log.rolled_back();
+        assert_eq!(state.wait().now_or_never(), Some(true));
     }
 }

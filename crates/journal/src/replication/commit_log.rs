@@ -47,6 +47,9 @@ pub trait CommitLog: Send {
     /// Reports that the transaction of the last body is committed locally. Must not block.
     fn committed(&mut self) {}
 
+    /// Reports that the `COMMIT` of an asynchronous log's last body has failed. Must not block.
+    fn rolled_back(&mut self) {}
+
     /// Blocks until this node is known to have been the leader at some time after the call began. Precedes answers
     /// that write nothing, which a deposed leader would give from stale data.
     ///
@@ -174,7 +177,7 @@ impl ReplicationLink {
         match committed {
             Ok(()) => self.log.iter_mut().for_each(|log| log.committed()),
             Err(error) if appended.is_durable => return Err(self.halt_after(error)),
-            Err(_) => {}
+            Err(_) => self.log.iter_mut().for_each(|log| log.rolled_back()),
         }
         Ok(())
     }
