@@ -8,6 +8,7 @@ mod embed;
 mod error;
 mod error_setting;
 mod host;
+mod placement;
 mod preflight;
 mod query;
 mod replication;

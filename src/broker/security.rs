@@ -34,7 +34,7 @@ pub(crate) fn load_group_secret(config: &BrokerConfig, authenticator: &Authentic
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(BrokerError::ThreadSpawn)?;
     let client = ObjectStoreClient::new(store_config(config));
-    authenticator.set_group_secret(&runtime.block_on(read_or_create_secret(client, &replication.url))?);
+    authenticator.set_group_secret(&runtime.block_on(read_or_create_secret(client, replication.secret_url()))?);
     Ok(())
 }
 

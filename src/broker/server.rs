@@ -59,7 +59,7 @@ use super::root_watchdog::DataRootWatchdog;
 use super::stream::build::StartupStreams;
 use super::stream::manager::StreamManager;
 use super::stream::registry_runtime;
-use super::{preflight, security};
+use super::{placement, preflight, security};
 use crate::config::BrokerConfig;
 
 /// Maximum number of shard threads, limited by the range of the shard index in a connection id.
@@ -210,7 +210,8 @@ impl RunningBroker {
         streams.set_waiters(&waiters);
         let router = replication.as_ref().map(|node| {
             let state = Arc::clone(streams.replication.get_or_init(|| node.state()));
-            Arc::new(NodeRouter { state, table: Arc::clone(&table), readers: readers.handle() }) as _
+            let own = NodeRouter { state, table: Arc::clone(&table), readers: readers.handle() };
+            placement::route_between_groups(config, Arc::new(own))
         });
         failures.report(&streams, &managed);
         let batches = Arc::new(HttpBatchApiBackend::new(
@@ -388,6 +389,7 @@ impl RunningBroker {
             inboxes: self.peers.iter().map(|peer| peer.inbox.clone()).collect(),
             authenticator: self.authenticator.clone(),
             hands_off_upgrades: self.host.http.path_prefix.is_some(),
+            is_foreign_stream: placement::foreign_stream_check(config),
             compression: config.compression,
             max_shard_filter_bytes: config.memory.max_shard_filter_bytes(),
             telemetry: Arc::clone(&self.telemetry),

@@ -180,6 +180,7 @@ fn section_name(keys: &[&str]) -> String {
     match keys {
         [] => "the top level".to_owned(),
         ["stream"] => "[[stream]]".to_owned(),
+        ["replication", "group"] => "[[replication.group]]".to_owned(),
         keys => format!("[{}]", abbreviate(&keys.join("."))),
     }
 }

@@ -156,7 +156,10 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
             let (name, line) = (abbreviate(&stream.name), document.line_of(first));
             return Err(document.error(name_span, &ConfigErrorKind::DuplicateStream { name, line }));
         }
-        config.streams.push(stream);
+        // The nodes of all groups can share one list of streams.
+        if config.foreign_group(&stream.name).is_none() {
+            config.streams.push(stream);
+        }
     }
     Ok(config)
 }

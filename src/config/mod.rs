@@ -9,6 +9,7 @@ mod disk;
 mod document;
 mod error;
 mod file;
+mod groups;
 mod lake;
 mod memory;
 mod model;
@@ -27,6 +28,7 @@ pub use access::{AuthConfig, KernelTlsMode, TlsFilesConfig};
 pub use disk::DiskConfig;
 pub use error::ConfigError;
 pub(crate) use file::{MAX_CORE, parse_cores, parse_level, parse_listen};
+pub use groups::ReplicationGroupConfig;
 pub use lake::{S3AccessConfig, TableMaintenanceConfig};
 pub use memory::MemoryConfig;
 pub use model::{

@@ -155,6 +155,10 @@ pub(crate) enum ConfigErrorKind {
     #[diagnostic(code(config_unsafe_for_replication), help("Remove that setting."))]
     UnsafeForReplication { setting: &'static str, reason: &'static str },
 
+    #[error("invalid [[replication.group]] {url}: {reason}")]
+    #[diagnostic(code(config_invalid_group), help("Correct the list of groups, and use the same list on every node."))]
+    InvalidGroup { url: String, reason: String },
+
     #[error("`stats` path {0} is used by another endpoint")]
     #[diagnostic(code(config_stats_path_taken), help("Choose another path, such as /stats."))]
     StatsPathTaken(String),

@@ -9,11 +9,12 @@ use toml::Spanned;
 
 use super::document::ParsedTomlConfig;
 use super::error::ConfigError;
+use super::groups::{GroupTomlSection, ReplicationGroupConfig};
 use super::lake::{TableMaintenanceConfig, resolve_location};
 use super::model::BrokerConfig;
 use super::problem::ConfigErrorKind;
 use super::setting::{ConfigKey, ConfigValueError};
-use super::values::{BoundedBytes, BoundedInt, BoundedSeconds, convert_value};
+use super::values::{BoundedBytes, BoundedInt, BoundedSeconds, TomlTable, convert_value};
 
 /// Condition for acknowledging a row in a replicated broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,6 +50,8 @@ pub struct ReplicationConfig {
     pub max_queue_bytes: u64,
     /// Size of the log since the last checkpoint above which [`ReplicationMode::Etcd`] delays commits, in bytes.
     pub max_log_bytes: u64,
+    /// All groups of the broker, including this one; empty if this group serves every stream.
+    pub groups: Vec<ReplicationGroupConfig>,
 }
 
 impl ReplicationConfig {
@@ -66,6 +69,7 @@ impl ReplicationConfig {
             trim_delay: Duration::from_secs(30),
             max_queue_bytes: 64 << 20,
             max_log_bytes: 512 << 20,
+            groups: Vec::new(),
         }
     }
 
@@ -91,6 +95,8 @@ pub(super) struct ReplicationTomlSection {
     trim_delay_s: Option<BoundedSeconds<0, 1>>,
     max_queue_bytes: Option<BoundedBytes<1_024, { 1 << 32 }>>,
     max_log_bytes: Option<BoundedBytes<1_024, { 1 << 40 }>>,
+    #[serde(default)]
+    group: Vec<TomlTable<GroupTomlSection>>,
 }
 
 /// Value of the `mode` key; `None` is `"off"`.
@@ -147,6 +153,7 @@ impl ReplicationTomlSection {
             trim_delay: self.trim_delay_s.map_or(default.trim_delay, BoundedSeconds::get),
             max_queue_bytes: self.max_queue_bytes.map_or(default.max_queue_bytes, BoundedInt::get),
             max_log_bytes: self.max_log_bytes.map_or(default.max_log_bytes, BoundedInt::get),
+            groups: self.group.into_iter().map(|group| group.0.resolve(document)).collect::<Result<_, _>>()?,
             ..default
         }))
     }
@@ -177,9 +184,8 @@ impl BrokerConfig {
 
     /// Rejects the settings with which another machine could not take over.
     pub(super) fn check_replication(&self) -> Result<(), ConfigValueError> {
-        if self.replication.is_none() {
-            return Ok(());
-        }
+        let Some(replication) = &self.replication else { return Ok(()) };
+        replication.check_groups().map_err(|problem| ConfigValueError::new(ConfigKey::Replication, &problem))?;
         let check = |key: ConfigKey, is_unsafe: bool, setting, reason| match is_unsafe {
             true => Err(ConfigValueError::new(key, &ConfigErrorKind::UnsafeForReplication { setting, reason })),
             false => Ok(()),

@@ -5,11 +5,12 @@ import re
 
 from support.settings import REPOSITORY
 
-#: Responses that cannot be triggered reliably from outside, each with the unit test that covers it.
+#: Responses that cannot be triggered reliably on a single broker, each with the test that covers it.
 SHOWN_ELSEWHERE = {
     (429, "control_unavailable"): "concurrent_mutations_are_limited_to_max_pending",
     (503, "broker_unavailable"): "closing_registry_rejects_requests",
     (503, "broker_stopping"): "shutdown_during_validation_is_reported",
+    (409, "foreign_stream"): "test_a_foreign_stream_cannot_be_created",
 }
 
 #: Statuses and error codes of the control and batch API contracts. The OpenAPI document must list all of them.
@@ -76,9 +77,10 @@ class ResponseCoverage:
                 if (status, code) not in SHOWN_ELSEWHERE:
                     lines.append(f"{method} {path}: {status} {code or ''}")
         sources = [path.read_text() for folder in ("crates", "src") for path in (REPOSITORY / folder).rglob("*.rs")]
+        sources += [path.read_text() for path in (REPOSITORY / "tests/replication").glob("*.py")]
         for name in SHOWN_ELSEWHERE.values():
-            if not any(f"fn {name}()" in source for source in sources):
-                lines.append(f"there is no unit test {name}")
+            if not any(f"fn {name}()" in source or f"def {name}(" in source for source in sources):
+                lines.append(f"there is no test {name}")
         return lines
 
     def undescribed(self) -> list[str]:

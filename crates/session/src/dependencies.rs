@@ -11,6 +11,9 @@ use streamcast_sys::BrokerTelemetry;
 use crate::message::SessionInboxMessage;
 use crate::stream_table::SharedServedStreams;
 
+/// Returns whether another replication group serves the stream with this name.
+pub type ForeignStreamCheck = Box<dyn Fn(&str) -> bool + Send>;
+
 /// Handles and settings that a shard's sessions need from the rest of the broker.
 pub struct SessionDependencies {
     /// Index of this shard.
@@ -31,6 +34,8 @@ pub struct SessionDependencies {
     pub authenticator: Authenticator,
     /// Whether the HTTP server routes all upgrade requests, because the broker is served below a path prefix.
     pub hands_off_upgrades: bool,
+    /// Selects the upgrade requests that the HTTP server forwards to another group; `None` if there is no other.
+    pub is_foreign_stream: Option<ForeignStreamCheck>,
     /// Whether to accept permessage-deflate offers from subscribers.
     pub compression: bool,
     /// Memory limit for the filters of all subscribers on the shard, in bytes.

@@ -10,7 +10,7 @@ use streamcast_auth::{
     AuthAction, AuthRequestHead, AuthResource, Authenticator, FORWARDED_HEADER, NonBlockingAuthResult,
     WebSocketAuthorization, without_ticket,
 };
-use streamcast_proto::{WebSocketCloseReason, target_access};
+use streamcast_proto::{WebSocketCloseReason, percent_decode, target_access};
 use streamcast_shards::{
     ConnId, OpaqueUpgradeAuthorization as Attached, ShardCommand, UpgradeDecision, UpgradeRequest,
 };
@@ -125,6 +125,12 @@ impl PubSubSessionHandler {
     ) -> UpgradeDecision {
         if self.context.hands_off_upgrades || self.context.telemetry.replication.is_follower.load(Acquire) {
             return UpgradeDecision::HandOff;
+        }
+        if let Some(is_foreign) = &self.context.is_foreign_stream {
+            let path = head.target.split(|byte| *byte == b'?').next().unwrap_or_default();
+            if is_foreign(percent_decode(path, false).trim_start_matches('/')) {
+                return UpgradeDecision::HandOff;
+            }
         }
         let authenticator = &self.context.authenticator;
         if !authenticator.has_policy() {

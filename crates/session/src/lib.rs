@@ -58,7 +58,7 @@ mod subscriber;
 mod tls;
 
 pub use app::{ConnectionSession, PubSubSessionHandler};
-pub use dependencies::SessionDependencies;
+pub use dependencies::{ForeignStreamCheck, SessionDependencies};
 pub use erasure::HighestErasedOffset;
 pub use grants::attach_grant;
 pub use inspection::{ConnectionQuery, ConnectionRole, ConnectionSummary};

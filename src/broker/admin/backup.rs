@@ -16,6 +16,7 @@ use super::online::NAME_LOCK_TIMEOUT;
 use super::operations::StreamOperations;
 use super::report::RestoredBackup;
 use crate::broker::error::BrokerError;
+use crate::broker::placement::check_own_stream;
 
 impl<J: JournalAccess> StreamOperations<'_, J> {
     /// Writes a backup of `streams`, or of all streams if it is empty. No stream is stopped or locked.
@@ -44,6 +45,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
         let backup = BackupRestore::open(&args.directory, &args.streams, target, &mut |it| report(json!(it)));
         let backup = backup.map_err(backup_error)?;
         for name in backup.streams() {
+            check_own_stream(self.config, name)?;
             backup.check(self.root.lake(), self.root.journal(), name).map_err(backup_error)?;
         }
         let marker = self.broker.is_none().then(|| IncompleteRestoreMarker::create(self.root.path()));

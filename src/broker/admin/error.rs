@@ -4,6 +4,7 @@ use streamcast_api::{AdminError, AdminErrorKind, BatchApiError, StreamRegistryEr
 use streamcast_journal::JournalError;
 use streamcast_lake::LifecycleError;
 
+use crate::broker::NodeError;
 use crate::broker::error::BrokerError;
 
 /// A request that an admin operation rejects before changing anything.
@@ -67,6 +68,7 @@ impl From<BrokerError> for AdminError {
             | BrokerError::Table { .. }
             | BrokerError::InvalidKey { .. }
             | BrokerError::ReservedName { .. }
+            | BrokerError::Replication(NodeError::ForeignStream { .. } | NodeError::ForeignTables { .. })
             | BrokerError::HasLog { .. } => AdminErrorKind::Invalid,
             BrokerError::Registry(StreamRegistryError::OperationPending { .. })
             | BrokerError::WriterStopped

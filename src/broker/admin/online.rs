@@ -13,6 +13,7 @@ use super::listing;
 use super::operations::{StreamOperations, to_json};
 use super::report::{AppendedRows, BrokerStatus, ReplicationStatus, StreamList};
 use crate::broker::error::BrokerError;
+use crate::broker::placement::check_own_stream;
 use crate::broker::stream::manager::StreamManager;
 use crate::config::StreamConfig;
 
@@ -60,6 +61,13 @@ impl BrokerAdmin {
     ) -> Result<Value, AdminError> {
         let manager = &*self.manager;
         let _running = manager.begin_operation().ok_or(RejectedOperation::BrokerUnavailable)?;
+        // A stream whose name was reassigned to another group can still be backed up and deleted here.
+        if let Some(name) = request.stream()
+            && let Err(foreign) = check_own_stream(&manager.config(), name)
+            && manager.record(name)?.is_none()
+        {
+            return Err(foreign.into());
+        }
         let locked_name = match request {
             AdminRequest::Status {} => {
                 return to_json(Ok(BrokerStatus {

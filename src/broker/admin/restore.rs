@@ -8,10 +8,12 @@ use super::create::configured_layout;
 use super::error::lifecycle_error;
 use super::operations::StreamOperations;
 use super::report::RestoredStream;
+use crate::broker::placement::check_restore_source;
 
 impl<J: JournalAccess> StreamOperations<'_, J> {
     /// Restores a stream from its published tables. A running broker then serves it.
     pub(super) fn restore(&mut self, args: &RestoreStreamArgs) -> Result<RestoredStream, AdminError> {
+        check_restore_source(self.config, &args.published)?;
         let name = args.stream.as_str();
         // Do not disconnect the clients of a stream that the restore would refuse to replace.
         let is_served = self.manager().is_some_and(|manager| manager.find(name).is_some());

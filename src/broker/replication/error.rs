@@ -49,6 +49,22 @@ pub enum NodeError {
         /// URL of the group.
         url: String,
     },
+    /// A stream was to be created or managed through a group other than its own.
+    #[error("stream {name:?} belongs to the replication group {url}")]
+    #[diagnostic(code(foreign_stream), help("Create and manage it through a node of that group."))]
+    ForeignStream {
+        /// Name of the stream.
+        name: String,
+        /// URL of its group.
+        url: String,
+    },
+    /// A restore would fence a stream of another group, which could then elect no leader.
+    #[error("the tables belong to the replication group {url}")]
+    #[diagnostic(code(foreign_tables), help("Move the stream with `backup`, `restore --backup` and `delete`."))]
+    ForeignTables {
+        /// URL of the group.
+        url: String,
+    },
     /// A checkpoint or journal file cannot be accessed.
     #[error("cannot access {}: {source}", path.display())]
     #[diagnostic(code(replication_io), help("Check the permissions, free space and health of the disk."))]

@@ -140,7 +140,7 @@ fn log_settings(config: &ReplicationConfig) -> (LogBackend, LogSettings) {
     };
     let claim_after = config.takeover_after.unwrap_or(defaults.claim_after);
     let settings = LogSettings {
-        claim_after,
+        claim_after: claim_after + config.claim_delay(&identity::own_name(config)),
         heartbeat_interval: defaults.heartbeat_interval.min(claim_after / MIN_HEARTBEATS_PER_TAKEOVER),
         checkpoint_interval: config.checkpoint_every,
         trim_delay: config.trim_delay,

@@ -20,6 +20,7 @@ use super::manager::StreamManager;
 use super::name_locks::StreamNameLockGuard;
 use super::{build, cleanup, lake_setup};
 use crate::broker::error::BrokerError;
+use crate::broker::placement::check_own_stream;
 use crate::config::StreamConfig;
 
 /// Maximum wait for another operation on the same stream name, which may be blocked on an object store. The waiting
@@ -49,6 +50,8 @@ impl BrokerStreamManager for StreamManager {
         key: Option<Vec<String>>,
         validator: Option<NewStreamValidator>,
     ) -> Result<Arc<ServedStream>, BatchApiError> {
+        check_own_stream(&self.config(), name)
+            .map_err(|error| BatchApiError::new(400, "invalid_name", error.to_string()))?;
         let taken = || BatchApiError::new(409, "stream_exists", format!("stream {name:?} already exists"));
         // Lock the stream's name, so that creating the stream waits for a concurrent deletion of the same name to
         // finish.

@@ -271,6 +271,9 @@ impl StreamLifecycleController for ControlApiOperationExecutor {
     }
 
     fn reserve(&self, name: &str) -> Result<Box<dyn Send + '_>, ControlApiError> {
+        if self.streams.config().foreign_group(name).is_some() {
+            return Err(ControlApiError::ForeignStream);
+        }
         Ok(Box::new(self.streams.lock_name_within(name, NAME_LOCK_TIMEOUT).ok_or(ControlApiError::BrokerUnavailable)?))
     }
 

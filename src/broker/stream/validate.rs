@@ -18,6 +18,7 @@ use super::build::{check_name, compile_schema, config_from_record, spec, with_de
 use super::cleanup::{blocks_location, unfinished};
 use super::startup::StartupFailures;
 use crate::broker::error::BrokerError;
+use crate::broker::placement::check_own_stream;
 use crate::config::{BrokerConfig, StreamConfig};
 
 /// A stream configuration that is compatible with the data root, with its compiled schema.
@@ -73,6 +74,10 @@ pub(crate) fn validate_stream<'c>(
 ) -> Result<ValidatedStreamConfig<'c>, BrokerError> {
     check_name(&declared)?;
     let record = journal.record(&declared.name)?;
+    match check_own_stream(config, &declared.name) {
+        Err(error) if record.is_some() => tracing::warn!(%error, "clients cannot reach this group's copy of a stream"),
+        checked => checked?,
+    }
     let declared = with_default_location(config, declared, journal.root(), record.as_ref());
     let (root, name, published) = (journal.root(), &declared.name, declared.published.as_deref());
     let schema = compile_schema(&declared, record.is_none())?;

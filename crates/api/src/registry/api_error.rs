@@ -30,6 +30,8 @@ pub enum ControlApiError {
     ControlEnded,
     /// Error: the stream is defined in the configuration file and so cannot be managed through the control API.
     StaticStream,
+    /// Error: the stream belongs to another replication group, through whose nodes it must be declared.
+    ForeignStream,
     /// Error: streams cannot be managed through the control API, because the broker has no stream registry configured.
     ManagementDisabled,
     /// Error: the idempotency key was already used for a different request.
@@ -84,7 +86,7 @@ pub enum ControlApiError {
 impl ControlApiError {
     /// All control API errors, for the test that checks that each is documented.
     #[cfg(test)]
-    pub(crate) const ALL: [Self; 37] = [
+    pub(crate) const ALL: [Self; 38] = [
         Self::AuthenticationRequired,
         Self::Forbidden,
         Self::BrokerUnavailable,
@@ -98,6 +100,7 @@ impl ControlApiError {
         Self::ControlBusy,
         Self::ControlEnded,
         Self::StaticStream,
+        Self::ForeignStream,
         Self::ManagementDisabled,
         Self::IdempotencyMismatch,
         Self::BrokerStopping,
@@ -141,6 +144,7 @@ impl ControlApiError {
             Self::ControlBusy => (429, "control_unavailable"),
             Self::ControlEnded => (503, "control_unavailable"),
             Self::StaticStream => (409, "static_stream"),
+            Self::ForeignStream => (409, "foreign_stream"),
             Self::ManagementDisabled => (403, "management_disabled"),
             Self::IdempotencyMismatch => (409, "idempotency_mismatch"),
             Self::BrokerStopping => (503, "broker_stopping"),

@@ -398,7 +398,8 @@ error_responses! {
     /// Error responses of getting an operation.
     GetOperationErrors: [], UnknownOperation, BrokerUnavailable;
     /// Error responses of declaring a stream.
-    DeclareStreamErrors: [MUTATION_ERRORS], InvalidDeclaration, MustBeStopped, MigrationRequired, ImmutableStorage;
+    DeclareStreamErrors: [MUTATION_ERRORS], InvalidDeclaration, MustBeStopped, MigrationRequired, ImmutableStorage,
+        ForeignStream;
     /// Error responses of setting a stream's desired state.
     SetDesiredStateErrors: [MUTATION_ERRORS], UnknownStream, InvalidDesired, RetiredStream, UnboundStream;
     /// Error responses of migrating a stream.

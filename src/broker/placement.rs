@@ -1,0 +1,75 @@
+//! Placement of streams in several replication groups: requests for another group's stream are forwarded to its nodes.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use streamcast_api::{RequestRouter, Route, RoutedRequest, Upstream};
+use streamcast_session::ForeignStreamCheck;
+use tokio::sync::watch;
+
+use super::error::BrokerError;
+use super::replication::NodeError;
+use crate::config::{BrokerConfig, ReplicationConfig};
+
+/// Routes the streams of other groups, and leaves every other request to the router of this node's group.
+struct GroupRouter {
+    config: ReplicationConfig,
+    own: Arc<dyn RequestRouter>,
+    /// Never ends: the node that receives a request follows the leadership of its group.
+    term: watch::Sender<()>,
+}
+
+impl RequestRouter for GroupRouter {
+    fn route<'a>(&'a self, request: RoutedRequest<'a>) -> BoxFuture<'a, Route> {
+        let stream = match request {
+            RoutedRequest::WebSocket(target) => Some(target.name.as_str()),
+            RoutedRequest::Http(stream) => stream,
+        };
+        let Some(group) = stream.and_then(|name| self.config.foreign_group(name)) else {
+            return self.own.route(request);
+        };
+        let upstream = Upstream { urls: group.nodes.clone(), control_url: None, term: self.term.subscribe() };
+        std::future::ready(Route::Forward(upstream)).boxed()
+    }
+}
+
+fn with_several_groups(config: &BrokerConfig) -> Option<ReplicationConfig> {
+    config.replication.as_ref().filter(|replication| replication.groups.len() > 1).cloned()
+}
+
+/// Extends the router of this node's group to the other groups, if there are any.
+pub(super) fn route_between_groups(config: &BrokerConfig, own: Arc<dyn RequestRouter>) -> Arc<dyn RequestRouter> {
+    match with_several_groups(config) {
+        Some(config) => Arc::new(GroupRouter { config, own, term: watch::Sender::new(()) }),
+        None => own,
+    }
+}
+
+/// Returns the check with which shards recognize the streams of other groups, if there are any.
+pub(super) fn foreign_stream_check(config: &BrokerConfig) -> Option<ForeignStreamCheck> {
+    let config = with_several_groups(config)?;
+    Some(Box::new(move |stream| config.foreign_group(stream).is_some()))
+}
+
+/// Refuses a stream of another group.
+///
+/// # Errors
+/// [`NodeError::ForeignStream`].
+pub(super) fn check_own_stream(config: &BrokerConfig, name: &str) -> Result<(), BrokerError> {
+    let Some(group) = config.foreign_group(name) else { return Ok(()) };
+    Err(NodeError::ForeignStream { name: name.to_owned(), url: group.url.clone() }.into())
+}
+
+/// Refuses to restore a stream from the tables at `published` if they are in another group's default location.
+///
+/// # Errors
+/// [`NodeError::ForeignTables`].
+pub(super) fn check_restore_source(config: &BrokerConfig, published: &str) -> Result<(), BrokerError> {
+    let Some(own) = &config.replication else { return Ok(()) };
+    let is_below = |url: &str| format!("{published}/").starts_with(&format!("{url}/tables/"));
+    match own.groups.iter().find(|group| group.url != own.url && is_below(&group.url)) {
+        Some(group) => Err(NodeError::ForeignTables { url: group.url.clone() }.into()),
+        None => Ok(()),
+    }
+}
