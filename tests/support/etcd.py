@@ -7,6 +7,7 @@
 import base64
 import http.client
 import json
+import os
 import shutil
 import signal
 import subprocess
@@ -16,29 +17,30 @@ from pathlib import Path
 
 from harness.server import dying_with_parent, free_port
 from support import conda
+from support.settings import REPOSITORY
 
 VERSION = "3.4.16"
+SETTINGS = REPOSITORY / "deploy/etcd.env"
 TIMEOUT_S = 60
 #: The gRPC status of a read at a compacted revision.
 OUT_OF_RANGE = 11
 
 
 class Member:
-    def __init__(self, name: str, directory: Path):
+    def __init__(self, name: str, directory: Path, address: str = "127.0.0.1", prefix=()):
         self.name, self.directory, self.process = name, directory, None
-        self.port = free_port()
-        self.endpoint, self.peer_url = f"http://127.0.0.1:{self.port}", f"http://127.0.0.1:{free_port()}"
+        self.address, self.port, self.prefix = address, free_port(), prefix
+        self.endpoint, self.peer_url = f"http://{address}:{self.port}", f"http://{address}:{free_port()}"
 
     def start(self, members: list["Member"]) -> None:
         command = [
             conda.programs("etcd", VERSION) / "etcd", f"--name={self.name}", f"--data-dir={self.directory / self.name}",
             f"--listen-client-urls={self.endpoint}", f"--advertise-client-urls={self.endpoint}",
             f"--listen-peer-urls={self.peer_url}", f"--initial-advertise-peer-urls={self.peer_url}",
-            "--initial-cluster=" + ",".join(f"{member.name}={member.peer_url}" for member in members),
-            # Limits the Raft log in memory.
-            "--snapshot-count=1000"]
+            "--initial-cluster=" + ",".join(f"{member.name}={member.peer_url}" for member in members)]
+        settings = dict(line.split("=", 1) for line in SETTINGS.read_text().splitlines() if line.startswith("ETCD_"))
         with open(self.directory / f"{self.name}.log", "ab") as log:
-            self.process = subprocess.Popen([*dying_with_parent(), *command], stdout=log, stderr=log)
+            self.process = subprocess.Popen([*dying_with_parent(), *self.prefix, *command], env=os.environ | settings, stdout=log, stderr=log)
 
     def kill(self) -> None:
         if self.process:
@@ -51,7 +53,7 @@ class Member:
 
     def call(self, method: str, request: dict) -> dict:
         """Calls the JSON gateway. Returns `{}` if the member does not answer."""
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=2)
+        connection = http.client.HTTPConnection(self.address, self.port, timeout=2)
         try:
             connection.request("POST", f"/v3/{method}", json.dumps(request))
             return json.load(connection.getresponse())
@@ -62,9 +64,10 @@ class Member:
 
 
 class Cluster:
-    def __init__(self, size: int = 3):
+    def __init__(self, size: int = 3, host=lambda name: ()):
+        """`host` returns the address and the command prefix of the named member, if it is not on loopback."""
         self.directory = Path(tempfile.mkdtemp(prefix="etcd-"))
-        self.members = [Member(f"m{index}", self.directory) for index in range(size)]
+        self.members = [Member(f"m{index}", self.directory, *host(f"m{index}")) for index in range(size)]
         self.endpoints = [member.endpoint for member in self.members]
 
     def heal(self) -> None:

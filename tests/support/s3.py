@@ -63,21 +63,25 @@ START_SECONDS = 60
 #: close to the broker's startup timeout for a bucket. Writes sent after this delay are not blocked.
 WARM_UP_SECONDS = 15
 VERSION = "4.18"
+PORT_COUNT = 9
 #: Command prefix that cuts the idle server's CPU use to a tenth. It polls a hundred times a second, so it gets a timer
 #: slack of 50 ms and one thread.
 LOW_CPU_PREFIX = ["sh", "-c", 'echo 50000000 >/proc/self/timerslack_ns; GOMAXPROCS=1 exec "$@"', "sh"]
 
 
 class Server:
-    """An S3 server with its data in a temporary directory. `stop` and `start` simulate an outage without data loss."""
+    """An S3 server with its data in a temporary directory. `stop` and `start` simulate an outage without data loss.
 
-    def __init__(self, *buckets: str) -> None:
-        self.directory = None
+    It listens on `address`, and its command starts with `prefix`.
+    """
+
+    def __init__(self, *buckets: str, address: str = "127.0.0.1", prefix=(), ports: list[int] | None = None) -> None:
+        self.directory, self.address, self.prefix = None, address, prefix
         self.buckets = buckets or ("bucket",)
-        self.process = None
+        self.process = self.log = None
         self._client = None
-        self.ports = [free_port() for _ in range(9)]
-        self.endpoint = f"http://127.0.0.1:{self.ports[0]}"
+        self.ports = ports or [free_port() for _ in range(PORT_COUNT)]
+        self.endpoint = f"http://{address}:{self.ports[0]}"
 
     def _prepare(self) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix="s3-"))
@@ -92,7 +96,7 @@ class Server:
         s3, s3_grpc, master, master_grpc, volume, volume_grpc, filer, filer_grpc, iceberg = self.ports
         sockets = f"-filer.localSocket={self.directory}/f.sock", f"-s3.localSocket={self.directory}/s.sock"
         options = [
-            f"-dir={self.directory}/data", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false",
+            f"-dir={self.directory}/data", f"-ip={self.address}", f"-ip.bind={self.address}", "-master.telemetry=false",
             f"-master.port={master}", f"-master.port.grpc={master_grpc}", "-master.volumeSizeLimitMB=256",
             # Disable volume compaction, which would otherwise start after 15 minutes.
             "-master.garbageThreshold=2",
@@ -102,7 +106,7 @@ class Server:
             f"-s3.port.iceberg={iceberg}", f"-s3.config={self.directory}/s3.json", *sockets]
         self.log = open(self.directory / "log", "ab")
         weed = programs("seaweedfs", VERSION) / "weed"
-        self.process = subprocess.Popen([*LOW_CPU_PREFIX, weed, f"-logdir={self.directory}", "server", *options],
+        self.process = subprocess.Popen([*self.prefix, *LOW_CPU_PREFIX, weed, f"-logdir={self.directory}", "server", *options],
                                         stdout=self.log, stderr=self.log, cwd=self.directory)
         deadline = time.monotonic() + START_SECONDS
         for bucket in self.buckets:
@@ -177,7 +181,11 @@ class Server:
         return [entry["Key"] for page in pages for entry in page.get("Contents", [])]
 
     def __enter__(self) -> "Server":
-        return self.start()
+        try:
+            return self.start()
+        except BaseException:
+            self.__exit__()
+            raise
 
     def __exit__(self, *_) -> None:
         # A graceful stop takes ten seconds, and the data is no longer needed.
@@ -189,7 +197,8 @@ class Server:
             for left in Path("/tmp").glob(f"seaweedfs-*-grpc-{port}.sock"):
                 left.unlink(missing_ok=True)
         if self.directory:
-            self.log.close()
+            if self.log:
+                self.log.close()
             shutil.rmtree(self.directory, ignore_errors=True)
 
 
