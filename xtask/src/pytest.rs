@@ -100,16 +100,21 @@ pub(crate) fn run(suites: &[PythonSuite], full: bool, report: &mut TestRunReport
 }
 
 /// The broker under test: `$STREAMCAST_BIN`, or else the release build.
-fn broker_binary() -> PathBuf {
+pub(crate) fn broker_binary() -> PathBuf {
     let default = || cargo::target_dir().join("release/streamcast-uring");
     env::var_os("STREAMCAST_BIN").map_or_else(default, |path| setup::repository().join(path))
 }
 
-fn build(job: &SubprocessJob) -> Result {
+/// Builds the broker unless `$STREAMCAST_BIN` names one, and creates the virtual environment.
+pub(crate) fn build_broker_and_venv(job: &SubprocessJob) -> Result {
     if env::var_os("STREAMCAST_BIN").is_none() {
         job.run(&mut cargo::command("build --release --locked"))?;
     }
-    setup::ensure_venv(job)?;
+    setup::ensure_venv(job)
+}
+
+fn build(job: &SubprocessJob) -> Result {
+    build_broker_and_venv(job)?;
     // Tests that need one of these programs skip themselves if it is missing.
     for (program, package) in [("strace", "strace"), ("mkfs.ext4", "e2fsprogs")] {
         if let Err(TaskError::Interrupted) = setup::ensure_program(job, program, package) {
@@ -124,6 +129,7 @@ fn prepare(job: &SubprocessJob, suite: &str) -> Result {
     match suite {
         "blackout" => setup::ensure_program(job, "mkfs.xfs", "xfsprogs"),
         "client" => job.run(&mut cargo::checked("build --examples --bin client-scenarios")?),
+        "cluster" => setup::ensure_program(job, "ip", "iproute2").and_then(|()| setup::ensure_haproxy(job)),
         "console" if env::var_os("CHROMIUM").is_none() => {
             // The headless shell uses less CPU than the full browser, but not every distribution has it.
             setup::ensure_program(job, "chromium-headless-shell", "chromium-headless-shell")

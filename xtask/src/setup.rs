@@ -75,6 +75,11 @@ pub(crate) fn ensure_program(job: &SubprocessJob, program: &str, package: &str) 
     if is_installed(program) { Ok(()) } else { install_package(job, package) }
 }
 
+/// Installs HAProxy if it is missing. Debian puts it into a directory that is only on root's PATH.
+pub(crate) fn ensure_haproxy(job: &SubprocessJob) -> Result {
+    if Path::new("/usr/sbin/haproxy").is_file() { Ok(()) } else { ensure_program(job, "haproxy", "haproxy") }
+}
+
 /// Installs a Debian package. Returns [`TaskError::Skipped`] unless we are root on a system with apt.
 fn install_package(job: &SubprocessJob, package: &str) -> Result {
     if !is_root() || !is_installed("apt-get") {
