@@ -6,6 +6,7 @@
 
 mod cargo;
 mod checks;
+mod cluster;
 mod dist;
 mod job;
 mod pytest;
@@ -26,6 +27,8 @@ Usage: cargo xtask COMMAND
   lint                      Run rustfmt, clippy, rustdoc and the dependency checks.
   docs [--check]            Regenerate docs/reference and build the API documentation.
                             --check fails on an outdated page instead of rewriting it.
+  cluster [--mode MODE]     Run three replicated nodes behind HAProxy on loopback until Ctrl-C.
+                            MODE is etcd (default) or bucket.
   dist [--profile NAME]     Build a tarball and a .deb in target/dist (default profile: dist).";
 
 fn main() -> ExitCode {
@@ -52,6 +55,7 @@ fn run(args: &[&str]) -> Result<ExitCode> {
         ["lint"] => return test::run(&["lint"], false),
         ["docs"] => checks::docs(&SubprocessJob::interactive(), true)?,
         ["docs", "--check"] => checks::docs(&SubprocessJob::interactive(), false)?,
+        ["cluster", options @ ..] => cluster::run(options)?,
         ["dist"] => dist::run("dist")?,
         ["dist", "--profile", profile] => dist::run(profile)?,
         ["help" | "--help" | "-h"] => println!("{USAGE}"),
