@@ -5,7 +5,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Instant, SystemTime};
 
 use serde_json::{Map, Value, json};
-use streamcast_sys::{BrokerTelemetry, ShardCounters, StreamCounters, WebSocketCloseCause, WriterCounters};
+use streamcast_sys::{
+    BrokerTelemetry, ReplicationCounters, ShardCounters, StreamCounters, WebSocketCloseCause, WriterCounters,
+};
 
 use super::is_internal_stream;
 use super::percentile::{HistogramBucketCounts, counts, difference, percentile};
@@ -30,8 +32,8 @@ pub(crate) struct PreviousTelemetrySample {
 /// Samples all telemetry now. Rates are 0 in the first sample.
 ///
 /// Returns an object with `at` (seconds since the Unix epoch), `elapsed_s`, `streams`, `stream_count`, `unlisted` (sums
-/// over the omitted streams), `shards`, `writer`, `closed` (totals by cause) and `process`. Rates end in `_per_s`,
-/// `busy` is a fraction of one core, and unknown values are null.
+/// over the omitted streams), `shards`, `writer`, `closed` (totals by cause), `replication` and `process`. Rates end
+/// in `_per_s`, `busy` is a fraction of one core, and unknown values are null.
 pub(crate) fn sample(telemetry: &BrokerTelemetry, previous: &mut PreviousTelemetrySample) -> Value {
     sample_at(telemetry, previous, (SystemTime::now(), Instant::now()), process::read(), &process::threads())
 }
@@ -71,6 +73,7 @@ fn sample_at(
         "shards": shards,
         "writer": writer,
         "closed": closed(telemetry),
+        "replication": describe_replication(&telemetry.replication),
         "process": {
             "resident_bytes": process_reading.resident_bytes,
             "cpu_cores": cpu_cores,
@@ -202,6 +205,22 @@ fn describe_writer(
         "queued_bytes": writer.queued_bytes.load(Relaxed),
         "wal_bytes": writer.wal_bytes.load(Relaxed),
         "journal_bytes": writer.journal_bytes.load(Relaxed),
+    })
+}
+
+/// Null if replication is off.
+fn describe_replication(counters: &ReplicationCounters) -> Value {
+    let role = match (counters.is_leader.load(Relaxed), counters.is_follower.load(Relaxed)) {
+        (true, _) => "leader",
+        (false, true) => "follower",
+        (false, false) => return Value::Null,
+    };
+    json!({
+        "role": role,
+        "epoch": counters.epoch.load(Relaxed),
+        "position": counters.position.load(Relaxed),
+        "lag_us": counters.lag_us.load(Relaxed),
+        "unavailable": counters.is_unavailable.load(Relaxed),
     })
 }
 

@@ -89,6 +89,16 @@ function closeCausesGrid() {
   ], "None yet.");
 }
 
+/** The node's part in its replication group; nothing if replication is off. */
+function replicationDetails(replication) {
+  if (!replication) return [];
+  const { role, epoch, position, lag_us, unavailable } = replication;
+  return [
+    unavailable ? ["Role", `${role}, not ready`, "warn"] : ["Role", role],
+    ["Epoch", formatCount(epoch)], ["Position", formatCount(position)], ["Replication lag", formatMicros(lag_us)],
+  ];
+}
+
 class OverviewPage {
   constructor() {
     Object.assign(this, { node: byId("view-overview"), section: "overview", shards: shardsGrid(), drops: closeCausesGrid() });
@@ -144,6 +154,7 @@ class OverviewPage {
     const slow = sample.closed.too_slow ?? 0;
     tiles.set("drops", [formatCount(slow), ""], `${formatBytes(total(sample.shards, "feed_bytes"))} buffered in feeds`, slow ? "bad" : null);
     setDetails(byId("process-stats"), [
+      ...replicationDetails(sample.replication),
       ["Uptime", process.started ? formatDuration(sample.at - process.started) : "–"],
       ["CPU", process.cpu_cores === null ? "–" : `${process.cpu_cores.toFixed(2)} cores`], ["Memory", formatBytes(process.resident_bytes)],
       ["Journal", formatBytes(writer.journal_bytes)], ["WAL", formatBytes(writer.wal_bytes)],
