@@ -30,7 +30,7 @@ pub enum ReplicationMode {
 /// Settings of a replicated broker (docs/guides/replication.md).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicationConfig {
-    /// Where the replication log is, and whether commits wait for it.
+    /// The log's backend, and whether commits wait for it.
     pub mode: ReplicationMode,
     /// The group's `s3://bucket/prefix`, without a trailing slash.
     pub url: String,

@@ -186,7 +186,8 @@ class Terminal:
             "python": f'exec {shlex.quote(sys.executable)} "$@"',
             "jq": f'exec {shlex.quote(_jq())} "$@"',
             # The broker uses the default port without naming it.
-            "streamcast-uring": f"""case "${{1:-serve}}" in
+            "streamcast-uring": f"""case "$*" in *"--listen 127.0.0.2:"*) exec {binary} "$@" ;; esac
+            case "${{1:-serve}}" in
                 serve | -*) exec {binary} "$@" --listen 127.0.0.1:{self.port} ;;
                 *) exec {binary} "$@" ;;
             esac""",

@@ -252,3 +252,28 @@ class FollowerJournalTests(FollowerCase):
         await load.publish()
         await self.wait_for_replica(follower, 11)
         self.assertIn("restarting as a follower", follower.output())
+
+
+class LostStreamTests(FollowerCase):
+    async def test_a_stream_that_was_restored_elsewhere_does_not_stop_the_group(self):
+        leader, follower = await self.member("a"), await self.member("b")
+        leader.call("create", "moved")
+        leader.call("insert", "moved", [{"id": 1}])
+        leader.tool("flush", "moved")
+        outside = self.node(None)
+        outside.streams = ""
+        await outside.start()
+        outside.tool("restore", "moved", "--published", f"{self.url}/tables", "--take-over")
+        self.assertEqual(await leader.stop(), 0)
+        await self.wait_for_leadership(follower)
+        for number in 1, 2:
+            self.assertEqual(await follower.publish("r", row(number)), [{"ok": [number]}])
+            self.assertEqual(follower.call("insert", "moved", [{"id": 2}]).status, 503)
+            await follower.restart()
+        files = {key for key in self.keys("tables/moved") if key.endswith(".parquet")}
+        follower.tool("delete", "moved", "--yes")
+        await follower.restart()
+        outside.call("insert", "moved", [{"id": 3}])
+        outside.tool("flush", "moved")
+        self.assertTrue(files)
+        self.assertLess(files, set(self.keys("tables/moved")))

@@ -162,7 +162,7 @@ pub(super) struct ReplicaMaintainer {
     pub membership: GroupMembership,
 }
 
-/// What a stream's eviction depends on.
+/// The eviction progress of one stream.
 #[derive(Default)]
 struct EvictionState {
     /// Offset below which retention has removed the rows from the table.

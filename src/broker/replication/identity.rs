@@ -1,6 +1,6 @@
 //! The id and addresses that a node writes into its claim.
 //!
-//! An id is `NAME/ROOT` or `NAME/ROOT/async`. It tells data roots apart, because a journal that was replaced cannot
+//! An id is `NAME/ROOT` or `NAME/ROOT/async`. It distinguishes data roots, because a journal that was replaced cannot
 //! continue its predecessor's term. The address is the node's URL, then a space and its control URL if it has one.
 
 use std::net::SocketAddr;

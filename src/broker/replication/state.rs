@@ -72,7 +72,7 @@ pub(super) struct Progress {
     /// Reason why this node no longer leads or follows, until the broker takes it.
     pub failure: Option<NodeError>,
     pub has_ended: bool,
-    /// What the broker must do next, until it takes it.
+    /// The change of role that is due, until the broker takes it.
     pub event: Option<NodeEvent>,
     pub has_claimed: bool,
     /// The node to which a hand-over releases the log.

@@ -15,7 +15,7 @@ const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a replicated broker checks for a change of its role.
 const ROLE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What a broker passes to the one that replaces it in the same process.
+/// The state that a broker passes to the one that replaces it in the same process.
 pub(crate) struct BrokerRestart {
     pub listeners: RetainedListeners,
     /// The `[[stream]]` sections, as last reloaded.

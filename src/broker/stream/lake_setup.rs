@@ -63,6 +63,7 @@ impl StreamMaintenanceRegistrar<'_> {
         schema: &Schema,
         counters: &Arc<StreamCounters>,
     ) -> Result<StreamMetadataSummary, BrokerError> {
+        lake.check_taken_over(record)?;
         let published = self.declared.published.as_deref();
         let bucket = Some(Arc::new(lake.store().clone()) as Arc<dyn MetadataBackend>);
         let options = MetadataInitOptions {

@@ -60,6 +60,10 @@ impl StartupFailures {
     /// Any error that is not a storage fault of one stream.
     pub(crate) fn claim(&mut self, lake: &TableMaintenanceService, journal: &mut Journal) -> Result<(), BrokerError> {
         for record in self.healthy(journal) {
+            if let Err(error) = lake.check_taken_over(&record) {
+                self.0.insert(record.name, error.into());
+                continue;
+            }
             let reconciled = reconcile_with_catalog(lake.root(), lake.catalog(), journal, &record);
             self.isolate(&record.name, reconciled.map_err(Into::into))?;
         }

@@ -64,6 +64,7 @@ pub(crate) struct SharedMaintenanceResources {
     pub throttle_guards: Mutex<usize>,
     /// Identity, host and path of the data root, for ownership records.
     this_root: RwLock<OwnerFencingToken>,
+    lost_streams: Mutex<HashMap<String, String>>,
     pub cursors: ReplayCursorCache,
     pub leases: ReadLeases,
     pub max_row_group_bytes: u64,
@@ -95,6 +96,7 @@ impl SharedMaintenanceResources {
             buckets: Mutex::default(),
             throttle_guards: Mutex::default(),
             this_root: RwLock::new(this_root(root).map_err(MaintenanceError::metadata)?),
+            lost_streams: Mutex::default(),
             cursors: ReplayCursorCache::new(settings.max_replay_file_bytes),
             leases: ReadLeases::default(),
             max_row_group_bytes: settings.max_row_group_bytes.unwrap_or(u64::MAX),
@@ -107,6 +109,11 @@ impl SharedMaintenanceResources {
 
     pub(crate) fn this_root(&self) -> OwnerFencingToken {
         self.this_root.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// The owner of each stream that a group's leader could not take over, by stream UUID.
+    pub(crate) fn lost_streams(&self) -> std::sync::MutexGuard<'_, HashMap<String, String>> {
+        self.lost_streams.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Replaces the data root's token after it has become the leader of its replication group.

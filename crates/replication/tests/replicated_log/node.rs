@@ -43,7 +43,7 @@ pub(crate) enum Event {
     Trimmed,
 }
 
-/// What an observer of all nodes knows.
+/// The combined history of all nodes.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct History {
     /// The longest journal so far.

@@ -90,7 +90,7 @@ impl TableRowReader {
     }
 }
 
-/// Where a round starts.
+/// The starting position of a round.
 #[derive(Clone, Copy)]
 enum RoundStart {
     /// At the first row of the tables.

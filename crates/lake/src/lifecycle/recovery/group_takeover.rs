@@ -5,6 +5,7 @@
 //! entries from the bucket. The commit point is the local stream metadata.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
@@ -21,6 +22,7 @@ use crate::lifecycle::context::DataRootStorageHandles;
 use crate::lifecycle::error::LifecycleError;
 use crate::lifecycle::finish_log::{layout, table_spec};
 use crate::lifecycle::reconciliation::is_journal_behind;
+use crate::maintenance::context::SharedMaintenanceResources;
 use crate::maintenance::{MaintenanceError, TableMaintenanceService};
 use crate::metadata::{
     MetadataCopyWriteOrder, MetadataError, MetadataInitOptions, MetadataStore, MetadataVersion,
@@ -41,13 +43,18 @@ impl TableMaintenanceService {
     /// No stream may be registered. Idempotent.
     ///
     /// # Errors
-    /// Fails if a bucket is unreachable, or a stream belongs to a later leader or to a data root outside the group.
+    /// Fails if a bucket is unreachable, or a stream belongs to a later leader.
     pub fn take_over_group(
         &self,
         membership: &GroupMembership,
         journal: &dyn JournalAccess,
     ) -> Result<(), LifecycleError> {
-        let takeover = GroupTakeover { storage: self.storage(), membership, this: this_root(self.root())? };
+        let takeover = GroupTakeover {
+            storage: self.storage(),
+            context: self.context(),
+            membership,
+            this: this_root(self.root())?,
+        };
         self.context().set_this_root(takeover.this.clone());
         let (mut records, deleted) = (journal.streams()?, journal.recorded()?.deleted);
         records.retain(|record| check_durable_name(&record.name).is_ok());
@@ -58,6 +65,15 @@ impl TableMaintenanceService {
             let all = futures_util::stream::iter(&records).map(|record| retry_on_conflict(|| takeover.stream(record)));
             all.buffer_unordered(MAX_CONCURRENT_TAKEOVERS).try_collect().await
         })
+    }
+
+    /// Checks that [`Self::take_over_group`] did not find the stream owned by a data root outside the group.
+    ///
+    /// # Errors
+    /// [`MetadataError::Fenced`]. The stream must not be opened.
+    pub fn check_taken_over(&self, record: &JournalStreamMetadata) -> Result<(), MetadataError> {
+        let owner = self.context().lost_streams().get(&record.stream_id).cloned();
+        owner.map_or(Ok(()), |owner| Err(MetadataError::Fenced { stream: record.name.clone(), owner }))
     }
 
     /// Deletes the files that this data root has from a term as the leader, because a follower would not purge erased
@@ -133,6 +149,7 @@ impl TableMaintenanceService {
 
 struct GroupTakeover<'a> {
     storage: DataRootStorageHandles<'a>,
+    context: Arc<SharedMaintenanceResources>,
     membership: &'a GroupMembership,
     this: OwnerFencingToken,
 }
@@ -157,15 +174,15 @@ impl GroupTakeover<'_> {
                 || found.owner.holder != self.this.holder && !leader.succeeds(&found.owner)
         };
         if let Some(found) = live.filter(is_lost) {
+            let owner = found.describe(&record.stream_id);
+            if found.owner.leader.as_ref().is_some_and(|later| later.group == leader.group) {
+                return Err(MetadataError::Fenced { stream: record.name.clone(), owner }.into());
+            }
             // A stream that was restored outside the group is served like any fenced stream, if its files are here.
-            if local.is_some() && found.owner.leader.is_none() {
-                return Ok(());
+            if local.is_none() {
+                self.context.lost_streams().insert(record.stream_id.clone(), owner);
             }
-            return Err(MetadataError::Fenced {
-                stream: record.name.clone(),
-                owner: found.describe(&record.stream_id),
-            }
-            .into());
+            return Ok(());
         }
         let is_own = |local: &&StreamMetadata| {
             local.owner.as_ref().is_some_and(|owner| owner.holder == self.this.holder)
