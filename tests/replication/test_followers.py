@@ -260,7 +260,7 @@ class LostStreamTests(FollowerCase):
         leader.call("create", "moved")
         leader.call("insert", "moved", [{"id": 1}])
         leader.tool("flush", "moved")
-        outside = self.node(None)
+        outside = self.node(None, lake="")
         outside.streams = ""
         await outside.start()
         outside.tool("restore", "moved", "--published", f"{self.url}/tables", "--take-over")

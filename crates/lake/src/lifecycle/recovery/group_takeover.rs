@@ -155,6 +155,11 @@ struct GroupTakeover<'a> {
 }
 
 impl GroupTakeover<'_> {
+    /// Whether `owner` is this data root or an earlier leader of its group.
+    fn may_take_from(&self, owner: &OwnerFencingToken) -> bool {
+        owner.holder == self.this.holder || self.membership.leadership().succeeds(owner)
+    }
+
     async fn stream(&self, record: &JournalStreamMetadata) -> Result<(), LifecycleError> {
         let store = self.storage.metadata_store(&record.name);
         let local = MetadataStore::read_local_if_valid(self.storage.root, &record.name)?;
@@ -169,10 +174,8 @@ impl GroupTakeover<'_> {
         let found = file.read().await?;
         let live = found.as_ref().filter(|found| found.state != OwnershipState::Deleted);
         let leader = self.membership.leadership();
-        let is_lost = |found: &&OwnershipRecord| {
-            found.stream_id != record.stream_id
-                || found.owner.holder != self.this.holder && !leader.succeeds(&found.owner)
-        };
+        let is_lost =
+            |found: &&OwnershipRecord| found.stream_id != record.stream_id || !self.may_take_from(&found.owner);
         if let Some(found) = live.filter(is_lost) {
             let owner = found.describe(&record.stream_id);
             if found.owner.leader.as_ref().is_some_and(|later| later.group == leader.group) {
@@ -277,7 +280,12 @@ impl GroupTakeover<'_> {
             return remove_directory(&trash);
         }
         let Some(prefix) = location(self.storage, self.membership, &deleted.stream_id).await? else { return Ok(()) };
-        let found = self.storage.metadata_store(name).current_at_prefix(&prefix).await?;
+        let store = self.storage.metadata_store(name);
+        // The bucket's metadata names the current owner, whose tables the deletion would remove on its behalf.
+        if store.ownership_at(&prefix)?.read().await?.is_some_and(|found| !self.may_take_from(&found.owner)) {
+            return Ok(());
+        }
+        let found = store.current_at_prefix(&prefix).await?;
         if let Some(found) = found.filter(|found| found.metadata.stream_id == deleted.stream_id) {
             let store = MetadataStore::new(&trash, name, None);
             store.commit_local(found.metadata, StatisticsManifestUpdate::Clear, None).await?;
