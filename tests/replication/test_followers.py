@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import os
+import resource
 import signal
 import sqlite3
 
@@ -13,6 +15,8 @@ from support.table_fixtures import WIDER
 
 #: A takeover time that no stall of the machine reaches. A node still takes over at once after a release.
 NEVER_S = 600
+#: Connections per shard that may wait behind the leadership check under way.
+MAX_WAITING_REFUSALS = 1024
 
 
 def status(node: Node) -> dict:
@@ -202,6 +206,18 @@ class DeposedLeaderTests(FollowerCase):
         for attempt in attempts:
             with self.assertRaisesRegex(Closed, "1013"):
                 await with_timeout(attempt)
+
+    async def test_the_refusals_that_wait_for_the_log_are_limited(self):
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+        proxy = self.proxy()
+        node = await self.member("a", proxy, head=f"cores = '{min(os.sched_getaffinity(0))}'")
+        proxy.fail("refuse")
+        peers = [await Peer.open(node.port, "/missing") for _ in range(MAX_WAITING_REFUSALS + 50)]
+        proxy.heal()
+        codes = [(await closed(peer))[:4] for peer in peers]
+        self.assertLessEqual(set(codes), {"4404", "1013"})
+        self.assertLessEqual(codes.count("4404"), MAX_WAITING_REFUSALS + 1)
 
     async def test_erased_rows_leave_the_files_of_a_former_leader(self):
         first, second = await self.member("a"), await self.member("b")
