@@ -160,6 +160,27 @@ class HandoverTests(FollowerCase):
         self.assertIn("the leader is a", done.stderr)
         self.assertEqual(await node.publish("r", row(1)), [{"ok": [1]}])
 
+    async def test_a_node_rejoins_only_after_its_unfinished_migration_has_ended(self):
+        proxy, load = self.proxy(), Load()
+        node = await self.member("a", proxy, takeover_s=0.5, head="stop_timeout_s = 2")
+        await load.connect(node)
+        await load.publish()
+        (node.home / "wider.json").write_text(json.dumps(WIDER))
+        proxy.fail("hold", path="/r-v2/")
+        commands = [asyncio.create_task(in_thread(node.run, "migrate", "r", "--schema", node.home / "wider.json"))]
+        await eventually(lambda: proxy.struck, "the migration did not look for its new table")
+        commands.append(asyncio.create_task(in_thread(node.run, "cluster", "handover", "--to", "missing")))
+        leading = "leading the replication group"
+        await eventually(lambda: "before rejoining" in node.output() or node.output().count(leading) > 1, "the node did not restart")
+        proxy.heal()
+        await asyncio.gather(*commands)
+        await eventually(lambda: node.output().count(leading) > 1, "the node does not lead again")
+        self.assertLess(node.output().index('"operation":"migrate"'), node.output().rindex(leading))
+        await self.wait_for_leadership(node)
+        await load.connect(node)
+        await load.publish()
+        self.assertEqual(node.ids(), load.acknowledged)
+
     async def test_async_mode_has_no_handover(self):
         node = await self.started("async")
         self.assertIn("bucket or etcd mode", node.run("cluster", "handover").stderr)

@@ -1,12 +1,13 @@
 //! Detects the faults that end a running broker, and the changes of its role in a replication group.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use streamcast_proto::DiagnosticDisplayExt as _;
 
 use super::{BrokerError, ReplicationNode, RetainedListeners, RunningBroker, join_shards};
-use crate::broker::replication::NodeEvent;
+use crate::broker::replication::{NodeError, NodeEvent};
 use crate::config::StreamConfig;
 
 /// Interval at which a serving broker checks its threads and its data root.
@@ -14,6 +15,9 @@ const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Interval at which a replicated broker checks for a change of its role.
 const ROLE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Time that a restart waits for the admin operations of the stopped broker. Their requests to a bucket time out sooner.
+const UNFINISHED_OPERATION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The state that a broker passes to the one that replaces it in the same process.
 pub(crate) struct BrokerRestart {
@@ -40,10 +44,10 @@ impl RunningBroker {
                 Some(NodeEvent::Elected(leader)) => {
                     if let Err(error) = self.promote(*leader) {
                         tracing::error!(error = %error.coded(), "cannot take over as the leader; restarting");
-                        return Ok(self.stop_for_restart());
+                        return self.stop_for_restart();
                     }
                 }
-                Some(NodeEvent::Restart) => return Ok(self.stop_for_restart()),
+                Some(NodeEvent::Restart) => return self.stop_for_restart(),
                 Some(NodeEvent::Failed(error)) => {
                     tracing::error!(error = %error.coded(), "replication has ended on this node; stopping");
                     on_stopping();
@@ -72,12 +76,25 @@ impl RunningBroker {
     }
 
     /// Stops the broker and keeps its listeners. The next start reports any fault that lasts.
-    fn stop_for_restart(mut self) -> Option<BrokerRestart> {
+    ///
+    /// # Errors
+    /// Fails if an admin operation does not end, so that the process must exit.
+    fn stop_for_restart(mut self) -> Result<Option<BrokerRestart>, BrokerError> {
+        let (manager, registry) = (Arc::clone(&self.streams), self.registry.clone());
         let (listeners, streams) = (self.retained_listeners.take(), self.streams.config().streams.clone());
         if let Err(error) = self.shut_down(true) {
             tracing::warn!(error = %error.coded(), "the broker did not stop gracefully");
         }
-        listeners.map(|listeners| BrokerRestart { listeners, streams })
+        // An operation that outlasts the shutdown still writes to the data root and the tables. Its fencing token would
+        // be valid again if this node became the next leader.
+        let have_ended = |timeout| manager.end_operations(timeout) && registry.close(timeout);
+        if !have_ended(Duration::ZERO) {
+            tracing::warn!("waiting for an unfinished admin operation before rejoining the group");
+            if !have_ended(UNFINISHED_OPERATION_TIMEOUT) {
+                return Err(NodeError::Failed("an admin operation does not end".to_owned()).into());
+            }
+        }
+        Ok(listeners.map(|listeners| BrokerRestart { listeners, streams }))
     }
 
     /// Name of an essential thread or task that has exited unexpectedly, if any. The broker should then be stopped.
