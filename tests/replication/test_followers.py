@@ -1,6 +1,7 @@
 """Followers: their subscribers, their promotion, and hand-overs."""
 
 import asyncio
+import contextlib
 import json
 import os
 import resource
@@ -239,6 +240,21 @@ class DeposedLeaderTests(FollowerCase):
         codes = [(await closed(peer))[:4] for peer in peers]
         self.assertLessEqual(set(codes), {"4404", "1013"})
         self.assertLessEqual(codes.count("4404"), MAX_WAITING_REFUSALS + 1)
+
+    async def test_a_leader_that_is_cut_off_fails_no_admin_operation_for_good(self):
+        proxy = self.proxy()
+        first = await self.member("a", proxy)
+        show = "call", "POST", "/v1/admin/show", {"stream": "new"}, {"Content-Type": "application/json"}
+        self.assertEqual(first.call(*show).status, 404)
+        proxy.fail("refuse")
+        shown = asyncio.create_task(in_thread(first.call, *show))
+        second = await self.member("b", takeover_s=1)
+        await self.wait_for_leadership(second)
+        second.call("create", "new")
+        proxy.heal()
+        # A request that arrives late is forwarded, and one that outlasts the restart loses its connection.
+        with contextlib.suppress(ConnectionError):
+            self.assertIn((await shown).status, (200, 503))
 
     async def test_erased_rows_leave_the_files_of_a_former_leader(self):
         first, second = await self.member("a"), await self.member("b")

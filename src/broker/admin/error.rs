@@ -43,6 +43,9 @@ pub(super) enum RejectedOperation {
     #[error("the broker is starting or shutting down")]
     #[diagnostic(code(broker_unavailable), help("Retry the command."))]
     BrokerUnavailable,
+    #[error("this node no longer leads its replication group")]
+    #[diagnostic(code(broker_unavailable), help("Retry the command."))]
+    NotLeader,
     #[error("a hand-over needs a server with replication in bucket or etcd mode")]
     #[diagnostic(code(invalid_option))]
     NoFollowers,
@@ -53,8 +56,8 @@ pub(super) enum RejectedOperation {
 
 impl From<RejectedOperation> for AdminError {
     fn from(error: RejectedOperation) -> Self {
-        use RejectedOperation::{BrokerUnavailable, NeedsBroker};
-        let is_temporary = matches!(error, BrokerUnavailable | NeedsBroker);
+        use RejectedOperation::{BrokerUnavailable, NeedsBroker, NotLeader};
+        let is_temporary = matches!(error, BrokerUnavailable | NeedsBroker | NotLeader);
         Self::new(if is_temporary { AdminErrorKind::Unavailable } else { AdminErrorKind::Invalid }, &error)
     }
 }

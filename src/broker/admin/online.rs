@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use streamcast_api::{AdminCall, AdminError, AdminRequest, AdminService, HttpBatchApiBackend};
+use streamcast_api::{AdminCall, AdminError, AdminErrorKind, AdminRequest, AdminService, HttpBatchApiBackend};
 use streamcast_session::ServedStream;
 
 use super::error::{RejectedOperation, insert_error, not_found};
@@ -47,7 +47,12 @@ pub(crate) fn client_url(mut address: SocketAddr, is_tls: bool) -> String {
 
 impl AdminService for BrokerAdmin {
     fn execute(&self, request: AdminRequest, call: AdminCall<'_>) -> Result<Value, AdminError> {
-        self.execute_declared(request, call, None)
+        // A leader that was replaced without knowing it fails because of outdated streams or fenced tables. The request
+        // may then succeed on its successor.
+        self.execute_declared(request, call, None).map_err(|error| {
+            let is_final = error.kind != AdminErrorKind::Unavailable;
+            if is_final && !self.confirms_leadership() { RejectedOperation::NotLeader.into() } else { error }
+        })
     }
 }
 
@@ -111,6 +116,12 @@ impl BrokerAdmin {
         let result = StreamOperations { config: &config, root: &mut root, broker: Some(self), call }.execute(request);
         locked_name.iter().for_each(|name| manager.unregister_unserved(name));
         result
+    }
+
+    /// Whether no other node has replaced this one. Waits for the replication log, if commits do.
+    fn confirms_leadership(&self) -> bool {
+        self.manager.replication.get().is_none_or(|log| log.is_async())
+            || matches!(self.manager.on_writer(|writer| writer.confirm_leadership()), Ok(Ok(())))
     }
 
     /// Begins a hand-over, and returns the state before it.

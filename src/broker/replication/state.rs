@@ -195,7 +195,7 @@ impl ReplicationState {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn is_async(&self) -> bool {
+    pub(crate) fn is_async(&self) -> bool {
         self.config.mode == ReplicationMode::Async
     }
 
