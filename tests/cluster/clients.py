@@ -146,6 +146,10 @@ class Load:
         rows, sent_at = self.ledger.send(who, first, self.random.randint(1, 3)), time.monotonic()
         await socket.send(json.dumps([first, rows] if is_numbered else rows))
         reply = await self.receive(socket)
+        # A replaced leader may notice first that it has lost the stream's tables.
+        if reply.get("error") == "commit_failed":
+            self.ledger.refused += [] if is_numbered else rows
+            return first
         assert "ok" in reply, f"{self.stream}: {who} got {reply} for {rows}"
         self.ledger.acknowledge(rows, reply["ok"], 0 if "dup" in reply else sent_at)
         return first + len(rows)

@@ -42,6 +42,8 @@ async def watch(cluster: Cluster) -> None:
 
 
 async def run(cluster: Cluster, network: Network, seed: int, faults: int, api_key: str) -> None:
+    # The official client leaves failed futures behind when it reconnects.
+    asyncio.get_running_loop().set_exception_handler(lambda *_: None)
     loads = [Load(cluster, stream, seed, api_key) for stream in STREAMS]
     nemesis = Nemesis(cluster, network, [load.ledger for load in loads], seed)
     async with asyncio.TaskGroup() as tasks:

@@ -33,6 +33,8 @@ class Ledger:
         self.exactly_once: set[str] = set()
         self.acknowledged: dict[int, dict] = {}
         self.shown: Rows = {}
+        #: Rows that the broker reported as not stored, and that were not sent again.
+        self.refused: list[dict] = []
         #: For each offset that a reader did not get although it got a later one, the reader's name.
         self.skipped: dict[int, str] = {}
         self.erased: set[int] = set()
@@ -93,6 +95,8 @@ class Ledger:
             assert stamp >= last_stamp, f"{name}: the timestamp decreases at offset {offset}"
             numbers[who].append(n)
             last_stamp = stamp
+        for row in self.refused:
+            assert row["n"] not in numbers[row["who"]], f"{name}: {row} is stored although it was refused"
         for who, found in numbers.items():
             repeated = [n for n, count in Counter(found).items() if count > 1]
             assert not repeated, f"{name}: rows {repeated[:20]} of {who} are stored more than once"

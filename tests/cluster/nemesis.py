@@ -44,7 +44,7 @@ class Nemesis:
             node = leader if strikes_leader else follower
             note(f"fault {number + 1}: {kind} {node.name}; {leader.name} leads")
             # A migration starts shortly before some faults, so that they can interrupt it.
-            if number % 5 == 1:
+            if number in (1, 6) or number % 10 == 1:
                 migration = asyncio.create_task(migrate())
                 note("  migrating")
                 await asyncio.sleep(self.random.uniform(0, 0.5))

@@ -45,6 +45,9 @@ def test_readers_and_marks_are_checked():
         ledger.check_mark("p", 0, "a")
     with pytest.raises(AssertionError, match="which was"):
         ledger.show("other", 3, 3, 31, rows[3][1])
+    ledger.refused.append(rows[5][1])
+    with pytest.raises(AssertionError, match="was refused"):
+        ledger.verify(rows, [4])
     ledger.show("reader", 4, 6, *rows[6])
     with pytest.raises(AssertionError, match="skipped offset 5"):
         ledger.verify(rows, [4])

@@ -27,7 +27,7 @@ def test_the_printed_commands_show_a_failover_and_an_interrupt_stops_everything(
             assert program.poll() is None, output.read_text()
             return re.search(pattern, output.read_text())
 
-        return until(search, 3 * TIMEOUT_S)
+        return until(search, TIMEOUT_S)
 
     def run(command: str) -> str:
         """Repeats the command while the group has no leader."""

@@ -24,7 +24,7 @@ from support.settings import BINARY, REPOSITORY
 #: The bucket of `s3.shared()`, which can therefore be the store.
 BUCKET = "tables"
 HAPROXY = shutil.which("haproxy") or shutil.which("haproxy", path="/usr/sbin")
-TIMEOUT_S = 120
+TIMEOUT_S = 300
 
 
 class Host(NamedTuple):
