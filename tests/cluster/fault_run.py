@@ -19,11 +19,13 @@ from cluster.network import Network
 from harness.server import dying_with_parent
 from support import s3
 from support.cluster import BUCKET, Cluster
-from support.settings import BINARY
+from support.settings import BINARY, FULL
 
 STREAMS = "steady", "migrated"
 REPLICATION = "takeover_after_s = 2\ncheckpoint_every_s = 2\ntrim_delay_s = 0.5"
 LAKE = "[lake]\nflush_every_s = 2\npublish_every_s = 0.5\ncompact_every_s = 5\nclean_every_s = 2\nsnapshot_retention_s = 3\n"
+# A compaction keeps its input files for a minute, which the last purge waits for. The short form avoids compactions.
+LAKE += "" if FULL else "compact_min_files = 64\n"
 AUTH = "[auth]\npolicy = 'policy.toml'\nkeys = 'keys.json'\n"
 POLICY = "[[principal]]\nname = 'load'\ngrants = '*'\n[anonymous.grants]\n'stats.read' = '*'\n"
 STREAM = "[[stream]]\nname = '{}'\nschema = '{}'\nexactly_once = true\nmax_replay = 'unbounded'\nreplay_published = true\n"

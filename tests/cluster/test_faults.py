@@ -29,10 +29,11 @@ with open("/proc/sys/net/ipv4/ip_forward", "w") as file: file.write("1")
 subprocess.run("ip link add name one type veth peer name two && ip rule add to 10.0.0.1 blackhole", shell=True, check=True)"""
 
 
-def start_isolated(*python_args, **options) -> subprocess.Popen:
-    """Runs Python in a new network namespace, from which no HTTP proxy is reachable."""
+def start_isolated(*python_args, scratch: Path | None = None, **options) -> subprocess.Popen:
+    """Runs Python in a new network namespace, from which no HTTP proxy is reachable. Temporary files go to `scratch`."""
     env = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
     env |= {"PYTHONPATH": f"{TESTS}:{TESTS / 'conformance'}", "PATH": f"{env['PATH']}:/usr/sbin:/sbin"}
+    env |= {"TMPDIR": str(scratch)} if scratch else {}
     return subprocess.Popen([*isolated(), sys.executable, *map(str, python_args)], env=env, stderr=subprocess.STDOUT, text=True, **options)
 
 
@@ -59,7 +60,7 @@ def runs(request, namespaces):
         # SeaweedFS names sockets in /tmp after its ports, so these must be unique across namespaces.
         ports = [free_port() for _ in range(s3.PORT_COUNT)]
         with open(directory / "history.log", "w") as history:
-            process = start_isolated("-m", "cluster.fault_run", mode, directory, chosen_seed, faults, *ports, stdout=history)
+            process = start_isolated("-m", "cluster.fault_run", mode, directory, chosen_seed, faults, *ports, scratch=directory, stdout=history)
         started[mode] = process, directory, f"SEED={chosen_seed} CLUSTER_FAULTS={faults}"
     yield started
     for process, _, _ in started.values():
