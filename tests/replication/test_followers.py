@@ -6,8 +6,10 @@ import json
 import os
 import resource
 import signal
+import socket
 import sqlite3
 
+from harness.ws import upgrade
 from replication.nodes import GroupCase, Load, Node
 from support.batch_api_client import in_thread, until
 from support.broker import TIMEOUT_S, A, Closed, Peer, eventually, parsed, row, with_timeout
@@ -133,6 +135,19 @@ class PromotionTests(FollowerCase):
         control(follower.port, "serve", "stopped")
         self.assertEqual(len(follower.ids("stopped")), 3)
         await in_thread(until, lambda: follower.call("get", "/v1/streams/api/erasures").json["erasures"][0]["purgedAt"], 150)
+
+
+class ForwardingTests(FollowerCase):
+    async def test_an_abandoned_handshake_on_a_follower_does_not_supersede_its_publisher(self):
+        leader, follower, load = await self.member("a"), await self.member("b"), Load()
+        follower.freeze()
+        for _ in range(5):
+            with socket.create_connection(("127.0.0.1", follower.port)) as abandoned:
+                abandoned.sendall(upgrade("/r?publish&publisher=load", follower.port))
+        await load.connect(leader)
+        follower.signal(signal.SIGCONT)
+        self.assertEqual(await follower.publish("r", row(0)), [{"ok": [1]}])
+        await load.publish()
 
 
 class HandoverTests(FollowerCase):

@@ -146,10 +146,14 @@ impl Forwarder {
         let mut head = Request::from_parts(parts, ());
         client.write_headers(&mut head, app.settings.authenticator.group_secret(), SystemTime::now());
         let outgoing = OutgoingRequest { head, urls: urls.into_iter(), permit, ended };
-        match extensions.remove::<OnUpgrade>().filter(|_| is_upgrade) {
-            Some(client) => self.open_tunnel(&app.settings, outgoing, client).await,
-            None => self.proxy(&app.settings, outgoing, body, extensions.remove()).await,
-        }
+        let activity = extensions.remove::<Arc<ConnectionTimeoutTracker>>();
+        let Some(client) = extensions.remove::<OnUpgrade>().filter(|_| is_upgrade) else {
+            return self.proxy(&app.settings, outgoing, body, activity).await;
+        };
+        // Cancel the upgrade if its client has disconnected, before it is sent if possible. The leader cannot see that,
+        // and would let it take the publisher id from the client's next connection.
+        activity.iter().for_each(|activity| activity.set_long_lived(true));
+        self.open_tunnel(&app.settings, outgoing, client).await
     }
 
     /// Connects to the first of `urls` that accepts.
@@ -223,7 +227,7 @@ impl Forwarder {
         Ok(response.map(|body| Body::new(ForwardedBody::new(body, (task, permit), ended, activity, is_event_stream))))
     }
 
-    /// Forwards a WebSocket upgrade. It has no effect until the client sends a frame, so it can be repeated elsewhere.
+    /// Forwards a WebSocket upgrade. It stores nothing until the client sends a frame, so it can be repeated elsewhere.
     async fn open_tunnel(
         self: &Arc<Self>,
         settings: &HttpSettings,
