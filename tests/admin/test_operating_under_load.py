@@ -46,6 +46,7 @@ class OperatingUnderLoad(AdminTestCase):
                         await outbox.send(json.loads(row(number)), tx=tx)
                         sent.append(number)
                 await asyncio.sleep(0.02)
+                await receive_until(lambda: len(sent) - sum(id_ >= 0 for _, id_ in received) < 500, "the outbox stalls")
             await outbox.flush(TIMEOUT_S)
 
         async def receive(inbox) -> None:
@@ -55,11 +56,17 @@ class OperatingUnderLoad(AdminTestCase):
                 received.extend((offset, value["id"]) for offset, _, value in batch)
                 await inbox.commit()
 
+        async def receive_until(condition, what: str) -> None:
+            """Fails only if the inbox stalls. On a busy machine it stores a few hundred rows per second."""
+            while not condition():
+                count = len(received)
+                await eventually(lambda: len(received) > count, what)
+
         async def step(*args) -> dict:
             """Runs one command, and waits until a row sent after it has arrived."""
             result = await self.result(broker, *args)
             later = len(sent)
-            await eventually(lambda: any(id_ >= later for _, id_ in received[-20:]), f"no row arrived after {args[0]}")
+            await receive_until(lambda: any(id_ >= later for _, id_ in received[-20:]), f"no row arrived after {args[0]}")
             return result
 
         async with (
@@ -84,7 +91,7 @@ class OperatingUnderLoad(AdminTestCase):
 
             done.set()
             await sender
-            await eventually(lambda: len(received) >= len(sent) + len(INGESTED), "the inbox did not receive every row")
+            await receive_until(lambda: len(received) >= len(sent) + len(INGESTED), "the inbox did not receive every row")
             receiver.cancel()
 
         self.assertEqual([offset for offset, _ in received], list(range(1, len(received) + 1)))

@@ -1,6 +1,7 @@
 //! The scenarios of the conformance suite's client tier in which rows leave the broker: catch-up, migrations and
 //! retention. Also remote cursors.
 
+use std::mem::ManuallyDrop;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::{FutureExt as _, TryStreamExt as _};
@@ -33,7 +34,8 @@ fn catch_up_error<T>(outcome: Result<T, SubscribeError>) -> Outcome<HistoryError
 pub(crate) async fn run(client: &Client) -> Outcome {
     // These two miss all rows, because they are not polled until the rows are evicted.
     let mut reconnecting = client.subscription("evicted").catch_up(true).connect().await?;
-    let paused = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    // Dropping a runtime here would panic, and hide the error of an early return.
+    let paused = ManuallyDrop::new(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
     let lagging_view = block_in_place(|| paused.block_on(client.live_view("evicted").open()))?;
     let migrating_view = client.live_view("m").open().await?;
     let failing_view = client.live_view("m").retry_timeout(Some(Duration::ZERO)).open().await?;
@@ -71,7 +73,7 @@ pub(crate) async fn run(client: &Client) -> Outcome {
     block_in_place(|| paused.block_on(lagging_view.wait_for_offset(EVICTED_ROWS + 2)))?;
     assert_eq!(lagging_view.tail_rows(), 2);
     expect_contents(&lagging_view.snapshot()?, 1..=EVICTED_ROWS + 2).await?;
-    paused.shutdown_background();
+    ManuallyDrop::into_inner(paused).shutdown_background();
 
     from_tables(client).await?;
     over_eviction(client).await?;
