@@ -32,6 +32,10 @@ impl RequestRouter for GroupRouter {
         let upstream = Upstream { urls: group.nodes.clone(), control_url: None, term: self.term.subscribe() };
         std::future::ready(Route::Forward(upstream)).boxed()
     }
+
+    fn confirm_leadership(&self) -> BoxFuture<'_, bool> {
+        self.own.confirm_leadership()
+    }
 }
 
 fn with_several_groups(config: &BrokerConfig) -> Option<ReplicationConfig> {

@@ -210,7 +210,7 @@ impl RunningBroker {
         streams.set_waiters(&waiters);
         let router = replication.as_ref().map(|node| {
             let state = Arc::clone(streams.replication.get_or_init(|| node.state()));
-            let own = NodeRouter { state, table: Arc::clone(&table), readers: readers.handle() };
+            let own = NodeRouter::new(state, Arc::clone(&table), readers.handle(), writer.sender());
             placement::route_between_groups(config, Arc::new(own))
         });
         failures.report(&streams, &managed);

@@ -2,12 +2,14 @@
 
 import asyncio
 import contextlib
+import contextlib
 import json
 import os
 import resource
 import signal
 import socket
 import sqlite3
+import subprocess
 
 from harness.ws import upgrade
 from replication.nodes import GroupCase, Load, Node
@@ -24,6 +26,15 @@ MAX_WAITING_REFUSALS = 1024
 
 def status(node: Node) -> dict:
     return json.loads(node.tool("cluster", "status", "--json"))
+
+
+def thread_names(node: Node) -> list[str]:
+    return subprocess.run(f"cat /proc/{node.process.pid}/task/*/comm", shell=True, capture_output=True, text=True).stdout.split()
+
+
+def journal_value(node: Node, query: str):
+    with contextlib.closing(sqlite3.connect(f"file:{node.root}/journal.db?mode=ro", uri=True)) as journal:
+        return journal.execute(query).fetchone()[0]
 
 
 def files_with(node: Node, text: str) -> list[str]:
@@ -162,6 +173,7 @@ class HandoverTests(FollowerCase):
             self.assertEqual((found["role"], found["leader"]), ("follower", new))
             self.assertIn("1013", await closed(publisher))
             await self.wait_for_leadership(nodes[new])
+        await eventually(lambda: thread_names(nodes["a"]).count("doorbell") == 1, "a restart leaks a thread")
         self.assertEqual(json.loads(nodes["a"].tool("cluster", "handover", "--to", "a", "--json"))["role"], "leader")
         await load.connect(nodes["a"])
         await load.publish()
@@ -236,6 +248,7 @@ class DeposedLeaderTests(FollowerCase):
                 await first.attach(name, query)
         proxy.fail("refuse")
         attempts = [asyncio.create_task(first.attach(name, query)) for name, query in (("new", ""), ("r", "?offset=3"))]
+        read = asyncio.create_task(in_thread(first.call, "read", "new"))
         second = await self.member("b", takeover_s=1)
         second.call("create", "new")
         await second.publish("r", row(1), row(2))
@@ -243,6 +256,7 @@ class DeposedLeaderTests(FollowerCase):
         for attempt in attempts:
             with self.assertRaisesRegex(Closed, "1013"):
                 await with_timeout(attempt)
+        self.assertEqual((await read).status, 503)
 
     async def test_the_refusals_that_wait_for_the_log_are_limited(self):
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -294,12 +308,7 @@ class FollowerJournalTests(FollowerCase):
         await load.connect(leader)
         for _ in range(10):
             await load.publish()
-
-        def first_stored():
-            with sqlite3.connect(f"file:{follower.root}/journal.db?mode=ro", uri=True) as journal:
-                return journal.execute("SELECT min(first_offset) FROM batches_1").fetchone()[0]
-
-        await eventually(lambda: first_stored() == 41, "the follower keeps published rows")
+        await eventually(lambda: journal_value(follower, "SELECT min(first_offset) FROM batches_1") == 41, "the follower keeps published rows")
         (recent, _), (older, _) = await follower.attach("r", "?offset=45"), await follower.attach("r", "?offset=0")
         self.assertEqual(await receive(older, 50), list(range(1, 51)))
         self.assertEqual(await leader.stop(), 0)
@@ -322,7 +331,44 @@ class FollowerJournalTests(FollowerCase):
         self.assertIn("restarting as a follower", follower.output())
 
 
-class LostStreamTests(FollowerCase):
+class TableTakeoverTests(FollowerCase):
+    async def test_a_stream_whose_tables_are_unreachable_is_retried_alone(self):
+        proxy = self.proxy()
+        leader, follower = await self.member("a"), await self.member("b", proxy)
+        leader.tool("create", "side", "--published", f"{self.url}-side")
+        leader.call("insert", "side", [{"id": 1}])
+        await eventually(lambda: journal_value(follower, "SELECT max(end_offset) FROM published") == 2, "the row is not published")
+        proxy.fail("deny", path="-side")
+        self.assertEqual(await leader.stop(), 0)
+        await self.wait_for_leadership(follower)
+        self.assertEqual(await follower.publish("r", row(1)), [{"ok": [1]}])
+        self.assertEqual(follower.call("insert", "side", [{"id": 2}]).status, 503)
+        await follower.wait_for_trim()
+        proxy.heal()
+        await eventually(lambda: follower.call("insert", "side", [{"id": 2}]).status == 200, "the stream did not return")
+        self.assertEqual(follower.ids("side"), {1: 1, 2: 2})
+
+    async def test_a_new_leader_downloads_no_file_and_replays_from_the_bucket(self):
+        proxy, leader = self.proxy(), await self.member("a", lake="")
+        leader.tool("create", "plain")
+        leader.call("insert", "plain", [{"id": 1}, {"id": 2}])
+        leader.tool("flush", "plain")
+        await leader.wait_for_trim()
+        follower = await self.member("b", proxy, lake="")
+        self.assertEqual(await leader.stop(), 0)
+        await self.wait_for_leadership(follower)
+        self.assertEqual([path for _, path in proxy.seen if ".parquet" in path], [])
+        self.assertEqual([frame[0] for frame in await follower.log_of("plain")], [1, 2])
+
+    async def test_a_deleted_stream_is_restored_from_a_backup_into_the_bucket(self):
+        node = await self.member("a")
+        node.tool("create", "plain")
+        node.call("insert", "plain", [{"id": 1}])
+        node.tool("backup", node.home / "backup", "plain")
+        node.tool("delete", "plain", "--yes")
+        await in_thread(until, lambda: node.run("restore", "--backup", node.home / "backup").returncode == 0)
+        self.assertEqual(node.ids("plain"), {1: 1})
+
     async def test_a_stream_that_was_restored_elsewhere_does_not_stop_the_group(self):
         leader, follower = await self.member("a"), await self.member("b")
         leader.call("create", "moved")

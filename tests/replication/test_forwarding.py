@@ -1,13 +1,16 @@
 """Requests that a follower forwards to its leader."""
 
 import asyncio
+import contextlib
 import json
+import re
 
 import streamcast
 
 from replication.nodes import Load, Node
 from replication.test_followers import NEVER_S, FollowerCase
 from security.auth_fixtures import PASSWORD, answers, basic, codes, tool, upgrade
+from support.batch_api_client import in_thread
 from support.broker import TIMEOUT_S, Closed, Refused, eventually, row, with_timeout
 
 ENTRIES = "/v1/streams/r/entries"
@@ -60,6 +63,31 @@ class ForwardingTests(FollowerCase):
         with self.assertRaises(Closed) as refused:
             await follower.attach("missing")
         self.assertEqual(refused.exception.code, 4404)
+
+    async def test_a_captured_signature_does_not_authorize_another_body(self):
+        leader, follower, captured = self.node("bucket"), self.node("bucket"), bytearray()
+
+        async def relay(reader, writer, copy: bytearray) -> None:
+            with contextlib.closing(writer), contextlib.suppress(OSError):
+                while data := await reader.read(65536):
+                    copy += data
+                    writer.write(data)
+
+        async def tap(reader, writer) -> None:
+            upstream = await asyncio.open_connection("127.0.0.1", leader.port)
+            await asyncio.gather(relay(reader, upstream[1], captured), relay(upstream[0], writer, bytearray()))
+
+        server = await asyncio.start_server(tap, "127.0.0.1", 0)
+        self.addCleanup(server.close)
+        leader.replication += f"\nadvertise = 'http://127.0.0.1:{server.sockets[0].getsockname()[1]}'"
+        for node in leader, follower:
+            node.takeover_s, node.head = NEVER_S, policy_section(node, tool("keys", "password", input=PASSWORD))
+            await node.start()
+        leader.tool("create", "kept")
+        await in_thread(follower.tool, "flush", "r")
+        signature = re.findall(rb"(?i)POST /v1/admin/flush .*?streamcast-forwarded: (\S+)", captured, re.DOTALL)[0].decode()
+        replayed = leader.call("call", "POST", "/v1/admin/flush", {"stream": "kept"}, {"Streamcast-Forwarded": signature})
+        self.assertEqual((replayed.status, b"does not match" in replayed.body), (403, True))
 
     async def test_only_a_local_client_may_manage_streams_without_a_policy(self):
         _, follower = await self.pair()

@@ -36,7 +36,7 @@ impl PubSubSessionHandler {
         let is_node_affected =
             self.stopping || replication.is_unavailable.load(Relaxed) || replication.is_follower.load(Relaxed);
         match self.is_replicated() && is_node_affected {
-            true => WebSocketCloseReason::TryAgainLater,
+            true => WebSocketCloseReason::LeaderUnavailable,
             false => WebSocketCloseReason::StreamStopping,
         }
     }
@@ -58,7 +58,7 @@ impl PubSubSessionHandler {
     pub(super) fn defer_refusal(&mut self, engine: &mut PubSubShardEngine, id: ConnId, target: RequestTarget) {
         let is_follower = self.context.telemetry.replication.is_follower.load(Relaxed);
         if is_follower || self.refusals.waiting.len() >= MAX_WAITING_REFUSALS {
-            return self.refuse(engine, id, &WebSocketCloseReason::TryAgainLater);
+            return self.refuse(engine, id, &WebSocketCloseReason::LeaderUnavailable);
         }
         self.refusals.waiting.push((id, target));
         self.request_leadership_check(engine);
@@ -86,7 +86,7 @@ impl PubSubSessionHandler {
             // then connect again, because its frames were ignored meanwhile.
             let begun = match is_leader && self.needs_leadership_check(&target) {
                 true => self.begin(engine, id, (Ok(target), PublisherProcessIdentity::default())),
-                false => Err(WebSocketCloseReason::TryAgainLater),
+                false => Err(WebSocketCloseReason::LeaderUnavailable),
             };
             if let Err(reason) = begun {
                 self.refuse(engine, id, &reason);
@@ -99,7 +99,7 @@ impl PubSubSessionHandler {
     pub(super) fn abandon_refusals(&mut self, engine: &mut PubSubShardEngine) {
         let waiting = std::mem::take(&mut self.refusals.waiting);
         for (id, _) in self.refusals.checking.iter().chain(&waiting) {
-            self.close(engine, *id, &WebSocketCloseReason::TryAgainLater);
+            self.close(engine, *id, &WebSocketCloseReason::LeaderUnavailable);
         }
     }
 
@@ -109,7 +109,7 @@ impl PubSubSessionHandler {
         for id in engine.open_connections() {
             if let Some(ConnectionSession::Publisher(publisher)) = engine.session(id) {
                 publisher.detach_from_stream();
-                self.close(engine, id, &WebSocketCloseReason::TryAgainLater);
+                self.close(engine, id, &WebSocketCloseReason::LeaderUnavailable);
             }
         }
         self.stop_subscribers(engine, None);

@@ -280,7 +280,7 @@ impl PubSubSessionHandler {
         match resolution {
             ReplayDecision::Serve { start } => self.join(engine, id, Some(start)),
             // The leader may have the rows, and gets the client's next attempt.
-            _ if session.stream.is_replica => self.refuse(engine, id, &WebSocketCloseReason::TryAgainLater),
+            _ if session.stream.is_replica => self.refuse(engine, id, &WebSocketCloseReason::LeaderUnavailable),
             ReplayDecision::Refuse(refusal) => self.refuse(engine, id, &refusal_close_reason(refusal)),
             ReplayDecision::Failed(detail) => {
                 tracing::error!(detail, "replay read failed");

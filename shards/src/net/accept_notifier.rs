@@ -7,6 +7,7 @@
 use std::io;
 use std::net::TcpListener;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use streamcast_sys::confine_current_thread;
@@ -18,11 +19,15 @@ use crate::inbox::ShardInboxSender;
 #[derive(Clone)]
 pub struct AcceptNotifier {
     epoll: Arc<OwnedFd>,
+    /// Closing it ends the thread.
+    _stop: Arc<UnixStream>,
 }
 
+/// Token of the event that ends the thread. Any other token is a shard index.
+const STOP_TOKEN: usize = usize::MAX;
+
 impl AcceptNotifier {
-    /// Starts the notifier thread on `cores`. The thread runs until the process exits; `guard` is dropped only if it
-    /// panics.
+    /// Starts the notifier thread on `cores`. It holds `guard`, and runs until the last handle is dropped.
     ///
     /// # Errors
     /// If the epoll instance or the thread cannot be created.
@@ -38,13 +43,15 @@ impl AcceptNotifier {
         }
         // SAFETY: the descriptor is valid and has no other owner.
         let epoll = Arc::new(unsafe { OwnedFd::from_raw_fd(fd) });
-        let watched = Arc::clone(&epoll);
+        let (watched, (stop, stopped)) = (Arc::clone(&epoll), UnixStream::pair()?);
+        let notifier = Self { epoll, _stop: Arc::new(stop) };
+        notifier.control(libc::EPOLL_CTL_ADD, stopped.as_raw_fd(), STOP_TOKEN)?;
         std::thread::Builder::new().name("doorbell".to_owned()).spawn(move || {
-            let _guard = guard;
+            let _held = (guard, stopped);
             confine_current_thread(&cores);
             watch(&watched, &inboxes);
         })?;
-        Ok(Self { epoll })
+        Ok(notifier)
     }
 
     /// Registers a listener. Shard `shard` is notified as soon as a connection is pending.
@@ -79,6 +86,9 @@ fn watch<R>(epoll: &OwnedFd, inboxes: &[ShardInboxSender<ShardCommand<R>>]) {
         }
         for event in events.iter().take(usize::try_from(count).unwrap_or(0)) {
             let shard = event.u64 as usize;
+            if shard == STOP_TOKEN {
+                return;
+            }
             if let Some(inbox) = inboxes.get(shard) {
                 inbox.send_urgent(ShardCommand::Accept);
             }

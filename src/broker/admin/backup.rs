@@ -41,7 +41,9 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
     /// Restores streams from a backup. A running broker serves each as soon as it is restored.
     pub(super) fn restore_backup(&mut self, args: &RestoreBackupArgs) -> Result<RestoredBackup, AdminError> {
         let report = self.call.progress;
-        let target = (self.root.path(), args.publish_to.as_deref());
+        // The data root cannot hold the tables of a replication group.
+        let group_location = self.config.published.as_deref().filter(|_| self.config.replication.is_some());
+        let target = (self.root.path(), args.publish_to.as_deref().or(group_location));
         let backup = BackupRestore::open(&args.directory, &args.streams, target, &mut |it| report(json!(it)));
         let backup = backup.map_err(backup_error)?;
         for name in backup.streams() {

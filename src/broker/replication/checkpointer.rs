@@ -3,6 +3,7 @@
 //! A regular checkpoint has no rows, and counts once the tables have them. One that repairs a gap includes the journal's
 //! rows and counts at once, because nothing is published while the log has a gap.
 
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock, Weak};
@@ -147,7 +148,10 @@ impl Checkpointer {
 
     /// Waits until the tables have the rows that the checkpoint omits. Returns `false` if a gap makes it useless.
     fn wait_until_published(&self, summary: &CheckpointSummary) -> Result<bool, BrokerError> {
-        for stream in &summary.streams {
+        // A stream that is out of service has no catalog entries, but the log shows how far its table reaches.
+        let logged = self.streams().map(|streams| streams.journal().published_ends()).transpose()?.unwrap_or_default();
+        let logged: HashMap<_, _> = logged.into_iter().map(|end| (end.stream, end.end_offset)).collect();
+        for stream in summary.streams.iter().filter(|it| logged.get(&it.record.id) < Some(&it.record.end_offset)) {
             loop {
                 let is_obsolete = {
                     let progress = self.state.lock();

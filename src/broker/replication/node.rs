@@ -170,15 +170,6 @@ impl ReplicationNode {
         Arc::clone(&self.state)
     }
 
-    /// Takes over the metadata and tables of all streams. Call this before any of them is opened.
-    pub(crate) fn take_over_streams(
-        &self,
-        lake: &TableMaintenanceService,
-        journal: &dyn JournalAccess,
-    ) -> Result<(), BrokerError> {
-        Ok(lake.take_over_group(&self.membership, journal)?)
-    }
-
     /// Skips offsets if an asynchronous leader was lost, and waits until an empty machine could continue from here.
     ///
     /// # Errors

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use streamcast_api::{RequestRouter, Route, RoutedRequest, is_internal_stream};
-use streamcast_journal::ReaderPoolHandle;
+use streamcast_journal::{AdminJob, JobSender, ReaderPoolHandle, WriterJob};
 use streamcast_proto::{OffsetQueryParam, ReplayDecision, ReplayStartRequest, RequestTarget};
 use streamcast_session::{SharedServedStreams, load_end_offset};
-use tokio::sync::oneshot;
+use tokio::sync::{Mutex, oneshot};
 
 use super::state::{POLL_INTERVAL, ReplicationState};
 
@@ -22,18 +22,62 @@ const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
 
 /// The [`RequestRouter`] of one replication group.
 pub(crate) struct NodeRouter {
-    pub state: Arc<ReplicationState>,
-    pub table: Arc<SharedServedStreams>,
-    pub readers: ReaderPoolHandle,
+    state: Arc<ReplicationState>,
+    table: Arc<SharedServedStreams>,
+    readers: ReaderPoolHandle,
+    jobs: JobSender,
+    /// Start of the last successful leadership check. Locked during a check, so that waiting requests share the next.
+    confirmed_at: Mutex<Option<Instant>>,
 }
 
 impl RequestRouter for NodeRouter {
     fn route<'a>(&'a self, request: RoutedRequest<'a>) -> BoxFuture<'a, Route> {
         self.decide(request).boxed()
     }
+
+    fn confirm_leadership(&self) -> BoxFuture<'_, bool> {
+        let counters = &self.state.telemetry.replication;
+        let unavailable = async {
+            while !counters.is_unavailable.load(Relaxed) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        async move {
+            // A follower refuses only requests that any node would.
+            self.state.is_async()
+                || counters.is_follower.load(Relaxed)
+                || tokio::select! {
+                    is_leader = self.check_leadership() => is_leader,
+                    () = unavailable => false,
+                }
+        }
+        .boxed()
+    }
 }
 
 impl NodeRouter {
+    pub(crate) fn new(
+        state: Arc<ReplicationState>,
+        table: Arc<SharedServedStreams>,
+        readers: ReaderPoolHandle,
+        jobs: JobSender,
+    ) -> Self {
+        Self { state, table, readers, jobs, confirmed_at: Mutex::default() }
+    }
+
+    async fn check_leadership(&self) -> bool {
+        let requested_at = Some(Instant::now());
+        let mut confirmed_at = self.confirmed_at.lock().await;
+        if *confirmed_at > requested_at {
+            return true;
+        }
+        let (started_at, (reply, result)) = (Instant::now(), oneshot::channel());
+        let check = AdminJob::task(move |writer| drop(reply.send(writer.confirm_leadership())));
+        let is_leader = self.jobs.send(WriterJob::Admin(check)).is_ok() && matches!(result.await, Ok(Ok(())));
+        *confirmed_at = is_leader.then_some(started_at);
+        is_leader
+    }
+
     async fn decide(&self, request: RoutedRequest<'_>) -> Route {
         let counters = &self.state.telemetry.replication;
         if counters.is_follower.load(Relaxed)
@@ -43,9 +87,9 @@ impl NodeRouter {
             return Route::Local;
         }
         let deadline = Instant::now() + LEADER_WAIT;
-        while counters.is_follower.load(Acquire) {
-            if counters.is_unavailable.load(Relaxed) {
-                return Route::Unavailable;
+        while !counters.is_unavailable.load(Relaxed) {
+            if !counters.is_follower.load(Acquire) {
+                return Route::Local;
             }
             // A client that is refused backs off for longer than an election takes, so wait while one is likely.
             let is_late = Instant::now() >= deadline;
@@ -55,7 +99,7 @@ impl NodeRouter {
                 _ => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
-        Route::Local
+        Route::Unavailable
     }
 
     /// Whether a replica can serve `target`. Only the leader may refuse a replay.

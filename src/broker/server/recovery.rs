@@ -6,6 +6,7 @@ use streamcast_journal::{Journal, JournalSettings, StorageFaultWatch, StreamAdmi
 use streamcast_lake::{IncompleteRestoreMarker, TableMaintenanceService};
 use streamcast_sys::{BrokerTelemetry, ThreadCpuAssignment};
 
+use super::promotion::TAKEOVER_TIMEOUT;
 use crate::broker::embed::HostSettings;
 use crate::broker::error::BrokerError;
 use crate::broker::host::sockets::BoundSockets;
@@ -82,9 +83,9 @@ impl RecoveredRoot {
                 let (failures, managed, recorded) = Default::default();
                 return Ok(Self { journal, replication, lake, storage_faults, failures, managed, recorded, streams });
             }
-            node.take_over_streams(&lake, &journal)?;
+            lake.take_over_group(&journal, TAKEOVER_TIMEOUT)?;
         }
-        let mut failures = StartupFailures::recover(config, &mut journal)?;
+        let mut failures = StartupFailures::recover(config, &mut journal, group_lake.as_deref())?;
         let managed = registry_runtime::declared_names(config, &journal)?.unwrap_or_default();
         registry_runtime::reconcile_declarations(config, &failures, &mut journal)?;
         registry_runtime::warn_of_unused_guards(config, &managed);

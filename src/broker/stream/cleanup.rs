@@ -77,6 +77,7 @@ pub(crate) fn remove_storage<Guard>(
     let (root, name) = (lake.root(), deleted.name.as_str());
     lake.wait_until_replicated()?;
     let name_lock = lock_name()?;
+    lake.ensure_deletion_taken_over(deleted)?;
     move_to_trash(root, &journal.deletions_of(name)?, journal.record(name)?.is_some())?;
     drop(name_lock);
     let trash = trash(root, deleted);

@@ -63,7 +63,7 @@ impl StreamMaintenanceRegistrar<'_> {
         schema: &Schema,
         counters: &Arc<StreamCounters>,
     ) -> Result<StreamMetadataSummary, BrokerError> {
-        lake.check_taken_over(record)?;
+        lake.ensure_taken_over(record)?;
         let published = self.declared.published.as_deref();
         let bucket = Some(Arc::new(lake.store().clone()) as Arc<dyn MetadataBackend>);
         let options = MetadataInitOptions {
@@ -89,7 +89,11 @@ impl StreamMaintenanceRegistrar<'_> {
             published: live.published.as_deref().unwrap_or_default(),
             start_offset: live.start_offset,
             // A snapshot must find the latest row of a key even if only the table still has it.
-            replay_published: self.declared.replay_published || retired || !metadata.key.is_empty(),
+            // A new leader has no local files.
+            replay_published: self.declared.replay_published
+                || retired
+                || !metadata.key.is_empty()
+                || self.config.replication.is_some(),
             // Turn off table maintenance for a retired (read-only) stream, which gets no new rows. Erased rows are
             // still purged from its files.
             settings: MaintenanceSettings { maintain: settings.maintain && !retired, ..settings },

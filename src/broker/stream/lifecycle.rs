@@ -21,6 +21,7 @@ pub(crate) fn current_record(
     record: JournalStreamMetadata,
 ) -> Result<JournalStreamMetadata, BrokerError> {
     streams.check_responsive(&record.name, None)?;
+    streams.lake().ensure_taken_over(&record)?;
     let is_unrecovered = streams.failed.unrecovered().contains(&record.name);
     let record = match MetadataStore::read_local(streams.root(), &record.name)? {
         Some(current) if is_unrecovered || is_journal_behind(&record, &current.metadata) => {

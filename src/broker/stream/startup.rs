@@ -28,12 +28,21 @@ pub(crate) struct StartupFailures(BTreeMap<String, BrokerError>);
 
 impl StartupFailures {
     /// Probes the directories of all stored and configured streams, and completes their interrupted lifecycle
-    /// operations in the journal.
+    /// operations in the journal. With `group_lake`, the streams that it has not taken over fail.
     ///
     /// # Errors
     /// Any error that is not a storage fault of one stream.
-    pub(crate) fn recover(config: &BrokerConfig, journal: &mut Journal) -> Result<Self, BrokerError> {
+    pub(crate) fn recover(
+        config: &BrokerConfig,
+        journal: &mut Journal,
+        group_lake: Option<&TableMaintenanceService>,
+    ) -> Result<Self, BrokerError> {
         let (mut failures, root) = (Self::probe(config, journal), journal.root().to_owned());
+        if let Some(lake) = group_lake {
+            for record in failures.healthy(journal) {
+                failures.isolate(&record.name, lake.ensure_taken_over(&record).map_err(Into::into))?;
+            }
+        }
         for record in failures.healthy(journal) {
             failures.isolate(&record.name, reconcile_for_serving(&root, journal, &record).map_err(Into::into))?;
         }
@@ -60,10 +69,6 @@ impl StartupFailures {
     /// Any error that is not a storage fault of one stream.
     pub(crate) fn claim(&mut self, lake: &TableMaintenanceService, journal: &mut Journal) -> Result<(), BrokerError> {
         for record in self.healthy(journal) {
-            if let Err(error) = lake.check_taken_over(&record) {
-                self.0.insert(record.name, error.into());
-                continue;
-            }
             let reconciled = reconcile_with_catalog(lake.root(), lake.catalog(), journal, &record);
             self.isolate(&record.name, reconciled.map_err(Into::into))?;
         }

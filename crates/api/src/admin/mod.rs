@@ -7,7 +7,7 @@ mod error;
 mod request;
 mod service;
 mod socket;
-mod transport;
+pub(crate) mod transport;
 
 pub use error::{AdminError, AdminErrorKind};
 pub use request::{AdminRequest, CreateStreamArgs, RestoreBackupArgs, RestoreStreamArgs, RetentionArgs};

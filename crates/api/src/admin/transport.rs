@@ -24,7 +24,7 @@ use crate::http::response::{authentication_required, json, method_not_allowed, w
 pub(crate) const ADMIN_API_PREFIX: &str = "/v1/admin/";
 
 /// Maximum size of a request body, in bytes.
-const MAX_BODY_BYTES: usize = 16 << 20;
+pub(crate) const MAX_BODY_BYTES: usize = 16 << 20;
 
 /// Maximum number of operations that one endpoint runs at a time. Each occupies a thread and a request body.
 const MAX_OPERATIONS: usize = 16;

@@ -207,7 +207,10 @@ impl HttpRequestDispatcher {
                 iceberg_catalog::authentication_rejection(rejection.status())
             }
             Some(rejection) if !self.is_public(&request) => rejection,
-            _ => self.serve(request, caller.clone()).await,
+            _ => {
+                let label = self.route_label(&request);
+                self.confirm_refusal(label, self.serve(request, caller.clone()).await).await
+            }
         };
         if let Some(audit_guard) = audit_guard {
             audit_guard.finish(&response);

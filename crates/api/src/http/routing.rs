@@ -8,6 +8,10 @@ use tokio::sync::watch;
 pub trait RequestRouter: Send + Sync {
     /// Decides which node serves `request`. May wait a few seconds for a leader to be elected.
     fn route<'a>(&'a self, request: RoutedRequest<'a>) -> BoxFuture<'a, Route>;
+
+    /// Resolves to whether this node still led its group at some time after the call. A node that was deposed without
+    /// knowing it must not refuse a request because of its outdated state.
+    fn confirm_leadership(&self) -> BoxFuture<'_, bool>;
 }
 
 /// The part of a request that determines its [`Route`].

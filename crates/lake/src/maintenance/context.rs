@@ -20,6 +20,7 @@ use super::settings::MaintenanceRuntimeSettings;
 use super::stream_state::StreamMaintenanceState;
 use crate::catalog::{LogFileListView, LogId, ParquetFileCatalog};
 use crate::lifecycle::DataRootStorageHandles;
+use crate::lifecycle::recovery::group_takeover::PendingTakeover;
 use crate::ownership::this_root;
 use crate::snapshot::ReadLeases;
 
@@ -64,7 +65,7 @@ pub(crate) struct SharedMaintenanceResources {
     pub throttle_guards: Mutex<usize>,
     /// Identity, host and path of the data root, for ownership records.
     this_root: RwLock<OwnerFencingToken>,
-    lost_streams: Mutex<HashMap<String, String>>,
+    pending_takeovers: Mutex<HashMap<String, PendingTakeover>>,
     pub cursors: ReplayCursorCache,
     pub leases: ReadLeases,
     pub max_row_group_bytes: u64,
@@ -96,7 +97,7 @@ impl SharedMaintenanceResources {
             buckets: Mutex::default(),
             throttle_guards: Mutex::default(),
             this_root: RwLock::new(this_root(root).map_err(MaintenanceError::metadata)?),
-            lost_streams: Mutex::default(),
+            pending_takeovers: Mutex::default(),
             cursors: ReplayCursorCache::new(settings.max_replay_file_bytes),
             leases: ReadLeases::default(),
             max_row_group_bytes: settings.max_row_group_bytes.unwrap_or(u64::MAX),
@@ -111,9 +112,9 @@ impl SharedMaintenanceResources {
         self.this_root.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The owner of each stream that a group's leader could not take over, by stream UUID.
-    pub(crate) fn lost_streams(&self) -> std::sync::MutexGuard<'_, HashMap<String, String>> {
-        self.lost_streams.lock().unwrap_or_else(PoisonError::into_inner)
+    /// The streams that a group's leader has not taken over yet, by UUID.
+    pub(crate) fn pending_takeovers(&self) -> std::sync::MutexGuard<'_, HashMap<String, PendingTakeover>> {
+        self.pending_takeovers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Replaces the data root's token after it has become the leader of its replication group.

@@ -82,7 +82,7 @@ impl PubSubSessionHandler {
         match page {
             ReplayPage::Failed(detail) if session.stream.is_replica => {
                 tracing::info!(detail, stream = session.stream.name, "a replay must continue on the leader");
-                self.close(engine, id, &WebSocketCloseReason::TryAgainLater);
+                self.close(engine, id, &WebSocketCloseReason::LeaderUnavailable);
             }
             ReplayPage::Failed(detail) => {
                 tracing::error!(detail, stream = session.stream.name, "replay read failed");

@@ -72,7 +72,10 @@ pub(crate) async fn run(client: &Client) -> Outcome {
     }
     block_in_place(|| paused.block_on(lagging_view.wait_for_offset(EVICTED_ROWS + 2)))?;
     assert_eq!(lagging_view.tail_rows(), 2);
-    expect_contents(&lagging_view.snapshot()?, 1..=EVICTED_ROWS + 2).await?;
+    // The view's connections to the bucket are tasks of that runtime.
+    block_in_place(|| {
+        paused.block_on(async { expect_contents(&lagging_view.snapshot()?, 1..=EVICTED_ROWS + 2).await })
+    })?;
     ManuallyDrop::into_inner(paused).shutdown_background();
 
     from_tables(client).await?;

@@ -37,6 +37,8 @@ pub(crate) struct OriginalClient {
     pub(super) is_control: bool,
     /// The caller's name in the audit log, if the request arrived on the admin socket.
     pub(super) socket_principal: Option<String>,
+    /// HMAC of the body of such a request. Without it, a captured header would authorize any other body.
+    pub(super) body_tag: Vec<u8>,
     /// Number of nodes that have forwarded the request.
     pub(super) hops: usize,
 }
@@ -54,8 +56,19 @@ impl OriginalClient {
             is_local: is_local_request(&head),
             is_control: request.extensions().get::<ControlListenerRequestMarker>().is_some(),
             socket_principal: None,
+            body_tag: Vec::new(),
             hops: via.flat_map(|list| list.split(',')).filter(|entry| entry.trim() == VIA_ENTRY).count(),
         }
+    }
+
+    /// On the first node, records the request's body. On a later one, returns whether `body` is that body.
+    pub(super) fn bind_body(&mut self, body: &[u8], secret: &GroupSecret) -> bool {
+        // The prefix keeps the tag from being the signature of a header.
+        let message = [b"body\n", body].concat();
+        if self.hops == 0 {
+            self.body_tag = secret.sign(&message);
+        }
+        self.hops == 0 || secret.verify(&message, &self.body_tag)
     }
 
     /// Adds the headers that describe this client to the next node. Call this before adding a path prefix to the URI.

@@ -10,8 +10,10 @@ use streamcast_proto::{parse_target, percent_decode};
 use super::client::OriginalClient;
 use super::error::ForwardError;
 use crate::admin::ADMIN_API_PREFIX;
+use crate::admin::transport::MAX_BODY_BYTES;
 use crate::batches::name::uuid_from_id;
 use crate::http::batches::BATCH_API_PREFIX;
+use crate::http::body::read_body;
 use crate::http::connection::drain::DrainableBody;
 use crate::http::connection::upgrade::WebSocketUpgradeRejection;
 use crate::http::iceberg_catalog;
@@ -40,6 +42,17 @@ impl HttpRequestDispatcher {
         ControlFlow::Break(self.forward(request.map(Body::new), &client, route).await)
     }
 
+    /// Replaces a refusal that depends on the streams with 503, unless this node still leads. WebSockets and admin
+    /// operations make that check themselves.
+    pub(crate) async fn confirm_refusal(&self, label: &'static str, response: Response<Body>) -> Response<Body> {
+        let is_refusal = matches!(response.status().as_u16(), 400 | 404 | 409 | 410 | 412 | 416 | 422);
+        let is_exempt = is_always_local(label) || matches!(label, "websocket" | "admin");
+        match self.settings.router.as_ref().filter(|_| is_refusal && !is_exempt) {
+            Some(router) if !router.confirm_leadership().await => ForwardError::NoLeader.response(label),
+            _ => response,
+        }
+    }
+
     /// Answers a request on this node's admin socket. `principal` names the caller in the audit log.
     pub(crate) async fn respond_on_admin_socket(&self, request: Request<Body>, principal: &str) -> Response<Body> {
         let client = OriginalClient { socket_principal: Some(principal.to_owned()), ..OriginalClient::default() };
@@ -47,17 +60,27 @@ impl HttpRequestDispatcher {
     }
 
     /// Answers a request that arrived on the admin socket of any node, and so needs no credentials.
-    async fn respond_to_operator(&self, request: Request<Body>, client: OriginalClient) -> Response<Body> {
-        let Some((admin, principal)) = self.socket_admin.as_ref().zip(client.socket_principal.as_ref()) else {
+    async fn respond_to_operator(&self, mut request: Request<Body>, mut client: OriginalClient) -> Response<Body> {
+        let Some((admin, principal)) = self.socket_admin.as_ref().zip(client.socket_principal.clone()) else {
             return not_found();
         };
         let route = match self.route_label(&request) {
             "admin" | "query" => self.choose_route(&request).await,
             _ => Route::Local,
         };
+        let crosses_nodes = client.hops > 0 || matches!(route, Route::Forward(_));
+        if let Some(secret) = self.settings.authenticator.group_secret().filter(|_| crosses_nodes) {
+            let Ok(body) = read_body(std::mem::take(request.body_mut()), MAX_BODY_BYTES).await else {
+                return text(StatusCode::BAD_REQUEST, "the request body is incomplete or too large\n");
+            };
+            if !client.bind_body(&body, secret) {
+                return text(StatusCode::FORBIDDEN, "the request body does not match its signature\n");
+            }
+            *request.body_mut() = body.into();
+        }
         match route {
             Route::Local if request.uri().path() == QUERY_PATH => self.query.respond(request, None).await,
-            Route::Local => admin.respond(request, None, principal).await,
+            Route::Local => admin.respond(request, None, &principal).await,
             _ => self.forward(request, &client, route).await,
         }
     }
@@ -68,7 +91,7 @@ impl HttpRequestDispatcher {
         async move {
             let Some(router) = &self.settings.router else { return Route::Local };
             match label {
-                "healthz" | "readyz" | "metrics" | "console" | "other" => Route::Local,
+                _ if is_always_local(label) => Route::Local,
                 "admin" if uri.path().strip_prefix(ADMIN_API_PREFIX) == Some("status") => Route::Local,
                 // Every node refuses a malformed upgrade in the same way.
                 "websocket" => {
@@ -101,6 +124,10 @@ impl HttpRequestDispatcher {
             }
         }
     }
+}
+
+fn is_always_local(label: &str) -> bool {
+    matches!(label, "healthz" | "readyz" | "metrics" | "console" | "other")
 }
 
 /// Returns the name of the stream that a request to the batch API or the Iceberg catalog addresses. The control and

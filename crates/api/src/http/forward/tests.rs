@@ -33,6 +33,10 @@ impl RequestRouter for FixedRouter {
     fn route<'a>(&'a self, _: RoutedRequest<'a>) -> BoxFuture<'a, Route> {
         std::future::ready(self.0.lock().unwrap().clone()).boxed()
     }
+
+    fn confirm_leadership(&self) -> BoxFuture<'_, bool> {
+        std::future::ready(true).boxed()
+    }
 }
 
 /// Answers every admin operation with the node's name.

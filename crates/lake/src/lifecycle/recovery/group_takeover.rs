@@ -5,24 +5,21 @@
 //! entries from the bucket. The commit point is the local stream metadata.
 
 use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use futures_util::{FutureExt as _, StreamExt as _};
 use streamcast_journal::{Command, DataLossRepairPlan, DeletedStream, JournalAccess};
 use streamcast_proto::{EmptyOffsetRange, JournalStreamMetadata, TRASH_DIRECTORY, check_durable_name};
 use streamcast_sys::{failpoint, remove_durable};
-use streamcast_table::{CommitOptions, IcebergTable, OwnerFencingToken};
+use streamcast_table::{CommitOptions, IcebergTable, OwnerFencingToken, StoreError};
 
 use super::takeover::take_over_finished_table;
-use super::warm_up::warm_local_tier;
-use crate::catalog::{ClaimNote, NewCatalogLogEntry};
+use crate::catalog::{ClaimNote, NewCatalogLogEntry, NewParquetFileEntry, ParquetFileOrigin};
 use crate::lifecycle::conflict_retry::retry_on_conflict;
 use crate::lifecycle::context::DataRootStorageHandles;
 use crate::lifecycle::error::LifecycleError;
 use crate::lifecycle::finish_log::{layout, table_spec};
 use crate::lifecycle::reconciliation::is_journal_behind;
-use crate::maintenance::context::SharedMaintenanceResources;
 use crate::maintenance::{MaintenanceError, TableMaintenanceService};
 use crate::metadata::{
     MetadataCopyWriteOrder, MetadataError, MetadataInitOptions, MetadataStore, MetadataVersion,
@@ -35,6 +32,10 @@ use crate::ownership::{
 /// Maximum number of streams that are taken over concurrently.
 const MAX_CONCURRENT_TAKEOVERS: usize = 16;
 
+/// Minimum interval between attempts to take over a stream, and the timeout of each retry.
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Timeout of a follower's read of stream metadata.
 const FOLLOWER_READ_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -42,38 +43,79 @@ impl TableMaintenanceService {
     /// Makes this data root the owner of all streams in `journal`, which must have applied the whole replication log.
     /// No stream may be registered. Idempotent.
     ///
+    /// A stream that fails or takes longer than `timeout` is left to [`Self::ensure_taken_over`].
+    ///
     /// # Errors
-    /// Fails if a bucket is unreachable, or a stream belongs to a later leader.
-    pub fn take_over_group(
-        &self,
-        membership: &GroupMembership,
-        journal: &dyn JournalAccess,
-    ) -> Result<(), LifecycleError> {
-        let takeover = GroupTakeover {
-            storage: self.storage(),
-            context: self.context(),
-            membership,
-            this: this_root(self.root())?,
-        };
+    /// Fails if the group's own bucket is unreachable, because another node may then do better.
+    pub fn take_over_group(&self, journal: &dyn JournalAccess, timeout: Duration) -> Result<(), LifecycleError> {
+        let Some(takeover) = self.takeover(timeout)? else { return Ok(()) };
         self.context().set_this_root(takeover.this.clone());
         let (mut records, deleted) = (journal.streams()?, journal.recorded()?.deleted);
         records.retain(|record| check_durable_name(&record.name).is_ok());
-        self.block_on(async {
+        let failures = self.block_on(async {
+            let mut results = Vec::new();
             for deleted in &deleted {
-                takeover.resume_deletion(deleted).await?;
+                results.push((&deleted.stream_id, takeover.limit(takeover.resume_deletion(deleted)).await));
             }
-            let all = futures_util::stream::iter(&records).map(|record| retry_on_conflict(|| takeover.stream(record)));
-            all.buffer_unordered(MAX_CONCURRENT_TAKEOVERS).try_collect().await
-        })
+            let take = async |record: &'_ JournalStreamMetadata| {
+                takeover.limit(retry_on_conflict(|| takeover.stream(record))).await
+            };
+            let all = futures_util::stream::iter(&records).map(|record| take(record).map(|it| (&record.stream_id, it)));
+            results.extend(all.buffer_unordered(MAX_CONCURRENT_TAKEOVERS).collect::<Vec<_>>().await);
+            let failures: Vec<_> = results.into_iter().filter_map(|(id, it)| Some((id, it.err()?))).collect();
+            if let Some((stream_id, _)) = failures.first() {
+                takeover.limit(location(takeover.storage, &takeover.membership, stream_id)).await?;
+            }
+            Ok::<_, LifecycleError>(failures)
+        })?;
+        let pending = failures.iter().map(|(stream_id, error)| ((*stream_id).clone(), PendingTakeover::new(error)));
+        *self.context().pending_takeovers() = pending.collect();
+        Ok(())
     }
 
-    /// Checks that [`Self::take_over_group`] did not find the stream owned by a data root outside the group.
+    /// Retries the takeover of a stream that [`Self::take_over_group`] has left. Does nothing for any other stream.
     ///
     /// # Errors
-    /// [`MetadataError::Fenced`]. The stream must not be opened.
-    pub fn check_taken_over(&self, record: &JournalStreamMetadata) -> Result<(), MetadataError> {
-        let owner = self.context().lost_streams().get(&record.stream_id).cloned();
-        owner.map_or(Ok(()), |owner| Err(MetadataError::Fenced { stream: record.name.clone(), owner }))
+    /// [`MetadataError::Store`] with the cause. The stream must not be opened.
+    pub fn ensure_taken_over(&self, record: &JournalStreamMetadata) -> Result<(), MetadataError> {
+        self.retry_pending(&record.name, &record.stream_id, async |it| retry_on_conflict(|| it.stream(record)).await)
+    }
+
+    /// Like [`Self::ensure_taken_over`], for a deleted stream whose tables are about to be removed.
+    ///
+    /// # Errors
+    /// [`MetadataError::Store`] with the cause.
+    pub fn ensure_deletion_taken_over(&self, deleted: &DeletedStream) -> Result<(), MetadataError> {
+        self.retry_pending(&deleted.name, &deleted.stream_id, async |it| it.resume_deletion(deleted).await)
+    }
+
+    fn retry_pending(
+        &self,
+        name: &str,
+        stream_id: &str,
+        work: impl AsyncFnOnce(&GroupTakeover<'_>) -> Result<(), LifecycleError>,
+    ) -> Result<(), MetadataError> {
+        let context = self.context();
+        let Some(mut pending) = context.pending_takeovers().get(stream_id).cloned() else { return Ok(()) };
+        if pending.failed_at.elapsed() >= RETRY_INTERVAL {
+            let retried = self.takeover(RETRY_TIMEOUT).and_then(|takeover| match takeover {
+                Some(takeover) => self.block_on(takeover.limit(work(&takeover))),
+                None => Ok(()),
+            });
+            let Err(error) = retried else {
+                context.pending_takeovers().remove(stream_id);
+                return Ok(());
+            };
+            pending = PendingTakeover::new(&error);
+            context.pending_takeovers().insert(stream_id.to_owned(), pending.clone());
+        }
+        Err(StoreError::Unavailable { action: "take over", uri: name.to_owned(), reason: pending.cause }.into())
+    }
+
+    /// Returns `None` if the data root is not replicated.
+    fn takeover(&self, timeout: Duration) -> Result<Option<GroupTakeover<'_>>, LifecycleError> {
+        let Some(membership) = GroupMembership::read(self.root())? else { return Ok(None) };
+        Ok(Some(GroupTakeover { storage: self.storage(), membership, this: this_root(self.root())?, timeout }))
     }
 
     /// Deletes the files that this data root has from a term as the leader, because a follower would not purge erased
@@ -147,14 +189,36 @@ impl TableMaintenanceService {
     }
 }
 
+/// The last failure to take over a stream.
+#[derive(Debug, Clone)]
+pub(crate) struct PendingTakeover {
+    cause: String,
+    failed_at: Instant,
+}
+
+impl PendingTakeover {
+    fn new(error: &LifecycleError) -> Self {
+        Self { cause: error.to_string(), failed_at: Instant::now() }
+    }
+}
+
 struct GroupTakeover<'a> {
     storage: DataRootStorageHandles<'a>,
-    context: Arc<SharedMaintenanceResources>,
-    membership: &'a GroupMembership,
+    membership: GroupMembership,
     this: OwnerFencingToken,
+    timeout: Duration,
 }
 
 impl GroupTakeover<'_> {
+    /// Cancels `work` after the timeout. Every step of a takeover can be repeated.
+    async fn limit<T>(&self, work: impl Future<Output = Result<T, LifecycleError>>) -> Result<T, LifecycleError> {
+        let unresponsive = |_| MaintenanceError::BucketUnresponsive {
+            location: "the bucket".to_owned(),
+            seconds: self.timeout.as_secs(),
+        };
+        tokio::time::timeout(self.timeout, work).await.map_err(unresponsive)?
+    }
+
     /// Whether `owner` is this data root or an earlier leader of its group.
     fn may_take_from(&self, owner: &OwnerFencingToken) -> bool {
         owner.holder == self.this.holder || self.membership.leadership().succeeds(owner)
@@ -166,7 +230,7 @@ impl GroupTakeover<'_> {
         let local = local.filter(|local| local.stream_id == record.stream_id);
         let prefix = match &local {
             Some(local) => Some(local.ownership_prefix()),
-            None => location(self.storage, self.membership, &record.stream_id).await?,
+            None => location(self.storage, &self.membership, &record.stream_id).await?,
         };
         // A stream without a location has no rows, and gets one when it is opened.
         let Some(prefix) = prefix else { return Ok(()) };
@@ -177,15 +241,12 @@ impl GroupTakeover<'_> {
         let is_lost =
             |found: &&OwnershipRecord| found.stream_id != record.stream_id || !self.may_take_from(&found.owner);
         if let Some(found) = live.filter(is_lost) {
-            let owner = found.describe(&record.stream_id);
-            if found.owner.leader.as_ref().is_some_and(|later| later.group == leader.group) {
-                return Err(MetadataError::Fenced { stream: record.name.clone(), owner }.into());
-            }
             // A stream that was restored outside the group is served like any fenced stream, if its files are here.
-            if local.is_none() {
-                self.context.lost_streams().insert(record.stream_id.clone(), owner);
+            if local.is_some() && found.owner.leader.is_none() {
+                return Ok(());
             }
-            return Ok(());
+            let owner = found.describe(&record.stream_id);
+            return Err(MetadataError::Fenced { stream: record.name.clone(), owner }.into());
         }
         let is_own = |local: &&StreamMetadata| {
             local.owner.as_ref().is_some_and(|owner| owner.holder == self.this.holder)
@@ -259,7 +320,10 @@ impl GroupTakeover<'_> {
         let start_offset = files.first().map_or(live.start_offset, |file| file.start.min(live.start_offset));
         let (stream_id, name, location) = (&metadata.stream_id, &live.name, &live.table());
         let log = catalog.ensure_log(&NewCatalogLogEntry { stream, stream_id, name, location, start_offset })?;
-        catalog.append(log.id, &warm_local_tier(self.storage, stream, live, location, files).await)?;
+        // No file is downloaded, so that a failover does not take longer with more rows. Replays read the bucket.
+        let tier = ParquetFileOrigin::Ingested;
+        let entry = |file| NewParquetFileEntry { file, local: false, path: None, tier, published: true };
+        catalog.append(log.id, &files.into_iter().map(entry).collect::<Vec<_>>())?;
         failpoint("group: catalog rebuilt");
         let written =
             store.commit_local(metadata.clone(), store.carry_over_manifest(&found).await?, Some(&found)).await?;
@@ -279,7 +343,7 @@ impl GroupTakeover<'_> {
         if deleted.purged_us.is_some() {
             return remove_directory(&trash);
         }
-        let Some(prefix) = location(self.storage, self.membership, &deleted.stream_id).await? else { return Ok(()) };
+        let Some(prefix) = location(self.storage, &self.membership, &deleted.stream_id).await? else { return Ok(()) };
         let store = self.storage.metadata_store(name);
         // The bucket's metadata names the current owner, whose tables the deletion would remove on its behalf.
         if store.ownership_at(&prefix)?.read().await?.is_some_and(|found| !self.may_take_from(&found.owner)) {
