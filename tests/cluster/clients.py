@@ -124,7 +124,8 @@ class Load:
         """Connects to a node and runs `work(socket, greeting)` until it returns or the connection fails temporarily."""
         socket = None
         try:
-            socket = await websockets.connect(self.uri(node, query), additional_headers=self.headers, open_timeout=PATIENCE_S, ping_interval=None, compression=None)
+            socket = await websockets.connect(self.uri(node, query), additional_headers=self.headers,
+                                              open_timeout=PATIENCE_S, ping_interval=None, compression=None)
             await work(socket, await self.receive(socket))
         except websockets.ConnectionClosed as closed:
             assert closed.rcvd is None or closed.rcvd.code in {*TEMPORARY, *also_temporary}, f"{self.stream}{query} on {node.name}: {closed}"
