@@ -42,7 +42,7 @@ struct ClusterStatusArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = examples(&["cluster handover", "cluster handover --to b"]))]
 struct ClusterHandoverArgs {
-    /// The node that should lead. If it is not running, writes pause as in a failover
+    /// The node that should lead. If it is not running, writes pause as in a failover [default: any]
     #[arg(long, value_name = "NODE")]
     to: Option<String>,
     #[command(flatten)]

@@ -355,9 +355,10 @@ fn node_that_failed_is_tried_last() {
     let (leader, follower) = (Node::start("leader", |_| {}), Node::start("follower", |_| {}));
     let (listener, failing) = listen();
     let _leading = follower.follow(&[failing, leader.url()]);
-    std::thread::scope(|scope| {
+    // A lost tunnel would count as a failure of the leader.
+    let _tunnel = std::thread::scope(|scope| {
         scope.spawn(|| drop(accept(&listener)));
-        let _tunnel = (follower.upgrade(), leader.upgraded());
+        (follower.upgrade(), leader.upgraded())
     });
     // The first URL would accept this request and never answer.
     assert_eq!(status(&get(&follower.server, "/stats")), 200);

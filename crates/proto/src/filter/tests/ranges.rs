@@ -110,7 +110,7 @@ proptest! {
             prop_assert_eq!(holds(Some(&schema), "d", &value, &format!(r#"{{"{name}":{bound}}}"#)), accepts(order));
         }
         prop_assert_eq!(holds(Some(&schema), "d", &value, &bound), order.is_eq());
-        let equal = format!("{quote}{cents}00e-4{quote}");
+        let equal = format!("{quote}{}e-4{quote}", cents * 100);
         prop_assert!(holds(Some(&schema), "d", &value, &equal));
     }
 }
