@@ -119,6 +119,13 @@ class Load:
         self.send(count, name)
         await self.receive()
 
+    async def start(self, node: Node) -> asyncio.Task:
+        """Connects, and publishes in the returned task until closed. Returns once rows have been acknowledged."""
+        await self.connect(node)
+        publishing, before = asyncio.create_task(self.until_closed()), self.mark
+        await eventually(lambda: self.mark > before + 50, "no rows are acknowledged")
+        return publishing
+
     async def until_closed(self) -> Closed:
         try:
             while True:

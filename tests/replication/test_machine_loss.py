@@ -1,6 +1,5 @@
 """A node is killed, its data root deleted, and an empty one continues from the bucket."""
 
-import asyncio
 import itertools
 import json
 import signal
@@ -9,7 +8,7 @@ import streamcast
 
 from replication.nodes import FAST_CHECKPOINTS, FAST_LAKE, JUMP, GroupCase, Load
 from support.batch_api_client import in_thread, until
-from support.broker import A, StartFailed, eventually, row
+from support.broker import A, StartFailed, row
 from support.control_api import control
 from support.settings import size
 from support.table_fixtures import WIDER
@@ -21,9 +20,7 @@ class BucketModeTests(GroupCase):
     async def test_acknowledged_rows_survive_kills_under_load(self):
         node, load = await self.started("bucket"), Load()
         for number in range(ROUNDS):
-            await load.connect(node)
-            publishing, before = asyncio.create_task(load.until_closed()), load.mark
-            await eventually(lambda: load.mark > before + 50, "no rows are acknowledged")
+            publishing = await load.start(node)
             await node.wait_for_trim()
             # Every third round keeps the data root.
             node.kill() if number % 3 == 2 else node.lose_machine()
@@ -145,9 +142,7 @@ class AsyncModeTests(GroupCase):
     async def test_a_lost_machine_costs_only_unsent_rows_and_no_offset_is_reused(self):
         node, load = await self.started("async"), Load()
         for number in range(ROUNDS):
-            await load.connect(node)
-            publishing, before = asyncio.create_task(load.until_closed()), load.mark
-            await eventually(lambda: load.mark > before + 50, "no rows are acknowledged")
+            publishing = await load.start(node)
             sent = dict(load.acknowledged)
             await node.wait_for_trim()
             node.lose_machine()
