@@ -1,6 +1,6 @@
 //! Request authentication. Every request goes through the [`Authenticator`] before any stream is looked up.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
@@ -19,7 +19,7 @@ use crate::policy::loaded::{AuthPolicyPaths, CompiledAuthPolicy};
 use crate::policy::overview::AuthPolicySummary;
 use crate::request::credential::{Credential, CredentialFingerprint, PresentedCredential, presented_credential};
 use crate::request::head::AuthRequestHead;
-use crate::request::origin;
+use crate::request::{origin, proxies};
 use crate::verify::limiter::FailedLoginRateLimiter;
 use crate::verify::pool::{CredentialVerificationResult, CredentialVerifierPool, VerificationCallback};
 
@@ -230,8 +230,8 @@ impl Authenticator {
         self.0.policy().is_some_and(|policy| origin::is_listed(origin, &policy.origins))
     }
 
-    /// Returns the client's IP address: the TCP peer, or the last `X-Forwarded-For` entry if the peer is a trusted
-    /// proxy.
+    /// Returns the client's IP address: the peer, or if that is a trusted proxy, the last `X-Forwarded-For` entry that
+    /// is not.
     #[must_use]
     pub fn client_address(&self, head: &AuthRequestHead<'_>) -> Option<IpAddr> {
         match self.0.policy() {
@@ -467,15 +467,7 @@ impl AuthenticatorInner {
 }
 
 fn client_address(head: &AuthRequestHead<'_>, policy: &CompiledAuthPolicy) -> Option<IpAddr> {
-    let peer = head.peer?.to_canonical();
-    if !policy.trusted_proxies.iter().any(|proxy| proxy.contains(peer)) {
-        return Some(peer);
-    }
-    let forwarded = head.forwarded_for.and_then(|list| list.rsplit(|byte| *byte == b',').next());
-    // Accept `IP:port` as well as a bare IP address, because some proxies put the client's port in `X-Forwarded-For`.
-    let parse = |text: &str| text.parse().or_else(|_| text.parse().map(|with_port: SocketAddr| with_port.ip())).ok();
-    let forwarded = forwarded.and_then(|last| parse(std::str::from_utf8(last.trim_ascii()).ok()?));
-    Some(forwarded.map_or(peer, |address: IpAddr| address.to_canonical()))
+    proxies::client_address(head, &policy.trusted_proxies)
 }
 
 #[cfg(test)]

@@ -15,8 +15,9 @@ pub struct AuthRequestHead<'a> {
     pub origin: Option<&'a [u8]>,
     /// Value of the `Host` header.
     pub host: Option<&'a [u8]>,
-    /// Value of the last `X-Forwarded-For` header.
-    pub forwarded_for: Option<&'a [u8]>,
+    /// Values of the last eight `X-Forwarded-For` headers, last first; unused elements are empty. Some proxies add a
+    /// header instead of extending the existing one.
+    pub forwarded_for: [&'a [u8]; 8],
     /// Whether a header such as `Forwarded` or `Via` shows that the request passed through a proxy.
     pub proxied: bool,
     /// Whether the request is handled as a WebSocket upgrade. Tickets are accepted only then. Set by the caller.
@@ -49,7 +50,8 @@ impl<'a> AuthRequestHead<'a> {
                 _ => {
                     head.proxied |= is_proxy_header(name);
                     if name.eq_ignore_ascii_case("x-forwarded-for") {
-                        head.forwarded_for = Some(value);
+                        head.forwarded_for.rotate_right(1);
+                        head.forwarded_for[0] = value;
                     }
                     continue;
                 }
@@ -76,14 +78,14 @@ mod tests {
             [("AUTHORIZATION", &b" Basic eA== "[..]), ("Host", b"h"), ("X-Forwarded-For", b"1"), ("other", b"")];
         let head = AuthRequestHead::new("GET", b"/r", headers.into_iter(), None);
         assert_eq!(
-            (head.authorization, head.host, head.forwarded_for),
-            (Some(&b"Basic eA=="[..]), Some(&b"h"[..]), Some(&b"1"[..]))
+            (head.authorization, head.host, head.forwarded_for[0]),
+            (Some(&b"Basic eA=="[..]), Some(&b"h"[..]), &b"1"[..])
         );
         assert!(!head.has_duplicate_header && head.origin.is_none());
         let twice = headers.into_iter().chain([("authorization", &b"Basic eQ=="[..])]);
         assert!(AuthRequestHead::new("GET", b"/r", twice, None).has_duplicate_header);
         let forwarded = [("x-forwarded-for", &b"1"[..]), ("x-forwarded-for", b"2")];
-        assert_eq!(AuthRequestHead::new("GET", b"/", forwarded.into_iter(), None).forwarded_for, Some(&b"2"[..]));
+        assert_eq!(AuthRequestHead::new("GET", b"/", forwarded.into_iter(), None).forwarded_for[..2], [b"2", b"1"]);
     }
 
     #[test]

@@ -3,3 +3,4 @@
 pub(crate) mod credential;
 pub(crate) mod head;
 pub(crate) mod origin;
+pub(crate) mod proxies;
