@@ -272,7 +272,7 @@ impl<A: App> ShardEventDispatcher<A> {
         if let Some(extension) = head.extension {
             (conn.accepts_deflate, conn.decoder.allows_compressed) = (true, true);
             if !response.is_empty() {
-                handshake::add_extension(&mut response, extension);
+                handshake::add_header(&mut response, "Sec-WebSocket-Extensions", extension);
             }
         }
         self.engine.queue(id, response);

@@ -80,14 +80,27 @@ pub fn parse_request_head(bytes: &[u8]) -> ParsedRequestHead {
         Ok(httparse::Status::Partial) | Err(_) => return ParsedRequestHead::Http,
     };
     let Some(key) = upgrade_key(&request) else { return ParsedRequestHead::Http };
-    let response = upgrade_response(key);
     let head = UpgradeRequest {
         target: origin_form(request.path.unwrap_or("/")).into_bytes(),
         headers: request.headers.iter().map(|header| (header.name.to_owned(), header.value.to_vec())).collect(),
         auth: None,
         extension: None,
     };
+    let mut response = upgrade_response(key);
+    if let Some(subprotocol) = select_subprotocol(head.values("sec-websocket-protocol")) {
+        add_header(&mut response, "Sec-WebSocket-Protocol", subprotocol);
+    }
     ParsedRequestHead::Upgrade { length, head, response }
+}
+
+/// Selects a subprotocol from the values of the `Sec-WebSocket-Protocol` headers: the first that describes the broker's
+/// messages, or else the first valid one. Browsers fail the connection if none of their offers is selected.
+pub fn select_subprotocol<'a>(offers: impl Iterator<Item = &'a [u8]>) -> Option<&'a str> {
+    // A subprotocol name is a token (RFC 9110 section 5.6.2).
+    let is_token_byte = |byte: &u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(byte);
+    let names = offers.flat_map(|list| list.split(|byte| *byte == b',')).map(trim);
+    let valid = names.filter(|name| !name.is_empty() && name.iter().all(is_token_byte));
+    valid.filter_map(|name| str::from_utf8(name).ok()).min_by_key(|name| !matches!(*name, "streamcast" | "json"))
 }
 
 /// Reduces a request target to path and query, also if it is in absolute form (RFC 9112 section 3.2).
@@ -99,8 +112,7 @@ fn origin_form(target: &str) -> String {
     if path.starts_with('/') { path.to_owned() } else { format!("/{path}") }
 }
 
-/// Builds the 101 response for the given `Sec-WebSocket-Key`. No subprotocol is ever selected
-/// (docs/reference/protocol.md, "Transport").
+/// Builds the 101 response for the given `Sec-WebSocket-Key`.
 #[must_use]
 pub(crate) fn upgrade_response(key: &[u8]) -> Vec<u8> {
     let accept = derive_accept_key(key);
@@ -113,10 +125,10 @@ pub(crate) fn upgrade_response(key: &[u8]) -> Vec<u8> {
     response
 }
 
-/// Adds a `Sec-WebSocket-Extensions` header to a 101 response.
-pub(crate) fn add_extension(response: &mut Vec<u8>, extension: &str) {
+/// Adds a header to a 101 response.
+pub(crate) fn add_header(response: &mut Vec<u8>, name: &str, value: &str) {
     response.truncate(response.len() - 2);
-    response.extend_from_slice(format!("Sec-WebSocket-Extensions: {extension}\r\n\r\n").as_bytes());
+    response.extend_from_slice(format!("{name}: {value}\r\n\r\n").as_bytes());
 }
 
 /// Returns the `Sec-WebSocket-Key` if the request is a valid WebSocket upgrade.
@@ -204,6 +216,19 @@ mod tests {
             panic!("not an upgrade")
         };
         assert_eq!(head.target, b"/trades?offset=0");
+    }
+
+    #[test]
+    fn known_subprotocol_is_preferred_to_the_first_valid_one() {
+        for (offers, selected) in [
+            (&["a, b"][..], Some("a")),
+            (&["a", "b , json,streamcast"], Some("json")),
+            (&[", a b, \u{e9}, v1.c"], Some("v1.c")),
+            (&[""], None),
+            (&[], None),
+        ] {
+            assert_eq!(select_subprotocol(offers.iter().map(|list| list.as_bytes())), selected, "{offers:?}");
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::header::{
-    CONNECTION, HeaderName, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_EXTENSIONS, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION,
+    CONNECTION, HeaderName, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_EXTENSIONS, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION,
     UPGRADE,
 };
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
@@ -16,7 +16,7 @@ use rustls::ServerConnection;
 use streamcast_auth::{AuthAction, AuthResource, WebSocketAuthorization, without_ticket};
 use streamcast_proto::{WebSocketCloseReason, target_access};
 use streamcast_session::EstablishedTlsSession;
-use streamcast_shards::{ParsedRequestHead, negotiate_deflate, parse_request_head};
+use streamcast_shards::{ParsedRequestHead, negotiate_deflate, parse_request_head, select_subprotocol};
 use tokio::io::AsyncWriteExt;
 use tokio_rustls::server::TlsStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
@@ -81,19 +81,25 @@ pub(crate) fn respond<B>(
         hand_off.await;
         drop(permit);
     });
-    let mut response = switching_protocols(accept);
+    let mut response = switching_protocols(accept, subprotocol(request.headers()));
     if let Some(extension) = extension {
         response.headers_mut().insert(SEC_WEBSOCKET_EXTENSIONS, HeaderValue::from_static(extension));
     }
     response
 }
 
-fn switching_protocols(accept: HeaderValue) -> Response<Body> {
+fn subprotocol(headers: &HeaderMap) -> Option<HeaderValue> {
+    let offers = headers.get_all(SEC_WEBSOCKET_PROTOCOL).into_iter().map(HeaderValue::as_bytes);
+    HeaderValue::from_str(select_subprotocol(offers)?).ok()
+}
+
+fn switching_protocols(accept: HeaderValue, subprotocol: Option<HeaderValue>) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     response.headers_mut().insert(UPGRADE, HeaderValue::from_static("websocket"));
     response.headers_mut().insert(SEC_WEBSOCKET_ACCEPT, accept);
+    response.headers_mut().extend(subprotocol.map(|name| (SEC_WEBSOCKET_PROTOCOL, name)));
     response
 }
 
@@ -101,6 +107,7 @@ fn switching_protocols(accept: HeaderValue) -> Response<Body> {
 /// (`docs/reference/protocol.md`, "Close codes"). The connection never reaches a shard.
 pub(crate) struct WebSocketUpgradeRejection {
     accept: HeaderValue,
+    subprotocol: Option<HeaderValue>,
     upgrade: OnUpgrade,
     permit: Option<Arc<ConnectionPermit>>,
 }
@@ -111,12 +118,13 @@ impl WebSocketUpgradeRejection {
     pub(crate) fn of<B>(request: &Request<B>) -> Option<Self> {
         let upgrade = request.extensions().get::<OnUpgrade>().filter(|_| is_websocket_upgrade(request))?.clone();
         let accept = validate_handshake(request.method(), request.version(), request.headers()).ok()?;
-        Some(Self { accept, upgrade, permit: request.extensions().get::<Arc<ConnectionPermit>>().cloned() })
+        let permit = request.extensions().get::<Arc<ConnectionPermit>>().cloned();
+        Some(Self { accept, subprotocol: subprotocol(request.headers()), upgrade, permit })
     }
 
     /// Returns the 101 response, and spawns a task that sends the close frame after it.
     pub(crate) fn respond(self, reason: WebSocketCloseReason) -> Response<Body> {
-        let Self { accept, upgrade, permit } = self;
+        let Self { accept, subprotocol, upgrade, permit } = self;
         tokio::spawn(async move {
             if let Ok(upgraded) = upgrade.await {
                 let (mut socket, close) = (TokioIo::new(upgraded), reason.frame());
@@ -128,7 +136,7 @@ impl WebSocketUpgradeRejection {
             }
             drop(permit);
         });
-        switching_protocols(accept)
+        switching_protocols(accept, subprotocol)
     }
 }
 
