@@ -285,8 +285,10 @@ impl<A: App> ShardEventDispatcher<A> {
     }
 
     fn on_frames(&mut self, id: ConnId, bytes: &mut [u8]) {
+        let now_s = self.engine.now_s();
         let Some(conn) = self.engine.conn_mut(id) else { return };
         if conn.discards_input {
+            conn.last_input_s = now_s;
             return;
         }
         if conn.paused {
@@ -317,6 +319,7 @@ impl<A: App> ShardEventDispatcher<A> {
         let Some(conn) = self.engine.conn_mut(id) else { return };
         conn.decoder = WebSocketDecoder::default();
         (conn.discards_input, conn.decode_pending) = (true, false);
+        conn.defers_half_close = conn.readable || matches!(violation, WebSocketViolation::TooBig { .. });
         if conn.phase == ConnectionPhase::Open {
             conn.paused = true;
             self.app.violation(&mut self.engine, id, violation);
@@ -330,7 +333,9 @@ impl<A: App> ShardEventDispatcher<A> {
     }
 
     fn on_message(&mut self, id: ConnId, message: WebSocketMessage<'_>) -> DecoderControlFlow {
+        let now_s = self.engine.now_s();
         let Some(conn) = self.engine.conn_mut(id) else { return DecoderControlFlow::Stop };
+        conn.last_input_s = now_s;
         conn.needs_ack &= match message {
             WebSocketMessage::Pong(_) => true,
             WebSocketMessage::Text(_) | WebSocketMessage::Binary(_) => conn.subscription.is_some(),

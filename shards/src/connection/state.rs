@@ -103,6 +103,10 @@ pub(crate) struct Connection<S> {
     pub(crate) decode_pending: bool,
     /// Further input is discarded, after a protocol violation or a kTLS key update.
     pub(crate) discards_input: bool,
+    /// The half-close that follows a protocol violation waits until the peer has stopped sending.
+    pub(crate) defers_half_close: bool,
+    /// Time of the last complete message or control frame, or of the last discarded input, in timer wheel seconds.
+    pub(crate) last_input_s: u32,
     /// The connection is in the shard's queue of connections that have output of their own (replies, control frames,
     /// replay pages) to send.
     pub(crate) in_send_queue: bool,
@@ -190,6 +194,8 @@ impl<S> Connection<S> {
             yields: false,
             decode_pending: false,
             discards_input: false,
+            defers_half_close: false,
+            last_input_s: 0,
             in_send_queue: false,
             in_page_queue: false,
             want_drained: false,

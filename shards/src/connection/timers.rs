@@ -18,6 +18,9 @@ const UPLOAD_BYTES: u32 = 64 << 10;
 /// Consecutive close timeouts without progress after which a connection with undelivered output is dropped.
 const MAX_STALLED_CHECKS: u8 = 4;
 
+/// Timer ticks without input after which a deferred half-close happens. Two ticks span at least one second.
+const HALF_CLOSE_QUIET_S: u32 = 2;
+
 impl<S> ShardEngine<S> {
     /// Current timer wheel time in seconds.
     pub(crate) fn now_s(&self) -> u32 {
@@ -39,6 +42,13 @@ impl<S> ShardEngine<S> {
     fn on_deadline(&mut self, id: ConnId, now_s: u32) {
         let ShardSettings { ping_s, pong_timeout_s: timeout_s, close_timeout_s, head_timeout_s, .. } = self.settings;
         let Some(conn) = self.conn_mut(id) else { return };
+        if now_s < conn.deadline_s && conn.phase == ConnectionPhase::Closing && conn.defers_half_close {
+            conn.defers_half_close = conn.readable || now_s < conn.last_input_s + HALF_CLOSE_QUIET_S;
+            if !conn.defers_half_close {
+                self.after_private_output(id);
+            }
+            return self.wheel.set(id, now_s + 1);
+        }
         if now_s < conn.deadline_s {
             // The timer fired before the connection's deadline, so set it again. Wait at most one ping interval,
             // because a pong can move the deadline earlier.
@@ -84,6 +94,12 @@ impl<S> ShardEngine<S> {
                 conn.deadline_s = now_s + timeout_s;
                 self.wheel.set(id, now_s + timeout_s);
             }
+            // Any frame shows that the peer is alive. Blocking clients answer pings only while they read.
+            ConnectionPhase::Open if conn.awaiting_pong && now_s < conn.last_input_s + ping_s + timeout_s => {
+                let deadline_s = conn.last_input_s + ping_s + timeout_s;
+                conn.deadline_s = deadline_s;
+                self.wheel.set(id, deadline_s.min(now_s + ping_s));
+            }
             ConnectionPhase::Open if conn.awaiting_pong => {
                 // The peer missed its pong and is unlikely to read anything, so discard its queued output and close
                 // promptly.
@@ -109,7 +125,16 @@ impl<S> ShardEngine<S> {
         }
     }
 
-    /// Handles a pong. Only a response to an outstanding ping counts as proof of liveness.
+    /// Postpones the half-close until the peer has stopped sending. A proxy such as nginx ends both directions at the
+    /// first EOF, and resets a client that is still sending before it has read the close frame.
+    pub(crate) fn defer_half_close(&mut self, id: ConnId) {
+        let now_s = self.now_s();
+        let Some(conn) = self.conn_mut(id) else { return };
+        conn.last_input_s = now_s;
+        self.wheel.set(id, now_s + HALF_CLOSE_QUIET_S);
+    }
+
+    /// Handles a pong. Only a response to an outstanding ping schedules the next ping.
     pub(crate) fn on_pong(&mut self, id: ConnId, payload: &[u8]) {
         if payload == PING_PAYLOAD && self.conn(id).is_some_and(|conn| conn.awaiting_pong) {
             self.start_keepalive(id);
@@ -229,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn only_matching_pong_keeps_connection_alive() {
+    fn only_matching_pong_answers_the_ping() {
         for (payload, from_s, stays) in
             [(PING_PAYLOAD, 20, true), (PING_PAYLOAD, 26, false), (b"beat", 0, false), (b"", 0, false)]
         {
@@ -245,6 +270,36 @@ mod tests {
             let phase = engine.conn(id).map(|conn| conn.phase);
             assert_eq!(phase == Some(ConnectionPhase::Open), stays, "{payload:?} from second {from_s}");
         }
+    }
+
+    #[test]
+    fn peer_that_sends_without_answering_pings_times_out_only_after_its_last_frame() {
+        let (mut engine, id, _theirs) =
+            peer(ShardSettings { ping_s: 20, pong_timeout_s: 5, ..ShardSettings::default() });
+        let closed_at_s = (1..200).find(|second| {
+            engine.tick(*second);
+            if [19, 40, 60].contains(second) {
+                engine.conn_mut(id).unwrap().last_input_s = *second;
+            }
+            engine.is_closing(id)
+        });
+        assert_eq!(closed_at_s, Some(85));
+    }
+
+    #[test]
+    fn deferred_half_close_waits_until_the_peer_is_quiet() {
+        let (mut engine, id, mut theirs) = peer(ShardSettings::default());
+        theirs.set_nonblocking(true).unwrap();
+        let conn = engine.conn_mut(id).unwrap();
+        (conn.discards_input, conn.defers_half_close) = (true, true);
+        engine.close(id, 1009, "");
+        crate::test_support::flush(&mut engine);
+        let eof_at_s = (1..10).find(|second| {
+            engine.tick(*second);
+            engine.conn_mut(id).unwrap().last_input_s = 4.min(*second);
+            theirs.read_to_end(&mut Vec::new()).is_ok()
+        });
+        assert_eq!(eof_at_s, Some(6));
     }
 
     /// Reads some data and gives the kernel time to update the TCP window.

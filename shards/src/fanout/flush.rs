@@ -297,6 +297,9 @@ impl<S> ShardEngine<S> {
             };
             return self.remove(id, ended);
         }
+        if conn.phase == ConnectionPhase::Closing && conn.defers_half_close {
+            return self.defer_half_close(id);
+        }
         if conn.phase == ConnectionPhase::Closing && conn.discards_input {
             // The peer's close frame can no longer be parsed. Half-close and wait for its EOF, since a full close could
             // send a reset that discards our close frame.
