@@ -77,7 +77,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         settings: ShardSettings::default(),
         inbox: receiver,
         peers: vec![ShardHandle { inbox: sender, connections: Arc::new(AtomicIsize::new(0)) }],
-        handoff: Arc::new(|stream: TcpStream, _: Vec<u8>| drop(stream)),
+        handoff: Arc::new(|stream: TcpStream, _: Vec<u8>, _| drop(stream)),
         http_connections: Box::new(|| 0),
         shared: None,
     };

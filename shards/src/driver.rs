@@ -1,7 +1,7 @@
 //! The [`App`] trait, and the driver that dispatches socket input, inbox messages and timers to the engine and the
 //! application.
 
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicIsize, Ordering};
@@ -13,6 +13,7 @@ use streamcast_sys::ShardWriterYieldFlags;
 use crate::connection::state::{ConnId, ConnectionPhase, DisconnectCause};
 use crate::engine::ShardEngine;
 use crate::inbox::{ShardInbox, ShardInboxSender};
+use crate::net::proxy_protocol::{ParsedProxyHeader, parse_proxy_header};
 use crate::tls::cipher::TlsMode;
 use crate::websocket::decoder::{DecoderControlFlow, WebSocketDecoder, WebSocketMessage, WebSocketViolation};
 use crate::websocket::handshake;
@@ -32,6 +33,10 @@ pub trait App: Sized + 'static {
     /// Type of the messages that other threads send to the application.
     type Remote: Send + 'static;
 
+    /// Returns whether a connection from `peer` may start with a PROXY protocol header.
+    fn is_trusted_proxy(&self, _peer: IpAddr) -> bool {
+        false
+    }
     /// Decides whether to accept a WebSocket upgrade. Called again after [`ShardEngine::retry_admission`].
     fn admit(
         &mut self,
@@ -117,8 +122,9 @@ pub enum ShardCommand<R> {
     Quit,
 }
 
-/// Callback that passes a socket, and the bytes already read from it, to the HTTP server.
-pub type HttpHandoffCallback = Arc<dyn Fn(TcpStream, Vec<u8>) + Send + Sync>;
+/// Callback that passes a socket to the HTTP server, with the bytes already read from it and the client address of its
+/// PROXY protocol header.
+pub type HttpHandoffCallback = Arc<dyn Fn(TcpStream, Vec<u8>, Option<SocketAddr>) + Send + Sync>;
 
 /// Handle through which other threads reach a shard.
 pub struct ShardHandle<R> {
@@ -225,9 +231,12 @@ impl<A: App> ShardEventDispatcher<A> {
         let Some(conn) = self.engine.conn_mut(id) else { return };
         let is_retry = std::mem::take(&mut conn.decode_pending);
         let kept_bytes = conn.decoder.buffer(bytes);
-        if !secure && !is_retry && !conn.decoder.may_end_head(kept_bytes) {
-            return;
+        let mut may_be_complete = secure || is_retry || conn.decoder.may_end_head(kept_bytes);
+        if conn.may_have_proxy_header {
+            let Some(has_header) = self.strip_proxy_header(id) else { return };
+            may_be_complete |= has_header;
         }
+        let Some(conn) = self.engine.conn_mut(id).filter(|_| may_be_complete) else { return };
         let mut buffered = conn.decoder.take_pending();
         if secure && !buffered.is_empty() {
             return self.hand_off_to_http(id, buffered);
@@ -256,11 +265,28 @@ impl<A: App> ShardEventDispatcher<A> {
         }
     }
 
+    /// Removes a trusted proxy's PROXY protocol header from the buffered input, and records the client's address.
+    /// Returns whether there was one, or `None` if more input is needed. Any other peer's header fails as a request.
+    fn strip_proxy_header(&mut self, id: ConnId) -> Option<bool> {
+        let mut buffered = self.engine.conn_mut(id)?.decoder.take_pending();
+        let header = parse_proxy_header(&buffered);
+        let is_trusted = matches!(header, ParsedProxyHeader::Complete { .. })
+            && self.engine.peer_address(id).is_some_and(|peer| self.app.is_trusted_proxy(peer.ip()));
+        let conn = self.engine.conn_mut(id)?;
+        if is_trusted && let ParsedProxyHeader::Complete { length, source } = header {
+            buffered.drain(..length);
+            conn.peer = source.map(Box::new);
+        }
+        conn.decoder.restore_pending(buffered);
+        conn.may_have_proxy_header = header == ParsedProxyHeader::Partial;
+        (!conn.may_have_proxy_header).then_some(is_trusted)
+    }
+
     /// Passes a connection and its buffered input to the HTTP server.
     fn hand_off_to_http(&mut self, id: ConnId, buffered: Vec<u8>) {
         let Some(conn) = self.engine.conn(id) else { return };
         if let Ok(copy) = conn.socket.as_fd().try_clone_to_owned() {
-            (self.handoff)(TcpStream::from(copy), buffered);
+            (self.handoff)(TcpStream::from(copy), buffered, conn.peer.as_deref().copied());
         }
         self.engine.remove(id, DisconnectCause::HandedOff);
     }
@@ -269,6 +295,7 @@ impl<A: App> ShardEventDispatcher<A> {
     pub(crate) fn open(&mut self, id: ConnId, head: &UpgradeRequest, mut response: Vec<u8>) {
         let Some(conn) = self.engine.conn_mut(id) else { return };
         (conn.phase, conn.needs_ack) = (ConnectionPhase::Open, false);
+        conn.peer = conn.peer.take().or_else(|| head.peer.map(Box::new));
         if let Some(extension) = head.extension {
             (conn.accepts_deflate, conn.decoder.allows_compressed) = (true, true);
             if !response.is_empty() {
@@ -507,10 +534,11 @@ impl<S> ShardEngine<S> {
         }
     }
 
-    /// Returns the remote address of a connection.
+    /// Returns the remote address of a connection, or the client address of its PROXY protocol header.
     #[must_use]
     pub fn peer_address(&self, id: ConnId) -> Option<SocketAddr> {
-        socket2::SockRef::from(&self.conn(id)?.socket).peer_addr().ok()?.as_socket()
+        let conn = self.conn(id)?;
+        conn.peer.as_deref().copied().or_else(|| socket2::SockRef::from(&conn.socket).peer_addr().ok()?.as_socket())
     }
 
     /// Returns whether the peer has shut down its sending side, even if unread data remains. Makes a system call.

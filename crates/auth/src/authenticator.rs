@@ -230,6 +230,12 @@ impl Authenticator {
         self.0.policy().is_some_and(|policy| origin::is_listed(origin, &policy.origins))
     }
 
+    /// Returns whether `peer` is in the policy's `trusted_proxies`.
+    #[must_use]
+    pub fn is_trusted_proxy(&self, peer: IpAddr) -> bool {
+        self.0.policy().is_some_and(|policy| proxies::is_trusted(peer, &policy.trusted_proxies))
+    }
+
     /// Returns the client's IP address: the peer, or if that is a trusted proxy, the last `X-Forwarded-For` entry that
     /// is not.
     #[must_use]

@@ -370,6 +370,10 @@ impl App for PubSubSessionHandler {
     type Session = ConnectionSession;
     type Remote = SessionInboxMessage;
 
+    fn is_trusted_proxy(&self, peer: std::net::IpAddr) -> bool {
+        self.context.authenticator.is_trusted_proxy(peer)
+    }
+
     fn admit(&mut self, engine: &mut PubSubShardEngine, id: ConnId, head: &mut UpgradeRequest) -> UpgradeDecision {
         let admission = self.authorize_upgrade(engine, id, head);
         if self.context.compression && matches!(admission, UpgradeDecision::Accept) && is_compressible(&head.target) {

@@ -200,7 +200,7 @@ mod tests {
         let principal = Principal::new("p", GrantSet::all(), expires);
         let grant =
             attach_grant(WebSocketAuthorization { principal, action: AuthAction::DataRead, stream: "r".to_owned() });
-        UpgradeRequest { target: b"/r".to_vec(), headers: Vec::new(), auth: Some(grant), extension: None }
+        UpgradeRequest { target: b"/r".to_vec(), headers: Vec::new(), auth: Some(grant), extension: None, peer: None }
     }
 
     #[test]

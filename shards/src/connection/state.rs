@@ -75,6 +75,10 @@ pub(crate) struct Connection<S> {
     pub(crate) generation: u32,
     pub(crate) socket: OwnedFd,
     pub(crate) phase: ConnectionPhase,
+    /// The connection's first bytes may still turn out to be a PROXY protocol header.
+    pub(crate) may_have_proxy_header: bool,
+    /// The client's address, if a PROXY protocol header or the HTTP server supplied it.
+    pub(crate) peer: Option<Box<std::net::SocketAddr>>,
     /// Whether the socket's send buffer is full, so that the shard must wait for it to become writable.
     pub(crate) blocked: bool,
     /// Whether `TCP_NOTSENT_LOWAT` is set on the socket, to limit the unsent data that a pong can be stuck behind.
@@ -181,6 +185,8 @@ impl<S> Connection<S> {
             generation,
             socket,
             phase: ConnectionPhase::Head,
+            may_have_proxy_header: true,
+            peer: None,
             blocked: false,
             limits_unsent: false,
             polls_writable: false,

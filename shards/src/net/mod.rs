@@ -5,5 +5,6 @@ pub(crate) mod accept_polling;
 pub(crate) mod batch_sender;
 pub(crate) mod listen;
 pub(crate) mod probe;
+pub(crate) mod proxy_protocol;
 pub(crate) mod reactor;
 pub(crate) mod sendfile;

@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tungstenite::handshake::derive_accept_key;
@@ -41,6 +42,8 @@ pub struct UpgradeRequest {
     pub auth: Option<OpaqueUpgradeAuthorization>,
     /// Negotiated `Sec-WebSocket-Extensions` response value; see [`crate::negotiate_deflate`].
     pub extension: Option<&'static str>,
+    /// The client's address, if the HTTP server made the upgrade.
+    pub peer: Option<SocketAddr>,
 }
 
 impl UpgradeRequest {
@@ -85,6 +88,7 @@ pub fn parse_request_head(bytes: &[u8]) -> ParsedRequestHead {
         headers: request.headers.iter().map(|header| (header.name.to_owned(), header.value.to_vec())).collect(),
         auth: None,
         extension: None,
+        peer: None,
     };
     let mut response = upgrade_response(key);
     if let Some(subprotocol) = select_subprotocol(head.values("sec-websocket-protocol")) {

@@ -60,6 +60,7 @@ pub(super) fn start_http(
             headers: head.headers.into_iter().map(|(name, value)| (name, value.into_bytes())).collect(),
             auth: tracks_grants.then(|| attach_grant(head.grant)),
             extension: head.extension,
+            peer: head.peer,
         };
         peer.inbox.send_urgent(ShardCommand::Upgraded(stream, head, rest, tls_mode));
     };
@@ -90,8 +91,8 @@ pub(super) fn start_http(
 /// The callback with which a shard passes a non-WebSocket connection to the HTTP server.
 pub(super) fn handoff(http: &HttpServerHandle) -> HttpHandoffCallback {
     let http = http.clone();
-    Arc::new(move |stream: TcpStream, bytes: Vec<u8>| {
-        if let Err(error) = http.adopt(stream, bytes) {
+    Arc::new(move |stream: TcpStream, bytes: Vec<u8>, client| {
+        if let Err(error) = http.adopt_proxied(stream, bytes, client) {
             tracing::debug!(%error, "HTTP connection rejected");
         }
     })

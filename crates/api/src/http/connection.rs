@@ -8,7 +8,7 @@ pub(crate) mod limiter;
 pub(crate) mod socket;
 pub(crate) mod upgrade;
 use std::convert::Infallible;
-use std::net::{IpAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -38,6 +38,8 @@ use super::routes::HttpRequestDispatcher;
 /// A connection handed from a shard or the control listener to the HTTP thread.
 pub(crate) struct IncomingHttpConnection {
     pub socket: TcpStream,
+    /// Address of the peer, or the client address of its PROXY protocol header.
+    pub address: Option<SocketAddr>,
     pub already_read: Vec<u8>,
     pub permit: ConnectionPermit,
     /// True if `permit` counts against the limit on handshakes.
@@ -91,7 +93,7 @@ pub(crate) async fn serve(
     stopping: watch::Receiver<Option<Duration>>,
 ) {
     let limits = app.settings.limits;
-    let address = adopted.socket.peer_addr().ok();
+    let address = adopted.address;
     let peer = address.map(|address| address.ip());
     // The peer's address is unknown because it has already reset the connection. Do not serve its buffered request,
     // since failed logins and changes could not be attributed to an address.

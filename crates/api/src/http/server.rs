@@ -1,7 +1,7 @@
 //! The HTTP thread, and the handle through which shards and the broker control it.
 
 use std::io::Write;
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::net::UnixListener;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -99,17 +99,32 @@ impl HttpServerHandle {
     /// Fails and closes the socket if the server has stopped or is at its limit. At the limit a plain connection first
     /// gets a 503, or for a WebSocket upgrade a 101 and a close frame.
     pub fn adopt(&self, socket: TcpStream, already_read: Vec<u8>) -> Result<(), HttpConnectionRejectedError> {
-        self.enqueue(socket, already_read, false)
+        self.adopt_proxied(socket, already_read, None)
+    }
+
+    /// Like [`Self::adopt`], but attributes the connection to `client`, the address in its PROXY protocol header.
+    ///
+    /// # Errors
+    /// As for [`Self::adopt`].
+    pub fn adopt_proxied(
+        &self,
+        socket: TcpStream,
+        already_read: Vec<u8>,
+        client: Option<SocketAddr>,
+    ) -> Result<(), HttpConnectionRejectedError> {
+        self.enqueue(socket, already_read, client, false)
     }
 
     fn enqueue(
         &self,
         mut socket: TcpStream,
         already_read: Vec<u8>,
+        client: Option<SocketAddr>,
         is_control_listener: bool,
     ) -> Result<(), HttpConnectionRejectedError> {
         let inner = &*self.0;
-        let peer = socket.peer_addr().ok().map(|address| address.ip());
+        let address = client.or_else(|| socket.peer_addr().ok());
+        let peer = address.map(|address| address.ip());
         let is_encrypted = inner.app.settings.certificates.is_some();
         // A follower's shards pass on every upgrade, which would exceed the HTTP limit when all subscribers reconnect.
         let is_handshake = is_encrypted
@@ -125,7 +140,7 @@ impl HttpServerHandle {
             }
             return Err(HttpConnectionRejectedError::Full { max_http_connections: limiter.max });
         };
-        let adopted = IncomingHttpConnection { socket, already_read, permit, is_handshake, is_control_listener };
+        let adopted = IncomingHttpConnection { socket, address, already_read, permit, is_handshake, is_control_listener };
         inner.adopted.send(adopted).map_err(|_| HttpConnectionRejectedError::Stopped)
     }
 
@@ -150,7 +165,7 @@ impl HttpServerHandle {
                     Ok(socket) => {
                         // The connection may upgrade to a WebSocket, and shards expect `TCP_NODELAY`.
                         let _ = socket.set_nodelay(true);
-                        if let Err(error) = http.enqueue(socket, Vec::new(), true) {
+                        if let Err(error) = http.enqueue(socket, Vec::new(), None, true) {
                             tracing::debug!(error = %error.coded(), "control connection rejected");
                         }
                     }

@@ -32,6 +32,8 @@ pub struct HttpUpgradeRequest {
     pub grant: WebSocketAuthorization,
     /// The `Sec-WebSocket-Extensions` response value, if compression was negotiated.
     pub extension: Option<&'static str>,
+    /// Address of the connection's peer, or the client address of its PROXY protocol header.
+    pub peer: Option<std::net::SocketAddr>,
 }
 
 /// Configuration of the HTTP server, and its callbacks into the broker.

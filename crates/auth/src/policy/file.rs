@@ -58,7 +58,7 @@ pub struct PolicyFile {
     /// Browser origins allowed to make requests, in addition to the broker's own.
     #[serde(default)]
     pub origins: Vec<String>,
-    /// Proxy addresses whose `X-Forwarded-For` header is trusted.
+    /// Proxy addresses whose `X-Forwarded-For` and PROXY protocol headers are trusted.
     #[serde(default)]
     pub trusted_proxies: Vec<IpRange>,
     /// Rate limits and verification settings.

@@ -78,7 +78,7 @@ pub(crate) struct CompiledAuthPolicy {
     pub limits: AuthLimitsConfig,
     /// Browser origins allowed to make cross-origin requests.
     pub origins: Vec<String>,
-    /// Proxy addresses whose `X-Forwarded-For` header is trusted.
+    /// Proxy addresses whose `X-Forwarded-For` and PROXY protocol headers are trusted.
     pub trusted_proxies: Vec<IpRange>,
     /// Trusted JWT issuers.
     pub issuers: Vec<JwtIssuer>,

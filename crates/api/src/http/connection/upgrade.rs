@@ -21,6 +21,7 @@ use tokio::io::AsyncWriteExt;
 use tokio_rustls::server::TlsStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
+use super::activity::ConnectionTimeoutTracker;
 use super::escape::UrlQueryEscapingSocket;
 use super::limiter::ConnectionPermit;
 use super::socket::SocketWithPrereadBytes;
@@ -71,6 +72,7 @@ pub(crate) fn respond<B>(
             .map(|(name, value)| (name.as_str().to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned()))
             .collect(),
         extension,
+        peer: request.extensions().get::<Arc<ConnectionTimeoutTracker>>().and_then(|activity| activity.peer()),
     };
     let upgrade = hyper::upgrade::on(&mut request);
     let hand_off = return_to_shard(upgrade, head, Arc::clone(&settings.on_upgrade));
