@@ -206,7 +206,10 @@ impl StreamAddress {
     /// Returns the broker's HTTP URL for `target`, an absolute path with an optional query.
     pub(crate) fn http_url(&self, target: &str) -> Result<Url, ClientError> {
         let (path, query) = target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)));
-        let path = &format!("{}{path}", self.prefix);
+        // Only durable streams are read over HTTP, and their names have no slash. So in a stream URL, whatever precedes
+        // the last segment is the path below which a proxy serves the broker.
+        let parent = self.path.rsplit_once('/').map_or("", |(parent, _)| parent.trim_end_matches('/'));
+        let path = &format!("{}{parent}{path}", self.prefix);
         // Reject `.` and `..` path segments, even escaped ones. The `url` crate would resolve them, so a request for
         // `/streams/./desired` would wrongly address a stream named `desired`.
         if path.split('/').any(|segment| matches!(&*percent_decode(segment.as_bytes(), false), "." | "..")) {

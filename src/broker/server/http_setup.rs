@@ -71,7 +71,7 @@ pub(super) fn start_http(
         batches: Some(Arc::clone(&services.admin.batches)),
         sql: services.sql.clone(),
         admin: Some(services.admin.clone()),
-        // The console requests absolute paths, and leaves `/` to a program that has its own routes.
+        // The console is not served by a program that has its own routes or a path prefix.
         console: host.path_prefix.is_none() && host.routes.is_none(),
         host: host.clone(),
         router,

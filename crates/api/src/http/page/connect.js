@@ -29,7 +29,7 @@ function exampleRow(columns) {
 /** Returns [label, snippet] pairs. `row` is a valid row as JSON text; `statsPath` is null if the stats endpoint is disabled. */
 function clientSnippets({ name, durable, end_offset, max_replay }, row, statsPath) {
   const address = streamAddress(name);
-  const http = `${location.protocol}//${location.host}`;
+  const http = `${location.protocol}//${location.host}${PATH_PREFIX}`;
   const replays = durable && end_offset - 1 <= Math.min(max_replay ?? Infinity, MAX_SUGGESTED_REPLAY_ROWS);
   const replay = replays ? "?offset=0" : "";
   const resume = durable ? " --offset earliest" : "";

@@ -1,6 +1,8 @@
 // Authentication state and HTTP client. Credentials are held only in memory. HTTP requests send them in the Authorization
 // header; WebSockets use a ticket obtained with them.
 
+/** The path below which a proxy serves the broker, without a trailing slash. */
+const PATH_PREFIX = location.pathname.replace(/\/+$/, "");
 const ACCESS_PATH = "/v1/access", TICKETS_PATH = "/v1/tickets", ADMIN_PATH = "/v1/admin/";
 const ACCESS_RETRY_MS = 2000, MAX_TIMER_MS = 2 ** 31 - 1;
 /** Default inactivity timeout of an HTTP request; longer than the broker's own request timeouts. */
@@ -151,7 +153,7 @@ class Session {
     const resetTimeout = () => { clearTimeout(timer); timer = setTimeout(() => controller.abort(), timeoutMs); };
     try {
       resetTimeout();
-      const response = await fetch(path, { method, headers, body, signal: controller.signal, credentials: "omit", cache: "no-store" });
+      const response = await fetch(location.origin + PATH_PREFIX + path, { method, headers, body, signal: controller.signal, credentials: "omit", cache: "no-store" });
       const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
       let text = "";
       while (reader) {

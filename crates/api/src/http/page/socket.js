@@ -9,7 +9,7 @@ function streamPath(name) {
 }
 
 function streamAddress(name) {
-  return (location.protocol === "https:" ? "wss://" : "ws://") + location.host + streamPath(name);
+  return (location.protocol === "https:" ? "wss://" : "ws://") + location.host + PATH_PREFIX + streamPath(name);
 }
 
 /** Formats an error of the client, with its close code if it has one. */
