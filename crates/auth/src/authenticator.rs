@@ -12,6 +12,7 @@ use super::action::{AuthAction, AuthResource};
 use super::error::AuthError;
 use super::principal::Principal;
 use super::tickets::TicketStore;
+use crate::event_stream_tickets::{EventStreamTicket, EventStreamTicketStore};
 use crate::group_secret::GroupSecret;
 use crate::group_tickets::{self, RedeemedTickets};
 use crate::policy::grants::GrantSet;
@@ -93,6 +94,7 @@ struct AuthenticatorInner {
     tickets: TicketStore,
     group_secret: OnceLock<GroupSecret>,
     redeemed: RedeemedTickets,
+    event_stream_tickets: EventStreamTicketStore,
     salt: [u8; 32],
     /// Incremented whenever a reload installs a new policy.
     generation: AtomicU64,
@@ -290,7 +292,7 @@ impl Authenticator {
                 // Invalid tickets do not count as failures: tickets cannot be guessed, and any web page could otherwise
                 // get its visitors blocked.
                 CredentialCacheLookupResult::Ticket(ticket) => {
-                    let found = head.for_websocket.then_some(ticket).and_then(|ticket| self.0.redeem(&ticket));
+                    let found = (head.for_websocket || head.for_event_stream).then(|| self.0.redeem(&ticket, head)).flatten();
                     return found.map_or(rejected, AuthOutcome::Principal);
                 }
                 CredentialCacheLookupResult::NeedsVerification(request) => request,
@@ -330,6 +332,17 @@ impl Authenticator {
         Some(shared.unwrap_or(local))
     }
 
+    /// Lets the ticket that authenticated `principal` reopen its event stream for the next two minutes.
+    pub fn renew_ticket(&self, ticket: EventStreamTicket, principal: &Principal) {
+        self.0.event_stream_tickets.renew(ticket, principal, Instant::now());
+    }
+
+    /// Returns the number of tickets that can reopen an event stream.
+    #[must_use]
+    pub fn event_stream_tickets(&self) -> usize {
+        self.0.event_stream_tickets.count(Instant::now())
+    }
+
     /// Sets the secret of a replicated broker, with which its nodes accept each other's tickets and forwarded requests.
     /// Later calls do nothing.
     pub fn set_group_secret(&self, secret: &[u8; 32]) {
@@ -355,6 +368,7 @@ impl AuthenticatorInner {
             tickets: TicketStore::default(),
             group_secret: OnceLock::new(),
             redeemed: RedeemedTickets::default(),
+            event_stream_tickets: EventStreamTicketStore::default(),
             salt,
             generation: AtomicU64::new(0),
             public: Principal::public(),
@@ -455,9 +469,10 @@ impl AuthenticatorInner {
         self.pool.as_ref().is_some_and(|pool| pool.submit(&policy, credential, fingerprint, peer, done))
     }
 
-    fn redeem(&self, ticket: &str) -> Option<Principal> {
+    fn redeem(&self, ticket: &str, head: &AuthRequestHead<'_>) -> Option<Principal> {
         let shared = || self.redeemed.redeem(self.group_secret.get()?, ticket, SystemTime::now());
-        let principal = self.tickets.redeem(ticket, Instant::now()).or_else(shared)?;
+        let renewed = || self.event_stream_tickets.get(EventStreamTicket::of(head)?, Instant::now());
+        let principal = self.tickets.redeem(ticket, Instant::now()).or_else(shared).or_else(renewed)?;
         if self.is_delegating {
             return Some(principal);
         }

@@ -33,6 +33,7 @@ mod action;
 mod api_key;
 mod authenticator;
 mod error;
+mod event_stream_tickets;
 mod group_secret;
 mod group_tickets;
 mod jwt;
@@ -48,6 +49,7 @@ pub use authenticator::{
     AuthOutcome, AuthRejection, Authenticator, NonBlockingAuthResult, VerificationRequest, WebSocketAuthorization,
 };
 pub use error::{AuthConfigFileError, AuthError};
+pub use event_stream_tickets::EventStreamTicket;
 pub use group_secret::{FORWARDED_HEADER, GroupSecret};
 pub use policy::file::{
     AnonymousAccessConfig, AuthLimitsConfig, GrantError, GrantsConfig, IpRange, IssuerConfig, PolicyFile,

@@ -381,6 +381,11 @@ impl HttpRequestDispatcher {
                 usize::from(self.telemetry.is_reload_unfinished.load(Relaxed)),
             ),
             (
+                "streamcast_event_stream_tickets",
+                "Tickets that can reopen an event stream; at most 131,072.",
+                self.settings.authenticator.event_stream_tickets(),
+            ),
+            (
                 "streamcast_failing_issuers",
                 "Token issuers whose keys could not be loaded at the last attempt.",
                 self.settings.authenticator.failing_issuers(),

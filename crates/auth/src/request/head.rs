@@ -20,8 +20,11 @@ pub struct AuthRequestHead<'a> {
     pub forwarded_for: [&'a [u8]; 8],
     /// Whether a header such as `Forwarded` or `Via` shows that the request passed through a proxy.
     pub proxied: bool,
-    /// Whether the request is handled as a WebSocket upgrade. Tickets are accepted only then. Set by the caller.
+    /// Whether the request is handled as a WebSocket upgrade. Set by the caller.
     pub for_websocket: bool,
+    /// Whether the request asks for server-sent events. Set by the caller. Tickets are accepted only for these and for
+    /// WebSockets.
+    pub for_event_stream: bool,
     /// Whether the request is being authenticated again after its credential was verified in the background. It then
     /// does not queue a second time behind the client's other password attempts.
     pub is_reattempt: bool,

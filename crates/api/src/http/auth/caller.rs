@@ -8,11 +8,12 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Request, Response, StatusCode};
 use streamcast_auth::{
-    AuthAction, AuthOutcome, AuthRejection, AuthRequestHead, AuthResource, Authenticator, GrantSet, Principal,
+    AuthAction, AuthOutcome, AuthRejection, AuthRequestHead, AuthResource, Authenticator, EventStreamTicket, GrantSet, Principal,
     ResourcePattern, WebSocketAuthorization, is_local_request,
 };
 
 use crate::batches::HttpBatchApiBackend;
+use crate::http::batches::is_event_stream_request;
 use crate::http::connection::upgrade::is_websocket_upgrade;
 use crate::http::response::{authentication_required, error_envelope, error_envelope_with_message, forbidden};
 use crate::http::settings::HttpSettings;
@@ -26,6 +27,8 @@ pub(crate) struct AuthenticatedHttpCaller {
     local: bool,
     /// The authenticator that admitted the caller, for re-checking its credentials later.
     authenticator: Option<Authenticator>,
+    /// The ticket with which the caller requested an event stream.
+    ticket: Option<EventStreamTicket>,
 }
 
 /// Request extension that holds the IP address of the connection's peer.
@@ -38,7 +41,8 @@ pub(crate) fn request_head<B>(request: &Request<B>) -> AuthRequestHead<'_> {
     let target = request.uri().path_and_query().map_or("/", |target| target.as_str());
     let fields = request.headers().iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
     let head = AuthRequestHead::new(request.method().as_str(), target.as_bytes(), fields, peer);
-    AuthRequestHead { for_websocket: is_websocket_upgrade(request), ..head }
+    let for_websocket = is_websocket_upgrade(request);
+    AuthRequestHead { for_websocket, for_event_stream: !for_websocket && is_event_stream_request(request), ..head }
 }
 
 impl AuthenticatedHttpCaller {
@@ -48,12 +52,13 @@ impl AuthenticatedHttpCaller {
         match authenticator.authenticate(&head).await {
             AuthOutcome::Principal(principal) => {
                 let local = settings.host.authorization.is_none() && is_local_request(&head);
-                Ok(Self { principal, local, authenticator: Some(authenticator.clone()) })
+                let ticket = EventStreamTicket::of(&head).filter(|_| authenticator.has_policy());
+                Ok(Self { principal, local, authenticator: Some(authenticator.clone()), ticket })
             }
             AuthOutcome::Anonymous => {
                 let Some(authorization) = &settings.host.authorization else { return Err(authentication_required()) };
                 let principal = authorization.authenticate(request).await.ok_or_else(authentication_required)?;
-                Ok(Self { principal, local: false, authenticator: Some(authenticator.clone()) })
+                Ok(Self { principal, local: false, authenticator: Some(authenticator.clone()), ticket: None })
             }
             AuthOutcome::Refused(rejection) => Err(rejection_response(rejection)),
         }
@@ -61,13 +66,13 @@ impl AuthenticatedHttpCaller {
 
     /// Returns the identity of an unauthenticated HTTP client, which has no name and no permissions.
     pub(crate) fn unauthenticated() -> Self {
-        Self { principal: Principal::new("", GrantSet::default(), None), local: false, authenticator: None }
+        Self { principal: Principal::new("", GrantSet::default(), None), local: false, authenticator: None, ticket: None }
     }
 
     /// Returns a caller with the given name and grants, without authenticating a request.
     #[cfg(test)]
     pub(crate) fn for_test(name: &str, grants: GrantSet) -> Self {
-        Self { principal: Principal::new(name, grants, None), local: false, authenticator: None }
+        Self { principal: Principal::new(name, grants, None), local: false, authenticator: None, ticket: None }
     }
 
     /// The caller's principal, with its grants.
@@ -115,6 +120,13 @@ impl AuthenticatedHttpCaller {
                 stream: stream.to_owned(),
             })
             .is_some()
+    }
+
+    /// If the caller opened an event stream with a ticket, keeps that ticket valid for reconnects.
+    pub(crate) fn renew_ticket(&self) {
+        if let Some((authenticator, ticket)) = self.authenticator.as_ref().zip(self.ticket) {
+            authenticator.renew_ticket(ticket, &self.principal);
+        }
     }
 
     /// Requires a grant of `action` on all present and future streams, for responses that cover every stream.

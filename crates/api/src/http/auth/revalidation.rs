@@ -33,6 +33,7 @@ impl CredentialRevalidator {
             return true;
         }
         self.checked_at = now;
+        self.caller.renew_ticket();
         self.caller.still_allows(self.action, stream)
     }
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
-use axum::http::StatusCode;
 use axum::http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE};
+use axum::http::{HeaderValue, Method, Request, StatusCode};
 use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
@@ -13,6 +13,7 @@ use streamcast_auth::AuthAction;
 use streamcast_proto::{RangeParams, RangeStart};
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::BATCH_API_PREFIX;
 use super::chunked::chunked_body;
 use super::query::QueryParams;
 use super::request::BatchApiRequestParts;
@@ -162,6 +163,8 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
             "wait",
             "erasures",
             "format",
+            "ticket",
+            "lastEventId",
         ],
     )?;
     let accepts = request.headers.get_all(ACCEPT).iter().filter_map(|accept| accept.to_str().ok());
@@ -171,6 +174,9 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
         Some("arrow") => ResponseFormat::Arrow,
         Some(_) => return Err(BatchApiError::invalid("format must be json or arrow")),
     };
+    if format != ResponseFormat::EventStream && query.get("ticket").or_else(|| query.get("lastEventId")).is_some() {
+        return Err(BatchApiError::invalid("ticket and lastEventId apply only to event streams"));
+    }
     let wait = Duration::from_secs_f64(query.seconds("wait", MAX_POLL_WAIT.as_secs_f64())?);
     let mut range = range_params(&query)?;
     let default_limit = if range.start == Some(RangeStart::Snapshot) { MAX_PAGE_ROWS } else { DEFAULT_PAGE_ROWS };
@@ -184,10 +190,12 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
         bound: None,
     };
     // An empty `Last-Event-ID` comes from a client that has not received an event yet.
-    let last_event = request.headers.get("last-event-id");
+    // Polyfills of `EventSource` send it as a parameter, which needs no CORS preflight.
+    let last_event = request.headers.get("last-event-id").map(HeaderValue::as_bytes);
+    let last_event = last_event.or_else(|| query.get("lastEventId").map(str::as_bytes));
     let last_event = last_event.filter(|last| !last.is_empty() && format == ResponseFormat::EventStream);
     if let Some(last) = last_event {
-        let last = last.to_str().map_err(|_| BatchApiError::invalid_cursor())?;
+        let last = str::from_utf8(last).map_err(|_| BatchApiError::invalid_cursor())?;
         (read.after, range.start) = (Some(stream.decode_cursor(last)?), None);
     }
     request.service.resolve_range(&stream, range, &mut read).await?;
@@ -236,6 +244,15 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
             ))
         }
     }
+}
+
+/// Returns whether `request` reads a stream's entries and prefers server-sent events.
+pub(crate) fn is_event_stream_request<B>(request: &Request<B>) -> bool {
+    let path = request.uri().path().strip_prefix(BATCH_API_PREFIX).and_then(|rest| rest.strip_prefix('/'));
+    let accepts = request.headers().get_all(ACCEPT).iter().filter_map(|accept| accept.to_str().ok());
+    request.method() == Method::GET
+        && path.and_then(|path| path.split_once('/')).is_some_and(|(_, rest)| rest == "entries")
+        && ResponseFormat::negotiate(accepts) == ResponseFormat::EventStream
 }
 
 /// Returns the `after` parameter, which `afterCursor` is another name for.

@@ -15,3 +15,4 @@ pub(crate) mod streams;
 
 pub(crate) use openapi::BatchRoutesOpenApiDoc;
 pub(crate) use routes::{BATCH_API_PREFIX, router};
+pub(crate) use entries::is_event_stream_request;

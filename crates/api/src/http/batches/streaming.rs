@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
-use axum::http::header::{HeaderName, HeaderValue};
+use axum::http::header::{CACHE_CONTROL, HeaderName, HeaderValue};
 use axum::http::{Response, StatusCode};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
@@ -117,6 +117,7 @@ pub(crate) async fn events(
         (read_request.after, read_request.bound) = (Some(end), None);
     }
     let read = StreamingRead::follow(Arc::clone(&request.service), stream, read_request).await?;
+    request.caller.renew_ticket();
     let preamble = stream::once(async { Ok(Bytes::from(preamble)) });
     let registration = request.activity.clone().map(|connection| {
         let (served, principal) = (&read.stream().served, request.caller.policy_principal().map(str::to_owned));
@@ -150,8 +151,9 @@ pub(crate) async fn events(
     let body = Body::from_stream(preamble.chain(rows).map(|chunk: Result<Bytes, Infallible>| chunk));
     // `X-Accel-Buffering: no` stops an nginx reverse proxy from buffering, and so delaying, the server-sent events.
     let (buffering, no) = (HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no"));
-    let mut response =
-        with_header(no_store(with_content_type(StatusCode::OK, EVENT_STREAM_MEDIA_TYPE, body)), buffering, no);
+    let mut response = with_header(with_content_type(StatusCode::OK, EVENT_STREAM_MEDIA_TYPE, body), buffering, no);
+    // `no-transform` stops proxies from compressing the events, for which they would buffer them.
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store, no-transform"));
     response.extensions_mut().insert(LongLivedResponseMarker);
     Ok(response)
 }
