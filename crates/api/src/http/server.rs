@@ -140,7 +140,8 @@ impl HttpServerHandle {
             }
             return Err(HttpConnectionRejectedError::Full { max_http_connections: limiter.max });
         };
-        let adopted = IncomingHttpConnection { socket, address, already_read, permit, is_handshake, is_control_listener };
+        let adopted =
+            IncomingHttpConnection { socket, address, already_read, permit, is_handshake, is_control_listener };
         inner.adopted.send(adopted).map_err(|_| HttpConnectionRejectedError::Stopped)
     }
 

@@ -8,8 +8,8 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Request, Response, StatusCode};
 use streamcast_auth::{
-    AuthAction, AuthOutcome, AuthRejection, AuthRequestHead, AuthResource, Authenticator, EventStreamTicket, GrantSet, Principal,
-    ResourcePattern, WebSocketAuthorization, is_local_request,
+    AuthAction, AuthOutcome, AuthRejection, AuthRequestHead, AuthResource, Authenticator, EventStreamTicket, GrantSet,
+    Principal, ResourcePattern, WebSocketAuthorization, is_local_request,
 };
 
 use crate::batches::HttpBatchApiBackend;
@@ -66,7 +66,12 @@ impl AuthenticatedHttpCaller {
 
     /// Returns the identity of an unauthenticated HTTP client, which has no name and no permissions.
     pub(crate) fn unauthenticated() -> Self {
-        Self { principal: Principal::new("", GrantSet::default(), None), local: false, authenticator: None, ticket: None }
+        Self {
+            principal: Principal::new("", GrantSet::default(), None),
+            local: false,
+            authenticator: None,
+            ticket: None,
+        }
     }
 
     /// Returns a caller with the given name and grants, without authenticating a request.

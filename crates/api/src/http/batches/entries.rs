@@ -18,7 +18,7 @@ use super::chunked::chunked_body;
 use super::query::QueryParams;
 use super::request::BatchApiRequestParts;
 use super::response::{HandlerResult, too_large};
-use super::streaming;
+use super::streaming::{self, StartCursorFormat};
 use super::streams::find;
 use crate::batches::limits::{DEFAULT_PAGE_ROWS, MAX_BODY_BYTES, MAX_PAGE_ROWS, MAX_POLL_WAIT};
 use crate::batches::read::chunks::{
@@ -214,14 +214,9 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
                 // This status stops an `EventSource` from reconnecting.
                 return Ok(no_store(StatusCode::NO_CONTENT.into_response()));
             }
-            streaming::events(
-                &request,
-                stream,
-                read,
-                query.get("where"),
-                last_event.is_none() && (range.start.is_some() || after(&query) == Some("head")),
-            )
-            .await
+            let is_relative = last_event.is_none() && (range.start.is_some() || after(&query) == Some("head"));
+            let start_format = query.get("lastEventId").map_or(StartCursorFormat::IdOnly, |_| StartCursorFormat::Event);
+            streaming::events(&request, stream, read, query.get("where"), is_relative.then_some(start_format)).await
         }
         ResponseFormat::Arrow if query.get("limit").is_none() => streaming::arrow(&request, stream, read).await,
         ResponseFormat::Arrow => {

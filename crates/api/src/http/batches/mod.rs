@@ -13,6 +13,6 @@ pub(crate) mod routes;
 pub(crate) mod streaming;
 pub(crate) mod streams;
 
+pub(crate) use entries::is_event_stream_request;
 pub(crate) use openapi::BatchRoutesOpenApiDoc;
 pub(crate) use routes::{BATCH_API_PREFIX, router};
-pub(crate) use entries::is_event_stream_request;

@@ -106,6 +106,8 @@ pub(crate) async fn insert(request: BatchApiRequestParts, body: Body) -> Handler
     params(("stream" = String, Path, description = "Stream name or id"),
         ("after" = Option<String>, Query, description = "Cursor to read after, or `head` for the current end of the stream"),
         ("afterCursor" = Option<String>, Query, description = "Like `after`, and turns `erasures` on by default"),
+        ("lastEventId" = Option<String>, Query, description = "Event streams only: like the `Last-Event-ID` header; if empty, requests a `start` event"),
+        ("ticket" = Option<String>, Query, description = "Event streams only: a ticket, instead of the `Authorization` header"),
         ("erasures" = Option<bool>, Query, description = "Whether to include erasure markers; on by default for a JSON page"),
         ("offset" = Option<i64>, Query, description = "Offset to start at, instead of `after`", minimum = 0),
         ("since" = Option<String>, Query, description = "Time to start at: RFC 3339, or a duration before now such as `5m`"),

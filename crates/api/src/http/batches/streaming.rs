@@ -91,21 +91,35 @@ impl AuthCheckedStreamReader {
     }
 }
 
-/// Tails a stream as server-sent events, with each row's cursor as its event id. If the start depends on when it is
-/// requested (`is_relative`), its cursor is sent first, so that reconnecting before the first event does not skip rows.
-/// A snapshot comes before all that, and ends with an event that has the cursor.
+/// How an event stream sends the cursor at which it starts. If that depends on the time of the request, a client without
+/// it would skip rows when it reconnects before the first event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StartCursorFormat {
+    /// An `id` line without `data`, which dispatches no event.
+    IdOnly,
+    /// A `start` event, for polyfills of `EventSource` that ignore an `id` without `data`.
+    Event,
+}
+
+/// Tails a stream as server-sent events, with each row's cursor as its event id. A snapshot comes first, and ends with an
+/// event that has the cursor.
 pub(crate) async fn events(
     request: &BatchApiRequestParts,
     stream: Arc<BatchApiStreamHandle>,
     read_request: ReadRequest,
     filter: Option<&str>,
-    is_relative: bool,
+    start_format: Option<StartCursorFormat>,
 ) -> HandlerResult {
     // The server-sent events response starts with a preamble, so that the client sees at once that the connection is
-    // open. Its `id` line has no `data` and so dispatches no event.
-    let start_cursor = (is_relative && read_request.snapshot().is_none())
-        .then(|| stream.codec.cursor(read_request.after.unwrap_or(stream.served.first_offset)));
-    let preamble = format!(": follows\n{}\n", start_cursor.map(|cursor| format!("id: {cursor}\n")).unwrap_or_default());
+    // open.
+    let start = start_format.filter(|_| read_request.snapshot().is_none()).map(|format| {
+        let cursor = stream.codec.cursor(read_request.after.unwrap_or(stream.served.first_offset));
+        match format {
+            StartCursorFormat::IdOnly => format!("id: {cursor}\n"),
+            StartCursorFormat::Event => format!("event: start\nid: {cursor}\ndata: {{\"cursor\":\"{cursor}\"}}\n"),
+        }
+    });
+    let preamble = format!(": follows\n{}\n", start.unwrap_or_default());
     let mut read_request = ReadRequest { limit: MAX_PAGE_ROWS, ..read_request };
     let mut snapshot = None;
     if let Some(end) = read_request.snapshot().map(|snapshot| snapshot.end()) {

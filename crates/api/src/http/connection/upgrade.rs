@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::header::{
-    CONNECTION, HeaderName, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_EXTENSIONS, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION,
-    UPGRADE,
+    CONNECTION, HeaderName, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_EXTENSIONS, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
+    SEC_WEBSOCKET_VERSION, UPGRADE,
 };
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use hyper::upgrade::OnUpgrade;
@@ -72,7 +72,7 @@ pub(crate) fn respond<B>(
             .map(|(name, value)| (name.as_str().to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned()))
             .collect(),
         extension,
-        peer: request.extensions().get::<Arc<ConnectionTimeoutTracker>>().and_then(|activity| activity.peer()),
+        peer: request.extensions().get::<Arc<ConnectionTimeoutTracker>>().and_then(|activity| activity.peer),
     };
     let upgrade = hyper::upgrade::on(&mut request);
     let hand_off = return_to_shard(upgrade, head, Arc::clone(&settings.on_upgrade));
