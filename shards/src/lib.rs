@@ -69,4 +69,6 @@ pub use shard::{ShardSpawnOptions, spawn_shard};
 pub use tls::cipher::{TlsMode, TlsRecordLayer};
 pub use websocket::decoder::{DecoderControlFlow, WebSocketDecoder, WebSocketMessage, WebSocketViolation};
 pub use websocket::extension::negotiate_deflate;
-pub use websocket::handshake::{OpaqueUpgradeAuthorization, ParsedRequestHead, UpgradeRequest, parse_request_head, select_subprotocol};
+pub use websocket::handshake::{
+    OpaqueUpgradeAuthorization, ParsedRequestHead, UpgradeRequest, parse_request_head, select_subprotocol,
+};

@@ -160,6 +160,22 @@ class ConnectionLimits(AsyncTestCase):
             for seconds in await asyncio.gather(silent(b"", b""), silent(head, b""), silent(head, b"A: b\r\n")):
                 self.assertTrue(1 < seconds < 35, f"ended after {seconds:.1f} s")
 
+    async def test_publisher_that_sends_but_answers_no_ping_stays_connected(self):
+        async with Broker(stream("r", A), keepalive_ping_s=1, keepalive_timeout_s=5) as broker:
+            silent, publisher = await Conn.open(broker.port, "/r?publish"), await Conn.open(broker.port, "/r?publish")
+            for peer in (silent, publisher):
+                peer.pong_automatically = False
+                await peer.recv()
+            # Outlast the silent peer, which shows that the pong timeout has passed.
+            closed = asyncio.create_task(silent.recv(TIMEOUT_S))
+            remaining = 10
+            while remaining:
+                remaining -= closed.done()
+                publisher.send(row(1))
+                self.assertEqual((await publisher.recv(TIMEOUT_S)).kind, "text")
+                await asyncio.sleep(0.2)
+            self.assertEqual(closed.result().code, 1011)
+
     async def test_peer_that_misses_pongs_is_closed_with_1011(self):
         """A peer that answers pings stays connected."""
         async with Broker(stream("r", A), keepalive_ping_s=1, keepalive_timeout_s=4) as broker:

@@ -2,7 +2,7 @@
 
 import json
 
-from security.auth_fixtures import GREETING, PASSWORD, WRONG, AuthTestCase, answers, basic, codes, greeting, request, upgrade
+from security.auth_fixtures import GREETING, PASSWORD, WRONG, AuthTestCase, answers, basic, codes, greeting, request, tool, upgrade
 from support.broker import http
 
 
@@ -133,7 +133,28 @@ class AuthBypass(AuthTestCase):
         self.assertEqual([[line[key] for key in ("peer", "principal", "method", "path", "status")] for line in lines],
                          [["127.0.0.1", *reported] for _, *reported in cases])
 
-    async def test_ticket_is_single_use_and_valid_only_for_websockets(self):
+    async def test_ticket_of_an_event_stream_reopens_only_that_stream(self):
+        key = tool("keys", "add", "page", "--grant", "data.read=*", "--file", self.keys)
+        await self.reload("policy reloaded")
+        ticket = json.loads((await http(self.port, "POST", "/v1/tickets", headers={"Authorization": f"Bearer {key}"}, body=b"")).text)["ticket"]
+        events = {"Accept": "text/event-stream"}
+        reopen = request("GET", f"/v1/streams/r/entries?ticket={ticket}", events)
+        self.assertEqual([await self.codes(reopen), await self.codes(reopen)], [[200], [200]])
+        for sent in (
+            request("GET", f"/v1/streams/secret/entries?ticket={ticket}", events),
+            request("GET", f"/v1/streams/r?ticket={ticket}", events),
+            request("GET", f"/v1/streams/r/entries?ticket={ticket}"),
+            request("POST", f"/v1/streams/r/entries?ticket={ticket}", events),
+            upgrade(f"/v1/streams/r/entries?ticket={ticket}", events),
+            upgrade(f"/r?ticket={ticket}"),
+        ):
+            self.assertEqual(await self.codes(sent), [401], sent)
+        self.assertEqual(await self.metric("streamcast_event_stream_tickets"), 1)
+        tool("keys", "revoke", key.split("_")[1], "--file", self.keys)
+        await self.reload("policy reloaded")
+        self.assertEqual(await self.codes(reopen), [401])
+
+    async def test_ticket_is_single_use_and_invalid_for_ordinary_requests(self):
         answer = await http(self.port, "POST", "/v1/tickets", headers=basic(), body=b"")
         self.assertEqual(answer.code, 201)
         ticket = json.loads(answer.text)["ticket"]
@@ -143,7 +164,7 @@ class AuthBypass(AuthTestCase):
         found = greeting(await answers(self.port, upgrade(f"/r?offset=0&ticket={ticket}"), until=GREETING))
         self.assertEqual(found["replay"], [1, 1])
         self.assertEqual(await self.codes(request("POST", "/v1/tickets")), [401])
-        # A ticket authorizes only a WebSocket upgrade, not another ticket or an HTTP call.
+        # A ticket authorizes only a WebSocket or an event stream, not another ticket or HTTP call.
         ticket = json.loads((await http(self.port, "POST", "/v1/tickets", headers=basic("ops"), body=b"")).text)["ticket"]
         for method, target in [("POST", "/v1/tickets"), ("POST", "/v1/streams"), ("DELETE", "/v1/streams/r"), ("GET", "/v1/streams/r/entries")]:
             self.assertEqual(await self.codes(request(method, f"{target}?ticket={ticket}")), [401], target)

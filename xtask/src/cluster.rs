@@ -7,7 +7,7 @@ use crate::{pytest, setup};
 pub(crate) fn run(args: &[&str]) -> Result {
     let job = SubprocessJob::interactive();
     pytest::build_broker_and_venv(&job)?;
-    setup::ensure_haproxy(&job)?;
+    setup::ensure_server(&job, "haproxy")?;
     let mut python = setup::command(setup::venv().join("bin/python"));
     python
         .args(["-m", "cluster.local"])

@@ -129,12 +129,8 @@ fn prepare(job: &SubprocessJob, suite: &str) -> Result {
     match suite {
         "blackout" => setup::ensure_program(job, "mkfs.xfs", "xfsprogs"),
         "client" => job.run(&mut cargo::checked("build --examples --bin client-scenarios")?),
-        "cluster" => setup::ensure_program(job, "ip", "iproute2").and_then(|()| setup::ensure_haproxy(job)),
-        "console" if env::var_os("CHROMIUM").is_none() => {
-            // The headless shell uses less CPU than the full browser, but not every distribution has it.
-            setup::ensure_program(job, "chromium-headless-shell", "chromium-headless-shell")
-                .or_else(|_| setup::ensure_program(job, "chromium", "chromium"))
-        }
+        "cluster" => setup::ensure_program(job, "ip", "iproute2").and_then(|()| setup::ensure_server(job, "haproxy")),
+        "console" => setup::ensure_chromium(job),
         "day" => job.run(&mut cargo::command("build --release --locked --workspace --bin streamcast-perf")),
         "fuzz" => {
             let args = "build --release --locked --manifest-path fuzz/Cargo.toml --target-dir fuzz/target --target";
@@ -143,6 +139,10 @@ fn prepare(job: &SubprocessJob, suite: &str) -> Result {
         }
         "log_backends" => job.run(&mut cargo::checked("build --example log_node")?),
         "perf" => job.run(&mut cargo::checked("build --bin streamcast-perf")?),
+        "proxies" => ["nginx", "haproxy"]
+            .into_iter()
+            .try_for_each(|server| setup::ensure_server(job, server))
+            .and_then(|()| setup::ensure_chromium(job)),
         "iceberg" => job.run(&mut cargo::checked("build --example lake_table")?),
         _ => Ok(()),
     }

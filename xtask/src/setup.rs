@@ -75,9 +75,19 @@ pub(crate) fn ensure_program(job: &SubprocessJob, program: &str, package: &str) 
     if is_installed(program) { Ok(()) } else { install_package(job, package) }
 }
 
-/// Installs HAProxy if it is missing. Debian puts it into a directory that is only on root's PATH.
-pub(crate) fn ensure_haproxy(job: &SubprocessJob) -> Result {
-    if Path::new("/usr/sbin/haproxy").is_file() { Ok(()) } else { ensure_program(job, "haproxy", "haproxy") }
+/// Installs a server such as HAProxy if it is missing. Debian puts servers into a directory that is only on root's PATH.
+pub(crate) fn ensure_server(job: &SubprocessJob, name: &str) -> Result {
+    if Path::new("/usr/sbin").join(name).is_file() { Ok(()) } else { ensure_program(job, name, name) }
+}
+
+/// Installs Chromium, unless `$CHROMIUM` names one.
+pub(crate) fn ensure_chromium(job: &SubprocessJob) -> Result {
+    if env::var_os("CHROMIUM").is_some() {
+        return Ok(());
+    }
+    // The headless shell uses less CPU than the full browser, but not every distribution has it.
+    ensure_program(job, "chromium-headless-shell", "chromium-headless-shell")
+        .or_else(|_| ensure_program(job, "chromium", "chromium"))
 }
 
 /// Installs a Debian package. Returns [`TaskError::Skipped`] unless we are root on a system with apt.

@@ -292,7 +292,8 @@ impl Authenticator {
                 // Invalid tickets do not count as failures: tickets cannot be guessed, and any web page could otherwise
                 // get its visitors blocked.
                 CredentialCacheLookupResult::Ticket(ticket) => {
-                    let found = (head.for_websocket || head.for_event_stream).then(|| self.0.redeem(&ticket, head)).flatten();
+                    let found =
+                        (head.for_websocket || head.for_event_stream).then(|| self.0.redeem(&ticket, head)).flatten();
                     return found.map_or(rejected, AuthOutcome::Principal);
                 }
                 CredentialCacheLookupResult::NeedsVerification(request) => request,

@@ -117,7 +117,8 @@ mod tests {
         let (store, now) = (EventStreamTicketStore::default(), Instant::now());
         let counts = ["a", "b"].map(|name| {
             let principal = Principal::new(name, GrantSet::all(), None);
-            (0..MAX_TICKETS).for_each(|number| store.renew(ticket(&format!("/{name}?ticket={number}")), &principal, now));
+            (0..MAX_TICKETS)
+                .for_each(|number| store.renew(ticket(&format!("/{name}?ticket={number}")), &principal, now));
             store.count(now)
         });
         assert_eq!(counts, [MAX_TICKETS / 2, MAX_TICKETS / 4 * 3]);

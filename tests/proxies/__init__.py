@@ -1,0 +1,1 @@
+"""The broker behind nginx and HAProxy, with raw clients, the CLI and Chromium."""
