@@ -91,8 +91,8 @@ impl AuthCheckedStreamReader {
     }
 }
 
-/// How an event stream sends the cursor at which it starts. If that depends on the time of the request, a client without
-/// it would skip rows when it reconnects before the first event.
+/// Format of an event stream's start cursor. If the start depends on the time of the request, a client without that
+/// cursor would skip rows when it reconnects before the first event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StartCursorFormat {
     /// An `id` line without `data`, which dispatches no event.
