@@ -12,6 +12,7 @@ pub(crate) mod content_encoding;
 pub(crate) mod control;
 pub(crate) mod cors;
 mod forward;
+mod forwarded_prefix;
 pub(crate) mod host;
 mod iceberg_catalog;
 pub(crate) mod monitoring;

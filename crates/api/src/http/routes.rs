@@ -28,6 +28,7 @@ use super::connection::drain::DrainableBody;
 use super::connection::limiter::ConnectionLimiter;
 use super::connection::{ControlListenerRequestMarker, upgrade};
 use super::forward::{ForwardError, Forwarder, accept_forwarded};
+use super::forwarded_prefix::ForwardedPrefix;
 use super::monitoring::health::{BrokerReadiness, BrokerReadinessChannel};
 use super::monitoring::{metrics, stats};
 use super::response::{
@@ -202,7 +203,8 @@ impl HttpRequestDispatcher {
             Err(rejection) => (AuthenticatedHttpCaller::unauthenticated(), Some(rejection)),
         };
         let audit_guard = record.map(|record| record.begin(&caller));
-        let response = match rejection {
+        let prefix = ForwardedPrefix::of(request.headers());
+        let mut response = match rejection {
             Some(rejection) if self.route_label(&request) == "iceberg" => {
                 iceberg_catalog::authentication_rejection(rejection.status())
             }
@@ -212,6 +214,9 @@ impl HttpRequestDispatcher {
                 self.confirm_refusal(label, self.serve(request, caller.clone()).await).await
             }
         };
+        if let Some(prefix) = prefix {
+            prefix.apply(response.headers_mut());
+        }
         if let Some(audit_guard) = audit_guard {
             audit_guard.finish(&response);
         }

@@ -5,12 +5,7 @@ use streamcast_proto::{OPCODE_TEXT, push_frame};
 use super::*;
 
 fn conn() -> Connection<()> {
-    Connection::new(
-        std::os::unix::net::UnixStream::pair().unwrap().0.into(),
-        1,
-        0,
-        &ConnectionBufferBudget::default(),
-    )
+    Connection::new(std::os::unix::net::UnixStream::pair().unwrap().0.into(), 1, 0, &ConnectionBufferBudget::default())
 }
 
 fn queued(conn: &Connection<()>) -> Vec<u8> {
@@ -86,8 +81,7 @@ fn spliced_frame_is_sent_whole_and_charged_for_private_bytes() {
         assert_eq!(conn.output_charge.bytes(), whole.len() - common.len());
         conn.push_control(b"ping".to_vec());
         let mut rest = Vec::new();
-        while let Some(piece) = conn.out.front().map(|chunk| chunk.with_bytes(conn.out_sent, 5000, <[u8]>::to_vec))
-        {
+        while let Some(piece) = conn.out.front().map(|chunk| chunk.with_bytes(conn.out_sent, 5000, <[u8]>::to_vec)) {
             conn.advance_out(piece.len());
             rest.extend(piece);
         }
