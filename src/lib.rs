@@ -47,7 +47,7 @@ pub use broker::{
 pub use cli::{COMMAND_GROUPS, CliExitCode, EXIT_CODES, command as cli_command, main as run_cli};
 pub use config::{
     AuthConfig, BrokerConfig, ConfigError, ConfigFile, ConfigKey, ConfigValueError, CpuAffinityOptions, DiskConfig,
-    EXAMPLE_CONFIG, KeepaliveConfig, KernelTlsMode, LogLevel, LoggingConfig, MemoryConfig, QueryConfig,
+    EXAMPLE_CONFIG, IoBackend, KeepaliveConfig, KernelTlsMode, LogLevel, LoggingConfig, MemoryConfig, QueryConfig,
     ReplicationConfig, ReplicationGroupConfig, ReplicationMode, S3AccessConfig, SlowSubscriberPolicy, StatsEndpoint,
     StorageProfile, StreamCompletenessCheckConfig, StreamConfig, StreamLimitsConfig, StreamRegistryConfig,
     TableMaintenanceConfig, TlsFilesConfig,

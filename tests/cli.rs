@@ -370,12 +370,12 @@ fn full_stdout_exits_4_and_closed_stdout_exits_0() {
 }
 
 #[test]
-fn low_memlock_limit_fails_before_announcing_readiness() {
+fn io_uring_with_low_memlock_limit_fails_before_announcing_readiness() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut command = Command::new("sh");
     command.args(["-c", r#"ulimit -l 64; exec "$0" "$@""#, env!("CARGO_BIN_EXE_streamcast-uring")]);
-    let output =
-        command.args(["--listen", "127.0.0.1:0"]).current_dir(directory.path()).output().expect("the program runs");
+    command.args(["--io", "uring", "--listen", "127.0.0.1:0"]);
+    let output = command.current_dir(directory.path()).output().expect("the program runs");
     let (out, err) = (text(&output.stdout), text(&output.stderr));
     assert_eq!((output.status.code(), out.as_str()), (Some(1), ""), "{err}");
     assert!(err.contains("limited to 65536 bytes") && err.contains("LimitMEMLOCK"), "{err}");

@@ -22,7 +22,9 @@ use crate::fanout::flush::FanoutSendResult;
 use crate::fanout::pace::{BroadcastFeed, FanoutPacer};
 use crate::fanout::ring::FrameRing;
 use crate::meter::MemoryUsageCounter;
+use crate::net::backend::IoBackend;
 use crate::net::batch_sender::BatchedSocketSender;
+use crate::net::epoll::EpollSet;
 use crate::net::sendfile::SendfileBuffer;
 
 /// Limits and timeouts of a shard.
@@ -50,6 +52,8 @@ pub struct ShardSettings {
     pub max_shard_buffer_bytes: u64,
     /// New connections use TLS. They are handed to the HTTP server for the handshake, which returns them once upgraded.
     pub tls_listener: bool,
+    /// Kernel interface for polling and sending.
+    pub io: IoBackend,
 }
 
 impl Default for ShardSettings {
@@ -64,6 +68,7 @@ impl Default for ShardSettings {
             max_shard_backlog_bytes: u64::MAX,
             max_shard_buffer_bytes: u64::MAX,
             tls_listener: false,
+            io: IoBackend::Auto,
         }
     }
 }
@@ -177,6 +182,8 @@ pub struct ShardEngine<S> {
     pub(crate) unsheddable_bytes: u64,
     pub(crate) buffers: ConnectionBufferBudget,
     pub(crate) sender: BatchedSocketSender,
+    /// The reactor's epoll set; `None` with io_uring.
+    pub(crate) epoll: Option<EpollSet>,
     pub(crate) sendfile_buffer: SendfileBuffer,
     /// Ciphertext of the send batch being built.
     pub(crate) ciphertext: Vec<u8>,
@@ -215,6 +222,7 @@ pub struct ShardEngine<S> {
 
 impl<S> ShardEngine<S> {
     pub(crate) fn new(settings: ShardSettings) -> std::io::Result<Self> {
+        let epoll = (settings.io == IoBackend::Epoll).then(EpollSet::new).transpose()?;
         Ok(Self {
             conns: Slab::new(),
             generation: 0,
@@ -222,7 +230,8 @@ impl<S> ShardEngine<S> {
             meter: MemoryUsageCounter::default(),
             unsheddable_bytes: 0,
             buffers: ConnectionBufferBudget::default(),
-            sender: BatchedSocketSender::new()?,
+            sender: if epoll.is_some() { BatchedSocketSender::without_ring() } else { BatchedSocketSender::new()? },
+            epoll,
             sendfile_buffer: SendfileBuffer::default(),
             ciphertext: Vec::new(),
             feed_sends: Vec::new(),
@@ -264,6 +273,12 @@ impl<S> ShardEngine<S> {
 
     pub(crate) fn conn_mut(&mut self, id: ConnId) -> Option<&mut Connection<S>> {
         self.conns.get_mut(id.index as usize).filter(|conn| conn.generation == id.generation)
+    }
+
+    /// Returns whether the shard runs on epoll instead of io_uring.
+    #[must_use]
+    pub fn uses_epoll(&self) -> bool {
+        self.epoll.is_some()
     }
 
     /// Returns the number of open connections.
@@ -548,7 +563,10 @@ impl<S> ShardEngine<S> {
         crate::tls::cipher::send_close_notify(&mut conn);
         self.counters.tls_shard_connections -= u64::from(conn.tls.is_some());
         self.counters.tls_kernel_connections -= u64::from(conn.ktls.is_some());
-        self.polls_to_cancel.push((id, conn.polls_writable));
+        match &self.epoll {
+            Some(epoll) => epoll.deregister(conn.fd()),
+            None => self.polls_to_cancel.push((id, conn.polls_writable)),
+        }
         // If the server closed first and the peer disconnects without replying, the cause is still the server's close.
         let server_close = conn.sent_close.filter(|_| ended == DisconnectCause::Peer && conn.peer_close.is_none());
         let cause = if conn.missed_pong {

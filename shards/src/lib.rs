@@ -1,4 +1,4 @@
-//! A thread-per-core WebSocket fan-out engine on io_uring.
+//! A thread-per-core WebSocket fan-out engine on io_uring or epoll.
 //!
 //! A *shard* is one pinned thread that owns a set of connections. A *feed* is a sequence of encoded frames, stored once
 //! per shard and sent to all of its subscribers. The engine handles sockets, WebSocket framing, compression, TLS
@@ -47,6 +47,7 @@ mod inbox;
 mod meter;
 mod net;
 mod shard;
+mod spawn;
 #[cfg(test)]
 mod test_support;
 mod tls;
@@ -61,11 +62,12 @@ pub use fanout::shedding::LoadSheddingThreshold;
 pub use inbox::{ShardInbox, ShardInboxSender, shard_inbox};
 pub use meter::{MemoryUsageCounter, MemoryUsageGuard};
 pub use net::accept_notifier::AcceptNotifier;
+pub use net::backend::IoBackend;
 pub use net::batch_sender::{BatchedSocketSender, MAX_BATCH_SENDS, SendOutcome};
 pub use net::listen::{BoundListeners, ListenError, bind_listeners, inherited_listeners, open_listeners};
 pub use net::probe::{IoUringProbeError, probe_io_uring};
 pub use net::sendfile::SendfileBuffer;
-pub use shard::{ShardSpawnOptions, spawn_shard};
+pub use spawn::{ShardSpawnOptions, spawn_shard};
 pub use tls::cipher::{TlsMode, TlsRecordLayer};
 pub use websocket::decoder::{DecoderControlFlow, WebSocketDecoder, WebSocketMessage, WebSocketViolation};
 pub use websocket::extension::negotiate_deflate;

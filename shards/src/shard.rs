@@ -1,33 +1,22 @@
-//! The shard thread and its event loop: read, process inbox messages, send, wait.
-//!
-//! The loop runs inside a glommio executor but waits on its own ring, [`IoUringReactor`], with one system call per
-//! wait. glommio 0.9 needs about a dozen system calls to sleep and wake, and can park with runnable tasks if its
-//! latency ring has a completion just as it starts running them. A shard does one thing at a time and needs no tasks.
+//! A shard's event loop: read, process inbox messages, send, wait.
 
 use std::io;
 use std::net::TcpListener;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, mpsc};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use glommio::{LocalExecutorBuilder, Placement, PoolPlacement};
-use streamcast_proto::DiagnosticDisplayExt as _;
-use streamcast_sys::{ShardWriterYieldFlags, pin_current_thread, request_time_slice};
-
 use crate::connection::state::{ConnId, DisconnectCause};
-use crate::driver::{
-    App, HttpHandoffCallback, NewConnection, ShardCommand, ShardEventDispatcher, ShardHandle, choose_shard,
-};
-use crate::engine::{ShardEngine, ShardSettings};
-use crate::inbox::ShardInbox;
+use crate::driver::{App, NewConnection, ShardEventDispatcher, choose_shard};
+use crate::engine::ShardEngine;
 use crate::net::accept_notifier::AcceptNotifier;
 use crate::net::accept_polling::AcceptBurstDetector;
-use crate::net::batch_sender::SendOutcome;
+use crate::net::backend::Reactor;
+use crate::net::batch_sender::{SendOutcome, transmit};
 use crate::net::listen::LISTEN_BACKLOG;
-use crate::net::probe::IoUringProbeError;
-use crate::net::reactor::{IoUringReactor, ReactorEvent};
+use crate::net::reactor::ReactorEvent;
+use crate::spawn::ShardSpawnOptions;
 use crate::tls::ktls;
 use crate::tls::ktls::ReceivedTlsRecord;
 
@@ -49,85 +38,10 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
 const ACCEPT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Longest wait for events, which bounds how late timers run.
 const MAX_WAIT: Duration = Duration::from_millis(100);
-/// Size of the glommio executor's rings, which are almost unused.
-const RING_ENTRIES: usize = 32;
-/// glommio's preemption timer, set to effectively never. If it expired before the shard's task started, as can happen
-/// on a loaded machine, the executor would park forever.
-const PREEMPT_AFTER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-/// Scheduler time slice requested by a shard. It is longer than the writer's, so that a writer on the same core
-/// preempts the shard when an fsync completes.
-const SLICE_NS: u64 = 300_000;
-/// Memory that glommio locks for file I/O, which shards do not use.
-const IO_MEMORY_BYTES: usize = 64 * 1024;
 
-/// Everything needed to start a shard.
-pub struct ShardSpawnOptions<R> {
-    /// Index of this shard in `peers`.
-    pub index: usize,
-    /// CPU core to pin the shard thread to.
-    pub core: usize,
-    /// Listening sockets that this shard accepts from.
-    pub listeners: Vec<TcpListener>,
-    /// Notifies the shard of pending connections.
-    pub accept_notifier: AcceptNotifier,
-    /// Receives a message once the shard accepts connections. Dropped without a message if startup fails.
-    pub ready: mpsc::Sender<()>,
-    /// The shard's memory limits, connection limits and timeouts.
-    pub settings: ShardSettings,
-    /// Receiving half of the shard's inbox.
-    pub inbox: ShardInbox<ShardCommand<R>>,
-    /// Handles of all shards, including this one.
-    pub peers: Vec<ShardHandle<R>>,
-    /// Receives connections that are not WebSocket upgrades, or need TLS.
-    pub handoff: HttpHandoffCallback,
-    /// Returns the number of open connections on the HTTP server, which count towards `max_connections`.
-    pub http_connections: Box<dyn Fn() -> usize + Send>,
-    /// Signals through which the shard and the journal writer take turns, if they run on the same CPU core.
-    pub shared: Option<Arc<ShardWriterYieldFlags>>,
-}
-
-/// Starts a shard on a new thread, where `make_app` builds its application.
-///
-/// # Errors
-/// If the thread cannot be spawned. Later startup failures are returned through the join handle.
-pub fn spawn_shard<A: App>(
-    setup: ShardSpawnOptions<A::Remote>,
-    make_app: impl FnOnce(&mut ShardEngine<A::Session>) -> A + Send + 'static,
-) -> io::Result<JoinHandle<io::Result<()>>> {
-    std::thread::Builder::new().name(format!("shard-{}", setup.index)).spawn(move || {
-        // Pin the thread ourselves. glommio's placement reads the topology of every CPU from /sys and fails if any of
-        // it is missing.
-        let executor = LocalExecutorBuilder::new(Placement::Unbound)
-            .name(&format!("shard-{}", setup.index))
-            .io_memory(IO_MEMORY_BYTES)
-            .ring_depth(RING_ENTRIES)
-            .preempt_timer(PREEMPT_AFTER)
-            .blocking_thread_pool_placement(PoolPlacement::Unbound(1))
-            .make()
-            .map_err(|error| {
-                let error = explain_memlock(error.into());
-                io::Error::other(format!("cannot start the executor of core {}: {error}", setup.core))
-            })?;
-        if !pin_current_thread(setup.core) {
-            let error = io::Error::last_os_error();
-            return Err(io::Error::other(format!("cannot pin a shard to core {}: {error}", setup.core)));
-        }
-        request_time_slice(SLICE_NS);
-        executor.run(async { ShardEventLoop::new(setup, make_app).map_err(explain_memlock)?.run() })
-    })
-}
-
-/// Replaces `ENOMEM` from ring setup with a message about `RLIMIT_MEMLOCK`, which limits ring memory.
-fn explain_memlock(error: io::Error) -> io::Error {
-    if error.raw_os_error() != Some(libc::ENOMEM) {
-        return error;
-    }
-    io::Error::other(IoUringProbeError::Memlock.with_help().to_string())
-}
-
-struct ShardEventLoop<A: App> {
+pub(crate) struct ShardEventLoop<A: App> {
     driver: ShardEventDispatcher<A>,
-    reactor: IoUringReactor,
+    reactor: Reactor,
     eventfd: Arc<OwnedFd>,
     /// The shard's listening sockets; empty once it has stopped accepting connections.
     listeners: Vec<TcpListener>,
@@ -145,13 +59,14 @@ struct ShardEventLoop<A: App> {
 }
 
 impl<A: App> ShardEventLoop<A> {
-    fn new(
+    pub(crate) fn new(
         mut setup: ShardSpawnOptions<A::Remote>,
+        mut engine: ShardEngine<A::Session>,
+        mut reactor: Reactor,
         make_app: impl FnOnce(&mut ShardEngine<A::Session>) -> A,
     ) -> io::Result<Self> {
         let eventfd =
             setup.inbox.take_eventfd().ok_or_else(|| io::Error::other("inbox is already used by another shard"))?;
-        let mut engine = ShardEngine::new(setup.settings)?;
         let app = make_app(&mut engine);
         let driver = ShardEventDispatcher {
             engine,
@@ -169,8 +84,7 @@ impl<A: App> ShardEventLoop<A> {
             close_listener: None,
             quit: false,
         };
-        let mut reactor = IoUringReactor::new()?;
-        reactor.poll_wakeup(eventfd.as_raw_fd());
+        reactor.poll_wakeup(eventfd.as_raw_fd())?;
         for listener in &setup.listeners {
             setup.accept_notifier.watch(listener, setup.index)?;
         }
@@ -191,7 +105,7 @@ impl<A: App> ShardEventLoop<A> {
         })
     }
 
-    fn run(mut self) -> io::Result<()> {
+    pub(crate) fn run(mut self) -> io::Result<()> {
         let mut since = Instant::now();
         loop {
             let ended = self.driver.run_iteration(since)?;
@@ -206,7 +120,7 @@ impl<A: App> ShardEventLoop<A> {
             if self.driver.quit {
                 return Ok(());
             }
-            self.service_woken();
+            self.service_woken()?;
             self.driver.engine.grant_read_permits();
             let timeout = self.wait_timeout();
             let before = Instant::now();
@@ -216,7 +130,7 @@ impl<A: App> ShardEventLoop<A> {
             let before = if timeout.is_zero() { now } else { before };
             since = ended + (now - before);
             engine.pacer.record_wait(before, now, engine.counters.delivered_frames_total);
-            self.handle_events();
+            self.handle_events()?;
             if self.driver.engine.iteration_requested {
                 self.poll_for_more_input()?;
             }
@@ -252,7 +166,7 @@ impl<A: App> ShardEventLoop<A> {
             if self.events.is_empty() {
                 break;
             }
-            self.handle_events();
+            self.handle_events()?;
             if Instant::now() >= until {
                 break;
             }
@@ -261,7 +175,7 @@ impl<A: App> ShardEventLoop<A> {
     }
 
     /// Handles reactor events, then reads queued connections in order until the read budget is spent.
-    fn handle_events(&mut self) {
+    fn handle_events(&mut self) -> io::Result<()> {
         let until = Instant::now() + READ_BUDGET;
         let mut events = std::mem::take(&mut self.events);
         for event in events.drain(..) {
@@ -272,7 +186,7 @@ impl<A: App> ShardEventLoop<A> {
                     conn.hung_up |= hung_up;
                     if !still_armed {
                         let fd = conn.fd();
-                        self.reactor.poll_readable(fd, id);
+                        self.reactor.poll_readable(fd, id)?;
                     }
                     self.enqueue_read(id);
                 }
@@ -280,12 +194,12 @@ impl<A: App> ShardEventLoop<A> {
                     let Some(conn) = self.driver.engine.conn_mut(id) else { continue };
                     conn.polls_writable = still_armed || hung_up;
                     if hung_up && !still_armed {
-                        self.reactor.poll_writable(conn.fd(), id, true);
+                        self.reactor.poll_writable(conn.fd(), id, true)?;
                     }
                     self.write(id);
                 }
                 ReactorEvent::Wakeup { still_armed: true } => {}
-                ReactorEvent::Wakeup { still_armed: false } => self.reactor.poll_wakeup(self.eventfd.as_raw_fd()),
+                ReactorEvent::Wakeup { still_armed: false } => self.reactor.poll_wakeup(self.eventfd.as_raw_fd())?,
             }
         }
         self.events = events;
@@ -308,6 +222,7 @@ impl<A: App> ShardEventLoop<A> {
             self.accept_at = None;
             self.driver.accept_pending = true;
         }
+        Ok(())
     }
 
     /// Adds a connection to the read queue, unless it is already there.
@@ -320,7 +235,7 @@ impl<A: App> ShardEventLoop<A> {
     }
 
     /// Resumes reads and registers write polls for woken connections, and cancels the polls of removed ones.
-    fn service_woken(&mut self) {
+    fn service_woken(&mut self) -> io::Result<()> {
         let until = Instant::now() + READ_BUDGET;
         for id in std::mem::take(&mut self.driver.engine.woken) {
             let Some(conn) = self.driver.engine.conn_mut(id) else { continue };
@@ -328,13 +243,14 @@ impl<A: App> ShardEventLoop<A> {
             if conn.blocked && !conn.polls_writable {
                 conn.polls_writable = true;
                 let fd = conn.fd();
-                self.reactor.poll_writable(fd, id, false);
+                self.reactor.poll_writable(fd, id, false)?;
             }
             if Instant::now() < until { self.read(id, until) } else { self.enqueue_read(id) }
         }
         for (id, remaining) in self.driver.engine.polls_to_cancel.drain(..) {
             self.reactor.cancel_polls(id, remaining);
         }
+        Ok(())
     }
 
     /// Accepts from all listeners, because a notification identifies only the shard.
@@ -432,7 +348,12 @@ impl<A: App> ShardEventLoop<A> {
         // accepted.
         self.driver.engine.counters.accepted_total += u64::from(upgraded.is_none());
         let id = self.driver.engine.insert(socket);
-        self.reactor.poll_readable(fd, id);
+        if let Err(error) = self.reactor.poll_readable(fd, id) {
+            self.driver.engine.counters.accept_errors_total += 1;
+            self.driver.engine.abort(id);
+            self.driver.dispatch();
+            return self.back_off_accepting(&error);
+        }
         if let Some((head, mut bytes, encryption)) = upgraded {
             self.driver.engine.set_tls_mode(id, encryption);
             self.driver.open(id, &head, Vec::new());
@@ -560,12 +481,5 @@ fn accept_one(listener: &TcpListener) -> io::Result<OwnedFd> {
 fn receive(fd: RawFd, buffer: &mut [u8]) -> io::Result<usize> {
     // SAFETY: the kernel writes at most `buffer.len()` bytes to `buffer`.
     let count = unsafe { libc::recv(fd, buffer.as_mut_ptr().cast(), buffer.len(), libc::MSG_DONTWAIT) };
-    usize::try_from(count).map_err(|_| io::Error::last_os_error())
-}
-
-fn transmit(fd: RawFd, bytes: &[u8]) -> io::Result<usize> {
-    let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
-    // SAFETY: the kernel reads at most `bytes.len()` bytes of `bytes`.
-    let count = unsafe { libc::send(fd, bytes.as_ptr().cast(), bytes.len(), flags) };
     usize::try_from(count).map_err(|_| io::Error::last_os_error())
 }

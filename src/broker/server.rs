@@ -34,8 +34,8 @@ use streamcast_session::{
     SessionInboxMessage, SharedServedStreams,
 };
 use streamcast_shards::{
-    AcceptNotifier, ListenError, ShardCommand, ShardHandle, ShardInbox, ShardSettings, ShardSpawnOptions,
-    probe_io_uring, shard_inbox, spawn_shard,
+    AcceptNotifier, ListenError, ShardCommand, ShardHandle, ShardInbox, ShardSettings, ShardSpawnOptions, shard_inbox,
+    spawn_shard,
 };
 use streamcast_sys::{
     BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment, allowed_cores, enable_throttle, format_core_list,
@@ -52,7 +52,7 @@ use super::disk_guard::DiskGuard;
 use super::embed::{BrokerHandle, BrokerLink, BrokerServices, HostSettings};
 use super::error::BrokerError;
 use super::host::sockets::{BoundSockets, RetainedListeners};
-use super::host::{clock, directories, limits, memory};
+use super::host::{clock, directories, io_backend, limits, memory};
 use super::query::broker_sql_service;
 use super::replication::{NodeRouter, ReplicationNode};
 use super::root_watchdog::DataRootWatchdog;
@@ -142,16 +142,15 @@ impl RunningBroker {
         let certificates = security::load_certificates(config, ktls.is_some())?;
         let mut config = BrokerConfig { memory: memory::effective_limits(config, shards), ..config.clone() };
         config.place_tables_in_group();
+        config.io = io_backend::resolve(config.io, shards)?;
         let config = &config;
         memory::log_limits(&config.memory);
-        limits::check_locked_memory(shards)?;
         let reader_threads = limits::reader_threads(config, &plan);
         limits::check_thread_limit(config, &plan)?;
         let max_connections = limits::max_connections(config, shards);
         if max_connections < config.max_connections as usize {
             tracing::info!(max_connections, "max_connections was lowered to fit the open file limit");
         }
-        probe_io_uring()?;
         let sockets = match &host.listeners {
             Some(retained) => retained.reopen()?,
             None => BoundSockets::open(config, shards, host.is_dedicated_process)?,
@@ -414,6 +413,7 @@ impl RunningBroker {
                 max_shard_backlog_bytes: config.memory.max_shard_backlog_bytes(),
                 max_shard_buffer_bytes: config.memory.max_shard_buffer_bytes(),
                 tls_listener: self.certificates.is_some(),
+                io: config.io,
                 ..ShardSettings::default()
             },
             inbox: receiver,

@@ -8,7 +8,7 @@ use streamcast_client::{ConnectionOptions, TlsTrustStore};
 
 use super::error::CliError;
 use super::exit::{CliExitCode, CliResult, ResultOrExitExt as _};
-use crate::config::{self, BrokerConfig, LogLevel, LoggingConfig};
+use crate::config::{self, BrokerConfig, IoBackend, LogLevel, LoggingConfig};
 use crate::logging::{LogFormat, init_logging};
 
 /// Options that assign the broker's threads to CPU cores.
@@ -45,11 +45,22 @@ pub(crate) enum LogFormatArg {
     Json,
 }
 
+/// Value of `--io`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum IoBackendArg {
+    Auto,
+    Uring,
+    Epoll,
+}
+
 /// Options of `serve` that override keys of the configuration file.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct ConfigOverrideCliArgs {
     #[command(flatten)]
     pub cores: CpuCoreArgs,
+    /// I/O backend of the shards; auto warns and uses epoll if io_uring is unusable [default: auto]
+    #[arg(long, value_name = "BACKEND")]
+    pub io: Option<IoBackendArg>,
     /// Data root, the directory that holds the journal [default: data]
     #[arg(long, value_name = "DIR")]
     pub root: Option<PathBuf>,
@@ -155,6 +166,11 @@ impl ConfigOverrideCliArgs {
         if let Some(root) = self.root {
             config.root = root;
         }
+        config.io = self.io.map_or(config.io, |io| match io {
+            IoBackendArg::Auto => IoBackend::Auto,
+            IoBackendArg::Uring => IoBackend::Uring,
+            IoBackendArg::Epoll => IoBackend::Epoll,
+        });
         config.listen = self.listen.unwrap_or(config.listen);
         config.control_listen = self.control_listen.or(config.control_listen);
         config.insecure |= self.insecure;

@@ -9,6 +9,7 @@ use std::path::Path;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
+use streamcast_shards::IoBackend;
 use streamcast_sys::{CpuAffinityOptions, parse_core_list};
 use toml::{Spanned, Value};
 
@@ -24,7 +25,9 @@ use super::query::QueryTomlSection;
 use super::registry::StreamRegistryTomlSection;
 use super::replication::ReplicationTomlSection;
 use super::stream::StreamTomlSection;
-use super::values::{BoundedBytes, BoundedInt, SpannedTomlTable, TomlTable, WholeSeconds, convert_value, read_section};
+use super::values::{
+    BoundedBytes, BoundedInt, SpannedTomlTable, TomlTable, WholeSeconds, convert_value, keyword, read_section,
+};
 
 /// Maximum size of a configuration or schema file.
 const MAX_FILE_BYTES: u64 = 4 << 20;
@@ -45,6 +48,8 @@ struct TopLevelTomlKeys {
     cores: Option<Spanned<CpuListSetting>>,
     writer_core: Option<BoundedInt<0, { MAX_CORE as u64 }>>,
     background_cores: Option<Spanned<CpuListSetting>>,
+    #[serde(default, deserialize_with = "io_backend")]
+    io: IoBackend,
     control_listen: Option<Spanned<String>>,
     insecure: Option<bool>,
     published: Option<Spanned<String>>,
@@ -116,6 +121,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
             writer_core: top.writer_core.map(|core| core.as_u32() as usize),
             background_cores: top.background_cores.map(cores).transpose()?,
         },
+        io: top.io,
         transport_max_bytes: top.transport_max_bytes.map_or(default.transport_max_bytes, BoundedInt::as_u32),
         keepalive: KeepaliveConfig {
             ping: top.keepalive_ping_s.map_or(default.keepalive.ping, WholeSeconds::get),
@@ -162,6 +168,10 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
         }
     }
     Ok(config)
+}
+
+fn io_backend<'de, D: Deserializer<'de>>(deserializer: D) -> Result<IoBackend, D::Error> {
+    keyword(deserializer, [("auto", IoBackend::Auto), ("uring", IoBackend::Uring), ("epoll", IoBackend::Epoll)])
 }
 
 /// Value of `cores` or `background_cores`: a CPU list in a string, or a single core number.

@@ -40,6 +40,7 @@ pub use query::QueryConfig;
 pub use registry::{StorageProfile, StreamCompletenessCheckConfig, StreamRegistryConfig};
 pub use replication::{ReplicationConfig, ReplicationMode};
 pub use setting::{ConfigFile, ConfigKey, ConfigValueError};
+pub use streamcast_shards::IoBackend;
 pub use streamcast_sys::CpuAffinityOptions;
 pub(crate) use units::{Limit, format_size, parse_max_age, parse_max_bytes, retention_update};
 pub use validate::EXAMPLE_CONFIG;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use streamcast_lake::RetentionUpdate;
+use streamcast_shards::IoBackend;
 use streamcast_sys::CpuAffinityOptions;
 
 use super::access::{AuthConfig, TlsFilesConfig};
@@ -28,6 +29,8 @@ pub struct BrokerConfig {
     pub disk: DiskConfig,
     /// Requested core assignment, which is resolved against the available cores at startup.
     pub cores: CpuAffinityOptions,
+    /// Kernel interface with which the shards poll and send.
+    pub io: IoBackend,
     /// Maximum size of an inbound WebSocket message, in bytes (docs/reference/protocol.md, "Limits").
     pub transport_max_bytes: u32,
     /// WebSocket ping interval and pong timeout.
@@ -85,7 +88,7 @@ impl BrokerConfig {
         differing! {
             listen, root, published, disk, cores, transport_max_bytes, keepalive, stats, group_rows, compression,
             max_connections, memory, reader_threads, stop_timeout, insecure, auth, tls, log, registry, control_listen,
-            s3, lake, replication, query
+            s3, lake, replication, query, io
         }
     }
 }
@@ -98,6 +101,7 @@ impl Default for BrokerConfig {
             published: None,
             disk: DiskConfig::default(),
             cores: CpuAffinityOptions::default(),
+            io: IoBackend::Auto,
             transport_max_bytes: 1 << 20,
             keepalive: KeepaliveConfig::default(),
             stats: StatsEndpoint::At("/stats".to_owned()),

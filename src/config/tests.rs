@@ -65,6 +65,7 @@ fn every_key_is_parsed() {
         max_shard_filter_bytes = 7_000_000
         max_inbound_bytes = 3_000_000
         reader_threads = 4
+        io = "epoll"
         stop_timeout_s = 1
         insecure = true
         log = { level = "debug", json = true }
@@ -138,6 +139,7 @@ fn every_key_is_parsed() {
             shards: 0,
         },
         reader_threads: Some(4),
+        io: IoBackend::Epoll,
         stop_timeout: Duration::from_secs(1),
         insecure: true,
         query: QueryConfig {

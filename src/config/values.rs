@@ -26,9 +26,12 @@ pub(super) fn convert_value<'de, D: Deserializer<'de>, T>(
     converted.ok_or_else(|| D::Error::custom(format_args!("expected {expected}")))
 }
 
-/// Deserializes a string that must be one of two keywords, and returns the value paired with that keyword.
-pub(super) fn keyword<'de, D: Deserializer<'de>, T>(deserializer: D, choices: [(&str, T); 2]) -> Result<T, D::Error> {
-    let expected = format!("{:?} or {:?}", choices[0].0, choices[1].0);
+/// Deserializes a string that must be one of the keywords, and returns the value paired with that keyword.
+pub(super) fn keyword<'de, D: Deserializer<'de>, T, const N: usize>(
+    deserializer: D,
+    choices: [(&str, T); N],
+) -> Result<T, D::Error> {
+    let expected = choices.each_ref().map(|(keyword, _)| format!("{keyword:?}")).join(" or ");
     convert_value(deserializer, expected, |value| {
         choices.into_iter().find_map(|(keyword, choice)| (value.as_str() == Some(keyword)).then_some(choice))
     })

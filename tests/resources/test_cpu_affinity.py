@@ -79,7 +79,7 @@ class CpuAffinityAndShardMetrics(CliTestCase):
 
     async def test_io_uring_setup_failure_is_reported_with_a_remedy(self):
         for error, remedy in ("EPERM", "io_uring_disabled=0"), ("ENOSYS", "seccomp profile"), ("ENOMEM", "LimitMEMLOCK"):
-            broker = Broker(stream("r", A), prefix=injecting("io_uring_setup", f"error={error}"))
+            broker = Broker(stream("r", A), args=["--io", "uring"], prefix=injecting("io_uring_setup", f"error={error}"))
             self.addAsyncCleanup(broker.__aexit__)
             with self.assertRaisesRegex(StartFailed, f"(?s)^exited 1: .*{remedy}"):
                 await broker.start()

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io;
-use std::sync::OnceLock;
+use std::sync::{Once, OnceLock};
 
 /// Core placement options, as given on the command line or in the configuration file.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -274,11 +274,13 @@ pub fn confine_current_thread(cores: &[usize]) -> bool {
     }
 }
 
-/// Like [`confine_current_thread`], but logs a failure as a warning. An empty list leaves the affinity unchanged.
+/// Like [`confine_current_thread`], but logs the first failure in the process as a warning. An empty list leaves the
+/// affinity unchanged.
 pub fn try_pin_current_thread(cores: &[usize]) {
+    static WARNING: Once = Once::new();
     if !cores.is_empty() && !confine_current_thread(cores) {
         let error = io::Error::last_os_error();
-        tracing::warn!(?cores, %error, "cannot set the CPU affinity of a thread");
+        WARNING.call_once(|| tracing::warn!(?cores, %error, "cannot set the CPU affinity; threads run unpinned"));
     }
 }
 

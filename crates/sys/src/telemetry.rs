@@ -487,6 +487,8 @@ pub struct ShardCounters {
     pub tls_shard_connections: AtomicI64,
     /// Open connections that use kTLS.
     pub tls_kernel_connections: AtomicI64,
+    /// 1 if the shard runs on epoll, 0 on io_uring.
+    pub epoll_shards: AtomicI64,
 }
 
 /// Metrics of the journal writer and the replay readers.

@@ -6,7 +6,7 @@
 
 use std::io;
 use std::net::TcpListener;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
@@ -14,11 +14,12 @@ use streamcast_sys::confine_current_thread;
 
 use crate::driver::ShardCommand;
 use crate::inbox::ShardInboxSender;
+use crate::net::epoll::EpollSet;
 
 /// Handle to the epoll set of listeners. Each listener notifies its shard once and must then be re-armed.
 #[derive(Clone)]
 pub struct AcceptNotifier {
-    epoll: Arc<OwnedFd>,
+    epoll: EpollSet,
     /// Closing it ends the thread.
     _stop: Arc<UnixStream>,
 }
@@ -36,14 +37,8 @@ impl AcceptNotifier {
         cores: Vec<usize>,
         guard: impl Send + 'static,
     ) -> io::Result<Self> {
-        // SAFETY: `epoll_create1` takes no pointers.
-        let fd = unsafe { libc::epoll_create1(libc::EPOLL_CLOEXEC) };
-        if fd < 0 {
-            return Err(io::Error::last_os_error());
-        }
-        // SAFETY: the descriptor is valid and has no other owner.
-        let epoll = Arc::new(unsafe { OwnedFd::from_raw_fd(fd) });
-        let (watched, (stop, stopped)) = (Arc::clone(&epoll), UnixStream::pair()?);
+        let epoll = EpollSet::new()?;
+        let (watched, (stop, stopped)) = (epoll.clone(), UnixStream::pair()?);
         let notifier = Self { epoll, _stop: Arc::new(stop) };
         notifier.control(libc::EPOLL_CTL_ADD, stopped.as_raw_fd(), STOP_TOKEN)?;
         std::thread::Builder::new().name("doorbell".to_owned()).spawn(move || {
@@ -65,16 +60,11 @@ impl AcceptNotifier {
     }
 
     fn control(&self, operation: i32, listener: RawFd, shard: usize) -> io::Result<()> {
-        let mut event = libc::epoll_event { events: (libc::EPOLLIN | libc::EPOLLONESHOT) as u32, u64: shard as u64 };
-        // SAFETY: both descriptors are open and `event` is valid for the call.
-        match unsafe { libc::epoll_ctl(self.epoll.as_raw_fd(), operation, listener, &mut event) } {
-            0 => Ok(()),
-            _ => Err(io::Error::last_os_error()),
-        }
+        self.epoll.control(operation, listener, libc::EPOLLIN | libc::EPOLLONESHOT, shard as u64)
     }
 }
 
-fn watch<R>(epoll: &OwnedFd, inboxes: &[ShardInboxSender<ShardCommand<R>>]) {
+fn watch<R>(epoll: &EpollSet, inboxes: &[ShardInboxSender<ShardCommand<R>>]) {
     const EVENTS: usize = 64;
     let mut events = [libc::epoll_event { events: 0, u64: 0 }; EVENTS];
     loop {

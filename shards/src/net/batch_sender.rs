@@ -1,7 +1,8 @@
 //! Batched socket sends: many io_uring `SEND` entries per system call.
 //!
 //! Every entry has `MSG_DONTWAIT`, so the kernel completes it during submission and its buffer is free when
-//! [`BatchedSocketSender::submit`] returns. `benches/send.rs` compares this with one `send()` per socket.
+//! [`BatchedSocketSender::submit`] returns. `benches/send.rs` compares this with one `send()` per socket, which
+//! the epoll backend uses.
 
 use std::io;
 use std::os::fd::RawFd;
@@ -34,9 +35,22 @@ pub enum SendOutcome {
     Failed(i32),
 }
 
-/// An io_uring that submits a batch of socket sends with one system call.
+impl SendOutcome {
+    fn from_errno(errno: i32) -> Self {
+        match errno {
+            libc::EAGAIN | libc::ENOBUFS => Self::Full,
+            libc::EINTR => Self::Bytes(0),
+            errno => Self::Failed(errno),
+        }
+    }
+}
+
+/// Submits a batch of socket sends with one io_uring system call.
 pub struct BatchedSocketSender {
-    ring: IoUring,
+    /// `None` with the epoll backend, where `push` sends immediately.
+    ring: Option<IoUring>,
+    /// Tags and outcomes of the batch's immediate sends.
+    completed: Vec<(u64, SendOutcome)>,
     queued: usize,
 }
 
@@ -51,7 +65,12 @@ impl BatchedSocketSender {
             .setup_cqsize(2 * MAX_BATCH_SENDS as u32)
             .build(MAX_BATCH_SENDS as u32)
             .or_else(|_| IoUring::new(MAX_BATCH_SENDS as u32))?;
-        Ok(Self { ring, queued: 0 })
+        Ok(Self { ring: Some(ring), completed: Vec::new(), queued: 0 })
+    }
+
+    /// Creates a sender that makes one `send` call per socket.
+    pub(crate) fn without_ring() -> Self {
+        Self { ring: None, completed: Vec::with_capacity(MAX_BATCH_SENDS), queued: 0 }
     }
 
     /// Whether the batch must be submitted before another send fits.
@@ -73,13 +92,19 @@ impl BatchedSocketSender {
     /// `bytes` must remain valid and unmodified until [`BatchedSocketSender::submit`] returns.
     pub unsafe fn push(&mut self, fd: RawFd, bytes: &[u8], tag: u64) {
         debug_assert!(!self.is_full(), "submit a full batch before pushing more");
+        let Some(ring) = &mut self.ring else {
+            let failed = |error: io::Error| SendOutcome::from_errno(error.raw_os_error().unwrap_or(libc::EIO));
+            self.completed.push((tag, transmit(fd, bytes).map_or_else(failed, SendOutcome::Bytes)));
+            self.queued += 1;
+            return;
+        };
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
         let entry: squeue::Entry = opcode::Send::new(types::Fd(fd), bytes.as_ptr(), length)
             .flags(libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL)
             .build()
             .user_data(tag);
         // SAFETY: the caller keeps the buffer alive until the entry has been completed by `submit`.
-        if unsafe { self.ring.submission().push(&entry) }.is_ok() {
+        if unsafe { ring.submission().push(&entry) }.is_ok() {
             self.queued += 1;
         }
     }
@@ -91,26 +116,36 @@ impl BatchedSocketSender {
     pub fn submit(&mut self, mut on_result: impl FnMut(u64, SendOutcome)) -> io::Result<()> {
         let mut left = self.queued;
         self.queued = 0;
+        let Some(ring) = &mut self.ring else {
+            self.completed.drain(..).for_each(|(tag, sent)| on_result(tag, sent));
+            return Ok(());
+        };
         while left > 0 {
-            match self.ring.submit_and_wait(left) {
+            match ring.submit_and_wait(left) {
                 Ok(_) => {}
                 Err(error) if error.raw_os_error() == Some(libc::EINTR) => continue,
                 Err(error) if matches!(error.raw_os_error(), Some(libc::EBUSY | libc::EAGAIN)) => {}
                 Err(error) => return Err(error),
             }
-            for entry in self.ring.completion() {
+            for entry in ring.completion() {
                 left = left.saturating_sub(1);
                 let sent = match entry.result() {
                     bytes if bytes >= 0 => SendOutcome::Bytes(bytes as usize),
-                    error if -error == libc::EAGAIN || -error == libc::ENOBUFS => SendOutcome::Full,
-                    error if -error == libc::EINTR => SendOutcome::Bytes(0),
-                    error => SendOutcome::Failed(-error),
+                    error => SendOutcome::from_errno(-error),
                 };
                 on_result(entry.user_data(), sent);
             }
         }
         Ok(())
     }
+}
+
+/// Makes one non-blocking `send` call.
+pub(crate) fn transmit(fd: RawFd, bytes: &[u8]) -> io::Result<usize> {
+    let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
+    // SAFETY: the kernel reads at most `bytes.len()` bytes of `bytes`.
+    let count = unsafe { libc::send(fd, bytes.as_ptr().cast(), bytes.len(), flags) };
+    usize::try_from(count).map_err(|_| io::Error::last_os_error())
 }
 
 #[cfg(test)]
@@ -123,7 +158,14 @@ mod tests {
 
     #[test]
     fn a_batch_reaches_every_socket() {
-        let mut sender = BatchedSocketSender::new().unwrap();
+        both_senders().into_iter().for_each(check_full_batch);
+    }
+
+    fn both_senders() -> [BatchedSocketSender; 2] {
+        [BatchedSocketSender::new().unwrap(), BatchedSocketSender::without_ring()]
+    }
+
+    fn check_full_batch(mut sender: BatchedSocketSender) {
         let pairs: Vec<_> = (0..MAX_BATCH_SENDS).map(|_| pair()).collect();
         for (index, (server, _)) in pairs.iter().enumerate() {
             // SAFETY: the buffer is a static literal.
@@ -142,7 +184,10 @@ mod tests {
 
     #[test]
     fn full_socket_does_not_block_and_closed_socket_fails() {
-        let mut sender = BatchedSocketSender::new().unwrap();
+        both_senders().into_iter().for_each(check_full_and_closed_sockets);
+    }
+
+    fn check_full_and_closed_sockets(mut sender: BatchedSocketSender) {
         let (full, _reader) = pair();
         let (dead, _) = pair();
         dead.shutdown(std::net::Shutdown::Both).unwrap();

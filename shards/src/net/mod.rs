@@ -2,7 +2,9 @@
 
 pub(crate) mod accept_notifier;
 pub(crate) mod accept_polling;
+pub(crate) mod backend;
 pub(crate) mod batch_sender;
+pub(crate) mod epoll;
 pub(crate) mod listen;
 pub(crate) mod probe;
 pub(crate) mod proxy_protocol;

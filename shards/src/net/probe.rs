@@ -51,19 +51,22 @@ pub enum IoUringProbeError {
 /// # Errors
 /// If io_uring is unavailable or too old.
 pub fn probe_io_uring() -> Result<(), IoUringProbeError> {
-    let ring = io_uring::IoUring::new(8).map_err(|error| match error.raw_os_error() {
+    let classify = |error: io::Error| match error.raw_os_error() {
         Some(libc::EPERM | libc::EACCES) => IoUringProbeError::Forbidden,
         Some(libc::ENOSYS) => IoUringProbeError::Missing,
         Some(libc::ENOMEM) => IoUringProbeError::Memlock,
         _ => IoUringProbeError::Other(error),
-    })?;
+    };
+    let ring = io_uring::IoUring::new(8).map_err(classify)?;
+    // A seccomp filter can deny each of the three system calls separately.
+    ring.submit().map_err(classify)?;
     // io_uring has no feature flag for multishot polls, so test for resource tagging, which was added in the same
     // release (Linux 5.13).
     if !ring.params().is_feature_resource_tagging() {
         return Err(IoUringProbeError::Unsupported { operation: "multishot polls" });
     }
     let mut probe = io_uring::Probe::new();
-    ring.submitter().register_probe(&mut probe)?;
+    ring.submitter().register_probe(&mut probe).map_err(classify)?;
     let needed = [
         (io_uring::opcode::Send::CODE, "send"),
         (io_uring::opcode::Accept::CODE, "accept"),

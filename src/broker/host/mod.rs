@@ -2,6 +2,7 @@
 
 pub(super) mod clock;
 pub(super) mod directories;
+pub(super) mod io_backend;
 pub(super) mod limits;
 pub(super) mod memory;
 pub(super) mod notify;

@@ -1,5 +1,6 @@
 //! Kernel checks: version, io_uring, kernel TLS, clock and transparent huge pages.
 
+use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_session::KernelTls;
 use streamcast_shards::{IoUringProbeError, probe_io_uring};
 
@@ -24,7 +25,7 @@ fn version(host: &ProcSysfsReader) -> DoctorCheckResult {
         return DoctorCheckResult::ok("kernel", format!("Linux {found}"));
     }
     let (major, minor) = MIN_KERNEL_VERSION;
-    DoctorCheckResult::fail("kernel", format!("Linux {found}"), format!("boot Linux {major}.{minor} or newer"))
+    DoctorCheckResult::warn("kernel", format!("Linux {found}"), format!("boot Linux {major}.{minor} or newer"))
 }
 
 fn io_uring(host: &ProcSysfsReader, probed: Result<(), IoUringProbeError>) -> DoctorCheckResult {
@@ -36,12 +37,16 @@ fn io_uring(host: &ProcSysfsReader, probed: Result<(), IoUringProbeError>) -> Do
             "run the broker as this user too, or: sysctl -w kernel.io_uring_disabled=0",
         ),
         (Ok(()), _) => DoctorCheckResult::ok("io_uring", "available"),
-        (Err(_), Some("2")) => DoctorCheckResult::fail(
+        (Err(_), Some("2")) => DoctorCheckResult::warn(
             "io_uring",
-            "disabled, kernel.io_uring_disabled is 2",
+            "disabled, kernel.io_uring_disabled is 2, so shards use epoll",
             "sysctl -w kernel.io_uring_disabled=0, and persist it in /etc/sysctl.d",
         ),
-        (Err(error), _) => DoctorCheckResult::from_error("io_uring", &error, "use a kernel with io_uring"),
+        (Err(error), _) => DoctorCheckResult::warn(
+            "io_uring",
+            format!("{}, so shards use epoll", error.coded()),
+            error.help_text().unwrap_or_else(|| "use a kernel with io_uring".to_owned()),
+        ),
     }
 }
 
@@ -106,9 +111,9 @@ mod tests {
             ("6.18.4-generic\n", DoctorCheckSeverity::Ok),
             ("5.19.0", DoctorCheckSeverity::Ok),
             ("10.0", DoctorCheckSeverity::Ok),
-            ("5.15.0-91", DoctorCheckSeverity::Fail),
-            ("4.9", DoctorCheckSeverity::Fail),
-            ("", DoctorCheckSeverity::Fail),
+            ("5.15.0-91", DoctorCheckSeverity::Warn),
+            ("4.9", DoctorCheckSeverity::Warn),
+            ("", DoctorCheckSeverity::Warn),
         ] {
             let (_directory, host) = fake_host(&[("proc/sys/kernel/osrelease", release)]);
             assert_eq!(version(&host).level, level, "{release}");
@@ -122,8 +127,8 @@ mod tests {
         for (setting, probed, level, found) in [
             ("0", Ok(()), DoctorCheckSeverity::Ok, "available"),
             ("1", Ok(()), DoctorCheckSeverity::Warn, "available to this user only"),
-            ("2", forbidden(), DoctorCheckSeverity::Fail, "disabled"),
-            ("0", forbidden(), DoctorCheckSeverity::Fail, "io_uring is forbidden"),
+            ("2", forbidden(), DoctorCheckSeverity::Warn, "disabled"),
+            ("0", forbidden(), DoctorCheckSeverity::Warn, "io_uring is forbidden"),
         ] {
             let (_directory, host) = fake_host(&[("proc/sys/kernel/io_uring_disabled", setting)]);
             let finding = io_uring(&host, probed);

@@ -68,11 +68,8 @@ fn files(hard: u64) -> DoctorCheckResult {
 fn locked(hard: u64, shards: usize) -> DoctorCheckResult {
     let found = format!("up to {} bytes of locked memory, {} needed", format_limit(hard), locked_bytes_needed(shards));
     const FIX: &str = "LimitMEMLOCK=64M in the systemd unit, or ulimit -l 65536";
-    if hard < locked_bytes_needed(1) {
-        DoctorCheckResult::fail("memlock", found, FIX)
-    } else if hard < locked_bytes_needed(shards) {
-        // A locked-memory limit below what all shards need is only a warning, because a process with `CAP_IPC_LOCK` may
-        // exceed `RLIMIT_MEMLOCK`.
+    if hard < locked_bytes_needed(shards) {
+        // This is not a failure, because shards fall back to epoll.
         DoctorCheckResult::warn("memlock", found, FIX)
     } else {
         DoctorCheckResult::ok("memlock", found)
@@ -103,7 +100,7 @@ mod tests {
             assert_eq!(files(hard).level, level, "{hard}");
         }
         for (hard, shards, level) in [
-            (64 << 10, 1, DoctorCheckSeverity::Fail),
+            (64 << 10, 1, DoctorCheckSeverity::Warn),
             (512 << 10, 1, DoctorCheckSeverity::Ok),
             (512 << 10, 2, DoctorCheckSeverity::Warn),
             (libc::RLIM_INFINITY, 256, DoctorCheckSeverity::Ok),

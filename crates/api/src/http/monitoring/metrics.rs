@@ -425,7 +425,7 @@ const SHARD_COUNTERS: [PrometheusMetricDescriptor<ShardCounters, AtomicU64>; 16]
     ),
 ];
 
-const SHARD_GAUGES: [PrometheusMetricDescriptor<ShardCounters, AtomicI64>; 10] = [
+const SHARD_GAUGES: [PrometheusMetricDescriptor<ShardCounters, AtomicI64>; 11] = [
     (
         "streamcast_connections",
         "Connections open on the shard, excluding those passed on to the HTTP server.",
@@ -439,6 +439,7 @@ const SHARD_GAUGES: [PrometheusMetricDescriptor<ShardCounters, AtomicI64>; 10] =
     ("streamcast_tls_kernel_connections", "Open TLS WebSocket connections that the kernel encrypts (kTLS).", |shard| {
         &shard.tls_kernel_connections
     }),
+    ("streamcast_epoll_shards", "1 if the shard runs on epoll, 0 on io_uring.", |shard| &shard.epoll_shards),
     ("streamcast_feeds", "Feeds on the shard. A feed is a buffer of live frames shared by subscribers.", |shard| {
         &shard.feeds
     }),
