@@ -1,6 +1,7 @@
 //! The broker: wires the journal, lake, shards and HTTP server together, and starts and stops them in order.
 
 mod admin;
+mod certificate_watcher;
 mod commit_dispatch;
 mod connections;
 mod disk_guard;

@@ -7,10 +7,12 @@ use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_replication::read_or_create_secret;
 use streamcast_session::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, RustlsRecordLayer, TlsFiles};
 use streamcast_shards::TlsMode;
-use streamcast_sys::PanicMonitor;
+use streamcast_sys::{BackgroundNiceLevel, PanicMonitor, ThreadCpuAssignment};
 use streamcast_table::ObjectStoreClient;
 
+use super::certificate_watcher::CertificateWatcher;
 use super::error::BrokerError;
+use super::server::enter_background;
 use super::stream::lake_setup::store_config;
 use crate::config::{BrokerConfig, KernelTlsMode};
 
@@ -82,6 +84,21 @@ pub(crate) fn load_certificates(
     Ok(Some(ReloadableTlsConfig::load(&files, for_ktls)?))
 }
 
+/// Starts the thread that reloads changed TLS files, unless TLS is disabled.
+pub(crate) fn watch_certificates(
+    certificates: Option<&ReloadableTlsConfig>,
+    plan: &ThreadCpuAssignment,
+    panic_monitor: &PanicMonitor,
+) -> Result<Option<CertificateWatcher>, BrokerError> {
+    let Some(certificates) = certificates else { return Ok(None) };
+    let (plan, panic_guard) = (plan.clone(), panic_monitor.guard("the certificate watcher"));
+    let init_thread = move || {
+        enter_background(&plan, BackgroundNiceLevel::Maintenance);
+        panic_guard
+    };
+    CertificateWatcher::start(certificates.clone(), init_thread).map(Some).map_err(BrokerError::ThreadSpawn)
+}
+
 /// Chooses the TLS record layer of an upgraded WebSocket connection.
 ///
 /// Subscribers use kernel TLS, because many of them receive the same bytes. Publishers stay in user space: they send
@@ -103,7 +120,7 @@ pub(crate) fn tls_mode(
 }
 
 /// Reloads the policy and the certificates. A file that fails to load leaves its previous version in effect.
-/// Returns whether all were loaded.
+/// Returns whether the policy was loaded; `certificates` records its own result.
 pub(crate) fn reload(authenticator: &Authenticator, certificates: &Option<ReloadableTlsConfig>) -> bool {
     let policy = authenticator.reload();
     match &policy {
@@ -121,5 +138,5 @@ pub(crate) fn reload(authenticator: &Authenticator, certificates: &Option<Reload
             tracing::error!(target: "audit", error = %error.coded(), help = error.help_text(), "cannot reload the certificates; the previous ones stay in effect");
         }
     }
-    policy.is_ok() && !matches!(certificates, Some(Err(_)))
+    policy.is_ok()
 }

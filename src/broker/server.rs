@@ -47,6 +47,7 @@ pub(crate) use self::main_loop::{announce, serve};
 use self::recovery::RecoveredRoot;
 pub(crate) use self::reload::ConfigLoader;
 use super::admin::{BrokerAdmin, client_url};
+use super::certificate_watcher::CertificateWatcher;
 use super::commit_dispatch::CommitToShardsDispatcher;
 use super::disk_guard::DiskGuard;
 use super::embed::{BrokerHandle, BrokerLink, BrokerServices, HostSettings};
@@ -96,6 +97,7 @@ pub(crate) struct RunningBroker {
     authenticator: Authenticator,
     lake: Arc<TableMaintenanceService>,
     certificates: Option<ReloadableTlsConfig>,
+    _certificate_watcher: Option<CertificateWatcher>,
     stop_timeout: Duration,
     watchdog: DataRootWatchdog,
     admin_socket: Option<AdminSocketPath>,
@@ -140,6 +142,7 @@ impl RunningBroker {
         };
         let ktls = security::probe_kernel_tls(config);
         let certificates = security::load_certificates(config, ktls.is_some())?;
+        let certificate_watcher = security::watch_certificates(certificates.as_ref(), &plan, &telemetry.panic_monitor)?;
         let mut config = BrokerConfig { memory: memory::effective_limits(config, shards), ..config.clone() };
         config.place_tables_in_group();
         config.io = io_backend::resolve(config.io, shards)?;
@@ -261,6 +264,7 @@ impl RunningBroker {
             authenticator,
             lake,
             certificates,
+            _certificate_watcher: certificate_watcher,
             stop_timeout: config.stop_timeout,
             admin_socket: None,
             disk_guard,

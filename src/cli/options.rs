@@ -79,7 +79,7 @@ pub(crate) struct ConfigOverrideCliArgs {
     /// API key file written by `keys`, reloaded on SIGHUP [default: none]
     #[arg(long, value_name = "FILE")]
     pub keys: Option<PathBuf>,
-    /// PEM certificate chain; enables TLS and is reloaded on SIGHUP [default: none]
+    /// PEM certificate chain; enables TLS and is reloaded when it changes [default: none]
     #[arg(long, value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
     /// PEM private key of the certificate [default: none]

@@ -361,6 +361,7 @@ impl HttpRequestDispatcher {
         families.extend(self.forwarder.metrics());
         let mut failed = self.settings.registry.failed_names();
         failed.extend(self.settings.batches.iter().flat_map(|batches| batches.failed_names()));
+        let certificates = self.settings.certificates.as_ref();
         for (name, help, value) in [
             (
                 "streamcast_http_connections",
@@ -383,7 +384,15 @@ impl HttpRequestDispatcher {
                 "streamcast_reload_unfinished",
                 "1 if the last reload of the policy and certificates failed or is still running, \
                      otherwise 0.",
-                usize::from(self.telemetry.is_reload_unfinished.load(Relaxed)),
+                usize::from(
+                    self.telemetry.is_reload_unfinished.load(Relaxed)
+                        || certificates.is_some_and(|it| it.has_reload_failed()),
+                ),
+            ),
+            (
+                "streamcast_tls_certificate_expiry_timestamp_seconds",
+                "Time at which the served certificate expires, in seconds since the Unix epoch; 0 without TLS.",
+                certificates.and_then(|it| it.expiry_s()).unwrap_or(0) as usize,
             ),
             (
                 "streamcast_event_stream_tickets",

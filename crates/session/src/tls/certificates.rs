@@ -1,10 +1,14 @@
 //! Loads the server certificate, private key and client CAs from PEM files, and reloads them at run time.
 
-#![expect(clippy::disallowed_types, reason = "only the HTTP and reload threads take this lock")]
+#![expect(clippy::disallowed_types, reason = "only the HTTP and reload threads take these locks")]
 
 use std::collections::HashSet;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
 
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::CryptoProvider;
@@ -34,6 +38,17 @@ pub struct TlsFiles {
     pub client_ca: Option<PathBuf>,
 }
 
+impl TlsFiles {
+    /// Hashes the contents of the files. An unreadable file counts as one particular content.
+    fn fingerprint(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        for path in [&self.cert, &self.key].into_iter().chain(&self.client_ca) {
+            read_pem_file(path).ok().hash(&mut hasher);
+        }
+        hasher.finish()
+    }
+}
+
 /// The server's current TLS configuration, reloadable from its files. Clones share the state.
 #[derive(Clone)]
 pub struct ReloadableTlsConfig(Arc<ReloadableTlsConfigInner>);
@@ -41,7 +56,24 @@ pub struct ReloadableTlsConfig(Arc<ReloadableTlsConfigInner>);
 struct ReloadableTlsConfigInner {
     files: TlsFiles,
     allow_ktls: bool,
-    config: RwLock<Arc<ServerConfig>>,
+    loaded: RwLock<LoadedTlsConfig>,
+    /// Locked for a whole reload, so that an older version of the files cannot replace a newer one.
+    fingerprints: Mutex<TlsFingerprints>,
+    has_reload_failed: AtomicBool,
+}
+
+struct LoadedTlsConfig {
+    config: Arc<ServerConfig>,
+    /// `notAfter` of the server's certificate.
+    expiry: Option<UnixTime>,
+}
+
+/// Values of [`TlsFiles::fingerprint`].
+struct TlsFingerprints {
+    /// Taken just before the last attempt to load the files.
+    attempted: u64,
+    /// Taken by the last call of [`ReloadableTlsConfig::reload_if_changed`].
+    polled: u64,
 }
 
 impl ReloadableTlsConfig {
@@ -50,8 +82,14 @@ impl ReloadableTlsConfig {
     /// # Errors
     /// If a file is unreadable or invalid, or the key does not match the certificate.
     pub fn load(files: &TlsFiles, allow_ktls: bool) -> Result<Self, TlsConfigError> {
-        let config = RwLock::new(config(files, allow_ktls)?);
-        Ok(Self(Arc::new(ReloadableTlsConfigInner { files: files.clone(), allow_ktls, config })))
+        let fingerprint = files.fingerprint();
+        Ok(Self(Arc::new(ReloadableTlsConfigInner {
+            files: files.clone(),
+            allow_ktls,
+            loaded: RwLock::new(config(files, allow_ktls)?),
+            fingerprints: Mutex::new(TlsFingerprints { attempted: fingerprint, polled: fingerprint }),
+            has_reload_failed: AtomicBool::new(false),
+        })))
     }
 
     /// Reloads the files. Existing connections are unaffected.
@@ -59,15 +97,49 @@ impl ReloadableTlsConfig {
     /// # Errors
     /// As for [`Self::load`]. The previous configuration stays in effect.
     pub fn reload(&self) -> Result<(), TlsConfigError> {
-        let config = config(&self.0.files, self.0.allow_ktls)?;
-        *self.0.config.write().unwrap_or_else(PoisonError::into_inner) = config;
+        let mut fingerprints = self.0.fingerprints.lock().unwrap_or_else(PoisonError::into_inner);
+        fingerprints.attempted = self.0.files.fingerprint();
+        self.replace_config()
+    }
+
+    /// Reloads the files if they have changed since the last reload but not since the previous call, and returns whether
+    /// it did. The delay skips half-written files, which can be valid but lack an intermediate certificate or a CRL.
+    ///
+    /// # Errors
+    /// As for [`Self::reload`]. The same contents are not tried again.
+    pub fn reload_if_changed(&self) -> Result<bool, TlsConfigError> {
+        let mut fingerprints = self.0.fingerprints.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = self.0.files.fingerprint();
+        if std::mem::replace(&mut fingerprints.polled, current) != current || fingerprints.attempted == current {
+            return Ok(false);
+        }
+        fingerprints.attempted = current;
+        self.replace_config().map(|()| true)
+    }
+
+    fn replace_config(&self) -> Result<(), TlsConfigError> {
+        let loaded = config(&self.0.files, self.0.allow_ktls);
+        self.0.has_reload_failed.store(loaded.is_err(), Relaxed);
+        *self.0.loaded.write().unwrap_or_else(PoisonError::into_inner) = loaded?;
         Ok(())
+    }
+
+    /// Returns whether the last reload failed.
+    #[must_use]
+    pub fn has_reload_failed(&self) -> bool {
+        self.0.has_reload_failed.load(Relaxed)
+    }
+
+    /// Returns the end of the served certificate's validity period, in seconds since the Unix epoch.
+    #[must_use]
+    pub fn expiry_s(&self) -> Option<u64> {
+        self.0.loaded.read().unwrap_or_else(PoisonError::into_inner).expiry.map(|time| time.as_secs())
     }
 
     /// Returns the configuration for new connections.
     #[must_use]
     pub fn current(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.0.config.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.0.loaded.read().unwrap_or_else(PoisonError::into_inner).config)
     }
 
     /// Loads the configuration with which this broker connects to its other nodes. It trusts the system roots and its own
@@ -85,7 +157,7 @@ impl ReloadableTlsConfig {
     }
 }
 
-fn config(files: &TlsFiles, allow_ktls: bool) -> Result<Arc<ServerConfig>, TlsConfigError> {
+fn config(files: &TlsFiles, allow_ktls: bool) -> Result<LoadedTlsConfig, TlsConfigError> {
     let mut provider = rustls::crypto::ring::default_provider();
     // Prefer AES-128-GCM: all offered suites are secure enough, and it is the fastest.
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
@@ -97,6 +169,7 @@ fn config(files: &TlsFiles, allow_ktls: bool) -> Result<Arc<ServerConfig>, TlsCo
     };
     let chain = load_certificates(&files.cert)?;
     check_chain(&files.cert, &chain, &provider)?;
+    let expiry = chain.first().and_then(|leaf| not_after(leaf, &provider));
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(pair)?;
@@ -131,7 +204,7 @@ fn config(files: &TlsFiles, allow_ktls: bool) -> Result<Arc<ServerConfig>, TlsCo
         config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
     }
-    Ok(Arc::new(config))
+    Ok(LoadedTlsConfig { config: Arc::new(config), expiry })
 }
 
 /// Rejects a chain with an unparsable certificate. Only warns about the validity period, since the local clock may be
@@ -146,12 +219,27 @@ fn check_chain(path: &Path, chain: &[CertificateDer<'_>], provider: &CryptoProvi
 }
 
 fn validity_problem(leaf: &CertificateDer<'_>, now: UnixTime, provider: &CryptoProvider) -> Option<&'static str> {
+    match verification_error(leaf, now, provider)? {
+        CertificateError::ExpiredContext { .. } => Some("has expired"),
+        CertificateError::NotValidYetContext { .. } => Some("is not valid yet"),
+        _ => None,
+    }
+}
+
+/// Returns the end of a certificate's validity period, which rustls exposes only in the error for an expired one.
+fn not_after(leaf: &CertificateDer<'_>, provider: &CryptoProvider) -> Option<UnixTime> {
+    match verification_error(leaf, UnixTime::since_unix_epoch(Duration::MAX), provider)? {
+        CertificateError::ExpiredContext { not_after, .. } => Some(not_after),
+        _ => None,
+    }
+}
+
+fn verification_error(leaf: &CertificateDer<'_>, now: UnixTime, provider: &CryptoProvider) -> Option<CertificateError> {
     let (leaf, algorithms) = (ParsedCertificate::try_from(leaf).ok()?, provider.signature_verification_algorithms.all);
     // rustls checks a certificate's validity period before its issuer, so an empty root store suffices to detect
     // expiry.
     match verify_server_cert_signed_by_trust_anchor(&leaf, &RootCertStore::empty(), &[], now, algorithms) {
-        Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) => Some("has expired"),
-        Err(rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext { .. })) => Some("is not valid yet"),
+        Err(rustls::Error::InvalidCertificate(error)) => Some(error),
         _ => None,
     }
 }
@@ -273,11 +361,35 @@ mod tests {
     }
 
     #[test]
+    fn changed_files_are_tried_once_when_they_are_stable() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        let files = TlsFiles { cert: path("cert.pem"), key: path("key.pem"), client_ca: Some(path("ca.pem")) };
+        let write = |name, text: &str| std::fs::write(path(name), text).unwrap();
+        write("cert.pem", CERT);
+        write("key.pem", KEY);
+        write("ca.pem", CERT);
+        let certificates = ReloadableTlsConfig::load(&files, false).unwrap();
+        let poll_thrice = || [(); 3].map(|()| certificates.reload_if_changed().ok());
+        assert_eq!(poll_thrice(), [Some(false); 3]);
+        write("key.pem", OTHER_KEY);
+        assert_eq!(poll_thrice(), [Some(false), None, Some(false)]);
+        assert!(certificates.has_reload_failed());
+        write("key.pem", KEY);
+        assert_eq!(poll_thrice(), [Some(false), Some(true), Some(false)]);
+        assert!(!certificates.has_reload_failed());
+        write("ca.pem", &CERT.repeat(2));
+        assert_eq!(poll_thrice(), [Some(false), Some(true), Some(false)]);
+        write("ca.pem", CERT);
+        certificates.reload().unwrap();
+        assert_eq!(poll_thrice(), [Some(false); 3]);
+    }
+
+    #[test]
     fn validity_period_is_checked() {
         let (leaf, provider) =
             (CertificateDer::from_pem_slice(CERT.as_bytes()).unwrap(), rustls::crypto::ring::default_provider());
-        let in_year =
-            |year: u64| UnixTime::since_unix_epoch(std::time::Duration::from_secs((year - 1970) * 31_557_600));
+        let in_year = |year: u64| UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 31_557_600));
         let found = [2000, 2100, 2200].map(|year| validity_problem(&leaf, in_year(year), &provider));
         assert_eq!(found, [Some("is not valid yet"), None, Some("has expired")]);
     }
