@@ -39,7 +39,7 @@ use streamcast_shards::{
 };
 use streamcast_sys::{
     BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment, allowed_cores, enable_throttle, format_core_list,
-    lower_thread_priority, now_us, plan_cores, try_pin_current_thread,
+    lower_thread_priority, now_us, observe_clock, plan_cores, try_pin_current_thread,
 };
 
 use self::http_setup::{handoff, start_http};
@@ -121,6 +121,7 @@ impl RunningBroker {
             limits::raise_rlimits();
         }
         clock::check_clock(SystemTime::now())?;
+        observe_clock();
         let allowed = allowed_cores();
         let plan = plan_cores(&config.cores, &allowed)?;
         if plan.shards.len() > MAX_SHARDS {

@@ -5,12 +5,14 @@
 //! - Resource limits: [`cgroup_cpu_quota`], [`cgroup_memory_limit`].
 //! - Files: [`create_dir_durable`], [`remove_durable`], [`IncrementalWritebackWriter`], and [`failpoint`] for crash tests.
 //! - Metrics: [`BrokerTelemetry`], whose counters are atomics that any thread can read.
+//! - Time: [`now_us`], which ignores temporary steps of the system clock.
 //! - TLS: [`load_certificates`], [`tls_client_config`].
 //!
 //! Scheduling requests are best effort: the broker stays correct if the kernel refuses them. Functions named `durable`
 //! return only after the directory change has been fsynced.
 
 mod cgroup;
+mod clock;
 mod cores;
 mod disk;
 mod failpoints;
@@ -26,6 +28,7 @@ mod tls_roots;
 mod writeback;
 
 pub use cgroup::{CgroupCpuQuota, CgroupMemoryLimit, cgroup_cpu_quota, cgroup_memory_limit};
+pub use clock::{clock_ahead_s, now_us, observe_clock};
 pub use cores::{
     BackgroundNiceLevel, CpuAffinityOptions, CpuAssignmentError, PinnedThreadKind, PriorityBoost, ThreadCpuAssignment,
     allowed_cores, confine_current_thread, format_core_list, lower_thread_priority, parse_core_list,
@@ -46,7 +49,7 @@ pub use runtime::{TypeErasedBlockingTask, TypeErasedResult, block_on, spawn_bloc
 pub use shared_core::ShardWriterYieldFlags;
 pub use telemetry::{
     BrokerTelemetry, KeyIndexMetrics, LOST_LOG_LINES_TOTAL, LogRateLimiter, PanicGuard, PanicMonitor, ShardCounters,
-    StreamCounters, StreamParquetFileStats, StreamTableMetrics, WebSocketCloseCause, WriterCounters, now_us,
+    StreamCounters, StreamParquetFileStats, StreamTableMetrics, WebSocketCloseCause, WriterCounters,
     should_log_blocker,
 };
 pub use throttling::{ThrottlePriority, enable_throttle, throttle, with_priority};

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
 
 use crate::disk::DiskCounters;
 use crate::histogram::Log2Histogram;
@@ -16,13 +16,6 @@ use crate::subscriber_lag::SubscriberLagState;
 
 /// Log lines dropped because standard error did not accept them. A static, because logging starts before the broker.
 pub static LOST_LOG_LINES_TOTAL: AtomicU64 = AtomicU64::new(0);
-
-/// Returns the wall clock in microseconds since the Unix epoch, the unit of row timestamps.
-#[must_use]
-#[inline]
-pub fn now_us() -> i64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as i64)
-}
 
 /// Limits a recurring log message to its first occurrence and then one per minute.
 #[derive(Debug, Default)]

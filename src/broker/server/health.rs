@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_sys::observe_clock;
 
 use super::{BrokerError, ReplicationNode, RetainedListeners, RunningBroker, join_shards};
 use crate::broker::replication::{NodeError, NodeEvent};
 use crate::config::StreamConfig;
 
-/// Interval at which a serving broker checks its threads and its data root.
+/// Interval at which a serving broker checks its threads, its data root and the system clock.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Interval at which a replicated broker checks for a change of its role.
@@ -58,6 +59,7 @@ impl RunningBroker {
             }
             if self.replication.is_none() || checked_at.is_none_or(|at| at.elapsed() >= HEALTH_CHECK_INTERVAL) {
                 checked_at = Some(Instant::now());
+                observe_clock();
                 self = self.check_data_root().inspect_err(|_| on_stopping())?;
                 self.replication.iter_mut().for_each(|node| node.log_published_ends(&self.streams));
             }

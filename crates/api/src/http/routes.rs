@@ -17,7 +17,7 @@ use prometheus::core::Collector;
 use prometheus::{IntCounterVec, IntGaugeVec, Opts};
 use streamcast_auth::{AuthAction, AuthResource, TICKET_LIFETIME};
 use streamcast_proto::WebSocketCloseReason;
-use streamcast_sys::BrokerTelemetry;
+use streamcast_sys::{BrokerTelemetry, clock_ahead_s};
 use tower::ServiceExt;
 
 use super::auth::access::ACCESS_PATH;
@@ -398,6 +398,11 @@ impl HttpRequestDispatcher {
                 "streamcast_event_stream_tickets",
                 "Tickets that can reopen an event stream; at most 131,072.",
                 self.settings.authenticator.event_stream_tickets(),
+            ),
+            (
+                "streamcast_clock_ahead_seconds",
+                "Size of a recent forward step of the system clock that timestamps and retention ignore; normally 0.",
+                clock_ahead_s() as usize,
             ),
             (
                 "streamcast_failing_issuers",

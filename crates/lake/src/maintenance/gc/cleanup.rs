@@ -522,7 +522,7 @@ fn list_directory(directory: &Path) -> Result<Vec<(PathBuf, Duration)>, Maintena
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(fail(error)),
     };
-    let now = SystemTime::now();
+    let now = SystemTime::UNIX_EPOCH + Duration::from_micros(now_us().unsigned_abs());
     let mut files = Vec::new();
     for entry in entries {
         let entry = entry.map_err(fail)?;

@@ -1,11 +1,10 @@
 //! The commit path shared by all table changes: locking, fencing, snapshots and metadata versions.
 
 use std::collections::{BTreeMap, HashMap};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use iceberg::spec::{MAIN_BRANCH, ManifestFile, Operation, Snapshot, Summary, TableMetadata, TableMetadataBuilder};
 use serde_json::json;
-use streamcast_sys::failpoint;
+use streamcast_sys::{failpoint, now_us};
 use uuid::Uuid;
 
 use crate::iceberg_table::error::TableError;
@@ -101,10 +100,9 @@ pub(crate) fn is_our_snapshot(snapshot: &Snapshot) -> bool {
     snapshot.summary().additional_properties.contains_key(OFFSETS_SUMMARY_KEY)
 }
 
-/// Returns the system time in Unix milliseconds.
+/// Returns [`now_us`] in milliseconds.
 pub(crate) fn now_ms() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis());
-    i64::try_from(since).unwrap_or(i64::MAX)
+    now_us() / 1000
 }
 
 /// Returns `now_ms`, or `before_ms + 1` if the clock went backwards, so that commit times stay ordered.
