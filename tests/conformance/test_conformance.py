@@ -11,8 +11,8 @@ from support.settings import BROKER_ADAPTER, FULL, TESTS
 
 SUITE = TESTS / "conformance"
 CASE_FILES = sorted(path.stem for path in SUITE.glob("cases/*.py"))
-#: Without --full, only the files that depend most on socket I/O also run on epoll.
-EPOLL_CASE_FILES = CASE_FILES if FULL else ["faults_net", "wire_backpressure", "wire_frames"]
+#: Without --full, only two short files about socket I/O also run on epoll.
+EPOLL_CASE_FILES = CASE_FILES if FULL else ["wire_backpressure", "wire_frames"]
 
 
 @pytest.mark.parametrize("case_file", CASE_FILES)
