@@ -249,6 +249,55 @@ class JwtAuthentication(AuthTestCase):
             self.assertEqual(await self.codes(upgrade("/r", self.token())), [101])
             self.assertEqual(await self.metric("streamcast_failing_issuers"), 0)
 
+    async def test_jwks_is_fetched_through_the_proxy_with_a_user_agent_and_redirects(self):
+        cert, key = certificate(self.broker.home, "issuer", host="id.test")
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(cert, key)
+        keys, heads = (self.broker.home / "jwks.json").read_bytes(), []
+
+        async def proxy_and_issuer(reader, writer):
+            heads.append(await reader.readuntil(b"\r\n\r\n"))
+            writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
+            await writer.start_tls(context)
+            heads.append(await reader.readuntil(b"\r\n\r\n"))
+            status = b"200 OK" if heads[-1].startswith(b"GET /moved ") else b"302 Found\r\nLocation: /moved"
+            writer.write(b"HTTP/1.1 %s\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s" % (status, len(keys), keys))
+            writer.close()
+
+        async with await asyncio.start_server(proxy_and_issuer, "127.0.0.1") as proxy:
+            self.rules.write_text(self.rules.read_text().replace('jwks_file = "jwks.json"', 'jwks_url = "https://id.test/keys"'))
+            address = f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+            with mock.patch.dict(os.environ, SSL_CERT_FILE=str(cert), HTTPS_PROXY=address, NO_PROXY="other.test"):
+                await self.broker.restart()
+            self.assertEqual(await self.codes(upgrade("/r", self.token(exp=time.time() + 3600))), [101])
+        self.assertTrue(heads[0].startswith(b"CONNECT id.test:443 "), heads)
+        self.assertIn(b"user-agent: streamcast-uring/", heads[-1].lower())
+
+    async def test_withdrawn_signing_key_closes_its_connections_at_the_next_refresh(self):
+        self.rules.write_text(self.rules.read_text().replace("leeway_s = 0", "refresh_s = 10"))
+        await self.reload("policy reloaded")
+        token, keys = self.token(exp=time.time() + 3600), self.broker.home / "jwks.json"
+        async with websockets.connect(self.broker.uri("r"), additional_headers=token) as signed, \
+                websockets.connect(self.broker.uri("r"), additional_headers=basic()) as ann:
+            await signed.recv(), await ann.recv()
+            # The new key has the id of the old one.
+            keys.write_text(json.dumps({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": "k", "x": self.text(bytes(range(32)))}]}))
+            await asyncio.wait_for(signed.wait_closed(), 15 + TIMEOUT_S)
+            self.assertEqual(signed.close_code, 4401)
+            self.assertEqual(await self.codes(upgrade("/r", token)), [401])
+            await (await ann.ping())
+
+    async def test_signed_tokens_are_no_guesses_and_the_log_explains_their_rejection(self):
+        self.rules.write_text("[limits]\nfailures = 1\nfailure_s = 600\n" + self.rules.read_text())
+        await self.reload("policy reloaded")
+        later = int(time.time()) + 3600
+        for wrong in {"aud": "account"}, {"iss": "https://id.example/"}, {"exp": 1}, {"nbf": later}:
+            self.assertEqual(await self.codes(upgrade("/r", self.token(**{"exp": later} | wrong))), [401])
+            line = [json.loads(line) for line in self.log().splitlines() if "token rejected" in line][-1]
+            [(claim, value)] = wrong.items()
+            self.assertEqual((claim in line["reason"].split(), line["found"]), (True, json.dumps(value)))
+        self.assertEqual(await self.codes(upgrade("/r", self.token(exp=later))), [101])
+
     async def test_outbox_retries_while_the_issuer_is_unavailable_at_startup(self):
         keys, moved = self.broker.home / "jwks.json", self.broker.home / "away.json"
         keys.rename(moved)

@@ -5,11 +5,11 @@ import tempfile
 from pathlib import Path
 
 
-def certificate(home: Path, name: str, *, is_authority: bool = False, signer: tuple[Path, Path] | None = None) -> tuple[Path, Path]:
-    """Returns the paths of a new localhost certificate and its key. It is self-signed unless `signer` is given."""
+def certificate(home: Path, name: str, *, is_authority: bool = False, signer: tuple[Path, Path] | None = None, host: str = "localhost") -> tuple[Path, Path]:
+    """Returns the paths of a new certificate for `host` and its key. It is self-signed unless `signer` is given."""
     cert, key = home / f"{name}.pem", home / f"{name}.key"
     command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2"]
-    command += ["-subj", f"/CN={name}", "-addext", "subjectAltName=DNS:localhost,IP:127.0.0.1"]
+    command += ["-subj", f"/CN={name}", "-addext", f"subjectAltName=DNS:{host},IP:127.0.0.1"]
     command += ["-addext", f"basicConstraints=critical,CA:{'TRUE' if is_authority else 'FALSE'}"]
     command += ["-CA", signer[0], "-CAkey", signer[1]] if signer else []
     subprocess.run([*command, "-keyout", key, "-out", cert], check=True, capture_output=True)

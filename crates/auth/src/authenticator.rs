@@ -211,10 +211,12 @@ impl Authenticator {
         self.0.policy().map_or(0, |policy| policy.failing_issuers())
     }
 
-    /// Returns a counter that changes whenever a new policy takes effect.
+    /// Returns a counter that changes whenever a new policy takes effect or an issuer withdraws a signing key.
     #[must_use]
     pub fn generation(&self) -> u64 {
-        self.0.generation.load(Ordering::Acquire)
+        let reloads = self.0.generation.load(Ordering::Acquire);
+        let policy = self.0.sources.is_configured().then(|| self.0.policy()).flatten();
+        reloads << 32 | u64::from(policy.map_or(0, |policy| policy.key_withdrawals()))
     }
 
     /// Revalidates a connection's grant against the current policy. Returns the updated principal, or `None` if access
@@ -429,7 +431,7 @@ impl AuthenticatorInner {
         let now = Instant::now();
         let peer = client_address(head, &policy);
         let fingerprint = credential.fingerprint(&self.salt);
-        let cached = match policy.cache.get(&fingerprint, now) {
+        let cached = match policy.cached(&fingerprint, now) {
             Some(Ok(found)) if found.expires().is_none_or(|expires| SystemTime::now() < expires) => Some(found),
             Some(Err(error)) if error.is_undecided() => {
                 return CredentialCacheLookupResult::Done(AuthOutcome::Refused(AuthRejection::Busy));

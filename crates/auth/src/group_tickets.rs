@@ -32,7 +32,7 @@ struct TicketContents {
 enum SerializedAuthMethod {
     Password(String),
     ApiKey(String),
-    Token(String, Vec<String>, Vec<(String, String)>),
+    Token(String, Vec<String>, Vec<(String, String)>, [u8; 32]),
 }
 
 /// Issues a ticket. Returns `None` if the principal presented no credential of the policy.
@@ -41,7 +41,9 @@ pub(crate) fn issue(secret: &GroupSecret, principal: &Principal, now: SystemTime
         AuthMethod::Unauthenticated => return None,
         AuthMethod::Password(hash) => SerializedAuthMethod::Password(hash.to_string()),
         AuthMethod::ApiKey(id) => SerializedAuthMethod::ApiKey(id),
-        AuthMethod::Token { issuer, audiences, roles } => SerializedAuthMethod::Token(issuer, audiences, roles),
+        AuthMethod::Token { issuer, audiences, roles, signing_key } => {
+            SerializedAuthMethod::Token(issuer, audiences, roles, signing_key)
+        }
     };
     let contents =
         TicketContents { issued: now, name: principal.name().to_owned(), expires: principal.expires(), method };
@@ -69,7 +71,9 @@ impl RedeemedTickets {
         let method = match method {
             SerializedAuthMethod::Password(hash) => AuthMethod::Password(hash.into()),
             SerializedAuthMethod::ApiKey(id) => AuthMethod::ApiKey(id),
-            SerializedAuthMethod::Token(issuer, audiences, roles) => AuthMethod::Token { issuer, audiences, roles },
+            SerializedAuthMethod::Token(issuer, audiences, roles, signing_key) => {
+                AuthMethod::Token { issuer, audiences, roles, signing_key }
+            }
         };
         Some(Principal::new(name, GrantSet::default(), expires).with_method(method))
     }
@@ -86,7 +90,12 @@ mod tests {
         for method in [
             AuthMethod::Password("$argon2id$hash".into()),
             AuthMethod::ApiKey("id".to_owned()),
-            AuthMethod::Token { issuer: "issuer".to_owned(), audiences: vec!["broker".to_owned()], roles },
+            AuthMethod::Token {
+                issuer: "issuer".to_owned(),
+                audiences: vec!["broker".to_owned()],
+                roles,
+                signing_key: [7; 32],
+            },
         ] {
             let ann = Principal::new("ann", GrantSet::default(), Some(now + TICKET_LIFETIME * 9)).with_method(method);
             let ticket = issue(&secret, &ann, now).unwrap();

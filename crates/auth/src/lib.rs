@@ -31,6 +31,7 @@
 
 mod action;
 mod api_key;
+mod audit;
 mod authenticator;
 mod error;
 mod event_stream_tickets;
@@ -45,6 +46,7 @@ mod verify;
 
 pub use action::{AuthAction, AuthResource};
 pub use api_key::{ApiKeyFile, ApiKeyRecord, api_key_id, unix_seconds};
+pub use audit::{admit_unauthenticated_line, truncate_field};
 pub use authenticator::{
     AuthOutcome, AuthRejection, Authenticator, NonBlockingAuthResult, VerificationRequest, WebSocketAuthorization,
 };

@@ -59,6 +59,8 @@ pub enum AuthMethod {
         audiences: Vec<String>,
         /// `(claim, value)` pairs of the roles that the token matched.
         roles: Vec<(String, String)>,
+        /// SHA-256 hash of the public key that verified the token.
+        signing_key: [u8; 32],
     },
 }
 

@@ -1,13 +1,13 @@
 //! Verification of JSON Web Tokens from trusted issuers (docs/reference/policy-file.md#token-issuers).
 
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
 
-use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::{Validation, decode};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
+use super::claims::JwtClaims;
 use super::jwks::{ALGORITHMS, JwksCache, JwtVerificationKey};
-use super::unverified::{self, JwtHeader};
+use super::rejection::TokenRejection;
+use super::unverified::UnverifiedJwt;
 use crate::policy::file::{GrantError, IssuerConfig};
 use crate::policy::grants::GrantSet;
 use crate::principal::{AuthMethod, Principal};
@@ -18,13 +18,10 @@ const MAX_NAME_BYTES: usize = 512;
 /// Reason why a credential failed verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CredentialError {
-    /// Error: the password or JWT is invalid. It counts towards the client's limit of failed logins.
+    /// Error: the password is invalid.
     Invalid,
-    /// Error: the JWT is correctly signed, but has expired or has the wrong audience. It does not count towards the
-    /// client's limit of failed logins.
-    Expired,
-    /// Error: the JWT's signing key is not in its issuer's key set (JWKS).
-    UnknownKey,
+    /// Error: the JWT is rejected for this reason.
+    Token(TokenRejection),
     /// The JWT cannot be verified yet: its signing key is unknown and the issuer's key set (JWKS) is being refreshed.
     /// The caller should retry after the refresh.
     JwksPending,
@@ -33,7 +30,22 @@ pub(crate) enum CredentialError {
     JwksUnavailable,
 }
 
+impl From<TokenRejection> for CredentialError {
+    fn from(rejection: TokenRejection) -> Self {
+        Self::Token(rejection)
+    }
+}
+
 impl CredentialError {
+    /// Returns whether the credential counts towards the client's limit of failed logins.
+    pub(crate) fn is_guess(self) -> bool {
+        match self {
+            Self::Invalid => true,
+            Self::Token(rejection) => rejection.is_guess(),
+            Self::JwksPending | Self::JwksUnavailable => false,
+        }
+    }
+
     /// Returns whether verification was inconclusive because the issuer's keys are not available.
     pub(crate) fn is_undecided(self) -> bool {
         matches!(self, Self::JwksPending | Self::JwksUnavailable)
@@ -76,11 +88,12 @@ impl JwtIssuer {
     }
 
     /// Verifies a token's signature and claims against this issuer, and returns its principal.
-    fn verify(&self, token: &str, header: &JwtHeader, now: Instant) -> Result<Principal, CredentialError> {
+    fn verify(&self, jwt: &UnverifiedJwt<'_>, now: Instant) -> Result<Principal, CredentialError> {
+        let header = &jwt.header;
         let (name, algorithm) =
-            ALGORITHMS.into_iter().find(|(name, _)| *name == header.alg).ok_or(CredentialError::Invalid)?;
+            ALGORITHMS.into_iter().find(|(name, _)| *name == header.alg).ok_or(TokenRejection::UnsupportedAlgorithm)?;
         if header.crit.is_some() {
-            return Err(CredentialError::Invalid);
+            return Err(TokenRejection::CriticalHeader.into());
         }
         let is_candidate = |key: &JwtVerificationKey| {
             header.kid.as_ref().is_none_or(|id| key.id.as_ref() == Some(id)) && key.supports(name, algorithm)
@@ -95,59 +108,36 @@ impl JwtIssuer {
                 return Err(if self.jwks.has_failed() {
                     CredentialError::JwksUnavailable
                 } else {
-                    CredentialError::UnknownKey
+                    TokenRejection::UnknownKey.into()
                 });
             }
         }
-        let mut validation = Validation::new(algorithm);
-        validation.set_issuer(&[&self.config.issuer]);
-        validation.set_audience(self.config.audience.as_slice());
-        validation.set_required_spec_claims(&["exp", "iss", "aud"]);
-        validation.validate_nbf = true;
-        validation.leeway = self.config.leeway_s;
-        for key in keys.iter().filter(|key| is_candidate(key)) {
-            match decode::<Map<String, Value>>(token, &key.key, &validation) {
-                Ok(found) => return self.principal(&found.claims).ok_or(CredentialError::Invalid),
-                // jsonwebtoken checks expiry and audience only after the signature, so a JWT with one of these errors
-                // is authentic.
-                Err(error) if matches!(error.kind(), ErrorKind::ExpiredSignature | ErrorKind::InvalidAudience) => {
-                    return Err(CredentialError::Expired);
-                }
-                Err(_) => {}
-            }
-        }
-        Err(CredentialError::Invalid)
+        let has_signed = |key: &&JwtVerificationKey| {
+            jsonwebtoken::crypto::verify(jwt.signature, jwt.signing_input.as_bytes(), &key.key, algorithm)
+                .unwrap_or(false)
+        };
+        let key = keys.iter().filter(|key| is_candidate(key)).find(has_signed);
+        Ok(self.principal(&jwt.claims, key.ok_or(TokenRejection::InvalidSignature)?)?)
     }
 
-    fn principal(&self, claims: &Map<String, Value>) -> Option<Principal> {
-        let subject = claims.get(&self.config.principal_claim)?.as_str()?;
+    /// Checks the claims of a token that `key` has signed.
+    fn principal(&self, claims: &JwtClaims, key: &JwtVerificationKey) -> Result<Principal, TokenRejection> {
+        let expires = claims.check_lifetime(SystemTime::now(), Duration::from_secs(self.config.leeway_s))?;
+        let is_named = |audience: &&String| claims.contains(claims.audience_claim(), audience);
+        let audiences: Vec<String> = self.config.audience.as_slice().iter().filter(is_named).cloned().collect();
+        if audiences.is_empty() {
+            return Err(TokenRejection::WrongAudience);
+        }
         let is_valid_name =
-            !subject.is_empty() && subject.len() <= MAX_NAME_BYTES && !subject.chars().any(char::is_control);
-        let expires_s = claims.get("exp")?.as_f64().filter(|expires| (0.0..1e12).contains(expires))?;
-        let expires = UNIX_EPOCH + Duration::from_secs_f64(expires_s) + Duration::from_secs(self.config.leeway_s);
-        let has_claim =
-            |claim: &str, value: &str| claims.get(claim).is_some_and(|found| claim_contains(claim, found, value));
-        let grants = self.grants(has_claim);
-        let roles = self.roles.iter().filter(|(claim, value, _)| has_claim(claim, value));
+            |name: &&str| (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.chars().any(char::is_control);
+        let subject = claims.get(&self.config.principal_claim).and_then(Value::as_str).filter(is_valid_name);
+        let name = format!("{}:{}", self.config.issuer, subject.ok_or(TokenRejection::InvalidPrincipal)?);
+        let grants = self.grants(|claim, value| claims.contains(claim, value));
+        let roles = self.roles.iter().filter(|(claim, value, _)| claims.contains(claim, value));
         let roles = roles.map(|(claim, value, _)| (claim.clone(), value.clone())).collect();
-        let name = format!("{}:{subject}", self.config.issuer);
-        let audiences =
-            self.config.audience.as_slice().iter().filter(|audience| has_claim("aud", audience)).cloned().collect();
-        let method = AuthMethod::Token { issuer: self.config.issuer.clone(), audiences, roles };
-        is_valid_name.then(|| Principal::new(name, grants, Some(expires)).with_method(method))
-    }
-}
-
-/// Returns whether a claim equals `value` or is a list containing it. Only `scope` and `scp` are split at spaces (RFC
-/// 8693 section 4.2); otherwise the group "former traders" would match "traders".
-fn claim_contains(name: &str, claim: &Value, value: &str) -> bool {
-    match claim {
-        Value::String(text) if matches!(name, "scope" | "scp") => {
-            text == value || text.split(' ').any(|word| word == value)
-        }
-        Value::String(text) => text == value,
-        Value::Array(items) => items.iter().any(|item| item.as_str() == Some(value)),
-        _ => false,
+        let method =
+            AuthMethod::Token { issuer: self.config.issuer.clone(), audiences, roles, signing_key: key.fingerprint };
+        Ok(Principal::new(name, grants, Some(expires)).with_method(method))
     }
 }
 
@@ -155,9 +145,10 @@ fn claim_contains(name: &str, claim: &Value, value: &str) -> bool {
 pub(crate) fn verify(issuers: &[JwtIssuer], token: &str, now: Instant) -> Result<Principal, CredentialError> {
     // Reading the JWT's `iss` claim before checking the signature is safe, because it only selects the issuer whose
     // keys verify the token.
-    let (header, issuer_name) = unverified::parse_unverified(token).ok_or(CredentialError::Invalid)?;
-    let issuer = issuers.iter().find(|issuer| issuer.config.issuer == issuer_name).ok_or(CredentialError::Invalid)?;
-    issuer.verify(token, &header, now)
+    let jwt = UnverifiedJwt::parse(token).ok_or(TokenRejection::Malformed)?;
+    let name = jwt.claims.get("iss").and_then(Value::as_str);
+    let issuer = issuers.iter().find(|issuer| name == Some(&issuer.config.issuer));
+    issuer.ok_or(TokenRejection::UnknownIssuer)?.verify(&jwt, now)
 }
 
 #[cfg(test)]

@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, Instant};
 
 use jsonwebtoken::jwk::{AlgorithmParameters, Jwk, JwkSet, PublicKeyUse};
-use jsonwebtoken::{Algorithm, DecodingKey};
-use streamcast_proto::{DiagnosticDisplayExt as _, json};
+use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind};
+use sha2::{Digest as _, Sha256};
+use streamcast_proto::{DiagnosticDisplayExt as _, is_loopback_authority, json};
 use streamcast_sys::{LogRateLimiter, block_on};
 
 use crate::policy::file::{IssuerConfig, read_limited};
@@ -23,10 +24,23 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 const EMPTY_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for fetching a JWKS over HTTP.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of redirects followed when fetching a JWKS.
+const MAX_REDIRECTS: usize = 5;
+/// Minimum size of an RSA modulus (RFC 7518 section 3.3).
+const MIN_RSA_BITS: usize = 2048;
 
 /// Supported JWT signature algorithms, with their `alg` names.
-pub(crate) const ALGORITHMS: [(&str, Algorithm); 3] =
-    [("RS256", Algorithm::RS256), ("ES256", Algorithm::ES256), ("EdDSA", Algorithm::EdDSA)];
+pub(crate) const ALGORITHMS: [(&str, Algorithm); 9] = [
+    ("RS256", Algorithm::RS256),
+    ("RS384", Algorithm::RS384),
+    ("RS512", Algorithm::RS512),
+    ("PS256", Algorithm::PS256),
+    ("PS384", Algorithm::PS384),
+    ("PS512", Algorithm::PS512),
+    ("ES256", Algorithm::ES256),
+    ("ES384", Algorithm::ES384),
+    ("EdDSA", Algorithm::EdDSA),
+];
 
 /// Location of an issuer's JWKS.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,6 +65,8 @@ struct CachedJwks {
     /// Duration of the last JWKS refresh.
     last_duration: Duration,
     has_failed: bool,
+    /// Number of refreshes that removed a key.
+    withdrawals: u32,
     log_limiter: LogRateLimiter,
 }
 
@@ -62,6 +78,8 @@ pub(crate) struct JwtVerificationKey {
     pub algorithm: Option<String>,
     /// Public key, in the form that `jsonwebtoken` needs to verify JWT signatures.
     pub key: DecodingKey,
+    /// SHA-256 hash of the public key. It identifies the key even if the issuer reuses a key id.
+    pub fingerprint: [u8; 32],
 }
 
 impl JwtVerificationKey {
@@ -89,6 +107,16 @@ impl JwksCache {
     /// Returns the currently cached keys.
     pub(crate) fn keys(&self) -> Arc<Vec<JwtVerificationKey>> {
         Arc::clone(&self.state.lock().unwrap_or_else(PoisonError::into_inner).keys)
+    }
+
+    /// Returns whether the cached JWKS has the key with this fingerprint.
+    pub(crate) fn contains(&self, fingerprint: &[u8; 32]) -> bool {
+        self.keys().iter().any(|key| key.fingerprint == *fingerprint)
+    }
+
+    /// Returns the number of refreshes that removed a key.
+    pub(crate) fn withdrawals(&self) -> u32 {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).withdrawals
     }
 
     /// Copies the JWT signing keys that `other` cached before a policy reload, if both caches use the same JWKS file or
@@ -154,6 +182,11 @@ impl JwksCache {
         let found = found.and_then(|text| parse(&text));
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         (state.last_duration, state.has_failed) = (started.elapsed(), found.is_err());
+        if let Ok(keys) = &found
+            && state.keys.iter().any(|old| keys.iter().all(|new| new.fingerprint != old.fingerprint))
+        {
+            state.withdrawals = state.withdrawals.wrapping_add(1);
+        }
         match found {
             Ok(keys) if keys.iter().any(JwtVerificationKey::is_usable) => {
                 (state.keys, state.log_limiter) = (Arc::new(keys), LogRateLimiter::default());
@@ -168,7 +201,7 @@ impl JwksCache {
                         JwksSource::File(path) => path.display().to_string(),
                         JwksSource::Url(url) => redact_url(url),
                     };
-                    tracing::warn!(%location, "JWKS has no key for RS256, ES256 or EdDSA; rejecting the issuer's tokens");
+                    tracing::warn!(%location, "JWKS has no usable signing key; rejecting the issuer's tokens");
                 }
             }
             Err(error) if state.log_limiter.is_due(now) => {
@@ -212,11 +245,23 @@ fn verification_key(key: &Jwk) -> Option<JwtVerificationKey> {
     // jsonwebtoken panics on an Ed25519 key shorter than 32 bytes, which would prevent trying the remaining keys.
     let is_ed = matches!(key.algorithm, AlgorithmParameters::OctetKeyPair(_));
     let has_valid_length = |key: &DecodingKey| !is_ed || key.try_get_as_bytes().is_ok_and(|bytes| bytes.len() >= 32);
-    DecodingKey::from_jwk(key).ok().filter(|key| signs && has_valid_length(key)).map(|key| JwtVerificationKey {
-        id,
-        algorithm,
-        key,
-    })
+    let key = DecodingKey::from_jwk(key).ok().filter(|key| signs && has_valid_length(key))?;
+    let fingerprint = match key.kind() {
+        DecodingKeyKind::RsaModulusExponent { n, .. } if bit_length(n) < MIN_RSA_BITS => {
+            tracing::warn!(kid = id, bits = bit_length(n), "ignoring an RSA key of fewer than {MIN_RSA_BITS} bits");
+            return None;
+        }
+        DecodingKeyKind::RsaModulusExponent { n: public, .. } | DecodingKeyKind::SecretOrDer(public) => {
+            Sha256::digest(public).into()
+        }
+    };
+    Some(JwtVerificationKey { id, algorithm, key, fingerprint })
+}
+
+/// Returns the number of significant bits of a big-endian integer.
+fn bit_length(bytes: &[u8]) -> usize {
+    let first = bytes.iter().enumerate().find(|(_, byte)| **byte != 0);
+    first.map_or(0, |(at, byte)| (bytes.len() - at) * 8 - byte.leading_zeros() as usize)
 }
 
 /// Fetches a JWKS over HTTP, blocking the calling thread.
@@ -239,14 +284,26 @@ fn root_cause(error: reqwest::Error) -> String {
     causes.last().map(ToString::to_string).unwrap_or_default()
 }
 
+/// Follows a redirect only to HTTPS or within the configured origin, so that it cannot expose the keys to tampering.
+fn follow_redirect(attempt: reqwest::redirect::Attempt<'_>) -> reqwest::redirect::Action {
+    let is_same_origin = attempt.previous().first().is_some_and(|first| first.origin() == attempt.url().origin());
+    let is_secure = is_same_origin || attempt.url().scheme() == "https";
+    if is_secure && attempt.previous().len() <= MAX_REDIRECTS { attempt.follow() } else { attempt.stop() }
+}
+
+/// Requests a JWKS, through the proxy that `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY` select. Loopback is never proxied.
 async fn get(url: &str) -> Result<String, String> {
-    let client = reqwest::Client::builder()
+    let url = reqwest::Url::parse(url).map_err(|error| error.to_string())?;
+    let mut client = reqwest::Client::builder()
         .use_preconfigured_tls(streamcast_sys::tls_client_config(None).map_err(|error| error.to_string())?)
-        .redirect(reqwest::redirect::Policy::none())
-        .no_proxy()
-        .build()
-        .map_err(|error| error.to_string())?;
-    let mut response = client.get(url).send().await.map_err(root_cause)?;
+        .user_agent(concat!("streamcast-uring/", env!("CARGO_PKG_VERSION")))
+        .redirect(reqwest::redirect::Policy::custom(follow_redirect));
+    if url.host_str().is_some_and(is_loopback_authority) {
+        client = client.no_proxy();
+    }
+    let request = client.build().map_err(|error| error.to_string())?.get(url);
+    let request = request.header(reqwest::header::ACCEPT, "application/jwk-set+json, application/json, */*;q=0.1");
+    let mut response = request.send().await.map_err(root_cause)?;
     if !response.status().is_success() {
         return Err(format!("status {}", response.status().as_u16()));
     }
@@ -281,6 +338,15 @@ mod tests {
             std::fs::write(&path, format!(r#"{{"keys":[{}]}}"#, vec![key.as_str(); keys].join(","))).expect("written");
             assert!(jwks.refresh_for_unknown_key(now + Duration::from_secs(after_s)));
             assert_eq!(jwks.keys().len(), expected, "{after_s}");
+        }
+    }
+
+    #[test]
+    fn rsa_keys_below_2048_bits_are_skipped() {
+        for (first, length, expected) in [(0x80, 256, 1), (0x7f, 256, 0), (0xff, 128, 0), (0, 256, 0), (0, 257, 1)] {
+            let modulus = data_encoding::BASE64URL_NOPAD.encode(&[vec![first], vec![0xff; length - 1]].concat());
+            let keys = parse(&format!(r#"{{"keys":[{{"kty":"RSA","e":"AQAB","n":"{modulus}"}}]}}"#));
+            assert_eq!(keys.unwrap().len(), expected, "{first} {length}");
         }
     }
 

@@ -1,5 +1,7 @@
 //! Verification of JSON Web Tokens against the public keys of trusted issuers.
 
+pub(crate) mod claims;
 pub(crate) mod issuer;
 pub(crate) mod jwks;
+pub(crate) mod rejection;
 pub(crate) mod unverified;

@@ -1,9 +1,11 @@
-//! Reads a JWT's header and issuer before its signature is verified.
+//! Parses a JWT before its signature is verified.
 
 use data_encoding::BASE64URL_NOPAD;
 use serde::Deserialize;
 use serde_json::Value;
 use streamcast_proto::json;
+
+use super::claims::JwtClaims;
 
 /// The JOSE header of a JWT (RFC 7515 section 4).
 #[derive(Debug, PartialEq, Deserialize)]
@@ -16,14 +18,25 @@ pub(crate) struct JwtHeader {
     pub crit: Option<Value>,
 }
 
-/// Returns the unverified header and `iss` claim of a JWT; `None` if the token is malformed.
-#[must_use]
-pub(crate) fn parse_unverified(token: &str) -> Option<(JwtHeader, String)> {
-    let mut parts = token.split('.');
-    let (header, claims, _, None) = (parts.next()?, parts.next()?, parts.next()?, parts.next()) else { return None };
-    let header = json::deserialize(&BASE64URL_NOPAD.decode(header.as_bytes()).ok()?).ok()?;
-    let claims: Value = json::deserialize(&BASE64URL_NOPAD.decode(claims.as_bytes()).ok()?).ok()?;
-    Some((header, claims.get("iss")?.as_str()?.to_owned()))
+/// The parts of a JWT in compact serialization (RFC 7515 section 7.1).
+pub(crate) struct UnverifiedJwt<'a> {
+    pub header: JwtHeader,
+    pub claims: JwtClaims,
+    /// The encoded header and claims, which the signature covers.
+    pub signing_input: &'a str,
+    /// The signature in base64url.
+    pub signature: &'a str,
+}
+
+impl<'a> UnverifiedJwt<'a> {
+    /// Splits and decodes a token; `None` if it is malformed.
+    pub(crate) fn parse(token: &'a str) -> Option<Self> {
+        let (signing_input, signature) = token.rsplit_once('.')?;
+        let (header, claims) = signing_input.split_once('.')?;
+        let header = json::deserialize(&BASE64URL_NOPAD.decode(header.as_bytes()).ok()?).ok()?;
+        let claims = json::deserialize(&BASE64URL_NOPAD.decode(claims.as_bytes()).ok()?).ok()?;
+        Some(Self { header, claims, signing_input, signature })
+    }
 }
 
 #[cfg(test)]
@@ -34,21 +47,19 @@ mod tests {
     fn requires_three_parts_with_json_header_and_claims() {
         let part = |text: &str| BASE64URL_NOPAD.encode(text.as_bytes());
         let (header, claims) = (part(r#"{"alg":"ES256","kid":"k"}"#), part(r#"{"iss":"them"}"#));
-        let (read_header, issuer) = parse_unverified(&format!("{header}.{claims}.x")).expect("a token");
-        assert_eq!(
-            (read_header.alg.as_str(), read_header.kid.as_deref(), issuer.as_str()),
-            ("ES256", Some("k"), "them")
-        );
+        let token = format!("{header}.{claims}.x");
+        let jwt = UnverifiedJwt::parse(&token).expect("a token");
+        assert_eq!((jwt.header.alg.as_str(), jwt.header.kid.as_deref(), jwt.signature), ("ES256", Some("k"), "x"));
+        assert!(jwt.claims.contains("iss", "them"));
         for token in [
             String::new(),
             format!("{header}.{claims}"),
             format!("{header}.{claims}.x.y"),
             format!("{claims}.{claims}.x"),
-            format!("{header}.{header}.x"),
             format!("{header}=.{claims}.x"),
-            format!("{header}.{}.x", part(r#"{"iss":1}"#)),
+            format!("{header}.{}.x", part("[]")),
         ] {
-            assert!(parse_unverified(&token).is_none(), "{token}");
+            assert!(UnverifiedJwt::parse(&token).is_none(), "{token}");
         }
     }
 }

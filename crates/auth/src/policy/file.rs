@@ -148,8 +148,8 @@ pub struct IssuerConfig {
 #[derive(Debug, Clone, Deserialize, PartialEq)]
 #[serde(deny_unknown_fields)]
 pub struct RoleConfig {
-    /// Name of the JWT claim that decides whether a token has this role. The claim holds a string or a list of strings;
-    /// `scope` and `scp` are split at spaces.
+    /// Name or dotted path of the JWT claim that decides whether a token has this role. The claim holds a string or a
+    /// list of strings; `scope` and `scp` are split at spaces.
     pub claim: String,
     /// Value that the JWT claim must equal or contain for a token to get the role's permissions.
     pub value: String,

@@ -16,8 +16,9 @@ use super::overview::{ApiKeySummary, AuthPolicySummary, JwtIssuerSummary, Princi
 use crate::api_key::{self, ApiKeyFile, ApiKeyRecord};
 use crate::error::{AuthConfigFileError, AuthError};
 use crate::jwt::issuer::{self, CredentialError, JwtIssuer};
+use crate::jwt::rejection::TokenRejection;
 use crate::principal::{ANONYMOUS_PRINCIPAL, AuthMethod, Principal};
-use crate::request::credential::{Credential, PasswordError};
+use crate::request::credential::{Credential, CredentialFingerprint, PasswordError};
 use crate::verify::cache::CredentialCache;
 use crate::verify::limiter::AuthFailureRateLimit;
 
@@ -252,6 +253,29 @@ impl CompiledAuthPolicy {
         self.issuers.iter().filter(|issuer| issuer.jwks.is_due(now)).for_each(|issuer| issuer.jwks.refresh(now));
     }
 
+    /// Returns the cached verification result of a credential. A token whose signing key has since been withdrawn is
+    /// rejected.
+    pub(crate) fn cached(
+        &self,
+        fingerprint: &CredentialFingerprint,
+        now: Instant,
+    ) -> Option<Result<Principal, CredentialError>> {
+        match self.cache.get(fingerprint, now)? {
+            Ok(principal) if self.is_signing_key_withdrawn(&principal) => Some(Err(TokenRejection::UnknownKey.into())),
+            result => Some(result),
+        }
+    }
+
+    fn is_signing_key_withdrawn(&self, principal: &Principal) -> bool {
+        let AuthMethod::Token { issuer, signing_key, .. } = principal.method() else { return false };
+        !self.issuers.iter().any(|known| known.config.issuer == *issuer && known.jwks.contains(signing_key))
+    }
+
+    /// Returns the number of JWKS refreshes that removed a signing key.
+    pub(crate) fn key_withdrawals(&self) -> u32 {
+        self.issuers.iter().map(|issuer| issuer.jwks.withdrawals()).fold(0, u32::wrapping_add)
+    }
+
     /// Returns the number of issuers whose last JWKS refresh failed.
     #[must_use]
     pub(crate) fn failing_issuers(&self) -> usize {
@@ -286,7 +310,8 @@ impl CompiledAuthPolicy {
                 Some(updated.with_method(AuthMethod::Password(Arc::clone(hash))))
             }
             AuthMethod::ApiKey(id) => self.keys.get(id).map(|(_, updated)| updated.clone()),
-            AuthMethod::Token { issuer, audiences, roles } => {
+            AuthMethod::Token { .. } if self.is_signing_key_withdrawn(principal) => None,
+            AuthMethod::Token { issuer, audiences, roles, .. } => {
                 let issuer = self.issuers.iter().find(|existing| existing.config.issuer == *issuer)?;
                 issuer.config.audience.as_slice().iter().find(|audience| audiences.contains(audience))?;
                 let has = |claim: &str, value: &str| {

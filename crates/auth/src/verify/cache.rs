@@ -5,6 +5,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::jwt::issuer::CredentialError;
+use crate::jwt::rejection::TokenRejection;
 use crate::principal::Principal;
 use crate::request::credential::CredentialFingerprint;
 
@@ -55,10 +56,12 @@ impl CredentialCache {
     ) {
         let ttl = match &result {
             Ok(_) => self.valid_ttl,
-            Err(CredentialError::Invalid | CredentialError::Expired) => INVALID_TTL,
-            Err(CredentialError::UnknownKey | CredentialError::JwksPending | CredentialError::JwksUnavailable) => {
-                UNKNOWN_KEY_TTL
-            }
+            Err(
+                CredentialError::Token(TokenRejection::UnknownKey)
+                | CredentialError::JwksPending
+                | CredentialError::JwksUnavailable,
+            ) => UNKNOWN_KEY_TTL,
+            Err(CredentialError::Invalid | CredentialError::Token(_)) => INVALID_TTL,
         };
         let [valid, invalid] = &mut *self.partitions.lock().unwrap_or_else(PoisonError::into_inner);
         let (partition, other) = if result.is_ok() { (valid, invalid) } else { (invalid, valid) };
@@ -83,20 +86,20 @@ mod tests {
         let (cache, now) = (CredentialCache::new(Duration::from_secs(300)), Instant::now());
         cache.insert([1; 32], Ok(Principal::public()), now);
         cache.insert([2; 32], Err(CredentialError::Invalid), now);
-        cache.insert([4; 32], Err(CredentialError::UnknownKey), now);
+        cache.insert([4; 32], Err(TokenRejection::UnknownKey.into()), now);
         assert_eq!(cache.get(&[1; 32], now + Duration::from_secs(299)), Some(Ok(Principal::public())));
         assert_eq!(cache.get(&[1; 32], now + Duration::from_secs(300)), None);
         assert_eq!(cache.get(&[2; 32], now), Some(Err(CredentialError::Invalid)));
         assert_eq!(cache.get(&[2; 32], now + INVALID_TTL), None);
         assert_eq!(cache.get(&[3; 32], now), None);
-        assert_eq!(cache.get(&[4; 32], now), Some(Err(CredentialError::UnknownKey)));
+        assert_eq!(cache.get(&[4; 32], now), Some(Err(TokenRejection::UnknownKey.into())));
         assert_eq!(cache.get(&[4; 32], now + UNKNOWN_KEY_TTL), None);
     }
 
     #[test]
     fn cache_size_is_bounded() {
         let (cache, now) = (CredentialCache::new(Duration::from_secs(300)), Instant::now());
-        cache.insert([1; 32], Err(CredentialError::UnknownKey), now);
+        cache.insert([1; 32], Err(TokenRejection::UnknownKey.into()), now);
         cache.insert([1; 32], Ok(Principal::public()), now);
         for number in 0..MAX_ENTRIES as u64 + 10 {
             let mut fingerprint = [0; 32];

@@ -267,7 +267,7 @@ impl CredentialVerifierQueues {
         // queued.
         let is_blocked = job.peer.is_some_and(|peer| self.limiter.is_blocked(peer, policy.failure_rate(), now));
         let is_password = matches!(job.credential, Credential::Password { .. });
-        match policy.cache.get(&fingerprint, now) {
+        match policy.cached(&fingerprint, now) {
             Some(Err(error)) => return Some(CredentialVerificationResult::from_error(error)),
             Some(Ok(principal)) if !(is_blocked && is_password) => {
                 return Some(CredentialVerificationResult::Valid(principal));
@@ -281,9 +281,12 @@ impl CredentialVerifierQueues {
         if found == Err(CredentialError::JwksPending) && !is_full() {
             return None;
         }
+        if let (Err(CredentialError::Token(rejection)), Credential::Token(token)) = (&found, &job.credential) {
+            rejection.log(token, job.peer);
+        }
         // Count a failed login at verification rather than when responding, because an attacker need not wait for
         // responses.
-        if let (Err(CredentialError::Invalid), Some(peer)) = (&found, job.peer) {
+        if let Some(peer) = job.peer.filter(|_| found.as_ref().is_err_and(|error| error.is_guess())) {
             self.limiter.record_and_log(peer, policy.failure_rate(), now);
         }
         policy.cache.insert(fingerprint, found.clone(), Instant::now());

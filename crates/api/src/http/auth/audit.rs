@@ -1,11 +1,8 @@
 //! Audit log of attempted and completed mutations, under the log target `audit`. Query strings and bodies are never
 //! logged.
 
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
-
 use axum::http::{Method, Request, Response};
-use streamcast_auth::Authenticator;
+use streamcast_auth::{Authenticator, admit_unauthenticated_line, truncate_field};
 
 use super::caller::{AuthenticatedHttpCaller, request_head};
 use crate::admin::AdminEndpoint;
@@ -19,42 +16,8 @@ pub(crate) struct AuditRecord {
     peer: Option<std::net::IpAddr>,
 }
 
-/// Paths are truncated to this many bytes in the audit log.
-const MAX_PATH_BYTES: usize = 512;
-
 /// Status logged when the connection closed before the response, following nginx.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
-
-/// Maximum audit lines per second for unauthenticated requests, so that they cannot flood the log.
-const UNAUTHENTICATED_LINES_PER_S: u32 = 20;
-
-/// Rate limiter for audit lines of unauthenticated requests. Process-wide, because the audit log is.
-static UNAUTHENTICATED_LIMITER: Mutex<AuditRateLimiter> =
-    Mutex::new(AuditRateLimiter { since: None, logged: 0, suppressed: 0 });
-
-/// Fixed-window rate limiter for audit lines of unauthenticated requests.
-#[derive(Default)]
-struct AuditRateLimiter {
-    since: Option<Instant>,
-    logged: u32,
-    suppressed: u64,
-}
-
-impl AuditRateLimiter {
-    /// Applies the rate limit to one audit log line. Returns `None` if the line must be dropped, otherwise the number
-    /// of lines dropped since the last one logged.
-    fn admit(&mut self, now: Instant) -> Option<u64> {
-        if self.since.is_none_or(|since| now >= since + Duration::from_secs(1)) {
-            (self.since, self.logged) = (Some(now), 0);
-        }
-        if self.logged == UNAUTHENTICATED_LINES_PER_S {
-            self.suppressed += 1;
-            return None;
-        }
-        self.logged += 1;
-        Some(std::mem::take(&mut self.suppressed))
-    }
-}
 
 /// Writes a request's audit line on drop, so that a mutation is logged even if its request is cancelled.
 pub(crate) struct AuditLogDropGuard<'a> {
@@ -96,7 +59,7 @@ impl AuditRecord {
         };
         (is_api && is_mutation).then(|| Self {
             method: request.method().clone(),
-            path: path[..path.floor_char_boundary(MAX_PATH_BYTES)].to_owned(),
+            path: truncate_field(path).to_owned(),
             peer: authenticator.client_address(&request_head(request)),
         })
     }
@@ -109,8 +72,7 @@ impl AuditRecord {
     fn write(&self, caller: &AuthenticatedHttpCaller, status: u16, created: Option<&AuditedNewStreamName>) {
         let mut left_out = 0;
         if caller.name().is_empty() || caller.principal().is_anonymous() && status == 401 {
-            let admitted = UNAUTHENTICATED_LIMITER.lock().unwrap_or_else(PoisonError::into_inner).admit(Instant::now());
-            let Some(before) = admitted else { return };
+            let Some(before) = admit_unauthenticated_line() else { return };
             left_out = before;
         }
         let principal = if caller.name().is_empty() { "-" } else { caller.name() };
@@ -156,19 +118,9 @@ mod tests {
     }
 
     #[test]
-    fn unauthenticated_lines_are_rate_limited_and_counted() {
-        let (mut limiter, now) = (AuditRateLimiter::default(), Instant::now());
-        assert_eq!((0..1000).filter_map(|_| limiter.admit(now)).collect::<Vec<_>>(), [0; 20]);
-        assert_eq!([(); 2].map(|()| limiter.admit(now + Duration::from_secs(1))), [Some(980), Some(0)]);
-    }
-
-    #[test]
     fn long_path_is_truncated_at_a_char_boundary() {
         let request = Request::delete(format!("/v1/a{}", "é".repeat(10_000))).body(()).expect("a request");
-        assert_eq!(
-            AuditRecord::of(&request, &Authenticator::public()).expect("a record").path.len(),
-            MAX_PATH_BYTES - 1
-        );
+        assert_eq!(AuditRecord::of(&request, &Authenticator::public()).expect("a record").path.len(), 511);
     }
 
     #[test]

@@ -79,20 +79,52 @@ fn each_algorithm_yields_a_principal_with_the_token_expiry() {
 }
 
 #[test]
-fn expired_token_is_distinguished_from_forged_token() {
+fn rsa_key_without_alg_verifies_every_rsa_algorithm() {
+    use Algorithm::{PS256, PS384, PS512, RS384, RS512};
+    let (_directory, issuers) = issuers(&KEYS.replace(r#""alg": "RS256","#, ""));
+    for algorithm in [RS384, RS512, PS256, PS384, PS512] {
+        assert!(verify(&issuers, &signed(algorithm, Some("rsa"), &claims()), Instant::now()).is_ok(), "{algorithm:?}");
+    }
+}
+
+#[test]
+fn signed_token_is_rejected_with_a_reason_and_is_no_guess() {
     let (_directory, issuers) = issuers(KEYS);
-    let mut over = claims();
-    over["exp"] = json!(in_seconds(-31));
-    let [expired, good] = [over, claims()].map(|claims| signed(Algorithm::ES256, None, &claims));
-    assert_eq!(verify(&issuers, &expired, Instant::now()), Err(CredentialError::Expired));
-    let mut former = claims();
-    former["aud"] = json!("former audience");
-    assert_eq!(
-        verify(&issuers, &signed(Algorithm::ES256, None, &former), Instant::now()),
-        Err(CredentialError::Expired)
-    );
-    let forged = format!("{}.{}", expired.rsplit_once('.').unwrap().0, good.rsplit_once('.').unwrap().1);
-    assert_eq!(verify(&issuers, &forged, Instant::now()), Err(CredentialError::Invalid));
+    let good = signed(Algorithm::ES256, None, &claims());
+    for (claim, value, expected) in [
+        ("exp", json!(in_seconds(-31)), TokenRejection::Expired),
+        ("exp", json!("never"), TokenRejection::InvalidTime),
+        ("nbf", json!(in_seconds(3600)), TokenRejection::NotYetValid),
+        ("aud", json!("former audience"), TokenRejection::WrongAudience),
+        ("sub", json!(7), TokenRejection::InvalidPrincipal),
+    ] {
+        let mut claims = claims();
+        claims[claim] = value;
+        let token = signed(Algorithm::ES256, None, &claims);
+        let error = verify(&issuers, &token, Instant::now()).unwrap_err();
+        assert_eq!((error, error.is_guess()), (expected.into(), false));
+        let forged = format!("{}.{}", token.rsplit_once('.').unwrap().0, good.rsplit_once('.').unwrap().1);
+        let error = verify(&issuers, &forged, Instant::now()).unwrap_err();
+        assert_eq!((error, error.is_guess()), (TokenRejection::InvalidSignature.into(), true));
+    }
+}
+
+#[test]
+fn client_id_is_the_audience_only_without_aud() {
+    let (_directory, issuers) = issuers(KEYS);
+    for (added, is_accepted) in [
+        (json!({"client_id": "streamcast"}), true),
+        (json!({"azp": "streamcast"}), true),
+        (json!({"client_id": "elsewhere"}), false),
+        (json!({"client_id": "streamcast", "azp": "streamcast", "aud": "elsewhere"}), false),
+    ] {
+        let mut claims = claims();
+        let fields = claims.as_object_mut().unwrap();
+        fields.remove("aud");
+        fields.extend(added.as_object().unwrap().clone());
+        let found = verify(&issuers, &signed(Algorithm::EdDSA, None, &claims), Instant::now());
+        assert_eq!(found.is_ok(), is_accepted, "{added}");
+    }
 }
 
 #[test]
@@ -174,7 +206,7 @@ fn unknown_key_triggers_rate_limited_refresh() {
     let token = signed(Algorithm::EdDSA, Some("ed"), &claims());
     let now = Instant::now();
     std::fs::write(directory.path().join("jwks.json"), KEYS).unwrap();
-    assert_eq!(verify(&issuers, &token, now), Err(CredentialError::UnknownKey), "the refresh is rate-limited");
+    assert_eq!(verify(&issuers, &token, now), Err(TokenRejection::UnknownKey.into()), "the refresh is rate-limited");
     let later = now + Duration::from_secs(16);
     assert!(verify(&issuers, &token, later).is_ok());
     // An invalid JWKS must not replace the cached keys.
