@@ -2,7 +2,7 @@
 
 use std::net::{SocketAddr, TcpStream};
 
-use streamcast_auth::{AuthPolicyPaths, Authenticator};
+use streamcast_auth::{AuthPolicyPaths, Authenticator, CrossSiteRules};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_replication::read_or_create_secret;
 use streamcast_session::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, RustlsRecordLayer, TlsFiles};
@@ -28,6 +28,11 @@ pub(crate) fn open_authenticator(
         return Ok(Authenticator::public_with_local_control());
     }
     Ok(Authenticator::open(&sources, init_thread, panic_monitor)?)
+}
+
+/// Returns the rules for browser requests. An `insecure` broker serves a network, whose names for it are unknown.
+pub(crate) fn cross_site_rules(config: &BrokerConfig) -> CrossSiteRules {
+    CrossSiteRules { origins: config.allow_origins.clone(), allows_any_host: config.insecure }
 }
 
 /// Gives the authenticator of a replicated broker the secret that its nodes share.

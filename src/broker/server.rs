@@ -141,6 +141,7 @@ impl RunningBroker {
                 &telemetry.panic_monitor,
             )?,
         };
+        authenticator.set_cross_site_rules(security::cross_site_rules(config));
         let ktls = security::probe_kernel_tls(config);
         let certificates = security::load_certificates(config, ktls.is_some())?;
         let certificate_watcher = security::watch_certificates(certificates.as_ref(), &plan, &telemetry.panic_monitor)?;

@@ -73,6 +73,9 @@ pub(crate) struct ConfigOverrideCliArgs {
     /// Allow a non-loopback address without authentication
     #[arg(long)]
     pub insecure: bool,
+    /// Web origin whose pages may use the broker, such as `http://localhost:5173`; repeatable [default: none]
+    #[arg(long, value_name = "ORIGIN", value_parser = config::parse_origin)]
+    pub allow_origin: Vec<String>,
     /// Policy file with principals and grants, reloaded on SIGHUP [default: none]
     #[arg(long, value_name = "FILE")]
     pub policy: Option<PathBuf>,
@@ -174,6 +177,7 @@ impl ConfigOverrideCliArgs {
         config.listen = self.listen.unwrap_or(config.listen);
         config.control_listen = self.control_listen.or(config.control_listen);
         config.insecure |= self.insecure;
+        config.allow_origins.extend(self.allow_origin);
         config.auth.policy = self.policy.or(config.auth.policy.take());
         config.auth.keys = self.keys.or(config.auth.keys.take());
         config.tls.cert = self.tls_cert.or(config.tls.cert.take());

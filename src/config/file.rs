@@ -52,6 +52,8 @@ struct TopLevelTomlKeys {
     io: IoBackend,
     control_listen: Option<Spanned<String>>,
     insecure: Option<bool>,
+    #[serde(default)]
+    allow_origins: Vec<Spanned<String>>,
     published: Option<Spanned<String>>,
     disk_low_bytes: Option<BoundedBytes<0, { 1 << 50 }>>,
     disk_reserve_bytes: Option<BoundedBytes<0, { 1 << 40 }>>,
@@ -103,6 +105,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
     let top: TopLevelTomlKeys = document.deserialize()?;
     let default = BrokerConfig::default();
     let address = |text: Spanned<String>| document.check(text.span(), parse_listen(text.get_ref()));
+    let origin = |text: Spanned<String>| document.check(text.span(), parse_origin(text.get_ref()));
     let cores = |list: Spanned<CpuListSetting>| document.check(list.span(), parse_cores(&list.get_ref().0));
     let s3 = top.s3.map(|s3| s3.0.resolve(document, &default.s3)).transpose()?.unwrap_or(default.s3);
 
@@ -110,6 +113,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
         listen: top.listen.map_or(Ok(default.listen), address)?,
         control_listen: top.control_listen.map(address).transpose()?,
         insecure: top.insecure.unwrap_or(default.insecure),
+        allow_origins: top.allow_origins.into_iter().map(origin).collect::<Result<_, _>>()?,
         root: document.optional_path(top.root)?.unwrap_or(default.root),
         published: resolve_location(document, top.published)?,
         disk: DiskConfig {
@@ -284,4 +288,15 @@ pub(crate) fn parse_level(text: &str) -> Result<LogLevel, ConfigError> {
 pub(crate) fn parse_listen(text: &str) -> Result<SocketAddr, ConfigError> {
     let numeric = text.strip_prefix("localhost:").map_or_else(|| text.to_owned(), |port| format!("127.0.0.1:{port}"));
     numeric.parse().map_err(|_| ConfigError::new(&ConfigErrorKind::InvalidListenAddress(abbreviate(text))))
+}
+
+/// Checks a pattern of allowed browser origins.
+///
+/// # Errors
+/// Fails unless it is `*`, `null` or `SCHEME://HOST[:PORT]`.
+pub(crate) fn parse_origin(text: &str) -> Result<String, ConfigError> {
+    match streamcast_auth::is_origin_pattern(text) {
+        true => Ok(text.to_owned()),
+        false => Err(ConfigError::new(&ConfigErrorKind::InvalidOrigin(abbreviate(text)))),
+    }
 }

@@ -27,7 +27,7 @@ mod values;
 pub use access::{AuthConfig, KernelTlsMode, TlsFilesConfig};
 pub use disk::DiskConfig;
 pub use error::ConfigError;
-pub(crate) use file::{MAX_CORE, parse_cores, parse_level, parse_listen};
+pub(crate) use file::{MAX_CORE, parse_cores, parse_level, parse_listen, parse_origin};
 pub use groups::ReplicationGroupConfig;
 pub use lake::{S3AccessConfig, TableMaintenanceConfig};
 pub use memory::MemoryConfig;

@@ -53,6 +53,8 @@ pub struct BrokerConfig {
     pub stop_timeout: Duration,
     /// Whether a non-loopback address may be served without authentication.
     pub insecure: bool,
+    /// Patterns of the browser origins that are allowed, in addition to the policy's.
+    pub allow_origins: Vec<String>,
     /// Policy and API key files.
     pub auth: AuthConfig,
     /// TLS certificate, key and client CAs.
@@ -88,7 +90,7 @@ impl BrokerConfig {
         differing! {
             listen, root, published, disk, cores, transport_max_bytes, keepalive, stats, group_rows, compression,
             max_connections, memory, reader_threads, stop_timeout, insecure, auth, tls, log, registry, control_listen,
-            s3, lake, replication, query, io
+            s3, lake, replication, query, io, allow_origins
         }
     }
 }
@@ -112,6 +114,7 @@ impl Default for BrokerConfig {
             reader_threads: None,
             stop_timeout: Duration::from_secs(10),
             insecure: false,
+            allow_origins: Vec::new(),
             auth: AuthConfig::default(),
             tls: TlsFilesConfig::default(),
             log: LoggingConfig::default(),

@@ -78,6 +78,13 @@ pub(crate) enum ConfigErrorKind {
         help("Use a numeric address and a port, such as 127.0.0.1:8765 or [::1]:8765.")
     )]
     InvalidListenAddress(String),
+    /// Error: an allowed browser origin is malformed.
+    #[error("invalid origin {0:?}")]
+    #[diagnostic(
+        code(config_invalid_origin),
+        help("Write SCHEME://HOST[:PORT] without a path, such as http://localhost:5173 or https://*.example.com.")
+    )]
+    InvalidOrigin(String),
 
     #[error("`{0}` is not accepted in the configuration")]
     #[diagnostic(

@@ -68,6 +68,7 @@ fn every_key_is_parsed() {
         io = "epoll"
         stop_timeout_s = 1
         insecure = true
+        allow_origins = ["null"]
         log = { level = "debug", json = true }
         query = { max_memory_bytes = "2MiB", max_spill_bytes = 0, timeout_s = 9, max_concurrent = 2 }
         auth = { policy = "policy.toml", keys = "/k/keys.json" }
@@ -142,6 +143,7 @@ fn every_key_is_parsed() {
         io: IoBackend::Epoll,
         stop_timeout: Duration::from_secs(1),
         insecure: true,
+        allow_origins: vec!["null".to_owned()],
         query: QueryConfig {
             max_memory_bytes: Some(2 << 20),
             max_spill_bytes: Some(0),

@@ -27,6 +27,8 @@ pub(crate) struct DemoOptions {
     pub cores: CpuAffinityOptions,
     /// Allows listening on a non-loopback address without authentication.
     pub insecure: bool,
+    /// Patterns of the browser origins that are allowed.
+    pub allow_origins: Vec<String>,
     /// Level and format of the demo broker's diagnostic logging.
     pub log: LoggingConfig,
 }
@@ -40,6 +42,7 @@ impl Default for DemoOptions {
             seed: None,
             cores: CpuAffinityOptions::default(),
             insecure: false,
+            allow_origins: Vec::new(),
             log: LoggingConfig::default(),
         }
     }

@@ -30,6 +30,7 @@ pub(crate) fn config(options: &DemoOptions, root: PathBuf) -> BrokerConfig {
         root,
         cores: options.cores.clone(),
         insecure: options.insecure,
+        allow_origins: options.allow_origins.clone(),
         log: options.log,
         lake: TableMaintenanceConfig {
             flush_every: Some(FLUSH_EVERY),

@@ -14,7 +14,7 @@ class Demo:
 
     def start(self) -> None:
         command = [self.binary, "demo", "--root", f"{self.folder.name}/root", "--listen", self.address or "127.0.0.1:0"]
-        command += ["--rate", str(self.rate), "--seed", "7"]
+        command += ["--rate", str(self.rate), "--seed", "7", "--allow-origin", "null"]
         self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
         output = []
         for line in self.process.stdout:

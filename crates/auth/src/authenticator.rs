@@ -20,7 +20,8 @@ use crate::policy::loaded::{AuthPolicyPaths, CompiledAuthPolicy};
 use crate::policy::overview::AuthPolicySummary;
 use crate::request::credential::{Credential, CredentialFingerprint, PresentedCredential, presented_credential};
 use crate::request::head::AuthRequestHead;
-use crate::request::{origin, proxies};
+use crate::request::origin::{self, CrossSiteRules};
+use crate::request::proxies;
 use crate::verify::limiter::FailedLoginRateLimiter;
 use crate::verify::pool::{CredentialVerificationResult, CredentialVerifierPool, VerificationCallback};
 
@@ -43,8 +44,10 @@ pub enum AuthOutcome {
 pub enum AuthRejection {
     /// The request is rejected because its credential is malformed, wrong, unknown, revoked or expired.
     Credentials,
-    /// The request is rejected because the access policy does not allow its `Origin` header.
+    /// The request is rejected because its `Origin` header is not allowed.
     Origin,
+    /// The request is rejected because there is no policy and its `Host` header may be the result of DNS rebinding.
+    Host,
     /// The request is rejected because its IP address has made too many failed login attempts.
     TooManyFailures,
     /// The request is rejected because its credential cannot be verified right now: the verification queue is full, the
@@ -93,6 +96,7 @@ struct AuthenticatorInner {
     limiter: Arc<FailedLoginRateLimiter>,
     tickets: TicketStore,
     group_secret: OnceLock<GroupSecret>,
+    cross_site: OnceLock<CrossSiteRules>,
     redeemed: RedeemedTickets,
     event_stream_tickets: EventStreamTicketStore,
     salt: [u8; 32],
@@ -228,10 +232,22 @@ impl Authenticator {
         updated.filter(|updated| updated.allows(grant.action, AuthResource::Stream(&grant.stream)))
     }
 
-    /// Returns whether `origin` is in the policy's `origins` list.
+    /// Sets the configured rules for browser requests. Later calls do nothing.
+    pub fn set_cross_site_rules(&self, rules: CrossSiteRules) {
+        self.0.cross_site.get_or_init(|| rules);
+    }
+
+    /// Returns whether `origin` is allowed by the policy's `origins` or by the [`CrossSiteRules`].
     #[must_use]
     pub fn is_origin_listed(&self, origin: &[u8]) -> bool {
-        self.0.policy().is_some_and(|policy| origin::is_listed(origin, &policy.origins))
+        origin::is_listed(origin, &self.0.cross_site().origins)
+            || self.0.policy().is_some_and(|policy| origin::is_listed(origin, &policy.origins))
+    }
+
+    /// Returns whether a broker without a policy accepts the request's `Origin` and `Host`. Takes no lock.
+    #[must_use]
+    pub fn accepts_without_policy(&self, head: &AuthRequestHead<'_>) -> bool {
+        self.0.check_without_policy(head).is_ok()
     }
 
     /// Returns whether `peer` is in the policy's `trusted_proxies`.
@@ -370,6 +386,7 @@ impl AuthenticatorInner {
             limiter: Arc::new(FailedLoginRateLimiter::new()),
             tickets: TicketStore::default(),
             group_secret: OnceLock::new(),
+            cross_site: OnceLock::new(),
             redeemed: RedeemedTickets::default(),
             event_stream_tickets: EventStreamTicketStore::default(),
             salt,
@@ -384,10 +401,23 @@ impl AuthenticatorInner {
         self.policy.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    fn cross_site(&self) -> &CrossSiteRules {
+        static DEFAULT: CrossSiteRules = CrossSiteRules { origins: Vec::new(), allows_any_host: false };
+        self.cross_site.get().unwrap_or(&DEFAULT)
+    }
+
+    fn check_without_policy(&self, head: &AuthRequestHead<'_>) -> Result<(), AuthRejection> {
+        let rules = self.cross_site();
+        rules.allows_host(head).then_some(()).ok_or(AuthRejection::Host)?;
+        // There are no credentials to protect, so the `Authorization` header does not matter.
+        let head = AuthRequestHead { authorization: None, ..*head };
+        origin::is_allowed(&head, &rules.origins).then_some(()).ok_or(AuthRejection::Origin)
+    }
+
     fn lookup(&self, head: &AuthRequestHead<'_>) -> CredentialCacheLookupResult {
         if self.is_delegating {
             return match presented_credential(head) {
-                _ if !origin::is_allowed(head, &[]) => {
+                _ if !origin::is_allowed(head, &self.cross_site().origins) => {
                     CredentialCacheLookupResult::Done(AuthOutcome::Refused(AuthRejection::Origin))
                 }
                 PresentedCredential::Credential(Credential::Ticket(ticket)) => {
@@ -397,6 +427,9 @@ impl AuthenticatorInner {
             };
         }
         let Some(policy) = self.policy() else {
+            if let Err(rejection) = self.check_without_policy(head) {
+                return CredentialCacheLookupResult::Done(AuthOutcome::Refused(rejection));
+            }
             let local = self.local != self.public && origin::is_local_request(head);
             return CredentialCacheLookupResult::Done(AuthOutcome::Principal(if local {
                 self.local.clone()
@@ -404,7 +437,7 @@ impl AuthenticatorInner {
                 self.public.clone()
             }));
         };
-        if !origin::is_allowed(head, &policy.origins) {
+        if !origin::is_allowed(head, &policy.origins) && !origin::is_allowed(head, &self.cross_site().origins) {
             return CredentialCacheLookupResult::Done(AuthOutcome::Refused(AuthRejection::Origin));
         }
         let credential = match presented_credential(head) {

@@ -65,6 +65,7 @@ pub use policy::overview::{
 pub use principal::{ANONYMOUS_PRINCIPAL, AuthMethod, Principal};
 pub use request::credential::{PasswordError, check_password, without_ticket};
 pub use request::head::AuthRequestHead;
-pub use request::origin::is_local_request;
+pub use request::origin::{CrossSiteRules, is_local_request};
+pub use request::origin_pattern::is_origin_pattern;
 pub use tickets::TICKET_LIFETIME;
 pub use verify::limiter::rate_limit_key;

@@ -133,14 +133,18 @@ impl PubSubSessionHandler {
             }
         }
         let authenticator = &self.context.authenticator;
+        let fields = head.headers.iter().map(|(name, value)| (name.as_str(), value.as_slice()));
         if !authenticator.has_policy() {
-            return UpgradeDecision::Accept;
+            return match authenticator.accepts_without_policy(&AuthRequestHead::new("GET", &head.target, fields, None))
+            {
+                true => UpgradeDecision::Accept,
+                false => UpgradeDecision::HandOff,
+            };
         }
         // The HTTP server finds the client of a forwarded request, whose failed logins must not count against the node.
         if authenticator.group_secret().is_some() && head.values(FORWARDED_HEADER).next().is_some() {
             return UpgradeDecision::HandOff;
         }
-        let fields = head.headers.iter().map(|(name, value)| (name.as_str(), value.as_slice()));
         // Failed logins are rate-limited by peer address, and a reset connection has none. Hand it to the HTTP server
         // instead of checking its credentials here.
         let peer @ Some(_) = engine.peer_address(id).map(|address| address.ip()) else {

@@ -40,6 +40,9 @@ pub(crate) struct DemoCommandArgs {
     /// Allow a non-loopback address without authentication
     #[arg(long)]
     insecure: bool,
+    /// Web origin whose pages may use the broker, such as `http://localhost:5173`; repeatable [default: none]
+    #[arg(long, value_name = "ORIGIN", value_parser = config::parse_origin)]
+    allow_origin: Vec<String>,
     /// Log level: error, warn, info, debug or trace
     #[arg(long, value_name = "LEVEL", default_value = "warn", value_parser = config::parse_level)]
     log: LogLevel,
@@ -57,6 +60,7 @@ pub(crate) fn run(args: DemoCommandArgs) -> CliResult {
         rate_rows_per_s: args.rate,
         seed: args.seed,
         insecure: args.insecure,
+        allow_origins: args.allow_origin,
         log,
         ..DemoOptions::default()
     };

@@ -1,4 +1,4 @@
-//! CORS for web pages from the `origins` listed in the policy (Fetch standard, "CORS protocol").
+//! CORS for web pages from the allowed origins (Fetch standard, "CORS protocol").
 //!
 //! `Access-Control-Allow-Credentials` is never sent. A page must set its own `Authorization` header and cannot use
 //! credentials that the browser has cached for the broker.

@@ -14,6 +14,7 @@ use streamcast_proto::is_loopback_authority;
 use super::grants::{GrantSet, ResourcePattern};
 use crate::action::AuthAction;
 use crate::error::AuthError;
+use crate::request::origin_pattern::is_origin_pattern;
 
 /// Maximum size of a policy, key or JWKS file, in bytes.
 pub(crate) const MAX_FILE_BYTES: u64 = 4 << 20;
@@ -55,7 +56,7 @@ impl TryFrom<String> for IpRange {
 #[derive(Debug, Clone, Default, Deserialize, PartialEq)]
 #[serde(deny_unknown_fields)]
 pub struct PolicyFile {
-    /// Browser origins allowed to make requests, in addition to the broker's own.
+    /// Patterns of the browser origins allowed to make requests, in addition to the broker's own.
     #[serde(default)]
     pub origins: Vec<String>,
     /// Proxy addresses whose `X-Forwarded-For` and PROXY protocol headers are trusted.
@@ -314,7 +315,7 @@ impl PolicyFile {
             anonymous.grants.compile().map_err(|error| format!("anonymous: {error}"))?;
         }
         for origin in &self.origins {
-            if !is_origin(origin) {
+            if !is_origin_pattern(origin) {
                 return Err(format!("invalid origin {origin:?}, expected SCHEME://HOST[:PORT]"));
             }
         }
@@ -367,14 +368,6 @@ impl IssuerConfig {
         let mut grants = std::iter::once(&self.grants).chain(self.roles.iter().map(|role| &role.grants));
         grants.try_for_each(|grants| grants.compile().map(drop)).map_err(|error| error.to_string())
     }
-}
-
-/// Returns whether `text` is a serialized web origin: `http` or `https`, a host, an optional port and no path.
-fn is_origin(text: &str) -> bool {
-    let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
-    rest.is_some_and(|rest| {
-        !rest.is_empty() && rest.bytes().all(|byte| byte.is_ascii_graphic() && !b"/?#*,".contains(&byte))
-    })
 }
 
 /// Returns whether a JWKS URL is safe from tampering: HTTPS, or plain HTTP to a loopback host.
@@ -475,7 +468,7 @@ mod tests {
             ("x = 1", "line 1: unknown field `x`"),
             ("origins = [\"app.example\"]", "invalid origin"),
             ("origins = [\"https://app.example/\"]", "invalid origin"),
-            ("origins = [\"*\"]", "invalid origin"),
+            ("origins = [\"https://*app.example\"]", "invalid origin"),
             ("\n[limits]\nfailures = 0", "at least 1"),
             ("[limits]\nremember_s = 0", "at least 1"),
             ("[anonymous.grants]\n\"data.read\" = [\"/\", \"/*\"]", "\"/*\" starts with a slash"),

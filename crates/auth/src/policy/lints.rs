@@ -29,7 +29,7 @@ pub(crate) fn log_warnings(policy: &PolicyFile, keys: &ApiKeyFile) {
     let mut warnings = Vec::new();
     for origin in &policy.origins {
         let port = if origin.starts_with("https://") { ":443" } else { ":80" };
-        if origin.ends_with(port) {
+        if origin.starts_with("http") && origin.ends_with(port) {
             warnings.push(format!("origin {origin:?}: browsers omit the default port {port}"));
         }
     }

@@ -3,4 +3,5 @@
 pub(crate) mod credential;
 pub(crate) mod head;
 pub(crate) mod origin;
+pub(crate) mod origin_pattern;
 pub(crate) mod proxies;

@@ -172,8 +172,12 @@ fn rejection_response(rejection: AuthRejection) -> Response<Body> {
     match rejection {
         AuthRejection::Credentials => authentication_required(),
         AuthRejection::Origin => {
-            let reason = "the Origin header matches neither the Host header nor an origin in the policy; a proxy \
-                 must forward Host";
+            let reason = "the Origin header matches neither the Host header nor an allowed origin; list it with \
+                 --allow-origin or in the policy, and let a proxy forward Host";
+            error_envelope_with_message(StatusCode::FORBIDDEN, "forbidden", reason)
+        }
+        AuthRejection::Host => {
+            let reason = "without a policy, the Host header must be local or belong to an origin of --allow-origin";
             error_envelope_with_message(StatusCode::FORBIDDEN, "forbidden", reason)
         }
         AuthRejection::TooManyFailures => error_envelope(StatusCode::TOO_MANY_REQUESTS, "too_many_failures"),
