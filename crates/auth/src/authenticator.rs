@@ -12,6 +12,7 @@ use super::action::{AuthAction, AuthResource};
 use super::error::AuthError;
 use super::principal::Principal;
 use super::tickets::TicketStore;
+use crate::audit::{AccessEvent, AccessLog};
 use crate::event_stream_tickets::{EventStreamTicket, EventStreamTicketStore};
 use crate::group_secret::GroupSecret;
 use crate::group_tickets::{self, RedeemedTickets};
@@ -95,6 +96,7 @@ struct AuthenticatorInner {
     pool: Option<CredentialVerifierPool>,
     limiter: Arc<FailedLoginRateLimiter>,
     tickets: TicketStore,
+    access_log: AccessLog,
     group_secret: OnceLock<GroupSecret>,
     cross_site: OnceLock<CrossSiteRules>,
     redeemed: RedeemedTickets,
@@ -230,6 +232,24 @@ impl Authenticator {
         let Some(policy) = self.0.policy() else { return Some(grant.principal.clone()) };
         let updated = policy.revalidate(&grant.principal, SystemTime::now());
         updated.filter(|updated| updated.allows(grant.action, AuthResource::Stream(&grant.stream)))
+    }
+
+    /// Writes an access to the audit log, unless the same one was logged within the last minute.
+    pub fn log_access(&self, event: &AccessEvent<'_>) {
+        self.0.access_log.record(event);
+    }
+
+    /// Returns the unverified API key id or user name of a request, for the audit log. An unknown user name is
+    /// withheld, because it may be a misplaced password.
+    #[must_use]
+    pub fn presented_identity(&self, head: &AuthRequestHead<'_>) -> Option<String> {
+        match presented_credential(head) {
+            PresentedCredential::Credential(Credential::Key(key)) => crate::api_key_id(&key).map(str::to_owned),
+            PresentedCredential::Credential(Credential::Password { user, .. }) => {
+                self.0.policy()?.has_user(&user).then_some(user)
+            }
+            _ => None,
+        }
     }
 
     /// Sets the configured rules for browser requests. Later calls do nothing.
@@ -385,6 +405,7 @@ impl AuthenticatorInner {
             pool: None,
             limiter: Arc::new(FailedLoginRateLimiter::new()),
             tickets: TicketStore::default(),
+            access_log: AccessLog::default(),
             group_secret: OnceLock::new(),
             cross_site: OnceLock::new(),
             redeemed: RedeemedTickets::default(),

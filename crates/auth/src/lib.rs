@@ -46,7 +46,7 @@ mod verify;
 
 pub use action::{AuthAction, AuthResource};
 pub use api_key::{ApiKeyFile, ApiKeyRecord, api_key_id, unix_seconds};
-pub use audit::{admit_unauthenticated_line, truncate_field};
+pub use audit::{AccessEvent, admit_unauthenticated_line, truncate_field};
 pub use authenticator::{
     AuthOutcome, AuthRejection, Authenticator, NonBlockingAuthResult, VerificationRequest, WebSocketAuthorization,
 };

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Acquire;
 use std::time::SystemTime;
 
 use streamcast_auth::{
-    AuthAction, AuthRequestHead, AuthResource, Authenticator, FORWARDED_HEADER, NonBlockingAuthResult,
+    AccessEvent, AuthAction, AuthRequestHead, AuthResource, Authenticator, FORWARDED_HEADER, NonBlockingAuthResult,
     WebSocketAuthorization, without_ticket,
 };
 use streamcast_proto::{WebSocketCloseReason, percent_decode, target_access};
@@ -151,16 +151,22 @@ impl PubSubSessionHandler {
             return UpgradeDecision::HandOff;
         };
         let is_reattempt = self.grants.checked.remove(&id);
-        match authenticator.try_authenticate(&AuthRequestHead {
-            is_reattempt,
-            ..AuthRequestHead::new("GET", &head.target, fields, peer)
-        }) {
+        let request = AuthRequestHead { is_reattempt, ..AuthRequestHead::new("GET", &head.target, fields, peer) };
+        match authenticator.try_authenticate(&request) {
             NonBlockingAuthResult::Authenticated(principal) => {
                 let (stream, publish) = target_access(&head.target);
                 let action = if publish { AuthAction::DataPublish } else { AuthAction::DataRead };
                 if !principal.allows(action, AuthResource::Stream(&stream)) {
                     return UpgradeDecision::HandOff;
                 }
+                authenticator.log_access(&AccessEvent {
+                    principal: Some(&principal),
+                    presented: None,
+                    peer: authenticator.client_address(&request),
+                    operation: if publish { "publish" } else { "subscribe" },
+                    resource: &stream,
+                    status: 101,
+                });
                 head.target = without_ticket(&head.target);
                 head.auth = Some(attach_grant(WebSocketAuthorization { principal, action, stream }));
                 UpgradeDecision::Accept

@@ -204,6 +204,14 @@ impl HttpRequestDispatcher {
         };
         let audit_guard = record.map(|record| record.begin(&caller));
         let prefix = ForwardedPrefix::of(request.headers());
+        let access_guard = audit_guard.is_none().then(|| {
+            audit::AccessLogDropGuard::begin(
+                &request,
+                self.route_label(&request),
+                &self.settings.authenticator,
+                &caller,
+            )
+        });
         let mut response = match rejection {
             Some(rejection) if self.route_label(&request) == "iceberg" => {
                 iceberg_catalog::authentication_rejection(rejection.status())
@@ -219,6 +227,9 @@ impl HttpRequestDispatcher {
         }
         if let Some(audit_guard) = audit_guard {
             audit_guard.finish(&response);
+        }
+        if let Some(access_guard) = access_guard {
+            access_guard.finish(&response);
         }
         response
     }

@@ -132,6 +132,7 @@ impl QueryAccess {
     fn grant(&self, stream: &str) -> bool {
         let is_allowed = self.caller.allows(AuthAction::DataRead, AuthResource::Stream(stream))
             && self.caller.still_allows(AuthAction::DataRead, stream);
+        self.caller.log_query(stream, is_allowed);
         if is_allowed {
             self.streams.lock().unwrap_or_else(PoisonError::into_inner).insert(stream.to_owned());
         }

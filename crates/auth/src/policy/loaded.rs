@@ -172,6 +172,11 @@ impl CompiledAuthPolicy {
         self.anonymous.as_ref()
     }
 
+    /// Returns whether the policy file defines a principal with this name.
+    pub(crate) fn has_user(&self, name: &str) -> bool {
+        self.users.contains_key(name)
+    }
+
     /// Returns a summary of the policy without secrets.
     #[must_use]
     pub(crate) fn overview(&self, now: SystemTime) -> AuthPolicySummary {

@@ -1,14 +1,15 @@
-//! Audit log of attempted and completed mutations, under the log target `audit`. Query strings and bodies are never
-//! logged.
+//! Audit log of mutations, data access and refusals, under the log target `audit`. Query strings and bodies are
+//! never logged.
 
 use axum::http::{Method, Request, Response};
-use streamcast_auth::{Authenticator, admit_unauthenticated_line, truncate_field};
+use streamcast_auth::{AccessEvent, Authenticator, admit_unauthenticated_line, truncate_field};
+use streamcast_proto::target_access;
 
 use super::caller::{AuthenticatedHttpCaller, request_head};
 use crate::admin::AdminEndpoint;
 use crate::query::QUERY_PATH;
 
-/// The request fields of one audit line. Inserts are not audited.
+/// The request fields of a mutation's audit line. Inserts get an [`AccessLogDropGuard`] instead.
 pub(crate) struct AuditRecord {
     method: Method,
     path: String,
@@ -52,8 +53,7 @@ impl AuditRecord {
         let is_api = path.starts_with("/control/") || path.starts_with("/v1/");
         let is_mutation = match *request.method() {
             Method::PUT | Method::PATCH | Method::DELETE => true,
-            // Inserts (`POST .../entries`) are left out of the audit log, because the inserted rows already record
-            // them. Queries change nothing.
+            // Inserts (`POST .../entries`) and queries are logged as data access instead.
             Method::POST => !path.ends_with("/entries") && path != QUERY_PATH && !AdminEndpoint::is_unaudited(path),
             _ => false,
         };
@@ -88,6 +88,58 @@ impl AuditRecord {
             left_out = (left_out > 0).then_some(left_out),
             "control"
         );
+    }
+}
+
+/// Logs a request that is no mutation on drop, if it accessed data under a policy or was refused.
+pub(crate) struct AccessLogDropGuard<'a> {
+    authenticator: &'a Authenticator,
+    caller: &'a AuthenticatedHttpCaller,
+    presented: Option<String>,
+    peer: Option<std::net::IpAddr>,
+    operation: &'static str,
+    resource: String,
+    status: u16,
+}
+
+impl<'a> AccessLogDropGuard<'a> {
+    /// Starts auditing a request whose route has the label `route`.
+    pub(crate) fn begin<B>(
+        request: &Request<B>,
+        route: &str,
+        authenticator: &'a Authenticator,
+        caller: &'a AuthenticatedHttpCaller,
+    ) -> Self {
+        let (head, path) = (request_head(request), request.uri().path());
+        let (operation, resource) = match route {
+            "websocket" => {
+                let (stream, publish) = target_access(head.target);
+                (if publish { "publish" } else { "subscribe" }, stream)
+            }
+            "batches" if request.method() == Method::POST => ("publish", path.to_owned()),
+            "batches" | "iceberg" => ("read", path.to_owned()),
+            _ => ("request", path.to_owned()),
+        };
+        let presented = caller.name().is_empty().then(|| authenticator.presented_identity(&head)).flatten();
+        let peer = authenticator.client_address(&head);
+        Self { authenticator, caller, presented, peer, operation, resource, status: CLIENT_CLOSED_REQUEST }
+    }
+
+    /// Writes the audit line with the response's status.
+    pub(crate) fn finish<B>(mut self, response: &Response<B>) {
+        self.status = response.status().as_u16();
+    }
+}
+
+impl Drop for AccessLogDropGuard<'_> {
+    fn drop(&mut self) {
+        let Self { peer, operation, status, .. } = *self;
+        let principal = Some(self.caller.principal()).filter(|principal| !principal.name().is_empty());
+        let is_refused = matches!(status, 401 | 403) || principal.is_none() && status == 429;
+        if is_refused || operation != "request" && self.authenticator.has_policy() {
+            let (presented, resource) = (self.presented.as_deref(), self.resource.as_str());
+            self.authenticator.log_access(&AccessEvent { principal, presented, peer, operation, resource, status });
+        }
     }
 }
 

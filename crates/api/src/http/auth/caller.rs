@@ -8,8 +8,8 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Request, Response, StatusCode};
 use streamcast_auth::{
-    AuthAction, AuthOutcome, AuthRejection, AuthRequestHead, AuthResource, Authenticator, EventStreamTicket, GrantSet,
-    Principal, ResourcePattern, WebSocketAuthorization, is_local_request,
+    AccessEvent, AuthAction, AuthOutcome, AuthRejection, AuthRequestHead, AuthResource, Authenticator,
+    EventStreamTicket, GrantSet, Principal, ResourcePattern, WebSocketAuthorization, is_local_request,
 };
 
 use crate::batches::HttpBatchApiBackend;
@@ -29,6 +29,8 @@ pub(crate) struct AuthenticatedHttpCaller {
     authenticator: Option<Authenticator>,
     /// The ticket with which the caller requested an event stream.
     ticket: Option<EventStreamTicket>,
+    /// Client address, for the audit log.
+    peer: Option<IpAddr>,
 }
 
 /// Request extension that holds the IP address of the connection's peer.
@@ -49,16 +51,17 @@ impl AuthenticatedHttpCaller {
     /// Authenticates a request, or returns the response that rejects it.
     pub(crate) async fn authenticate<B>(settings: &HttpSettings, request: &Request<B>) -> Result<Self, Response<Body>> {
         let (authenticator, head) = (&settings.authenticator, request_head(request));
+        let peer = authenticator.client_address(&head);
         match authenticator.authenticate(&head).await {
             AuthOutcome::Principal(principal) => {
                 let local = settings.host.authorization.is_none() && is_local_request(&head);
                 let ticket = EventStreamTicket::of(&head).filter(|_| authenticator.has_policy());
-                Ok(Self { principal, local, authenticator: Some(authenticator.clone()), ticket })
+                Ok(Self { principal, local, authenticator: Some(authenticator.clone()), ticket, peer })
             }
             AuthOutcome::Anonymous => {
                 let Some(authorization) = &settings.host.authorization else { return Err(authentication_required()) };
                 let principal = authorization.authenticate(request).await.ok_or_else(authentication_required)?;
-                Ok(Self { principal, local: false, authenticator: Some(authenticator.clone()), ticket: None })
+                Ok(Self { principal, local: false, authenticator: Some(authenticator.clone()), ticket: None, peer })
             }
             AuthOutcome::Refused(rejection) => Err(rejection_response(rejection)),
         }
@@ -71,13 +74,20 @@ impl AuthenticatedHttpCaller {
             local: false,
             authenticator: None,
             ticket: None,
+            peer: None,
         }
     }
 
     /// Returns a caller with the given name and grants, without authenticating a request.
     #[cfg(test)]
     pub(crate) fn for_test(name: &str, grants: GrantSet) -> Self {
-        Self { principal: Principal::new(name, grants, None), local: false, authenticator: None, ticket: None }
+        Self {
+            principal: Principal::new(name, grants, None),
+            local: false,
+            authenticator: None,
+            ticket: None,
+            peer: None,
+        }
     }
 
     /// The caller's principal, with its grants.
@@ -131,6 +141,20 @@ impl AuthenticatedHttpCaller {
     pub(crate) fn renew_ticket(&self) {
         if let Some((authenticator, ticket)) = self.authenticator.as_ref().zip(self.ticket) {
             authenticator.renew_ticket(ticket, &self.principal);
+        }
+    }
+
+    /// Records in the audit log that a query of this caller was allowed to read `stream`, or was refused.
+    pub(crate) fn log_query(&self, stream: &str, is_allowed: bool) {
+        if let Some(authenticator) = self.authenticator.as_ref().filter(|authenticator| authenticator.has_policy()) {
+            authenticator.log_access(&AccessEvent {
+                principal: Some(&self.principal),
+                presented: None,
+                peer: self.peer,
+                operation: "query",
+                resource: stream,
+                status: if is_allowed { 200 } else { 403 },
+            });
         }
     }
 
