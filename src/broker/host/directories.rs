@@ -1,9 +1,11 @@
-//! Checks the directories that the broker writes to, before any is created.
+//! Checks the directories that the broker writes to, before any is created, and keeps them private.
 
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Access, PROC_SUPER_MAGIC, access, statfs};
+use rustix::fs::{Access, Mode, PROC_SUPER_MAGIC, access, statfs};
+use rustix::process::umask;
 use streamcast_lake::file_uri_to_path;
 
 use crate::broker::error::{BrokerError, UnusableSettingError};
@@ -87,4 +89,17 @@ pub(crate) fn unwritable_directories(config: &BrokerConfig) -> impl Iterator<Ite
 /// Checks that the current user can write to the directory, or create it.
 pub(crate) fn check_writable(path: &Path) -> io::Result<()> {
     Ok(access(nearest_directory(path)?, Access::WRITE_OK | Access::EXEC_OK)?)
+}
+
+/// Denies other users access to the files that this process creates. The umask still decides for the group.
+pub(crate) fn restrict_umask() {
+    umask(umask(Mode::RWXG | Mode::RWXO) | Mode::RWXO);
+}
+
+/// Warns if every user of this host can read the journal, as in a data root that an earlier version created.
+pub(crate) fn warn_if_world_readable(root: &Path) {
+    let allows = |path: &Path, mode: Mode| path.metadata().is_ok_and(|found| found.mode() & mode.bits() != 0);
+    if allows(root, Mode::XOTH) && allows(&root.join("journal.db"), Mode::ROTH) {
+        tracing::warn!(root = %root.display(), "other users can read the data root; restrict it with `chmod o-rwx`");
+    }
 }

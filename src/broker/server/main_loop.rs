@@ -17,7 +17,7 @@ use super::{RetainedListeners, RunningBroker};
 use crate::broker::NodeError;
 use crate::broker::embed::HostSettings;
 use crate::broker::error::BrokerError;
-use crate::broker::host::{notify, signals};
+use crate::broker::host::{directories, notify, signals};
 use crate::config::BrokerConfig;
 
 /// Pause before a failed restart is tried again.
@@ -37,6 +37,8 @@ pub(crate) fn announce(text: &str) {
 /// # Errors
 /// Fails if the broker cannot start, loses its data root or an essential thread, or cannot stop gracefully.
 pub(crate) fn serve(config: &BrokerConfig, load_config: ConfigLoader) -> Result<(), BrokerError> {
+    directories::restrict_umask();
+    directories::warn_if_world_readable(&config.root);
     let is_serving = Arc::new(AtomicBool::new(false));
     let received = signals::listen(&is_serving).map_err(BrokerError::ThreadSpawn)?;
     let mut signals = SignalHandler { received, is_reload_due: false, reloading: None };

@@ -5,7 +5,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, lchown};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, lchown};
 use std::path::Path;
 
 /// When running as root, changes the owner of `path` to that of its parent directory. A missing file is ignored; other
@@ -32,7 +32,8 @@ pub fn nofollow_options() -> OpenOptions {
     options
 }
 
-/// Creates a directory and any missing ancestors, and fsyncs the parent of each so that they survive a crash.
+/// Creates a directory and any missing ancestors, and fsyncs the parent of each so that they survive a crash. Other
+/// users, except for the group, get no access to the directory itself.
 ///
 /// # Errors
 /// If a directory cannot be created or synced.
@@ -49,7 +50,7 @@ pub fn create_dir_durable_below(required: Option<&Path>, path: &Path) -> io::Res
         |directory: &&Path| !directory.as_os_str().is_empty() && Some(*directory) != required && !directory.is_dir();
     let missing: Vec<&Path> = path.ancestors().take_while(is_missing).collect();
     for directory in missing.into_iter().rev() {
-        let created = fs::create_dir(directory);
+        let created = fs::DirBuilder::new().mode(if directory == path { 0o770 } else { 0o777 }).create(directory);
         let was_created = created.is_ok();
         match created {
             Ok(()) => chown_to_parent_owner(directory),
