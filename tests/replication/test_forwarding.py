@@ -9,7 +9,7 @@ import streamcast
 
 from replication.nodes import Load, Node
 from replication.test_followers import NEVER_S, FollowerCase
-from security.auth_fixtures import PASSWORD, answers, basic, codes, tool, upgrade
+from security.auth_fixtures import PASSWORD, answers, basic, codes, request, tool, upgrade
 from support.batch_api_client import in_thread
 from support.broker import TIMEOUT_S, Closed, Refused, eventually, row, with_timeout
 
@@ -102,12 +102,13 @@ class ForwardingTests(FollowerCase):
         for headers, status, upgraded in ({}, 401, 401), (basic("ann"), 403, 403), (basic("ops"), 200, 101):
             self.assertEqual(follower.call("call", "POST", ENTRIES, insert, headers).status, status)
             self.assertEqual(codes(await answers(follower.port, upgrade("/r?publish", headers))), [upgraded])
-        found = []
-        while 429 not in found and len(found) < 20:
-            guess = upgrade("/r?publish", basic("ops", f"guess {len(found)}"))
-            found += codes(await answers(follower.port, guess, local_addr=("127.0.0.2", 0)))
-        # A slow password check ends in 1013.
-        self.assertEqual(set(found) - {1013}, {401, 429})
+        found, source = [], {"local_addr": ("127.0.0.2", 0)}
+        while 429 not in found and len(found) < 40:
+            guess = basic("ops", f"guess {len(found)}")
+            found += codes(await answers(follower.port, upgrade("/r?publish", guess), **source))
+            found += codes(await answers(follower.port, request("GET", ENTRIES, guess), **source))
+        # A WebSocket from a blocked address ends in 1013, as does a slow password check, which is 503 over HTTP.
+        self.assertEqual(set(found) - {503, 1013}, {401, 429})
         await follower.attach("r", "?publish", headers=basic("ops"))
 
     async def test_commands_and_tickets_work_on_a_follower(self):

@@ -178,7 +178,19 @@ class PolicyReload(AuthTestCase):
         self.assertEqual(await self.codes(upgrade("/r?publish", {"Authorization": f"Bearer {self.key}"})), [101])
         self.assertEqual(await self.codes(request("GET", "/healthz")), [200])
 
-    async def check_reset_guesses_are_counted(self, asking):
+    async def test_outbox_outlasts_a_block_caused_by_another_client(self):
+        self.broker.config["streams"][0]["exactly_once"] = True
+        await self.broker.restart()
+        for number in range(5):
+            await http(self.port, "GET", "/stats", headers=basic("other", f"{WRONG} {number}"))
+        async with retrying_outbox(self.broker, basic("ops")) as (out, notice):
+            self.assertRegex(notice, "1013.*retrying")
+            self.rules.write_text(self.rules.read_text().replace("failure_s = 600", "failure_s = 1"))
+            await self.reload("policy reloaded")
+            await out.flush(TIMEOUT_S)
+            self.assertEqual(await out.landed(1), 1)
+
+    async def check_reset_guesses_are_counted(self, asking, blocked: int):
         guesses = [asking(basic("ann", f"{WRONG} {number}")) for number in range(8)]
         self.broker.freeze()
         for guess in guesses:
@@ -186,13 +198,13 @@ class PolicyReload(AuthTestCase):
                 gone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                 gone.sendall(guess)
         self.broker.signal(signal.SIGCONT)
-        self.assertEqual([await self.codes(guess) for guess in guesses], [[401]] * 5 + [[429]] * 3)
+        self.assertEqual([await self.codes(guess) for guess in guesses], [[401]] * 5 + [[blocked]] * 3)
 
     async def test_guesses_in_reset_upgrades_count_when_repeated(self):
-        await self.check_reset_guesses_are_counted(lambda fields: upgrade("/r", fields))
+        await self.check_reset_guesses_are_counted(lambda fields: upgrade("/r", fields), 1013)
 
     async def test_guesses_in_reset_requests_count_when_repeated(self):
-        await self.check_reset_guesses_are_counted(lambda fields: request("GET", "/stats", fields))
+        await self.check_reset_guesses_are_counted(lambda fields: request("GET", "/stats", fields), 429)
 
     async def test_concurrent_logins_share_one_password_check(self):
         started_at = time.monotonic()

@@ -152,7 +152,7 @@ impl HttpRequestDispatcher {
         };
         self.responses_total.with_label_values(&[route, response.status().as_str()]).inc();
         match deferred {
-            Some(deferred) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
+            Some(deferred) if matches!(response.status().as_u16(), 429 | 503) => {
                 deferred.respond(match response.extensions().get() {
                     None | Some(ForwardError::Limit) => WebSocketCloseReason::TryAgainLater,
                     Some(_) => WebSocketCloseReason::LeaderUnavailable,

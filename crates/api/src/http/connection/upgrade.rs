@@ -105,8 +105,8 @@ fn switching_protocols(accept: HeaderValue, subprotocol: Option<HeaderValue>) ->
     response
 }
 
-/// Rejects a WebSocket upgrade with 101 and a close frame instead of 503, because clients treat any HTTP error as final
-/// (`docs/reference/protocol.md`, "Close codes"). The connection never reaches a shard.
+/// Rejects a WebSocket upgrade with 101 and a close frame instead of 429 or 503, because clients treat any HTTP error
+/// as final (`docs/reference/protocol.md`, "Close codes"). The connection never reaches a shard.
 pub(crate) struct WebSocketUpgradeRejection {
     accept: HeaderValue,
     subprotocol: Option<HeaderValue>,
