@@ -165,6 +165,10 @@ impl CommitResultListener for CommitToShardsDispatcher {
         self.send_to_connection(token, |conn| SessionInboxMessage::Superseded { conn });
     }
 
+    fn claim_denied(&mut self, _stream: u32, token: u64) {
+        self.send_to_connection(token, |conn| SessionInboxMessage::ClaimDenied { conn });
+    }
+
     fn validate(&mut self, request: FrameValidationRequest) -> bool {
         self.waiters.request_validation(request)
     }

@@ -6,7 +6,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::commands::{
     accept_loss, backup, cluster, connections, create, delete, demo, doctor, flush, ingest, keys, maintain, migrate,
-    publish, query, restore, retain, retire, schema, serve, show, streams, subscribe,
+    publish, publishers, query, restore, retain, retire, schema, serve, show, streams, subscribe,
 };
 use super::help::{examples_and_exit_codes, with_grouped_commands};
 use super::runtime::{exit_on_signals_as_pid_1, exit_on_thread_spawn_panic, silence_caught_decode_panics};
@@ -53,6 +53,7 @@ enum CliCommand {
     Revive(retire::ReviveStreamCommandArgs),
     Delete(delete::DeleteStreamCommandArgs),
     Connections(connections::ConnectionsCommandArgs),
+    Publishers(publishers::PublishersCommandArgs),
     Cluster(cluster::ClusterCommandArgs),
     Keys(keys::ApiKeysCommandArgs),
     Backup(backup::BackupCommandArgs),
@@ -111,6 +112,7 @@ pub fn main() -> ExitCode {
         Some(CliCommand::Show(args)) => show::run(args),
         Some(CliCommand::Publish(args)) => publish::run(args),
         Some(CliCommand::Connections(args)) => connections::run(args),
+        Some(CliCommand::Publishers(args)) => publishers::run(args),
         Some(CliCommand::Cluster(args)) => cluster::run(args),
         Some(CliCommand::Delete(args)) => delete::run(args),
         Some(CliCommand::Subscribe(args)) => subscribe::run(args),

@@ -114,7 +114,7 @@ class DisconnectAndDeletionTests(ApiCase):
     async def test_marks_of_deleted_stream_are_removed_in_multiple_transactions(self):
         created = self.api.create("m").json
         async with self.stopped() as journal:
-            journal.executemany("INSERT INTO marks SELECT id, ?, 1, 0, 0 FROM streams WHERE name = 'm'", [(f"p{n:05}",) for n in range(20_000)])
+            journal.executemany("INSERT INTO marks SELECT id, ?, 1, 0, 0, NULL FROM streams WHERE name = 'm'", [(f"p{n:05}",) for n in range(20_000)])
             # Abort the transaction that deletes the last mark.
             journal.execute("CREATE TRIGGER last BEFORE DELETE ON marks WHEN old.publisher = 'p19999' BEGIN SELECT raise(ABORT, 'kept'); END")
         self.assertEqual(self.api.call("DELETE", "/v1/streams/m").status, 202)

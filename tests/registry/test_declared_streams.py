@@ -37,7 +37,7 @@ class DeclaredStreams(CliTestCase):
             await self.command("publish", broker.uri("r"), "--publisher", "z", given=lines(1))
             await broker.stop()
             numbers = "WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 20000)"
-            execute(journal, f"{numbers} INSERT INTO marks SELECT id, 'p' || n, 1, 1, 0 FROM streams, numbers")
+            execute(journal, f"{numbers} INSERT INTO marks SELECT id, 'p' || n, 1, 1, 0, NULL FROM streams, numbers")
             # The trigger aborts the transaction that deletes the last mark.
             execute(journal, "CREATE TRIGGER last BEFORE DELETE ON marks WHEN old.publisher = 'z' BEGIN SELECT raise(ABORT, 'kept'); END")
             await broker.start()

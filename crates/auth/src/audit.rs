@@ -56,7 +56,7 @@ pub struct AccessEvent<'a> {
     pub presented: Option<&'a str>,
     /// The client's address.
     pub peer: Option<IpAddr>,
-    /// `subscribe`, `publish`, `read`, `query` or `request`.
+    /// `subscribe`, `publish`, `read`, `query`, `claim_publisher` or `request`.
     pub operation: &'static str,
     /// A stream name, or an HTTP path without its query.
     pub resource: &'a str,

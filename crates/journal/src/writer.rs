@@ -38,6 +38,7 @@ mod commit_delay;
 mod encode;
 pub(crate) mod group;
 pub(crate) mod job;
+mod ownership;
 pub(crate) mod plan;
 mod queue_waiter;
 pub(crate) mod sender;
@@ -328,12 +329,15 @@ impl WriterThread {
                         ungrouped.push((append, credit, admitted));
                     }
                 }
-                WriterJob::Claim { stream, generation, publisher, token, is_disconnected, read_at, run } => {
+                WriterJob::Claim { stream, generation, publisher, token, is_disconnected, read_at, run, principal } => {
                     let index = self.index.get(&stream).copied();
                     let Some(index) = index.filter(|index| self.streams[*index].is_generation(generation)) else {
                         self.sink.claim_failed(stream, token, STREAM_STOPPED_MESSAGE.to_owned());
                         continue;
                     };
+                    if !self.check_owner(index, &publisher, principal.as_deref(), token, Some(&shared_plan)) {
+                        continue;
+                    }
                     // Fence a reconnecting publisher before it takes the publisher id if another instance has since
                     // committed rows under that id. Otherwise it would briefly hold the id and lock out that newer
                     // instance.
@@ -355,10 +359,11 @@ impl WriterThread {
                         continue;
                     }
                     // A claim from a closed connection never blocks a later claim on this publisher id.
-                    let holder =
-                        PublisherIdHolder { token, claimed_at: (!is_disconnected).then_some(read_at), run: run.id };
+                    let claimed_at = (!is_disconnected).then_some(read_at);
+                    let holder = PublisherIdHolder { token, claimed_at, run: run.id, principal: principal.clone() };
                     let previous = holders.insert(Arc::clone(&publisher), holder).map(|previous| previous.token);
-                    claims.push((index, publisher, token, run, previous.filter(|previous| *previous != token)));
+                    let previous = previous.filter(|previous| *previous != token);
+                    claims.push((index, publisher, principal, token, run, previous));
                 }
                 WriterJob::Release { stream, publisher, token } => {
                     let Some(index) = self.index.get(&stream).copied() else { continue };
@@ -376,8 +381,14 @@ impl WriterThread {
             self.plan(&mut plan, credit.stream, append, admitted);
             self.commit(plan, &[credit]);
         }
-        for (index, publisher, token, run, previous) in claims {
-            self.answer_claim(index, publisher, token, run, previous);
+        for (index, publisher, principal, token, run, previous) in claims {
+            // Check again, because a frame that was queued before the claim may have given the id an owner.
+            if self.check_owner(index, &publisher, principal.as_deref(), token, None) {
+                self.answer_claim(index, publisher, token, run, previous);
+            } else {
+                self.streams[index].release(&publisher, token);
+                previous.into_iter().for_each(|previous| self.sink.superseded(self.streams[index].id, previous));
+            }
         }
         if let Some(command) = group.admin_job {
             self.run_admin_job(command);
@@ -385,7 +396,13 @@ impl WriterThread {
         }
     }
 
-    fn plan(&mut self, plan: &mut TransactionPlan, index: usize, mut append: AppendRequest, admitted: Option<u64>) {
+    fn plan(
+        &mut self,
+        plan: &mut TransactionPlan,
+        index: usize,
+        mut append: AppendRequest,
+        admitted: Option<PublisherIdHolder>,
+    ) {
         let state = &mut self.streams[index];
         if let Some(insert) = append.insert.take() {
             let (store, stream, now_us) = (&self.store, state.id, now_us());
@@ -398,9 +415,9 @@ impl WriterThread {
                 (append, *insert),
                 IdempotencyCheckInputs { now_us, has_receipt_capacity, find_receipt },
             );
-        } else if let Some(run) = admitted {
+        } else if let Some(holder) = admitted {
             let (store, stream) = (&self.store, state.id);
-            plan.add(index, state, append, run, |publisher| store.read_mark(stream, publisher));
+            plan.add(index, state, append, holder, |publisher| store.read_mark(stream, publisher));
         } else {
             plan.reject_fenced(append.token, append.stream);
         }

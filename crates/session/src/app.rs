@@ -524,6 +524,7 @@ impl App for PubSubSessionHandler {
                 tracing::error!(detail, "cannot read a publisher's mark");
                 self.close(engine, conn, &WebSocketCloseReason::InternalError);
             }
+            SessionInboxMessage::ClaimDenied { conn } => self.on_claim_denied(engine, conn),
             SessionInboxMessage::CredentialChecked { conn } => {
                 self.grants.checked.insert(conn);
                 engine.retry_admission(conn);

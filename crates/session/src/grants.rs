@@ -181,6 +181,24 @@ impl PubSubSessionHandler {
         }
     }
 
+    /// Closes a publisher whose id belongs to another principal.
+    pub(super) fn on_claim_denied(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
+        if let Some(ConnectionAccessGrant { grant, .. }) = self.grants.by_conn.get(&id) {
+            self.context.authenticator.log_access(&AccessEvent {
+                principal: Some(&grant.principal),
+                presented: None,
+                peer: engine.peer_address(id).map(|address| address.ip().to_canonical()),
+                operation: "claim_publisher",
+                resource: &grant.stream,
+                status: 403,
+            });
+        }
+        if let Some(ConnectionSession::Publisher(publisher)) = engine.session(id) {
+            publisher.detach_from_stream();
+        }
+        self.close(engine, id, &WebSocketCloseReason::PublisherOwned);
+    }
+
     /// Closes the connections whose grants have expired.
     pub(super) fn close_expired_sessions(&mut self, engine: &mut PubSubShardEngine) {
         // Any finished credential checks still recorded belong to closed connections. Forgetting one at worst repeats

@@ -143,6 +143,11 @@ pub enum SessionInboxMessage {
         /// The old connection to close, because a newer one uses the same publisher id.
         conn: ConnId,
     },
+    /// A connection asked for a publisher id that belongs to another principal.
+    ClaimDenied {
+        /// Connection that requested the publisher id.
+        conn: ConnId,
+    },
     /// An asynchronous credential check has finished.
     CredentialChecked {
         /// Connection whose WebSocket upgrade is waiting for its credentials to be verified.

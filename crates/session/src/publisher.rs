@@ -208,6 +208,7 @@ impl PubSubSessionHandler {
                         is_disconnected,
                         read_at,
                         run,
+                        principal: self.grants.principal(id).map(Into::into),
                     },
                 );
             }

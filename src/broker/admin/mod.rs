@@ -9,6 +9,7 @@ mod listing;
 mod offline;
 mod online;
 mod operations;
+mod publishers;
 mod report;
 mod restore;
 
@@ -19,4 +20,5 @@ pub(crate) use error::lifecycle_error;
 pub(crate) use offline::execute_offline;
 pub(super) use online::BrokerAdmin;
 pub(crate) use online::client_url;
+pub(crate) use publishers::{ListedPublisher, PublisherList};
 pub(crate) use report::*;

@@ -34,7 +34,7 @@ pub(crate) fn execute_offline(
         AdminRequest::Create(args) => drop(create::check_request(args)?),
         _ => {}
     }
-    if !matches!(request, AdminRequest::Show { .. }) {
+    if !matches!(request, AdminRequest::Show { .. } | AdminRequest::Publishers { .. }) {
         check_not_replicated(&config.root)?;
     }
     match &request {

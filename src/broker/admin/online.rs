@@ -91,7 +91,7 @@ impl BrokerAdmin {
             AdminRequest::Disconnect { id } => return to_json(self.disconnect(id)),
             AdminRequest::Handover { to } => return to_json(self.hand_over(to)),
             AdminRequest::Append { stream, stream_id, rows } => return to_json(self.append(&stream, &stream_id, rows)),
-            AdminRequest::Show { .. } => None,
+            AdminRequest::Show { .. } | AdminRequest::Publishers { .. } => None,
             _ => request.stream().map(str::to_owned),
         };
         // Fail instead of hanging with the stream's name locked. A deletion makes its own check, and goes ahead.

@@ -53,6 +53,8 @@ impl<'a, J: JournalAccess> StreamOperations<'a, J> {
             AdminRequest::Retire { stream } => to_json(self.retire(&stream)),
             AdminRequest::Revive { stream } => to_json(self.revive(&stream)),
             AdminRequest::Restore(args) => to_json(self.restore(&args)),
+            AdminRequest::Publishers { stream, from } => to_json(self.publishers(&stream, &from.unwrap_or_default())),
+            AdminRequest::ReleasePublisher { stream, publisher } => to_json(self.release_publisher(&stream, publisher)),
             // Only reached without a broker, when nothing can be connected.
             AdminRequest::Connections { stream } => {
                 if let Some(name) = stream.filter(|name| self.configured(name).is_none()) {

@@ -6,7 +6,7 @@ use crate::broker::{ConnectionList, ListedConnection};
 use crate::cli::admin::{AdminArgs, ConfirmArgs};
 use crate::cli::exit::CliResult;
 use crate::cli::help::examples;
-use crate::cli::print::{print_stderr, print_stdout};
+use crate::cli::print::{as_table, print_stderr, print_stdout};
 use crate::logging::printable;
 
 const HEADINGS: [&str; 8] = ["ID", "ADDRESS", "PRINCIPAL", "ROLE", "STREAM", "OFFSET", "LAG", "FILTER"];
@@ -44,19 +44,8 @@ pub(crate) fn run(ConnectionsCommandArgs { stream, close, confirm, admin }: Conn
     }
     match admin.json {
         true => connections.iter().try_for_each(|connection| print_stdout(serde_json::json!(connection))),
-        false => print_stdout(as_table(&connections)),
+        false => print_stdout(as_table(HEADINGS, connections.iter().map(cells))),
     }
-}
-
-fn as_table(connections: &[ListedConnection]) -> String {
-    let rows: Vec<_> = std::iter::once(HEADINGS.map(str::to_owned)).chain(connections.iter().map(cells)).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let widths: [usize; HEADINGS.len()] = std::array::from_fn(width);
-    let line = |row: &[String; HEADINGS.len()]| {
-        let padded: Vec<_> = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
-        padded.join("  ").trim_end().to_owned()
-    };
-    rows.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
 /// Clients choose their filters, so control characters are escaped.

@@ -15,6 +15,7 @@ pub(super) mod keys;
 pub(super) mod maintain;
 pub(super) mod migrate;
 pub(super) mod publish;
+pub(super) mod publishers;
 pub(super) mod query;
 pub(super) mod restore;
 pub(super) mod retain;

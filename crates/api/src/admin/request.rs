@@ -84,6 +84,20 @@ pub enum AdminRequest {
         /// Lists only the connections of this stream.
         stream: Option<String>,
     },
+    /// Lists one page of a stream's exactly-once publisher ids, with their owners.
+    Publishers {
+        /// Stream name.
+        stream: String,
+        /// The `next` member of the previous page.
+        from: Option<String>,
+    },
+    /// Lets any principal use an exactly-once publisher id.
+    ReleasePublisher {
+        /// Stream name.
+        stream: String,
+        /// The publisher id.
+        publisher: String,
+    },
     /// Closes one connection.
     Disconnect {
         /// The connection's id, as listed by `connections`.
@@ -206,7 +220,7 @@ pub(super) enum GrantScope<'a> {
 /// The action that an operation needs. Takes the name, so that callers are checked before their body is read.
 pub(super) fn required_action(operation: &str) -> AuthAction {
     match operation {
-        "status" | "streams" | "show" | "connections" => AuthAction::ControlRead,
+        "status" | "streams" | "show" | "connections" | "publishers" => AuthAction::ControlRead,
         "migrate" => AuthAction::ControlMigrate,
         _ => AuthAction::ControlMutate,
     }
@@ -248,6 +262,8 @@ impl AdminRequest {
             | Self::RestoreBackup(_) => None,
             Self::Streams { stream } | Self::Connections { stream } => stream.as_deref(),
             Self::Show { stream }
+            | Self::Publishers { stream, .. }
+            | Self::ReleasePublisher { stream, .. }
             | Self::Create(CreateStreamArgs { stream, .. })
             | Self::Migrate { stream, .. }
             | Self::Retain(RetentionArgs { stream, .. })

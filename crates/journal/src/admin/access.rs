@@ -16,7 +16,8 @@ use super::view::{JournalView, StreamAdminMetadataSnapshot};
 use crate::error::JournalError;
 use crate::replication::apply::{self, AppliedChanges, LogRecord};
 use crate::replication::state::{self, PublishedEnd, ReplicationState};
-use crate::storage::{database, holes, stream_records};
+use crate::storage::publisher_state::PublisherMarkRecord;
+use crate::storage::{database, holes, publisher_owners, stream_records};
 use crate::writer::job::WriterJob;
 use crate::writer::sender::JobSender;
 
@@ -85,6 +86,14 @@ pub trait JournalAccess: Send {
     /// Timestamp of a stream's last row, in microseconds.
     fn last_ts_us(&self, stream: u32) -> Result<Option<i64>, JournalError> {
         query(self, move |view| Ok(view.require(stream)?.1))
+    }
+
+    /// Reads the marks and owners of a stream's first `limit` publisher ids that are not less than `from`.
+    fn publishers(&self, stream: u32, from: &str, limit: u32) -> Result<Vec<PublisherMarkRecord>, JournalError> {
+        let from = from.to_owned();
+        query(self, move |view| {
+            publisher_owners::list(view.connection, stream, &from, limit).map_err(view.sql_error("read marks"))
+        })
     }
 
     /// Reads the expression of a stream's validator, if it has one.

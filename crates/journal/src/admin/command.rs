@@ -22,6 +22,7 @@ use crate::replication::body::BodyEncoder;
 use crate::replication::commit_log::ReplicationLink;
 use crate::replication::state::{self, PublishedEnd};
 use crate::storage::eviction::{OFFLINE_STEP, ONLINE_STEP};
+use crate::storage::publisher_owners;
 use crate::storage::receipts::{IdempotencyKey, IdempotencyReceiptCounter};
 
 /// A change to the journal other than an append of rows.
@@ -117,6 +118,13 @@ pub enum Command {
     ClearMarks {
         /// The stream whose marks are deleted.
         stream: u32,
+    },
+    /// Removes the owner of a publisher id. Its mark is kept, so the next owner continues its sequence numbers.
+    ReleasePublisher {
+        /// The publisher's stream.
+        stream: u32,
+        /// The publisher id.
+        publisher: String,
     },
     /// Erases rows logically, and yields [`CommandOutcome::Erasure`].
     Erase {
@@ -236,6 +244,7 @@ impl Command {
             | Self::AdvanceEnd { .. }
             | Self::RepairLoss { .. }
             | Self::ClearMarks { .. }
+            | Self::ReleasePublisher { .. }
             | Self::MarkErasuresPurged { .. }
             | Self::DeleteStream(_)
             | Self::MarkDeletionPurged { .. }
@@ -357,6 +366,11 @@ impl CommandContext<'_> {
                 Ok(then(self.evict(stream, below, limits)?.has_more.then_some(command)))
             }
             Command::ClearMarks { stream } => Ok(then(self.clear_marks(stream)?.then_some(command))),
+            Command::ReleasePublisher { stream, publisher } => self
+                .transact("release a publisher id", |connection| {
+                    publisher_owners::release(connection, stream, &publisher)
+                })
+                .map(done),
             Command::Erase { stream, offsets, idempotency_key, now_us } => {
                 self.erase(stream, &offsets, idempotency_key.as_ref(), now_us).map(CommandOutcome::Erasure)
             }

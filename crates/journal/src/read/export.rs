@@ -7,7 +7,7 @@ use streamcast_proto::JournalStreamMetadata;
 use super::row_reader::JournalRowReader;
 use crate::error::JournalError;
 use crate::storage::publisher_state::{self, IdempotencyReceiptRecord, PublisherMarkRecord, ValidatorRecord};
-use crate::storage::{mark_history, stream_records};
+use crate::storage::{mark_history, publisher_owners, stream_records};
 
 impl JournalRowReader {
     /// Runs `read` in one read transaction, so that all its calls on this reader see the same commit. The writer goes
@@ -49,7 +49,10 @@ impl JournalRowReader {
         self.in_snapshot(|| {
             let mut marks = publisher_state::marks(&self.connection, stream).map_err(fail)?;
             if !marks.is_empty() {
-                marks.extend(mark_history::superseded_marks(&self.connection, stream, ends).map_err(fail)?);
+                for mut mark in mark_history::superseded_marks(&self.connection, stream, ends).map_err(fail)? {
+                    mark.owner = publisher_owners::read(&self.connection, stream, &mark.publisher).map_err(fail)?;
+                    marks.push(mark);
+                }
             }
             marks.sort_unstable_by_key(|mark| mark.last_offset);
             Ok(marks)

@@ -15,6 +15,7 @@ use crate::admin::command::{Command, CommandContext, CommandOutcome, StreamRefer
 use crate::admin::purge::{ErasedRowPurgeCursor, WalResetOutcome};
 use crate::admin::transaction::TransactionRole;
 use crate::error::JournalError;
+use crate::storage::publisher_owners;
 use crate::storage::receipts::{self, IdempotencyReceiptCounter};
 use crate::storage::{database, publisher_state};
 use crate::writer::store::{insert_batch, insert_batch_sql};
@@ -282,6 +283,9 @@ fn write(
             }
             BodyEntry::Mark { stream, publisher, mark } => {
                 publisher_state::write_mark(connection, *stream, publisher, *mark)?;
+            }
+            BodyEntry::PublisherOwner { stream, publisher, owner } => {
+                publisher_owners::assign(connection, *stream, publisher, owner)?;
             }
             BodyEntry::MarkHistory(entry) => entry.write(connection)?,
             BodyEntry::Receipt { stream, operation, key, receipt } => {

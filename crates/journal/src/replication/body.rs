@@ -30,6 +30,7 @@ mod tag {
     pub(super) const ERASED: u8 = 5;
     pub(super) const PUBLISHED: u8 = 6;
     pub(super) const COMMAND: u8 = 7;
+    pub(super) const PUBLISHER_OWNER: u8 = 8;
 }
 
 /// One effect of a transaction.
@@ -44,6 +45,12 @@ pub(crate) enum BodyEntry {
         stream: u32,
         publisher: String,
         mark: PublisherSequenceMark,
+    },
+    /// The owner of a publisher id that had none. It follows the publisher's mark.
+    PublisherOwner {
+        stream: u32,
+        publisher: String,
+        owner: String,
     },
     MarkHistory(MarkHistoryEntry),
     Receipt {
@@ -99,6 +106,11 @@ impl BodyEncoder {
     pub(crate) fn mark(&mut self, stream: u32, publisher: &str, mark: PublisherSequenceMark) {
         let numbers = [stream.into(), mark.last_seq as i64, mark.last_offset.unwrap_or(0), mark.run as i64];
         self.entry(tag::MARK, numbers, &[publisher.as_bytes()]);
+    }
+
+    pub(crate) fn publisher_owner(&mut self, stream: u32, publisher: &str, owner: &str) {
+        let numbers = [stream.into(), publisher.len() as i64];
+        self.entry(tag::PUBLISHER_OWNER, numbers, &[publisher.as_bytes(), owner.as_bytes()]);
     }
 
     pub(crate) fn mark_history(&mut self, entry: &MarkHistoryEntry) {
@@ -161,6 +173,7 @@ impl TransactionBody {
             let decode = match tag {
                 tag::ROWS => FieldReader::rows,
                 tag::MARK => FieldReader::mark,
+                tag::PUBLISHER_OWNER => FieldReader::publisher_owner,
                 tag::MARK_HISTORY => FieldReader::mark_history,
                 tag::RECEIPT => FieldReader::receipt,
                 tag::ERASED => FieldReader::erased,
@@ -235,6 +248,13 @@ impl FieldReader<'_> {
         let (last_offset, run) = (Some(self.number()?), u64::from_le_bytes(self.array()?));
         let mark = PublisherSequenceMark { last_seq, last_offset, run };
         Some(BodyEntry::Mark { stream, publisher: self.text()?, mark })
+    }
+
+    fn publisher_owner(mut self) -> Option<BodyEntry> {
+        let (stream, publisher_bytes) = (self.number()?, self.number()?);
+        let text = self.text()?;
+        let (publisher, owner) = text.split_at_checked(publisher_bytes)?;
+        Some(BodyEntry::PublisherOwner { stream, publisher: publisher.to_owned(), owner: owner.to_owned() })
     }
 
     fn mark_history(mut self) -> Option<BodyEntry> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
-use super::{checksum, publisher_state, receipts};
+use super::{checksum, publisher_owners, publisher_state, receipts};
 use crate::admin::{deletion, erase, registry};
 use crate::error::JournalError;
 use crate::read::erasures;
@@ -27,7 +27,7 @@ pub const JOURNAL_FILE: &str = "journal.db";
 const APPLICATION_ID: i32 = 0x7363_756a;
 
 /// Schema migrations. Format `n` is the result of applying the first `n` to an empty database.
-const MIGRATIONS: [&str; 11] = [
+const MIGRATIONS: [&str; 12] = [
     "
     CREATE TABLE streams (
         id INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -75,6 +75,7 @@ const MIGRATIONS: [&str; 11] = [
     erasures::TABLES,
     registry::TABLES,
     state::TABLES,
+    publisher_owners::MIGRATION,
 ];
 
 /// Oldest format whose stream records can be read and validated without migrating first.

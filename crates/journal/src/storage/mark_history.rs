@@ -122,7 +122,13 @@ pub(crate) fn superseded_marks(
                         included => (last_seq + included as u64, Some(end - 1), run),
                     };
                     let Some(last_offset) = last_offset else { continue };
-                    let mark = || PublisherMarkRecord { publisher: publisher.clone(), last_seq, last_offset, run };
+                    let mark = || PublisherMarkRecord {
+                        publisher: publisher.clone(),
+                        last_seq,
+                        last_offset,
+                        run,
+                        owner: None,
+                    };
                     marks.entry(last_offset).or_insert_with(mark);
                 }
                 (last_seq, last_offset, last_run) = (last_seq + rows as u64, Some(first + rows - 1), run);

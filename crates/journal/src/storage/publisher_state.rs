@@ -58,6 +58,9 @@ pub struct PublisherMarkRecord {
     pub last_offset: i64,
     /// Id of the publishing process (docs/reference/protocol.md#runs).
     pub run: u64,
+    /// The principal that owns the publisher id, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
 }
 
 /// An idempotency receipt with its key and expiry time.
@@ -92,15 +95,18 @@ pub(crate) fn validator(connection: &Connection, stream: u32) -> rusqlite::Resul
     statement.query_row([stream], |row| Ok(ValidatorRecord { version: row.get(0)?, source: row.get(1)? })).optional()
 }
 
+/// The columns of `marks` that [`mark_record`] reads.
+pub(super) const MARK_COLUMNS: &str = "publisher, last_seq, last_offset, run, owner";
+
+pub(super) fn mark_record(row: &rusqlite::Row<'_>) -> rusqlite::Result<PublisherMarkRecord> {
+    let (last_seq, run) = (row.get::<_, i64>(1)? as u64, row.get::<_, i64>(3)? as u64);
+    Ok(PublisherMarkRecord { publisher: row.get(0)?, last_seq, last_offset: row.get(2)?, run, owner: row.get(4)? })
+}
+
 /// Reads the latest mark of each publisher.
 pub(crate) fn marks(connection: &Connection, stream: u32) -> rusqlite::Result<Vec<PublisherMarkRecord>> {
-    let mut statement =
-        connection.prepare_cached("SELECT publisher, last_seq, last_offset, run FROM marks WHERE stream = ?1")?;
-    let marks = statement.query_map([stream], |row| {
-        let (last_seq, run) = (row.get::<_, i64>(1)? as u64, row.get::<_, i64>(3)? as u64);
-        Ok(PublisherMarkRecord { publisher: row.get(0)?, last_seq, last_offset: row.get(2)?, run })
-    })?;
-    marks.collect()
+    let mut statement = connection.prepare_cached(&format!("SELECT {MARK_COLUMNS} FROM marks WHERE stream = ?1"))?;
+    statement.query_map([stream], mark_record)?.collect()
 }
 
 /// Stores a publisher's latest mark.
@@ -163,10 +169,11 @@ pub(crate) fn write(connection: &Connection, stream: u32, state: &PublisherState
         connection.execute(sql, params![stream, version, source])?;
     }
     let mut insert = connection.prepare(
-        "INSERT OR REPLACE INTO marks (stream, publisher, last_seq, last_offset, run) VALUES (?1, ?2, ?3, ?4, ?5)",
+        "INSERT OR REPLACE INTO marks (stream, publisher, last_seq, last_offset, run, owner)
+         VALUES (?1, ?2, ?3, ?4, ?5, ?6)",
     )?;
-    for mark in &state.marks {
-        insert.execute(params![stream, mark.publisher, mark.last_seq as i64, mark.last_offset, mark.run as i64])?;
+    for PublisherMarkRecord { publisher, last_seq, last_offset, run, owner } in &state.marks {
+        insert.execute(params![stream, publisher, *last_seq as i64, last_offset, *run as i64, owner])?;
     }
     let mut insert = connection.prepare(
         "INSERT OR REPLACE INTO receipts (stream, operation, key, body_hash, first_offset, count, ts_us, kept_until_us)

@@ -235,8 +235,11 @@ fn purge_preserves_batch_size_and_corruption() {
     publish(&rig, &mut next, &[2; 10]);
     rig.stop();
     let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("open");
-    file.execute_batch("ALTER TABLE batches_1 DROP checksum; ALTER TABLE marks DROP run; PRAGMA user_version = 5")
-        .expect("downgrade to format 5");
+    file.execute_batch(
+        "ALTER TABLE batches_1 DROP checksum; ALTER TABLE marks DROP run;
+         ALTER TABLE marks DROP owner; PRAGMA user_version = 5",
+    )
+    .expect("downgrade to format 5");
     let rig = TestJournal::start(dir.path(), &[spec("a")]);
     publish(&rig, &mut next, &[2; 10]);
     file.execute("UPDATE batches_1 SET body = replace(body, '32', '33') WHERE first_offset = 31", [])

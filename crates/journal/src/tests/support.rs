@@ -260,6 +260,7 @@ impl TestJournal {
             is_disconnected: false,
             read_at: std::time::Instant::now(),
             run: PublisherProcessIdentity::default(),
+            principal: None,
         });
     }
 

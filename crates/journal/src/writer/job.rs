@@ -41,6 +41,8 @@ pub enum WriterJob {
         /// The publisher's run (incarnation), which stays the same across reconnects. A reconnecting run is fenced if
         /// another run holds the publisher id or has committed rows under it.
         run: PublisherProcessIdentity,
+        /// Name of the connection's principal. With `None`, for a broker without a policy, ownership is ignored.
+        principal: Option<Arc<str>>,
     },
     /// Asks the journal writer to release a publisher id if the given connection still holds it. The writer sends no
     /// reply.
@@ -229,6 +231,11 @@ pub trait CommitResultListener: Send {
 
     /// Reports that connection `token` lost its publisher id to another connection.
     fn superseded(&mut self, stream: u32, token: u64);
+
+    /// Reports that a [`WriterJob::Claim`] was refused because another principal owns the publisher id.
+    fn claim_denied(&mut self, stream: u32, token: u64) {
+        self.superseded(stream, token);
+    }
 
     /// Starts or stops sending a stream's committed rows to `shard`, as requested by [`WriterJob::SetInterest`].
     fn set_interest(&mut self, stream: u32, shard: usize, on: bool);

@@ -28,12 +28,15 @@ use crate::storage::timestamps::{TimestampRun, push_run};
 const CLOCK_SKEW_WARN_US: i64 = 300_000_000;
 
 /// The connection that currently holds a publisher id.
+#[derive(Clone, Default)]
 pub(crate) struct PublisherIdHolder {
     pub token: u64,
     /// Time at which the connection's request for the publisher id was read; `None` if the peer had already
     /// disconnected.
     pub claimed_at: Option<Instant>,
     pub run: u64,
+    /// Name of the connection's principal; `None` without a policy.
+    pub principal: Option<Arc<str>>,
 }
 
 /// The writer's in-memory state of one attached stream.
@@ -97,10 +100,10 @@ impl WriterStreamState {
     }
 
     /// Fencing check: returns `None` if the connection that sent `append` no longer holds its publisher id. Otherwise
-    /// returns the publisher's run id, or 0 if it is not an exactly-once publisher.
-    pub(crate) fn check_claim(&self, append: &AppendRequest) -> Option<u64> {
-        let Some(publisher) = &append.claim else { return Some(0) };
-        self.claims.get(publisher).filter(|holder| holder.token == append.token).map(|holder| holder.run)
+    /// returns the holder, or the default if it is not an exactly-once publisher.
+    pub(crate) fn check_claim(&self, append: &AppendRequest) -> Option<PublisherIdHolder> {
+        let Some(publisher) = &append.claim else { return Some(PublisherIdHolder::default()) };
+        self.claims.get(publisher).filter(|holder| holder.token == append.token).cloned()
     }
 
     /// Releases a publisher id if connection `token` holds it.
@@ -252,6 +255,8 @@ pub(crate) struct TransactionPlan {
     batch_by_stream: HashMap<usize, usize>,
     /// The exactly-once appends of this transaction, by index into the writer's list of streams.
     streams_with_marks: BTreeMap<usize, UncommittedMarkHistory>,
+    /// The principals that append under each publisher id, by index into the writer's list of streams.
+    principals: HashMap<usize, HashMap<SharedPublisherId, Arc<str>>>,
     /// Number of additional publish frames that were merged into this transaction's append requests. Added to the
     /// number of requests to count the frames committed.
     merged_frames: usize,
@@ -291,6 +296,11 @@ impl TransactionPlan {
         &self.streams_with_marks
     }
 
+    /// Returns the principal whose rows this transaction appends under a publisher id.
+    pub(crate) fn principal(&self, stream: usize, publisher: &str) -> Option<&str> {
+        self.principals.get(&stream)?.get(publisher).map(|principal| &**principal)
+    }
+
     /// Adds the rows of `append` to the transaction, except duplicates. The caller has already done the fencing check.
     /// `load` reads the publisher's mark (last committed sequence number) if it is not cached.
     pub(crate) fn add<E: std::fmt::Display>(
@@ -298,11 +308,17 @@ impl TransactionPlan {
         stream: usize,
         state: &mut WriterStreamState,
         append: AppendRequest,
-        run: u64,
+        holder: PublisherIdHolder,
         load: impl FnOnce(&str) -> Result<PublisherSequenceMark, E>,
     ) {
         let (token, frames) = (append.token, append.frames.count());
-        let pending = self.evaluate(stream, state, append, run, load);
+        let writer = holder.principal.and_then(|principal| Some((append.claim.clone()?, principal)));
+        let pending = self.evaluate(stream, state, append, holder.run, load);
+        if let (Some((publisher, principal)), PendingAppendOutcome::Appended { first: Some(_), .. }) =
+            (writer, &pending)
+        {
+            self.principals.entry(stream).or_default().entry(publisher).or_insert(principal);
+        }
         self.merged_frames += match &pending {
             PendingAppendOutcome::Appended { first: Some(_), .. } => frames - 1,
             PendingAppendOutcome::Refused { first: Some(_), refusals } => frames - refusals.len() - 1,

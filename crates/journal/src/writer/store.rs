@@ -22,6 +22,7 @@ use crate::error::JournalError;
 use crate::replication::body::BodyEncoder;
 use crate::replication::commit_log::{AppendedBody, ReplicationLink};
 use crate::settings::JournalSettings;
+use crate::storage::publisher_owners;
 use crate::storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotencyReceiptCounter};
 use crate::storage::{checksum, database, publisher_state, receipts, timestamps};
 use crate::wal::checkpointer;
@@ -109,6 +110,11 @@ impl JournalWriteConnection {
     /// Returns the number of pages in the WAL and the size of one frame.
     pub(crate) fn wal_pages(&self) -> (u64, u64) {
         (self.wal_pages.load(Relaxed), self.wal_page_bytes)
+    }
+
+    /// Reads the principal that owns a publisher id.
+    pub(crate) fn read_owner(&self, stream: u32, publisher: &str) -> rusqlite::Result<Option<String>> {
+        publisher_owners::read(&self.connection, stream, publisher)
     }
 
     /// Reads a publisher's mark (its last committed sequence number and offset) from the journal. Returns the default
@@ -269,6 +275,11 @@ impl JournalWriteConnection {
             for (publisher, mark) in state.marks.dirty() {
                 publisher_state::write_mark(&self.connection, state.id, publisher, mark)?;
                 body.iter_mut().for_each(|body| body.mark(state.id, publisher, mark));
+                if let Some(owner) = plan.principal(*stream, publisher)
+                    && publisher_owners::assign(&self.connection, state.id, publisher, owner)?
+                {
+                    body.iter_mut().for_each(|body| body.publisher_owner(state.id, publisher, owner));
+                }
             }
         }
         if !plan.receipts.is_empty() {

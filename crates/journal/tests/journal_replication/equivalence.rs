@@ -40,6 +40,7 @@ enum Operation {
     Migrate,
     BulkLoad,
     ClearMarks,
+    Release,
     Delete {
         purge: bool,
     },
@@ -51,7 +52,8 @@ enum Operation {
 
 fn operation() -> impl Strategy<Value = Operation> {
     use Operation::*;
-    let simple = vec![Purge, Declare, Undeclare, Publish, Evict, Migrate, BulkLoad, ClearMarks, DeleteAndRestore];
+    let simple =
+        vec![Purge, Declare, Undeclare, Publish, Evict, Migrate, BulkLoad, ClearMarks, Release, DeleteAndRestore];
     prop_oneof![
         5 => prop::collection::vec(1..6_usize, 1..4).prop_map(Append),
         5 => (1..4_u64, -2..2_i64, 1..5_usize).prop_map(|(publisher, shift, count)| Numbered { publisher, shift, count }),
@@ -141,6 +143,7 @@ impl Workload {
                 self.leader.attach(stream);
             }
             Operation::ClearMarks => self.apply(Command::ClearMarks { stream }),
+            Operation::Release => self.apply(Command::ReleasePublisher { stream, publisher: "1".to_owned() }),
             Operation::Delete { purge } => self.delete(&record, purge),
             Operation::DeleteAndRestore => self.restore(record),
             Operation::Checkpoint { with_rows } => {

@@ -280,6 +280,7 @@ impl Node {
             is_disconnected: false,
             read_at: Instant::now(),
             run: PublisherProcessIdentity { id: u64::MAX - publisher, after: None },
+            principal: Some(format!("owner of {publisher}").into()),
         })
     }
 

@@ -217,7 +217,13 @@ mod tests {
 
     #[test]
     fn restored_state_refers_only_to_published_or_erased_rows() {
-        let mark = |last_offset| PublisherMarkRecord { publisher: "p".to_owned(), last_seq: 1, last_offset, run: 0 };
+        let mark = |last_offset| PublisherMarkRecord {
+            publisher: "p".to_owned(),
+            last_seq: 1,
+            last_offset,
+            run: 0,
+            owner: None,
+        };
         let receipt = |(is_erasure, first_offset, count)| IdempotencyReceiptRecord {
             is_erasure,
             key: String::new(),

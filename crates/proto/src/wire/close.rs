@@ -53,6 +53,8 @@ pub enum WebSocketCloseReason {
     },
     /// 4409: a newer connection claimed the same exactly-once publisher id.
     Superseded,
+    /// 4409: the exactly-once publisher id belongs to another principal.
+    PublisherOwned,
     /// 4410: the stream is retired and accepts no publishers.
     StreamRetired {
         /// Time of retirement, in microseconds since the Unix epoch.
@@ -146,7 +148,7 @@ impl WebSocketCloseReason {
             WebSocketCloseReason::BadRequest { .. } => code::BAD_REQUEST,
             WebSocketCloseReason::CredentialsExpired => code::CREDENTIALS_EXPIRED,
             WebSocketCloseReason::NoSuchStream { .. } => code::NO_SUCH_STREAM,
-            WebSocketCloseReason::Superseded => code::SUPERSEDED,
+            WebSocketCloseReason::Superseded | WebSocketCloseReason::PublisherOwned => code::SUPERSEDED,
             WebSocketCloseReason::StreamRetired { .. } => code::STREAM_RETIRED,
             WebSocketCloseReason::ExactlyOnceUnavailable => code::EXACTLY_ONCE_UNAVAILABLE,
             WebSocketCloseReason::NotDurable
@@ -179,6 +181,7 @@ impl WebSocketCloseReason {
             WebSocketCloseReason::NoSuchStream { serves: None } => reason_json("no_such_stream", &[]),
             WebSocketCloseReason::CredentialsExpired => reason_json("credentials_expired", &[]),
             WebSocketCloseReason::Superseded => reason_json("superseded", &[]),
+            WebSocketCloseReason::PublisherOwned => reason_json("publisher_owned", &[]),
             WebSocketCloseReason::StreamRetired { at_us, end_offset } => reason_json(
                 "stream_retired",
                 &[("at", CloseReasonJsonValue::Int(*at_us)), ("end_offset", CloseReasonJsonValue::Int(*end_offset))],
