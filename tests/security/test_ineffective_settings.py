@@ -63,4 +63,4 @@ class IneffectiveSettingWarnings(unittest.TestCase):
         rsa = '{"kty": "RSA", "alg": "%s", "n": "AQAB", "e": "AQAB"}'
         for keys, expect_warning in [(rsa % "RS256", False), (rsa % "PS256", True), ('{"kty": "oct", "k": "AQAB"}', True), ("", True)]:
             with self.subTest(keys):
-                self.assertEqual("has no key" in self.check_policy(issuer, files={"jwks.json": '{"keys": [%s]}' % keys}), expect_warning)
+                self.assertEqual("has no usable signing key" in self.check_policy(issuer, files={"jwks.json": '{"keys": [%s]}' % keys}), expect_warning)

@@ -38,7 +38,10 @@ pub(crate) fn announce(text: &str) {
 /// Fails if the broker cannot start, loses its data root or an essential thread, or cannot stop gracefully.
 pub(crate) fn serve(config: &BrokerConfig, load_config: ConfigLoader) -> Result<(), BrokerError> {
     directories::restrict_umask();
-    directories::warn_if_world_readable(&config.root);
+    // Without a policy, every user of this host can read the rows through the broker anyway.
+    if config.auth.is_enabled() {
+        directories::warn_if_world_readable(&config.root);
+    }
     let is_serving = Arc::new(AtomicBool::new(false));
     let received = signals::listen(&is_serving).map_err(BrokerError::ThreadSpawn)?;
     let mut signals = SignalHandler { received, is_reload_due: false, reloading: None };

@@ -58,6 +58,7 @@ fn every_command() -> Vec<Command> {
         Command::ResetWal,
         Command::MarkErasuresPurged { stream: 1, markers: 4..=4, now_us: 60 },
         Command::Evict { stream: 1, below: 2 },
+        Command::ReleasePublisher { stream: 1, publisher: "p".to_owned() },
         Command::ClearMarks { stream: 1 },
         Command::adopt(restored("c")),
         Command::AdvanceEnd { stream: 4, end: 120, last_ts_us: 90 },
