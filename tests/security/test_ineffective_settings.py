@@ -60,7 +60,8 @@ class IneffectiveSettingWarnings(unittest.TestCase):
 
     def test_issuer_without_a_usable_signing_key_causes_a_warning(self):
         issuer = '[[issuer]]\nissuer = "i"\naudience = "a"\njwks_file = "jwks.json"\ngrants = "*"\n'
-        rsa = '{"kty": "RSA", "alg": "%s", "n": "AQAB", "e": "AQAB"}'
-        for keys, expect_warning in [(rsa % "RS256", False), (rsa % "PS256", True), ('{"kty": "oct", "k": "AQAB"}', True), ("", True)]:
+        rsa, strong = '{"kty": "RSA", "alg": "%s", "n": "%s", "e": "AQAB"}', "_" * 344
+        unusable = rsa % ("RS256", "_" * 172), rsa % ("RSA-OAEP", strong), '{"kty": "oct", "k": "AQAB"}', ""
+        for keys, expect_warning in [(rsa % ("PS256", strong), False), *((keys, True) for keys in unusable)]:
             with self.subTest(keys):
                 self.assertEqual("has no usable signing key" in self.check_policy(issuer, files={"jwks.json": '{"keys": [%s]}' % keys}), expect_warning)
