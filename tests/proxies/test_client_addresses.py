@@ -30,7 +30,7 @@ class AddressCase(AuthTestCase):
             forged = basic("ops", f"guess {number}") | {"X-Forwarded-For": NEIGHBOUR}
             await self.send(port, GUESSER, upgrade(f"{prefix}/r", forged))
         for sent, status in [(upgrade(f"{prefix}/r", basic("ops")), 101), (request("GET", f"{prefix}/stats", basic("ops")), 200)]:
-            self.assertEqual([codes(await self.send(port, source, sent)) for source in (GUESSER, NEIGHBOUR)], [[429], [status]])
+            self.assertEqual([codes(await self.send(port, source, sent)) for source in (GUESSER, NEIGHBOUR)], [[1013 if status == 101 else 429], [status]])
 
     async def assert_connection_is_listed_with_its_address(self, port: int):
         reader, writer = await asyncio.open_connection("127.0.0.1", port, local_addr=(NEIGHBOUR, 0), ssl=self.tls)
