@@ -32,11 +32,12 @@ const MAY_SCAN: &[&str] = &[
 ];
 
 /// Format placeholders in the statements, and their replacements.
-const PLACEHOLDERS: [(&str, &str); 7] = [
+const PLACEHOLDERS: [(&str, &str); 8] = [
     ("_{stream}", "_1"),
     ("_{0}", "_1"),
     ("_{}", "_1"),
     ("{COLUMNS}", "*"),
+    ("{MARK_COLUMNS}", "*"),
     ("{}", "*"),
     ("{table}", "voided"),
     ("{filter}", ""),
