@@ -1,0 +1,1 @@
+"""Isolation between clients: quotas, the memory budget and reserved capacity."""
