@@ -169,6 +169,10 @@ impl CommitResultListener for CommitToShardsDispatcher {
         self.send_to_connection(token, |conn| SessionInboxMessage::ClaimDenied { conn });
     }
 
+    fn claim_over_quota(&mut self, _stream: u32, token: u64) {
+        self.send_to_connection(token, |conn| SessionInboxMessage::ClaimOverQuota { conn });
+    }
+
     fn validate(&mut self, request: FrameValidationRequest) -> bool {
         self.waiters.request_validation(request)
     }

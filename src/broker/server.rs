@@ -160,6 +160,7 @@ impl RunningBroker {
             Some(retained) => retained.reopen()?,
             None => BoundSockets::open(config, shards, host.is_dedicated_process)?,
         };
+        authenticator.quotas().configure(config.quotas.clone(), max_connections as u64);
         telemetry.max_connections.store(max_connections as u64, Relaxed);
         for (counters, core) in telemetry.shards.iter().zip(&plan.shards) {
             counters.core_plus_one.store(*core as u64 + 1, Relaxed);

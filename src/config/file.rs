@@ -22,6 +22,7 @@ use super::memory::MemoryConfig;
 use super::model::{BrokerConfig, KeepaliveConfig, LogLevel, LoggingConfig, StatsEndpoint};
 use super::problem::{ConfigErrorKind, abbreviate, did_you_mean};
 use super::query::QueryTomlSection;
+use super::quotas::QuotasTomlSection;
 use super::registry::StreamRegistryTomlSection;
 use super::replication::ReplicationTomlSection;
 use super::stream::StreamTomlSection;
@@ -80,6 +81,7 @@ struct TopLevelTomlKeys {
     lake: Option<SpannedTomlTable<TableMaintenanceTomlSection>>,
     replication: Option<SpannedTomlTable<ReplicationTomlSection>>,
     query: Option<TomlTable<QueryTomlSection>>,
+    quotas: Option<TomlTable<QuotasTomlSection>>,
     #[serde(default)]
     stream: Vec<TomlTable<StreamTomlSection>>,
 }
@@ -154,6 +156,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
         lake: read_section(top.lake, |lake, span| lake.resolve(document, span, &default.lake))?.unwrap_or(default.lake),
         replication: read_section(top.replication, |section, span| section.resolve(document, span))?.flatten(),
         query: top.query.map_or(default.query, |query| query.0.resolve(default.query)),
+        quotas: top.quotas.map_or(default.quotas, |quotas| quotas.0.resolve()),
         streams: Vec::new(),
     };
 

@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use streamcast_auth::QuotaConfig;
 use streamcast_lake::RetentionUpdate;
 use streamcast_shards::IoBackend;
 use streamcast_sys::CpuAffinityOptions;
@@ -73,6 +74,8 @@ pub struct BrokerConfig {
     pub replication: Option<ReplicationConfig>,
     /// Resource limits of SQL queries.
     pub query: QueryConfig,
+    /// Limits per principal, and per address for anonymous clients.
+    pub quotas: QuotaConfig,
     /// Statically declared streams, in file order. Names are unique.
     pub streams: Vec<StreamConfig>,
 }
@@ -90,7 +93,7 @@ impl BrokerConfig {
         differing! {
             listen, root, published, disk, cores, transport_max_bytes, keepalive, stats, group_rows, compression,
             max_connections, memory, reader_threads, stop_timeout, insecure, auth, tls, log, registry, control_listen,
-            s3, lake, replication, query, io, allow_origins
+            s3, lake, replication, query, quotas, io, allow_origins
         }
     }
 }
@@ -124,6 +127,7 @@ impl Default for BrokerConfig {
             lake: TableMaintenanceConfig::default(),
             replication: None,
             query: QueryConfig::default(),
+            quotas: QuotaConfig::default(),
             streams: Vec::new(),
         }
     }

@@ -70,6 +70,7 @@ fn every_key_is_parsed() {
         insecure = true
         allow_origins = ["null"]
         log = { level = "debug", json = true }
+        quotas = { feeds = 3, principals.etl.publish_bytes_per_s = "1KiB" }
         query = { max_memory_bytes = "2MiB", max_spill_bytes = 0, timeout_s = 9, max_concurrent = 2 }
         auth = { policy = "policy.toml", keys = "/k/keys.json" }
         tls = { cert = "c.pem", key = "k.pem", client_ca = "ca.pem", kernel = "auto" }
@@ -144,6 +145,10 @@ fn every_key_is_parsed() {
         stop_timeout: Duration::from_secs(1),
         insecure: true,
         allow_origins: vec!["null".to_owned()],
+        quotas: QuotaConfig {
+            limits: QuotaLimits::default().with(Quota::Feeds, Some(3)),
+            principals: [("etl".to_owned(), QuotaLimits::default().with(Quota::PublishBytes, Some(1024)))].into(),
+        },
         query: QueryConfig {
             max_memory_bytes: Some(2 << 20),
             max_spill_bytes: Some(0),
@@ -266,10 +271,12 @@ fn example_comments_show_the_defaults() {
         shown.query,
         QueryConfig { max_memory_bytes: Some(max_memory_bytes), max_spill_bytes: Some(max_spill_bytes), ..query }
     );
+    assert!(Quota::ALL.into_iter().all(|quota| shown.quotas.limits.get(quota).is_some()));
     let (auth, tls) = (AuthConfig::default(), TlsFilesConfig::default());
     assert_eq!(
         BrokerConfig {
             query,
+            quotas: QuotaConfig::default(),
             published: None,
             disk: DiskConfig::default(),
             streams,

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from openapi.recording_broker import ONE_ROW, RecordingBroker
+from openapi.recording_broker import ONE_ROW, RecordingBroker, declaration
 
 FILLED = {"name": "a", "stream": "t", "id": "0" * 32}
 BODY = {"name": "a", "entries": [ONE_ROW], "where": {"id": 1}, "validator": None}
@@ -48,6 +48,19 @@ async def rate_limited_callers() -> None:
             await broker.wants(401, "authentication_required", "GET", "/v1/streams", headers={"Authorization": f"Bearer wrong-{n}"})
         for request in requests(broker):
             await broker.wants(429, "too_many_failures", *request)
+
+
+async def callers_at_their_quota() -> None:
+    async with RecordingBroker(**{f"quotas.{quota}": 1 for quota in ("streams", "waiting_readers", "idempotency_keys_per_hour")}) as broker:
+        await broker.declare("a")
+        await broker.wants(429, "quota_exceeded", "PUT", "/control/v1/streams/b", declaration(), headers={"If-None-Match": "*"})
+        await broker.wants(429, "quota_exceeded", "POST", "/v1/streams", {"name": "b"})
+        for key, answer in ("a", (200, None)), ("b", (200, None)), ("c", (429, "quota_exceeded")):
+            await broker.wants(*answer, "POST", "/v1/streams/t/entries", {"entries": [ONE_ROW], "idempotencyKey": key})
+        polls = [asyncio.create_task(broker.ask("GET", "/v1/streams/a/entries?after=head&wait=30")) for _ in range(2)]
+        (refused,), (waiting,) = await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
+        assert refused.result().code == "quota_exceeded"
+        waiting.cancel()
 
 
 async def password_queue_full() -> None:

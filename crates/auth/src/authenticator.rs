@@ -19,6 +19,9 @@ use crate::group_tickets::{self, RedeemedTickets};
 use crate::policy::grants::GrantSet;
 use crate::policy::loaded::{AuthPolicyPaths, CompiledAuthPolicy};
 use crate::policy::overview::AuthPolicySummary;
+use crate::quota::account::QuotaAccount;
+use crate::quota::limits::Tenancy;
+use crate::quota::table::QuotaTable;
 use crate::request::credential::{Credential, CredentialFingerprint, PresentedCredential, presented_credential};
 use crate::request::head::AuthRequestHead;
 use crate::request::origin::{self, CrossSiteRules};
@@ -97,6 +100,7 @@ struct AuthenticatorInner {
     limiter: Arc<FailedLoginRateLimiter>,
     tickets: TicketStore,
     access_log: AccessLog,
+    quotas: QuotaTable,
     group_secret: OnceLock<GroupSecret>,
     cross_site: OnceLock<CrossSiteRules>,
     redeemed: RedeemedTickets,
@@ -232,6 +236,23 @@ impl Authenticator {
         let Some(policy) = self.0.policy() else { return Some(grant.principal.clone()) };
         let updated = policy.revalidate(&grant.principal, SystemTime::now());
         updated.filter(|updated| updated.allows(grant.action, AuthResource::Stream(&grant.stream)))
+    }
+
+    /// Returns the table of quota accounts.
+    #[must_use]
+    pub fn quotas(&self) -> &QuotaTable {
+        &self.0.quotas
+    }
+
+    /// Returns the quota account of `principal`, or `None` if no quota applies. A client without credentials has the
+    /// account of its address `client`, if that is given.
+    #[must_use]
+    pub fn quota_account(&self, principal: &Principal, client: Option<IpAddr>) -> Option<QuotaAccount> {
+        let tenancy = match self.has_policy() {
+            true => self.0.policy().map_or(Tenancy::Shared, |policy| policy.tenancy),
+            false => Tenancy::NoPolicy,
+        };
+        self.0.quotas.account(principal, client, tenancy, Instant::now())
     }
 
     /// Writes an access to the audit log, unless the same one was logged within the last minute.
@@ -406,6 +427,7 @@ impl AuthenticatorInner {
             limiter: Arc::new(FailedLoginRateLimiter::new()),
             tickets: TicketStore::default(),
             access_log: AccessLog::default(),
+            quotas: QuotaTable::default(),
             group_secret: OnceLock::new(),
             cross_site: OnceLock::new(),
             redeemed: RedeemedTickets::default(),

@@ -40,6 +40,7 @@ mod group_tickets;
 mod jwt;
 mod policy;
 mod principal;
+mod quota;
 mod request;
 mod tickets;
 mod verify;
@@ -63,6 +64,9 @@ pub use policy::overview::{
     ApiKeySummary, AuthPolicySummary, GrantPatternsByAction, JwtIssuerSummary, PrincipalSummary, grants_view,
 };
 pub use principal::{ANONYMOUS_PRINCIPAL, AuthMethod, Principal};
+pub use quota::account::{QuotaAccount, QuotaPermit};
+pub use quota::limits::{Quota, QuotaConfig, QuotaExceeded, QuotaLimits};
+pub use quota::table::QuotaTable;
 pub use request::credential::{PasswordError, check_password, without_ticket};
 pub use request::head::AuthRequestHead;
 pub use request::origin::{CrossSiteRules, is_local_request};

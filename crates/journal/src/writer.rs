@@ -26,6 +26,7 @@ use super::error::JournalError;
 use super::thread::WRITER_SLICE_NS;
 use crate::admin::access::JournalHandle;
 use crate::replication::commit_log::ReplicationMonitor;
+use crate::storage::count_cache::CountCache;
 use crate::storage::eviction::{EvictionScheduler, throttle_pause};
 use crate::storage::high_watermark::HighWatermarkFile;
 use crate::storage::root_lock::DataRootLock;
@@ -107,6 +108,7 @@ impl JournalWriter {
             ungrouped: NonGroupCommitJobQueue::new(),
             backfill: DeferredBulkPublishQueue::new(),
             is_closed: false,
+            owned_ids: CountCache::default(),
             evictions,
             commit_delay,
             waiter,
@@ -213,6 +215,8 @@ struct WriterThread {
     ungrouped: NonGroupCommitJobQueue,
     backfill: DeferredBulkPublishQueue,
     is_closed: bool,
+    /// Number of publisher ids by principal.
+    owned_ids: CountCache<String>,
     evictions: EvictionScheduler,
     commit_delay: GroupCommitDelay,
     waiter: YieldingQueueReceiver,
@@ -329,13 +333,25 @@ impl WriterThread {
                         ungrouped.push((append, credit, admitted));
                     }
                 }
-                WriterJob::Claim { stream, generation, publisher, token, is_disconnected, read_at, run, principal } => {
+                WriterJob::Claim {
+                    stream,
+                    generation,
+                    publisher,
+                    token,
+                    is_disconnected,
+                    read_at,
+                    run,
+                    principal,
+                    max_owned_ids,
+                } => {
                     let index = self.index.get(&stream).copied();
                     let Some(index) = index.filter(|index| self.streams[*index].is_generation(generation)) else {
                         self.sink.claim_failed(stream, token, STREAM_STOPPED_MESSAGE.to_owned());
                         continue;
                     };
-                    if !self.check_owner(index, &publisher, principal.as_deref(), token, Some(&shared_plan)) {
+                    if !self.check_owner(index, &publisher, principal.as_deref(), token, Some(&shared_plan))
+                        || !self.check_quota(index, &publisher, principal.as_deref().zip(max_owned_ids), token)
+                    {
                         continue;
                     }
                     // Fence a reconnecting publisher before it takes the publisher id if another instance has since
@@ -408,7 +424,7 @@ impl WriterThread {
             let (store, stream, now_us) = (&self.store, state.id, now_us());
             let find_receipt = |key: &_| store.find_receipt(stream, key, now_us);
             let has_receipt_capacity =
-                insert.idempotency_key.is_none() || store.has_receipt_capacity(plan.receipts.len(), now_us);
+                insert.idempotency_key.is_none() || store.has_receipt_capacity(stream, plan.receipts.len(), now_us);
             plan.insert(
                 index,
                 state,

@@ -28,6 +28,7 @@ use crate::message::{GlobalConnectionId, LIVE_ORIGIN_NONE, SessionInboxMessage};
 use crate::metrics::close_cause;
 use crate::output::is_compressible;
 use crate::publisher::PublisherSession;
+use crate::quotas::ConnectionQuotaTable;
 use crate::stream_table::{ServedStream, ServedStreamsSnapshot};
 use crate::subscriber::{STALL_TIMEOUT, SubscriberSession};
 
@@ -80,6 +81,7 @@ pub struct PubSubSessionHandler {
     pub(super) scratch: Vec<u8>,
     pub(super) stopping: bool,
     pub(super) grants: ConnectionGrantTable,
+    pub(super) quotas: ConnectionQuotaTable,
     /// Live-only streams on which this shard currently applies [backpressure](super::backpressure).
     pub(super) backpressured_streams: Vec<u32>,
     /// Memory used by this shard's conflation buffers (the latest unsent row per key), sampled once per second.
@@ -111,6 +113,7 @@ impl PubSubSessionHandler {
             scratch: Vec::new(),
             stopping: false,
             grants: ConnectionGrantTable::default(),
+            quotas: ConnectionQuotaTable::default(),
             too_large_log: LogRateLimiter::default(),
             drop_log: DropLogLimiter::default(),
             backpressured_streams: Vec::new(),
@@ -384,6 +387,7 @@ impl App for PubSubSessionHandler {
 
     fn opened(&mut self, _: &mut PubSubShardEngine, id: ConnId, head: &UpgradeRequest) -> ConnectionSession {
         self.grants.insert(id, head);
+        self.quotas.insert(id, head);
         let run = head.values(RUN_HEADER).find_map(PublisherProcessIdentity::parse).unwrap_or_default();
         ConnectionSession::Opening(Box::new((parse_target(&head.target), run)))
     }
@@ -454,6 +458,7 @@ impl App for PubSubSessionHandler {
         ended: DisconnectCause,
     ) {
         self.grants.remove(id);
+        self.quotas.remove(id);
         if !session.is_dropped() {
             self.count_closed(close_cause(ended));
         }
@@ -525,6 +530,7 @@ impl App for PubSubSessionHandler {
                 self.close(engine, conn, &WebSocketCloseReason::InternalError);
             }
             SessionInboxMessage::ClaimDenied { conn } => self.on_claim_denied(engine, conn),
+            SessionInboxMessage::ClaimOverQuota { conn } => self.on_claim_over_quota(engine, conn),
             SessionInboxMessage::CredentialChecked { conn } => {
                 self.grants.checked.insert(conn);
                 engine.retry_admission(conn);
@@ -554,6 +560,7 @@ impl App for PubSubSessionHandler {
 
     fn alarm(&mut self, engine: &mut PubSubShardEngine) {
         self.send_due(engine);
+        self.resume_throttled(engine);
         self.remove_unused_filters(engine);
     }
 

@@ -1,14 +1,14 @@
 //! Authorizes WebSocket upgrades on a shard, and closes connections whose credentials expire or are revoked.
 
-use std::any::Any;
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Acquire;
 use std::time::SystemTime;
 
 use streamcast_auth::{
     AccessEvent, AuthAction, AuthRequestHead, AuthResource, Authenticator, FORWARDED_HEADER, NonBlockingAuthResult,
-    WebSocketAuthorization, without_ticket,
+    Principal, Quota, QuotaAccount, QuotaPermit, WebSocketAuthorization, without_ticket,
 };
 use streamcast_proto::{WebSocketCloseReason, percent_decode, target_access};
 use streamcast_shards::{
@@ -34,7 +34,9 @@ pub(super) struct ConnectionGrantTable {
 }
 
 struct ConnectionAccessGrant {
-    grant: Arc<WebSocketAuthorization>,
+    grant: WebSocketAuthorization,
+    /// Address of the client, after trusted proxies.
+    client: Option<IpAddr>,
     /// Time at which the connection's authorization expires, which is also its key in the index ordered by expiry.
     expires_at: Option<SystemTime>,
 }
@@ -42,10 +44,9 @@ struct ConnectionAccessGrant {
 impl ConnectionGrantTable {
     /// Stores the grant attached to an upgrade request.
     pub(super) fn insert(&mut self, id: ConnId, head: &UpgradeRequest) {
-        let attached =
-            head.auth.as_ref().and_then(|grant| Arc::clone(&grant.0).downcast::<WebSocketAuthorization>().ok());
-        let Some(grant) = attached else { return };
-        self.by_conn.insert(id, ConnectionAccessGrant { grant, expires_at: None });
+        let Some(admission) = WebSocketAdmission::of(head) else { return };
+        let Some(grant) = admission.grant.clone() else { return };
+        self.by_conn.insert(id, ConnectionAccessGrant { grant, client: admission.client, expires_at: None });
         self.unchecked.push(id);
     }
 
@@ -107,11 +108,37 @@ impl ConnectionGrantTable {
     }
 }
 
-/// Wraps a grant so that it can be attached to an upgrade request.
-#[must_use]
-pub fn attach_grant(grant: WebSocketAuthorization) -> Attached {
-    let grant: Arc<dyn Any + Send + Sync> = Arc::new(grant);
-    Attached(grant)
+/// The result of admitting a WebSocket upgrade, which the connection keeps.
+#[derive(Default)]
+pub struct WebSocketAdmission {
+    /// The connection's grant; `None` without a policy.
+    pub grant: Option<WebSocketAuthorization>,
+    /// Address of the client, after trusted proxies.
+    pub client: Option<IpAddr>,
+    /// The client's quota account and the permit for this connection; `None` if no quota applies.
+    pub quota: Option<(QuotaAccount, QuotaPermit)>,
+}
+
+impl WebSocketAdmission {
+    /// Wraps the admission for an upgrade request. Returns `None` if it has neither a grant nor a permit.
+    #[must_use]
+    pub fn attach(self) -> Option<Attached> {
+        (self.grant.is_some() || self.quota.is_some()).then(|| Attached(Arc::new(self)))
+    }
+
+    pub(super) fn of(head: &UpgradeRequest) -> Option<Arc<Self>> {
+        Arc::clone(&head.auth.as_ref()?.0).downcast().ok()
+    }
+
+    /// Takes a connection permit. Returns `None` if the client is at its quota. The HTTP server then refuses the
+    /// upgrade, because it frees the connection without waiting for the client's close frame.
+    fn try_new(authenticator: &Authenticator, principal: &Principal, client: Option<IpAddr>) -> Option<Self> {
+        let quota = match authenticator.quota_account(principal, client) {
+            Some(account) => Some(account.try_acquire(Quota::Connections).map(|permit| (account, permit))?),
+            None => None,
+        };
+        Some(Self { grant: None, client, quota })
+    }
 }
 
 impl PubSubSessionHandler {
@@ -134,7 +161,7 @@ impl PubSubSessionHandler {
         }
         let authenticator = &self.context.authenticator;
         let fields = head.headers.iter().map(|(name, value)| (name.as_str(), value.as_slice()));
-        if !authenticator.has_policy() {
+        if !authenticator.has_policy() && !authenticator.quotas().has_configured_limits() {
             return match authenticator.accepts_without_policy(&AuthRequestHead::new("GET", &head.target, fields, None))
             {
                 true => UpgradeDecision::Accept,
@@ -159,16 +186,25 @@ impl PubSubSessionHandler {
                 if !principal.allows(action, AuthResource::Stream(&stream)) {
                     return UpgradeDecision::HandOff;
                 }
+                let client = authenticator.client_address(&request);
+                let Some(admission) = WebSocketAdmission::try_new(authenticator, &principal, client) else {
+                    return UpgradeDecision::HandOff;
+                };
+                if !authenticator.has_policy() {
+                    head.auth = admission.attach();
+                    return UpgradeDecision::Accept;
+                }
                 authenticator.log_access(&AccessEvent {
                     principal: Some(&principal),
                     presented: None,
-                    peer: authenticator.client_address(&request),
+                    peer: client,
                     operation: if publish { "publish" } else { "subscribe" },
                     resource: &stream,
                     status: 101,
                 });
                 head.target = without_ticket(&head.target);
-                head.auth = Some(attach_grant(WebSocketAuthorization { principal, action, stream }));
+                let grant = Some(WebSocketAuthorization { principal, action, stream });
+                head.auth = WebSocketAdmission { grant, ..admission }.attach();
                 UpgradeDecision::Accept
             }
             NonBlockingAuthResult::NeedsVerification(check) => {
@@ -183,11 +219,11 @@ impl PubSubSessionHandler {
 
     /// Closes a publisher whose id belongs to another principal.
     pub(super) fn on_claim_denied(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
-        if let Some(ConnectionAccessGrant { grant, .. }) = self.grants.by_conn.get(&id) {
+        if let Some(ConnectionAccessGrant { grant, client, .. }) = self.grants.by_conn.get(&id) {
             self.context.authenticator.log_access(&AccessEvent {
                 principal: Some(&grant.principal),
                 presented: None,
-                peer: engine.peer_address(id).map(|address| address.ip().to_canonical()),
+                peer: *client,
                 operation: "claim_publisher",
                 resource: &grant.stream,
                 status: 403,
@@ -219,10 +255,14 @@ impl PubSubSessionHandler {
 mod tests {
     use std::time::Duration;
 
-    use streamcast_auth::{AuthPolicyPaths, GrantSet, Principal};
+    use streamcast_auth::{AuthPolicyPaths, GrantSet};
     use streamcast_sys::PanicMonitor;
 
     use super::*;
+
+    fn attach_grant(grant: WebSocketAuthorization) -> Attached {
+        WebSocketAdmission { grant: Some(grant), ..WebSocketAdmission::default() }.attach().expect("a grant")
+    }
 
     fn head(expires: Option<SystemTime>) -> UpgradeRequest {
         let principal = Principal::new("p", GrantSet::all(), expires);

@@ -95,7 +95,8 @@ pub(super) struct SubscriptionFilterSpec {
 }
 
 impl SubscriptionFilterSpec {
-    fn key(&self) -> Option<FilteredFeedKey> {
+    /// Returns the identity of the feed; `None` for the feed of all rows.
+    pub(super) fn key(&self) -> Option<FilteredFeedKey> {
         Some((self.predicate.as_ref()?.key().to_owned(), self.conflation.clone(), self.output.key().to_owned()))
     }
 }

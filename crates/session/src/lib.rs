@@ -53,6 +53,7 @@ mod metrics;
 mod output;
 mod periodic;
 mod publisher;
+mod quotas;
 mod stream_table;
 mod subscriber;
 mod tls;
@@ -60,7 +61,7 @@ mod tls;
 pub use app::{ConnectionSession, PubSubSessionHandler};
 pub use dependencies::{ForeignStreamCheck, SessionDependencies};
 pub use erasure::HighestErasedOffset;
-pub use grants::attach_grant;
+pub use grants::WebSocketAdmission;
 pub use inspection::{ConnectionQuery, ConnectionRole, ConnectionSummary};
 pub use message::{
     GlobalConnectionId, LIVE_ORIGIN_NONE, LiveRowTap, NonDurableRowBatch, SessionInboxMessage, send_commit,

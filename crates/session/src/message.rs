@@ -148,6 +148,11 @@ pub enum SessionInboxMessage {
         /// Connection that requested the publisher id.
         conn: ConnId,
     },
+    /// A connection asked for a new publisher id, but its principal may own no more.
+    ClaimOverQuota {
+        /// Connection that requested the publisher id.
+        conn: ConnId,
+    },
     /// An asynchronous credential check has finished.
     CredentialChecked {
         /// Connection whose WebSocket upgrade is waiting for its credentials to be verified.

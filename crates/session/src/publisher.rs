@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use streamcast_auth::{Quota, QuotaAccount};
 use streamcast_journal::{AppendOutcome, AppendRequest, FrameRefusal, PublishFrames, WriterJob};
 use streamcast_proto::{
     BorrowedGreetingFrame, OPCODE_TEXT, PublishFrame, PublishFrameError, PublisherProcessIdentity,
@@ -23,6 +24,7 @@ use crate::stream_table::{ServedStream, load_end_offset};
 
 mod frame;
 mod live_only;
+mod queue_gauges;
 
 /// Small publish frames can expand greatly when their rows are re-encoded in canonical form. After this many bytes of
 /// such rows, the shard reads other connections first.
@@ -96,6 +98,10 @@ pub struct PublisherSession {
     /// Parsed size of this publisher's frames that grew more than fourfold when parsed, since the shard last paused it
     /// to read other connections.
     expanded_bytes: usize,
+    /// The client's quota account, if its publish rate is limited.
+    pub(super) rate_limited: Option<QuotaAccount>,
+    /// Whether reading is paused because the client is above its publish rate.
+    pub(super) is_throttled: bool,
     ending: Option<PublisherCloseAction>,
     counted: bool,
 }
@@ -152,6 +158,7 @@ impl PublisherSession {
     fn may_read(&self) -> bool {
         self.greeted
             && !self.waits_for_capacity
+            && !self.is_throttled
             && self.ending.is_none()
             && self.pending_replies.len() <= self.stream.settings.max_in_flight_frames as usize
     }
@@ -184,12 +191,16 @@ impl PubSubSessionHandler {
             waits_for_capacity: false,
             waits_since: None,
             expanded_bytes: 0,
+            rate_limited: self.quotas.account(id).filter(|account| account.has_publish_rate()).cloned(),
+            is_throttled: false,
             ending: None,
             counted: true,
         };
         if let Some(slot) = engine.session(id) {
             *slot = ConnectionSession::Publisher(Box::new(session));
         }
+        // A client that is above its rate must not gain a frame by reconnecting.
+        self.charge_publish_rate(engine, id, 0, 0);
         match (publisher, stream.journal_id) {
             (Some(publisher), Some(journal_id)) => {
                 // Accept no publish frames yet: the journal writer must first assign the publisher id to this
@@ -209,6 +220,7 @@ impl PubSubSessionHandler {
                         read_at,
                         run,
                         principal: self.grants.principal(id).map(Into::into),
+                        max_owned_ids: self.quotas.account(id).and_then(|account| account.limit(Quota::PublisherIds)),
                     },
                 );
             }
@@ -247,7 +259,7 @@ impl PubSubSessionHandler {
         session.greeted = true;
         let mark = PublisherResumePositionRef { id: &publisher, last_seq, last_offset };
         self.greet_publisher(engine, id, &stream, Some(mark));
-        engine.resume_reading(id);
+        self.resume_if_allowed(engine, id);
     }
 
     /// Handles a publish frame (docs/reference/protocol.md, "Publishing").
@@ -267,7 +279,10 @@ impl PubSubSessionHandler {
         if session.stream.counters.is_stopping.load(Relaxed) {
             return self.end_publisher(engine, id, WebSocketCloseReason::StreamStopping);
         }
-        match session.parse(&mut self.parser, payload) {
+        let parsed = session.parse(&mut self.parser, payload);
+        self.charge_publish_rate(engine, id, parsed.as_ref().map_or(0, |frame| frame.rows.count()), payload.len());
+        let Some(ConnectionSession::Publisher(session)) = engine.session(id) else { return };
+        match parsed {
             Ok(frame) => {
                 let size = PublishFrameSize { rows: frame.rows.count(), bytes: frame.rows.body.len() };
                 let is_expanded = size.bytes > 4 * payload.len();
@@ -390,15 +405,6 @@ impl PubSubSessionHandler {
         }
     }
 
-    /// Releases the queue capacity of a job that the stopped writer did not accept.
-    pub(super) fn release_unsent_job(&self, job: WriterJob) {
-        let WriterJob::Append(append) = job else { return };
-        if let Some(stream) = self.streams.find_by_journal_id(append.stream) {
-            stream.counters.queued_rows.fetch_sub(append.rows.count() as i64, Relaxed);
-        }
-        self.context.telemetry.writer.queued_bytes.fetch_sub(append.rows.body.len() as i64, Relaxed);
-    }
-
     /// Retries a stream's waiting publishers, oldest first. A failed retry registers for the next wakeup, on behalf of
     /// the untried ones too.
     pub(super) fn retry_waiting_publishers(&mut self, engine: &mut PubSubShardEngine, stream: u32) {
@@ -415,21 +421,6 @@ impl PubSubSessionHandler {
         let waiting = &mut self.hubs[stream].waiting_publishers;
         let refused = std::mem::replace(waiting, untried);
         refused.into_iter().rev().for_each(|id| waiting.push_front(id));
-    }
-
-    /// Updates the gauge of bytes waiting for queue capacity.
-    pub(super) fn measure_backpressured(&self, engine: &mut PubSubShardEngine) {
-        let waiting = self.hubs.iter().flat_map(|hub| &hub.waiting_publishers);
-        let sizes = waiting.map(|id| match engine.session(*id) {
-            Some(ConnectionSession::Publisher(session)) => {
-                session.backpressured.as_ref().map_or(0, |waiting_frame| match &waiting_frame.buffered {
-                    BufferedPublishFrame::Parsed(_) => waiting_frame.size.bytes,
-                    BufferedPublishFrame::Text(text) => text.len(),
-                })
-            }
-            _ => 0,
-        });
-        self.counters().backpressured_bytes.store(sizes.sum::<usize>() as i64, Relaxed);
     }
 
     /// Submits the backpressured frame if there is capacity; otherwise pauses reading again.
@@ -457,7 +448,7 @@ impl PubSubSessionHandler {
 
     /// Resumes reading from a publisher unless it is still backpressured. A frame that was held back by the limit of
     /// unacknowledged frames is submitted only then, so that it shares a transaction with the frames after it.
-    fn resume_if_allowed(&self, engine: &mut PubSubShardEngine, id: ConnId) {
+    pub(super) fn resume_if_allowed(&self, engine: &mut PubSubShardEngine, id: ConnId) {
         if let Some(ConnectionSession::Publisher(session)) = engine.session(id)
             && session.may_read()
         {

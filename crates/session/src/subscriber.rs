@@ -199,6 +199,9 @@ impl PubSubSessionHandler {
         if (offset.is_some() || !range.is_empty()) && !stream.durable() {
             return Err(WebSocketCloseReason::NotDurable);
         }
+        if let Some(key) = self.quotas.account(id).and_then(|_| selector.key()) {
+            self.quotas.acquire_feed(id, (stream.index, key))?;
+        }
         if filter.is_some() || columns.is_some() {
             let reservation = self.filter_budget.reserve(
                 filter.as_ref(),

@@ -10,7 +10,9 @@ use streamcast_api::{
     start_http_server,
 };
 use streamcast_auth::{AuthAction, Authenticator};
-use streamcast_session::{EstablishedTlsSession, KernelTls, ReloadableTlsConfig, SessionInboxMessage, attach_grant};
+use streamcast_session::{
+    EstablishedTlsSession, KernelTls, ReloadableTlsConfig, SessionInboxMessage, WebSocketAdmission,
+};
 use streamcast_shards::{HttpHandoffCallback, ShardCommand, ShardHandle, UpgradeRequest, choose_shard};
 use streamcast_sys::{BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment};
 
@@ -58,7 +60,12 @@ pub(super) fn start_http(
         let head = UpgradeRequest {
             target: head.target.into_bytes(),
             headers: head.headers.into_iter().map(|(name, value)| (name, value.into_bytes())).collect(),
-            auth: tracks_grants.then(|| attach_grant(head.grant)),
+            auth: WebSocketAdmission {
+                grant: tracks_grants.then_some(head.grant),
+                client: head.client,
+                quota: head.quota,
+            }
+            .attach(),
             extension: head.extension,
             peer: head.peer,
         };

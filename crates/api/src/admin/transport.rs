@@ -8,14 +8,16 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::header::ACCEPT;
 use axum::http::{Method, Request, Response, StatusCode};
+use axum::response::IntoResponse as _;
 use serde_json::{Value, json};
 use streamcast_auth::{AuthAction, AuthResource};
+use streamcast_proto::check_durable_name;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::error::{AdminError, AdminTransportError};
 use super::request::{AdminRequest, GrantScope, required_action};
 use super::service::{AdminCall, AdminService};
-use crate::batches::try_spawn_blocking;
+use crate::batches::{HttpBatchApiBackend, try_spawn_blocking};
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::body::read_body;
 use crate::http::response::{authentication_required, json, method_not_allowed, with_content_type};
@@ -45,11 +47,13 @@ type RunningOperation = Pin<Box<dyn Future<Output = Result<Value, AdminError>> +
 pub(crate) struct AdminEndpoint {
     service: Arc<dyn AdminService>,
     slots: Arc<Semaphore>,
+    /// Enforces the quota on streams.
+    batches: Option<Arc<HttpBatchApiBackend>>,
 }
 
 impl AdminEndpoint {
-    pub(crate) fn new(service: Arc<dyn AdminService>) -> Self {
-        Self { service, slots: Arc::new(Semaphore::new(MAX_OPERATIONS)) }
+    pub(crate) fn new(service: Arc<dyn AdminService>, batches: Option<Arc<HttpBatchApiBackend>>) -> Self {
+        Self { service, slots: Arc::new(Semaphore::new(MAX_OPERATIONS)), batches }
     }
 
     /// Whether the generic audit line is omitted for `path`: reads change nothing, and appended rows record themselves.
@@ -82,11 +86,20 @@ impl AdminEndpoint {
         if let Some(Err(denied)) = caller.as_ref().map(|caller| authorize(caller, action, &request)) {
             return denied;
         }
+        let quota_permit = match (&request, caller.as_ref().zip(self.batches.as_ref())) {
+            (AdminRequest::Create(args), Some((caller, batches))) if check_durable_name(&args.stream).is_ok() => {
+                match batches.reserve_stream(caller.stream_owner(), &args.stream).await {
+                    Ok(permit) => permit,
+                    Err(error) => return error.into_response(),
+                }
+            }
+            _ => None,
+        };
         let audit = (!Self::is_unaudited(head.uri.path())).then(|| (principal.to_owned(), operation.to_owned()));
         let (progress, updates) = watch::channel(Value::Null);
         let service = Arc::clone(&self.service);
         let task = try_spawn_blocking(move || {
-            let _slot = slot;
+            let _held = (slot, quota_permit);
             let stream = request.stream().map(str::to_owned);
             let is_visible =
                 |name: &str| caller.as_ref().is_none_or(|it| it.allows(action, AuthResource::Stream(name)));

@@ -13,6 +13,7 @@ pub(crate) mod limits;
 pub(crate) mod log_tables;
 pub(crate) mod memory_budget;
 pub(crate) mod name;
+pub(crate) mod quotas;
 pub(crate) mod read;
 pub(crate) mod scan;
 pub(crate) mod service;

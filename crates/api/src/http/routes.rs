@@ -30,7 +30,7 @@ use super::connection::{ControlListenerRequestMarker, upgrade};
 use super::forward::{ForwardError, Forwarder, accept_forwarded};
 use super::forwarded_prefix::ForwardedPrefix;
 use super::monitoring::health::{BrokerReadiness, BrokerReadinessChannel};
-use super::monitoring::{metrics, stats};
+use super::monitoring::{metrics, quotas, stats};
 use super::response::{
     HttpServerError, authentication_required, error_envelope, internal_error, json, json_chunked, method_not_allowed,
     not_found, text, with_content_type, with_header,
@@ -98,8 +98,8 @@ impl HttpRequestDispatcher {
             let router = router(&settings).with_state(WeakHttpDispatcherRef(app.clone()));
             let history = Arc::default();
             Self {
-                admin: settings.admin.clone().map(AdminEndpoint::new),
-                socket_admin: settings.admin.clone().map(AdminEndpoint::new),
+                admin: settings.admin.clone().map(|admin| AdminEndpoint::new(admin, settings.batches.clone())),
+                socket_admin: settings.admin.clone().map(|admin| AdminEndpoint::new(admin, None)),
                 query,
                 forwarder,
                 settings,
@@ -154,7 +154,8 @@ impl HttpRequestDispatcher {
         match deferred {
             Some(deferred) if matches!(response.status().as_u16(), 429 | 503) => {
                 deferred.respond(match response.extensions().get() {
-                    None | Some(ForwardError::Limit) => WebSocketCloseReason::TryAgainLater,
+                    None => response.extensions().get().cloned().unwrap_or(WebSocketCloseReason::TryAgainLater),
+                    Some(ForwardError::Limit) => WebSocketCloseReason::TryAgainLater,
                     Some(_) => WebSocketCloseReason::LeaderUnavailable,
                 })
             }
@@ -370,6 +371,7 @@ impl HttpRequestDispatcher {
         families.extend(self.refused_total.collect());
         families.extend(self.query.metrics());
         families.extend(self.forwarder.metrics());
+        families.extend(quotas::metrics(self.settings.authenticator.quotas()).unwrap_or_default());
         let mut failed = self.settings.registry.failed_names();
         failed.extend(self.settings.batches.iter().flat_map(|batches| batches.failed_names()));
         let certificates = self.settings.certificates.as_ref();
@@ -558,7 +560,7 @@ fn router(settings: &HttpSettings) -> Router<WeakHttpDispatcherRef> {
     let mut router = router
         .merge(access::router(settings.authenticator.clone()))
         .merge(openapi::router())
-        .merge(control::router(settings.registry.clone()));
+        .merge(control::router(settings.registry.clone(), settings.batches.clone()));
     if let Some(service) = &settings.batches {
         router = router.merge(batches::router(Arc::clone(service)));
     }

@@ -4,7 +4,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamcast_auth::{Authenticator, WebSocketAuthorization};
+use streamcast_auth::{Authenticator, QuotaAccount, QuotaPermit, WebSocketAuthorization};
 use streamcast_session::{EstablishedTlsSession, ReloadableTlsConfig};
 
 use super::host::HostHttpSettings;
@@ -22,7 +22,7 @@ pub type UpgradeCallback =
     Arc<dyn Fn(TcpStream, HttpUpgradeRequest, Vec<u8>, Option<EstablishedTlsSession>) + Send + Sync>;
 
 /// The HTTP request that upgraded a connection to a WebSocket.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct HttpUpgradeRequest {
     /// Path and query, still percent-encoded, with any ticket removed.
     pub target: String,
@@ -34,6 +34,10 @@ pub struct HttpUpgradeRequest {
     pub extension: Option<&'static str>,
     /// Address of the connection's peer, or the client address of its PROXY protocol header.
     pub peer: Option<std::net::SocketAddr>,
+    /// Address of the client, after trusted proxies.
+    pub client: Option<std::net::IpAddr>,
+    /// The client's quota account and the permit for this connection; `None` if no quota applies.
+    pub quota: Option<(QuotaAccount, QuotaPermit)>,
 }
 
 /// Configuration of the HTTP server, and its callbacks into the broker.

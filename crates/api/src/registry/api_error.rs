@@ -72,6 +72,8 @@ pub enum ControlApiError {
     IdentityMismatch,
     /// Error: too many other streams (`max_pending`) already have a change pending.
     OperationQueueFull,
+    /// The caller may declare no more streams.
+    QuotaExceeded,
     /// Error: a pagination parameter is unknown or out of range.
     InvalidPagination,
     /// Error: the pagination cursor is stale, because the list of declared streams has changed since it was issued.
@@ -86,7 +88,7 @@ pub enum ControlApiError {
 impl ControlApiError {
     /// All control API errors, for the test that checks that each is documented.
     #[cfg(test)]
-    pub(crate) const ALL: [Self; 38] = [
+    pub(crate) const ALL: [Self; 39] = [
         Self::AuthenticationRequired,
         Self::Forbidden,
         Self::BrokerUnavailable,
@@ -121,6 +123,7 @@ impl ControlApiError {
         Self::InvalidMigration,
         Self::IdentityMismatch,
         Self::OperationQueueFull,
+        Self::QuotaExceeded,
         Self::InvalidPagination,
         Self::CollectionChanged,
         Self::ProfileRevisionChanged,
@@ -165,6 +168,7 @@ impl ControlApiError {
             Self::InvalidMigration => (422, "invalid_migration"),
             Self::IdentityMismatch => (409, "identity_mismatch"),
             Self::OperationQueueFull => (429, "operation_queue_full"),
+            Self::QuotaExceeded => (429, "quota_exceeded"),
             Self::InvalidPagination => (400, "invalid_pagination"),
             Self::CollectionChanged => (409, "collection_changed"),
             Self::ProfileRevisionChanged => (409, "profile_revision_changed"),

@@ -18,6 +18,7 @@ use crate::error::{AuthConfigFileError, AuthError};
 use crate::jwt::issuer::{self, CredentialError, JwtIssuer};
 use crate::jwt::rejection::TokenRejection;
 use crate::principal::{ANONYMOUS_PRINCIPAL, AuthMethod, Principal};
+use crate::quota::limits::Tenancy;
 use crate::request::credential::{Credential, CredentialFingerprint, PasswordError};
 use crate::verify::cache::CredentialCache;
 use crate::verify::limiter::AuthFailureRateLimit;
@@ -83,6 +84,8 @@ pub(crate) struct CompiledAuthPolicy {
     pub trusted_proxies: Vec<IpRange>,
     /// Trusted JWT issuers.
     pub issuers: Vec<JwtIssuer>,
+    /// Whether the policy admits more than one principal.
+    pub tenancy: Tenancy,
     anonymous: Option<Principal>,
     users: HashMap<String, UserPasswordsAndGrants>,
     keys: HashMap<String, (ApiKeyRecord, Principal)>,
@@ -152,7 +155,11 @@ impl CompiledAuthPolicy {
             Some(hash) => hash.to_string(),
             None => hash_password("").map_err(|error| AuthError::invalid_file(policy_path, error.to_string()))?,
         };
+        let mut names = users.keys().map(String::as_str).chain(keys.values().map(|(_, principal)| principal.name()));
+        let has_several_names = names.next().is_some_and(|first| names.any(|name| name != first));
+        let is_shared = has_several_names || anonymous.is_some() || !issuers.is_empty();
         Ok(Self {
+            tenancy: if is_shared { Tenancy::Shared } else { Tenancy::SinglePrincipal },
             cache: CredentialCache::new(Duration::from_secs(u64::from(file.limits.remember_s))),
             limits: file.limits,
             origins: file.origins.clone(),

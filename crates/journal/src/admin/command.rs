@@ -48,6 +48,18 @@ pub enum Command {
         /// Time of the creation.
         created_us: i64,
     },
+    /// Records the principal that is about to create a stream, or yields [`CommandOutcome::QuotaExceeded`]. Does
+    /// nothing if the stream exists or is declared.
+    ReserveStream {
+        /// Name of the new stream.
+        name: String,
+        /// Name of the principal.
+        owner: String,
+        /// Number of streams that the principal may own.
+        max_streams: u64,
+        /// Whether the principal has no other creation in progress, so that its unused reservations can be removed.
+        is_only_request: bool,
+    },
     /// Detaches and removes a newly created stream that never had a row. Leaves no tombstone.
     UndoCreate {
         /// The stream to remove.
@@ -236,6 +248,7 @@ impl Command {
             | Self::ApplyLog(_) => CommandReplication::Local,
             Self::Erase { .. } | Self::RecordPublished(_) => CommandReplication::Effects,
             Self::CreateStream { .. }
+            | Self::ReserveStream { .. }
             | Self::UndoCreate { .. }
             | Self::SetExactlyOnce { .. }
             | Self::SetValidator { .. }
@@ -301,6 +314,8 @@ pub enum CommandOutcome {
     Erasure(RowErasureOutcome),
     /// Result of [`Command::ResetWal`].
     WalReset(WalResetOutcome),
+    /// [`Command::ReserveStream`] was refused, because the principal may own no more streams.
+    QuotaExceeded,
 }
 
 /// The write connection and the in-memory state that a command keeps consistent with it.
@@ -349,6 +364,9 @@ impl CommandContext<'_> {
         match command {
             Command::CreateStream { spec, validator, stream_id, created_us } => {
                 self.create_stream(&spec, validator.as_deref(), &stream_id, created_us).map(done)
+            }
+            Command::ReserveStream { name, owner, max_streams, is_only_request } => {
+                self.reserve_stream((&name, &owner), max_streams, is_only_request)
             }
             Command::UndoCreate { stream } => self.undo_create(stream).map(done),
             Command::SetExactlyOnce { stream, exactly_once } => self.set_exactly_once(stream, exactly_once).map(done),

@@ -151,7 +151,7 @@ impl CommandContext<'_> {
         if is_stopping {
             return Ok(RowErasureOutcome::NotServed);
         }
-        if idempotency_key.is_some() && !self.receipts.has_capacity(self.connection, 0, now_us) {
+        if idempotency_key.is_some() && !self.receipts.has_capacity(self.connection, stream, 0, now_us) {
             return Ok(RowErasureOutcome::ReceiptsFull);
         }
         self.ensure_can_commit("erase rows")?;

@@ -13,5 +13,6 @@ pub(crate) mod erase;
 mod log_rollover;
 pub(crate) mod purge;
 pub(crate) mod registry;
+mod stream_owners;
 pub(crate) mod transaction;
 pub(crate) mod view;

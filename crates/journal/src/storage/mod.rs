@@ -1,6 +1,7 @@
 //! The journal's on-disk state: the database schema, the queries on its tables, and the files next to it.
 
 pub(crate) mod checksum;
+pub(crate) mod count_cache;
 pub(crate) mod database;
 pub(crate) mod eviction;
 pub(crate) mod high_watermark;

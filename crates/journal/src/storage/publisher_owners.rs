@@ -6,7 +6,22 @@ use rusqlite::{Connection, OptionalExtension as _, params};
 
 use super::publisher_state::{MARK_COLUMNS, PublisherMarkRecord, mark_record};
 
-pub(crate) const MIGRATION: &str = "ALTER TABLE marks ADD COLUMN owner TEXT;";
+/// Adds the owners of publisher ids and of streams.
+pub(crate) const MIGRATION: &str = "
+    ALTER TABLE marks ADD COLUMN owner TEXT;
+    CREATE INDEX marks_by_owner ON marks (owner) WHERE owner IS NOT NULL;
+    CREATE TABLE IF NOT EXISTS stream_owners (
+        name TEXT PRIMARY KEY,
+        owner TEXT NOT NULL
+    ) STRICT, WITHOUT ROWID;
+    CREATE INDEX IF NOT EXISTS streams_by_owner ON stream_owners (owner);
+";
+
+/// Counts the publisher ids of `owner` in all streams.
+pub(crate) fn count(connection: &Connection, owner: &str) -> rusqlite::Result<u64> {
+    let mut statement = connection.prepare_cached("SELECT count(*) FROM marks WHERE owner = ?1")?;
+    statement.query_row([owner], |row| row.get::<_, i64>(0)).map(|count| count as u64)
+}
 
 /// Reads the owner of a publisher id.
 pub(crate) fn read(connection: &Connection, stream: u32, publisher: &str) -> rusqlite::Result<Option<String>> {

@@ -3,7 +3,7 @@
 //!
 //! A receipt is written in the same transaction as the insert or erasure that it describes.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
@@ -12,16 +12,21 @@ use rusqlite::{Connection, OptionalExtension as _, params};
 use serde::{Deserialize, Serialize};
 use streamcast_proto::AssignedOffset;
 
+use super::count_cache::CountCache;
 use crate::writer::validation::StoredValidator;
 
 /// Normal retention of a receipt: seven days, in microseconds.
 pub(crate) const RECEIPT_RETENTION_US: i64 = 7 * 24 * 3600 * 1_000_000;
 
-/// Maximum number of receipts over all streams. At the limit, the oldest receipts expire early.
+/// Number of receipts over all streams above which the oldest receipts expire early.
 pub(crate) const MAX_RECEIPTS: u64 = 4_000_000;
 
+/// Further receipts that may be stored while none can expire. A stream may add one only if it has fewer than remain of
+/// this reserve, so the busiest streams are refused first and cannot use it up.
+const RESERVED_RECEIPTS: u64 = 2_000_000;
+
 /// Guaranteed retention of a receipt: one hour, in microseconds. While [`MAX_RECEIPTS`] receipts are younger than this,
-/// requests with a new key are rejected.
+/// requests with a new key draw on [`RESERVED_RECEIPTS`] or are rejected.
 pub(crate) const RECEIPT_MIN_RETENTION_US: i64 = 3600 * 1_000_000;
 
 /// Limits the cleanup of expired idempotency receipts: a transaction deletes at most this many for each receipt that it
@@ -153,19 +158,25 @@ pub(crate) struct IdempotencyReceiptCounter {
     /// is counted again.
     receipts: Cell<u64>,
     counted_at: Cell<Instant>,
+    /// Number of receipts by stream id, used only while the table is full.
+    by_stream: RefCell<CountCache<u32>>,
 }
 
 impl IdempotencyReceiptCounter {
     pub(crate) fn new(connection: &Connection) -> rusqlite::Result<Self> {
-        Ok(Self { receipts: Cell::new(count(connection)?), counted_at: Cell::new(Instant::now()) })
+        Ok(Self {
+            receipts: Cell::new(count(connection)?),
+            counted_at: Cell::new(Instant::now()),
+            by_stream: RefCell::default(),
+        })
     }
 
     pub(crate) fn get(&self) -> u64 {
         self.receipts.get()
     }
 
-    /// Whether a transaction that already has `pending` receipts may write one more.
-    pub(crate) fn has_capacity(&self, connection: &Connection, pending: usize, now_us: i64) -> bool {
+    /// Whether a transaction that already has `pending` receipts may write one more for `stream`.
+    pub(crate) fn has_capacity(&self, connection: &Connection, stream: u32, pending: usize, now_us: i64) -> bool {
         let has_capacity = || self.get() + (pending as u64) < MAX_RECEIPTS;
         let any = |kept_until_us| any_expiring_in(connection, kept_until_us).unwrap_or(false);
         if has_capacity() || any(expired_range(true, now_us)) || any(future_dated_range(now_us)) {
@@ -175,7 +186,13 @@ impl IdempotencyReceiptCounter {
             self.counted_at.set(Instant::now());
             self.receipts.set(count(connection).unwrap_or(self.get()));
         }
-        has_capacity()
+        let remaining = (MAX_RECEIPTS + RESERVED_RECEIPTS).saturating_sub(self.get() + pending as u64);
+        let count_stream = || {
+            let sql = "SELECT count(*) FROM receipts WHERE stream = ?1";
+            connection.query_row(sql, [stream], |row| row.get::<_, i64>(0)).map(|count| count as u64)
+        };
+        let (mut by_stream, times) = (self.by_stream.borrow_mut(), (Instant::now(), RECOUNT_INTERVAL));
+        has_capacity() || by_stream.try_increment(stream, remaining, times, count_stream).unwrap_or(false)
     }
 
     /// Counts `written` new receipts and deletes some expired receipts, inside the caller's transaction. If that
@@ -260,6 +277,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_full_table_refuses_only_the_streams_with_many_receipts() {
+        let connection = Connection::open_in_memory().expect("a database");
+        connection.execute_batch(TABLES).expect("tables");
+        let receipt = IdempotencyReceipt { body_hash: [0; 32], first_offset: 1, count: 1, ts_us: 0 };
+        for key in ["a", "b", "c"] {
+            write(&connection, (1, IdempotentRequestKind::Insert, key), &receipt, 0).expect("written");
+        }
+        let counter = IdempotencyReceiptCounter::new(&connection).expect("counted");
+        counter.receipts.set(MAX_RECEIPTS + RESERVED_RECEIPTS - 3);
+        assert_eq!([1, 2].map(|stream| counter.has_capacity(&connection, stream, 0, 0)), [false, true]);
+        assert!(!counter.has_capacity(&connection, 3, 3, 0));
+    }
+
+    #[test]
     fn future_dated_receipts_are_dropped_when_the_table_is_full() {
         const NOW_US: i64 = 1 << 50;
         let connection = Connection::open_in_memory().expect("a database");
@@ -269,11 +300,13 @@ mod tests {
             |key, at_us| write(&connection, (1, IdempotentRequestKind::Insert, key), &receipt, at_us).expect("written");
         let has = |key| find(&connection, 1, IdempotentRequestKind::Insert, key, NOW_US).expect("read").is_some();
         let counter = IdempotencyReceiptCounter::new(&connection).expect("counted");
-        counter.receipts.set(MAX_RECEIPTS);
+        let full = MAX_RECEIPTS + RESERVED_RECEIPTS;
+        counter.receipts.set(full);
         put("a little ahead", NOW_US + RECEIPT_MIN_RETENTION_US / 2);
-        assert!(!counter.has_capacity(&connection, 0, NOW_US));
+        assert!(!counter.has_capacity(&connection, 1, 0, NOW_US));
         put("far ahead", NOW_US + 2 * RECEIPT_MIN_RETENTION_US);
-        assert!(counter.has_capacity(&connection, 0, NOW_US));
+        assert!(counter.has_capacity(&connection, 1, 0, NOW_US));
+        counter.receipts.set(MAX_RECEIPTS);
         counter.add(&connection, 0, NOW_US).expect("count receipts");
         assert!(has("far ahead"));
         put("new", NOW_US);

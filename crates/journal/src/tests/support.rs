@@ -261,6 +261,7 @@ impl TestJournal {
             read_at: std::time::Instant::now(),
             run: PublisherProcessIdentity::default(),
             principal: None,
+            max_owned_ids: None,
         });
     }
 

@@ -43,6 +43,8 @@ pub enum WriterJob {
         run: PublisherProcessIdentity,
         /// Name of the connection's principal. With `None`, for a broker without a policy, ownership is ignored.
         principal: Option<Arc<str>>,
+        /// Number of publisher ids that the principal may own in all streams; `None` if it is unlimited.
+        max_owned_ids: Option<u64>,
     },
     /// Asks the journal writer to release a publisher id if the given connection still holds it. The writer sends no
     /// reply.
@@ -235,6 +237,11 @@ pub trait CommitResultListener: Send {
     /// Reports that a [`WriterJob::Claim`] was refused because another principal owns the publisher id.
     fn claim_denied(&mut self, stream: u32, token: u64) {
         self.superseded(stream, token);
+    }
+
+    /// Reports that a [`WriterJob::Claim`] was refused because its principal may own no more publisher ids.
+    fn claim_over_quota(&mut self, stream: u32, token: u64) {
+        self.claim_denied(stream, token);
     }
 
     /// Starts or stops sending a stream's committed rows to `shard`, as requested by [`WriterJob::SetInterest`].

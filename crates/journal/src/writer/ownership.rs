@@ -1,9 +1,40 @@
-//! Refuses claims on a publisher id that belongs to another principal.
+//! Refuses claims on a publisher id that belongs to another principal, or that would exceed a quota.
+
+use std::time::{Duration, Instant};
 
 use super::WriterThread;
 use super::plan::TransactionPlan;
 
+/// Minimum interval between exact counts of one principal's publisher ids.
+const RECOUNT_INTERVAL: Duration = Duration::from_secs(1);
+
 impl WriterThread {
+    /// Returns whether a principal with a limit on its publisher ids may claim this one, and otherwise answers
+    /// connection `token`. An id is stored with its first row, so claims without rows count only until the next recount.
+    pub(super) fn check_quota(
+        &mut self,
+        index: usize,
+        publisher: &str,
+        quota: Option<(&str, u64)>,
+        token: u64,
+    ) -> bool {
+        let Some(((principal, max_ids), state)) = quota.zip(self.streams.get(index)) else { return true };
+        let (stream, store) = (state.id, &self.store);
+        let admitted = store.read_owner(stream, publisher).and_then(|owner| match owner {
+            Some(_) => Ok(true),
+            None => {
+                let (times, count) = ((Instant::now(), RECOUNT_INTERVAL), || store.count_owned_ids(principal));
+                self.owned_ids.try_increment(principal.to_owned(), max_ids, times, count)
+            }
+        });
+        match &admitted {
+            Err(error) => self.sink.claim_failed(stream, token, error.to_string()),
+            Ok(false) if self.may_answer_claim(stream, token) => self.sink.claim_over_quota(stream, token),
+            Ok(_) => {}
+        }
+        admitted.unwrap_or(false)
+    }
+
     /// Returns whether `principal` may use a publisher id, and otherwise answers connection `token`.
     ///
     /// `pending` is the open transaction of a claim that is being queued. An id without a stored owner then belongs to

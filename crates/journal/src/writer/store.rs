@@ -117,6 +117,11 @@ impl JournalWriteConnection {
         publisher_owners::read(&self.connection, stream, publisher)
     }
 
+    /// Counts the publisher ids that a principal owns.
+    pub(crate) fn count_owned_ids(&self, principal: &str) -> rusqlite::Result<u64> {
+        publisher_owners::count(&self.connection, principal)
+    }
+
     /// Reads a publisher's mark (its last committed sequence number and offset) from the journal. Returns the default
     /// mark for an unknown publisher.
     pub(crate) fn read_mark(&self, stream: u32, publisher: &str) -> rusqlite::Result<PublisherSequenceMark> {
@@ -147,9 +152,9 @@ impl JournalWriteConnection {
         self.receipt_count.get()
     }
 
-    /// Whether a transaction that already has `pending` receipts may write one more.
-    pub(crate) fn has_receipt_capacity(&self, pending: usize, now_us: i64) -> bool {
-        self.receipt_count.has_capacity(&self.connection, pending, now_us)
+    /// Whether a transaction that already has `pending` receipts may write one more for `stream`.
+    pub(crate) fn has_receipt_capacity(&self, stream: u32, pending: usize, now_us: i64) -> bool {
+        self.receipt_count.has_capacity(&self.connection, stream, pending, now_us)
     }
 
     /// Writes and commits the planned rows, publisher marks and receipts in one transaction.

@@ -281,6 +281,7 @@ impl Node {
             read_at: Instant::now(),
             run: PublisherProcessIdentity { id: u64::MAX - publisher, after: None },
             principal: Some(format!("owner of {publisher}").into()),
+            max_owned_ids: None,
         })
     }
 

@@ -125,6 +125,11 @@ pub enum WebSocketCloseReason {
     FilterMemoryExhausted,
     /// 1013: the broker is at its connection limit, or cannot verify credentials at the moment.
     TryAgainLater,
+    /// 1013: the client has reached one of its quotas.
+    QuotaExceeded {
+        /// Configuration key of the quota.
+        quota: &'static str,
+    },
     /// The connection needs the leader of a replicated broker, which is unreachable or has changed.
     LeaderUnavailable,
 }
@@ -144,6 +149,7 @@ impl WebSocketCloseReason {
             WebSocketCloseReason::IncompleteMessage
             | WebSocketCloseReason::FilterMemoryExhausted
             | WebSocketCloseReason::LeaderUnavailable
+            | WebSocketCloseReason::QuotaExceeded { .. }
             | WebSocketCloseReason::TryAgainLater => code::TRY_AGAIN_LATER,
             WebSocketCloseReason::BadRequest { .. } => code::BAD_REQUEST,
             WebSocketCloseReason::CredentialsExpired => code::CREDENTIALS_EXPIRED,
@@ -228,6 +234,9 @@ impl WebSocketCloseReason {
                     ("stream", CloseReasonJsonValue::Text(stream)),
                 ],
             ),
+            WebSocketCloseReason::QuotaExceeded { quota } => {
+                reason_json("quota_exceeded", &[("quota", CloseReasonJsonValue::Text(quota))])
+            }
             WebSocketCloseReason::InternalError => "stream unavailable".to_owned(),
             WebSocketCloseReason::IncompleteMessage => "incomplete message stalled under memory pressure".to_owned(),
             WebSocketCloseReason::FilterMemoryExhausted => {

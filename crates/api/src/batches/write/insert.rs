@@ -23,6 +23,7 @@ use crate::batches::error::BatchApiError;
 use crate::batches::limits::{
     INLINE_BODY_BYTES, MAX_PUBLISH_WAIT, MAX_QUEUE_WAIT, MAX_STORED_BYTES, MAX_WAITING_INSERTS, VALIDATION_TIMEOUT,
 };
+use crate::batches::quotas::InsertRateLimits;
 use crate::batches::read::render::CommittedBatch;
 use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend, VersionedRowValidator};
 use crate::batches::validator::CelValidator;
@@ -71,6 +72,7 @@ impl HttpBatchApiBackend {
         &self,
         stream: &Arc<BatchApiStreamHandle>,
         (body, format): (Bytes, InsertBodyFormat),
+        rates: &InsertRateLimits,
         mut reauthorize: impl FnMut() -> Result<(), BatchApiError>,
     ) -> Result<(CommittedBatch, bool), BatchApiError> {
         for _ in 0..MAX_STALE_RETRIES {
@@ -91,6 +93,9 @@ impl HttpBatchApiBackend {
                     Err(error) => return self.replay_insert_or(stream, body, error).await,
                 };
             reauthorize()?;
+            if let Err(exceeded) = rates.admit_rows(rows.count(), keyed.is_some()) {
+                return self.replay_insert_or(stream, body, exceeded.into()).await;
+            }
             match self.commit(stream, &current, rows, keyed).await? {
                 AppendOutcome::Inserted { first, count, ts_us, duplicate } => {
                     return Ok((CommittedBatch { first, count, ts_us, duplicate }, return_entry_ids));
@@ -167,14 +172,14 @@ impl HttpBatchApiBackend {
     }
 
     /// Returns the result of an earlier identical insert, or else `error`. A retry can be rejected although the
-    /// original succeeded, if the validator or schema has changed or the stream was retired since.
+    /// original succeeded, if the validator or schema has changed, the stream was retired or a quota was reached since.
     async fn replay_insert_or(
         &self,
         stream: &BatchApiStreamHandle,
         body: Bytes,
         error: BatchApiError,
     ) -> Result<(CommittedBatch, bool), BatchApiError> {
-        if !matches!(error.status, 409 | 413 | 422 | 503) {
+        if !matches!(error.status, 409 | 413 | 422 | 503) && error.code != "quota_exceeded" {
             return Err(error);
         }
         let Some(RequestFingerprint { keyed, return_entry_ids }) =

@@ -5,6 +5,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use serde_json::Value;
+use streamcast_auth::QuotaAccount;
 use streamcast_journal::{Command, CommandOutcome, DeletedStream, StreamAdminMetadataSnapshot};
 use streamcast_proto::JournalStreamMetadata;
 use streamcast_sys::now_us;
@@ -23,13 +24,14 @@ impl HttpBatchApiBackend {
     /// Creates a stream and starts serving it.
     ///
     /// # Errors
-    /// 400 for an invalid name or validator, 409 if the name is taken, 422 for an invalid schema.
+    /// 400 for an invalid name or validator, 409 if the name is taken, 422 for an invalid schema, 429 at the quota of `owner`.
     pub(crate) async fn create(
         self: &Arc<Self>,
         name: &str,
         validator: Option<String>,
         schema: Option<Value>,
         key: Option<Vec<String>>,
+        owner: Option<(&str, QuotaAccount)>,
     ) -> Result<Arc<BatchApiStreamHandle>, BatchApiError> {
         if !name::is_valid_stream_name(name) {
             return Err(BatchApiError::new(
@@ -43,8 +45,10 @@ impl HttpBatchApiBackend {
         if let Some(source) = validator.clone() {
             self.compile(source).await?;
         }
+        let quota_permit = self.reserve_stream(owner, name).await?;
         let (service, owned) = (Arc::clone(self), name.to_owned());
         Self::run_detached(async move {
+            let _quota_permit = quota_permit;
             let directory = service.directory();
             let validator = validator.map(|source| {
                 let (service, known) = (Arc::clone(&service), source.clone());

@@ -10,6 +10,7 @@ use super::insert::InsertBodyFormat;
 use crate::batches::body::{InvalidEntries, ParsedInsertRequest};
 use crate::batches::error::BatchApiError;
 use crate::batches::limits::{MAX_FAILURES, MAX_STORED_BYTES, VALIDATION_TIMEOUT, VALIDATOR_STACK_BYTES};
+use crate::batches::quotas::InsertRateLimits;
 use crate::batches::service::HttpBatchApiBackend;
 use crate::batches::validator::CelValidator;
 
@@ -46,7 +47,8 @@ impl HttpBatchApiBackend {
             let end = stream.end();
             return Ok(end..end);
         }
-        let (batch, _) = self.insert(&stream, (ndjson, InsertBodyFormat::Ndjson), || Ok(())).await?;
+        let (batch, _) =
+            self.insert(&stream, (ndjson, InsertBodyFormat::Ndjson), &InsertRateLimits::default(), || Ok(())).await?;
         Ok(batch.first..batch.end())
     }
 }

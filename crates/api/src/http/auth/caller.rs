@@ -9,7 +9,7 @@ use axum::http::request::Parts;
 use axum::http::{Request, Response, StatusCode};
 use streamcast_auth::{
     AccessEvent, AuthAction, AuthOutcome, AuthRejection, AuthRequestHead, AuthResource, Authenticator,
-    EventStreamTicket, GrantSet, Principal, ResourcePattern, WebSocketAuthorization, is_local_request,
+    EventStreamTicket, GrantSet, Principal, QuotaAccount, ResourcePattern, WebSocketAuthorization, is_local_request,
 };
 
 use crate::batches::HttpBatchApiBackend;
@@ -29,7 +29,7 @@ pub(crate) struct AuthenticatedHttpCaller {
     authenticator: Option<Authenticator>,
     /// The ticket with which the caller requested an event stream.
     ticket: Option<EventStreamTicket>,
-    /// Client address, for the audit log.
+    /// Client address, for the audit log and for quotas.
     peer: Option<IpAddr>,
 }
 
@@ -106,6 +106,24 @@ impl AuthenticatedHttpCaller {
     #[must_use]
     pub(crate) fn policy_principal(&self) -> Option<&str> {
         self.authenticator.as_ref().filter(|authenticator| authenticator.has_policy()).map(|_| self.name())
+    }
+
+    /// Address of the client, after trusted proxies.
+    #[must_use]
+    pub(crate) fn client_address(&self) -> Option<IpAddr> {
+        self.peer
+    }
+
+    /// The caller's quota account, or `None` if no quota applies.
+    #[must_use]
+    pub(crate) fn quota_account(&self) -> Option<QuotaAccount> {
+        self.authenticator.as_ref()?.quota_account(&self.principal, self.peer)
+    }
+
+    /// The name and account of the principal that owns the streams that the caller creates; `None` without a policy.
+    #[must_use]
+    pub(crate) fn stream_owner(&self) -> Option<(&str, QuotaAccount)> {
+        Some((self.policy_principal()?, self.authenticator.as_ref()?.quota_account(&self.principal, None)?))
     }
 
     /// Returns true if the caller may manage streams without credentials: the broker has no policy and listens on

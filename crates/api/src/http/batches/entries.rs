@@ -21,6 +21,7 @@ use super::response::{HandlerResult, too_large};
 use super::streaming::{self, StartCursorFormat};
 use super::streams::find;
 use crate::batches::limits::{DEFAULT_PAGE_ROWS, MAX_BODY_BYTES, MAX_PAGE_ROWS, MAX_POLL_WAIT};
+use crate::batches::quotas::{InsertRateLimits, acquire_reader};
 use crate::batches::read::chunks::{
     ArrowResponseChunkIterator, InsertResponseChunkIterator, NdjsonResponseChunkIterator,
 };
@@ -49,6 +50,8 @@ pub(crate) async fn insert(request: BatchApiRequestParts, body: Body) -> Handler
     let mut recheck = CredentialRevalidator::new(&request.caller, AuthAction::DataPublish);
     let started = Instant::now();
     let body = read_large_body(&request, body).await?;
+    let rates = InsertRateLimits(request.caller.quota_account());
+    rates.admit_body(body.1.len())?;
     let content_type = request.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let ((permit, body), format) = match content_type.and_then(ResponseFormat::from_media_range) {
         Some((ResponseFormat::Arrow, _)) => {
@@ -59,7 +62,7 @@ pub(crate) async fn insert(request: BatchApiRequestParts, body: Body) -> Handler
     recheck.check(&stream.served.name)?;
     let publish_slots = request.service.reserve_publish_wait(&stream)?;
     let body = (body, format);
-    let (inserted, list) = request.service.insert(&stream, body, || recheck.check(&stream.served.name)).await?;
+    let (inserted, list) = request.service.insert(&stream, body, &rates, || recheck.check(&stream.served.name)).await?;
     drop(permit);
     if publish_slots.is_some() {
         request.service.wait_published(&stream, &inserted, started).await?;
@@ -178,6 +181,8 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
         return Err(BatchApiError::invalid("ticket and lastEventId apply only to event streams"));
     }
     let wait = Duration::from_secs_f64(query.seconds("wait", MAX_POLL_WAIT.as_secs_f64())?);
+    let is_waiting = format == ResponseFormat::EventStream || !wait.is_zero();
+    let quota_permits = if is_waiting { acquire_reader(request.caller.quota_account())? } else { None };
     let mut range = range_params(&query)?;
     let default_limit = if range.start == Some(RangeStart::Snapshot) { MAX_PAGE_ROWS } else { DEFAULT_PAGE_ROWS };
     let mut read = ReadRequest {
@@ -216,7 +221,14 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
             }
             let is_relative = last_event.is_none() && (range.start.is_some() || after(&query) == Some("head"));
             let start_format = query.get("lastEventId").map_or(StartCursorFormat::IdOnly, |_| StartCursorFormat::Event);
-            streaming::events(&request, stream, read, query.get("where"), is_relative.then_some(start_format)).await
+            let start_format = is_relative.then_some(start_format);
+            let response = streaming::events(&request, stream, read, query.get("where"), start_format).await?;
+            Ok(response.map(|body| {
+                Body::new(body.map_frame(move |frame| {
+                    let _held_by_the_body = &quota_permits;
+                    frame
+                }))
+            }))
         }
         ResponseFormat::Arrow if query.get("limit").is_none() => streaming::arrow(&request, stream, read).await,
         ResponseFormat::Arrow => {

@@ -10,6 +10,7 @@ use crate::http::openapi::{AUTHENTICATION_ERRORS, error_responses};
 
 type StatusAndCode = (u16, &'static str);
 
+const QUOTA_ERROR: StatusAndCode = (429, "quota_exceeded");
 const BODY_ERRORS: &[StatusAndCode] = &[
     (400, "invalid_json"),
     (400, "invalid_request"),
@@ -47,7 +48,7 @@ error_responses! {
     /// Error responses of listing streams.
     ListStreamsErrors: &[(400, "invalid_request")];
     /// Error responses of creating a stream.
-    CreateStreamErrors: BODY_ERRORS, &[(400, "invalid_name"), (400, "invalid_validator"), (409, "stream_exists"), (422, "invalid_schema")];
+    CreateStreamErrors: BODY_ERRORS, &[(400, "invalid_name"), (400, "invalid_validator"), (409, "stream_exists"), (422, "invalid_schema"), QUOTA_ERROR];
     /// Error responses of getting a stream.
     GetStreamErrors: STREAM_ERRORS;
     /// Error responses of setting a stream's validator.
@@ -55,13 +56,14 @@ error_responses! {
     /// Error responses of deleting a stream.
     DeleteStreamErrors: STREAM_ERRORS, &[(409, "stream_is_configured"), (409, "stream_is_declared"), (409, "stream_is_taken_over")];
     /// Error responses of inserting entries.
-    InsertErrors: STREAM_ERRORS, BODY_ERRORS, LARGE_BODY_ERRORS, &[(409, "stream_retired"), (422, "validation_failed")];
+    InsertErrors: STREAM_ERRORS, BODY_ERRORS, LARGE_BODY_ERRORS, &[(409, "stream_retired"), (422, "validation_failed"), QUOTA_ERROR];
     /// Error responses of reading entries.
     ReadErrors: STREAM_ERRORS, &[
         (400, "invalid_cursor"),
         (400, "invalid_where"),
         (410, "cursor_expired"),
         (429, "too_many_requests"),
+        QUOTA_ERROR,
     ];
     /// Error responses of erasing entries.
     EraseErrors: STREAM_ERRORS, BODY_ERRORS, LARGE_BODY_ERRORS, &[

@@ -6,6 +6,7 @@ use axum::http::{Response, StatusCode};
 use axum::response::IntoResponse;
 use streamcast_auth::{AuthAction, AuthResource};
 
+use crate::batches::quotas::RETRY_AFTER_DETAIL;
 use crate::batches::{BatchApiError, HttpBatchApiBackend};
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::content_encoding::with_accept_identity;
@@ -20,7 +21,8 @@ impl IntoResponse for BatchApiError {
         let response = json(status, self.body());
         match status {
             StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
-                with_header(response, RETRY_AFTER, HeaderValue::from_static("1"))
+                let seconds = self.details.as_ref().and_then(|details| details.get(RETRY_AFTER_DETAIL)?.as_u64());
+                with_header(response, RETRY_AFTER, HeaderValue::from(seconds.unwrap_or(1)))
             }
             StatusCode::UNSUPPORTED_MEDIA_TYPE => with_accept_identity(response),
             StatusCode::UNAUTHORIZED => with_challenge(response),

@@ -89,7 +89,7 @@ pub(crate) async fn create(request: BatchApiRequestParts, body: Body) -> Handler
     let key = members.shift_remove("key").map(key_columns).transpose()?;
     reject_unknown_members(&members)?;
     let warnings = schema.as_ref().map(schema_warnings).unwrap_or_default();
-    let stream = request.service.create(&name, validator.clone(), schema, key).await?;
+    let stream = request.service.create(&name, validator.clone(), schema, key, request.caller.stream_owner()).await?;
     let location = HeaderValue::from_str(&format!("{BATCH_API_PREFIX}/{}", stream.id));
     let mut view = view_with(&stream, validator.as_deref(), u64::from(validator.is_some()));
     if !warnings.is_empty() {

@@ -13,7 +13,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, 
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use rustls::ServerConnection;
-use streamcast_auth::{AuthAction, AuthResource, WebSocketAuthorization, without_ticket};
+use streamcast_auth::{AuthAction, AuthResource, Quota, WebSocketAuthorization, without_ticket};
 use streamcast_proto::{WebSocketCloseReason, target_access};
 use streamcast_session::EstablishedTlsSession;
 use streamcast_shards::{ParsedRequestHead, negotiate_deflate, parse_request_head, select_subprotocol};
@@ -61,6 +61,16 @@ pub(crate) fn respond<B>(
         // 503 is only counted in the metrics; the client gets a 101 and a close frame instead.
         return text(StatusCode::SERVICE_UNAVAILABLE, "");
     }
+    let quota = caller.quota_account().map(|it| it.acquire(Quota::Connections).map(|permit| (it, permit)));
+    let quota = match quota.transpose() {
+        Ok(quota) => quota,
+        // The client gets a 101 and a close frame with this reason.
+        Err(exceeded) => {
+            let mut response = text(StatusCode::TOO_MANY_REQUESTS, "");
+            response.extensions_mut().insert(WebSocketCloseReason::QuotaExceeded { quota: exceeded.quota.as_str() });
+            return response;
+        }
+    };
     let offers = request.headers().get_all(SEC_WEBSOCKET_EXTENSIONS).into_iter().map(HeaderValue::as_bytes);
     let extension = if settings.compression && !publish { negotiate_deflate(offers) } else { None };
     let head = settings::HttpUpgradeRequest {
@@ -72,6 +82,8 @@ pub(crate) fn respond<B>(
             .map(|(name, value)| (name.as_str().to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned()))
             .collect(),
         extension,
+        client: caller.client_address(),
+        quota,
         peer: request.extensions().get::<Arc<ConnectionTimeoutTracker>>().and_then(|activity| activity.peer),
     };
     let upgrade = hyper::upgrade::on(&mut request);

@@ -399,7 +399,7 @@ error_responses! {
     GetOperationErrors: [], UnknownOperation, BrokerUnavailable;
     /// Error responses of declaring a stream.
     DeclareStreamErrors: [MUTATION_ERRORS], InvalidDeclaration, MustBeStopped, MigrationRequired, ImmutableStorage,
-        ForeignStream;
+        ForeignStream, QuotaExceeded;
     /// Error responses of setting a stream's desired state.
     SetDesiredStateErrors: [MUTATION_ERRORS], UnknownStream, InvalidDesired, RetiredStream, UnboundStream;
     /// Error responses of migrating a stream.

@@ -10,10 +10,11 @@ use axum::http::header::{ETAG, IF_MATCH, IF_NONE_MATCH, LOCATION};
 use axum::http::{HeaderValue, Request, Response, StatusCode, Uri};
 use axum::routing::{get, post, put};
 use streamcast_auth::{AuthAction, AuthResource};
+use streamcast_proto::is_managed_name;
 use tokio::sync::Semaphore;
 
 use super::request::{idempotency_key, joined_header, json_body, parse_list_params, resource_name};
-use crate::batches::try_spawn_blocking;
+use crate::batches::{HttpBatchApiBackend, try_spawn_blocking};
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::content_encoding::with_accept_identity;
@@ -31,6 +32,8 @@ pub(crate) const CONTROL_API_PREFIX: &str = "/control/v1";
 pub(super) struct ControlApiAxumState {
     registry: StreamRegistry,
     threads: Arc<Semaphore>,
+    /// Enforces the quota on streams.
+    batches: Option<Arc<HttpBatchApiBackend>>,
 }
 
 impl FromRef<ControlApiAxumState> for StreamRegistry {
@@ -59,7 +62,10 @@ impl ControlApiAxumState {
 }
 
 /// Builds the router for the control API.
-pub(crate) fn router<S: Clone + Send + Sync + 'static>(registry: StreamRegistry) -> Router<S> {
+pub(crate) fn router<S: Clone + Send + Sync + 'static>(
+    registry: StreamRegistry,
+    batches: Option<Arc<HttpBatchApiBackend>>,
+) -> Router<S> {
     // One thread more than `max_pending`, so that an excess mutation reaches the registry and is rejected with 429.
     let threads = Arc::new(Semaphore::new(registry.settings().max_pending + 1));
     Router::new()
@@ -69,7 +75,7 @@ pub(crate) fn router<S: Clone + Send + Sync + 'static>(registry: StreamRegistry)
         .route("/control/v1/streams/{name}/desired", put(desire).fallback(only_put))
         .route("/control/v1/streams/{name}/migrations", post(migrate).fallback(only_post))
         .route("/control/v1/operations/{id}", get(operation).head(only_get).fallback(only_get))
-        .with_state(ControlApiAxumState { registry, threads })
+        .with_state(ControlApiAxumState { registry, threads, batches })
 }
 
 /// The control API supports GET but, by its contract, not HEAD.
@@ -282,9 +288,21 @@ async fn mutate(
         if !recheck.is_still_allowed(&name) {
             return Err(ControlApiError::AuthenticationRequired);
         }
+        let may_create =
+            kind == StreamChangeKind::Definition && control.registry.is_managed() && is_managed_name(&name);
+        let quota_permit = match control.batches.as_ref().filter(|_| may_create) {
+            Some(batches) => {
+                batches.reserve_stream(caller.stream_owner(), &name).await.map_err(|error| match error.status {
+                    429 => ControlApiError::QuotaExceeded,
+                    _ => ControlApiError::BrokerUnavailable,
+                })?
+            }
+            None => None,
+        };
         let principal = caller.name().to_owned();
         let receipt = control
             .run_blocking(move |registry| {
+                let _quota_permit = quota_permit;
                 let mutation = StreamChangeRequest {
                     name: &name,
                     kind,

@@ -48,7 +48,7 @@ fn api() -> ControlApiFixture {
         .expect("a registry");
     let runtime: Arc<dyn StreamLifecycleController> = Arc::new(FakeRuntime::default());
     registry.recover(runtime, || {}).expect("a worker");
-    ControlApiFixture { _root: root, router: router(registry.clone()), registry }
+    ControlApiFixture { _root: root, router: router(registry.clone(), None), registry }
 }
 
 impl ControlApiFixture {

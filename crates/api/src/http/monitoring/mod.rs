@@ -3,4 +3,5 @@
 pub(crate) mod health;
 pub(crate) mod metrics;
 pub(crate) mod process;
+pub(crate) mod quotas;
 pub(crate) mod stats;

@@ -39,6 +39,10 @@ pub enum DecodedCloseReason {
     #[error("a newer connection claimed the same publisher id")]
     #[diagnostic(code(publisher_superseded), help("Give each concurrent publisher its own id."))]
     Superseded,
+    /// 4409: the publisher id belongs to another principal.
+    #[error("the publisher id belongs to another principal")]
+    #[diagnostic(code(publisher_owned), help("Use another id, or release this one with the `publishers` command."))]
+    PublisherOwned,
     /// 4410: the stream is retired and accepts no publishers.
     #[error("the stream is retired and read-only")]
     #[diagnostic(code(publish_to_retired_stream))]
@@ -147,7 +151,7 @@ pub enum NotReplayableReason {
 }
 
 impl ReceivedCloseFrame {
-    /// Decodes a close code and its reason. The code alone selects the kind; a malformed reason only loses the details.
+    /// Decodes a close code and its reason. A malformed reason only loses the details.
     #[must_use]
     pub fn new(code: u16, reason: &str) -> Self {
         let fields: Map<String, Value> = json::deserialize(reason).unwrap_or_default();
@@ -160,6 +164,9 @@ impl ReceivedCloseFrame {
                 DecodedCloseReason::BadRequest(text("detail").unwrap_or_else(|| "no detail given".to_owned()))
             }
             code::NO_SUCH_STREAM => DecodedCloseReason::NoSuchStream(served_streams(&fields)),
+            code::SUPERSEDED if text("error").as_deref() == Some("publisher_owned") => {
+                DecodedCloseReason::PublisherOwned
+            }
             code::SUPERSEDED => DecodedCloseReason::Superseded,
             code::STREAM_RETIRED => DecodedCloseReason::Retired {
                 at: fields.get("at").and_then(Value::as_i64),
@@ -200,6 +207,7 @@ impl ReceivedCloseFrame {
             DecodedCloseReason::BadRequest(_)
             | DecodedCloseReason::NoSuchStream(_)
             | DecodedCloseReason::Superseded
+            | DecodedCloseReason::PublisherOwned
             | DecodedCloseReason::Retired { .. }
             | DecodedCloseReason::ExactlyOnceUnavailable
             | DecodedCloseReason::NotReplayable(_)
@@ -248,6 +256,7 @@ mod tests {
                 false,
             ),
             (4409, "{}", DecodedCloseReason::Superseded, false),
+            (4409, r#"{"error":"publisher_owned"}"#, DecodedCloseReason::PublisherOwned, false),
             (
                 4410,
                 r#"{"at":5,"end_offset":6}"#,

@@ -1,0 +1,7 @@
+//! Quotas per principal, and per address for anonymous clients (docs/reference/http-api.md, "Quotas").
+
+pub(crate) mod account;
+pub(crate) mod limits;
+pub(crate) mod table;
+#[cfg(test)]
+mod tests;
