@@ -64,6 +64,8 @@ class Load:
     async def start(self, tasks: asyncio.TaskGroup) -> None:
         """Returns once the inbox is connected, because it does not retry its first connection."""
         nodes = self.cluster.nodes
+        # A read from the earliest row omits the markers before it, so the first row must not be erased.
+        await self.insert("first", 1, 1)
         publishers = [self.outbox(), self.keyed_inserts(), self.erasures(), self.numbered_publisher(), *map(self.plain_publisher, nodes)]
         self.publishers = [tasks.create_task(client) for client in publishers]
         self.subscribers = [tasks.create_task(client) for client in (self.inbox(), *map(self.subscriber, nodes))]

@@ -68,12 +68,20 @@ def runs(request, namespaces):
         process.wait()
 
 
+def summary(directory: Path) -> str:
+    """The errors of a failed run and the last warnings of its nodes, for a report that cannot include the directory."""
+    errors = [line for line in (directory / "history.log").read_text().splitlines() if "Error" in line]
+    logs = (log.read_text().splitlines() for log in sorted(directory.glob("?.log")))
+    warnings = [line for log in logs for line in [line for line in log if '"level":"INFO"' not in line][-3:]]
+    return "\n".join(errors + warnings)
+
+
 @pytest.mark.parametrize("mode", ["bucket", "etcd"])
 def test_nothing_is_lost_under_faults(runs, mode):
     process, directory, settings = runs[mode]
     status = process.wait()
     print(settings, (directory / "history.log").read_text(), sep="\n")
-    assert status == 0, f"failed with {settings}; the fault history, logs and data roots are in {directory}"
+    assert status == 0, f"failed with {settings}; the fault history, logs and data roots are in {directory}\n{summary(directory)}"
     if not os.environ.get("CLUSTER_KEEP"):
         shutil.rmtree(directory)
 

@@ -98,6 +98,8 @@ def test_rows_below_the_retention_floor_are_hidden():
     with SqlBroker() as broker:
         broker.insert_ids(range(10))
         broker.output("flush", "t")
+        # The command starts one retention pass, and the next one is a minute later.
+        time.sleep(1.1)
         broker.output("retain", "t", "--max-age", "1s")
         until(lambda: broker.rows("SELECT count(*) FROM t") == [[0]], "the rows did not expire")
         assert list(broker.table().glob("data/*/*.parquet"))
