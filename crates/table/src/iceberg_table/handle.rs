@@ -185,7 +185,7 @@ impl IcebergTable {
         if !self.hint_is_stale {
             return Ok(false);
         }
-        version::write_hint(&self.store, &self.location, &self.version.stem).await?;
+        version::advance_hint(&self.store, &self.location, &self.version.stem).await?;
         self.hint_is_stale = false;
         Ok(true)
     }

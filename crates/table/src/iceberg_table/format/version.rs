@@ -13,11 +13,14 @@ use super::parse::parse_blocking;
 use super::paths;
 use crate::iceberg_table::error::TableError;
 use crate::iceberg_table::spec::OFFSET_COLUMN;
-use crate::store::{ObjectMetadata, ObjectStoreClient, PutOutcome};
+use crate::store::{ObjectMetadata, ObjectStoreClient, PutOutcome, StoreError};
 
 /// Maximum number of metadata versions read beyond the one named in `version-hint.text`, which normally lags by at most
 /// one.
 const MAX_CHAIN_LENGTH: usize = 1000;
+
+/// Maximum number of compare-and-swap attempts on `version-hint.text`.
+const MAX_HINT_ATTEMPTS: usize = 10;
 
 /// First bytes of a metadata file written with `write.metadata.compression-codec = gzip`.
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
@@ -86,18 +89,34 @@ pub(crate) async fn follow_chain(
 pub(crate) async fn read_hint(store: &ObjectStoreClient, location: &str) -> Result<Option<String>, TableError> {
     let uri = paths::hint(location);
     let Some(bytes) = store.get(&uri).await? else { return Ok(None) };
-    let stem = std::str::from_utf8(&bytes).map(str::trim).unwrap_or_default();
-    // Strip the extension, because some Iceberg writers store the full metadata file name in `version-hint.text`.
-    let stem = stem.strip_suffix(".metadata.json").unwrap_or(stem);
-    if paths::is_stem(stem) {
-        Ok(Some(stem.to_owned()))
-    } else {
-        Err(TableError::CorruptVersionHint { uri, reason: "not a valid version name".to_owned() })
-    }
+    let invalid = || TableError::CorruptVersionHint { uri, reason: "not a valid version name".to_owned() };
+    parse_hint(&bytes).map(|stem| Some(stem.to_owned())).ok_or_else(invalid)
 }
 
-pub(crate) async fn write_hint(store: &ObjectStoreClient, location: &str, stem: &str) -> Result<(), TableError> {
-    Ok(store.replace(&paths::hint(location), Bytes::copy_from_slice(stem.as_bytes())).await?)
+fn parse_hint(bytes: &[u8]) -> Option<&str> {
+    let stem = std::str::from_utf8(bytes).ok()?.trim();
+    // Strip the extension, because some Iceberg writers store the full metadata file name in `version-hint.text`.
+    Some(stem.strip_suffix(".metadata.json").unwrap_or(stem)).filter(|stem| paths::is_stem(stem))
+}
+
+/// Points `version-hint.text` at the version `stem`. Changes nothing if it names a later version.
+///
+/// The hint never moves back: while a writer is paused, another may commit later versions and delete this one.
+pub(crate) async fn advance_hint(store: &ObjectStoreClient, location: &str, stem: &str) -> Result<(), TableError> {
+    let (uri, ours) = (paths::hint(location), Bytes::copy_from_slice(stem.as_bytes()));
+    for _ in 0..MAX_HINT_ATTEMPTS {
+        let outcome = match store.get(&uri).await? {
+            Some(found) if parse_hint(&found).map(paths::version_number) > Some(paths::version_number(stem)) => {
+                return Ok(());
+            }
+            Some(found) => store.compare_and_swap(&uri, &found, ours.clone()).await?,
+            None => store.put_if_absent(&uri, ours.clone()).await?,
+        };
+        if outcome == PutOutcome::Written {
+            return Ok(());
+        }
+    }
+    Err(StoreError::AmbiguousWrite { uri, reason: "concurrent writes keep conflicting".to_owned() }.into())
 }
 
 /// Commits the Iceberg metadata version after `current` with put-if-absent; `None` if a concurrent writer committed

@@ -341,6 +341,22 @@ async fn commit_with_a_stale_hint_is_visible() {
 }
 
 #[tokio::test]
+async fn paused_writer_does_not_move_the_hint_back() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut paused = table(dir.path()).await;
+    let mut successor = reopened(&paused).await;
+    successor.append(&[file(&paused, 1, 10)], &CommitOptions::default()).await.expect("added");
+    let expired = successor.metadata_uri();
+    successor.append(&[file(&paused, 10, 20)], &CommitOptions::default()).await.expect("added");
+    successor.append(&[file(&paused, 20, 30)], &CommitOptions::default()).await.expect("added");
+    successor.store.delete(&expired).await.expect("deleted");
+    // The name of the deleted version is free again, so the paused writer's commit meets no conflict.
+    assert!(paused.commit_version(paused.metadata().clone(), None).await.expect("written"));
+    let hint = std::fs::read_to_string(dir.path().join("log/metadata/version-hint.text")).expect("a hint");
+    assert_eq!(hint, successor.version.stem);
+}
+
+#[tokio::test]
 async fn properties_are_set_and_removed() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut table = table(dir.path()).await;

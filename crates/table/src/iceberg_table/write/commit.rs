@@ -227,7 +227,7 @@ impl IcebergTable {
         self.index = index;
         self.hint_is_stale = true;
         failpoint("table metadata version written");
-        version::write_hint(&self.store, &self.location, &self.version.stem).await?;
+        version::advance_hint(&self.store, &self.location, &self.version.stem).await?;
         self.hint_is_stale = false;
         failpoint("table version hint written");
         Ok(true)
