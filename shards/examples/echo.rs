@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use streamcast_proto::{OPCODE_BINARY, OPCODE_TEXT, push_frame};
 use streamcast_shards::{
-    AcceptNotifier, App, ConnId, DisconnectCause, ShardEngine, ShardHandle, ShardSettings, ShardSpawnOptions,
+    AcceptNotifier, App, ConnId, ConnectionLimit, DisconnectCause, ShardEngine, ShardHandle, ShardSettings, ShardSpawnOptions,
     UpgradeRequest, WebSocketViolation, open_listeners, probe_io_uring, shard_inbox, spawn_shard,
 };
 use streamcast_sys::allowed_cores;
@@ -68,6 +68,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let (sender, receiver) = shard_inbox()?;
     let cores = allowed_cores();
     let accept_notifier = AcceptNotifier::start(vec![sender.clone()], cores.clone(), ())?;
+    let connections = Arc::new(AtomicIsize::new(0));
     let setup = ShardSpawnOptions {
         index: 0,
         core: cores[0],
@@ -76,9 +77,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ready: std::sync::mpsc::channel().0,
         settings: ShardSettings::default(),
         inbox: receiver,
-        peers: vec![ShardHandle { inbox: sender, connections: Arc::new(AtomicIsize::new(0)) }],
+        peers: vec![ShardHandle { inbox: sender, connections: Arc::clone(&connections) }],
         handoff: Arc::new(|stream: TcpStream, _: Vec<u8>, _| drop(stream)),
-        http_connections: Box::new(|| 0),
+        limit: ConnectionLimit::new(1 << 20, usize::MAX, vec![connections]),
         shared: None,
     };
     let thread = spawn_shard(setup, |_| EchoApp)?;

@@ -2,7 +2,7 @@
 //! application.
 
 use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicIsize, Ordering};
 use std::time::{Duration, Instant};
@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use streamcast_proto::OPCODE_PONG;
 use streamcast_sys::ShardWriterYieldFlags;
 
+use crate::connection::limit::{ActiveConnection, ConnectionLimit};
 use crate::connection::state::{ConnId, ConnectionPhase, DisconnectCause};
 use crate::engine::ShardEngine;
 use crate::inbox::{ShardInbox, ShardInboxSender};
@@ -111,9 +112,9 @@ pub enum ShardCommand<R> {
     App(R),
     /// A connection that another shard accepted.
     Connection(OwnedFd),
-    /// A connection that the HTTP server has already upgraded: socket, request, bytes read after the request head, and
-    /// TLS mode.
-    Upgraded(TcpStream, UpgradeRequest, Vec<u8>, TlsMode),
+    /// A connection that the HTTP server has already upgraded: socket, request, bytes read after the request head, TLS
+    /// mode, and its share of the connection limit.
+    Upgraded(TcpStream, UpgradeRequest, Vec<u8>, TlsMode, ActiveConnection),
     /// A listener has pending connections.
     Accept,
     /// Stop accepting connections. The shard signals that its listeners are closed by dropping the enclosed sender.
@@ -153,8 +154,8 @@ pub fn choose_shard<R>(peers: &[ShardHandle<R>], preferred: usize) -> usize {
     }
 }
 
-/// A socket to register and, if it was upgraded elsewhere, its request, buffered input and TLS mode.
-pub(crate) type NewConnection = (OwnedFd, Option<(UpgradeRequest, Vec<u8>, TlsMode)>);
+/// A socket to register and, if it was upgraded elsewhere, its request, buffered input, TLS mode and permit.
+pub(crate) type NewConnection = (OwnedFd, Option<(UpgradeRequest, Vec<u8>, TlsMode, ActiveConnection)>);
 
 pub(crate) struct ShardEventDispatcher<A: App> {
     pub(crate) engine: ShardEngine<A::Session>,
@@ -163,6 +164,7 @@ pub(crate) struct ShardEventDispatcher<A: App> {
     pub(crate) peers: Vec<ShardHandle<A::Remote>>,
     pub(crate) index: usize,
     pub(crate) handoff: HttpHandoffCallback,
+    pub(crate) limit: Arc<ConnectionLimit>,
     pub(crate) shared: Option<Arc<ShardWriterYieldFlags>>,
     /// Read buffer shared by all connections of the shard.
     pub(crate) read_buffer: Vec<u8>,
@@ -245,6 +247,11 @@ impl<A: App> ShardEventDispatcher<A> {
             ParsedRequestHead::Partial => conn.decoder.restore_pending(buffered),
             ParsedRequestHead::Http => self.hand_off_to_http(id, buffered),
             ParsedRequestHead::Upgrade { length, mut head, response } => {
+                conn.active = conn.active.take().or_else(|| self.limit.try_activate(false));
+                if conn.active.is_none() {
+                    // The HTTP server refuses the upgrade with a close code.
+                    return self.hand_off_to_http(id, buffered);
+                }
                 match self.app.admit(&mut self.engine, id, &mut head) {
                     UpgradeDecision::HandOff => self.hand_off_to_http(id, buffered),
                     UpgradeDecision::Wait => {
@@ -284,11 +291,10 @@ impl<A: App> ShardEventDispatcher<A> {
 
     /// Passes a connection and its buffered input to the HTTP server.
     fn hand_off_to_http(&mut self, id: ConnId, buffered: Vec<u8>) {
-        let Some(conn) = self.engine.conn(id) else { return };
-        if let Ok(copy) = conn.socket.as_fd().try_clone_to_owned() {
-            (self.handoff)(TcpStream::from(copy), buffered, conn.peer.as_deref().copied());
+        let client = self.engine.conn(id).and_then(|conn| conn.peer.as_deref().copied());
+        if let Some(socket) = self.engine.detach(id, DisconnectCause::HandedOff) {
+            (self.handoff)(TcpStream::from(socket), buffered, client);
         }
-        self.engine.remove(id, DisconnectCause::HandedOff);
     }
 
     /// Completes a WebSocket upgrade. `response` is the 101 response, or empty if it has been sent already.
@@ -458,8 +464,8 @@ impl<A: App> ShardEventDispatcher<A> {
             match command {
                 ShardCommand::App(message) => self.app.remote(&mut self.engine, message),
                 ShardCommand::Connection(fd) => self.new_connections.push((fd, None)),
-                ShardCommand::Upgraded(stream, head, bytes, encryption) => {
-                    self.new_connections.push((OwnedFd::from(stream), Some((head, bytes, encryption))));
+                ShardCommand::Upgraded(stream, head, bytes, encryption, active) => {
+                    self.new_connections.push((OwnedFd::from(stream), Some((head, bytes, encryption, active))));
                 }
                 ShardCommand::Accept => self.accept_pending = true,
                 ShardCommand::CloseListener(done) => self.close_listener = Some(done),

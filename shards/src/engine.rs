@@ -39,9 +39,6 @@ pub struct ShardSettings {
     pub head_timeout_s: u32,
     /// Time allowed for the close handshake, in seconds.
     pub close_timeout_s: u32,
-    /// Maximum open connections across all shards; further ones wait in the kernel's accept queue. Shards that accept
-    /// concurrently can exceed the limit slightly.
-    pub max_connections: usize,
     /// Connection limit while draining the accept queues at shutdown. `None` skips draining, for listeners that outlive
     /// the process.
     pub max_shutdown_connections: Option<usize>,
@@ -63,7 +60,6 @@ impl Default for ShardSettings {
             pong_timeout_s: 20,
             head_timeout_s: 10,
             close_timeout_s: 10,
-            max_connections: 1 << 20,
             max_shutdown_connections: Some(1 << 20),
             max_shard_backlog_bytes: u64::MAX,
             max_shard_buffer_bytes: u64::MAX,
@@ -555,9 +551,12 @@ impl<S> ShardEngine<S> {
     }
 
     pub(crate) fn remove(&mut self, id: ConnId, ended: DisconnectCause) {
-        if self.conn(id).is_none() {
-            return;
-        }
+        drop(self.detach(id, ended));
+    }
+
+    /// Removes a connection and returns its socket, unless that is kept for a lingering close.
+    pub(crate) fn detach(&mut self, id: ConnId, ended: DisconnectCause) -> Option<OwnedFd> {
+        self.conn(id)?;
         self.unsubscribe(id);
         let mut conn = self.conns.remove(id.index as usize);
         crate::tls::cipher::send_close_notify(&mut conn);
@@ -575,9 +574,11 @@ impl<S> ShardEngine<S> {
             server_close.map_or(ended, DisconnectCause::Closed)
         };
         self.ended.push((id, conn.session.take(), cause));
+        self.request_iteration();
         if ended == DisconnectCause::Peer && conn.peer_close.is_some() {
             self.lingering.push(conn.socket, self.wheel.now_s());
+            return None;
         }
-        self.request_iteration();
+        Some(conn.socket)
     }
 }

@@ -1,5 +1,6 @@
 //! A shard's event loop: read, process inbox messages, send, wait.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::TcpListener;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
@@ -7,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use crate::connection::limit::MIN_IDLE_TIME;
 use crate::connection::state::{ConnId, DisconnectCause};
 use crate::driver::{App, NewConnection, ShardEventDispatcher, choose_shard};
 use crate::engine::ShardEngine;
@@ -48,7 +50,11 @@ pub(crate) struct ShardEventLoop<A: App> {
     /// Polling state of each listener.
     accept_polling: Vec<AcceptBurstDetector>,
     accept_notifier: AcceptNotifier,
-    http_connections: Box<dyn Fn() -> usize + Send>,
+    /// Number of sockets, on all threads, at which the shard stops accepting.
+    max_sockets: usize,
+    /// Connections that may still be waiting for a request head, with their arrival times, oldest first. The head timeout
+    /// bounds its length.
+    idle: VecDeque<(ConnId, Instant)>,
     /// Time of the next accept attempt without a notification, after a backoff or during a burst.
     accept_at: Option<Instant>,
     /// Time of the last warning that the shard cannot accept connections.
@@ -68,6 +74,7 @@ impl<A: App> ShardEventLoop<A> {
         let eventfd =
             setup.inbox.take_eventfd().ok_or_else(|| io::Error::other("inbox is already used by another shard"))?;
         let app = make_app(&mut engine);
+        let max_sockets = setup.limit.max_sockets();
         let driver = ShardEventDispatcher {
             engine,
             app,
@@ -75,6 +82,7 @@ impl<A: App> ShardEventLoop<A> {
             peers: setup.peers,
             index: setup.index,
             handoff: setup.handoff,
+            limit: setup.limit,
             shared: setup.shared,
             read_buffer: vec![0; READ_BYTES],
             plaintext_buffer: Vec::new(),
@@ -97,7 +105,8 @@ impl<A: App> ShardEventLoop<A> {
             accept_polling: vec![AcceptBurstDetector::default(); setup.listeners.len()],
             listeners: setup.listeners,
             accept_notifier: setup.accept_notifier,
-            http_connections: setup.http_connections,
+            max_sockets,
+            idle: VecDeque::new(),
             accept_at: None,
             last_accept_warning: None,
             read_queue: Vec::new(),
@@ -134,7 +143,28 @@ impl<A: App> ShardEventLoop<A> {
             if self.driver.engine.iteration_requested {
                 self.poll_for_more_input()?;
             }
+            self.evict_idle(now);
             self.driver.tick();
+        }
+    }
+
+    /// Closes the oldest connections without a request while there are too many sockets. `polled_at` is the time at which
+    /// the sockets were last polled.
+    fn evict_idle(&mut self, polled_at: Instant) {
+        while let Some(&(id, since)) = self.idle.front() {
+            if let Some(conn) = self.driver.engine.conn(id).filter(|conn| conn.active.is_none()) {
+                if polled_at < since + MIN_IDLE_TIME || conn.in_read_queue || self.driver.limit.excess() == 0 {
+                    return;
+                }
+                // After a stall, the reactor may not have reported a waiting request yet.
+                if !conn.readable && has_input(conn.fd()) {
+                    return;
+                }
+                self.driver.limit.count_evicted();
+                self.driver.engine.remove(id, DisconnectCause::TimedOut);
+                self.driver.dispatch();
+            }
+            self.idle.pop_front();
         }
     }
 
@@ -267,7 +297,7 @@ impl<A: App> ShardEventLoop<A> {
     /// treat as a permanent failure.
     fn close_listeners(&mut self) -> io::Result<()> {
         if let Some(limit) = self.driver.engine.settings.max_shutdown_connections {
-            self.driver.engine.settings.max_connections = limit;
+            self.max_sockets = self.max_sockets.max(limit);
             self.driver.accept_pending = true;
             for _ in 0..LISTEN_BACKLOG as usize / MAX_CONSECUTIVE_ACCEPTS {
                 self.accept()?;
@@ -284,12 +314,11 @@ impl<A: App> ShardEventLoop<A> {
             let Some(listener) = self.listeners.get(index) else { return Ok(()) };
             // `max_connections` applies to all shards together, because the kernel picks a listener regardless of shard
             // load.
-            let at_shards: isize = self.driver.peers.iter().map(|peer| peer.connections.load(Relaxed)).sum();
-            let open = (self.http_connections)().saturating_add_signed(at_shards);
-            let Some(remaining) = self.driver.engine.settings.max_connections.checked_sub(open + 1) else {
+            if self.driver.limit.sockets() >= self.max_sockets {
                 self.back_off_accepting(&"max_connections reached");
                 return Ok(());
-            };
+            }
+            let remaining = self.driver.limit.free_sockets().saturating_sub(1);
             self.driver.engine.lingering.shrink_to(remaining / self.driver.peers.len());
             match accept_one(listener) {
                 Ok(socket) => {
@@ -307,6 +336,7 @@ impl<A: App> ShardEventLoop<A> {
                 Err(error) if matches!(error.raw_os_error(), Some(libc::ECONNABORTED | libc::EINTR)) => {}
                 Err(error) => {
                     self.driver.engine.counters.accept_errors_total += 1;
+                    self.driver.limit.on_accept_error(&error);
                     self.back_off_accepting(&error);
                     return Ok(());
                 }
@@ -354,7 +384,10 @@ impl<A: App> ShardEventLoop<A> {
             self.driver.dispatch();
             return self.back_off_accepting(&error);
         }
-        if let Some((head, mut bytes, encryption)) = upgraded {
+        if let Some((head, mut bytes, encryption, active)) = upgraded {
+            if let Some(conn) = self.driver.engine.conn_mut(id) {
+                conn.active = Some(active);
+            }
             self.driver.engine.set_tls_mode(id, encryption);
             self.driver.open(id, &head, Vec::new());
             self.driver.on_plaintext(id, &mut bytes);
@@ -368,6 +401,8 @@ impl<A: App> ShardEventLoop<A> {
             if self.driver.engine.conn(id).is_some_and(|conn| conn.decode_pending) {
                 self.enqueue_read(id);
             }
+        } else {
+            self.idle.push_back((id, Instant::now()));
         }
     }
 
@@ -416,7 +451,7 @@ impl<A: App> ShardEventLoop<A> {
             let is_ktls = conn.ktls.is_some();
             let received = match is_ktls {
                 true => ktls::receive_record(conn.fd(), &mut scratch[..limit]),
-                false => receive(conn.fd(), &mut scratch[..limit]).map(ReceivedTlsRecord::Data),
+                false => receive(conn.fd(), &mut scratch[..limit], 0).map(ReceivedTlsRecord::Data),
             };
             match received {
                 Ok(ReceivedTlsRecord::Data(count)) if count > 0 => {
@@ -478,8 +513,12 @@ fn accept_one(listener: &TcpListener) -> io::Result<OwnedFd> {
     }
 }
 
-fn receive(fd: RawFd, buffer: &mut [u8]) -> io::Result<usize> {
+fn has_input(fd: RawFd) -> bool {
+    receive(fd, &mut [0], libc::MSG_PEEK).is_ok_and(|count| count > 0)
+}
+
+fn receive(fd: RawFd, buffer: &mut [u8], flags: libc::c_int) -> io::Result<usize> {
     // SAFETY: the kernel writes at most `buffer.len()` bytes to `buffer`.
-    let count = unsafe { libc::recv(fd, buffer.as_mut_ptr().cast(), buffer.len(), libc::MSG_DONTWAIT) };
+    let count = unsafe { libc::recv(fd, buffer.as_mut_ptr().cast(), buffer.len(), libc::MSG_DONTWAIT | flags) };
     usize::try_from(count).map_err(|_| io::Error::last_os_error())
 }

@@ -14,6 +14,7 @@ use glommio::{LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::{ShardWriterYieldFlags, request_time_slice, try_pin_current_thread};
 
+use crate::connection::limit::ConnectionLimit;
 use crate::driver::{App, HttpHandoffCallback, ShardCommand, ShardHandle};
 use crate::engine::{ShardEngine, ShardSettings};
 use crate::inbox::ShardInbox;
@@ -53,8 +54,8 @@ pub struct ShardSpawnOptions<R> {
     pub peers: Vec<ShardHandle<R>>,
     /// Receives connections that are not WebSocket upgrades, or need TLS.
     pub handoff: HttpHandoffCallback,
-    /// Returns the number of open connections on the HTTP server, which count towards `max_connections`.
-    pub http_connections: Box<dyn Fn() -> usize + Send>,
+    /// The limit on the connections of all shards and of the HTTP server.
+    pub limit: Arc<ConnectionLimit>,
     /// Signals through which the shard and the journal writer take turns, if they run on the same CPU core.
     pub shared: Option<Arc<ShardWriterYieldFlags>>,
 }

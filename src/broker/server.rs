@@ -400,7 +400,6 @@ impl RunningBroker {
             max_shard_filter_bytes: config.memory.max_shard_filter_bytes(),
             telemetry: Arc::clone(&self.telemetry),
         };
-        let http = self.http.clone();
         // At shutdown, do not accept queued connections if TLS is on or the listeners are inherited. Clients retry
         // after a reset during the TLS handshake, but not if the handshake succeeds and shutdown cuts off their
         // request.
@@ -414,7 +413,6 @@ impl RunningBroker {
             settings: ShardSettings {
                 ping_s: seconds(config.keepalive.ping),
                 pong_timeout_s: seconds(config.keepalive.timeout),
-                max_connections: limits::max_connections(config, self.plan.shards.len()),
                 max_shutdown_connections: drains_accept_queue
                     .then(|| limits::possible_connections(self.plan.shards.len())),
                 max_shard_backlog_bytes: config.memory.max_shard_backlog_bytes(),
@@ -426,7 +424,7 @@ impl RunningBroker {
             inbox: receiver,
             peers: self.peers.clone(),
             handoff: handoff(&self.http),
-            http_connections: Box::new(move || http.connections()),
+            limit: self.http.connection_limit(),
             shared: shares_core.then(|| self.writer.core()),
         };
         let thread =

@@ -5,6 +5,7 @@ pub(crate) mod chunk;
 #[cfg(test)]
 mod close_tests;
 pub(crate) mod heartbeat;
+pub(crate) mod limit;
 pub(crate) mod linger;
 pub(crate) mod state;
 pub(crate) mod timer_wheel;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::buffers::{ConnectionBufferBudget, ReadBufferAccounting};
 use super::chunk::{MAX_COALESCED_BYTES, OutputQueueEntry};
+use crate::connection::limit::ActiveConnection;
 use crate::fanout::slow_start::TcpSlowStartGracePeriod;
 use crate::meter::MemoryUsageGuard;
 use crate::tls::cipher::UserspaceTlsConnection;
@@ -75,6 +76,8 @@ pub(crate) struct Connection<S> {
     pub(crate) generation: u32,
     pub(crate) socket: OwnedFd,
     pub(crate) phase: ConnectionPhase,
+    /// Set once the connection has asked for an upgrade. Until then it can be evicted.
+    pub(crate) active: Option<ActiveConnection>,
     /// The connection's first bytes may still turn out to be a PROXY protocol header.
     pub(crate) may_have_proxy_header: bool,
     /// The client's address, if a PROXY protocol header or the HTTP server supplied it.
@@ -185,6 +188,7 @@ impl<S> Connection<S> {
             generation,
             socket,
             phase: ConnectionPhase::Head,
+            active: None,
             may_have_proxy_header: true,
             peer: None,
             blocked: false,

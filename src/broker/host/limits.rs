@@ -4,6 +4,7 @@ use std::sync::RwLock;
 use std::thread;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use streamcast_shards::ConnectionLimit;
 use streamcast_sys::ThreadCpuAssignment;
 
 use crate::broker::error::BrokerError;
@@ -92,10 +93,10 @@ pub(crate) fn check_thread_limit(config: &BrokerConfig, plan: &ThreadCpuAssignme
     .map_err(|source| BrokerError::ThreadLimit { needed, source })
 }
 
-/// The effective connection limit: `max_connections`, lowered to leave file descriptors for the journal, Parquet files
-/// and object stores.
+/// The effective connection limit: `max_connections`, lowered to leave file descriptors for the journal, Parquet
+/// files, object stores and health checks.
 pub(crate) fn max_connections(config: &BrokerConfig, shards: usize) -> usize {
-    possible_connections(shards).min(config.max_connections as usize)
+    ConnectionLimit::effective_max(config.max_connections as usize, possible_connections(shards))
 }
 
 /// The most connections that the file descriptor limit allows.

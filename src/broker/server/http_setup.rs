@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_api::{
-    HostHttpSettings, HttpServerHandle, HttpSettings, HttpUpgradeRequest, RequestRouter, StreamRegistry,
+    HostHttpSettings, HttpLimits, HttpServerHandle, HttpSettings, HttpUpgradeRequest, RequestRouter, StreamRegistry,
     start_http_server,
 };
 use streamcast_auth::{AuthAction, Authenticator};
 use streamcast_session::{
     EstablishedTlsSession, KernelTls, ReloadableTlsConfig, SessionInboxMessage, WebSocketAdmission,
 };
-use streamcast_shards::{HttpHandoffCallback, ShardCommand, ShardHandle, UpgradeRequest, choose_shard};
+use streamcast_shards::{ConnectionLimit, HttpHandoffCallback, ShardCommand, ShardHandle, UpgradeRequest, choose_shard};
 use streamcast_sys::{BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment};
 
 use super::enter_background;
@@ -23,9 +23,8 @@ use crate::broker::host::limits;
 use crate::broker::security;
 use crate::config::BrokerConfig;
 
-/// Number of WebSocket connections that the control API's address accepts beyond `max_connections`, so that the web
-/// console works on a saturated broker.
-const CONTROL_WEBSOCKETS: usize = 16;
+/// Idle HTTP connections may use this fraction of `max_memory_bytes`.
+const IDLE_MEMORY_DIVISOR: u64 = 8;
 
 /// Starts the HTTP server. Connections that it upgrades to WebSockets are sent to a shard.
 pub(super) fn start_http(
@@ -38,8 +37,13 @@ pub(super) fn start_http(
     (services, host, router): (&BrokerServices, &HostHttpSettings, Option<Arc<dyn RequestRouter>>),
 ) -> Result<HttpServerHandle, BrokerError> {
     let counts: Vec<_> = peers.iter().map(|peer| Arc::clone(&peer.connections)).collect();
-    let max_connections = limits::max_connections(config, peers.len()) + CONTROL_WEBSOCKETS;
-    let has_capacity = move || counts.iter().map(|count| count.load(Relaxed)).sum::<isize>() < max_connections as isize;
+    let connection_limit =
+        ConnectionLimit::new(config.max_connections as usize, limits::possible_connections(peers.len()), counts);
+    let limit = Arc::clone(&connection_limit);
+    let mut http_limits = HttpLimits::default();
+    if let Some(bytes) = config.memory.max_memory_bytes() {
+        http_limits.max_idle_bytes = http_limits.max_idle_bytes.min((bytes / IDLE_MEMORY_DIVISOR) as usize);
+    }
     let shards = peers.to_vec();
     let inbox_bytes = move || shards.iter().map(|peer| peer.inbox.queued_bytes()).collect::<Vec<_>>();
     let (peers, tracks_grants) = (peers.to_vec(), authenticator.has_policy());
@@ -69,7 +73,7 @@ pub(super) fn start_http(
             extension: head.extension,
             peer: head.peer,
         };
-        peer.inbox.send_urgent(ShardCommand::Upgraded(stream, head, rest, tls_mode));
+        peer.inbox.send_urgent(ShardCommand::Upgraded(stream, head, rest, tls_mode, limit.activate()));
     };
     let settings = HttpSettings {
         stats_path: config.stats.path().map(str::to_owned),
@@ -85,7 +89,8 @@ pub(super) fn start_http(
         authenticator: authenticator.clone(),
         certificates: certificates.clone(),
         compression: config.compression,
-        has_capacity: Box::new(has_capacity),
+        connection_limit,
+        limits: http_limits,
         inbox_bytes: Box::new(inbox_bytes),
         ..HttpSettings::new(Arc::new(on_upgrade))
     };

@@ -14,7 +14,7 @@ use crate::http::connection::activity::ConnectionTimeoutTracker;
 /// Prefix of a follower's connection id. WebSocket ids start with a shard index instead.
 const ID_PREFIX: &str = "http-";
 
-/// The clients that follow a stream as server-sent events. Its size is bounded by the limit on waiting reads.
+/// The clients that follow a stream as server-sent events. Its size is bounded by the connection limit.
 #[derive(Default)]
 pub struct FollowerRegistry {
     last_id: AtomicU64,

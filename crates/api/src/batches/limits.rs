@@ -51,13 +51,8 @@ pub(crate) const MAX_QUEUE_WAIT: Duration = Duration::from_secs(5);
 /// Time limit, from the start of an insert, for its rows to reach the Iceberg table. Shorter than the request timeout.
 pub(crate) const MAX_PUBLISH_WAIT: Duration = Duration::from_secs(35);
 
-/// Maximum number of inserts waiting for an Iceberg commit. Together with [`MAX_WAITING_READS`] this leaves HTTP
-/// connections free for other requests.
+/// Maximum number of inserts waiting for an Iceberg commit.
 pub(crate) const MAX_WAITING_INSERTS: usize = 192;
-
-/// Maximum number of concurrent long polls and event streams: three quarters of the default HTTP connection limit, so
-/// that waiting readers cannot lock out other clients.
-pub(crate) const MAX_WAITING_READS: usize = 768;
 
 /// Responses up to this many bytes are not charged to the memory budget.
 pub(crate) const UNMETERED_RESPONSE_BYTES: usize = 64 << 10;

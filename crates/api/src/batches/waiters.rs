@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use streamcast_journal::{AppendOutcome, FrameValidationRequest, GroupCommitResult};
@@ -40,8 +40,6 @@ struct CommitWaiterRegistry {
     validation_receiver: Mutex<Option<mpsc::UnboundedReceiver<FrameValidationRequest>>>,
     next_token: AtomicU64,
     waiting: Mutex<HashMap<u64, oneshot::Sender<AppendOutcome>>>,
-    /// Number of requests currently waiting for new rows, across all streams.
-    watchers: AtomicUsize,
     watched: Mutex<HashMap<u32, NewRowsNotifier>>,
     /// Set at shutdown, after which no request may wait for new rows.
     is_stopping: AtomicBool,
@@ -56,7 +54,7 @@ struct NewRowsNotifier {
 
 impl std::fmt::Debug for CommitWaiters {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Answers").field("watchers", &self.0.watchers).finish_non_exhaustive()
+        f.debug_struct("Answers").finish_non_exhaustive()
     }
 }
 
@@ -71,7 +69,6 @@ impl Default for CommitWaiters {
             validation_receiver: Mutex::new(Some(validation_receiver)),
             next_token: AtomicU64::new(0),
             waiting: Mutex::default(),
-            watchers: AtomicUsize::new(0),
             watched: Mutex::default(),
             is_stopping: AtomicBool::new(false),
             is_abandoned: AtomicBool::new(false),
@@ -195,13 +192,7 @@ impl CommitWaiters {
         let mut watched = self.0.watched.lock().unwrap_or_else(PoisonError::into_inner);
         let entry = watched.entry(stream).or_insert_with(|| NewRowsNotifier { advanced: Arc::default(), watchers: 0 });
         entry.watchers += 1;
-        self.0.watchers.fetch_add(1, Relaxed);
         NewRowsSubscription { waiters: self.clone(), stream, advanced: Arc::clone(&entry.advanced) }
-    }
-
-    /// Number of requests currently waiting for new rows, across all streams.
-    pub(crate) fn watchers(&self) -> usize {
-        self.0.watchers.load(Relaxed)
     }
 }
 
@@ -215,7 +206,6 @@ pub(crate) struct NewRowsSubscription {
 impl Drop for NewRowsSubscription {
     fn drop(&mut self) {
         let inner = &self.waiters.0;
-        inner.watchers.fetch_sub(1, Relaxed);
         let mut watched = inner.watched.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(entry) = watched.get_mut(&self.stream) {
             entry.watchers -= 1;

@@ -1,37 +1,37 @@
 //! Serves one HTTP connection, from its hand-off by a shard until it closes or upgrades.
 
 pub(crate) mod activity;
+pub(crate) mod admission;
 pub(crate) mod chunked_body;
 pub(crate) mod drain;
 pub(crate) mod escape;
-pub(crate) mod limiter;
+pub(crate) mod idle;
 pub(crate) mod socket;
 pub(crate) mod upgrade;
 use std::convert::Infallible;
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use axum::http::header::{CONNECTION, RETRY_AFTER};
+use axum::http::header::CONNECTION;
 use axum::http::{HeaderValue, Request, StatusCode, Version};
-use axum::response::IntoResponse as _;
 use futures_util::FutureExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use streamcast_shards::{ActiveConnection, CountedHttpSocket};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio_rustls::TlsAcceptor;
 
 use self::activity::ConnectionTimeoutTracker;
+use self::admission::{ConnectionAdmission, PendingHandshake};
 use self::chunked_body::limit_chunk_size;
 use self::drain::track_body;
 use self::escape::UrlQueryEscapingSocket;
-use self::limiter::ConnectionPermit;
 use self::socket::SocketWithPrereadBytes;
-use self::upgrade::is_websocket_upgrade;
 use super::auth::caller::PeerAddress;
 use super::routes::HttpRequestDispatcher;
 
@@ -41,40 +41,23 @@ pub(crate) struct IncomingHttpConnection {
     /// Address of the peer, or the client address of its PROXY protocol header.
     pub address: Option<SocketAddr>,
     pub already_read: Vec<u8>,
-    pub permit: ConnectionPermit,
-    /// True if `permit` counts against the limit on handshakes.
-    pub is_handshake: bool,
+    pub counted: CountedHttpSocket,
+    pub handshake: Option<PendingHandshake>,
     /// True if the connection arrived on the control API's separate listener.
     pub is_control_listener: bool,
+    /// Set if the connection was accepted into that listener's own reserve.
+    pub control_reserve: Option<OwnedSemaphorePermit>,
 }
 
-/// The limit that a connection currently counts against: TLS handshakes or HTTP connections.
-enum TlsHandshakeOrHttpPermit {
-    Handshake(Arc<ConnectionPermit>),
-    Http { _permit: ConnectionPermit },
+/// Keeps a connection active until hyper has taken the whole response body, and then makes it idle.
+struct ResponseInProgress {
+    activity: Arc<ConnectionTimeoutTracker>,
+    _active: Option<Arc<ActiveConnection>>,
 }
 
-impl TlsHandshakeOrHttpPermit {
-    /// Counts the connection against the HTTP connection limit, and returns false if that limit is reached. A TLS
-    /// connection whose first request is a WebSocket upgrade stays under the handshake limit instead.
-    fn admit<B>(&mut self, app: &HttpRequestDispatcher, peer: Option<IpAddr>, request: &mut Request<B>) -> bool {
-        if let Self::Handshake(permit) = self
-            && is_websocket_upgrade(request)
-        {
-            request.extensions_mut().insert(Arc::clone(permit));
-            return true;
-        }
-        self.ensure_http_permit(app, peer)
-    }
-
-    /// Counts the connection against the limit on HTTP connections instead of the limit on TLS handshakes, if not yet
-    /// done. Returns false if the HTTP limit is reached.
-    fn ensure_http_permit(&mut self, app: &HttpRequestDispatcher, peer: Option<IpAddr>) -> bool {
-        if matches!(self, Self::Handshake(_)) {
-            let Some(permit) = app.connection_limiter.try_acquire(peer) else { return false };
-            *self = Self::Http { _permit: permit };
-        }
-        true
+impl Drop for ResponseInProgress {
+    fn drop(&mut self) {
+        self.activity.idle.set_idle(Instant::now());
     }
 }
 
@@ -100,22 +83,25 @@ pub(crate) async fn serve(
     if peer.is_none() && app.settings.authenticator.has_policy() {
         return;
     }
-    let origin = (peer, adopted.is_control_listener);
-    let activity =
-        Arc::new(ConnectionTimeoutTracker::new(!adopted.already_read.is_empty(), Instant::now()).with_peer(address));
-    let socket = match SocketWithPrereadBytes::new(adopted.socket, adopted.already_read, activity.clone(), &limits) {
+    let idle = app.admission.idle.add(adopted.already_read.len(), Instant::now());
+    let activity = ConnectionTimeoutTracker::new(!adopted.already_read.is_empty(), Instant::now());
+    let activity = Arc::new(activity.with_peer(address, idle));
+    let socket = SocketWithPrereadBytes::new(adopted.socket, adopted.counted, adopted.already_read, activity.clone(), &limits);
+    let socket = match socket {
         Ok(socket) => socket,
         Err(error) => {
             tracing::debug!(%error, "cannot adopt HTTP connection");
             return;
         }
     };
-    let permit = match adopted.is_handshake {
-        true => TlsHandshakeOrHttpPermit::Handshake(Arc::new(adopted.permit)),
-        false => TlsHandshakeOrHttpPermit::Http { _permit: adopted.permit },
+    let mut admission = ConnectionAdmission {
+        is_control_listener: adopted.is_control_listener,
+        lacks_certificate: false,
+        handshake: adopted.handshake,
+        control_reserve: adopted.control_reserve,
     };
     let Some(certificates) = &app.settings.certificates else {
-        return serve_requests(app, socket, origin, permit, activity, stopping).await;
+        return serve_requests(app, socket, admission, activity, stopping).await;
     };
     // The timeout for receiving HTTP request headers also limits the duration of the TLS handshake.
     let handshake = async {
@@ -129,11 +115,14 @@ pub(crate) async fn serve(
         biased;
         handshake_result = handshake => handshake_result,
         () = activity.expired(&limits) => return tracing::debug!(?peer, "TLS handshake timed out"),
+        () = activity.idle.evicted() => return,
     };
     match handshake_result {
         Ok(tls_stream) => {
             activity.on_handshake_done(Instant::now());
-            serve_requests(app, tls_stream, origin, permit, activity, stopping).await;
+            admission.lacks_certificate =
+                certificates.requires_client_certificate() && tls_stream.get_ref().1.peer_certificates().is_none();
+            serve_requests(app, tls_stream, admission, activity, stopping).await;
         }
         Err(error) => tracing::debug!(%error, ?peer, "TLS handshake failed"),
     }
@@ -153,16 +142,16 @@ async fn shutdown_requested(stopping: &mut watch::Receiver<Option<Duration>>) {
 async fn serve_requests<S>(
     app: Arc<HttpRequestDispatcher>,
     socket: S,
-    (peer, is_control_listener): (Option<IpAddr>, bool),
-    permit_kind: TlsHandshakeOrHttpPermit,
+    admission: ConnectionAdmission,
     activity: Arc<ConnectionTimeoutTracker>,
     mut stopping: watch::Receiver<Option<Duration>>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let limits = app.settings.limits;
-    let permit_kind = Mutex::new(permit_kind);
-    let permit_kind = || permit_kind.lock().unwrap_or_else(PoisonError::into_inner);
+    let (peer, is_control_listener) = (activity.peer.map(|address| address.ip()), admission.is_control_listener);
+    let admission = Mutex::new(admission);
+    let admission = || admission.lock().unwrap_or_else(PoisonError::into_inner);
     let service = service_fn(|mut request: Request<Incoming>| {
         if let Some(peer) = peer {
             request.extensions_mut().insert(PeerAddress(peer));
@@ -173,26 +162,36 @@ async fn serve_requests<S>(
         let (app, activity) = (app.clone(), activity.clone());
         let supports_chunked = request.version() > Version::HTTP_10;
         let respond = async move {
-            if !permit_kind().admit(&app, peer, &mut request) {
-                app.count_refused();
-                activity.set_unread_input();
-                return (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, "1"), (CONNECTION, "close")]).into_response();
-            }
             activity.on_request_head(Instant::now());
             activity.set_long_lived(false);
+            let admitted = admission().admit(&app, &mut request);
+            let active = match admitted {
+                Ok(active) => active,
+                Err(refusal) => {
+                    activity.idle.set_idle(Instant::now());
+                    activity.set_unread_input();
+                    return *refusal;
+                }
+            };
+            activity.idle.set_busy();
             // Yield once per request. A pipelining peer never blocks, so other sockets would otherwise be polled only
             // about every thousand requests.
             tokio::task::yield_now().await;
             request.extensions_mut().insert(Arc::clone(&activity));
             let (head, body) = request.into_parts();
-            let (tracked, drain) = track_body(&head.headers, body);
+            let (tracked, drain) = track_body(&head.headers, body, Arc::clone(&activity));
             let mut response = app.respond(Request::from_parts(head, tracked)).await;
-            if response.status() != StatusCode::SWITCHING_PROTOCOLS
-                && !(drain.drain(limits.drain_timeout).await && permit_kind().ensure_http_permit(&app, peer))
-            {
+            if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                activity.on_response_ready(Instant::now());
+                return response;
+            }
+            admission().handshake = None;
+            // Without keep-alive while connections are being evicted, frequent requests cannot keep a place in the reserve.
+            if !drain.drain(limits.drain_timeout, &activity.idle).await || app.settings.connection_limit.excess() > 0 {
                 activity.set_unread_input();
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
+            activity.idle.set_busy();
             let is_long_lived =
                 response.extensions().get::<LongLivedResponseMarker>().is_some() && !response.body().is_end_stream();
             activity.set_long_lived(is_long_lived);
@@ -200,7 +199,7 @@ async fn serve_requests<S>(
                 activity.mark_close_delimited();
             }
             activity.on_response_ready(Instant::now());
-            response.map(limit_chunk_size)
+            response.map(|body| limit_chunk_size(body, ResponseInProgress { activity, _active: active }))
         };
         respond.map(move |mut response| {
             let says_close = || response.headers().get(CONNECTION).is_some_and(|value| value == "close");
@@ -233,6 +232,7 @@ async fn serve_requests<S>(
             }
             () = activity.expired(&limits) => return,
             () = activity.close_requested() => return,
+            () = activity.idle.evicted() => return,
             () = shutdown_requested(&mut stopping), if !is_shutting_down => {
                 is_shutting_down = true;
                 connection.as_mut().graceful_shutdown();

@@ -24,8 +24,8 @@ use super::auth::access::ACCESS_PATH;
 use super::auth::caller::AuthenticatedHttpCaller;
 use super::auth::{access, audit};
 use super::connection::activity::ConnectionTimeoutTracker;
+use super::connection::admission::RequestAdmission;
 use super::connection::drain::DrainableBody;
-use super::connection::limiter::ConnectionLimiter;
 use super::connection::{ControlListenerRequestMarker, upgrade};
 use super::forward::{ForwardError, Forwarder, accept_forwarded};
 use super::forwarded_prefix::ForwardedPrefix;
@@ -52,11 +52,7 @@ pub(crate) struct HttpRequestDispatcher {
     pub settings: HttpSettings,
     pub telemetry: Arc<BrokerTelemetry>,
     pub health: BrokerReadinessChannel,
-    /// Limits open HTTP connections. TLS connections count against `handshake_limiter` instead until their first plain
-    /// HTTP request.
-    pub connection_limiter: ConnectionLimiter,
-    /// Limits TLS connections until they move to a shard or send a plain HTTP request.
-    pub handshake_limiter: ConnectionLimiter,
+    pub admission: RequestAdmission,
     /// Recent telemetry samples for the console.
     pub history: Arc<console::TelemetrySampleHistory>,
     pub query: Arc<QueryEndpoint>,
@@ -65,7 +61,6 @@ pub(crate) struct HttpRequestDispatcher {
     pub socket_admin: Option<AdminEndpoint>,
     admin: Option<AdminEndpoint>,
     responses_total: IntCounterVec,
-    refused_total: prometheus::IntCounter,
     router: Router,
 }
 
@@ -87,12 +82,9 @@ impl HttpRequestDispatcher {
             responses_total.with_label_values(&["batches", status]).reset();
         }
         responses_total.with_label_values(&["websocket", "503"]).reset();
-        let help = "Connections rejected at the limit on HTTP connections or TLS handshakes.";
-        let refused_total = prometheus::IntCounter::new("streamcast_http_refused_total", help).map_err(start_error)?;
-        let connection_limiter = ConnectionLimiter::new(settings.limits.max_http_connections);
-        let handshake_limiter = ConnectionLimiter::new(settings.limits.max_handshakes);
+        let admission = RequestAdmission::new(&settings).map_err(start_error)?;
         let query = QueryEndpoint::new(settings.sql.clone()).map_err(start_error)?;
-        let forwarder = Forwarder::new(settings.limits.max_forwarded).map_err(start_error)?;
+        let forwarder = Forwarder::new().map_err(start_error)?;
         let health = BrokerReadinessChannel::default();
         Ok(Arc::new_cyclic(|app| {
             let router = router(&settings).with_state(WeakHttpDispatcherRef(app.clone()));
@@ -105,24 +97,17 @@ impl HttpRequestDispatcher {
                 settings,
                 telemetry,
                 health,
-                connection_limiter,
-                handshake_limiter,
+                admission,
                 history,
                 responses_total,
-                refused_total,
                 router,
             }
         }))
     }
 
-    /// Number of open connections, including those in a TLS handshake.
-    pub(crate) fn connections(&self) -> usize {
-        self.connection_limiter.in_use() + self.handshake_limiter.in_use()
-    }
-
-    /// Counts a connection rejected at a connection limit.
-    pub(crate) fn count_refused(&self) {
-        self.refused_total.inc();
+    /// Counts a response in the metrics.
+    pub(crate) fn count_response(&self, route: &str, status: StatusCode) {
+        self.responses_total.with_label_values(&[route, status.as_str()]).inc();
     }
 
     /// Produces the response to one request.
@@ -150,7 +135,7 @@ impl HttpRequestDispatcher {
                 () = self.health.draining(), if deferred.is_some() => text(StatusCode::SERVICE_UNAVAILABLE, ""),
             }
         };
-        self.responses_total.with_label_values(&[route, response.status().as_str()]).inc();
+        self.count_response(route, response.status());
         match deferred {
             Some(deferred) if matches!(response.status().as_u16(), 429 | 503) => {
                 deferred.respond(match response.extensions().get() {
@@ -170,7 +155,7 @@ impl HttpRequestDispatcher {
             Some(routes) => routes.oneshot(request.map(Body::new)).await.unwrap_or_else(|never| match never {}),
             None => not_found(),
         };
-        self.responses_total.with_label_values(&["other", response.status().as_str()]).inc();
+        self.count_response("other", response.status());
         response
     }
 
@@ -368,7 +353,7 @@ impl HttpRequestDispatcher {
 
     fn metrics(&self) -> Response<Body> {
         let mut families = self.responses_total.collect();
-        families.extend(self.refused_total.collect());
+        families.extend(self.admission.metrics());
         families.extend(self.query.metrics());
         families.extend(self.forwarder.metrics());
         families.extend(quotas::metrics(self.settings.authenticator.quotas()).unwrap_or_default());
@@ -378,8 +363,8 @@ impl HttpRequestDispatcher {
         for (name, help, value) in [
             (
                 "streamcast_http_connections",
-                "Open HTTP connections, including those in a TLS handshake.",
-                self.connections(),
+                "Open HTTP connections, including those in a TLS handshake and those to other nodes.",
+                self.settings.connection_limit.http_sockets(),
             ),
             (
                 "streamcast_failed_streams",

@@ -1,6 +1,5 @@
 //! The HTTP thread, and the handle through which shards and the broker control it.
 
-use std::io::Write;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::net::UnixListener;
 use std::sync::{Arc, Mutex};
@@ -8,12 +7,11 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use streamcast_proto::DiagnosticDisplayExt as _;
-use streamcast_shards::{ParsedRequestHead, parse_request_head};
+use streamcast_shards::{ConnectionLimit, ParsedRequestHead, parse_request_head};
 use streamcast_sys::{BrokerTelemetry, LogRateLimiter};
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
-use super::connection::upgrade::immediate_upgrade_reject;
 use super::connection::{IncomingHttpConnection, serve};
 use super::console;
 use super::monitoring::health::BrokerReadiness;
@@ -23,12 +21,8 @@ use super::settings::HttpSettings;
 use crate::admin::serve_socket;
 use crate::batches::limits::VALIDATOR_STACK_BYTES;
 
-/// Response to a connection over the limit. It fits in the empty socket buffer, so writing it never blocks.
-const BUSY_RESPONSE: &[u8] =
-    b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
-
-/// Pause after a failed `accept`, which is usually caused by the file descriptor limit.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Pause before the control listener tries again, after a failed `accept` or while it has no room.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Handle to the running HTTP server. Cheap to clone and usable from any thread.
 #[derive(Clone)]
@@ -45,16 +39,6 @@ struct RunningHttpServer {
 /// Reason why the HTTP server rejected and closed a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, miette::Diagnostic)]
 pub enum HttpConnectionRejectedError {
-    /// Error: the limit on HTTP connections is reached, in total or for the client's address.
-    #[error("connection limit of {max_http_connections} reached, in total or for this address")]
-    #[diagnostic(
-        code(http_connection_limit),
-        help("Reuse connections, or retry later. One address may hold seven eighths of the limit.")
-    )]
-    Full {
-        /// The configured limit on HTTP connections, for the error message.
-        max_http_connections: usize,
-    },
     /// Error: the connection was rejected because the HTTP server has stopped.
     #[error("the HTTP server has stopped")]
     #[diagnostic(code(http_server_stopped))]
@@ -96,8 +80,7 @@ impl HttpServerHandle {
     /// Takes over a connection and the bytes already read from it. Never blocks, so it is safe to call on a shard.
     ///
     /// # Errors
-    /// Fails and closes the socket if the server has stopped or is at its limit. At the limit a plain connection first
-    /// gets a 503, or for a WebSocket upgrade a 101 and a close frame.
+    /// Fails and closes the socket if the server has stopped.
     pub fn adopt(&self, socket: TcpStream, already_read: Vec<u8>) -> Result<(), HttpConnectionRejectedError> {
         self.adopt_proxied(socket, already_read, None)
     }
@@ -112,36 +95,32 @@ impl HttpServerHandle {
         already_read: Vec<u8>,
         client: Option<SocketAddr>,
     ) -> Result<(), HttpConnectionRejectedError> {
-        self.enqueue(socket, already_read, client, false)
+        self.enqueue(socket, already_read, client, false, None)
     }
 
     fn enqueue(
         &self,
-        mut socket: TcpStream,
+        socket: TcpStream,
         already_read: Vec<u8>,
         client: Option<SocketAddr>,
         is_control_listener: bool,
+        control_reserve: Option<OwnedSemaphorePermit>,
     ) -> Result<(), HttpConnectionRejectedError> {
         let inner = &*self.0;
         let address = client.or_else(|| socket.peer_addr().ok());
-        let peer = address.map(|address| address.ip());
-        let is_encrypted = inner.app.settings.certificates.is_some();
-        // A follower's shards pass on every upgrade, which would exceed the HTTP limit when all subscribers reconnect.
-        let is_handshake = is_encrypted
+        // A follower's shards pass on every upgrade.
+        let is_handshake = inner.app.settings.certificates.is_some()
             || inner.app.settings.router.is_some()
                 && matches!(parse_request_head(&already_read), ParsedRequestHead::Upgrade { .. });
-        let limiter = if is_handshake { &inner.app.handshake_limiter } else { &inner.app.connection_limiter };
-        let Some(permit) = limiter.try_acquire(peer) else {
-            inner.app.count_refused();
-            // Try to send the over-limit response without blocking. A TLS client cannot read a plaintext response, so
-            // its connection is just closed.
-            if !is_encrypted && socket.set_nonblocking(true).is_ok() {
-                let _ = socket.write(immediate_upgrade_reject(&already_read).as_deref().unwrap_or(BUSY_RESPONSE));
-            }
-            return Err(HttpConnectionRejectedError::Full { max_http_connections: limiter.max });
+        let adopted = IncomingHttpConnection {
+            socket,
+            address,
+            already_read,
+            counted: inner.app.settings.connection_limit.count_http_socket(),
+            handshake: is_handshake.then(|| inner.app.admission.begin_handshake()),
+            is_control_listener,
+            control_reserve,
         };
-        let adopted =
-            IncomingHttpConnection { socket, address, already_read, permit, is_handshake, is_control_listener };
         inner.adopted.send(adopted).map_err(|_| HttpConnectionRejectedError::Stopped)
     }
 
@@ -157,20 +136,31 @@ impl HttpServerHandle {
         self.0.runtime.spawn(async move {
             let _vital = http.0.app.telemetry.panic_monitor.guard("the control API listener");
             let mut log_limiter = LogRateLimiter::default();
+            let limit = http.connection_limit();
+            let reserve = Arc::new(Semaphore::new(limit.control_reserve()));
             loop {
+                let accept = async {
+                    while limit.needs_control_reserve() && reserve.available_permits() == 0 {
+                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                    }
+                    listener.accept().await
+                };
                 let accepted = tokio::select! {
-                    accepted = listener.accept() => accepted,
+                    accepted = accept => accepted,
                     _ = stopping.wait_for(Option::is_some) => return,
                 };
                 match accepted.and_then(|(socket, _)| socket.into_std()) {
                     Ok(socket) => {
                         // The connection may upgrade to a WebSocket, and shards expect `TCP_NODELAY`.
                         let _ = socket.set_nodelay(true);
-                        if let Err(error) = http.enqueue(socket, Vec::new(), None, true) {
+                        let permit = Arc::clone(&reserve).try_acquire_owned().ok();
+                        let permit = permit.filter(|_| limit.needs_control_reserve());
+                        if let Err(error) = http.enqueue(socket, Vec::new(), None, true, permit) {
                             tracing::debug!(error = %error.coded(), "control connection rejected");
                         }
                     }
                     Err(error) => {
+                        limit.on_accept_error(&error);
                         if log_limiter.is_due(Instant::now()) {
                             tracing::warn!(%error, "cannot accept control connection");
                         }
@@ -208,16 +198,16 @@ impl HttpServerHandle {
         self.0.app.query.close();
     }
 
-    /// Number of open connections, including those in a TLS handshake and those to other nodes.
+    /// The limit that counts this server's connections, for the shards to share.
     #[must_use]
-    pub fn connections(&self) -> usize {
-        self.0.app.connections() + self.0.app.forwarder.sockets()
+    pub fn connection_limit(&self) -> Arc<ConnectionLimit> {
+        Arc::clone(&self.0.app.settings.connection_limit)
     }
 
     /// Number of TLS connections that have not yet moved to a shard or sent a plain HTTP request.
     #[must_use]
     pub fn handshakes(&self) -> usize {
-        self.0.app.handshake_limiter.in_use()
+        self.0.app.admission.handshakes()
     }
 
     /// Starts passing one JSON telemetry sample per second to `publish`, for the console's stream.
@@ -271,6 +261,11 @@ async fn run(
         tokio::spawn(Arc::clone(batches).validate_frames());
         batches.resume();
     }
+    let (idle, vital) = (Arc::clone(&app.admission.idle), app.telemetry.panic_monitor.guard("the idle eviction task"));
+    tokio::spawn(async move {
+        let _vital = vital;
+        idle.evict_forever().await;
+    });
     let mut connections = tokio::task::JoinSet::new();
     loop {
         tokio::select! {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use streamcast_auth::{Authenticator, QuotaAccount, QuotaPermit, WebSocketAuthorization};
 use streamcast_session::{EstablishedTlsSession, ReloadableTlsConfig};
+use streamcast_shards::ConnectionLimit;
 
 use super::host::HostHttpSettings;
 use super::routing::RequestRouter;
@@ -46,7 +47,7 @@ pub struct HttpSettings {
     pub stats_path: Option<String>,
     /// Whether the console page is served at `/`.
     pub console: bool,
-    /// Limits on connections, request sizes and timeouts.
+    /// Limits on memory, request sizes and timeouts.
     pub limits: HttpLimits,
     /// Verifies the credentials of incoming HTTP requests.
     pub authenticator: Authenticator,
@@ -65,8 +66,8 @@ pub struct HttpSettings {
     pub certificates: Option<ReloadableTlsConfig>,
     /// Whether `permessage-deflate` is negotiated with subscribers that offer it.
     pub compression: bool,
-    /// Returns true if the shards can accept another upgraded connection.
-    pub has_capacity: Box<dyn Fn() -> bool + Send + Sync>,
+    /// The limit on connections, shared with the shards.
+    pub connection_limit: Arc<ConnectionLimit>,
     /// Returns the bytes of rows queued in each shard's inbox. Read at scrape time, because a lagging shard would
     /// report them late.
     pub inbox_bytes: Box<dyn Fn() -> Vec<u64> + Send + Sync>,
@@ -95,7 +96,7 @@ impl HttpSettings {
             sql: None,
             certificates: None,
             compression: false,
-            has_capacity: Box::new(|| true),
+            connection_limit: ConnectionLimit::new(65_536, usize::MAX, Vec::new()),
             inbox_bytes: Box::new(Vec::new),
             host: HostHttpSettings::default(),
             router: None,
@@ -104,18 +105,11 @@ impl HttpSettings {
     }
 }
 
-/// Connection limits, size limits and timeouts of the HTTP server.
+/// Memory limits, size limits and timeouts of the HTTP server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HttpLimits {
-    /// Maximum open HTTP connections, of which one address may hold seven eighths. Further connections get 503.
-    pub max_http_connections: usize,
-    /// Maximum connections in their TLS handshake, or in a WebSocket upgrade that is encrypted or routed, in addition
-    /// to `max_http_connections`. One address may hold seven eighths. Sized for all clients reconnecting after a
-    /// restart; further connections are closed.
-    pub max_handshakes: usize,
-    /// Maximum requests and WebSockets that are being forwarded to other nodes, of which one address may hold seven
-    /// eighths. Further ones get 503 or close code 1013.
-    pub max_forwarded: usize,
+    /// Maximum estimated memory of connections that wait for a request or a TLS handshake. Above it, the oldest are closed.
+    pub max_idle_bytes: usize,
     /// Time allowed for another node to answer a forwarded WebSocket upgrade.
     pub forward_upgrade_timeout: Duration,
     /// Maximum size of the request line and headers in bytes. Larger requests get 431.
@@ -139,9 +133,7 @@ pub struct HttpLimits {
 impl Default for HttpLimits {
     fn default() -> Self {
         Self {
-            max_http_connections: 1_024,
-            max_handshakes: 8_192,
-            max_forwarded: 4_096,
+            max_idle_bytes: 256 << 20,
             forward_upgrade_timeout: Duration::from_secs(5),
             max_head_bytes: 65_536,
             max_header_count: 128,

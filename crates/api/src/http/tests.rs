@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use streamcast_session::{ReloadableTlsConfig, TlsFiles};
 use streamcast_sys::{BrokerTelemetry, StreamCounters};
 
-use super::server::HttpConnectionRejectedError;
 use super::{HttpServerError, HttpServerHandle, HttpSettings, HttpUpgradeRequest, start_http_server};
 
 pub(super) type UpgradedConnection = (TcpStream, HttpUpgradeRequest, Vec<u8>);
@@ -18,7 +17,6 @@ pub(super) struct TestServer {
     pub address: SocketAddr,
     pub handle: HttpServerHandle,
     pub upgraded: mpsc::Receiver<UpgradedConnection>,
-    rejections: mpsc::Receiver<HttpConnectionRejectedError>,
 }
 
 /// Starts a server whose connections are handed off after up to `read_first` bytes have been read.
@@ -33,7 +31,6 @@ pub(super) fn test_server(read_first: usize, change: impl FnOnce(&mut HttpSettin
     let handle = start_http_server(settings, telemetry, || {}).expect("started");
     let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
     let address = listener.local_addr().expect("an address");
-    let (refused, rejections) = mpsc::channel();
     let adopting = handle.clone();
     std::thread::spawn(move || {
         for socket in listener.incoming() {
@@ -42,12 +39,10 @@ pub(super) fn test_server(read_first: usize, change: impl FnOnce(&mut HttpSettin
             let count = if read_first > 0 { socket.read(&mut first).unwrap_or(0) } else { 0 };
             first.truncate(count);
             socket.set_nonblocking(true).expect("non-blocking");
-            if let Err(error) = adopting.adopt(socket, first) {
-                let _ = refused.send(error);
-            }
+            let _ = adopting.adopt(socket, first);
         }
     });
-    TestServer { address, handle, upgraded, rejections }
+    TestServer { address, handle, upgraded }
 }
 
 pub(super) fn connect(test_server: &TestServer) -> TcpStream {
@@ -195,7 +190,7 @@ fn late_upgrade_returns_the_socket_with_all_bytes() {
         let mut heard = String::new();
         socket.read_to_string(&mut heard).expect("heard");
         assert_eq!(heard, "hello");
-        assert_eq!(test_server.handle.connections(), 0);
+        assert_eq!(test_server.handle.connection_limit().http_sockets(), 0);
     }
 }
 
@@ -235,38 +230,26 @@ fn unknown_transfer_encodings_are_rejected() {
 }
 
 #[test]
-fn connections_over_the_limit_get_503() {
-    let test_server = test_server(0, |settings| settings.limits.max_http_connections = 2);
-    let held: Vec<TcpStream> = (0..2).map(|_| connect(&test_server)).collect();
-    let mut third = connect(&test_server);
-    assert_eq!(status(&read_response(&mut third)), 503);
-    let refused = test_server.rejections.recv_timeout(Duration::from_secs(60)).expect("refused");
-    assert_eq!(refused, HttpConnectionRejectedError::Full { max_http_connections: 2 });
-    drop(held);
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while status(&get(&test_server, "/healthz")) != 200 {
-        assert!(Instant::now() < deadline, "connection permits were not released");
-    }
-}
-
-#[test]
-fn handshakes_over_the_limit_are_closed_silently() {
+fn oldest_idle_connections_are_closed_above_their_memory_limit() {
     let testdata = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/tls");
     let files = TlsFiles { cert: testdata.join("cert.pem"), key: testdata.join("key.pem"), client_ca: None };
-    let test_server = test_server(0, |settings| {
-        settings.certificates = Some(ReloadableTlsConfig::load(&files, false).expect("certificates"));
-        settings.limits.max_handshakes = 2;
-        settings.limits.head_timeout = Duration::from_secs(600);
-    });
-    let held: Vec<TcpStream> = (0..2).map(|_| connect(&test_server)).collect();
-    assert_eq!(connect(&test_server).read(&mut [0]).expect("closed"), 0);
-    let refused = test_server.rejections.recv_timeout(Duration::from_secs(60)).expect("refused");
-    assert_eq!(refused, HttpConnectionRejectedError::Full { max_http_connections: 2 });
-    drop(held);
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while test_server.handle.handshakes() > 0 {
-        assert!(Instant::now() < deadline, "handshake permits were not released");
-        std::thread::sleep(Duration::from_millis(1));
+    for certificates in [None, Some(ReloadableTlsConfig::load(&files, false).expect("certificates"))] {
+        let test_server = test_server(0, |settings| {
+            settings.certificates = certificates;
+            settings.limits.max_idle_bytes = 2 * super::connection::idle::CONNECTION_BYTES;
+            (settings.limits.head_timeout, settings.limits.idle_timeout) = (Duration::from_secs(600), Duration::from_secs(600));
+        });
+        let mut held: Vec<TcpStream> = (0..5).map(|_| connect(&test_server)).collect();
+        for socket in &mut held[..3] {
+            assert_eq!(socket.read(&mut [0]).expect("closed"), 0);
+        }
+        assert_eq!(test_server.handle.connection_limit().evicted_total(), 3);
+        drop(held);
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while test_server.handle.handshakes() + test_server.handle.connection_limit().http_sockets() > 0 {
+            assert!(Instant::now() < deadline, "closed connections are still counted");
+            std::thread::sleep(Duration::from_millis(1));
+        }
     }
 }
 
@@ -380,7 +363,7 @@ fn a_stop_ends_idle_connections_at_once_and_stuck_ones_at_the_deadline() {
     assert_eq!(status(&read_response(&mut idle)), 200);
     let mut stuck = connect(&test_server);
     stuck.write_all(b"GET /heal").expect("sent");
-    while test_server.handle.connections() < 2 {
+    while test_server.handle.connection_limit().http_sockets() < 2 {
         std::thread::yield_now();
     }
     let began = Instant::now();

@@ -34,7 +34,8 @@ pub struct TlsFiles {
     pub cert: PathBuf,
     /// Private key of the server's certificate.
     pub key: PathBuf,
-    /// CA certificates and optional CRLs for client authentication. If set, clients must present a certificate.
+    /// CA certificates and optional CRLs for client authentication. If set, a presented certificate must be valid, and
+    /// the server must check [`ReloadableTlsConfig::requires_client_certificate`].
     pub client_ca: Option<PathBuf>,
 }
 
@@ -124,6 +125,12 @@ impl ReloadableTlsConfig {
         Ok(())
     }
 
+    /// Returns whether clients need a certificate. The handshake succeeds without one, for the sake of health checks.
+    #[must_use]
+    pub fn requires_client_certificate(&self) -> bool {
+        self.0.files.client_ca.is_some()
+    }
+
     /// Returns whether the last reload failed.
     #[must_use]
     pub fn has_reload_failed(&self) -> bool {
@@ -185,6 +192,7 @@ fn config(files: &TlsFiles, allow_ktls: bool) -> Result<LoadedTlsConfig, TlsConf
             let names_bytes: usize = roots.subjects().iter().map(|name| name.as_ref().len() + 2).sum();
             let mut verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
                 .with_crls(parse_crls(&text).map_err(in_file)?)
+                .allow_unauthenticated()
                 // A CA without a CRL is treated as having revoked nothing.
                 .allow_unknown_revocation_status();
             if names_bytes > MAX_CA_HINT_BYTES {

@@ -98,13 +98,13 @@ impl StreamingRead {
     /// Starts a read that follows the stream indefinitely.
     ///
     /// # Errors
-    /// As [`HttpBatchApiBackend::read_until`], and 429 if too many requests are already waiting for rows.
+    /// As [`HttpBatchApiBackend::read_until`].
     pub(crate) async fn follow(
         service: Arc<HttpBatchApiBackend>,
         stream: Arc<BatchApiStreamHandle>,
         request: ReadRequest,
     ) -> Result<Self, BatchApiError> {
-        let (watch, request) = (Some(service.watch(&stream)?), ReadRequest { is_following: true, ..request });
+        let (watch, request) = (Some(service.waiters.watch(stream.journal_id)), ReadRequest { is_following: true, ..request });
         let mut follower = Self {
             service,
             stream,

@@ -19,7 +19,7 @@ use super::coalesce::{CachedReadPage, ReadCacheKey, ReadCacheValidityCondition};
 use super::projection::{ProjectingEncoder, ReadProjection};
 use super::range::ReadBound;
 use crate::batches::error::BatchApiError;
-use crate::batches::limits::{MAX_FILTERED_SCAN, MAX_PAGE_BYTES, MAX_UNFILTERED_SCAN, MAX_WAITING_READS};
+use crate::batches::limits::{MAX_FILTERED_SCAN, MAX_PAGE_BYTES, MAX_UNFILTERED_SCAN};
 use crate::batches::memory_budget::MemoryReservation;
 use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend};
 use crate::batches::waiters::NewRowsSubscription;
@@ -407,7 +407,7 @@ impl HttpBatchApiBackend {
     /// `deadline`.
     ///
     /// # Errors
-    /// As [`HttpBatchApiBackend::read_until`], and 429 if too many requests are already waiting.
+    /// As [`HttpBatchApiBackend::read_until`].
     pub(crate) async fn read_or_wait(
         &self,
         stream: &BatchApiStreamHandle,
@@ -421,7 +421,7 @@ impl HttpBatchApiBackend {
             return Ok(page);
         }
         on_wait();
-        let watch = self.watch(stream)?;
+        let watch = self.waiters.watch(stream.journal_id);
         let mut request = request.clone();
         request.after = page.next;
         loop {
@@ -480,17 +480,6 @@ impl HttpBatchApiBackend {
             BatchApiError::unavailable("cannot read the stream's rows; see the broker's log")
         };
         self.check_can_wait(stream).err().unwrap_or_else(log_and_fail)
-    }
-
-    /// Subscribes to new-row notifications of a stream.
-    ///
-    /// # Errors
-    /// 429 if too many requests are already waiting.
-    pub(crate) fn watch(&self, stream: &BatchApiStreamHandle) -> Result<NewRowsSubscription, BatchApiError> {
-        if self.waiters.watchers() >= MAX_WAITING_READS {
-            return Err(BatchApiError::busy("too many requests are waiting for entries; retry later or without wait"));
-        }
-        Ok(self.waiters.watch(stream.journal_id))
     }
 }
 

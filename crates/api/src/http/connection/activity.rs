@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
+use super::idle::IdleState;
 use crate::http::settings::HttpLimits;
 
 /// If a connection timeout is noticed this long after its deadline, the HTTP thread is assumed to have stalled, and the
@@ -35,6 +36,8 @@ enum HttpConnectionPhase {
 pub(crate) struct ConnectionTimeoutTracker {
     /// Address of the peer, for listing the connection.
     pub peer: Option<SocketAddr>,
+    /// Whether the connection can be evicted.
+    pub idle: IdleState,
     close_request: Notify,
     phase: Mutex<(HttpConnectionPhase, Instant)>,
     /// True once the connection's current timeout has been extended because the HTTP thread was stalled.
@@ -51,12 +54,12 @@ impl ConnectionTimeoutTracker {
         let phase = if has_bytes { HttpConnectionPhase::Head } else { HttpConnectionPhase::Idle };
         let [has_stall_grace, has_unread_input, is_long_lived, is_close_delimited] = Default::default();
         let (phase, close_request) = (Mutex::new((phase, now)), Notify::new());
-        Self { peer: None, close_request, phase, has_stall_grace, has_unread_input, is_long_lived, is_close_delimited }
+        Self { peer: None, idle: IdleState::default(), close_request, phase, has_stall_grace, has_unread_input, is_long_lived, is_close_delimited }
     }
 
-    /// Sets the address of the peer.
-    pub(crate) fn with_peer(self, peer: Option<SocketAddr>) -> Self {
-        Self { peer, ..self }
+    /// Sets the address of the peer, and the connection's entry among the idle ones.
+    pub(crate) fn with_peer(self, peer: Option<SocketAddr>, idle: IdleState) -> Self {
+        Self { peer, idle, ..self }
     }
 
     /// Closes the connection without completing its response, even if the peer has stopped reading.
@@ -196,6 +199,7 @@ impl ConnectionTimeoutTracker {
         if let Some(changed) = next(state.0) {
             *state = changed;
             self.has_stall_grace.store(false, Ordering::Relaxed);
+            self.idle.restart(changed.1);
         }
     }
 }

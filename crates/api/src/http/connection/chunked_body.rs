@@ -51,12 +51,9 @@ impl<K: Unpin> HttpBody for ChunkedBody<K> {
     }
 }
 
-/// Wraps a body that may exceed [`CHUNK_BYTES`] so that it is sent in chunks of at most that size.
-pub(crate) fn limit_chunk_size(body: Body) -> Body {
-    if body.size_hint().upper().is_some_and(|bytes| bytes <= CHUNK_BYTES as u64) {
-        return body;
-    }
-    Body::new(ChunkedBody { body, remaining: Bytes::new(), _guard: () })
+/// Wraps a body so that it is sent in chunks of at most [`CHUNK_BYTES`]. `guard` is dropped with the body.
+pub(crate) fn limit_chunk_size<K: Unpin + Send + 'static>(body: Body, guard: K) -> Body {
+    Body::new(ChunkedBody { body, remaining: Bytes::new(), _guard: guard })
 }
 
 /// Builds a chunked body from shared `text` followed by a per-response `end`. `guard` is dropped with the body.
@@ -81,13 +78,13 @@ mod tests {
         let chunks: Vec<Bytes> = whole.into_data_stream().map(Result::unwrap).collect().await;
         assert_eq!(chunks.iter().map(Bytes::len).collect::<Vec<_>>(), [65_536, 65_536, 18_928, 3]);
         assert_eq!((chunks.concat(), Arc::strong_count(&guard)), ([&long[..], b"end"].concat(), 1));
-        let whole = limit_chunk_size(Body::from(long.clone()));
+        let whole = limit_chunk_size(Body::from(long.clone()), ());
         assert_eq!(whole.size_hint().exact(), Some(150_000));
         let chunks: Vec<Bytes> = whole.into_data_stream().map(Result::unwrap).collect().await;
         assert_eq!(chunks, Vec::from_iter(long.chunks(65_536)));
 
         let frames = [Ok(Bytes::from_static(b"a")), Ok(long), Err(std::io::Error::other("broken"))];
-        let flowing = limit_chunk_size(Body::from_stream(stream::iter(frames)));
+        let flowing = limit_chunk_size(Body::from_stream(stream::iter(frames)), ());
         assert_eq!(flowing.size_hint().exact(), None);
         let lengths: Vec<_> = flowing.into_data_stream().map(|chunk| Some(chunk.ok()?.len())).collect().await;
         assert_eq!(lengths, [Some(1), Some(65_536), Some(65_536), Some(18_928), None]);

@@ -4,8 +4,9 @@
 //! response gets `Connection: close`.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
 use axum::http::HeaderMap;
@@ -13,6 +14,12 @@ use axum::http::header::EXPECT;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::sync::oneshot;
+
+use super::activity::ConnectionTimeoutTracker;
+use super::idle::IdleState;
+
+/// A connection that waits for its request body counts as idle until it has received this many more bytes.
+const MIN_UPLOAD_PROGRESS_BYTES: usize = 4 << 10;
 
 /// Maximum number of unread body bytes that are discarded to keep a connection alive.
 const MAX_DRAIN_BYTES: usize = 256 << 10;
@@ -25,6 +32,9 @@ pub(crate) struct DrainableBody {
     /// request body is first read.
     awaits_continue: bool,
     return_to: Option<oneshot::Sender<UnreadRequestBody>>,
+    activity: Arc<ConnectionTimeoutTracker>,
+    /// Bytes received since the connection became idle by waiting for the body; `None` if it is not idle.
+    received_while_idle: Option<usize>,
 }
 
 /// Receives the part of a request body that the handler did not read.
@@ -36,23 +46,24 @@ struct UnreadRequestBody {
 }
 
 /// Wraps a request body, and returns the guard that drains it after the handler has finished.
-pub(crate) fn track_body(headers: &HeaderMap, body: Incoming) -> (DrainableBody, RequestBodyDrainGuard) {
+pub(crate) fn track_body(headers: &HeaderMap, body: Incoming, activity: Arc<ConnectionTimeoutTracker>) -> (DrainableBody, RequestBodyDrainGuard) {
     let (return_to, receiver) = oneshot::channel();
     let body = (!body.is_end_stream()).then_some(body);
     (
-        DrainableBody { body, awaits_continue: headers.contains_key(EXPECT), return_to: Some(return_to) },
+        DrainableBody { body, awaits_continue: headers.contains_key(EXPECT), return_to: Some(return_to), activity, received_while_idle: None },
         RequestBodyDrainGuard(receiver),
     )
 }
 
 impl RequestBodyDrainGuard {
-    /// Discards the unread remainder of the body within `timeout`. Returns true if the connection can carry another
-    /// request.
-    pub(crate) async fn drain(mut self, timeout: Duration) -> bool {
+    /// Discards the unread remainder of the body within `timeout`, during which the connection is idle. Returns true if
+    /// the connection can carry another request.
+    pub(crate) async fn drain(mut self, timeout: Duration, idle: &IdleState) -> bool {
         let Ok(UnreadRequestBody { mut body, awaits_continue }) = self.0.try_recv() else { return true };
         if awaits_continue || body.size_hint().lower() > MAX_DRAIN_BYTES as u64 {
             return false;
         }
+        idle.set_idle(Instant::now());
         let reading = async {
             let mut read = 0;
             while let Some(frame) = body.frame().await {
@@ -78,6 +89,22 @@ impl Body for DrainableBody {
         let polled = Pin::new(body).poll_frame(cx);
         if matches!(polled, Poll::Ready(None | Some(Err(_)))) {
             self.body = None;
+        }
+        match (&polled, self.received_while_idle) {
+            (Poll::Pending, None) => {
+                self.received_while_idle = Some(0);
+                self.activity.idle.set_idle(Instant::now());
+            }
+            (Poll::Ready(frame), Some(before)) => {
+                let data = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
+                let received = before + data.map_or(0, Bytes::len);
+                self.received_while_idle = Some(received);
+                if received >= MIN_UPLOAD_PROGRESS_BYTES || self.is_end_stream() {
+                    self.received_while_idle = None;
+                    self.activity.idle.set_busy();
+                }
+            }
+            _ => {}
         }
         polled
     }

@@ -7,6 +7,7 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use streamcast_session::TlsRecordTracker;
+use streamcast_shards::CountedHttpSocket;
 use streamcast_sys::throttle;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -39,6 +40,7 @@ fn set_progress_limits(socket: &TcpStream, user_timeout: Option<Duration>) {
 /// A TCP socket that replays already-read bytes before reading more, and reports its I/O to the connection's timeouts.
 pub(crate) struct SocketWithPrereadBytes {
     socket: TcpStream,
+    _counted: CountedHttpSocket,
     already_read: Vec<u8>,
     consumed: usize,
     /// Tracks TLS record boundaries in the bytes read; `None` on plain connections.
@@ -69,6 +71,7 @@ impl SocketWithPrereadBytes {
     /// Fails if the socket cannot be made non-blocking or registered.
     pub(crate) fn new(
         socket: std::net::TcpStream,
+        counted: CountedHttpSocket,
         already_read: Vec<u8>,
         activity: Arc<ConnectionTimeoutTracker>,
         limits: &HttpLimits,
@@ -78,6 +81,7 @@ impl SocketWithPrereadBytes {
         set_progress_limits(&socket, Some(limits.idle_timeout));
         Ok(Self {
             socket,
+            _counted: counted,
             already_read,
             consumed: 0,
             record_boundary: None,
@@ -183,6 +187,7 @@ impl AsyncRead for SocketWithPrereadBytes {
         if buf.filled().len() > before {
             self.needs_ack = true;
             self.activity.on_bytes_received(Instant::now());
+            self.activity.idle.count_received(buf.filled().len() - before);
         }
         self.records += self.record_boundary.as_mut().map_or(0, |boundary| boundary.advance(&buf.filled()[before..]));
         Poll::Ready(Ok(()))

@@ -16,14 +16,14 @@ use rustls::ServerConnection;
 use streamcast_auth::{AuthAction, AuthResource, Quota, WebSocketAuthorization, without_ticket};
 use streamcast_proto::{WebSocketCloseReason, target_access};
 use streamcast_session::EstablishedTlsSession;
-use streamcast_shards::{ParsedRequestHead, negotiate_deflate, parse_request_head, select_subprotocol};
+use streamcast_shards::{ActiveConnection, negotiate_deflate, select_subprotocol};
 use tokio::io::AsyncWriteExt;
 use tokio_rustls::server::TlsStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
 use super::activity::ConnectionTimeoutTracker;
+use super::admission::PendingHandshake;
 use super::escape::UrlQueryEscapingSocket;
-use super::limiter::ConnectionPermit;
 use super::socket::SocketWithPrereadBytes;
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::response::{method_not_allowed, text, with_header};
@@ -56,11 +56,6 @@ pub(crate) fn respond<B>(
         Ok(accept) => accept,
         Err(error) => return error.response(),
     };
-    if !(settings.has_capacity)() {
-        // Reject the WebSocket upgrade, because the shards that serve WebSockets are at their connection limit. This
-        // 503 is only counted in the metrics; the client gets a 101 and a close frame instead.
-        return text(StatusCode::SERVICE_UNAVAILABLE, "");
-    }
     let quota = caller.quota_account().map(|it| it.acquire(Quota::Connections).map(|permit| (it, permit)));
     let quota = match quota.transpose() {
         Ok(quota) => quota,
@@ -87,13 +82,13 @@ pub(crate) fn respond<B>(
         peer: request.extensions().get::<Arc<ConnectionTimeoutTracker>>().and_then(|activity| activity.peer),
     };
     let upgrade = hyper::upgrade::on(&mut request);
-    let hand_off = return_to_shard(upgrade, head, Arc::clone(&settings.on_upgrade));
-    // Hold the connection's permit from the TLS handshake limiter until a shard thread has taken over the WebSocket.
-    // Graceful shutdown counts these permits and would otherwise miss the connection.
-    let permit = request.extensions_mut().remove::<Arc<ConnectionPermit>>();
+    let active = request.extensions_mut().remove::<Arc<ActiveConnection>>();
+    let hand_off = return_to_shard(upgrade, head, Arc::clone(&settings.on_upgrade), active);
+    // Shutdown waits for pending handshakes, and would otherwise miss the connection before a shard has it.
+    let handshake = request.extensions_mut().remove::<PendingHandshake>();
     tokio::spawn(async move {
         hand_off.await;
-        drop(permit);
+        drop(handshake);
     });
     let mut response = switching_protocols(accept, subprotocol(request.headers()));
     if let Some(extension) = extension {
@@ -123,7 +118,7 @@ pub(crate) struct WebSocketUpgradeRejection {
     accept: HeaderValue,
     subprotocol: Option<HeaderValue>,
     upgrade: OnUpgrade,
-    permit: Option<Arc<ConnectionPermit>>,
+    handshake: Option<PendingHandshake>,
 }
 
 impl WebSocketUpgradeRejection {
@@ -132,13 +127,13 @@ impl WebSocketUpgradeRejection {
     pub(crate) fn of<B>(request: &Request<B>) -> Option<Self> {
         let upgrade = request.extensions().get::<OnUpgrade>().filter(|_| is_websocket_upgrade(request))?.clone();
         let accept = validate_handshake(request.method(), request.version(), request.headers()).ok()?;
-        let permit = request.extensions().get::<Arc<ConnectionPermit>>().cloned();
-        Some(Self { accept, subprotocol: subprotocol(request.headers()), upgrade, permit })
+        let handshake = request.extensions().get::<PendingHandshake>().cloned();
+        Some(Self { accept, subprotocol: subprotocol(request.headers()), upgrade, handshake })
     }
 
     /// Returns the 101 response, and spawns a task that sends the close frame after it.
     pub(crate) fn respond(self, reason: WebSocketCloseReason) -> Response<Body> {
-        let Self { accept, subprotocol, upgrade, permit } = self;
+        let Self { accept, subprotocol, upgrade, handshake } = self;
         tokio::spawn(async move {
             if let Ok(upgraded) = upgrade.await {
                 let (mut socket, close) = (TokioIo::new(upgraded), reason.frame());
@@ -148,17 +143,10 @@ impl WebSocketUpgradeRejection {
                 };
                 let _ = tokio::time::timeout(CLOSE_WRITE_TIMEOUT, write_close).await;
             }
-            drop(permit);
+            drop(handshake);
         });
         switching_protocols(accept, subprotocol)
     }
-}
-
-/// Returns the raw 101 response and close frame for a connection rejected at the connection limit, or `None` unless
-/// `sent` is a valid WebSocket upgrade.
-pub(crate) fn immediate_upgrade_reject(sent: &[u8]) -> Option<Vec<u8>> {
-    let ParsedRequestHead::Upgrade { response, .. } = parse_request_head(sent) else { return None };
-    Some([response, WebSocketCloseReason::TryAgainLater.frame()].concat())
 }
 
 /// Reason why a WebSocket handshake is invalid.
@@ -237,6 +225,7 @@ async fn return_to_shard(
     upgrade: OnUpgrade,
     head: settings::HttpUpgradeRequest,
     on_upgrade: settings::UpgradeCallback,
+    active: Option<Arc<ActiveConnection>>,
 ) {
     let Ok(upgraded) = upgrade.await else {
         return; // The client disconnected before the WebSocket upgrade completed.
@@ -259,6 +248,8 @@ async fn return_to_shard(
             }
         }
     };
+    // The callback counts the connection again, for its shard.
+    drop(active);
     match detached {
         Ok((socket, leftover, tls)) => on_upgrade(socket, head, leftover, tls),
         Err(error) => tracing::warn!(%error, "cannot return upgraded connection to a shard"),

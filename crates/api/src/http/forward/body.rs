@@ -13,8 +13,8 @@ use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
 use super::connect::ConnectionTask;
 use super::error::ForwardError;
+use super::proxy::ForwardPermit;
 use crate::http::connection::activity::ConnectionTimeoutTracker;
-use crate::http::connection::limiter::ConnectionPermit;
 
 /// Time without data after which a request is cancelled if the client has closed its side. Before that, a client may
 /// half-close the connection and still get its response.
@@ -23,7 +23,7 @@ pub(super) const DISCONNECT_CHECK_DELAY: Duration = Duration::from_secs(5);
 /// A response body that holds its connection open, and fails when `ended` resolves.
 pub(super) struct ForwardedBody {
     body: Incoming,
-    _connection: (ConnectionTask, ConnectionPermit),
+    _connection: (ConnectionTask, ForwardPermit),
     ended: Option<BoxFuture<'static, ()>>,
     activity: Option<Arc<ConnectionTimeoutTracker>>,
     idle: Interval,
@@ -34,7 +34,7 @@ pub(super) struct ForwardedBody {
 impl ForwardedBody {
     pub(super) fn new(
         body: Incoming,
-        connection: (ConnectionTask, ConnectionPermit),
+        connection: (ConnectionTask, ForwardPermit),
         ended: BoxFuture<'static, ()>,
         activity: Option<Arc<ConnectionTimeoutTracker>>,
         is_event_stream: bool,

@@ -18,6 +18,7 @@ use hyper_util::rt::TokioIo;
 use prometheus::core::Collector as _;
 use prometheus::proto::MetricFamily;
 use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts};
+use streamcast_shards::{ActiveConnection, CountedHttpSocket};
 use tokio::time::{sleep, timeout};
 
 use super::body::{DISCONNECT_CHECK_DELAY, ForwardedBody};
@@ -27,7 +28,6 @@ use super::error::ForwardError;
 use super::tunnel;
 use crate::http::connection::LongLivedResponseMarker;
 use crate::http::connection::activity::ConnectionTimeoutTracker;
-use crate::http::connection::limiter::{ConnectionLimiter, ConnectionPermit};
 use crate::http::connection::upgrade::is_websocket_upgrade;
 use crate::http::routes::HttpRequestDispatcher;
 use crate::http::routing::Upstream;
@@ -47,10 +47,9 @@ const STOP_POLL: Duration = Duration::from_millis(2);
 const HOP_BY_HOP_HEADERS: [&str; 7] =
     ["connection", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade"];
 
-/// Forwards requests to other nodes, within a limit on their number.
+/// Forwards requests to other nodes. Each connection to one counts towards the connection limit.
 pub(crate) struct Forwarder {
-    limiter: ConnectionLimiter,
-    /// Open tunnels. The other connection limits no longer count their clients.
+    /// Number of open tunnels.
     tunnels: AtomicUsize,
     connector: NodeConnector,
     open: IntGauge,
@@ -58,11 +57,25 @@ pub(crate) struct Forwarder {
     refused_total: IntCounterVec,
 }
 
+/// Counts the connection to another node until it is dropped.
+pub(super) struct ForwardPermit {
+    _upstream: (ActiveConnection, CountedHttpSocket),
+    /// The permit of a client that upgrades, whose tunnel outlives its request.
+    _client: Option<Arc<ActiveConnection>>,
+    open: IntGauge,
+}
+
+impl Drop for ForwardPermit {
+    fn drop(&mut self) {
+        self.open.dec();
+    }
+}
+
 /// A request that is ready to be sent to any of `urls`.
 struct OutgoingRequest {
     head: Request<()>,
     urls: std::vec::IntoIter<String>,
-    permit: ConnectionPermit,
+    permit: ForwardPermit,
     /// Resolves when the other node stops leading or this one shuts down.
     ended: BoxFuture<'static, ()>,
 }
@@ -76,26 +89,19 @@ struct NodeConnection {
 }
 
 impl Forwarder {
-    /// Allows `max` forwarded requests and tunnels at a time.
-    pub(crate) fn new(max: usize) -> prometheus::Result<Arc<Self>> {
+    pub(crate) fn new() -> prometheus::Result<Arc<Self>> {
         let help = "Requests for another node that were answered with 503 or close code 1013, by reason.";
         let refused_total = IntCounterVec::new(Opts::new("streamcast_forward_refused_total", help), &["reason"])?;
         for error in ForwardError::ALL {
             refused_total.with_label_values(&[error.label()]).reset();
         }
         Ok(Arc::new(Self {
-            limiter: ConnectionLimiter::new(max),
             tunnels: AtomicUsize::new(0),
             connector: NodeConnector::default(),
             open: IntGauge::new("streamcast_forward_connections", "Requests and WebSockets being forwarded.")?,
             forwarded_total: IntCounter::new("streamcast_forward_total", "Requests and WebSockets forwarded.")?,
             refused_total,
         }))
-    }
-
-    /// Number of sockets that forwarding holds in addition to the server's HTTP connections.
-    pub(crate) fn sockets(&self) -> usize {
-        self.limiter.in_use() + self.tunnels.load(Relaxed)
     }
 
     /// Resolves once all tunnels are closed.
@@ -106,7 +112,6 @@ impl Forwarder {
     }
 
     pub(crate) fn metrics(&self) -> Vec<MetricFamily> {
-        self.open.set(i64::try_from(self.limiter.in_use()).unwrap_or(i64::MAX));
         [self.open.collect(), self.forwarded_total.collect(), self.refused_total.collect()].concat()
     }
 
@@ -125,7 +130,10 @@ impl Forwarder {
         if client.hops >= MAX_HOPS {
             return Err(ForwardError::TooManyHops);
         }
-        let permit = self.limiter.try_acquire(client.address).ok_or(ForwardError::Limit)?;
+        let limit = &app.settings.connection_limit;
+        let _upstream = (limit.try_activate(client.is_control).ok_or(ForwardError::Limit)?, limit.count_http_socket());
+        self.open.inc();
+        let permit = ForwardPermit { _upstream, _client: request.extensions().get().cloned(), open: self.open.clone() };
         let Upstream { mut urls, control_url, mut term } = upstream;
         match control_url {
             Some(url) if client.is_control => urls = vec![url],

@@ -338,10 +338,12 @@ fn tunnel_closes_with_1013_when_the_leader_is_lost_or_deposed_or_this_node_stops
 #[test]
 fn limit_refuses_further_requests_until_a_tunnel_closes() {
     let leader = Node::start("leader", |_| {});
-    let follower = Node::start("follower", |settings| settings.limits.max_forwarded = 1);
+    let follower = Node::start("follower", |settings| {
+        settings.connection_limit = streamcast_shards::ConnectionLimit::new(3, usize::MAX, Vec::new());
+    });
     let _leading = follower.follow(&[leader.url()]);
     let tunnel = (follower.upgrade(), leader.upgraded());
-    assert!(follower.server.handle.connections() >= 2);
+    assert!(follower.server.handle.connection_limit().http_sockets() >= 2);
     assert_closed_with(follower.upgrade(), &WebSocketCloseReason::TryAgainLater);
     assert_eq!(status(&get(&follower.server, "/stats")), 503);
     follower.wait_for_metric(r#"streamcast_forward_refused_total{reason="limit"} 2"#);
