@@ -386,7 +386,7 @@ impl Authenticator {
     /// `None` if the ticket limit is reached.
     #[must_use]
     pub fn issue_ticket(&self, principal: &Principal) -> Option<String> {
-        // The local store enforces the limits on both kinds of ticket.
+        // The local store enforces the limit on both kinds of ticket. One that any node accepts counts until it expires.
         let local = self.0.tickets.issue(principal, Instant::now())?;
         let shared = self.group_secret().and_then(|secret| group_tickets::issue(secret, principal, SystemTime::now()));
         Some(shared.unwrap_or(local))

@@ -1,7 +1,7 @@
 //! Tickets: credentials in a WebSocket URL, for browsers, which cannot set headers on the upgrade request
 //! (docs/reference/policy-file.md#tickets). Tickets are single-use and short-lived, so a logged URL is harmless.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -13,12 +13,10 @@ use super::principal::Principal;
 
 /// Time for which an unused ticket stays valid.
 pub const TICKET_LIFETIME: Duration = Duration::from_secs(30);
-/// Maximum number of tickets issued within one [`TICKET_LIFETIME`].
-const MAX_TICKETS: usize = 4_096;
-/// Maximum number of single-use WebSocket tickets issued to one principal within one [`TICKET_LIFETIME`].
-const MAX_TICKETS_PER_PRINCIPAL: usize = 256;
+/// Maximum number of unused tickets.
+const MAX_TICKETS: usize = 1 << 16;
 
-/// In-memory store of unexpired tickets.
+/// In-memory store of the tickets that are neither used nor expired.
 #[derive(Default)]
 pub(crate) struct TicketStore(Mutex<IssuedTickets>);
 
@@ -26,44 +24,50 @@ type TicketHash = [u8; 32];
 
 #[derive(Default)]
 struct IssuedTickets {
-    tickets: HashMap<TicketHash, Principal>,
-    /// Expiry queue of tickets, in issue order. Redeemed tickets stay until they expire, so they still count towards
-    /// the limits.
-    order: VecDeque<(Instant, TicketHash, String)>,
-    /// Number of unexpired WebSocket tickets issued to each principal, including redeemed ones.
+    /// Each ticket's principal and expiry time.
+    tickets: HashMap<TicketHash, (Principal, Instant)>,
+    by_expiry: BTreeSet<(Instant, TicketHash)>,
     per_principal: HashMap<String, usize>,
 }
 
 impl IssuedTickets {
-    fn remove_expired(&mut self, now: Instant) {
-        while self.order.front().is_some_and(|(expires_at, ..)| *expires_at <= now) {
-            let Some((_, hash, name)) = self.order.pop_front() else { return };
-            self.tickets.remove(&hash);
-            if let Some(count) = self.per_principal.get_mut(&name) {
-                *count -= 1;
-                if *count == 0 {
-                    self.per_principal.remove(&name);
-                }
+    fn remove(&mut self, hash: TicketHash) -> Option<Principal> {
+        let (principal, expires_at) = self.tickets.remove(&hash)?;
+        self.by_expiry.remove(&(expires_at, hash));
+        if let Some(count) = self.per_principal.get_mut(principal.name()) {
+            *count -= 1;
+            if *count == 0 {
+                self.per_principal.remove(principal.name());
             }
+        }
+        Some(principal)
+    }
+
+    fn remove_expired(&mut self, now: Instant) {
+        while self.by_expiry.first().is_some_and(|(expires_at, _)| *expires_at <= now)
+            && let Some((_, hash)) = self.by_expiry.pop_first()
+        {
+            self.remove(hash);
         }
     }
 }
 
 impl TicketStore {
-    /// Issues a ticket for `principal`. Returns `None` if the total or per-principal limit is reached.
+    /// Issues a ticket for `principal`. Returns `None` if it has as many unused ones as remain free, so that it cannot take
+    /// more than half.
     pub(crate) fn issue(&self, principal: &Principal, now: Instant) -> Option<String> {
         let mut issued = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         issued.remove_expired(now);
         let count = issued.per_principal.get(principal.name()).copied().unwrap_or(0);
-        if issued.order.len() >= MAX_TICKETS || count >= MAX_TICKETS_PER_PRINCIPAL {
+        if count + issued.tickets.len() >= MAX_TICKETS {
             return None;
         }
         let mut random = [0; 32];
         OsRng.fill_bytes(&mut random);
         let ticket = BASE64URL_NOPAD.encode(&random);
         let hash = TicketHash::from(Sha256::digest(&ticket));
-        issued.tickets.insert(hash, principal.clone());
-        issued.order.push_back((now + TICKET_LIFETIME, hash, principal.name().to_owned()));
+        issued.tickets.insert(hash, (principal.clone(), now + TICKET_LIFETIME));
+        issued.by_expiry.insert((now + TICKET_LIFETIME, hash));
         issued.per_principal.insert(principal.name().to_owned(), count + 1);
         Some(ticket)
     }
@@ -72,7 +76,7 @@ impl TicketStore {
     pub(crate) fn redeem(&self, ticket: &str, now: Instant) -> Option<Principal> {
         let mut issued = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         issued.remove_expired(now);
-        issued.tickets.remove(&TicketHash::from(Sha256::digest(ticket)))
+        issued.remove(Sha256::digest(ticket).into())
     }
 }
 
@@ -94,21 +98,16 @@ mod tests {
     }
 
     #[test]
-    fn ticket_limits_apply_per_principal_and_in_total() {
+    fn only_unused_tickets_count_and_one_principal_gets_half_of_the_free_ones() {
         let (tickets, now) = (TicketStore::default(), Instant::now());
         let named = |name: &str| Principal::new(name, GrantSet::all(), None);
-        for _ in 0..MAX_TICKETS_PER_PRINCIPAL {
-            assert!(tickets.issue(&named("a"), now).is_some());
-        }
-        assert!(tickets.issue(&named("a"), now).is_none() && tickets.issue(&named("b"), now).is_some());
+        let [first, second] =
+            ["a", "b"].map(|name| std::iter::from_fn(|| tickets.issue(&named(name), now)).collect::<Vec<_>>());
+        assert_eq!((first.len(), second.len()), (MAX_TICKETS / 2, MAX_TICKETS / 4));
+        assert!(tickets.redeem(&second[0], now).is_some());
+        assert!(tickets.issue(&named("b"), now).is_some());
         assert!(tickets.issue(&named("a"), now + TICKET_LIFETIME).is_some());
-        {
-            let issued = tickets.0.lock().unwrap();
-            assert_eq!((issued.tickets.len(), issued.per_principal.len(), issued.order.len()), (1, 1, 1));
-        }
-        for number in 0..MAX_TICKETS {
-            tickets.issue(&named(&(number / 200).to_string()), now + TICKET_LIFETIME);
-        }
-        assert!(tickets.issue(&named("c"), now + TICKET_LIFETIME).is_none());
+        let issued = tickets.0.lock().unwrap();
+        assert_eq!((issued.tickets.len(), issued.per_principal.len(), issued.by_expiry.len()), (1, 1, 1));
     }
 }
