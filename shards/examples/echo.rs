@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use streamcast_proto::{OPCODE_BINARY, OPCODE_TEXT, push_frame};
 use streamcast_shards::{
-    AcceptNotifier, App, ConnId, ConnectionLimit, DisconnectCause, ShardEngine, ShardHandle, ShardSettings, ShardSpawnOptions,
-    UpgradeRequest, WebSocketViolation, open_listeners, probe_io_uring, shard_inbox, spawn_shard,
+    AcceptNotifier, App, ConnId, ConnectionLimit, DisconnectCause, ShardEngine, ShardHandle, ShardSettings,
+    ShardSpawnOptions, UpgradeRequest, WebSocketViolation, open_listeners, probe_io_uring, shard_inbox, spawn_shard,
 };
 use streamcast_sys::allowed_cores;
 

@@ -35,7 +35,7 @@ pub struct TlsFilesConfig {
     pub cert: Option<PathBuf>,
     /// PEM file with the private key of the leaf certificate.
     pub key: Option<PathBuf>,
-    /// PEM file with the CAs of client certificates. If set, clients must present a certificate.
+    /// PEM file with the CAs of client certificates. If set, all requests but health checks need a certificate.
     pub client_ca: Option<PathBuf>,
     /// Whether to offload encryption for subscribers to the kernel (kTLS).
     pub kernel: KernelTlsMode,

@@ -34,6 +34,8 @@ pub struct BrokerConfig {
     pub io: IoBackend,
     /// Maximum size of an inbound WebSocket message, in bytes (docs/reference/protocol.md, "Limits").
     pub transport_max_bytes: u32,
+    /// Maximum size of the message that delivers a row to a subscriber, in bytes. Larger rows are refused.
+    pub max_row_bytes: u32,
     /// WebSocket ping interval and pong timeout.
     pub keepalive: KeepaliveConfig,
     /// Path of the statistics endpoint (docs/reference/http-api.md, "Statistics").
@@ -91,7 +93,7 @@ impl BrokerConfig {
             }};
         }
         differing! {
-            listen, root, published, disk, cores, transport_max_bytes, keepalive, stats, group_rows, compression,
+            listen, root, published, disk, cores, transport_max_bytes, max_row_bytes, keepalive, stats, group_rows, compression,
             max_connections, memory, reader_threads, stop_timeout, insecure, auth, tls, log, registry, control_listen,
             s3, lake, replication, query, quotas, io, allow_origins
         }
@@ -108,6 +110,7 @@ impl Default for BrokerConfig {
             cores: CpuAffinityOptions::default(),
             io: IoBackend::Auto,
             transport_max_bytes: 1 << 20,
+            max_row_bytes: 1 << 20,
             keepalive: KeepaliveConfig::default(),
             stats: StatsEndpoint::At("/stats".to_owned()),
             group_rows: 10_000,

@@ -116,8 +116,8 @@ pub use wire::reply::{
     truncate_detail,
 };
 pub use wire::row::{
-    DecodedRow, RowFrameEncoder, build_block, frame_bytes_below, offset_of_frame, row_frame_bytes, row_of_frame,
-    timestamp_of_frame,
+    DecodedRow, RowFrameEncoder, RowTooLarge, build_block, check_row_size, frame_bytes_below, offset_of_frame,
+    row_frame_bytes, row_of_frame, timestamp_of_frame,
 };
 pub use wire::run::{PublisherProcessIdentity, RUN_HEADER};
 pub use wire::target::{

@@ -42,6 +42,8 @@ pub struct StreamSettings {
     pub max_in_flight_frames: u32,
     /// Maximum size of a publish frame in bytes.
     pub max_message_bytes: u32,
+    /// Maximum size of a row's frame in bytes.
+    pub max_row_bytes: u32,
     /// Whether HTTP inserts are acknowledged only once their rows are in the Iceberg table.
     pub inserts_wait: bool,
 }

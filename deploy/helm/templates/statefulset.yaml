@@ -53,6 +53,7 @@ spec:
           env: {{ toJson .Values.env }}
           ports:
             - {name: broker, containerPort: 8765}
+          # These paths need no credentials or client certificate, and are answered at max_connections too.
           startupProbe:
             httpGet: {path: /healthz, port: broker, scheme: {{ $scheme }}}
             periodSeconds: 2

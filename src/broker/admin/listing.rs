@@ -118,6 +118,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             unsealed_rows: 0,
             unpublished_rows: 0,
             max_append_rows: served.map(|served| (served.settings.max_backlog_frames / 2).max(1)),
+            max_row_bytes: served.map(|served| served.settings.max_row_bytes),
             logs: Vec::new(),
         };
         if details.summary.stream_id.is_none() || details.summary.error.is_some() && self.broker.is_some() {

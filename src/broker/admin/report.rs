@@ -119,6 +119,8 @@ pub(crate) struct StreamDetails {
     /// The most rows that one `append` should carry so that they fit the subscribers' backlog. `None` if the stream is
     /// not being served.
     pub max_append_rows: Option<u32>,
+    /// The limit on the size of a row's frame. `None` if the stream is not being served.
+    pub max_row_bytes: Option<u32>,
     /// The stream's logs, oldest first.
     pub logs: Vec<LogDetails>,
 }

@@ -111,6 +111,7 @@ fn ingest(
     options: &IngestOptions,
 ) -> Result<u64, StreamError> {
     let details: StreamDetails = services.execute(AdminRequest::Show { stream: name.to_owned() }, None)?;
+    let options = &IngestOptions { max_row_bytes: details.max_row_bytes, ..options.clone() };
     let input = InputFile::open(path).map_err(lifecycle_error)?;
     let layout = TableLayout::new(schema).map_err(lifecycle_error)?;
     let max_rows = details.max_append_rows.unwrap_or(u32::MAX);

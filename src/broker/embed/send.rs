@@ -50,7 +50,7 @@ impl StreamHandle {
     ///
     /// # Errors
     /// Nothing is stored after any error except [`StreamError::OutcomeUnknown`]. [`StreamError::Rejected`] reports an
-    /// invalid row, or JSON above `max_message_bytes`. [`StreamError::CommitFailed`] reports a full disk.
+    /// invalid or oversized row, or JSON above `max_message_bytes`. [`StreamError::CommitFailed`] reports a full disk.
     ///
     /// # Cancel safety
     /// If the future is dropped, either all rows are stored or none, and the caller cannot know which.
@@ -188,8 +188,9 @@ fn parse(served: &ServedStream, frame: &[u8], max_bytes: u32) -> Result<RowBatch
     if bytes > limit {
         return Err(StreamError::Rejected(format!("{bytes} bytes of JSON exceed the limit of {limit}")));
     }
-    let parsed =
-        PARSER.with_borrow_mut(|parser| parser.parse(served.schema.as_ref(), PublishFrameFormat::Plain, frame));
+    let parsed = PARSER.with_borrow_mut(|parser| {
+        parser.limit_rows(served.settings.max_row_bytes).parse(served.schema.as_ref(), PublishFrameFormat::Plain, frame)
+    });
     parsed.map(|frame| frame.rows).map_err(|error| StreamError::Rejected(error.to_string()))
 }
 

@@ -69,7 +69,7 @@ impl RunningBroker {
         // Wait for open connections, then for TLS handshakes, then for connections again: a TLS connection moves from a
         // shard to the HTTP server and back before it can be sent a close frame.
         self.wait_while(limit, || self.connections() > 0);
-        self.wait_while(limit.min(Instant::now() + HANDSHAKE_DRAIN_TIMEOUT), || self.http.handshakes() > 0);
+        self.wait_while(limit.min(Instant::now() + HANDSHAKE_DRAIN_TIMEOUT), || self.http.has_handshakes());
         self.wait_while(limit, || self.connections() > 0);
         let left = self.connections();
         if left > 0 {

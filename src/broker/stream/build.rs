@@ -341,6 +341,7 @@ pub(crate) fn settings(config: &BrokerConfig, declared: &StreamConfig) -> Stream
         max_inbound_rows: declared.limits.max_inbound_rows,
         max_in_flight_frames: declared.limits.max_in_flight_frames,
         max_message_bytes: declared.limits.max_message_bytes.unwrap_or(u32::MAX),
+        max_row_bytes: config.max_row_bytes,
         inserts_wait: declared.lake.as_ref().unwrap_or(&config.lake).acknowledge_after_publish,
     }
 }

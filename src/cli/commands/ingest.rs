@@ -80,7 +80,9 @@ pub(crate) fn run(args: IngestCommandArgs) -> CliResult {
     let load = Load { request, bar, started: Instant::now(), interrupted: watch_for_interrupt()? };
     let loaded = match &target {
         AdminTarget::Broker(broker) => online::run(broker, &load),
-        AdminTarget::Offline(config) => offline::run(config, &load),
+        AdminTarget::Offline(config) => {
+            load.with_row_limit(Some(config.max_row_bytes), |load| offline::run(config, load))
+        }
     };
     load.bar.finish_and_clear();
     let loaded = loaded?;
@@ -103,6 +105,13 @@ struct Load<'a> {
 }
 
 impl Load<'_> {
+    /// Runs `run` with a copy of this load that refuses rows whose frames exceed `max_row_bytes`.
+    fn with_row_limit<T>(&self, max_row_bytes: Option<u32>, run: impl FnOnce(&Load<'_>) -> T) -> T {
+        let options = IngestOptions { max_row_bytes, ..self.request.options.clone() };
+        let request = BulkLoadRequest { options: &options, ..self.request };
+        run(&Load { request, bar: self.bar.clone(), started: self.started, interrupted: Arc::clone(&self.interrupted) })
+    }
+
     fn is_interrupted(&self) -> bool {
         self.interrupted.load(Relaxed)
     }

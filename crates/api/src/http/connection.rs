@@ -86,7 +86,8 @@ pub(crate) async fn serve(
     let idle = app.admission.idle.add(adopted.already_read.len(), Instant::now());
     let activity = ConnectionTimeoutTracker::new(!adopted.already_read.is_empty(), Instant::now());
     let activity = Arc::new(activity.with_peer(address, idle));
-    let socket = SocketWithPrereadBytes::new(adopted.socket, adopted.counted, adopted.already_read, activity.clone(), &limits);
+    let socket =
+        SocketWithPrereadBytes::new(adopted.socket, adopted.counted, adopted.already_read, activity.clone(), &limits);
     let socket = match socket {
         Ok(socket) => socket,
         Err(error) => {
@@ -185,7 +186,6 @@ async fn serve_requests<S>(
                 activity.on_response_ready(Instant::now());
                 return response;
             }
-            admission().handshake = None;
             // Without keep-alive while connections are being evicted, frequent requests cannot keep a place in the reserve.
             if !drain.drain(limits.drain_timeout, &activity.idle).await || app.settings.connection_limit.excess() > 0 {
                 activity.set_unread_input();

@@ -204,10 +204,10 @@ impl HttpServerHandle {
         Arc::clone(&self.0.app.settings.connection_limit)
     }
 
-    /// Number of TLS connections that have not yet moved to a shard or sent a plain HTTP request.
+    /// Returns true while any TLS connection has not yet moved to a shard or sent a plain HTTP request.
     #[must_use]
-    pub fn handshakes(&self) -> usize {
-        self.0.app.admission.handshakes()
+    pub fn has_handshakes(&self) -> bool {
+        self.0.app.admission.has_handshakes()
     }
 
     /// Starts passing one JSON telemetry sample per second to `publish`, for the console's stream.

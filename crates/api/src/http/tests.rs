@@ -237,7 +237,8 @@ fn oldest_idle_connections_are_closed_above_their_memory_limit() {
         let test_server = test_server(0, |settings| {
             settings.certificates = certificates;
             settings.limits.max_idle_bytes = 2 * super::connection::idle::CONNECTION_BYTES;
-            (settings.limits.head_timeout, settings.limits.idle_timeout) = (Duration::from_secs(600), Duration::from_secs(600));
+            (settings.limits.head_timeout, settings.limits.idle_timeout) =
+                (Duration::from_secs(600), Duration::from_secs(600));
         });
         let mut held: Vec<TcpStream> = (0..5).map(|_| connect(&test_server)).collect();
         for socket in &mut held[..3] {
@@ -246,7 +247,7 @@ fn oldest_idle_connections_are_closed_above_their_memory_limit() {
         assert_eq!(test_server.handle.connection_limit().evicted_total(), 3);
         drop(held);
         let deadline = Instant::now() + Duration::from_secs(60);
-        while test_server.handle.handshakes() + test_server.handle.connection_limit().http_sockets() > 0 {
+        while test_server.handle.has_handshakes() || test_server.handle.connection_limit().http_sockets() > 0 {
             assert!(Instant::now() < deadline, "closed connections are still counted");
             std::thread::sleep(Duration::from_millis(1));
         }

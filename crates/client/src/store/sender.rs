@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
-use streamcast_proto::{GreetingFrame, PublishReply};
+use streamcast_proto::{DecodedCloseReason, GreetingFrame, PublishReply};
 use tokio::sync::{Notify, watch};
 
 use super::database::{Database, Record, TableKey};
@@ -181,11 +181,20 @@ pub(super) struct OutboxSender<D: Database> {
     has_connected: bool,
     /// Whether the current outage has been logged. It is logged once, because the log may itself go to this outbox.
     is_in_outage: bool,
+    /// Rows of refused batches that remain to be sent one at a time, to find those that the broker refuses.
+    suspects: usize,
 }
 
 impl<D: Database> OutboxSender<D> {
     pub(super) fn new(tables: Arc<OutboxTables<D>>, settings: SenderSettings) -> Self {
-        Self { tables, settings, backoff: RetryBackoff::new(None), has_connected: false, is_in_outage: false }
+        Self {
+            tables,
+            settings,
+            backoff: RetryBackoff::new(None),
+            has_connected: false,
+            is_in_outage: false,
+            suspects: 0,
+        }
     }
 
     /// Sends until a permanent error occurs.
@@ -227,15 +236,13 @@ impl<D: Database> OutboxSender<D> {
         Ok(())
     }
 
-    /// Sends the rows after `stored` in pipelined batches, until none is pending.
+    /// Sends the rows after `stored` in pipelined batches, until none is pending or a message is too large.
     async fn drain(&mut self, connection: &mut PublisherConnection, mut stored: u64) -> Result<(), OutboxError> {
         let mut in_flight = VecDeque::<Vec<Record>>::new();
         let mut offsets = Vec::new();
-        // Rows of a refused batch that remain to be sent one at a time, to find those that the broker refuses.
-        let mut suspects = 0;
         loop {
             let (max_in_flight, batch_rows) =
-                if suspects > 0 { (1, 1) } else { (self.settings.max_in_flight, self.settings.batch_rows) };
+                if self.suspects > 0 { (1, 1) } else { (self.settings.max_in_flight, self.settings.batch_rows) };
             let sent = in_flight.back().and_then(|batch| batch.last()).map_or(stored, |row| row.unsigned(0));
             let free = max_in_flight - in_flight.len();
             let mut tx = self.tables.store.background_transaction().await?;
@@ -255,11 +262,22 @@ impl<D: Database> OutboxSender<D> {
             // Handle all replies that have arrived, so that one transaction deletes their rows.
             let mut next = Some(connection.reply().await);
             while let Some((reply, batch)) = next.take().and_then(|reply| Some((reply, in_flight.pop_front()?))) {
+                // A message above the broker's size limit ends the connection. The next one finds out what was stored.
+                if let Err(ClientError::Closed(closed)) = &reply
+                    && matches!(closed.kind, DecodedCloseReason::TooBig { .. })
+                {
+                    self.suspects = batch.len() + in_flight.iter().map(Vec::len).sum::<usize>();
+                    if let (1, [row]) = (self.suspects, &batch[..]) {
+                        self.tables.drop_row(row, closed.to_string()).await?;
+                        self.suspects = 0;
+                    }
+                    return Ok(());
+                }
                 match reply? {
                     PublishReply::Ok { offsets: assigned, .. } if assigned.len() == batch.len() => {
                         offsets.extend(batch.iter().map(|row| row.unsigned(0)).zip(assigned));
                         stored = batch.last().map_or(stored, |row| row.unsigned(0));
-                        suspects = usize::saturating_sub(suspects, 1);
+                        self.suspects = self.suspects.saturating_sub(1);
                     }
                     PublishReply::Ok { .. } => {
                         return Err(ClientError::Protocol("a reply has the wrong number of offsets".to_owned()).into());
@@ -271,9 +289,9 @@ impl<D: Database> OutboxSender<D> {
                         }
                         if let [row] = &batch[..] {
                             self.tables.drop_row(row, reason).await?;
-                            suspects = usize::saturating_sub(suspects, 1);
+                            self.suspects = self.suspects.saturating_sub(1);
                         } else {
-                            suspects = batch.len();
+                            self.suspects = batch.len();
                         }
                     }
                     PublishReply::CommitFailed(detail) => return Err(ClientError::CommitFailed(detail).into()),

@@ -19,6 +19,7 @@ use crate::row::explain::explain_invalid_rows;
 use crate::row::fast_path::CanonicalJsonScanner;
 use crate::row::node::{BigInteger, JsonNode, JsonValueView, SimdJsonNode, collect_members};
 use crate::schema::Schema;
+use crate::wire::row::check_row_size;
 
 /// Fixed part of the size limit for a publish frame's rows after re-encoding; the limit is this plus four times the
 /// frame's size. Rows can grow because omitted columns are written as `null`.
@@ -78,6 +79,7 @@ pub struct PublishFrameParser {
     input: Vec<u8>,
     buffers: Buffers,
     tape: Tape<'static>,
+    max_row_bytes: usize,
 }
 
 impl std::fmt::Debug for PublishFrameParser {
@@ -100,7 +102,14 @@ impl PublishFrameParser {
             input: Vec::with_capacity(INITIAL_BUFFER_BYTES + INPUT_PADDING),
             buffers: Buffers::with_max_depth(INITIAL_BUFFER_BYTES, SIMD_MAX_DEPTH),
             tape: Tape(Vec::new()),
+            max_row_bytes: usize::MAX,
         }
+    }
+
+    /// Rejects, from now on, the rows that fail [`check_row_size`]. A new parser has no such limit.
+    pub fn limit_rows(&mut self, max_row_bytes: u32) -> &mut Self {
+        self.max_row_bytes = max_row_bytes as usize;
+        self
     }
 
     /// Parses one publish frame, validates its rows and encodes them as canonical JSON.
@@ -118,6 +127,14 @@ impl PublishFrameParser {
             Some(frame) => frame,
             None => self.parse_simd(schema, mode, payload).unwrap_or_else(|| parse_strict(schema, mode, payload))?,
         };
+        if check_row_size(frame.rows.body.len(), self.max_row_bytes).is_err() {
+            for (index, row) in frame.rows.iter().enumerate() {
+                check_row_size(row.len(), self.max_row_bytes).map_err(|error| match frame.rows.count() {
+                    1 => PublishFrameError::Rejected(error.to_string()),
+                    _ => PublishFrameError::Rejected(format!("row {index}: {error}")),
+                })?;
+            }
+        }
         if let Some(Schema { columns, constraints: Some(constraints), .. }) = schema {
             for (index, row) in frame.rows.iter().enumerate() {
                 let checked = constraints.check_fields(columns, row);
@@ -152,7 +169,7 @@ impl PublishFrameParser {
         };
         self.tape = tape.reset();
         if payload.len() > MAX_RETAINED_FRAME_BYTES {
-            *self = PublishFrameParser::new();
+            *self = Self { max_row_bytes: self.max_row_bytes, ..Self::new() };
         }
         result
     }

@@ -12,6 +12,27 @@ use crate::websocket::frame::OPCODE_TEXT;
 /// Upper bound on a row frame's overhead: a 10-byte header, two 20-character integers, brackets and commas.
 const OVERHEAD_BYTES: usize = 56;
 
+/// Most bytes that `[offset,ts,` and `]` add to a row, since neither number is negative.
+const MAX_ENVELOPE_BYTES: usize = 42;
+
+/// Error: a row is too large for subscribers to receive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("a row frame of up to {frame_bytes} bytes exceeds max_row_bytes ({max_row_bytes})")]
+pub struct RowTooLarge {
+    frame_bytes: usize,
+    max_row_bytes: usize,
+}
+
+/// Checks that the frame of a canonical row of `row_bytes` fits a message of `max_row_bytes`, at any offset and time.
+///
+/// # Errors
+/// If it may not fit.
+#[inline]
+pub fn check_row_size(row_bytes: usize, max_row_bytes: usize) -> Result<(), RowTooLarge> {
+    let frame_bytes = row_bytes.saturating_add(MAX_ENVELOPE_BYTES);
+    if frame_bytes > max_row_bytes { Err(RowTooLarge { frame_bytes, max_row_bytes }) } else { Ok(()) }
+}
+
 /// Encoder of rows as WebSocket text frames.
 ///
 /// Formatting the offset and timestamp would dominate the cost. Consecutive rows usually share a timestamp, so the

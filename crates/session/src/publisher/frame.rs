@@ -15,6 +15,7 @@ impl PublisherSession {
     ) -> Result<PublishFrame, PublishFrameError> {
         let numbering =
             if self.publisher.is_some() { PublishFrameFormat::ExactlyOnce } else { PublishFrameFormat::Plain };
+        let parser = parser.limit_rows(self.stream.settings.max_row_bytes);
         let schema = self.stream.schema.as_ref();
         let Some(format) = &self.arrow else { return parser.parse(schema, numbering, payload) };
         let rows = PublishedArrowRows::decode(payload, format)?;

@@ -17,6 +17,7 @@ pub(crate) mod ndjson;
 pub(crate) mod number_text;
 pub(crate) mod options;
 pub(crate) mod read_ahead;
+pub(crate) mod row_size;
 pub(crate) mod source;
 #[cfg(test)]
 pub(crate) mod tests;

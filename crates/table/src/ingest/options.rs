@@ -39,6 +39,8 @@ pub struct IngestOptions {
     /// Unit of plain numbers that are loaded into time columns. `None` means the unit of an `epoch-*` column, and
     /// refuses them in a `date-time` column.
     pub epoch_unit: Option<EpochUnit>,
+    /// Limit on the size of a row's frame. A broker replaces it with its `max_row_bytes`.
+    pub max_row_bytes: Option<u32>,
     /// Receives the warnings. Clones of the options share it.
     pub warnings: IngestWarnings,
 }

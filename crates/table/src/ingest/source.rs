@@ -12,6 +12,7 @@ use super::error::{IngestError, InputFileError};
 use super::input::{InputFile, InputMember, InputMembers, TextInput};
 use super::ndjson::NdjsonReader;
 use super::options::{IngestFormat, IngestOptions};
+use super::row_size::check_row_sizes;
 use super::validate::BatchValidator;
 use super::{columnar, csv};
 use crate::codec::error::ParquetCodecError;
@@ -223,7 +224,14 @@ impl BulkLoadFileReader {
 
     fn next_chunk(&mut self) -> Result<Option<BulkLoadRowBatch>, IngestError> {
         while let Some(mut reader) = self.current.take() {
-            if let Some(chunk) = read_guarded(&reader.name, reader.rows_read, &mut reader.read_chunk)? {
+            let read = || {
+                let chunk = (reader.read_chunk)()?;
+                if let Some((chunk, max_row_bytes)) = chunk.as_ref().zip(self.options.max_row_bytes) {
+                    check_row_sizes(chunk, &self.layout, max_row_bytes as usize)?;
+                }
+                Ok(chunk)
+            };
+            if let Some(chunk) = read_guarded(&reader.name, reader.rows_read, read)? {
                 reader.rows_read += chunk.rows as u64;
                 self.current = Some(reader);
                 return Ok(Some(chunk));

@@ -51,8 +51,9 @@ pub(super) fn run(broker: &BrokerConnection, load: &Load<'_>) -> CliResult<Appen
         loaded: AppendedRows { rows: 0, first_offset: end_offset, end_offset },
     };
     // Subscribers cannot take rows back, so an invalid file must fail before its first row is sent.
-    let Err(error) = check_input(load, &layout, stream.validator.as_deref()).and_then(|()| sender.send_all(&layout))
-    else {
+    let checked =
+        load.with_row_limit(stream.max_row_bytes, |load| check_input(load, &layout, stream.validator.as_deref()));
+    let Err(error) = checked.and_then(|()| sender.send_all(&layout)) else {
         return Ok(sender.loaded);
     };
     load.report_partial(Some(sender.loaded), sender.committed);

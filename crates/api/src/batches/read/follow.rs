@@ -104,7 +104,8 @@ impl StreamingRead {
         stream: Arc<BatchApiStreamHandle>,
         request: ReadRequest,
     ) -> Result<Self, BatchApiError> {
-        let (watch, request) = (Some(service.waiters.watch(stream.journal_id)), ReadRequest { is_following: true, ..request });
+        let (watch, request) =
+            (Some(service.waiters.watch(stream.journal_id)), ReadRequest { is_following: true, ..request });
         let mut follower = Self {
             service,
             stream,

@@ -257,9 +257,12 @@ impl HttpBatchApiBackend {
         let parse = move || {
             let _validator_permits = validator_permits;
             let (schema, deadline) = (stream.served.schema.as_ref(), Instant::now() + VALIDATION_TIMEOUT);
-            let (parsed, invalid) = PARSER.with_borrow_mut(|parser| match format {
-                InsertBodyFormat::Json => body::parse_insert_partial(&body, schema, parser),
-                InsertBodyFormat::Ndjson => ndjson::parse_lines(&body, schema, parser),
+            let (parsed, invalid) = PARSER.with_borrow_mut(|parser| {
+                let parser = parser.limit_rows(stream.served.settings.max_row_bytes);
+                match format {
+                    InsertBodyFormat::Json => body::parse_insert_partial(&body, schema, parser),
+                    InsertBodyFormat::Ndjson => ndjson::parse_lines(&body, schema, parser),
+                }
             })?;
             if !invalid.is_empty() {
                 return Err(CelValidator::combined_error(validator.as_deref(), &parsed.rows, invalid, deadline));

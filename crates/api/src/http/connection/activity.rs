@@ -54,7 +54,16 @@ impl ConnectionTimeoutTracker {
         let phase = if has_bytes { HttpConnectionPhase::Head } else { HttpConnectionPhase::Idle };
         let [has_stall_grace, has_unread_input, is_long_lived, is_close_delimited] = Default::default();
         let (phase, close_request) = (Mutex::new((phase, now)), Notify::new());
-        Self { peer: None, idle: IdleState::default(), close_request, phase, has_stall_grace, has_unread_input, is_long_lived, is_close_delimited }
+        Self {
+            peer: None,
+            idle: IdleState::default(),
+            close_request,
+            phase,
+            has_stall_grace,
+            has_unread_input,
+            is_long_lived,
+            is_close_delimited,
+        }
     }
 
     /// Sets the address of the peer, and the connection's entry among the idle ones.

@@ -24,7 +24,7 @@ use crate::http::settings::HttpSettings;
 pub(crate) struct RequestAdmission {
     pub idle: Arc<IdleConnections>,
     limit: Arc<ConnectionLimit>,
-    /// Each further reference is one pending handshake.
+    /// Each further reference is a [`PendingHandshake`].
     handshakes: Arc<()>,
     refused_total: IntCounter,
 }
@@ -32,7 +32,7 @@ pub(crate) struct RequestAdmission {
 /// Marks a connection that may still become a WebSocket, so that shutdown waits for it.
 #[derive(Clone)]
 pub(crate) struct PendingHandshake {
-    _counted: Arc<Arc<()>>,
+    _counted: Arc<()>,
 }
 
 impl RequestAdmission {
@@ -48,12 +48,11 @@ impl RequestAdmission {
     }
 
     pub(crate) fn begin_handshake(&self) -> PendingHandshake {
-        PendingHandshake { _counted: Arc::new(Arc::clone(&self.handshakes)) }
+        PendingHandshake { _counted: Arc::clone(&self.handshakes) }
     }
 
-    /// Number of connections with a [`PendingHandshake`].
-    pub(crate) fn handshakes(&self) -> usize {
-        Arc::strong_count(&self.handshakes) - 1
+    pub(crate) fn has_handshakes(&self) -> bool {
+        Arc::strong_count(&self.handshakes) > 1
     }
 
     pub(crate) fn metrics(&self) -> Vec<MetricFamily> {
@@ -89,10 +88,12 @@ impl ConnectionAdmission {
         request: &mut Request<Incoming>,
     ) -> Result<Option<Arc<ActiveConnection>>, Box<Response<Body>>> {
         let is_upgrade = is_websocket_upgrade(request);
-        let is_probe = !is_upgrade && matches!(*request.method(), Method::GET | Method::HEAD) && request.body().is_end_stream();
+        let is_probe =
+            !is_upgrade && matches!(*request.method(), Method::GET | Method::HEAD) && request.body().is_end_stream();
         let prefix = app.settings.host.path_prefix.as_deref().unwrap_or_default();
         let probe_path = request.uri().path().strip_prefix(prefix).filter(|_| is_probe);
-        let (is_health_check, is_scrape) = (matches!(probe_path, Some("/healthz" | "/readyz")), probe_path == Some("/metrics"));
+        let (is_health_check, is_scrape) =
+            (matches!(probe_path, Some("/healthz" | "/readyz")), probe_path == Some("/metrics"));
         if let Some(handshake) = self.handshake.take().filter(|_| is_upgrade) {
             request.extensions_mut().insert(handshake);
         }
@@ -128,7 +129,9 @@ fn refuse_at_limit(app: &HttpRequestDispatcher, request: &Request<Incoming>) -> 
     app.count_response(app.route_label(request), StatusCode::SERVICE_UNAVAILABLE);
     match WebSocketUpgradeRejection::of(request) {
         Some(upgrade) => Box::new(upgrade.respond(WebSocketCloseReason::TryAgainLater)),
-        None => closing(with_header(text(StatusCode::SERVICE_UNAVAILABLE, ""), RETRY_AFTER, HeaderValue::from_static("1"))),
+        None => {
+            closing(with_header(text(StatusCode::SERVICE_UNAVAILABLE, ""), RETRY_AFTER, HeaderValue::from_static("1")))
+        }
     }
 }
 

@@ -46,11 +46,21 @@ struct UnreadRequestBody {
 }
 
 /// Wraps a request body, and returns the guard that drains it after the handler has finished.
-pub(crate) fn track_body(headers: &HeaderMap, body: Incoming, activity: Arc<ConnectionTimeoutTracker>) -> (DrainableBody, RequestBodyDrainGuard) {
+pub(crate) fn track_body(
+    headers: &HeaderMap,
+    body: Incoming,
+    activity: Arc<ConnectionTimeoutTracker>,
+) -> (DrainableBody, RequestBodyDrainGuard) {
     let (return_to, receiver) = oneshot::channel();
     let body = (!body.is_end_stream()).then_some(body);
     (
-        DrainableBody { body, awaits_continue: headers.contains_key(EXPECT), return_to: Some(return_to), activity, received_while_idle: None },
+        DrainableBody {
+            body,
+            awaits_continue: headers.contains_key(EXPECT),
+            return_to: Some(return_to),
+            activity,
+            received_while_idle: None,
+        },
         RequestBodyDrainGuard(receiver),
     )
 }
