@@ -176,6 +176,8 @@ class BatchEndpointTests(ApiCase):
             self.assertEqual(([one["name"] for one in page["streams"]], page["next"]), (names, following), query)
 
     async def test_requests_exactly_at_limits_are_accepted(self):
+        self.broker.adapter.settings["max_row_bytes"] = "2MiB"
+        await self.broker.restart()
         name = "n" * 128
         self.assertEqual(self.api.create(name).status, 201)
         self.assertEqual(self.api.insert(name, [{}], idempotencyKey="é" * 256).status, 200)

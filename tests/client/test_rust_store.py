@@ -25,7 +25,7 @@ CONFORMANCE = [
     "inbox_outbox_with_two_crashes",
 ]
 WINDOW = ["row_window", "byte_window", "catch_up_after_a_pause", "shared_subscriber", "large_rows"]
-ERRORS = ["transactions", "reconciliation", "outbox_errors", "inbox_errors", "recreated_stream"]
+ERRORS = ["transactions", "reconciliation", "outbox_errors", "outbox_drops_oversized_rows", "inbox_errors", "recreated_stream"]
 
 
 def run_scenario(scenario, adapter, directory):

@@ -38,7 +38,7 @@ class CloseCauses(AsyncTestCase):
     async def test_row_too_large_for_a_subscriber_is_logged_with_a_rate_limit(self):
         import streamcast
 
-        async with Broker(stream("r", A), args=TWO_CORES) as broker:
+        async with Broker(stream("r", A), args=TWO_CORES, max_row_bytes="2MiB") as broker:
             # The row just fits the inbound limit; its outbound frame is larger.
             await broker.publish("r", row(1, "x" * ((1 << 20) - len(row(1, "")))))
             async with streamcast.connect(broker.uri("r"), offset=streamcast.EARLIEST, max_size=2 << 20) as subscriber:

@@ -41,20 +41,18 @@ async def ends(reader, within: float) -> tuple[bytes, float]:
 
 
 class ConnectionLimits(AsyncTestCase):
-    async def test_connection_beyond_max_connections_waits_for_a_free_slot(self):
+    async def test_connection_beyond_max_connections_is_refused_until_a_slot_is_free(self):
         """The extra connection gets no greeting while the limit is reached; a freed slot is reused."""
         async with Broker(stream("r", A), max_connections=20) as broker:
             held = [(await broker.attach("r"))[0] for _ in range(20)]
-            late = asyncio.create_task(broker.attach("r"))
-            with contextlib.suppress(Closed, Refused, OSError, TimeoutError):
-                await asyncio.wait_for(asyncio.shield(late), 1)
-                self.fail("a connection beyond max_connections was greeted")
+            with self.assertRaisesRegex(Closed, "1013"):
+                await broker.attach("r")
             for peer in held:
                 peer.close()
             async with asyncio.timeout(TIMEOUT_S):
                 while True:
                     try:
-                        await (late if not late.done() else broker.attach("r"))
+                        await broker.attach("r")
                         break
                     except (Closed, Refused, OSError):
                         await asyncio.sleep(0.05)

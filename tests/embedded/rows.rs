@@ -34,6 +34,17 @@ async fn local_and_remote_clients_share_a_stream() {
 }
 
 #[tokio::test]
+async fn row_above_max_row_bytes_is_rejected() {
+    let root = tempdir().unwrap();
+    let broker = builder(&root).configure(|config| config.max_row_bytes = 100).start().await.unwrap();
+    assert_eq!(http(&broker, "POST /v1/streams", "", r#"{"name":"s"}"#).await.0, 201);
+    let stream = broker.stream("s").await.unwrap();
+    let sent = stream.send(&json!({"s": "x".repeat(51)})).await;
+    assert!(matches!(&sent, Err(StreamError::Rejected(reason)) if reason.contains("max_row_bytes")), "{sent:?}");
+    assert_eq!(stream.send(&json!({"s": "x".repeat(50)})).await.unwrap(), Some(1));
+}
+
+#[tokio::test]
 async fn invalid_batch_stores_nothing_and_a_deleted_stream_is_not_replaced() {
     let root = tempdir().unwrap();
     let broker = builder(&root).configure(|config| config.transport_max_bytes = 4_096).start().await.unwrap();

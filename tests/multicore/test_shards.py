@@ -1,6 +1,7 @@
 """Behaviour across shards, on a broker with six shards, a background core and a writer on eight simulated cores."""
 
 import asyncio
+import contextlib
 import json
 import re
 import shutil
@@ -15,7 +16,7 @@ import pytest
 import websockets
 
 from harness.ws import TEXT, frame, upgrade
-from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, Closed, Peer, eventually, metrics, row, stream, with_timeout
+from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, Closed, Peer, metrics, row, stream, wait_for_metric, with_timeout
 from support.certificates import certificate
 
 pytestmark = pytest.mark.exclusive
@@ -71,18 +72,21 @@ class ManyShards(AsyncTestCase):
             async with asyncio.timeout(TIMEOUT_S):
                 held = [(await broker.attach("r"))[0] for _ in range(3 * SHARDS)]
                 for _ in range(SHARDS):
-                    late = asyncio.create_task(broker.attach("r"))
-                    self.assertFalse((await asyncio.wait([late], timeout=0.2))[0], "a connection beyond the limit was accepted")
+                    with self.assertRaisesRegex(Closed, "1013"):
+                        await broker.attach("r")
                     held.pop(0).abort()
-                    held.append((await late)[0])
+                    while len(held) < 3 * SHARDS:
+                        with contextlib.suppress(Closed):
+                            held.append((await broker.attach("r"))[0])
 
     async def test_connections_leave_descriptors_for_files(self):
         async with multicore_broker(stream("r", A), prefix=["prlimit", "--nofile=256"]) as broker:
             connections = [socket.create_connection(("127.0.0.1", broker.port)) for _ in range(256)]
-            await eventually(lambda: "shard stopped accepting" in broker.log_path.read_text(), "no shard stopped accepting connections")
-            # Let the remaining shards reach the limit too.
-            await asyncio.sleep(0.5)
-            self.assertLessEqual(broker.open_files(), 256 - 24)
+            # Evictions start after a moment, so the peak comes first.
+            for _ in range(50):
+                self.assertLessEqual(broker.open_files(), 256 - 24)
+                await asyncio.sleep(0.01)
+            await wait_for_metric(broker, "streamcast_evicted_connections_total", lambda count: count > 0)
             for one in connections:
                 one.close()
 

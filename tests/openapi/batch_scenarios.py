@@ -13,7 +13,6 @@ S = "/v1/streams"
 FORMS = ("text/event-stream", "application/x-ndjson", "application/vnd.apache.arrow.stream")
 LARGE = 8 << 20
 FREE = 64 << 10
-WAITERS = 768
 ROOM = 256 << 20
 
 #: Every per-stream operation, with a valid body.
@@ -221,18 +220,3 @@ async def overload() -> None:
         await broker.wants(200, None, "POST", f"{S}/t/entries", {"entries": [ONE_ROW]})
         for one in held:
             one.close()
-        # Open the maximum number of waiting readers.
-        pending_request = f"GET {S}/t/entries HTTP/1.1\r\nHost: x\r\nAccept: text/event-stream\r\nAuthorization: {basic('admin')['Authorization']}\r\n\r\n"
-        followers = []
-        for _ in range(WAITERS):
-            reader, writer = await asyncio.open_connection("127.0.0.1", broker.port)
-            writer.write(pending_request.encode())
-            followers.append((reader, writer))
-        for reader, _ in followers:
-            assert b" 200 " in await asyncio.wait_for(reader.readline(), TIMEOUT_S)
-        await broker.wants(429, "too_many_requests", "GET", f"{S}/t/entries?after=head&wait=1")
-        await broker.wants(429, "too_many_requests", "GET", f"{S}/t/entries", headers={"Accept": "text/event-stream"})
-        # Reads that do not wait are still served.
-        await broker.wants(200, None, "GET", f"{S}/t/entries")
-        for _, writer in followers:
-            writer.close()

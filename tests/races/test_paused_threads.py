@@ -398,7 +398,7 @@ class PausedWriter(PausedThreadTestCase):
 
     async def test_backpressured_streams_are_admitted_round_robin(self):
         streams = (stream(name, A, max_message_bytes=2 << 20) for name in "rs")
-        async with Broker(*streams, args=TWO_CORES, max_inbound_bytes=1 << 20, transport_max_bytes=2 << 20) as broker:
+        async with Broker(*streams, args=TWO_CORES, max_inbound_bytes=1 << 20, transport_max_bytes=2 << 20, max_row_bytes=2 << 20) as broker:
             # Only one such frame fits in the queue.
             text = row(1, "x" * (1 << 20))
             publishers = [(await broker.attach(name, "?publish"))[0] for name in "rrrrrs"]

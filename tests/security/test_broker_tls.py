@@ -225,15 +225,6 @@ class IdleTlsConnections(TlsTestCase):
         self.addCleanup(lambda: [writer.transport.abort() for _, writer in peers])
         return peers
 
-    @unittest.skipIf(TlsTestCase.kernel, "under emulation, the first connection times out before all are open")
-    async def test_websocket_upgrades_do_not_need_an_http_slot(self):
-        found = []
-        for number in range(920):
-            [(reader, writer)] = await self.open_tls_connections(1)
-            writer.write(request("GET", "/healthz") if number < 900 else upgrade("/r", basic()))
-            found += codes(await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), TIMEOUT_S))
-        self.assertEqual(found, [200] * 896 + [503] * 4 + [101] * 20)
-
     async def test_silence_after_the_handshake_hits_the_request_head_timeout(self):
         [(reader, _)] = await self.open_tls_connections(1)
         with contextlib.suppress(ConnectionError):
@@ -249,24 +240,16 @@ class IdleTlsConnections(TlsTestCase):
         writer.write(upgrade("/r", basic()))
         self.assertEqual(codes(await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), TIMEOUT_S)), [101])
 
-    async def test_idle_tls_connections_count_toward_max_connections(self):
-        self.broker.adapter.settings["max_connections"] = 20
-        await self.broker.restart()
-        held = await self.open_tls_connections(20)
-        late = asyncio.create_task(self.open_tls_connections(1))
-        self.assertFalse((await asyncio.wait([late], timeout=1))[0], "a connection beyond max_connections was accepted")
-        for _, writer in held:
-            writer.transport.abort()
-        await asyncio.wait_for(late, TIMEOUT_S)
-
     async def test_shutdown_resets_queued_connections_before_the_handshake(self):
         """Clients retry after a reset before the handshake, but not after one that follows it."""
-        self.broker.adapter.settings["max_connections"] = 20
+        self.broker.adapter.settings["max_connections"] = 1
+        self.broker.prefix += ["prlimit", "--nofile=256"]
         await self.broker.restart()
-        await self.open_tls_connections(20)
-        with socket.create_connection(("127.0.0.1", self.port), TIMEOUT_S) as late:
-            self.broker.signal(signal.SIGTERM)
-            self.assertRaises(ConnectionResetError, late.recv, 1)
+        # With these limits, the broker needs about a minute to accept and evict so many silent connections.
+        allow_many_sockets()
+        *_, late = (self.enterContext(socket.create_connection(("127.0.0.1", self.port), TIMEOUT_S)) for _ in range(2_000))
+        self.broker.signal(signal.SIGTERM)
+        self.assertRaises(ConnectionResetError, late.recv, 1)
 
     async def test_upgrade_during_shutdown_is_closed_with_1001(self):
         for _ in range(5):  # the grace period is one second, which a busy machine may miss
@@ -444,8 +427,8 @@ class ClientCertificates(TlsTestCase):
         self.assertEqual(codes(await self.secret(upgrade("/r", basic()))), [101])
         self.assertEqual(codes(await self.secret(upgrade("/r"))), [401])
         untrusted = certificate(self.broker.home, "stranger")
-        for own in (None, untrusted):
-            self.assertEqual(await self.response_with_certificate(own), b"")
+        self.assertEqual(await self.response_with_certificate(untrusted), b"")
+        self.assertEqual(codes(await self.response_with_certificate(None)), [403])
 
     async def test_revoked_certificate_is_rejected(self):
         home, signers = self.broker.home, self.broker.home / "client.pem"

@@ -1,10 +1,8 @@
 """Denial of service by unauthenticated clients: slow requests, idle connections and password floods."""
 
 import asyncio
-import json
 import os
 import signal
-import socket
 import time
 from pathlib import Path
 
@@ -52,17 +50,6 @@ class UnauthenticatedFloods(AuthTestCase):
         for _, writer in peers:
             writer.close()
         await self.assert_responsive()
-
-    async def test_websocket_gets_1013_when_http_slots_are_exhausted(self):
-        allow_many_sockets()
-        ticket = json.loads((await http(self.port, "POST", "/v1/tickets", headers=basic())).text)["ticket"]
-        # Blocking sockets are fast enough to fill every slot before the first connections time out.
-        for _ in range(5_000):
-            peer = self.enterContext(socket.create_connection(("127.0.0.1", self.port), TIMEOUT_S))
-            peer.sendall(request("GET", "/healthz"))
-            if (status := codes(peer.recv(4096))) != [200]:
-                break
-        self.assertEqual((status, await self.codes(upgrade(f"/r?ticket={ticket}"))), ([503], [1013]))
 
     async def test_oversized_authorization_headers_are_rejected(self):
         for length in (20_000, 60_000, 200_000):

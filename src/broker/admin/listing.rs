@@ -117,7 +117,7 @@ impl<J: JournalAccess> StreamOperations<'_, J> {
             pending_floor: None,
             unsealed_rows: 0,
             unpublished_rows: 0,
-            max_append_rows: served.map(|served| (served.settings.max_backlog_frames / 2).max(1)),
+            max_append_rows: served.as_ref().map(|served| (served.settings.max_backlog_frames / 2).max(1)),
             max_row_bytes: served.map(|served| served.settings.max_row_bytes),
             logs: Vec::new(),
         };

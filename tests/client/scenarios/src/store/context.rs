@@ -78,6 +78,7 @@ async fn run_on<D: TestDatabase>(client: Client, location: String, scenario: &st
         "store/large_rows" => window::large_rows(t).await,
         "store/transactions" => errors::transactions(t).await,
         "store/reconciliation" => errors::reconciliation(t).await,
+        "store/outbox_drops_oversized_rows" => errors::outbox_drops_oversized_rows(t).await,
         "store/outbox_errors" => errors::outbox_errors(t).await,
         "store/inbox_errors" => errors::inbox_errors(t).await,
         "store/recreated_stream" => errors::recreated_stream(t).await,

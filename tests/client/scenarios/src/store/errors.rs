@@ -147,6 +147,23 @@ pub(super) async fn outbox_errors(t: &Context<impl TestDatabase>) -> Outcome {
     Ok(())
 }
 
+pub(super) async fn outbox_drops_oversized_rows(t: &Context<impl TestDatabase>) -> Outcome {
+    // The broker closes the connection at each large row, with other batches in flight before and behind the first.
+    let outbox = t.client.outbox("x", "w").batch_rows(2).open(&t.store)?;
+    let (large, fits) = ("x".repeat(1 << 20), |id: &u64| !id.is_multiple_of(4));
+    let mut tx = t.store.transaction().await?;
+    let enqueued = outbox.send_many(&mut tx, (1..=8).map(|id| row(id, (!fits(&id)).then_some(&large[..])))).await?;
+    tx.commit().await?;
+    for (id, row) in (1..).zip(enqueued) {
+        match outbox.landed(row).await {
+            Ok(_) if fits(&id) => {}
+            Err(OutboxError::Rejected(_)) if !fits(&id) => {}
+            other => return Err(format!("row {id}: {other:?}").into()),
+        }
+    }
+    t.expect_output((1..=8).filter(fits)).await
+}
+
 pub(super) async fn inbox_errors(t: &Context<impl TestDatabase>) -> Outcome {
     let invalid = [t.inbox().max_rows(0), t.inbox().resume_at(0.0), t.inbox().start(Start::LatestValues)];
     for builder in invalid.into_iter().chain([t.client.inbox("r", "")]) {
