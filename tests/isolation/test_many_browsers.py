@@ -6,7 +6,7 @@ import socket
 
 from security.auth_fixtures import AuthTestCase, allow_many_sockets, basic, request, upgrade
 from support.batch_api_client import Api
-from support.broker import TIMEOUT_S, row
+from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, row, rows, stream
 
 READERS = 2_000
 TICKETS = 10_000
@@ -56,3 +56,15 @@ class ManyBrowsers(AuthTestCase):
             self.assertIn(b" 201 ", head)
         with_ticket = upgrade(f"/r?ticket={json.loads(body)['ticket']}")
         self.assertEqual([await self.codes(with_ticket) for _ in range(2)], [[101], [401]])
+
+
+class StalledDownloads(AsyncTestCase):
+    async def test_downloads_count_as_waiting_readers(self):
+        async with Broker(stream("r", A), **{"quotas.waiting_readers": 2}) as broker:
+            await broker.publish("r", *[rows(0, 400, "x" * 2000)] * 12)
+            found = []
+            for accept in "application/x-ndjson", "application/vnd.apache.arrow.stream", "application/x-ndjson":
+                peer = self.enterContext(socket.create_connection(("127.0.0.1", broker.port), TIMEOUT_S))
+                peer.sendall(request("GET", "/v1/streams/r/entries", {"Accept": accept}))
+                found.append(peer.recv(12)[-3:])
+            self.assertEqual(found, [b"200", b"200", b"429"])

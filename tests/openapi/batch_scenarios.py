@@ -5,7 +5,6 @@ import contextlib
 import json
 import sqlite3
 
-from harness.control import basic
 from openapi.recording_broker import ONE_ROW, DelayedBodyRequest, RecordingBroker
 from support.broker import TIMEOUT_S, A, stream
 
@@ -220,3 +219,11 @@ async def overload() -> None:
         await broker.wants(200, None, "POST", f"{S}/t/entries", {"entries": [ONE_ROW]})
         for one in held:
             one.close()
+    async with RecordingBroker(max_memory_bytes=64 << 20) as broker:
+        # Waiting readers hold their filters, until one no longer fits the budget.
+        target = f"{S}/t/entries?after=head&wait=30&where=%7B%22id%22:[{','.join(map(str, range(4_000)))}]%7D"
+        polls = [asyncio.create_task(broker.ask("GET", target)) for _ in range(40)]
+        (refused, *_), _ = await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
+        assert refused.result().code == "too_many_requests"
+        for poll in polls:
+            poll.cancel()

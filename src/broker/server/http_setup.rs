@@ -13,7 +13,9 @@ use streamcast_auth::{AuthAction, Authenticator};
 use streamcast_session::{
     EstablishedTlsSession, KernelTls, ReloadableTlsConfig, SessionInboxMessage, WebSocketAdmission,
 };
-use streamcast_shards::{ConnectionLimit, HttpHandoffCallback, ShardCommand, ShardHandle, UpgradeRequest, choose_shard};
+use streamcast_shards::{
+    ConnectionLimit, HttpHandoffCallback, ShardCommand, ShardHandle, UpgradeRequest, choose_shard,
+};
 use streamcast_sys::{BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment};
 
 use super::enter_background;

@@ -21,7 +21,7 @@ impl From<QuotaExceeded> for BatchApiError {
     }
 }
 
-/// Takes the permits of an event stream or a long poll, which also counts as a connection.
+/// Takes the permits of an event stream, a download or a long poll, which also counts as a connection.
 pub(crate) fn acquire_reader(account: Option<QuotaAccount>) -> Result<Option<[QuotaPermit; 2]>, QuotaExceeded> {
     let Some(account) = account else { return Ok(None) };
     Ok(Some([account.acquire(Quota::WaitingReaders)?, account.acquire(Quota::Connections)?]))

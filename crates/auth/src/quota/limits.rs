@@ -9,9 +9,9 @@ pub(super) const QUOTAS: usize = 8;
 /// A resource of which each client may use a limited amount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Quota {
-    /// Open WebSockets, event streams and long polls.
+    /// Open WebSockets and waiting readers.
     Connections,
-    /// Open event streams and long polls.
+    /// Open event streams, long polls and downloads.
     WaitingReaders,
     /// Distinct combinations of stream, filter, conflation, columns and format among WebSocket subscriptions.
     Feeds,

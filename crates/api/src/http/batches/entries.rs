@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE};
-use axum::http::{HeaderValue, Method, Request, StatusCode};
+use axum::http::{HeaderValue, Method, Request, Response, StatusCode};
 use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
@@ -32,7 +32,7 @@ use crate::batches::write::insert::InsertBodyFormat;
 use crate::batches::{BatchApiError, BatchApiStreamHandle};
 use crate::http::auth::revalidation::CredentialRevalidator;
 use crate::http::body::read_body;
-use crate::http::connection::chunked_body::body_with_suffix;
+use crate::http::connection::chunked_body::{body_with_suffix, limit_chunk_size};
 use crate::http::content_encoding;
 use crate::http::response::{json, with_content_type};
 use crate::http::routes::no_store;
@@ -181,8 +181,10 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
         return Err(BatchApiError::invalid("ticket and lastEventId apply only to event streams"));
     }
     let wait = Duration::from_secs_f64(query.seconds("wait", MAX_POLL_WAIT.as_secs_f64())?);
-    let is_waiting = format == ResponseFormat::EventStream || !wait.is_zero();
+    let is_download = matches!(format, ResponseFormat::Ndjson | ResponseFormat::Arrow) && query.get("limit").is_none();
+    let is_waiting = format == ResponseFormat::EventStream || is_download || !wait.is_zero();
     let quota_permits = if is_waiting { acquire_reader(request.caller.quota_account())? } else { None };
+    let hold_permits = |response: Response<Body>| response.map(|body| limit_chunk_size(body, quota_permits));
     let mut range = range_params(&query)?;
     let default_limit = if range.start == Some(RangeStart::Snapshot) { MAX_PAGE_ROWS } else { DEFAULT_PAGE_ROWS };
     let mut read = ReadRequest {
@@ -204,10 +206,7 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
         (read.after, range.start) = (Some(stream.decode_cursor(last)?), None);
     }
     request.service.resolve_range(&stream, range, &mut read).await?;
-    if matches!(format, ResponseFormat::Ndjson | ResponseFormat::Arrow)
-        && query.get("limit").is_none()
-        && !wait.is_zero()
-    {
+    if is_download && !wait.is_zero() {
         // Honor the `wait` parameter for NDJSON and Arrow downloads: first long-poll until at least one row is
         // available, then send all rows up to the end of the stream.
         long_poll(&request, &stream, &ReadRequest { limit: 1, ..read.clone() }, wait).await?;
@@ -222,15 +221,9 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
             let is_relative = last_event.is_none() && (range.start.is_some() || after(&query) == Some("head"));
             let start_format = query.get("lastEventId").map_or(StartCursorFormat::IdOnly, |_| StartCursorFormat::Event);
             let start_format = is_relative.then_some(start_format);
-            let response = streaming::events(&request, stream, read, query.get("where"), start_format).await?;
-            Ok(response.map(|body| {
-                Body::new(body.map_frame(move |frame| {
-                    let _held_by_the_body = &quota_permits;
-                    frame
-                }))
-            }))
+            streaming::events(&request, stream, read, query.get("where"), start_format).await.map(hold_permits)
         }
-        ResponseFormat::Arrow if query.get("limit").is_none() => streaming::arrow(&request, stream, read).await,
+        ResponseFormat::Arrow if is_download => streaming::arrow(&request, stream, read).await.map(hold_permits),
         ResponseFormat::Arrow => {
             let rows = long_poll(&request, &stream, &read, wait).await?;
             let cursor = rows.next.map(|next| stream.codec.cursor(next));
@@ -240,7 +233,7 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
                 cursor,
             ))
         }
-        ResponseFormat::Ndjson if query.get("limit").is_none() => streaming::ndjson(&request, stream, read).await,
+        ResponseFormat::Ndjson if is_download => streaming::ndjson(&request, stream, read).await.map(hold_permits),
         ResponseFormat::Ndjson => {
             let rows = long_poll(&request, &stream, &read, wait).await?;
             let cursor = rows.next.map(|next| stream.codec.cursor(next));
