@@ -8,7 +8,7 @@ import ssl
 from harness.server import free_port
 from security.auth_fixtures import allow_many_sockets, answers, codes, request, upgrade
 from security.tls_fixtures import InlineTomlTable, trusting
-from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, row, stream, wait_for_metric
+from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, row, stream, wait_for_metric, with_timeout
 from support.certificates import certificate
 
 ENTRIES = "/v1/streams/r/entries"
@@ -75,11 +75,25 @@ class IdleConnections(HealthCase):
                 with self.subTest(name), self.flood(broker.port, sent), self.flood(self.control, sent):
                     await self.assert_probes_are_answered(broker)
                     async with asyncio.timeout(TIMEOUT_S):
-                        # Stalled bodies count as requests until they are evicted.
+                        # Stalled bodies count as requests for a moment.
                         while (found := await status(broker.port, INSERT)) == 503:
                             await asyncio.sleep(0.05)
                     self.assertEqual(found, 200)
                     self.assertIn(b'"id":1', await subscriber.first())
+                    self.assertGreater((await broker.metrics())["streamcast_evicted_connections_total"], 0)
+
+    async def test_stalled_upload_gives_way_to_a_new_request(self):
+        async with self.broker(max_connections=1) as broker:
+            await broker.ready()
+            reader, writer = await asyncio.open_connection("127.0.0.1", broker.port)
+            self.addCleanup(writer.close)
+            writer.write(request("POST", ENTRIES, {"Content-Length": 9, "Expect": "100-continue"}))
+            self.assertEqual(codes(await with_timeout(reader.readuntil(b"\r\n\r\n"))), [100])
+            async with asyncio.timeout(TIMEOUT_S):
+                while await status(broker.port, upgrade("/r")) != 101:
+                    await asyncio.sleep(0.05)
+            # The request timeout would have sent a 503.
+            self.assertEqual(await with_timeout(reader.read()), b"")
 
     async def test_stalled_tls_handshakes_give_way(self):
         async with self.broker(max_connections=20) as broker:

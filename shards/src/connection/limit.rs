@@ -82,6 +82,12 @@ impl ConnectionLimit {
         Some(ActiveConnection(Arc::clone(self)))
     }
 
+    /// Returns true if the active connections have reached the maximum.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.active.load(Relaxed) >= self.max_active
+    }
+
     /// Counts a connection as active regardless of the limit, because it was admitted on another thread.
     #[must_use]
     pub fn activate(self: &Arc<Self>) -> ActiveConnection {

@@ -165,6 +165,8 @@ async fn serve_requests<S>(
         let respond = async move {
             activity.on_request_head(Instant::now());
             activity.set_long_lived(false);
+            activity.idle.set_busy();
+            app.admission.idle.evict_stalled_uploads().await;
             let admitted = admission().admit(&app, &mut request);
             let active = match admitted {
                 Ok(active) => active,
@@ -174,7 +176,6 @@ async fn serve_requests<S>(
                     return *refusal;
                 }
             };
-            activity.idle.set_busy();
             // Yield once per request. A pipelining peer never blocks, so other sockets would otherwise be polled only
             // about every thousand requests.
             tokio::task::yield_now().await;

@@ -2,7 +2,7 @@
 //!
 //! The oldest are closed while there are too many sockets ([`ConnectionLimit::excess`]) or they use too much memory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -38,12 +38,15 @@ pub(crate) struct IdleConnections {
 struct IdleQueue {
     /// Each connection's estimated memory and eviction signal, oldest first.
     entries: BTreeMap<IdleKey, (usize, Arc<Notify>)>,
+    /// The entries that wait for a request body, and so also count as active.
+    uploads: BTreeSet<IdleKey>,
     bytes: usize,
 }
 
 impl IdleQueue {
     fn remove(&mut self, key: IdleKey) -> Option<Arc<Notify>> {
         let (bytes, evict) = self.entries.remove(&key)?;
+        self.uploads.remove(&key);
         self.bytes -= bytes;
         Some(evict)
     }
@@ -78,6 +81,20 @@ impl IdleConnections {
         }
     }
 
+    /// Makes room for a new request by evicting stalled uploads, while the active connections are at their limit.
+    pub(crate) async fn evict_stalled_uploads(&self) {
+        while self.limit.is_full() && self.evict_upload(Instant::now()) {
+            // Let the evicted connection close.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    fn evict_upload(&self, now: Instant) -> bool {
+        let mut queue = self.queue();
+        let oldest = queue.uploads.first().copied().filter(|(since, _)| *since + MIN_IDLE_TIME <= now);
+        oldest.and_then(|key| queue.remove(key)).map(|evict| evict.notify_one()).is_some()
+    }
+
     fn evict(&self, now: Instant) {
         let (mut queue, mut excess) = (self.queue(), self.limit.excess());
         while (excess > 0 || queue.bytes > self.max_bytes)
@@ -107,6 +124,7 @@ pub(crate) struct IdleState {
 struct IdlePeriod {
     /// `None` while the connection is busy.
     since: Option<Instant>,
+    is_upload: bool,
     received_bytes: usize,
     /// Largest `received_bytes` of any period, because the read buffer does not shrink.
     buffer_bytes: usize,
@@ -115,7 +133,12 @@ struct IdlePeriod {
 impl IdleState {
     /// Makes the connection idle from `now`.
     pub(crate) fn set_idle(&self, now: Instant) {
-        self.change(|period| period.since = Some(now));
+        self.change(|period| (period.since, period.is_upload) = (Some(now), false));
+    }
+
+    /// Makes the connection idle from `now`, because it waits for a request body.
+    pub(crate) fn set_awaiting_body(&self, now: Instant) {
+        self.change(|period| (period.since, period.is_upload) = (Some(now), true));
     }
 
     /// Protects the connection from eviction.
@@ -164,6 +187,7 @@ impl IdleState {
             // A request line is buffered twice.
             let bytes = CONNECTION_BYTES + 2 * period.buffer_bytes;
             queue.entries.insert((since, self.id), (bytes, Arc::clone(&self.evict)));
+            queue.uploads.extend(period.is_upload.then_some((since, self.id)));
             queue.bytes += bytes;
         }
     }
