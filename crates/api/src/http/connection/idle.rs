@@ -225,6 +225,7 @@ mod tests {
         resumed.count_received(100);
         assert_eq!(idle.queue().bytes, 2 * CONNECTION_BYTES + 200);
         drop(states);
-        assert_eq!((idle.queue().bytes, idle.queue().entries.len()), (0, 0));
+        let queue = idle.queue();
+        assert_eq!((queue.bytes, queue.entries.len()), (0, 0));
     }
 }

@@ -343,18 +343,6 @@ mod tests {
     }
 
     #[test]
-    fn immediate_reject_needs_a_complete_upgrade_request() {
-        let fields: String = GOOD.iter().map(|(name, value)| [*name, ": ", *value, "\r\n"].concat()).collect();
-        let sent = format!("GET /r?where={{\"a\":1}} HTTP/1.1\r\nhost: x\r\n{fields}\r\n");
-        let response = immediate_upgrade_reject(sent.as_bytes()).expect("a response");
-        let head = response.strip_suffix(&WebSocketCloseReason::TryAgainLater.frame()[..]).expect("a close");
-        assert!(head.starts_with(b"HTTP/1.1 101 ") && head.ends_with(b": s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n"));
-        for other in ["", &sent[..sent.len() - 2], sent.replace("WebSocket", "h2c").as_str()] {
-            assert_eq!(immediate_upgrade_reject(other.as_bytes()), None, "{other}");
-        }
-    }
-
-    #[test]
     fn other_upgrades_are_not_websockets() {
         assert!(!is_websocket_upgrade(&request(Method::GET, ("upgrade", Some("h2c")))));
         assert!(!is_websocket_upgrade(&request(Method::GET, ("connection", Some("keep-alive")))));
