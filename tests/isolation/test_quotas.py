@@ -2,13 +2,14 @@
 
 import asyncio
 import json
+import subprocess
 import time
 from urllib.parse import quote
 
 import websockets
 
-from security.auth_fixtures import AuthTestCase, answers, basic, codes, request, upgrade
-from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, http, row, rows, stream, with_timeout
+from security.auth_fixtures import PASSWORD, AuthTestCase, answers, basic, codes, request, upgrade
+from support.broker import ADAPTER, TIMEOUT_S, A, AsyncTestCase, Broker, http, row, rows, stream, with_timeout
 
 ANN, OPS = basic("ann"), basic("ops")
 
@@ -182,6 +183,12 @@ class StoredResources(QuotaTestCase):
         self.broker.tool("create", "by_the_operator")
         self.assertEqual((await http(self.broker.port, "DELETE", "/v1/streams/a", headers=OPS)).code, 202)
         self.assertEqual([await self.create("c"), await self.create("d")], [201, 429])
+
+    async def test_the_cli_reports_the_quota(self):
+        self.assertEqual([await self.create("a"), await self.create("b")], [201, 201])
+        url = f"http://ops:{PASSWORD}@127.0.0.1:{self.broker.port}"
+        done = subprocess.run([ADAPTER.program(), "create", "c", "--url", url], capture_output=True, text=True, timeout=60)
+        self.assertIn("quota streams of 2 is reached", done.stderr)
 
     async def test_concurrent_requests_cannot_exceed_the_streams(self):
         created = await asyncio.gather(*(self.create(f"s{number}") for number in range(12)))

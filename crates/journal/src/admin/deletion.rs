@@ -89,7 +89,6 @@ impl CommandContext<'_> {
                 params![stream_id, stream, name, deleted_us],
             )?;
             registry::remove(connection, name)?;
-            connection.execute("DELETE FROM stream_owners WHERE name = ?1", [name])?;
             connection.execute("DELETE FROM validators WHERE stream = ?1", [stream])?;
             connection.execute("DELETE FROM published WHERE stream = ?1", [stream])?;
             connection.execute("DELETE FROM streams WHERE id = ?1", [stream]).map(drop)
