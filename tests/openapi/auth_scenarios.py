@@ -57,7 +57,7 @@ async def callers_at_their_quota() -> None:
         await broker.wants(429, "quota_exceeded", "POST", "/v1/streams", {"name": "b"})
         for key, answer in ("a", (200, None)), ("b", (200, None)), ("c", (429, "quota_exceeded")):
             await broker.wants(*answer, "POST", "/v1/streams/t/entries", {"entries": [ONE_ROW], "idempotencyKey": key})
-        polls = [asyncio.create_task(broker.ask("GET", "/v1/streams/a/entries?after=head&wait=30")) for _ in range(2)]
+        polls = [asyncio.create_task(broker.ask("GET", "/v1/streams/t/entries?after=head&wait=30")) for _ in range(2)]
         (refused,), (waiting,) = await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
         assert refused.result().code == "quota_exceeded"
         waiting.cancel()

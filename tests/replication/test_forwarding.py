@@ -32,13 +32,13 @@ def ticket(node: Node, user: str) -> str:
 
 
 class ForwardingTests(FollowerCase):
-    async def pair(self, has_policy: bool = False) -> tuple[Node, Node]:
+    async def pair(self, has_policy: bool = False, quotas: str = "") -> tuple[Node, Node]:
         """Starts a leader and a follower."""
         password_hash = has_policy and tool("keys", "password", input=PASSWORD)
         nodes = self.node("bucket"), self.node("bucket")
         for name, node in zip("ab", nodes):
             node.replication += f"\nnode = '{name}'"
-            node.takeover_s, node.head = NEVER_S, policy_section(node, password_hash) if has_policy else ""
+            node.takeover_s, node.head = NEVER_S, f"{policy_section(node, password_hash)}\n[quotas]\n{quotas}" if has_policy else ""
             await node.start()
         await self.wait_for_replica(nodes[1], 1)
         return nodes
@@ -126,6 +126,18 @@ class ForwardingTests(FollowerCase):
             with self.assertRaises(Refused):
                 await follower.attach("r", query)
         await follower.attach("r", f"?publish&ticket={ticket(follower, 'ops')}")
+
+    async def test_quotas_apply_through_a_follower_and_after_a_handover(self):
+        leader, follower = await self.pair(has_policy=True, quotas="streams = 1\nconnections = 1")
+
+        def create(name: str) -> int:
+            return follower.call("call", "POST", "/v1/streams", {"name": name}, basic("ops")).status
+
+        self.assertEqual([create("first"), create("second")], [201, 429])
+        await follower.attach("r", "?publish", headers=basic("ops"))
+        self.assertEqual(codes(await answers(follower.port, upgrade("/r?publish", basic("ops")))), [1013])
+        await in_thread(leader.tool, "cluster", "handover", "--to", "b")
+        self.assertEqual(await eventually(lambda: (status := create("second")) != 503 and status, "the new leader is not ready"), 429)
 
     async def test_a_tunnel_closes_with_1013_when_either_node_goes(self):
         leader, follower = await self.pair()

@@ -6,21 +6,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::header::ACCEPT;
-use axum::http::{Method, Request, Response, StatusCode};
-use axum::response::IntoResponse as _;
+use axum::http::header::{ACCEPT, RETRY_AFTER};
+use axum::http::{HeaderValue, Method, Request, Response, StatusCode};
 use serde_json::{Value, json};
 use streamcast_auth::{AuthAction, AuthResource};
 use streamcast_proto::check_durable_name;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use super::error::{AdminError, AdminTransportError};
+use super::error::{AdminError, AdminErrorKind, AdminTransportError};
 use super::request::{AdminRequest, GrantScope, required_action};
 use super::service::{AdminCall, AdminService};
-use crate::batches::{HttpBatchApiBackend, try_spawn_blocking};
+use crate::batches::{BatchApiError, HttpBatchApiBackend, try_spawn_blocking};
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::body::read_body;
-use crate::http::response::{authentication_required, json, method_not_allowed, with_content_type};
+use crate::http::response::{authentication_required, json, method_not_allowed, with_content_type, with_header};
 
 /// Path prefix of the admin API. The operation's name follows.
 pub(crate) const ADMIN_API_PREFIX: &str = "/v1/admin/";
@@ -90,7 +89,7 @@ impl AdminEndpoint {
             (AdminRequest::Create(args), Some((caller, batches))) if check_durable_name(&args.stream).is_ok() => {
                 match batches.reserve_stream(caller.stream_owner(), &args.stream).await {
                     Ok(permit) => permit,
-                    Err(error) => return error.into_response(),
+                    Err(error) => return reservation_refused(error),
                 }
             }
             _ => None,
@@ -157,6 +156,13 @@ fn authorize(
         true => Ok(()),
         false => Err(authentication_required()),
     }
+}
+
+/// The response for a stream that cannot be counted against its creator's quota, in the error format of the admin API.
+fn reservation_refused(BatchApiError { status, code, message, .. }: BatchApiError) -> Response<Body> {
+    let error = AdminError { kind: AdminErrorKind::Unavailable, code: Some(code.to_owned()), message, help: None };
+    let status = StatusCode::from_u16(status).unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
+    with_header(json(status, json!({"error": error}).to_string()), RETRY_AFTER, HeaderValue::from_static("1"))
 }
 
 fn plain_response(result: Result<Value, AdminError>) -> Response<Body> {
