@@ -294,7 +294,7 @@ async fn mutate(
             Some(batches) => {
                 batches.reserve_stream(caller.stream_owner(), &name).await.map_err(|error| match error.status {
                     429 => ControlApiError::QuotaExceeded,
-                    _ => ControlApiError::BrokerUnavailable,
+                    _ => ControlApiError::ControlEnded,
                 })?
             }
             None => None,
