@@ -54,4 +54,5 @@ pub use config::{
 };
 pub use streamcast_api::{AdminError, AdminErrorKind, Authorization, SqlError, axum};
 pub use streamcast_auth::AuthAction;
+pub use streamcast_sys::AccountingAllocator;
 pub use streamcast_table::IngestOptions;

@@ -149,7 +149,7 @@ impl RunningBroker {
         config.place_tables_in_group();
         config.io = io_backend::resolve(config.io, shards)?;
         let config = &config;
-        memory::log_limits(&config.memory);
+        memory::apply_limit(&config.memory, &telemetry.memory, host.is_dedicated_process);
         let reader_threads = limits::reader_threads(config, &plan);
         limits::check_thread_limit(config, &plan)?;
         let max_connections = limits::max_connections(config, shards);
@@ -181,7 +181,7 @@ impl RunningBroker {
         let (peers, inboxes) = create_inboxes(shards).map_err(BrokerError::ThreadSpawn)?;
         let senders: Vec<_> = peers.iter().map(|peer| peer.inbox.clone()).collect();
         let StartupStreams { table, console_index: console } = built;
-        let table = Arc::new(SharedServedStreams::new(table));
+        let table = Arc::new(SharedServedStreams::new(table).with_memory_budget(&telemetry.memory));
         let waiters = CommitWaiters::default();
         let dispatcher = CommitToShardsDispatcher::new(
             Arc::clone(&table),
@@ -513,7 +513,7 @@ fn start_seek_service(
     let (table, plan, panic_guard) =
         (Arc::clone(table), plan.clone(), telemetry.panic_monitor.guard("the seek thread"));
     let indexes = move || table.current().served().filter_map(|stream| stream.key_index.clone()).collect();
-    SeekService::start(readers.handle(), writer.sender(), indexes, move || {
+    SeekService::start(readers.handle(), writer.sender(), Arc::clone(&telemetry.memory), indexes, move || {
         enter_background(&plan, BackgroundNiceLevel::Replay);
         panic_guard
     })

@@ -157,8 +157,10 @@ class ConflatedSubscriptions(AsyncTestCase):
 
     async def test_feeds_share_one_memory_limit_for_pending_rows(self):
         """A single feed could hold these rows for its full one-minute interval."""
-        async with Broker(stream("live", None, durable=False), args=["--cores", min(os.sched_getaffinity(0))]) as broker:
-            peers = [(await broker.attach("live", f"?conflate=s&every_ms={60_000 - n}"))[0] for n in range(60)]
+        streams = [stream(name, None, durable=False) for name in ("live", "idle")]
+        async with Broker(*streams, args=["--cores", min(os.sched_getaffinity(0))]) as broker:
+            names = ["live"] * 10 + ["idle"] * 50
+            peers = [(await broker.attach(name, f"?conflate=s&every_ms={60_000 - n}"))[0] for n, name in enumerate(names)]
             await broker.publish("live", '{"s":0}')
             await peers[0].first()
             await broker.publish("live", *(json.dumps({"s": str(n) * 190_000}) for n in range(10)))

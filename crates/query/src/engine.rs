@@ -1,8 +1,9 @@
 //! Runs queries on a dedicated runtime, under shared limits.
 
+use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
-use streamcast_sys::throttle;
+use streamcast_sys::{SharedMemoryBudget, throttle};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{OnceCell, Semaphore, mpsc};
 use tokio::task::AbortHandle;
@@ -18,7 +19,7 @@ use tokio::time::{Instant, Sleep, sleep_until, timeout, timeout_at};
 
 use crate::error::QueryError;
 use crate::output::{OutputFormat, ResultEncoder, split_batch};
-use crate::sandbox::{CancellationToken, QueryControl};
+use crate::sandbox::{CancellationToken, QueryControl, QueryHeap};
 use crate::scan::FileCache;
 use crate::session::SessionTemplate;
 use crate::source::StreamSource;
@@ -118,6 +119,7 @@ pub struct QueryEngineStats {
 pub struct QueryEngine {
     resources: Arc<EngineResources>,
     on_thread_start: Arc<dyn Fn() + Send + Sync>,
+    budget: Arc<SharedMemoryBudget>,
     runtime: Mutex<Option<Arc<EngineRuntime>>>,
 }
 
@@ -158,13 +160,25 @@ impl QueryEngine {
             template: OnceCell::new(),
             limits,
         };
-        Self { resources: Arc::new(resources), on_thread_start: Arc::new(|| {}), runtime: Mutex::new(None) }
+        Self {
+            resources: Arc::new(resources),
+            on_thread_start: Arc::new(|| {}),
+            budget: Arc::default(),
+            runtime: Mutex::new(None),
+        }
     }
 
     /// Sets a function that each of the engine's threads calls first, for example to set its affinity and priority.
     #[must_use]
     pub fn on_thread_start(self, hook: impl Fn() + Send + Sync + 'static) -> Self {
         Self { on_thread_start: Arc::new(hook), ..self }
+    }
+
+    /// Makes queries draw from `budget`. Their allocations count only if the global allocator is
+    /// [`AccountingAllocator`](streamcast_sys::AccountingAllocator).
+    #[must_use]
+    pub fn with_memory_budget(self, budget: Arc<SharedMemoryBudget>) -> Self {
+        Self { budget, ..self }
     }
 
     /// Starts a query and waits for the first chunk of its result. Dropping the future cancels the query.
@@ -201,8 +215,10 @@ impl QueryEngine {
         let cancellation = Arc::new(CancellationToken::new(deadline.into_std(), timeout));
         let (sender, receiver) = mpsc::channel(2);
         let token = cancellation.clone();
+        let heap = Arc::new(QueryHeap::new(&self.budget, &resources.limits));
         let work = async move {
-            let query = AssertUnwindSafe(run_query(&resources, &*source, &request, &token, &sender));
+            let mut query = pin!(run_query(&resources, &*source, &request, (&token, &heap), &sender));
+            let query = AssertUnwindSafe(poll_fn(|context| heap.charge(|| query.as_mut().poll(context))));
             let outcome = query.catch_unwind().await.unwrap_or_else(|panic| {
                 let text = panic.downcast_ref::<String>().map(String::as_str);
                 let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("panic");
@@ -251,13 +267,14 @@ async fn run_query(
     resources: &EngineResources,
     source: &dyn StreamSource,
     request: &QueryRequest,
-    cancellation: &Arc<CancellationToken>,
+    (cancellation, heap): (&Arc<CancellationToken>, &Arc<QueryHeap>),
     sender: &mpsc::Sender<OutputMessage>,
 ) -> Result<(), QueryError> {
     let limits = &resources.limits;
     let slot = timeout(ADMISSION_WAIT, resources.slots.clone().acquire_owned()).await;
-    let slot = slot.ok().and_then(Result::ok).ok_or(QueryError::Busy(limits.max_concurrent))?;
-    let control = Arc::new(QueryControl::new(cancellation.clone(), slot));
+    let busy = || QueryError::Busy(format!("{} queries are already running", limits.max_concurrent));
+    let slot = slot.ok().and_then(Result::ok).ok_or_else(busy)?;
+    let control = Arc::new(QueryControl::new(cancellation.clone(), heap.clone(), slot));
     let template = resources.template.get_or_try_init(|| async { SessionTemplate::new(limits) }).await?;
     let mut batches = template.execute(source, request, &resources.files, &control).await?;
     let mut encoder = ResultEncoder::new(request.format, &batches.schema())?;

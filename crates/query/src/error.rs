@@ -29,10 +29,10 @@ pub enum QueryError {
     #[error("query exceeded the timeout of {0:?}")]
     #[diagnostic(code(query_timeout), help("filter on streamcast_ts or litelink_offset, or raise the query timeout"))]
     Timeout(Duration),
-    /// The maximum number of queries is running.
-    #[error("{0} queries are already running")]
-    #[diagnostic(code(query_busy), help("retry later, or raise the limit on concurrent queries"))]
-    Busy(usize),
+    /// The maximum number of queries is running, or other work holds the memory that the query needs.
+    #[error("{0}")]
+    #[diagnostic(code(query_busy), help("retry later, or raise the limit on concurrent queries or memory"))]
+    Busy(String),
     /// Rows or metadata are missing, corrupt or unreachable.
     #[error("cannot read {what}: {reason}")]
     #[diagnostic(code(query_read_failed), help("retry the query; if it fails again, run `streamcast-uring verify`"))]

@@ -186,7 +186,7 @@ async fn start(
     }
     control.checkpoint()?;
     let plan = equate_zeros(state.optimize(&print_json_values(plan)?)?)?;
-    let plan = sandbox::add_join_checkpoints(plan, control)?;
+    let plan = sandbox::add_memory_checks(sandbox::add_join_checkpoints(plan, control)?, control)?;
     let physical = state.query_planner().create_physical_plan(&plan, state).await?;
     execute_stream(sandbox::add_checkpoints(physical, &plan, control)?, state.task_ctx())
 }

@@ -30,8 +30,8 @@ pub enum SeekError {
         /// Its value.
         limit: u64,
     },
-    /// Snapshots that are still being sent hold too much memory. A retry can succeed.
-    #[error("snapshot: too many snapshots are being sent; retry later")]
+    /// Snapshots that are still being sent hold too much memory, or the memory budget is exhausted. A retry can succeed.
+    #[error("snapshot: not enough memory; retry later")]
     Busy,
     /// The stream or the broker is stopping.
     #[error("the stream is stopping")]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use streamcast_journal::{JobSender, ReaderPoolHandle};
-use streamcast_sys::StreamCounters;
+use streamcast_sys::{SharedMemoryBudget, StreamCounters};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
@@ -32,6 +32,7 @@ pub struct SeekHandle {
     pub(crate) runtime: Handle,
     pub(crate) readers: ReaderPoolHandle,
     pub(crate) jobs: JobSender,
+    pub(crate) memory: Arc<SharedMemoryBudget>,
 }
 
 /// A task on the seek thread. Dropping it cancels the task.
@@ -46,13 +47,14 @@ impl Drop for SeekTask {
 
 impl SeekService {
     /// Starts the thread, which first calls `on_thread_start` and keeps its result until it ends. `indexes` returns the
-    /// key indexes of the streams that are currently served.
+    /// key indexes of the streams that are currently served. They draw from `memory`.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
     pub fn start<G>(
         readers: ReaderPoolHandle,
         jobs: JobSender,
+        memory: Arc<SharedMemoryBudget>,
         indexes: impl Fn() -> Vec<Arc<KeyIndex>> + Send + 'static,
         on_thread_start: impl FnOnce() -> G + Send + 'static,
     ) -> io::Result<Self> {
@@ -61,7 +63,7 @@ impl SeekService {
             .max_blocking_threads(CHECKPOINT_THREADS)
             .thread_name("sc-seek-disk")
             .build()?;
-        let handle = SeekHandle { runtime: runtime.handle().clone(), readers, jobs };
+        let handle = SeekHandle { runtime: runtime.handle().clone(), readers, jobs, memory };
         let (stop, mut stopped) = oneshot::channel();
         let seek = handle.clone();
         std::thread::Builder::new().name("sc-seek".to_owned()).spawn(move || {

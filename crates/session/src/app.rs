@@ -2,6 +2,7 @@
 //! sessions.
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -18,6 +19,7 @@ use streamcast_shards::{
 use streamcast_sys::{LogRateLimiter, ShardCounters, WebSocketCloseCause};
 
 use crate::dependencies::SessionDependencies;
+use crate::feed_budget::{FilteredFeedBudget, ShardMemoryUsage};
 use crate::filter_budget::FilterMemoryBudget;
 use crate::grants::ConnectionGrantTable;
 use crate::hub::{ShardSubscriptionStatus, StreamFanoutHub};
@@ -30,11 +32,7 @@ use crate::output::is_compressible;
 use crate::publisher::PublisherSession;
 use crate::quotas::ConnectionQuotaTable;
 use crate::stream_table::{ServedStream, ServedStreamsSnapshot};
-use crate::subscriber::{STALL_TIMEOUT, SubscriberSession};
-
-/// Largest backlog, in bytes, that is still sent to a subscriber when its stream stops: the size of one full
-/// transaction. More would delay the close frame too long.
-const MAX_FINAL_BACKLOG_BYTES: u64 = 8 << 20;
+use crate::subscriber::SubscriberSession;
 
 /// The shard engine, instantiated for broker sessions.
 pub(crate) type PubSubShardEngine = ShardEngine<ConnectionSession>;
@@ -75,6 +73,8 @@ pub struct PubSubSessionHandler {
     /// Indexes of the streams that may have [conflation timers or filter cleanup](StreamFanoutHub::has_timed_work) pending.
     pub(super) timed_streams: BTreeSet<u32>,
     pub(super) filter_budget: FilterMemoryBudget,
+    pub(super) feed_budget: Rc<FilteredFeedBudget>,
+    pub(super) memory_usage: ShardMemoryUsage,
     pub(super) parser: PublishFrameParser,
     pub(super) index: RowFieldIndex,
     /// Scratch buffer for encoding replies.
@@ -97,9 +97,11 @@ impl PubSubSessionHandler {
     /// Creates the application for one shard.
     #[must_use]
     pub fn new(context: SessionDependencies) -> Self {
-        let streams = context.streams.current();
+        let (streams, memory) = (context.streams.current(), &context.telemetry.memory);
         let mut app = Self {
-            filter_budget: FilterMemoryBudget::new(context.max_shard_filter_bytes),
+            filter_budget: FilterMemoryBudget::new(context.max_shard_filter_bytes, Arc::clone(memory)),
+            feed_budget: Rc::new(FilteredFeedBudget::new(Arc::clone(memory), context.inboxes.len())),
+            memory_usage: ShardMemoryUsage::new(memory),
             job_batch: WriterJobBatch::new(context.shares_core),
             context,
             streams,
@@ -131,7 +133,7 @@ impl PubSubSessionHandler {
             for (hub, stream) in self.hubs.iter_mut().zip(known).filter(|(hub, it)| !Arc::ptr_eq(&hub.stream, it)) {
                 hub.stream = Arc::clone(stream);
             }
-            self.hubs.extend(new.iter().map(|stream| StreamFanoutHub::new(Arc::clone(stream))));
+            self.hubs.extend(new.iter().map(|it| StreamFanoutHub::new(Arc::clone(it), Rc::clone(&self.feed_budget))));
         }
     }
 
@@ -195,7 +197,7 @@ impl PubSubSessionHandler {
 
     /// Ends a connection's publisher or subscriber session, so that only its close frame remains to be sent. Returns
     /// the session if it was a subscriber.
-    fn end_session(&mut self, engine: &mut PubSubShardEngine, id: ConnId) -> Option<Box<SubscriberSession>> {
+    pub(super) fn end_session(&mut self, engine: &mut PubSubShardEngine, id: ConnId) -> Option<Box<SubscriberSession>> {
         let session = engine.session(id)?;
         let ended = if session.is_dropped() { ConnectionSession::Dropped } else { ConnectionSession::Refused };
         let ConnectionSession::Subscriber(subscriber) = std::mem::replace(session, ended) else { return None };
@@ -314,58 +316,6 @@ impl PubSubSessionHandler {
             }
         }
         self.flush_jobs();
-    }
-
-    /// Closes the subscribers of one or all streams. Subscribers that keep up receive their remaining rows first.
-    pub(super) fn stop_subscribers(&mut self, engine: &mut PubSubShardEngine, stream: Option<u32>) {
-        let is_stopping = |served: &ServedStream| stream.is_none_or(|stream| served.index == stream);
-        let mut subscribers = Vec::new();
-        for stream in 0..self.hubs.len() {
-            if is_stopping(&self.hubs[stream].stream) {
-                self.send_conflated(engine, stream as u32);
-                self.hubs[stream].taps.clear();
-                subscribers.extend(self.hubs[stream].subscribers.iter().copied());
-            }
-        }
-        let retracts = stream.and_then(|stream| self.hubs.get(stream as usize)).is_some_and(|it| it.stream.durable());
-        for id in subscribers {
-            if retracts {
-                // Discard the rows still queued for a subscriber that was dropped as too slow. It may take minutes to
-                // read them, and rows erased after the stream stops could no longer be withdrawn.
-                engine.retract_final_frames(id);
-            }
-            if engine.is_closing(id) {
-                continue;
-            }
-            let reads = !engine.is_stalled(id, STALL_TIMEOUT);
-            // On a high-latency link, even a fast subscriber can have a full socket. Measure its lag anyway, so that it
-            // is not mistaken for a slow one and denied its last rows.
-            let behind = engine.sendable_bytes(id).or_else(|| engine.remote_lag_bytes(id).filter(|_| reads));
-            let keeps_up = behind.is_some_and(|bytes| bytes <= MAX_FINAL_BACKLOG_BYTES);
-            if let Some(mut subscriber) = self.end_session(engine, id) {
-                // A subscriber that was dropped during its replay has not been sent its "too slow" close reason yet.
-                let reason = if subscriber.is_dropped { subscriber.too_slow() } else { self.stop_reason() };
-                // Send the backlog before closing if the subscriber keeps up, if it is conflated (its pending rows were
-                // only just queued), or if it is still reading a live-only stream, which cannot be replayed.
-                if keeps_up || subscriber.conflates() || (reads && !subscriber.stream().durable()) {
-                    engine.close_after_feed(id, reason.code(), &reason.reason());
-                } else {
-                    self.close(engine, id, &reason);
-                }
-                subscriber.detach_from_stream();
-            }
-        }
-        for session in engine.closing_sessions() {
-            match session {
-                ConnectionSession::Subscriber(subscriber) if is_stopping(subscriber.stream()) => {
-                    subscriber.detach_from_stream()
-                }
-                ConnectionSession::Publisher(publisher) if is_stopping(&publisher.stream) => {
-                    publisher.detach_from_stream()
-                }
-                _ => {}
-            }
-        }
     }
 }
 

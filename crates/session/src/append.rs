@@ -2,9 +2,11 @@
 //! (docs/reference/protocol.md, "Backpressure").
 
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
 
 use streamcast_proto::EncodedFrameBatch;
-use streamcast_shards::{LaggingSubscriber, LoadSheddingThreshold};
+use streamcast_shards::LoadSheddingThreshold;
+use streamcast_sys::MemoryConsumer;
 
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine};
 
@@ -16,15 +18,20 @@ impl PubSubSessionHandler {
         let hub = &mut self.hubs[stream as usize];
         let is_durable = hub.stream.durable();
         let outcome = hub.append(engine, block, &mut self.index);
-        self.track_timed_work(stream);
-        self.count_shed(&outcome.overrun);
-        // If a filtered feed skipped new rows for lack of memory, its subscribers must replay them. Switch them to
+        self.count_shed(outcome.overrun.len() - outcome.costly);
+        // If a filtered feed skipped new rows for lack of memory or time, its subscribers must replay them. Switch them to
         // replay before advancing the stream's frontier (its end offset on this shard), or they would miss those rows.
         if is_durable {
             outcome.overrun.iter().for_each(|overrun| self.demote(engine, overrun.conn, None));
         } else {
             self.handle_lagging(engine, outcome.overrun);
         }
+        if outcome.costly > 0 {
+            self.counters().costly_shed_total.fetch_add(outcome.costly as u64, Relaxed);
+            self.hubs[stream as usize].remove_unused_filtered_feeds(engine);
+            engine.wake_at(Instant::now());
+        }
+        self.track_timed_work(stream);
         self.hubs[stream as usize].frontier = block.end_offset;
         self.handle_lagging(engine, outcome.lagging);
     }
@@ -38,14 +45,15 @@ impl PubSubSessionHandler {
                 let is_writable = engine.sendable_bytes(lagging.conn).is_some();
                 matches!(engine.session(lagging.conn), Some(ConnectionSession::Subscriber(it)) if !is_writable || it.stream().durable())
             });
-            self.count_shed(&lagging);
+            self.count_shed(lagging.len());
             self.handle_lagging(engine, lagging);
         }
     }
 
-    fn count_shed(&self, shed: &[LaggingSubscriber]) {
-        if !shed.is_empty() {
-            self.counters().shed_total.fetch_add(shed.len() as u64, Relaxed);
+    fn count_shed(&self, subscribers: usize) {
+        if subscribers > 0 {
+            self.counters().shed_total.fetch_add(subscribers as u64, Relaxed);
+            self.context.telemetry.memory.count_refusals(MemoryConsumer::Feeds, subscribers as u64);
         }
     }
 }

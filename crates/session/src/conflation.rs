@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use streamcast_journal::{PageEncodeError, PageEncoder, RowMatcher, RowPage, StoredRow};
-use streamcast_proto::{CompiledFilter, ConflationKey, RowFieldIndex, Schema};
+use streamcast_proto::{CompiledFilter, ConflationKey, EncodedFrameBatch, RowFieldIndex, Schema, row_of_frame};
 use streamcast_sys::throttle;
 
 use crate::output::FrameWriter;
@@ -138,10 +138,29 @@ impl ConflationBuffer {
         let ends = std::mem::take(&mut self.spans).into_iter().map(|span| span.end as u32).collect();
         self.span_by_key.clear();
         // Shrink the key map, so that a burst of distinct conflation keys does not hold memory forever.
-        self.span_by_key.shrink_to(1024);
+        self.span_by_key.shrink_to(64);
         (self.key_bytes, self.live_bytes) = (0, 0);
         self.last_flush = Some(now);
         (std::mem::take(&mut self.frames), ends)
+    }
+}
+
+/// Sets `superseded` to whether each row of `block` is followed by another with the same key.
+pub(super) fn mark_superseded(
+    block: &EncodedFrameBatch,
+    schema: Option<&Schema>,
+    by: &ConflationKey,
+    index: &mut RowFieldIndex,
+    superseded: &mut Vec<bool>,
+) {
+    let (mut seen, mut key) = (HashSet::new(), Vec::new());
+    superseded.resize(block.count(), false);
+    for (number, is_superseded) in superseded.iter_mut().enumerate().rev() {
+        let row = row_of_frame(block.frame(number));
+        index.scan(schema, row);
+        key.clear();
+        by.push(row, index, &mut key);
+        *is_superseded = seen.contains(&key) || !seen.insert(key.clone());
     }
 }
 

@@ -2,9 +2,11 @@
 //! the size of its text.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use streamcast_proto::{CompiledFilter, ParsedRowFilter, RowProjection, WebSocketCloseReason};
 use streamcast_shards::{MemoryUsageCounter, MemoryUsageGuard};
+use streamcast_sys::{MemoryConsumer, SharedMemoryBudget};
 
 use crate::hub::SubscriptionFilterSpec;
 
@@ -12,11 +14,12 @@ use crate::hub::SubscriptionFilterSpec;
 pub(super) struct FilterMemoryBudget {
     max_bytes: u64,
     used: MemoryUsageCounter,
+    shared: Arc<SharedMemoryBudget>,
 }
 
 impl FilterMemoryBudget {
-    pub(super) fn new(max_bytes: u64) -> Self {
-        Self { max_bytes, used: MemoryUsageCounter::default() }
+    pub(super) fn new(max_bytes: u64, shared: Arc<SharedMemoryBudget>) -> Self {
+        Self { max_bytes, used: MemoryUsageCounter::default(), shared }
     }
 
     pub(super) fn used_bytes(&self) -> u64 {
@@ -39,7 +42,11 @@ impl FilterMemoryBudget {
         if let Some(reusable) = reusable.filter(|reusable| reusable.bytes() >= bytes) {
             return Ok(Rc::clone(reusable));
         }
-        if bytes > CompiledFilter::ALWAYS_ADMITTED_BYTES && self.used_bytes() + bytes as u64 > self.max_bytes {
+        let is_large = bytes > CompiledFilter::ALWAYS_ADMITTED_BYTES;
+        if is_large && self.used_bytes() + bytes as u64 > self.max_bytes
+            || !self.shared.admits(MemoryConsumer::Filters, bytes, bytes)
+        {
+            self.shared.count_refusals(MemoryConsumer::Filters, 1);
             // Clients do not retry after close code 4400 (bad request), so use it only for a filter that exceeds the
             // whole filter memory limit.
             return Err(if bytes as u64 > self.max_bytes {

@@ -1,31 +1,32 @@
 //! Per-shard state of a stream: its feeds, its frontier (the offset after the last row fanned out), and whether the
 //! shard currently receives its new rows.
 
+use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, HashMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use streamcast_proto::{
-    CompiledFilter, EncodedFrameBatch, FilterIndex, FrameProjector, RowFieldIndex, RowProjection, WebSocketCloseReason,
-    WireFormat, row_of_frame,
+    CompiledFilter, ConflationKey, FilterIndex, FrameProjector, RowProjection, WebSocketCloseReason, WireFormat,
 };
 use streamcast_shards::{ConnId, FeedId, LaggingSubscriber, MemoryUsageGuard, SubscriberBacklogLimits};
+use streamcast_sys::MemoryConsumer;
 use streamcast_table::ArrowRowFormat;
 
+use self::dispatch::FilteredFeedUsage;
 use crate::app::{ConnectionSession, PubSubShardEngine};
 use crate::conflation::{ConflationBuffer, ConflationSpec};
+use crate::feed_budget::{FilteredFeedBudget, PrincipalWork};
 use crate::message::LiveRowTap;
 use crate::output::RowOutput;
 use crate::stream_table::ServedStream;
 
+mod dispatch;
+
 /// Seconds for which a shard keeps receiving a stream's new rows after its last subscriber has left.
 const INTEREST_LINGER_S: u8 = 5;
-
-/// Memory limit for pending conflated rows, per stream and shard. A feed that exceeds its equal share is flushed early.
-const MAX_CONFLATION_BYTES: usize = 128 << 20;
 
 /// State of a shard's subscription to the newly committed rows of one stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +46,9 @@ type FilteredFeedKey = (String, Option<Arc<ConflationSpec>>, String);
 /// reservation until the filter is removed.
 type FilterMemoryReservation = Option<Rc<MemoryUsageGuard>>;
 
+/// For each row of the batch being appended, whether a later one has the same conflation key. Empty if not computed.
+type SupersededRows = Rc<RefCell<Vec<bool>>>;
+
 struct FilteredFeed {
     feed: FeedId,
     predicate: Arc<CompiledFilter>,
@@ -57,18 +61,12 @@ struct FilteredFeed {
     /// Scratch buffer for the row frames that match this feed's filter, in the batch of rows being appended.
     bytes: Vec<u8>,
     ends: Vec<u32>,
-    /// Memory that this feed uses for the batch of rows being appended; `None` if no row has matched its filter.
-    usage: Option<FilteredFeedMemoryUsage>,
-}
-
-/// Memory that one filtered feed uses for its copy of the batch of rows being appended.
-#[derive(Default)]
-struct FilteredFeedMemoryUsage {
-    /// Net growth of the feed's memory in bytes. A conflated row that supersedes another adds nothing once the
-    /// conflation buffer is compacted.
-    bytes: isize,
-    /// Whether this feed dropped a row that matched its filter because the shard was short of backlog memory.
-    is_overrun: bool,
+    /// `None` if no row of the batch being appended was tested against this feed's filter.
+    usage: Option<FilteredFeedUsage>,
+    /// The principal that created the feed.
+    owner: PrincipalWork,
+    /// Set for a conflated feed without a filter.
+    superseded: Option<SupersededRows>,
 }
 
 /// Subscribers that must be switched to replay or dropped after a batch of rows was appended to their feeds.
@@ -76,8 +74,10 @@ struct FilteredFeedMemoryUsage {
 pub(super) struct LaggingSubscriberLists {
     /// Subscribers that exceed a backlog limit, although their feeds received all of the new rows.
     pub(super) lagging: Vec<LaggingSubscriber>,
-    /// Subscribers whose feeds skipped some of the new rows for lack of memory.
+    /// Subscribers whose feeds skipped some of the new rows for lack of memory or CPU time.
     pub(super) overrun: Vec<LaggingSubscriber>,
+    /// Number of the `overrun` subscribers for which CPU time was lacking.
+    pub(super) costly: usize,
 }
 
 /// Selects the feed for a subscriber, by filter, conflation and output.
@@ -92,6 +92,8 @@ pub(super) struct SubscriptionFilterSpec {
     pub(super) output: Arc<RowOutput>,
     /// Memory reservation for the compiled filter and projection.
     pub(super) reservation: FilterMemoryReservation,
+    /// The subscriber's principal, which is charged for the feed if it creates it.
+    pub(super) owner: PrincipalWork,
 }
 
 impl SubscriptionFilterSpec {
@@ -130,10 +132,13 @@ impl FilteredFeed {
         &mut self,
         engine: &mut PubSubShardEngine,
         (timers, slot_index): (&mut ConflationTimerHeap, u32),
-        max_bytes: usize,
+        (budget, max_bytes): (&FilteredFeedBudget, usize),
     ) -> Vec<LaggingSubscriber> {
         let Some(conflation_buffer) = &self.conflation_buffer else { return Vec::new() };
         let now = Instant::now();
+        if conflation_buffer.memory_bytes() > max_bytes {
+            budget.memory.count_refusals(MemoryConsumer::Conflation, 1);
+        }
         let Some(due) =
             conflation_buffer.due(now).filter(|due| *due > now && conflation_buffer.memory_bytes() <= max_bytes)
         else {
@@ -183,9 +188,14 @@ pub(super) struct StreamFanoutHub {
     by_key: HashMap<FilteredFeedKey, u32>,
     /// Number of conflated feeds.
     conflated: usize,
+    /// Shared by the conflated feeds without a filter that differ only in interval or output.
+    superseded: HashMap<ConflationKey, SupersededRows>,
+    budget: Rc<FilteredFeedBudget>,
+    /// Estimated work of the filtered feeds since they were last examined for shedding.
+    unexamined_work: u64,
     timers: ConflationTimerHeap,
     dispatch: FilterIndex,
-    /// Indexes of the filtered feeds that match at least one row of the batch being appended.
+    /// Indexes of the filtered feeds that have a `usage`.
     touched: Vec<u32>,
     projector: FrameProjector,
     /// The Arrow format of whole rows, once a connection has requested it.
@@ -198,7 +208,7 @@ pub(super) struct StreamFanoutHub {
 }
 
 impl StreamFanoutHub {
-    pub(super) fn new(stream: Arc<ServedStream>) -> Self {
+    pub(super) fn new(stream: Arc<ServedStream>, budget: Rc<FilteredFeedBudget>) -> Self {
         Self {
             stream,
             interest: ShardSubscriptionStatus::Off,
@@ -215,6 +225,9 @@ impl StreamFanoutHub {
             unused_filters: Vec::new(),
             by_key: HashMap::new(),
             conflated: 0,
+            superseded: HashMap::new(),
+            budget,
+            unexamined_work: 0,
             timers: ConflationTimerHeap::new(),
             dispatch: FilterIndex::new(),
             touched: Vec::new(),
@@ -256,7 +269,7 @@ impl StreamFanoutHub {
     /// Pending conflated rows must be [flushed](StreamFanoutHub::flush_conflated_feed) before a subscriber joins.
     pub(super) fn feed(&mut self, engine: &mut PubSubShardEngine, selector: &SubscriptionFilterSpec) -> FeedId {
         let limits = self.limits();
-        let SubscriptionFilterSpec { predicate, conflation, output, reservation } = selector;
+        let SubscriptionFilterSpec { predicate, conflation, output, reservation, owner } = selector;
         match predicate.as_ref().zip(selector.key()) {
             None => *self.feed.get_or_insert_with(|| engine.create_feed(limits)),
             Some((predicate, key)) => {
@@ -266,6 +279,9 @@ impl StreamFanoutHub {
                 let feed = engine.create_feed(limits);
                 let conflation_buffer = conflation.clone().map(ConflationBuffer::new);
                 self.conflated += usize::from(conflation_buffer.is_some());
+                self.budget.conflated_feeds.update(|feeds| feeds + usize::from(conflation_buffer.is_some()));
+                let unfiltered = conflation.as_ref().filter(|_| predicate.key() == CompiledFilter::match_all().key());
+                let superseded = unfiltered.map(|it| Rc::clone(self.superseded.entry(it.key.clone()).or_default()));
                 // Remove one unused filter for each new one, so that subscriber churn cannot grow the filter index
                 // beyond the peak number of feeds.
                 self.remove_unused_filter();
@@ -287,6 +303,8 @@ impl StreamFanoutHub {
                     bytes,
                     ends,
                     usage: None,
+                    owner: Rc::clone(owner),
+                    superseded,
                 });
                 feed
             }
@@ -302,18 +320,13 @@ impl StreamFanoutHub {
             .filter(|reservation| Rc::strong_count(reservation) == 1)
     }
 
-    /// Each conflated feed's share of the conflation memory limit.
-    fn conflation_share_bytes(&self) -> usize {
-        MAX_CONFLATION_BYTES / self.conflated.max(1)
-    }
-
     /// Flushes all conflated feeds, or only those above their memory share, which shrinks as feeds are added. Returns
     /// the lagging subscribers.
     pub(super) fn send_conflated(&mut self, engine: &mut PubSubShardEngine, all: bool) -> Vec<LaggingSubscriber> {
         if self.conflated == 0 {
             return Vec::new();
         }
-        let (now, max_bytes) = (Instant::now(), if all { 0 } else { self.conflation_share_bytes() });
+        let (now, max_bytes) = (Instant::now(), if all { 0 } else { self.budget.conflation_share_bytes() });
         let is_over = |it: &&mut FilteredFeed| {
             it.conflation_buffer.as_ref().is_some_and(|conflation_buffer| conflation_buffer.memory_bytes() > max_bytes)
         };
@@ -328,7 +341,7 @@ impl StreamFanoutHub {
 
     /// Flushes the conflated feeds that are due and sets the next alarm.
     pub(super) fn send_due(&mut self, engine: &mut PubSubShardEngine, now: Instant) -> Vec<LaggingSubscriber> {
-        let (mut lagging, max_bytes) = (Vec::new(), self.conflation_share_bytes());
+        let (mut lagging, max_bytes) = (Vec::new(), self.budget.conflation_share_bytes());
         while let Some(&Reverse((due, slot_index))) = self.timers.peek() {
             if due > now {
                 engine.wake_at(due);
@@ -338,7 +351,8 @@ impl StreamFanoutHub {
             // Ignore a stale timer: its feed may have been removed and the feed's index reused.
             if let Some(filtered) = self.filtered[slot_index as usize].as_mut().filter(|it| it.timer == Some(due)) {
                 filtered.timer = None;
-                lagging.append(&mut filtered.send_or_schedule(engine, (&mut self.timers, slot_index), max_bytes));
+                let timers = (&mut self.timers, slot_index);
+                lagging.append(&mut filtered.send_or_schedule(engine, timers, (&self.budget, max_bytes)));
             }
         }
         lagging
@@ -372,89 +386,6 @@ impl StreamFanoutHub {
         self.filtered.get(slot_index as usize)?.as_ref()
     }
 
-    /// Appends a batch of encoded rows to every feed of the stream. The caller advances the frontier.
-    ///
-    /// Each filtered feed copies its matching rows. Once the copies reach half of the shard's backlog limit, feeds
-    /// above their equal share skip the rest of the batch.
-    pub(super) fn append(
-        &mut self,
-        engine: &mut PubSubShardEngine,
-        block: &EncodedFrameBatch,
-        index: &mut RowFieldIndex,
-    ) -> LaggingSubscriberLists {
-        let mut outcome = LaggingSubscriberLists::default();
-        if let Some(feed) = self.feed {
-            self.stream.counters.peak_lag_frames.fetch_max(engine.lag_frames(feed) as i64, Relaxed);
-            outcome.lagging = engine.append(feed, &block.frames, &block.ends);
-        }
-        if self.by_key.is_empty() {
-            return outcome;
-        }
-        let mut budget_bytes = (engine.max_shard_backlog_bytes() / 2) as isize;
-        let share_bytes = budget_bytes / self.by_key.len() as isize;
-        let schema = self.stream.schema.as_ref();
-        let conflated_bytes = self.conflation_share_bytes();
-        let Self { filtered, dispatch, touched, timers, projector, .. } = self;
-        for number in 0..block.count() {
-            let frame = block.frame(number);
-            let row = row_of_frame(frame);
-            index.scan(schema, row);
-            dispatch.candidates(row, index, |slot_index| {
-                let Some(Some(filtered)) = filtered.get_mut(slot_index as usize) else { return };
-                if !filtered.predicate.matches_indexed(row, index) {
-                    return;
-                }
-                let usage = filtered.usage.get_or_insert_with(|| {
-                    touched.push(slot_index);
-                    FilteredFeedMemoryUsage::default()
-                });
-                let frame = match filtered.output.projection() {
-                    Some(projection) if !usage.is_overrun => projector.project(projection, frame, index),
-                    _ => frame,
-                };
-                usage.is_overrun |= budget_bytes <= 0 && usage.bytes + frame.len() as isize > share_bytes;
-                if usage.is_overrun {
-                    return;
-                }
-                let grown_bytes = if let Some(conflation_buffer) = &mut filtered.conflation_buffer {
-                    let before = conflation_buffer.memory_bytes();
-                    conflation_buffer.insert(frame, row, index);
-                    conflation_buffer.memory_bytes() as isize - before as isize
-                } else {
-                    filtered.bytes.extend_from_slice(frame);
-                    filtered.ends.push(filtered.bytes.len() as u32);
-                    frame.len() as isize
-                };
-                usage.bytes += grown_bytes;
-                budget_bytes -= grown_bytes;
-            });
-        }
-        projector.shrink();
-        let mut lag_frames = 0;
-        for slot_index in touched.drain(..) {
-            let Some(Some(filtered)) = filtered.get_mut(slot_index as usize) else { continue };
-            lag_frames = lag_frames.max(engine.lag_frames(filtered.feed));
-            if filtered.usage.take().is_some_and(|usage| usage.is_overrun) {
-                // This filtered feed skipped rows for lack of memory, so its subscribers must be removed from it.
-                // Append its buffered conflated rows first, because each subscriber's resume offset is computed from
-                // the feed's contents.
-                filtered.send_conflated(engine, Instant::now());
-                outcome.overrun.append(&mut engine.overrun(filtered.feed));
-            } else if filtered.conflation_buffer.is_some() {
-                outcome.lagging.append(&mut filtered.send_or_schedule(engine, (timers, slot_index), conflated_bytes));
-            } else {
-                outcome.lagging.append(&mut filtered.append(engine, &filtered.bytes, &filtered.ends));
-            }
-            filtered.bytes.clear();
-            filtered.ends.clear();
-            // Shrink the scratch buffers, which a large batch of rows may have grown.
-            filtered.bytes.shrink_to(64 * 1024);
-            filtered.ends.shrink_to(4 * 1024);
-        }
-        self.stream.counters.peak_lag_frames.fetch_max(lag_frames as i64, Relaxed);
-        outcome
-    }
-
     /// Lag of the slowest subscriber: in frames on a feed, or in rows if it is replaying.
     pub(super) fn measure_lag(&mut self, engine: &mut PubSubShardEngine) -> i64 {
         let mut lag = self.feeds().map(|feed| engine.lag_frames(feed)).max().unwrap_or(0) as i64;
@@ -484,19 +415,26 @@ impl StreamFanoutHub {
         true
     }
 
-    /// Removes feeds without subscribers. Returns `true` if the stream has had no subscribers for long enough that the
-    /// shard should stop receiving its rows.
-    pub(super) fn remove_unused_feeds(&mut self, engine: &mut PubSubShardEngine) -> bool {
+    /// Removes the filtered feeds that have no subscribers.
+    pub(super) fn remove_unused_filtered_feeds(&mut self, engine: &mut PubSubShardEngine) {
         let unused_before = self.unused_filters.len();
         for (slot_index, slot) in self.filtered.iter_mut().enumerate() {
             if let Some(filtered) = slot.take_if(|filtered| engine.remove_feed(filtered.feed)) {
                 self.conflated -= usize::from(filtered.conflation_buffer.is_some());
+                self.budget.conflated_feeds.update(|feeds| feeds - usize::from(filtered.conflation_buffer.is_some()));
                 self.unused_filters.push((slot_index as u32, filtered.predicate, filtered.reservation));
             }
         }
         if self.unused_filters.len() > unused_before {
             self.by_key.retain(|_, slot_index| self.filtered[*slot_index as usize].is_some());
+            self.superseded.retain(|_, rows| Rc::strong_count(rows) > 1);
         }
+    }
+
+    /// Removes feeds without subscribers. Returns `true` if the stream has had no subscribers for long enough that the
+    /// shard should stop receiving its rows.
+    pub(super) fn remove_unused_feeds(&mut self, engine: &mut PubSubShardEngine) -> bool {
+        self.remove_unused_filtered_feeds(engine);
         if !self.filtered.is_empty() && self.free_slots.len() == self.filtered.len() {
             // Free the allocations, because a stream's per-shard state is never dropped, even after the stream is
             // deleted.

@@ -41,6 +41,7 @@ mod backpressure;
 mod conflation;
 mod dependencies;
 mod erasure;
+mod feed_budget;
 mod filter_budget;
 mod grants;
 mod greeting;
@@ -54,6 +55,7 @@ mod output;
 mod periodic;
 mod publisher;
 mod quotas;
+mod stopping;
 mod stream_table;
 mod subscriber;
 mod tls;
@@ -68,8 +70,8 @@ pub use message::{
 };
 pub use publisher::PublisherSession;
 pub use stream_table::{
-    BrokerPublishLimits, ServedStream, ServedStreamsSnapshot, SharedServedStreams, StreamSettings, WriterQueueWaitList,
-    load_end_offset,
+    BrokerPublishLimits, SCHEMA_MEMORY_FACTOR, ServedStream, ServedStreamsSnapshot, SharedServedStreams,
+    StreamSettings, WriterQueueWaitList, load_end_offset,
 };
 pub use subscriber::SubscriberSession;
 pub use subscriber::range::RangeEvent;

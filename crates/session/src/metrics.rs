@@ -29,7 +29,8 @@ pub(super) fn close_cause(ended: DisconnectCause) -> WebSocketCloseCause {
 
 impl PubSubSessionHandler {
     /// Publishes the shard's metrics at the end of a loop iteration that took `busy_time`.
-    pub(super) fn export_metrics(&self, engine: &PubSubShardEngine, busy_time: Duration) {
+    pub(super) fn export_metrics(&mut self, engine: &PubSubShardEngine, busy_time: Duration) {
+        self.memory_usage.report(engine.backlog_bytes(), self.filter_budget.used_bytes(), self.conflated_bytes);
         let totals = engine.counters;
         let counters = self.counters();
         counters.connections.store(engine.connections() as i64, Relaxed);

@@ -36,6 +36,7 @@ impl PubSubSessionHandler {
     /// has subscribers for. Runs once per second.
     pub(super) fn clean_up_streams(&mut self, engine: &mut PubSubShardEngine) {
         let shard = self.context.shard;
+        self.feed_budget.tick();
         for index in 0..self.hubs.len() {
             let lagging = self.hubs[index].send_conflated(engine, false);
             self.handle_lagging(engine, lagging);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender};
 use streamcast_proto::{OffsetQueryParam, ReplayStartPosition, Schema};
 use streamcast_seek::KeyIndex;
-use streamcast_sys::StreamCounters;
+use streamcast_sys::{BudgetReservation, MemoryConsumer, SharedMemoryBudget, StreamCounters};
 
 use crate::erasure::HighestErasedOffset;
 
@@ -20,6 +20,10 @@ const STARVATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// One part in this many of the journal writer's queue is reserved for streams that have no rows queued, so that busy
 /// streams cannot starve them.
 const IDLE_STREAM_RESERVE_DIVISOR: u64 = 8;
+
+/// Memory of a served stream's compiled schema and table layout, per byte of the schema's text. Measured: 20 for a long
+/// `enum`, 40 for many columns.
+pub const SCHEMA_MEMORY_FACTOR: usize = 32;
 
 /// Per-stream publishing, replay and backpressure settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -457,6 +461,8 @@ pub struct SharedServedStreams {
     current: std::sync::Mutex<Arc<ServedStreamsSnapshot>>,
     /// Number of erasures across all streams.
     pub(super) erasures: AtomicU64,
+    /// Memory of the streams' schemas. Changed only while `current` is locked.
+    schemas: Option<BudgetReservation>,
 }
 
 impl SharedServedStreams {
@@ -468,6 +474,24 @@ impl SharedServedStreams {
             version: AtomicU64::new(1),
             current: std::sync::Mutex::new(Arc::new(table)),
             erasures: AtomicU64::new(0),
+            schemas: None,
+        }
+    }
+
+    /// Makes the streams' schemas count against `budget`.
+    #[must_use]
+    pub fn with_memory_budget(self, budget: &Arc<SharedMemoryBudget>) -> Self {
+        let streams = Self { schemas: Some(budget.reservation(MemoryConsumer::Schemas)), ..self };
+        streams.charge_schemas(&streams.current());
+        streams
+    }
+
+    fn charge_schemas(&self, table: &ServedStreamsSnapshot) {
+        if let Some(reservation) = &self.schemas {
+            let schemas = table.entries().iter().filter_map(|stream| stream.schema.as_ref());
+            let text_bytes: usize = schemas.map(|schema| schema.canonical().len()).sum();
+            reservation.shrink(reservation.bytes());
+            reservation.grow(text_bytes * SCHEMA_MEMORY_FACTOR);
         }
     }
 
@@ -485,6 +509,7 @@ impl SharedServedStreams {
     ) -> Arc<ServedStreamsSnapshot> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         *current = Arc::new(change(&current));
+        self.charge_schemas(&current);
         self.version.fetch_add(1, Ordering::Release);
         Arc::clone(&current)
     }

@@ -17,6 +17,7 @@ use streamcast_sys::WebSocketCloseCause;
 use self::range::RangeState;
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine};
 use crate::conflation::{ConflatingRowFilter, ConflationSpec};
+use crate::feed_budget::PrincipalWork;
 use crate::greeting::EncodedGreeting;
 use crate::hub::{ShardSubscriptionStatus, StreamFanoutHub, SubscriptionFilterSpec};
 use crate::message::SessionInboxMessage;
@@ -195,6 +196,7 @@ impl PubSubSessionHandler {
             conflate.as_ref(),
             columns.as_deref(),
             format,
+            self.feed_budget.principal(self.grants.principal(id)),
         )?;
         if (offset.is_some() || !range.is_empty()) && !stream.durable() {
             return Err(WebSocketCloseReason::NotDurable);
@@ -490,6 +492,7 @@ fn feed_selector(
     conflate: Option<&ConflationQueryParams>,
     columns: Option<&str>,
     format: WireFormat,
+    owner: PrincipalWork,
 ) -> Result<SubscriptionFilterSpec, WebSocketCloseReason> {
     fn refuse(error: impl std::fmt::Display) -> WebSocketCloseReason {
         WebSocketCloseReason::BadRequest { detail: error.to_string() }
@@ -506,7 +509,7 @@ fn feed_selector(
     let output = Arc::new(RowOutput::new(&hub.stream, projection, arrow));
     let has_own_feed = conflation.is_some() || !output.key().is_empty();
     let predicate = predicate.or_else(|| has_own_feed.then(CompiledFilter::match_all));
-    Ok(SubscriptionFilterSpec { predicate: predicate.map(Arc::new), conflation, output, reservation: None })
+    Ok(SubscriptionFilterSpec { predicate: predicate.map(Arc::new), conflation, output, reservation: None, owner })
 }
 
 /// Converts the reason why a replay request was refused into the WebSocket close reason for the subscriber.

@@ -2,7 +2,7 @@
 //!
 //! - CPU placement and priority: [`plan_cores`], [`pin_current_thread`], [`lower_thread_priority`].
 //! - Sharing a core: [`throttle`] for background work, [`ShardWriterYieldFlags`] between a shard and the writer.
-//! - Resource limits: [`cgroup_cpu_quota`], [`cgroup_memory_limit`].
+//! - Resource limits: [`cgroup_cpu_quota`], [`cgroup_memory_limit`], [`SharedMemoryBudget`].
 //! - Files: [`create_dir_durable`], [`remove_durable`], [`IncrementalWritebackWriter`], and [`failpoint`] for crash tests.
 //! - Metrics: [`BrokerTelemetry`], whose counters are atomics that any thread can read.
 //! - Time: [`now_us`], which ignores temporary steps of the system clock.
@@ -11,12 +11,14 @@
 //! Scheduling requests are best effort: the broker stays correct if the kernel refuses them. Functions named `durable`
 //! return only after the directory change has been fsynced.
 
+mod allocator;
 mod cgroup;
 mod clock;
 mod cores;
 mod disk;
 mod failpoints;
 mod histogram;
+mod memory_budget;
 mod pem;
 mod replication_counters;
 mod runtime;
@@ -27,8 +29,9 @@ mod throttling;
 mod tls_roots;
 mod writeback;
 
+pub use allocator::{AccountingAllocator, charge_allocations};
 pub use cgroup::{CgroupCpuQuota, CgroupMemoryLimit, cgroup_cpu_quota, cgroup_memory_limit};
-pub use clock::{clock_ahead_s, now_us, observe_clock};
+pub use clock::{clock_ahead_s, now_us, observe_clock, thread_cpu_time};
 pub use cores::{
     BackgroundNiceLevel, CpuAffinityOptions, CpuAssignmentError, PinnedThreadKind, PriorityBoost, ThreadCpuAssignment,
     allowed_cores, confine_current_thread, format_core_list, lower_thread_priority, parse_core_list,
@@ -41,6 +44,7 @@ pub use disk::{
 };
 pub use failpoints::failpoint;
 pub use histogram::{Log2Histogram, LogLinearHistogramBuckets};
+pub use memory_budget::{BudgetReservation, MemoryConsumer, SharedMemoryBudget};
 pub use pem::{
     KeyPairError, PemFileError, TlsConfigError, add_trust_anchors, load_certificates, parse_certificates, read_pem_file,
 };

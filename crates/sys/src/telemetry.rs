@@ -11,6 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::disk::DiskCounters;
 use crate::histogram::Log2Histogram;
+use crate::memory_budget::SharedMemoryBudget;
 use crate::replication_counters::ReplicationCounters;
 use crate::subscriber_lag::SubscriberLagState;
 
@@ -105,6 +106,8 @@ pub struct BrokerTelemetry {
     pub writer: WriterCounters,
     /// Free space of the data root's file system.
     pub disk: DiskCounters,
+    /// The memory budget and its use.
+    pub memory: Arc<SharedMemoryBudget>,
     /// Progress of the replication log.
     pub replication: ReplicationCounters,
     /// Effective connection limit, after applying the file descriptor limit.
@@ -125,6 +128,7 @@ impl BrokerTelemetry {
             shards: (0..shards).map(|_| ShardCounters::default()).collect(),
             writer: WriterCounters::default(),
             disk: DiskCounters::default(),
+            memory: Arc::default(),
             replication: ReplicationCounters::default(),
             max_connections: AtomicU64::new(0),
             is_reload_unfinished: AtomicBool::new(false),
@@ -476,6 +480,8 @@ pub struct ShardCounters {
     pub demoted_total: AtomicU64,
     /// Subscribers removed from their feeds because the shard's backlog limit was exceeded.
     pub shed_total: AtomicU64,
+    /// Subscribers removed from their feeds because filtered feeds exceeded their share of the CPU time.
+    pub costly_shed_total: AtomicU64,
     /// Open connections that use userspace TLS.
     pub tls_shard_connections: AtomicI64,
     /// Open connections that use kTLS.

@@ -14,6 +14,16 @@ use crate::meter::{MemoryUsageCounter, MemoryUsageGuard};
 /// Maximum size of a segment in bytes. A larger frame gets a segment of its own.
 pub(crate) const SEGMENT_BYTES: usize = 256 * 1024;
 
+/// Limit on the capacity of the empty segments that the feeds of a shard keep for reuse. Segments up to
+/// `SMALL_SEGMENT_BYTES` are always kept.
+const MAX_SPARE_BYTES: u64 = 4 << 20;
+const SMALL_SEGMENT_BYTES: usize = 1024;
+
+thread_local! {
+    /// Capacity of the segments that this shard's feeds have kept for reuse.
+    static SPARE_BYTES: MemoryUsageCounter = MemoryUsageCounter::default();
+}
+
 /// A contiguous buffer of whole frames in a [`FrameRing`].
 #[derive(Debug)]
 pub(crate) struct FrameBufferSegment {
@@ -69,6 +79,8 @@ pub(crate) struct FrameRing {
     start: u64,
     end: u64,
     meter: MemoryUsageCounter,
+    /// Counts the segment that was last kept for reuse in [`SPARE_BYTES`].
+    spare: Option<MemoryUsageGuard>,
     id: FrameRingId,
 }
 
@@ -284,12 +296,18 @@ impl FrameRing {
         }
     }
 
-    /// Clears the last segment for reuse once everything is sent, unless it is still referenced or oversized.
+    /// Clears the last segment for reuse once everything is sent, unless it is still referenced or oversized, or the
+    /// shard has enough spare memory.
     fn recycle_last_segment(&mut self) {
+        let spare = self.spare.get_or_insert_with(|| SPARE_BYTES.with(|total| total.charge(0)));
+        spare.set(0);
         if let Some(mut last) = self.segments.pop_back()
             && let Some(segment) = Rc::get_mut(&mut last)
-            && segment.bytes.get_mut().capacity() <= 2 * SEGMENT_BYTES
+            && let capacity = segment.bytes.get_mut().capacity()
+            && capacity <= 2 * SEGMENT_BYTES
+            && (capacity <= SMALL_SEGMENT_BYTES || SPARE_BYTES.with(MemoryUsageCounter::bytes) < MAX_SPARE_BYTES)
         {
+            spare.set(capacity);
             segment.clear();
             segment.start = self.end;
             self.segments.push_back(last);
@@ -358,6 +376,17 @@ mod tests {
         }
         assert!(ring.segments[0].bytes.borrow().capacity() < 1024);
         assert_eq!(ring.frames_total(), 10_000);
+    }
+
+    #[test]
+    fn idle_rings_keep_bounded_memory() {
+        let mut rings: Vec<_> = (0..100).map(|_| FrameRing::default()).collect();
+        for ring in &mut rings {
+            append(ring, &[&vec![7; SEGMENT_BYTES]]);
+            ring.trim(ring.end());
+        }
+        let kept = rings.iter().filter(|ring| !ring.segments.is_empty()).count();
+        assert_eq!(kept, MAX_SPARE_BYTES as usize / SEGMENT_BYTES);
     }
 
     #[test]

@@ -58,6 +58,12 @@ impl<S> ShardEngine<S> {
         self.feeds.len()
     }
 
+    /// Returns the bytes of frames that a feed still buffers.
+    #[must_use]
+    pub fn retained_bytes(&self, feed: FeedId) -> u64 {
+        self.with_deflate_feed(feed).map(|feed| feed.ring.retained_bytes()).sum()
+    }
+
     /// Subscribes a connection at the end of a feed, leaving any previous feed. A closing connection is not subscribed.
     ///
     /// If `held` is set, new frames are retained for the subscriber but not sent until [`ShardEngine::release`].

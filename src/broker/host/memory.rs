@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use streamcast_sys::{allowed_cores, cgroup_memory_limit};
+use streamcast_sys::{SharedMemoryBudget, allowed_cores, cgroup_memory_limit};
 
 use super::limits;
 use crate::config::{BrokerConfig, MemoryConfig};
@@ -12,6 +12,12 @@ const ARENA_BYTES: u64 = 64 << 20;
 
 /// glibc's default number of malloc arenas per core.
 const DEFAULT_ARENAS_PER_CORE: u64 = 8;
+
+/// Under a memory limit, allocations above this fraction of it are unmapped when they are freed. The maximum is what
+/// glibc adjusts its threshold to.
+const MMAP_THRESHOLD_DIVISOR: u64 = 2048;
+const MIN_MMAP_THRESHOLD_BYTES: u64 = 128 << 10;
+const MAX_MMAP_THRESHOLD_BYTES: u64 = 32 << 20;
 
 /// The configured memory limits, with unset values scaled to fit the cgroup's limit.
 pub(crate) fn effective_limits(config: &BrokerConfig, shards: usize) -> MemoryConfig {
@@ -39,9 +45,26 @@ fn arenas_within(address_bytes: u64) -> libc::c_int {
     (address_bytes / 4 / ARENA_BYTES).min(default).max(1) as libc::c_int
 }
 
-/// Logs the memory limit and the buffer limits derived from it.
-pub(crate) fn log_limits(memory: &MemoryConfig) {
+/// Makes glibc return freed memory to the kernel. By default each arena, and so each thread, keeps up to 64 MiB.
+fn limit_malloc_retention(max_memory_bytes: u64) {
+    let mmap_bytes = (max_memory_bytes / MMAP_THRESHOLD_DIVISOR).max(MIN_MMAP_THRESHOLD_BYTES);
+    if mmap_bytes < MAX_MMAP_THRESHOLD_BYTES {
+        // SAFETY: `mallopt` takes no pointers and sets the values under the allocator's lock.
+        unsafe {
+            libc::mallopt(libc::M_MMAP_THRESHOLD, mmap_bytes as libc::c_int);
+            libc::mallopt(libc::M_TRIM_THRESHOLD, 8 * mmap_bytes as libc::c_int);
+        }
+    }
+}
+
+/// Applies the memory limit, if any, to the shared budget and, in a dedicated process, to the allocator. Logs the buffer
+/// limits derived from it.
+pub(crate) fn apply_limit(memory: &MemoryConfig, budget: &SharedMemoryBudget, is_dedicated_process: bool) {
     let Some(max_memory_bytes) = memory.max_memory_bytes() else { return };
+    budget.set_process_limit(max_memory_bytes);
+    if is_dedicated_process {
+        limit_malloc_retention(max_memory_bytes);
+    }
     tracing::info!(
         max_memory_bytes,
         max_backlog_bytes = memory.max_backlog_bytes(),

@@ -57,7 +57,7 @@ pub(crate) struct StreamManager {
     pub(super) table: Arc<SharedServedStreams>,
     jobs: JobSender,
     inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
-    pub(super) telemetry: Arc<BrokerTelemetry>,
+    pub(crate) telemetry: Arc<BrokerTelemetry>,
     readers: ReaderPoolHandle,
     lake: Arc<TableMaintenanceService>,
     /// Number of streams started in this process.

@@ -16,7 +16,7 @@ use streamcast_seek::SeekHandle;
 use streamcast_session::ServedStream;
 use streamcast_sys::BrokerTelemetry;
 use streamcast_table::{ArrowRowFormat, ParquetCodecError};
-use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::blocking::{BlockingTaskLimiter, panic_error};
 use super::directory::BrokerStreamManager;
@@ -30,7 +30,7 @@ use super::memory_budget::MemoryBudget;
 use super::name;
 use super::read::coalesce::{CommitRateTracker, ReadCache, ReaderWakeupTimer};
 use super::token::CursorCodec;
-use super::validator::CelValidator;
+use super::validator::memory::{CompiledValidatorSlot, ValidatorMemory};
 use super::waiters::CommitWaiters;
 use super::write::fingerprint::RequestFingerprint;
 use super::write::purge::ErasedRowPurgeTasks;
@@ -73,15 +73,15 @@ pub(crate) struct VersionedRowValidator {
     pub version: u64,
     /// CEL source, or `None` if the stream has no validator.
     pub source: Option<String>,
-    /// The compiled validator or the compile error. A validator loaded at startup is compiled by the first insert.
-    pub(super) compiled: OnceCell<Result<Arc<CelValidator>, String>>,
+    /// The compiled validator. If it was loaded at startup or evicted, the next insert compiles it.
+    pub(super) compiled: Arc<CompiledValidatorSlot>,
+    /// Locked while compiling. Holds the error if `source` does not compile.
+    pub(super) compile_error: tokio::sync::Mutex<Option<String>>,
 }
 
 impl VersionedRowValidator {
-    /// Creates a validator version. Pass `validator` if `source` has already been compiled.
-    pub(super) fn new(version: u64, source: Option<String>, validator: Option<CelValidator>) -> Self {
-        let compiled = validator.map(|validator| Ok(Arc::new(validator)));
-        Self { version, source, compiled: OnceCell::new_with(compiled) }
+    pub(super) fn new(version: u64, source: Option<String>) -> Self {
+        Self { version, source, compiled: Arc::default(), compile_error: Default::default() }
     }
 }
 
@@ -115,7 +115,7 @@ impl BatchApiStreamHandle {
     pub(super) fn sync_validator(&self, stored: &StoredValidator) -> Arc<VersionedRowValidator> {
         if stored.version > self.validator().version {
             let source = stored.source.as_deref().map(str::to_owned);
-            self.update_validator(&Arc::new(VersionedRowValidator::new(stored.version, source, None)));
+            self.update_validator(&Arc::new(VersionedRowValidator::new(stored.version, source)));
         }
         self.validator()
     }
@@ -179,6 +179,7 @@ pub struct HttpBatchApiBackend {
     pub(super) erasure_pool: BlockingTaskLimiter,
     /// Compiles validators. A short regex can take seconds if it case-folds all of Unicode.
     pub(super) compile_pool: BlockingTaskLimiter,
+    pub(super) validator_memory: Arc<ValidatorMemory>,
     /// Creates and reopens streams, which waits for the disk and must not queue behind body parsing.
     pub(super) create_pool: BlockingTaskLimiter,
     /// Thread pool for stream deletions. They can wait a long time for background maintenance, so they do not share the
@@ -222,6 +223,7 @@ impl HttpBatchApiBackend {
             seek,
             waiters,
             followers: Arc::default(),
+            validator_memory: Arc::new(ValidatorMemory::new(Arc::clone(&telemetry.memory))),
             telemetry,
             streams: RwLock::default(),
             recorded: Mutex::new(recorded),
@@ -389,7 +391,7 @@ impl HttpBatchApiBackend {
             let (version, source) = recorded.validators.get(&journal_id).cloned().unwrap_or_default();
             (version, source, recorded.hole_counts.get(&journal_id).copied().unwrap_or_default())
         };
-        let validator = VersionedRowValidator::new(version, source, None);
+        let validator = VersionedRowValidator::new(version, source);
         Arc::new(PerStreamSharedMetadata {
             validator: RwLock::new(Arc::new(validator)),
             skipped_offsets: AtomicI64::new(skipped_offsets),

@@ -16,7 +16,9 @@ use cel::{Context, Env, IdedExpr, Program, Value};
 use streamcast_journal::FrameRefusal;
 use streamcast_proto::json::JsonValue;
 use streamcast_proto::{RowBatch, json};
+use streamcast_sys::BudgetReservation;
 
+use self::memory::ValidatorMemory;
 use self::pattern::CompiledRegexes;
 use super::body::InvalidEntries;
 use super::error::BatchApiError;
@@ -40,6 +42,9 @@ const MAX_MEMORY_BYTES: u64 = 64 << 20;
 /// A row of up to this many bytes stays within the validator's memory limit even if every node of the CEL expression
 /// copies it.
 const SHORT_ROW_BYTES: usize = 2048;
+
+/// Estimated memory of one node of a compiled expression.
+const NODE_BYTES: usize = 256;
 
 /// Name of the only variable that a validator can use.
 const VARIABLE: &str = "entry";
@@ -110,6 +115,9 @@ pub(crate) struct CelValidator {
     program: Program,
     complexity: CelExpressionComplexity,
     patterns: Arc<CompiledRegexes>,
+    memory: Arc<ValidatorMemory>,
+    /// The memory of the compiled expression and its regexes.
+    reservation: BudgetReservation,
 }
 
 /// Static cost properties of a CEL expression.
@@ -129,20 +137,20 @@ impl CelValidator {
     /// slow-to-compile regexes are rejected.
     ///
     /// # Errors
-    /// 400 `invalid_validator` with the reason.
-    pub(crate) fn compile_new(source: &str) -> Result<Self, BatchApiError> {
-        Self::compile_with(source, true)
+    /// 400 `invalid_validator` with the reason, or 429 if memory is short.
+    pub(crate) fn compile_new(source: &str, memory: &Arc<ValidatorMemory>) -> Result<Self, BatchApiError> {
+        Self::compile_with(source, true, memory)
     }
 
     /// Compiles a validator that was accepted earlier and loaded from the journal.
     ///
     /// # Errors
-    /// 400 `invalid_validator` with the reason.
-    pub(crate) fn compile_stored(source: &str) -> Result<Self, BatchApiError> {
-        Self::compile_with(source, false)
+    /// 400 `invalid_validator` with the reason, or 429 if memory is short.
+    pub(crate) fn compile_stored(source: &str, memory: &Arc<ValidatorMemory>) -> Result<Self, BatchApiError> {
+        Self::compile_with(source, false, memory)
     }
 
-    fn compile_with(source: &str, is_new: bool) -> Result<Self, BatchApiError> {
+    fn compile_with(source: &str, is_new: bool, memory: &Arc<ValidatorMemory>) -> Result<Self, BatchApiError> {
         let invalid = |reason: String| BatchApiError::new(400, "invalid_validator", reason);
         if source.len() > MAX_EXPRESSION_BYTES {
             return Err(invalid(format!("the validator is longer than {MAX_EXPRESSION_BYTES} bytes")));
@@ -163,9 +171,18 @@ impl CelValidator {
         if complexity.loop_depth > MAX_LOOP_DEPTH {
             return Err(invalid(format!("the validator nests loops more than {MAX_LOOP_DEPTH} levels deep")));
         }
-        let patterns =
-            pattern::compile(analyzer.patterns, is_new).map_err(|reason| invalid(format!("the validator {reason}")))?;
-        Ok(Self { program, complexity, patterns: Arc::new(patterns) })
+        // Only regexes that turn out to be large need a reservation for the compiler's working memory.
+        let compile = |max_bytes| pattern::compile(&analyzer.patterns, is_new, max_bytes);
+        let (patterns, mut reservation) = match compile(pattern::SMALL_TOTAL_BYTES) {
+            Ok(patterns) => (patterns, memory.reserve(0)?),
+            Err(_) => {
+                let reservation = memory.reserve(2 * pattern::MAX_TOTAL_BYTES)?;
+                let patterns = compile(pattern::MAX_TOTAL_BYTES);
+                (patterns.map_err(|reason| invalid(format!("the validator {reason}")))?, reservation)
+            }
+        };
+        reservation.resize(source.len() + complexity.nodes as usize * NODE_BYTES + pattern::compiled_bytes(&patterns));
+        Ok(Self { program, complexity, patterns: Arc::new(patterns), memory: Arc::clone(memory), reservation })
     }
 
     /// Returns true if validating a body of this size is fast enough to run on the HTTP thread.
@@ -177,7 +194,7 @@ impl CelValidator {
     /// Evaluates the validator for each canonical row, stopping after [`MAX_FAILURES`] failures.
     ///
     /// # Errors
-    /// 422 listing the failed entries, or 503 if `deadline` passes.
+    /// 422 listing the failed entries, 429 if memory is short, or 503 if `deadline` passes.
     pub(crate) fn check(&self, rows: &RowBatch, deadline: Instant) -> Result<(), BatchApiError> {
         match self.find_failures(rows, deadline)? {
             (failures, _) if failures.is_empty() => Ok(()),
@@ -192,8 +209,15 @@ impl CelValidator {
         deadline: Instant,
     ) -> Option<FrameRefusal> {
         let context = Context::with_env(Arc::clone(&ENVIRONMENT));
+        let _caches = match self.reserve_regex_caches() {
+            Ok(reservation) => reservation,
+            Err(error) => return Some(FrameRefusal::Unavailable(error.message)),
+        };
         let check = |(index, row)| {
-            let checked = self.check_row(&context, row);
+            let checked = match self.check_row(&context, row) {
+                Ok(checked) => checked,
+                Err(error) => return Some(FrameRefusal::Unavailable(error.message)),
+            };
             if Instant::now() > deadline {
                 return Some(FrameRefusal::Unavailable("validation timed out; send smaller frames".to_owned()));
             }
@@ -243,14 +267,19 @@ impl CelValidator {
     /// Evaluates the CEL validator on `rows`. Returns the indexes and reasons of up to [`MAX_FAILURES`] rejected rows,
     /// and true if it stopped before checking all rows.
     fn find_failures(&self, rows: &RowBatch, deadline: Instant) -> Result<(InvalidEntries, bool), BatchApiError> {
+        let _caches = self.reserve_regex_caches()?;
         pattern::with_patterns(&self.patterns, deadline, || self.check_rows(rows, deadline))
+    }
+
+    fn reserve_regex_caches(&self) -> Result<Option<BudgetReservation>, BatchApiError> {
+        self.complexity.uses_regex.then(|| self.memory.reserve(pattern::matching_bytes(&self.patterns))).transpose()
     }
 
     fn check_rows(&self, rows: &RowBatch, deadline: Instant) -> Result<(InvalidEntries, bool), BatchApiError> {
         let context = Context::with_env(Arc::clone(&ENVIRONMENT));
         let mut failures = Vec::new();
         for (index, row) in rows.iter().enumerate() {
-            let checked = self.check_row(&context, row);
+            let checked = self.check_row(&context, row)?;
             // Check the deadline before the result, so that an evaluation that ran out of time is not reported as an
             // invalid entry.
             if Instant::now() > deadline {
@@ -267,25 +296,35 @@ impl CelValidator {
         Ok((failures, false))
     }
 
-    fn check_row(&self, context: &Context<'_, '_>, row: &[u8]) -> Result<(), String> {
-        let entry = json::parse(row).map_err(|error| error.to_string())?;
+    /// Returns the verdict on one row, or fails if the memory to evaluate it is not available.
+    fn check_row(&self, context: &Context<'_, '_>, row: &[u8]) -> Result<Result<(), String>, BatchApiError> {
+        let entry = match json::parse(row) {
+            Ok(entry) => entry,
+            Err(error) => return Ok(Err(error.to_string())),
+        };
         // Skip cost estimation if the row is short and the CEL expression has no loops and builds no large values: it
         // cannot exceed the limits.
-        if self.complexity.allocates || self.complexity.loop_depth > 0 || row.len() > SHORT_ROW_BYTES {
-            let cost = cost::estimate_cost(self.program.expression(), VARIABLE, &entry);
-            if cost.memory_bytes > MAX_MEMORY_BYTES {
-                return Err(format!(
-                    "the validator would need more than {} MiB for this entry",
-                    MAX_MEMORY_BYTES >> 20
-                ));
-            }
-            if cost.steps > MAX_STEPS_PER_ENTRY {
-                let steps = cost.steps;
-                return Err(format!(
-                    "the validator would take {steps} steps for this entry; the limit is {MAX_STEPS_PER_ENTRY}"
-                ));
-            }
+        if !self.complexity.allocates && self.complexity.loop_depth == 0 && row.len() <= SHORT_ROW_BYTES {
+            return Ok(self.evaluate(context, entry));
         }
+        let cost = cost::estimate_cost(self.program.expression(), VARIABLE, &entry);
+        if cost.memory_bytes > MAX_MEMORY_BYTES {
+            return Ok(Err(format!(
+                "the validator would need more than {} MiB for this entry",
+                MAX_MEMORY_BYTES >> 20
+            )));
+        }
+        if cost.steps > MAX_STEPS_PER_ENTRY {
+            let steps = cost.steps;
+            return Ok(Err(format!(
+                "the validator would take {steps} steps for this entry; the limit is {MAX_STEPS_PER_ENTRY}"
+            )));
+        }
+        let _values = self.memory.reserve(cost.memory_bytes as usize)?;
+        Ok(self.evaluate(context, entry))
+    }
+
+    fn evaluate(&self, context: &Context<'_, '_>, entry: JsonValue) -> Result<(), String> {
         let mut scope = context.new_inner_scope();
         scope.add_variable_from_value(VARIABLE, value(entry));
         match self.program.execute(&scope) {
@@ -441,6 +480,7 @@ fn path(expression: &IdedExpr) -> Option<String> {
 pub(crate) mod cost;
 pub(crate) mod duration;
 pub(crate) mod macros;
+pub(crate) mod memory;
 pub(crate) mod pattern;
 pub(crate) mod regex_cost;
 #[cfg(test)]

@@ -111,6 +111,12 @@ impl FilterIndex {
         }
     }
 
+    /// Returns the number of lookups that [`FilterIndex::candidates`] makes for a row.
+    #[must_use]
+    pub fn column_count(&self) -> usize {
+        self.columns.len()
+    }
+
     /// Calls `candidate` once with the id of each filter that may match `row`. Every matching filter is included;
     /// confirm a candidate with [`CompiledFilter::matches_indexed`].
     #[inline]

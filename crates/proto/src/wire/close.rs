@@ -96,7 +96,7 @@ pub enum WebSocketCloseReason {
     },
     /// 1000: all rows before the subscription's `until` time have been sent.
     UntilReached,
-    /// 1013: a snapshot cannot be completed now, because rows were erased or too many snapshots are being sent.
+    /// 1013: a snapshot cannot be completed now, because rows were erased or memory is short.
     SnapshotInterrupted,
     /// 1001: the stream is being stopped.
     StreamStopping,

@@ -1,5 +1,5 @@
-//! Inserts cancellation checks after every operator and into join conditions, accounts for window buffers, and
-//! bounds repeated values.
+//! Inserts cancellation checks after every operator and into join conditions, accounts for window buffers and
+//! allocations, and bounds repeated values.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,11 +7,13 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use datafusion::common::internal_err;
-use datafusion::common::tree_node::Transformed;
+use datafusion::common::tree_node::{Transformed, TreeNode as _};
 use datafusion::error::Result;
 use datafusion::execution::memory_pool::MemoryConsumer;
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
-use datafusion::logical_expr::LogicalPlan;
+use datafusion::logical_expr::expr_rewriter::NamePreserver;
+use datafusion::logical_expr::utils::merge_schema;
+use datafusion::logical_expr::{Expr, ExprSchemable as _, LogicalPlan};
 use datafusion::physical_plan::coop::make_cooperative;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion::physical_plan::windows::{BoundedWindowAggExec, WindowAggExec};
@@ -21,6 +23,8 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use super::control::QueryControl;
 use super::functions::{expanded_bytes, inspect, reset_allocation_budget};
 use super::repetition::{Constants, RepeatedValues, RepetitionCheck};
+use super::row_size::fixed_bytes;
+use crate::error::QueryError;
 
 /// Adds a checkpoint to each join condition. A join that rejects all pairs of rows produces no batches.
 pub(crate) fn add_join_checkpoints(plan: LogicalPlan, control: &Arc<QueryControl>) -> Result<LogicalPlan> {
@@ -31,6 +35,31 @@ pub(crate) fn add_join_checkpoints(plan: LogicalPlan, control: &Arc<QueryControl
             Ok(Transformed::yes(LogicalPlan::Join(join)))
         }
         other => Ok(Transformed::no(other)),
+    })?;
+    Ok(rewritten.data)
+}
+
+/// Checks the query's memory after each expression that computes values of variable size. One operator can evaluate
+/// hundreds of them before it produces a batch.
+pub(crate) fn add_memory_checks(plan: LogicalPlan, control: &Arc<QueryControl>) -> Result<LogicalPlan> {
+    let rewritten = plan.transform_up_with_subqueries(|node| {
+        use LogicalPlan::{Aggregate, Filter, Join, Projection, Sort, Window};
+        if !matches!(node, Aggregate(_) | Filter(_) | Join(_) | Projection(_) | Sort(_) | Window(_)) {
+            return Ok(Transformed::no(node));
+        }
+        let (schema, names) = (merge_schema(&node.inputs()), NamePreserver::new(&node));
+        let add_check = |expr: Expr| {
+            let computes = matches!(expr, Expr::ScalarFunction(_) | Expr::Case(_) | Expr::Cast(_) | Expr::TryCast(_));
+            if !computes || !expr.get_type(&schema).is_ok_and(|data_type| fixed_bytes(&data_type).is_none()) {
+                return Ok(Transformed::no(expr));
+            }
+            let heap = control.heap.clone();
+            Ok(Transformed::yes(inspect("checked", expr, move |_| heap.check().map_err(QueryError::into_datafusion))))
+        };
+        node.map_expressions(|expr| {
+            let name = names.save(&expr);
+            Ok(expr.transform_up(add_check)?.update_data(|expr| name.restore(expr)))
+        })
     })?;
     Ok(rewritten.data)
 }
@@ -113,7 +142,8 @@ impl ExecutionPlan for CheckpointExec {
             consumed[partition].store(0, Relaxed);
             (consumed, MemoryConsumer::new("window").register(context.memory_pool()))
         });
-        let mut repetition = RepetitionCheck::new(repeated, &context);
+        let mut repetition = RepetitionCheck::new(repeated, &context, control.heap.clone());
+        let heap = control.heap.clone();
         let (mut rows, mut bytes) = (0, 0);
         let batches = self.input.execute(partition, context)?.map(move |batch| -> Result<_> {
             control.checkpoint()?;
@@ -133,7 +163,9 @@ impl ExecutionPlan for CheckpointExec {
             Ok(stream::iter(parts).map(Ok))
         });
         // Each part has its own budget, and the check may have evaluated the arguments of window functions.
-        let batches = batches.try_flatten().inspect(|_| reset_allocation_budget());
+        let mut batches = batches.try_flatten().inspect(|_| reset_allocation_budget()).boxed();
+        // Some operators poll their input in tasks of their own.
+        let batches = stream::poll_fn(move |context| heap.charge(|| batches.poll_next_unpin(context)));
         Ok(make_cooperative(Box::pin(RecordBatchStreamAdapter::new(self.schema(), batches))))
     }
 }

@@ -10,6 +10,7 @@ use streamcast_sys::throttle;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::functions::reset_allocation_budget;
+use super::heap::QueryHeap;
 use crate::error::QueryError;
 
 /// Signals that a query was cancelled or has timed out.
@@ -42,18 +43,19 @@ impl CancellationToken {
 #[derive(Debug)]
 pub(crate) struct QueryControl {
     cancellation: Arc<CancellationToken>,
+    pub(super) heap: Arc<QueryHeap>,
     _slot: OwnedSemaphorePermit,
 }
 
 impl QueryControl {
-    pub(crate) fn new(cancellation: Arc<CancellationToken>, slot: OwnedSemaphorePermit) -> Self {
-        Self { cancellation, _slot: slot }
+    pub(crate) fn new(cancellation: Arc<CancellationToken>, heap: Arc<QueryHeap>, slot: OwnedSemaphorePermit) -> Self {
+        Self { cancellation, heap, _slot: slot }
     }
 
     /// Called between two batches of work. Fails if the query should stop.
     pub(crate) fn checkpoint(&self) -> Result<(), DataFusionError> {
         throttle();
         reset_allocation_budget();
-        self.cancellation.check().map_err(QueryError::into_datafusion)
+        self.cancellation.check().and_then(|()| self.heap.check()).map_err(QueryError::into_datafusion)
     }
 }

@@ -4,6 +4,7 @@
 //! memory pool. Before an operator receives a batch, the size of the values times the number of copies in one output
 //! batch is compared with the memory limit.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
@@ -21,7 +22,9 @@ use datafusion::physical_plan::unnest::{ListUnnest, UnnestExec};
 use datafusion::physical_plan::windows::{BoundedWindowAggExec, WindowAggExec};
 use datafusion::physical_plan::{ExecutionPlan, WindowExpr};
 
+use super::heap::QueryHeap;
 use super::row_size::{fixed_bytes, max_value_bytes, row_bytes, unnested_rows};
+use crate::error::QueryError;
 
 /// Lower bound of the limit, so that a full batch of 8 KiB rows passes with any memory limit.
 const MIN_LIMIT_BYTES: usize = 64 << 20;
@@ -146,6 +149,7 @@ impl RepeatedValues {
 /// Checks the batches of one partition of an operator's input.
 pub(super) struct RepetitionCheck {
     values: RepeatedValues,
+    heap: Arc<QueryHeap>,
     limit_bytes: usize,
     batch_rows: usize,
     /// Number of rows so far. For `unnest`, of its output.
@@ -155,17 +159,21 @@ pub(super) struct RepetitionCheck {
 }
 
 impl RepetitionCheck {
-    pub(super) fn new(values: RepeatedValues, context: &TaskContext) -> Self {
+    pub(super) fn new(values: RepeatedValues, context: &TaskContext, heap: Arc<QueryHeap>) -> Self {
         let limit_bytes = match context.memory_pool().memory_limit() {
             MemoryLimit::Finite(bytes) => bytes.max(MIN_LIMIT_BYTES),
             MemoryLimit::Infinite | MemoryLimit::Unknown => usize::MAX,
         };
-        Self { values, limit_bytes, batch_rows: context.session_config().batch_size(), rows: 0, max_row_bytes: 0 }
+        Self { values, heap, limit_bytes, batch_rows: context.session_config().batch_size(), rows: 0, max_row_bytes: 0 }
     }
 
     /// Returns `batch` in the parts that the operator may receive, or fails if its copies could exceed the limit.
     /// `pending_rows` is the number of rows that the operator can process at once, including those of `batch`.
     pub(super) fn admit(&mut self, batch: RecordBatch, pending_rows: usize) -> Result<Vec<RecordBatch>> {
+        // A column that is selected many times is shared until an operator copies the batch.
+        let mut seen = HashSet::new();
+        let duplicates = batch.columns().iter().filter(|column| !seen.insert(Arc::as_ptr(column).cast::<()>()));
+        self.check("a select list", duplicates.map(|column| super::expanded_bytes(column)).sum())?;
         if let Repetition::Unnest(lists) = self.values.repetition.clone() {
             return self.split_for_unnest(&batch, &lists);
         }
@@ -259,6 +267,6 @@ impl RepetitionCheck {
                 "{what} could repeat large values into more than {limit} bytes for one batch of rows"
             );
         }
-        Ok(())
+        self.heap.expect_batch(bytes).map_err(QueryError::into_datafusion)
     }
 }

@@ -109,7 +109,7 @@ fn queries_beyond_the_concurrency_limit_are_refused() {
     let database = Database::with_limits(&[], QueryLimits { max_concurrent: 1, ..QueryLimits::default() });
     let request = QueryRequest::new("SELECT * FROM range(9000000000000000000)", OutputFormat::Csv);
     let unread = streamcast_sys::block_on(database.engine.execute(database.source.clone(), request)).unwrap().unwrap();
-    assert_eq!(database.error("SELECT 1"), QueryError::Busy(1));
+    assert_eq!(database.error("SELECT 1"), QueryError::Busy("1 queries are already running".to_owned()));
     drop(unread);
     wait_until_idle(&database, "the unread query");
     assert_eq!(database.rows("SELECT 1"), "1");

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use streamcast_journal::ReplayFilter;
 use streamcast_proto::{ConflationKey, Schema};
-use streamcast_sys::{StreamCounters, spawn_blocking};
+use streamcast_sys::{MemoryConsumer, StreamCounters, spawn_blocking};
 use tokio::sync::Mutex;
 
 use super::checkpoint::{IndexCheckpoint, header};
@@ -186,7 +186,7 @@ impl KeyIndex {
             Err(error) => {
                 tracing::warn!(stream = log.counters.name, %error, "cannot update the key index");
                 state.failed_at = Some(Instant::now());
-                if matches!(error, SeekError::TooLarge { .. }) {
+                if matches!(error, SeekError::TooLarge { .. } | SeekError::Busy) {
                     (state.table, state.overflow) = (None, Some((error.clone(), offsets)));
                 }
             }
@@ -204,7 +204,11 @@ impl KeyIndex {
         log: &StreamLog,
         offsets: Range<i64>,
     ) -> Result<(), SeekError> {
-        let empty = |offsets| LatestRowTable::new(&self.spec, &self.memory, offsets);
+        let empty = |offsets| {
+            let mut table = LatestRowTable::new(&self.spec, &self.memory, offsets);
+            table.reservation = Some(log.seek.memory.reservation(MemoryConsumer::LatestValues));
+            table
+        };
         // The table lacks rows if earlier ones have become available.
         state.table.take_if(|table| table.earliest > offsets.start);
         if state.table.is_none() && state.overflow.is_none() {

@@ -4,9 +4,11 @@ use std::collections::HashMap;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_journal::StoredRow;
 use streamcast_proto::RowFieldIndex;
+use streamcast_sys::{BudgetReservation, MemoryConsumer};
 
 use super::checkpoint::IndexCheckpoint;
 use super::index::KeyIndexSpec;
@@ -30,6 +32,8 @@ struct KeyEntry {
 pub(super) struct LatestRowTable {
     spec: Arc<KeyIndexSpec>,
     memory: Arc<AtomicU64>,
+    /// Covers `memory`, which includes the snapshots. `None` for a temporary table, which another one covers.
+    pub(super) reservation: Option<BudgetReservation>,
     by_key: HashMap<Box<[u8]>, KeyEntry>,
     pub(super) bytes: u64,
     pub(super) earliest: i64,
@@ -40,7 +44,15 @@ impl LatestRowTable {
     /// Creates a table without rows. The rows that are added count in `memory` for as long as they exist.
     pub(super) fn new(spec: &Arc<KeyIndexSpec>, memory: &Arc<AtomicU64>, offsets: Range<i64>) -> Self {
         let (spec, memory) = (Arc::clone(spec), Arc::clone(memory));
-        Self { spec, memory, by_key: HashMap::new(), bytes: 0, earliest: offsets.start, end: offsets.end }
+        Self {
+            spec,
+            memory,
+            reservation: None,
+            by_key: HashMap::new(),
+            bytes: 0,
+            earliest: offsets.start,
+            end: offsets.end,
+        }
     }
 
     /// Returns the latest rows in no particular order.
@@ -87,7 +99,7 @@ impl LatestRowTable {
             self.replace_erased(log, &log.erased(self.end..offsets.end).await?).await?;
         }
         self.end = offsets.end;
-        Ok(())
+        self.check_limits()
     }
 
     /// Replaces each latest row that is among the sorted `erased` offsets by the previous row of its key, if any.
@@ -162,12 +174,18 @@ impl LatestRowTable {
         }
     }
 
-    fn check_limits(&self) -> Result<(), SeekError> {
+    fn check_limits(&mut self) -> Result<(), SeekError> {
         if self.by_key.len() as u64 > self.spec.max_keys {
             return Err(SeekError::TooLarge { setting: "max_keys", limit: self.spec.max_keys });
         }
         if self.bytes > self.spec.max_bytes {
             return Err(SeekError::TooLarge { setting: "max_snapshot_bytes", limit: self.spec.max_bytes });
+        }
+        if let Some(reservation) = &mut self.reservation
+            && !reservation.try_resize(self.memory.load(Relaxed) as usize)
+        {
+            reservation.budget().count_refusals(MemoryConsumer::LatestValues, 1);
+            return Err(SeekError::Busy);
         }
         Ok(())
     }

@@ -24,7 +24,10 @@ use super::regex_cost::UNICODE_CHARS;
 
 /// Memory limit in bytes for all compiled regexes of one validator. Their DFA caches may take as much again on each
 /// matching thread.
-const MAX_TOTAL_BYTES: usize = 16 << 20;
+pub(super) const MAX_TOTAL_BYTES: usize = 16 << 20;
+
+/// Size up to which the regexes of a validator compile without a reservation of memory.
+pub(super) const SMALL_TOTAL_BYTES: usize = 1 << 20;
 
 /// Memory limit in bytes for a regex taken from an entry, which keeps its compile time to about half a millisecond.
 const MAX_DYNAMIC_BYTES: usize = 128 << 10;
@@ -107,18 +110,18 @@ enum RegexCompileError {
 /// # Errors
 /// Fails if a regex is invalid, too large or too slow to compile. The text is worded to follow "the validator" in the
 /// error message.
-pub(crate) fn compile(texts: Vec<String>, is_new: bool) -> Result<CompiledRegexes, String> {
+pub(crate) fn compile(texts: &[String], is_new: bool, max_bytes: usize) -> Result<CompiledRegexes, String> {
     let cache_bytes = MAX_CACHE_BYTES.min(MAX_TOTAL_BYTES / texts.len().max(1));
-    let (mut patterns, mut left) = (CompiledRegexes::new(), MAX_TOTAL_BYTES);
+    let (mut patterns, mut left) = (CompiledRegexes::new(), max_bytes);
     let mut budget = if is_new { RegexCompileBudget::NEW } else { RegexCompileBudget::UNLIMITED };
     for text in texts {
-        if patterns.contains_key(&text) {
+        if patterns.contains_key(text) {
             continue;
         }
-        match CompiledRegex::compile(&text, left, cache_bytes, &mut budget) {
+        match CompiledRegex::compile(text, left, cache_bytes, &mut budget) {
             Ok(pattern) => {
                 left = left.saturating_sub(pattern.fallback.get_nfa().memory_usage());
-                patterns.insert(text, pattern);
+                patterns.insert(text.clone(), pattern);
             }
             Err(RegexCompileError::TooLarge) => {
                 return Err(format!(
@@ -142,6 +145,17 @@ pub(crate) fn compile(texts: Vec<String>, is_new: bool) -> Result<CompiledRegexe
         }
     }
     Ok(patterns)
+}
+
+/// Returns the memory of compiled regexes.
+pub(super) fn compiled_bytes(patterns: &CompiledRegexes) -> usize {
+    patterns.values().map(|pattern| pattern.fallback.get_nfa().memory_usage()).sum()
+}
+
+/// Estimates the memory of one thread that matches `patterns`: the DFA caches, and the sets of NFA states.
+pub(super) fn matching_bytes(patterns: &CompiledRegexes) -> usize {
+    let caches: usize = patterns.values().map(|pattern| pattern.dfa.get_config().get_cache_capacity()).sum();
+    caches + 2 * compiled_bytes(patterns)
 }
 
 /// Rewrites `\d`, `\w`, `\s` and `\b` to their ASCII forms. CEL specifies RE2 semantics, whereas the regex crate

@@ -4,6 +4,14 @@ use std::time::Duration;
 
 use super::*;
 
+fn compile_new(source: &str) -> Result<CelValidator, BatchApiError> {
+    CelValidator::compile_new(source, &Arc::default())
+}
+
+fn compile_stored(source: &str) -> Result<CelValidator, BatchApiError> {
+    CelValidator::compile_stored(source, &Arc::default())
+}
+
 fn rows(texts: &[&str]) -> RowBatch {
     let mut batch = RowBatch::default();
     for text in texts {
@@ -15,7 +23,7 @@ fn rows(texts: &[&str]) -> RowBatch {
 }
 
 fn failing(source: &str, texts: &[&str]) -> Vec<u64> {
-    let validator = CelValidator::compile_stored(source).expect("compiles");
+    let validator = compile_stored(source).expect("compiles");
     match validator.check(&rows(texts), Instant::now() + Duration::from_secs(20)) {
         Ok(()) => Vec::new(),
         Err(error) => {
@@ -98,7 +106,7 @@ fn invalid_expressions_are_rejected() {
     .into_iter()
     .chain([deep, &long, &many])
     {
-        let error = CelValidator::compile_new(source).expect_err(source);
+        let error = compile_new(source).expect_err(source);
         assert_eq!((error.status, error.code), (400, "invalid_validator"), "{source}: {error}");
     }
 }
@@ -213,7 +221,7 @@ fn exponential_growth_is_rejected_before_evaluation() {
 fn literal_regexes_compile_once_and_dynamic_ones_are_limited() {
     // This regex takes milliseconds to compile, so compiling it for each row would exceed the deadline.
     let source = r"entry.id.matches('^[\\pL.-]{1,128}$') && !entry.id.matches('^b')";
-    let validator = CelValidator::compile_stored(source).expect("compiles");
+    let validator = compile_stored(source).expect("compiles");
     assert_eq!(validator.patterns.len(), 2);
     assert_eq!(failing(source, &vec![r#"{"id":"a-b"}"#; 20_000]), [0_u64; 0]);
     assert_eq!(failing("entry.id.matches(entry.p)", &[r#"{"id":"a","p":"^[\\pL.-]{1,128}$"}"#]), [0]);
@@ -310,19 +318,19 @@ fn regex_compile_cost_is_bounded_up_front() {
     let validator = |pattern: &str| format!("entry.s.matches(r'{pattern}')");
     // The compile budget covers all regexes of a validator together.
     for source in [validator(&wide(500)), [20, 21].map(|times| validator(&wide(times))).join(" || ")] {
-        let error = CelValidator::compile_new(&source).expect_err("seconds");
+        let error = compile_new(&source).expect_err("seconds");
         assert_eq!((error.status, error.code), (400, "invalid_validator"), "{error}");
         assert!(error.message.contains("before the first (?i)"), "{error}");
     }
-    assert!(CelValidator::compile_stored(&validator(&wide(33))).is_ok(), "a stored validator has no compile budget");
+    assert!(compile_stored(&validator(&wide(33))).is_ok(), "a stored validator has no compile budget");
     // A class with many ranges that compiles to few NFA states.
     let class: String =
         (0..1331).filter_map(|n| char::from_u32((1 + n / 121) << 12 | (n / 11 % 11) << 6 | (n % 11) << 1)).collect();
-    let error = CelValidator::compile_new(&validator(&format!("[{class}]{{30000}}"))).expect_err("seconds");
+    let error = compile_new(&validator(&format!("[{class}]{{30000}}"))).expect_err("seconds");
     assert!(error.message.contains("too long to compile"), "{error}");
-    assert!(CelValidator::compile_new(&validator(&format!("(?i){}", r"a[\s\S]*".repeat(100)))).is_ok());
+    assert!(compile_new(&validator(&format!("(?i){}", r"a[\s\S]*".repeat(100)))).is_ok());
     let usual = validator(r"(?i)^\pL+ é[\s\S]*[^\W]\S$");
-    assert!(CelValidator::compile_new(&usual).is_ok());
+    assert!(compile_new(&usual).is_ok());
     assert_eq!(failing(&usual, &[r#"{"s":"a É\nb!"}"#, r#"{"s":"a E\nb!"}"#]), [1]);
     let entries = [4, 5].map(|times| serde_json::json!({"s": "abcde", "p": wide(times)}).to_string());
     assert_eq!(failing("entry.s.matches(entry.p)", &[&entries[0], &entries[1]]), [1]);
@@ -333,10 +341,10 @@ fn regex_memory_and_match_time_are_bounded() {
     let started = Instant::now();
     // The memory limit covers all regexes together: each one alone is accepted.
     let many: Vec<String> = (0..60).map(|more| format!(r"entry.s.matches('\\pL{{{}}}')", 150 + more)).collect();
-    let error = CelValidator::compile_new(&many.join(" || ")).expect_err("gigabytes");
+    let error = compile_new(&many.join(" || ")).expect_err("gigabytes");
     assert_eq!((error.status, error.code), (400, "invalid_validator"), "{error}");
     assert!(error.message.contains("smaller repetition counts"), "{error}");
-    assert!(CelValidator::compile_stored(&many.join(" || ")).is_err());
+    assert!(compile_stored(&many.join(" || ")).is_err());
     assert_eq!(failing(&many[0], &[r#"{"s":"a"}"#]), [0]);
     // Every input character creates a new DFA state, which forces the slow PikeVM fallback.
     let mut random = 1_u32;
@@ -355,7 +363,7 @@ fn regex_memory_and_match_time_are_bounded() {
 
 #[test]
 fn only_cheap_validators_run_inline() {
-    let is_quick = |source: &str, bytes| CelValidator::compile_stored(source).expect("compiles").can_run_inline(bytes);
+    let is_quick = |source: &str, bytes| compile_stored(source).expect("compiles").can_run_inline(bytes);
     assert!(is_quick("entry.a == 1 && entry.b != ''", 1_000));
     assert!(!is_quick("entry.a == 1 && entry.b != ''", 30_000));
     assert!(!is_quick("entry.s.matches('^a$')", 100) && !is_quick("entry.l.all(x, x > 0)", 100));
@@ -363,7 +371,7 @@ fn only_cheap_validators_run_inline() {
 
 #[test]
 fn failure_indexes_account_for_schema_violations() {
-    let validator = CelValidator::compile_stored("entry.a == 1").expect("compiles");
+    let validator = compile_stored("entry.a == 1").expect("compiles");
     let later = Instant::now() + Duration::from_secs(20);
     // Of eight entries, 0, 3 and 4 violate the schema, and 2 and 7 fail the validator.
     let rows = rows(&["{\"a\":1}", "{\"a\":2}", "{\"a\":1}", "{\"a\":1}", "{\"a\":2}"]);
@@ -376,7 +384,7 @@ fn failure_indexes_account_for_schema_violations() {
 
 #[test]
 fn validation_stops_at_the_deadline() {
-    let validator = CelValidator::compile_stored("entry.a == 1").expect("compiles");
+    let validator = compile_stored("entry.a == 1").expect("compiles");
     let error = validator.check(&rows(&[r#"{"a":1}"#]), Instant::now() - Duration::from_secs(1)).expect_err("late");
     assert_eq!(error.status, 503);
 }

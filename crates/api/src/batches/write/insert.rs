@@ -197,32 +197,43 @@ impl HttpBatchApiBackend {
         }
     }
 
-    /// Returns the stream's compiled validator, if it has one. The first insert after startup compiles it on a blocking
-    /// thread.
+    /// Returns the stream's compiled validator, if it has one. The first insert after startup or eviction compiles it
+    /// on a blocking thread.
     ///
     /// # Errors
-    /// 503 if a validator stored by an earlier broker version no longer compiles.
+    /// 503 if a validator stored by an earlier broker version no longer compiles, 429 if memory is short.
     pub(super) async fn validator(
         &self,
         stream: &BatchApiStreamHandle,
         current: &VersionedRowValidator,
     ) -> Result<Option<Arc<CelValidator>>, BatchApiError> {
         let Some(source) = &current.source else { return Ok(None) };
-        let compile = || {
-            let (source, stream) = (source.clone(), stream.served.name.clone());
-            self.compile_pool.run(move || {
-                Ok(CelValidator::compile_stored(&source).map(Arc::new).map_err(|error| {
-                    tracing::error!(%error, stream, "stored validator no longer compiles");
-                    error.message
-                }))
-            })
-        };
-        match current.compiled.get_or_try_init(compile).await? {
-            Ok(validator) => Ok(Some(Arc::clone(validator))),
-            Err(reason) => Err(BatchApiError::unavailable(format!(
-                "the stream's validator does not compile in this broker version; replace or remove it: {reason}",
-            ))),
+        if let Some(validator) = current.compiled.get() {
+            return Ok(Some(validator));
         }
+        let mut compile_error = current.compile_error.lock().await;
+        if compile_error.is_none() {
+            // Another request may have compiled it meanwhile.
+            if let Some(validator) = current.compiled.get() {
+                return Ok(Some(validator));
+            }
+            let (source, memory) = (source.clone(), Arc::clone(&self.validator_memory));
+            match self.compile_pool.run(move || CelValidator::compile_stored(&source, &memory).map(Arc::new)).await {
+                Ok(validator) => {
+                    self.validator_memory.cache(&current.compiled, Arc::clone(&validator));
+                    return Ok(Some(validator));
+                }
+                Err(error) if error.status != 400 => return Err(error),
+                Err(error) => {
+                    tracing::error!(%error, stream = stream.served.name, "stored validator no longer compiles");
+                    *compile_error = Some(error.message);
+                }
+            }
+        }
+        Err(BatchApiError::unavailable(format!(
+            "the stream's validator does not compile in this broker version; replace or remove it: {}",
+            compile_error.as_deref().unwrap_or_default()
+        )))
     }
 
     /// Parses a body and validates its entries: inline if that is cheap, otherwise on a blocking thread.

@@ -8,7 +8,8 @@ use serde_json::Value;
 use streamcast_auth::QuotaAccount;
 use streamcast_journal::{Command, CommandOutcome, DeletedStream, StreamAdminMetadataSnapshot};
 use streamcast_proto::JournalStreamMetadata;
-use streamcast_sys::now_us;
+use streamcast_session::SCHEMA_MEMORY_FACTOR;
+use streamcast_sys::{MemoryConsumer, now_us};
 use tokio::sync::oneshot;
 
 use crate::batches::directory::NewStreamValidator;
@@ -24,7 +25,8 @@ impl HttpBatchApiBackend {
     /// Creates a stream and starts serving it.
     ///
     /// # Errors
-    /// 400 for an invalid name or validator, 409 if the name is taken, 422 for an invalid schema, 429 at the quota of `owner`.
+    /// 400 for an invalid name or validator, 409 if the name is taken, 422 for an invalid schema, 429 at the quota
+    /// of `owner` or if memory is short.
     pub(crate) async fn create(
         self: &Arc<Self>,
         name: &str,
@@ -40,6 +42,14 @@ impl HttpBatchApiBackend {
                 "a stream name must start with a letter or digit, contain only letters, digits, '_', '.' \
                  and '-', have at most 128 characters, and not look like a stream id (str_ and 32 hex \
                  digits)",
+            ));
+        }
+        if let Some(bytes) = schema.as_ref().map(|schema| schema.to_string().len() * SCHEMA_MEMORY_FACTOR)
+            && !self.telemetry.memory.admits(MemoryConsumer::Schemas, bytes, bytes)
+        {
+            self.telemetry.memory.count_refusals(MemoryConsumer::Schemas, 1);
+            return Err(BatchApiError::busy(
+                "the memory budget for schemas is exhausted; delete streams or retry later",
             ));
         }
         if let Some(source) = validator.clone() {
@@ -115,7 +125,10 @@ impl HttpBatchApiBackend {
         // of the stream's validator could be reordered after a deletion of the stream.
         let outcome = self.run_command(command, None).await?;
         let CommandOutcome::ValidatorVersion(version) = outcome else { return Err(unexpected_outcome(&outcome)) };
-        let check = Arc::new(VersionedRowValidator::new(version, source, validator));
+        let check = Arc::new(VersionedRowValidator::new(version, source));
+        if let Some(validator) = validator {
+            self.validator_memory.cache(&check.compiled, Arc::new(validator));
+        }
         stream.update_validator(&check);
         // The purge task also publishes the validator for a restore.
         self.directory().request_purge(stream.journal_id);
@@ -124,7 +137,8 @@ impl HttpBatchApiBackend {
 
     /// Compiles a new validator on a blocking thread, whose stack is large enough for the recursive CEL parser.
     async fn compile(&self, source: String) -> Result<CelValidator, BatchApiError> {
-        self.compile_pool.run(move || CelValidator::compile_new(&source)).await
+        let memory = Arc::clone(&self.validator_memory);
+        self.compile_pool.run(move || CelValidator::compile_new(&source, &memory)).await
     }
 
     /// Deletes a stream. Returns once the deletion is durable; the stream's storage is removed in the background.

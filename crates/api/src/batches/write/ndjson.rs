@@ -20,7 +20,7 @@ use crate::batches::validator::CelValidator;
 /// 422 listing the zero-based lines that fail, 400 if `source` does not compile, 503 after the time limit.
 pub fn check_ndjson_rows(source: &str, ndjson: &[u8]) -> Result<(), BatchApiError> {
     let check = || {
-        let validator = CelValidator::compile_stored(source)?;
+        let validator = CelValidator::compile_stored(source, &Default::default())?;
         let (parsed, invalid) = parse_lines(ndjson, None, &mut PublishFrameParser::new())?;
         let deadline = Instant::now() + VALIDATION_TIMEOUT;
         match invalid.is_empty() {

@@ -1,5 +1,6 @@
 //! Renders the telemetry and process statistics for `/metrics` in the Prometheus text format.
 
+mod memory;
 mod replication;
 
 use std::sync::atomic::Ordering::Relaxed;
@@ -33,6 +34,7 @@ pub(crate) fn render(
     families.writer(&telemetry.writer);
     families.disk(&telemetry.disk);
     families.replication(&telemetry.replication);
+    families.memory(&telemetry.memory);
     families.streams(telemetry);
     families.process();
     families.0.extend(http_families);
@@ -362,7 +364,7 @@ type StreamMetricCollector<'a> = dyn Fn(&dyn Fn(MetricLabels, &StreamCounters) -
 
 type PrometheusMetricDescriptor<T, C> = (&'static str, &'static str, fn(&T) -> &C);
 
-const SHARD_COUNTERS: [PrometheusMetricDescriptor<ShardCounters, AtomicU64>; 16] = [
+const SHARD_COUNTERS: [PrometheusMetricDescriptor<ShardCounters, AtomicU64>; 17] = [
     (
         "streamcast_connections_accepted_total",
         "TCP connections accepted by the shard, including those passed on to the HTTP server.",
@@ -412,6 +414,11 @@ const SHARD_COUNTERS: [PrometheusMetricDescriptor<ShardCounters, AtomicU64>; 16]
         "streamcast_shed_subscribers_total",
         "Subscribers dropped or moved to replay because the shard reached max_shard_backlog_bytes.",
         |shard| &shard.shed_total,
+    ),
+    (
+        "streamcast_shed_costly_subscribers_total",
+        "Subscribers dropped or moved to replay because filtered feeds took over half of the shard's time.",
+        |shard| &shard.costly_shed_total,
     ),
     (
         "streamcast_skipped_blocks_total",
