@@ -60,6 +60,17 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Over 90% of max_connections are in use."
+      - alert: StreamcastQuotaExceeded
+        expr: rate(streamcast_quota_exceeded_total[5m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Clients keep reaching the quota on {{ $labels.quota }}."
+      - alert: StreamcastMemoryBudgetExhausted
+        expr: increase(streamcast_memory_refusals_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The memory budget for {{ $labels.consumer }} is exhausted. Raise max_memory_bytes or lower the quotas."
       - alert: StreamcastReloadFailed
         expr: streamcast_reload_unfinished == 1
         for: 1m

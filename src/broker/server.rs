@@ -24,7 +24,7 @@ use streamcast_api::{
     ADMIN_SOCKET_FILE, AdminSocketPath, BrokerStreamManager, CommitWaiters, HTTP_SHARD_ID, HttpBatchApiBackend,
     HttpServerHandle, StreamRegistry, is_internal_stream,
 };
-use streamcast_auth::Authenticator;
+use streamcast_auth::{Authenticator, BrokerCapacity};
 use streamcast_journal::{JournalWriter, ReaderPool, StorageFaultWatch};
 use streamcast_lake::{CATALOG_FILE, TableMaintenanceService};
 use streamcast_proto::RowBatch;
@@ -38,8 +38,8 @@ use streamcast_shards::{
     spawn_shard,
 };
 use streamcast_sys::{
-    BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment, allowed_cores, enable_throttle, format_core_list,
-    lower_thread_priority, now_us, observe_clock, plan_cores, try_pin_current_thread,
+    BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment, WAITING_READER_BYTES, allowed_cores, enable_throttle,
+    format_core_list, lower_thread_priority, now_us, observe_clock, plan_cores, try_pin_current_thread,
 };
 
 use self::http_setup::{handoff, start_http};
@@ -160,7 +160,10 @@ impl RunningBroker {
             Some(retained) => retained.reopen()?,
             None => BoundSockets::open(config, shards, host.is_dedicated_process)?,
         };
-        authenticator.quotas().configure(config.quotas.clone(), max_connections as u64);
+        let waiting_readers =
+            max_connections.min(telemetry.memory.consumer_limit_bytes() / WAITING_READER_BYTES) as u64;
+        let capacity = BrokerCapacity { connections: max_connections as u64, waiting_readers };
+        authenticator.quotas().configure(config.quotas.clone(), capacity);
         telemetry.max_connections.store(max_connections as u64, Relaxed);
         for (counters, core) in telemetry.shards.iter().zip(&plan.shards) {
             counters.core_plus_one.store(*core as u64 + 1, Relaxed);

@@ -30,6 +30,8 @@ SCENARIOS = {
         "streamcast_http_connections": ("5+0", "15+0"),
         "streamcast_max_connections": ("100+0", "100+0"),
     },
+    "QuotaExceeded": {'streamcast_quota_exceeded_total{quota="streams"}': ("4+0", "4+1")},
+    "MemoryBudgetExhausted": {'streamcast_memory_refusals_total{consumer="feeds"}': ("4+0", "4+1")},
     "ReloadFailed": {"streamcast_reload_unfinished": ("0+0", "1+0")},
     "CertificateExpiring": {
         'streamcast_tls_certificate_expiry_timestamp_seconds{instance="tls"}': ("2592000+0", "86400+0"),

@@ -46,6 +46,18 @@ class MemoryBudget(AsyncTestCase):
         self.assertEqual(end.exception.code, 1013)
         await self.assert_contained("filters")
 
+    async def test_event_streams_are_refused_with_429(self):
+        await self.start(max_memory_bytes=64 << 20)
+        for opened in range(900):
+            reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
+            self.addCleanup(writer.close)
+            writer.write(b"GET /v1/streams/r/entries HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n")
+            if b" 200 " not in (status := await with_timeout(reader.readline())):
+                break
+        self.assertIn(b" 429 ", status)
+        self.assertGreater(opened, 400)
+        await self.assert_contained("waiting_readers")
+
     async def test_conflated_rows_are_sent_early(self):
         await self.start()
         peers = [(await self.broker.attach("r", f"?conflate=id&every_ms={60_000 - number}"))[0] for number in range(15)]

@@ -44,7 +44,7 @@ pub use disk::{
 };
 pub use failpoints::failpoint;
 pub use histogram::{Log2Histogram, LogLinearHistogramBuckets};
-pub use memory_budget::{BudgetReservation, MemoryConsumer, SharedMemoryBudget};
+pub use memory_budget::{BudgetReservation, MemoryConsumer, SharedMemoryBudget, WAITING_READER_BYTES};
 pub use pem::{
     KeyPairError, PemFileError, TlsConfigError, add_trust_anchors, load_certificates, parse_certificates, read_pem_file,
 };

@@ -1,4 +1,5 @@
-//! The memory budget that feeds, filters, conflation, latest values, schemas, validators and queries share.
+//! The memory budget that feeds, filters, conflation, latest values, schemas, validators, queries and waiting HTTP
+//! readers share.
 //!
 //! The budget is half of the broker's memory limit; the rest is left for code, connections and I/O buffers. It uses only
 //! relaxed atomics, so concurrent requests can exceed it by one reservation each.
@@ -13,6 +14,9 @@ const RESERVE_DIVISOR: usize = 16;
 
 /// Maximum size of a reservation that counts as small.
 const SMALL_RESERVATION_BYTES: usize = 256 << 10;
+
+/// Measured memory of one waiting HTTP reader, with its connection.
+pub const WAITING_READER_BYTES: usize = 32 << 10;
 
 /// A kind of work that draws from the [`SharedMemoryBudget`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,11 +35,13 @@ pub enum MemoryConsumer {
     Validators,
     /// SQL queries.
     Queries,
+    /// Event streams, downloads and long polls.
+    WaitingReaders,
 }
 
 impl MemoryConsumer {
     /// All consumers with their metric labels.
-    pub const ALL: [(Self, &'static str); 7] = [
+    pub const ALL: [(Self, &'static str); 8] = [
         (Self::Feeds, "feeds"),
         (Self::Filters, "filters"),
         (Self::Conflation, "conflation"),
@@ -43,6 +49,7 @@ impl MemoryConsumer {
         (Self::Schemas, "schemas"),
         (Self::Validators, "validators"),
         (Self::Queries, "queries"),
+        (Self::WaitingReaders, "waiting_readers"),
     ];
 }
 

@@ -5,6 +5,7 @@ use std::time::Instant;
 use serde_json::json;
 use streamcast_auth::{Quota, QuotaAccount, QuotaExceeded, QuotaPermit};
 use streamcast_journal::{Command, CommandOutcome};
+use streamcast_sys::{BudgetReservation, MemoryConsumer, WAITING_READER_BYTES};
 
 use super::error::BatchApiError;
 use super::service::HttpBatchApiBackend;
@@ -21,10 +22,10 @@ impl From<QuotaExceeded> for BatchApiError {
     }
 }
 
-/// Takes the permits of an event stream, a download or a long poll, which also counts as a connection.
-pub(crate) fn acquire_reader(account: Option<QuotaAccount>) -> Result<Option<[QuotaPermit; 2]>, QuotaExceeded> {
-    let Some(account) = account else { return Ok(None) };
-    Ok(Some([account.acquire(Quota::WaitingReaders)?, account.acquire(Quota::Connections)?]))
+/// What an event stream, a download or a long poll holds until it ends.
+pub(crate) struct WaitingReaderPermit {
+    _quotas: Option<[QuotaPermit; 2]>,
+    _memory: BudgetReservation,
 }
 
 /// The rate limits of one insert. It is admitted while its client is within them, and charged as its size becomes known.
@@ -56,6 +57,23 @@ impl InsertRateLimits {
 }
 
 impl HttpBatchApiBackend {
+    /// Admits a waiting reader, which also counts as a connection.
+    ///
+    /// # Errors
+    /// 429 at the client's quotas, or if the memory budget is exhausted.
+    pub(crate) fn admit_reader(&self, account: Option<QuotaAccount>) -> Result<WaitingReaderPermit, BatchApiError> {
+        let quotas = match account {
+            Some(account) => Some([account.acquire(Quota::WaitingReaders)?, account.acquire(Quota::Connections)?]),
+            None => None,
+        };
+        let mut memory = self.telemetry.memory.reservation(MemoryConsumer::WaitingReaders);
+        if !memory.try_resize(WAITING_READER_BYTES) {
+            self.telemetry.memory.count_refusals(MemoryConsumer::WaitingReaders, 1);
+            return Err(BatchApiError::busy("the memory budget for waiting readers is exhausted; retry later"));
+        }
+        Ok(WaitingReaderPermit { _quotas: quotas, _memory: memory })
+    }
+
     /// Counts the stream `name` against the quota of `owner`, unless it exists. The permit must be held until the
     /// creation has ended.
     ///

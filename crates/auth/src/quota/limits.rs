@@ -61,19 +61,28 @@ impl Quota {
     }
 
     /// The limit that applies if none is configured; 0 means unlimited.
-    pub(super) fn default_limit(self, tenancy: Tenancy, max_connections: u64) -> u64 {
+    pub(super) fn default_limit(self, tenancy: Tenancy, capacity: BrokerCapacity) -> u64 {
         match (self, tenancy) {
             (_, Tenancy::NoPolicy) => 0,
             // Marks never expire, so even a single principal needs a bound.
             (Self::PublisherIds, _) => 10_000,
             (_, Tenancy::SinglePrincipal) | (Self::PublishRows | Self::PublishBytes, _) => 0,
-            (Self::Connections, _) => max_connections - max_connections / 4,
-            (Self::WaitingReaders, _) => max_connections.div_ceil(2),
+            (Self::Connections, _) => capacity.connections - capacity.connections / 4,
+            (Self::WaitingReaders, _) => capacity.waiting_readers.div_ceil(2),
             (Self::Feeds, _) => 4_096,
             (Self::Streams, _) => 1_000,
             (Self::IdempotencyKeys, _) => 1_000_000,
         }
     }
+}
+
+/// The broker's own limits, of which some default quotas are a share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BrokerCapacity {
+    /// Maximum number of connections.
+    pub connections: u64,
+    /// Maximum number of event streams, downloads and long polls.
+    pub waiting_readers: u64,
 }
 
 /// Which clients the broker admits. It selects the default limits.

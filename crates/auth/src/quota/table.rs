@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Instant;
 
 use super::account::{ExceededCounters, QuotaAccount, QuotaUsage};
-use super::limits::{Quota, QuotaConfig, QuotaLimits, Tenancy};
+use super::limits::{BrokerCapacity, Quota, QuotaConfig, QuotaLimits, Tenancy};
 use crate::principal::Principal;
 use crate::verify::limiter::rate_limit_key;
 
@@ -30,7 +30,7 @@ enum QuotaKey {
 #[derive(Debug, Default)]
 pub struct QuotaTable {
     /// The configuration and the broker's connection limit.
-    settings: OnceLock<(QuotaConfig, u64)>,
+    settings: OnceLock<(QuotaConfig, BrokerCapacity)>,
     accounts: Mutex<AccountMap>,
     exceeded: Arc<ExceededCounters>,
 }
@@ -57,9 +57,9 @@ impl AccountMap {
 }
 
 impl QuotaTable {
-    /// Enables the quotas. Some defaults are shares of `max_connections`. Later calls do nothing.
-    pub fn configure(&self, config: QuotaConfig, max_connections: u64) {
-        self.settings.get_or_init(|| (config, max_connections));
+    /// Enables the quotas. Some defaults are shares of `capacity`. Later calls do nothing.
+    pub fn configure(&self, config: QuotaConfig, capacity: BrokerCapacity) {
+        self.settings.get_or_init(|| (config, capacity));
     }
 
     /// Whether the configuration sets a limit for all clients. Only such limits apply without a policy.
@@ -89,11 +89,11 @@ impl QuotaTable {
         now: Instant,
     ) -> Option<QuotaAccount> {
         let has_policy = tenancy != Tenancy::NoPolicy;
-        let (config, max_connections) = self.settings.get().filter(|_| has_policy || self.has_configured_limits())?;
+        let (config, capacity) = self.settings.get().filter(|_| has_policy || self.has_configured_limits())?;
         let own = config.principals.get(principal.name());
         let limits = Quota::ALL.map(|quota| {
             let configured = own.and_then(|own| own.get(quota)).or(config.limits.get(quota));
-            configured.unwrap_or_else(|| quota.default_limit(tenancy, *max_connections))
+            configured.unwrap_or_else(|| quota.default_limit(tenancy, *capacity))
         });
         let key = match client.filter(|_| !has_policy || principal.is_anonymous()) {
             Some(client) => QuotaKey::Address(rate_limit_key(client)),

@@ -4,15 +4,18 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::account::QuotaAccount;
-use super::limits::{Quota, QuotaConfig, QuotaLimits, Tenancy};
+use super::limits::{BrokerCapacity, Quota, QuotaConfig, QuotaLimits, Tenancy};
 use super::table::{MAX_IDLE_ACCOUNTS, QuotaTable};
 use crate::{ANONYMOUS_PRINCIPAL, GrantSet, Principal};
+
+const CAPACITY: BrokerCapacity = BrokerCapacity { connections: 100, waiting_readers: 100 };
 
 /// A table that limits `quota`, except for the principal `ops`.
 fn table(quota: Quota, limit: u64) -> QuotaTable {
     let limits = |limit| QuotaLimits::default().with(quota, Some(limit));
     let table = QuotaTable::default();
-    table.configure(QuotaConfig { limits: limits(limit), principals: [("ops".to_owned(), limits(0))].into() }, 100);
+    table
+        .configure(QuotaConfig { limits: limits(limit), principals: [("ops".to_owned(), limits(0))].into() }, CAPACITY);
     table
 }
 
@@ -49,7 +52,7 @@ fn usage_is_counted_by_principal_or_by_anonymous_network() {
 #[test]
 fn defaults_depend_on_who_shares_the_broker() {
     let (table, principal) = (QuotaTable::default(), Principal::new("ann", GrantSet::all(), None));
-    table.configure(QuotaConfig::default(), 100);
+    table.configure(QuotaConfig::default(), CAPACITY);
     let limited = |tenancy| {
         let account = table.account(&principal, None, tenancy, Instant::now())?;
         Some(Quota::ALL.into_iter().filter_map(|quota| account.limit(quota)).collect::<Vec<_>>())
@@ -96,6 +99,6 @@ fn the_table_is_bounded_and_keeps_the_accounts_in_use() {
     visit(10_000, 0);
     assert!(table.accounts() < 2_000);
     assert!(account(&table, "etl", "", now).check_rates(&[Quota::PublishRows], now).is_err());
-    visit(3 * MAX_IDLE_ACCOUNTS, 100);
+    visit(3 * MAX_IDLE_ACCOUNTS, CAPACITY);
     assert_eq!(account(&table, "ann", "", now).permits(Quota::Connections), 1);
 }

@@ -21,7 +21,7 @@ use super::response::{HandlerResult, too_large};
 use super::streaming::{self, StartCursorFormat};
 use super::streams::find;
 use crate::batches::limits::{DEFAULT_PAGE_ROWS, MAX_BODY_BYTES, MAX_PAGE_ROWS, MAX_POLL_WAIT};
-use crate::batches::quotas::{InsertRateLimits, acquire_reader};
+use crate::batches::quotas::InsertRateLimits;
 use crate::batches::read::chunks::{
     ArrowResponseChunkIterator, InsertResponseChunkIterator, NdjsonResponseChunkIterator,
 };
@@ -183,8 +183,8 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
     let wait = Duration::from_secs_f64(query.seconds("wait", MAX_POLL_WAIT.as_secs_f64())?);
     let is_download = matches!(format, ResponseFormat::Ndjson | ResponseFormat::Arrow) && query.get("limit").is_none();
     let is_waiting = format == ResponseFormat::EventStream || is_download || !wait.is_zero();
-    let quota_permits = if is_waiting { acquire_reader(request.caller.quota_account())? } else { None };
-    let hold_permits = |response: Response<Body>| response.map(|body| limit_chunk_size(body, quota_permits));
+    let permit = is_waiting.then(|| request.service.admit_reader(request.caller.quota_account())).transpose()?;
+    let hold_permits = |response: Response<Body>| response.map(|body| limit_chunk_size(body, permit));
     let mut range = range_params(&query)?;
     let default_limit = if range.start == Some(RangeStart::Snapshot) { MAX_PAGE_ROWS } else { DEFAULT_PAGE_ROWS };
     let mut read = ReadRequest {
