@@ -1,6 +1,6 @@
 //! Checks for the credential and policy file parsers of streamcast-auth.
 
-use crate::jwt::unverified::parse_unverified;
+use crate::jwt::unverified::UnverifiedJwt;
 use crate::policy::file::PolicyFile;
 use crate::policy::grants::ResourcePattern;
 use crate::request::credential::{Credential, PresentedCredential, presented_credential, without_ticket};
@@ -22,7 +22,7 @@ pub fn check_credentials(data: &[u8]) {
         }
         PresentedCredential::Credential(Credential::Token(token)) => {
             assert!(token.len() <= 8 << 10 && token.is_ascii());
-            let _ = parse_unverified(&token);
+            let _ = UnverifiedJwt::parse(&token);
         }
         PresentedCredential::Credential(Credential::Key(_) | Credential::Ticket(_))
         | PresentedCredential::Missing
@@ -32,7 +32,7 @@ pub fn check_credentials(data: &[u8]) {
     let head = AuthRequestHead::new("GET", &stripped, std::iter::empty(), None);
     assert!(presented_credential(&head) == PresentedCredential::Missing, "a ticket is left in the target");
     if let Ok(text) = std::str::from_utf8(data) {
-        let _ = parse_unverified(text);
+        let _ = UnverifiedJwt::parse(text);
     }
 }
 

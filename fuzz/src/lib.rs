@@ -18,6 +18,8 @@ mod api_key;
 mod error;
 #[path = "../../crates/auth/src/jwt"]
 mod jwt {
+    pub(crate) mod claims;
+    pub(crate) mod rejection;
     pub(crate) mod unverified;
 }
 #[path = "../../crates/auth/src/policy"]
@@ -29,6 +31,7 @@ mod policy {
 mod request {
     pub(crate) mod credential;
     pub(crate) mod head;
+    pub(crate) mod origin_pattern;
 }
 
 pub use auth::{check_credentials, check_policy};

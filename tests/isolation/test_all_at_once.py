@@ -60,7 +60,7 @@ class Abuser:
 
     async def socket(self, sent: bytes) -> asyncio.StreamReader:
         reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
-        self.closing.callback(writer.transport.abort)
+        self.closing.callback(writer.close)
         writer.write(sent)
         return reader
 
@@ -90,8 +90,8 @@ class Abuser:
 
     async def open_event_streams(self) -> None:
         sent = request("GET", "/v1/streams/noisy.0/entries", self.headers | {"Accept": "text/event-stream"})
-        while b" 429 " not in await (await self.socket(sent)).readline():
-            pass
+        while b" 429 " not in (status := await (await self.socket(sent)).readline()):
+            assert b" 200 " in status, status
 
     async def open_idle_connections(self) -> None:
         for _, sent in zip(range(IDLE_CONNECTIONS), itertools.cycle([b"", b"GET /healthz HT", request("GET", "/healthz")])):
@@ -156,7 +156,7 @@ class AllAtOnce(AsyncTestCase):
         await broker.start()
         subscriber, _ = await broker.attach("quiet", headers=other)
         publisher, _ = await broker.attach("quiet", "?publish&publisher=other", headers=other)
-        await abuser.post("/v1/streams", {"name": "noisy.0"})
+        self.assertEqual(await abuser.post("/v1/streams", {"name": "noisy.0"}), 201)
         self.exchanged = 0
 
         async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as group:

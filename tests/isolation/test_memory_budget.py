@@ -55,7 +55,7 @@ class MemoryBudget(AsyncTestCase):
             if b" 200 " not in (status := await with_timeout(reader.readline())):
                 break
         self.assertIn(b" 429 ", status)
-        self.assertGreater(opened, 400)
+        self.assertGreater(opened, 200)
         await self.assert_contained("waiting_readers")
 
     async def test_conflated_rows_are_sent_early(self):

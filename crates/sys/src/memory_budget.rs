@@ -1,8 +1,8 @@
 //! The memory budget that feeds, filters, conflation, latest values, schemas, validators, queries and waiting HTTP
 //! readers share.
 //!
-//! The budget is half of the broker's memory limit; the rest is left for code, connections and I/O buffers. It uses only
-//! relaxed atomics, so concurrent requests can exceed it by one reservation each.
+//! The budget is half of what the program's code leaves of the broker's memory limit; the rest is for connections and I/O
+//! buffers. It uses only relaxed atomics, so concurrent requests can exceed it by one reservation each.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,6 +11,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 /// Every consumer may use this fraction of the budget, whatever the others use. Small reservations may exceed the limits
 /// by as much, so that large ones are refused first.
 const RESERVE_DIVISOR: usize = 16;
+
+/// Resident size of the executable once every feature has been used.
+const CODE_BYTES: u64 = 96 << 20;
 
 /// Maximum size of a reservation that counts as small.
 const SMALL_RESERVATION_BYTES: usize = 256 << 10;
@@ -70,7 +73,8 @@ impl Default for SharedMemoryBudget {
 impl SharedMemoryBudget {
     /// Derives the budget from the broker's memory limit.
     pub fn set_process_limit(&self, max_memory_bytes: u64) {
-        self.limit_bytes.store((max_memory_bytes / 2) as usize, Relaxed);
+        let data_bytes = max_memory_bytes - CODE_BYTES.min(max_memory_bytes / 2);
+        self.limit_bytes.store((data_bytes / 2) as usize, Relaxed);
     }
 
     /// Returns the limit on all consumers together, if there is one.
@@ -195,7 +199,7 @@ mod tests {
     #[test]
     fn consumers_share_the_limit_and_keep_a_minimum() {
         let budget = Arc::new(SharedMemoryBudget::default());
-        budget.set_process_limit(256 << 20);
+        budget.set_process_limit(352 << 20);
         let [mut feeds, mut queries, mut validators] = [Feeds, Queries, Validators].map(|it| budget.reservation(it));
         assert!(!queries.try_resize(65 * MIB) && queries.try_resize(64 * MIB));
         feeds.resize(40 * MIB);

@@ -4,4 +4,5 @@ pub(crate) mod claims;
 pub(crate) mod issuer;
 pub(crate) mod jwks;
 pub(crate) mod rejection;
+mod rejection_log;
 pub(crate) mod unverified;

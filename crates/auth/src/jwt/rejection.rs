@@ -1,11 +1,4 @@
-//! Reasons for rejecting a JSON Web Token, and their audit log line.
-
-use std::net::IpAddr;
-
-use serde_json::Value;
-
-use super::unverified::UnverifiedJwt;
-use crate::audit::{admit_unauthenticated_line, truncate_field};
+//! Reasons for rejecting a JSON Web Token.
 
 /// Reason why a JWT was rejected. It is logged, but not sent to the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +22,7 @@ impl TokenRejection {
         matches!(self, Self::Malformed | Self::InvalidSignature)
     }
 
-    fn reason(self) -> &'static str {
+    pub(super) fn reason(self) -> &'static str {
         match self {
             Self::Malformed => "not a JWT",
             Self::UnknownIssuer => "iss matches no issuer of the policy",
@@ -43,30 +36,5 @@ impl TokenRejection {
             Self::WrongAudience => "aud matches no configured audience",
             Self::InvalidPrincipal => "the claim named by principal_claim is missing or invalid",
         }
-    }
-
-    /// Logs the rejection of `token` with the unverified value that caused it.
-    pub(crate) fn log(self, token: &str, peer: Option<IpAddr>) {
-        let Some(left_out) = admit_unauthenticated_line() else { return };
-        let found = UnverifiedJwt::parse(token).and_then(|UnverifiedJwt { header, claims, .. }| {
-            let claim = |name| claims.get(name).map(Value::to_string);
-            match self {
-                Self::UnknownIssuer => claim("iss"),
-                Self::Expired => claim("exp"),
-                Self::NotYetValid => claim("nbf"),
-                Self::WrongAudience => claim(claims.audience_claim()),
-                Self::UnsupportedAlgorithm => Some(header.alg),
-                Self::UnknownKey | Self::InvalidSignature => header.kid,
-                Self::Malformed | Self::CriticalHeader | Self::InvalidTime | Self::InvalidPrincipal => None,
-            }
-        });
-        tracing::info!(
-            target: "audit",
-            peer = peer.map(tracing::field::display),
-            reason = self.reason(),
-            found = found.as_deref().map(truncate_field),
-            left_out = (left_out > 0).then_some(left_out),
-            "token rejected"
-        );
     }
 }

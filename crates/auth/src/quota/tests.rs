@@ -99,6 +99,6 @@ fn the_table_is_bounded_and_keeps_the_accounts_in_use() {
     visit(10_000, 0);
     assert!(table.accounts() < 2_000);
     assert!(account(&table, "etl", "", now).check_rates(&[Quota::PublishRows], now).is_err());
-    visit(3 * MAX_IDLE_ACCOUNTS, CAPACITY);
+    visit(3 * MAX_IDLE_ACCOUNTS, 100);
     assert_eq!(account(&table, "ann", "", now).permits(Quota::Connections), 1);
 }

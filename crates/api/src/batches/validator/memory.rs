@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn large_validators_are_evicted_and_refused_before_small_ones() {
         let budget = Arc::new(SharedMemoryBudget::default());
-        budget.set_process_limit(256 << 20);
+        budget.set_process_limit(352 << 20);
         let memory = Arc::new(ValidatorMemory::new(Arc::clone(&budget)));
         let cache = |source| {
             let slot = Arc::default();

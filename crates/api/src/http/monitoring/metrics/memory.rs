@@ -7,7 +7,7 @@ use super::{MetricFamilies, counter, gauge};
 
 impl MetricFamilies {
     pub(super) fn memory(&mut self, budget: &SharedMemoryBudget) {
-        let help = "Memory that all consumers may use together: half of max_memory_bytes, or 0 if unlimited.";
+        let help = "Memory that all consumers may use together: up to half of max_memory_bytes, or 0 if unlimited.";
         self.gauge("streamcast_memory_budget_bytes", help, budget.limit_bytes().unwrap_or(0) as f64);
         let used = MemoryConsumer::ALL.map(|(it, label)| gauge(&[("consumer", label)], budget.used_bytes(it) as f64));
         self.add(MetricType::GAUGE, "streamcast_memory_used_bytes", "Use of the memory budget.", used.into());
