@@ -19,7 +19,9 @@ from support.batch_api_client import ENTRIES, Api, in_thread, until
 from support.broker import Closed, metrics
 from support.stored import query
 
-MAX_ERASED, MAX_RECEIPTS = 100_000, 4_000_000
+MAX_ERASED = 100_000
+#: Including the reserve for streams with few receipts.
+MAX_RECEIPTS = 6_000_000
 TOO_LARGE, TOO_MANY, UNAVAILABLE = (413, "request_too_large"), (429, "too_many_requests"), (503, "unavailable")
 
 

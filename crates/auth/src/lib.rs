@@ -66,6 +66,7 @@ pub use policy::overview::{
 pub use principal::{ANONYMOUS_PRINCIPAL, AuthMethod, Principal};
 pub use quota::account::{QuotaAccount, QuotaPermit};
 pub use quota::limits::{BrokerCapacity, Quota, QuotaConfig, QuotaExceeded, QuotaLimits};
+pub use quota::share::{PoolShare, SharedPool};
 pub use quota::table::QuotaTable;
 pub use request::credential::{PasswordError, check_password, without_ticket};
 pub use request::head::AuthRequestHead;

@@ -107,6 +107,8 @@ impl QueryRequest {
 pub struct QueryEngineStats {
     /// Queries that are running, including cancelled ones that have not stopped yet.
     pub running: usize,
+    /// Maximum number of running queries.
+    pub max_running: usize,
     /// Part of [`QueryLimits::memory_bytes`] that is in use.
     pub memory_bytes: usize,
     /// Size of the cached Parquet footers.
@@ -201,6 +203,7 @@ impl QueryEngine {
         let resources = &self.resources;
         QueryEngineStats {
             running: resources.limits.max_concurrent - resources.slots.available_permits(),
+            max_running: resources.limits.max_concurrent,
             memory_bytes: resources.template.get().map_or(0, SessionTemplate::reserved_bytes),
             footer_cache_bytes: resources.files.size_bytes(),
             bytes_read: resources.files.bytes_read.load(Relaxed),

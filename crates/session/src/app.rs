@@ -99,7 +99,11 @@ impl PubSubSessionHandler {
     pub fn new(context: SessionDependencies) -> Self {
         let (streams, memory) = (context.streams.current(), &context.telemetry.memory);
         let mut app = Self {
-            filter_budget: FilterMemoryBudget::new(context.max_shard_filter_bytes, Arc::clone(memory)),
+            filter_budget: FilterMemoryBudget::new(
+                context.max_shard_filter_bytes,
+                context.inboxes.len(),
+                Arc::clone(memory),
+            ),
             feed_budget: Rc::new(FilteredFeedBudget::new(Arc::clone(memory), context.inboxes.len())),
             memory_usage: ShardMemoryUsage::new(memory),
             job_batch: WriterJobBatch::new(context.shares_core),
@@ -335,9 +339,12 @@ impl App for PubSubSessionHandler {
         admission
     }
 
-    fn opened(&mut self, _: &mut PubSubShardEngine, id: ConnId, head: &UpgradeRequest) -> ConnectionSession {
+    fn opened(&mut self, engine: &mut PubSubShardEngine, id: ConnId, head: &UpgradeRequest) -> ConnectionSession {
         self.grants.insert(id, head);
         self.quotas.insert(id, head);
+        if let Some(account) = self.quotas.account(id) {
+            engine.set_client(id, account.client_id());
+        }
         let run = head.values(RUN_HEADER).find_map(PublisherProcessIdentity::parse).unwrap_or_default();
         ConnectionSession::Opening(Box::new((parse_target(&head.target), run)))
     }

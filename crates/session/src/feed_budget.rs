@@ -30,6 +30,33 @@ const FEED_REPORT_BYTES: usize = 64 << 10;
 /// The work that the feeds of one principal have caused recently. It halves every second.
 pub(super) type PrincipalWork = Rc<Cell<u64>>;
 
+/// Maximum number of principals that are charged for one feed.
+const MAX_FEED_PRINCIPALS: usize = 16;
+
+/// The principals that have subscribed to a feed. Each is charged for it, and the least busy one decides whether it is
+/// shed, so that a principal cannot get another's subscribers shed by sharing their feed.
+pub(super) struct FeedPrincipals(Vec<PrincipalWork>);
+
+impl FeedPrincipals {
+    pub(super) fn new(first: &PrincipalWork) -> Self {
+        Self(vec![Rc::clone(first)])
+    }
+
+    pub(super) fn add(&mut self, principal: &PrincipalWork) {
+        if self.0.len() < MAX_FEED_PRINCIPALS && !self.0.iter().any(|known| Rc::ptr_eq(known, principal)) {
+            self.0.push(Rc::clone(principal));
+        }
+    }
+
+    pub(super) fn charge(&self, work: u64) {
+        self.0.iter().for_each(|principal| principal.update(|sum| sum + work));
+    }
+
+    pub(super) fn least_work(&self) -> u64 {
+        self.0.iter().map(|principal| principal.get()).min().unwrap_or(0)
+    }
+}
+
 /// State that the filtered feeds of all streams on a shard share.
 pub(super) struct FilteredFeedBudget {
     /// Time used beyond the share, as of the instant.

@@ -18,7 +18,7 @@ use streamcast_table::ArrowRowFormat;
 use self::dispatch::FilteredFeedUsage;
 use crate::app::{ConnectionSession, PubSubShardEngine};
 use crate::conflation::{ConflationBuffer, ConflationSpec};
-use crate::feed_budget::{FilteredFeedBudget, PrincipalWork};
+use crate::feed_budget::{FeedPrincipals, FilteredFeedBudget, PrincipalWork};
 use crate::message::LiveRowTap;
 use crate::output::RowOutput;
 use crate::stream_table::ServedStream;
@@ -63,8 +63,7 @@ struct FilteredFeed {
     ends: Vec<u32>,
     /// `None` if no row of the batch being appended was tested against this feed's filter.
     usage: Option<FilteredFeedUsage>,
-    /// The principal that created the feed.
-    owner: PrincipalWork,
+    owners: FeedPrincipals,
     /// Set for a conflated feed without a filter.
     superseded: Option<SupersededRows>,
 }
@@ -92,7 +91,7 @@ pub(super) struct SubscriptionFilterSpec {
     pub(super) output: Arc<RowOutput>,
     /// Memory reservation for the compiled filter and projection.
     pub(super) reservation: FilterMemoryReservation,
-    /// The subscriber's principal, which is charged for the feed if it creates it.
+    /// The subscriber's principal, which is charged for the feed.
     pub(super) owner: PrincipalWork,
 }
 
@@ -273,8 +272,9 @@ impl StreamFanoutHub {
         match predicate.as_ref().zip(selector.key()) {
             None => *self.feed.get_or_insert_with(|| engine.create_feed(limits)),
             Some((predicate, key)) => {
-                if let Some(FilteredFeed { feed, .. }) = self.by_key.get(&key).and_then(|at| self.filtered_feed(*at)) {
-                    return *feed;
+                if let Some(Some(filtered)) = self.by_key.get(&key).and_then(|at| self.filtered.get_mut(*at as usize)) {
+                    filtered.owners.add(owner);
+                    return filtered.feed;
                 }
                 let feed = engine.create_feed(limits);
                 let conflation_buffer = conflation.clone().map(ConflationBuffer::new);
@@ -303,7 +303,7 @@ impl StreamFanoutHub {
                     bytes,
                     ends,
                     usage: None,
-                    owner: Rc::clone(owner),
+                    owners: FeedPrincipals::new(owner),
                     superseded,
                 });
                 feed

@@ -7,7 +7,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Instant;
 
-use streamcast_auth::{Quota, QuotaAccount, QuotaExceeded, QuotaPermit};
+use streamcast_auth::{PoolShare, Quota, QuotaAccount, QuotaExceeded, QuotaPermit};
 use streamcast_proto::WebSocketCloseReason;
 use streamcast_shards::{ConnId, UpgradeRequest};
 
@@ -26,6 +26,7 @@ pub(super) struct ConnectionQuotaTable {
 struct ConnectionQuotaState {
     admission: Arc<WebSocketAdmission>,
     _feed: Option<QuotaPermit>,
+    _filter: Option<PoolShare>,
     throttled_until: Option<Instant>,
 }
 
@@ -33,7 +34,8 @@ impl ConnectionQuotaTable {
     /// Keeps the connection permit attached to an upgrade request.
     pub(super) fn insert(&mut self, id: ConnId, head: &UpgradeRequest) {
         if let Some(admission) = WebSocketAdmission::of(head).filter(|admission| admission.quota.is_some()) {
-            self.by_conn.insert(id, ConnectionQuotaState { admission, _feed: None, throttled_until: None });
+            self.by_conn
+                .insert(id, ConnectionQuotaState { admission, _feed: None, _filter: None, throttled_until: None });
         }
     }
 
@@ -47,6 +49,11 @@ impl ConnectionQuotaTable {
     /// Returns the account of the connection's client, if quotas apply to it.
     pub(super) fn account(&self, id: ConnId) -> Option<&QuotaAccount> {
         self.by_conn.get(&id)?.admission.quota.as_ref().map(|(account, _)| account)
+    }
+
+    /// Keeps a subscriber's share of the filter memory until the connection is closed.
+    pub(super) fn hold_filter_share(&mut self, id: ConnId, share: PoolShare) {
+        self.by_conn.entry(id).and_modify(|state| state._filter = Some(share));
     }
 
     /// Counts a subscriber's `feed` against its client's quota until the connection is closed.

@@ -205,12 +205,14 @@ impl PubSubSessionHandler {
             self.quotas.acquire_feed(id, (stream.index, key))?;
         }
         if filter.is_some() || columns.is_some() {
-            let reservation = self.filter_budget.reserve(
+            let (reservation, share) = self.filter_budget.reserve(
                 filter.as_ref(),
                 &selector,
                 self.hubs[stream.index as usize].reusable_reservation(&selector),
-            );
-            selector.reservation = Some(reservation?);
+                self.quotas.account(id),
+            )?;
+            selector.reservation = Some(reservation);
+            self.quotas.hold_filter_share(id, share);
         }
         let filter = filter.map(|filter| filter.text().into());
         let index = stream.index;

@@ -6,10 +6,10 @@
 //!
 //! - Output (replay pages, replies, pongs) uses lower watermarks.
 //! - Input is read in small chunks. A connection in the middle of a large message needs a read permit; without one, its
-//!   data stays in the kernel.
+//!   data stays in the kernel. Each client has its own queue for permits.
 //! - While any connection waits for a permit, incomplete messages time out.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use super::state::{ConnId, Connection, ConnectionPhase};
 use crate::engine::ShardEngine;
@@ -32,9 +32,18 @@ pub(crate) struct ConnectionBufferBudget {
     /// Memory promised to the connections that hold a read permit (permission to finish reading a large message under
     /// memory pressure): the sum of their message size limits.
     read_permits: MemoryUsageCounter,
-    /// FIFO of connections waiting for permission to finish reading a large message under memory pressure. Entries may
-    /// be stale.
+    /// The clients that wait for a read permit or got one last, by [id](ShardEngine::set_client).
+    clients: BTreeMap<u64, ReadPermitQueue>,
+    /// Total length of their queues.
+    waiting: usize,
+}
+
+/// One client's connections that need a read permit.
+#[derive(Debug, Default)]
+struct ReadPermitQueue {
+    /// FIFO of waiting connections. Entries may be stale.
     waiting: VecDeque<ConnId>,
+    last_granted: Option<ConnId>,
 }
 
 /// Input memory accounting of one connection: its share of [`ConnectionBufferBudget::incoming`], and its permit to read
@@ -42,6 +51,8 @@ pub(crate) struct ConnectionBufferBudget {
 #[derive(Debug)]
 pub(crate) struct ReadBufferAccounting {
     buffered: MemoryUsageGuard,
+    /// 0 if the client is unknown.
+    client: u64,
     /// Memory reserved so that this connection can finish reading a large message under memory pressure; zero if it has
     /// no such permit.
     permit: MemoryUsageGuard,
@@ -83,6 +94,7 @@ impl ConnectionBufferBudget {
         let (buffered, permit) = (self.incoming.charge(0), self.read_permits.charge(0));
         ReadBufferAccounting {
             buffered,
+            client: 0,
             permit,
             message_complete: false,
             awaits_permit: false,
@@ -150,6 +162,13 @@ impl<S> ShardEngine<S> {
         (!conn.want_drained).then(|| (marks.page_bytes, self.buffers.outgoing.charge(marks.page_bytes)))
     }
 
+    /// Names the client of a connection by a nonzero id, so that other clients' incomplete messages do not delay it.
+    pub fn set_client(&mut self, id: ConnId, client: u64) {
+        if let Some(conn) = self.conn_mut(id) {
+            conn.read_state.client = client;
+        }
+    }
+
     fn is_over_read_budget(&self) -> bool {
         self.incoming_bytes() > self.settings.max_shard_buffer_bytes
     }
@@ -192,7 +211,7 @@ impl<S> ShardEngine<S> {
     /// Returns how many bytes, at most `max_bytes`, may be read from a connection now. Returns `None` if it must wait
     /// for memory to finish a large message; it is woken when that memory is granted.
     pub(crate) fn read_allowance(&mut self, id: ConnId, max_bytes: usize) -> Option<usize> {
-        if !self.is_over_read_budget() && self.buffers.waiting.is_empty() {
+        if !self.is_over_read_budget() && self.buffers.waiting == 0 {
             return Some(max_bytes);
         }
         self.update_read_accounting(id);
@@ -201,19 +220,38 @@ impl<S> ShardEngine<S> {
             return Some(SMALL_IO_BYTES);
         }
         if !std::mem::replace(&mut read_state.awaits_permit, true) {
-            self.buffers.waiting.push_back(id);
+            let client = read_state.client;
+            self.buffers.clients.entry(client).or_default().waiting.push_back(id);
+            self.buffers.waiting += 1;
             self.counters.read_waits_total += 1;
         }
         None
     }
 
     /// Wakes connections that are waiting for memory to finish reading a large message: all of them if memory use is
-    /// below the limit, otherwise as many as fit in a quarter of the limit, and at least one.
+    /// below the limit, otherwise as many as fit in a quarter of the limit, and at least one. A known client whose
+    /// last permit has ended gets another within the whole limit.
     pub(crate) fn grant_read_permits(&mut self) {
-        while let Some(&id) = self.buffers.waiting.front() {
+        if !self.buffers.clients.is_empty() {
+            let mut clients = std::mem::take(&mut self.buffers.clients);
+            clients.retain(|client, queue| {
+                self.grant_to(queue, *client != 0);
+                !queue.waiting.is_empty() || self.holds_read_permit(queue.last_granted)
+            });
+            self.buffers.clients = clients;
+        }
+    }
+
+    fn holds_read_permit(&mut self, id: Option<ConnId>) -> bool {
+        id.and_then(|id| self.conn_mut(id)).is_some_and(|conn| conn.read_state.permit.bytes() > 0)
+    }
+
+    fn grant_to(&mut self, queue: &mut ReadPermitQueue, is_known_client: bool) {
+        while let Some(&id) = queue.waiting.front() {
             let (is_over_read_budget, now_s, granted_bytes) =
                 (self.is_over_read_budget(), self.now_s(), self.buffers.read_permits.bytes());
-            let available_bytes = (self.settings.max_shard_buffer_bytes / 4).saturating_sub(granted_bytes);
+            let divisor = if is_known_client && !self.holds_read_permit(queue.last_granted) { 1 } else { 4 };
+            let available_bytes = (self.settings.max_shard_buffer_bytes / divisor).saturating_sub(granted_bytes);
             if let Some(Connection { read_state, limit_bytes, .. }) =
                 self.conn_mut(id).filter(|conn| conn.read_state.awaits_permit)
             {
@@ -222,19 +260,21 @@ impl<S> ShardEngine<S> {
                         return;
                     }
                     read_state.permit.set(*limit_bytes as usize);
+                    queue.last_granted = Some(id);
                 }
                 (read_state.awaits_permit, read_state.message_complete, read_state.partial_since_s) =
                     (false, false, now_s);
                 self.wake(id);
             }
-            self.buffers.waiting.pop_front();
+            queue.waiting.pop_front();
+            self.buffers.waiting -= 1;
         }
     }
 
     /// Returns the connections that have taken too long to finish sending a large message. The timeout applies only
     /// while some connection is waiting for input buffer memory.
     pub(crate) fn stalled_partial_messages(&self) -> Vec<ConnId> {
-        if self.buffers.waiting.is_empty() {
+        if self.buffers.waiting == 0 {
             return Vec::new();
         }
         let is_late = |conn: &Connection<S>| {

@@ -171,6 +171,7 @@ impl SqlService for EngineSqlService {
         let stats = self.engine.stats();
         SqlServiceStats {
             running: stats.running as u64,
+            max_running: stats.max_running,
             memory_bytes: stats.memory_bytes as u64,
             footer_cache_bytes: stats.footer_cache_bytes as u64,
             read_bytes: stats.bytes_read,

@@ -87,7 +87,8 @@ impl AdminEndpoint {
         }
         let quota_permit = match (&request, caller.as_ref().zip(self.batches.as_ref())) {
             (AdminRequest::Create(args), Some((caller, batches))) if check_durable_name(&args.stream).is_ok() => {
-                match batches.reserve_stream(caller.stream_owner(), &args.stream).await {
+                let schema_bytes = args.schema.as_ref().map_or(0, |schema| schema.to_string().len());
+                match batches.reserve_stream(caller.stream_owner(), (&args.stream, schema_bytes)).await {
                     Ok(permit) => permit,
                     Err(error) => return reservation_refused(error),
                 }

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use streamcast_auth::{PoolShare, QuotaAccount, SharedPool};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::error::BatchApiError;
@@ -22,12 +23,13 @@ pub(crate) struct MemoryBudget {
 
 /// Memory reserved for one response, released when the last clone is dropped. `None` for responses too small to be
 /// charged.
-pub(crate) type MemoryReservation = Option<Arc<OwnedSemaphorePermit>>;
+pub(crate) type MemoryReservation = Option<Arc<(OwnedSemaphorePermit, PoolShare)>>;
 
 /// Memory reservation that grows while a response is being read.
 pub(crate) struct GrowableMemoryReservation<'a> {
     budget: &'a MemoryBudget,
     permit: Option<OwnedSemaphorePermit>,
+    share: PoolShare,
 }
 
 impl MemoryBudget {
@@ -58,15 +60,21 @@ impl MemoryBudget {
     }
 
     /// Creates an empty memory reservation, which grows as the rows of an HTTP response are read.
-    pub(crate) fn begin(&self) -> GrowableMemoryReservation<'_> {
-        GrowableMemoryReservation { budget: self, permit: None }
+    pub(crate) fn begin(&self, account: Option<&QuotaAccount>) -> GrowableMemoryReservation<'_> {
+        GrowableMemoryReservation { budget: self, permit: None, share: self.share(account, SharedPool::Responses) }
+    }
+
+    /// Creates an empty share of this budget, in bytes, for the client `account`.
+    pub(crate) fn share(&self, account: Option<&QuotaAccount>, pool: SharedPool) -> PoolShare {
+        PoolShare::new(account, pool, self.total_units * UNIT_BYTES)
     }
 }
 
 impl GrowableMemoryReservation<'_> {
     /// Size in bytes that this memory reservation could grow to without waiting.
     pub(crate) fn available_bytes(&self) -> usize {
-        UNMETERED_RESPONSE_BYTES.max((self.units_held() + self.budget.free.available_permits()) * UNIT_BYTES)
+        let free_bytes = (self.units_held() + self.budget.free.available_permits()) * UNIT_BYTES;
+        UNMETERED_RESPONSE_BYTES.max(free_bytes.min(self.share.max_size()))
     }
 
     /// Tries to grow this memory reservation to `bytes`, and returns the number of bytes that the response may use. If
@@ -76,8 +84,8 @@ impl GrowableMemoryReservation<'_> {
         let missing = self.budget.units(bytes).saturating_sub(held);
         if bytes > UNMETERED_RESPONSE_BYTES && missing > 0 {
             match Arc::clone(&self.budget.free).try_acquire_many_owned(missing as u32) {
-                Ok(more) => self.add(more),
-                Err(_) => return UNMETERED_RESPONSE_BYTES.max(held * UNIT_BYTES),
+                Ok(more) if self.share.try_resize(bytes) => self.add(more),
+                _ => return UNMETERED_RESPONSE_BYTES.max(held * UNIT_BYTES),
             }
         }
         bytes
@@ -94,18 +102,22 @@ impl GrowableMemoryReservation<'_> {
         }
         let held = self.units_held();
         let needed = self.budget.units(bytes);
+        let busy = || BatchApiError::busy("too many large responses are being sent; retry later");
+        if needed > held && bytes > self.share.max_size() {
+            self.share.count_refusal();
+            return Err(busy());
+        }
+        self.share.resize(bytes);
         if needed > held {
             let missing = Arc::clone(&self.budget.free).acquire_many_owned((needed - held) as u32);
             match tokio::time::timeout(MAX_RESPONSE_MEMORY_WAIT, missing).await {
                 Ok(Ok(more)) => self.add(more),
-                Ok(Err(_)) | Err(_) => {
-                    return Err(BatchApiError::busy("too many large responses are being sent; retry later"));
-                }
+                Ok(Err(_)) | Err(_) => return Err(busy()),
             }
         } else if let Some(permit) = &mut self.permit {
             drop(permit.split(held - needed));
         }
-        Ok(self.permit.map(Arc::new))
+        Ok(self.permit.map(|permit| Arc::new((permit, self.share))))
     }
 
     /// Size of this memory reservation, in units of [`UNIT_BYTES`].
@@ -121,7 +133,8 @@ impl GrowableMemoryReservation<'_> {
     }
 }
 
-fn exhausted() -> BatchApiError {
+/// The error for a request that cannot get its memory.
+pub(crate) fn exhausted() -> BatchApiError {
     BatchApiError::busy("too many large requests are in progress; retry later")
 }
 
@@ -141,10 +154,10 @@ mod tests {
     #[tokio::test]
     async fn reservation_grows_shrinks_and_is_released() {
         let budget = MemoryBudget::new(BUDGET_BYTES);
-        let mut small = budget.begin();
+        let mut small = budget.begin(None);
         assert_eq!(small.grow_to(UNMETERED_RESPONSE_BYTES), UNMETERED_RESPONSE_BYTES);
         assert!(small.finish(UNMETERED_RESPONSE_BYTES).await.expect("small responses are not charged").is_none());
-        let mut large = budget.begin();
+        let mut large = budget.begin(None);
         assert_eq!(large.grow_to(1 << 20), 1 << 20);
         assert_eq!(large.grow_to(3 << 20), 3 << 20);
         assert_eq!(budget.free.available_permits(), ALL - (3 << 10));
@@ -160,17 +173,17 @@ mod tests {
     #[tokio::test]
     async fn exhausted_budget_shortens_pages_and_rejects_only_oversized_rows() {
         let budget = MemoryBudget::new(BUDGET_BYTES);
-        let mut first = budget.begin();
+        let mut first = budget.begin(None);
         assert_eq!(first.grow_to(BUDGET_BYTES - (100 << 10)), BUDGET_BYTES - (100 << 10));
-        let mut second = budget.begin();
+        let mut second = budget.begin(None);
         assert_eq!(second.grow_to(100 << 10), 100 << 10);
         assert_eq!(second.grow_to(200 << 10), 100 << 10, "the existing reservation");
-        let mut third = budget.begin();
+        let mut third = budget.begin(None);
         assert_eq!(third.grow_to(1 << 20), UNMETERED_RESPONSE_BYTES);
         assert!(third.finish(UNMETERED_RESPONSE_BYTES).await.is_ok());
-        assert_eq!(budget.begin().finish(1 << 20).await.expect_err("budget exhausted").status, 429);
+        assert_eq!(budget.begin(None).finish(1 << 20).await.expect_err("budget exhausted").status, 429);
         let permit = first.finish(1 << 20).await;
-        assert!(budget.begin().finish(1 << 20).await.is_ok());
+        assert!(budget.begin(None).finish(1 << 20).await.is_ok());
         drop((permit, second));
         assert_eq!(budget.free.available_permits(), ALL);
     }

@@ -163,7 +163,7 @@ pub struct HttpBatchApiBackend {
     pub(super) recorded: Mutex<StreamAdminMetadataSnapshot>,
     pub(super) purges: ErasedRowPurgeTasks,
     /// Memory budget for request bodies.
-    body_budget: MemoryBudget,
+    pub(crate) body_budget: MemoryBudget,
     /// Memory budget for rows that have been parsed from insert requests.
     pub(super) row_budget: MemoryBudget,
     /// Memory budget for responses that have been read but not yet sent. Pages get shorter when it runs out.

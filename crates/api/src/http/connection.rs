@@ -85,7 +85,7 @@ pub(crate) async fn serve(
     }
     let idle = app.admission.idle.add(adopted.already_read.len(), Instant::now());
     let activity = ConnectionTimeoutTracker::new(!adopted.already_read.is_empty(), Instant::now());
-    let activity = Arc::new(activity.with_peer(address, idle));
+    let activity = Arc::new(activity.with_peer(address, idle, app.admission.blocked.add_busy()));
     let socket =
         SocketWithPrereadBytes::new(adopted.socket, adopted.counted, adopted.already_read, activity.clone(), &limits);
     let socket = match socket {
@@ -166,7 +166,8 @@ async fn serve_requests<S>(
             activity.on_request_head(Instant::now());
             activity.set_long_lived(false);
             activity.idle.set_busy();
-            app.admission.idle.evict_stalled_uploads().await;
+            app.admission.idle.evict_stalled_requests().await;
+            app.admission.blocked.evict_stalled_requests().await;
             let admitted = admission().admit(&app, &mut request);
             let active = match admitted {
                 Ok(active) => active,
@@ -234,6 +235,7 @@ async fn serve_requests<S>(
             () = activity.expired(&limits) => return,
             () = activity.close_requested() => return,
             () = activity.idle.evicted() => return,
+            () = activity.blocked.evicted() => return,
             () = shutdown_requested(&mut stopping), if !is_shutting_down => {
                 is_shutting_down = true;
                 connection.as_mut().graceful_shutdown();

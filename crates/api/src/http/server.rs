@@ -261,11 +261,13 @@ async fn run(
         tokio::spawn(Arc::clone(batches).validate_frames());
         batches.resume();
     }
-    let (idle, vital) = (Arc::clone(&app.admission.idle), app.telemetry.panic_monitor.guard("the idle eviction task"));
-    tokio::spawn(async move {
-        let _vital = vital;
-        idle.evict_forever().await;
-    });
+    for queue in [&app.admission.idle, &app.admission.blocked] {
+        let (queue, vital) = (Arc::clone(queue), app.telemetry.panic_monitor.guard("a connection eviction task"));
+        tokio::spawn(async move {
+            let _vital = vital;
+            queue.evict_forever().await;
+        });
+    }
     let mut connections = tokio::task::JoinSet::new();
     loop {
         tokio::select! {

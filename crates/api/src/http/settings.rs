@@ -110,6 +110,8 @@ impl HttpSettings {
 pub struct HttpLimits {
     /// Maximum estimated memory of connections that wait for a request or a TLS handshake. Above it, the oldest are closed.
     pub max_idle_bytes: usize,
+    /// The same for connections whose peers do not read their responses.
+    pub max_blocked_bytes: usize,
     /// Time allowed for another node to answer a forwarded WebSocket upgrade.
     pub forward_upgrade_timeout: Duration,
     /// Maximum size of the request line and headers in bytes. Larger requests get 431.
@@ -134,6 +136,7 @@ impl Default for HttpLimits {
     fn default() -> Self {
         Self {
             max_idle_bytes: 256 << 20,
+            max_blocked_bytes: 1 << 30,
             forward_upgrade_timeout: Duration::from_secs(5),
             max_head_bytes: 65_536,
             max_header_count: 128,

@@ -14,10 +14,11 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use prometheus::core::Collector as _;
 use prometheus::proto::MetricFamily;
 use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts};
-use streamcast_auth::{AuthAction, AuthResource};
+use streamcast_auth::{AuthAction, AuthResource, PoolShare, SharedPool};
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::service::{QueryTransportError, SqlError, SqlOutput, SqlRequest, SqlService, StreamReadCheck};
+use crate::batches::quotas::wait_for_share;
 use crate::http::auth::caller::AuthenticatedHttpCaller;
 use crate::http::body::read_body;
 use crate::http::connection::activity::ConnectionTimeoutTracker;
@@ -101,6 +102,7 @@ impl QueryEndpoint {
             connection: request.extensions().get().cloned(),
             checks,
             outcome: None,
+            share: None,
         };
         let error = match query.start(request).await {
             Ok(output) => return no_store(with_content_type(StatusCode::OK, output.media_type, query.body(output))),
@@ -153,6 +155,7 @@ struct SupervisedQuery {
     connection: Option<Arc<ConnectionTimeoutTracker>>,
     checks: Interval,
     outcome: Option<String>,
+    share: Option<PoolShare>,
 }
 
 /// The state of a streamed response.
@@ -170,6 +173,11 @@ impl SupervisedQuery {
         let accept = head.headers.get(ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
         let access = self.access.clone();
         let may_read: StreamReadCheck = Arc::new(move |stream| access.as_ref().is_none_or(|it| it.grant(stream)));
+        let account = self.access.as_ref().and_then(|access| access.caller.quota_account());
+        let share = PoolShare::new(account.as_ref(), SharedPool::Queries, service.stats().max_running);
+        let share =
+            wait_for_share(share, 1).await.ok_or_else(|| SqlError::new(429, &QueryTransportError::ShareExhausted))?;
+        self.share = Some(share);
         self.check()?;
         self.supervise(service.execute(request, accept, may_read)).await?
     }

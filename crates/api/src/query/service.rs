@@ -41,6 +41,8 @@ pub struct SqlOutput {
 pub struct SqlServiceStats {
     /// Number of running queries.
     pub running: u64,
+    /// Maximum number of running queries.
+    pub max_running: usize,
     /// Memory reserved by running queries, in bytes.
     pub memory_bytes: u64,
     /// Size of the cached Parquet footers, in bytes.
@@ -128,6 +130,9 @@ pub(super) enum QueryTransportError {
     #[error("the request's credentials have expired or no longer grant access")]
     #[diagnostic(code(authentication_required))]
     AccessLost,
+    #[error("this client already runs its share of the queries")]
+    #[diagnostic(code(query_busy))]
+    ShareExhausted,
     #[error("the broker is shutting down")]
     #[diagnostic(code(broker_unavailable), help("Retry the command."))]
     ShuttingDown,

@@ -8,9 +8,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::limits::{QUOTAS, Quota, QuotaExceeded};
+use super::share::{POOLS, SharedPool};
 
-/// The number of refused or delayed requests of all clients, by quota.
-pub(super) type ExceededCounters = [AtomicU64; QUOTAS];
+/// The number of refused or delayed requests of all clients, by quota and then by pool.
+pub(super) type ExceededCounters = [AtomicU64; QUOTAS + POOLS];
 
 /// The usage that all connections and requests of one client share.
 #[derive(Debug)]
@@ -18,6 +19,8 @@ pub(super) struct QuotaUsage {
     /// For a counted resource, the number of permits. For a rate, the theoretical arrival time of the generic cell rate
     /// algorithm (GCRA), in nanoseconds since `created`.
     used: [AtomicU64; QUOTAS],
+    /// The amount that the client holds of each [`SharedPool`].
+    pub(super) pools: [AtomicU64; POOLS],
     /// Number of subscriptions by the hash of their feed.
     feeds: Mutex<HashMap<u64, u32>>,
     hasher: RandomState,
@@ -27,7 +30,12 @@ pub(super) struct QuotaUsage {
 
 impl QuotaUsage {
     pub(super) fn new(exceeded: Arc<ExceededCounters>, created: Instant) -> Self {
-        Self { used: Default::default(), feeds: Mutex::default(), hasher: RandomState::new(), created, exceeded }
+        let (used, pools, feeds) = Default::default();
+        Self { used, pools, feeds, hasher: RandomState::new(), created, exceeded }
+    }
+
+    pub(super) fn count_pool_refusal(&self, pool: SharedPool) {
+        self.exceeded[QUOTAS + pool as usize].fetch_add(1, Relaxed);
     }
 
     /// Whether a new record would allow a higher rate than this one.
@@ -55,6 +63,8 @@ pub struct QuotaAccount {
     pub(super) usage: Arc<QuotaUsage>,
     /// Limits by quota; 0 means unlimited.
     pub(super) limits: [u64; QUOTAS],
+    /// Whether the broker has other principals, for which a part of each pool is kept.
+    pub(super) is_shared: bool,
 }
 
 /// Counts one unit of a resource against a [`QuotaAccount`] until it is dropped.
@@ -87,6 +97,12 @@ impl Drop for QuotaPermit {
 }
 
 impl QuotaAccount {
+    /// Returns a nonzero number that identifies the client for as long as it has a permit.
+    #[must_use]
+    pub fn client_id(&self) -> u64 {
+        Arc::as_ptr(&self.usage).addr() as u64
+    }
+
     /// Returns the client's limit, or `None` if it has none.
     #[must_use]
     pub fn limit(&self, quota: Quota) -> Option<u64> {

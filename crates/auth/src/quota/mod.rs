@@ -2,6 +2,7 @@
 
 pub(crate) mod account;
 pub(crate) mod limits;
+pub(crate) mod share;
 pub(crate) mod table;
 #[cfg(test)]
 mod tests;

@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Instant;
 
 use super::account::{ExceededCounters, QuotaAccount, QuotaUsage};
-use super::limits::{BrokerCapacity, Quota, QuotaConfig, QuotaLimits, Tenancy};
+use super::limits::{BrokerCapacity, QUOTAS, Quota, QuotaConfig, QuotaLimits, Tenancy};
+use super::share::SharedPool;
 use crate::principal::Principal;
 use crate::verify::limiter::rate_limit_key;
 
@@ -74,6 +75,12 @@ impl QuotaTable {
         self.exceeded[quota as usize].load(Relaxed)
     }
 
+    /// Returns the number of requests that were refused because their client held its whole share of `pool`.
+    #[must_use]
+    pub fn share_exceeded_total(&self, pool: SharedPool) -> u64 {
+        self.exceeded[QUOTAS + pool as usize].load(Relaxed)
+    }
+
     /// Returns the number of accounts in the table.
     #[must_use]
     pub fn accounts(&self) -> usize {
@@ -104,6 +111,7 @@ impl QuotaTable {
             accounts.sweep(now);
         }
         let create = || Arc::new(QuotaUsage::new(Arc::clone(&self.exceeded), now));
-        Some(QuotaAccount { usage: Arc::clone(accounts.by_key.entry(key).or_insert_with(create)), limits })
+        let usage = Arc::clone(accounts.by_key.entry(key).or_insert_with(create));
+        Some(QuotaAccount { usage, limits, is_shared: tenancy == Tenancy::Shared })
     }
 }

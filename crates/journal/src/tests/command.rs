@@ -47,6 +47,7 @@ fn every_command() -> Vec<Command> {
         purged_us: None,
     };
     vec![
+        Command::ReserveStream { name: "b".to_owned(), owner: "ann".to_owned(), max_streams: 1, is_only_request: true },
         Command::create_stream(&spec("b"), Some("1 > 0".to_owned())),
         Command::create_stream(&spec("undone"), None),
         Command::UndoCreate { stream: 3 },

@@ -186,7 +186,7 @@ impl StreamFanoutHub {
                     row_work += copies * (STEP_WORK + frame.len() as u64);
                 }
                 usage.work += row_work;
-                filtered.owner.set(filtered.owner.get() + row_work);
+                filtered.owners.charge(row_work);
                 work += row_work;
             });
             lookup_work += STEP_WORK * dispatch.column_count() as u64;
@@ -215,13 +215,13 @@ impl StreamFanoutHub {
         let mut feeds: Vec<(u32, &mut FilteredFeed)> =
             (0..).zip(&mut self.filtered).filter_map(|(slot_index, slot)| Some((slot_index, slot.as_mut()?))).collect();
         feeds.retain(|(_, feed)| feed.usage.as_ref().is_none_or(|usage| usage.overrun.is_none()));
-        feeds.iter().for_each(|(_, feed)| feed.owner.set(feed.owner.get() + lookup_work));
+        feeds.iter().for_each(|(_, feed)| feed.owners.charge(lookup_work));
         let work_of = |feed: &FilteredFeed| lookup_work + feed.usage.as_ref().map_or(0, |usage| usage.work);
-        feeds.sort_unstable_by_key(|(_, feed)| (feed.owner.get(), work_of(feed)));
+        feeds.sort_unstable_by_key(|(_, feed)| (feed.owners.least_work(), work_of(feed)));
         let (fair_share, mut kept_work) = (self.budget.fair_share(), 0);
         for (slot_index, feed) in feeds {
             kept_work += work_of(feed);
-            if kept_work <= free_work || feed.owner.get() < fair_share {
+            if kept_work <= free_work || feed.owners.least_work() < fair_share {
                 continue;
             }
             if feed.has_small_filter() {
@@ -261,7 +261,7 @@ impl StreamFanoutHub {
                 if arrow_work > CLOCK_CHECK_WORK.max(ALWAYS_SERVED_FEEDS * block_bytes as u64) {
                     timer.charge();
                     let is_shed = self.budget.is_exhausted(self.stream.durable())
-                        && filtered.owner.get() >= *fair_share.get_or_insert_with(|| self.budget.fair_share());
+                        && filtered.owners.least_work() >= *fair_share.get_or_insert_with(|| self.budget.fair_share());
                     usage.overrun = is_shed.then_some(OverrunCause::CpuTime);
                 }
             }

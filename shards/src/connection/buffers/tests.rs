@@ -96,6 +96,20 @@ fn queued_page_releases_spare_capacity() {
 }
 
 #[test]
+fn each_known_client_gets_a_permit_however_many_another_waits_for() {
+    let mut engine = engine();
+    let ids: Vec<_> = (0..12).map(|_| connection_with_buffered(&mut engine, MIB)).collect();
+    for (index, id) in ids.iter().enumerate() {
+        engine.set_client(*id, if index < 10 { 1 } else { 2 });
+        assert!(engine.read_allowance(*id, READ).is_none());
+    }
+    let granted = granted_permits(&mut engine);
+    assert_eq!([9, 10, 11].map(|index| granted.contains(&ids[index])), [false, true, false]);
+    finish(&mut engine, ids[10]);
+    assert_eq!(granted_permits(&mut engine), [ids[11]]);
+}
+
+#[test]
 fn message_larger_than_permit_budget_gets_the_only_permit() {
     let mut engine = engine();
     let ids = waiting_connections(&mut engine, 10);

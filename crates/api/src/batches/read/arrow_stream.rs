@@ -158,7 +158,7 @@ impl HttpBatchApiBackend {
         (from, until): (i64, i64),
         format: &ArrowRowFormat,
     ) -> Result<Option<PageOfRows>, BatchApiError> {
-        let (reservation, request_guard) = (self.response_budget.begin(), Arc::new(()));
+        let (reservation, request_guard) = (self.response_budget.begin(request.account.as_ref()), Arc::new(()));
         let (reply, response) = oneshot::channel();
         let (rows, projection) = (ArrowRowEncoder::new(format), request.projection.clone());
         self.readers.page(ReplayPageRequest {

@@ -45,6 +45,7 @@ impl HttpBatchApiBackend {
             is_following: true,
             with_erasures: false,
             bound: None,
+            account: None,
         };
         let page = self.read_or_wait(&stream, &request, deadline, || {}).await?;
         page.iter().for_each(visit);

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use arrow::array::RecordBatch;
 use futures_util::FutureExt as _;
+use streamcast_auth::{QuotaAccount, SharedPool};
 use streamcast_journal::{
     ErasureMarker, RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest, RowPage, StoredRow,
 };
@@ -20,7 +21,7 @@ use super::projection::{ProjectingEncoder, ReadProjection};
 use super::range::ReadBound;
 use crate::batches::error::BatchApiError;
 use crate::batches::limits::{MAX_FILTERED_SCAN, MAX_PAGE_BYTES, MAX_UNFILTERED_SCAN};
-use crate::batches::memory_budget::MemoryReservation;
+use crate::batches::memory_budget::{self, MemoryReservation};
 use crate::batches::service::{BatchApiStreamHandle, HttpBatchApiBackend};
 use crate::batches::waiters::NewRowsSubscription;
 
@@ -54,6 +55,8 @@ pub(crate) struct ReadRequest {
     pub with_erasures: bool,
     /// Set if the read ends at a time, or returns a snapshot.
     pub bound: Option<Arc<ReadBound>>,
+    /// The client whose share of the memory for responses is used.
+    pub account: Option<QuotaAccount>,
 }
 
 impl ReadRequest {
@@ -153,9 +156,19 @@ impl HttpBatchApiBackend {
     ///
     /// # Errors
     /// 400 if the filter is invalid for this stream, 429 if the budget is exhausted.
-    pub(crate) fn filter(&self, stream: &BatchApiStreamHandle, text: &str) -> Result<ReplayFilter, BatchApiError> {
+    pub(crate) fn filter(
+        &self,
+        stream: &BatchApiStreamHandle,
+        text: &str,
+        account: Option<&QuotaAccount>,
+    ) -> Result<ReplayFilter, BatchApiError> {
         let predicate = stream.predicate(text)?;
-        let permit = self.reserve_filter_memory(predicate.memory_bytes())?;
+        let (bytes, mut share) = (predicate.memory_bytes(), self.filter_budget.share(account, SharedPool::Filters));
+        if bytes > CompiledFilter::ALWAYS_ADMITTED_BYTES && !share.try_resize(bytes) {
+            share.count_refusal();
+            return Err(memory_budget::exhausted());
+        }
+        let permit = (self.reserve_filter_memory(bytes)?, share);
         Ok(Arc::new(move |row: &[u8]| {
             let _permit = &permit;
             predicate.matches(row)
@@ -300,7 +313,7 @@ impl HttpBatchApiBackend {
         let mut result = PageOfRows { next: Some(start), head: Some(until), ..PageOfRows::default() };
         let mut next = start;
         let mut bytes = PAGE_OVERHEAD_BYTES;
-        let mut reservation = self.response_budget.begin();
+        let mut reservation = self.response_budget.begin(wanted.account.as_ref());
         while next < until && result.rows < wanted.limit && bytes < max_bytes {
             if started.elapsed() > if wanted.filter.is_some() { MAX_FILTERED_SCAN } else { MAX_UNFILTERED_SCAN } {
                 break;

@@ -295,6 +295,7 @@ impl HttpBatchApiBackend {
             is_following: false,
             with_erasures: false,
             bound: None,
+            account: None,
         };
         let mut follower = StreamingRead::to_head(Arc::clone(self), Arc::clone(stream), request).await?;
         while let Some(page) = follower.next(Instant::now()).await? {

@@ -8,8 +8,7 @@ use serde_json::Value;
 use streamcast_auth::QuotaAccount;
 use streamcast_journal::{Command, CommandOutcome, DeletedStream, StreamAdminMetadataSnapshot};
 use streamcast_proto::JournalStreamMetadata;
-use streamcast_session::SCHEMA_MEMORY_FACTOR;
-use streamcast_sys::{MemoryConsumer, now_us};
+use streamcast_sys::now_us;
 use tokio::sync::oneshot;
 
 use crate::batches::directory::NewStreamValidator;
@@ -44,18 +43,11 @@ impl HttpBatchApiBackend {
                  digits)",
             ));
         }
-        if let Some(bytes) = schema.as_ref().map(|schema| schema.to_string().len() * SCHEMA_MEMORY_FACTOR)
-            && !self.telemetry.memory.admits(MemoryConsumer::Schemas, bytes, bytes)
-        {
-            self.telemetry.memory.count_refusals(MemoryConsumer::Schemas, 1);
-            return Err(BatchApiError::busy(
-                "the memory budget for schemas is exhausted; delete streams or retry later",
-            ));
-        }
         if let Some(source) = validator.clone() {
             self.compile(source).await?;
         }
-        let quota_permit = self.reserve_stream(owner, name).await?;
+        let schema_bytes = schema.as_ref().map_or(0, |schema| schema.to_string().len());
+        let quota_permit = self.reserve_stream(owner, (name, schema_bytes)).await?;
         let (service, owned) = (Arc::clone(self), name.to_owned());
         Self::run_detached(async move {
             let _quota_permit = quota_permit;

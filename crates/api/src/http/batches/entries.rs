@@ -9,7 +9,7 @@ use axum::http::{HeaderValue, Method, Request, Response, StatusCode};
 use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use streamcast_auth::AuthAction;
+use streamcast_auth::{AuthAction, SharedPool};
 use streamcast_proto::{RangeParams, RangeStart};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -21,7 +21,8 @@ use super::response::{HandlerResult, too_large};
 use super::streaming::{self, StartCursorFormat};
 use super::streams::find;
 use crate::batches::limits::{DEFAULT_PAGE_ROWS, MAX_BODY_BYTES, MAX_PAGE_ROWS, MAX_POLL_WAIT};
-use crate::batches::quotas::InsertRateLimits;
+use crate::batches::memory_budget;
+use crate::batches::quotas::{InsertRateLimits, wait_for_share};
 use crate::batches::read::chunks::{
     ArrowResponseChunkIterator, InsertResponseChunkIterator, NdjsonResponseChunkIterator,
 };
@@ -108,7 +109,10 @@ async fn read_metered(
         let Ok(part) = frame.map_err(|error| body_error(&*error, MAX_BODY_BYTES))?.into_data() else { continue };
         received += part.len();
         if received > UNMETERED_BODY_BYTES && permit.is_none() {
-            permit = Some(request.service.reserve_body_memory(bytes).await?);
+            let share =
+                request.service.body_budget.share(request.caller.quota_account().as_ref(), SharedPool::RequestBodies);
+            let share = wait_for_share(share, bytes).await.ok_or_else(memory_budget::exhausted)?;
+            permit = Some((request.service.reserve_body_memory(bytes).await?, share));
         }
         if received == part.len() {
             first = Some(part);
@@ -119,7 +123,8 @@ async fn read_metered(
         }
         joined.extend_from_slice(&part);
     }
-    Ok((permit, first.unwrap_or_else(|| joined.into())))
+    // The share is released here, because the client no longer decides how long the memory is held.
+    Ok((permit.map(|(permit, _)| permit), first.unwrap_or_else(|| joined.into())))
 }
 
 /// Reads a body of at most `max_bytes` without charging the memory budget.
@@ -183,18 +188,20 @@ pub(crate) async fn read(request: BatchApiRequestParts) -> HandlerResult {
     let wait = Duration::from_secs_f64(query.seconds("wait", MAX_POLL_WAIT.as_secs_f64())?);
     let is_download = matches!(format, ResponseFormat::Ndjson | ResponseFormat::Arrow) && query.get("limit").is_none();
     let is_waiting = format == ResponseFormat::EventStream || is_download || !wait.is_zero();
-    let permit = is_waiting.then(|| request.service.admit_reader(request.caller.quota_account())).transpose()?;
+    let account = request.caller.quota_account();
+    let permit = is_waiting.then(|| request.service.admit_reader(account.clone())).transpose()?;
     let hold_permits = |response: Response<Body>| response.map(|body| limit_chunk_size(body, permit));
     let mut range = range_params(&query)?;
     let default_limit = if range.start == Some(RangeStart::Snapshot) { MAX_PAGE_ROWS } else { DEFAULT_PAGE_ROWS };
     let mut read = ReadRequest {
         after: start_offset(&stream, &query)?,
         limit: query.count("limit", default_limit, MAX_PAGE_ROWS)?,
-        filter: query.get("where").map(|text| request.service.filter(&stream, text)).transpose()?,
+        filter: query.get("where").map(|text| request.service.filter(&stream, text, account.as_ref())).transpose()?,
         projection: query.get("columns").map(|names| request.service.projection(&stream, names)).transpose()?,
         is_following: !wait.is_zero(),
         with_erasures: wants_erasures(&query, format)?,
         bound: None,
+        account,
     };
     // An empty `Last-Event-ID` comes from a client that has not received an event yet.
     // Polyfills of `EventSource` send it as a parameter, which needs no CORS preflight.

@@ -38,6 +38,8 @@ pub(crate) struct ConnectionTimeoutTracker {
     pub peer: Option<SocketAddr>,
     /// Whether the connection can be evicted.
     pub idle: IdleState,
+    /// Whether it can be evicted because its peer does not read.
+    pub blocked: IdleState,
     close_request: Notify,
     phase: Mutex<(HttpConnectionPhase, Instant)>,
     /// True once the connection's current timeout has been extended because the HTTP thread was stalled.
@@ -57,6 +59,7 @@ impl ConnectionTimeoutTracker {
         Self {
             peer: None,
             idle: IdleState::default(),
+            blocked: IdleState::default(),
             close_request,
             phase,
             has_stall_grace,
@@ -66,9 +69,9 @@ impl ConnectionTimeoutTracker {
         }
     }
 
-    /// Sets the address of the peer, and the connection's entry among the idle ones.
-    pub(crate) fn with_peer(self, peer: Option<SocketAddr>, idle: IdleState) -> Self {
-        Self { peer, idle, ..self }
+    /// Sets the address of the peer, and the connection's entries among the idle and the blocked ones.
+    pub(crate) fn with_peer(self, peer: Option<SocketAddr>, idle: IdleState, blocked: IdleState) -> Self {
+        Self { peer, idle, blocked, ..self }
     }
 
     /// Closes the connection without completing its response, even if the peer has stopped reading.

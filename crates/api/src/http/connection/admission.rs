@@ -23,6 +23,7 @@ use crate::http::settings::HttpSettings;
 /// Admission state of the whole HTTP server.
 pub(crate) struct RequestAdmission {
     pub idle: Arc<IdleConnections>,
+    pub blocked: Arc<IdleConnections>,
     limit: Arc<ConnectionLimit>,
     /// Each further reference is a [`PendingHandshake`].
     handshakes: Arc<()>,
@@ -41,6 +42,7 @@ impl RequestAdmission {
         let help = "Requests and WebSocket upgrades refused at max_connections.";
         Ok(Self {
             idle: IdleConnections::new(Arc::clone(&limit), settings.limits.max_idle_bytes),
+            blocked: IdleConnections::for_blocked_writes(Arc::clone(&limit), settings.limits.max_blocked_bytes),
             limit,
             handshakes: Arc::default(),
             refused_total: IntCounter::new("streamcast_http_refused_total", help)?,
@@ -57,7 +59,7 @@ impl RequestAdmission {
 
     pub(crate) fn metrics(&self) -> Vec<MetricFamily> {
         let mut families = self.refused_total.collect();
-        let help = "Idle connections closed to free sockets or memory.";
+        let help = "Idle or stalled connections closed to free sockets or memory.";
         if let Ok(evicted) = IntCounter::new("streamcast_evicted_connections_total", help) {
             evicted.inc_by(self.limit.evicted_total());
             families.extend(evicted.collect());

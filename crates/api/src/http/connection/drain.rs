@@ -73,7 +73,7 @@ impl RequestBodyDrainGuard {
         if awaits_continue || body.size_hint().lower() > MAX_DRAIN_BYTES as u64 {
             return false;
         }
-        idle.set_awaiting_body(Instant::now());
+        idle.set_awaiting_peer(Instant::now());
         let reading = async {
             let mut read = 0;
             while let Some(frame) = body.frame().await {
@@ -103,7 +103,7 @@ impl Body for DrainableBody {
         match (&polled, self.received_while_idle) {
             (Poll::Pending, None) => {
                 self.received_while_idle = Some(0);
-                self.activity.idle.set_awaiting_body(Instant::now());
+                self.activity.idle.set_awaiting_peer(Instant::now());
             }
             (Poll::Ready(frame), Some(before)) => {
                 let data = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());

@@ -1,6 +1,8 @@
 //! Eviction of idle HTTP connections: those that wait for a TLS handshake, a request, or the rest of a slow request.
 //!
 //! The oldest are closed while there are too many sockets ([`ConnectionLimit::excess`]) or they use too much memory.
+//! Connections whose peer does not read its response are evicted likewise, from a queue of their own, so that a flood of
+//! idle connections does not end a slow download.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU64;
@@ -13,6 +15,9 @@ use tokio::sync::Notify;
 
 /// Estimated memory of a connection before it has received anything.
 pub(crate) const CONNECTION_BYTES: usize = 16 << 10;
+
+/// Measured memory of a connection whose buffers are full because its peer does not read.
+const BLOCKED_CONNECTION_BYTES: usize = 256 << 10;
 
 /// Most received bytes that count towards a connection's memory. Longer request heads are refused.
 const MAX_BUFFERED_BYTES: usize = 64 << 10;
@@ -28,6 +33,8 @@ type IdleKey = (Instant, u64);
 pub(crate) struct IdleConnections {
     limit: Arc<ConnectionLimit>,
     max_bytes: usize,
+    /// Whether the connections wait for a write, not for a request.
+    is_blocked_writes: bool,
     last_id: AtomicU64,
     queue: Mutex<IdleQueue>,
     /// Notified when the queue stops being empty.
@@ -38,15 +45,15 @@ pub(crate) struct IdleConnections {
 struct IdleQueue {
     /// Each connection's estimated memory and eviction signal, oldest first.
     entries: BTreeMap<IdleKey, (usize, Arc<Notify>)>,
-    /// The entries that wait for a request body, and so also count as active.
-    uploads: BTreeSet<IdleKey>,
+    /// The entries that wait for the peer in the middle of a request, and so also count as active.
+    in_request: BTreeSet<IdleKey>,
     bytes: usize,
 }
 
 impl IdleQueue {
     fn remove(&mut self, key: IdleKey) -> Option<Arc<Notify>> {
         let (bytes, evict) = self.entries.remove(&key)?;
-        self.uploads.remove(&key);
+        self.in_request.remove(&key);
         self.bytes -= bytes;
         Some(evict)
     }
@@ -54,13 +61,28 @@ impl IdleQueue {
 
 impl IdleConnections {
     pub(crate) fn new(limit: Arc<ConnectionLimit>, max_bytes: usize) -> Arc<Self> {
-        Arc::new(Self { limit, max_bytes, last_id: AtomicU64::new(0), queue: Mutex::default(), filled: Notify::new() })
+        Self::create(limit, max_bytes, false)
+    }
+
+    /// Creates the queue of connections whose writes are blocked.
+    pub(crate) fn for_blocked_writes(limit: Arc<ConnectionLimit>, max_bytes: usize) -> Arc<Self> {
+        Self::create(limit, max_bytes, true)
+    }
+
+    fn create(limit: Arc<ConnectionLimit>, max_bytes: usize, is_blocked_writes: bool) -> Arc<Self> {
+        let (last_id, queue, filled) = Default::default();
+        Arc::new(Self { limit, max_bytes, is_blocked_writes, last_id, queue, filled })
+    }
+
+    /// Adds a connection that cannot be evicted yet.
+    pub(crate) fn add_busy(self: &Arc<Self>) -> IdleState {
+        let (connections, id) = (Some(Arc::clone(self)), self.last_id.fetch_add(1, Relaxed));
+        IdleState { connections, id, evict: Arc::default(), period: Mutex::default() }
     }
 
     /// Adds a new connection, which is idle and has received `received_bytes`.
     pub(crate) fn add(self: &Arc<Self>, received_bytes: usize, now: Instant) -> IdleState {
-        let (connections, id) = (Some(Arc::clone(self)), self.last_id.fetch_add(1, Relaxed));
-        let state = IdleState { connections, id, evict: Arc::default(), period: Mutex::default() };
+        let state = self.add_busy();
         state.set_idle(now);
         state.count_received(received_bytes);
         state
@@ -81,24 +103,27 @@ impl IdleConnections {
         }
     }
 
-    /// Makes room for a new request by evicting stalled uploads, while the active connections are at their limit.
-    pub(crate) async fn evict_stalled_uploads(&self) {
-        while self.limit.is_full() && self.evict_upload(Instant::now()) {
+    /// Makes room for a new request by evicting stalled requests, while the active connections are at their limit.
+    pub(crate) async fn evict_stalled_requests(&self) {
+        while self.limit.is_full() && self.evict_request(Instant::now()) {
             // Let the evicted connection close.
             tokio::task::yield_now().await;
         }
     }
 
-    fn evict_upload(&self, now: Instant) -> bool {
+    fn evict_request(&self, now: Instant) -> bool {
         let mut queue = self.queue();
-        let oldest = queue.uploads.first().copied().filter(|(since, _)| *since + MIN_IDLE_TIME <= now);
+        let oldest = queue.in_request.first().copied().filter(|(since, _)| *since + MIN_IDLE_TIME <= now);
         oldest.and_then(|key| queue.remove(key)).map(|evict| evict.notify_one()).is_some()
     }
 
     fn evict(&self, now: Instant) {
-        let (mut queue, mut excess) = (self.queue(), self.limit.excess());
+        let (mut queue, mut excess) = (self.queue(), if self.is_blocked_writes { 0 } else { self.limit.excess() });
+        // Blocked connections are large, so a burst of them cannot be given the minimum time.
+        let is_urgent = |queue: &IdleQueue| self.is_blocked_writes && queue.bytes / 2 > self.max_bytes;
         while (excess > 0 || queue.bytes > self.max_bytes)
-            && let Some(key) = queue.entries.keys().next().copied().filter(|(since, _)| *since + MIN_IDLE_TIME <= now)
+            && let Some(key) = queue.entries.keys().next().copied()
+            && (key.0 + MIN_IDLE_TIME <= now || is_urgent(&queue))
             && let Some(evict) = queue.remove(key)
         {
             evict.notify_one();
@@ -124,7 +149,7 @@ pub(crate) struct IdleState {
 struct IdlePeriod {
     /// `None` while the connection is busy.
     since: Option<Instant>,
-    is_upload: bool,
+    is_in_request: bool,
     received_bytes: usize,
     /// Largest `received_bytes` of any period, because the read buffer does not shrink.
     buffer_bytes: usize,
@@ -133,12 +158,12 @@ struct IdlePeriod {
 impl IdleState {
     /// Makes the connection idle from `now`.
     pub(crate) fn set_idle(&self, now: Instant) {
-        self.change(|period| (period.since, period.is_upload) = (Some(now), false));
+        self.change(|period| (period.since, period.is_in_request) = (Some(now), false));
     }
 
-    /// Makes the connection idle from `now`, because it waits for a request body.
-    pub(crate) fn set_awaiting_body(&self, now: Instant) {
-        self.change(|period| (period.since, period.is_upload) = (Some(now), true));
+    /// Makes the connection idle from `now`, because it waits for a request body or for a write.
+    pub(crate) fn set_awaiting_peer(&self, now: Instant) {
+        self.change(|period| (period.since, period.is_in_request) = (Some(now), true));
     }
 
     /// Protects the connection from eviction.
@@ -185,9 +210,10 @@ impl IdleState {
                 connections.filled.notify_one();
             }
             // A request line is buffered twice.
-            let bytes = CONNECTION_BYTES + 2 * period.buffer_bytes;
+            let idle_bytes = CONNECTION_BYTES + 2 * period.buffer_bytes;
+            let bytes = if connections.is_blocked_writes { BLOCKED_CONNECTION_BYTES } else { idle_bytes };
             queue.entries.insert((since, self.id), (bytes, Arc::clone(&self.evict)));
-            queue.uploads.extend(period.is_upload.then_some((since, self.id)));
+            queue.in_request.extend(period.is_in_request.then_some((since, self.id)));
             queue.bytes += bytes;
         }
     }

@@ -55,6 +55,8 @@ pub(crate) struct SocketWithPrereadBytes {
     resets_on_close: bool,
     /// True if bytes were received since the last write to the socket, so that their TCP ACK may still be delayed.
     needs_ack: bool,
+    /// True if the last write could not proceed.
+    is_blocked: bool,
 }
 
 /// State of a lingering close, which discards input after shutdown. Closing with unread input sends a reset, and the
@@ -91,6 +93,7 @@ impl SocketWithPrereadBytes {
             linger: None,
             resets_on_close: false,
             needs_ack: false,
+            is_blocked: false,
         })
     }
 
@@ -139,12 +142,20 @@ impl SocketWithPrereadBytes {
         }
     }
 
-    fn after_write(&mut self) {
+    /// Records the result of a write. While it is pending, the connection can be evicted.
+    fn after_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        match (std::mem::replace(&mut self.is_blocked, written.is_pending()), written.is_pending()) {
+            (false, true) => self.activity.blocked.set_awaiting_peer(Instant::now()),
+            (true, false) => self.activity.blocked.set_busy(),
+            _ => {}
+        }
+        let written = ready!(written)?;
         self.needs_ack = false;
         self.activity.on_bytes_sent(Instant::now());
         // Apply the HTTP thread's CPU throttle after every socket write: one wake-up can send rows to hundreds of
         // readers, and most of that time is spent in these writes.
         throttle();
+        Poll::Ready(Ok(written))
     }
 
     /// Returns the position within the current TLS record after all bytes taken from the socket, including those still
@@ -197,9 +208,8 @@ impl AsyncRead for SocketWithPrereadBytes {
 impl AsyncWrite for SocketWithPrereadBytes {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.before_write()?;
-        let written = ready!(Pin::new(&mut self.socket).poll_write(cx, buf))?;
-        self.after_write();
-        Poll::Ready(Ok(written))
+        let written = Pin::new(&mut self.socket).poll_write(cx, buf);
+        self.after_write(written)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -238,9 +248,8 @@ impl AsyncWrite for SocketWithPrereadBytes {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.before_write()?;
-        let written = ready!(Pin::new(&mut self.socket).poll_write_vectored(cx, bufs))?;
-        self.after_write();
-        Poll::Ready(Ok(written))
+        let written = Pin::new(&mut self.socket).poll_write_vectored(cx, bufs);
+        self.after_write(written)
     }
 
     fn is_write_vectored(&self) -> bool {

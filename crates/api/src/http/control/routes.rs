@@ -291,12 +291,13 @@ async fn mutate(
         let may_create =
             kind == StreamChangeKind::Definition && control.registry.is_managed() && is_managed_name(&name);
         let quota_permit = match control.batches.as_ref().filter(|_| may_create) {
-            Some(batches) => {
-                batches.reserve_stream(caller.stream_owner(), &name).await.map_err(|error| match error.status {
+            Some(batches) => batches
+                .reserve_stream(caller.stream_owner(), (&name, body.to_text().len()))
+                .await
+                .map_err(|error| match error.status {
                     429 => ControlApiError::QuotaExceeded,
                     _ => ControlApiError::ControlEnded,
-                })?
-            }
+                })?,
             None => None,
         };
         let principal = caller.name().to_owned();

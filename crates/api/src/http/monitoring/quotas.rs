@@ -3,7 +3,7 @@
 use prometheus::core::Collector as _;
 use prometheus::proto::MetricFamily;
 use prometheus::{IntCounterVec, IntGauge, Opts};
-use streamcast_auth::{Quota, QuotaTable};
+use streamcast_auth::{Quota, QuotaTable, SharedPool};
 
 /// Reads the metrics of `quotas`.
 pub(crate) fn metrics(quotas: &QuotaTable) -> prometheus::Result<Vec<MetricFamily>> {
@@ -11,6 +11,9 @@ pub(crate) fn metrics(quotas: &QuotaTable) -> prometheus::Result<Vec<MetricFamil
     let exceeded = IntCounterVec::new(Opts::new("streamcast_quota_exceeded_total", help), &["quota"])?;
     for quota in Quota::ALL {
         exceeded.with_label_values(&[quota.as_str()]).inc_by(quotas.exceeded_total(quota));
+    }
+    for (pool, label) in SharedPool::ALL {
+        exceeded.with_label_values(&[label]).inc_by(quotas.share_exceeded_total(pool));
     }
     let accounts =
         IntGauge::new("streamcast_quota_accounts", "Principals and client addresses whose usage is tracked.")?;
