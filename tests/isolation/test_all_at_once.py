@@ -19,10 +19,10 @@ MEMORY_LIMIT = 256 << 20
 #: The quotas are low enough to be reached in seconds. The one on feeds is not, so that only their cost limits them.
 SETTINGS = {
     "max_memory_bytes": MEMORY_LIMIT, "max_connections": 3000, "quotas.waiting_readers": 500, "quotas.streams": 40,
-    "quotas.publisher_ids": 50, "quotas.idempotency_keys_per_hour": 50, "quotas.publish_rows_per_s": 20_000,
+    "quotas.publisher_ids": 50, "quotas.idempotency_keys_per_hour": 50, "quotas.publish_rows_per_s": 20_000, "query.timeout_s": 5,
 }
 QUOTAS = "connections", "waiting_readers", "streams", "publisher_ids", "idempotency_keys_per_hour"
-COSTLY_FEEDS, IDLE_CONNECTIONS = 1000, 3000
+COSTLY_FEEDS, IDLE_CONNECTIONS, STALLED_TRANSFERS = 1000, 3000, 40
 #: Rows that the other key exchanges after every abuse has reached its peak.
 ROWS_AT_PEAK = 200
 QUERIES = (
@@ -48,10 +48,10 @@ class Abuser:
         with contextlib.suppress(OSError, EOFError):
             return (await http(self.broker.port, "POST", path, headers=headers or self.headers, body=json.dumps(body).encode())).code
 
-    async def attach(self, query: str) -> Peer | None:
+    async def attach(self, query: str, **options) -> Peer | None:
         """Returns a greeted connection, or None after a refusal, which must be retryable."""
         try:
-            peer, _ = await self.broker.attach("noisy", query, headers=self.headers)
+            peer, _ = await self.broker.attach("noisy", query, headers=self.headers, **options)
         except Closed as closed:
             assert closed.code in (1013, None), (query, closed)
             return None
@@ -65,7 +65,8 @@ class Abuser:
         return reader
 
     async def subscribe_without_reading(self, query: str) -> bool:
-        if peer := await self.attach(query):
+        # With default buffers, these sockets would use up the kernel's memory for TCP.
+        if peer := await self.attach(query, receive_buffer=4096):
             peer.transport.pause_reading()
         return bool(peer)
 
@@ -96,6 +97,15 @@ class Abuser:
     async def open_idle_connections(self) -> None:
         for _, sent in zip(range(IDLE_CONNECTIONS), itertools.cycle([b"", b"GET /healthz HT", request("GET", "/healthz")])):
             await self.socket(sent)
+
+    async def stall_transfers(self) -> None:
+        """Leaves responses unread, and uploads and WebSocket messages incomplete."""
+        upload = request("POST", "/v1/streams/noisy/entries", self.headers | {"Content-Length": 4 << 20}, b" " * 100_000)
+        for _ in range(STALLED_TRANSFERS):
+            await self.socket(upload)
+            await self.socket(request("GET", "/") * 50)
+            if peer := await self.attach("?publish"):
+                peer.transport.write(b"\x81\xff" + (1_000_000).to_bytes(8, "big") + bytes(4) + b" " * 100_000)
 
     async def fill_connections(self) -> None:
         while await self.subscribe_without_reading(""):
@@ -163,6 +173,7 @@ class AllAtOnce(AsyncTestCase):
             endless = [self.exchange_rows(publisher, subscriber), self.probe(broker, other), abuser.flood(await abuser.attach("?publish"))]
             tasks = [group.create_task(each) for each in endless + [abuser.repeat(*each) for each in abuser.endless().items()]]
             await asyncio.gather(abuser.create_validators(), abuser.claim_publisher_ids(), abuser.open_costly_feeds(), abuser.open_event_streams())
+            await abuser.stall_transfers()
             # These come last, because they leave the abuser no connection for the others.
             await asyncio.gather(abuser.fill_connections(), abuser.open_idle_connections())
             rounds, exchanged = abuser.rounds.copy(), self.exchanged

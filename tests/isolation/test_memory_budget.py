@@ -80,7 +80,7 @@ class MemoryBudget(AsyncTestCase):
         await self.assert_contained("latest_values")
 
     async def test_large_schemas_are_refused_until_a_stream_is_deleted(self):
-        await self.start(max_memory_bytes=64 << 20)
+        await self.start(max_memory_bytes=128 << 20)
         column = {"type": "string", "enum": [str(value) for value in range(25_000)]}
         schema = {"type": "object", "properties": {"a": column}, "required": ["a"]}
         answers = [await self.post("/v1/streams", {"name": f"s{number}", "schema": schema}) for number in range(3)]

@@ -21,6 +21,10 @@ use super::settings::HttpSettings;
 use crate::admin::serve_socket;
 use crate::batches::limits::VALIDATOR_STACK_BYTES;
 
+/// Number of connections that are started before other tasks run. A burst thus waits in the queue, where it needs no
+/// buffers, and eviction keeps up with it.
+const ADOPTION_BATCH: u64 = 4;
+
 /// Pause before the control listener tries again, after a failed `accept` or while it has no room.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -268,11 +272,17 @@ async fn run(
             queue.evict_forever().await;
         });
     }
-    let mut connections = tokio::task::JoinSet::new();
+    let (mut connections, mut adopted_total) = (tokio::task::JoinSet::new(), 0_u64);
     loop {
         tokio::select! {
             received = incoming.recv() => match received {
-                Some(adopted) => { connections.spawn(serve(app.clone(), adopted, stop_signal.clone())); }
+                Some(adopted) => {
+                    connections.spawn(serve(app.clone(), adopted, stop_signal.clone()));
+                    adopted_total += 1;
+                    if adopted_total.is_multiple_of(ADOPTION_BATCH) {
+                        tokio::task::yield_now().await;
+                    }
+                }
                 None => break,
             },
             Some(ended) = connections.join_next() => {

@@ -131,7 +131,7 @@ pub(super) enum QueryTransportError {
     #[diagnostic(code(authentication_required))]
     AccessLost,
     #[error("this client already runs its share of the queries")]
-    #[diagnostic(code(query_busy))]
+    #[diagnostic(code(query_busy), help("retry later, or raise the limit on concurrent queries or memory"))]
     ShareExhausted,
     #[error("the broker is shutting down")]
     #[diagnostic(code(broker_unavailable), help("Retry the command."))]
