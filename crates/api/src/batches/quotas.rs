@@ -43,7 +43,7 @@ impl From<QuotaExceeded> for BatchApiError {
     }
 }
 
-/// What an event stream, a download or a long poll holds until it ends.
+/// The quota permits and memory of an event stream, a download or a long poll.
 pub(crate) struct WaitingReaderPermit {
     _quotas: Option<[QuotaPermit; 2]>,
     _memory: BudgetReservation,
