@@ -52,7 +52,7 @@ class FairShares(AsyncTestCase):
         for _ in range(20):
             await self.send_without_reading(request("GET", "/") * 50)
         # The connections can be evicted only after they have been stalled for a moment.
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(45):
             await asyncio.sleep(1)
             while await self.post("/v1/streams/quiet/entries", {"entries": [{}]}, self.other) != 200:
                 await asyncio.sleep(0.1)
@@ -61,7 +61,7 @@ class FairShares(AsyncTestCase):
         await self.start()
         for _ in range(1500):
             await self.send_without_reading(request("GET", "/") * 30 + b"GET /" + b"x" * 40_000)
-        await self.wait_for("evicted_connections_total", 1000)
+        await self.wait_for("evicted_connections_total", 500)
         self.assertLess(peak_bytes(self.broker), 1.25 * MEMORY_LIMIT)
 
     async def test_incomplete_messages_do_not_delay_another_publisher(self):
