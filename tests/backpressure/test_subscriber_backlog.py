@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import json
+import select
 import time
 
 from support.broker import TIMEOUT_S, TWO_CORES, A, AsyncTestCase, Broker, Closed, http, row, rows, stream
@@ -114,6 +115,9 @@ class SubscriberBacklog(AsyncTestCase):
             reading = asyncio.create_task(drain(peer, 40_000))
             frame = rows(0, 200, "x" * 400).encode()
             for sent in range(200):
+                # Read all that has arrived, so that any lag is the broker's own.
+                while not reading.done() and select.select([peer.transport.get_extra_info("socket")], [], [], 0)[0]:
+                    await asyncio.sleep(0)
                 publisher.send(frame)
                 if sent >= 24:
                     await publisher.first()

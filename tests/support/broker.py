@@ -176,7 +176,8 @@ class Broker(Server):
         return len(os.listdir(f"/proc/{self.process.pid}/fd"))
 
     def open_sockets(self) -> int:
-        return sum(os.path.realpath(fd).rpartition("/")[2].startswith("socket:") for fd in Path(f"/proc/{self.process.pid}/fd").iterdir())
+        # This follows the links, and is false for a descriptor that has just been closed.
+        return sum(fd.is_socket() for fd in Path(f"/proc/{self.process.pid}/fd").iterdir())
 
     def signal(self, number: signal.Signals) -> None:
         self.process.send_signal(number)

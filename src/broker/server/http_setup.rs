@@ -31,6 +31,9 @@ const IDLE_MEMORY_DIVISOR: u64 = 8;
 /// The same for HTTP connections whose peers do not read their responses.
 const BLOCKED_MEMORY_DIVISOR: u64 = 16;
 
+/// Least memory for those connections, enough for 64 slow downloads.
+const MIN_BLOCKED_BYTES: usize = 16 << 20;
+
 /// Starts the HTTP server. Connections that it upgrades to WebSockets are sent to a shard.
 pub(super) fn start_http(
     config: &BrokerConfig,
@@ -48,7 +51,8 @@ pub(super) fn start_http(
     let mut http_limits = HttpLimits::default();
     if let Some(bytes) = config.memory.max_memory_bytes() {
         http_limits.max_idle_bytes = http_limits.max_idle_bytes.min((bytes / IDLE_MEMORY_DIVISOR) as usize);
-        http_limits.max_blocked_bytes = http_limits.max_blocked_bytes.min((bytes / BLOCKED_MEMORY_DIVISOR) as usize);
+        http_limits.max_blocked_bytes =
+            ((bytes / BLOCKED_MEMORY_DIVISOR) as usize).clamp(MIN_BLOCKED_BYTES, http_limits.max_blocked_bytes);
     }
     let shards = peers.to_vec();
     let inbox_bytes = move || shards.iter().map(|peer| peer.inbox.queued_bytes()).collect::<Vec<_>>();

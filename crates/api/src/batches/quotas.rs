@@ -9,7 +9,6 @@ use streamcast_session::SCHEMA_MEMORY_FACTOR;
 use streamcast_sys::{BudgetReservation, MemoryConsumer, WAITING_READER_BYTES};
 
 use super::error::BatchApiError;
-use super::limits::MAX_QUEUE_WAIT;
 use super::service::HttpBatchApiBackend;
 
 /// Member of an error's `details` with the value of its `Retry-After` header.
@@ -21,9 +20,9 @@ const MAX_STREAMS_USING_RESERVE: u64 = 16;
 /// Interval at which a request that waits for its client's share of a pool checks it again.
 const SHARE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Grows `share` to `amount`, waiting up to [`MAX_QUEUE_WAIT`] for the client's other requests. `None` on timeout.
-pub(crate) async fn wait_for_share(mut share: PoolShare, amount: usize) -> Option<PoolShare> {
-    let deadline = Instant::now() + MAX_QUEUE_WAIT;
+/// Grows `share` to `amount`, waiting up to `timeout` for the client's other requests. `None` on timeout.
+pub(crate) async fn wait_for_share(mut share: PoolShare, amount: usize, timeout: Duration) -> Option<PoolShare> {
+    let deadline = Instant::now() + timeout;
     while !share.try_resize(amount) {
         if Instant::now() >= deadline {
             share.count_refusal();

@@ -33,6 +33,9 @@ pub(crate) const QUERY_PATH: &str = "/v1/query";
 /// Maximum size of a request body, in bytes.
 const MAX_BODY_BYTES: usize = 256 << 10;
 
+/// Time for which a query waits for another one of the same client to end.
+const MAX_SHARE_WAIT: Duration = Duration::from_secs(1);
+
 /// Interval at which a running query checks its client, its credentials and the broker's state.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -175,8 +178,9 @@ impl SupervisedQuery {
         let may_read: StreamReadCheck = Arc::new(move |stream| access.as_ref().is_none_or(|it| it.grant(stream)));
         let account = self.access.as_ref().and_then(|access| access.caller.quota_account());
         let share = PoolShare::new(account.as_ref(), SharedPool::Queries, service.stats().max_running);
-        let share =
-            wait_for_share(share, 1).await.ok_or_else(|| SqlError::new(429, &QueryTransportError::ShareExhausted))?;
+        let share = wait_for_share(share, 1, MAX_SHARE_WAIT)
+            .await
+            .ok_or_else(|| SqlError::new(429, &QueryTransportError::ShareExhausted))?;
         self.share = Some(share);
         self.check()?;
         self.supervise(service.execute(request, accept, may_read)).await?

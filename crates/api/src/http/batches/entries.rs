@@ -20,7 +20,7 @@ use super::request::BatchApiRequestParts;
 use super::response::{HandlerResult, too_large};
 use super::streaming::{self, StartCursorFormat};
 use super::streams::find;
-use crate::batches::limits::{DEFAULT_PAGE_ROWS, MAX_BODY_BYTES, MAX_PAGE_ROWS, MAX_POLL_WAIT};
+use crate::batches::limits::{DEFAULT_PAGE_ROWS, MAX_BODY_BYTES, MAX_PAGE_ROWS, MAX_POLL_WAIT, MAX_QUEUE_WAIT};
 use crate::batches::memory_budget;
 use crate::batches::quotas::{InsertRateLimits, wait_for_share};
 use crate::batches::read::chunks::{
@@ -111,7 +111,7 @@ async fn read_metered(
         if received > UNMETERED_BODY_BYTES && permit.is_none() {
             let share =
                 request.service.body_budget.share(request.caller.quota_account().as_ref(), SharedPool::RequestBodies);
-            let share = wait_for_share(share, bytes).await.ok_or_else(memory_budget::exhausted)?;
+            let share = wait_for_share(share, bytes, MAX_QUEUE_WAIT).await.ok_or_else(memory_budget::exhausted)?;
             permit = Some((request.service.reserve_body_memory(bytes).await?, share));
         }
         if received == part.len() {
