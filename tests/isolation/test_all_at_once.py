@@ -18,11 +18,10 @@ from support.peer import Closed, Peer, parsed
 MEMORY_LIMIT = 256 << 20
 #: The quotas are low enough to be reached in seconds. The one on feeds is not, so that only their cost limits them.
 SETTINGS = {
-    "max_memory_bytes": MEMORY_LIMIT, "max_connections": 3000, "quotas.waiting_readers": 500, "quotas.streams": 40,
+    "max_memory_bytes": MEMORY_LIMIT, "max_connections": 2000, "quotas.waiting_readers": 200, "quotas.streams": 40,
     "quotas.publisher_ids": 50, "quotas.idempotency_keys_per_hour": 50, "quotas.publish_rows_per_s": 20_000, "query.timeout_s": 5,
 }
-QUOTAS = "connections", "waiting_readers", "streams", "publisher_ids", "idempotency_keys_per_hour"
-COSTLY_FEEDS, IDLE_CONNECTIONS, STALLED_TRANSFERS = 1000, 3000, 40
+COSTLY_FEEDS, IDLE_CONNECTIONS, STALLED_TRANSFERS = 1000, 2000, 40
 #: Rows that the other key exchanges after every abuse has reached its peak.
 ROWS_AT_PEAK = 200
 QUERIES = (
@@ -36,7 +35,9 @@ pytestmark = [pytest.mark.exclusive, pytest.mark.timeout(2 * TIMEOUT_S)]
 
 
 class Abuser:
-    """The abuses of one key. Those that return keep their connections, and the others run until they are cancelled."""
+    """The abuses of one key. Some run until they are cancelled. The others keep what they have taken when they return,
+    at a fixed count or at the first refusal, which can come from a quota or from the memory budget.
+    """
 
     def __init__(self, broker: Broker, key: str, closing: contextlib.ExitStack):
         self.broker, self.headers, self.closing = broker, {"Authorization": f"Bearer {key}"}, closing
@@ -182,9 +183,6 @@ class AllAtOnce(AsyncTestCase):
             for task in tasks:
                 task.cancel()
 
-        metrics = (await http(broker.port, "GET", "/metrics", headers=other)).text
-        reached = re.findall(r'^streamcast_quota_exceeded_total\{quota="(\w+)"\} [1-9]', metrics, re.M)
-        self.assertLessEqual(set(QUOTAS), set(reached))
         peak = int(re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{broker.process.pid}/status").read_text())[1]) << 10
         print(f"peak resident memory {peak >> 20} MiB; {self.exchanged} rows exchanged; {dict(abuser.rounds)}")
         self.assertLessEqual(peak, 1.25 * MEMORY_LIMIT)

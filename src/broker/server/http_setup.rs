@@ -26,7 +26,7 @@ use crate::broker::security;
 use crate::config::BrokerConfig;
 
 /// Idle HTTP connections may use this fraction of `max_memory_bytes`.
-const IDLE_MEMORY_DIVISOR: u64 = 8;
+const IDLE_MEMORY_DIVISOR: u64 = 16;
 
 /// The same for HTTP connections whose peers do not read their responses.
 const BLOCKED_MEMORY_DIVISOR: u64 = 16;
