@@ -1,6 +1,7 @@
 """A client that stalls cannot hold all of a pool that other clients need."""
 
 import asyncio
+import itertools
 import json
 import socket
 import struct
@@ -94,11 +95,15 @@ class FairShares(AsyncTestCase):
     async def test_unread_pages_leave_room_for_a_large_row(self):
         await self.start()
         for name in "noisy", "quiet":
-            rows = [{"text": "x" * 200_000}] * (20 if name == "noisy" else 1)
+            rows = [{"text": "x" * 900_000}] * (4 if name == "noisy" else 1)
             self.assertEqual(await self.post(f"/v1/streams/{name}/entries", {"entries": rows}, self.other), 200)
-        for number in range(40):
-            await self.send_without_reading(request("GET", f"/v1/streams/noisy/entries?limit={100 + number}", self.abuser))
-        await self.wait_for('quota="response_share"')
+        refused = asyncio.create_task(self.wait_for('quota="response_share"'))
+        for limit in itertools.count(100):
+            # Equal requests would share one page.
+            await self.send_without_reading(request("GET", f"/v1/streams/noisy/entries?limit={limit}", self.abuser))
+            if (await asyncio.wait([refused], timeout=0.1))[0]:
+                break
+        await refused
         self.assertEqual((await http(self.broker.port, "GET", "/v1/streams/quiet/entries", headers=self.other)).code, 200)
 
     async def test_another_key_can_filter_when_filter_memory_is_exhausted(self):
