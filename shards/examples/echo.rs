@@ -73,6 +73,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         index: 0,
         core: cores[0],
         listeners: vec![listener],
+        unix_listener: None,
         accept_notifier,
         ready: std::sync::mpsc::channel().0,
         settings: ShardSettings::default(),

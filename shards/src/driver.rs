@@ -14,6 +14,7 @@ use crate::connection::limit::{ActiveConnection, ConnectionLimit};
 use crate::connection::state::{ConnId, ConnectionPhase, DisconnectCause};
 use crate::engine::ShardEngine;
 use crate::inbox::{ShardInbox, ShardInboxSender};
+use crate::net::peer::{is_unix_socket, peer_address};
 use crate::net::proxy_protocol::{ParsedProxyHeader, parse_proxy_header};
 use crate::tls::cipher::TlsMode;
 use crate::websocket::decoder::{DecoderControlFlow, WebSocketDecoder, WebSocketMessage, WebSocketViolation};
@@ -229,8 +230,9 @@ impl<A: App> ShardEventDispatcher<A> {
     }
 
     fn on_head(&mut self, id: ConnId, bytes: &mut [u8]) {
-        let secure = self.engine.settings.tls_listener;
+        let has_tls = self.engine.settings.tls_listener;
         let Some(conn) = self.engine.conn_mut(id) else { return };
+        let secure = has_tls && !is_unix_socket(&conn.socket);
         let is_retry = std::mem::take(&mut conn.decode_pending);
         let kept_bytes = conn.decoder.buffer(bytes);
         let mut may_be_complete = secure || is_retry || conn.decoder.may_end_head(kept_bytes);
@@ -544,7 +546,7 @@ impl<S> ShardEngine<S> {
     #[must_use]
     pub fn peer_address(&self, id: ConnId) -> Option<SocketAddr> {
         let conn = self.conn(id)?;
-        conn.peer.as_deref().copied().or_else(|| socket2::SockRef::from(&conn.socket).peer_addr().ok()?.as_socket())
+        conn.peer.as_deref().copied().or_else(|| peer_address(&conn.socket))
     }
 
     /// Returns whether the peer has shut down its sending side, even if unread data remains. Makes a system call.

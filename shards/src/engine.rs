@@ -47,7 +47,7 @@ pub struct ShardSettings {
     /// Limit on the input buffers of all connections of the shard, and separately on their private output queues. Above
     /// it, I/O uses smaller chunks and large messages are read a few at a time.
     pub max_shard_buffer_bytes: u64,
-    /// New connections use TLS. They are handed to the HTTP server for the handshake, which returns them once upgraded.
+    /// New TCP connections use TLS. The HTTP server does the handshake, and returns them once upgraded.
     pub tls_listener: bool,
     /// Kernel interface for polling and sending.
     pub io: IoBackend,

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::TcpListener;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -38,6 +37,8 @@ const MAX_CONSECUTIVE_ACCEPTS: usize = 64;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
 /// Minimum interval between warnings that the shard cannot accept connections.
 const ACCEPT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// `SO_SNDBUF` of Unix connections, capped by `net.core.wmem_max`. Unlike TCP's, their buffer does not grow by itself.
+const UNIX_SEND_BUFFER_BYTES: usize = 2 << 20;
 /// Longest wait for events, which bounds how late timers run.
 const MAX_WAIT: Duration = Duration::from_millis(100);
 
@@ -46,7 +47,9 @@ pub(crate) struct ShardEventLoop<A: App> {
     reactor: Reactor,
     eventfd: Arc<OwnedFd>,
     /// The shard's listening sockets; empty once it has stopped accepting connections.
-    listeners: Vec<TcpListener>,
+    listeners: Vec<OwnedFd>,
+    /// Position of the Unix socket in `listeners`.
+    unix_listener: Option<usize>,
     /// Polling state of each listener.
     accept_polling: Vec<AcceptBurstDetector>,
     accept_notifier: AcceptNotifier,
@@ -93,7 +96,10 @@ impl<A: App> ShardEventLoop<A> {
             quit: false,
         };
         reactor.poll_wakeup(eventfd.as_raw_fd())?;
-        for listener in &setup.listeners {
+        let unix_listener = setup.unix_listener.is_some().then_some(setup.listeners.len());
+        let listeners: Vec<OwnedFd> =
+            setup.listeners.into_iter().map(OwnedFd::from).chain(setup.unix_listener.map(OwnedFd::from)).collect();
+        for listener in &listeners {
             setup.accept_notifier.watch(listener, setup.index)?;
         }
         // Signal that the shard is ready. Ignore the error if the starting thread is no longer waiting.
@@ -102,8 +108,9 @@ impl<A: App> ShardEventLoop<A> {
             driver,
             reactor,
             eventfd,
-            accept_polling: vec![AcceptBurstDetector::default(); setup.listeners.len()],
-            listeners: setup.listeners,
+            accept_polling: vec![AcceptBurstDetector::default(); listeners.len()],
+            listeners,
+            unix_listener,
             accept_notifier: setup.accept_notifier,
             max_sockets,
             idle: VecDeque::new(),
@@ -322,6 +329,10 @@ impl<A: App> ShardEventLoop<A> {
             self.driver.engine.lingering.shrink_to(remaining / self.driver.peers.len());
             match accept_one(listener) {
                 Ok(socket) => {
+                    if self.unix_listener == Some(index) {
+                        // A failure leaves the default size, which only makes the socket fill sooner.
+                        let _ = socket2::SockRef::from(&socket).set_send_buffer_size(UNIX_SEND_BUFFER_BYTES);
+                    }
                     self.accept_polling[index].on_accept();
                     self.assign_connection(socket);
                 }
@@ -500,7 +511,7 @@ impl<A: App> ShardEventLoop<A> {
     }
 }
 
-fn accept_one(listener: &TcpListener) -> io::Result<OwnedFd> {
+fn accept_one(listener: &OwnedFd) -> io::Result<OwnedFd> {
     // SAFETY: null address pointers are allowed, and the result is checked before it is wrapped.
     unsafe {
         let fd = libc::accept4(

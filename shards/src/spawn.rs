@@ -6,6 +6,7 @@
 
 use std::io;
 use std::net::TcpListener;
+use std::os::unix::net::UnixListener;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -42,6 +43,8 @@ pub struct ShardSpawnOptions<R> {
     pub core: usize,
     /// Listening sockets that this shard accepts from.
     pub listeners: Vec<TcpListener>,
+    /// A Unix socket that this shard also accepts from. Its connections are spread over all shards, and never use TLS.
+    pub unix_listener: Option<UnixListener>,
     /// Notifies the shard of pending connections.
     pub accept_notifier: AcceptNotifier,
     /// Receives a message once the shard accepts connections. Dropped without a message if startup fails.

@@ -103,6 +103,18 @@ pub enum BrokerError {
     #[error("control API: {0}")]
     #[diagnostic(forward(0))]
     ControlAddress(ListenError),
+    /// Startup error: the Unix socket for clients cannot be created.
+    #[error("cannot listen on {}: {source}", path.display())]
+    #[diagnostic(
+        code(unix_socket_failed),
+        help("Give `unix_socket` an unused path of at most 107 bytes, in a directory that the broker can write.")
+    )]
+    UnixSocket {
+        /// The configured path (`unix_socket`).
+        path: PathBuf,
+        /// The reason why the path is unusable.
+        source: io::Error,
+    },
     /// Configuration error: the `control_listen` and `listen` addresses overlap, so they cannot both be bound.
     #[error("`control_listen` {address} overlaps `listen` {listen}")]
     #[diagnostic(code(listen_address_conflict), help("Give `control_listen` another port."))]

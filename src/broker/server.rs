@@ -14,6 +14,7 @@ mod shutdown;
 mod tests;
 
 use std::net::{SocketAddr, TcpListener};
+use std::os::unix::net::UnixListener;
 use std::sync::atomic::AtomicIsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
@@ -53,6 +54,7 @@ use super::disk_guard::DiskGuard;
 use super::embed::{BrokerHandle, BrokerLink, BrokerServices, HostSettings};
 use super::error::BrokerError;
 use super::host::sockets::{BoundSockets, RetainedListeners};
+use super::host::unix_socket::UnixSocketListener;
 use super::host::{clock, directories, io_backend, limits, memory};
 use super::query::broker_sql_service;
 use super::replication::{NodeRouter, ReplicationNode};
@@ -71,6 +73,7 @@ type ShardThread = JoinHandle<std::io::Result<()>>;
 /// A shard's listening sockets, and the channel on which it reports that it has started.
 struct ShardListeners {
     listeners: Vec<TcpListener>,
+    unix_listener: Option<UnixListener>,
     are_inherited: bool,
     accept_notifier: AcceptNotifier,
     started: mpsc::Sender<()>,
@@ -89,6 +92,7 @@ pub(crate) struct RunningBroker {
     replication: Option<ReplicationNode>,
     /// Set if the broker may have to restart as a follower.
     retained_listeners: Option<RetainedListeners>,
+    unix_socket: Option<Arc<UnixSocketListener>>,
     readers: ReaderPool,
     seek: SeekService,
     streams: Arc<StreamManager>,
@@ -262,6 +266,7 @@ impl RunningBroker {
             writer,
             replication,
             retained_listeners: None,
+            unix_socket: None,
             readers,
             seek,
             streams,
@@ -322,7 +327,7 @@ impl RunningBroker {
         if let Some(node) = &mut self.replication {
             node.attach(&self.streams)?;
         }
-        let listening = sockets.listen(self.plan.shards.len())?;
+        let listening = sockets.listen(config, self.plan.shards.len())?;
         if self.replication.as_ref().is_some_and(|node| node.state().may_follow) {
             self.retained_listeners = Some(listening.retain(&self.addresses, self.control_address)?);
         }
@@ -336,9 +341,12 @@ impl RunningBroker {
             .map_err(BrokerError::ThreadSpawn)?;
         let (started, all_started) = mpsc::channel();
         let are_inherited = listening.are_inherited;
+        let mut unix_listener = listening.unix.as_deref().map(UnixSocketListener::duplicate).transpose()?;
+        self.unix_socket = listening.unix;
         for (index, (listeners, receiver)) in listening.shards.into_iter().zip(inboxes).enumerate() {
             let accept = ShardListeners {
                 listeners,
+                unix_listener: unix_listener.take(),
                 are_inherited,
                 accept_notifier: accept_notifier.clone(),
                 started: started.clone(),
@@ -411,6 +419,7 @@ impl RunningBroker {
             index,
             core: self.plan.shards[index],
             listeners: accept.listeners,
+            unix_listener: accept.unix_listener,
             accept_notifier: accept.accept_notifier,
             ready: accept.started,
             settings: ShardSettings {

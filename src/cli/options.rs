@@ -70,6 +70,9 @@ pub(crate) struct ConfigOverrideCliArgs {
     /// Second listen address, which alone serves the control API [default: none]
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = config::parse_listen)]
     pub control_listen: Option<SocketAddr>,
+    /// Unix socket that serves the same as --listen, without TLS [default: none]
+    #[arg(long, value_name = "PATH")]
+    pub unix_socket: Option<PathBuf>,
     /// Allow a non-loopback address without authentication
     #[arg(long)]
     pub insecure: bool,
@@ -176,6 +179,7 @@ impl ConfigOverrideCliArgs {
         });
         config.listen = self.listen.unwrap_or(config.listen);
         config.control_listen = self.control_listen.or(config.control_listen);
+        config.unix_socket = self.unix_socket.or(config.unix_socket.take());
         config.insecure |= self.insecure;
         config.allow_origins.extend(self.allow_origin);
         config.auth.policy = self.policy.or(config.auth.policy.take());

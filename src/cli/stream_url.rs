@@ -19,7 +19,11 @@ pub(crate) fn stream_address(stream: &str, location: &BrokerLocationArgs) -> Cli
         false => {
             let broker = broker_url(location)?;
             let broker = broker.strip_prefix("http").map_or(broker.clone(), |rest| format!("ws{rest}"));
-            format!("{}/{}{query}", broker.trim_end_matches('/'), percent_encode(name))
+            let broker = broker.trim_end_matches('/');
+            // In the URL of a Unix socket, a colon ends the file's path.
+            let has_bare_path = broker.strip_prefix("ws+unix://").and_then(|rest| rest.split_once('/'));
+            let colon = if has_bare_path.is_some_and(|(_, path)| !path.contains(':')) { ":" } else { "" };
+            format!("{broker}{colon}/{}{query}", percent_encode(name))
         }
     };
     Ok(StreamAddress::parse(&url).map_err(CliExitCode::client)?.with_token(ClientTlsArgs::token()?))

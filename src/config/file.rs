@@ -52,6 +52,8 @@ struct TopLevelTomlKeys {
     #[serde(default, deserialize_with = "io_backend")]
     io: IoBackend,
     control_listen: Option<Spanned<String>>,
+    unix_socket: Option<Spanned<String>>,
+    unix_socket_mode: Option<BoundedInt<0, 0o777>>,
     insecure: Option<bool>,
     #[serde(default)]
     allow_origins: Vec<Spanned<String>>,
@@ -115,6 +117,8 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
     let mut config = BrokerConfig {
         listen: top.listen.map_or(Ok(default.listen), address)?,
         control_listen: top.control_listen.map(address).transpose()?,
+        unix_socket: document.optional_path(top.unix_socket)?,
+        unix_socket_mode: top.unix_socket_mode.map_or(default.unix_socket_mode, BoundedInt::as_u32),
         insecure: top.insecure.unwrap_or(default.insecure),
         allow_origins: top.allow_origins.into_iter().map(origin).collect::<Result<_, _>>()?,
         root: document.optional_path(top.root)?.unwrap_or(default.root),

@@ -68,6 +68,10 @@ pub struct BrokerConfig {
     pub registry: Option<StreamRegistryConfig>,
     /// Second HTTP listen address. If set, the control API is served only there.
     pub control_listen: Option<SocketAddr>,
+    /// Path of a Unix socket that serves the same as `listen`, without TLS.
+    pub unix_socket: Option<PathBuf>,
+    /// Permission bits of that socket's file. Clients need write permission.
+    pub unix_socket_mode: u32,
     /// S3 connection settings.
     pub s3: S3AccessConfig,
     /// Maintenance settings of the streams that do not override them.
@@ -95,7 +99,7 @@ impl BrokerConfig {
         differing! {
             listen, root, published, disk, cores, transport_max_bytes, max_row_bytes, keepalive, stats, group_rows, compression,
             max_connections, memory, reader_threads, stop_timeout, insecure, auth, tls, log, registry, control_listen,
-            s3, lake, replication, query, quotas, io, allow_origins
+            s3, lake, replication, query, quotas, io, allow_origins, unix_socket, unix_socket_mode
         }
     }
 }
@@ -126,6 +130,8 @@ impl Default for BrokerConfig {
             log: LoggingConfig::default(),
             registry: None,
             control_listen: None,
+            unix_socket: None,
+            unix_socket_mode: 0o660,
             s3: S3AccessConfig::default(),
             lake: TableMaintenanceConfig::default(),
             replication: None,

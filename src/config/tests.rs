@@ -50,6 +50,8 @@ fn every_key_is_parsed() {
         disk_reserve_bytes = "1GiB"
         cores = "0-3, 6"
         writer_core = 7
+        unix_socket = "s.sock"
+        unix_socket_mode = 0o600
         background_cores = "all"
         transport_max_bytes = 0x10_0000
         max_row_bytes = "2MiB"
@@ -167,6 +169,8 @@ fn every_key_is_parsed() {
         log: LoggingConfig { level: LogLevel::Debug, json: Some(true) },
         registry: None,
         control_listen: None,
+        unix_socket: Some("/etc/s/s.sock".into()),
+        unix_socket_mode: 0o600,
         s3: S3AccessConfig::default(),
         lake: TableMaintenanceConfig::default(),
         replication: None,
@@ -220,6 +224,7 @@ fn example_comments_show_the_defaults() {
             "#writer_core",
             "#background_cores",
             "#control_listen",
+            "#unix_socket =",
             "#reader_threads",
             "#schema_file",
             "#env_suffix",

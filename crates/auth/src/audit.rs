@@ -6,6 +6,8 @@ use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use streamcast_proto::format_peer;
+
 use crate::principal::{AuthMethod, Principal};
 
 /// Time during which repeats of a logged access are not logged again.
@@ -92,7 +94,7 @@ impl AccessLog {
             principal = name.unwrap_or("-"),
             key,
             presented,
-            peer = peer.map(tracing::field::display),
+            peer = peer.map(format_peer).map(tracing::field::display),
             operation,
             resource = truncate_field(resource),
             status,

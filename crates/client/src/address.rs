@@ -1,7 +1,9 @@
 //! Stream URLs, `ws[s]://[user:password@]host[:port]/name[?query]`, and the request targets built from them
-//! (docs/reference/protocol.md#urls-and-parameters).
+//! (docs/reference/protocol.md#urls-and-parameters). On a Unix socket the form is
+//! `ws+unix://[user:password@]/path/of/socket:/name[?query]`.
 
 use std::fmt;
+use std::path::{Path, PathBuf};
 
 use streamcast_proto::{InvalidRange, RangeParams, percent_decode};
 use url::{Position, Url, form_urlencoded};
@@ -24,6 +26,10 @@ pub enum UrlError {
     #[error("expected http:// or https://")]
     #[diagnostic(code(broker_url_scheme), help("A broker URL looks like http://127.0.0.1:8765."))]
     BrokerScheme,
+    /// Error: the URL of a Unix socket has no absolute path, or its stream does not follow `:/`.
+    #[error("expected the absolute path of a socket")]
+    #[diagnostic(code(url_socket_path), help("Such a URL looks like ws+unix:///run/streamcast.sock:/trades."))]
+    SocketPath,
     /// Error: the URL contains `#`, or its password contains an unescaped delimiter.
     #[error("unescaped reserved character")]
     #[diagnostic(
@@ -55,6 +61,8 @@ pub enum UrlError {
 pub struct StreamAddress {
     /// Scheme, host and port, as the `http://` or `https://` URL of the broker.
     origin: Url,
+    /// Unix socket that takes the place of the host and port.
+    socket: Option<PathBuf>,
     /// Percent-decoded `user:password`.
     credentials: Option<String>,
     /// Bearer token, which takes precedence over user and password.
@@ -84,11 +92,12 @@ impl StreamAddress {
     /// Parses a stream URL.
     ///
     /// # Errors
-    /// [`ClientError::InvalidUrl`] if `uri` is not a valid `ws://` or `wss://` URL.
+    /// [`ClientError::InvalidUrl`] if `uri` is not a valid `ws://`, `wss://` or `ws+unix://` URL.
     pub fn parse(uri: &str) -> Result<Self, ClientError> {
         let parsed = match uri.split_once("://") {
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("ws") => Self::parse_after_scheme("http", rest),
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("wss") => Self::parse_after_scheme("https", rest),
+            Some((scheme, rest)) if cfg!(unix) && scheme.eq_ignore_ascii_case("ws+unix") => Self::parse_unix(rest),
             _ => Err(UrlError::StreamScheme),
         };
         parsed.map_err(|reason| invalid_url(uri, reason))
@@ -98,10 +107,33 @@ impl StreamAddress {
     pub(crate) fn parse_broker(url: &str) -> Result<Self, ClientError> {
         let parsed = match url.split_once("://") {
             Some((scheme @ ("http" | "https"), rest)) => Self::parse_after_scheme(scheme, rest),
+            Some(("http+unix", rest)) if cfg!(unix) => Self::parse_unix(rest),
             _ => Err(UrlError::BrokerScheme),
         };
         let address = parsed.map_err(|reason| invalid_url(url, reason))?;
         Ok(Self { prefix: address.path.trim_end_matches('/').to_owned(), path: "/".to_owned(), ..address })
+    }
+
+    /// Parses the part of a Unix socket's URL after `://`.
+    fn parse_unix(rest: &str) -> Result<Self, UrlError> {
+        let (userinfo, rest) = rest.split_at(rest.find('/').ok_or(UrlError::SocketPath)?);
+        let (path, target) = rest.split_once(':').unwrap_or((rest, ""));
+        if !(userinfo.is_empty() || userinfo.ends_with('@')) || !(target.is_empty() || target.starts_with('/')) {
+            return Err(UrlError::SocketPath);
+        }
+        let address = Self::parse_after_scheme("http", &format!("{userinfo}localhost{target}"))?;
+        Ok(address.with_socket(Path::new(&percent_decode(path.as_bytes(), false))))
+    }
+
+    /// Connects to the Unix socket at `path` instead of the host and port.
+    pub(crate) fn with_socket(self, path: &Path) -> Self {
+        Self { socket: Some(path.to_owned()), ..self }
+    }
+
+    /// Returns the path of the Unix socket to connect to, if the broker is not reached over TCP.
+    #[must_use]
+    pub fn unix_socket(&self) -> Option<&Path> {
+        self.socket.as_deref()
     }
 
     /// Parses the part of a URL after `://`. `scheme` is `http` or `https`.
@@ -120,6 +152,7 @@ impl StreamAddress {
         })?;
         let mut address = Self {
             origin,
+            socket: None,
             credentials: userinfo.map(decode_credentials),
             token: None,
             prefix: String::new(),
@@ -198,8 +231,11 @@ impl StreamAddress {
         (host, self.origin.port_or_known_default().unwrap_or_default())
     }
 
-    /// Returns `host:port` for error messages, including a default port.
+    /// Returns `host:port` for error messages, including a default port, or the Unix socket's path.
     pub(crate) fn authority(&self) -> String {
+        if let Some(path) = &self.socket {
+            return path.display().to_string();
+        }
         format!("{}:{}", self.origin.host_str().unwrap_or_default(), self.host_and_port().1)
     }
 
@@ -283,6 +319,9 @@ impl StreamAddress {
 impl fmt::Display for StreamAddress {
     /// Formats the URL without credentials and query, for use in messages.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(socket) = &self.socket {
+            return write!(f, "ws+unix://{}:{}{}", socket.display(), self.prefix, self.path);
+        }
         let scheme = if self.is_secure() { "wss" } else { "ws" };
         write!(f, "{scheme}://{}{}{}", self.host_header(), self.prefix, self.path)
     }
@@ -355,6 +394,20 @@ fn escape(text: &str, is_literal: impl Fn(u8) -> bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unix_socket_urls_name_a_path_and_a_stream() {
+        let address = StreamAddress::parse("ws+unix://u:p@/run/a%3Ab.sock:/t:1?offset=3").expect("an address");
+        assert_eq!(address.unix_socket(), Some(Path::new("/run/a:b.sock")));
+        assert_eq!((address.stream().as_str(), address.offset.as_deref()), ("t:1", Some("3")));
+        assert_eq!((address.host_header(), address.credentials.as_deref()), ("localhost", Some("u:p")));
+        let broker = StreamAddress::parse_broker("http+unix:///run/s").expect("an address");
+        assert_eq!(broker.for_stream("t").to_string(), "ws+unix:///run/s:/t");
+        for url in ["ws+unix://", "ws+unix://run/s:/t", "ws+unix:///run/s:80/t"] {
+            let error = StreamAddress::parse(url).expect_err(url);
+            assert!(matches!(error, ClientError::InvalidUrl { reason: UrlError::SocketPath, .. }), "{error}");
+        }
+    }
 
     fn address(uri: &str) -> StreamAddress {
         StreamAddress::parse(uri).unwrap_or_else(|error| panic!("{error}"))

@@ -51,7 +51,8 @@ impl Client {
     }
 
     /// Configures a client for `SCHEME://[user:password@]host[:port][/prefix]`. The scheme is `ws` or `http`, or with
-    /// TLS `wss` or `https`. The prefix is for a broker that is served below a path.
+    /// TLS `wss` or `https`. The prefix is for a broker that is served below a path. A Unix socket is given as
+    /// `ws+unix:///path/of/socket`.
     pub fn builder(url: &str) -> ClientBuilder {
         let url = url.strip_prefix("ws").map_or_else(|| url.to_owned(), |rest| format!("http{rest}"));
         ClientBuilder {

@@ -6,7 +6,6 @@ pub(crate) mod typed;
 
 use std::error::Error;
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -93,8 +92,6 @@ impl ControlApiResponse {
 pub struct ControlApiClient {
     address: StreamAddress,
     trust: TlsTrustStore,
-    /// Unix socket that takes the place of the address's host and port.
-    socket: Option<PathBuf>,
     http: reqwest::Client,
     /// Whether the last request succeeded, so that the next one will probably reuse its connection.
     has_idle_connection: Arc<AtomicBool>,
@@ -118,24 +115,19 @@ impl ControlApiClient {
     /// [`ClientError::Tls`] if the HTTP client cannot be built.
     #[cfg(unix)]
     pub fn on_unix_socket(path: &std::path::Path) -> Result<Self, ClientError> {
-        let address = StreamAddress::parse_broker("http://localhost")?;
-        Self::build(with_read_timeout(), address, &TlsTrustStore::default(), Some(path.to_owned()))
+        let address = StreamAddress::parse_broker("http://localhost")?.with_socket(path);
+        Self::build(with_read_timeout(), address, &TlsTrustStore::default())
     }
 
     /// Creates a client for the broker that serves the stream at `address`.
     pub(crate) fn for_address(address: StreamAddress, trust: &TlsTrustStore) -> Result<Self, ClientError> {
-        Self::build(with_read_timeout(), address, trust, None)
+        Self::build(with_read_timeout(), address, trust)
     }
 
-    fn build(
-        builder: ClientBuilder,
-        address: StreamAddress,
-        trust: &TlsTrustStore,
-        socket: Option<PathBuf>,
-    ) -> Result<Self, ClientError> {
+    fn build(builder: ClientBuilder, address: StreamAddress, trust: &TlsTrustStore) -> Result<Self, ClientError> {
         #[cfg(unix)]
-        let builder = match &socket {
-            Some(path) => builder.unix_socket(path.as_path()),
+        let builder = match address.unix_socket() {
+            Some(path) => builder.unix_socket(path),
             None => builder,
         };
         let tls_error = |reason| ClientError::Tls { authority: address.authority(), reason };
@@ -156,7 +148,7 @@ impl ControlApiClient {
             .pool_idle_timeout(None)
             .build()
             .map_err(|error| tls_error(TlsError::Other(root_cause(&error).to_string())))?;
-        Ok(Self { address, trust: trust.clone(), socket, http, has_idle_connection: Arc::default() })
+        Ok(Self { address, trust: trust.clone(), http, has_idle_connection: Arc::default() })
     }
 
     /// Returns whether requests use TLS.

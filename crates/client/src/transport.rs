@@ -1,4 +1,4 @@
-//! The TCP or TLS socket underneath a WebSocket connection.
+//! The TCP, TLS or Unix socket underneath a WebSocket connection.
 
 use std::io;
 use std::pin::Pin;
@@ -15,7 +15,7 @@ use crate::address::StreamAddress;
 use crate::error::ClientError;
 use crate::tls::{TlsError, TlsTrustStore};
 
-/// A TCP or TLS connection to the broker that records the time of its last read.
+/// A connection to the broker that records the time of its last read.
 pub(super) struct BrokerSocket {
     socket: MaybeTlsStream,
     /// Time of the last successful read, even if it was only part of a message.
@@ -42,12 +42,19 @@ impl TcpSendProgress {
 enum MaybeTlsStream {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
+    #[cfg(unix)]
+    Unix(tokio::net::UnixStream),
 }
 
 impl BrokerSocket {
     /// Connects to the broker, with a TLS handshake for `wss://`.
     pub(crate) async fn open(address: &StreamAddress, trust: &TlsTrustStore) -> Result<Self, ClientError> {
         let connect_error = |source| ClientError::Connect { authority: address.authority(), source };
+        #[cfg(unix)]
+        if let Some(path) = address.unix_socket() {
+            let socket = tokio::net::UnixStream::connect(path).await.map_err(connect_error)?;
+            return Ok(Self { socket: MaybeTlsStream::Unix(socket), last_read: Instant::now() });
+        }
         let (host, port) = address.host_and_port();
         let socket = TcpStream::connect((host, port)).await.map_err(connect_error)?;
         socket.set_nodelay(true).map_err(connect_error)?;
@@ -81,6 +88,7 @@ impl BrokerSocket {
         let socket = match &self.socket {
             MaybeTlsStream::Plain(socket) => socket,
             MaybeTlsStream::Tls(socket) => socket.get_ref().0,
+            MaybeTlsStream::Unix(_) => return TcpSendProgress::default(),
         };
         // SAFETY: `tcp_info` consists of integers only, so all-zero bytes are a valid value.
         let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
@@ -109,6 +117,8 @@ impl AsyncRead for BrokerSocket {
         let read = match &mut this.socket {
             MaybeTlsStream::Plain(socket) => Pin::new(socket).poll_read(cx, buf),
             MaybeTlsStream::Tls(socket) => Pin::new(socket).poll_read(cx, buf),
+            #[cfg(unix)]
+            MaybeTlsStream::Unix(socket) => Pin::new(socket).poll_read(cx, buf),
         };
         read.map_ok(|()| this.last_read = Instant::now())
     }
@@ -130,6 +140,8 @@ impl AsyncWrite for BrokerSocket {
         let written = match &mut self.get_mut().socket {
             MaybeTlsStream::Plain(socket) => Pin::new(socket).poll_write(cx, buf),
             MaybeTlsStream::Tls(socket) => Pin::new(socket).poll_write(cx, buf),
+            #[cfg(unix)]
+            MaybeTlsStream::Unix(socket) => Pin::new(socket).poll_write(cx, buf),
         };
         written.map(|written| ignore_disconnect(written, buf.len()))
     }
@@ -138,6 +150,8 @@ impl AsyncWrite for BrokerSocket {
         let flushed = match &mut self.get_mut().socket {
             MaybeTlsStream::Plain(socket) => Pin::new(socket).poll_flush(cx),
             MaybeTlsStream::Tls(socket) => Pin::new(socket).poll_flush(cx),
+            #[cfg(unix)]
+            MaybeTlsStream::Unix(socket) => Pin::new(socket).poll_flush(cx),
         };
         flushed.map(|flushed| ignore_disconnect(flushed, ()))
     }
@@ -146,6 +160,8 @@ impl AsyncWrite for BrokerSocket {
         match &mut self.get_mut().socket {
             MaybeTlsStream::Plain(socket) => Pin::new(socket).poll_shutdown(cx),
             MaybeTlsStream::Tls(socket) => Pin::new(socket).poll_shutdown(cx),
+            #[cfg(unix)]
+            MaybeTlsStream::Unix(socket) => Pin::new(socket).poll_shutdown(cx),
         }
     }
 }

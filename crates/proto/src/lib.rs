@@ -59,6 +59,7 @@ mod schema;
 #[cfg(any(test, feature = "proptest"))]
 pub mod strategies;
 mod stream;
+mod unix_peer;
 mod value;
 mod websocket;
 mod wire;
@@ -90,6 +91,7 @@ pub use stream::replay::{
     LogOffsetLookup, ReplayDecision, ReplayRefusal, ReplayStartPosition, ReplayStartRequest, resolve_replay,
 };
 pub use stream::time_bound::{InvalidTimeBound, TimeBound};
+pub use unix_peer::{format_peer, unix_peer_ip, unix_peer_uid};
 pub use value::{
     EpochUnit, MAX_DECIMAL_PRECISION, TIMESTAMP_RANGE_MICROS, ValueError, parse_decimal, parse_timestamp,
     parse_timestamp_nanos, write_decimal, write_timestamp,

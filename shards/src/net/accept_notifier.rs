@@ -5,7 +5,6 @@
 //! and be reset. An epoll set holds no such reference.
 
 use std::io;
-use std::net::TcpListener;
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -50,12 +49,12 @@ impl AcceptNotifier {
     }
 
     /// Registers a listener. Shard `shard` is notified as soon as a connection is pending.
-    pub(crate) fn watch(&self, listener: &TcpListener, shard: usize) -> io::Result<()> {
+    pub(crate) fn watch(&self, listener: &impl AsRawFd, shard: usize) -> io::Result<()> {
         self.control(libc::EPOLL_CTL_ADD, listener.as_raw_fd(), shard)
     }
 
     /// Re-arms a listener after a notification.
-    pub(crate) fn rearm(&self, listener: &TcpListener, shard: usize) -> io::Result<()> {
+    pub(crate) fn rearm(&self, listener: &impl AsRawFd, shard: usize) -> io::Result<()> {
         self.control(libc::EPOLL_CTL_MOD, listener.as_raw_fd(), shard)
     }
 

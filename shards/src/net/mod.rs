@@ -6,6 +6,7 @@ pub(crate) mod backend;
 pub(crate) mod batch_sender;
 pub(crate) mod epoll;
 pub(crate) mod listen;
+pub(crate) mod peer;
 pub(crate) mod probe;
 pub(crate) mod proxy_protocol;
 pub(crate) mod reactor;

@@ -8,3 +8,4 @@ pub(super) mod memory;
 pub(super) mod notify;
 pub(super) mod signals;
 pub(super) mod sockets;
+pub(super) mod unix_socket;

@@ -2,9 +2,11 @@
 //! called only when the broker is ready to serve.
 
 use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
 
 use streamcast_shards::{BoundListeners, ListenError, bind_listeners, inherited_listeners};
 
+use super::unix_socket::UnixSocketListener;
 use crate::broker::error::BrokerError;
 use crate::broker::preflight::addresses_conflict;
 use crate::broker::security;
@@ -16,6 +18,9 @@ pub(crate) struct BoundSockets {
     pub(crate) addresses: Vec<SocketAddr>,
     origin: InheritedOrBoundListeners,
     control: Option<(SocketAddr, InheritedOrBoundListeners)>,
+    /// The Unix socket from before a restart. A new one is bound only when it can listen, because another broker would
+    /// take a socket that refuses connections for a stale one.
+    unix: Option<Arc<UnixSocketListener>>,
 }
 
 enum InheritedOrBoundListeners {
@@ -40,6 +45,7 @@ pub(crate) struct RetainedListeners {
     addresses: Vec<SocketAddr>,
     main: Vec<TcpListener>,
     control: Option<(SocketAddr, TcpListener)>,
+    unix: Option<Arc<UnixSocketListener>>,
     are_inherited: bool,
 }
 
@@ -57,7 +63,12 @@ impl RetainedListeners {
             true => InheritedOrBoundListeners::Inherited(main),
             false => InheritedOrBoundListeners::Retained(main),
         };
-        Ok(BoundSockets { addresses: self.addresses.clone(), origin, control: control.transpose()? })
+        Ok(BoundSockets {
+            addresses: self.addresses.clone(),
+            origin,
+            control: control.transpose()?,
+            unix: self.unix.clone(),
+        })
     }
 }
 
@@ -73,6 +84,8 @@ pub(crate) struct ListeningSockets {
     pub(crate) shards: Vec<Vec<TcpListener>>,
     /// The control API's listener, if it has a separate address.
     pub(crate) control: Option<TcpListener>,
+    /// The Unix socket for clients, if one is configured.
+    pub(crate) unix: Option<Arc<UnixSocketListener>>,
     /// Whether the listeners come from socket activation, where pending connections wait for the next broker process.
     pub(crate) are_inherited: bool,
 }
@@ -91,6 +104,7 @@ impl ListeningSockets {
             addresses: addresses.to_vec(),
             main: self.shards.iter().flatten().map(duplicate).collect::<Result<_, _>>()?,
             control: control.zip(self.control.as_ref().map(duplicate).transpose()?),
+            unix: self.unix.clone(),
             are_inherited: self.are_inherited,
         })
     }
@@ -129,7 +143,9 @@ impl BoundSockets {
         }
         let control = config.control_listen.map(|address| bind_listeners(address, 1)).transpose();
         let control = control.map_err(BrokerError::ControlAddress)?;
-        Ok(Self { addresses, origin, control: control.map(|it| (it.address(), InheritedOrBoundListeners::Bound(it))) })
+        let control = control.map(|it| (it.address(), InheritedOrBoundListeners::Bound(it)));
+        config.unix_socket.as_deref().map(UnixSocketListener::check).transpose()?;
+        Ok(Self { addresses, origin, control, unix: None })
     }
 
     /// The control API's address, if it has a separate one.
@@ -141,13 +157,18 @@ impl BoundSockets {
     ///
     /// # Errors
     /// Fails if another process began to listen on the address first.
-    pub(crate) fn listen(self, shards: usize) -> Result<ListeningSockets, BrokerError> {
+    pub(crate) fn listen(self, config: &BrokerConfig, shards: usize) -> Result<ListeningSockets, BrokerError> {
         let are_inherited = matches!(self.origin, InheritedOrBoundListeners::Inherited(_));
+        let unix = match (self.unix, &config.unix_socket) {
+            (None, Some(path)) => Some(Arc::new(UnixSocketListener::listen(path, config.unix_socket_mode)?)),
+            (retained, _) => retained,
+        };
         let listeners = self.origin.listen()?;
         let control = self.control.map(|(_, it)| it.listen()).transpose().map_err(BrokerError::ControlAddress)?;
         Ok(ListeningSockets {
             shards: distribute(listeners, shards),
             control: control.and_then(|mut one| one.pop()),
+            unix,
             are_inherited,
         })
     }

@@ -38,6 +38,7 @@ impl RunningBroker {
     /// With `is_restart`, the next leader waits for this shutdown, so it leaves the tables and slow clients behind.
     pub(super) fn shut_down(mut self, is_restart: bool) -> Result<(), BrokerError> {
         self.retained_listeners = None;
+        self.unix_socket = None;
         let deadline = Instant::now() + self.stop_timeout;
         let panicked = self.telemetry.panic_monitor.panicked_component();
         self.replication.iter().for_each(ReplicationNode::begin_shutdown);

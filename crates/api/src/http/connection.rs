@@ -37,9 +37,12 @@ use super::routes::HttpRequestDispatcher;
 
 /// A connection handed from a shard or the control listener to the HTTP thread.
 pub(crate) struct IncomingHttpConnection {
+    /// A TCP or Unix stream socket.
     pub socket: TcpStream,
     /// Address of the peer, or the client address of its PROXY protocol header.
     pub address: Option<SocketAddr>,
+    /// Whether the client must start with a TLS handshake.
+    pub is_tls: bool,
     pub already_read: Vec<u8>,
     pub counted: CountedHttpSocket,
     pub handshake: Option<PendingHandshake>,
@@ -101,7 +104,7 @@ pub(crate) async fn serve(
         handshake: adopted.handshake,
         control_reserve: adopted.control_reserve,
     };
-    let Some(certificates) = &app.settings.certificates else {
+    let Some(certificates) = app.settings.certificates.as_ref().filter(|_| adopted.is_tls) else {
         return serve_requests(app, socket, admission, activity, stopping).await;
     };
     // The timeout for receiving HTTP request headers also limits the duration of the TLS handshake.

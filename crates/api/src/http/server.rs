@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use streamcast_proto::DiagnosticDisplayExt as _;
-use streamcast_shards::{ConnectionLimit, ParsedRequestHead, parse_request_head};
+use streamcast_shards::{ConnectionLimit, ParsedRequestHead, is_unix_socket, parse_request_head, peer_address};
 use streamcast_sys::{BrokerTelemetry, LogRateLimiter};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
@@ -111,14 +111,16 @@ impl HttpServerHandle {
         control_reserve: Option<OwnedSemaphorePermit>,
     ) -> Result<(), HttpConnectionRejectedError> {
         let inner = &*self.0;
-        let address = client.or_else(|| socket.peer_addr().ok());
+        let address = client.or_else(|| peer_address(&socket));
+        let is_tls = inner.app.settings.certificates.is_some() && !is_unix_socket(&socket);
         // A follower's shards pass on every upgrade.
-        let is_handshake = inner.app.settings.certificates.is_some()
+        let is_handshake = is_tls
             || inner.app.settings.router.is_some()
                 && matches!(parse_request_head(&already_read), ParsedRequestHead::Upgrade { .. });
         let adopted = IncomingHttpConnection {
             socket,
             address,
+            is_tls,
             already_read,
             counted: inner.app.settings.connection_limit.count_http_socket(),
             handshake: is_handshake.then(|| inner.app.admission.begin_handshake()),

@@ -62,7 +62,7 @@ pub struct HttpSettings {
     pub admin: Option<Arc<dyn AdminService>>,
     /// Executes SQL queries; with `None`, `/v1/query` answers 501.
     pub sql: Option<Arc<dyn SqlService>>,
-    /// TLS certificates. If set, every connection must use TLS.
+    /// TLS certificates. If set, every TCP connection must use TLS.
     pub certificates: Option<ReloadableTlsConfig>,
     /// Whether `permessage-deflate` is negotiated with subscribers that offer it.
     pub compression: bool,

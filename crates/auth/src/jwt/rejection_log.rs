@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use serde_json::Value;
+use streamcast_proto::format_peer;
 
 use super::rejection::TokenRejection;
 use super::unverified::UnverifiedJwt;
@@ -26,7 +27,7 @@ impl TokenRejection {
         });
         tracing::info!(
             target: "audit",
-            peer = peer.map(tracing::field::display),
+            peer = peer.map(format_peer).map(tracing::field::display),
             reason = self.reason(),
             found = found.as_deref().map(truncate_field),
             left_out = (left_out > 0).then_some(left_out),

@@ -1,7 +1,7 @@
 //! `Origin` and `Host` checks against cross-site request forgery and DNS rebinding
 //! (docs/reference/policy-file.md#origins).
 
-use streamcast_proto::is_loopback_authority;
+use streamcast_proto::{is_loopback_authority, unix_peer_uid};
 
 use super::head::AuthRequestHead;
 use super::origin_pattern::{is_open_to_any_site, matches_host, matches_origin, split_authority};
@@ -49,11 +49,11 @@ pub(crate) fn is_listed<'a>(origin: &[u8], patterns: impl IntoIterator<Item = &'
     str::from_utf8(origin).is_ok_and(|origin| patterns.into_iter().any(|pattern| matches_origin(pattern, origin)))
 }
 
-/// Returns whether a request originates on this host: it has a loopback peer, no proxy headers and no foreign `Origin`.
-/// `Host` must name a loopback address too, which defeats DNS rebinding.
+/// Returns whether a request originates on this host: it has a loopback or Unix socket peer, no proxy headers and no
+/// foreign `Origin`. `Host` must name a loopback address too, which defeats DNS rebinding.
 #[must_use]
 pub fn is_local_request(head: &AuthRequestHead<'_>) -> bool {
-    head.peer.is_some_and(|peer| peer.to_canonical().is_loopback())
+    head.peer.is_some_and(|peer| peer.to_canonical().is_loopback() || unix_peer_uid(peer).is_some())
         && !head.proxied
         && head.host.is_some_and(|host| str::from_utf8(host).is_ok_and(is_loopback_authority))
         && is_allowed(head, &[])

@@ -6,6 +6,8 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use streamcast_proto::format_peer;
+
 /// Maximum number of tracked addresses. Addresses whose failures have fully decayed are evicted first.
 const MAX_ADDRESSES: usize = 65_536;
 
@@ -56,9 +58,9 @@ impl FailedLoginRateLimiter {
     /// Records a failed attempt by `peer` and writes an audit log line.
     pub(crate) fn record_and_log(&self, peer: IpAddr, rate: AuthFailureRateLimit, now: Instant) {
         if self.record_failure(peer, rate, now) {
-            tracing::warn!(target: "audit", %peer, "address blocked after too many invalid credentials");
+            tracing::warn!(target: "audit", peer = %format_peer(peer), "address blocked after too many invalid credentials");
         } else {
-            tracing::debug!(target: "audit", %peer, "invalid credentials");
+            tracing::debug!(target: "audit", peer = %format_peer(peer), "invalid credentials");
         }
     }
 
@@ -91,12 +93,12 @@ fn decayed(failures: f64, at: Instant, rate: AuthFailureRateLimit, now: Instant)
 /// address, since one host may own a whole /64.
 ///
 /// Addresses in the NAT64 prefix `64:ff9b::/96` (RFC 6052) are kept whole, because all translated IPv4 clients share
-/// that prefix.
+/// that prefix. So are the [addresses of local users](streamcast_proto::unix_peer_ip).
 #[must_use]
 pub fn rate_limit_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => match address.segments() {
-            [0x64, 0xff9b, 0, 0, 0, 0, ..] => IpAddr::V6(address),
+            [0x64, 0xff9b, 0, 0, 0, 0, ..] | [0x100, 0, 0, 0, 0, 0, ..] => IpAddr::V6(address),
             [a, b, c, d, ..] => IpAddr::V6(Ipv6Addr::new(a, b, c, d, 0, 0, 0, 0)),
         },
         address => address,

@@ -59,7 +59,7 @@ impl ControlApiClient {
     /// ```
     pub async fn query(&self, request: &Value) -> Result<QueryResponse, ClientError> {
         // A query may be silent for long, so its connection has TCP keepalive instead of a read timeout.
-        let client = Self::build(reqwest::Client::builder(), self.address.clone(), &self.trust, self.socket.clone())?;
+        let client = Self::build(reqwest::Client::builder(), self.address.clone(), &self.trust)?;
         let request = client.request(Method::POST, "/v1/query")?.body(request.to_string());
         let response = request.header(CONTENT_TYPE, "application/json").send().await;
         Ok(QueryResponse {

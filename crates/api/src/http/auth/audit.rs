@@ -76,7 +76,7 @@ impl AuditRecord {
             left_out = before;
         }
         let principal = if caller.name().is_empty() { "-" } else { caller.name() };
-        let peer = self.peer.map_or_else(|| "-".to_owned(), |peer| peer.to_string());
+        let peer = self.peer.map_or_else(|| "-".to_owned(), streamcast_proto::format_peer);
         tracing::info!(
             target: "audit",
             principal,
