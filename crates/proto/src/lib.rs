@@ -74,6 +74,7 @@ pub use filter::projection::{FrameProjector, ProjectionError, RowProjection, Row
 pub use filter::value_index::{FilterCandidateRows, RowsByColumnValueIndex};
 pub use loopback::is_loopback_authority;
 pub use row::encode::{RowEncodeError, push_canonical_row};
+pub use row::fast_path::member_order::MemberOrder;
 pub use row::index::RowFieldIndex;
 pub use row::node::{BigInteger, JsonNode, JsonObjectIter, JsonValueView};
 pub use s3_uri::{InvalidS3Location, check_bucket_name, check_object_key, is_s3_uri, split_s3_uri};

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use streamcast_auth::{Quota, QuotaAccount};
 use streamcast_journal::{AppendOutcome, AppendRequest, FrameRefusal, PublishFrames, WriterJob};
 use streamcast_proto::{
-    BorrowedGreetingFrame, OPCODE_TEXT, PublishFrame, PublishFrameError, PublisherProcessIdentity,
+    BorrowedGreetingFrame, MemberOrder, OPCODE_TEXT, PublishFrame, PublishFrameError, PublisherProcessIdentity,
     PublisherResumePositionRef, RequestTarget, WebSocketCloseReason, WireFormat, push_bad_frame_reply,
     push_commit_failed_reply, push_frame, push_gap_reply, push_ok_reply, push_rejected_reply,
 };
@@ -82,6 +82,7 @@ pub struct PublisherSession {
     publisher: Option<Arc<str>>,
     /// The columns to which Arrow messages are converted; `None` if the publisher sends JSON.
     arrow: Option<ArrowRowFormat>,
+    member_order: MemberOrder,
     /// Whether the greeting has been queued. It precedes all replies.
     greeted: bool,
     heartbeat_s: Option<u8>,
@@ -183,6 +184,7 @@ impl PubSubSessionHandler {
             stream: Arc::clone(&stream),
             publisher: publisher.clone(),
             arrow,
+            member_order: MemberOrder::default(),
             heartbeat_s,
             greeted: publisher.is_none(),
             pending_replies: VecDeque::new(),

@@ -6,6 +6,8 @@
 //! The scanner only accepts rows, it never rejects them: on any other input the general parser starts over at the
 //! beginning of the frame.
 
+pub(crate) mod member_order;
+
 use super::encode::{FLOAT32_LIMIT, push_quoted};
 use crate::json::push_f64;
 use crate::schema::{BinaryTextEncoding, Column, ColumnDataType, ListOrMapElementType, Schema};

@@ -1,7 +1,7 @@
 //! Parses publish frames into canonical JSON rows (docs/reference/protocol.md#publishing).
 //!
 //! There are three paths, tried in order:
-//! 1. Rows in or near canonical form are validated and copied without parsing.
+//! 1. Rows in or near canonical form, with their members in any order, are validated and copied without parsing.
 //! 2. Other frames are parsed by simd-json into reused buffers.
 //! 3. Frames that simd-json rejects (invalid JSON, integers beyond 64 bits, deep nesting) go to the strict parser,
 //!    which is authoritative. So do frames with a float in a decimal column, whose source text simd-json discards.
@@ -17,6 +17,7 @@ use crate::row::decimal_literals::restore_decimal_literals;
 use crate::row::encode::{RowEncodeError, push_canonical_row, push_canonical_value};
 use crate::row::explain::explain_invalid_rows;
 use crate::row::fast_path::CanonicalJsonScanner;
+use crate::row::fast_path::member_order::{MemberOrder, ReorderBuffers};
 use crate::row::node::{BigInteger, JsonNode, JsonValueView, SimdJsonNode, collect_members};
 use crate::schema::Schema;
 use crate::wire::row::check_row_size;
@@ -79,6 +80,9 @@ pub struct PublishFrameParser {
     input: Vec<u8>,
     buffers: Buffers,
     tape: Tape<'static>,
+    /// Member order of the callers that do not keep their own.
+    order: MemberOrder,
+    reorder_buffers: ReorderBuffers,
     max_row_bytes: usize,
 }
 
@@ -102,6 +106,8 @@ impl PublishFrameParser {
             input: Vec::with_capacity(INITIAL_BUFFER_BYTES + INPUT_PADDING),
             buffers: Buffers::with_max_depth(INITIAL_BUFFER_BYTES, SIMD_MAX_DEPTH),
             tape: Tape(Vec::new()),
+            order: MemberOrder::default(),
+            reorder_buffers: ReorderBuffers::default(),
             max_row_bytes: usize::MAX,
         }
     }
@@ -123,7 +129,26 @@ impl PublishFrameParser {
         mode: PublishFrameFormat,
         payload: &[u8],
     ) -> Result<PublishFrame, PublishFrameError> {
-        let frame = match schema.and_then(|schema| copy_canonical(schema, mode, payload)) {
+        let mut order = std::mem::take(&mut self.order);
+        let parsed = self.parse_from(&mut order, schema, mode, payload);
+        self.order = order;
+        parsed
+    }
+
+    /// Like [`Self::parse`], for a parser that several publishers share. Each keeps its own `order` between frames.
+    ///
+    /// # Errors
+    /// As for [`Self::parse`].
+    pub fn parse_from(
+        &mut self,
+        order: &mut MemberOrder,
+        schema: Option<&Schema>,
+        mode: PublishFrameFormat,
+        payload: &[u8],
+    ) -> Result<PublishFrame, PublishFrameError> {
+        let copied = schema.and_then(|schema| copy_rows(schema, mode, payload, (order, &mut self.reorder_buffers)));
+        self.reorder_buffers.limit_capacity(MAX_RETAINED_FRAME_BYTES);
+        let frame = match copied {
             Some(frame) => frame,
             None => self.parse_simd(schema, mode, payload).unwrap_or_else(|| parse_strict(schema, mode, payload))?,
         };
@@ -176,7 +201,12 @@ impl PublishFrameParser {
 }
 
 /// Copies a frame whose rows are in or near canonical form. Returns `None` if the frame needs a parser.
-fn copy_canonical(schema: &Schema, mode: PublishFrameFormat, payload: &[u8]) -> Option<PublishFrame> {
+fn copy_rows(
+    schema: &Schema,
+    mode: PublishFrameFormat,
+    payload: &[u8],
+    (order, buffers): (&mut MemberOrder, &mut ReorderBuffers),
+) -> Option<PublishFrame> {
     let mut text = CanonicalJsonScanner::new(payload);
     let first_seq = match mode {
         PublishFrameFormat::Plain => None,
@@ -189,11 +219,11 @@ fn copy_canonical(schema: &Schema, mode: PublishFrameFormat, payload: &[u8]) -> 
     let mut rows = RowBatch::for_frame(payload.len());
     // Subtract one byte from the size limit, to leave space for the newline that terminates each encoded row.
     let max_bytes = canonical_size_limit(payload.len()) - 1;
-    text.copy_row(schema, &mut rows.body, max_bytes)?;
+    text.copy_row_in_any_order(schema, (order, buffers), &mut rows.body, max_bytes)?;
     rows.ends.reserve(payload.len() / rows.body.len() + 1);
     rows.finish_row();
     while is_array && text.skip_comma() {
-        text.copy_row(schema, &mut rows.body, max_bytes)?;
+        text.copy_row_in_any_order(schema, (order, buffers), &mut rows.body, max_bytes)?;
         rows.finish_row();
     }
     let closed = (!is_array || text.skip(b']')) && (mode == PublishFrameFormat::Plain || text.skip(b']'));
@@ -364,5 +394,7 @@ impl RowBatchJsonEncoder<'_> {
     }
 }
 
+#[cfg(test)]
+mod order_tests;
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,7 @@ impl PublisherSession {
     /// Validates one message and returns its canonical rows. Arrow rows are converted to JSON first, so that both
     /// formats pass the same checks.
     pub(super) fn parse(
-        &self,
+        &mut self,
         parser: &mut PublishFrameParser,
         payload: &[u8],
     ) -> Result<PublishFrame, PublishFrameError> {
@@ -17,12 +17,14 @@ impl PublisherSession {
             if self.publisher.is_some() { PublishFrameFormat::ExactlyOnce } else { PublishFrameFormat::Plain };
         let parser = parser.limit_rows(self.stream.settings.max_row_bytes);
         let schema = self.stream.schema.as_ref();
-        let Some(format) = &self.arrow else { return parser.parse(schema, numbering, payload) };
+        let Some(format) = &self.arrow else {
+            return parser.parse_from(&mut self.member_order, schema, numbering, payload);
+        };
         let rows = PublishedArrowRows::decode(payload, format)?;
         if rows.first_seq.is_some() != self.publisher.is_some() {
             let detail = "streamcast.seq belongs in the schema's metadata if and only if publishing is exactly-once";
             return Err(PublishFrameError::BadFrame(detail.to_owned()));
         }
-        parser.parse(schema, numbering, &rows.to_publish_frame())
+        parser.parse_from(&mut self.member_order, schema, numbering, &rows.to_publish_frame())
     }
 }

@@ -11,6 +11,11 @@ fn sample_schema() -> Schema {
     Schema::compile_text(SAMPLE_SCHEMA, true).unwrap()
 }
 
+/// Runs the fast path on the first frame of a publisher.
+fn copy_canonical(schema: &Schema, mode: PublishFrameFormat, payload: &[u8]) -> Option<PublishFrame> {
+    copy_rows(schema, mode, payload, (&mut MemberOrder::default(), &mut ReorderBuffers::default()))
+}
+
 /// Parses a frame, asserts that the strict parser agrees, and returns the rows or the reply's error code.
 fn parse_both_ways(
     schema: Option<&Schema>,
@@ -370,13 +375,13 @@ fn fast_path_accepts_common_serializer_output() {
         r#"{,"f":1.0}"#,
         r#"{"a":1{"f":1.0}"#,
         r#"{"a":1,}"#,
-        r#"{"f":1.0,"a":1}"#,
+        r#"{"f":1.0,"a":1,"f":2.0}"#,
         r#"{"a":1,"a":2}"#,
         r#"{"a":9223372036854775808}"#,
         r#"{"f":16777217}"#,
         r#"{"f":-0}"#,
         r#"{"f":0.0000000000000000000000000000001e31}"#,
-        r#"{"l":[{"x":1e1},{"x":1e1},{"x":1e1},{"x":1e1}]}"#,
+        r#"{"l":[{"x":1e1},{"x":1e1},{"x":1e1},{"x":1e1},{"x":1e1}]}"#,
         r#"{"f":3.4028236e38}"#,
         r#"{"h":"0F"}"#,
         r#"{"l":[{"i":1}]}"#,
