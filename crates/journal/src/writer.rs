@@ -175,7 +175,7 @@ impl JournalWriter {
     pub fn stop(self, timeout: Duration) -> Result<(), JournalError> {
         self.replication.limit_waits(STOPPING_LOG_WAIT.min(timeout / 2));
         // Sending fails only if the writer thread has already exited; joining the thread reports why.
-        let _ = self.commands.send(WriterMessage::Stop);
+        let _ = self.sender().submit(WriterMessage::Stop);
         match self.done.recv_timeout(timeout) {
             Err(RecvTimeoutError::Timeout) => Err(JournalError::StopTimeout { seconds: timeout.as_secs_f64() }),
             Ok(()) | Err(RecvTimeoutError::Disconnected) => {

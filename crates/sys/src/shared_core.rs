@@ -5,8 +5,11 @@
 //! meant waiting out a fan-out pass: at 200 subscribers and 1,000 rows per second, half of all rows waited over 0.25 ms
 //! before their fsync started. The shard therefore yields between send batches while the writer has work.
 
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::OnceLock;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, fence};
+use std::thread::Thread;
+use std::time::Duration;
 
 /// Flags through which a shard and the journal writer on the same core coordinate.
 #[derive(Debug, Default)]
@@ -15,9 +18,38 @@ pub struct ShardWriterYieldFlags {
     commit_pending: AtomicBool,
     /// Number of send batches that the shard has completed. Only the shard thread updates it.
     batches: AtomicU64,
+    writer: OnceLock<Thread>,
+    is_writer_parked: AtomicBool,
 }
 
 impl ShardWriterYieldFlags {
+    /// Puts the writer to sleep for up to `timeout`, unless `has_work`. May return early. Only one thread may ever call
+    /// this.
+    ///
+    /// A channel's own wake-up is sent under a lock. On a shared core the woken writer preempts the sender and then
+    /// blocks on that lock, which costs two more context switches and three system calls.
+    pub fn park_writer(&self, timeout: Duration, has_work: impl FnOnce() -> bool) {
+        self.writer.get_or_init(std::thread::current);
+        self.is_writer_parked.store(true, SeqCst);
+        // With the fence in `wake_writer`, either the writer sees the work or the sender sees the flag.
+        fence(SeqCst);
+        if !has_work() {
+            std::thread::park_timeout(timeout);
+        }
+        self.is_writer_parked.store(false, Relaxed);
+    }
+
+    /// Ends [`Self::park_writer`]. Call it after queueing work. Makes a system call only if the writer sleeps.
+    #[inline]
+    pub fn wake_writer(&self) {
+        fence(SeqCst);
+        if self.is_writer_parked.load(SeqCst)
+            && let Some(writer) = self.writer.get()
+        {
+            writer.unpark();
+        }
+    }
+
     /// Flags that the journal writer has work, even if it is still asleep, so that a shard on the same CPU core yields
     /// to it.
     #[inline]

@@ -4,18 +4,23 @@
 //! sleep and a wake-up, which gains closed-loop publishers 3 to 7 %. But a busy foreign process keeps the core until
 //! the next tick, and the kernel charges each yield to the writer, which costs those publishers up to half their
 //! throughput. So the writer stops yielding when another process competes for its core. The channel's own `recv` cannot
-//! be used, because it always yields.
+//! be used, because it always yields. After a long wait the writer does not yield either, since jobs are then too far
+//! apart for it to help.
 //!
 //! Under such contention about one wake-up in eighteen is also delayed until the next tick. So a writer with a
 //! dedicated core raises its priority during the backoff. On a core shared with a shard, that would cost 4 %.
 
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Select};
+use crossbeam_channel::{Receiver, RecvTimeoutError, TryRecvError};
 use streamcast_sys::{PriorityBoost, ShardWriterYieldFlags};
 
 /// Maximum number of `sched_yield` calls before the idle writer sleeps; 5 to 20 µs in total on an idle core.
 const MAX_YIELDS: usize = 16;
+
+/// A sleep shorter than this suggests closed-loop publishers, whose next job yielding may catch. It is about ten times
+/// the duration of all yields, to allow for the latency of a wake-up.
+const SHORT_WAIT: Duration = Duration::from_micros(200);
 
 /// A yield that takes at least this long lost the core to another process.
 const SLOW_YIELD: Duration = Duration::from_millis(1);
@@ -40,6 +45,8 @@ pub(crate) struct YieldingQueueReceiver {
     decayed_at: Option<Instant>,
     backoff_until: Option<Instant>,
     has_own_core: bool,
+    /// Whether the previous wait ended in a sleep, and took at least [`SHORT_WAIT`].
+    was_wait_long: bool,
     priority_boost: Option<PriorityBoost>,
 }
 
@@ -50,14 +57,17 @@ impl YieldingQueueReceiver {
 
     /// Like [`Receiver::recv_deadline`], but calls `sched_yield` a few times before sleeping. A slow yield during which
     /// a shard ran on the same `core` does not count as competition from another process.
+    ///
+    /// Senders must call [`ShardWriterYieldFlags::wake_writer`]. A disconnect may go unnoticed until `deadline`.
     pub(crate) fn receive<T>(
         &mut self,
         queue: &Receiver<T>,
         deadline: Instant,
         core: &ShardWriterYieldFlags,
     ) -> Result<T, RecvTimeoutError> {
-        let mut now = Instant::now();
-        for _ in 0..MAX_YIELDS {
+        let started = Instant::now();
+        let mut now = started;
+        for _ in 0..self.max_yields() {
             if !queue.is_empty() || now >= deadline || !self.may_yield(now) {
                 break;
             }
@@ -73,13 +83,22 @@ impl YieldingQueueReceiver {
         } else if self.has_own_core {
             self.priority_boost.get_or_insert_with(PriorityBoost::acquire);
         }
-        if let Ok(next) = queue.try_recv() {
-            return Ok(next);
+        self.was_wait_long = false;
+        loop {
+            match queue.try_recv() {
+                Ok(next) => return Ok(next),
+                Err(TryRecvError::Disconnected) => return Err(RecvTimeoutError::Disconnected),
+                Err(TryRecvError::Empty) if now >= deadline => return Err(RecvTimeoutError::Timeout),
+                Err(TryRecvError::Empty) => core.park_writer(deadline - now, || !queue.is_empty()),
+            }
+            now = Instant::now();
+            self.was_wait_long = now >= started + SHORT_WAIT;
         }
-        let mut select = Select::new();
-        select.recv(queue);
-        let ready = select.select_deadline(deadline).map_err(|_| RecvTimeoutError::Timeout)?;
-        Ok(ready.recv(queue)?)
+    }
+
+    /// On a dedicated core, one yield always remains in order to detect a competing process.
+    fn max_yields(&self) -> usize {
+        if self.was_wait_long { usize::from(self.has_own_core) } else { MAX_YIELDS }
     }
 
     fn may_yield(&self, now: Instant) -> bool {
@@ -139,6 +158,23 @@ mod tests {
     }
 
     #[test]
+    fn yields_are_skipped_after_a_long_sleep_until_a_job_is_waiting() {
+        let (sender, queue) = crossbeam_channel::unbounded();
+        for (has_own_core, yields) in [(false, 0), (true, 1)] {
+            let (mut waiter, core) = (YieldingQueueReceiver::new(has_own_core), ShardWriterYieldFlags::default());
+            // On a loaded machine, the yields can use up the whole wait.
+            let has_slept = |_| {
+                assert!(waiter.receive(&queue, Instant::now() + SLOW_YIELD_DECAY, &core).is_err());
+                waiter.max_yields() == yields
+            };
+            assert!((0..200).any(has_slept));
+            sender.send(()).expect("send");
+            assert_eq!(waiter.receive(&queue, Instant::now(), &core), Ok(()));
+            assert_eq!(waiter.max_yields(), MAX_YIELDS);
+        }
+    }
+
+    #[test]
     fn wait_ends_on_job_deadline_or_disconnect() {
         for backoff_until in [None, Some(Instant::now() + 100 * YIELD_BACKOFF)] {
             let (mut waiter, core) = (
@@ -150,11 +186,17 @@ mod tests {
             assert_eq!(receive(SLOW_YIELD), Err(RecvTimeoutError::Timeout));
             sender.send(1).expect("send");
             assert_eq!(receive(Duration::ZERO), Ok(1));
-            std::thread::spawn(move || {
-                std::thread::sleep(SLOW_YIELD_DECAY);
-                sender.send(2)
+            let (began, core) = (Instant::now(), &core);
+            std::thread::scope(|scope| {
+                scope.spawn(|| {
+                    std::thread::sleep(SLOW_YIELD_DECAY);
+                    sender.send(2).expect("send");
+                    core.wake_writer();
+                });
+                assert_eq!(receive(24 * YIELD_BACKOFF), Ok(2));
             });
-            assert_eq!(receive(12 * YIELD_BACKOFF), Ok(2));
+            assert!(began.elapsed() < 24 * YIELD_BACKOFF, "the writer was not woken");
+            drop(sender);
             assert_eq!(receive(12 * YIELD_BACKOFF), Err(RecvTimeoutError::Disconnected));
         }
     }

@@ -38,8 +38,7 @@ impl JobSender {
     /// Returns the job if the writer has stopped.
     #[expect(clippy::result_large_err, reason = "the error returns the argument, which is passed by value anyway")]
     pub fn send(&self, job: WriterJob) -> Result<(), WriterJob> {
-        self.core.set_writer_busy();
-        self.queue.send(WriterMessage::Job(job)).map_err(|rejected| match rejected.0 {
+        self.submit(WriterMessage::Job(job)).map_err(|rejected| match rejected {
             WriterMessage::Job(job) => job,
             // Unreachable in practice: a failed send returns the message that was sent, which is always a `Job`.
             WriterMessage::Jobs(_) | WriterMessage::Stop => WriterJob::SetInterest { stream: 0, shard: 0, on: false },
@@ -52,10 +51,18 @@ impl JobSender {
     /// # Errors
     /// Returns the jobs if the writer has stopped.
     pub fn send_all(&self, jobs: Vec<WriterJob>) -> Result<(), Vec<WriterJob>> {
-        self.core.set_writer_busy();
-        self.queue.send(WriterMessage::Jobs(jobs)).map_err(|rejected| match rejected.0 {
+        self.submit(WriterMessage::Jobs(jobs)).map_err(|rejected| match rejected {
             WriterMessage::Jobs(jobs) => jobs,
             WriterMessage::Job(_) | WriterMessage::Stop => Vec::new(),
         })
+    }
+
+    /// Queues a message and wakes the writer.
+    #[expect(clippy::result_large_err, reason = "the error returns the argument, which is passed by value anyway")]
+    pub(super) fn submit(&self, message: WriterMessage) -> Result<(), WriterMessage> {
+        self.core.set_writer_busy();
+        self.queue.send(message).map_err(|rejected| rejected.0)?;
+        self.core.wake_writer();
+        Ok(())
     }
 }
