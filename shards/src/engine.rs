@@ -51,6 +51,8 @@ pub struct ShardSettings {
     pub tls_listener: bool,
     /// Kernel interface for polling and sending.
     pub io: IoBackend,
+    /// Spin instead of sleeping while there is no work.
+    pub busy_poll: bool,
 }
 
 impl Default for ShardSettings {
@@ -65,6 +67,7 @@ impl Default for ShardSettings {
             max_shard_buffer_bytes: u64::MAX,
             tls_listener: false,
             io: IoBackend::Auto,
+            busy_poll: false,
         }
     }
 }

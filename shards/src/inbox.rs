@@ -88,12 +88,17 @@ impl<M> ShardInbox<M> {
         self.eventfd.take()
     }
 
+    /// Returns whether no message is queued.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queue.is_empty() && self.urgent.is_empty()
+    }
+
     /// Requests a wakeup on the next message. Returns `false` if a message is already queued, in which case the shard
     /// must not sleep.
     #[must_use]
     pub(crate) fn prepare_sleep(&self) -> bool {
         self.shared.asleep.store(true, Ordering::SeqCst);
-        if self.queue.is_empty() && self.urgent.is_empty() {
+        if self.is_empty() {
             return true;
         }
         self.shared.asleep.store(false, Ordering::SeqCst);

@@ -140,7 +140,10 @@ impl<A: App> ShardEventLoop<A> {
             self.driver.engine.grant_read_permits();
             let timeout = self.wait_timeout();
             let before = Instant::now();
-            self.reactor.wait(timeout, &mut self.events)?;
+            match self.driver.engine.settings.busy_poll {
+                true => self.spin(before + timeout)?,
+                false => self.reactor.wait(timeout, &mut self.events)?,
+            }
             let now = Instant::now();
             let engine = &mut self.driver.engine;
             let before = if timeout.is_zero() { now } else { before };
@@ -152,6 +155,21 @@ impl<A: App> ShardEventLoop<A> {
             }
             self.evict_idle(now);
             self.driver.tick();
+        }
+    }
+
+    /// Polls without sleeping until there is an event or a message, or `deadline` passes. The time counts as waiting, so
+    /// that an idle shard does not appear saturated.
+    fn spin(&mut self, deadline: Instant) -> io::Result<()> {
+        loop {
+            self.reactor.wait(Duration::ZERO, &mut self.events)?;
+            if !self.events.is_empty() || !self.driver.inbox.is_empty() || Instant::now() >= deadline {
+                return Ok(());
+            }
+            match &self.driver.shared {
+                Some(shared) if shared.is_writer_busy() => shared.yield_to_writer(),
+                _ => std::hint::spin_loop(),
+            }
         }
     }
 
@@ -186,7 +204,9 @@ impl<A: App> ShardEventLoop<A> {
             || !self.read_queue.is_empty()
             || !self.driver.new_connections.is_empty()
             || (self.driver.accept_pending && !self.listeners.is_empty());
-        if busy || !self.driver.inbox.prepare_sleep() {
+        // A spinning shard watches its inbox, so senders need not signal the eventfd.
+        let inbox = &self.driver.inbox;
+        if busy || !(if engine.settings.busy_poll { inbox.is_empty() } else { inbox.prepare_sleep() }) {
             return Duration::ZERO;
         }
         let deadlines = [self.accept_at, engine.next_feed_deadline(), engine.alarm];

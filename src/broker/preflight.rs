@@ -67,6 +67,15 @@ pub(crate) fn warn_of_ignored_keywords(config: &BrokerConfig) {
     }
 }
 
+/// Warns if `busy_poll` does not apply to every shard and the writer.
+pub(crate) fn warn_of_sleeping_threads(config: &BrokerConfig, plan: &streamcast_sys::ThreadCpuAssignment) {
+    let shards = (0..plan.shards.len()).filter(|shard| !plan.may_shard_spin(*shard)).count();
+    let writer = !plan.may_writer_spin();
+    if config.busy_poll && (shards > 0 || writer) {
+        tracing::warn!(shards, writer, "busy_poll is off for threads that share their core; see --background-cores");
+    }
+}
+
 /// Lists problems that would stop the broker in the current environment. They are only warnings, because a service
 /// manager may pass sockets and run the broker later, as another user or with other variables.
 pub(crate) fn config_warnings(config: &BrokerConfig) -> impl Iterator<Item = ConfigValueError> {

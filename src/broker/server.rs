@@ -134,6 +134,7 @@ impl RunningBroker {
         directories::check_directories(config)?;
         preflight::warn_of_ignored_keywords(config);
         log_core_plan(&plan, &allowed);
+        preflight::warn_of_sleeping_threads(config, &plan);
         let shards = plan.shards.len();
         let telemetry = Arc::new(BrokerTelemetry::new(shards));
         let auth_plan = plan.clone();
@@ -431,6 +432,7 @@ impl RunningBroker {
                 max_shard_buffer_bytes: config.memory.max_shard_buffer_bytes(),
                 tls_listener: self.certificates.is_some(),
                 io: config.io,
+                busy_poll: config.busy_poll && self.plan.may_shard_spin(index),
                 ..ShardSettings::default()
             },
             inbox: receiver,

@@ -61,6 +61,9 @@ pub(crate) struct ConfigOverrideCliArgs {
     /// I/O backend of the shards; auto warns and uses epoll if io_uring is unusable [default: auto]
     #[arg(long, value_name = "BACKEND")]
     pub io: Option<IoBackendArg>,
+    /// Let shards and the writer spin instead of sleeping; keeps their cores fully busy
+    #[arg(long)]
+    pub busy_poll: bool,
     /// Data root, the directory that holds the journal [default: data]
     #[arg(long, value_name = "DIR")]
     pub root: Option<PathBuf>,
@@ -180,6 +183,7 @@ impl ConfigOverrideCliArgs {
         config.listen = self.listen.unwrap_or(config.listen);
         config.control_listen = self.control_listen.or(config.control_listen);
         config.unix_socket = self.unix_socket.or(config.unix_socket.take());
+        config.busy_poll |= self.busy_poll;
         config.insecure |= self.insecure;
         config.allow_origins.extend(self.allow_origin);
         config.auth.policy = self.policy.or(config.auth.policy.take());

@@ -51,6 +51,7 @@ struct TopLevelTomlKeys {
     background_cores: Option<Spanned<CpuListSetting>>,
     #[serde(default, deserialize_with = "io_backend")]
     io: IoBackend,
+    busy_poll: Option<bool>,
     control_listen: Option<Spanned<String>>,
     unix_socket: Option<Spanned<String>>,
     unix_socket_mode: Option<BoundedInt<0, 0o777>>,
@@ -133,6 +134,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
             background_cores: top.background_cores.map(cores).transpose()?,
         },
         io: top.io,
+        busy_poll: top.busy_poll.unwrap_or(default.busy_poll),
         transport_max_bytes: top.transport_max_bytes.map_or(default.transport_max_bytes, BoundedInt::as_u32),
         max_row_bytes: top.max_row_bytes.map_or(default.max_row_bytes, BoundedInt::as_u32),
         keepalive: KeepaliveConfig {

@@ -32,6 +32,8 @@ pub struct BrokerConfig {
     pub cores: CpuAffinityOptions,
     /// Kernel interface with which the shards poll and send.
     pub io: IoBackend,
+    /// Whether shards and the writer spin instead of sleeping, on cores without background threads.
+    pub busy_poll: bool,
     /// Maximum size of an inbound WebSocket message, in bytes (docs/reference/protocol.md, "Limits").
     pub transport_max_bytes: u32,
     /// Maximum size of the message that delivers a row to a subscriber, in bytes. Larger rows are refused.
@@ -99,7 +101,8 @@ impl BrokerConfig {
         differing! {
             listen, root, published, disk, cores, transport_max_bytes, max_row_bytes, keepalive, stats, group_rows, compression,
             max_connections, memory, reader_threads, stop_timeout, insecure, auth, tls, log, registry, control_listen,
-            s3, lake, replication, query, quotas, io, allow_origins, unix_socket, unix_socket_mode
+            s3, lake, replication, query, quotas, io, allow_origins, unix_socket, unix_socket_mode,
+            busy_poll
         }
     }
 }
@@ -113,6 +116,7 @@ impl Default for BrokerConfig {
             disk: DiskConfig::default(),
             cores: CpuAffinityOptions::default(),
             io: IoBackend::Auto,
+            busy_poll: false,
             transport_max_bytes: 1 << 20,
             max_row_bytes: 1 << 20,
             keepalive: KeepaliveConfig::default(),

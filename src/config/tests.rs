@@ -50,6 +50,7 @@ fn every_key_is_parsed() {
         disk_reserve_bytes = "1GiB"
         cores = "0-3, 6"
         writer_core = 7
+        busy_poll = true
         unix_socket = "s.sock"
         unix_socket_mode = 0o600
         background_cores = "all"
@@ -146,6 +147,7 @@ fn every_key_is_parsed() {
         },
         reader_threads: Some(4),
         io: IoBackend::Epoll,
+        busy_poll: true,
         stop_timeout: Duration::from_secs(1),
         insecure: true,
         allow_origins: vec!["null".to_owned()],

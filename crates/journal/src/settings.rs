@@ -25,6 +25,8 @@ pub struct JournalSettings {
     pub busy_timeout_ms: u64,
     /// Whether the writer runs on a CPU core that no shard uses.
     pub has_own_core: bool,
+    /// Whether the writer spins instead of sleeping while it waits for jobs.
+    pub busy_poll: bool,
     /// CPU cores on which the checkpoint thread may run; empty means any.
     pub checkpoint_cores: Vec<usize>,
 }
@@ -43,6 +45,7 @@ impl Default for JournalSettings {
             max_batch_bytes: 256 << 10,
             busy_timeout_ms: 2000,
             has_own_core: false,
+            busy_poll: false,
             checkpoint_cores: Vec::new(),
         }
     }

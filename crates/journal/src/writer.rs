@@ -90,7 +90,7 @@ impl JournalWriter {
         let index = streams.iter().enumerate().map(|(index, state)| (state.id, index)).collect();
         let backlog = VecDeque::new();
         let (evictions, commit_delay) = (EvictionScheduler::default(), GroupCommitDelay::default());
-        let waiter = YieldingQueueReceiver::new(store.settings.has_own_core);
+        let waiter = YieldingQueueReceiver::new(store.settings.has_own_core).with_busy_poll(store.settings.busy_poll);
         telemetry.writer.receipts.store(store.receipt_count(), Relaxed);
         let worker = WriterThread {
             store,
@@ -290,7 +290,7 @@ impl WriterThread {
                 }
                 Err(RecvTimeoutError::Timeout) => {
                     self.checkpointer.on_idle();
-                    self.store.wait_idle(&self.queue)?
+                    self.store.wait_idle(&self.queue, |queue| self.waiter.receive_when_idle(queue))?
                 }
             };
             self.shared_core.set_writer_busy();

@@ -37,6 +37,19 @@ impl ThreadCpuAssignment {
     pub fn shares_background(&self) -> bool {
         self.background.iter().any(|core| *core == self.writer || self.shards.contains(core))
     }
+
+    /// Whether the shard with this index may busy-poll. It would starve background threads on its core, which have a
+    /// low priority. A writer on its core preempts it.
+    #[must_use]
+    pub fn may_shard_spin(&self, shard: usize) -> bool {
+        self.shards.get(shard).is_some_and(|core| !self.background.contains(core))
+    }
+
+    /// Whether the writer may busy-poll, which needs a core that no other thread of the broker uses.
+    #[must_use]
+    pub fn may_writer_spin(&self) -> bool {
+        !self.shards.contains(&self.writer) && !self.background.contains(&self.writer)
+    }
 }
 
 /// The kind of thread that a core option applies to.

@@ -1,4 +1,4 @@
-//! The writer's wait strategy: yield briefly, then sleep.
+//! The writer's wait strategy: yield briefly, then sleep. With `busy_poll` it spins instead.
 //!
 //! The next job often arrives within microseconds from a shard on the same core. A few `sched_yield` calls then avoid a
 //! sleep and a wake-up, which gains closed-loop publishers 3 to 7 %. But a busy foreign process keeps the core until
@@ -45,6 +45,7 @@ pub(crate) struct YieldingQueueReceiver {
     decayed_at: Option<Instant>,
     backoff_until: Option<Instant>,
     has_own_core: bool,
+    busy_poll: bool,
     /// Whether the previous wait ended in a sleep, and took at least [`SHORT_WAIT`].
     was_wait_long: bool,
     priority_boost: Option<PriorityBoost>,
@@ -53,6 +54,15 @@ pub(crate) struct YieldingQueueReceiver {
 impl YieldingQueueReceiver {
     pub(crate) fn new(has_own_core: bool) -> Self {
         Self { has_own_core, ..Self::default() }
+    }
+
+    pub(crate) fn with_busy_poll(self, busy_poll: bool) -> Self {
+        Self { busy_poll, ..self }
+    }
+
+    /// Waits without a deadline. Returns `None` once all senders are gone.
+    pub(crate) fn receive_when_idle<T>(&self, queue: &Receiver<T>) -> Option<T> {
+        if self.busy_poll { spin(queue, None).ok() } else { queue.recv().ok() }
     }
 
     /// Like [`Receiver::recv_deadline`], but calls `sched_yield` a few times before sleeping. A slow yield during which
@@ -65,6 +75,9 @@ impl YieldingQueueReceiver {
         deadline: Instant,
         core: &ShardWriterYieldFlags,
     ) -> Result<T, RecvTimeoutError> {
+        if self.busy_poll {
+            return spin(queue, Some(deadline));
+        }
         let started = Instant::now();
         let mut now = started;
         for _ in 0..self.max_yields() {
@@ -113,6 +126,20 @@ impl YieldingQueueReceiver {
         self.decayed_at = Some(decayed_at);
         if decayed_at > ended + MAX_SLOW_YIELDS * SLOW_YIELD_DECAY {
             self.backoff_until = Some(ended + YIELD_BACKOFF);
+        }
+    }
+}
+
+/// Polls `queue` without sleeping or yielding.
+fn spin<T>(queue: &Receiver<T>, deadline: Option<Instant>) -> Result<T, RecvTimeoutError> {
+    loop {
+        match queue.try_recv() {
+            Ok(next) => return Ok(next),
+            Err(TryRecvError::Disconnected) => return Err(RecvTimeoutError::Disconnected),
+            Err(TryRecvError::Empty) if deadline.is_some_and(|deadline| Instant::now() >= deadline) => {
+                return Err(RecvTimeoutError::Timeout);
+            }
+            Err(TryRecvError::Empty) => std::hint::spin_loop(),
         }
     }
 }

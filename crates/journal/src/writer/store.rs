@@ -347,14 +347,18 @@ impl JournalWriteConnection {
 
     /// Blocks for the next message on `queue`. Meanwhile retries overwriting the WAL frames of a failed commit, which
     /// crash recovery could otherwise apply.
-    pub(crate) fn wait_idle<T>(&mut self, queue: &Receiver<T>) -> Option<T> {
+    pub(crate) fn wait_idle<T>(
+        &mut self,
+        queue: &Receiver<T>,
+        receive: impl FnOnce(&Receiver<T>) -> Option<T>,
+    ) -> Option<T> {
         while self.in_doubt && self.void_failed_commit().is_err() {
             match queue.recv_timeout(VOID_RETRY_INTERVAL) {
                 Err(RecvTimeoutError::Timeout) => {}
                 next => return next.ok(),
             }
         }
-        queue.recv().ok()
+        receive(queue)
     }
 
     /// Overwrites the WAL frames of a failed `COMMIT` with a new commit, reopening the connection if necessary.
