@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -81,3 +82,21 @@ def variant(of):
     if done.returncode:
         sys.exit(done.returncode)
     return PeerDescription(json.loads(done.stdout))
+
+
+def spare_core():
+    """Returns a core for work that is not measured: STREAMCAST_PERF_SPARE_CORE, or else the generator's."""
+    return os.environ.get("STREAMCAST_PERF_SPARE_CORE") or str(min(os.sched_getaffinity(0)))
+
+
+def require_command(binary, name):
+    """Exits with UNAVAILABLE if this build of streamcast-uring lacks the command `name`."""
+    if subprocess.run([binary, "help", name], capture_output=True, check=False).returncode:
+        print(f"{binary} has no `{name}` command", file=sys.stderr)
+        sys.exit(UNAVAILABLE)
+
+
+def with_companion(companion, argv):
+    """Returns a command line that runs `argv`, and beside it `companion`, whose CPU time is not counted."""
+    words = ["taskset", "-c", spare_core(), *map(str, companion)]
+    return [sys.executable, str(HOME / "perf/peers/companion.py"), json.dumps(words), *map(str, argv)]

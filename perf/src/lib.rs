@@ -70,6 +70,6 @@ pub use scenario::{
 };
 pub use server::{
     AgentClient, AgentError, CpuUsage, MemoryUsage, OfflineCommandError, RemoteAgentErrorResponse,
-    ServerSetupScriptError, ServerStartError, ServerStartRequest, ServerUnderTest,
+    ServerSetupScriptError, ServerStartError, ServerStartRequest, ServerUnderTest, ThreadUsage,
 };
 pub use wire::ClientConnectionError;

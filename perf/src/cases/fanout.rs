@@ -163,6 +163,7 @@ impl FanoutMeasurement {
         let acked = load.publishing.acked_rows_in_window;
         outcome.set("acked_rows_per_s", acked as f64 / observed.seconds);
         outcome.set("cpu_us_per_row", observed.cpu_ns_per(acked) / 1e3);
+        observed.report_threads(acked, outcome);
         outcome.set("deliveries_per_s", self.in_window as f64 / observed.seconds);
         outcome.set("cpu_us_per_frame", observed.cpu_ns_per(self.in_window) / 1e3);
         outcome.set("cores_us_per_frame", observed.cores_ns_per(self.in_window) / 1e3);

@@ -65,6 +65,7 @@ pub(super) fn measure(
         env: BTreeMap::new(),
         tls: None,
         table: None,
+        shared: None,
     };
     let server = ServerUnderTest::start_builtin("floor", &root, &runner.options.run.server_cores, STREAM, describe)?;
     let mut load = runner.load(&server)?;

@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     fn measured(maintained: MaintenanceCounters) -> MeasurementWindowResult {
-        let usage = CpuUsage { process_ns: 5_000, cores_ns: 0 };
+        let usage = CpuUsage { process_ns: 5_000, ..CpuUsage::default() };
         MeasurementWindowResult {
             latency: LatencyRecorder::default(),
             usage,

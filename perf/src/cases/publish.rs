@@ -27,6 +27,7 @@ pub(super) fn measure(
     let rows = load.publishing.acked_rows_in_window;
     outcome.set("rows_per_s", rows as f64 / observed.seconds);
     outcome.set("cpu_us_per_row", observed.cpu_ns_per(rows) / 1e3);
+    observed.report_threads(rows, &mut outcome);
     outcome.set("cores_us_per_row", observed.cores_ns_per(rows) / 1e3);
     outcome.set("server_busy_pct", observed.server_busy() * 100.0);
     outcome.set("generator_busy_pct", observed.generator_busy * 100.0);

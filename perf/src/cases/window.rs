@@ -2,6 +2,7 @@
 
 use crate::clock;
 use crate::load::{LoadDriver, LoadDriverError};
+use crate::results::BenchmarkCaseResult;
 use crate::server::CpuUsage;
 
 /// Duration, server CPU usage and generator utilization (0 to 1) of a measurement window.
@@ -23,6 +24,16 @@ impl MeasuredCpuUsage {
     pub(crate) fn cores_ns_per(&self, events: u64) -> f64 {
         let is_possible = self.usage.cores_ns as f64 >= 0.9 * self.usage.process_ns as f64;
         if is_possible { self.usage.cores_ns as f64 / events as f64 } else { f64::NAN }
+    }
+
+    /// Records the context switches per row and, for streamcast-uring, the CPU time of writer and shards per row.
+    pub(crate) fn report_threads(&self, rows: u64, outcome: &mut BenchmarkCaseResult) {
+        let threads = self.usage.threads;
+        outcome.set("switches_per_row", threads.context_switches as f64 / rows as f64);
+        if threads.shards_ns > 0 {
+            outcome.set("writer_us_per_row", threads.writer_ns as f64 / 1e3 / rows as f64);
+            outcome.set("shards_us_per_row", threads.shards_ns as f64 / 1e3 / rows as f64);
+        }
     }
 
     /// Server CPU usage as a fraction of one core.

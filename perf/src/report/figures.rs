@@ -41,6 +41,9 @@ const FANOUT: ReportMetricLabels = &[
     ("cpu_us_per_frame", "server CPU per delivery, µs"),
     ("cores_us_per_frame", "server core busy per delivery, µs"),
     ("cpu_us_per_row", "server CPU per row, µs"),
+    ("writer_us_per_row", "… of the writer"),
+    ("shards_us_per_row", "… of the shards"),
+    ("switches_per_row", "context switches per row"),
     ("bytes_per_frame", "bytes per delivery"),
     ("server_busy_pct", "server CPU, %"),
     ("missing_frames", "missing"),
@@ -65,6 +68,9 @@ const PUBLISH: ReportMetricLabels = &[
     ("ack_p999_ms", "acknowledged p99.9, ms"),
     ("ack_max_ms", "acknowledged max, ms"),
     ("cpu_us_per_row", "server CPU per row, µs"),
+    ("writer_us_per_row", "… of the writer"),
+    ("shards_us_per_row", "… of the shards"),
+    ("switches_per_row", "context switches per row"),
     ("server_busy_pct", "server CPU, %"),
 ];
 

@@ -22,4 +22,4 @@ pub(crate) use process::remove_stale_roots;
 pub use process::{ServerStartError, ServerStartRequest, ServerUnderTest};
 pub(crate) use table::{DiskUsage, IcebergTableStats};
 pub(crate) use usage::stolen_ns;
-pub use usage::{CpuUsage, MemoryUsage};
+pub use usage::{CpuUsage, MemoryUsage, ThreadUsage};

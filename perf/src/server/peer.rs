@@ -29,6 +29,18 @@ pub(crate) struct ServerLaunchSpec {
     /// Directory of the stream's Iceberg table, if the server writes one.
     #[serde(default)]
     pub table: Option<PathBuf>,
+    /// A streamcast server that is already running, to which the load goes instead of to the process of `argv`.
+    #[serde(default)]
+    pub shared: Option<SharedServer>,
+}
+
+/// A server that several generators load at once, each through its own streams.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SharedServer {
+    pub address: SocketAddr,
+    /// Prepended to this generator's stream names. Must need no escaping in a URL.
+    pub stream_prefix: String,
 }
 
 /// The JSON object in which a server's setup script prints the command line for an offline command such as `ingest`.

@@ -18,7 +18,7 @@ use super::probe;
 use super::table::DiskUsage;
 use super::usage::{self, CpuUsage, MemoryUsage};
 use crate::net::tls::{self, TlsError};
-use crate::wire::{self, ClientConnectionError, WireProtocol};
+use crate::wire::{self, ClientConnectionError, StreamcastProtocol, WireProtocol};
 use crate::{affinity, clock};
 
 /// Parameters for starting a server under test.
@@ -185,6 +185,7 @@ impl ServerUnderTest {
         let address = free_port(request.address)?;
         let cores = request.cores.iter().map(usize::to_string).collect::<Vec<_>>().join(",");
         let peer = ServerLaunchSpec::prepare(request.scripts, request.name, &data, address, &cores, &streams)?;
+        let address = peer.shared.as_ref().map_or(address, |shared| shared.address);
         Self::launch(peer, address, request)
     }
 
@@ -269,7 +270,10 @@ impl ServerUnderTest {
     /// Returns a client implementation of the server's protocol.
     #[must_use]
     pub(crate) fn wire(&self) -> Box<dyn WireProtocol> {
-        wire::protocol_for(self.peer.wire, self.address, self.fanout)
+        match &self.peer.shared {
+            Some(shared) => Box::new(StreamcastProtocol::new(self.address).with_stream_prefix(&shared.stream_prefix)),
+            None => wire::protocol_for(self.peer.wire, self.address, self.fanout),
+        }
     }
 
     /// Returns the TLS client configuration, if the server uses TLS.

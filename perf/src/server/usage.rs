@@ -15,14 +15,59 @@ pub struct CpuUsage {
     /// Non-idle time of the server's cores, including other processes and kernel threads. Only differences are
     /// meaningful.
     pub cores_ns: u64,
+    /// Usage of the threads that are still running.
+    #[serde(default)]
+    pub threads: ThreadUsage,
+}
+
+/// Cumulative counters of a server's threads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ThreadUsage {
+    /// CPU time of streamcast-uring's writer; 0 for other servers.
+    pub writer_ns: u64,
+    /// CPU time of streamcast-uring's shards; 0 for other servers.
+    pub shards_ns: u64,
+    /// Voluntary and involuntary context switches of all threads.
+    pub context_switches: u64,
+}
+
+impl ThreadUsage {
+    fn of(processes: &[u32]) -> Self {
+        let mut sum = Self::default();
+        for task in processes.iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task"))).flatten().flatten() {
+            let read = |file| fs::read_to_string(task.path().join(file)).unwrap_or_default();
+            sum.add(&read("status"), || field(&read("schedstat"), ""));
+        }
+        sum
+    }
+
+    /// Adds the thread that has this `/proc` status.
+    fn add(&mut self, status: &str, cpu_ns: impl FnOnce() -> u64) {
+        self.context_switches +=
+            field(status, "voluntary_ctxt_switches:") + field(status, "nonvoluntary_ctxt_switches:");
+        if status.starts_with("Name:\tsc-writer") {
+            self.writer_ns += cpu_ns();
+        } else if status.starts_with("Name:\tshard-") {
+            self.shards_ns += cpu_ns();
+        }
+    }
+
+    fn since(self, before: Self) -> Self {
+        Self {
+            writer_ns: self.writer_ns.saturating_sub(before.writer_ns),
+            shards_ns: self.shards_ns.saturating_sub(before.shards_ns),
+            context_switches: self.context_switches.saturating_sub(before.context_switches),
+        }
+    }
 }
 
 impl CpuUsage {
     /// Reads the CPU time of process `root` and its descendants, and the busy time of `cores`.
     #[must_use]
     pub fn for_process_tree(root: u32, cores: &[usize]) -> Self {
-        let process_ns = tree(root).into_iter().filter_map(process_cpu_ns).sum();
-        Self { process_ns, cores_ns: core_busy_ns(cores) }
+        let processes = tree(root);
+        let process_ns = processes.iter().copied().filter_map(process_cpu_ns).sum();
+        Self { process_ns, cores_ns: core_busy_ns(cores), threads: ThreadUsage::of(&processes) }
     }
 
     /// Returns the CPU time consumed between the earlier reading `before` and this one.
@@ -31,6 +76,7 @@ impl CpuUsage {
         Self {
             process_ns: self.process_ns.saturating_sub(before.process_ns),
             cores_ns: self.cores_ns.wrapping_sub(before.cores_ns).cast_signed().max(0).cast_unsigned(),
+            threads: self.threads.since(before.threads),
         }
     }
 }
@@ -144,13 +190,29 @@ pub(super) fn tree(root: u32) -> Vec<u32> {
 }
 
 fn kilobytes(text: &str, key: &str) -> u64 {
+    field(text, key) * 1024
+}
+
+/// Returns the number after `key` in the first line that starts with it, or 0.
+fn field(text: &str, key: &str) -> u64 {
     let line = text.lines().find_map(|line| line.strip_prefix(key));
-    line.and_then(|rest| rest.split_ascii_whitespace().next()?.parse::<u64>().ok()).unwrap_or(0) * 1024
+    line.and_then(|rest| rest.split_ascii_whitespace().next()?.parse::<u64>().ok()).unwrap_or(0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn threads_are_summed_by_role() {
+        let mut usage = ThreadUsage::default();
+        for (name, cpu_ns) in [("sc-writer", 1), ("shard-0", 10), ("shard-1", 100), ("http", 1000)] {
+            usage.add(&format!("Name:\t{name}\nvoluntary_ctxt_switches:\t3\nnonvoluntary_ctxt_switches:\t2\n"), || {
+                cpu_ns
+            });
+        }
+        assert_eq!(usage, ThreadUsage { writer_ns: 1, shards_ns: 110, context_switches: 20 });
+    }
 
     #[test]
     fn stat_fields_are_parsed_after_any_command_name() {

@@ -15,3 +15,4 @@ pub(crate) use protocol::{
     ConnectRequest, HandshakeStartPosition, HandshakeStep, MessageParserSink, ParsedMessagesSummary, ProtocolKind,
     PublishReply, PublishRequest, WireProtocol, protocol_for,
 };
+pub(crate) use streamcast::StreamcastProtocol;

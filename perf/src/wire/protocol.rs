@@ -21,6 +21,8 @@ pub(crate) enum ProtocolKind {
     StreamcastHttp,
     /// Redis: XADD for durability, then PUBLISH for delivery.
     Redis,
+    /// Redis with PUBLISH only, which stores nothing.
+    RedisPubsub,
     /// The core NATS publish/subscribe protocol, without JetStream persistence.
     Nats,
     /// JetStream with one push consumer per subscriber.
@@ -213,6 +215,7 @@ pub(crate) fn protocol_for(kind: ProtocolKind, address: SocketAddr, fanout: bool
         ProtocolKind::StreamcastDeflated => Box::new(deflate::StreamcastDeflateProtocol::new(address)),
         ProtocolKind::StreamcastHttp => Box::new(http::BatchApiProtocol::new(address)),
         ProtocolKind::Redis => Box::new(redis::RedisProtocol::new(fanout)),
+        ProtocolKind::RedisPubsub => Box::new(redis::RedisProtocol::publish_only()),
         ProtocolKind::Nats => Box::new(nats::NatsProtocol::core()),
         ProtocolKind::Jetstream => Box::new(nats::NatsProtocol::jetstream()),
         ProtocolKind::JetstreamRepublish => Box::new(nats::NatsProtocol::republish()),

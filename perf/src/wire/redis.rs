@@ -12,13 +12,19 @@ use crate::net::mask::MaskKeyGenerator;
 
 /// Client for the Redis RESP2 protocol.
 pub(crate) struct RedisProtocol {
+    stores: bool,
     fanout: bool,
 }
 
 impl RedisProtocol {
     /// Creates a client. If `fanout` is set, each XADD is followed by a PUBLISH.
     pub(crate) fn new(fanout: bool) -> Self {
-        Self { fanout }
+        Self { stores: true, fanout }
+    }
+
+    /// Creates a client that sends no XADD.
+    pub(crate) fn publish_only() -> Self {
+        Self { stores: false, fanout: true }
     }
 }
 
@@ -83,7 +89,9 @@ impl WireProtocol for RedisProtocol {
         for at in 0..u64::from(request.rows) {
             row.clear();
             request.writer.write(&mut row, request.first_index + at, request.due_ns);
-            command(out, &[b"XADD", request.stream.as_bytes(), b"*", b"d", &row]);
+            if self.stores {
+                command(out, &[b"XADD", request.stream.as_bytes(), b"*", b"d", &row]);
+            }
             if self.fanout {
                 command(out, &[b"PUBLISH", request.stream.as_bytes(), &row]);
             }
@@ -91,7 +99,7 @@ impl WireProtocol for RedisProtocol {
     }
 
     fn replies_per_request(&self, rows: u32) -> u32 {
-        if self.fanout { rows * 2 } else { rows }
+        rows * (u32::from(self.stores) + u32::from(self.fanout))
     }
 
     fn replies(

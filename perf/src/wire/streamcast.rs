@@ -17,12 +17,18 @@ use crate::row::leading_number;
 /// Client for the streamcast WebSocket protocol.
 pub(crate) struct StreamcastProtocol {
     host: String,
+    stream_prefix: String,
 }
 
 impl StreamcastProtocol {
     /// Creates a client for the server at `address`.
     pub(crate) fn new(address: SocketAddr) -> Self {
-        Self { host: address.to_string() }
+        Self { host: address.to_string(), stream_prefix: String::new() }
+    }
+
+    /// Prepends `prefix` to the name of every stream.
+    pub(crate) fn with_stream_prefix(self, prefix: &str) -> Self {
+        Self { stream_prefix: prefix.to_owned(), ..self }
     }
 }
 
@@ -35,7 +41,11 @@ impl WireProtocol for StreamcastProtocol {
         received: &[u8],
     ) -> Result<HandshakeStep, ClientConnectionError> {
         match step {
-            0 => Ok(HandshakeStep::Next { used: 0, send: websocket::upgrade_request(&self.host, &target(request)) }),
+            0 => {
+                let mut target = target(request);
+                target.insert_str(1, &self.stream_prefix);
+                Ok(HandshakeStep::Next { used: 0, send: websocket::upgrade_request(&self.host, &target) })
+            }
             1 => match websocket::parse_upgrade_response(received) {
                 WebSocketUpgradeResponse::Waiting => Ok(HandshakeStep::Wait),
                 WebSocketUpgradeResponse::Done(used) => Ok(HandshakeStep::Next { used, send: Vec::new() }),
