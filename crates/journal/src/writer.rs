@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
+use crossbeam_channel::{Receiver, RecvTimeoutError, bounded, unbounded};
 use streamcast_proto::{CommitProof, JournalStreamMetadata, PublisherProcessIdentity, PublisherSequenceMark};
 use streamcast_sys::{BrokerTelemetry, ShardWriterYieldFlags, now_us, request_time_slice, try_pin_current_thread};
 
@@ -55,7 +55,7 @@ const STOPPING_LOG_WAIT: Duration = Duration::from_secs(3);
 /// Handle to the running writer thread. If dropped, the thread exits once all senders are gone; use
 /// [`JournalWriter::stop`] to wait for it.
 pub struct JournalWriter {
-    commands: Sender<WriterMessage>,
+    commands: JobSender,
     core: Arc<ShardWriterYieldFlags>,
     health: CheckpointerHealth,
     replication: ReplicationMonitor,
@@ -66,7 +66,7 @@ pub struct JournalWriter {
 
 impl std::fmt::Debug for JournalWriter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("JournalWriter").field("queued", &self.commands.len()).finish_non_exhaustive()
+        f.debug_struct("JournalWriter").field("commands", &self.commands).finish_non_exhaustive()
     }
 }
 
@@ -126,13 +126,14 @@ impl JournalWriter {
                 let _ = finished.send(());
             })
             .map_err(|source| JournalError::ThreadSpawn { name, source })?;
+        let commands = JobSender::new(commands, Arc::clone(&shared_core));
         Ok(Self { commands, core: shared_core, health, replication, path, done, thread })
     }
 
     /// Returns a handle for submitting jobs.
     #[must_use]
     pub fn sender(&self) -> JobSender {
-        JobSender { queue: self.commands.clone(), core: Arc::clone(&self.core) }
+        self.commands.clone()
     }
 
     /// Returns a blocking handle for commands and queries.
@@ -175,7 +176,7 @@ impl JournalWriter {
     pub fn stop(self, timeout: Duration) -> Result<(), JournalError> {
         self.replication.limit_waits(STOPPING_LOG_WAIT.min(timeout / 2));
         // Sending fails only if the writer thread has already exited; joining the thread reports why.
-        let _ = self.sender().submit(WriterMessage::Stop);
+        let _ = self.commands.submit(WriterMessage::Stop);
         match self.done.recv_timeout(timeout) {
             Err(RecvTimeoutError::Timeout) => Err(JournalError::StopTimeout { seconds: timeout.as_secs_f64() }),
             Ok(()) | Err(RecvTimeoutError::Disconnected) => {

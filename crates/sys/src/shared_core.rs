@@ -23,20 +23,22 @@ pub struct ShardWriterYieldFlags {
 }
 
 impl ShardWriterYieldFlags {
-    /// Puts the writer to sleep for up to `timeout`, unless `has_work`. May return early. Only one thread may ever call
-    /// this.
+    /// Puts the writer to sleep for up to `timeout`, unless `poll` finds work, which is returned. May return early.
+    /// Only one thread may ever call this.
     ///
     /// A channel's own wake-up is sent under a lock. On a shared core the woken writer preempts the sender and then
     /// blocks on that lock, which costs two more context switches and three system calls.
-    pub fn park_writer(&self, timeout: Duration, has_work: impl FnOnce() -> bool) {
+    pub fn park_writer<T>(&self, timeout: Duration, poll: impl FnOnce() -> Option<T>) -> Option<T> {
         self.writer.get_or_init(std::thread::current);
         self.is_writer_parked.store(true, SeqCst);
         // With the fence in `wake_writer`, either the writer sees the work or the sender sees the flag.
         fence(SeqCst);
-        if !has_work() {
+        let work = poll();
+        if work.is_none() {
             std::thread::park_timeout(timeout);
         }
         self.is_writer_parked.store(false, Relaxed);
+        work
     }
 
     /// Ends [`Self::park_writer`]. Call it after queueing work. Makes a system call only if the writer sleeps.

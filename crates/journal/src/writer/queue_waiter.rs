@@ -68,7 +68,7 @@ impl YieldingQueueReceiver {
     /// Like [`Receiver::recv_deadline`], but calls `sched_yield` a few times before sleeping. A slow yield during which
     /// a shard ran on the same `core` does not count as competition from another process.
     ///
-    /// Senders must call [`ShardWriterYieldFlags::wake_writer`]. A disconnect may go unnoticed until `deadline`.
+    /// Senders must call [`ShardWriterYieldFlags::wake_writer`] after a send and after the disconnect.
     pub(crate) fn receive<T>(
         &mut self,
         queue: &Receiver<T>,
@@ -98,11 +98,14 @@ impl YieldingQueueReceiver {
         }
         self.was_wait_long = false;
         loop {
-            match queue.try_recv() {
-                Ok(next) => return Ok(next),
-                Err(TryRecvError::Disconnected) => return Err(RecvTimeoutError::Disconnected),
-                Err(TryRecvError::Empty) if now >= deadline => return Err(RecvTimeoutError::Timeout),
-                Err(TryRecvError::Empty) => core.park_writer(deadline - now, || !queue.is_empty()),
+            if let Some(result) = poll(queue) {
+                return result;
+            }
+            if now >= deadline {
+                return Err(RecvTimeoutError::Timeout);
+            }
+            if let Some(result) = core.park_writer(deadline - now, || poll(queue)) {
+                return result;
             }
             now = Instant::now();
             self.was_wait_long = now >= started + SHORT_WAIT;
@@ -133,14 +136,22 @@ impl YieldingQueueReceiver {
 /// Polls `queue` without sleeping or yielding.
 fn spin<T>(queue: &Receiver<T>, deadline: Option<Instant>) -> Result<T, RecvTimeoutError> {
     loop {
-        match queue.try_recv() {
-            Ok(next) => return Ok(next),
-            Err(TryRecvError::Disconnected) => return Err(RecvTimeoutError::Disconnected),
-            Err(TryRecvError::Empty) if deadline.is_some_and(|deadline| Instant::now() >= deadline) => {
-                return Err(RecvTimeoutError::Timeout);
-            }
-            Err(TryRecvError::Empty) => std::hint::spin_loop(),
+        if let Some(result) = poll(queue) {
+            return result;
         }
+        if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            return Err(RecvTimeoutError::Timeout);
+        }
+        std::hint::spin_loop();
+    }
+}
+
+/// Returns the next message or the disconnect, or `None` if the queue is empty.
+fn poll<T>(queue: &Receiver<T>) -> Option<Result<T, RecvTimeoutError>> {
+    match queue.try_recv() {
+        Ok(next) => Some(Ok(next)),
+        Err(TryRecvError::Disconnected) => Some(Err(RecvTimeoutError::Disconnected)),
+        Err(TryRecvError::Empty) => None,
     }
 }
 

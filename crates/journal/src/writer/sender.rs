@@ -19,9 +19,18 @@ pub(crate) enum WriterMessage {
 /// backpressure: at most `max_inbound` rows per stream and `max_in_flight` frames per connection.
 #[derive(Clone)]
 pub struct JobSender {
-    pub(crate) queue: Sender<WriterMessage>,
-    /// Signals a shard on the writer's core that the writer has work.
-    pub(crate) core: Arc<ShardWriterYieldFlags>,
+    queue: Sender<WriterMessage>,
+    /// Declared after `queue`, so that the channel is disconnected when the last clone drops it.
+    waker: Arc<WriterWaker>,
+}
+
+/// Wakes the writer on drop, so that it exits as soon as all senders are gone.
+struct WriterWaker(Arc<ShardWriterYieldFlags>);
+
+impl Drop for WriterWaker {
+    fn drop(&mut self) {
+        self.0.wake_writer();
+    }
 }
 
 impl std::fmt::Debug for JobSender {
@@ -31,6 +40,10 @@ impl std::fmt::Debug for JobSender {
 }
 
 impl JobSender {
+    pub(super) fn new(queue: Sender<WriterMessage>, core: Arc<ShardWriterYieldFlags>) -> Self {
+        Self { queue, waker: Arc::new(WriterWaker(core)) }
+    }
+
     /// Queues `job`. The caller must already have added its rows and bytes to the queue gauges; the writer subtracts
     /// them when the outcome is known.
     ///
@@ -60,9 +73,9 @@ impl JobSender {
     /// Queues a message and wakes the writer.
     #[expect(clippy::result_large_err, reason = "the error returns the argument, which is passed by value anyway")]
     pub(super) fn submit(&self, message: WriterMessage) -> Result<(), WriterMessage> {
-        self.core.set_writer_busy();
+        self.waker.0.set_writer_busy();
         self.queue.send(message).map_err(|rejected| rejected.0)?;
-        self.core.wake_writer();
+        self.waker.0.wake_writer();
         Ok(())
     }
 }
