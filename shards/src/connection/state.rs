@@ -45,9 +45,6 @@ const INDEX_BITS: u32 = 28;
 /// The counter then wraps.
 pub(crate) const MAX_GENERATION: u32 = (1 << 28) - 1;
 
-/// Length of the replay page prefix that callers inspect to identify its first frame.
-const PAGE_PREFIX_BYTES: usize = 64;
-
 /// Lifecycle phase of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ConnectionPhase {
@@ -416,13 +413,10 @@ impl<S> Connection<S> {
     }
 
     /// Removes all queued rows that have not begun to be sent (replay pages or frames of a previous feed), if
-    /// `matches_frame` accepts their first bytes. Returns those bytes.
+    /// `matches_frame` accepts the first entry, which holds whole frames. Returns that entry.
     pub(crate) fn retract_pages(&mut self, matches_frame: impl FnOnce(&[u8]) -> bool) -> Option<Vec<u8>> {
         let page = &self.out[self.first_unstarted_rows()?];
-        let first = page.with_bytes(0, PAGE_PREFIX_BYTES, <[u8]>::to_vec);
-        if !matches_frame(&first) {
-            return None;
-        }
+        let first = page.with_bytes(0, usize::MAX, |frames| matches_frame(frames).then(|| frames.to_vec()))?;
         self.retain_unstarted(|chunk| !chunk.has_rows());
         Some(first)
     }

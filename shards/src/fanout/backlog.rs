@@ -164,7 +164,7 @@ impl<S> ShardEngine<S> {
     }
 
     /// Removes the rows in a connection's output queue that have not begun to be sent, if `matches_frame` accepts their
-    /// first bytes. Returns those bytes.
+    /// first frames, of which it gets at least one in full. Returns those frames.
     pub fn retract_pages(&mut self, id: ConnId, matches_frame: impl FnOnce(&[u8]) -> bool) -> Option<Vec<u8>> {
         let first = self.conn_mut(id)?.retract_pages(matches_frame)?;
         self.after_private_output(id);

@@ -25,6 +25,15 @@ fn control_frames_overtake_unstarted_pages() {
     assert_eq!(queued(&conn), b"ge1 pong page2 ");
 }
 
+/// The first offset of an Arrow message comes after its schema.
+#[test]
+fn retraction_sees_the_whole_first_frame() {
+    let (mut conn, mut page) = (conn(), Vec::new());
+    push_frame(&mut page, OPCODE_TEXT, &[b'x'; 5_000]);
+    conn.push(OutputQueueEntry::Page(page.clone()));
+    assert_eq!(conn.retract_pages(|frames| frames == page), Some(page));
+}
+
 #[test]
 fn unread_control_frames_are_coalesced() {
     let mut conn = conn();
