@@ -42,7 +42,7 @@ mod logging;
 
 pub use broker::{
     Broker, BrokerBuilder, BrokerError, BrokerHandle, NodeError, Received, RetentionLimits, StartAt, StreamError,
-    StreamHandle, StreamStats, Subscription, block_on,
+    StreamHandle, StreamStats, Subscription, UpgradeError, block_on,
 };
 pub use cli::{COMMAND_GROUPS, CliExitCode, EXIT_CODES, command as cli_command, main as run_cli};
 pub use config::{

@@ -120,6 +120,9 @@ pub enum ShardCommand<R> {
     Accept,
     /// Stop accepting connections. The shard signals that its listeners are closed by dropping the enclosed sender.
     CloseListener(std::sync::mpsc::Sender<()>),
+    /// Stop or resume accepting connections and reading their requests. The shard drops the sender once it has also
+    /// registered the connections that were sent to it earlier.
+    SetAccepting(bool, std::sync::mpsc::Sender<()>),
     /// Stop the shard and drop its remaining connections.
     Quit,
 }
@@ -177,6 +180,7 @@ pub(crate) struct ShardEventDispatcher<A: App> {
     /// A listener may have pending connections.
     pub(crate) accept_pending: bool,
     pub(crate) close_listener: Option<std::sync::mpsc::Sender<()>>,
+    pub(crate) set_accepting: Vec<(bool, std::sync::mpsc::Sender<()>)>,
     pub(crate) quit: bool,
 }
 
@@ -471,6 +475,7 @@ impl<A: App> ShardEventDispatcher<A> {
                 }
                 ShardCommand::Accept => self.accept_pending = true,
                 ShardCommand::CloseListener(done) => self.close_listener = Some(done),
+                ShardCommand::SetAccepting(accepts, done) => self.set_accepting.push((accepts, done)),
                 ShardCommand::Quit => self.quit = true,
             }
             processed += 1;

@@ -548,7 +548,7 @@ impl<S> ShardEngine<S> {
     }
 
     /// Drops a connection immediately, without a close frame.
-    pub(crate) fn abort(&mut self, id: ConnId) {
+    pub fn abort(&mut self, id: ConnId) {
         let code = self.conn(id).and_then(|conn| conn.sent_close);
         self.remove(id, code.map_or(DisconnectCause::TimedOut, DisconnectCause::Closed));
     }

@@ -54,6 +54,7 @@ mod tls;
 mod websocket;
 
 pub use connection::buffers::REPLAY_PAGE_BYTES;
+pub use connection::detach::DetachedConnection;
 pub use connection::limit::{ActiveConnection, ConnectionLimit, CountedHttpSocket, MIN_IDLE_TIME};
 pub use connection::state::{ConnId, DisconnectCause};
 pub use driver::{App, HttpHandoffCallback, ShardCommand, ShardHandle, UpgradeDecision, choose_shard};

@@ -53,6 +53,8 @@ pub(crate) struct ShardEventLoop<A: App> {
     /// Polling state of each listener.
     accept_polling: Vec<AcceptBurstDetector>,
     accept_notifier: AcceptNotifier,
+    /// While `false`, new connections wait in the accept queue.
+    is_accepting: bool,
     /// Number of sockets, on all threads, at which the shard stops accepting.
     max_sockets: usize,
     /// Connections that may still be waiting for a request head, with their arrival times, oldest first. The head timeout
@@ -93,6 +95,7 @@ impl<A: App> ShardEventLoop<A> {
             new_connections: Vec::new(),
             accept_pending: false,
             close_listener: None,
+            set_accepting: Vec::new(),
             quit: false,
         };
         reactor.poll_wakeup(eventfd.as_raw_fd())?;
@@ -112,6 +115,7 @@ impl<A: App> ShardEventLoop<A> {
             listeners,
             unix_listener,
             accept_notifier: setup.accept_notifier,
+            is_accepting: true,
             max_sockets,
             idle: VecDeque::new(),
             accept_at: None,
@@ -127,6 +131,10 @@ impl<A: App> ShardEventLoop<A> {
             let ended = self.driver.run_iteration(since)?;
             for connection in std::mem::take(&mut self.driver.new_connections) {
                 self.register(connection);
+            }
+            for (accepts, _done) in std::mem::take(&mut self.driver.set_accepting) {
+                (self.is_accepting, self.driver.accept_pending) = (accepts, accepts);
+                self.driver.engine.pause_request_heads(!accepts);
             }
             if let Some(done) = self.driver.close_listener.take() {
                 self.close_listeners()?;
@@ -312,7 +320,7 @@ impl<A: App> ShardEventLoop<A> {
 
     /// Accepts from all listeners, because a notification identifies only the shard.
     fn accept(&mut self) -> io::Result<()> {
-        if std::mem::take(&mut self.driver.accept_pending) {
+        if std::mem::take(&mut self.driver.accept_pending) && self.is_accepting {
             for index in 0..self.listeners.len() {
                 self.accept_from(index)?;
             }
@@ -434,6 +442,9 @@ impl<A: App> ShardEventLoop<A> {
             }
         } else {
             self.idle.push_back((id, Instant::now()));
+            if !self.is_accepting {
+                self.driver.engine.pause_reading(id);
+            }
         }
     }
 

@@ -22,6 +22,10 @@ pub enum BrokerError {
     #[error(transparent)]
     #[diagnostic(transparent)]
     Probe(#[from] IoUringProbeError),
+    /// Error: this program cannot take over from the previous one in an upgrade in place.
+    #[error(transparent)]
+    #[diagnostic(transparent)]
+    Upgrade(#[from] super::UpgradeError),
     /// Startup error: the system clock is before 1970 or after 9999, which an HTTP `Date` header cannot express.
     #[error("system clock is before 1970 or after 9999")]
     #[diagnostic(code(invalid_system_clock), help("Set the system time, then start again."))]

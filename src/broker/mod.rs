@@ -17,6 +17,7 @@ mod root_watchdog;
 mod security;
 mod server;
 mod stream;
+mod upgrade;
 
 pub(crate) use admin::*;
 pub(crate) use embed::check_settings;
@@ -34,3 +35,5 @@ pub use replication::NodeError;
 pub(crate) use replication::check_not_replicated;
 pub(crate) use server::{ConfigLoader, announce, serve};
 pub(crate) use stream::lake_setup::{accept_loss, open_data_root, store_config};
+pub use upgrade::UpgradeError;
+pub(crate) use upgrade::{UpgradeOutcome, UpgradeRequest, UpgradeStatus, answer_upgrade_check, is_upgrade_check};

@@ -12,6 +12,7 @@ mod reload;
 mod shutdown;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::net::UnixListener;
@@ -90,7 +91,7 @@ pub(crate) struct RunningBroker {
     threads: Vec<ShardThread>,
     writer: JournalWriter,
     replication: Option<ReplicationNode>,
-    /// Set if the broker may have to restart as a follower.
+    /// Set if the broker may be upgraded, or restart as a follower.
     retained_listeners: Option<RetainedListeners>,
     unix_socket: Option<Arc<UnixSocketListener>>,
     readers: ReaderPool,
@@ -238,7 +239,8 @@ impl RunningBroker {
         ));
         let url = client_url(sockets.addresses[0], certificates.is_some())
             + host.http.path_prefix.as_deref().unwrap_or_default();
-        let admin = Arc::new(BrokerAdmin { manager: Arc::clone(&streams), batches, url });
+        let admin =
+            Arc::new(BrokerAdmin { manager: Arc::clone(&streams), batches, url, upgrades: host.upgrades.clone() });
         let services = Arc::new(BrokerServices::new(admin, broker_sql_service(&streams, &plan)));
         security::load_group_secret(config, &authenticator)?;
         let security = (&authenticator, &certificates, ktls);
@@ -329,7 +331,7 @@ impl RunningBroker {
             node.attach(&self.streams)?;
         }
         let listening = sockets.listen(config, self.plan.shards.len())?;
-        if self.replication.as_ref().is_some_and(|node| node.state().may_follow) {
+        if self.host.may_restart {
             self.retained_listeners = Some(listening.retain(&self.addresses, self.control_address)?);
         }
         if let Some((listener, address)) = listening.control.zip(self.control_address) {
@@ -340,6 +342,9 @@ impl RunningBroker {
         let panic_guard = self.telemetry.panic_monitor.guard("the accept notifier");
         let accept_notifier = AcceptNotifier::start(senders, self.plan.background.clone(), panic_guard)
             .map_err(BrokerError::ThreadSpawn)?;
+        for peer in self.peers.iter().filter(|_| self.host.is_upgrading) {
+            peer.inbox.send_urgent(ShardCommand::SetAccepting(false, mpsc::channel().0));
+        }
         let (started, all_started) = mpsc::channel();
         let are_inherited = listening.are_inherited;
         let mut unix_listener = listening.unix.as_deref().map(UnixSocketListener::duplicate).transpose()?;

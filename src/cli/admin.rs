@@ -217,9 +217,19 @@ impl BrokerConnection {
         progress: &dyn Fn(Value),
     ) -> Result<T, AdminCallError> {
         let (operation, body) = request.into_parts();
+        self.call_raw(&operation, &body, progress)
+    }
+
+    /// Runs the operation called `operation`, with the JSON `body`.
+    pub(crate) fn call_raw<T: DeserializeOwned>(
+        &self,
+        operation: &str,
+        body: &Value,
+        progress: &dyn Fn(Value),
+    ) -> Result<T, AdminCallError> {
         // panics: never, because only `drop` takes the runtime.
         let runtime = self.runtime.as_ref().expect("the runtime is present");
-        match runtime.block_on(self.client.admin(&operation, &body, progress)).map_err(AdminCallError::Transport)? {
+        match runtime.block_on(self.client.admin(operation, body, progress)).map_err(AdminCallError::Transport)? {
             AdminOutcome::Succeeded(result) => decode(result),
             AdminOutcome::Failed(error) => Err(AdminCallError::Operation(decode(error)?)),
         }

@@ -6,7 +6,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::commands::{
     accept_loss, backup, cluster, connections, create, delete, demo, doctor, flush, ingest, keys, maintain, migrate,
-    publish, publishers, query, restore, retain, retire, schema, serve, show, streams, subscribe,
+    publish, publishers, query, restore, retain, retire, schema, serve, show, streams, subscribe, upgrade,
 };
 use super::help::{examples_and_exit_codes, with_grouped_commands};
 use super::runtime::{exit_on_signals_as_pid_1, exit_on_thread_spawn_panic, silence_caught_decode_panics};
@@ -57,6 +57,7 @@ enum CliCommand {
     Cluster(cluster::ClusterCommandArgs),
     Keys(keys::ApiKeysCommandArgs),
     Backup(backup::BackupCommandArgs),
+    Upgrade(upgrade::UpgradeCommandArgs),
     Doctor(doctor::DoctorCommandArgs),
     Schema(schema::SchemaCommandArgs),
     Restore(restore::RestoreCommandArgs),
@@ -104,6 +105,7 @@ pub fn main() -> ExitCode {
         Some(CliCommand::Revive(args)) => retire::revive(args),
         Some(CliCommand::Retain(args)) => retain::run(args),
         Some(CliCommand::Backup(args)) => backup::run(args),
+        Some(CliCommand::Upgrade(args)) => upgrade::run(args),
         Some(CliCommand::Restore(args)) => restore::run(args),
         Some(CliCommand::AcceptLoss(args)) => accept_loss::run(args),
         Some(CliCommand::Ingest(args)) => ingest::run(args),

@@ -114,6 +114,9 @@ pub(crate) enum CliError {
     #[error("{}: row {row} fails the stream's validator: {reason}", path.display())]
     #[diagnostic(code(ingest_row_rejected), help("Correct or remove the row, or change the validator."))]
     RowRejected { path: PathBuf, row: u64, reason: String },
+    #[error("no broker is serving {}", .0.display())]
+    #[diagnostic(code(upgrade_refused))]
+    BrokerNotRunning(PathBuf),
     #[error("not confirmed; nothing was changed")]
     #[diagnostic(code(not_confirmed), help("Answer y, or pass --yes."))]
     NotConfirmed,

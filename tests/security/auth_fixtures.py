@@ -171,3 +171,29 @@ def greeting(answer: bytes) -> dict | None:
     if start < 0:
         return None
     return json.JSONDecoder().raw_decode(answer[start:].decode(errors="replace"))[0]
+
+
+class JwtTestCase(AuthTestCase):
+    """Adds a token issuer to the policy, whose tokens may read and publish `r`."""
+
+    async def asyncSetUp(self):
+        await super().asyncSetUp()
+        self.private = self.broker.home / "ed.pem"
+        subprocess.run(["openssl", "genpkey", "-algorithm", "ED25519", "-out", self.private], check=True)
+        public = subprocess.run(["openssl", "pkey", "-in", self.private, "-pubout", "-outform", "DER"], check=True, capture_output=True).stdout[-32:]
+        jwks = {"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": "k", "x": self.text(public)}]}
+        (self.broker.home / "jwks.json").write_text(json.dumps(jwks))
+        issuer = '[[issuer]]\nissuer = "https://id.example"\naudience = "streamcast"\njwks_file = "jwks.json"\nleeway_s = 0\n[issuer.grants]\n"data.*" = "r"\n'
+        self.rules.write_text(self.rules.read_text() + issuer)
+        await self.broker.restart()
+
+    @staticmethod
+    def text(data: bytes) -> str:
+        return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
+
+    def token(self, head=(), **claims) -> dict:
+        claims = {"iss": "https://id.example", "aud": "streamcast", "sub": "ann", "exp": time.time() + 60} | claims
+        parts = [self.text(json.dumps(part).encode()) for part in ({"alg": "EdDSA", "kid": "k", **dict(head)}, claims)]
+        (self.broker.home / "signed").write_text(".".join(parts))
+        command = ["openssl", "pkeyutl", "-sign", "-rawin", "-inkey", self.private, "-in", self.broker.home / "signed"]
+        return {"Authorization": "Bearer " + ".".join([*parts, self.text(subprocess.run(command, check=True, capture_output=True).stdout)])}

@@ -1,20 +1,18 @@
 """Policy reloads, revocation, failed-login throttling and JWT validation."""
 
 import asyncio
-import base64
 import json
 import os
 import signal
 import socket
 import ssl
 import struct
-import subprocess
 import time
 from unittest import mock
 
 import websockets
 
-from security.auth_fixtures import PASSWORD, REGISTRY, WRONG, AuthTestCase, answers, basic, codes, conditions, request, tool, upgrade
+from security.auth_fixtures import PASSWORD, REGISTRY, WRONG, AuthTestCase, JwtTestCase, answers, basic, codes, conditions, request, tool, upgrade
 from security.outbox_fixtures import retrying_outbox
 from support.broker import TIMEOUT_S, A, eventually, http
 from support.certificates import certificate
@@ -213,29 +211,7 @@ class PolicyReload(AuthTestCase):
         self.assertLess(time.monotonic() - started_at, TIMEOUT_S)
 
 
-class JwtAuthentication(AuthTestCase):
-    async def asyncSetUp(self):
-        await super().asyncSetUp()
-        self.private = self.broker.home / "ed.pem"
-        subprocess.run(["openssl", "genpkey", "-algorithm", "ED25519", "-out", self.private], check=True)
-        public = subprocess.run(["openssl", "pkey", "-in", self.private, "-pubout", "-outform", "DER"], check=True, capture_output=True).stdout[-32:]
-        jwks = {"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": "k", "x": self.text(public)}]}
-        (self.broker.home / "jwks.json").write_text(json.dumps(jwks))
-        issuer = '[[issuer]]\nissuer = "https://id.example"\naudience = "streamcast"\njwks_file = "jwks.json"\nleeway_s = 0\n[issuer.grants]\n"data.*" = "r"\n'
-        self.rules.write_text(self.rules.read_text() + issuer)
-        await self.broker.restart()
-
-    @staticmethod
-    def text(data: bytes) -> str:
-        return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
-
-    def token(self, head=(), **claims) -> dict:
-        claims = {"iss": "https://id.example", "aud": "streamcast", "sub": "ann", "exp": time.time() + 60} | claims
-        parts = [self.text(json.dumps(part).encode()) for part in ({"alg": "EdDSA", "kid": "k", **dict(head)}, claims)]
-        (self.broker.home / "signed").write_text(".".join(parts))
-        command = ["openssl", "pkeyutl", "-sign", "-rawin", "-inkey", self.private, "-in", self.broker.home / "signed"]
-        return {"Authorization": "Bearer " + ".".join([*parts, self.text(subprocess.run(command, check=True, capture_output=True).stdout)])}
-
+class JwtAuthentication(JwtTestCase):
     async def test_jwks_is_fetched_only_over_trusted_tls(self):
         cert, key = certificate(self.broker.home, "issuer")
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -12,7 +12,7 @@ use ring::aead::NONCE_LEN;
 use serde::{Deserialize, Serialize};
 
 use crate::group_secret::GroupSecret;
-use crate::policy::grants::GrantSet;
+use crate::identity::PrincipalIdentity;
 use crate::principal::{AuthMethod, Principal};
 use crate::tickets::TICKET_LIFETIME;
 
@@ -22,31 +22,16 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 #[derive(Serialize, Deserialize)]
 struct TicketContents {
     issued: SystemTime,
-    name: String,
-    expires: Option<SystemTime>,
-    method: SerializedAuthMethod,
-}
-
-/// Serialized form of [`AuthMethod`].
-#[derive(Serialize, Deserialize)]
-enum SerializedAuthMethod {
-    Password(String),
-    ApiKey(String),
-    Token(String, Vec<String>, Vec<(String, String)>, [u8; 32]),
+    #[serde(flatten)]
+    identity: PrincipalIdentity,
 }
 
 /// Issues a ticket. Returns `None` if the principal presented no credential of the policy.
 pub(crate) fn issue(secret: &GroupSecret, principal: &Principal, now: SystemTime) -> Option<String> {
-    let method = match principal.method().clone() {
-        AuthMethod::Unauthenticated => return None,
-        AuthMethod::Password(hash) => SerializedAuthMethod::Password(hash.to_string()),
-        AuthMethod::ApiKey(id) => SerializedAuthMethod::ApiKey(id),
-        AuthMethod::Token { issuer, audiences, roles, signing_key } => {
-            SerializedAuthMethod::Token(issuer, audiences, roles, signing_key)
-        }
-    };
-    let contents =
-        TicketContents { issued: now, name: principal.name().to_owned(), expires: principal.expires(), method };
+    if *principal.method() == AuthMethod::Unauthenticated {
+        return None;
+    }
+    let contents = TicketContents { issued: now, identity: PrincipalIdentity::of(principal) };
     Some(BASE64URL_NOPAD.encode(&secret.encrypt(serde_json::to_vec(&contents).ok()?)?))
 }
 
@@ -58,8 +43,7 @@ impl RedeemedTickets {
     /// Consumes a ticket and returns its principal, without grants; `None` if the ticket is forged, used or expired.
     pub(crate) fn redeem(&self, secret: &GroupSecret, ticket: &str, now: SystemTime) -> Option<Principal> {
         let (nonce, plaintext) = secret.decrypt(&BASE64URL_NOPAD.decode(ticket.as_bytes()).ok()?)?;
-        let TicketContents { issued, name, expires, method } =
-            streamcast_proto::json::deserialize(&plaintext[..]).ok()?;
+        let TicketContents { issued, identity } = streamcast_proto::json::deserialize(&plaintext[..]).ok()?;
         let is_expired = |issued: SystemTime| issued + TICKET_LIFETIME <= now;
         let mut redeemed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         while redeemed.first().is_some_and(|(issued, _)| is_expired(*issued)) {
@@ -68,20 +52,14 @@ impl RedeemedTickets {
         if is_expired(issued) || issued > now + MAX_CLOCK_SKEW || !redeemed.insert((issued, nonce)) {
             return None;
         }
-        let method = match method {
-            SerializedAuthMethod::Password(hash) => AuthMethod::Password(hash.into()),
-            SerializedAuthMethod::ApiKey(id) => AuthMethod::ApiKey(id),
-            SerializedAuthMethod::Token(issuer, audiences, roles, signing_key) => {
-                AuthMethod::Token { issuer, audiences, roles, signing_key }
-            }
-        };
-        Some(Principal::new(name, GrantSet::default(), expires).with_method(method))
+        Some(identity.into_principal())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::policy::grants::GrantSet;
 
     #[test]
     fn ticket_works_once_per_node_until_it_expires() {

@@ -37,6 +37,7 @@ mod error;
 mod event_stream_tickets;
 mod group_secret;
 mod group_tickets;
+mod identity;
 mod jwt;
 mod policy;
 mod principal;
@@ -54,6 +55,7 @@ pub use authenticator::{
 pub use error::{AuthConfigFileError, AuthError};
 pub use event_stream_tickets::EventStreamTicket;
 pub use group_secret::{FORWARDED_HEADER, GroupSecret};
+pub use identity::PrincipalIdentity;
 pub use policy::file::{
     AnonymousAccessConfig, AuthLimitsConfig, GrantError, GrantsConfig, IpRange, IssuerConfig, PolicyFile,
     PrincipalConfig, RoleConfig, StringOrList,

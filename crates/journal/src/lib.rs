@@ -144,7 +144,7 @@ pub use storage::eviction::WRITE_BURST_GRACE;
 pub use storage::high_watermark::{HIGH_WATERMARK_FILE, LostAcknowledgedOffsetRange, was_copied_before_upgrade};
 pub use storage::publisher_state::{IdempotencyReceiptRecord, PublisherMarkRecord, PublisherState, ValidatorRecord};
 pub use storage::receipts::{IdempotencyKey, IdempotencyReceipt, IdempotentRequestKind};
-pub use storage::root_lock::{DataRootLock, ROOT_LOCK_FILE, is_file_locked};
+pub use storage::root_lock::{DataRootLock, ROOT_LOCK_FILE, ReservedDataRoot, is_file_locked};
 pub use vfs::fatal::StorageFaultWatch;
 pub use vfs::wal_index::open_sqlite_database;
 pub use wal::file::{

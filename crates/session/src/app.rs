@@ -22,6 +22,7 @@ use crate::dependencies::SessionDependencies;
 use crate::feed_budget::{FilteredFeedBudget, ShardMemoryUsage};
 use crate::filter_budget::FilterMemoryBudget;
 use crate::grants::ConnectionGrantTable;
+use crate::handover::HandoverTable;
 use crate::hub::{ShardSubscriptionStatus, StreamFanoutHub};
 use crate::inspection::DropLogLimiter;
 use crate::job_batch::WriterJobBatch;
@@ -82,6 +83,7 @@ pub struct PubSubSessionHandler {
     pub(super) stopping: bool,
     pub(super) grants: ConnectionGrantTable,
     pub(super) quotas: ConnectionQuotaTable,
+    pub(super) handover: HandoverTable,
     /// Live-only streams on which this shard currently applies [backpressure](super::backpressure).
     pub(super) backpressured_streams: Vec<u32>,
     /// Memory used by this shard's conflation buffers (the latest unsent row per key), sampled once per second.
@@ -120,6 +122,7 @@ impl PubSubSessionHandler {
             stopping: false,
             grants: ConnectionGrantTable::default(),
             quotas: ConnectionQuotaTable::default(),
+            handover: HandoverTable::default(),
             too_large_log: LogRateLimiter::default(),
             drop_log: DropLogLimiter::default(),
             backpressured_streams: Vec::new(),
@@ -346,7 +349,9 @@ impl App for PubSubSessionHandler {
             engine.set_client(id, account.client_id());
         }
         let run = head.values(RUN_HEADER).find_map(PublisherProcessIdentity::parse).unwrap_or_default();
-        ConnectionSession::Opening(Box::new((parse_target(&head.target), run)))
+        let target = parse_target(&head.target);
+        self.handover.insert(engine, id, head, (target.as_ref().ok(), run));
+        ConnectionSession::Opening(Box::new((target, run)))
     }
 
     fn started(&mut self, engine: &mut PubSubShardEngine, id: ConnId) {
@@ -416,6 +421,7 @@ impl App for PubSubSessionHandler {
     ) {
         self.grants.remove(id);
         self.quotas.remove(id);
+        self.handover.remove(id);
         if !session.is_dropped() {
             self.count_closed(close_cause(ended));
         }
@@ -511,6 +517,7 @@ impl App for PubSubSessionHandler {
             SessionInboxMessage::LeadershipChecked { is_leader } => self.on_leadership_checked(engine, is_leader),
             SessionInboxMessage::LogUnavailable => self.on_log_unavailable(engine),
             SessionInboxMessage::Tap { stream, tap } => self.add_tap(stream, tap),
+            SessionInboxMessage::Handover(step) => self.on_handover_step(engine, step),
             SessionInboxMessage::DiscardBlocks => self.skips_blocks = true,
         }
     }

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use streamcast_auth::{
     AccessEvent, AuthAction, AuthRequestHead, AuthResource, Authenticator, FORWARDED_HEADER, NonBlockingAuthResult,
-    Principal, Quota, QuotaAccount, QuotaPermit, WebSocketAuthorization, without_ticket,
+    Principal, PrincipalIdentity, Quota, QuotaAccount, QuotaPermit, WebSocketAuthorization, without_ticket,
 };
 use streamcast_proto::{WebSocketCloseReason, percent_decode, target_access};
 use streamcast_shards::{
@@ -16,6 +16,7 @@ use streamcast_shards::{
 };
 
 use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine};
+use crate::handover::ResumedSession;
 use crate::message::SessionInboxMessage;
 
 /// Access grants of a shard's open connections. Empty if no policy is configured.
@@ -60,6 +61,11 @@ impl ConnectionGrantTable {
     /// Returns the name of the connection's principal, or `None` without a policy.
     pub(super) fn principal(&self, id: ConnId) -> Option<&str> {
         Some(self.by_conn.get(&id)?.grant.principal.name())
+    }
+
+    /// Returns the identity of the connection's principal and the client's address, or `None` without a policy.
+    pub(super) fn identity(&self, id: ConnId) -> Option<(PrincipalIdentity, Option<IpAddr>)> {
+        self.by_conn.get(&id).map(|tracked| (PrincipalIdentity::of(&tracked.grant.principal), tracked.client))
     }
 
     /// Removes the grant of a closed connection.
@@ -127,12 +133,14 @@ impl WebSocketAdmission {
     }
 
     pub(super) fn of(head: &UpgradeRequest) -> Option<Arc<Self>> {
-        Arc::clone(&head.auth.as_ref()?.0).downcast().ok()
+        let resumed = || Some(Arc::clone(&ResumedSession::of(head)?.admission));
+        Arc::clone(&head.auth.as_ref()?.0).downcast().ok().or_else(resumed)
     }
 
     /// Takes a connection permit. Returns `None` if the client is at its quota. The HTTP server then refuses the
     /// upgrade, because it frees the connection without waiting for the client's close frame.
-    fn try_new(authenticator: &Authenticator, principal: &Principal, client: Option<IpAddr>) -> Option<Self> {
+    #[must_use]
+    pub fn try_new(authenticator: &Authenticator, principal: &Principal, client: Option<IpAddr>) -> Option<Self> {
         let quota = match authenticator.quota_account(principal, client) {
             Some(account) => Some(account.try_acquire(Quota::Connections).map(|permit| (account, permit))?),
             None => None,

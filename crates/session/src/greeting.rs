@@ -41,10 +41,11 @@ impl EncodedGreeting {
         Self { json, schema_at, schema: greeting.schema.cloned(), heartbeat_s: greeting.heartbeat_s }
     }
 
-    /// Queues the greeting and starts the heartbeats that it announces.
-    pub(super) fn queue(self, engine: &mut PubSubShardEngine, id: ConnId) {
+    /// Queues the greeting and starts the heartbeats that it announces. A resumed session has had its greeting.
+    pub(super) fn queue(self, engine: &mut PubSubShardEngine, id: ConnId, is_resumed: bool) {
         let (before, after) = self.json.split_at(self.schema_at);
         match &self.schema {
+            _ if is_resumed => {}
             Some(schema) => engine.queue_text(id, before, schema, after),
             None => engine.queue(id, text_frame(&self.json)),
         }

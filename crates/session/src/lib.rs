@@ -45,6 +45,7 @@ mod feed_budget;
 mod filter_budget;
 mod grants;
 mod greeting;
+mod handover;
 mod hub;
 mod inspection;
 mod job_batch;
@@ -64,6 +65,9 @@ pub use app::{ConnectionSession, PubSubSessionHandler};
 pub use dependencies::{ForeignStreamCheck, SessionDependencies};
 pub use erasure::HighestErasedOffset;
 pub use grants::WebSocketAdmission;
+pub use handover::{
+    ExportedConnection, ExportedSession, ExportedState, HandoverStep, ResumedSession, SessionPosition, UPGRADE_CLOSE,
+};
 pub use inspection::{ConnectionQuery, ConnectionRole, ConnectionSummary};
 pub use message::{
     GlobalConnectionId, LIVE_ORIGIN_NONE, LiveRowTap, NonDurableRowBatch, SessionInboxMessage, send_commit,

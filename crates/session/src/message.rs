@@ -6,6 +6,7 @@ use streamcast_journal::{AppendOutcome, ReplayPage};
 use streamcast_proto::{EncodedFrameBatch, ReplayDecision, RowBatch};
 use streamcast_shards::{ConnId, ShardCommand, ShardInboxSender};
 
+use crate::handover::HandoverStep;
 use crate::inspection::ConnectionQuery;
 use crate::subscriber::range::RangeEvent;
 
@@ -206,6 +207,8 @@ pub enum SessionInboxMessage {
     },
     /// The replication log is unreachable or has another leader: close all connections without their pending replies.
     LogUnavailable,
+    /// A step of an upgrade in place.
+    Handover(HandoverStep),
     /// The broker is shutting down: stop fanning out the committed rows of durable streams, but still acknowledge
     /// publishers.
     DiscardBlocks,

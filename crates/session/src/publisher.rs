@@ -23,6 +23,7 @@ use crate::message::{NonDurableRowBatch, SessionInboxMessage};
 use crate::stream_table::{ServedStream, load_end_offset};
 
 mod frame;
+mod handover;
 mod live_only;
 mod queue_gauges;
 
@@ -201,6 +202,9 @@ impl PubSubSessionHandler {
         if let Some(slot) = engine.session(id) {
             *slot = ConnectionSession::Publisher(Box::new(session));
         }
+        if self.handover.is_suspended {
+            engine.pause_reading(id);
+        }
         // A client that is above its rate must not gain a frame by reconnecting.
         self.charge_publish_rate(engine, id, 0, 0);
         match (publisher, stream.journal_id) {
@@ -232,7 +236,7 @@ impl PubSubSessionHandler {
     }
 
     fn greet_publisher(
-        &self,
+        &mut self,
         engine: &mut PubSubShardEngine,
         id: ConnId,
         stream: &ServedStream,
@@ -246,7 +250,7 @@ impl PubSubSessionHandler {
             publisher: mark,
             ..stream.greeting()
         };
-        EncodedGreeting::new(&greeting).queue(engine, id);
+        EncodedGreeting::new(&greeting).queue(engine, id, self.handover.finish_resuming(id));
     }
 
     pub(super) fn on_claimed(
@@ -453,6 +457,7 @@ impl PubSubSessionHandler {
     pub(super) fn resume_if_allowed(&self, engine: &mut PubSubShardEngine, id: ConnId) {
         if let Some(ConnectionSession::Publisher(session)) = engine.session(id)
             && session.may_read()
+            && !self.handover.is_suspended
         {
             engine.resume_reading(id);
         }

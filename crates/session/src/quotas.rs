@@ -56,6 +56,11 @@ impl ConnectionQuotaTable {
         self.by_conn.entry(id).and_modify(|state| state._filter = Some(share));
     }
 
+    /// Returns the address of the connection's client, if quotas apply to it.
+    pub(super) fn client(&self, id: ConnId) -> Option<std::net::IpAddr> {
+        self.by_conn.get(&id)?.admission.client
+    }
+
     /// Counts a subscriber's `feed` against its client's quota until the connection is closed.
     pub(super) fn acquire_feed(&mut self, id: ConnId, feed: impl Hash) -> Result<(), WebSocketCloseReason> {
         let Some(account) = self.account(id) else { return Ok(()) };

@@ -24,6 +24,7 @@ use crate::message::SessionInboxMessage;
 use crate::output::{RowOutput, first_offset};
 use crate::stream_table::{ServedStream, load_end_offset};
 
+mod handover;
 pub(crate) mod range;
 mod replay;
 
@@ -187,8 +188,11 @@ impl PubSubSessionHandler {
         engine: &mut PubSubShardEngine,
         id: ConnId,
         stream: Arc<ServedStream>,
-        target: RequestTarget,
+        mut target: RequestTarget,
     ) -> Result<(), WebSocketCloseReason> {
+        if let Some(position) = self.handover.position(id) {
+            position.apply_to(&mut target);
+        }
         let RequestTarget { offset, range, filter, conflate, columns, format, heartbeat_s, .. } = target;
         let mut selector = feed_selector(
             &mut self.hubs[stream.index as usize],
@@ -254,6 +258,9 @@ impl PubSubSessionHandler {
         }
         if session.range.is_some() {
             return self.attach_range(engine, id);
+        }
+        if let Some(position) = self.handover.position(id) {
+            return self.join(engine, id, position.next_offset);
         }
         let Some(offset) = session.offset.take() else { return self.join(engine, id, None) };
         let (Some(journal_id), Some(frontier)) = (stream.journal_id, hub.frontier) else {
@@ -334,7 +341,7 @@ impl PubSubSessionHandler {
             heartbeat_s: session.heartbeat_s,
             ..session.stream.greeting()
         };
-        let greeting = EncodedGreeting::new(&greeting);
+        let (greeting, is_resumed) = (EncodedGreeting::new(&greeting), self.handover.finish_resuming(id));
         session.stream.counters.subscribers.fetch_add(1, Relaxed);
         session.counted = true;
         let empty = replay.is_none_or(|(start, frontier)| start >= frontier)
@@ -343,13 +350,13 @@ impl PubSubSessionHandler {
         session.phase = match replay {
             Some((next, until)) if !empty => SubscriberPhase::Replay(ReplayCursor {
                 attached: limit.is_none(),
-                requested_at: Some(Instant::now()),
+                requested_at: (!is_resumed).then(Instant::now),
                 ..ReplayCursor::new(next, until)
             }),
             _ => SubscriberPhase::Live,
         };
         let selector = session.selector.clone();
-        greeting.queue(engine, id);
+        greeting.queue(engine, id, is_resumed);
         if limit.is_none() {
             let feed = hub.feed(engine, &selector);
             engine.subscribe(id, feed, !empty);

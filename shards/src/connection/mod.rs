@@ -4,6 +4,7 @@ pub(crate) mod buffers;
 pub(crate) mod chunk;
 #[cfg(test)]
 mod close_tests;
+pub(crate) mod detach;
 pub(crate) mod heartbeat;
 pub(crate) mod limit;
 pub(crate) mod linger;

@@ -2,6 +2,7 @@
 
 use std::io::Cursor;
 
+use streamcast_proto::{OPCODE_BINARY, OPCODE_TEXT};
 use tungstenite::protocol::frame::FrameHeader;
 use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
 
@@ -127,6 +128,15 @@ impl WebSocketDecoder {
     #[must_use]
     pub(crate) fn take_pending(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.pending)
+    }
+
+    /// Returns input that brings a new decoder into the state of this one.
+    #[must_use]
+    pub(crate) fn into_input(self) -> Vec<u8> {
+        let Some(is_text) = self.fragmented_text else { return self.pending };
+        // The fragments so far become one non-final frame, with a 64-bit length and a mask of zeros.
+        let header = [if is_text { OPCODE_TEXT } else { OPCODE_BINARY }, 0x80 | 127];
+        [&header[..], &(self.fragments.len() as u64).to_be_bytes(), &[0; 4], &self.fragments, &self.pending].concat()
     }
 
     /// Decodes `bytes`, unmasking in place, and calls `on_message` for each complete message in order. Remaining input

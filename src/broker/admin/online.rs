@@ -15,6 +15,7 @@ use super::report::{AppendedRows, BrokerStatus, ReplicationStatus, StreamList};
 use crate::broker::error::BrokerError;
 use crate::broker::placement::check_own_stream;
 use crate::broker::stream::manager::StreamManager;
+use crate::broker::upgrade::{UpgradeControl, UpgradeError};
 use crate::config::StreamConfig;
 
 /// Maximum wait for another operation on the same stream.
@@ -33,6 +34,8 @@ pub(crate) struct BrokerAdmin {
     pub batches: Arc<HttpBatchApiBackend>,
     /// URL at which clients on this host reach the broker.
     pub url: String,
+    /// `None` if the broker cannot be upgraded in place.
+    pub upgrades: Option<Arc<UpgradeControl>>,
 }
 
 /// The URL at which clients on this host reach a broker that listens on `address`.
@@ -53,6 +56,10 @@ impl AdminService for BrokerAdmin {
             let is_final = error.kind != AdminErrorKind::Unavailable;
             if is_final && !self.confirms_leadership() { RejectedOperation::NotLeader.into() } else { error }
         })
+    }
+
+    fn upgrade(&self, body: &[u8], uid: u32) -> Result<Value, AdminError> {
+        to_json(Ok(self.upgrades.as_ref().ok_or(UpgradeError::Unsupported)?.respond(body, uid)?))
     }
 }
 

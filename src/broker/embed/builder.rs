@@ -17,6 +17,7 @@ use super::handle::BrokerHandle;
 use crate::broker::error::BrokerError;
 use crate::broker::host::sockets::RetainedListeners;
 use crate::broker::server::RunningBroker;
+use crate::broker::upgrade::UpgradeControl;
 use crate::config::{BrokerConfig, ConfigError, ConfigErrorKind, ConfigKey, ConfigValueError, StreamConfig};
 
 /// Stack size of the thread that starts the broker: that of a main thread, on which the binary starts it.
@@ -33,6 +34,10 @@ pub(crate) struct HostSettings {
     pub may_restart: bool,
     /// The sockets of the broker that this one replaces.
     pub listeners: Option<Arc<RetainedListeners>>,
+    /// Set if the caller can replace the process's program.
+    pub upgrades: Option<Arc<UpgradeControl>>,
+    /// Whether the shards accept nothing until the caller has resumed the connections of an upgrade.
+    pub is_upgrading: bool,
     pub http: HostHttpSettings,
 }
 

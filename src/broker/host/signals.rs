@@ -1,9 +1,11 @@
 //! Signal handling. The first SIGTERM or SIGINT requests a graceful stop and the second exits at once; SIGHUP requests
 //! a reload.
 
+use std::os::unix::thread::JoinHandleExt as _;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// By shell convention, a process killed by signal N exits with 128 + N.
@@ -18,24 +20,57 @@ const DEBOUNCE: Duration = Duration::from_millis(250);
 /// Time that startup gets to finish after a stop signal, so that it can be followed by a graceful stop.
 const STARTUP_GRACE: Duration = Duration::from_secs(3);
 
-/// Spawns the signal thread. The receiver gets the name of every SIGHUP and of the first SIGTERM or SIGINT.
+/// The thread that takes signals. It runs until it is [stopped](Self::stop).
+pub(crate) struct SignalThread {
+    thread: JoinHandle<()>,
+    is_stopped: Arc<AtomicBool>,
+}
+
+impl SignalThread {
+    /// Ends the thread. Signals stay blocked, so later ones remain pending for the next thread, also across `execve`.
+    pub(crate) fn stop(self) {
+        self.is_stopped.store(true, SeqCst);
+        // SAFETY: the thread has not been joined, so its handle is valid.
+        unsafe { libc::pthread_kill(self.thread.as_pthread_t(), libc::SIGHUP) };
+        let _ = self.thread.join();
+    }
+}
+
+/// Makes a signal that was taken but not handled pending again. Other names are ignored.
+pub(crate) fn raise_again(name: &str) {
+    let number = match name {
+        RELOAD => libc::SIGHUP,
+        "SIGINT" => libc::SIGINT,
+        "SIGTERM" => libc::SIGTERM,
+        _ => return,
+    };
+    // SAFETY: these calls take no pointers.
+    unsafe { libc::kill(libc::getpid(), number) };
+}
+
+/// Spawns the signal thread. `sender` gets the name of every SIGHUP and of the first SIGTERM or SIGINT.
 ///
 /// Call this before spawning other threads, which inherit the signal mask. A stop signal ends the process if
 /// `is_serving` is still unset after [`STARTUP_GRACE`].
-pub(crate) fn listen(is_serving: &Arc<AtomicBool>) -> std::io::Result<mpsc::Receiver<&'static str>> {
+pub(crate) fn listen(
+    is_serving: &Arc<AtomicBool>,
+    sender: mpsc::Sender<&'static str>,
+) -> std::io::Result<SignalThread> {
     let (set, _) = block_signals()?;
-    let (sender, receiver) = mpsc::channel();
-    let is_serving = Arc::clone(is_serving);
-    std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
+    let is_stopped = Arc::new(AtomicBool::new(false));
+    let (is_serving, must_stop) = (Arc::clone(is_serving), Arc::clone(&is_stopped));
+    let thread = std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
         let mut first_signal_at: Option<Instant> = None;
-        loop {
+        while !must_stop.load(SeqCst) {
             let mut number = 0;
             // SAFETY: the set is initialised and `number` is valid for the call.
             if unsafe { libc::sigwait(&set, &mut number) } != 0 {
                 continue;
             }
             if number == libc::SIGHUP {
-                let _ = sender.send(RELOAD);
+                if !must_stop.load(SeqCst) {
+                    let _ = sender.send(RELOAD);
+                }
                 continue;
             }
             let name = if number == libc::SIGINT { "SIGINT" } else { "SIGTERM" };
@@ -57,7 +92,7 @@ pub(crate) fn listen(is_serving: &Arc<AtomicBool>) -> std::io::Result<mpsc::Rece
             }
         }
     })?;
-    Ok(receiver)
+    Ok(SignalThread { thread, is_stopped })
 }
 
 /// Blocks SIGTERM, SIGINT and SIGHUP in this thread. Returns that set and the previous mask.

@@ -1,7 +1,9 @@
 //! The broker's sockets. Addresses are bound first, so that a conflict leaves the data root untouched; `listen` is
 //! called only when the broker is ready to serve.
 
+use std::io;
 use std::net::{SocketAddr, TcpListener};
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 use streamcast_shards::{BoundListeners, ListenError, bind_listeners, inherited_listeners};
@@ -11,6 +13,12 @@ use crate::broker::error::BrokerError;
 use crate::broker::preflight::addresses_conflict;
 use crate::broker::security;
 use crate::config::BrokerConfig;
+
+/// Roles of the listeners in the handover list of an upgrade.
+const BOUND_ROLE: &str = "listener";
+const ACTIVATED_ROLE: &str = "activated_listener";
+const CONTROL_ROLE: &str = "control_listener";
+const UNIX_ROLE: &str = "unix_listener";
 
 /// Sockets that are bound or inherited, before the broker accepts connections.
 pub(crate) struct BoundSockets {
@@ -50,6 +58,44 @@ pub(crate) struct RetainedListeners {
 }
 
 impl RetainedListeners {
+    /// Returns every socket with its role, for the next program of this process.
+    pub(crate) fn descriptors(&self) -> Vec<(&'static str, BorrowedFd<'_>)> {
+        let Self { addresses: _, main, control, unix, are_inherited } = self;
+        let role = if *are_inherited { ACTIVATED_ROLE } else { BOUND_ROLE };
+        let control = control.iter().map(|(_, listener)| (CONTROL_ROLE, listener.as_fd()));
+        let unix = unix.iter().map(|listener| (UNIX_ROLE, listener.as_fd()));
+        main.iter().map(|listener| (role, listener.as_fd())).chain(control).chain(unix).collect()
+    }
+
+    /// The inverse of [`Self::descriptors`]. Descriptors of other roles are closed.
+    ///
+    /// # Errors
+    /// Fails if there is no listener for streams, or a descriptor is not a socket.
+    pub(crate) fn from_descriptors(descriptors: Vec<(String, OwnedFd)>) -> io::Result<Self> {
+        let mut found =
+            Self { addresses: Vec::new(), main: Vec::new(), control: None, unix: None, are_inherited: false };
+        for (role, fd) in descriptors {
+            match role.as_str() {
+                BOUND_ROLE | ACTIVATED_ROLE => {
+                    let listener = TcpListener::from(fd);
+                    let address = listener.local_addr()?;
+                    if !found.addresses.contains(&address) {
+                        found.addresses.push(address);
+                    }
+                    found.main.push(listener);
+                    found.are_inherited = role == ACTIVATED_ROLE;
+                }
+                CONTROL_ROLE => {
+                    let listener = TcpListener::from(fd);
+                    found.control = Some((listener.local_addr()?, listener));
+                }
+                UNIX_ROLE => found.unix = Some(Arc::new(UnixSocketListener::inherit(fd)?)),
+                _ => {}
+            }
+        }
+        if found.main.is_empty() { Err(io::Error::other("no listener")) } else { Ok(found) }
+    }
+
     /// Returns the sockets for one start of the broker.
     ///
     /// # Errors

@@ -2,7 +2,7 @@
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
@@ -51,12 +51,28 @@ impl UnixSocketListener {
         listen().map_err(|source| failed(path, source))
     }
 
+    /// Takes over the socket of the program before an upgrade.
+    ///
+    /// # Errors
+    /// Fails if it is not a Unix socket.
+    pub(crate) fn inherit(socket: OwnedFd) -> io::Result<Self> {
+        let listener = UnixListener::from(socket);
+        let path = listener.local_addr()?.as_pathname().map(Path::to_owned).unwrap_or_default();
+        Ok(Self { listener, file_id: file_id(&path).unwrap_or_default(), path })
+    }
+
     /// Duplicates the socket for a shard.
     ///
     /// # Errors
     /// Fails if no file descriptor is free.
     pub(crate) fn duplicate(&self) -> Result<UnixListener, BrokerError> {
         self.listener.try_clone().map_err(|source| failed(&self.path, source))
+    }
+}
+
+impl AsFd for UnixSocketListener {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.listener.as_fd()
     }
 }
 

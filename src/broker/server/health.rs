@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::observe_clock;
 
+use super::upgrade::PreparedUpgrade;
 use super::{BrokerError, ReplicationNode, RetainedListeners, RunningBroker, join_shards};
 use crate::broker::replication::{NodeError, NodeEvent};
 use crate::config::StreamConfig;
@@ -25,6 +26,8 @@ pub(crate) struct BrokerRestart {
     pub listeners: RetainedListeners,
     /// The `[[stream]]` sections, as last reloaded.
     pub streams: Vec<StreamConfig>,
+    /// Set if another program should start that broker.
+    pub upgrade: Option<PreparedUpgrade>,
 }
 
 impl RunningBroker {
@@ -63,6 +66,10 @@ impl RunningBroker {
                 self = self.check_data_root().inspect_err(|_| on_stopping())?;
                 self.replication.iter_mut().for_each(|node| node.log_published_ends(&self.streams));
             }
+            if let Some(checked) = self.host.upgrades.as_ref().and_then(|upgrades| upgrades.take_checked()) {
+                let upgrade = Some(self.prepare_upgrade(checked));
+                return Ok(self.stop_for_restart()?.map(|restart| BrokerRestart { upgrade, ..restart }));
+            }
             if wait(interval).is_break() {
                 break;
             }
@@ -96,7 +103,7 @@ impl RunningBroker {
                 return Err(NodeError::Failed("an admin operation does not end".to_owned()).into());
             }
         }
-        Ok(listeners.map(|listeners| BrokerRestart { listeners, streams }))
+        Ok(listeners.map(|listeners| BrokerRestart { listeners, streams, upgrade: None }))
     }
 
     /// Name of an essential thread or task that has exited unexpectedly, if any. The broker should then be stopped.

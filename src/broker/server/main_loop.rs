@@ -1,4 +1,4 @@
-//! The main loop of the `serve` command: waits for signals, starts reloads and monitors the broker's health.
+//! The main loop of the `serve` command: waits for signals, starts reloads and upgrades, and monitors the broker's health.
 
 use std::io::Write as _;
 use std::ops::ControlFlow;
@@ -11,17 +11,23 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use streamcast_journal::JournalError;
 use streamcast_proto::DiagnosticDisplayExt as _;
+use streamcast_sys::failpoint;
 
 use super::reload::{ConfigLoader, Reloader};
+use super::upgrade::PreparedUpgrade;
 use super::{RetainedListeners, RunningBroker};
 use crate::broker::NodeError;
 use crate::broker::embed::HostSettings;
 use crate::broker::error::BrokerError;
 use crate::broker::host::{directories, notify, signals};
+use crate::broker::upgrade::{ConnectionCloser, Executable, Handover, UpgradeControl, UpgradeOutcome};
 use crate::config::BrokerConfig;
 
 /// Pause before a failed restart is tried again.
 const RESTART_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Wakes the main loop because an upgrade was requested or checked.
+const UPGRADE_EVENT: &str = "upgrade";
 
 /// Prints `text` to standard output unless that would block. The broker keeps serving if its output is not read.
 pub(crate) fn announce(text: &str) {
@@ -30,56 +36,76 @@ pub(crate) fn announce(text: &str) {
     }
 }
 
-/// Runs a broker until SIGTERM or SIGINT. A replicated broker is restarted whenever it must become a follower.
+/// Runs a broker until SIGTERM or SIGINT. A replicated broker is restarted whenever it must become a follower. An
+/// upgrade in place replaces the program, which then continues here.
 ///
-/// SIGHUP reloads the policy, the certificates, and the configuration that `load_config` returns.
+/// SIGHUP reloads the policy, the certificates, and the configuration that `load_config` returns. `has_config_file` is
+/// whether `config` came from a file or a pipe.
 ///
 /// # Errors
 /// Fails if the broker cannot start, loses its data root or an essential thread, or cannot stop gracefully.
-pub(crate) fn serve(config: &BrokerConfig, load_config: ConfigLoader) -> Result<(), BrokerError> {
+pub(crate) fn serve(
+    config: &BrokerConfig,
+    load_config: ConfigLoader,
+    has_config_file: bool,
+) -> Result<(), BrokerError> {
+    let mut handover = Handover::inherit()?;
     directories::restrict_umask();
     // Without a policy, every user of this host can read the rows through the broker anyway.
     if config.auth.is_enabled() {
         directories::warn_if_world_readable(&config.root);
     }
-    let is_serving = Arc::new(AtomicBool::new(false));
-    let received = signals::listen(&is_serving).map_err(BrokerError::ThreadSpawn)?;
-    let mut signals = SignalHandler { received, is_reload_due: false, reloading: None };
+    let mut events = MainLoopEvents::start(has_config_file)?;
     let (mut config, load_config) = (config.clone(), Arc::new(load_config));
-    let mut broker = start(&config, None)?;
-    is_serving.store(true, SeqCst);
+    let mut listeners = handover.as_ref().map(|handover| Arc::clone(&handover.listeners));
+    handover.iter().for_each(|handover| events.upgrades.set_running(handover.summary.id.clone()));
+    let (mut closer, mut is_announced) = (ConnectionCloser::default(), false);
+    loop {
+        let broker = match events.start_broker(&config, listeners.take(), handover.is_some()) {
+            Ok(Some(broker)) => broker,
+            Ok(None) => return Ok(()),
+            Err(error) => {
+                handover.into_iter().for_each(|handover| events.roll_back(handover, &error));
+                return Err(error);
+            }
+        };
+        if let Some(handover) = handover.take() {
+            let outcome;
+            (outcome, closer) = broker.resume(handover);
+            let UpgradeOutcome { version, resumed, closed, dropped, pause_ms, .. } = &outcome;
+            tracing::info!(version, resumed, closed, dropped, pause_ms, "resumed the connections");
+            events.upgrades.finish(outcome);
+        }
+        events.is_serving.store(true, SeqCst);
+        if !std::mem::replace(&mut is_announced, true) {
+            announce_ready(&broker);
+        }
+        let reloader = Reloader::new(&broker, &config, Arc::clone(&load_config));
+        let wait = |timeout| events.wait(timeout, Some(&reloader));
+        let Some(restart) = broker.supervise(wait, || notify::notify(NotifyState::Stopping))? else { return Ok(()) };
+        drop(reloader);
+        events.is_serving.store(false, SeqCst);
+        config.streams = restart.streams;
+        let retained = Arc::clone(listeners.insert(Arc::new(restart.listeners)));
+        if let Some(PreparedUpgrade { binary, summary, root, mut connections }) = restart.upgrade {
+            failpoint("upgrade: broker stopped");
+            connections.extend(closer.take_remaining());
+            let previous = Executable::current();
+            let handover = handover.insert(Handover { summary, listeners: retained, root, previous, connections });
+            let error = events.execute(handover, &binary);
+            tracing::error!(%error, "cannot execute the new program; continuing with this one");
+            (handover.previous, handover.summary.error) = (None, Some(format!("cannot execute the binary: {error}")));
+            events.listen()?;
+        }
+    }
+}
+
+fn announce_ready(broker: &RunningBroker) {
     let scheme = if broker.certificates.is_some() { "https" } else { "http" };
     let lines = broker.addresses.iter().map(|address| format!("streamcast-uring listens on {scheme}://{address}\n"));
     let control = broker.control_address().map(|address| format!("control API on {scheme}://{address}\n"));
     announce(&lines.chain(control).collect::<String>());
     notify::notify(NotifyState::Ready);
-    loop {
-        let reloader = Reloader::new(&broker, &config, Arc::clone(&load_config));
-        let wait = |timeout| signals.wait(timeout, Some(&reloader));
-        let Some(restart) = broker.supervise(wait, || notify::notify(NotifyState::Stopping))? else { return Ok(()) };
-        drop(reloader);
-        is_serving.store(false, SeqCst);
-        config.streams = restart.streams;
-        let (listeners, mut pause) = (Arc::new(restart.listeners), Duration::ZERO);
-        broker = loop {
-            if signals.wait(pause, None).is_break() {
-                return Ok(());
-            }
-            match start(&config, Some(Arc::clone(&listeners))) {
-                Err(error) if may_pass(&error) => {
-                    tracing::warn!(error = %error.coded(), "cannot rejoin the group; retrying")
-                }
-                started => break started?,
-            }
-            pause = RESTART_RETRY_INTERVAL;
-        };
-        is_serving.store(true, SeqCst);
-    }
-}
-
-fn start(config: &BrokerConfig, listeners: Option<Arc<RetainedListeners>>) -> Result<RunningBroker, BrokerError> {
-    let host = HostSettings { is_dedicated_process: true, may_restart: true, listeners, ..HostSettings::default() };
-    RunningBroker::start(config, host)
 }
 
 /// Whether a restart may have failed because of the network or another node.
@@ -92,13 +118,91 @@ fn may_pass(error: &BrokerError) -> bool {
     }
 }
 
-struct SignalHandler {
+/// The signals and upgrade requests that the main loop waits for.
+struct MainLoopEvents {
+    sender: mpsc::Sender<&'static str>,
     received: mpsc::Receiver<&'static str>,
+    signal_thread: Option<signals::SignalThread>,
+    is_serving: Arc<AtomicBool>,
     is_reload_due: bool,
     reloading: Option<JoinHandle<()>>,
+    upgrades: Arc<UpgradeControl>,
+    has_config_file: bool,
 }
 
-impl SignalHandler {
+impl MainLoopEvents {
+    fn start(has_config_file: bool) -> Result<Self, BrokerError> {
+        let (sender, received) = mpsc::channel();
+        let waker = sender.clone();
+        let mut events = Self {
+            sender,
+            received,
+            signal_thread: None,
+            is_serving: Arc::default(),
+            is_reload_due: false,
+            reloading: None,
+            upgrades: UpgradeControl::new(move || waker.send(UPGRADE_EVENT).unwrap_or_default()),
+            has_config_file,
+        };
+        events.listen().map(|()| events)
+    }
+
+    fn listen(&mut self) -> Result<(), BrokerError> {
+        let thread = signals::listen(&self.is_serving, self.sender.clone()).map_err(BrokerError::ThreadSpawn)?;
+        self.signal_thread = Some(thread);
+        Ok(())
+    }
+
+    /// Starts a broker. A node that returns to its group retries, and gives `None` if it is stopped meanwhile.
+    fn start_broker(
+        &mut self,
+        config: &BrokerConfig,
+        listeners: Option<Arc<RetainedListeners>>,
+        is_upgrading: bool,
+    ) -> Result<Option<RunningBroker>, BrokerError> {
+        let (rejoins, mut pause) = (listeners.is_some() && config.replication.is_some(), Duration::ZERO);
+        while !rejoins || self.wait(pause, None).is_continue() {
+            let host = HostSettings {
+                is_dedicated_process: true,
+                may_restart: true,
+                listeners: listeners.clone(),
+                upgrades: Some(Arc::clone(&self.upgrades)),
+                is_upgrading,
+                ..HostSettings::default()
+            };
+            match RunningBroker::start(config, host) {
+                Err(error) if rejoins && may_pass(&error) => {
+                    tracing::warn!(error = %error.coded(), "cannot rejoin the group; retrying")
+                }
+                started => {
+                    let mut broker = started?;
+                    // These duplicates would keep the port open during a shutdown.
+                    broker.host.listeners = None;
+                    return Ok(Some(broker));
+                }
+            }
+            pause = RESTART_RETRY_INTERVAL;
+        }
+        Ok(None)
+    }
+
+    /// Executes `program`, which gets the signals that this one has not handled. Returns only on failure; signals then
+    /// wait for [`Self::listen`].
+    fn execute(&mut self, handover: &Handover, program: &Executable) -> std::io::Error {
+        self.signal_thread.take().into_iter().for_each(signals::SignalThread::stop);
+        self.received.try_iter().for_each(signals::raise_again);
+        handover.execute(program)
+    }
+
+    /// Returns to the program before an upgrade, because this one cannot start. Returns if that is impossible.
+    fn roll_back(&mut self, mut handover: Handover, cause: &BrokerError) {
+        let Some(previous) = handover.previous.take() else { return };
+        tracing::error!(error = %cause.coded(), "cannot start; returning to the previous program");
+        handover.summary.error = Some(format!("the binary cannot start: {}", cause.coded()));
+        let error = self.execute(&handover, &previous);
+        tracing::error!(%error, "cannot execute the previous program");
+    }
+
     /// Waits for a signal, and breaks if the broker must stop. Without `reloader`, a reload is postponed.
     fn wait(&mut self, timeout: Duration, reloader: Option<&Arc<Reloader>>) -> ControlFlow<()> {
         // A reload may be slow. Requests that arrive meanwhile are coalesced into one more reload, and shutdown waits
@@ -108,7 +212,11 @@ impl SignalHandler {
         {
             (self.is_reload_due, self.reloading) = (false, reloader.spawn());
         }
+        if let Some(reloader) = reloader {
+            reloader.spawn_upgrade_check(&self.upgrades, self.has_config_file);
+        }
         match self.received.recv_timeout(timeout) {
+            Ok(UPGRADE_EVENT) => {}
             Ok(signals::RELOAD) => self.is_reload_due = true,
             Ok(signal) => {
                 tracing::info!(signal, "stopping");

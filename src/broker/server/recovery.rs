@@ -55,7 +55,7 @@ impl RecoveredRoot {
                 let options = NodeOptions {
                     urls: AdvertisedUrls::new(replication, sockets.addresses[0], sockets.control_address(), is_tls),
                     may_restart: host.may_restart,
-                    is_restart: host.listeners.is_some(),
+                    is_restart: host.listeners.is_some() && !host.is_upgrading,
                 };
                 let (journal, node) =
                     open_replicated_journal((config, replication), settings, options, plan, telemetry)?;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use miette::Diagnostic;
 use streamcast_auth::Authenticator;
@@ -13,11 +14,36 @@ use streamcast_sys::{BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment};
 use super::{RunningBroker, enter_background};
 use crate::broker::security;
 use crate::broker::stream::manager::StreamManager;
+use crate::broker::upgrade::{UpgradeControl, UpgradeError};
 use crate::config::{BrokerConfig, ConfigError};
 use crate::error_report::TypeErasedDiagnostic;
 
 /// Reads and checks the configuration again. Returns `None` if there is no file to read.
 pub(crate) type ConfigLoader = Box<dyn Fn() -> Result<Option<BrokerConfig>, ConfigError> + Send + Sync>;
+
+/// The settings that a reload ignores and an upgrade may change. The others affect sockets, access or stored data.
+const KEYS_CHANGED_BY_UPGRADE: [&str; 17] = [
+    "allow_origins",
+    "busy_poll",
+    "compression",
+    "cores",
+    "disk",
+    "group_rows",
+    "io",
+    "keepalive",
+    "lake",
+    "log",
+    "max_connections",
+    "memory",
+    "query",
+    "quotas",
+    "reader_threads",
+    "stats",
+    "stop_timeout",
+];
+
+/// Time that an upgrade waits for running admin operations before it is refused.
+const UPGRADE_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The configuration file now describes another data root, whose streams must not be created in this one.
 #[derive(Debug, thiserror::Error, Diagnostic)]
@@ -59,6 +85,33 @@ impl Reloader {
             reloader.run();
         });
         spawned.inspect_err(|_| self.run()).ok()
+    }
+
+    /// Starts the check of a requested upgrade, if there is one. `has_file` is whether the broker read a configuration.
+    pub(super) fn spawn_upgrade_check(self: &Arc<Self>, upgrades: &Arc<UpgradeControl>, has_file: bool) {
+        let (reloader, streams) = (Arc::clone(self), Arc::clone(&self.streams));
+        let commit = move || match streams.end_operations_if_idle(UPGRADE_IDLE_TIMEOUT) {
+            true => Ok(()),
+            false => Err(UpgradeError::Busy("an admin operation")),
+        };
+        upgrades.spawn_check(move || reloader.check_for_upgrade(has_file).map_err(UpgradeError::ConfigChanged), commit);
+    }
+
+    /// Checks that a start would read the configuration that is in force. `--check` does not open the journal, so it
+    /// cannot determine whether changed streams would start.
+    fn check_for_upgrade(&self, has_file: bool) -> Result<(), String> {
+        if self.startup.auth.policy.as_ref().is_some_and(|policy| !policy.is_file()) {
+            return Err("names a policy that cannot be read again".to_owned());
+        }
+        let config = match (self.load_config)().map_err(|error| format!("is invalid: {error}"))? {
+            Some(config) => config,
+            None if has_file => return Err("cannot be read again".to_owned()),
+            None => return Ok(()),
+        };
+        let mut changed = self.startup.keys_needing_restart(&config);
+        changed.retain(|key| !KEYS_CHANGED_BY_UPGRADE.contains(key));
+        changed.extend((config.streams != self.streams.config().streams).then_some("stream"));
+        if changed.is_empty() { Ok(()) } else { Err(format!("has changed: {}", changed.join(", "))) }
     }
 
     fn run(&self) {

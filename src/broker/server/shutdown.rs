@@ -17,10 +17,10 @@ use super::{BrokerError, ReplicationNode, RunningBroker, join_shards};
 const STOP_POLL: Duration = Duration::from_millis(2);
 
 /// Time that in-flight HTTP requests get at the end of shutdown.
-const HTTP_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+pub(super) const HTTP_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Time that connections in a TLS handshake get to send their request.
-const HANDSHAKE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const HANDSHAKE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time that clients get to disconnect from a broker that restarts as a follower.
 const RESTART_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -110,7 +110,7 @@ impl RunningBroker {
         panicked.map_or(Ok(()), |component| Err(BrokerError::ComponentPanicked { component }))
     }
 
-    fn wait_while(&self, deadline: Instant, condition: impl Fn() -> bool) {
+    pub(super) fn wait_while(&self, deadline: Instant, condition: impl Fn() -> bool) {
         while condition() && Instant::now() < deadline && !self.has_dead_shard() {
             std::thread::sleep(STOP_POLL);
         }

@@ -90,6 +90,15 @@ impl StreamManager {
         waited.unwrap_or_else(PoisonError::into_inner).0.running == 0
     }
 
+    /// Like [`Self::end_operations`], but changes nothing on timeout.
+    pub(crate) fn end_operations_if_idle(&self, timeout: Duration) -> bool {
+        let state = self.operations.state();
+        let waited = self.operations.ended.wait_timeout_while(state, timeout, |state| state.running > 0);
+        let mut state = waited.unwrap_or_else(PoisonError::into_inner).0;
+        state.is_closed |= state.running == 0;
+        state.running == 0
+    }
+
     /// The lifecycle operations for the stream `name`. After using them on a stream that is not served, call
     /// [`Self::unregister_unserved`].
     pub(crate) fn data_root(&self, name: &str) -> DataRoot<JournalHandle> {

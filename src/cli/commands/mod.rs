@@ -25,3 +25,4 @@ pub(super) mod serve;
 pub(super) mod show;
 pub(super) mod streams;
 pub(super) mod subscribe;
+pub(super) mod upgrade;

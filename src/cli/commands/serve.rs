@@ -57,12 +57,15 @@ pub(crate) fn run(args: ServeCommandArgs) -> CliResult {
     // Start logging before `--check` too, so that it prints the same warnings as a real start.
     start_logging(config.log)?;
     if !args.check {
-        let served = broker::serve(&config, config_loader(args.config, args.overrides));
+        let served = broker::serve(&config, config_loader(args.config, args.overrides), file.is_some());
         return served.map_err(|error| CliExitCode::broker(&error, error.setting_error(&config).map(locate).as_ref()));
     }
     let cores = broker::check_config(&config).and_then(|()| Ok(describe_cores(&config)?)).map_err(|error| {
         CliExitCode::config(error.setting_error(&config).map_or_else(|| ConfigError::new(&error), locate))
     })?;
+    if broker::is_upgrade_check() {
+        return print_stdout(broker::answer_upgrade_check(&config).map_err(|error| CliExitCode::broker(&error, None))?);
+    }
     for warning in broker::config_warnings(&config) {
         print_stderr(format_args!("warning: {}", locate(warning).with_help()));
     }

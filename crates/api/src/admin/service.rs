@@ -22,4 +22,11 @@ pub trait AdminService: Send + Sync {
     /// # Errors
     /// The operation's error.
     fn execute(&self, request: AdminRequest, call: AdminCall<'_>) -> Result<Value, AdminError>;
+
+    /// Runs a request of the `upgrade` command, with the JSON `body`, for the local user `uid`. It names a program to
+    /// execute, so it is not an [`AdminRequest`]: only this node's admin socket accepts it.
+    ///
+    /// # Errors
+    /// The operation's error.
+    fn upgrade(&self, body: &[u8], uid: u32) -> Result<Value, AdminError>;
 }

@@ -27,6 +27,9 @@ use crate::http::routes::HttpRequestDispatcher;
 /// Name of the admin socket in the data root. No stream can have this name, because it starts with a dot.
 pub const ADMIN_SOCKET_FILE: &str = ".admin.sock";
 
+/// Path of the `upgrade` command's requests. They are never forwarded to another node, nor accepted from one.
+const UPGRADE_PATH: &str = "/v1/admin/upgrade";
+
 /// Maximum number of open connections. Further clients wait in the listen queue.
 const MAX_CONNECTIONS: usize = 64;
 
@@ -113,7 +116,11 @@ pub(crate) async fn serve_socket(
         connections.spawn(async move {
             let (app, principal) = (&app, &format!("uid:{uid}"));
             let service = service_fn(|request: hyper::Request<_>| async move {
-                Ok::<_, Infallible>(app.respond_on_admin_socket(request.map(Body::new), principal).await)
+                let request = request.map(Body::new);
+                Ok::<_, Infallible>(match app.socket_admin.as_ref().filter(|_| request.uri().path() == UPGRADE_PATH) {
+                    Some(admin) => admin.respond_to_upgrade(request, uid).await,
+                    None => app.respond_on_admin_socket(request, principal).await,
+                })
             });
             let mut http = http1::Builder::new();
             http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);

@@ -120,6 +120,23 @@ impl AdminEndpoint {
         }
     }
 
+    /// Answers a request of the `upgrade` command from the local user `uid`.
+    pub(super) async fn respond_to_upgrade(&self, request: Request<Body>, uid: u32) -> Response<Body> {
+        if request.method() != Method::POST {
+            return method_not_allowed("POST");
+        }
+        let body = match read_body(request.into_body(), MAX_BODY_BYTES).await {
+            Ok(body) => body,
+            Err(error) => return plain_response(Err(AdminTransportError::InvalidRequest(error.to_string()).into())),
+        };
+        let service = Arc::clone(&self.service);
+        let Some(task) = try_spawn_blocking(move || service.upgrade(&body, uid)) else {
+            return plain_response(Err(AdminTransportError::Busy.into()));
+        };
+        let running = async { task.await.unwrap_or_else(|_| Err(AdminTransportError::Aborted.into())) };
+        streamed_response(Box::pin(running), watch::channel(Value::Null).1)
+    }
+
     async fn read_request(
         &self,
         operation: &str,

@@ -4,6 +4,9 @@
 use std::fs::{self, File, TryLockError};
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use streamcast_proto::DATA_ROOT_FILES;
 use streamcast_sys::{chown_to_parent_owner, create_dir_durable, nofollow_options};
@@ -15,11 +18,58 @@ pub const ROOT_LOCK_FILE: &str = "journal.lock";
 
 /// Exclusive advisory lock on a data root, released on drop or when the process exits.
 #[derive(Debug)]
-pub struct DataRootLock {
+pub struct DataRootLock(Arc<LockedFiles>);
+
+/// Keeps a data root locked against other processes while this one closes and reopens its journal, or executes another
+/// program.
+#[derive(Debug)]
+pub struct ReservedDataRoot(Arc<LockedFiles>);
+
+/// The data roots that this process has locked.
+static LOCKED_ROOTS: Mutex<Vec<(PathBuf, Weak<LockedFiles>)>> = Mutex::new(Vec::new());
+
+#[derive(Debug)]
+struct LockedFiles {
+    /// Whether a [`DataRootLock`] exists for these files.
+    is_acquired: AtomicBool,
     root: PathBuf,
     file: File,
     /// Lock on the directory itself; `None` if the file system cannot lock directories.
     directory: Option<File>,
+}
+
+impl LockedFiles {
+    fn register(self) -> Arc<Self> {
+        let (files, mut roots) = (Arc::new(self), LOCKED_ROOTS.lock().unwrap_or_else(PoisonError::into_inner));
+        roots.retain(|(_, other)| other.strong_count() > 0);
+        roots.push((files.root.clone(), Arc::downgrade(&files)));
+        files
+    }
+
+    fn find(root: &Path) -> Option<Arc<Self>> {
+        let roots = LOCKED_ROOTS.lock().unwrap_or_else(PoisonError::into_inner);
+        roots.iter().rev().filter(|(path, _)| path == root).find_map(|(_, files)| files.upgrade())
+    }
+}
+
+impl ReservedDataRoot {
+    /// Extends the lock that this process holds on the canonical path `root`. Returns `None` if it holds none.
+    #[must_use]
+    pub fn of(root: &Path) -> Option<Self> {
+        LockedFiles::find(root).map(Self)
+    }
+
+    /// Takes over the [`Self::files`] of the program that this process ran before.
+    #[must_use]
+    pub fn inherit(root: PathBuf, file: File, directory: Option<File>) -> Self {
+        Self(LockedFiles { is_acquired: AtomicBool::new(false), root, file, directory }.register())
+    }
+
+    /// The canonical path, the lock file and the locked directory.
+    #[must_use]
+    pub fn files(&self) -> (&Path, &File, Option<&File>) {
+        (&self.0.root, &self.0.file, self.0.directory.as_ref())
+    }
 }
 
 impl DataRootLock {
@@ -39,6 +89,9 @@ impl DataRootLock {
         // outside the data root.
         if let Some(path) = DATA_ROOT_FILES.iter().map(|file| root.join(file)).find(|path| path.is_symlink()) {
             return Err(JournalError::Symlink { path });
+        }
+        if let Some(reserved) = LockedFiles::find(&root).filter(|files| !files.is_acquired.swap(true, SeqCst)) {
+            return Ok(Self(reserved));
         }
         let path = root.join(ROOT_LOCK_FILE);
         let mut file = nofollow_options()
@@ -64,7 +117,7 @@ impl DataRootLock {
         if let Err(error) = file.write_all(pid.as_bytes()).and_then(|()| file.set_len(pid.len() as u64)) {
             tracing::warn!(%error, path = %path.display(), "cannot write the process id to the lock file");
         }
-        Ok(Self { root, file, directory })
+        Ok(Self(LockedFiles { is_acquired: AtomicBool::new(true), root, file, directory }.register()))
     }
 
     /// Whether any process holds the lock on `root`. Creates no files.
@@ -76,7 +129,7 @@ impl DataRootLock {
     /// Canonical absolute path of the data root.
     #[must_use]
     pub(crate) fn root(&self) -> &Path {
-        &self.root
+        &self.0.root
     }
 }
 
@@ -98,6 +151,12 @@ pub fn is_file_locked(path: &Path) -> bool {
 }
 
 impl Drop for DataRootLock {
+    fn drop(&mut self) {
+        self.0.is_acquired.store(false, SeqCst);
+    }
+}
+
+impl Drop for LockedFiles {
     fn drop(&mut self) {
         // Unlock explicitly: a child process between fork and exec shares the open file, so closing would not release
         // the lock.
@@ -136,6 +195,21 @@ mod tests {
         assert!(matches!(DataRootLock::acquire(&root), Err(JournalError::InUse { .. })));
         drop(held);
         DataRootLock::acquire(&root).expect("free again");
+    }
+
+    #[test]
+    fn reserved_root_stays_locked_and_has_one_user_at_a_time() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let first = DataRootLock::acquire(dir.path()).expect("free");
+        let reserved = ReservedDataRoot::of(first.root()).expect("held");
+        assert!(matches!(DataRootLock::acquire(dir.path()), Err(JournalError::InUse { .. })));
+        drop(first);
+        assert!(DataRootLock::is_held(dir.path()));
+        let second = DataRootLock::acquire(dir.path()).expect("reserved for this process");
+        drop(reserved);
+        assert!(matches!(DataRootLock::acquire(dir.path()), Err(JournalError::InUse { .. })));
+        drop(second);
+        assert!(!DataRootLock::is_held(dir.path()));
     }
 
     #[test]

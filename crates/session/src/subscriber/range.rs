@@ -111,7 +111,7 @@ impl PubSubSessionHandler {
             filter: session.selector.predicate.clone().filter(|_| session.filter.is_some()).map(|filter| filter as _),
             index: stream.key_index.clone(),
             frontier,
-            max_replay: stream.settings.max_replay,
+            max_replay: stream.settings.max_replay.filter(|_| self.handover.position(id).is_none()),
         };
         let log = self.context.seek.log(journal_id, &stream.counters);
         range.task = Some(self.context.seek.spawn(async move {

@@ -21,6 +21,14 @@ fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
 
 /// Decodes `bytes` in chunks and renders every message as text.
 fn decoded(bytes: &[u8], chunk_size: usize) -> Result<Vec<String>, WebSocketViolation> {
+    let seen = decoded_by(bytes, chunk_size, false);
+    if seen.is_ok() {
+        assert_eq!(decoded_by(bytes, chunk_size, true), seen, "a new decoder continues after any chunk");
+    }
+    seen
+}
+
+fn decoded_by(bytes: &[u8], chunk_size: usize, is_handed_over: bool) -> Result<Vec<String>, WebSocketViolation> {
     let mut decoder = WebSocketDecoder::default();
     let mut seen = Vec::new();
     for part in bytes.chunks(chunk_size.max(1)) {
@@ -34,6 +42,10 @@ fn decoded(bytes: &[u8], chunk_size: usize) -> Result<Vec<String>, WebSocketViol
             });
             DecoderControlFlow::Continue
         })?;
+        if is_handed_over {
+            let input = std::mem::take(&mut decoder).into_input();
+            decoder.buffer(&input);
+        }
     }
     Ok(seen)
 }

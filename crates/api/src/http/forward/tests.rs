@@ -46,6 +46,10 @@ impl AdminService for NamedAdmin {
     fn execute(&self, _: AdminRequest, _: AdminCall<'_>) -> Result<Value, AdminError> {
         Ok(json!(self.0))
     }
+
+    fn upgrade(&self, _: &[u8], _: u32) -> Result<Value, AdminError> {
+        Ok(json!(self.0))
+    }
 }
 
 struct Node {

@@ -1,0 +1,1 @@
+"""Upgrades in place: connections continue across `execve`, and a failed upgrade changes nothing."""
