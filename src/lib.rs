@@ -48,8 +48,8 @@ pub use cli::{COMMAND_GROUPS, CliExitCode, EXIT_CODES, command as cli_command, m
 pub use config::{
     AuthConfig, BrokerConfig, ConfigError, ConfigFile, ConfigKey, ConfigValueError, CpuAffinityOptions, DiskConfig,
     EXAMPLE_CONFIG, IoBackend, KeepaliveConfig, KernelTlsMode, LogLevel, LoggingConfig, MemoryConfig, QueryConfig,
-    Quota, QuotaConfig, QuotaLimits, ReplicationConfig, ReplicationGroupConfig, ReplicationMode, S3AccessConfig,
-    SlowSubscriberPolicy, StatsEndpoint, StorageProfile, StreamCompletenessCheckConfig, StreamConfig,
+    Quota, QuotaConfig, QuotaLimits, RelayConfig, ReplicationConfig, ReplicationGroupConfig, ReplicationMode,
+    S3AccessConfig, SlowSubscriberPolicy, StatsEndpoint, StorageProfile, StreamCompletenessCheckConfig, StreamConfig,
     StreamLimitsConfig, StreamRegistryConfig, TableMaintenanceConfig, TlsFilesConfig,
 };
 pub use streamcast_api::{AdminError, AdminErrorKind, Authorization, SqlError, axum};

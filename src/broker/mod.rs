@@ -12,6 +12,7 @@ mod host;
 mod placement;
 mod preflight;
 mod query;
+mod relay;
 mod replication;
 mod root_watchdog;
 mod security;

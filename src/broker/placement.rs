@@ -29,7 +29,8 @@ impl RequestRouter for GroupRouter {
         let Some(group) = stream.and_then(|name| self.config.foreign_group(name)) else {
             return self.own.route(request);
         };
-        let upstream = Upstream { urls: group.nodes.clone(), control_url: None, term: self.term.subscribe() };
+        let upstream =
+            Upstream { urls: group.nodes.clone(), control_url: None, term: self.term.subscribe(), trust: None };
         std::future::ready(Route::Forward(upstream)).boxed()
     }
 

@@ -10,6 +10,7 @@ use streamcast_sys::PanicMonitor;
 
 use super::error::{BrokerError, UnusableSettingError};
 use super::host::directories;
+use super::relay::UpstreamGroup;
 use super::security;
 use super::stream::{build, lake_setup};
 use crate::config::{BrokerConfig, ConfigKey, ConfigValueError, StreamConfig};
@@ -24,6 +25,7 @@ pub(crate) fn check_config(config: &BrokerConfig) -> Result<(), BrokerError> {
     warn_of_ignored_keywords(config);
     security::open_authenticator(config, || (), &PanicMonitor::default())?;
     security::load_certificates(config, false)?;
+    UpstreamGroup::load_all(config)?;
     let root = resolve_root(&config.root);
     // Check that the data root's path can be expressed as a `file://` URI, as stream metadata stores it. A dummy stream
     // name is used, so that the check runs even if no stream is configured.

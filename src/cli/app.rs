@@ -6,7 +6,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::commands::{
     accept_loss, backup, cluster, connections, create, delete, demo, doctor, flush, ingest, keys, maintain, migrate,
-    publish, publishers, query, restore, retain, retire, schema, serve, show, streams, subscribe, upgrade,
+    publish, publishers, query, relay, restore, retain, retire, schema, serve, show, streams, subscribe, upgrade,
 };
 use super::help::{examples_and_exit_codes, with_grouped_commands};
 use super::runtime::{exit_on_signals_as_pid_1, exit_on_thread_spawn_panic, silence_caught_decode_panics};
@@ -38,6 +38,7 @@ struct CommandLine {
 #[derive(Debug, Subcommand)]
 enum CliCommand {
     Serve(serve::ServeCommandArgs),
+    Relay(relay::RelayCommandArgs),
     Demo(demo::DemoCommandArgs),
     Publish(publish::PublishCommandArgs),
     Subscribe(subscribe::SubscribeCommandArgs),
@@ -81,6 +82,7 @@ pub fn main() -> ExitCode {
         matches!(
             command,
             CliCommand::Serve(_)
+                | CliCommand::Relay(_)
                 | CliCommand::Demo(_)
                 | CliCommand::Ingest(_)
                 | CliCommand::Publish(_)
@@ -90,12 +92,13 @@ pub fn main() -> ExitCode {
     if !app.command.as_ref().is_none_or(handles_signals) {
         exit_on_signals_as_pid_1();
     }
-    if !matches!(app.command, None | Some(CliCommand::Serve(_) | CliCommand::Demo(_))) {
+    if !matches!(app.command, None | Some(CliCommand::Serve(_) | CliCommand::Relay(_) | CliCommand::Demo(_))) {
         exit_on_thread_spawn_panic();
     }
     let result = match app.command {
-        None => serve::run(app.serve),
-        Some(CliCommand::Serve(args)) => serve::run(args),
+        None => serve::run(app.serve, None),
+        Some(CliCommand::Serve(args)) => serve::run(args, None),
+        Some(CliCommand::Relay(args)) => relay::run(args),
         Some(CliCommand::Demo(args)) => demo::run(args),
         Some(CliCommand::Create(args)) => create::run(args),
         Some(CliCommand::Streams(args)) => streams::run(args),

@@ -8,7 +8,7 @@ use super::exit::EXIT_CODES;
 
 /// Headings of the command list in `--help`, each with its commands. The most used come first.
 pub const COMMAND_GROUPS: [(&str, &[&str]); 4] = [
-    ("Serve, publish, subscribe and query", &["serve", "demo", "publish", "subscribe", "query"]),
+    ("Serve, publish, subscribe and query", &["serve", "relay", "demo", "publish", "subscribe", "query"]),
     (
         "Manage streams, with or without a running broker",
         &["create", "streams", "show", "ingest", "migrate", "retain", "flush", "retire", "revive", "delete"],

@@ -24,6 +24,7 @@ use super::problem::{ConfigErrorKind, abbreviate, did_you_mean};
 use super::query::QueryTomlSection;
 use super::quotas::QuotasTomlSection;
 use super::registry::StreamRegistryTomlSection;
+use super::relay::RelayTomlSection;
 use super::replication::ReplicationTomlSection;
 use super::stream::StreamTomlSection;
 use super::values::{
@@ -84,6 +85,8 @@ struct TopLevelTomlKeys {
     s3: Option<TomlTable<S3TomlSection>>,
     lake: Option<SpannedTomlTable<TableMaintenanceTomlSection>>,
     replication: Option<SpannedTomlTable<ReplicationTomlSection>>,
+    #[serde(default)]
+    relay: Vec<TomlTable<RelayTomlSection>>,
     query: Option<TomlTable<QueryTomlSection>>,
     quotas: Option<TomlTable<QuotasTomlSection>>,
     #[serde(default)]
@@ -163,6 +166,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<BrokerConfig, ConfigError
         s3,
         lake: read_section(top.lake, |lake, span| lake.resolve(document, span, &default.lake))?.unwrap_or(default.lake),
         replication: read_section(top.replication, |section, span| section.resolve(document, span))?.flatten(),
+        relays: top.relay.into_iter().map(|relay| relay.0.resolve(document)).collect::<Result<_, _>>()?,
         query: top.query.map_or(default.query, |query| query.0.resolve(default.query)),
         quotas: top.quotas.map_or(default.quotas, |quotas| quotas.0.resolve()),
         streams: Vec::new(),

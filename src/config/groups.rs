@@ -33,7 +33,7 @@ pub struct ReplicationGroupConfig {
 
 impl ReplicationGroupConfig {
     fn matches(&self, stream: &str) -> bool {
-        self.streams.iter().any(|it| it.strip_suffix('*').map_or(it == stream, |prefix| stream.starts_with(prefix)))
+        matches_any(&self.streams, stream)
     }
 
     /// Returns the reason why this group cannot follow `earlier` in the list.
@@ -62,7 +62,12 @@ impl ReplicationGroupConfig {
     }
 }
 
-fn is_node_url(text: &str) -> bool {
+/// Whether `stream` is one of `patterns`, or starts with what precedes the `*` of one.
+pub(super) fn matches_any(patterns: &[String], stream: &str) -> bool {
+    patterns.iter().any(|it| it.strip_suffix('*').map_or(it == stream, |prefix| stream.starts_with(prefix)))
+}
+
+pub(super) fn is_node_url(text: &str) -> bool {
     let is_http =
         |uri: Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some_and(|it| !it.is_empty());
     !text.contains(['@', '?', '#']) && text.parse().is_ok_and(is_http)

@@ -17,6 +17,7 @@ mod problem;
 mod query;
 mod quotas;
 mod registry;
+mod relay;
 mod replication;
 mod schema;
 mod setting;
@@ -39,6 +40,8 @@ pub use model::{
 pub(crate) use problem::ConfigErrorKind;
 pub use query::QueryConfig;
 pub use registry::{StorageProfile, StreamCompletenessCheckConfig, StreamRegistryConfig};
+pub use relay::RelayConfig;
+pub(crate) use relay::parse_upstream;
 pub use replication::{ReplicationConfig, ReplicationMode};
 pub use setting::{ConfigFile, ConfigKey, ConfigValueError};
 pub use streamcast_auth::{Quota, QuotaConfig, QuotaLimits};

@@ -15,6 +15,7 @@ use super::lake::{S3AccessConfig, TableMaintenanceConfig};
 use super::memory::MemoryConfig;
 use super::query::QueryConfig;
 use super::registry::StreamRegistryConfig;
+use super::relay::RelayConfig;
 use super::replication::ReplicationConfig;
 
 /// Complete configuration of a broker. The default listens on loopback and declares no streams.
@@ -80,6 +81,8 @@ pub struct BrokerConfig {
     pub lake: TableMaintenanceConfig,
     /// Replication of the journal; `None` keeps it on this machine only.
     pub replication: Option<ReplicationConfig>,
+    /// Upstream servers, if the process is a relay. The first section that matches a stream applies.
+    pub relays: Vec<RelayConfig>,
     /// Resource limits of SQL queries.
     pub query: QueryConfig,
     /// Limits per principal, and per address for anonymous clients.
@@ -99,6 +102,7 @@ impl BrokerConfig {
             }};
         }
         differing! {
+            relays,
             listen, root, published, disk, cores, transport_max_bytes, max_row_bytes, keepalive, stats, group_rows, compression,
             max_connections, memory, reader_threads, stop_timeout, insecure, auth, tls, log, registry, control_listen,
             s3, lake, replication, query, quotas, io, allow_origins, unix_socket, unix_socket_mode,
@@ -139,6 +143,7 @@ impl Default for BrokerConfig {
             s3: S3AccessConfig::default(),
             lake: TableMaintenanceConfig::default(),
             replication: None,
+            relays: Vec::new(),
             query: QueryConfig::default(),
             quotas: QuotaConfig::default(),
             streams: Vec::new(),

@@ -166,6 +166,10 @@ pub(crate) enum ConfigErrorKind {
     #[diagnostic(code(config_invalid_group), help("Correct the list of groups, and use the same list on every node."))]
     InvalidGroup { url: String, reason: String },
 
+    #[error("invalid relay: {0}")]
+    #[diagnostic(code(config_invalid_relay), help("Give the relay a configuration file of its own, with `--config`."))]
+    InvalidRelay(&'static str),
+
     #[error("`stats` path {0} is used by another endpoint")]
     #[diagnostic(code(config_stats_path_taken), help("Choose another path, such as /stats."))]
     StatsPathTaken(String),

@@ -25,6 +25,8 @@ pub enum ConfigKey {
     Published,
     /// The configuration key `replication.mode`.
     Replication,
+    /// The `[[relay]]` sections.
+    Relay,
     /// The configuration key `cores`: the CPU cores of the shards and the journal writer.
     Cores,
     /// The configuration key `writer_core`: the CPU core of the journal writer.
@@ -71,6 +73,7 @@ impl ConfigKey {
             Self::ControlListen => "control_listen",
             Self::Root => "root",
             Self::Replication => "replication.mode",
+            Self::Relay => "relay",
             Self::Cores => "cores",
             Self::WriterCore => "writer_core",
             Self::BackgroundCores => "background_cores",
@@ -91,6 +94,7 @@ impl ConfigKey {
             Self::Listen => from_file.listen == merged.listen,
             Self::ControlListen => from_file.control_listen == merged.control_listen,
             Self::Root => from_file.root == merged.root,
+            Self::Relay => from_file.relays == merged.relays,
             Self::Cores => from_file.cores.cores == merged.cores.cores,
             Self::WriterCore => from_file.cores.writer_core == merged.cores.writer_core,
             Self::BackgroundCores => from_file.cores.background_cores == merged.cores.background_cores,

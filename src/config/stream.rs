@@ -23,7 +23,7 @@ use crate::error_report::TypeErasedDiagnostic;
 /// Maximum length of a stream name, in bytes. Names of durable streams have stricter rules.
 const MAX_NAME_BYTES: usize = 255;
 
-type PositiveU32 = BoundedInt<1, { u32::MAX as u64 }>;
+pub(super) type PositiveU32 = BoundedInt<1, { u32::MAX as u64 }>;
 
 /// One `[[stream]]` section of the configuration file, as written.
 #[derive(Deserialize)]
@@ -216,7 +216,7 @@ impl<'de> Deserialize<'de> for MaxReplayRowsSetting {
 }
 
 /// Value of a stream's `slow` key: `"drop"` or `"replay"`.
-struct SlowSubscriberSetting(SlowSubscriberPolicy);
+pub(super) struct SlowSubscriberSetting(pub(super) SlowSubscriberPolicy);
 
 impl<'de> Deserialize<'de> for SlowSubscriberSetting {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {

@@ -281,6 +281,8 @@ fn example_comments_show_the_defaults() {
         QueryConfig { max_memory_bytes: Some(max_memory_bytes), max_spill_bytes: Some(max_spill_bytes), ..query }
     );
     assert!(Quota::ALL.into_iter().all(|quota| shown.quotas.limits.get(quota).is_some()));
+    let relay = RelayConfig::new(shown.relays[0].upstream.clone());
+    assert_eq!(RelayConfig { token_file: None, ca: None, ..shown.relays[0].clone() }, relay);
     let (auth, tls) = (AuthConfig::default(), TlsFilesConfig::default());
     assert_eq!(
         BrokerConfig {
@@ -295,6 +297,7 @@ fn example_comments_show_the_defaults() {
             tls,
             memory,
             registry: None,
+            relays: Vec::new(),
             s3: S3AccessConfig::default(),
             ..shown
         },

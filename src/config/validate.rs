@@ -72,6 +72,7 @@ impl BrokerConfig {
         if self.tls != TlsFilesConfig::default() && (self.tls.cert.is_none() || self.tls.key.is_none()) {
             return Err(ConfigValueError::new(ConfigKey::Cert, &ConfigErrorKind::IncompleteTls));
         }
+        self.check_relays()?;
         self.check_replication()
     }
 

@@ -143,6 +143,7 @@ fn prepare(job: &SubprocessJob, suite: &str) -> Result {
             .into_iter()
             .try_for_each(|server| setup::ensure_server(job, server))
             .and_then(|()| setup::ensure_chromium(job)),
+        "relay" => setup::ensure_program(job, "ip", "iproute2"),
         "iceberg" => job.run(&mut cargo::checked("build --example lake_table")?),
         _ => Ok(()),
     }

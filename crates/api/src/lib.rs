@@ -75,7 +75,7 @@ pub use batches::{
 pub use http::{
     Authorization, CONSOLE_STREAM, HostAuthorization, HostHttpSettings, HttpConnectionRejectedError, HttpLimits,
     HttpServerError, HttpServerHandle, HttpSettings, HttpUpgradeRequest, RequestRouter, Route, RoutedRequest,
-    UpgradeCallback, Upstream, is_internal_stream, is_reserved_path, start_http_server,
+    UpgradeCallback, Upstream, UpstreamTrust, is_internal_stream, is_reserved_path, start_http_server,
 };
 pub use query::{SqlError, SqlOutput, SqlRequest, SqlService, SqlServiceStats, StreamReadCheck};
 pub use registry::{

@@ -96,7 +96,7 @@ pub use store::{
 };
 pub use streamcast_proto::{
     DecodedCloseReason, FrameDecodeError, GreetingFrame, NotReplayableReason, PublishReply, PublisherProcessIdentity,
-    PublisherResumePosition, ReceivedCloseFrame, TimeBound,
+    PublisherResumePosition, ReceivedCloseFrame, StreamProgress, TimeBound,
 };
 #[cfg(feature = "history")]
 pub use streamcast_query::{QueryError, QueryLimits};
@@ -105,7 +105,7 @@ pub use streamcast_table::{S3Config, S3Secret};
 #[cfg(feature = "arrow")]
 pub use subscribe::arrow::ArrowSubscription;
 pub use subscribe::builder::{Start, SubscriptionBuilder};
-pub use subscribe::connection::{RowFrame, SubscriberConnection};
+pub use subscribe::connection::{RowFrame, SubscriberConnection, SubscriberMessage};
 pub use subscribe::cursor::{
     SavedConsumerOffset, SavedOffsetFile, SavedOffsetFileError, SavedOffsetFileLock, sync_parent_directory,
 };

@@ -11,7 +11,7 @@
 //! - Every other change is a serializable [`Command`]. [`JournalAccess`] applies it to a [`Journal`] or, through a
 //!   [`JournalHandle`], on the running writer between two transactions.
 //! - A [`ReaderPool`] serves replays page by page, and reads evicted rows from a [`RowArchive`]. Each request has a
-//!   [`PageEncoder`], which decides the format of its page.
+//!   [`PageEncoder`], which decides the format of its page. A [`ReplaySource`] serves such requests without a journal.
 //! - A [`JournalRowReader`] reads rows in bulk for sealing.
 //! - In a replication group, the leader passes each transaction to a [`CommitLog`]. Other journals repeat it with
 //!   [`JournalAccess::apply_log`], starting empty or from the file of [`export_checkpoint`].
@@ -133,6 +133,7 @@ pub use read::erasures::{ErasureMarker, ErasurePage, ErasureQuery};
 pub use read::pool::{ReaderPool, ReaderPoolHandle};
 pub use read::request::{RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest, RowMatcher};
 pub use read::row_reader::{JournalRowReader, end_offset_if_closed};
+pub use read::source::{PendingPage, ReplaySource};
 pub use replication::apply::{AppliedChanges, LogApplyStep, LogRecord};
 pub use replication::body::body_sequence;
 pub use replication::checkpoint::{CheckpointStream, CheckpointSummary, export_checkpoint};

@@ -110,6 +110,7 @@ pub use wire::greeting::{
     BorrowedGreetingFrame, GreetingFrame, HEARTBEAT_MESSAGE, PublisherResumePosition, PublisherResumePositionRef,
     SnapshotSummary,
 };
+pub use wire::progress::StreamProgress;
 pub use wire::publish::{
     PublishFrame, PublishFrameError, PublishFrameFormat, PublishFrameParser, SequenceNumber, canonical_size_limit,
 };

@@ -30,6 +30,9 @@ pub enum SeekError {
         /// Its value.
         limit: u64,
     },
+    /// The server that has the log rejected the request. Holds its explanation.
+    #[error("{0}")]
+    Rejected(String),
     /// Snapshots that are still being sent hold too much memory, or the memory budget is exhausted. A retry can succeed.
     #[error("snapshot: not enough memory; retry later")]
     Busy,

@@ -7,6 +7,7 @@
 //! - [`StreamLog::resolve`] turns a [`RangeRequest`] into offsets, and [`StreamLog::wait_for_end`] does so for an end
 //!   time in the future.
 //! - A [`KeyIndex`] holds the latest row of every key, and yields a [`LatestSnapshot`].
+//! - A [`RangeResolver`] answers the same questions for a log on another server.
 //!
 //! # Invariants
 //!
@@ -22,7 +23,7 @@ mod service;
 
 pub use error::SeekError;
 pub use latest::index::{KeyIndex, KeyIndexSpec};
-pub use latest::snapshot::LatestSnapshot;
+pub use latest::snapshot::{LatestSnapshot, SnapshotBuilder};
 pub use log::StreamLog;
-pub use range::{RangeRequest, ResolvedRange};
+pub use range::{RangeRequest, RangeResolver, ResolvedRange, SeekFuture};
 pub use service::{SeekHandle, SeekService, SeekTask};

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -33,6 +34,8 @@ pub struct RangeRequest {
     pub offset: Option<ReplayStartPosition>,
     /// The `where` filter, which affects `last` and snapshots.
     pub filter: Option<ReplayFilter>,
+    /// The filter as JSON, which only a [`RangeResolver`] needs.
+    pub filter_text: Option<String>,
     /// The stream's key index, if it has a key.
     pub index: Option<Arc<KeyIndex>>,
     /// The stream's end offset as the requester knows it.
@@ -55,13 +58,28 @@ pub struct ResolvedRange {
     pub end: Option<i64>,
 }
 
+/// The result of a [`RangeResolver`].
+pub type SeekFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, SeekError>> + Send + 'a>>;
+
+/// Resolves the ranges of logs that are on another server.
+pub trait RangeResolver: Send + Sync + std::fmt::Debug {
+    /// Does the work of [`StreamLog::resolve`].
+    fn resolve(&self, stream: u32, request: RangeRequest) -> SeekFuture<'_, ResolvedRange>;
+
+    /// Returns the offset that separates the rows before `until_us` from all later rows. That time is probably past.
+    fn end_before(&self, stream: u32, until_us: i64) -> SeekFuture<'_, i64>;
+}
+
 impl StreamLog {
     /// Resolves a request to offsets. Durations count back from now.
     ///
     /// # Errors
     /// [`SeekError`] if the request is refused or the log cannot be read.
     pub async fn resolve(&self, request: RangeRequest) -> Result<ResolvedRange, SeekError> {
-        let RangeRequest { params, offset, filter, index, frontier, max_replay } = request;
+        if let Some(resolver) = &self.seek.resolver {
+            return resolver.resolve(self.stream, request).await;
+        }
+        let RangeRequest { params, offset, filter, index, frontier, max_replay, .. } = request;
         let now_us = now_us();
         let until_us = params.until.map(|until| until.resolve(now_us));
         let end = match until_us {
@@ -127,6 +145,9 @@ impl StreamLog {
     /// Returns the offset that separates the rows before `until_us` from all later rows, or `None` if that time is in
     /// the future and no row below `frontier` has reached it.
     async fn end_if_reached(&self, until_us: i64, frontier: i64) -> Result<Option<i64>, SeekError> {
+        if let Some(resolver) = &self.seek.resolver {
+            return resolver.end_before(self.stream, until_us).await.map(Some);
+        }
         let found = self.first_at_or_after(until_us, frontier).await?;
         if found < frontier || now_us() < until_us {
             return Ok(Some(found).filter(|found| *found < frontier));

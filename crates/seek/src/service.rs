@@ -12,6 +12,7 @@ use tokio::task::AbortHandle;
 
 use crate::latest::index::KeyIndex;
 use crate::log::StreamLog;
+use crate::range::RangeResolver;
 
 /// Interval at which key indexes read the rows that were committed meanwhile.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,6 +34,7 @@ pub struct SeekHandle {
     pub(crate) readers: ReaderPoolHandle,
     pub(crate) jobs: JobSender,
     pub(crate) memory: Arc<SharedMemoryBudget>,
+    pub(crate) resolver: Option<Arc<dyn RangeResolver>>,
 }
 
 /// A task on the seek thread. Dropping it cancels the task.
@@ -63,7 +65,7 @@ impl SeekService {
             .max_blocking_threads(CHECKPOINT_THREADS)
             .thread_name("sc-seek-disk")
             .build()?;
-        let handle = SeekHandle { runtime: runtime.handle().clone(), readers, jobs, memory };
+        let handle = SeekHandle { runtime: runtime.handle().clone(), readers, jobs, memory, resolver: None };
         let (stop, mut stopped) = oneshot::channel();
         let seek = handle.clone();
         std::thread::Builder::new().name("sc-seek".to_owned()).spawn(move || {
@@ -86,6 +88,12 @@ impl SeekService {
 }
 
 impl SeekHandle {
+    /// Creates a handle that needs no [`SeekService`]: `resolver` does the searches, on `runtime`.
+    #[must_use]
+    pub fn from_resolver(resolver: Arc<dyn RangeResolver>, readers: ReaderPoolHandle, runtime: Handle) -> Self {
+        Self { runtime, readers, jobs: JobSender::disconnected(), memory: Arc::default(), resolver: Some(resolver) }
+    }
+
     /// Returns the log of the stream with the journal id `stream`.
     #[must_use]
     pub fn log(&self, stream: u32, counters: &Arc<StreamCounters>) -> StreamLog {

@@ -92,6 +92,8 @@ pub struct PubSubSessionHandler {
     too_large_log: LogRateLimiter,
     pub(super) drop_log: DropLogLimiter,
     pub(super) refusals: PendingRefusals,
+    /// Subscribers that requested progress messages. Entries may be up to a second stale.
+    pub(super) progress_subscribers: Vec<ConnId>,
     job_batch: WriterJobBatch,
 }
 
@@ -128,6 +130,7 @@ impl PubSubSessionHandler {
             backpressured_streams: Vec::new(),
             conflated_bytes: 0,
             refusals: PendingRefusals::default(),
+            progress_subscribers: Vec::new(),
         };
         app.refresh_streams();
         app
@@ -218,6 +221,10 @@ impl PubSubSessionHandler {
         if let Some(stream) = self.streams.find(&target.name) {
             return Ok(Arc::clone(stream));
         }
+        // The stream was removed after the upgrade was routed. Only the upstream server can say that it does not exist.
+        if self.context.relay.is_some() {
+            return Err(WebSocketCloseReason::UpstreamUnavailable);
+        }
         if self.streams.is_reserved(&target.name) {
             return Err(WebSocketCloseReason::StreamStopping);
         }
@@ -264,22 +271,13 @@ impl PubSubSessionHandler {
 
     /// Requests that a stream's new rows be delivered to this shard, unless that is already requested.
     pub(super) fn request_blocks(&mut self, engine: &mut PubSubShardEngine, stream: u32) {
-        let shard = self.context.shard;
         let hub = &mut self.hubs[stream as usize];
         if hub.interest != ShardSubscriptionStatus::Off {
             return;
         }
         hub.interest = ShardSubscriptionStatus::Requested;
-        if hub.stream.durable() {
-            self.submit_job(engine, WriterJob::SetInterest { stream, shard, on: true });
-        } else if hub.stream.home_shard == shard {
+        if !self.send_interest(engine, stream, true) {
             self.on_interest_confirmed(engine, stream, None);
-        } else {
-            self.send_to_shard(
-                self.hubs[stream as usize].stream.home_shard,
-                SessionInboxMessage::Interest { stream, shard, on: true },
-                0,
-            );
         }
     }
 
@@ -541,6 +539,7 @@ impl App for PubSubSessionHandler {
         self.remove_unused_filters(engine);
         self.measure_backpressured(engine);
         self.measure_lag(engine);
+        self.report_progress(engine);
         self.close_expired_sessions(engine);
         self.conflated_bytes = self.hubs.iter().map(StreamFanoutHub::conflated_bytes).sum::<usize>() as u64;
     }

@@ -9,6 +9,7 @@ use streamcast_shards::{ShardCommand, ShardInboxSender};
 use streamcast_sys::BrokerTelemetry;
 
 use crate::message::SessionInboxMessage;
+use crate::relay::RelayInterestSender;
 use crate::stream_table::SharedServedStreams;
 
 /// Returns whether another replication group serves the stream with this name.
@@ -36,6 +37,8 @@ pub struct SessionDependencies {
     pub hands_off_upgrades: bool,
     /// Selects the upgrade requests that the HTTP server forwards to another group; `None` if there is no other.
     pub is_foreign_stream: Option<ForeignStreamCheck>,
+    /// Set on a relay, whose shards serve only the subscribers of streams that it already receives.
+    pub relay: Option<RelayInterestSender>,
     /// Whether to accept permessage-deflate offers from subscribers.
     pub compression: bool,
     /// Memory limit for the filters of all subscribers on the shard, in bytes.

@@ -161,6 +161,12 @@ impl PubSubSessionHandler {
         if self.context.hands_off_upgrades || self.context.telemetry.replication.is_follower.load(Acquire) {
             return UpgradeDecision::HandOff;
         }
+        if self.context.relay.is_some() {
+            let (stream, publish) = target_access(&head.target);
+            if publish || self.streams.find(&stream).is_none() {
+                return UpgradeDecision::HandOff;
+            }
+        }
         if let Some(is_foreign) = &self.context.is_foreign_stream {
             let path = head.target.split(|byte| *byte == b'?').next().unwrap_or_default();
             if is_foreign(percent_decode(path, false).trim_start_matches('/')) {

@@ -36,6 +36,7 @@ impl PubSubSessionHandler {
         let is_node_affected =
             self.stopping || replication.is_unavailable.load(Relaxed) || replication.is_follower.load(Relaxed);
         match self.is_replicated() && is_node_affected {
+            _ if self.context.relay.is_some() => WebSocketCloseReason::UpstreamUnavailable,
             true => WebSocketCloseReason::LeaderUnavailable,
             false => WebSocketCloseReason::StreamStopping,
         }

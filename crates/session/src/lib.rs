@@ -56,6 +56,7 @@ mod output;
 mod periodic;
 mod publisher;
 mod quotas;
+mod relay;
 mod stopping;
 mod stream_table;
 mod subscriber;
@@ -73,6 +74,7 @@ pub use message::{
     GlobalConnectionId, LIVE_ORIGIN_NONE, LiveRowTap, NonDurableRowBatch, SessionInboxMessage, send_commit,
 };
 pub use publisher::PublisherSession;
+pub use relay::{RelayInterestSender, ShardInterest};
 pub use stream_table::{
     BrokerPublishLimits, SCHEMA_MEMORY_FACTOR, ServedStream, ServedStreamsSnapshot, SharedServedStreams,
     StreamSettings, WriterQueueWaitList, load_end_offset,

@@ -3,11 +3,8 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use streamcast_journal::WriterJob;
-
 use crate::app::{PubSubSessionHandler, PubSubShardEngine};
 use crate::hub::ShardSubscriptionStatus;
-use crate::message::SessionInboxMessage;
 
 /// Time budget for removing unused filters in one loop iteration.
 const FILTER_CLEANUP_BUDGET: Duration = Duration::from_micros(200);
@@ -35,7 +32,6 @@ impl PubSubSessionHandler {
     /// Removes feeds without subscribers, and stops this shard from receiving the new rows of streams that it no longer
     /// has subscribers for. Runs once per second.
     pub(super) fn clean_up_streams(&mut self, engine: &mut PubSubShardEngine) {
-        let shard = self.context.shard;
         self.feed_budget.tick();
         for index in 0..self.hubs.len() {
             let lagging = self.hubs[index].send_conflated(engine, false);
@@ -45,15 +41,8 @@ impl PubSubSessionHandler {
             if !is_idle {
                 continue;
             }
-            let hub = &mut self.hubs[index];
-            hub.interest = ShardSubscriptionStatus::Off;
-            let stream = index as u32;
-            if hub.stream.durable() {
-                self.submit_job(engine, WriterJob::SetInterest { stream, shard, on: false });
-            } else if hub.stream.home_shard != shard {
-                let home = hub.stream.home_shard;
-                self.send_to_shard(home, SessionInboxMessage::Interest { stream, shard, on: false }, 0);
-            }
+            self.hubs[index].interest = ShardSubscriptionStatus::Off;
+            self.send_interest(engine, index as u32, false);
         }
     }
 

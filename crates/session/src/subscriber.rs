@@ -55,6 +55,7 @@ pub struct SubscriberSession {
     offset: Option<OffsetQueryParam>,
     range: Option<Box<RangeState>>,
     heartbeat_s: Option<u8>,
+    wants_progress: bool,
     phase: SubscriberPhase,
     counted: bool,
     /// Whether the subscriber was dropped and already counted as closed. The connection may stay open for a minute to
@@ -153,6 +154,11 @@ impl SubscriberSession {
         self.conflate.is_some()
     }
 
+    /// Whether delivery has started, and the stream has not stopped.
+    pub(super) fn is_attached(&self) -> bool {
+        self.counted
+    }
+
     /// Removes the subscriber from the stream's count, so that stopping the stream need not wait for the peer to close.
     pub(super) fn detach_from_stream(&mut self) {
         if std::mem::take(&mut self.counted) {
@@ -193,7 +199,7 @@ impl PubSubSessionHandler {
         if let Some(position) = self.handover.position(id) {
             position.apply_to(&mut target);
         }
-        let RequestTarget { offset, range, filter, conflate, columns, format, heartbeat_s, .. } = target;
+        let RequestTarget { offset, range, filter, conflate, columns, format, heartbeat_s, progress, .. } = target;
         let mut selector = feed_selector(
             &mut self.hubs[stream.index as usize],
             filter.as_ref(),
@@ -230,6 +236,7 @@ impl PubSubSessionHandler {
                 offset,
                 range: RangeState::new(range),
                 heartbeat_s,
+                wants_progress: progress,
                 phase,
                 counted: false,
                 is_dropped: false,
@@ -237,6 +244,7 @@ impl PubSubSessionHandler {
             };
             *session = ConnectionSession::Subscriber(Box::new(subscriber));
             self.hubs[index as usize].subscribers.insert(id);
+            self.progress_subscribers.extend(progress.then_some(id));
         }
         if self.hubs[index as usize].interest == ShardSubscriptionStatus::On {
             self.attach(engine, id);
@@ -296,6 +304,10 @@ impl PubSubSessionHandler {
             // The leader may have the rows, and gets the client's next attempt.
             _ if session.stream.is_replica => self.refuse(engine, id, &WebSocketCloseReason::LeaderUnavailable),
             ReplayDecision::Refuse(refusal) => self.refuse(engine, id, &refusal_close_reason(refusal)),
+            ReplayDecision::Failed(detail) if session.stream.is_relayed() => {
+                tracing::debug!(detail, "cannot start a replay upstream");
+                self.refuse(engine, id, &WebSocketCloseReason::UpstreamUnavailable);
+            }
             ReplayDecision::Failed(detail) => {
                 tracing::error!(detail, "replay read failed");
                 self.close(engine, id, &WebSocketCloseReason::InternalError);
@@ -314,8 +326,7 @@ impl PubSubSessionHandler {
             let detail = format!("rows below offset {fitting} may not fit the current Arrow schema; use JSON");
             return self.refuse(engine, id, &WebSocketCloseReason::BadRequest { detail });
         }
-        let hub = &mut self.hubs[session.stream.index as usize];
-        let frontier = hub.frontier;
+        let frontier = self.hubs[session.stream.index as usize].frontier;
         let limit = session.replay_limit();
         let replay = start.zip(limit.or(frontier));
         // Clients may wait for the row just before the end offset in the greeting. So exclude trailing holes, where no
@@ -355,8 +366,13 @@ impl PubSubSessionHandler {
             }),
             _ => SubscriberPhase::Live,
         };
-        let selector = session.selector.clone();
+        let (selector, index, wants_progress) =
+            (session.selector.clone(), session.stream.index, session.wants_progress);
         greeting.queue(engine, id, is_resumed);
+        if wants_progress {
+            self.send_progress(engine, id);
+        }
+        let hub = &mut self.hubs[index as usize];
         if limit.is_none() {
             let feed = hub.feed(engine, &selector);
             engine.subscribe(id, feed, !empty);

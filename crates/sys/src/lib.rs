@@ -20,6 +20,7 @@ mod failpoints;
 mod histogram;
 mod memory_budget;
 mod pem;
+mod relay_counters;
 mod replication_counters;
 mod runtime;
 mod shared_core;
@@ -48,6 +49,7 @@ pub use memory_budget::{BudgetReservation, MemoryConsumer, SharedMemoryBudget, W
 pub use pem::{
     KeyPairError, PemFileError, TlsConfigError, add_trust_anchors, load_certificates, parse_certificates, read_pem_file,
 };
+pub use relay_counters::{RelayCounters, UpstreamLinkStatus};
 pub use replication_counters::ReplicationCounters;
 pub use runtime::{TypeErasedBlockingTask, TypeErasedResult, block_on, spawn_blocking};
 pub use shared_core::ShardWriterYieldFlags;

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 use crate::disk::DiskCounters;
 use crate::histogram::Log2Histogram;
 use crate::memory_budget::SharedMemoryBudget;
+use crate::relay_counters::{RelayCounters, UpstreamLinkStatus};
 use crate::replication_counters::ReplicationCounters;
 use crate::subscriber_lag::SubscriberLagState;
 
@@ -110,6 +111,8 @@ pub struct BrokerTelemetry {
     pub memory: Arc<SharedMemoryBudget>,
     /// Progress of the replication log.
     pub replication: ReplicationCounters,
+    /// Upstream connections of a relay.
+    pub relay: RelayCounters,
     /// Effective connection limit, after applying the file descriptor limit.
     pub max_connections: AtomicU64,
     /// Whether the last reload of policy and certificates failed or is still running.
@@ -130,6 +133,7 @@ impl BrokerTelemetry {
             disk: DiskCounters::default(),
             memory: Arc::default(),
             replication: ReplicationCounters::default(),
+            relay: RelayCounters::default(),
             max_connections: AtomicU64::new(0),
             is_reload_unfinished: AtomicBool::new(false),
             panic_monitor: PanicMonitor::default(),
@@ -206,6 +210,8 @@ pub struct StreamCounters {
     pub lake: StreamTableMetrics,
     /// Metrics of the index of the latest row per key.
     pub key_index: KeyIndexMetrics,
+    /// Set if the stream is relayed.
+    pub upstream: Option<Arc<UpstreamLinkStatus>>,
 }
 
 /// Metrics of one stream's key index. They are zero for a stream without a key.
@@ -357,7 +363,14 @@ impl StreamCounters {
             lag: SubscriberLagState::default(),
             lake: StreamTableMetrics::default(),
             key_index: KeyIndexMetrics::default(),
+            upstream: None,
         }
+    }
+
+    /// Marks the stream as relayed.
+    #[must_use]
+    pub fn with_upstream(self, link: Arc<UpstreamLinkStatus>) -> Self {
+        Self { upstream: Some(link), ..self }
     }
 
     /// Records that the offsets in `rows_end..end`, at the end of the stream, were erased or skipped.

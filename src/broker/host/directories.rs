@@ -38,7 +38,7 @@ fn directories(config: &BrokerConfig) -> impl Iterator<Item = ConfiguredDirector
         };
         Some(ConfiguredDirectory { key: ConfigKey::stream(&stream.name, field), path, role })
     });
-    std::iter::once(root).chain(stream_directories)
+    (!config.is_relay()).then_some(root).into_iter().chain(stream_directories)
 }
 
 /// Returns `path` if it is a directory, otherwise its nearest existing ancestor.

@@ -167,7 +167,7 @@ impl ReplicationState {
         let AdvertisedUrls { url, control_url } = AdvertisedUrls::of_node(&leader.node);
         let is_silent =
             progress.last_record_at.is_some_and(|at| at.elapsed() > self.heartbeat_interval * SILENT_HEARTBEATS);
-        Some((Upstream { urls: vec![url], control_url, term: leader.term.subscribe() }, is_silent))
+        Some((Upstream { urls: vec![url], control_url, term: leader.term.subscribe(), trust: None }, is_silent))
     }
 
     /// Asks the broker to release the log to `successor`, unless that is this node. Returns the status before, or `None`

@@ -13,7 +13,7 @@ use crate::broker::replication::{NodeError, NodeEvent};
 use crate::config::StreamConfig;
 
 /// Interval at which a serving broker checks its threads, its data root and the system clock.
-const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Interval at which a replicated broker checks for a change of its role.
 const ROLE_CHECK_INTERVAL: Duration = Duration::from_millis(20);

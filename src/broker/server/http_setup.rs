@@ -10,13 +10,15 @@ use streamcast_api::{
     start_http_server,
 };
 use streamcast_auth::{AuthAction, Authenticator};
+use streamcast_proto::RowBatch;
 use streamcast_session::{
-    EstablishedTlsSession, KernelTls, ReloadableTlsConfig, SessionInboxMessage, WebSocketAdmission,
+    EstablishedTlsSession, KernelTls, LIVE_ORIGIN_NONE, NonDurableRowBatch, ReloadableTlsConfig, SessionInboxMessage,
+    WebSocketAdmission,
 };
 use streamcast_shards::{
-    ConnectionLimit, HttpHandoffCallback, ShardCommand, ShardHandle, UpgradeRequest, choose_shard,
+    ConnectionLimit, HttpHandoffCallback, ShardCommand, ShardHandle, ShardInboxSender, UpgradeRequest, choose_shard,
 };
-use streamcast_sys::{BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment};
+use streamcast_sys::{BackgroundNiceLevel, BrokerTelemetry, ThreadCpuAssignment, now_us};
 
 use super::enter_background;
 use crate::broker::embed::BrokerServices;
@@ -34,7 +36,7 @@ const BLOCKED_MEMORY_DIVISOR: u64 = 16;
 /// Least memory for those connections, enough for 64 slow downloads.
 const MIN_BLOCKED_BYTES: usize = 16 << 20;
 
-/// Starts the HTTP server. Connections that it upgrades to WebSockets are sent to a shard.
+/// Starts the HTTP server. Connections that it upgrades to WebSockets are sent to a shard. A relay has no `services`.
 pub(super) fn start_http(
     config: &BrokerConfig,
     registry: &StreamRegistry,
@@ -42,7 +44,7 @@ pub(super) fn start_http(
     plan: &ThreadCpuAssignment,
     peers: &[ShardHandle<SessionInboxMessage>],
     (authenticator, certificates, ktls): (&Authenticator, &Option<ReloadableTlsConfig>, Option<KernelTls>),
-    (services, host, router): (&BrokerServices, &HostHttpSettings, Option<Arc<dyn RequestRouter>>),
+    (services, host, router): (Option<&BrokerServices>, &HostHttpSettings, Option<Arc<dyn RequestRouter>>),
 ) -> Result<HttpServerHandle, BrokerError> {
     let counts: Vec<_> = peers.iter().map(|peer| Arc::clone(&peer.connections)).collect();
     let connection_limit =
@@ -89,9 +91,9 @@ pub(super) fn start_http(
         stats_path: config.stats.path().map(str::to_owned),
         registry: registry.clone(),
         has_control_listener: config.control_listen.is_some(),
-        batches: Some(Arc::clone(&services.admin.batches)),
-        sql: services.sql.clone(),
-        admin: Some(services.admin.clone()),
+        batches: services.map(|services| Arc::clone(&services.admin.batches)),
+        sql: services.and_then(|services| services.sql.clone()),
+        admin: services.map(|services| services.admin.clone() as _),
         // The console is not served by a program that has its own routes or a path prefix.
         console: host.path_prefix.is_none() && host.routes.is_none(),
         host: host.clone(),
@@ -118,4 +120,18 @@ pub(super) fn handoff(http: &HttpServerHandle) -> HttpHandoffCallback {
             tracing::debug!(%error, "HTTP connection rejected");
         }
     })
+}
+
+/// Starts publishing telemetry samples to the console's stream, which has the index `stream` and is ordered by `shard`.
+pub(super) fn start_console_sampler(
+    http: &HttpServerHandle,
+    shard: ShardInboxSender<ShardCommand<SessionInboxMessage>>,
+    stream: u32,
+) {
+    http.start_sampler(move |mut row| {
+        row.push(b'\n');
+        let rows = RowBatch { ends: vec![row.len() as u32], body: row };
+        let live = NonDurableRowBatch { stream, origin: LIVE_ORIGIN_NONE, rows, ts_us: now_us() };
+        shard.send(ShardCommand::App(SessionInboxMessage::Live(live)), 0);
+    });
 }

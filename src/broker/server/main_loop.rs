@@ -13,6 +13,7 @@ use streamcast_journal::JournalError;
 use streamcast_proto::DiagnosticDisplayExt as _;
 use streamcast_sys::failpoint;
 
+use super::relay::RunningRelay;
 use super::reload::{ConfigLoader, Reloader};
 use super::upgrade::PreparedUpgrade;
 use super::{RetainedListeners, RunningBroker};
@@ -49,6 +50,9 @@ pub(crate) fn serve(
     load_config: ConfigLoader,
     has_config_file: bool,
 ) -> Result<(), BrokerError> {
+    if config.is_relay() {
+        return serve_relay(config);
+    }
     let mut handover = Handover::inherit()?;
     directories::restrict_umask();
     // Without a policy, every user of this host can read the rows through the broker anyway.
@@ -106,6 +110,23 @@ fn announce_ready(broker: &RunningBroker) {
     let control = broker.control_address().map(|address| format!("control API on {scheme}://{address}\n"));
     announce(&lines.chain(control).collect::<String>());
     notify::notify(NotifyState::Ready);
+}
+
+/// Runs a relay until SIGTERM or SIGINT. SIGHUP reloads the policy and the certificates.
+fn serve_relay(config: &BrokerConfig) -> Result<(), BrokerError> {
+    let mut events = MainLoopEvents::start(false)?;
+    let relay = RunningRelay::start(config)?;
+    events.is_serving.store(true, SeqCst);
+    announce(&relay.urls.iter().map(|url| format!("streamcast-uring listens on {url}\n")).collect::<String>());
+    notify::notify(NotifyState::Ready);
+    relay.supervise(|timeout| {
+        if std::mem::take(&mut events.is_reload_due) {
+            relay.reload();
+        }
+        events.wait(timeout, None)
+    });
+    notify::notify(NotifyState::Stopping);
+    relay.stop()
 }
 
 /// Whether a restart may have failed because of the network or another node.

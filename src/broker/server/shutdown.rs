@@ -14,7 +14,7 @@ use streamcast_shards::{ShardCommand, ShardHandle};
 use super::{BrokerError, ReplicationNode, RunningBroker, join_shards};
 
 /// Interval at which shutdown polls for remaining connections.
-const STOP_POLL: Duration = Duration::from_millis(2);
+pub(super) const STOP_POLL: Duration = Duration::from_millis(2);
 
 /// Time that in-flight HTTP requests get at the end of shutdown.
 pub(super) const HTTP_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -184,7 +184,7 @@ fn checkpoint_catalog_until_done(lake: &TableMaintenanceService) {
     }
 }
 
-fn close_listener(peer: &ShardHandle<SessionInboxMessage>) -> mpsc::Receiver<()> {
+pub(super) fn close_listener(peer: &ShardHandle<SessionInboxMessage>) -> mpsc::Receiver<()> {
     let (done, closed) = mpsc::channel();
     peer.inbox.send_urgent(ShardCommand::CloseListener(done));
     closed

@@ -17,6 +17,7 @@ pub(super) mod migrate;
 pub(super) mod publish;
 pub(super) mod publishers;
 pub(super) mod query;
+pub(super) mod relay;
 pub(super) mod restore;
 pub(super) mod retain;
 pub(super) mod retire;

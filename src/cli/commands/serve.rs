@@ -12,7 +12,8 @@ use crate::cli::help::examples;
 use crate::cli::options::{ConfigOverrideCliArgs, start_logging};
 use crate::cli::print::{pluralize, print_stderr, print_stdout};
 use crate::config::{
-    BrokerConfig, ConfigError, ConfigFile, ConfigValueError, EXAMPLE_CONFIG, SlowSubscriberPolicy, StreamConfig,
+    BrokerConfig, ConfigError, ConfigFile, ConfigValueError, EXAMPLE_CONFIG, RelayConfig, SlowSubscriberPolicy,
+    StreamConfig,
 };
 
 /// Run the broker (the default command)
@@ -39,8 +40,8 @@ pub(crate) struct ServeCommandArgs {
     print_config: bool,
 }
 
-/// Runs `serve` until the broker shuts down.
-pub(crate) fn run(args: ServeCommandArgs) -> CliResult {
+/// Runs `serve` until the broker shuts down. `relay` is added to the file's `[[relay]]` sections.
+pub(crate) fn run(args: ServeCommandArgs, relay: Option<RelayConfig>) -> CliResult {
     if args.print_config {
         return print_stdout(EXAMPLE_CONFIG);
     }
@@ -50,6 +51,7 @@ pub(crate) fn run(args: ServeCommandArgs) -> CliResult {
         .map_err(CliExitCode::config)?;
     let mut config = file.as_ref().map(ConfigFile::config).cloned().unwrap_or_default();
     args.overrides.clone().apply(&mut config);
+    config.relays.extend(relay);
     let locate = |error: ConfigValueError| {
         file.as_ref().and_then(|file| file.locate(&error, &config)).unwrap_or_else(|| ConfigError::new(&error))
     };
@@ -108,6 +110,12 @@ fn describe(config: &BrokerConfig, file: Option<&Path>, cores: &str) -> String {
         format!("{:<12}{}", "streams", config.streams.len()),
     ];
     lines.extend(config.streams.iter().map(|stream| format!("  {:<20} {}", stream.name, describe_stream(stream))));
+    if config.is_relay() {
+        lines.retain(|line| !line.starts_with("root") && !line.starts_with("streams"));
+    }
+    for RelayConfig { streams, upstream, .. } in &config.relays {
+        lines.push(format!("{:<12}{} from {}", "relay", streams.join(", "), upstream.join(", ")));
+    }
     lines.join("\n") + "\n"
 }
 

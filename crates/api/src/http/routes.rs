@@ -176,7 +176,8 @@ impl HttpRequestDispatcher {
             return text(StatusCode::NOT_IMPLEMENTED, "unsupported Transfer-Encoding; only chunked is supported\n");
         }
         accept_forwarded(&mut request, &self.settings.authenticator);
-        if self.settings.router.is_some() || self.settings.authenticator.group_secret().is_some() {
+        let is_in_group = self.settings.router.is_some() || self.settings.authenticator.group_secret().is_some();
+        if is_in_group && !self.is_edge() {
             match Box::pin(self.route(request)).await {
                 ControlFlow::Break(response) => return response,
                 ControlFlow::Continue(local) => request = local,
@@ -245,6 +246,12 @@ impl HttpRequestDispatcher {
     }
 
     async fn serve(&self, mut request: Request<DrainableBody>, caller: AuthenticatedHttpCaller) -> Response<Body> {
+        if self.is_edge() {
+            match Box::pin(self.route_at_edge(request, &caller)).await {
+                ControlFlow::Break(response) => return response,
+                ControlFlow::Continue(local) => request = local,
+            }
+        }
         if upgrade::is_websocket_upgrade(&request) {
             return upgrade::respond(request, &caller, &self.settings);
         }
@@ -433,6 +440,9 @@ impl HttpRequestDispatcher {
         let status = match readiness {
             BrokerReadiness::Ready if self.telemetry.replication.is_unavailable.load(Relaxed) => {
                 return json(StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"log_unavailable"}"#.to_owned());
+            }
+            BrokerReadiness::Ready if self.telemetry.relay.stale_streams() > 0 => {
+                return json(StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"upstream_unavailable"}"#.to_owned());
             }
             // A broker that still owns a stream must stay in its load balancer. One that has been replaced must not.
             BrokerReadiness::Ready if fenced > 0 => {

@@ -1,10 +1,14 @@
 //! The decision whether this node or another one serves a request.
 
+use std::path::Path;
+use std::sync::Arc;
+
 use futures_util::future::BoxFuture;
-use streamcast_proto::RequestTarget;
+use streamcast_proto::{RequestTarget, WebSocketCloseReason};
+use streamcast_sys::{TlsConfigError, tls_client_config};
 use tokio::sync::watch;
 
-/// Routes the requests of a replicated broker. Health checks, metrics and the console are never routed.
+/// Routes the requests of a replicated broker or a relay. Health checks, metrics and the console are never routed.
 pub trait RequestRouter: Send + Sync {
     /// Decides which node serves `request`. May wait a few seconds for a leader to be elected.
     fn route<'a>(&'a self, request: RoutedRequest<'a>) -> BoxFuture<'a, Route>;
@@ -12,6 +16,11 @@ pub trait RequestRouter: Send + Sync {
     /// Resolves to whether this node still led its group at some time after the call. A node that was deposed without
     /// knowing it must not refuse a request because of its outdated state.
     fn confirm_leadership(&self) -> BoxFuture<'_, bool>;
+
+    /// Whether this server has a policy of its own, which a request must satisfy before it is routed.
+    fn is_edge(&self) -> bool {
+        false
+    }
 }
 
 /// The part of a request that determines its [`Route`].
@@ -32,6 +41,8 @@ pub enum Route {
     Forward(Upstream),
     /// No node at present. The client gets 503, or for a WebSocket 101 and then close code 1013.
     Unavailable,
+    /// No node. A WebSocket gets 101 and then this close frame, and any other request gets 404.
+    Refuse(WebSocketCloseReason),
 }
 
 /// The destination of a forwarded request.
@@ -43,4 +54,20 @@ pub struct Upstream {
     pub control_url: Option<String>,
     /// Forwarded connections are closed when the sender is dropped, because the destination no longer leads.
     pub term: watch::Receiver<()>,
+    /// Trusted issuers of the destination's certificate; `None` for those of this node's own group.
+    pub trust: Option<UpstreamTrust>,
+}
+
+/// The system's root certificates, plus those of an optional CA file.
+#[derive(Debug, Clone)]
+pub struct UpstreamTrust(pub(crate) Arc<rustls::ClientConfig>);
+
+impl UpstreamTrust {
+    /// Loads the certificates.
+    ///
+    /// # Errors
+    /// Fails if `ca` is unreadable or contains no certificate.
+    pub fn load(ca: Option<&Path>) -> Result<Self, TlsConfigError> {
+        Ok(Self(Arc::new(tls_client_config(ca)?)))
+    }
 }

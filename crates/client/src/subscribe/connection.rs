@@ -1,6 +1,6 @@
 //! A single subscriber connection.
 
-use streamcast_proto::{DecodedRow, GreetingFrame};
+use streamcast_proto::{DecodedRow, GreetingFrame, StreamProgress};
 use tokio_tungstenite::tungstenite::Utf8Bytes;
 
 use crate::address::StreamAddress;
@@ -9,6 +9,15 @@ use crate::error::ClientError;
 
 /// A row frame received from the broker.
 pub type RowFrame = DecodedRow<Utf8Bytes>;
+
+/// A message to a subscriber whose URL has the `progress` parameter (docs/reference/protocol.md#progress).
+#[derive(Debug)]
+pub enum SubscriberMessage {
+    /// A row.
+    Row(RowFrame),
+    /// The state of the stream.
+    Progress(StreamProgress),
+}
 
 /// A WebSocket connection that receives a stream's rows in offset order. It does not reconnect.
 pub struct SubscriberConnection {
@@ -51,6 +60,20 @@ impl SubscriberConnection {
         let row = RowFrame::parse(self.connection.next().await?)?;
         self.check_order(row.offset)?;
         Ok(row)
+    }
+
+    /// Receives the next row or progress message. Cancel-safe.
+    ///
+    /// # Errors
+    /// As for [`Self::next`].
+    pub async fn next_message(&mut self) -> Result<SubscriberMessage, ClientError> {
+        let text = self.connection.next().await?;
+        if text.starts_with('{') {
+            return Ok(SubscriberMessage::Progress(StreamProgress::parse(&text)?));
+        }
+        let row = RowFrame::parse(text)?;
+        self.check_order(row.offset)?;
+        Ok(SubscriberMessage::Row(row))
     }
 
     /// Receives the next batch of a subscription with `format=arrow`. Cancel-safe.

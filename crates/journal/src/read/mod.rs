@@ -14,3 +14,4 @@ pub(crate) mod pool;
 pub(crate) mod request;
 pub(crate) mod row_reader;
 mod scan;
+pub(crate) mod source;

@@ -5,7 +5,7 @@ use std::sync::Weak;
 use rusqlite::Connection;
 
 use super::archive::RowArchive;
-use super::encoder::{PageEncoder, RowPage};
+use super::encoder::{PageEncodeError, PageEncoder, RowPage, StoredRow};
 use super::page::{self, PageExtent, PageReadError, ReplayPageQuery};
 use super::page_cache::ReplayPageCache;
 use super::request::{RemainingResponseLimits, ReplayFilter, ReplayPage, ReplayPageRequest};
@@ -54,6 +54,12 @@ pub(crate) trait PageJob: Send {
         query: &ReplayPageQuery<'_>,
     ) -> Result<Option<PageExtent>, PageReadError>;
 
+    /// Adds a row that the caller has read; see [`PageEncoder::push`].
+    fn push(&mut self, row: StoredRow<'_>, max_bytes: usize) -> bool;
+
+    /// Completes the page of the rows that were pushed.
+    fn finish(&mut self) -> Result<(), PageEncodeError>;
+
     /// Passes the page that was read, or the reason for a failure, to the callback.
     fn reply(self: Box<Self>, outcome: Result<PageExtent, String>);
 }
@@ -73,6 +79,15 @@ impl<E: PageEncoder> PageJob for EncodingJob<E> {
         let Some((page, extent)) = read_page(source, query, &mut self.encoder)? else { return Ok(None) };
         self.page = Some(page);
         Ok(Some(extent))
+    }
+
+    fn push(&mut self, row: StoredRow<'_>, max_bytes: usize) -> bool {
+        self.encoder.push(row, max_bytes)
+    }
+
+    fn finish(&mut self) -> Result<(), PageEncodeError> {
+        self.page = Some(self.encoder.finish()?);
+        Ok(())
     }
 
     fn reply(self: Box<Self>, outcome: Result<PageExtent, String>) {

@@ -26,6 +26,7 @@ use super::page::{self, PageReadError};
 use super::page_cache::{CACHE_TTL, ReplayPageCache};
 use super::page_job::{PageSource, QueuedPageRequest};
 use super::request::ReplayPageRequest;
+use super::source::{PendingPage, ReplaySource};
 use crate::error::JournalError;
 use crate::storage::database;
 
@@ -65,6 +66,9 @@ const SHARED_READ_LOOKAHEAD: usize = 1_024;
 
 /// Error text for requests that arrive after shutdown has begun.
 const CLOSED_MESSAGE: &str = "the journal is closed";
+
+/// Error text for requests beyond [`MAX_QUEUED_READS`].
+const OVERLOADED_MESSAGE: &str = "too many queued replay requests";
 
 /// A request in the queue of the reader pool.
 enum ReaderRequest {
@@ -208,11 +212,17 @@ impl std::fmt::Debug for ReaderPool {
     }
 }
 
-/// Cloneable, non-blocking handle for submitting requests to a [`ReaderPool`].
+/// Cloneable, non-blocking handle for submitting requests to a [`ReaderPool`] or a [`ReplaySource`].
 #[derive(Clone)]
 pub struct ReaderPoolHandle {
-    requests: Sender<ReaderRequest>,
+    backend: ReaderBackend,
     waiting: Arc<AtomicUsize>,
+}
+
+#[derive(Clone)]
+enum ReaderBackend {
+    Pool(Sender<ReaderRequest>),
+    Source(Arc<dyn ReplaySource>),
 }
 
 impl std::fmt::Debug for ReaderPoolHandle {
@@ -238,7 +248,7 @@ impl ReaderPool {
         let (to_remote, remote_queue) = ReaderRequestQueue::shared(Arc::downgrade(&queue));
         let waiting = Arc::clone(&telemetry.writer.replay_waiting_requests);
         let closing = Arc::new(AtomicBool::new(false));
-        let handle = ReaderPoolHandle { requests, waiting: Arc::clone(&waiting) };
+        let handle = ReaderPoolHandle { backend: ReaderBackend::Pool(requests), waiting: Arc::clone(&waiting) };
         let mut readers =
             Self { handle, threads: Vec::new(), remote_threads: Vec::new(), closing: Arc::clone(&closing) };
         let cache = Arc::new(ReplayPageCache::new(Arc::clone(&telemetry)));
@@ -314,6 +324,13 @@ fn wait_for_exit(threads: &[JoinHandle<()>], timeout: Duration) -> bool {
 }
 
 impl ReaderPoolHandle {
+    /// Creates a handle whose requests go to `source`, which counts the unanswered ones in `waiting`. It has no erasure
+    /// markers.
+    #[must_use]
+    pub fn from_source(source: Arc<dyn ReplaySource>, waiting: Arc<AtomicUsize>) -> Self {
+        Self { backend: ReaderBackend::Source(source), waiting }
+    }
+
     /// Resolves the start offset of a replay (docs/reference/protocol.md, "Replay") and calls `reply` once, normally on
     /// a reader thread. Dropping the returned token cancels the lookup, which may have to sum over all holes.
     #[must_use]
@@ -345,13 +362,27 @@ impl ReaderPoolHandle {
     }
 
     fn send(&self, request: ReaderRequest) {
+        match (&self.backend, request) {
+            (ReaderBackend::Pool(requests), request) => self.enqueue(requests, request),
+            (ReaderBackend::Source(_), request) if self.waiting.load(Relaxed) >= MAX_QUEUED_READS => {
+                reject(request, OVERLOADED_MESSAGE);
+            }
+            (ReaderBackend::Source(source), ReaderRequest::Resolve { stream, request, requester, reply }) => {
+                source.resolve(stream, request, requester, reply);
+            }
+            (ReaderBackend::Source(source), ReaderRequest::Page(page)) => source.read(PendingPage(page)),
+            (ReaderBackend::Source(_), request) => reject(request, "there is no journal"),
+        }
+    }
+
+    fn enqueue(&self, requests: &Sender<ReaderRequest>, request: ReaderRequest) {
         let waiting = self.waiting.fetch_add(1, Relaxed);
         if waiting >= MAX_QUEUED_READS && !matches!(request, ReaderRequest::Stop) {
             self.waiting.fetch_sub(1, Relaxed);
-            reject(request, "too many queued replay requests");
+            reject(request, OVERLOADED_MESSAGE);
             return;
         }
-        if let Err(rejected) = self.requests.send(request) {
+        if let Err(rejected) = requests.send(request) {
             reject(rejected.0, CLOSED_MESSAGE);
         }
     }

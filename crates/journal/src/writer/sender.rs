@@ -44,6 +44,12 @@ impl JobSender {
         Self { queue, waker: Arc::new(WriterWaker(core)) }
     }
 
+    /// Creates the sender of a process that has no journal. It returns every job, as if the writer had stopped.
+    #[must_use]
+    pub fn disconnected() -> Self {
+        Self::new(crossbeam_channel::unbounded().0, Arc::default())
+    }
+
     /// Queues `job`. The caller must already have added its rows and bytes to the queue gauges; the writer subtracts
     /// them when the outcome is known.
     ///

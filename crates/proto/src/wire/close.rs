@@ -132,6 +132,8 @@ pub enum WebSocketCloseReason {
     },
     /// The connection needs the leader of a replicated broker, which is unreachable or has changed.
     LeaderUnavailable,
+    /// 1013: a relay cannot get the stream's rows from upstream, or the stream has changed there.
+    UpstreamUnavailable,
 }
 
 impl WebSocketCloseReason {
@@ -149,6 +151,7 @@ impl WebSocketCloseReason {
             WebSocketCloseReason::IncompleteMessage
             | WebSocketCloseReason::FilterMemoryExhausted
             | WebSocketCloseReason::LeaderUnavailable
+            | WebSocketCloseReason::UpstreamUnavailable
             | WebSocketCloseReason::QuotaExceeded { .. }
             | WebSocketCloseReason::TryAgainLater => code::TRY_AGAIN_LATER,
             WebSocketCloseReason::BadRequest { .. } => code::BAD_REQUEST,
@@ -246,6 +249,7 @@ impl WebSocketCloseReason {
                 "connection limit reached or authentication unavailable; retry later".to_owned()
             }
             WebSocketCloseReason::LeaderUnavailable => "leader unavailable; retry later".to_owned(),
+            WebSocketCloseReason::UpstreamUnavailable => "upstream unavailable or changed; retry later".to_owned(),
             WebSocketCloseReason::UntilReached => "until reached".to_owned(),
             WebSocketCloseReason::SnapshotInterrupted => "snapshot interrupted; request it again".to_owned(),
             WebSocketCloseReason::StreamStopping => "stream stopping".to_owned(),

@@ -204,6 +204,9 @@ pub struct GreetingFrame {
     /// Whether the stream is durable (stores its rows) rather than live-only.
     #[serde(default)]
     pub durable: bool,
+    /// Whether several publish frames may share a transaction.
+    #[serde(default)]
+    pub group_commit: bool,
     /// Canonical JSON Schema of the stream, if it has one.
     #[serde(default)]
     pub schema: Option<Value>,
@@ -362,6 +365,7 @@ mod tests {
             end_offset: Some(6),
             replay: Some((2, 6)),
             durable: true,
+            group_commit: false,
             schema: Some(serde_json::json!({})),
             stream_id: Some("id".to_owned()),
             metadata: None,

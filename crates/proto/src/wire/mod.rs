@@ -5,6 +5,7 @@ pub(crate) mod batch;
 pub(crate) mod close;
 pub(crate) mod error;
 pub(crate) mod greeting;
+pub(crate) mod progress;
 pub(crate) mod publish;
 pub(crate) mod range;
 pub(crate) mod reply;

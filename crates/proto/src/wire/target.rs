@@ -74,6 +74,8 @@ pub struct RequestTarget {
     pub format: WireFormat,
     /// Heartbeat interval in seconds, from 1 to 60; `None` for no heartbeats.
     pub heartbeat_s: Option<u8>,
+    /// Whether a subscriber requests [progress messages](crate::StreamProgress).
+    pub progress: bool,
     /// Whether the connection is a publisher rather than a subscriber.
     pub publish: bool,
     /// Exactly-once publisher id.
@@ -110,7 +112,7 @@ pub fn parse_target(raw_target: &[u8]) -> Result<RequestTarget, InvalidRequestTa
     let format = if parameters.format.as_deref() == Some("arrow") { WireFormat::Arrow } else { WireFormat::Json };
     match parameters.check().and_then(|checked| Ok((checked, parameters.range()?, parameters.heartbeat_s()?))) {
         Ok(((offset, filter, conflate), range, heartbeat_s)) => {
-            let QueryParameters { columns, publisher, .. } = parameters;
+            let QueryParameters { columns, progress, publisher, .. } = parameters;
             Ok(RequestTarget {
                 name,
                 offset,
@@ -120,6 +122,7 @@ pub fn parse_target(raw_target: &[u8]) -> Result<RequestTarget, InvalidRequestTa
                 columns,
                 format,
                 heartbeat_s,
+                progress,
                 publish,
                 publisher,
             })
@@ -162,6 +165,7 @@ struct QueryParameters {
     columns: Option<String>,
     format: Option<String>,
     heartbeat_s: Option<String>,
+    progress: bool,
     publish: Option<String>,
     publisher: Option<String>,
     range: Vec<(String, String)>,
@@ -189,6 +193,7 @@ impl QueryParameters {
                 "columns" => parameters.columns = value,
                 "format" => parameters.format = value,
                 "heartbeat_s" => parameters.heartbeat_s = value,
+                "progress" => parameters.progress = true,
                 "publish" => parameters.publish = value,
                 "publisher" => parameters.publisher = value,
                 name if RangeParams::NAMES.contains(&name) => parameters.range.extend(value.map(|value| (key, value))),
@@ -230,6 +235,9 @@ impl QueryParameters {
             }
             if self.columns.is_some() {
                 return Err("publish cannot be combined with columns".to_owned());
+            }
+            if self.progress {
+                return Err("publish cannot be combined with progress".to_owned());
             }
             if self.publisher.as_ref().is_some_and(|id| id.is_empty() || id.len() > MAX_PUBLISHER_ID_BYTES) {
                 return Err(format!("the exactly-once id must have 1 to {MAX_PUBLISHER_ID_BYTES} bytes"));

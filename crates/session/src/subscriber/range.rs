@@ -109,6 +109,7 @@ impl PubSubSessionHandler {
             params: range.params,
             offset: session.offset.take().map(|offset| session.stream.start_position(offset)),
             filter: session.selector.predicate.clone().filter(|_| session.filter.is_some()).map(|filter| filter as _),
+            filter_text: session.filter.as_deref().filter(|_| stream.is_relayed()).map(str::to_owned),
             index: stream.key_index.clone(),
             frontier,
             max_replay: stream.settings.max_replay.filter(|_| self.handover.position(id).is_none()),
@@ -167,6 +168,7 @@ impl PubSubSessionHandler {
                     SeekError::Refused(refusal) => refusal_close_reason(refusal),
                     SeekError::Busy => WebSocketCloseReason::SnapshotInterrupted,
                     SeekError::Stopping => WebSocketCloseReason::StreamStopping,
+                    SeekError::Read(_) if session.stream.is_relayed() => WebSocketCloseReason::UpstreamUnavailable,
                     SeekError::Read(detail) => {
                         tracing::error!(detail, stream = session.stream.name, "replay read failed");
                         WebSocketCloseReason::InternalError

@@ -84,6 +84,10 @@ impl PubSubSessionHandler {
                 tracing::info!(detail, stream = session.stream.name, "a replay must continue on the leader");
                 self.close(engine, id, &WebSocketCloseReason::LeaderUnavailable);
             }
+            ReplayPage::Failed(detail) if session.stream.is_relayed() => {
+                tracing::debug!(detail, stream = session.stream.name, "cannot continue a replay upstream");
+                self.close(engine, id, &WebSocketCloseReason::UpstreamUnavailable);
+            }
             ReplayPage::Failed(detail) => {
                 tracing::error!(detail, stream = session.stream.name, "replay read failed");
                 self.close(engine, id, &WebSocketCloseReason::InternalError);

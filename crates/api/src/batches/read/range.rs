@@ -61,6 +61,7 @@ impl HttpBatchApiBackend {
             params: RangeParams { start: params.start.or(Some(RangeStart::Last(0))), ..params },
             offset: None,
             filter: request.filter.clone(),
+            filter_text: None,
             index: stream.served.key_index.clone(),
             frontier,
             max_replay: None,
@@ -151,7 +152,7 @@ impl HttpBatchApiBackend {
             SeekError::Stopping => self.check_served(stream).err().unwrap_or_else(BatchApiError::not_served),
             SeekError::Read(_) | SeekError::Refused(_) => self.read_failed(stream, &error.to_string()),
             SeekError::TooLarge { .. } => BatchApiError::new(400, "snapshot_too_large", error.to_string()),
-            SeekError::Invalid(_) | SeekError::SearchLimit { .. } | SeekError::NoKey => {
+            SeekError::Invalid(_) | SeekError::Rejected(_) | SeekError::SearchLimit { .. } | SeekError::NoKey => {
                 BatchApiError::invalid(error.to_string())
             }
         }

@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::batches::try_spawn_blocking;
+use crate::http::routing::UpstreamTrust;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -75,6 +76,7 @@ impl NodeConnector {
     pub(super) async fn connect(
         &self,
         base: &Uri,
+        trust: Option<&UpstreamTrust>,
         certificates: Option<&ReloadableTlsConfig>,
     ) -> io::Result<(SendRequest<Body>, ConnectionTask)> {
         let is_tls = base.scheme() == Some(&Scheme::HTTPS);
@@ -89,7 +91,10 @@ impl NodeConnector {
             return start_http(Box::new(socket)).await;
         }
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        let connector = TlsConnector::from(self.tls_config(certificates).await?);
+        let connector = TlsConnector::from(match trust {
+            Some(trust) => Arc::clone(&trust.0),
+            None => self.tls_config(certificates).await?,
+        });
         start_http(Box::new(timeout(TLS_HANDSHAKE_TIMEOUT, connector.connect(name, socket)).await??)).await
     }
 

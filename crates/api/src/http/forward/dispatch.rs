@@ -85,7 +85,7 @@ impl HttpRequestDispatcher {
         }
     }
 
-    fn choose_route<B>(&self, request: &Request<B>) -> impl Future<Output = Route> + use<'_, B> {
+    pub(super) fn choose_route<B>(&self, request: &Request<B>) -> impl Future<Output = Route> + use<'_, B> {
         let (label, uri) = (self.route_label(request), request.uri().clone());
         let is_valid_upgrade = WebSocketUpgradeRejection::of(request).is_some();
         async move {
@@ -106,11 +106,19 @@ impl HttpRequestDispatcher {
         }
     }
 
-    async fn forward(&self, request: Request<Body>, client: &OriginalClient, route: Route) -> Response<Body> {
+    pub(super) async fn forward(
+        &self,
+        request: Request<Body>,
+        client: &OriginalClient,
+        route: Route,
+    ) -> Response<Body> {
         let label = self.route_label(&request);
         let result = match route {
             Route::Forward(upstream) => self.forwarder.forward(self, request, client, upstream).await,
             Route::Local | Route::Unavailable => Err(ForwardError::NoLeader),
+            Route::Refuse(reason) => {
+                return WebSocketUpgradeRejection::of(&request).map_or_else(not_found, |it| it.respond(reason));
+            }
         };
         match result {
             // Official clients give up on any HTTP error. The caller turns 503 into close code 1013.
@@ -132,7 +140,7 @@ fn is_always_local(label: &str) -> bool {
 
 /// Returns the name of the stream that a request to the batch API or the Iceberg catalog addresses. The control and
 /// admin APIs manage only the streams of the node's own group.
-fn named_stream(path: &str) -> Option<String> {
+pub(super) fn named_stream(path: &str) -> Option<String> {
     let Some(rest) = path.strip_prefix(BATCH_API_PREFIX) else { return iceberg_catalog::named_stream(path) };
     let name = percent_decode(rest.split('/').nth(1)?.as_bytes(), false);
     (!name.is_empty() && uuid_from_id(&name).is_none()).then_some(name)

@@ -8,6 +8,7 @@ mod body;
 mod client;
 mod connect;
 mod dispatch;
+mod edge;
 mod error;
 mod proxy;
 mod tunnel;

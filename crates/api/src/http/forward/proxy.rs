@@ -30,12 +30,13 @@ use crate::http::connection::LongLivedResponseMarker;
 use crate::http::connection::activity::ConnectionTimeoutTracker;
 use crate::http::connection::upgrade::is_websocket_upgrade;
 use crate::http::routes::HttpRequestDispatcher;
-use crate::http::routing::Upstream;
+use crate::http::routing::{Upstream, UpstreamTrust};
 use crate::http::settings::HttpSettings;
 use crate::query::QUERY_PATH;
 
-/// Maximum number of nodes that forward one request: a node of another group, a follower and a deposed leader.
-const MAX_HOPS: usize = 3;
+/// Maximum number of nodes that forward one request: six levels of relays, a node of another group, a follower and a
+/// deposed leader.
+const MAX_HOPS: usize = 9;
 
 /// Time that an HTTP response may still take after its sender stopped leading, as it does during a hand-over.
 const RESPONSE_GRACE: Duration = Duration::from_millis(500);
@@ -74,10 +75,16 @@ impl Drop for ForwardPermit {
 /// A request that is ready to be sent to any of `urls`.
 struct OutgoingRequest {
     head: Request<()>,
-    urls: std::vec::IntoIter<String>,
+    urls: CandidateUrls,
     permit: ForwardPermit,
     /// Resolves when the other node stops leading or this one shuts down.
     ended: BoxFuture<'static, ()>,
+}
+
+/// The base URLs that have not been tried yet.
+struct CandidateUrls {
+    remaining: std::vec::IntoIter<String>,
+    trust: Option<UpstreamTrust>,
 }
 
 /// An open connection, and the head of the request to send on it.
@@ -134,7 +141,7 @@ impl Forwarder {
         let _upstream = (limit.try_activate(client.is_control).ok_or(ForwardError::Limit)?, limit.count_http_socket());
         self.open.inc();
         let permit = ForwardPermit { _upstream, _client: request.extensions().get().cloned(), open: self.open.clone() };
-        let Upstream { mut urls, control_url, mut term } = upstream;
+        let Upstream { mut urls, control_url, mut term, trust } = upstream;
         match control_url {
             Some(url) if client.is_control => urls = vec![url],
             Some(url) if client.socket_principal.is_some() => urls.insert(0, url),
@@ -153,7 +160,8 @@ impl Forwarder {
         set_connection_headers(&mut parts.headers, is_upgrade);
         let mut head = Request::from_parts(parts, ());
         client.write_headers(&mut head, app.settings.authenticator.group_secret(), SystemTime::now());
-        let outgoing = OutgoingRequest { head, urls: urls.into_iter(), permit, ended };
+        let outgoing =
+            OutgoingRequest { head, urls: CandidateUrls { remaining: urls.into_iter(), trust }, permit, ended };
         let activity = extensions.remove::<Arc<ConnectionTimeoutTracker>>();
         let Some(client) = extensions.remove::<OnUpgrade>().filter(|_| is_upgrade) else {
             return self.proxy(&app.settings, outgoing, body, activity).await;
@@ -169,14 +177,14 @@ impl Forwarder {
         &self,
         settings: &HttpSettings,
         head: &Request<()>,
-        urls: &mut std::vec::IntoIter<String>,
+        CandidateUrls { remaining, trust }: &mut CandidateUrls,
     ) -> Result<NodeConnection, ForwardError> {
-        for url in urls {
+        for url in remaining {
             let Some((base, head)) = address_request(head.clone(), &url, settings) else {
                 self.connector.record_failure(&url, &"invalid URL");
                 continue;
             };
-            match self.connector.connect(&base, settings.certificates.as_ref()).await {
+            match self.connector.connect(&base, trust.as_ref(), settings.certificates.as_ref()).await {
                 Ok((sender, task)) => return Ok(NodeConnection { url, head, sender, task }),
                 Err(error) => self.connector.record_failure(&url, &error),
             }

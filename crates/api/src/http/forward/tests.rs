@@ -75,7 +75,8 @@ impl Node {
     /// Forwards to `urls` until the result is dropped.
     fn follow(&self, urls: &[String]) -> watch::Sender<()> {
         let (leading, term) = watch::channel(());
-        *self.router.0.lock().unwrap() = Route::Forward(Upstream { urls: urls.to_vec(), control_url: None, term });
+        *self.router.0.lock().unwrap() =
+            Route::Forward(Upstream { urls: urls.to_vec(), control_url: None, term, trust: None });
         leading
     }
 
@@ -238,7 +239,7 @@ fn loop_between_nodes_is_cut_off() {
     let _leading = (one.follow(&[other.url()]), other.follow(&[one.url()]));
     assert_eq!(status(&get(&one.server, "/stats")), 503);
     other.wait_for_metric(r#"streamcast_forward_refused_total{reason="hops"} 1"#);
-    one.wait_for_metric("streamcast_forward_total 2");
+    one.wait_for_metric("streamcast_forward_total 5");
 }
 
 #[test]

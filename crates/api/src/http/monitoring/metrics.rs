@@ -1,6 +1,7 @@
 //! Renders the telemetry and process statistics for `/metrics` in the Prometheus text format.
 
 mod memory;
+mod relay;
 mod replication;
 
 use std::sync::atomic::Ordering::Relaxed;
@@ -34,6 +35,7 @@ pub(crate) fn render(
     families.writer(&telemetry.writer);
     families.disk(&telemetry.disk);
     families.replication(&telemetry.replication);
+    families.relay(&telemetry.relay);
     families.memory(&telemetry.memory);
     families.streams(telemetry);
     families.process();

@@ -1,0 +1,78 @@
+//! The sessions' side of relaying: streams whose rows come from an upstream server, and the progress messages that a
+//! downstream relay requests (docs/reference/protocol.md, "Progress").
+
+use std::time::Duration;
+
+use streamcast_journal::WriterJob;
+use streamcast_proto::StreamProgress;
+use streamcast_shards::ConnId;
+
+use crate::app::{ConnectionSession, PubSubSessionHandler, PubSubShardEngine, text_frame};
+use crate::message::SessionInboxMessage;
+use crate::stream_table::ServedStream;
+
+/// Asks a relay to start or stop sending a stream's new rows to a shard. The relay answers a start with
+/// [`SessionInboxMessage::InterestConfirmed`].
+#[derive(Debug, Clone, Copy)]
+pub struct ShardInterest {
+    /// Index of the stream in the list of served streams.
+    pub stream: u32,
+    /// Index of the shard.
+    pub shard: usize,
+    /// Whether the shard wants the rows.
+    pub on: bool,
+}
+
+/// Passes a [`ShardInterest`] to the relay without blocking.
+pub type RelayInterestSender = Box<dyn Fn(ShardInterest) + Send>;
+
+impl ServedStream {
+    /// Whether the stream's rows come from an upstream server.
+    #[must_use]
+    pub fn is_relayed(&self) -> bool {
+        self.counters.upstream.is_some()
+    }
+}
+
+impl PubSubSessionHandler {
+    /// Asks the source of a stream's new rows to start or stop sending them to this shard. Returns `false` if the
+    /// source is this shard.
+    pub(super) fn send_interest(&mut self, engine: &mut PubSubShardEngine, stream: u32, on: bool) -> bool {
+        let (served, shard) = (&self.hubs[stream as usize].stream, self.context.shard);
+        match self.context.relay.as_ref().filter(|_| served.is_relayed()) {
+            Some(relay) => relay(ShardInterest { stream, shard, on }),
+            None if served.durable() => self.submit_job(engine, WriterJob::SetInterest { stream, shard, on }),
+            None if served.home_shard == shard => return false,
+            None => self.send_to_shard(served.home_shard, SessionInboxMessage::Interest { stream, shard, on }, 0),
+        }
+        true
+    }
+
+    /// Sends a progress message to each subscriber that requested them. Runs once per second.
+    pub(super) fn report_progress(&mut self, engine: &mut PubSubShardEngine) {
+        let mut subscribers = std::mem::take(&mut self.progress_subscribers);
+        subscribers.retain(|&id| self.send_progress(engine, id));
+        self.progress_subscribers = subscribers;
+    }
+
+    /// Queues a progress message, unless the subscriber has no greeting yet or its socket is full. Returns `false` if
+    /// the subscriber has gone.
+    pub(super) fn send_progress(&self, engine: &mut PubSubShardEngine, id: ConnId) -> bool {
+        let is_blocked = engine.is_stalled(id, Duration::ZERO);
+        let Some(ConnectionSession::Subscriber(session)) = engine.session(id) else { return false };
+        if is_blocked || !session.is_attached() {
+            return true;
+        }
+        let stream = session.stream();
+        let end_offset = self.hubs[stream.index as usize].frontier;
+        let progress = StreamProgress {
+            end_offset,
+            rows_end: end_offset.map(|end| stream.counters.rows_end(end)),
+            log_start: stream.floor,
+            schema_start: stream.first_offset_fitting,
+            silence_us: stream.counters.upstream.as_ref().map_or(0, |link| link.silence().as_micros() as u64),
+        };
+        engine.queue(id, text_frame(progress.encode().as_bytes()));
+        true
+    }
+}

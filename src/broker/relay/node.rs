@@ -1,0 +1,200 @@
+//! The state that a relay's streams share, and its two threads.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use streamcast_api::RequestRouter;
+use streamcast_journal::ReaderPoolHandle;
+use streamcast_seek::SeekHandle;
+use streamcast_session::{RelayInterestSender, SessionInboxMessage, ShardInterest, SharedServedStreams};
+use streamcast_shards::{ShardCommand, ShardInboxSender};
+use streamcast_sys::{
+    BackgroundNiceLevel, BrokerTelemetry, BudgetReservation, LogRateLimiter, MemoryConsumer, ThreadCpuAssignment,
+    try_pin_current_thread,
+};
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{Semaphore, mpsc, oneshot};
+
+use super::cache::RowCache;
+use super::replay::RelayReader;
+use super::router::RelayRouter;
+use super::stream::RelayedStream;
+use super::subscription::{self, SubscriptionHandle};
+use super::upstream::UpstreamGroup;
+use crate::broker::server::enter_background;
+use crate::config::BrokerConfig;
+
+/// Size of the row cache: this fraction of the memory limit, within these bounds.
+const CACHE_MEMORY_DIVISOR: u64 = 16;
+const MIN_CACHE_BYTES: u64 = 4 << 20;
+const MAX_CACHE_BYTES: u64 = 64 << 20;
+
+/// Maximum number of concurrent upstream connections that resolve a range. Further requests wait.
+const MAX_LOOKUPS: usize = 16;
+
+/// Interval at which expired rows, snapshots and connections are released.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Threads per runtime that resolve host names and read token files.
+const BLOCKING_THREADS: usize = 4;
+
+/// Everything that the tasks of a relay share.
+pub(super) struct RelayNode {
+    pub config: BrokerConfig,
+    pub groups: Vec<Arc<UpstreamGroup>>,
+    pub table: Arc<SharedServedStreams>,
+    pub inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
+    pub telemetry: Arc<BrokerTelemetry>,
+    pub cache: RowCache,
+    pub lookups: Semaphore,
+    /// Memory of all snapshots, including those that are still being sent.
+    pub snapshot_bytes: Arc<AtomicU64>,
+    snapshot_reservation: Mutex<BudgetReservation>,
+    /// The served streams, by their index in `table`.
+    pub streams: Mutex<HashMap<u32, Arc<RelayedStream>>>,
+    /// The subscription tasks, by stream name.
+    pub subscriptions: Mutex<HashMap<String, SubscriptionHandle>>,
+    /// Limits the warnings about streams that are requested but cannot be subscribed to.
+    pub request_log: Mutex<LogRateLimiter>,
+    /// Runs the subscriptions, on the core that a broker's writer would have.
+    pub live_runtime: Handle,
+    /// Runs replays, on the background cores.
+    pub replay_runtime: Handle,
+}
+
+/// Locks a mutex whose contents stay consistent if a holder panics.
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl RelayNode {
+    /// Returns the first group whose patterns match `stream`.
+    pub(super) fn group_of(&self, stream: &str) -> Option<&Arc<UpstreamGroup>> {
+        self.groups.iter().find(|group| group.config.matches(stream))
+    }
+
+    pub(super) fn stream(&self, index: u32) -> Option<Arc<RelayedStream>> {
+        lock(&self.streams).get(&index).cloned()
+    }
+
+    pub(super) fn send(&self, shard: usize, message: SessionInboxMessage) {
+        self.inboxes[shard].send(ShardCommand::App(message), 0);
+    }
+
+    /// Charges the snapshots to the memory budget. Returns `false` if they exceed it or `max_bytes`.
+    pub(super) fn charge_snapshots(&self, max_bytes: u64) -> bool {
+        let bytes = self.snapshot_bytes.load(Relaxed);
+        bytes <= max_bytes && lock(&self.snapshot_reservation).try_resize(bytes as usize)
+    }
+
+    async fn sweep(self: Arc<Self>) {
+        let _panic_guard = self.telemetry.panic_monitor.guard("the relay's cache");
+        loop {
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+            self.cache.expire(Instant::now());
+            let streams: Vec<_> = lock(&self.streams).values().cloned().collect();
+            streams.iter().for_each(|stream| stream.release_expired());
+            self.charge_snapshots(u64::MAX);
+        }
+    }
+
+    async fn track_interest(self: Arc<Self>, mut requests: mpsc::UnboundedReceiver<ShardInterest>) {
+        let _panic_guard = self.telemetry.panic_monitor.guard("the relay's dispatcher");
+        while let Some(interest) = requests.recv().await {
+            // The subscribers of a stream that has been removed are closed instead.
+            if let Some(stream) = self.stream(interest.stream) {
+                stream.set_interest(&self, interest);
+            }
+        }
+    }
+}
+
+/// The source of a relay's rows. Dropping it closes the upstream connections.
+pub(crate) struct RelayService {
+    node: Arc<RelayNode>,
+    /// Each shard has at most two requests per stream in this queue.
+    interest: mpsc::UnboundedSender<ShardInterest>,
+    _stop: [oneshot::Sender<()>; 2],
+}
+
+impl RelayService {
+    /// Starts the threads, and subscribes to the streams that the configuration names.
+    ///
+    /// # Errors
+    /// Fails if a thread cannot be spawned.
+    pub(crate) fn start(
+        config: &BrokerConfig,
+        groups: Vec<UpstreamGroup>,
+        table: Arc<SharedServedStreams>,
+        inboxes: Vec<ShardInboxSender<ShardCommand<SessionInboxMessage>>>,
+        plan: &ThreadCpuAssignment,
+        telemetry: &Arc<BrokerTelemetry>,
+    ) -> io::Result<Self> {
+        let (core, plan) = (plan.writer, plan.clone());
+        let (live_runtime, stop_live) = spawn_runtime("sc-relay", move || {
+            try_pin_current_thread(&[core]);
+        })?;
+        let (replay_runtime, stop_replay) =
+            spawn_runtime("sc-relay-replay", move || enter_background(&plan, BackgroundNiceLevel::Replay))?;
+        let cache_bytes = config.memory.max_memory_bytes().unwrap_or(u64::MAX) / CACHE_MEMORY_DIVISOR;
+        let node = Arc::new(RelayNode {
+            config: config.clone(),
+            groups: groups.into_iter().map(Arc::new).collect(),
+            table,
+            inboxes,
+            telemetry: Arc::clone(telemetry),
+            cache: RowCache::new(cache_bytes.clamp(MIN_CACHE_BYTES, MAX_CACHE_BYTES) as usize, Arc::clone(telemetry)),
+            lookups: Semaphore::new(MAX_LOOKUPS),
+            snapshot_bytes: Arc::default(),
+            snapshot_reservation: Mutex::new(telemetry.memory.reservation(MemoryConsumer::LatestValues)),
+            streams: Mutex::default(),
+            subscriptions: Mutex::default(),
+            request_log: Mutex::default(),
+            live_runtime,
+            replay_runtime,
+        });
+        let (interest, requests) = mpsc::unbounded_channel();
+        node.live_runtime.spawn(Arc::clone(&node).track_interest(requests));
+        node.replay_runtime.spawn(Arc::clone(&node).sweep());
+        for name in config.relays.iter().flat_map(|relay| &relay.streams).filter(|name| !name.ends_with('*')) {
+            if let Some(group) = node.group_of(name) {
+                subscription::find_or_start(&node, group, name, true);
+            }
+        }
+        Ok(Self { node, interest, _stop: [stop_live, stop_replay] })
+    }
+
+    /// Returns the handles through which a shard reads replays and resolves ranges.
+    pub(crate) fn readers(&self) -> (ReaderPoolHandle, SeekHandle) {
+        let reader = Arc::new(RelayReader(Arc::clone(&self.node)));
+        let waiting = Arc::clone(&self.node.telemetry.writer.replay_waiting_requests);
+        let readers = ReaderPoolHandle::from_source(reader.clone(), waiting);
+        (readers.clone(), SeekHandle::from_resolver(reader, readers, self.node.replay_runtime.clone()))
+    }
+
+    pub(crate) fn interest_sender(&self) -> RelayInterestSender {
+        let sender = self.interest.clone();
+        // Sending fails only at shutdown.
+        Box::new(move |interest| _ = sender.send(interest))
+    }
+
+    pub(crate) fn router(&self) -> Arc<dyn RequestRouter> {
+        Arc::new(RelayRouter::new(Arc::clone(&self.node)))
+    }
+}
+
+/// Starts a thread that runs tasks until the returned sender is dropped.
+fn spawn_runtime(name: &str, init_thread: impl FnOnce() + Send + 'static) -> io::Result<(Handle, oneshot::Sender<()>)> {
+    let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(BLOCKING_THREADS).build()?;
+    let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        init_thread();
+        let _always_closed = runtime.block_on(stopped);
+        runtime.shutdown_background();
+    })?;
+    Ok((handle, stop))
+}

@@ -1,0 +1,262 @@
+//! The task that holds a stream's one upstream subscription, and resumes it on any server after a failure.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use streamcast_client::SubscriberMessage;
+use streamcast_proto::EncodedFrameBatch;
+use streamcast_sys::{LogRateLimiter, UpstreamLinkStatus};
+use tokio::sync::{Notify, watch};
+
+use super::node::{RelayNode, lock};
+use super::stream::{RelayedStream, push_row};
+use super::upstream::{UpstreamConnection, UpstreamError, UpstreamGroup, UpstreamRequest};
+
+/// Maximum number of streams that are relayed or being looked up, unless the configuration names more.
+const MAX_STREAMS: usize = 4_096;
+
+/// Rows that arrive together are sent to the shards in blocks of at most about this size.
+const MAX_BLOCK_BYTES: usize = 256 << 10;
+const MAX_BLOCK_ROWS: usize = 2_048;
+
+/// Bounds of the pause between two attempts, which doubles while they fail.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(20);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Interval at which a live-only stream polls for its backpressure to lift.
+const BACKPRESSURE_POLL: Duration = Duration::from_millis(1);
+
+/// The outcome of an attempt to subscribe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StreamAvailability {
+    Served,
+    /// The upstream servers do not have the stream.
+    Missing,
+    Unavailable,
+}
+
+/// Lets requests wait for a subscription task.
+#[derive(Clone)]
+pub(super) struct SubscriptionHandle {
+    /// The start time and outcome of the last attempt; `None` before the first, and after the stream was stopped.
+    attempts: watch::Receiver<Option<(Instant, StreamAvailability)>>,
+    retry_now: Arc<Notify>,
+}
+
+impl SubscriptionHandle {
+    /// Waits until the stream is served, or an attempt that began after `since` has failed. Returns `None` if the task
+    /// ends first.
+    pub(super) async fn availability(mut self, since: Instant) -> Option<StreamAvailability> {
+        self.retry_now.notify_one();
+        let is_final = |(started, outcome)| outcome == StreamAvailability::Served || started >= since;
+        let attempt = *self.attempts.wait_for(|attempt| attempt.is_some_and(is_final)).await.ok()?;
+        attempt.map(|(_, outcome)| outcome)
+    }
+}
+
+/// Returns the task of the stream `name`, and starts it if there is none. Returns `None` at the limit on streams.
+///
+/// The task of a stream that `is_configured` never ends. Any other ends once it has no stream to serve.
+pub(super) fn find_or_start(
+    node: &Arc<RelayNode>,
+    group: &Arc<UpstreamGroup>,
+    name: &str,
+    is_configured: bool,
+) -> Option<SubscriptionHandle> {
+    let mut subscriptions = lock(&node.subscriptions);
+    if let Some(handle) = subscriptions.get(name) {
+        return Some(handle.clone());
+    }
+    if subscriptions.len() >= MAX_STREAMS && !is_configured {
+        node.telemetry.relay.refused_streams_total.fetch_add(1, Relaxed);
+        return None;
+    }
+    let (attempts, receiver) = watch::channel(None);
+    let handle = SubscriptionHandle { attempts: receiver, retry_now: Arc::default() };
+    subscriptions.insert(name.to_owned(), handle.clone());
+    let task = UpstreamSubscription {
+        node: Arc::clone(node),
+        group: Arc::clone(group),
+        name: name.to_owned(),
+        is_configured,
+        link: Arc::new(UpstreamLinkStatus::new(group.max_silence())),
+        attempts,
+        retry_now: Arc::clone(&handle.retry_now),
+        stream: None,
+        next_server: 0,
+    };
+    if is_configured {
+        node.telemetry.relay.add_link(&task.link);
+    }
+    node.live_runtime.spawn(task.run());
+    Some(handle)
+}
+
+struct UpstreamSubscription {
+    node: Arc<RelayNode>,
+    group: Arc<UpstreamGroup>,
+    name: String,
+    is_configured: bool,
+    link: Arc<UpstreamLinkStatus>,
+    attempts: watch::Sender<Option<(Instant, StreamAvailability)>>,
+    retry_now: Arc<Notify>,
+    stream: Option<Arc<RelayedStream>>,
+    next_server: usize,
+}
+
+impl UpstreamSubscription {
+    async fn run(mut self) {
+        let _panic_guard = self.node.telemetry.panic_monitor.guard("an upstream subscription");
+        let (mut delay, mut log_limiter) = (MIN_RETRY_DELAY, LogRateLimiter::default());
+        loop {
+            let started = Instant::now();
+            match self.connect().await {
+                Ok((stream, connection)) => {
+                    self.attempts.send_replace(Some((started, StreamAvailability::Served)));
+                    let connected = Instant::now();
+                    self.serve(&stream, connection).await;
+                    if connected.elapsed() > 2 * MAX_RETRY_DELAY {
+                        (delay, log_limiter) = (MIN_RETRY_DELAY, LogRateLimiter::default());
+                    }
+                }
+                Err(error) => {
+                    let is_logged = match self.is_configured || self.stream.is_some() {
+                        true => log_limiter.is_due(started),
+                        // Any client can ask for a name that does not exist.
+                        false => !error.is_missing_stream() && lock(&self.node.request_log).is_due(started),
+                    };
+                    if is_logged {
+                        tracing::warn!(stream = self.name, %error, "cannot subscribe upstream");
+                    }
+                    if error.is_missing_stream() {
+                        self.link.record_contact(0);
+                    }
+                    if self.stream.is_none() {
+                        let outcome = match error {
+                            UpstreamError::Closed(_) => StreamAvailability::Missing,
+                            UpstreamError::Unavailable(_) => StreamAvailability::Unavailable,
+                        };
+                        self.attempts.send_replace(Some((started, outcome)));
+                        if !self.is_configured {
+                            lock(&self.node.subscriptions).remove(&self.name);
+                            return;
+                        }
+                    }
+                }
+            }
+            let pause = delay.mul_f64(0.5 + fastrand::f64() / 2.0);
+            let _either_way = tokio::time::timeout(pause, self.retry_now.notified()).await;
+            delay = (2 * delay).min(MAX_RETRY_DELAY);
+        }
+    }
+
+    /// Resumes the stream at its frontier. If that is refused or the stream has changed, starts it again.
+    async fn connect(&mut self) -> Result<(Arc<RelayedStream>, UpstreamConnection), UpstreamError> {
+        let is_first = self.attempts.borrow().is_none();
+        if let Some(stream) = self.stream.clone() {
+            let request = UpstreamRequest::at(stream.frontier());
+            let reason = match self.group.connect(self.next_server, &self.name, request, |_| true).await {
+                Ok(connection) if stream.is_described_by(connection.greeting()) => return Ok((stream, connection)),
+                Ok(_) => "its identity or schema has changed".to_owned(),
+                Err(UpstreamError::Closed(close)) => close.to_string(),
+                Err(error) => return Err(error),
+            };
+            tracing::warn!(stream = self.name, reason, "cannot resume the stream; closing its subscribers");
+            self.node.telemetry.relay.resets_total.fetch_add(1, Relaxed);
+            self.attempts.send_replace(None);
+            self.stream = None;
+            stream.stop(&self.node);
+        }
+        let connection = self.group.connect(self.next_server, &self.name, UpstreamRequest::default(), |_| true).await?;
+        self.link.record_contact(connection.progress.silence_us);
+        let stream = RelayedStream::serve(&self.node, &self.group, &self.name, &connection, &self.link)?;
+        if is_first && !self.is_configured {
+            self.node.telemetry.relay.add_link(&self.link);
+        }
+        Ok((Arc::clone(self.stream.insert(stream)), connection))
+    }
+
+    /// Relays the rows of `connection` until it fails.
+    async fn serve(&mut self, stream: &RelayedStream, mut connection: UpstreamConnection) {
+        let upstream = self.group.config.upstream[connection.server].clone();
+        tracing::info!(stream = self.name, upstream, offset = stream.frontier(), "subscribed upstream");
+        self.node.telemetry.relay.subscriptions_total.fetch_add(1, Relaxed);
+        self.link.record_contact(connection.progress.silence_us);
+        stream.server.store(connection.server, Relaxed);
+        self.next_server = connection.server + 1;
+        let (mut rows, mut rows_at_report) = (EncodedFrameBatch::default(), 0);
+        let error = loop {
+            let received = self.receive(stream, &mut connection, &mut rows, &mut rows_at_report).await;
+            stream.append(&self.node, &mut rows);
+            rows.frames.shrink_to(2 * MAX_BLOCK_BYTES);
+            if let Some((frontier, rows_end)) = stream.frontier().zip(connection.progress.rows_end) {
+                let end = connection.progress.skip_empty_offsets(frontier);
+                if end > frontier {
+                    stream.skip_to(&self.node, rows_end, end);
+                }
+            }
+            if let Err(error) = received {
+                break error;
+            }
+            while stream.served.is_backpressured() {
+                tokio::time::sleep(BACKPRESSURE_POLL).await;
+            }
+            // One read from the socket can hold many blocks, and the other streams must not wait for all of them.
+            tokio::task::consume_budget().await;
+        };
+        tracing::warn!(stream = self.name, upstream, %error, "lost the upstream subscription");
+        if !stream.served.durable() {
+            // The rows until the next connection are lost, and a subscriber must not miss rows unknowingly.
+            self.node.telemetry.relay.resets_total.fetch_add(1, Relaxed);
+            stream.close_subscribers(&self.node);
+        }
+    }
+
+    /// Waits for a message, and adds the rows that have arrived to `rows`. `rows_at_report` is the number of rows that
+    /// the stream had received at the last progress message.
+    async fn receive(
+        &self,
+        stream: &RelayedStream,
+        connection: &mut UpstreamConnection,
+        rows: &mut EncodedFrameBatch,
+        rows_at_report: &mut u64,
+    ) -> Result<(), UpstreamError> {
+        let (mut message, mut next) = (connection.next().await?, stream.frontier());
+        loop {
+            let row = match message {
+                SubscriberMessage::Row(row) => row,
+                SubscriberMessage::Progress(progress) => {
+                    self.link.record_contact(progress.silence_us);
+                    let total = stream.served.counters.rows_total.load(Relaxed) + rows.count() as u64;
+                    if std::mem::replace(rows_at_report, total) == total && progress.rows_end <= next {
+                        self.link.row_delay_us.store(0, Relaxed);
+                    }
+                    return Ok(());
+                }
+            };
+            if rows.count() == 0 {
+                self.link.record_contact(0);
+            }
+            match (row.offset.map(u64::cast_signed), next) {
+                (None, None) => push_row(rows, &row),
+                // The row was erased on its way, and a progress message has overtaken it.
+                (Some(offset), Some(expected)) if offset < expected => {}
+                (Some(offset), Some(expected)) => {
+                    if offset > expected {
+                        stream.append(&self.node, rows);
+                        stream.skip_to(&self.node, expected, offset);
+                    }
+                    push_row(rows, &row);
+                    next = Some(offset.saturating_add(1));
+                }
+                _ => return Err(UpstreamError::unavailable("a row's offset contradicts the greeting")),
+            }
+            if rows.frames.len() >= MAX_BLOCK_BYTES || rows.count() >= MAX_BLOCK_ROWS {
+                return Ok(());
+            }
+            let Some(more) = connection.try_next() else { return Ok(()) };
+            message = more?;
+        }
+    }
+}
