@@ -82,6 +82,8 @@ class Broker(Server):
         adapter = DirectAdapter(settings, list(args))
         super().__init__(adapter, root or self.home / "root", {"streams": list(streams)}, list(prefix))
         self.log_path = self.home / "log"
+        #: TOML tables for the end of the configuration file.
+        self.sections = ""
 
     async def start(self, timeout: float = TIMEOUT_S) -> None:
         """Starts the process and waits until it accepts connections."""
@@ -93,7 +95,7 @@ class Broker(Server):
             command = [sys.executable, other, "serve", "--root", self.root, "--port", self.port, "--streams", config]
         else:
             head = "".join(f"{key} = {ADAPTER.toml(value)}\n" for key, value in self.adapter.settings.items())
-            config.write_text(head + ADAPTER.configuration(self.config))
+            config.write_text(head + ADAPTER.configuration(self.config) + self.sections)
             command = [*self.adapter.command, "--config", config, "--root", self.root]
             command += ["--listen", f"127.0.0.1:{self.port}", *self.adapter.args]
         command = [*self.prefix, *map(str, command)]

@@ -1,0 +1,1 @@
+"""Relays: chains, failover, replays, ranges, erasures, access, and a tree under kills and partitions."""
