@@ -99,3 +99,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "This node is more than 30 seconds behind in replication."
+      - alert: StreamcastRelayLagging
+        expr: streamcast_relay_lag_seconds > 30
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "This relay is more than 30 seconds behind the origin of a stream."

@@ -39,6 +39,7 @@ SCENARIOS = {
     },
     "ClockStepped": {"streamcast_clock_ahead_seconds": ("0+0", "3600+0")},
     "PurgeOverdue": {"streamcast_unpurged_seconds": ("0+60", "7000+60")},
+    "RelayLagging": {"streamcast_relay_lag_seconds": ("1+0", "1+60")},
     "ReplicationLagging": {"streamcast_replication_lag_seconds": ("1+0", "1+60")},
 }
 

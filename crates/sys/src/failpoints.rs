@@ -1,6 +1,6 @@
 //! Failpoints for crash tests, placed between the steps of operations that must be crash-safe.
 //!
-//! Failpoints do nothing unless `STREAMCAST_STEPS` is set (docs/internals/storage-format.md, "Failpoints").
+//! Failpoints do nothing unless `STREAMCAST_STEPS` is set (CONTRIBUTING.md, "Python suites").
 //! `STREAMCAST_STEPS=print` prints each failpoint to standard error. `STREAMCAST_STEPS=17` kills the process with
 //! `SIGKILL` at the 17th.
 
