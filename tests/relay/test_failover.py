@@ -1,5 +1,6 @@
 """Lost, silent and changed upstream servers, and the relay's own readiness, limits and shutdown."""
 
+import asyncio
 import json
 import signal
 
@@ -25,6 +26,14 @@ class Failover(RelayTestCase):
             await self.publish(origin, first, 10)
         self.assertEqual(await take(peer, 20), await self.frames_of(origin, 20))
         self.assertEqual(await self.metric(edge, "relay_resets_total"), 0)
+
+    async def test_subscribers_stay_while_the_origin_is_upgraded(self):
+        origin, _, edge = await self.chain()
+        peer, _ = await self.subscribe(edge)
+        await self.publish(origin, 1, 10)
+        await asyncio.to_thread(origin.tool, "upgrade")
+        await self.publish(origin, 11, 10)
+        self.assertEqual(await take(peer, 20), await self.frames_of(origin, 20))
 
     async def test_subscribers_stay_when_the_upstream_dies_or_freezes(self):
         origin = await self.origin()
