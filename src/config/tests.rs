@@ -176,6 +176,7 @@ fn every_key_is_parsed() {
         s3: S3AccessConfig::default(),
         lake: TableMaintenanceConfig::default(),
         replication: None,
+        relays: Vec::new(),
         streams: vec![first, second],
     };
     assert_eq!(config, expected);
