@@ -12,7 +12,7 @@ from urllib.parse import quote
 import pytest
 
 from security.auth_fixtures import allow_many_sockets, request, tool
-from support.broker import A, AsyncTestCase, Broker, http, rows, stream
+from support.broker import A, AsyncTestCase, Broker, cancel_all, http, rows, stream
 from support.peer import Closed, Peer, parsed
 
 MEMORY_LIMIT = 256 << 20
@@ -180,8 +180,7 @@ class AllAtOnce(AsyncTestCase):
             rounds, exchanged = abuser.rounds.copy(), self.exchanged
             while self.exchanged < exchanged + ROWS_AT_PEAK or any(abuser.rounds[name] < rounds[name] + len(QUERIES) for name in rounds):
                 await asyncio.sleep(0.1)
-            for task in tasks:
-                task.cancel()
+            await cancel_all(tasks)
 
         peak = int(re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{broker.process.pid}/status").read_text())[1]) << 10
         print(f"peak resident memory {peak >> 20} MiB; {self.exchanged} rows exchanged; {dict(abuser.rounds)}")

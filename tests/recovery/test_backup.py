@@ -139,7 +139,12 @@ class Contents(BackupCase):
                 broker.tool("delete", "r", "--yes")
                 self.assertIn("[restore_target_exists]", await self.command(*restore, code=2))
                 self.assertEqual(api.get("/v1/streams/r").status, 404)
-                await self.command(*restore, "r")
+                # `delete` returns before the stream's files are removed.
+                for _ in range(100):
+                    process = await self.begin(*restore, "r")
+                    if b"[restore_deletion_pending]" not in (await process.communicate())[1]:
+                        break
+                    await asyncio.sleep(0.1)
                 self.assertEqual(ids(broker), [1, 2])
                 self.assertEqual(api.insert("r", entries(0, 1)).code, (422, "validation_failed"))
                 self.assertGreater(api.insert("r", entries(3, 1)).json["offset"], GAP)

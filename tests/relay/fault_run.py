@@ -19,7 +19,7 @@ import websockets
 from cluster.clients import OFFICIAL, eventually, note
 from cluster.ledger import make_row, schema
 from cluster.network import Network
-from support.broker import TWO_CORES
+from support.broker import TWO_CORES, cancel_all
 from support.cluster import TIMEOUT_S, Node
 from support.settings import BINARY
 
@@ -211,8 +211,7 @@ class Run:
             await publisher
             frames = await self.origin_frames()
             await self.catch_up(len(frames))
-            for task in others:
-                task.cancel()
+            await cancel_all(others)
         rows = list(map(json.loads, frames))
         assert [(offset, row) for offset, _, row in rows] == [(n, make_row("p", n)) for n in range(1, len(rows) + 1)]
         for name, received in self.received.items():

@@ -41,6 +41,12 @@ TWO_CORES = ["--cores", ",".join(map(str, sorted(os.sched_getaffinity(0))[:2]))]
 ADAPTER = own_adapter()
 
 
+async def cancel_all(tasks: list[asyncio.Task]) -> None:
+    """Repeats the cancellation, because before Python 3.12 `wait_for` discards one that coincides with its result."""
+    while [task for task in tasks if task.cancel()]:
+        await asyncio.sleep(0.1)
+
+
 async def eventually(condition: Callable, what: str):
     """Polls `condition` until it returns a true value, and returns that. Fails with `what` after TIMEOUT_S."""
     deadline = asyncio.get_running_loop().time() + TIMEOUT_S
