@@ -189,9 +189,9 @@ pub(crate) fn init_logging(level: &str, format: LogFormat) -> Result<(), Logging
     // Append the environment's filter directives to the log level instead of replacing it. Otherwise a module
     // directive, or a typo such as `warning` that parses as one, would silence all other modules.
     let directives = directives.split(',').map(str::trim).collect::<Vec<_>>().join(",");
-    // Silence two noisy libraries by default: glommio warns that it cannot lock buffers that the broker never uses, and
-    // rustls logs client input of unbounded length.
-    let filter = EnvFilter::try_new(format!("{level},glommio=off,rustls=error,{directives}"))?;
+    // Silence three libraries by default: glommio warns that it cannot lock buffers that the broker never uses, rustls
+    // logs client input of unbounded length, and tungstenite logs the credentials of requests.
+    let filter = EnvFilter::try_new(format!("{level},glommio=off,rustls=error,tungstenite=off,{directives}"))?;
     let terminal = std::io::stderr().is_terminal();
     // Disable `tracing_subscriber`'s own error output: it writes directly to standard error, where it could block or
     // panic.

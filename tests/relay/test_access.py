@@ -53,6 +53,33 @@ class Access(RelayTestCase):
             self.assertEqual((await self.refusal(relay, query, "hidden"))[0], 4404)
         self.assertEqual((await http(relay.port, "GET", "/v1/streams/hidden/entries")).code, 404)
 
+    async def test_requests_without_a_stream_name_need_a_relay_of_all_streams(self):
+        origin = await self.origin(stream("r", A), stream("hidden", A))
+        by_id = f"/v1/streams/{(await self.call(origin, 'GET', '/v1/streams/hidden'))['id']}/entries"
+        requests = [("GET", "/v1/streams", None), ("GET", by_id, None), ("POST", by_id, {"entries": json.loads(rows(1, 1))})]
+        requests.append(("POST", "/v1/query", {"sql": "select * from hidden"}))
+        for streams, status in (["r"], 404), (["r", "*"], 200):
+            relay = await self.relay(origin, section={"streams": streams})
+            for method, path, body in requests:
+                response = await http(relay.port, method, path, headers={"Content-Type": "application/json"}, body=body and json.dumps(body).encode())
+                self.assertEqual(response.code, status, f"{method} {path}: {response.text}")
+
+    async def test_only_the_relay_checks_host_and_origin(self):
+        relay = await self.relay(await self.origin(), args=["--allow-origin", "https://feed.example.com"])
+        for name, value, status in [
+            ("Host", "feed.example.com", 200),
+            ("Origin", "https://feed.example.com", 200),
+            ("Host", "other.example.com", 403),
+            ("Origin", "https://other.example.com", 403),
+        ]:
+            self.assertEqual((await http(relay.port, "GET", "/v1/streams/r/entries", headers={name: value})).code, status, value)
+
+    async def test_token_is_not_logged(self):
+        (self.home / "token").write_text("secret-token")
+        relay = await self.relay(await self.origin(), section={"token_file": str(self.home / "token")}, log="trace")
+        await self.subscribe(relay)
+        self.assertNotIn("secret-token", relay.log_path.read_text())
+
     async def test_policy_of_the_relay_protects_an_origin_that_has_none(self):
         origin = await self.origin(stream("r", A), stream("other", A))
         reader, writer = self.key("keys", "reader", "data.read=r"), self.key("keys", "writer", "data.publish=r")

@@ -9,7 +9,7 @@ import pyarrow.ipc
 import websockets
 
 from relay.relay_case import RelayTestCase, offsets, poll, take, until_closed
-from support.broker import A, stream, with_timeout
+from support.broker import A, Closed, stream, with_timeout
 
 
 def rfc3339(time_us: int) -> str:
@@ -79,6 +79,12 @@ class Delivery(RelayTestCase):
         self.assertEqual(await self.refusal(edge, "?offset=1"), await self.refusal(origin, "?offset=1"))
         origin.kill()
         self.assertEqual((await until_closed(relayed))[1].code, 1013)
+        with self.assertRaisesRegex(Closed, "^1013"):
+            await edge.attach("r")
+        await origin.start()
+        relayed, _ = await self.subscribe(edge)
+        await self.publish(origin, 1, 1)
+        await take(relayed, 1)
 
     async def test_old_rows_are_fetched_once_for_many_subscribers(self):
         origin = await self.origin()
@@ -178,6 +184,8 @@ class Delivery(RelayTestCase):
         await self.call(origin, "POST", "/v1/streams/r/erasures", {"where": {"id": 7}})
         await self.reached(edge, 9)
         self.assertEqual(await snapshot(), [3, 6])
+        await self.call(origin, "PATCH", "/v1/streams/r", {"key": ["id"]})
+        self.assertEqual(await snapshot(), [1, 2, 3, 4, 5, 6])
 
     async def test_erasure_reaches_the_edge_without_a_later_row(self):
         origin, _, edge = await self.chain()

@@ -86,6 +86,28 @@ class Failover(RelayTestCase):
         await self.readiness(edge, "ready")
         await wait_for_metric(edge, "relay_lag_seconds", lambda lag: lag == 0)
 
+    async def test_relay_without_streams_is_ready_only_with_a_ready_upstream(self):
+        origin, _, edge = await self.chain()
+        await self.readiness(edge, "ready")
+        origin.kill()
+        await self.readiness(edge, "upstream_unavailable")
+        await edge.restart()
+        self.assertEqual((await http(edge.port, "GET", "/readyz")).code, 503)
+        await origin.start()
+        await self.readiness(edge, "ready")
+
+    async def test_stream_is_missing_only_if_every_upstream_says_so(self):
+        origin, empty = await self.origin(), await self.origin(stream("other", A))
+        staying, new = await self.relay(origin, empty), await self.relay(origin, empty)
+        peer, _ = await self.subscribe(staying)
+        origin.kill()
+        with self.assertRaisesRegex(Closed, "^1013"):
+            await new.attach("r")
+        await origin.start()
+        await self.publish(origin, 1, 1)
+        self.assertEqual(offsets(await take(peer, 1)), [1])
+        self.assertEqual((await self.refusal(new, name="absent"))[0], 4404)
+
     async def test_migration_closes_subscribers_and_replays_cross_it(self):
         origin, _, edge = await self.chain()
         peer, _ = await self.subscribe(edge)

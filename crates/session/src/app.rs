@@ -218,10 +218,10 @@ impl PubSubSessionHandler {
     /// Resolves a request target to a stream, with the checks in protocol order (docs/reference/protocol.md,
     /// "Handshake").
     fn route(&self, id: ConnId, target: &RequestTarget) -> Result<Arc<ServedStream>, WebSocketCloseReason> {
-        if let Some(stream) = self.streams.find(&target.name) {
+        if let Some(stream) = self.streams.find(&target.name).filter(|stream| !stream.is_losing_rows()) {
             return Ok(Arc::clone(stream));
         }
-        // The stream was removed after the upgrade was routed. Only the upstream server can say that it does not exist.
+        // Only the upstream server can say that a stream does not exist.
         if self.context.relay.is_some() {
             return Err(WebSocketCloseReason::UpstreamUnavailable);
         }

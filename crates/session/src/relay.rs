@@ -1,6 +1,7 @@
 //! The sessions' side of relaying: streams whose rows come from an upstream server, and the progress messages that a
 //! downstream relay requests (docs/reference/protocol.md, "Progress").
 
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use streamcast_journal::WriterJob;
@@ -31,6 +32,11 @@ impl ServedStream {
     #[must_use]
     pub fn is_relayed(&self) -> bool {
         self.counters.upstream.is_some()
+    }
+
+    /// Whether this is a live-only stream without an upstream subscription, whose subscribers would miss rows.
+    pub(super) fn is_losing_rows(&self) -> bool {
+        !self.durable() && self.counters.upstream.as_ref().is_some_and(|link| link.is_interrupted.load(SeqCst))
     }
 }
 

@@ -18,6 +18,8 @@ pub struct RelayCounters {
     pub fetched_rows_total: AtomicU64,
     /// Requests that were refused because too many streams are relayed.
     pub refused_streams_total: AtomicU64,
+    /// Whether no stream is relayed yet, and the upstream servers are not known to be ready.
+    pub is_upstream_unready: AtomicBool,
     links: Mutex<Vec<Weak<UpstreamLinkStatus>>>,
 }
 
@@ -39,6 +41,12 @@ impl RelayCounters {
         self.links().iter().filter(|link| link.is_stale()).count()
     }
 
+    /// Whether the relay is cut off from an origin, so that it is not ready.
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
+        self.is_upstream_unready.load(Relaxed) || self.stale_streams() > 0
+    }
+
     fn lock_links(&self) -> MutexGuard<'_, Vec<Weak<UpstreamLinkStatus>>> {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         links.retain(|link| link.strong_count() > 0);
@@ -56,6 +64,8 @@ pub struct UpstreamLinkStatus {
     contact_us: AtomicI64,
     /// Age of the newest row on its arrival, in microseconds; 0 while the stream is idle.
     pub row_delay_us: AtomicU64,
+    /// Whether the upstream subscription was lost and has not been resumed.
+    pub is_interrupted: AtomicBool,
 }
 
 impl UpstreamLinkStatus {
@@ -68,6 +78,7 @@ impl UpstreamLinkStatus {
             has_contact: AtomicBool::new(false),
             contact_us: AtomicI64::new(0),
             row_delay_us: AtomicU64::new(0),
+            is_interrupted: AtomicBool::new(false),
         }
     }
 

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use streamcast_api::RequestRouter;
 use streamcast_journal::ReaderPoolHandle;
 use streamcast_seek::SeekHandle;
@@ -38,6 +39,9 @@ const MAX_LOOKUPS: usize = 16;
 
 /// Interval at which expired rows, snapshots and connections are released.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Interval at which a relay without streams checks the readiness of its upstream servers.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Threads per runtime that resolve host names and read token files.
 const BLOCKING_THREADS: usize = 4;
@@ -77,6 +81,12 @@ impl RelayNode {
         self.groups.iter().find(|group| group.config.matches(stream))
     }
 
+    /// Returns the group that relays all streams. Any other would expose streams outside its patterns to a request that
+    /// names none, such as a query.
+    pub(super) fn unrestricted_group(&self) -> Option<&Arc<UpstreamGroup>> {
+        self.groups.iter().find(|group| group.config.streams.iter().any(|pattern| pattern == "*"))
+    }
+
     pub(super) fn stream(&self, index: u32) -> Option<Arc<RelayedStream>> {
         lock(&self.streams).get(&index).cloned()
     }
@@ -99,6 +109,17 @@ impl RelayNode {
             let streams: Vec<_> = lock(&self.streams).values().cloned().collect();
             streams.iter().for_each(|stream| stream.release_expired());
             self.charge_snapshots(u64::MAX);
+        }
+    }
+
+    /// Copies the readiness of the upstream servers while no subscription shows the state of the origin.
+    async fn probe_upstream(self: Arc<Self>) {
+        let (_panic_guard, counters) = (self.telemetry.panic_monitor.guard("the relay's probe"), &self.telemetry.relay);
+        loop {
+            let probed = self.groups.iter().filter(|_| counters.links().is_empty());
+            let answers = join_all(probed.map(|group| group.is_any_ready())).await;
+            counters.is_upstream_unready.store(answers.contains(&false), Relaxed);
+            tokio::time::sleep(PROBE_INTERVAL).await;
         }
     }
 
@@ -165,6 +186,8 @@ impl RelayService {
                 subscription::find_or_start(&node, group, name, true);
             }
         }
+        telemetry.relay.is_upstream_unready.store(true, Relaxed);
+        node.replay_runtime.spawn(Arc::clone(&node).probe_upstream());
         Ok(Self { node, interest, _stop: [stop_live, stop_replay] })
     }
 

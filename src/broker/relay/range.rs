@@ -13,7 +13,6 @@ use streamcast_seek::{
 };
 use streamcast_sys::{MemoryConsumer, now_us};
 
-use super::cache::CACHE_TTL;
 use super::node::RelayNode;
 use super::replay::{RelayReader, offset_parameter, replay_refusal};
 use super::stream::RelayedStream;
@@ -34,7 +33,7 @@ pub(super) struct SharedSnapshot(tokio::sync::Mutex<Option<(Instant, SnapshotRes
 impl SharedSnapshot {
     pub(super) fn release_expired(&self) {
         if let Ok(mut last) = self.0.try_lock() {
-            last.take_if(|(started, _)| started.elapsed() >= CACHE_TTL);
+            last.take_if(|(started, _)| started.elapsed() >= SNAPSHOT_INTERVAL);
         }
     }
 }
@@ -70,7 +69,7 @@ impl RelayedStream {
     async fn resolve_range(&self, node: &RelayNode, request: RangeRequest) -> Result<ResolvedRange, SeekError> {
         let RangeRequest { params, offset, filter, filter_text, frontier, .. } = request;
         if params.start == Some(RangeStart::Snapshot) {
-            let mut snapshot = self.latest(node, frontier).await?;
+            let mut snapshot = self.latest(node).await?;
             if let Some(filter) = filter {
                 snapshot = snapshot.filtered(&*filter);
                 check_snapshot_memory(node)?;
@@ -138,12 +137,13 @@ impl RelayedStream {
         Ok(end)
     }
 
-    /// Returns a snapshot that was fetched after this call, or that includes all rows below `frontier`.
-    async fn latest(&self, node: &RelayNode, frontier: i64) -> SnapshotResult {
+    /// Returns a snapshot that was fetched after this call. An earlier one may be outdated even without new rows,
+    /// because the stream's key can change.
+    async fn latest(&self, node: &RelayNode) -> SnapshotResult {
         let requested = Instant::now();
         let mut last = self.snapshot.0.lock().await;
         if let Some((started, result)) = &*last {
-            if *started >= requested || result.as_ref().is_ok_and(|snapshot| snapshot.end() >= frontier) {
+            if *started >= requested {
                 return result.clone();
             }
             tokio::time::sleep_until((*started + SNAPSHOT_INTERVAL).into()).await;

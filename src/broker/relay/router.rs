@@ -29,7 +29,7 @@ impl RequestRouter for RelayRouter {
             RoutedRequest::WebSocket(target) if !target.publish => return self.subscribe(&target.name).boxed(),
             RoutedRequest::WebSocket(target) => self.forward(self.node.group_of(&target.name)),
             RoutedRequest::Http(Some(stream)) => self.forward(self.node.group_of(stream)),
-            RoutedRequest::Http(None) => self.forward(self.node.groups.last()),
+            RoutedRequest::Http(None) => self.forward(self.node.unrestricted_group()),
         };
         std::future::ready(route).boxed()
     }

@@ -1,7 +1,7 @@
 //! The task that holds a stream's one upstream subscription, and resumes it on any server after a failure.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant};
 
 use streamcast_client::SubscriberMessage;
@@ -113,6 +113,7 @@ impl UpstreamSubscription {
             let started = Instant::now();
             match self.connect().await {
                 Ok((stream, connection)) => {
+                    self.link.is_interrupted.store(false, SeqCst);
                     self.attempts.send_replace(Some((started, StreamAvailability::Served)));
                     let connected = Instant::now();
                     self.serve(&stream, connection).await;
@@ -206,6 +207,7 @@ impl UpstreamSubscription {
             tokio::task::consume_budget().await;
         };
         tracing::warn!(stream = self.name, upstream, %error, "lost the upstream subscription");
+        self.link.is_interrupted.store(true, SeqCst);
         if !stream.served.durable() {
             // The rows until the next connection are lost, and a subscriber must not miss rows unknowingly.
             self.node.telemetry.relay.resets_total.fetch_add(1, Relaxed);

@@ -5,8 +5,8 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use streamcast_api::UpstreamTrust;
 use streamcast_client::{
-    ClientError, ConnectionOptions, StreamAddress, SubscriberConnection, SubscriberMessage, TlsTrustStore,
-    percent_encode,
+    ClientError, ConnectionOptions, ControlApiClient, StreamAddress, SubscriberConnection, SubscriberMessage,
+    TlsTrustStore, percent_encode,
 };
 use streamcast_proto::{DecodedCloseReason, GreetingFrame, RangeParams, ReceivedCloseFrame, StreamProgress};
 use tokio::time::timeout;
@@ -74,6 +74,8 @@ pub(crate) struct UpstreamGroup {
     /// Set if a server uses TLS.
     pub(super) trust: Option<UpstreamTrust>,
     options: ConnectionOptions,
+    /// An HTTP client for each server.
+    probes: Vec<ControlApiClient>,
 }
 
 impl UpstreamGroup {
@@ -100,7 +102,9 @@ impl UpstreamGroup {
             ..ConnectionOptions::default()
         };
         let trust = uses_tls.then(|| UpstreamTrust::load(config.ca.as_deref())).transpose()?;
-        Ok(Self { config: config.clone(), trust, options })
+        // A server whose client cannot be built counts as not ready. Subscribing to it logs the reason.
+        let probes = config.upstream.iter().flat_map(|url| ControlApiClient::new(url, None, options.trust.clone()));
+        Ok(Self { config: config.clone(), trust, probes: probes.collect(), options })
     }
 
     /// Time without contact with the origin after which a stream is stale. Each level of relays adds up to a second of
@@ -109,8 +113,19 @@ impl UpstreamGroup {
         2 * self.config.timeout
     }
 
+    /// Returns whether any server answers `/readyz` with 200.
+    pub(super) async fn is_any_ready(&self) -> bool {
+        for client in &self.probes {
+            if matches!(timeout(self.config.timeout, client.get("/readyz")).await, Ok(Ok(it)) if it.status == 200) {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Tries each server once, beginning at the index `first`, until one accepts with a greeting that satisfies
-    /// `is_expected`, or refuses for a reason other than not having the stream.
+    /// `is_expected`, or refuses for a reason other than not having the stream. The stream is missing only if all
+    /// servers say so.
     pub(super) async fn connect(
         &self,
         first: usize,
@@ -133,7 +148,7 @@ impl UpstreamGroup {
             };
             reasons.push(format!("{}: {reason}", self.config.upstream[server]));
         }
-        Err(missing.unwrap_or_else(|| UpstreamError::Unavailable(reasons.join("; "))))
+        Err(missing.filter(|_| reasons.is_empty()).unwrap_or_else(|| UpstreamError::Unavailable(reasons.join("; "))))
     }
 
     async fn open(

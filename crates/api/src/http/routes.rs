@@ -441,7 +441,7 @@ impl HttpRequestDispatcher {
             BrokerReadiness::Ready if self.telemetry.replication.is_unavailable.load(Relaxed) => {
                 return json(StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"log_unavailable"}"#.to_owned());
             }
-            BrokerReadiness::Ready if self.telemetry.relay.stale_streams() > 0 => {
+            BrokerReadiness::Ready if self.telemetry.relay.is_cut_off() => {
                 return json(StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"upstream_unavailable"}"#.to_owned());
             }
             // A broker that still owns a stream must stay in its load balancer. One that has been replaced must not.

@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use axum::body::Body;
+use axum::http::header::{HOST, ORIGIN};
 use axum::http::{Method, Request, Response};
 use streamcast_auth::{AuthAction, AuthResource, without_ticket};
 use streamcast_proto::target_access;
@@ -50,6 +51,9 @@ impl HttpRequestDispatcher {
         if let Ok(uri) = without_ticket(target).try_into() {
             *request.uri_mut() = uri;
         }
+        // The relay has checked these headers, and the upstream server does not know its host name or origins.
+        request.headers_mut().remove(HOST);
+        request.headers_mut().remove(ORIGIN);
         ControlFlow::Break(self.forward(request.map(Body::new), &client, route).await)
     }
 }

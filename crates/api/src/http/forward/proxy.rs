@@ -296,7 +296,7 @@ fn address_request(mut head: Request<()>, url: &str, settings: &HttpSettings) ->
         path => path,
     };
     *head.uri_mut() = format!("{prefix}{}", head.uri().path_and_query()?).parse().ok()?;
-    // The client's `Host` is kept, because the receiver compares it with `Origin`.
+    // Within a group the client's `Host` is kept, because the receiver compares it with `Origin`.
     head.headers_mut().entry(HOST).or_insert(base.authority()?.as_str().parse().ok()?);
     Some((base, head))
 }
