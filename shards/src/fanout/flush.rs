@@ -1,9 +1,9 @@
 //! The send phase of a loop iteration.
 //!
-//! Private output is sent first. Each ready feed then gets a fan-out pass: one send of up to [`MAX_SEND_BYTES`] to
-//! every subscriber that is behind and writable. Sends are batched into io_uring submissions.
+//! Private output is sent first, unless the fan-out is very short. Each ready feed gets a fan-out pass: one send of up
+//! to [`MAX_SEND_BYTES`] to every subscriber that is behind and writable. Sends are batched into io_uring submissions.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::time::{Duration, Instant};
 
 use streamcast_sys::ShardWriterYieldFlags;
@@ -23,6 +23,10 @@ pub(crate) const MAX_SEND_BYTES: usize = 60 * 1024;
 /// Minimum send time per loop iteration of an unsaturated shard. It is short so that a row arriving during a fan-out
 /// pass is committed while the pass continues.
 const MIN_SEND_TIME: Duration = Duration::from_micros(100);
+
+/// Largest fan-out that precedes the replies. One send is a third of a live-only row's latency, so the first subscribers
+/// should not wait for the publisher's reply. But a publisher may wait for its reply, so a long fan-out must not delay it.
+const MAX_SENDS_BEFORE_REPLIES: usize = 4;
 
 /// Limits on the number and size of replay page sends per event loop iteration while live rows are waiting. A send
 /// cannot be interrupted, so larger limits would delay live subscribers.
@@ -66,6 +70,11 @@ impl<S> ShardEngine<S> {
     /// Sends for a loop iteration that started at `since`. Feeds get at least as much time as the iteration has used so
     /// far; otherwise they would fill faster than they drain.
     pub(crate) fn send_phase(&mut self, since: Instant, shared: Option<&ShardWriterYieldFlags>) -> std::io::Result<()> {
+        if self.is_fan_out_short() {
+            for _ in 0..self.ready_feeds.len() {
+                let _is_late = self.run_next_pass(since, shared)?;
+            }
+        }
         self.flush_replies()?;
         let (now, min_time) =
             (Instant::now(), if self.pacer.is_saturated() { ITERATION_BUDGET } else { MIN_SEND_TIME });
@@ -80,28 +89,43 @@ impl<S> ShardEngine<S> {
         while self.has_output() {
             self.flush_replies()?;
             self.flush_pages(&mut pages)?;
-            let mut now = Instant::now();
-            if let Some(feed) = self.ready_feeds.pop_front() {
-                let (found, begun) = (&mut self.feeds[feed as usize], now);
-                if found.delayed_until(&self.pacer).is_some_and(|until| until > begun) {
-                    self.delayed_feeds.push(feed);
-                    continue;
-                }
-                found.scheduled = false;
-                found.begin_pass(begun);
-                let interrupted = self.flush_feed(feed, deadline, shared)?;
-                now = Instant::now();
-                self.pacer.in_passes += now - begun;
-                if interrupted {
-                    break;
-                }
-                self.feeds[feed as usize].end_pass(now);
-            }
-            if now >= deadline {
+            if self.run_next_pass(deadline, shared)?.is_break() {
                 break;
             }
         }
         Ok(())
+    }
+
+    fn is_fan_out_short(&self) -> bool {
+        let subscribers = self.ready_feeds.iter().map(|feed| self.feeds[*feed as usize].slots.len());
+        self.ready_feeds.len() <= MAX_SENDS_BEFORE_REPLIES && subscribers.sum::<usize>() <= MAX_SENDS_BEFORE_REPLIES
+    }
+
+    /// Runs the pass of the first ready feed, if there is one and it is not delayed. Breaks if the pass was interrupted
+    /// or `deadline` has passed.
+    fn run_next_pass(
+        &mut self,
+        deadline: Instant,
+        shared: Option<&ShardWriterYieldFlags>,
+    ) -> std::io::Result<ControlFlow<()>> {
+        let mut now = Instant::now();
+        if let Some(feed) = self.ready_feeds.pop_front() {
+            let (found, begun) = (&mut self.feeds[feed as usize], now);
+            if found.delayed_until(&self.pacer).is_some_and(|until| until > begun) {
+                self.delayed_feeds.push(feed);
+                return Ok(ControlFlow::Continue(()));
+            }
+            found.scheduled = false;
+            found.begin_pass(begun);
+            let interrupted = self.flush_feed(feed, deadline, shared)?;
+            now = Instant::now();
+            self.pacer.in_passes += now - begun;
+            if interrupted {
+                return Ok(ControlFlow::Break(()));
+            }
+            self.feeds[feed as usize].end_pass(now);
+        }
+        Ok(if now >= deadline { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     }
 
     /// Moves feeds whose pacing delay has elapsed back to the ready list.
@@ -548,3 +572,6 @@ impl<S> ShardEngine<S> {
         self.after_private_output(id);
     }
 }
+
+#[cfg(test)]
+mod tests;
