@@ -132,7 +132,7 @@ fn run_writes_a_result_file_and_report_renders_it() {
 #[test]
 fn report_renders_html_and_svg_plots() {
     let directory = tempfile::tempdir().unwrap();
-    let (here, results) = (directory.path(), concat!(env!("CARGO_MANIFEST_DIR"), "/results"));
+    let (here, results) = (directory.path(), concat!(env!("CARGO_MANIFEST_DIR"), "/results/0.1.0"));
     let output =
         perf(here, &["report", results, "--html", "page.html", "--markdown", "tables.md", "--pictures", "plots"]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

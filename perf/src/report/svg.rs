@@ -201,7 +201,7 @@ pub(super) fn bars(title: &str, values: &[(String, f64)]) -> SvgPlot {
     let least = values.iter().map(|(_, value)| *value).filter(|value| *value > 0.0).fold(f64::INFINITY, f64::min);
     let logarithmic = most / least > 1e3;
     let mut out = String::new();
-    let (left, right) = (150.0, WIDTH - 60.0);
+    let (left, right) = (190.0, WIDTH - 60.0);
     for (at, (name, value)) in values.iter().enumerate() {
         let part = match logarithmic {
             true => (value / least * 2.0).ln() / (most / least * 2.0).ln(),
