@@ -39,7 +39,7 @@ def test_committed_build_is_current(package):
     assert compiled(PACKAGE) == compiled(package), "run `npm ci && npm run build` in clients/js"
 
 
-@pytest.mark.parametrize("flag", ["--experimental-websocket", "--no-experimental-websocket"], ids=["global", "ws"])
+@pytest.mark.parametrize("flags", [[], ["--no-experimental-websocket"]], ids=["global", "ws"])
 @pytest.mark.parametrize("name", ["subscription", "publisher"])
-def test_client(package, name, flag):
-    run(package, "node", flag, "--test", "--test-timeout=300000", f"test/{name}.test.js")
+def test_client(package, name, flags):
+    run(package, "node", *flags, "--test", "--test-timeout=300000", f"test/{name}.test.js")

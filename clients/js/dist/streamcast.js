@@ -11,6 +11,7 @@ var ConnectionError = class extends StreamcastError {
     this.code = code;
     this.reason = reason;
   }
+  code;
   /** The fields of the broker's JSON close reason, such as `error` and `detail`. Empty if it sent none. */
   reason;
 };
@@ -28,6 +29,7 @@ var StreamChangedError = class extends StreamcastError {
     super(message);
     this.greeting = greeting;
   }
+  greeting;
 };
 var BufferFullError = class extends StreamcastError {
 };
@@ -116,7 +118,7 @@ var ReconnectingSocket = class {
       throw new TypeError("expected a ws or wss URL without a query; pass parameters as options");
     }
     this.#WebSocket = options.WebSocket ?? globalThis.WebSocket;
-    if (!this.#WebSocket) throw new TypeError("no global WebSocket; pass the WebSocket option, or run Node.js with --experimental-websocket");
+    if (!this.#WebSocket) throw new TypeError("no global WebSocket; pass the WebSocket option");
     this.#options = options;
     this.#handler = handler;
     this.#streamId = options.streamId;

@@ -89,7 +89,7 @@ export class ReconnectingSocket {
       throw new TypeError("expected a ws or wss URL without a query; pass parameters as options");
     }
     this.#WebSocket = (options.WebSocket ?? globalThis.WebSocket) as typeof WebSocket;
-    if (!this.#WebSocket) throw new TypeError("no global WebSocket; pass the WebSocket option, or run Node.js with --experimental-websocket");
+    if (!this.#WebSocket) throw new TypeError("no global WebSocket; pass the WebSocket option");
     this.#options = options;
     this.#handler = handler;
     this.#streamId = options.streamId;
