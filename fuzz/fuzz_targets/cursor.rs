@@ -1,7 +1,4 @@
 //! Fuzzes the encoding of cursors and entry ids.
 #![no_main]
 
-use libfuzzer_sys::fuzz_target;
-use streamcast_uring_fuzz::check_cursors;
-
-fuzz_target!(|data: &[u8]| check_cursors(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| streamcast_fuzz_checks::check_cursors(data));

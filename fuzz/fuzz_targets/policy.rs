@@ -1,7 +1,4 @@
 //! Fuzzes the policy file parser.
 #![no_main]
 
-use libfuzzer_sys::fuzz_target;
-use streamcast_uring_fuzz::check_policy;
-
-fuzz_target!(|data: &[u8]| check_policy(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| streamcast_fuzz_checks::check_policy(data));

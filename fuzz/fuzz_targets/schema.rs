@@ -1,27 +1,4 @@
-//! Fuzzes the schema compiler. It must never panic, and the canonical form of a schema must compile to the same schema.
+//! Fuzzes the schema compiler.
 #![no_main]
 
-use libfuzzer_sys::fuzz_target;
-use streamcast_proto::{MAX_CANONICAL_SCHEMA_BYTES, Schema};
-
-fuzz_target!(|text: &[u8]| {
-    let Ok(document) = serde_json::from_slice(text) else { return };
-    let types = Schema::compile_types(&document);
-    let live = Schema::compile(&document, false);
-    let durable = Schema::compile(&document, true);
-    // Each stricter mode accepts a subset of the previous mode.
-    assert!(Schema::compile_new(&document, true).is_err() || durable.is_ok());
-    assert!(durable.is_err() || live.is_ok());
-    assert!(Schema::compile_strict(&document, true).is_err() || durable.is_ok());
-    // Normalization keeps the columns of a schema that needs none.
-    if let (Ok(types), Ok(live)) = (&types, &live) {
-        assert_eq!(types.canonical(), live.without_constraints().canonical());
-    }
-    let Ok(schema) = live else { return };
-    assert!(!schema.columns().is_empty() && schema.canonical().len() <= MAX_CANONICAL_SCHEMA_BYTES);
-    match Schema::compile_text(schema.canonical(), true) {
-        Ok(recompiled) => assert_eq!(recompiled, schema),
-        // Recompiling applies the durable column name rules, so it may fail only if the durable mode failed.
-        Err(error) => assert!(durable.is_err(), "{error}"),
-    }
-});
+libfuzzer_sys::fuzz_target!(|data: &[u8]| streamcast_fuzz_checks::check_schema(data));

@@ -1,1 +1,1 @@
-"""Runs each fuzz target briefly (needs nightly)."""
+"""Runs each fuzz target briefly under AddressSanitizer."""

@@ -1,14 +1,14 @@
 //! Checks for the insert body parser and the cursor codec of streamcast-api.
 
-#[path = "../../crates/api/src/batches/body.rs"]
+#[path = "../../../../crates/api/src/batches/body.rs"]
 mod body;
-#[path = "../../crates/api/src/batches/error.rs"]
+#[path = "../../../../crates/api/src/batches/error.rs"]
 mod error;
-#[path = "../../crates/api/src/batches/limits.rs"]
+#[path = "../../../../crates/api/src/batches/limits.rs"]
 mod limits;
-#[path = "../../crates/api/src/batches/scan.rs"]
+#[path = "../../../../crates/api/src/batches/scan.rs"]
 mod scan;
-#[path = "../../crates/api/src/batches/token.rs"]
+#[path = "../../../../crates/api/src/batches/token.rs"]
 mod token;
 
 use serde::de::IgnoredAny;
@@ -17,10 +17,17 @@ use streamcast_proto::{PublishFrameParser, Schema};
 use self::body::parse_insert;
 use self::limits::MAX_ENTRIES;
 use self::token::CursorCodec;
+use crate::SCHEMAS;
+
+/// Checks the body of an insert request, without a schema and with each sample schema.
+pub fn check_entries(body: &[u8]) {
+    check_insert_body(body, None);
+    SCHEMAS.with(|schemas| schemas.iter().for_each(|schema| check_insert_body(body, Some(schema))));
+}
 
 /// Parses the body of an insert request. Checks that an accepted body is valid JSON with one row per entry, and that
 /// its canonical rows are a fixed point.
-pub fn check_insert_body(body: &[u8], schema: Option<&Schema>) {
+fn check_insert_body(body: &[u8], schema: Option<&Schema>) {
     let mut parser = PublishFrameParser::new();
     match parse_insert(body, schema, &mut parser) {
         Ok(insert) => {

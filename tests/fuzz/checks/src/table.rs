@@ -1,8 +1,8 @@
 //! Checks for the Avro and Thrift pre-checks of streamcast-table, which validate a file before a library parses it.
 
-#[path = "../../crates/table/src/iceberg_table/format/avro.rs"]
+#[path = "../../../../crates/table/src/iceberg_table/format/avro.rs"]
 mod avro;
-#[path = "../../crates/table/src/codec/integrity/thrift.rs"]
+#[path = "../../../../crates/table/src/codec/integrity/thrift.rs"]
 mod thrift;
 
 /// Replaces the real codecs to avoid building zstd: every block is treated as uncompressed.
@@ -14,6 +14,12 @@ mod avro_compression {
     }
 }
 
+/// Checks `bytes` both as an Avro file and as a Parquet footer.
+pub fn check_lake_files(bytes: &[u8]) {
+    check_avro(bytes);
+    check_parquet_footer(bytes);
+}
+
 fn is_valid_avro(file: &[u8]) -> bool {
     avro::read(file, |_| Ok::<(), String>(())).is_ok()
 }
@@ -23,7 +29,7 @@ fn is_valid_footer(footer: &[u8]) -> bool {
 }
 
 /// Validates an Iceberg manifest or manifest list. Checks that a valid file is rejected once it is truncated.
-pub fn check_avro(file: &[u8]) {
+fn check_avro(file: &[u8]) {
     if !is_valid_avro(file) {
         return;
     }
@@ -36,7 +42,7 @@ pub fn check_avro(file: &[u8]) {
 }
 
 /// Validates a Parquet footer. Checks that a valid footer ends with a Thrift stop field, whatever follows it.
-pub fn check_parquet_footer(bytes: &[u8]) {
+fn check_parquet_footer(bytes: &[u8]) {
     if !is_valid_footer(bytes) {
         return;
     }
