@@ -1,14 +1,11 @@
 //! Generates the CLI, configuration and metrics pages of `docs/reference/`, and fails if a committed page is stale.
 //!
-//! Run with `UPDATE_DOCS=1` to rewrite the pages.
+//! `UPDATE_DOCS=1`, which `cargo xtask docs` sets, rewrites the pages.
 
 use std::path::{Path, PathBuf};
 
-#[path = "reference_docs/cli.rs"]
 mod cli;
-#[path = "reference_docs/configuration.rs"]
 mod configuration;
-#[path = "reference_docs/metrics.rs"]
 mod metrics;
 
 fn repository_path(path: &str) -> PathBuf {
@@ -19,7 +16,7 @@ fn repository_path(path: &str) -> PathBuf {
 #[track_caller]
 fn check_page(name: &str, source: &str, body: &str) {
     let path = repository_path("docs/reference").join(name);
-    let generated = format!("<!-- Generated from {source} by tests/reference_docs.rs. Do not edit. -->\n\n{body}");
+    let generated = format!("<!-- Generated from {source} by `cargo xtask docs`. Do not edit. -->\n\n{body}");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         return std::fs::write(&path, generated).expect("the page is writable");
     }
@@ -27,7 +24,7 @@ fn check_page(name: &str, source: &str, body: &str) {
     let difference = committed.lines().zip(generated.lines()).find(|(committed, generated)| committed != generated);
     assert!(
         committed == generated,
-        "docs/reference/{name} is stale; run `UPDATE_DOCS=1 cargo test --test reference_docs`\n\
+        "docs/reference/{name} is stale; run `cargo xtask docs`\n\
          first difference (committed, generated): {difference:#?}"
     );
 }

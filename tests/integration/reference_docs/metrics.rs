@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::{check_page, repository_path};
+use super::{check_page, repository_path};
 
 /// Enables everything that has metrics, and publishes rows to the table without delay.
 const CONFIG: &str = r#"

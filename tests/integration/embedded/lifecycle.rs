@@ -7,7 +7,7 @@ use serde_json::json;
 use streamcast_uring::{BrokerBuilder, IngestOptions, RetentionLimits, StartAt, StreamConfig, StreamError, block_on};
 use tempfile::tempdir;
 
-use crate::support::{Row, builder, code, numbers, rows, schema, take};
+use super::support::{Row, builder, code, numbers, rows, schema, take};
 
 #[test]
 fn sync_program_starts_from_a_file_and_drop_stops_the_broker() {

@@ -6,7 +6,7 @@ use futures_util::{SinkExt as _, StreamExt as _};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-use crate::support::builder;
+use super::support::builder;
 
 /// Units of a size per whole number. The sums exceed the precision of an `f64`.
 const SCALE: u128 = 100_000_000;
@@ -41,7 +41,7 @@ async fn every_trade_is_stored_with_its_exact_size() {
 
     let root = tempfile::tempdir().unwrap();
     let broker = builder(&root).start().await.unwrap();
-    let recorded = crate::example::record(&broker, &url, &products).await.unwrap();
+    let recorded = super::example::record(&broker, &url, &products).await.unwrap();
     let expected = volumes.iter().map(|(product, volume)| {
         json!({"product_id": product, "volume": format!("{}.{:08}00", volume / SCALE, volume % SCALE)})
     });

@@ -1,13 +1,10 @@
 //! Checks the rules of docs/internals/architecture.md that clippy cannot express. The others are in the `clippy.toml`
 //! files and in `[workspace.lints]`.
 
-#[path = "support/rust_sources.rs"]
-mod rust_sources;
-
 use std::fs;
 use std::path::Path;
 
-use rust_sources::{REPOSITORY, read_sources};
+use crate::rust_sources::{REPOSITORY, read_sources};
 
 /// The workspace crates that each library crate may depend on. The root package may depend on all of them.
 const LAYERS: &[(&str, &[&str])] = &[

@@ -11,7 +11,6 @@ use serde_json::Value;
 use streamcast_client::{ControlApiClient, Method, RevisionPrecondition};
 use streamcast_sys::{allowed_cores, parse_core_list};
 
-#[path = "cli_broker/clients.rs"]
 mod clients;
 
 const CONFIG: &str = r#"

@@ -8,7 +8,7 @@ use streamcast_faults::{FaultyCall, inject_fault};
 use streamcast_uring::{BrokerError, StreamError};
 use tempfile::tempdir;
 
-use crate::support::{Row, builder, numbers};
+use super::support::{Row, builder, numbers};
 
 #[test]
 fn limits_and_signal_handlers_are_unchanged() {

@@ -6,7 +6,7 @@ use serde_json::json;
 use streamcast_uring::{StartAt, StreamConfig, StreamError};
 use tempfile::tempdir;
 
-use crate::support::{Row, builder, connect, http, next_text, numbers, rows, schema, take};
+use super::support::{Row, builder, connect, http, next_text, numbers, rows, schema, take};
 
 #[tokio::test]
 async fn local_and_remote_clients_share_a_stream() {

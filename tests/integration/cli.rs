@@ -8,9 +8,7 @@ use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
 
-#[path = "cli/ingest.rs"]
 mod ingest;
-#[path = "cli/keys.rs"]
 mod keys;
 
 const SCHEMA: &str = r#"{"type": "object", "properties": {"id": {"type": "integer"}, "note": {"type": ["string", "null"]}}, "required": ["id"]}"#;
@@ -112,9 +110,9 @@ fn check_validates_the_configuration() {
 /// `--check` and a real start reject the same problems in the files that the configuration refers to.
 #[test]
 fn check_rejects_what_startup_rejects() {
-    const CERT: &str = include_str!("fixtures/tls/cert.pem");
-    const KEY: &str = include_str!("fixtures/tls/key.pem");
-    const OTHER_KEY: &str = include_str!("fixtures/jwt/ec.pem");
+    const CERT: &str = include_str!("../fixtures/tls/cert.pem");
+    const KEY: &str = include_str!("../fixtures/tls/key.pem");
+    const OTHER_KEY: &str = include_str!("../fixtures/jwt/ec.pem");
     const KERNEL: &str = "[tls]\nkernel = \"auto\"";
     let secured = ["--tls-cert", "cert.pem", "--tls-key", "key.pem"];
     let deep = (0..37).fold(r#"{"type":"integer"}"#.to_owned(), |inner, _| {

@@ -9,15 +9,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use streamcast_client::Client;
 
-#[path = "rust_client/arrow.rs"]
 mod arrow;
-#[path = "rust_client/http.rs"]
 mod http;
-#[path = "rust_client/publish.rs"]
 mod publish;
-#[path = "rust_client/security.rs"]
 mod security;
-#[path = "rust_client/subscribe.rs"]
 mod subscribe;
 
 const CONFIG: &str = r#"

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use miette::Diagnostic as _;
 use streamcast_uring::{BrokerConfig, EXAMPLE_CONFIG};
 
-use crate::{check_page, markdown_table};
+use super::{check_page, markdown_table};
 
 const INTRODUCTION: &str = "# Configuration reference
 

@@ -7,7 +7,7 @@ use streamcast_uring::axum::routing::post;
 use streamcast_uring::{AuthAction, Authorization, BrokerError, StreamConfig};
 use tempfile::tempdir;
 
-use crate::support::{Row, builder, connect, connect_as, http, next_text, numbers};
+use super::support::{Row, builder, connect, connect_as, http, next_text, numbers};
 
 fn routes() -> Router {
     Router::new().route("/echo", post(|body: String| async { body })).fallback(|| async { "host" })

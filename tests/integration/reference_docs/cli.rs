@@ -3,7 +3,7 @@
 use clap::{Arg, Command};
 use streamcast_uring::{COMMAND_GROUPS, EXIT_CODES, cli_command};
 
-use crate::{check_page, markdown_table};
+use super::{check_page, markdown_table};
 
 /// An option that at least this many commands define identically is described once, under "Shared options".
 const MIN_SHARING_COMMANDS: usize = 4;

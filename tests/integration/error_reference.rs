@@ -2,14 +2,11 @@
 //!
 //! The test fails if the page is out of date. `UPDATE_DOCS=1`, which `cargo xtask docs` sets, rewrites it.
 
-#[path = "support/rust_sources.rs"]
-mod rust_sources;
-
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use rust_sources::{REPOSITORY, read_sources};
+use crate::rust_sources::{REPOSITORY, read_sources};
 
 const PAGE: &str = "docs/reference/error-codes.md";
 const MAX_WORDS: usize = 5_000;
